@@ -7,10 +7,10 @@ use crate::suite::{Suite, suite};
 use crate::tools::{self, build_go};
 
 const GO_CLIENT: Suite =
-    suite("consul/go", &[PYTHON, GO], "", |t, args| beside(t)?.run("python3", "go_client.py", args));
+    suite("consul/go", &[PYTHON, GO], "", |t, args| with_tenure(t)?.run("python3", "go_client.py", args));
 const PROMISES: Suite =
     suite("consul/promises", &[PYTHON], "-n 8 test_promises.py test_python_consul.py", |t, args| {
-        pytest(&beside(t)?, args)
+        pytest(&with_tenure(t)?, args)
     });
 
 /// These need neither the real Consul nor an application.
@@ -19,26 +19,26 @@ pub(crate) const TESTS: &[Suite] = &[GO_CLIENT, PROMISES];
 pub(crate) const PROOFS: &[Suite] = &[
     GO_CLIENT.with_environment(&[("SLOW", "1")]),
     PROMISES.with_environment(&[("SLOW", "1")]),
-    suite("consul/locks", &[PYTHON, GO], "-n 3 test_locks.py", |t, args| pytest(&beside(t)?, args)),
+    suite("consul/locks", &[PYTHON, GO], "-n 3 test_locks.py", |t, args| pytest(&with_tenure(t)?, args)),
     suite("consul/py-consul", &[PYTHON], "", |t, _| {
         let (pytest, source) = tools::py_consul(t)?;
         let tests = format!("{source}/tests");
         let flags = "-q -n 3 --disable-warnings -p no:cacheprovider -p py_consul_plugin -o addopts=";
-        beside(t)?.with("PYTHONPATH", ".").run(&pytest, flags, &["--confcutdir", &tests, &tests])
+        with_tenure(t)?.with("PYTHONPATH", ".").run(&pytest, flags, &["--confcutdir", &tests, &tests])
     }),
     suite("consul/node", &[PYTHON, NODE], "test_node.py", |t, args| {
         tools::node_modules(t, "tests/consul/node")?;
-        pytest(&beside(t)?, args)
+        pytest(&with_tenure(t)?, args)
     }),
-    suite("consul/dns", &[PYTHON, DIG, HAPROXY], "test_dns.py", |t, args| pytest(&beside(t)?, args)),
+    suite("consul/dns", &[PYTHON, DIG, HAPROXY], "test_dns.py", |t, args| pytest(&with_tenure(t)?, args)),
     suite("consul/template", &[PYTHON, GO], "test_template.py", |t, args| {
-        pytest(&beside(t)?.with("CONSUL_TEMPLATE", &tools::consul_template(t)?), args)
+        pytest(&with_tenure(t)?.with("CONSUL_TEMPLATE", &tools::consul_template(t)?), args)
     }),
     suite("consul/patroni", &[PYTHON, GO, POSTGRESQL], "test_patroni.py", |t, args| {
-        pytest(&beside(t)?.with("PATRONI", &tools::patroni_consul(t)?), args)
+        pytest(&with_tenure(t)?.with("PATRONI", &tools::patroni_consul(t)?), args)
     }),
     suite("consul/spring", &[PYTHON, JAVA], "test_spring.py", |t, args| {
-        pytest(&beside(t)?.with("JARS", &tools::jars(t, "consul-spring", "tests/consul/spring")?), args)
+        pytest(&with_tenure(t)?.with("JARS", &tools::jars(t, "consul-spring", "tests/consul/spring")?), args)
     }),
     suite("consul/command", &[PYTHON, GO], "test_command.py", |t, args| pytest(&with_consul(t)?, args)),
     suite("consul/diff", &[PYTHON, GO], "--seeds 200", |t, args| {
@@ -54,11 +54,11 @@ fn pytest(t: &Runner, args: &[&str]) -> Result {
     t.run(&tools::python_consul(t)?, "-q --disable-warnings", args)
 }
 
-fn beside(t: &Runner) -> Result<Runner> {
+fn with_tenure(t: &Runner) -> Result<Runner> {
     with_member(t, "tests/consul")
 }
 
 /// For suites that also start the real Consul.
 fn with_consul(t: &Runner) -> Result<Runner> {
-    Ok(beside(t)?.with("CONSUL", &build_go(t, "tests/consul/real", "github.com/hashicorp/consul", "consul")?))
+    Ok(with_tenure(t)?.with("CONSUL", &build_go(t, "tests/consul/real", "github.com/hashicorp/consul", "consul")?))
 }

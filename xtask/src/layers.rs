@@ -16,8 +16,8 @@ const SERVER: &str = "clock metrics limits config audit call sites schema shape 
 
 /// Returns the complaints. `files` are all files of the repository.
 pub(crate) fn check(root: &Path, files: &[&str]) -> Vec<String> {
-    let mut complaints = Vec::new();
-    for (name, layers, allowed, allowed_circle) in CRATES {
+    let mut problems = Vec::new();
+    for (name, layers, allowed, allowed_cycle) in CRATES {
         let source = format!("crates/{name}/src/");
         let files = files.iter().filter_map(|file| file.strip_prefix(&source)?.strip_suffix(".rs"));
         let files: BTreeSet<&str> = files.filter(|file| *file != "lib" && !file.ends_with("tests")).collect();
@@ -32,16 +32,16 @@ pub(crate) fn check(root: &Path, files: &[&str]) -> Vec<String> {
             let above = imports.iter().filter(|(_, target)| layer_of(target) > layer_of(file));
             upward.extend(above.map(|(line, target)| format!("\n  {source}{file}.rs:{line}: imports from `{target}`")));
         }
-        let (count, circle) = (upward.len(), largest_circle(&imports));
+        let (count, cycle) = (upward.len(), largest_cycle(&imports));
         if count > allowed {
-            complaints.push(format!("{name}: {count} imports of higher layers, {allowed} allowed:{}", upward.concat()));
+            problems.push(format!("{name}: {count} imports of higher layers, {allowed} allowed:{}", upward.concat()));
         }
-        let (size, circle) = (circle.len(), circle.join(" "));
-        if size > allowed_circle {
-            complaints.push(format!("{name}: {size} files in a circle, {allowed_circle} allowed: {circle}"));
+        let (size, cycle) = (cycle.len(), cycle.join(" "));
+        if size > allowed_cycle {
+            problems.push(format!("{name}: {size} files in a circle, {allowed_cycle} allowed: {cycle}"));
         }
     }
-    complaints
+    problems
 }
 
 /// The lines and targets of a file's imports, in `use` lines and in expressions, outside of tests.
@@ -88,13 +88,13 @@ fn target<'a>(path: &str, file: &str, files: &BTreeSet<&'a str>) -> Option<&'a s
 }
 
 /// The largest group of files that all need each other.
-fn largest_circle<'a>(imports: &BTreeMap<&'a str, BTreeSet<(usize, &'a str)>>) -> Vec<&'a str> {
+fn largest_cycle<'a>(imports: &BTreeMap<&'a str, BTreeSet<(usize, &'a str)>>) -> Vec<&'a str> {
     let targets = imports.iter().map(|(file, imports)| (*file, imports.iter().map(|(_, target)| *target).collect()));
     let mut needs: BTreeMap<&str, BTreeSet<&str>> = targets.collect();
     for middle in imports.keys() {
         let further = needs[middle].clone();
         needs.values_mut().filter(|needs| needs.contains(middle)).for_each(|needs| needs.extend(&further));
     }
-    let circle = |file| needs[file].iter().copied().filter(|other| needs[other].contains(file)).collect();
-    imports.keys().map(circle).max_by_key(Vec::len).unwrap_or_default()
+    let cycle = |file| needs[file].iter().copied().filter(|other| needs[other].contains(file)).collect();
+    imports.keys().map(cycle).max_by_key(Vec::len).unwrap_or_default()
 }

@@ -129,25 +129,25 @@ fn main() -> ExitCode {
             Runner::default().print(USAGE);
             return ExitCode::SUCCESS;
         }
-        ["test", ..] => return mistake("`test` takes no arguments. `cargo xtask SUITE` runs a single suite."),
-        ["proof"] => return mistake("`proof` needs the name of a proof."),
+        ["test", ..] => return usage_error("`test` takes no arguments. `cargo xtask SUITE` runs a single suite."),
+        ["proof"] => return usage_error("`proof` needs the name of a proof."),
         ["proof", name, args @ ..] => ("cargo xtask proof", proofs(), name, args),
         [name, args @ ..] => ("cargo xtask", tasks(), name, args),
     };
     let suites = select(&all, name);
     if suites.is_empty() {
-        return mistake(&format!("`{command} {name}` does not exist."));
+        return usage_error(&format!("`{command} {name}` does not exist."));
     }
     if suites.len() > 1 && !args.is_empty() {
         let names: Vec<&str> = suites.iter().map(|suite| suite.name).collect();
-        return mistake(&format!("Arguments are for a single suite. Name one of these: {}.", names.join(", ")));
+        return usage_error(&format!("Arguments are for a single suite. Name one of these: {}.", names.join(", ")));
     }
     let session = Session::new(command, &suites);
     suites.iter().for_each(|suite| _ = session.run(suite, args));
     session.close()
 }
 
-fn mistake(message: &str) -> ExitCode {
+fn usage_error(message: &str) -> ExitCode {
     eprintln!("error: {message}\nhint: `cargo xtask help` lists all suites and proofs");
     ExitCode::from(64)
 }

@@ -157,11 +157,11 @@ pub(crate) fn install(needs: &[&Need]) {
 fn confirm(is_root: bool) -> bool {
     eprintln!("Debian starts a service for each server that it installs. The tests do not use those services.");
     eprint!("Install the missing packages with {}apt-get? [y/N] ", if is_root { "" } else { "sudo " });
-    let mut answer = String::new();
-    if std::io::stdin().read_line(&mut answer).is_err() || answer.is_empty() {
+    let mut input = String::new();
+    if std::io::stdin().read_line(&mut input).is_err() || input.is_empty() {
         eprintln!();
     }
-    ["y", "yes"].contains(&answer.trim().to_lowercase().as_str())
+    ["y", "yes"].contains(&input.trim().to_lowercase().as_str())
 }
 
 fn succeeds(script: &str) -> bool {

@@ -58,7 +58,7 @@ pub(crate) fn select(suites: &[Suite], name: &str) -> Vec<Suite> {
 }
 
 /// One row of the report.
-struct Finished {
+struct SuiteReport {
     name: &'static str,
     time: Duration,
     results: Results,
@@ -72,7 +72,7 @@ pub(crate) struct Session {
     /// The suites in the order of the report.
     names: Vec<&'static str>,
     began: Instant,
-    finished: Mutex<Vec<Finished>>,
+    finished: Mutex<Vec<SuiteReport>>,
 }
 
 impl Session {
@@ -111,7 +111,7 @@ impl Session {
         if has_prefix {
             runner.print(&format!("{} after {}", verdict(&results), minutes(time)));
         }
-        lock(&self.finished).push(Finished { name: suite.name, time, results, error });
+        lock(&self.finished).push(SuiteReport { name: suite.name, time, results, error });
         has_passed
     }
 
@@ -142,7 +142,7 @@ impl Session {
 
 /// The text of the report, and the number of failures. What matters most comes last, because a
 /// reader may only see the end of a long log.
-fn report(finished: &[Finished], command: &str, time: Duration, is_ci: bool) -> (String, u64) {
+fn report(finished: &[SuiteReport], command: &str, time: Duration, is_ci: bool) -> (String, u64) {
     let mut text = String::new();
     let failures = || finished.iter().filter(|suite| suite.results.failed > 0);
     // The output of a single suite is right above.
@@ -154,7 +154,7 @@ fn report(finished: &[Finished], command: &str, time: Duration, is_ci: bool) -> 
         format!("{name:<28}{passed:>7}{failed:>8}{time:>8}  {verdict}").trim_end().to_owned() + "\n"
     };
     text += &format!("\n{}", row("suite", "passed", "failed", "time", ""));
-    for Finished { name, time, results, .. } in finished {
+    for SuiteReport { name, time, results, .. } in finished {
         text += &row(name, &results.passed.to_string(), &results.failed.to_string(), &minutes(*time), verdict(results));
     }
     text += &row("whole run", "", "", &minutes(time), "");
@@ -167,10 +167,10 @@ fn report(finished: &[Finished], command: &str, time: Duration, is_ci: bool) -> 
             failed += u64::from(is_ci);
         }
     }
-    for Finished { name, results, error, .. } in failures() {
-        let mut failure = |what: &str, selection: &str| {
+    for SuiteReport { name, results, error, .. } in failures() {
+        let mut failure = |description: &str, selection: &str| {
             let repeat = format!("{command} {name} {selection}");
-            let _ = writeln!(text, "FAILED {name}: {what}\n    {}", repeat.trim_end());
+            let _ = writeln!(text, "FAILED {name}: {description}\n    {}", repeat.trim_end());
         };
         results.failures.iter().for_each(|test| failure(&test.name, &test.selection));
         if results.failures.is_empty() {

@@ -8,23 +8,23 @@ use crate::tools;
 
 pub(crate) const PROMISES: Suite =
     suite("zookeeper/promises", &[PYTHON, FAKETIME], "-n 6 test_promises.py", |t, args| {
-        pytest(&beside(t)?, "--timeout 600", args)
+        pytest(&with_tenure(t)?, "--timeout 600", args)
     });
 const DIFF: Suite = suite("zookeeper/diff", &[PYTHON, JAVA], "--seeds 60", |t, args| {
-    with_zookeeper(&beside(t)?, "differential.py", args)
+    with_zookeeper(&with_tenure(t)?, "differential.py", args)
 });
 const MOVE: Suite =
-    suite("zookeeper/move", &[PYTHON, JAVA], "", |t, args| with_zookeeper(&beside(t)?, "move.py", args));
+    suite("zookeeper/move", &[PYTHON, JAVA], "", |t, args| with_zookeeper(&with_tenure(t)?, "move.py", args));
 /// These modules call most functions of a client, and its recipes. Each process has three members.
 pub(crate) const KAZOO: Suite = suite(
     "zookeeper/kazoo",
     &[PYTHON],
     "-n 6 kazoo.tests.test_client kazoo.tests.test_lock kazoo.tests.test_watchers",
-    |t, args| pytest(&beside(t)?, "--timeout 120 --rootdir=../.. --pyargs", args),
+    |t, args| pytest(&with_tenure(t)?, "--timeout 120 --rootdir=../.. --pyargs", args),
 );
 const NODE_CLIENT: Suite = suite("zookeeper/node", &[PYTHON, NODE], "", |t, args| {
     tools::node_modules(t, "tests/zookeeper/node")?;
-    beside(t)?.run("python3", "node/node.py 3", args)
+    with_tenure(t)?.run("python3", "node/node.py 3", args)
 });
 
 pub(crate) const TESTS: &[Suite] = &[PROMISES, DIFF, MOVE, KAZOO, NODE_CLIENT];
@@ -38,13 +38,15 @@ pub(crate) const PROOFS: &[Suite] = &[
     NODE_CLIENT,
     suite("zookeeper/java", &[JAVA], "", |t, args| with_jars(t, "client")?.run("./suite.sh", "client", args)),
     suite("zookeeper/curator", &[JAVA], "", |t, args| with_jars(t, "curator")?.run("./suite.sh", "curator", args)),
-    suite("zookeeper/go", &[GO, PYTHON], "", |t, args| beside(t)?.run("./go/suite.sh", "", args)),
+    suite("zookeeper/go", &[GO, PYTHON], "", |t, args| with_tenure(t)?.run("./go/suite.sh", "", args)),
     // The arguments of these are numbers of members.
     suite("zookeeper/kafka", &[PYTHON, JAVA], "1 3", |t, args| each(&with_jars(t, "kafka")?, "kafka/kafka.py", args)),
     suite("zookeeper/kraft", &[PYTHON, JAVA], "3", |t, args| each(&with_jars(t, "kafka")?, "kafka/kraft.py", args)),
     suite("zookeeper/hbase", &[PYTHON, JAVA], "1 3", |t, args| each(&with_jars(t, "hbase")?, "hbase/hbase.py", args)),
     suite("zookeeper/solr", &[PYTHON, JAVA], "1 3", |t, args| each(&with_jars(t, "solr")?, "solr/solr.py", args)),
-    suite("zookeeper/clickhouse", &[PYTHON, CLICKHOUSE], "1 3", |t, args| each(&beside(t)?, "clickhouse.py", args)),
+    suite("zookeeper/clickhouse", &[PYTHON, CLICKHOUSE], "1 3", |t, args| {
+        each(&with_tenure(t)?, "clickhouse.py", args)
+    }),
     suite("zookeeper/crowds", &[PYTHON], "test_crowds.py", |t, args| pytest(&release(t)?, "-s", args)),
     suite("zookeeper/load", &[PYTHON, JAVA], "", |t, args| with_zookeeper(&release(t)?, "load.py", args)),
     suite("zookeeper/large-move", &[PYTHON, JAVA], "--nodes 1000000", |t, args| {
@@ -67,16 +69,16 @@ fn pytest(t: &Runner, words: &str, args: &[&str]) -> Result {
     t.run(&tools::kazoo(t)?, &format!("-q --disable-warnings -p no:cacheprovider -p kazoo_plugin {words}"), args)
 }
 
-fn beside(t: &Runner) -> Result<Runner> {
+fn with_tenure(t: &Runner) -> Result<Runner> {
     Ok(with_member(t, "tests/zookeeper")?.with("PYTHONPATH", "."))
 }
 
 fn release(t: &Runner) -> Result<Runner> {
-    Ok(beside(t)?.with("TENURE", &tools::release(t, "tenure")?))
+    Ok(with_tenure(t)?.with("TENURE", &tools::release(t, "tenure")?))
 }
 
 fn with_jars(t: &Runner, directory: &str) -> Result<Runner> {
-    Ok(beside(t)?.with("JARS", &jars(t, directory)?))
+    Ok(with_tenure(t)?.with("JARS", &jars(t, directory)?))
 }
 
 fn jars(t: &Runner, directory: &str) -> Result<String> {

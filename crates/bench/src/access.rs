@@ -3,8 +3,8 @@
 //! Each client has a connection of its own, so requests share nothing. The doors take turns, and
 //! the table has the best round of each: other load on the machine can only slow a round down.
 
-use crate::load::{Client as Load, Numbers, Target, closed_loop, key};
-use crate::measure::Figures;
+use crate::load::{Load, Rng, Target, closed_loop, key};
+use crate::measure::RunStats;
 use crate::member::{Directory, free_port};
 use crate::peers::servers::Server;
 use crate::{TenureArg, duration};
@@ -30,53 +30,53 @@ pub(crate) struct AccessArgs {
 }
 
 #[derive(Clone, Copy)]
-struct Door {
+struct Setup {
     name: &'static str,
     tls: bool,
     users: bool,
 }
 
-const DOORS: [Door; 4] = [
-    Door { name: "plain text, no users", tls: false, users: false },
-    Door { name: "TLS", tls: true, users: false },
-    Door { name: "users", tls: false, users: true },
-    Door { name: "TLS and users", tls: true, users: true },
+const SETUPS: [Setup; 4] = [
+    Setup { name: "plain text, no users", tls: false, users: false },
+    Setup { name: "TLS", tls: true, users: false },
+    Setup { name: "users", tls: false, users: true },
+    Setup { name: "TLS and users", tls: true, users: true },
 ];
 
 pub(crate) async fn run(args: AccessArgs) -> Result<()> {
     let program = args.tenure.program()?;
-    let mut best: [Option<(Figures, Figures)>; DOORS.len()] = Default::default();
+    let mut best: [Option<(RunStats, RunStats)>; SETUPS.len()] = Default::default();
     for round in 0..args.rounds.max(1) {
-        for (door, best) in DOORS.iter().zip(&mut best) {
-            let server = serve(&program, *door).await?;
-            let one = puts(&server, *door, 1, args.duration).await?;
-            let many = puts(&server, *door, CLIENTS, args.duration).await?;
-            eprintln!("round {}, {}: 1 client: {one}; {CLIENTS} clients: {many}", round + 1, door.name);
+        for (setup, best) in SETUPS.iter().zip(&mut best) {
+            let server = serve(&program, *setup).await?;
+            let one = puts(&server, *setup, 1, args.duration).await?;
+            let many = puts(&server, *setup, CLIENTS, args.duration).await?;
+            eprintln!("round {}, {}: 1 client: {one}; {CLIENTS} clients: {many}", round + 1, setup.name);
             if best.as_ref().is_none_or(|(_, before)| many.server_us_per_op() < before.server_us_per_op()) {
                 *best = Some((one, many));
             }
         }
     }
-    println!("| door | put p50 ms, 1 client | puts/s, {CLIENTS} clients | p50 ms | server us/put |");
+    println!("| setup | put p50 ms, 1 client | puts/s, {CLIENTS} clients | p50 ms | server us/put |");
     println!("|---|---|---|---|---|");
-    for (door, (one, many)) in DOORS.iter().zip(best.iter().flatten()) {
+    for (setup, (one, many)) in SETUPS.iter().zip(best.iter().flatten()) {
         let (rate, cost) = (many.rate(), many.server_us_per_op());
-        println!("| {} | {:.2} | {rate:.0} | {:.2} | {cost:.1} |", door.name, one.p(0.5), many.p(0.5));
+        println!("| {} | {:.2} | {rate:.0} | {:.2} | {cost:.1} |", setup.name, one.p(0.5), many.p(0.5));
     }
     Ok(())
 }
 
-async fn serve(program: &Path, door: Door) -> Result<Server> {
+async fn serve(program: &Path, setup: Setup) -> Result<Server> {
     let (directory, port) = (Directory::new("access")?, free_port()?);
     let password = directory.path().join("password");
     std::fs::write(&password, PASSWORD)?;
     let mut command = Command::new(program);
     command.args(["serve", "--listen", &format!("127.0.0.1:{port}"), "--data-dir"]).arg(directory.path().join("data"));
-    command.args(door.tls.then_some("--auto-tls"));
+    command.args(setup.tls.then_some("--auto-tls"));
     let server = Server::launch("tenure", command, directory, port).await?;
     // It takes a moment until a new member leads.
-    Client::with_options(endpoint(&server, door), options(door, false))?.put("ready", "").await?;
-    if door.users {
+    Client::with_options(endpoint(&server, setup), options(setup, false))?.put("ready", "").await?;
+    if setup.users {
         let file = password.display().to_string();
         for words in [
             &["user", "add", "root", "--password-file", &file][..],
@@ -86,27 +86,27 @@ async fn serve(program: &Path, door: Door) -> Result<Server> {
             &["access", "enable"],
         ] {
             let mut command = Command::new(program);
-            command.arg("--endpoints").arg(endpoint(&server, door)[0].as_str()).args(words);
-            let done = command.args(door.tls.then_some("--insecure-skip-tls-verify")).output()?;
+            command.arg("--endpoints").arg(endpoint(&server, setup)[0].as_str()).args(words);
+            let done = command.args(setup.tls.then_some("--insecure-skip-tls-verify")).output()?;
             ensure!(done.status.success(), "tenure {}: {}", words.join(" "), String::from_utf8_lossy(&done.stderr));
         }
     }
     Ok(server)
 }
 
-fn endpoint(server: &Server, door: Door) -> [String; 1] {
-    [format!("{}://127.0.0.1:{}", if door.tls { "https" } else { "http" }, server.port)]
+fn endpoint(server: &Server, setup: Setup) -> [String; 1] {
+    [format!("{}://127.0.0.1:{}", if setup.tls { "https" } else { "http" }, server.port)]
 }
 
-fn options(door: Door, as_user: bool) -> ClientOptions {
+fn options(setup: Setup, as_user: bool) -> ClientOptions {
     let options = ClientOptions::default();
-    let options = if door.tls { options.tls(TlsOptions::default().danger_skip_verify()) } else { options };
+    let options = if setup.tls { options.tls(TlsOptions::default().danger_skip_verify()) } else { options };
     if as_user { options.user("app", PASSWORD) } else { options }
 }
 
 struct Putter {
     client: Client,
-    numbers: Numbers,
+    numbers: Rng,
 }
 
 impl Load for Putter {
@@ -116,11 +116,11 @@ impl Load for Putter {
     }
 }
 
-async fn puts(server: &Server, door: Door, clients: usize, duration: Duration) -> Result<Figures> {
+async fn puts(server: &Server, setup: Setup, clients: usize, duration: Duration) -> Result<RunStats> {
     let mut connected = Vec::new();
     for number in 0..clients as u64 {
-        let client = Client::with_options(endpoint(server, door), options(door, door.users))?;
-        connected.push(Putter { client, numbers: Numbers::new(number + 1) });
+        let client = Client::with_options(endpoint(server, setup), options(setup, setup.users))?;
+        connected.push(Putter { client, numbers: Rng::new(number + 1) });
     }
     let target = Target { endpoints: Vec::new(), pids: server.pids()?, clients, duration, value_bytes: 256, keys: 0 };
     closed_loop(&target, connected).await

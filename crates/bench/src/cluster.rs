@@ -4,7 +4,7 @@
 //! Both kinds are driven by the etcd API; only joining differs. `Maintenance.Status` of a member
 //! has its leader and what it has applied; `/metrics` counts the changes of leader that it saw.
 
-use crate::member::{Kind, Member, Place, Programs, together};
+use crate::member::{Kind, Member, MemberAddress, Programs, initial_cluster_flags};
 use crate::rpc::Rpc;
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
@@ -16,9 +16,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 /// The longest wait until all members are up to date.
-const PATIENCE: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two checks of a cluster.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Members that started together. Dropping it ends them.
 pub(crate) struct Cluster {
@@ -29,16 +29,16 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts `members` at once and waits until each takes a write.
     pub(crate) async fn start(kind: Kind, programs: &Programs, members: usize) -> Result<Self> {
-        let places: Vec<Place> = (0..members).map(Place::new).collect::<Result<_>>()?;
-        let flags = together(kind, &places);
+        let addresses: Vec<MemberAddress> = (0..members).map(MemberAddress::new).collect::<Result<_>>()?;
+        let flags = initial_cluster_flags(kind, &addresses);
         let mut cluster = Self { kind, members: Vec::new() };
-        for place in places {
-            cluster.members.push(Member::spawn(kind, programs, place, flags.clone())?);
+        for address in addresses {
+            cluster.members.push(Member::spawn(kind, programs, address, flags.clone())?);
         }
         for member in &mut cluster.members {
             member.wait_for_write().await?;
         }
-        cluster.settle().await?;
+        cluster.wait_until_caught_up().await?;
         Ok(cluster)
     }
 
@@ -69,13 +69,13 @@ impl Cluster {
     /// Starts a member again that has ended, and waits until all members are up to date.
     pub(crate) async fn restart(&mut self, member: usize) -> Result<()> {
         self.members[member].spawn_again(&[])?;
-        self.settle().await
+        self.wait_until_caught_up().await
     }
 
     /// The index of the member that leads.
     pub(crate) async fn leader(&self) -> Result<usize> {
         let began = Instant::now();
-        while began.elapsed() < PATIENCE {
+        while began.elapsed() < CATCH_UP_TIMEOUT {
             for (i, member) in self.members.iter().enumerate() {
                 if let Ok(status) = status(&member.endpoint()).await
                     && status.leader == member_id(&status)
@@ -83,13 +83,13 @@ impl Cluster {
                     return Ok(i);
                 }
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         bail!("{}: no member reports that it leads", self.kind.name())
     }
 
     /// Waits until all members follow one leader and have applied what it had committed.
-    pub(crate) async fn settle(&mut self) -> Result<()> {
+    pub(crate) async fn wait_until_caught_up(&mut self) -> Result<()> {
         let began = Instant::now();
         loop {
             for member in &mut self.members {
@@ -100,11 +100,11 @@ impl Cluster {
                 return Ok(());
             }
             ensure!(
-                began.elapsed() < PATIENCE,
-                "{}: some members are not up to date after {PATIENCE:?}",
+                began.elapsed() < CATCH_UP_TIMEOUT,
+                "{}: some members are not up to date after {CATCH_UP_TIMEOUT:?}",
                 self.kind.name()
             );
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -120,14 +120,14 @@ impl Cluster {
     }
 
     /// The changes of leader that each member has counted since its start, and the term.
-    pub(crate) async fn elections(&self) -> Result<Elections> {
+    pub(crate) async fn elections(&self) -> Result<ElectionCounts> {
         let mut seen = Vec::new();
         let mut term = 0;
         for member in &self.members {
             seen.push(metric(&page(&member.endpoint(), "/metrics").await?, LEADER_CHANGES)?);
             term = term.max(status(&member.endpoint()).await?.raft_term);
         }
-        Ok(Elections { seen, term })
+        Ok(ElectionCounts { seen, term })
     }
 
     /// Asks the leader to hand over.
@@ -141,12 +141,12 @@ impl Cluster {
     /// Adds a member. Returns how long it took until the member votes and has caught up.
     pub(crate) async fn grow(&mut self, programs: &Programs) -> Result<Duration> {
         let leader = self.leader().await?;
-        let place = Place::new(self.members.len())?;
+        let address = MemberAddress::new(self.members.len())?;
         let (began, learner, flags) = match self.kind {
-            Kind::Tenure => self.admit_to_tenure(programs, leader, &place).await?,
-            Kind::Etcd => self.admit_to_etcd(leader, &place).await?,
+            Kind::Tenure => self.admit_to_tenure(programs, leader, &address).await?,
+            Kind::Etcd => self.admit_to_etcd(leader, &address).await?,
         };
-        self.members.push(Member::spawn(self.kind, programs, place, flags)?);
+        self.members.push(Member::spawn(self.kind, programs, address, flags)?);
         self.wait_for_newest(leader, learner).await?;
         let took = began.elapsed();
         // Checks that it really has the data.
@@ -156,40 +156,40 @@ impl Cluster {
         Ok(took)
     }
 
-    async fn admit_to_tenure(&self, programs: &Programs, leader: usize, place: &Place) -> Result<Admitted> {
+    async fn admit_to_tenure(&self, programs: &Programs, leader: usize, address: &MemberAddress) -> Result<Admission> {
         let began = Instant::now();
         let output = tokio::process::Command::new(&programs.tenure)
-            .args(["--endpoints", &self.endpoint(leader), "member", "add", &place.name, "--peer", &place.peer()])
+            .args(["--endpoints", &self.endpoint(leader), "member", "add", &address.name, "--peer", &address.peer()])
             .output()
             .await?;
         let error = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "tenure member add: {}", error.trim_end());
-        let said = String::from_utf8_lossy(&output.stdout);
-        let token = join_token(&said).with_context(|| format!("tenure member add printed no token: {said}"))?;
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        let token = join_token(&stdout).with_context(|| format!("tenure member add printed no token: {stdout}"))?;
         Ok((began, None, vec!["--join".to_owned(), token.to_owned()]))
     }
 
-    async fn admit_to_etcd(&self, leader: usize, place: &Place) -> Result<Admitted> {
-        let request = pb::MemberAddRequest { peer_ur_ls: vec![format!("http://{}", place.peer())], is_learner: true };
+    async fn admit_to_etcd(&self, leader: usize, address: &MemberAddress) -> Result<Admission> {
+        let request = pb::MemberAddRequest { peer_ur_ls: vec![format!("http://{}", address.peer())], is_learner: true };
         let first = Instant::now();
         // A new cluster refuses for some seconds, until it has seen its members alive long enough.
-        let (began, answer) = loop {
+        let (began, response) = loop {
             let began = Instant::now();
             match call(&self.endpoint(leader), &request).await {
-                Ok(answer) => break (began, answer),
+                Ok(response) => break (began, response),
                 Err(e) if first.elapsed() > Duration::from_secs(15) => return Err(e),
                 Err(_) => tokio::time::sleep(Duration::from_millis(200)).await,
             }
         };
-        let mut all: Vec<Place> = self.members.iter().map(|p| p.place().clone()).collect();
-        all.push(place.clone());
-        let mut flags = together(self.kind, &all);
+        let mut all: Vec<MemberAddress> = self.members.iter().map(|p| p.address().clone()).collect();
+        all.push(address.clone());
+        let mut flags = initial_cluster_flags(self.kind, &all);
         flags.extend(["--initial-cluster-state".to_owned(), "existing".to_owned()]);
-        Ok((began, Some(answer.member.context("no member in the response")?.id), flags))
+        Ok((began, Some(response.member.context("no member in the response")?.id), flags))
     }
 
     async fn wait_for_newest(&mut self, leader: usize, mut to_promote: Option<u64>) -> Result<()> {
-        let (began, limit) = (Instant::now(), 10 * PATIENCE);
+        let (began, limit) = (Instant::now(), 10 * CATCH_UP_TIMEOUT);
         let leader = self.endpoint(leader);
         let newest = self.members.last_mut().context("no member")?;
         while began.elapsed() < limit {
@@ -197,7 +197,7 @@ impl Cluster {
             // The member must reach the leader's index of a moment ago: under load it can never
             // have the newest.
             let goal = status(&leader).await.map(|s| s.raft_index);
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             if let Some(id) = to_promote {
                 // etcd refuses this until the learner has nearly caught up.
                 let request = pb::MemberPromoteRequest { id };
@@ -218,12 +218,12 @@ impl Cluster {
 
 /// The counters of elections at one moment.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Elections {
+pub(crate) struct ElectionCounts {
     seen: Vec<f64>,
     term: u64,
 }
 
-impl Elections {
+impl ElectionCounts {
     /// The number of elections since `before`: the largest growth of any counter, because a member
     /// may miss elections. The term grows with each.
     pub(crate) fn since(&self, before: &Self) -> f64 {
@@ -234,7 +234,7 @@ impl Elections {
 
 /// When the member was asked for, the id of the learner to promote (Tenure promotes by itself), and
 /// the flags for its start.
-type Admitted = (Instant, Option<u64>, Vec<String>);
+type Admission = (Instant, Option<u64>, Vec<String>);
 
 async fn call<Q: Method>(endpoint: &str, request: &Q) -> Result<Q::Reply> {
     let work = async { Rpc::connect(endpoint).await?.unary(request).await };
@@ -295,7 +295,7 @@ mod tests {
 
     #[test]
     fn a_change_that_only_one_member_counted_is_a_change() {
-        let elections = |seen: [f64; 3], term| Elections { seen: seen.to_vec(), term };
+        let elections = |seen: [f64; 3], term| ElectionCounts { seen: seen.to_vec(), term };
         let before = elections([0.0, 0.0, 1.0], 4);
         assert_eq!(before.since(&before), 0.0);
         assert_eq!(elections([1.0, 0.0, 1.0], 5).since(&before), 1.0);
@@ -305,8 +305,8 @@ mod tests {
 
     #[test]
     fn the_token_is_the_word_behind_its_flag() {
-        let said = "added n3 (1f)\nstart it with:\n  tenure serve --name n3 --join abc.def --data-dir DIR\n";
-        assert_eq!(join_token(said), Some("abc.def"));
+        let stdout = "added n3 (1f)\nstart it with:\n  tenure serve --name n3 --join abc.def --data-dir DIR\n";
+        assert_eq!(join_token(stdout), Some("abc.def"));
         assert_eq!(join_token("tenure serve --join"), None);
         assert_eq!(join_token("nothing"), None);
     }

@@ -5,8 +5,8 @@
 //! with a worker for each core. For requests with a key, a second nginx opens a new connection each
 //! time, as the gate must.
 
-use crate::load::{Client, Target, closed_loop};
-use crate::measure::Figures;
+use crate::load::{Load, Target, closed_loop};
+use crate::measure::RunStats;
 use crate::member::{Directory, free_port};
 use crate::peers::servers::{Server, find};
 use crate::{TenureArg, duration};
@@ -29,7 +29,7 @@ pub(crate) struct GateArgs {
 
 /// What each client sends.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Work {
+enum RequestKind {
     Get,
     /// A POST of 256 bytes.
     Post,
@@ -37,11 +37,11 @@ enum Work {
     KeyedPost,
 }
 
-const CELLS: [(Work, usize, &str); 4] = [
-    (Work::Get, 64, "GET, 64 clients"),
-    (Work::Post, 64, "POST, 64 clients"),
-    (Work::KeyedPost, 1, "POST with a key, 1 client"),
-    (Work::KeyedPost, 64, "POST with a key, 64 clients"),
+const CELLS: [(RequestKind, usize, &str); 4] = [
+    (RequestKind::Get, 64, "GET, 64 clients"),
+    (RequestKind::Post, 64, "POST, 64 clients"),
+    (RequestKind::KeyedPost, 1, "POST with a key, 1 client"),
+    (RequestKind::KeyedPost, 64, "POST with a key, 64 clients"),
 ];
 
 pub(crate) async fn run(args: GateArgs) -> Result<()> {
@@ -51,19 +51,19 @@ pub(crate) async fn run(args: GateArgs) -> Result<()> {
     println!("|---|---|---|---|---|---|---|");
     for (work, clients, name) in CELLS {
         let through_nginx = async |reuses| {
-            figures(&nginx("nginx", Some(application.port), reuses).await?, work, clients, args.duration).await
+            measure(&nginx("nginx", Some(application.port), reuses).await?, work, clients, args.duration).await
         };
         let theirs = through_nginx(true).await?;
         print(name, "nginx", &theirs);
-        if work == Work::KeyedPost {
+        if work == RequestKind::KeyedPost {
             print(name, "nginx, new connections", &through_nginx(false).await?);
         }
         let records = free_port()?;
         let gate = gate(&tenure, application.port, records).await?;
-        let ours = figures(&gate, work, clients, args.duration).await?;
+        let ours = measure(&gate, work, clients, args.duration).await?;
         print(name, "tenure gate", &ours);
         match work {
-            Work::KeyedPost => {
+            RequestKind::KeyedPost => {
                 let (more, sync) = (ours.p(0.5) - theirs.p(0.5), sync_time(records).await?);
                 eprintln!(
                     "{name}: p50 {more:.2} ms more than nginx; a sync takes {sync:.2} ms: {:.1} syncs",
@@ -77,7 +77,7 @@ pub(crate) async fn run(args: GateArgs) -> Result<()> {
     Ok(())
 }
 
-fn print(work: &str, proxy: &str, it: &Figures) {
+fn print(work: &str, proxy: &str, it: &RunStats) {
     eprintln!("{proxy} {work}: {it}");
     let (p50, p99) = (it.p(0.5), it.p(0.99));
     println!(
@@ -126,7 +126,7 @@ async fn gate(program: &PathBuf, upstream: u16, records: u16) -> Result<Server> 
     Server::launch("tenure gate", command, directory, port).await
 }
 
-async fn figures(proxy: &Server, work: Work, clients: usize, duration: Duration) -> Result<Figures> {
+async fn measure(proxy: &Server, work: RequestKind, clients: usize, duration: Duration) -> Result<RunStats> {
     let mut connected = Vec::new();
     for number in 0..clients {
         connected.push(Http::connect(proxy.port, work, number).await?);
@@ -138,28 +138,28 @@ async fn figures(proxy: &Server, work: Work, clients: usize, duration: Duration)
 /// One connection that sends the same request again and again.
 struct Http {
     stream: BufReader<TcpStream>,
-    work: Work,
+    work: RequestKind,
     number: usize,
     sent: u64,
     line: String,
 }
 
 impl Http {
-    async fn connect(port: u16, work: Work, number: usize) -> Result<Self> {
+    async fn connect(port: u16, work: RequestKind, number: usize) -> Result<Self> {
         let stream = TcpStream::connect(("127.0.0.1", port)).await?;
         stream.set_nodelay(true)?;
         Ok(Self { stream: BufReader::new(stream), work, number, sent: 0, line: String::new() })
     }
 }
 
-impl Client for Http {
+impl Load for Http {
     async fn operate(&mut self) -> Result<()> {
         self.sent += 1;
         let body = "x".repeat(256);
         let request = match self.work {
-            Work::Get => "GET /orders HTTP/1.1\r\nHost: shop\r\nAccept: */*\r\n\r\n".to_owned(),
-            Work::Post => format!("POST /orders HTTP/1.1\r\nHost: shop\r\nContent-Length: 256\r\n\r\n{body}"),
-            Work::KeyedPost => format!(
+            RequestKind::Get => "GET /orders HTTP/1.1\r\nHost: shop\r\nAccept: */*\r\n\r\n".to_owned(),
+            RequestKind::Post => format!("POST /orders HTTP/1.1\r\nHost: shop\r\nContent-Length: 256\r\n\r\n{body}"),
+            RequestKind::KeyedPost => format!(
                 "POST /orders HTTP/1.1\r\nHost: shop\r\nIdempotency-Key: 8f14e45f-ceea-{}-{}\r\nContent-Length: 256\r\n\r\n{body}",
                 self.number, self.sent
             ),
@@ -173,7 +173,7 @@ impl Client for Http {
             if line.is_empty() {
                 break;
             }
-            ensure!(!is_first || line.contains(" 200"), "the proxy answered `{line}`");
+            ensure!(!is_first || line.contains(" 200"), "the proxy responded with `{line}`");
             is_first = false;
             if let Some((name, value)) = line.split_once(':')
                 && name.eq_ignore_ascii_case("content-length")
@@ -194,10 +194,10 @@ async fn sync_time(records: u16) -> Result<f64> {
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n").await?;
     let mut page = String::new();
     stream.read_to_string(&mut page).await?;
-    let figure = |name: &str| -> Result<f64> {
+    let metric = |name: &str| -> Result<f64> {
         let name = format!("etcd_disk_wal_fsync_duration_seconds_{name} ");
         let line = page.lines().find_map(|line| line.strip_prefix(&name)).context("its metrics lack the syncs")?;
         Ok(line.parse()?)
     };
-    Ok(1000.0 * figure("sum")? / figure("count")?)
+    Ok(1000.0 * metric("sum")? / metric("count")?)
 }

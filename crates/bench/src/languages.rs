@@ -33,7 +33,7 @@ fn program(text: &str) -> Result<(String, String)> {
 
 /// What a program prints for each kind of call.
 #[derive(Deserialize)]
-struct Measured {
+struct Measurement {
     peer: String,
     work: String,
     per_second: f64,
@@ -61,14 +61,14 @@ pub(crate) async fn run(args: LanguagesArgs) -> Result<()> {
                 args.duration.as_secs().max(1)
             );
             let done = Command::new("sh").args(["-c", &line]).output()?;
-            let said = String::from_utf8_lossy(&done.stdout);
-            ensure!(done.status.success(), "{line}: {}{said}", String::from_utf8_lossy(&done.stderr));
-            let measured: Vec<Measured> =
-                said.lines().map(serde_json::from_str).collect::<Result<_, _>>().with_context(|| line.clone())?;
+            let stdout = String::from_utf8_lossy(&done.stdout);
+            ensure!(done.status.success(), "{line}: {}{stdout}", String::from_utf8_lossy(&done.stderr));
+            let measured: Vec<Measurement> =
+                stdout.lines().map(serde_json::from_str).collect::<Result<_, _>>().with_context(|| line.clone())?;
             for work in ["put", "lock", "once", "get"] {
                 let of = |peer: &str| measured.iter().find(|it| it.peer == peer && it.work == work);
                 let (Some(ours), Some(theirs)) = (of("tenure"), of("redis")) else {
-                    anyhow::bail!("{line}: it did not measure each {work}: {said}")
+                    anyhow::bail!("{line}: it did not measure each {work}: {stdout}")
                 };
                 println!(
                     "| {language} | {clients} | {work} | {:.0} | {:.0} | {:.1} | {:.2} | {:.2} |",

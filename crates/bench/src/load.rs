@@ -1,7 +1,7 @@
 //! The workloads over the etcd API. Nearly all are closed loops: a client sends a request, waits
 //! for the response, and sends the next.
 
-use crate::measure::{Figures, Histogram, Window};
+use crate::measure::{Histogram, RunStats, Window};
 use crate::rpc::{Rpc, Stream, frame};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
@@ -31,9 +31,9 @@ impl Target {
 }
 
 /// A cheap source of numbers (xorshift64*). With the same seed every server gets the same load.
-pub(crate) struct Numbers(u64);
+pub(crate) struct Rng(u64);
 
-impl Numbers {
+impl Rng {
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
@@ -61,22 +61,22 @@ pub(crate) fn key(n: u64) -> String {
     format!("bench/{n:018}")
 }
 
-pub(crate) trait Client: Send + 'static {
+pub(crate) trait Load: Send + 'static {
     /// Does one operation and waits for its response.
     fn operate(&mut self) -> impl Future<Output = Result<()>> + Send;
 }
 
 /// Runs every client in a closed loop: a short warm-up, then the measured window.
-pub(crate) async fn closed_loop<C: Client>(target: &Target, clients: Vec<C>) -> Result<Figures> {
+pub(crate) async fn closed_loop<C: Load>(target: &Target, clients: Vec<C>) -> Result<RunStats> {
     Ok(closed_loop_during(target, clients, tokio::time::sleep(target.duration)).await?.0)
 }
 
 /// The same, measured for as long as `work` takes.
-async fn closed_loop_during<C: Client, T>(
+async fn closed_loop_during<C: Load, T>(
     target: &Target,
     clients: Vec<C>,
     work: impl Future<Output = T>,
-) -> Result<(Figures, T)> {
+) -> Result<(RunStats, T)> {
     let measuring = Arc::new(AtomicBool::new(false));
     let stop = Arc::new(AtomicBool::new(false));
     let mut tasks = Vec::new();
@@ -106,14 +106,14 @@ async fn closed_loop_during<C: Client, T>(
     measuring.store(true, Ordering::Relaxed);
     let done = work.await;
     measuring.store(false, Ordering::Relaxed);
-    let mut figures = window.close(Histogram::new(), 0, 0)?;
+    let mut stats = window.close(Histogram::new(), 0, 0)?;
     stop.store(true, Ordering::Relaxed);
     let (mut least, mut most) = (u64::MAX, 0);
     let mut last = None;
     for task in tasks {
         let (latencies, errors, last_error) = task.await?;
-        figures.latencies.merge(&latencies);
-        figures.errors += errors;
+        stats.latencies.merge(&latencies);
+        stats.errors += errors;
         least = least.min(latencies.count());
         most = most.max(latencies.count());
         match last_error {
@@ -123,24 +123,24 @@ async fn closed_loop_during<C: Client, T>(
         }
     }
     if let Some(e) = last {
-        eprintln!("{} operations failed, the last one by: {e:#}", figures.errors);
+        eprintln!("{} operations failed, the last one by: {e:#}", stats.errors);
     }
-    figures.operations = figures.latencies.count();
-    figures.fairness = Some((most, least));
-    Ok((figures, done))
+    stats.operations = stats.latencies.count();
+    stats.fairness = Some((most, least));
+    Ok((stats, done))
 }
 
 struct PutClient {
     rpc: Rpc,
-    numbers: Numbers,
+    rng: Rng,
     keys: u64,
     value: Bytes,
 }
 
-impl Client for PutClient {
+impl Load for PutClient {
     async fn operate(&mut self) -> Result<()> {
         let request = pb::PutRequest {
-            key: key(self.numbers.next() % self.keys).into(),
+            key: key(self.rng.next() % self.keys).into(),
             value: self.value.clone(),
             ..Default::default()
         };
@@ -149,43 +149,43 @@ impl Client for PutClient {
 }
 
 /// Puts over the etcd API, a connection for each client.
-pub(crate) async fn put(target: &Target) -> Result<Figures> {
+pub(crate) async fn put(target: &Target) -> Result<RunStats> {
     Ok(put_during(target, tokio::time::sleep(target.duration)).await?.0)
 }
 
 /// The same, measured for as long as `work` takes.
-pub(crate) async fn put_during<T>(target: &Target, work: impl Future<Output = T>) -> Result<(Figures, T)> {
+pub(crate) async fn put_during<T>(target: &Target, work: impl Future<Output = T>) -> Result<(RunStats, T)> {
     let mut clients = Vec::new();
     for i in 0..target.clients {
-        let mut numbers = Numbers::new(i as u64 + 1);
-        let value = numbers.bytes(target.value_bytes).into();
-        clients.push(PutClient { rpc: Rpc::connect(target.endpoint(i)).await?, numbers, keys: target.keys, value });
+        let mut rng = Rng::new(i as u64 + 1);
+        let value = rng.bytes(target.value_bytes).into();
+        clients.push(PutClient { rpc: Rpc::connect(target.endpoint(i)).await?, rng, keys: target.keys, value });
     }
     closed_loop_during(target, clients, work).await
 }
 
 struct GetClient {
     rpc: Rpc,
-    numbers: Numbers,
+    rng: Rng,
     keys: u64,
 }
 
-impl Client for GetClient {
+impl Load for GetClient {
     async fn operate(&mut self) -> Result<()> {
-        let request = pb::RangeRequest { key: key(self.numbers.next() % self.keys).into(), ..Default::default() };
-        let answer = self.rpc.unary(&request).await?;
-        ensure!(answer.kvs.len() == 1, "a key is missing");
+        let request = pb::RangeRequest { key: key(self.rng.next() % self.keys).into(), ..Default::default() };
+        let response = self.rpc.unary(&request).await?;
+        ensure!(response.kvs.len() == 1, "a key is missing");
         Ok(())
     }
 }
 
 /// Linearizable gets over the etcd API, of keys that exist.
-pub(crate) async fn get(target: &Target) -> Result<Figures> {
+pub(crate) async fn get(target: &Target) -> Result<RunStats> {
     let mut clients = Vec::new();
     for i in 0..target.clients {
         clients.push(GetClient {
             rpc: Rpc::connect(target.endpoint(i)).await?,
-            numbers: Numbers::new(i as u64 + 1),
+            rng: Rng::new(i as u64 + 1),
             keys: target.keys,
         });
     }
@@ -197,24 +197,24 @@ struct RangeClient {
     request: pb::RangeRequest,
 }
 
-impl Client for RangeClient {
+impl Load for RangeClient {
     async fn operate(&mut self) -> Result<()> {
         self.rpc.undecoded(&self.request).await.map(drop)
     }
 }
 
 /// Ranges of `keys` keys. Each key counts as an operation.
-pub(crate) async fn range(target: &Target, keys: u64) -> Result<Figures> {
+pub(crate) async fn range(target: &Target, keys: u64) -> Result<RunStats> {
     let request = pb::RangeRequest { key: key(0).into(), range_end: key(keys).into(), ..Default::default() };
-    let answer = Rpc::connect(target.endpoint(0)).await?.unary(&request).await?;
-    ensure!(answer.kvs.len() as u64 == keys, "the range holds {} keys, not {keys}", answer.kvs.len());
+    let response = Rpc::connect(target.endpoint(0)).await?.unary(&request).await?;
+    ensure!(response.kvs.len() as u64 == keys, "the range holds {} keys, not {keys}", response.kvs.len());
     let mut clients = Vec::new();
     for i in 0..target.clients {
         clients.push(RangeClient { rpc: Rpc::connect(target.endpoint(i)).await?, request: request.clone() });
     }
-    let mut figures = closed_loop(target, clients).await?;
-    figures.operations *= keys;
-    Ok(figures)
+    let mut stats = closed_loop(target, clients).await?;
+    stats.operations *= keys;
+    Ok(stats)
 }
 
 /// Writes keys `0..keys`, a hundred to a transaction. Returns the seconds that it took.
@@ -228,9 +228,9 @@ pub(crate) async fn fill(endpoint: &str, keys: u64, value_bytes: usize) -> Resul
     in_parallel(keys.div_ceil(100), CONNECTIONS, move |n| {
         let mut rpc = connections[(n % CONNECTIONS) as usize].clone();
         async move {
-            let mut numbers = Numbers::new(n + 77);
+            let mut rng = Rng::new(n + 77);
             let hundred = n * 100..keys.min(n * 100 + 100);
-            let success = hundred.map(|n| put_op(key(n).into(), numbers.bytes(value_bytes).into(), 0)).collect();
+            let success = hundred.map(|n| put_op(key(n).into(), rng.bytes(value_bytes).into(), 0)).collect();
             rpc.unary(&pb::TxnRequest { success, ..Default::default() }).await?;
             Ok(())
         }
@@ -303,9 +303,9 @@ impl RecipeMutex {
             success: vec![put_op(mine.clone(), Bytes::new(), self.lease), range(first.clone())],
             failure: vec![range(pb::RangeRequest { key: mine.clone(), ..Default::default() }), range(first)],
         };
-        let answer = self.rpc.unary(&txn).await?;
-        let mut my_revision = answer.header.as_ref().context("no header")?.revision;
-        let ranges: Vec<_> = answer
+        let response = self.rpc.unary(&txn).await?;
+        let mut my_revision = response.header.as_ref().context("no header")?.revision;
+        let ranges: Vec<_> = response
             .responses
             .iter()
             .filter_map(|r| match &r.response {
@@ -313,21 +313,21 @@ impl RecipeMutex {
                 _ => None,
             })
             .collect();
-        if !answer.succeeded {
+        if !response.succeeded {
             my_revision = ranges[0].kvs[0].create_revision;
         }
         let owner = ranges.last().context("no owner range")?;
         if owner.kvs.is_empty() || owner.kvs[0].create_revision == my_revision {
             return Ok(());
         }
-        self.wait_for_those_before(my_revision).await?;
+        self.wait_for_predecessors(my_revision).await?;
         // As the Go client does: the lease may have ended during the wait.
-        let answer = self.rpc.unary(&pb::RangeRequest { key: mine, ..Default::default() }).await?;
-        ensure!(answer.kvs.len() == 1, "the lease ended while waiting");
+        let response = self.rpc.unary(&pb::RangeRequest { key: mine, ..Default::default() }).await?;
+        ensure!(response.kvs.len() == 1, "the lease ended while waiting");
         Ok(())
     }
 
-    async fn wait_for_those_before(&mut self, my_revision: i64) -> Result<()> {
+    async fn wait_for_predecessors(&mut self, my_revision: i64) -> Result<()> {
         loop {
             let last = pb::RangeRequest {
                 key: format!("{}/", self.prefix).into(),
@@ -338,9 +338,9 @@ impl RecipeMutex {
                 max_create_revision: my_revision - 1,
                 ..Default::default()
             };
-            let answer = self.rpc.unary(&last).await?;
-            let Some(before) = answer.kvs.first() else { return Ok(()) };
-            let from = answer.header.as_ref().context("no header")?.revision;
+            let response = self.rpc.unary(&last).await?;
+            let Some(before) = response.kvs.first() else { return Ok(()) };
+            let from = response.header.as_ref().context("no header")?.revision;
             self.wait_for_deletion(before.key.clone(), from).await?;
         }
     }
@@ -348,8 +348,8 @@ impl RecipeMutex {
     async fn wait_for_deletion(&mut self, key: Bytes, from: i64) -> Result<()> {
         let mut stream = self.rpc.stream::<pb::WatchRequest>().await?;
         stream.send(&create_watch(key, Bytes::new(), from, 0))?;
-        while let Some(answer) = stream.receive.next::<pb::WatchResponse>().await? {
-            if answer.events.iter().any(|e| e.r#type == 1) {
+        while let Some(response) = stream.receive.next::<pb::WatchResponse>().await? {
+            if response.events.iter().any(|e| e.r#type == 1) {
                 return Ok(());
             }
         }
@@ -357,7 +357,7 @@ impl RecipeMutex {
     }
 }
 
-impl Client for RecipeMutex {
+impl Load for RecipeMutex {
     async fn operate(&mut self) -> Result<()> {
         self.lock().await?;
         let delete = pb::DeleteRangeRequest { key: self.my_key().into(), ..Default::default() };
@@ -368,7 +368,7 @@ impl Client for RecipeMutex {
 
 /// Acquire and release by the recipe of etcd's Go client. With `shared` all clients contend for one
 /// lock.
-pub(crate) async fn recipe_mutex(target: &Target, shared: bool) -> Result<Figures> {
+pub(crate) async fn recipe_mutex(target: &Target, shared: bool) -> Result<RunStats> {
     let mut clients = Vec::new();
     for i in 0..target.clients {
         let mut rpc = Rpc::connect(target.endpoint(i)).await?;
@@ -385,16 +385,16 @@ struct LockRpc {
     lease: i64,
 }
 
-impl Client for LockRpc {
+impl Load for LockRpc {
     async fn operate(&mut self) -> Result<()> {
-        let answer = self.rpc.unary(&v3lockpb::LockRequest { name: self.name.clone(), lease: self.lease }).await?;
-        self.rpc.unary(&v3lockpb::UnlockRequest { key: answer.key }).await?;
+        let response = self.rpc.unary(&v3lockpb::LockRequest { name: self.name.clone(), lease: self.lease }).await?;
+        self.rpc.unary(&v3lockpb::UnlockRequest { key: response.key }).await?;
         Ok(())
     }
 }
 
 /// Acquire and release of one lock by etcd's lock service.
-pub(crate) async fn lock_rpc(target: &Target) -> Result<Figures> {
+pub(crate) async fn lock_rpc(target: &Target) -> Result<RunStats> {
     let mut clients = Vec::new();
     for i in 0..target.clients {
         let mut rpc = Rpc::connect(target.endpoint(i)).await?;
@@ -405,9 +405,9 @@ pub(crate) async fn lock_rpc(target: &Target) -> Result<Figures> {
 }
 
 pub(crate) async fn grant(rpc: &mut Rpc, ttl_seconds: i64) -> Result<i64> {
-    let answer = rpc.unary(&pb::LeaseGrantRequest { ttl: ttl_seconds, id: 0 }).await?;
-    ensure!(answer.error.is_empty(), "the lease was refused: {}", answer.error);
-    Ok(answer.id)
+    let response = rpc.unary(&pb::LeaseGrantRequest { ttl: ttl_seconds, id: 0 }).await?;
+    ensure!(response.error.is_empty(), "the lease was refused: {}", response.error);
+    Ok(response.id)
 }
 
 pub(crate) fn create_watch(key: Bytes, range_end: Bytes, start_revision: i64, watch_id: i64) -> pb::WatchRequest {
@@ -425,10 +425,10 @@ pub(crate) fn prefix_end(prefix: &str) -> Bytes {
 
 /// `watchers` watchers of one key on 100 connections. The next put is sent when all have got the
 /// event of the last. Each event counts as an operation; its latency runs from before the put.
-pub(crate) async fn watch_fan_out(target: &Target, watchers: usize) -> Result<Figures> {
+pub(crate) async fn watch_fan_out(target: &Target, watchers: usize) -> Result<RunStats> {
     let connections = 100.min(watchers);
-    let heard = Arc::new(AtomicU64::new(0));
-    let all_heard = Arc::new(tokio::sync::Notify::new());
+    let received = Arc::new(AtomicU64::new(0));
+    let all_received = Arc::new(tokio::sync::Notify::new());
     let began = Instant::now();
     // Nanoseconds from `began` to the newest put.
     let sent_at = Arc::new(AtomicU64::new(0));
@@ -445,12 +445,12 @@ pub(crate) async fn watch_fan_out(target: &Target, watchers: usize) -> Result<Fi
         }
         let mut created = 0;
         while created < mine {
-            let answer: pb::WatchResponse = stream.receive.next().await?.context("the watch ended")?;
-            ensure!(answer.created && !answer.canceled, "a watch was refused: {}", answer.cancel_reason);
+            let response: pb::WatchResponse = stream.receive.next().await?.context("the watch ended")?;
+            ensure!(response.created && !response.canceled, "a watch was refused: {}", response.cancel_reason);
             created += 1;
         }
-        let (heard, all_heard, sent_at, goal, mut stopping) =
-            (heard.clone(), all_heard.clone(), sent_at.clone(), goal.clone(), stopping.clone());
+        let (received, all_received, sent_at, goal, mut stopping) =
+            (received.clone(), all_received.clone(), sent_at.clone(), goal.clone(), stopping.clone());
         tasks.push(tokio::spawn(async move {
             // Keeps both halves: if the sending half is dropped, the server ends the watches.
             let mut stream = stream;
@@ -463,14 +463,14 @@ pub(crate) async fn watch_fan_out(target: &Target, watchers: usize) -> Result<Fi
                 let Ok(Some(_)) = message else { return latencies };
                 let delay = began.elapsed().as_nanos() as u64 - sent_at.load(Ordering::Relaxed);
                 latencies.add(Duration::from_nanos(delay));
-                if heard.fetch_add(1, Ordering::Relaxed) + 1 >= goal.load(Ordering::Relaxed) {
-                    all_heard.notify_one();
+                if received.fetch_add(1, Ordering::Relaxed) + 1 >= goal.load(Ordering::Relaxed) {
+                    all_received.notify_one();
                 }
             }
         }));
     }
     let mut rpc = Rpc::connect(target.endpoint(0)).await?;
-    let value: Bytes = Numbers::new(5).bytes(target.value_bytes).into();
+    let value: Bytes = Rng::new(5).bytes(target.value_bytes).into();
     let window = Window::open(&target.pids)?;
     let mut puts = 0u64;
     while window.elapsed() < target.duration {
@@ -479,31 +479,31 @@ pub(crate) async fn watch_fan_out(target: &Target, watchers: usize) -> Result<Fi
         sent_at.store(began.elapsed().as_nanos() as u64, Ordering::Relaxed);
         let request = pb::PutRequest { key: hot.clone(), value: value.clone(), ..Default::default() };
         rpc.unary(&request).await?;
-        while heard.load(Ordering::Relaxed) < puts * watchers as u64 {
-            tokio::time::timeout(Duration::from_secs(30), all_heard.notified()).await.context("events were lost")?;
+        while received.load(Ordering::Relaxed) < puts * watchers as u64 {
+            tokio::time::timeout(Duration::from_secs(30), all_received.notified()).await.context("events were lost")?;
         }
     }
-    let operations = heard.load(Ordering::Relaxed);
-    let mut figures = window.close(Histogram::new(), operations, 0)?;
+    let operations = received.load(Ordering::Relaxed);
+    let mut stats = window.close(Histogram::new(), operations, 0)?;
     stop.send_replace(true);
     for task in tasks {
-        figures.latencies.merge(&task.await?);
+        stats.latencies.merge(&task.await?);
     }
-    Ok(figures)
+    Ok(stats)
 }
 
 /// `leases` live leases, each kept alive every 20 s, on a few streams. Each answered keep-alive
 /// counts as an operation.
-pub(crate) async fn leases(target: &Target, leases: u64, ttl_seconds: i64) -> Result<Figures> {
+pub(crate) async fn leases(target: &Target, leases: u64, ttl_seconds: i64) -> Result<RunStats> {
     let streams = 16;
-    let answered = Arc::new(AtomicU64::new(0));
+    let renewed = Arc::new(AtomicU64::new(0));
     let lost = Arc::new(AtomicU64::new(0));
     let stop = Arc::new(AtomicBool::new(false));
     let mut tasks = Vec::new();
     let ready = Arc::new(tokio::sync::Barrier::new(streams + 1));
     for s in 0..streams as u64 {
-        let (endpoint, answered, lost, stop, ready) =
-            (target.endpoint(s as usize).to_owned(), answered.clone(), lost.clone(), stop.clone(), ready.clone());
+        let (endpoint, renewed, lost, stop, ready) =
+            (target.endpoint(s as usize).to_owned(), renewed.clone(), lost.clone(), stop.clone(), ready.clone());
         tasks.push(tokio::spawn(async move {
             let mut rpc = Rpc::connect(&endpoint).await?;
             let mut ids = Vec::new();
@@ -522,9 +522,9 @@ pub(crate) async fn leases(target: &Target, leases: u64, ttl_seconds: i64) -> Re
             let Stream { mut send, mut receive } = rpc.stream::<pb::LeaseKeepAliveRequest>().await?;
             ready.wait().await;
             let reader = tokio::spawn(async move {
-                while let Ok(Some(answer)) = receive.next::<pb::LeaseKeepAliveResponse>().await {
-                    answered.fetch_add(1, Ordering::Relaxed);
-                    if answer.ttl <= 0 {
+                while let Ok(Some(response)) = receive.next::<pb::LeaseKeepAliveResponse>().await {
+                    renewed.fetch_add(1, Ordering::Relaxed);
+                    if response.ttl <= 0 {
                         lost.fetch_add(1, Ordering::Relaxed);
                     }
                 }
@@ -546,14 +546,14 @@ pub(crate) async fn leases(target: &Target, leases: u64, ttl_seconds: i64) -> Re
     }
     ready.wait().await;
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let before = answered.load(Ordering::Relaxed);
+    let before = renewed.load(Ordering::Relaxed);
     let window = Window::open(&target.pids)?;
     tokio::time::sleep(target.duration).await;
-    let operations = answered.load(Ordering::Relaxed) - before;
-    let figures = window.close(Histogram::new(), operations, lost.load(Ordering::Relaxed))?;
+    let operations = renewed.load(Ordering::Relaxed) - before;
+    let stats = window.close(Histogram::new(), operations, lost.load(Ordering::Relaxed))?;
     stop.store(true, Ordering::Relaxed);
     for task in tasks {
         task.await??;
     }
-    Ok(figures)
+    Ok(stats)
 }

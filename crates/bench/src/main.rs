@@ -184,7 +184,7 @@ async fn run(args: RunArgs) -> Result<()> {
     if matches!(args.workload, Workload::Get | Workload::Range | Workload::NativeGet) {
         load::fill(target.endpoint(0), args.keys.max(10_000), args.value_bytes).await?;
     }
-    let figures = match args.workload {
+    let stats = match args.workload {
         Workload::Put => load::put(&target).await?,
         Workload::Get => load::get(&target).await?,
         Workload::Range => load::range(&target, 10_000).await?,
@@ -197,7 +197,7 @@ async fn run(args: RunArgs) -> Result<()> {
         Workload::NativeLock => native::lock(&target, false).await?,
         Workload::NativeLockHot => native::lock(&target, true).await?,
     };
-    println!("{figures}");
+    println!("{stats}");
     Ok(())
 }
 

@@ -93,7 +93,7 @@ pub(crate) fn rss_mib(pid: u32) -> Result<f64> {
 
 /// The result of one workload.
 #[derive(Clone)]
-pub(crate) struct Figures {
+pub(crate) struct RunStats {
     pub(crate) latencies: Histogram,
     pub(crate) seconds: f64,
     /// The number of operations. It can exceed that of the latencies, for instance with the keys of
@@ -105,7 +105,7 @@ pub(crate) struct Figures {
     pub(crate) errors: u64,
 }
 
-impl Figures {
+impl RunStats {
     pub(crate) fn rate(&self) -> f64 {
         self.operations as f64 / self.seconds
     }
@@ -132,7 +132,7 @@ impl Figures {
     }
 }
 
-impl fmt::Display for Figures {
+impl fmt::Display for RunStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (p50, p99, p999) = (self.p(0.5), self.p(0.99), self.p(0.999));
         write!(f, "{:.0} operations/s, p50 {p50:.2} ms, p99 {p99:.2} ms, p99.9 {p999:.2} ms", self.rate())?;
@@ -165,11 +165,11 @@ impl Window {
         self.started.elapsed()
     }
 
-    pub(crate) fn close(self, latencies: Histogram, operations: u64, errors: u64) -> Result<Figures> {
+    pub(crate) fn close(self, latencies: Histogram, operations: u64, errors: u64) -> Result<RunStats> {
         let seconds = self.started.elapsed().as_secs_f64();
         let used = total_cpu_seconds(&self.pids)? - self.cpu;
         let server_cpu_seconds = (!self.pids.is_empty()).then_some(used);
-        Ok(Figures { latencies, seconds, operations, server_cpu_seconds, fairness: None, errors })
+        Ok(RunStats { latencies, seconds, operations, server_cpu_seconds, fairness: None, errors })
     }
 }
 

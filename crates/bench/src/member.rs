@@ -42,13 +42,13 @@ impl Programs {
 
 /// The name and the ports of a member.
 #[derive(Clone)]
-pub(crate) struct Place {
+pub(crate) struct MemberAddress {
     pub(crate) name: String,
     port: u16,
     peer_port: u16,
 }
 
-impl Place {
+impl MemberAddress {
     pub(crate) fn new(number: usize) -> Result<Self> {
         Ok(Self { name: format!("n{number}"), port: free_port()?, peer_port: free_port()? })
     }
@@ -60,12 +60,12 @@ impl Place {
 }
 
 /// The flags of members that start together as a new cluster.
-pub(crate) fn together(kind: Kind, places: &[Place]) -> Vec<String> {
+pub(crate) fn initial_cluster_flags(kind: Kind, addresses: &[MemberAddress]) -> Vec<String> {
     let members = |scheme: &str| {
-        places.iter().map(|p| format!("{}={scheme}{}", p.name, p.peer())).collect::<Vec<String>>().join(",")
+        addresses.iter().map(|p| format!("{}={scheme}{}", p.name, p.peer())).collect::<Vec<String>>().join(",")
     };
     match kind {
-        Kind::Tenure if places.len() == 1 => Vec::new(),
+        Kind::Tenure if addresses.len() == 1 => Vec::new(),
         Kind::Tenure => vec!["--cluster".to_owned(), members("")],
         Kind::Etcd => vec!["--initial-cluster".to_owned(), members("http://")],
     }
@@ -77,7 +77,7 @@ pub(crate) struct Member {
     pub(crate) kind: Kind,
     program: PathBuf,
     directory: Directory,
-    place: Place,
+    address: MemberAddress,
     /// The flags that say which cluster it belongs to.
     membership: Vec<String>,
     started: Instant,
@@ -89,19 +89,24 @@ pub(crate) struct Member {
 impl Member {
     /// Starts a cluster of one member, and waits until it takes a write.
     pub(crate) async fn start(kind: Kind, programs: &Programs) -> Result<Self> {
-        let place = Place::new(0)?;
-        let membership = together(kind, std::slice::from_ref(&place));
-        let mut member = Self::spawn(kind, programs, place, membership)?;
+        let address = MemberAddress::new(0)?;
+        let membership = initial_cluster_flags(kind, std::slice::from_ref(&address));
+        let mut member = Self::spawn(kind, programs, address, membership)?;
         member.wait_for_write().await?;
         Ok(member)
     }
 
     /// Starts the process without waiting for it.
-    pub(crate) fn spawn(kind: Kind, programs: &Programs, place: Place, membership: Vec<String>) -> Result<Self> {
+    pub(crate) fn spawn(
+        kind: Kind,
+        programs: &Programs,
+        address: MemberAddress,
+        membership: Vec<String>,
+    ) -> Result<Self> {
         let (program, directory) = (programs.of(kind).to_owned(), Directory::new(kind.name())?);
         let (started, first_write) = (Instant::now(), Duration::ZERO);
-        let child = launch(kind, &program, directory.path(), &place, &membership)?;
-        Ok(Self { child, kind, program, directory, place, membership, started, first_write })
+        let child = launch(kind, &program, directory.path(), &address, &membership)?;
+        Ok(Self { child, kind, program, directory, address, membership, started, first_write })
     }
 
     pub(crate) fn name(&self) -> &'static str {
@@ -109,15 +114,15 @@ impl Member {
     }
 
     pub(crate) fn endpoint(&self) -> String {
-        format!("127.0.0.1:{}", self.place.port)
+        format!("127.0.0.1:{}", self.address.port)
     }
 
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    pub(crate) fn place(&self) -> &Place {
-        &self.place
+    pub(crate) fn address(&self) -> &MemberAddress {
+        &self.address
     }
 
     pub(crate) fn rss_mib(&self) -> Result<f64> {
@@ -152,7 +157,7 @@ impl Member {
     pub(crate) fn spawn_again(&mut self, flags: &[&str]) -> Result<()> {
         let all: Vec<String> = self.membership.iter().cloned().chain(flags.iter().map(|&f| f.to_owned())).collect();
         self.started = Instant::now();
-        self.child = launch(self.kind, &self.program, self.directory.path(), &self.place, &all)?;
+        self.child = launch(self.kind, &self.program, self.directory.path(), &self.address, &all)?;
         Ok(())
     }
 
@@ -166,7 +171,7 @@ impl Member {
     }
 
     fn title(&self) -> String {
-        format!("{} {}", self.kind.name(), self.place.name)
+        format!("{} {}", self.kind.name(), self.address.name)
     }
 
     pub(crate) async fn wait_for_write(&mut self) -> Result<()> {
@@ -189,10 +194,10 @@ impl Drop for Member {
     }
 }
 
-fn launch(kind: Kind, program: &Path, directory: &Path, place: &Place, flags: &[String]) -> Result<Child> {
+fn launch(kind: Kind, program: &Path, directory: &Path, address: &MemberAddress, flags: &[String]) -> Result<Child> {
     let mut command = Command::new(program);
     let data = directory.join("data").display().to_string();
-    let (client, peer) = (format!("127.0.0.1:{}", place.port), place.peer());
+    let (client, peer) = (format!("127.0.0.1:{}", address.port), address.peer());
     match kind {
         Kind::Tenure => {
             command.args(["serve", "--data-dir", &data, "--listen", &client, "--peer-listen", &peer]);
@@ -204,7 +209,7 @@ fn launch(kind: Kind, program: &Path, directory: &Path, place: &Place, flags: &[
             command.args(["--quota-backend-bytes", "8589934592", "--log-level", "error"]);
         }
     }
-    command.args(["--name", &place.name]).args(flags);
+    command.args(["--name", &address.name]).args(flags);
     let log = std::fs::OpenOptions::new().create(true).append(true).open(directory.join("log"))?;
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     command.spawn().with_context(|| format!("starting {}", program.display()))

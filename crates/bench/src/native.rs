@@ -1,8 +1,8 @@
 //! The workloads of the native API, using the Rust client. All callers of an endpoint share one
 //! connection, and the client batches their requests.
 
-use crate::load::{Client as Load, Numbers, Target, closed_loop, key};
-use crate::measure::Figures;
+use crate::load::{Load, Rng, Target, closed_loop, key};
+use crate::measure::RunStats;
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use std::time::Duration;
@@ -19,26 +19,26 @@ async fn connect(target: &Target) -> Result<Vec<Client>> {
 
 struct PutCaller {
     client: Client,
-    numbers: Numbers,
+    rng: Rng,
     keys: u64,
     value: Bytes,
 }
 
 impl Load for PutCaller {
     async fn operate(&mut self) -> Result<()> {
-        self.client.put(key(self.numbers.next() % self.keys), self.value.clone()).await?;
+        self.client.put(key(self.rng.next() % self.keys), self.value.clone()).await?;
         Ok(())
     }
 }
 
 /// Puts, each with a request id from the client.
-pub(crate) async fn put(target: &Target) -> Result<Figures> {
+pub(crate) async fn put(target: &Target) -> Result<RunStats> {
     let clients = connect(target).await?;
     let callers = (0..target.clients)
         .map(|i| {
-            let mut numbers = Numbers::new(i as u64 + 1);
-            let value = numbers.bytes(target.value_bytes).into();
-            PutCaller { client: clients[i % clients.len()].clone(), numbers, keys: target.keys, value }
+            let mut rng = Rng::new(i as u64 + 1);
+            let value = rng.bytes(target.value_bytes).into();
+            PutCaller { client: clients[i % clients.len()].clone(), rng, keys: target.keys, value }
         })
         .collect();
     closed_loop(target, callers).await
@@ -46,24 +46,24 @@ pub(crate) async fn put(target: &Target) -> Result<Figures> {
 
 struct GetCaller {
     client: Client,
-    numbers: Numbers,
+    rng: Rng,
     keys: u64,
 }
 
 impl Load for GetCaller {
     async fn operate(&mut self) -> Result<()> {
-        self.client.get(key(self.numbers.next() % self.keys)).await?.context("a key is missing")?;
+        self.client.get(key(self.rng.next() % self.keys)).await?.context("a key is missing")?;
         Ok(())
     }
 }
 
 /// Linearizable gets.
-pub(crate) async fn get(target: &Target) -> Result<Figures> {
+pub(crate) async fn get(target: &Target) -> Result<RunStats> {
     let clients = connect(target).await?;
     let callers = (0..target.clients)
         .map(|i| GetCaller {
             client: clients[i % clients.len()].clone(),
-            numbers: Numbers::new(i as u64 + 1),
+            rng: Rng::new(i as u64 + 1),
             keys: target.keys,
         })
         .collect();
@@ -85,7 +85,7 @@ impl Load for LockCaller {
 
 /// Acquire and release, with a session and a connection for each caller. With `shared` all callers
 /// contend for one lock.
-pub(crate) async fn lock(target: &Target, shared: bool) -> Result<Figures> {
+pub(crate) async fn lock(target: &Target, shared: bool) -> Result<RunStats> {
     let mut callers = Vec::new();
     for i in 0..target.clients {
         let client = Client::connect([target.endpoint(i)]).await?;

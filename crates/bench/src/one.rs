@@ -90,7 +90,7 @@ async fn reads(table: &mut Table, programs: &Programs, duration: Duration) -> Re
             Kind::Tenure => native::get(&target(member, 256, duration)).await?.printed(name, "native get, 256 callers"),
             Kind::Etcd => get256.clone(),
         };
-        Ok([get64, get256, range, native].map(|figures| figures.per_cpu()))
+        Ok([get64, get256, range, native].map(|stats| stats.per_cpu()))
     })
     .await?;
     table.at_least("linearizable get, 64 clients", PER_CPU, ours[0], theirs[0], 3.0);
@@ -137,10 +137,10 @@ async fn leases(table: &mut Table, programs: &Programs, duration: Duration) -> R
     let duration = duration.max(Duration::from_secs(10));
     let (ours, theirs) = both(programs, async |member| {
         let before = member.rss_mib()?;
-        let figures = load::leases(&target(member, 1, duration), 100_000, 120).await?;
-        let figures = figures.printed(member.name(), "100,000 leases kept alive");
-        ensure!(figures.errors == 0, "{} leases were lost", figures.errors);
-        let cores = figures.server_cpu_seconds.unwrap_or(f64::NAN) / figures.seconds;
+        let stats = load::leases(&target(member, 1, duration), 100_000, 120).await?;
+        let stats = stats.printed(member.name(), "100,000 leases kept alive");
+        ensure!(stats.errors == 0, "{} leases were lost", stats.errors);
+        let cores = stats.server_cpu_seconds.unwrap_or(f64::NAN) / stats.seconds;
         Ok([cores, member.rss_mib()? - before])
     })
     .await?;

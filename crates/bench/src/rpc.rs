@@ -21,10 +21,10 @@ pub(crate) struct Rpc {
 /// A stream of messages in both directions.
 pub(crate) struct Stream {
     pub(crate) send: h2::SendStream<Bytes>,
-    pub(crate) receive: Receive,
+    pub(crate) receive: ResponseStream,
 }
 
-pub(crate) struct Receive {
+pub(crate) struct ResponseStream {
     response: Option<h2::client::ResponseFuture>,
     body: Option<h2::RecvStream>,
     buffer: BytesMut,
@@ -57,8 +57,8 @@ impl Rpc {
 
     /// Sends one request and waits for its response.
     pub(crate) async fn unary<Q: Method>(&mut self, request: &Q) -> Result<Q::Reply> {
-        let answer = self.undecoded(request).await?;
-        Q::Reply::decode(answer).context("decoding the response")
+        let message = self.undecoded(request).await?;
+        Q::Reply::decode(message).context("decoding the response")
     }
 
     /// The same, without the work of decoding the response.
@@ -67,11 +67,11 @@ impl Rpc {
         std::future::poll_fn(|cx| self.send.poll_ready(cx)).await?;
         let (response, mut body) = self.send.send_request(head, false)?;
         body.send_data(frame(request), true)?;
-        let mut receive = Receive { response: Some(response), body: None, buffer: BytesMut::new() };
-        let answer = receive.next_bytes().await?;
+        let mut receive = ResponseStream { response: Some(response), body: None, buffer: BytesMut::new() };
+        let message = receive.next_bytes().await?;
         let status = receive.finish().await;
-        match (answer, status) {
-            (Some(answer), Ok(())) => Ok(answer),
+        match (message, status) {
+            (Some(message), Ok(())) => Ok(message),
             (_, Err(e)) => Err(e),
             (None, Ok(())) => bail!("the response has no message"),
         }
@@ -81,7 +81,7 @@ impl Rpc {
         let head = self.head(Q::PATH)?;
         std::future::poll_fn(|cx| self.send.poll_ready(cx)).await?;
         let (response, send) = self.send.send_request(head, false)?;
-        Ok(Stream { send, receive: Receive { response: Some(response), body: None, buffer: BytesMut::new() } })
+        Ok(Stream { send, receive: ResponseStream { response: Some(response), body: None, buffer: BytesMut::new() } })
     }
 }
 
@@ -91,7 +91,7 @@ impl Stream {
     }
 }
 
-impl Receive {
+impl ResponseStream {
     pub(crate) async fn next<A: Message + Default>(&mut self) -> Result<Option<A>> {
         match self.next_bytes().await? {
             Some(bytes) => Ok(Some(A::decode(bytes).context("decoding a message of a stream")?)),

@@ -5,12 +5,12 @@
 pub(crate) const PER_CPU: &str = "op/server CPU s";
 
 struct Row {
-    what: String,
+    label: String,
     unit: &'static str,
     tenure: f64,
     etcd: f64,
     /// The goal for Tenure's figure, and whether it is met.
-    asked: Option<(String, bool)>,
+    goal: Option<(String, bool)>,
 }
 
 /// Rows are printed to standard error as they come, and as a Markdown table at the end.
@@ -21,36 +21,36 @@ pub(crate) struct Table {
 
 impl Table {
     /// More is better. The goal is `factor` times etcd's figure.
-    pub(crate) fn at_least(&mut self, what: &str, unit: &'static str, tenure: f64, etcd: f64, factor: f64) {
+    pub(crate) fn at_least(&mut self, label: &str, unit: &'static str, tenure: f64, etcd: f64, factor: f64) {
         let met = tenure >= etcd * factor;
-        self.push(Row { what: what.into(), unit, tenure, etcd, asked: Some((format!("at least {factor}x"), met)) });
+        self.push(Row { label: label.into(), unit, tenure, etcd, goal: Some((format!("at least {factor}x"), met)) });
     }
 
     /// Less is better: the goal is at most `factor` times etcd's figure.
-    pub(crate) fn at_most(&mut self, what: &str, unit: &'static str, tenure: f64, etcd: f64, factor: f64) {
+    pub(crate) fn at_most(&mut self, label: &str, unit: &'static str, tenure: f64, etcd: f64, factor: f64) {
         let met = tenure <= etcd * factor;
-        self.push(Row { what: what.into(), unit, tenure, etcd, asked: Some((format!("at most {factor}x"), met)) });
+        self.push(Row { label: label.into(), unit, tenure, etcd, goal: Some((format!("at most {factor}x"), met)) });
     }
 
     /// The goal is at most `limit`, whatever etcd's figure is.
-    pub(crate) fn below(&mut self, what: &str, unit: &'static str, tenure: f64, etcd: f64, limit: f64) {
+    pub(crate) fn below(&mut self, label: &str, unit: &'static str, tenure: f64, etcd: f64, limit: f64) {
         let met = tenure <= limit;
-        let asked = Some((format!("at most {limit:.3} {unit}"), met));
-        self.push(Row { what: what.into(), unit, tenure, etcd, asked });
+        let goal = Some((format!("at most {limit:.3} {unit}"), met));
+        self.push(Row { label: label.into(), unit, tenure, etcd, goal });
     }
 
     /// A row without a goal.
-    pub(crate) fn add(&mut self, what: &str, unit: &'static str, tenure: f64, etcd: f64) {
-        self.push(Row { what: what.into(), unit, tenure, etcd, asked: None });
+    pub(crate) fn add(&mut self, label: &str, unit: &'static str, tenure: f64, etcd: f64) {
+        self.push(Row { label: label.into(), unit, tenure, etcd, goal: None });
     }
 
     fn push(&mut self, row: Row) {
-        let asked = match &row.asked {
-            Some((asked, true)) => format!(" ({asked}: met)"),
-            Some((asked, false)) => format!(" ({asked}: MISSED)"),
+        let goal = match &row.goal {
+            Some((goal, true)) => format!(" ({goal}: met)"),
+            Some((goal, false)) => format!(" ({goal}: MISSED)"),
             None => String::new(),
         };
-        eprintln!("  {}: tenure {:.3}, etcd {:.3} {}{asked}", row.what, row.tenure, row.etcd, row.unit);
+        eprintln!("  {}: tenure {:.3}, etcd {:.3} {}{goal}", row.label, row.tenure, row.etcd, row.unit);
         self.rows.push(row);
     }
 
@@ -58,14 +58,14 @@ impl Table {
         println!("| what | tenure | etcd | unit | tenure / etcd | goal | met |");
         println!("|---|---|---|---|---|---|---|");
         for r in &self.rows {
-            let (asked, met) = match &r.asked {
-                Some((asked, met)) => (asked.as_str(), if *met { "yes" } else { "**no**" }),
+            let (goal, met) = match &r.goal {
+                Some((goal, met)) => (goal.as_str(), if *met { "yes" } else { "**no**" }),
                 None => ("-", "-"),
             };
             let (tenure, etcd) = (number(r.tenure), number(r.etcd));
             let ratio = Some(r.tenure / r.etcd).filter(|ratio| ratio.is_finite());
             let ratio = ratio.map_or("-".to_owned(), |ratio| format!("{ratio:.2}"));
-            println!("| {} | {tenure} | {etcd} | {} | {ratio} | {asked} | {met} |", r.what, r.unit);
+            println!("| {} | {tenure} | {etcd} | {} | {ratio} | {goal} | {met} |", r.label, r.unit);
         }
     }
 }

@@ -7,7 +7,7 @@
 
 use crate::cluster::Cluster;
 use crate::load::{self, Target, key};
-use crate::measure::Figures;
+use crate::measure::RunStats;
 use crate::member::{Kind, Programs};
 use crate::rpc::Rpc;
 use crate::table::{PER_CPU, Table, median};
@@ -23,9 +23,9 @@ const MEMBERS: usize = 3;
 /// Clients that put while a cluster grows.
 const GROWTH_CLIENTS: usize = 16;
 /// The [`Writer`] starts a put this often.
-const EVERY: Duration = Duration::from_millis(4);
+const WRITE_INTERVAL: Duration = Duration::from_millis(4);
 /// It waits for a response for at most this time.
-const GIVE_UP: Duration = Duration::from_millis(500);
+const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, clap::ValueEnum, PartialEq, Eq)]
 enum Cell {
@@ -40,7 +40,8 @@ enum Cell {
     /// From kill -9 of the leader to the next acknowledged write
     Failover,
     /// Silence of writes while leadership is handed over
-    Handover,
+    #[value(name = "handover")]
+    LeadershipTransfer,
     /// A new member joins under a load of puts
     Growth,
     /// Changes of leader under full load
@@ -84,7 +85,7 @@ pub(crate) async fn run(programs: &Programs, duration: Duration, settings: &Sett
                     run.steady("linearizable get, 64 clients", 64, 1.8, async |_, t| load::get(t).await).await;
                 }
                 Cell::Failover => run.failover().await,
-                Cell::Handover => run.hand_over().await,
+                Cell::LeadershipTransfer => run.transfer_leadership().await,
                 Cell::Growth => run.growth().await,
                 Cell::Elections => run.elections().await,
             }
@@ -96,7 +97,7 @@ pub(crate) async fn run(programs: &Programs, duration: Duration, settings: &Sett
 }
 
 /// etcd has no native puts, so it gets ordinary ones.
-async fn native_put(kind: Kind, target: &Target) -> Result<Figures> {
+async fn native_put(kind: Kind, target: &Target) -> Result<RunStats> {
     match kind {
         Kind::Tenure => native::put(target).await,
         Kind::Etcd => load::put(target).await,
@@ -119,8 +120,8 @@ struct Both<T> {
 
 impl<T> Both<T> {
     /// One figure of each side.
-    fn map(&self, figure: impl Fn(&T) -> f64) -> (f64, f64) {
-        let of = |side: &Option<T>| side.as_ref().map_or(f64::NAN, &figure);
+    fn map(&self, metric: impl Fn(&T) -> f64) -> (f64, f64) {
+        let of = |side: &Option<T>| side.as_ref().map_or(f64::NAN, &metric);
         (of(&self.tenure), of(&self.etcd))
     }
 }
@@ -148,7 +149,7 @@ impl Run<'_> {
     /// Operations for each second of processor time, and their latencies, of a steady load.
     async fn steady<F>(&mut self, name: &str, clients: usize, factor: f64, measure: F)
     where
-        F: AsyncFn(Kind, &Target) -> Result<Figures>,
+        F: AsyncFn(Kind, &Target) -> Result<RunStats>,
     {
         let duration = self.duration;
         let both = self
@@ -157,7 +158,7 @@ impl Run<'_> {
                 Ok(measure(cluster.kind, &target).await?.printed(cluster.name(), name))
             })
             .await;
-        let (ours, theirs) = both.map(Figures::per_cpu);
+        let (ours, theirs) = both.map(RunStats::per_cpu);
         self.table.at_least(name, PER_CPU, ours, theirs, factor);
         for (title, q) in [("p50", 0.5), ("p99", 0.99)] {
             let (ours, theirs) = both.map(|f| f.p(q));
@@ -183,27 +184,27 @@ impl Run<'_> {
         self.table.add("kill -9 of the leader: longest", "ms", ours, theirs);
     }
 
-    async fn hand_over(&mut self) {
+    async fn transfer_leadership(&mut self) {
         let rounds = self.settings.rounds;
-        for way in [Way::Stop, Way::Move] {
-            let name = way.name();
+        for method in [TransferMethod::Stop, TransferMethod::Move] {
+            let name = method.name();
             let both = self
                 .both(name, async |cluster| {
-                    let (mut usual, mut silences) = (Vec::new(), Vec::new());
+                    let (mut usual, mut gaps) = (Vec::new(), Vec::new());
                     for round in 1..=rounds {
-                        let Silence { before, during } = hand_over(cluster, way).await?;
+                        let WriteGap { before, during } = transfer_leadership(cluster, method).await?;
                         eprintln!("{} {name} {round}: {during:.1} ms, before it {before:.1} ms", cluster.name());
                         usual.push(before);
-                        silences.push(during);
+                        gaps.push(during);
                     }
-                    Ok((usual, silences))
+                    Ok((usual, gaps))
                 })
                 .await;
             let (ours, theirs) = both.map(|(usual, _)| median(usual.clone()));
             self.table.add(&format!("{name}: silence in the second before, median"), "ms", ours, theirs);
-            let (ours, theirs) = both.map(|(_, silences)| median(silences.clone()));
+            let (ours, theirs) = both.map(|(_, gaps)| median(gaps.clone()));
             self.table.below(&format!("{name}: silence, median of {rounds}"), "ms", ours, theirs, 20.0);
-            let (ours, theirs) = both.map(|(_, silences)| most(silences));
+            let (ours, theirs) = both.map(|(_, gaps)| most(gaps));
             self.table.below(&format!("{name}: silence, longest"), "ms", ours, theirs, 20.0);
         }
     }
@@ -257,7 +258,7 @@ const KEYS: u64 = 10_000;
 async fn filled(cluster: &mut Cluster, clients: usize, duration: Duration, keys: u64) -> Result<Target> {
     let leader = cluster.leader().await?;
     load::fill(&cluster.endpoint(leader), keys, 256).await?;
-    cluster.settle().await?;
+    cluster.wait_until_caught_up().await?;
     Ok(Target { endpoints: cluster.endpoints(), pids: cluster.pids(), clients, duration, value_bytes: 256, keys })
 }
 
@@ -290,14 +291,14 @@ async fn kill_leader(cluster: &mut Cluster) -> Result<f64> {
 
 /// How a leader hands over.
 #[derive(Clone, Copy)]
-enum Way {
+enum TransferMethod {
     /// SIGTERM of the leader.
     Stop,
     /// The call `MoveLeader`.
     Move,
 }
 
-impl Way {
+impl TransferMethod {
     fn name(self) -> &'static str {
         match self {
             Self::Stop => "SIGTERM of the leader",
@@ -307,13 +308,13 @@ impl Way {
 }
 
 /// The longest time without an acknowledgement, in milliseconds.
-struct Silence {
+struct WriteGap {
     before: f64,
     during: f64,
 }
 
 /// Hands over once, while a writer uses a member that keeps running.
-async fn hand_over(cluster: &mut Cluster, way: Way) -> Result<Silence> {
+async fn transfer_leadership(cluster: &mut Cluster, method: TransferMethod) -> Result<WriteGap> {
     let leader = cluster.leader().await?;
     let other = (leader + 1) % MEMBERS;
     let mut writer = Writer::start(&[cluster.endpoint(other)]).await?;
@@ -321,35 +322,35 @@ async fn hand_over(cluster: &mut Cluster, way: Way) -> Result<Silence> {
     let steady = Instant::now();
     tokio::time::sleep(Duration::from_millis(800)).await;
     let began = Instant::now();
-    match way {
-        Way::Stop => {
+    match method {
+        TransferMethod::Stop => {
             cluster.signal(leader, Signal::TERM)?;
             cluster.wait_for_end(leader).await?;
         }
-        Way::Move => cluster.move_leader(leader, other).await?,
+        TransferMethod::Move => cluster.move_leader(leader, other).await?,
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
     let ended = Instant::now();
     let acknowledged = writer.acknowledged();
     drop(writer);
-    match way {
-        Way::Stop => cluster.restart(leader).await?,
-        Way::Move => cluster.settle().await?,
+    match method {
+        TransferMethod::Stop => cluster.restart(leader).await?,
+        TransferMethod::Move => cluster.wait_until_caught_up().await?,
     }
     ensure!(cluster.leader().await? != leader, "the leader still leads");
-    let before = longest_silence(&acknowledged, steady, began);
-    let during = longest_silence(&acknowledged, began, ended);
-    Ok(Silence { before: ms(before), during: ms(during) })
+    let before = longest_gap(&acknowledged, steady, began);
+    let during = longest_gap(&acknowledged, began, ended);
+    Ok(WriteGap { before: ms(before), during: ms(during) })
 }
 
-/// Starts a put every [`EVERY`], at each endpoint in turn. It does not wait for earlier puts, so a
+/// Starts a put every [`WRITE_INTERVAL`], at each endpoint in turn. It does not wait for earlier puts, so a
 /// put that hangs does not hide the length of an outage.
 struct Writer {
-    answers: mpsc::UnboundedReceiver<Acknowledged>,
+    acks: mpsc::UnboundedReceiver<Ack>,
     task: tokio::task::JoinHandle<()>,
 }
 
-struct Acknowledged {
+struct Ack {
     begun: Instant,
     at: Instant,
 }
@@ -360,9 +361,9 @@ impl Writer {
         for endpoint in endpoints {
             connections.push(Rpc::connect(endpoint).await?);
         }
-        let (sender, answers) = mpsc::unbounded_channel();
+        let (sender, acks) = mpsc::unbounded_channel();
         let task = tokio::spawn(async move {
-            let mut ticks = tokio::time::interval(EVERY);
+            let mut ticks = tokio::time::interval(WRITE_INTERVAL);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
             for n in 0.. {
                 ticks.tick().await;
@@ -371,22 +372,22 @@ impl Writer {
                     let put = pb::PutRequest { key: key(n as u64).into(), value: "1".into(), ..Default::default() };
                     let begun = Instant::now();
                     // A failed put is not acknowledged: it is part of the silence.
-                    if let Ok(Ok(_)) = tokio::time::timeout(GIVE_UP, rpc.undecoded(&put)).await {
-                        let _ = sender.send(Acknowledged { begun, at: Instant::now() });
+                    if let Ok(Ok(_)) = tokio::time::timeout(WRITE_TIMEOUT, rpc.undecoded(&put)).await {
+                        let _ = sender.send(Ack { begun, at: Instant::now() });
                     }
                 });
             }
         });
-        Ok(Self { answers, task })
+        Ok(Self { acks, task })
     }
 
     /// The time of the first acknowledgement of a write that was started after `moment`.
     async fn first_begun_after(&mut self, moment: Instant) -> Result<Instant> {
         let wait = async {
             loop {
-                let answer = self.answers.recv().await.context("the writer ended")?;
-                if answer.begun > moment {
-                    return anyhow::Ok(answer.at);
+                let ack = self.acks.recv().await.context("the writer ended")?;
+                if ack.begun > moment {
+                    return anyhow::Ok(ack.at);
                 }
             }
         };
@@ -395,7 +396,7 @@ impl Writer {
 
     /// The times of all acknowledgements so far, in order.
     fn acknowledged(&mut self) -> Vec<Instant> {
-        let mut all: Vec<Instant> = std::iter::from_fn(|| self.answers.try_recv().ok()).map(|a| a.at).collect();
+        let mut all: Vec<Instant> = std::iter::from_fn(|| self.acks.try_recv().ok()).map(|a| a.at).collect();
         all.sort();
         all
     }
@@ -409,7 +410,7 @@ impl Drop for Writer {
 
 /// The longest time without an acknowledgement between `from` and `to`. If it started before
 /// `from`, it counts from its start.
-fn longest_silence(acknowledged: &[Instant], from: Instant, to: Instant) -> Duration {
+fn longest_gap(acknowledged: &[Instant], from: Instant, to: Instant) -> Duration {
     let mut last = acknowledged.iter().copied().filter(|at| *at <= from).max().unwrap_or(from);
     let mut longest = Duration::ZERO;
     for at in acknowledged.iter().copied().filter(|at| *at > from && *at < to).chain([to]) {
@@ -424,12 +425,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_silence_counts_from_the_last_answer_before_it_to_the_first_after_it() {
+    fn a_gap_runs_from_one_ack_to_the_next() {
         let start = Instant::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
-        let check = |answers: &[u64], from: u64, to: u64, expected: u64| {
-            let answers: Vec<Instant> = answers.iter().map(|ms| at(*ms)).collect();
-            assert_eq!(longest_silence(&answers, at(from), at(to)), Duration::from_millis(expected));
+        let check = |acks: &[u64], from: u64, to: u64, expected: u64| {
+            let acks: Vec<Instant> = acks.iter().map(|ms| at(*ms)).collect();
+            assert_eq!(longest_gap(&acks, at(from), at(to)), Duration::from_millis(expected));
         };
         check(&[10, 20, 30, 90, 100], 25, 105, 60);
         // The gap in which `from` lies counts from its beginning.

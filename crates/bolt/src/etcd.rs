@@ -1,6 +1,6 @@
 //! The contents of etcd's database: the names of its buckets and items.
 //!
-//! A file written by [`begin`], the keys and [`end`] is a snapshot for `etcdutl` and etcd. It
+//! A file written by [`write_before_keys`], the keys and [`write_after_keys`] is a snapshot for `etcdutl` and etcd. It
 //! contains nothing that is newer than 3.5, so older releases have no reason to refuse it. [`read`]
 //! returns the state with which an etcd of 3.4 to 3.7 would start.
 //!
@@ -25,14 +25,14 @@ const USERS: &[u8] = b"authUsers";
 
 /// The time of a change: the revision, and the position among the changes of that revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Moment {
+pub struct RevisionId {
     pub revision: u64,
-    pub place: u64,
+    pub sub: u64,
 }
 
 /// Everything in a database except its keys.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Facts {
+pub struct Metadata {
     /// `None` before the first compaction.
     pub compacted: Option<u64>,
     /// The last applied entry of the log, and its term, which is 0 in files of etcd 3.4.
@@ -64,8 +64,8 @@ pub struct Access {
 }
 
 /// Writes everything before the keys. After it, each change of a key is an item, named by
-/// [`name_of`].
-pub fn begin<W: Write>(file: &mut Writer<W>, access: &Access) -> io::Result<()> {
+/// [`change_key`].
+pub fn write_before_keys<W: Write>(file: &mut Writer<W>, access: &Access) -> io::Result<()> {
     file.bucket(b"alarm")?;
     file.bucket(AUTH)?;
     // Without a revision there have never been any users.
@@ -90,9 +90,9 @@ pub fn begin<W: Write>(file: &mut Writer<W>, access: &Access) -> io::Result<()> 
 }
 
 /// Writes everything after the keys.
-pub fn end<W: Write>(file: &mut Writer<W>, facts: &Facts) -> io::Result<()> {
+pub fn write_after_keys<W: Write>(file: &mut Writer<W>, metadata: &Metadata) -> io::Result<()> {
     file.bucket(LEASES)?;
-    let mut leases: Vec<&Lease> = facts.leases.iter().collect();
+    let mut leases: Vec<&Lease> = metadata.leases.iter().collect();
     // In the order of their bytes, in which negative ids come last.
     leases.sort_by_key(|lease| lease.id as u64);
     for lease in leases {
@@ -101,22 +101,22 @@ pub fn end<W: Write>(file: &mut Writer<W>, facts: &Facts) -> io::Result<()> {
     file.bucket(b"members")?;
     file.bucket(b"members_removed")?;
     file.bucket(META)?;
-    file.item(b"consistent_index", &facts.index.to_be_bytes())?;
-    let compacted = facts.compacted.map(|revision| name_of(Moment { revision, place: 0 }, false));
+    file.item(b"consistent_index", &metadata.index.to_be_bytes())?;
+    let compacted = metadata.compacted.map(|revision| change_key(RevisionId { revision, sub: 0 }, false));
     for name in [&b"finishedCompactRev"[..], b"scheduledCompactRev"] {
         if let Some(compacted) = &compacted {
             file.item(name, compacted)?;
         }
     }
-    file.item(b"term", &facts.term.to_be_bytes())
+    file.item(b"term", &metadata.term.to_be_bytes())
 }
 
 /// The name of a change in the bucket of the keys.
-pub fn name_of(at: Moment, is_deletion: bool) -> Vec<u8> {
+pub fn change_key(at: RevisionId, is_deletion: bool) -> Vec<u8> {
     let mut name = Vec::with_capacity(18);
     name.extend_from_slice(&at.revision.to_be_bytes());
     name.push(b'_');
-    name.extend_from_slice(&at.place.to_be_bytes());
+    name.extend_from_slice(&at.sub.to_be_bytes());
     if is_deletion {
         name.push(b't');
     }
@@ -127,28 +127,28 @@ pub fn name_of(at: Moment, is_deletion: bool) -> Vec<u8> {
 /// flag) only the key is set.
 pub fn read<R: Read + Seek>(
     file: &mut Reader<R>,
-    mut change: impl FnMut(Moment, bool, KeyValue) -> Result<(), String>,
-) -> Result<Facts, Error> {
-    let mut facts = Facts::default();
-    file.each(META, |name, value| {
+    mut change: impl FnMut(RevisionId, bool, KeyValue) -> Result<(), String>,
+) -> Result<Metadata, Error> {
+    let mut metadata = Metadata::default();
+    file.for_each(META, |name, value| {
         match name {
-            b"consistent_index" => facts.index = number(value)?,
-            b"term" => facts.term = number(value)?,
+            b"consistent_index" => metadata.index = number(value)?,
+            b"term" => metadata.term = number(value)?,
             // A compaction that was only scheduled is completed when the server starts.
             b"finishedCompactRev" | b"scheduledCompactRev" => {
-                let (at, _) = moment(value)?;
-                facts.compacted = facts.compacted.max(Some(at.revision));
+                let (at, _) = parse_revision(value)?;
+                metadata.compacted = metadata.compacted.max(Some(at.revision));
             }
             _ => {}
         }
         Ok(())
     })?;
-    file.each(LEASES, |_, value| {
-        facts.leases.push(message(value, "a lease")?);
+    file.for_each(LEASES, |_, value| {
+        metadata.leases.push(message(value, "a lease")?);
         Ok(())
     })?;
-    let access = &mut facts.access;
-    file.each(AUTH, |name, value| {
+    let access = &mut metadata.access;
+    file.for_each(AUTH, |name, value| {
         match name {
             b"authEnabled" => access.enabled = value == [1],
             b"authRevision" => access.revision = number(value)?,
@@ -156,40 +156,40 @@ pub fn read<R: Read + Seek>(
         }
         Ok(())
     })?;
-    file.each(USERS, |_, value| {
+    file.for_each(USERS, |_, value| {
         access.users.push(message(value, "a user")?);
         Ok(())
     })?;
-    file.each(ROLES, |_, value| {
+    file.for_each(ROLES, |_, value| {
         access.roles.push(message(value, "a role")?);
         Ok(())
     })?;
-    file.each(KEYS, |name, value| {
-        let (at, is_deletion) = moment(name)?;
+    file.for_each(KEYS, |name, value| {
+        let (at, is_deletion) = parse_revision(name)?;
         change(at, is_deletion, message(value, "a key")?)
     })?;
-    Ok(facts)
+    Ok(metadata)
 }
 
-fn message<M: Message + Default>(bytes: &[u8], what: &str) -> Result<M, String> {
-    M::decode(bytes).map_err(|error| format!("{what} cannot be read: {error}"))
+fn message<M: Message + Default>(bytes: &[u8], kind: &str) -> Result<M, String> {
+    M::decode(bytes).map_err(|error| format!("{kind} cannot be read: {error}"))
 }
 
 fn number(bytes: &[u8]) -> Result<u64, String> {
     bytes.try_into().map(u64::from_be_bytes).map_err(|_| format!("a number has {} bytes and not 8", bytes.len()))
 }
 
-fn moment(name: &[u8]) -> Result<(Moment, bool), String> {
+fn parse_revision(name: &[u8]) -> Result<(RevisionId, bool), String> {
     let (is_deletion, rest) = match name {
         [rest @ .., b't'] if name.len() == 18 => (true, rest),
         _ => (false, name),
     };
     let parts = rest.split_at_checked(8).and_then(|(revision, rest)| Some((revision, rest.strip_prefix(b"_")?)));
-    let (Some((revision, place)), 17) = (parts, rest.len()) else {
+    let (Some((revision, sub)), 17) = (parts, rest.len()) else {
         return Err(format!("`{}` is not a revision", name.escape_ascii()));
     };
-    let at = Moment { revision: number(revision)?, place: number(place)? };
-    if at.revision > i64::MAX as u64 || at.place > i64::MAX as u64 {
+    let at = RevisionId { revision: number(revision)?, sub: number(sub)? };
+    if at.revision > i64::MAX as u64 || at.sub > i64::MAX as u64 {
         return Err("a revision is negative".to_owned());
     }
     Ok((at, is_deletion))

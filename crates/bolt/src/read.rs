@@ -21,8 +21,8 @@ pub enum Error {
     #[error("{0}")]
     Foreign(&'static str),
     /// Damage at this byte of the file.
-    #[error("damaged at byte {offset}: {why}")]
-    Damaged { offset: u64, why: String },
+    #[error("damaged at byte {offset}: {reason}")]
+    Damaged { offset: u64, reason: String },
 }
 
 /// An open database, at its newest intact transaction.
@@ -71,9 +71,9 @@ impl<R: Read + Seek> Reader<R> {
         let meta = find_meta(&mut file, bytes)?;
         let end = meta.pages.checked_mul(meta.page_bytes).filter(|end| *end <= bytes);
         let Some(end) = end else {
-            let why =
+            let reason =
                 format!("the database has {} pages of {} bytes, but the file is shorter", meta.pages, meta.page_bytes);
-            return Err(Error::Damaged { offset: bytes, why });
+            return Err(Error::Damaged { offset: bytes, reason });
         };
         let mut reader = Self { file, bytes: end, page_bytes: meta.page_bytes, buckets: BTreeMap::new() };
         let mut buckets = BTreeMap::new();
@@ -94,12 +94,13 @@ impl<R: Read + Seek> Reader<R> {
     /// as empty.
     ///
     /// An error text of `item` is returned together with the position of the item.
-    pub fn each(
+    pub fn for_each(
         &mut self,
         bucket: &[u8],
         mut item: impl FnMut(&[u8], &[u8]) -> Result<(), String>,
     ) -> Result<(), Error> {
-        let mut each = |it: Item<'_>| item(it.key, it.value).map_err(|why| Error::Damaged { offset: it.offset, why });
+        let mut each =
+            |it: Item<'_>| item(it.key, it.value).map_err(|reason| Error::Damaged { offset: it.offset, reason });
         match self.buckets.get(bucket).cloned() {
             None => Ok(()),
             Some(Bucket::Tree(root)) => self.walk(root, &mut each),
@@ -133,7 +134,7 @@ impl<R: Read + Seek> Reader<R> {
                 }
                 Ok(())
             }
-            kind => Err(Error::Damaged { offset, why: format!("a page of a tree has the unknown kind {kind:#x}") }),
+            kind => Err(Error::Damaged { offset, reason: format!("a page of a tree has the unknown kind {kind:#x}") }),
         }
     }
 
@@ -156,16 +157,16 @@ impl<R: Read + Seek> Reader<R> {
     }
 }
 
-fn damaged(offset: u64, why: &str) -> Error {
-    Error::Damaged { offset, why: why.to_owned() }
+fn damaged(offset: u64, reason: &str) -> Error {
+    Error::Damaged { offset, reason: reason.to_owned() }
 }
 
 fn leaf(page: &[u8], offset: u64, walk: &mut Walk<'_>) -> Result<(), Error> {
     for index in 0..count(page) {
         let element = element(page, offset, index)?;
-        let [flags, place, key_bytes, value_bytes] = [0, 4, 8, 12].map(|at| u32_at(element, at));
+        let [flags, position, key_bytes, value_bytes] = [0, 4, 8, 12].map(|at| u32_at(element, at));
         let at = HEAD + index * ELEMENT;
-        let key = at + place as usize;
+        let key = at + position as usize;
         let value = key + key_bytes as usize;
         let end = value + value_bytes as usize;
         let at = offset + at as u64;
@@ -236,15 +237,15 @@ fn meta(file: &mut (impl Read + Seek), page_at: u64, bytes: u64) -> Result<Optio
     let page = read(file, page_at, whole)?;
     let meta = &page[HEAD..];
     let page_bytes = u64::from(u32_at(meta, 8));
-    let sound = u32_at(meta, 0) == MAGIC
+    let is_valid = u32_at(meta, 0) == MAGIC
         && checksum(&meta[..META_BYTES]) == u64_at(meta, META_BYTES)
         && page_bytes.is_power_of_two()
         && (PAGE_MIN..=PAGE_MAX).contains(&page_bytes);
-    if sound && u32_at(meta, 4) != VERSION {
+    if is_valid && u32_at(meta, 4) != VERSION {
         return Err(Error::Foreign("the database has an unsupported version of bbolt: only version 2 can be read"));
     }
     let (root, pages, transaction) = (u64_at(meta, 16), u64_at(meta, 40), u64_at(meta, 48));
-    Ok(sound.then_some(Meta { page_bytes, root, pages, transaction }))
+    Ok(is_valid.then_some(Meta { page_bytes, root, pages, transaction }))
 }
 
 fn read(file: &mut (impl Read + Seek), offset: u64, length: usize) -> Result<Vec<u8>, Error> {

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 const PAGE: usize = 4096;
 /// Two meta pages that say where the tree of buckets is, and an empty list of free pages.
-const FIRST: u64 = 3;
+const FIRST_DATA_PAGE: u64 = 3;
 /// bbolt refuses longer ones.
 const KEY_BYTES_MAX: usize = 32_768;
 const VALUE_BYTES_MAX: usize = (1 << 31) - 2;
@@ -29,7 +29,7 @@ pub struct Writer<W> {
 impl Writer<io::Sink> {
     /// A writer that only computes how long the file will be.
     pub fn measuring() -> Self {
-        Self { out: None, next: FIRST, pages: 0, bucket: None, buckets: Tree::default() }
+        Self { out: None, next: FIRST_DATA_PAGE, pages: 0, bucket: None, buckets: Tree::default() }
     }
 
     /// An item whose value is not available yet.
@@ -42,21 +42,21 @@ impl<W: Write> Writer<W> {
     /// Begins a file of this length, which another writer has measured.
     pub fn new(mut out: W, bytes: u64) -> io::Result<Self> {
         let pages = bytes / PAGE as u64;
-        if !bytes.is_multiple_of(PAGE as u64) || pages <= FIRST {
-            return Err(wrong("no file of bbolt has this length"));
+        if !bytes.is_multiple_of(PAGE as u64) || pages <= FIRST_DATA_PAGE {
+            return Err(invalid_input("no file of bbolt has this length"));
         }
         for number in 0..2 {
             out.write_all(&meta_page(number, pages))?;
         }
         out.write_all(&page(2, FREE, &Level::default()))?;
-        Ok(Self { out: Some(out), next: FIRST, pages, bucket: None, buckets: Tree::default() })
+        Ok(Self { out: Some(out), next: FIRST_DATA_PAGE, pages, bucket: None, buckets: Tree::default() })
     }
 
     /// Begins the next bucket.
     pub fn bucket(&mut self, name: &[u8]) -> io::Result<()> {
         self.end_bucket()?;
         if name.len() > NAME_BYTES_MAX {
-            return Err(wrong("the name of a bucket has at most 255 bytes"));
+            return Err(invalid_input("the name of a bucket has at most 255 bytes"));
         }
         self.bucket = Some((name.to_vec(), Tree::default()));
         Ok(())
@@ -78,7 +78,7 @@ impl<W: Write> Writer<W> {
         let mut buckets = std::mem::take(&mut self.buckets);
         buckets.finish(self)?;
         if self.out.is_some() && self.next != self.pages {
-            return Err(wrong("the items differ from the measured ones"));
+            return Err(invalid_input("the items differ from the measured ones"));
         }
         Ok(self.next * PAGE as u64)
     }
@@ -89,16 +89,16 @@ impl<W: Write> Writer<W> {
         value.extend_from_slice(&[0; 8]);
         let mut buckets = std::mem::take(&mut self.buckets);
         let value_bytes = value.len();
-        buckets.add(self, Element { key: name, fact: IS_BUCKET.into(), value, value_bytes })?;
+        buckets.add(self, Element { key: name, flags_or_page: IS_BUCKET.into(), value, value_bytes })?;
         self.buckets = buckets;
         Ok(())
     }
 
     fn add(&mut self, key: &[u8], value: &[u8], value_bytes: usize) -> io::Result<()> {
-        let (name, mut tree) = self.bucket.take().ok_or_else(|| wrong("an item needs a bucket"))?;
+        let (name, mut tree) = self.bucket.take().ok_or_else(|| invalid_input("an item needs a bucket"))?;
         // Only the length counts while the file is measured.
         let value = if self.out.is_some() { value.to_vec() } else { Vec::new() };
-        tree.add(self, Element { key: key.to_vec(), fact: 0, value, value_bytes })?;
+        tree.add(self, Element { key: key.to_vec(), flags_or_page: 0, value, value_bytes })?;
         self.bucket = Some((name, tree));
         Ok(())
     }
@@ -109,7 +109,7 @@ impl<W: Write> Writer<W> {
         self.next += level.pages() as u64;
         if let Some(out) = &mut self.out {
             if self.next > self.pages {
-                return Err(wrong("there are more items than were measured"));
+                return Err(invalid_input("there are more items than were measured"));
             }
             out.write_all(&page(number, kind, level))?;
         }
@@ -117,8 +117,8 @@ impl<W: Write> Writer<W> {
     }
 }
 
-fn wrong(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, why)
+fn invalid_input(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, reason)
 }
 
 /// A tree whose pages are written as soon as they are full. It keeps the current page of each
@@ -140,7 +140,7 @@ struct Level {
 struct Element {
     key: Vec<u8>,
     /// In a leaf, the flags. In a branch, the number of a page.
-    fact: u64,
+    flags_or_page: u64,
     value: Vec<u8>,
     value_bytes: usize,
 }
@@ -154,15 +154,15 @@ impl Level {
 impl Tree {
     fn add<W: Write>(&mut self, out: &mut Writer<W>, element: Element) -> io::Result<()> {
         if element.key.is_empty() || element.key.len() > KEY_BYTES_MAX {
-            return Err(wrong("a key has 1 to 32768 bytes"));
+            return Err(invalid_input("a key has 1 to 32768 bytes"));
         }
         if element.value_bytes > VALUE_BYTES_MAX {
-            return Err(wrong("a value has less than 2 GiB"));
+            return Err(invalid_input("a value has less than 2 GiB"));
         }
         if self.levels.is_empty() {
             self.levels.push(Level::default());
         } else if self.last >= element.key {
-            return Err(wrong("keys must rise"));
+            return Err(invalid_input("keys must rise"));
         }
         self.last.clone_from(&element.key);
         self.push(out, 0, element)
@@ -190,7 +190,7 @@ impl Tree {
             self.levels.push(Level::default());
         }
         let key = level.elements.into_iter().next().map(|first| first.key).unwrap_or_default();
-        self.push(out, depth + 1, Element { key, fact: page, value: Vec::new(), value_bytes: 0 })
+        self.push(out, depth + 1, Element { key, flags_or_page: page, value: Vec::new(), value_bytes: 0 })
     }
 
     /// Writes the remaining pages, and returns the page where the tree begins.
@@ -216,19 +216,19 @@ fn page(number: u64, kind: u16, level: &Level) -> Vec<u8> {
     page.extend_from_slice(&(level.elements.len() as u16).to_le_bytes());
     page.extend_from_slice(&(level.pages() as u32 - 1).to_le_bytes());
     // Positions are relative to the element itself.
-    let mut place = level.elements.len() * ELEMENT;
+    let mut position = level.elements.len() * ELEMENT;
     for element in &level.elements {
         let (key_bytes, value_bytes) = (element.key.len(), element.value_bytes);
         if kind == BRANCH {
-            page.extend_from_slice(&(place as u32).to_le_bytes());
+            page.extend_from_slice(&(position as u32).to_le_bytes());
             page.extend_from_slice(&(key_bytes as u32).to_le_bytes());
-            page.extend_from_slice(&element.fact.to_le_bytes());
+            page.extend_from_slice(&element.flags_or_page.to_le_bytes());
         } else {
-            for number in [element.fact as usize, place, key_bytes, value_bytes] {
+            for number in [element.flags_or_page as usize, position, key_bytes, value_bytes] {
                 page.extend_from_slice(&(number as u32).to_le_bytes());
             }
         }
-        place = place - ELEMENT + key_bytes + value_bytes;
+        position = position - ELEMENT + key_bytes + value_bytes;
     }
     for element in &level.elements {
         page.extend_from_slice(&element.key);

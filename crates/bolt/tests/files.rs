@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use std::io::Cursor;
-use tenure_bolt::etcd::{self, Access, Facts, Lease, Moment};
+use tenure_bolt::etcd::{self, Access, Lease, Metadata, RevisionId};
 use tenure_bolt::{Error, Reader, Writer};
 use tenure_wire::etcd::authpb::{Permission, Role, User};
 use tenure_wire::etcd::mvccpb::KeyValue;
@@ -31,7 +31,7 @@ fn write(buckets: &[(&str, Items)]) -> Vec<u8> {
 fn read(bytes: &[u8], name: &str) -> Result<Items, Error> {
     let mut items = Vec::new();
     let mut reader = Reader::open(Cursor::new(bytes), bytes.len() as u64)?;
-    reader.each(name.as_bytes(), |key, value| {
+    reader.for_each(name.as_bytes(), |key, value| {
         items.push((key.to_vec(), value.to_vec()));
         Ok(())
     })?;
@@ -54,7 +54,7 @@ fn trees_of_every_height_are_read_back() {
 }
 
 #[test]
-fn what_does_not_fit_the_format_is_refused() {
+fn input_that_does_not_fit_the_format_is_refused() {
     let mut file = Writer::measuring();
     assert!(file.sized(b"k", 1).is_err(), "no bucket has begun");
     file.bucket(b"b").unwrap();
@@ -94,7 +94,7 @@ fn damaged_files_end_in_an_error() {
 }
 
 #[test]
-fn a_page_that_leads_to_itself_ends_the_walk() {
+fn a_page_cycle_ends_the_traversal() {
     let bytes = write(&[("b", items(700, 17, |_| 300))]);
     let at = |page: usize, at: usize| page * 4096 + at;
     let branch = (3..bytes.len() / 4096).find(|&page| bytes[at(page, 8)] == 1).unwrap();
@@ -105,7 +105,7 @@ fn a_page_that_leads_to_itself_ends_the_walk() {
 }
 
 #[test]
-fn the_second_page_counts_when_the_first_is_damaged() {
+fn the_second_meta_page_is_used_when_the_first_is_damaged() {
     let mut bytes = write(&[("b", items(5, 3, |_| 3))]);
     bytes[20] ^= 1;
     assert_eq!(read(&bytes, "b").unwrap().len(), 5);
@@ -114,7 +114,7 @@ fn the_second_page_counts_when_the_first_is_damaged() {
 }
 
 #[test]
-fn what_etcd_keeps_is_read_back() {
+fn etcd_state_is_read_back() {
     let user = |name: &str| User {
         name: name.to_owned().into(),
         password: "$2a$10$".into(),
@@ -122,7 +122,7 @@ fn what_etcd_keeps_is_read_back() {
         options: None,
     };
     let reader = Permission { perm_type: 0, key: "a".into(), range_end: "b".into() };
-    let facts = Facts {
+    let metadata = Metadata {
         compacted: Some(2),
         index: 12,
         term: 3,
@@ -136,23 +136,27 @@ fn what_etcd_keeps_is_read_back() {
     };
     let kv = |revision: i64| KeyValue { key: "k".into(), mod_revision: revision, lease: 7, ..KeyValue::default() };
     let changes = [(3, 0, false), (3, 1, false), (4, 0, true)]
-        .map(|(revision, place, deleted)| (Moment { revision, place }, deleted, kv(revision as i64)));
-    fn all<W: std::io::Write>(mut file: Writer<W>, facts: &Facts, changes: &[(Moment, bool, KeyValue)]) -> u64 {
-        etcd::begin(&mut file, &facts.access).unwrap();
+        .map(|(revision, sub, deleted)| (RevisionId { revision, sub }, deleted, kv(revision as i64)));
+    fn all<W: std::io::Write>(
+        mut file: Writer<W>,
+        metadata: &Metadata,
+        changes: &[(RevisionId, bool, KeyValue)],
+    ) -> u64 {
+        etcd::write_before_keys(&mut file, &metadata.access).unwrap();
         for (at, deleted, kv) in changes {
-            file.item(&etcd::name_of(*at, *deleted), &prost::Message::encode_to_vec(kv)).unwrap();
+            file.item(&etcd::change_key(*at, *deleted), &prost::Message::encode_to_vec(kv)).unwrap();
         }
-        etcd::end(&mut file, facts).unwrap();
+        etcd::write_after_keys(&mut file, metadata).unwrap();
         file.finish().unwrap()
     }
-    let size = all(Writer::measuring(), &facts, &changes);
+    let size = all(Writer::measuring(), &metadata, &changes);
     let mut bytes = Vec::new();
-    all(Writer::new(&mut bytes, size).unwrap(), &facts, &changes);
+    all(Writer::new(&mut bytes, size).unwrap(), &metadata, &changes);
     let mut reader = Reader::open(Cursor::new(&bytes), size).unwrap();
     let mut found = Vec::new();
     let read = etcd::read(&mut reader, |at, deleted, kv| {
         found.push((at, deleted, kv));
         Ok(())
     });
-    assert_eq!((read.unwrap(), found.as_slice()), (facts, &changes[..]));
+    assert_eq!((read.unwrap(), found.as_slice()), (metadata, &changes[..]));
 }

@@ -10,9 +10,13 @@ use clap::{ArgAction, Args, Subcommand, ValueEnum};
 use tenure_client::{Client, Code, Error};
 use tenure_wire::tenure::v1::{self, Permission};
 
-use crate::answers::{ListArgs, newest, print_facts, print_more, print_table, show, show_document};
-use crate::common::{Common, Done, Failure, deleted, exit, optional, quoted};
-use crate::connection::{AsMember, again, check_name, login_again, new_password, visible_secret};
+use crate::common::{CommandResult, CommonArgs, Failure, exit, optional, print_deleted, quoted};
+use crate::connection::{
+    AsMember, check_name, command_prefix, login_command_prefix, new_password, password_on_command_line,
+};
+use crate::output::{
+    ListArgs, print_extra_table, print_fields, print_table, show, show_document, take_latest_response,
+};
 
 /// The name of the user and of the role that may do everything.
 const ROOT: &str = "root";
@@ -32,7 +36,7 @@ const KINDS: [&str; 11] = [
     "nodes",
 ];
 /// Kinds that belong to the whole cluster.
-const OF_CLUSTER: [&str; 3] = ["members", "backups", "history"];
+const CLUSTER_KINDS: [&str; 3] = ["members", "backups", "history"];
 
 // ---- Users ----
 
@@ -97,14 +101,14 @@ struct NewPassword {
 impl NewPassword {
     fn read(&self, user: &str) -> Result<String, Failure> {
         if self.visible.is_some() {
-            return Err(visible_secret());
+            return Err(password_on_command_line());
         }
         check_name(user)?;
         new_password(user, self.file.as_deref())
     }
 }
 
-pub(crate) async fn user(common: &Common, args: UserArgs) -> Done {
+pub(crate) async fn user(common: &CommonArgs, args: UserArgs) -> CommandResult {
     let client = args.as_member.apply(common)?.client()?;
     match args.command {
         UserCommand::Add { name, role, password, no_password } => {
@@ -116,7 +120,11 @@ pub(crate) async fn user(common: &Common, args: UserArgs) -> Done {
             let added = client.change(add).await?.user.unwrap_or_default();
             show::<v1::UserAddReply>(&name, || match added.roles.join(", ") {
                 roles if roles.is_empty() => {
-                    out!("added user `{name}`. It has no role yet: `{} user grant {} ROLE`", again(), quoted(&name));
+                    out!(
+                        "added user `{name}`. It has no role yet: `{} user grant {} ROLE`",
+                        command_prefix(),
+                        quoted(&name)
+                    );
                 }
                 roles => out!("added user `{name}` with role {roles}"),
             })
@@ -126,18 +134,18 @@ pub(crate) async fn user(common: &Common, args: UserArgs) -> Done {
         }
         UserCommand::Get { name } => {
             let reply = client.read(v1::UserGetRequest { name: name.clone(), ..Default::default() }).await;
-            let user = reply.map_err(|error| none_of(error, "user"))?.user;
+            let user = reply.map_err(|error| with_list_hint(error, "user"))?.user;
             show::<v1::UserGetReply>(name, || print_table(USER_HEADINGS, user.iter().map(user_row)))
         }
         UserCommand::Delete { name } => {
-            let gone =
+            let existed =
                 optional(client.change(v1::UserDeleteRequest { name: name.clone(), request: None }).await)?.is_some();
-            show::<v1::UserDeleteReply>(name, || deleted(gone))
+            show::<v1::UserDeleteReply>(name, || print_deleted(existed))
         }
         UserCommand::Password { name, password } => {
             let password = password.read(&name)?;
             let set = v1::UserSetPasswordRequest { name: name.clone(), password, ..Default::default() };
-            client.change(set).await.map_err(|error| none_of(error, "user"))?;
+            client.change(set).await.map_err(|error| with_list_hint(error, "user"))?;
             show::<v1::UserSetPasswordReply>(&name, || out!("changed the password of `{name}`; its logins have ended"))
         }
         UserCommand::Grant { name, role } => {
@@ -187,13 +195,13 @@ enum RoleCommand {
     Grant {
         name: String,
         #[command(flatten)]
-        right: RightArgs,
+        permission: PermissionArgs,
     },
     /// Take a permission from a role, for exactly the names that were granted
     Revoke {
         name: String,
         #[command(flatten)]
-        right: RightArgs,
+        permission: PermissionArgs,
     },
     /// Show the permissions of a role
     Get { name: String },
@@ -214,12 +222,12 @@ enum Verb {
 }
 
 #[derive(Debug, Args)]
-struct RightArgs {
+struct PermissionArgs {
     /// read, write, manage or all; separate several with commas
     #[arg(value_name = "VERB,...", value_delimiter = ',', num_args = 1, action = ArgAction::Set, required = true)]
     verbs: Vec<Verb>,
     /// Kind of the things; `all` means all kinds with names
-    #[arg(value_parser = PossibleValuesParser::new(KINDS.into_iter().chain(["all"]).chain(OF_CLUSTER)))]
+    #[arg(value_parser = PossibleValuesParser::new(KINDS.into_iter().chain(["all"]).chain(CLUSTER_KINDS)))]
     kind: String,
     /// Only things whose names begin with this
     #[arg(id = "right_prefix", long = "prefix", value_name = "TEXT", conflicts_with = "right_name")]
@@ -229,39 +237,43 @@ struct RightArgs {
     one: Option<String>,
 }
 
-impl RightArgs {
-    fn may(&self, verb: Verb) -> bool {
+impl PermissionArgs {
+    fn allows(&self, verb: Verb) -> bool {
         self.verbs.iter().any(|given| [verb, Verb::All].contains(given))
     }
 
     /// Returns a permission for each selected kind.
-    fn permissions(&self, common: &Common) -> Vec<Permission> {
-        let kinds = KINDS.iter().chain(&OF_CLUSTER).filter(|kind| match &*self.kind {
+    fn permissions(&self, common: &CommonArgs) -> Vec<Permission> {
+        let kinds = KINDS.iter().chain(&CLUSTER_KINDS).filter(|kind| match &*self.kind {
             "all" => KINDS.contains(kind),
             one => one == **kind,
         });
-        let right = |kind: &&str| Permission {
+        let permission = |kind: &&str| Permission {
             kind: (*kind).to_owned(),
             prefix: self.prefix.clone().unwrap_or_default(),
             name: self.one.clone().unwrap_or_default(),
-            read: self.may(Verb::Read),
-            write: self.may(Verb::Write),
-            manage: self.may(Verb::Manage),
+            read: self.allows(Verb::Read),
+            write: self.allows(Verb::Write),
+            manage: self.allows(Verb::Manage),
             namespace: common.identity.namespace.clone().unwrap_or_default(),
             ..Default::default()
         };
-        kinds.map(right).collect()
+        kinds.map(permission).collect()
     }
 }
 
-pub(crate) async fn role(common: &Common, args: RoleArgs) -> Done {
+pub(crate) async fn role(common: &CommonArgs, args: RoleArgs) -> CommandResult {
     let common = &args.as_member.apply(common)?;
     let client = common.client()?;
     match args.command {
         RoleCommand::Add { name } => {
             client.change(v1::RoleAddRequest { name: name.clone(), ..Default::default() }).await?;
             show::<v1::RoleAddReply>(&name, || {
-                out!("added role `{name}`. It has no permissions yet: `{} role grant {} ...`", again(), quoted(&name));
+                out!(
+                    "added role `{name}`. It has no permissions yet: `{} role grant {} ...`",
+                    command_prefix(),
+                    quoted(&name)
+                );
             })
         }
         RoleCommand::List(ListArgs { prefix, limit }) => {
@@ -269,21 +281,21 @@ pub(crate) async fn role(common: &Common, args: RoleArgs) -> Done {
                 row![it.name, it.permissions.len()]
             })
         }
-        RoleCommand::Grant { name, right } => {
+        RoleCommand::Grant { name, permission } => {
             // This fails with a good error if the role does not exist.
-            rights_of(&client, &name).await?;
-            for new in right.permissions(common) {
+            read_permissions(&client, &name).await?;
+            for new in permission.permissions(common) {
                 let grant = v1::RoleGrantRequest { name: name.clone(), permission: Some(new), request: None };
                 client.change(grant).await?;
             }
             show_role(&client, &name).await
         }
-        RoleCommand::Revoke { name, right } => {
+        RoleCommand::Revoke { name, permission } => {
             let mut results = Vec::new();
-            for old in right.permissions(common) {
+            for old in permission.permissions(common) {
                 let revoke = v1::RoleRevokeRequest { name: name.clone(), permission: Some(old), request: None };
                 match client.change(revoke).await {
-                    Err(error) if error.code() != Some(Code::Conflict) => return Err(none_of(error, "role")),
+                    Err(error) if error.code() != Some(Code::Conflict) => return Err(with_list_hint(error, "role")),
                     result => results.push(result),
                 }
             }
@@ -294,50 +306,50 @@ pub(crate) async fn role(common: &Common, args: RoleArgs) -> Done {
         RoleCommand::Get { name } => show_role(&client, &name).await,
         RoleCommand::Delete { name } => {
             let reply = optional(client.change(v1::RoleDeleteRequest { name: name.clone(), request: None }).await)?;
-            show::<v1::RoleDeleteReply>(name, || deleted(reply.is_some()))
+            show::<v1::RoleDeleteReply>(name, || print_deleted(reply.is_some()))
         }
     }
 }
 
 const PERMISSION_HEADINGS: &str = "MAY, KIND, NAMES, NAMESPACE";
 
-async fn show_role(client: &Client, name: &str) -> Done {
-    let rights = rights_of(client, name).await?;
+async fn show_role(client: &Client, name: &str) -> CommandResult {
+    let permissions = read_permissions(client, name).await?;
     // The role may have been read before.
-    show_document(name, newest::<v1::RoleGetReply>()?, || match rights.is_empty() {
+    show_document(name, take_latest_response::<v1::RoleGetReply>()?, || match permissions.is_empty() {
         true if name == ROOT => out!("role `{ROOT}` may do everything"),
         true => out!("role `{name}` has no permissions yet"),
-        false => print_table(PERMISSION_HEADINGS, rights.iter().map(cells)),
+        false => print_table(PERMISSION_HEADINGS, permissions.iter().map(permission_row)),
     })
 }
 
 /// Reads the permissions of a role. The role `root` has none, but may do everything.
-async fn rights_of(client: &Client, role: &str) -> Result<Vec<Permission>, Failure> {
+async fn read_permissions(client: &Client, role: &str) -> Result<Vec<Permission>, Failure> {
     match client.read(v1::RoleGetRequest { name: role.to_owned(), ..Default::default() }).await {
         Err(error) if error.code() == Some(Code::NotFound) && role == ROOT => Ok(Vec::new()),
-        reply => Ok(reply.map_err(|error| none_of(error, "role"))?.role.unwrap_or_default().permissions),
+        reply => Ok(reply.map_err(|error| with_list_hint(error, "role"))?.role.unwrap_or_default().permissions),
     }
 }
 
-fn cells(right: &Permission) -> Vec<String> {
-    let verbs = [(right.read, "read"), (right.write, "write"), (right.manage, "manage")];
+fn permission_row(permission: &Permission) -> Vec<String> {
+    let verbs = [(permission.read, "read"), (permission.write, "write"), (permission.manage, "manage")];
     let verbs: Vec<&str> = verbs.into_iter().filter(|(may, _)| *may).map(|(_, verb)| verb).collect();
-    let names = match (&*right.name, &*right.prefix) {
-        _ if !right.key.is_empty() => match &*right.range_end {
-            [] => right.key.escape_ascii().to_string(),
-            [0] => format!("from {}", right.key.escape_ascii()),
-            end => format!("from {} to before {}", right.key.escape_ascii(), end.escape_ascii()),
+    let names = match (&*permission.name, &*permission.prefix) {
+        _ if !permission.key.is_empty() => match &*permission.range_end {
+            [] => permission.key.escape_ascii().to_string(),
+            [0] => format!("from {}", permission.key.escape_ascii()),
+            end => format!("from {} to before {}", permission.key.escape_ascii(), end.escape_ascii()),
         },
         ("", "") => "all".to_owned(),
         ("", prefix) => format!("{prefix}*"),
         (name, _) => name.to_owned(),
     };
-    let (names, namespace) = match &*right.namespace {
-        _ if OF_CLUSTER.contains(&&*right.kind) => (String::new(), ""),
+    let (names, namespace) = match &*permission.namespace {
+        _ if CLUSTER_KINDS.contains(&&*permission.kind) => (String::new(), ""),
         "" => (names, "default"),
         namespace => (names, namespace),
     };
-    row![verbs.join(","), right.kind, names, namespace]
+    row![verbs.join(","), permission.kind, names, namespace]
 }
 
 // ---- Access control ----
@@ -369,18 +381,18 @@ enum AccessCommand {
     Disable,
 }
 
-pub(crate) async fn access(common: &Common, args: AccessArgs) -> Done {
+pub(crate) async fn access(common: &CommonArgs, args: AccessArgs) -> CommandResult {
     let client = args.as_member.apply(common)?.client()?;
     match args.command {
         AccessCommand::Status => {
             let now = client.read(v1::AccessStatusRequest::default()).await?;
             show::<v1::AccessStatusReply>(&now.mode, || {
                 let roles = now.roles.join(", ");
-                print_facts(&[("access control", now.mode.clone()), ("user", now.user.clone()), ("roles", roles)]);
-                print_more(PERMISSION_HEADINGS, now.permissions.iter().map(cells));
+                print_fields(&[("access control", now.mode.clone()), ("user", now.user.clone()), ("roles", roles)]);
+                print_extra_table(PERMISSION_HEADINGS, now.permissions.iter().map(permission_row));
                 let name = |user: &str| if user.is_empty() { "(no login)".to_owned() } else { user.to_owned() };
                 let counts = now.would_refuse.iter().map(|(user, count)| row![name(user), count]);
-                print_more("USER, WOULD BE REFUSED", counts);
+                print_extra_table("USER, WOULD BE REFUSED", counts);
             })
         }
         AccessCommand::Enable { observe } => {
@@ -390,11 +402,15 @@ pub(crate) async fn access(common: &Common, args: AccessArgs) -> Done {
             show::<v1::AccessEnableReply>("access", || match observe {
                 true => {
                     out!("Nothing is refused yet. Each member counts by user what would be refused:");
-                    out!("log in (`{} login {ROOT}`), and run `{} access status`.", login_again(), again());
-                    out!("As soon as the counts stop growing, run `{} access enable`.", again());
+                    out!(
+                        "log in (`{} login {ROOT}`), and run `{} access status`.",
+                        login_command_prefix(),
+                        command_prefix()
+                    );
+                    out!("As soon as the counts stop growing, run `{} access enable`.", command_prefix());
                 }
                 false if now.user.is_empty() => {
-                    out!("Access control is on. Next: `{} login {ROOT}`", login_again());
+                    out!("Access control is on. Next: `{} login {ROOT}`", login_command_prefix());
                 }
                 false => out!("Access control is on. You are `{}`.", now.user),
             })
@@ -410,9 +426,10 @@ pub(crate) async fn access(common: &Common, args: AccessArgs) -> Done {
 
 /// Refuses to turn access control on if no one could change users and roles afterwards.
 async fn check_root(client: &Client, now: &v1::AccessStatusReply, observe: bool) -> Result<(), Failure> {
-    let refuse = |why: &str, cure: &str| {
-        let why = format!("{why}, so no one could change users and roles any more");
-        Err(Failure::new(exit::CONFLICT, why).hint(format!("`{0} {cure}`, then `{0} access enable` again", again())))
+    let refuse = |reason: &str, remedy: &str| {
+        let reason = format!("{reason}, so no one could change users and roles any more");
+        Err(Failure::new(exit::CONFLICT, reason)
+            .hint(format!("`{0} {remedy}`, then `{0} access enable` again", command_prefix())))
     };
     let root = client.read(v1::UserGetRequest { name: ROOT.to_owned(), ..Default::default() }).await;
     let Some(root) = optional(root)? else {
@@ -423,8 +440,8 @@ async fn check_root(client: &Client, now: &v1::AccessStatusReply, observe: bool)
         return refuse("user `root` does not have the role `root`", "user grant root root");
     }
     // With `--observe`, the certificate can be tested before it is needed.
-    let is_proved = now.roles.iter().any(|role| role == ROOT);
-    if root.no_password && !observe && !is_proved {
+    let is_authenticated_as_root = now.roles.iter().any(|role| role == ROOT);
+    if root.no_password && !observe && !is_authenticated_as_root {
         return refuse("user `root` has no password, and you do not use its certificate", "user password root");
     }
     Ok(())
@@ -433,9 +450,10 @@ async fn check_root(client: &Client, now: &v1::AccessStatusReply, observe: bool)
 // ---- Shared by these commands ----
 
 /// Adds a hint about the existing names to a refusal.
-fn none_of(error: Error, what: &str) -> Failure {
+fn with_list_hint(error: Error, kind: &str) -> Failure {
     let is_missing = error.code() == Some(Code::NotFound);
-    Failure::from(error).hint_if(is_missing.then(|| format!("`{} {what} list` shows the existing ones", again())))
+    Failure::from(error)
+        .hint_if(is_missing.then(|| format!("`{} {kind} list` shows the existing ones", command_prefix())))
 }
 
 #[cfg(test)]
@@ -443,8 +461,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_right_is_told_as_it_was_given() {
-        let right = |name: &str, prefix: &str| Permission {
+    fn a_permission_is_printed_as_it_was_granted() {
+        let permission = |name: &str, prefix: &str| Permission {
             kind: "keys".to_owned(),
             name: name.to_owned(),
             prefix: prefix.to_owned(),
@@ -452,10 +470,11 @@ mod tests {
             manage: true,
             ..Default::default()
         };
-        assert_eq!(cells(&right("a", "")), ["read,manage", "keys", "a", "default"]);
-        assert_eq!(cells(&right("", "a/"))[2], "a/*");
-        assert_eq!(cells(&right("", ""))[2], "all");
-        let range = Permission { key: b"a".as_slice().into(), range_end: b"c\xff".as_slice().into(), ..right("", "") };
-        assert_eq!(cells(&range)[2], "from a to before c\\xff");
+        assert_eq!(permission_row(&permission("a", "")), ["read,manage", "keys", "a", "default"]);
+        assert_eq!(permission_row(&permission("", "a/"))[2], "a/*");
+        assert_eq!(permission_row(&permission("", ""))[2], "all");
+        let range =
+            Permission { key: b"a".as_slice().into(), range_end: b"c\xff".as_slice().into(), ..permission("", "") };
+        assert_eq!(permission_row(&range)[2], "from a to before c\\xff");
     }
 }

@@ -10,10 +10,10 @@ use std::time::Duration;
 use clap::Args;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 use serde_json::{Value, json};
-use tenure_server::json::{self, Shape};
+use tenure_server::json::{self, MessageLayout};
 
-use crate::answers::{document_of, print_table, show_all, show_document, show_json};
-use crate::common::{Common, Done, Failure, exit, payload, print_failure, read_file};
+use crate::common::{CommandResult, CommonArgs, Failure, exit, payload, print_failure, read_file};
+use crate::output::{document_of, print_table, show_all, show_document, show_json};
 
 /// The field with the id of a request. All changes have it, and reads do not.
 const REQUEST_FIELD: u32 = 15;
@@ -69,18 +69,18 @@ fn name_of(pool: &DescriptorPool, method: &MethodDescriptor) -> Option<String> {
     literal.or_else(|| Some(format!("{}:{}", paths.first()?.split('/').next()?, method.name().to_lowercase())))
 }
 
-pub(crate) async fn run(common: &Common, args: CallArgs) -> Done {
+pub(crate) async fn run(common: &CommonArgs, args: CallArgs) -> CommandResult {
     let Some(name) = args.name else {
         let calls = calls();
         let all = calls.iter().map(|call| json!({ "call": call.name, "request": call.method.input().name() }));
         let rows = calls.iter().map(|call| row![call.name, call.method.input().name()]);
         return show_all("call", &all.collect::<Vec<_>>(), || print_table("CALL, REQUEST", rows));
     };
-    show_json(&make(common, name.trim_start_matches("/v1/"), &payload(args.request.into())?).await?)
+    show_json(&invoke(common, name.trim_start_matches("/v1/"), &payload(args.request.into())?).await?)
 }
 
 /// Makes a call with a request in JSON. Returns the response of the HTTP API.
-async fn make(common: &Common, name: &str, request: &[u8]) -> Result<Value, Failure> {
+async fn invoke(common: &CommonArgs, name: &str, request: &[u8]) -> Result<Value, Failure> {
     let calls = calls();
     let Call { method, .. } = calls.iter().find(|call| call.name == name).ok_or_else(|| {
         // Only for a typing error: `locks:delete` must not lead to `pools:delete`.
@@ -88,14 +88,14 @@ async fn make(common: &Common, name: &str, request: &[u8]) -> Result<Value, Fail
         let hint = best.map_or("`tenure call` lists them".to_owned(), |best| format!("did you mean `{best}`?"));
         Failure::usage(format!("unknown call `{name}`")).hint(hint)
     })?;
-    let shape = Shape::named(method.input().full_name());
+    let shape = MessageLayout::named(method.input().full_name());
     let request =
         json::read(shape, request).map_err(|error| Failure::usage(format!("invalid request for {name}: {error}")))?;
-    let changes = method.input().get_field(REQUEST_FIELD).is_some();
+    let is_write = method.input().get_field(REQUEST_FIELD).is_some();
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
     let (client, wait) = (common.client()?, Duration::from_millis(shape.number(&request, "wait_ms").unwrap_or(0)));
     // `leak` is fine, because the program makes only one call.
-    let reply = client.call_encoded(path.leak(), &request, changes, wait).await?;
+    let reply = client.call_encoded(path.leak(), &request, is_write, wait).await?;
     document_of(&method.output(), &[reply.to_vec()])
 }
 
@@ -128,18 +128,18 @@ pub(crate) struct TxnArgs {
 }
 
 /// Runs a transaction. Prints the response of each operation, and the compare that failed.
-pub(crate) async fn transact(common: &Common, args: TxnArgs) -> Done {
-    let answer = make(common, "txn:run", &read_file(&args.file)?).await?;
-    let succeeded = answer["succeeded"] == true;
-    let shown = show_document("", answer.clone(), || print(&answer, succeeded))?;
-    Ok(if succeeded { shown } else { ExitCode::from(exit::CONFLICT) })
+pub(crate) async fn transact(common: &CommonArgs, args: TxnArgs) -> CommandResult {
+    let response = invoke(common, "txn:run", &read_file(&args.file)?).await?;
+    let succeeded = response["succeeded"] == true;
+    let exit_code = show_document("", response.clone(), || print(&response, succeeded))?;
+    Ok(if succeeded { exit_code } else { ExitCode::from(exit::CONFLICT) })
 }
 
 fn print(reply: &Value, succeeded: bool) {
     let list = if succeeded { "then" } else { "otherwise" };
     out!("{list} ran, revision {}", reply["header"]["revision"].as_str().unwrap_or("0"));
     let mut rows = Vec::new();
-    gather(&mut rows, "", &reply["answers"]);
+    collect_rows(&mut rows, "", &reply["answers"]);
     if !rows.is_empty() {
         print_table("OP, WHAT, ANSWER", rows);
     }
@@ -150,14 +150,14 @@ fn print(reply: &Value, succeeded: bool) {
 }
 
 /// A row for each operation. Those of a nested list are numbered under its place.
-fn gather(rows: &mut Vec<Vec<String>>, place: &str, answers: &Value) {
-    for (index, answer) in answers.as_array().into_iter().flatten().enumerate() {
-        let place = format!("{place}{index}");
-        let Some((what, answer)) = answer.as_object().and_then(|one| one.iter().next()) else { continue };
-        let mut own = answer.clone();
-        let nested = own.as_object_mut().and_then(|own| own.remove("answers"));
-        let is_empty = own.as_object().is_some_and(serde_json::Map::is_empty);
-        rows.push(row![place, what, if is_empty { "ok".to_owned() } else { own.to_string() }]);
-        gather(rows, &format!("{place}."), &nested.unwrap_or_default());
+fn collect_rows(rows: &mut Vec<Vec<String>>, path: &str, responses: &Value) {
+    for (index, response) in responses.as_array().into_iter().flatten().enumerate() {
+        let path = format!("{path}{index}");
+        let Some((operation, response)) = response.as_object().and_then(|one| one.iter().next()) else { continue };
+        let mut fields = response.clone();
+        let nested = fields.as_object_mut().and_then(|fields| fields.remove("answers"));
+        let is_empty = fields.as_object().is_some_and(serde_json::Map::is_empty);
+        rows.push(row![path, operation, if is_empty { "ok".to_owned() } else { fields.to_string() }]);
+        collect_rows(rows, &format!("{path}."), &nested.unwrap_or_default());
     }
 }

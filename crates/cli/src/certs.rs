@@ -12,14 +12,14 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use tenure_client::file::NewFile;
-use tenure_server::certs::{CertFiles, Certs, CertsError, Facts};
+use tenure_server::certs::{CertFiles, CertInfo, Certs, CertsError};
 use tenure_server::{REVOKED_FILE, TLS_ONLY_FILE};
 
-use crate::common::{Done, Failure, duration, exit, quoted};
-use crate::serve::{SECRET_VARIABLE, secret_in};
+use crate::common::{CommandResult, Failure, duration, exit, quoted};
+use crate::serve::{SECRET_VARIABLE, read_cluster_secret};
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Directory {
+pub(crate) struct DataDirArg {
     /// Data directory of a member of this machine
     #[arg(long, env = "TENURE_DATA_DIR", hide_env_values = true, default_value = "tenure-data", value_name = "DIR")]
     data_dir: PathBuf,
@@ -27,18 +27,18 @@ pub(crate) struct Directory {
 
 /// Where the secret of the cluster is.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Whose {
+pub(crate) struct SecretSource {
     #[command(flatten)]
-    directory: Directory,
+    directory: DataDirArg,
     /// File with the secret of the cluster [default: the one in the data directory]
     #[arg(long, env = "TENURE_CLUSTER_SECRET_FILE", hide_env_values = true, value_name = "FILE")]
     cluster_secret_file: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Making {
+pub(crate) struct IssueArgs {
     #[command(flatten)]
-    whose: Whose,
+    secret_source: SecretSource,
     /// Directory for the files; created if it does not exist
     #[arg(long, default_value = ".", value_name = "DIR")]
     out: PathBuf,
@@ -50,13 +50,13 @@ pub(crate) struct Making {
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum CertsCommand {
     /// Print the certificate of the authority, with which clients verify members (PEM)
-    Ca(Whose),
+    Ca(SecretSource),
     /// Make a certificate that identifies a client to the members
     Client {
         /// User name of the client
         name: String,
         #[command(flatten)]
-        making: Making,
+        issue: IssueArgs,
     },
     /// Make a certificate for the client port of members, or for a proxy in front of them
     ///
@@ -66,7 +66,7 @@ pub(crate) enum CertsCommand {
         #[arg(long, required = true, value_delimiter = ',', value_name = "HOST,...")]
         host: Vec<String>,
         #[command(flatten)]
-        making: Making,
+        issue: IssueArgs,
     },
     /// Show what the certificates in a file are for, and until when
     Show { file: PathBuf },
@@ -79,7 +79,7 @@ pub(crate) enum CertsCommand {
         #[arg(required = true)]
         files: Vec<PathBuf>,
         #[command(flatten)]
-        whose: Whose,
+        secret_source: SecretSource,
         /// Revocation list to add them to [default: revoked.crl in the data directory]
         #[arg(long, value_name = "FILE")]
         crl: Option<PathBuf>,
@@ -90,38 +90,38 @@ pub(crate) enum CertsCommand {
     /// the last client has moved to TLS.
     TlsOnly {
         #[command(flatten)]
-        directory: Directory,
+        directory: DataDirArg,
         /// Accept plain text again where it was allowed
         #[arg(long)]
         undo: bool,
     },
 }
 
-pub(crate) fn run(command: CertsCommand) -> Done {
+pub(crate) fn run(command: CertsCommand) -> CommandResult {
     match command {
-        CertsCommand::Ca(whose) => out!("{}", whose.certs()?.ca().trim_end()),
-        CertsCommand::Client { name, making } => {
-            let files = making.whose.certs()?.client(&name, making.valid_for).map_err(refused)?;
-            let [cert, key, ca] = making.write(&name, &files)?;
+        CertsCommand::Ca(secret_source) => out!("{}", secret_source.certs()?.ca().trim_end()),
+        CertsCommand::Client { name, issue } => {
+            let files = issue.secret_source.certs()?.client(&name, issue.valid_for).map_err(usage_failure)?;
+            let [cert, key, ca] = issue.write(&name, &files)?;
             out!("client `{name}`: {cert}, {key}; the members' authority: {ca}");
             out!("try it: tenure --cacert {ca} --cert {cert} --key {key} --endpoints https://HOST:PORT status");
         }
-        CertsCommand::Server { host, making } => {
-            let files = making.whose.certs()?.door(&host, making.valid_for).map_err(refused)?;
-            let [cert, key, ca] = making.write(&host[0], &files)?;
+        CertsCommand::Server { host, issue } => {
+            let files = issue.secret_source.certs()?.server(&host, issue.valid_for).map_err(usage_failure)?;
+            let [cert, key, ca] = issue.write(&host[0], &files)?;
             out!("for {}: {cert}, {key}; clients trust it with --cacert {ca}", host.join(", "));
             out!("start a member with it: tenure serve --cert-file {cert} --key-file {key}");
         }
         CertsCommand::Show { file } => {
-            for facts in Facts::read(&file).map_err(Failure::usage)? {
+            for facts in CertInfo::read(&file).map_err(Failure::usage)? {
                 show(&facts);
             }
         }
-        CertsCommand::Revoke { files, whose, crl } => {
-            let certs = whose.certs()?;
-            let list = crl.unwrap_or_else(|| whose.directory.data_dir.join(REVOKED_FILE));
+        CertsCommand::Revoke { files, secret_source, crl } => {
+            let certs = secret_source.certs()?;
+            let list = crl.unwrap_or_else(|| secret_source.directory.data_dir.join(REVOKED_FILE));
             for file in files {
-                let (text, revoked) = certs.revoke(&list, &file).map_err(refused)?;
+                let (text, revoked) = certs.revoke(&list, &file).map_err(usage_failure)?;
                 write_for_member(&list, &text)?;
                 revoked.iter().for_each(|one| out!("revoked: {one}"));
             }
@@ -132,25 +132,25 @@ pub(crate) fn run(command: CertsCommand) -> Done {
     Ok(ExitCode::SUCCESS)
 }
 
-impl Whose {
+impl SecretSource {
     fn certs(&self) -> Result<Certs, Failure> {
-        let kept = self.directory.data_dir.join("cluster-secret");
-        let text = match secret_in(self.cluster_secret_file.as_deref())? {
+        let stored_secret = self.directory.data_dir.join("cluster-secret");
+        let text = match read_cluster_secret(self.cluster_secret_file.as_deref())? {
             Some(text) => text,
-            None => std::fs::read_to_string(&kept).map_err(|error| {
-                Failure::usage(format!("cannot find the cluster's secret: {}: {error}", kept.display())).hint(format!(
+            None => std::fs::read_to_string(&stored_secret).map_err(|error| {
+                Failure::usage(format!("cannot find the cluster's secret: {}: {error}", stored_secret.display())).hint(format!(
                     "run this on the machine of a member with --data-dir DIR, or use --cluster-secret-file FILE or {SECRET_VARIABLE}"
                 ))
             })?,
         };
-        Certs::new(&text).map_err(refused)
+        Certs::new(&text).map_err(usage_failure)
     }
 }
 
-impl Making {
+impl IssueArgs {
     /// Writes the certificate, its key and the authority, and returns the names of the three files.
     fn write(&self, name: &str, files: &CertFiles) -> Result<[String; 3], Failure> {
-        let stem = stem(name);
+        let stem = file_stem(name);
         std::fs::create_dir_all(&self.out).map_err(|error| cannot_write(&self.out, &error))?;
         let path = |ending: &str| self.out.join(format!("{stem}{ending}"));
         let (cert, key, ca) = (path(".crt"), path(".key"), self.out.join("ca.crt"));
@@ -165,7 +165,7 @@ impl Making {
 
 /// The file name for a certificate, without its extension. Special characters are escaped as in a
 /// URL, so that two names never share a file.
-fn stem(name: &str) -> String {
+fn file_stem(name: &str) -> String {
     // `ca.crt` is the authority's file, and a leading dot would hide the file.
     if name == "ca" {
         return "ca%".to_owned();
@@ -194,10 +194,10 @@ fn write(file: &Path, text: &str, mode: u32) -> Result<(), Failure> {
     let written = || {
         let mut new = NewFile::create(file)?;
         new.write_all(text.as_bytes())?;
-        if let Some(unfinished) = new.beside() {
+        if let Some(unfinished) = new.temp_path() {
             std::fs::set_permissions(unfinished, Permissions::from_mode(mode))?;
         }
-        new.keep()
+        new.commit()
     };
     written().map_err(|error| cannot_write(file, &error))
 }
@@ -206,11 +206,11 @@ fn cannot_write(file: &Path, error: &std::io::Error) -> Failure {
     Failure::new(exit::FAILURE, format!("{} cannot be written: {error}", file.display()))
 }
 
-fn refused(error: CertsError) -> Failure {
+fn usage_failure(error: CertsError) -> Failure {
     Failure::usage(error.to_string())
 }
 
-fn show(facts: &Facts) {
+fn show(facts: &CertInfo) {
     let day = |seconds| Timestamp::from_second(seconds).map_or_else(|_| "?".to_owned(), |time| time.to_string());
     let now = Timestamp::now().as_second();
     let state = match (now < facts.not_before, now > facts.not_after) {
@@ -250,12 +250,12 @@ fn tls_only(data_dir: &Path, undo: bool) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use super::stem;
+    use super::file_stem;
 
     #[test]
     fn two_names_never_share_a_file() {
         let names = ["a/b", "a_b", "a b", "a%2Fb", ".a", "a", "ca", "ca_", "ca%", "é", "b.example.org"];
-        let stems = names.map(stem);
+        let stems = names.map(file_stem);
         assert_eq!(stems.iter().collect::<std::collections::BTreeSet<_>>().len(), names.len(), "{stems:?}");
         assert!(stems.iter().all(|stem| !stem.contains('/') && !stem.starts_with('.')), "{stems:?}");
         assert_eq!((&*stems[0], &*stems[10]), ("a%2Fb", "b.example.org"));

@@ -20,7 +20,7 @@ pub(crate) use tenure_client::units::duration;
 use tenure_client::{Code, Error, Outcome, Remote};
 use tenure_wire::tenure::v1;
 
-pub(crate) use crate::connection::Common;
+pub(crate) use crate::connection::CommonArgs;
 
 /// Parses a duration into milliseconds, the unit of messages.
 pub(crate) fn duration_ms(text: &str) -> Result<u64, String> {
@@ -28,11 +28,11 @@ pub(crate) fn duration_ms(text: &str) -> Result<u64, String> {
 }
 
 /// Messages have text and other bytes in two fields. At most one is set.
-pub(crate) fn either<'a>(text: &'a str, bytes: &'a [u8]) -> &'a [u8] {
+pub(crate) fn text_or_bytes<'a>(text: &'a str, bytes: &'a [u8]) -> &'a [u8] {
     if text.is_empty() { bytes } else { text.as_bytes() }
 }
 
-pub(crate) type Done = Result<ExitCode, Failure>;
+pub(crate) type CommandResult = Result<ExitCode, Failure>;
 
 /// Prints a line to standard output, for commands that do nothing else.
 macro_rules! out {
@@ -67,9 +67,9 @@ macro_rules! list {
             (reply.$items, reply.next)
         };
         let items = $client.list($limit.unwrap_or(usize::MAX), page, split).await?;
-        let shown = $crate::answers::list::<Reply, _>(&items, $headings, $row);
-        $crate::answers::report_limit(items.len(), has_more.get());
-        shown
+        let result = $crate::output::list::<Reply, _>(&items, $headings, $row);
+        $crate::output::report_limit(items.len(), has_more.get());
+        result
     }};
 }
 
@@ -108,11 +108,11 @@ pub(crate) fn print_value(value: &[u8]) {
     }
 }
 
-/// Escapes the characters that a terminal would interpret, except for those in `keeps`. The text
+/// Escapes the characters that a terminal would interpret, except for those in `allowed`. The text
 /// may come from an untrusted source.
-pub(crate) fn escaped(text: &str, keeps: &[char]) -> String {
+pub(crate) fn escaped(text: &str, allowed: &[char]) -> String {
     let escape = |c: char| match c {
-        _ if keeps.contains(&c) => c.into(),
+        _ if allowed.contains(&c) => c.into(),
         // Line breaks, and marks that change the direction of text and would reorder a table.
         '\u{2028}'
         | '\u{2029}'
@@ -128,9 +128,9 @@ pub(crate) fn escaped(text: &str, keeps: &[char]) -> String {
 }
 
 /// The same for bytes. Invalid UTF-8 is escaped too, as in `\xff`.
-pub(crate) fn readable(bytes: &[u8], keeps: &[char]) -> String {
+pub(crate) fn readable(bytes: &[u8], allowed: &[char]) -> String {
     let rest = |bytes: &[u8]| bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>();
-    bytes.utf8_chunks().map(|chunk| escaped(chunk.valid(), keeps) + &rest(chunk.invalid())).collect()
+    bytes.utf8_chunks().map(|chunk| escaped(chunk.valid(), allowed) + &rest(chunk.invalid())).collect()
 }
 
 pub(crate) fn print_error_line(text: fmt::Arguments<'_>) {
@@ -169,17 +169,21 @@ pub(crate) mod exit {
     pub(crate) const NO_SUCH_COMMAND: u8 = 127;
 }
 
-/// The failure when no endpoint answers. `why` has the reason of each.
-pub(crate) fn unreachable(why: &[String]) -> Failure {
-    let why = why.join("; ");
-    Failure::new(exit::UNAVAILABLE, format!("no member answers ({why})")).hint_if(unreachable_hint(&why))
+/// The failure when no endpoint answers. `reason` has the reason of each.
+pub(crate) fn unreachable_failure(reason: &[String]) -> Failure {
+    let reason = reason.join("; ");
+    Failure::new(exit::UNAVAILABLE, format!("no member answers ({reason})")).hint_if(unreachable_hint(&reason))
 }
 
 /// Replaces the failure of a call if the server rejected this client's certificate. With TLS 1.3
 /// that shows only at the first call.
-pub(crate) fn explained(remote: &Remote, failure: Failure) -> Failure {
-    let why = remote.explain(failure.message.clone());
-    if why == failure.message { failure } else { unreachable(&[format!("{}: {why}", remote.authority())]) }
+pub(crate) fn explain_tls_failure(remote: &Remote, failure: Failure) -> Failure {
+    let reason = remote.explain(failure.message.clone());
+    if reason == failure.message {
+        failure
+    } else {
+        unreachable_failure(&[format!("{}: {reason}", remote.authority())])
+    }
 }
 
 /// A failure of the command itself: what happened, what to do about it, and the exit code. Without
@@ -218,7 +222,7 @@ impl Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        Self { exit: exit_of(&error), message: error.to_string(), hint: hint_for(&error) }
+        Self { exit: exit_code_for(&error), message: error.to_string(), hint: hint_for(&error) }
     }
 }
 
@@ -229,21 +233,21 @@ impl From<std::io::Error> for Failure {
 }
 
 /// Unwraps the thing with this name, or fails because it does not exist.
-pub(crate) fn found<T>(found: Option<T>, what: &str, name: impl fmt::Display) -> Result<T, Failure> {
-    found.ok_or_else(|| Failure::new(exit::NOT_FOUND, format!("{what} `{name}` does not exist")))
+pub(crate) fn found<T>(found: Option<T>, kind: &str, name: impl fmt::Display) -> Result<T, Failure> {
+    found.ok_or_else(|| Failure::new(exit::NOT_FOUND, format!("{kind} `{name}` does not exist")))
 }
 
 /// The response, or `None` if the thing does not exist.
-pub(crate) fn optional<T>(answer: Result<T, Error>) -> Result<Option<T>, Error> {
-    match answer {
+pub(crate) fn optional<T>(response: Result<T, Error>) -> Result<Option<T>, Error> {
+    match response {
         Err(error) if error.code() == Some(Code::NotFound) => Ok(None),
-        answer => answer.map(Some),
+        response => response.map(Some),
     }
 }
 
-pub(crate) fn exit_of(error: &Error) -> u8 {
+pub(crate) fn exit_code_for(error: &Error) -> u8 {
     match error {
-        Error::Refused(problem) => exit_of_code(problem.code),
+        Error::Refused(problem) => exit_code_for_code(problem.code),
         Error::Unknown { .. } | Error::NotApplied { .. } | Error::Unavailable { .. } => exit::UNAVAILABLE,
         Error::Lost(_) => exit::LOST,
         Error::Invalid(_) => exit::USAGE,
@@ -251,7 +255,7 @@ pub(crate) fn exit_of(error: &Error) -> u8 {
     }
 }
 
-fn exit_of_code(code: Code) -> u8 {
+fn exit_code_for_code(code: Code) -> u8 {
     match code {
         Code::Held | Code::TimeoutWaiting => exit::FAILURE,
         Code::Conflict | Code::Duplicate => exit::CONFLICT,
@@ -275,11 +279,11 @@ fn exit_of_code(code: Code) -> u8 {
 }
 
 /// What to do when no server can be reached. Some reasons need no hint.
-fn unreachable_hint(why: &str) -> Option<&'static str> {
-    if why.contains("speaks plain text") {
+fn unreachable_hint(reason: &str) -> Option<&'static str> {
+    if reason.contains("speaks plain text") {
         return None;
     }
-    let is_about_tls = ["certificate", "takes only TLS", "No such file"].iter().any(|word| why.contains(word));
+    let is_about_tls = ["certificate", "takes only TLS", "No such file"].iter().any(|word| reason.contains(word));
     Some(if is_about_tls { NO_CERTIFICATE } else { NOT_RUNNING })
 }
 
@@ -293,7 +297,7 @@ pub(crate) const NO_CERTIFICATE: &str = "if the cluster makes its own certificat
 fn hint_for(error: &Error) -> Option<String> {
     const UNKNOWN: &str = "the change may have happened: check before you try again";
     let hint = match error {
-        Error::Unavailable { why } => return unreachable_hint(why).map(str::to_owned),
+        Error::Unavailable { reason } => return unreachable_hint(reason).map(str::to_owned),
         Error::Unknown { .. } => UNKNOWN,
         Error::NotApplied { .. } => "nothing was changed; `tenure status` shows which members are down",
         Error::Refused(problem) => match problem.code {
@@ -338,24 +342,24 @@ pub(crate) fn report(failure: Failure) -> ExitCode {
 }
 
 /// Replaces the number of a live session in a failure by the process that owns it.
-pub(crate) async fn name_sessions(common: &Common, mut failure: Failure) -> Failure {
-    let Some((before, number, after)) = session_in(&failure.message) else { return failure };
+pub(crate) async fn resolve_session_name(common: &CommonArgs, mut failure: Failure) -> Failure {
+    let Some((before, number, after)) = find_session_id(&failure.message) else { return failure };
     let request = v1::SessionGetRequest { id: number, ..Default::default() };
     let lookup = async { common.client().ok()?.read(request).await.ok()?.session };
-    if let Ok(Some(session)) = tokio::time::timeout(common.stretched(Duration::from_secs(1)), lookup).await {
-        let who = crate::waiting::who(&session.metadata, &session.name, session.id);
-        failure.message = format!("{before}{who}{after}");
+    if let Ok(Some(session)) = tokio::time::timeout(common.scale_timeout(Duration::from_secs(1)), lookup).await {
+        let owner = crate::waiting::describe_owner(&session.metadata, &session.name, session.id);
+        failure.message = format!("{before}{owner}{after}");
     }
     failure
 }
 
 /// Prints whether something was deleted.
-pub(crate) fn deleted(was_there: bool) {
-    out!("{}", if was_there { "deleted" } else { "there was none" });
+pub(crate) fn print_deleted(existed: bool) {
+    out!("{}", if existed { "deleted" } else { "there was none" });
 }
 
 /// The first `session NUMBER` in a text, with the text before and after it.
-fn session_in(text: &str) -> Option<(&str, u64, &str)> {
+fn find_session_id(text: &str) -> Option<(&str, u64, &str)> {
     text.match_indices("session ").find_map(|(at, word)| {
         let rest = &text[at + word.len()..];
         let digits = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
@@ -375,7 +379,7 @@ pub(crate) fn hostname() -> String {
 }
 
 /// The default of `--by`: host and process.
-pub(crate) fn myself() -> String {
+pub(crate) fn default_holder_name() -> String {
     format!("{}/{}", hostname(), std::process::id())
 }
 
@@ -394,7 +398,7 @@ pub(crate) fn quoted(word: &str) -> String {
     }
 }
 
-pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
+pub(crate) fn parse_pair(text: &str) -> Result<(String, String), String> {
     let parts = text.split_once('=').filter(|(name, _)| !name.is_empty());
     let (name, value) = parts.ok_or_else(|| format!("`{text}` is not NAME=VALUE"))?;
     Ok((name.to_owned(), value.to_owned()))
@@ -409,10 +413,10 @@ pub(crate) fn payload(argument: OsString) -> Result<Vec<u8>, Failure> {
 pub(crate) fn read_file(path: &Path) -> Result<Vec<u8>, Failure> {
     /// More than a server accepts.
     const BYTES_MAX: usize = 64 << 20;
-    let (mut bytes, most) = (Vec::new(), BYTES_MAX as u64 + 1);
+    let (mut bytes, limit) = (Vec::new(), BYTES_MAX as u64 + 1);
     let read = match path.as_os_str() == "-" {
-        true => std::io::stdin().lock().take(most).read_to_end(&mut bytes),
-        false => std::fs::File::open(path).and_then(|file| file.take(most).read_to_end(&mut bytes)),
+        true => std::io::stdin().lock().take(limit).read_to_end(&mut bytes),
+        false => std::fs::File::open(path).and_then(|file| file.take(limit).read_to_end(&mut bytes)),
     };
     read.map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))?;
     if bytes.len() > BYTES_MAX {
@@ -437,7 +441,7 @@ pub(crate) fn one_of<T: Clone + Send + Sync + 'static, const N: usize>(
 }
 
 /// Builds a request from flags.
-pub(crate) trait Build: Sized {
+pub(crate) trait BuilderExt: Sized {
     /// Calls `set` with each value of an option or a list.
     fn with<T>(self, given: impl IntoIterator<Item = T>, set: impl FnMut(Self, T) -> Self) -> Self {
         given.into_iter().fold(self, set)
@@ -449,27 +453,27 @@ pub(crate) trait Build: Sized {
     }
 }
 
-impl<T> Build for T {}
+impl<T> BuilderExt for T {}
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn every_code_has_its_exit() {
+    fn every_error_code_has_an_exit_code() {
         let table = include_str!("../../../tests/errors.txt");
         for row in table.lines().filter(|line| !line.starts_with('#')) {
             let row: Vec<_> = row.split_whitespace().collect();
             let [code, .., exit, _] = row[..] else { panic!("a row of the table: {row:?}") };
-            assert_eq!(exit_of_code(Code::from_name(code)).to_string(), exit, "{code}");
+            assert_eq!(exit_code_for_code(Code::from_name(code)).to_string(), exit, "{code}");
         }
-        assert_eq!(exit_of_code(Code::Other), exit::FAILURE);
+        assert_eq!(exit_code_for_code(Code::Other), exit::FAILURE);
     }
 
     #[test]
     fn the_session_in_a_refusal_is_found() {
-        assert_eq!(session_in("held by session 71 under token 3"), Some(("held by ", 71, " under token 3")));
-        assert_eq!(session_in("the session of session 9"), Some(("the session of ", 9, "")));
-        assert_eq!(session_in("no session was found"), None);
+        assert_eq!(find_session_id("held by session 71 under token 3"), Some(("held by ", 71, " under token 3")));
+        assert_eq!(find_session_id("the session of session 9"), Some(("the session of ", 9, "")));
+        assert_eq!(find_session_id("no session was found"), None);
     }
 }

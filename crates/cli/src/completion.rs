@@ -15,8 +15,8 @@ use std::time::Duration;
 use clap_complete::engine::{ArgValueCompleter, CompletionCandidate};
 use clap_complete::env::{CompleteEnv, Shells};
 
-use crate::common::{Done, duration, print_raw};
-use crate::connection::{flags_for_completion, stretched};
+use crate::common::{CommandResult, duration, print_raw};
+use crate::connection::{flags_for_completion, scale_timeout};
 
 /// The scripts set this variable to the name of their shell. `COMPLETE`, which other programs use,
 /// may already be set.
@@ -50,12 +50,12 @@ const NAMES: [(&str, &str, &str); 21] = [
 ];
 
 /// If a shell has started this program for a completion, answers it and exits.
-pub(crate) fn answer_shell(cli: fn() -> clap::Command) {
-    CompleteEnv::with_factory(|| with_names(cli(), "")).var(VARIABLE).complete();
+pub(crate) fn complete_if_requested(cli: fn() -> clap::Command) {
+    CompleteEnv::with_factory(|| with_name_completion(cli(), "")).var(VARIABLE).complete();
 }
 
 /// Prints the script for a shell.
-pub(crate) fn print_script(shell: clap_complete::Shell) -> Done {
+pub(crate) fn print_script(shell: clap_complete::Shell) -> CommandResult {
     let mut script = Vec::new();
     let shells = Shells::builtins();
     let writer = shells.completer(&shell.to_string()).expect("the argument accepts only shells with a completer");
@@ -69,55 +69,58 @@ pub(crate) fn print_script(shell: clap_complete::Shell) -> Done {
 }
 
 /// Writes a man page for each command.
-pub(crate) fn write_man_pages(cli: clap::Command, directory: &Path) -> Done {
+pub(crate) fn write_man_pages(cli: clap::Command, directory: &Path) -> CommandResult {
     std::fs::create_dir_all(directory)?;
     clap_mangen::generate_to(cli, directory)?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Adds completion by the server to each value that is a name. `path` leads to this command.
-fn with_names(command: clap::Command, path: &str) -> clap::Command {
+fn with_name_completion(command: clap::Command, path: &str) -> clap::Command {
     let command = command.mut_subcommands(|inner| {
         let path = format!("{path} {}", inner.get_name());
-        with_names(inner, path.trim_start())
+        with_name_completion(inner, path.trim_start())
     });
     let path = path.to_owned();
-    command.mut_args(move |arg| match arg.is_positional().then(|| lister(&arg, &path)).flatten() {
-        Some(list) => arg.add(ArgValueCompleter::new(move |begun: &OsStr| names(list, begun))),
+    command.mut_args(move |arg| match arg.is_positional().then(|| list_command(&arg, &path)).flatten() {
+        Some(list) => arg.add(ArgValueCompleter::new(move |prefix: &OsStr| names(list, prefix))),
         None => arg,
     })
 }
 
-fn lister(arg: &clap::Arg, path: &str) -> Option<&'static str> {
+fn list_command(arg: &clap::Arg, path: &str) -> Option<&'static str> {
     let value = match arg.get_value_names() {
         Some([name, ..]) => name.to_string(),
         _ => arg.get_id().as_str().to_uppercase(),
     };
-    let is_below = |place: &str| path.strip_prefix(place).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '));
-    let fits = |(name, places, _): &&(&str, &str, &str)| *name == value && places.split(", ").any(is_below);
+    let is_below = |command_path: &str| {
+        path.strip_prefix(command_path).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
+    };
+    let fits =
+        |(name, command_paths, _): &&(&str, &str, &str)| *name == value && command_paths.split(", ").any(is_below);
     NAMES.iter().find(fits).map(|(_, _, list)| *list)
 }
 
-fn names(list: &str, begun: &OsStr) -> Vec<CompletionCandidate> {
-    let Some(begun) = begun.to_str() else { return Vec::new() };
+fn names(list: &str, prefix: &OsStr) -> Vec<CompletionCandidate> {
+    let Some(prefix) = prefix.to_str() else { return Vec::new() };
     // The shell passes the line after `--`.
     let line: Vec<OsString> = std::env::args_os().skip_while(|word| word != "--").skip(1).collect();
     let Some(connection) = flags_for_completion(&line) else { return Vec::new() };
     let Ok(program) = std::env::current_exe() else { return Vec::new() };
     let mut command = Command::new(program);
-    command.args(connection).args(list.split(' ').map(|word| if word == "PREFIX" { begun } else { word }));
+    command.args(connection).args(list.split(' ').map(|word| if word == "PREFIX" { prefix } else { word }));
     command.args(["--output", "name"]);
     let limit = time_limit(&std::env::var(TIMEOUT).unwrap_or_default());
-    let answer = command.env(TIMEOUT, limit).stdin(Stdio::null()).stderr(Stdio::null()).output();
-    let answer = answer.map(|answer| answer.stdout).unwrap_or_default();
-    let names = String::from_utf8_lossy(&answer);
-    let fitting = names.lines().filter(|name| name.starts_with(begun) && is_plain(name));
+    let response = command.env(TIMEOUT, limit).stdin(Stdio::null()).stderr(Stdio::null()).output();
+    let response = response.map(|response| response.stdout).unwrap_or_default();
+    let names = String::from_utf8_lossy(&response);
+    let fitting = names.lines().filter(|name| name.starts_with(prefix) && is_plain(name));
     fitting.map(CompletionCandidate::new).collect()
 }
 
 /// The timeout of a tab, from that of other commands.
 fn time_limit(command_timeout: &str) -> String {
-    let limit = stretched(Duration::from_millis(800), duration(command_timeout).unwrap_or_default());
+    let limit = scale_timeout(Duration::from_millis(800), duration(command_timeout).unwrap_or_default());
     format!("{}ms", limit.as_millis())
 }
 
@@ -132,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tab_has_a_shorter_timeout_than_a_command() {
+    fn completion_has_a_shorter_timeout_than_a_command() {
         assert_eq!(["", "soon", "1s", "5s", "10s"].map(time_limit), ["800ms", "800ms", "800ms", "800ms", "1600ms"]);
     }
 }

@@ -24,14 +24,14 @@ use tenure_client::{Client, Code, ConfigEvent, ConfigWatch, Error, WatchConfig};
 use tenure_wire::tenure::v1;
 use v1::config_watch_reply::Type;
 
-use crate::answers::{ListArgs, change, line, list, moment, newest, show, value_of};
 use crate::common::{
-    Build as _, Common, Done, Failure, deleted, either, exit, found, optional, pair, payload, print_raw, print_value,
-    quoted, read_file,
+    BuilderExt as _, CommandResult, CommonArgs, Failure, exit, found, optional, parse_pair, payload, print_deleted,
+    print_raw, print_value, quoted, read_file, text_or_bytes,
 };
-use crate::connection::again;
+use crate::connection::command_prefix;
 use crate::lock::signal;
-use crate::supervise::{self, Ended, Signals, Standing, tell};
+use crate::output::{ListArgs, format_timestamp, list, show, show_change, single_line, take_latest_response, value_of};
+use crate::supervise::{self, CommandExit, LeaseStatus, Signals, print_nonblocking};
 use crate::zero::ZeroIsAValue;
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -50,17 +50,17 @@ pub(crate) enum ConfigCommand {
         #[command(flatten)]
         content: Content,
         #[command(flatten)]
-        expect: Expect,
+        expect: VersionCondition,
         /// The type of the content, such as application/json
         #[arg(long, value_name = "TYPE", default_value = "", hide_default_value = true)]
         media_type: String,
         #[command(flatten)]
-        note: Note,
+        note: ChangeNote,
         /// Publish it as a candidate for this percentage of the instances first
-        #[arg(long, value_name = "PERCENT", value_parser = share, add = ZeroIsAValue)]
+        #[arg(long, value_name = "PERCENT", value_parser = parse_percentage, add = ZeroIsAValue)]
         candidate: Option<u32>,
         /// Only for instances with this label; repeatable
-        #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair, requires = "candidate")]
+        #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_pair, requires = "candidate")]
         labels: Vec<(String, String)>,
     },
     /// Print the content of a key
@@ -84,19 +84,19 @@ pub(crate) enum ConfigCommand {
         key: String,
         version: u64,
         #[command(flatten)]
-        expect: Expect,
+        expect: VersionCondition,
         #[command(flatten)]
-        note: Note,
+        note: ChangeNote,
     },
     /// Change which instances get the candidate
     Stage {
         #[command(flatten)]
         candidate: Candidate,
         /// Percentage of the instances
-        #[arg(value_parser = share, add = ZeroIsAValue)]
+        #[arg(value_parser = parse_percentage, add = ZeroIsAValue)]
         percent: u32,
         /// Only instances with this label; repeatable
-        #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
+        #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_pair)]
         labels: Vec<(String, String)>,
     },
     /// Give the candidate to all instances
@@ -138,7 +138,7 @@ pub(crate) enum ConfigCommand {
         #[arg(long, value_name = "N")]
         if_version: Option<u64>,
         #[command(flatten)]
-        note: Note,
+        note: ChangeNote,
         /// Also delete its history and its schema, permanently
         #[arg(long, conflicts_with_all = ["if_version", "reason"])]
         purge: bool,
@@ -191,7 +191,7 @@ impl Content {
 /// Conditions for a change.
 #[derive(Debug, Args)]
 #[group(multiple = false)]
-pub(crate) struct Expect {
+pub(crate) struct VersionCondition {
     /// Only if the key has no current version (exit code 10)
     #[arg(long)]
     if_absent: bool,
@@ -200,7 +200,7 @@ pub(crate) struct Expect {
     if_version: Option<u64>,
 }
 
-impl Expect {
+impl VersionCondition {
     fn version(&self) -> Option<u64> {
         if self.if_absent { Some(0) } else { self.if_version }
     }
@@ -208,7 +208,7 @@ impl Expect {
 
 /// Who makes a change, and why. For people.
 #[derive(Debug, Args)]
-pub(crate) struct Note {
+pub(crate) struct ChangeNote {
     /// Who makes the change
     #[arg(long, alias = "author", env = "USER", default_value = "", hide_default_value = true, hide_env = true)]
     #[arg(value_name = "NAME", add = ZeroIsAValue)]
@@ -225,7 +225,7 @@ pub(crate) struct Instance {
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
     instance: String,
     /// A label of this instance; repeatable
-    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
+    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_pair)]
     labels: Vec<(String, String)>,
 }
 
@@ -243,7 +243,7 @@ impl Instance {
     }
 }
 
-pub(crate) async fn run(common: &Common, command: ConfigCommand) -> Done {
+pub(crate) async fn run(common: &CommonArgs, command: ConfigCommand) -> CommandResult {
     let client = common.client()?;
     match command {
         ConfigCommand::Put { key, content, expect, media_type, note, candidate, labels } => {
@@ -257,7 +257,7 @@ pub(crate) async fn run(common: &Common, command: ConfigCommand) -> Done {
                 rollout: candidate.map(|share| v1::ConfigRollout { share, labels: labels.into_iter().collect() }),
                 ..Default::default()
             };
-            changed("published", &key, client.change(request).await)
+            show_change_result("published", &key, client.change(request).await)
         }
         ConfigCommand::Get { key, schema: true, .. } => {
             let reply =
@@ -266,12 +266,12 @@ pub(crate) async fn run(common: &Common, command: ConfigCommand) -> Done {
             show::<v1::ConfigGetReply>(key, || print_value(text.as_bytes()))
         }
         ConfigCommand::Get { key, version, instance, .. } => {
-            let it = instance.read(&client, &key, version).await.map_err(|error| failure(&key, error))?;
-            let it = it.ok_or_else(|| missing(&key, version))?;
-            show::<v1::ConfigGetReply>(key, || print_value(either(&it.content, &it.content_bytes)))
+            let it = instance.read(&client, &key, version).await.map_err(|error| config_failure(&key, error))?;
+            let it = it.ok_or_else(|| not_found(&key, version))?;
+            show::<v1::ConfigGetReply>(key, || print_value(text_or_bytes(&it.content, &it.content_bytes)))
         }
         ConfigCommand::History { key } => {
-            let versions = history(&client, &key).await.map_err(|error| failure(&key, error))?.versions;
+            let versions = history(&client, &key).await.map_err(|error| config_failure(&key, error))?.versions;
             let headings = "VERSION, STATE, PUBLISHED, DIGEST, AUTHOR, COMMENT";
             list::<v1::ConfigHistoryReply, _>(&versions, headings, |it| {
                 let state = match it {
@@ -281,7 +281,7 @@ pub(crate) async fn run(common: &Common, command: ConfigCommand) -> Done {
                     _ => "-".to_owned(),
                 };
                 let digest = it.digest.get(..12).unwrap_or("-");
-                row![it.version, state, moment(it.time_ms), digest, it.author, it.comment]
+                row![it.version, state, format_timestamp(it.time_ms), digest, it.author, it.comment]
             })
         }
         ConfigCommand::Rollback { key, version, expect, note } => {
@@ -293,45 +293,45 @@ pub(crate) async fn run(common: &Common, command: ConfigCommand) -> Done {
                 expect_version: expect.version(),
                 ..Default::default()
             };
-            changed("rolled back", &key, client.change(request).await)
+            show_change_result("rolled back", &key, client.change(request).await)
         }
         ConfigCommand::Stage { candidate, percent, labels } => {
             let (key, version) = (candidate.key.clone(), candidate.version(&client).await?);
             let rollout = Some(v1::ConfigRollout { share: percent, labels: labels.into_iter().collect() });
             let request = v1::ConfigStageRequest { key, version, rollout, ..Default::default() };
-            changed("staged", &candidate.key, client.change(request).await)
+            show_change_result("staged", &candidate.key, client.change(request).await)
         }
         ConfigCommand::Promote(candidate) => {
             let (key, version) = (candidate.key.clone(), candidate.version(&client).await?);
             let request = v1::ConfigPromoteRequest { key, version, ..Default::default() };
-            changed("promoted", &candidate.key, client.change(request).await)
+            show_change_result("promoted", &candidate.key, client.change(request).await)
         }
         ConfigCommand::Abort(candidate) => {
             let (key, version) = (candidate.key.clone(), candidate.version(&client).await?);
             let request = v1::ConfigAbortRequest { key, version, ..Default::default() };
-            changed("aborted", &candidate.key, client.change(request).await)
+            show_change_result("aborted", &candidate.key, client.change(request).await)
         }
         ConfigCommand::SetSchema { key, content } => {
             let schema = String::from_utf8(content.read()?).map_err(|_| Failure::usage("the schema is not UTF-8"))?;
             let request = v1::ConfigSetSchemaRequest { key: key.clone(), schema, ..Default::default() };
-            changed("schema set", &key, client.change(request).await)
+            show_change_result("schema set", &key, client.change(request).await)
         }
         ConfigCommand::Delete { key, if_version, note, purge } => {
             let request = v1::ConfigDeleteRequest { key: key.clone(), ..Default::default() };
             let request = if purge {
                 let stored = optional(history(&client, &key).await)?.unwrap_or_default();
                 let Some(newest) = stored.versions.first() else {
-                    return show::<v1::ConfigChangeReply>(key, || deleted(false));
+                    return show::<v1::ConfigChangeReply>(key, || print_deleted(false));
                 };
                 v1::ConfigDeleteRequest { purge_version: Some(newest.version), ..request }
             } else {
                 v1::ConfigDeleteRequest { author: note.by, comment: note.reason, expect_version: if_version, ..request }
             };
-            let reply = optional(client.change(request).await).map_err(|error| failure(&key, error))?;
-            show::<v1::ConfigChangeReply>(key, || deleted(reply.is_some()))
+            let reply = optional(client.change(request).await).map_err(|error| config_failure(&key, error))?;
+            show::<v1::ConfigChangeReply>(key, || print_deleted(reply.is_some()))
         }
         ConfigCommand::Watch { key, prefix, instance, limit } => {
-            let watching = instance.watch(&common.patient_client()?, &key).set_if(prefix, WatchConfig::prefix);
+            let watching = instance.watch(&common.retrying_client()?, &key).set_if(prefix, WatchConfig::prefix);
             watch(watching, &key, limit).await
         }
         ConfigCommand::Run(args) => run_command(common, args).await,
@@ -339,14 +339,14 @@ pub(crate) async fn run(common: &Common, command: ConfigCommand) -> Done {
     }
 }
 
-async fn list_keys(client: &Client, of: &ListArgs, all: bool) -> Done {
+async fn list_keys(client: &Client, of: &ListArgs, all: bool) -> CommandResult {
     let headings = "KEY, VERSION, SCHEMA, TYPE, PUBLISHED, AUTHOR";
-    let shown = list!(client, ConfigListRequest { prefix: of.prefix, deleted: all } => configs, of.limit, headings, |it| {
+    let exit_code = list!(client, ConfigListRequest { prefix: of.prefix, deleted: all } => configs, of.limit, headings, |it| {
         let state = if it.deleted { " (deleted)" } else if it.candidate { " (candidate)" } else { "" };
         let version = format!("{}{state}", it.version);
         let schema = if it.schema == 0 { "-".to_owned() } else { it.schema.to_string() };
         let media = if it.media_type.is_empty() { "-" } else { &it.media_type };
-        row![it.key, version, schema, media, moment(it.time_ms), it.author]
+        row![it.key, version, schema, media, format_timestamp(it.time_ms), it.author]
     })?;
     if !all && of.limit.is_none() {
         let request = v1::ConfigListRequest { prefix: of.prefix.clone(), deleted: true, ..Default::default() };
@@ -356,32 +356,32 @@ async fn list_keys(client: &Client, of: &ListArgs, all: bool) -> Done {
             err!("note: keys that are deleted or only have a candidate are left out; --all includes them");
         }
     }
-    Ok(shown)
+    Ok(exit_code)
 }
 
 /// Shows the state after a change.
-fn changed(done: &str, key: &str, change: Result<v1::ConfigChangeReply, Error>) -> Done {
-    let now = change.map_err(|error| failure(key, error))?;
+fn show_change_result(done: &str, key: &str, change: Result<v1::ConfigChangeReply, Error>) -> CommandResult {
+    let now = change.map_err(|error| config_failure(key, error))?;
     show::<v1::ConfigChangeReply>(key, || {
         let number = |name: &str, number: u64| if number == 0 { String::new() } else { format!("{name} {number}") };
         let current = if now.current_version == 0 { "none".into() } else { number("version", now.current_version) };
-        let (trial, schema) = (number(", candidate", now.candidate_version), number(", schema", now.schema));
-        out!("{done} (current: {current}{trial}{schema})");
+        let (candidate_label, schema) = (number(", candidate", now.candidate_version), number(", schema", now.schema));
+        out!("{done} (current: {current}{candidate_label}{schema})");
     })
 }
 
-async fn watch(watching: WatchConfig, key: &str, limit: Option<u64>) -> Done {
+async fn watch(watching: WatchConfig, key: &str, limit: Option<u64>) -> CommandResult {
     let mut watching = watching.open();
-    let mut left = limit.unwrap_or(u64::MAX);
-    while left > 0 {
-        let event = watching.next().await.map_err(|error| failure(key, error))?;
-        left -= 1;
+    let mut remaining = limit.unwrap_or(u64::MAX);
+    while remaining > 0 {
+        let event = watching.next().await.map_err(|error| config_failure(key, error))?;
+        remaining -= 1;
         match &event {
             ConfigEvent::Given(version) => {
-                let document = || newest::<v1::ConfigWatchReply>().map(without_position);
-                let trial = if version.candidate { ", candidate" } else { "" };
-                change(&version.key, document, || {
-                    out!("{} (version {}{trial})", line(&version.key), version.version);
+                let document = || take_latest_response::<v1::ConfigWatchReply>().map(without_position);
+                let candidate_label = if version.candidate { ", candidate" } else { "" };
+                show_change(&version.key, document, || {
+                    out!("{} (version {}{candidate_label})", single_line(&version.key), version.version);
                     print_raw(&version.content);
                     // The next change begins on a new line.
                     if !version.content.ends_with(b"\n") {
@@ -394,7 +394,7 @@ async fn watch(watching: WatchConfig, key: &str, limit: Option<u64>) -> Done {
                 let version = Some(v1::ConfigVersion { key: key.clone(), deleted: true, ..Default::default() });
                 let reply = v1::ConfigWatchReply { r#type: Type::Deleted.into(), version, ..Default::default() };
                 let document = || value_of::<v1::ConfigWatchReply>(&[reply.encode_to_vec()]).map(without_position);
-                change(key, document, || out!("{} (deleted)", line(key)))?;
+                show_change(key, document, || out!("{} (deleted)", single_line(key)))?;
             }
             // A newer library may have more events.
             _ => {}
@@ -410,10 +410,10 @@ fn without_position(mut event: serde_json::Value) -> serde_json::Value {
 }
 
 /// Adds a hint about configuration to a refusal.
-fn failure(key: &str, error: Error) -> Failure {
+fn config_failure(key: &str, error: Error) -> Failure {
     let hint = match error.code() {
         Some(Code::Conflict) => {
-            format!("`{} config history {}` shows the current version and the candidate", again(), quoted(key))
+            format!("`{} config history {}` shows the current version and the candidate", command_prefix(), quoted(key))
         }
         Some(Code::Invalid) if error.to_string().contains("media_type") => {
             "--media-type text/plain publishes it unchanged".to_owned()
@@ -423,16 +423,16 @@ fn failure(key: &str, error: Error) -> Failure {
     Failure::from(error).hint(hint)
 }
 
-fn missing(key: &str, version: Option<u64>) -> Failure {
-    let what = match version {
+fn not_found(key: &str, version: Option<u64>) -> Failure {
+    let message = match version {
         None => format!("configuration `{key}` does not exist"),
         Some(version) => format!("version {version} of `{key}` is not stored"),
     };
-    Failure::new(exit::NOT_FOUND, what)
+    Failure::new(exit::NOT_FOUND, message)
 }
 
 /// Parses a percentage into a share of 10,000.
-fn share(text: &str) -> Result<u32, String> {
+fn parse_percentage(text: &str) -> Result<u32, String> {
     let percent: Option<f64> = text.trim_end_matches('%').parse().ok().filter(|number| (0.0..=100.0).contains(number));
     // The range is limited, so the cast never truncates.
     let share = percent.map(|percent| (percent * 100.0).round() as u32);
@@ -460,25 +460,25 @@ pub(crate) struct RunArgs {
     command: Vec<OsString>,
 }
 
-async fn run_command(common: &Common, args: RunArgs) -> Done {
+async fn run_command(common: &CommonArgs, args: RunArgs) -> CommandResult {
     let mut signals = Signals::catch()?;
-    signals.or_end(begin(&common.client()?, &args)).await??;
-    let mut changes = args.instance.watch(&common.patient_client()?, &args.key).open();
+    signals.or_terminate(write_initial_settings(&common.client()?, &args)).await??;
+    let mut changes = args.instance.watch(&common.retrying_client()?, &args.key).open();
     loop {
         if let Some(ended) = run_once(common, &args, &mut changes, &mut signals).await? {
-            return ended.done();
+            return ended.exit_result();
         }
     }
 }
 
 /// Stores the settings before the command starts.
-async fn begin(client: &Client, args: &RunArgs) -> Result<(), Failure> {
+async fn write_initial_settings(client: &Client, args: &RunArgs) -> Result<(), Failure> {
     let file = args.file.display();
     match args.instance.read(client, &args.key, None).await {
-        Ok(Some(it)) => store(&args.file, either(&it.content, &it.content_bytes)).map(drop),
-        Ok(None) => Err(missing(&args.key, None).hint(format!(
+        Ok(Some(it)) => store(&args.file, text_or_bytes(&it.content, &it.content_bytes)).map(drop),
+        Ok(None) => Err(not_found(&args.key, None).hint(format!(
             "publish it: {} config put {} --file {}",
-            again(),
+            command_prefix(),
             quoted(&args.key),
             quoted(&file.to_string())
         ))),
@@ -488,26 +488,25 @@ async fn begin(client: &Client, args: &RunArgs) -> Result<(), Failure> {
             err!("warning: {error}; the command starts with the existing {file}");
             Ok(())
         }
-        Err(error) => Err(failure(&args.key, error)),
+        Err(error) => Err(config_failure(&args.key, error)),
     }
 }
 
 /// Runs the command until it ends. Returns `None` if it must be restarted with newer settings.
 async fn run_once(
-    common: &Common,
+    common: &CommonArgs,
     args: &RunArgs,
     changes: &mut ConfigWatch,
     signals: &mut Signals,
-) -> Result<Option<Ended>, Failure> {
+) -> Result<Option<CommandExit>, Failure> {
     let outdated = Arc::new(AtomicBool::new(false));
     let is_outdated = Arc::clone(&outdated);
-    let command =
-        supervise::Command::new(common, &args.command).env("TENURE_FILE", &args.file).under(move || match is_outdated
-            .load(Ordering::Relaxed)
-        {
-            true => Standing::Unwanted("the settings have changed".to_owned()),
-            false => Standing::Free,
-        });
+    let command = supervise::Command::new(common, &args.command).env("TENURE_FILE", &args.file).with_lease(move || {
+        match is_outdated.load(Ordering::Relaxed) {
+            true => LeaseStatus::StopRequested("the settings have changed".to_owned()),
+            false => LeaseStatus::Unlimited,
+        }
+    });
     let mut running = std::pin::pin!(command.run());
     let (mut is_ending, mut is_watching) = (false, true);
     loop {
@@ -520,7 +519,7 @@ async fn run_once(
             }
             signal = signals.next() => {
                 is_ending |= [Signal::TERM, Signal::INT, Signal::QUIT].contains(&signal);
-                supervise::pass_on(signal);
+                supervise::forward_signal(signal);
                 continue;
             }
             event = changes.next(), if is_watching => event,
@@ -529,13 +528,16 @@ async fn run_once(
             Ok(event) => event,
             // The watch itself survives outages, so this is a refusal. The command continues.
             Err(error) => {
-                tell(format!("warning: {error}; the command continues, but gets no further changes"));
+                print_nonblocking(format!("warning: {error}; the command continues, but gets no further changes"));
                 is_watching = false;
                 continue;
             }
         };
         let ConfigEvent::Given(version) = event else {
-            tell(format!("warning: `{}` was deleted; the command continues with its current settings", args.key));
+            print_nonblocking(format!(
+                "warning: `{}` was deleted; the command continues with its current settings",
+                args.key
+            ));
             continue;
         };
         match store(&args.file, &version.content) {
@@ -545,7 +547,7 @@ async fn run_once(
                 None => outdated.store(true, Ordering::Relaxed),
             },
             // The command continues with the old settings.
-            Err(failure) => tell(format!("warning: version {}: {}", version.version, failure.message)),
+            Err(failure) => print_nonblocking(format!("warning: version {}: {}", version.version, failure.message)),
         }
     }
 }
@@ -557,7 +559,7 @@ fn store(path: &Path, content: &[u8]) -> Result<bool, Failure> {
     }
     let written = NewFile::create(path).and_then(|mut file| {
         file.write_all(content)?;
-        file.keep()
+        file.commit()
     });
     written.map_err(|error| Failure::new(exit::FAILURE, format!("cannot write {}: {error}", path.display())))?;
     Ok(true)

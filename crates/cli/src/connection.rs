@@ -34,14 +34,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tenure_client::file::NewFile;
 use tenure_client::units::duration;
-use tenure_client::{Client, ClientOptions, Code, Problem, Proof, Remote, TlsOptions};
+use tenure_client::{AuthToken, Client, ClientOptions, Code, Problem, Remote, TlsOptions};
 use tenure_wire::tenure::v1;
 use tonic::transport::Channel;
 
-use crate::answers::{Output, keep_answer, output, print_table, show_all};
 use crate::common::{
-    Build as _, Done, Failure, NO_CERTIFICATE, deleted, escaped, exit, found, locked, quoted, read_file, unreachable,
+    BuilderExt as _, CommandResult, Failure, NO_CERTIFICATE, escaped, exit, found, locked, print_deleted, quoted,
+    read_file, unreachable_failure,
 };
+use crate::output::{OutputFormat, output_format, print_table, record_response, show_all};
 
 // ---- Flags ----
 
@@ -52,7 +53,7 @@ const PASSWORD: &str = "connection_password";
 
 /// The connection flags of every command, named as etcdctl's so that scripts carry over.
 #[derive(Clone, Args)]
-pub(crate) struct Common {
+pub(crate) struct CommonArgs {
     /// Members to talk to, as host:port, comma separated
     #[arg(long, env = "TENURE_ENDPOINTS", value_delimiter = ',', default_value = ENDPOINT, value_name = "HOST:PORT,...")]
     pub(crate) endpoints: Vec<String>,
@@ -83,7 +84,7 @@ pub(crate) struct Common {
     pub(crate) identity: Identity,
     /// The connection flags and variables of this command, by the names of the flags.
     #[arg(skip)]
-    pub(crate) given: BTreeMap<String, Given>,
+    pub(crate) given: BTreeMap<String, FlagValue>,
     /// Whether the command line or the environment names the endpoints, or a context that has them.
     /// A context that is merely in use does not count.
     #[arg(skip)]
@@ -112,14 +113,14 @@ pub(crate) struct Identity {
 
 /// The value of a connection flag, from the command line or from a variable.
 #[derive(Clone)]
-pub(crate) struct Given {
+pub(crate) struct FlagValue {
     value: String,
     is_flag: bool,
 }
 
 /// The connection flags, as every command has them.
 pub(crate) fn flags() -> Vec<Arg> {
-    let all = Common::augment_args(Command::new("tenure"));
+    let all = CommonArgs::augment_args(Command::new("tenure"));
     // This one is refused, with advice on what to use instead.
     let password = Arg::new(PASSWORD).long("password").hide(true).num_args(0..=1);
     let all = all.get_arguments().cloned().chain([password]);
@@ -142,7 +143,7 @@ pub(crate) fn with_flags(command: Command) -> Command {
 
 /// The connection flags and variables of a command line. A flag after the command wins over one
 /// before it, and both win over a variable.
-fn given(matches: &ArgMatches) -> Result<BTreeMap<String, Given>, Failure> {
+fn explicit_flags(matches: &ArgMatches) -> Result<BTreeMap<String, FlagValue>, Failure> {
     let flags = flags();
     let (mut all, mut level) = (BTreeMap::new(), Some(matches));
     while let Some(matches) = level {
@@ -155,7 +156,7 @@ fn given(matches: &ArgMatches) -> Result<BTreeMap<String, Given>, Failure> {
                 _ => continue,
             };
             if id == PASSWORD {
-                return Err(visible_secret());
+                return Err(password_on_command_line());
             }
             let is_file = flag.get_value_names().is_some_and(|names| names[0].as_str() == "FILE");
             let value = |value: &OsStr| match std::path::absolute(value) {
@@ -165,7 +166,7 @@ fn given(matches: &ArgMatches) -> Result<BTreeMap<String, Given>, Failure> {
             };
             let name = flag.get_long().unwrap_or_default().to_owned();
             if is_flag || !all.contains_key(&name) {
-                all.insert(name, Given { value: values.map(value).collect::<Vec<_>>().join(","), is_flag });
+                all.insert(name, FlagValue { value: values.map(value).collect::<Vec<_>>().join(","), is_flag });
             }
         }
         level = matches.subcommand().map(|(_, inner)| inner);
@@ -176,7 +177,7 @@ fn given(matches: &ArgMatches) -> Result<BTreeMap<String, Given>, Failure> {
 /// The connection flags of an unfinished command line, for the command that completes it. `None` if
 /// a password would have to be typed.
 pub(crate) fn flags_for_completion(line: &[OsString]) -> Option<Vec<String>> {
-    let given = given(&crate::command_line().ignore_errors(true).try_get_matches_from(line).ok()?).ok()?;
+    let given = explicit_flags(&crate::command_line().ignore_errors(true).try_get_matches_from(line).ok()?).ok()?;
     if given.contains_key("user") && given.get("password-file").is_none_or(|file| file.value == "-") {
         return None;
     }
@@ -184,8 +185,8 @@ pub(crate) fn flags_for_completion(line: &[OsString]) -> Option<Vec<String>> {
     Some(flags.map(|(flag, given)| format!("--{flag}={}", given.value)).collect())
 }
 
-/// See [`Common::stretched`].
-pub(crate) fn stretched(limit: Duration, command_timeout: Duration) -> Duration {
+/// See [`CommonArgs::scale_timeout`].
+pub(crate) fn scale_timeout(limit: Duration, command_timeout: Duration) -> Duration {
     limit.mul_f64((command_timeout.as_secs_f64() / 5.0).clamp(1.0, 60.0))
 }
 
@@ -198,13 +199,13 @@ const WITHOUT_CONTEXT: &str =
 const LOGIN_FLAGS: [&str; 2] = ["user", "password-file"];
 
 /// Reads the connection flags, and adds what the context sets.
-pub(crate) fn read(matches: &ArgMatches) -> Result<Common, Failure> {
+pub(crate) fn read(matches: &ArgMatches) -> Result<CommonArgs, Failure> {
     let command = matches.subcommand_name().unwrap_or_default();
-    let mut given = given(matches)?;
+    let mut given = explicit_flags(matches)?;
     let is_for_clients = |flag: &str| given.get(flag).is_some_and(|it| it.is_flag);
     if command == "serve" && ["cacert", "cert", "key"].into_iter().any(is_for_clients) {
-        let why = "--cert, --key and --cacert are for clients: for a server, use --cert-file, --key-file and --trusted-ca-file";
-        return Err(Failure::usage(why));
+        let reason = "--cert, --key and --cacert are for clients: for a server, use --cert-file, --key-file and --trusted-ca-file";
+        return Err(Failure::usage(reason));
     }
     let named = given.remove("context").filter(|it| !it.value.is_empty());
     let is_ignored = WITHOUT_CONTEXT.split(", ").any(|other| other == command);
@@ -221,14 +222,14 @@ pub(crate) fn read(matches: &ArgMatches) -> Result<Common, Failure> {
     let name_in_use = name.as_deref().unwrap_or_default();
     let (flags, token) = merge(name_in_use, &context, &mut given, is_named);
 
-    let wrong = |why: String| wrong(&contexts.path, &format!("context `{name_in_use}`: {why}"));
+    let wrong = |reason: String| file_failure(&contexts.path, &format!("context `{name_in_use}`: {reason}"));
     let known: Vec<Arg> = self::flags();
     let is_known = |flag: &str| known.iter().any(|it| it.get_long() == Some(flag) && it.get_id() != PASSWORD);
     if let Some(flag) = flags.keys().find(|flag| *flag == "context" || !is_known(flag)) {
         return Err(wrong(format!("`{flag}` is not a connection flag")));
     }
     // The command line was checked before, so only the context can have an invalid value.
-    let mut common = Common::parse(&flags).map_err(|error| wrong(error.to_string()))?;
+    let mut common = CommonArgs::parse(&flags).map_err(|error| wrong(error.to_string()))?;
     let identity = &mut common.identity;
     // An empty value removes what the context sets.
     for value in [&mut identity.namespace, &mut identity.user, &mut identity.password_file] {
@@ -237,11 +238,11 @@ pub(crate) fn read(matches: &ArgMatches) -> Result<Common, Failure> {
     identity.user.as_deref().map_or(Ok(()), check_name)?;
     // If TENURE_USER is set, TENURE_PASSWORD_FILE belongs to that user only.
     let env_user = std::env::var("TENURE_USER").ok().filter(|name| !name.is_empty());
-    let is_of_another = env_user.is_some_and(|name| identity.user.as_ref() != Some(&name));
-    identity.password_file.take_if(|_| is_of_another && given.get("password-file").is_some_and(|it| !it.is_flag));
+    let is_for_another_user = env_user.is_some_and(|name| identity.user.as_ref() != Some(&name));
+    identity.password_file.take_if(|_| is_for_another_user && given.get("password-file").is_some_and(|it| !it.is_flag));
     // The login of the context is not used for another user.
     identity.token = token.filter(|_| identity.user.as_deref().is_none_or(|user| user == context.flag("user")));
-    keep_flags(named.as_ref().filter(|it| it.is_flag), name.is_some() || named.is_some(), &given);
+    set_command_prefixes(named.as_ref().filter(|it| it.is_flag), name.is_some() || named.is_some(), &given);
     let is_named = named.is_some() || given.contains_key("endpoints");
     common.endpoints_given = is_named && flags.contains_key("endpoints");
     common.identity.context = name.or(named.map(|it| it.value));
@@ -254,7 +255,7 @@ pub(crate) fn read(matches: &ArgMatches) -> Result<Common, Failure> {
 fn merge(
     name: &str,
     context: &Context,
-    given: &mut BTreeMap<String, Given>,
+    given: &mut BTreeMap<String, FlagValue>,
     is_named: bool,
 ) -> (BTreeMap<String, String>, Option<String>) {
     let (own_user, mut flags, mut token) = (context.flag("user"), context.flags.clone(), context.token.clone());
@@ -277,7 +278,7 @@ fn merge(
         if has_login && !given.contains_key("user") {
             let (own, others) = (context.endpoints(), &others.value);
             let login = format!("tenure --endpoints {} --context NAME login {}", quoted(others), quoted(own_user));
-            let _ = WITHHELD.set(format!(
+            let _ = WITHHELD_LOGIN_HINT.set(format!(
                 "the login of context `{name}` is sent only to {own}. To log in at {others}: `{login}`, with a new NAME"
             ));
         }
@@ -288,10 +289,10 @@ fn merge(
     (flags, token)
 }
 
-impl Common {
+impl CommonArgs {
     /// For a command line that has no connection flags.
-    pub(crate) fn of_variables() -> Result<Self, Failure> {
-        let matches = without_useless_variables(with_flags(Command::new("tenure"))).try_get_matches_from(["tenure"]);
+    pub(crate) fn from_env() -> Result<Self, Failure> {
+        let matches = ignore_unusable_variables(with_flags(Command::new("tenure"))).try_get_matches_from(["tenure"]);
         read(&matches.map_err(|error| Failure::usage(error.to_string()))?)
     }
 
@@ -344,37 +345,37 @@ impl Common {
             .with(token, |it, token| it.token(token));
         // A user name from the context does not prompt for a password: that user may have logged
         // out.
-        let may_ask = token.is_none() && self.given.contains_key("user");
+        let may_prompt = token.is_none() && self.given.contains_key("user");
         Ok(match (user, password_file) {
             // The client reads the file at each login, so the password may change while this
             // command runs.
             (Some(user), Some(file)) if Path::new(file).is_file() => options.user_with_file(user, file),
-            (Some(user), file) if file.is_some() || may_ask => options.user(user, self.identity.password(user)?),
+            (Some(user), file) if file.is_some() || may_prompt => options.user(user, self.identity.password(user)?),
             _ => options,
         })
     }
 
     /// Stretches a short time limit by the factor by which `--command-timeout` exceeds its default.
     /// Otherwise a slow server would not get the last request of a command, such as a release.
-    pub(crate) fn stretched(&self, limit: Duration) -> Duration {
-        stretched(limit, self.command_timeout)
+    pub(crate) fn scale_timeout(&self, limit: Duration) -> Duration {
+        scale_timeout(limit, self.command_timeout)
     }
 
     /// A client for a command that does one thing. Its first request fails quickly if it reaches no
     /// server or no majority. Later requests are retried until the command timeout, because then
     /// there is a result to deliver.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
-        let options = self.options()?.on_outage(report_outage).on_answer(keep_answer);
+        let options = self.options()?.on_outage(report_outage).on_response(record_response);
         Ok(Client::with_options(&self.endpoints, options.fail_fast())?)
     }
 
     /// A client for a worker or a watcher. It waits for a server without a time limit, and reports
     /// outages on standard error.
-    pub(crate) fn patient_client(&self) -> Result<Client, Failure> {
+    pub(crate) fn retrying_client(&self) -> Result<Client, Failure> {
         let options = self.options()?.on_outage(report_outage);
         Ok(Client::with_options(
             &self.endpoints,
-            options.set_if(output() != Output::Table, |it| it.on_answer(keep_answer)),
+            options.set_if(output_format() != OutputFormat::Table, |it| it.on_response(record_response)),
         )?)
     }
 
@@ -395,21 +396,21 @@ impl Common {
     }
 
     /// The credentials of this command, for calls to one particular member.
-    pub(crate) async fn proof(&self) -> Result<Proof, Failure> {
+    pub(crate) async fn credentials(&self) -> Result<AuthToken, Failure> {
         Ok(self.client()?.proof().await?)
     }
 
     /// A connection to the first member that accepts one. A request may take `wait` longer than the
     /// command timeout.
     pub(crate) async fn connect(&self, wait: Duration) -> Result<(Remote, Channel), Failure> {
-        let (mut why, tls) = (Vec::new(), self.tls()?);
+        let (mut reason, tls) = (Vec::new(), self.tls()?);
         for endpoint in &self.endpoints {
             match dial(endpoint, tls.as_ref(), self.command_timeout, wait).await {
                 Ok(connected) => return Ok(connected),
-                Err(error) => why.push(format!("{endpoint}: {error}")),
+                Err(error) => reason.push(format!("{endpoint}: {error}")),
             }
         }
-        Err(unreachable(&why))
+        Err(unreachable_failure(&reason))
     }
 
     /// The variables with which a child process connects to the same servers as the same user.
@@ -417,7 +418,7 @@ impl Common {
         let Identity { namespace, user, password_file, context, .. } = &self.identity;
         let password_file = match password_file {
             Some(file) if Path::new(file).is_file() => Some(file.clone()),
-            _ => locked(&KNOWN).as_ref().and_then(|known| known.file.clone()),
+            _ => locked(&CACHED_PASSWORD).as_ref().and_then(|known| known.file.clone()),
         };
         // A user name is of no use without the password.
         let user = user.as_ref().filter(|_| self.given.contains_key("user") || password_file.is_some());
@@ -454,16 +455,16 @@ pub(crate) async fn dial(
     Ok((remote, channel))
 }
 
-fn report_outage(why: Option<&str>) {
-    match why {
-        Some(why) => err!("warning: no server takes requests ({why}); still trying"),
+fn report_outage(reason: Option<&str>) {
+    match reason {
+        Some(reason) => err!("warning: no server takes requests ({reason}); still trying"),
         None => err!("a server takes requests again"),
     }
 }
 
 // ---- Passwords ----
 
-struct KnownPassword {
+struct CachedPassword {
     user: String,
     password: String,
     /// The path of a file in memory with the password, for child processes. Only this user can open
@@ -471,42 +472,42 @@ struct KnownPassword {
     file: Option<String>,
 }
 
-static KNOWN: Mutex<Option<KnownPassword>> = Mutex::new(None);
+static CACHED_PASSWORD: Mutex<Option<CachedPassword>> = Mutex::new(None);
 
 impl Identity {
     /// The password of an existing user. It is read or asked for only once.
     pub(crate) fn password(&self, user: &str) -> Result<String, Failure> {
-        let mut known = locked(&KNOWN);
-        if let Some(known) = known.as_ref().filter(|known| known.user == user) {
-            return Ok(known.password.clone());
+        let mut cached = locked(&CACHED_PASSWORD);
+        if let Some(cached) = cached.as_ref().filter(|cached| cached.user == user) {
+            return Ok(cached.password.clone());
         }
         let password = match &self.password_file {
-            Some(file) => secret_in(Path::new(file))?,
-            None => ask(&format!("Password of {user}: "), true)?,
+            Some(file) => read_password_file(Path::new(file))?,
+            None => prompt(&format!("Password of {user}: "), true)?,
         };
         let file = rustix::fs::memfd_create("password", MemfdFlags::CLOEXEC).ok().and_then(|file| {
             let mut file = File::from(file);
             file.write_all(password.as_bytes()).ok()?;
             Some(format!("/proc/{}/fd/{}", std::process::id(), file.into_raw_fd()))
         });
-        *known = Some(KnownPassword { user: user.to_owned(), password: password.clone(), file });
+        *cached = Some(CachedPassword { user: user.to_owned(), password: password.clone(), file });
         Ok(password)
     }
 }
 
-pub(crate) fn visible_secret() -> Failure {
+pub(crate) fn password_on_command_line() -> Failure {
     Failure::usage("a password on the command line is visible to every user of this machine, so it is refused")
         .hint("leave it out and type it when asked, or use --password-file FILE or TENURE_PASSWORD_FILE")
 }
 
 /// Refuses `NAME:PASSWORD`, which etcdctl accepts.
 pub(crate) fn check_name(user: &str) -> Result<(), Failure> {
-    if user.contains(':') { Err(visible_secret()) } else { Ok(()) }
+    if user.contains(':') { Err(password_on_command_line()) } else { Ok(()) }
 }
 
 /// Reads a password from a file, or from standard input for `-`, without the line break at its end.
-fn secret_in(path: &Path) -> Result<String, Failure> {
-    let wrong = |why: &str| Failure::usage(format!("--password-file {}: {why}", path.display()));
+fn read_password_file(path: &Path) -> Result<String, Failure> {
+    let wrong = |reason: &str| Failure::usage(format!("--password-file {}: {reason}", path.display()));
     let text = String::from_utf8(read_file(path)?).map_err(|_| wrong("it is not text"))?;
     let secret = text.trim_end_matches(['\n', '\r']);
     match secret {
@@ -519,24 +520,24 @@ fn secret_in(path: &Path) -> Result<String, Failure> {
 /// A new password: from a file, or typed twice.
 pub(crate) fn new_password(user: &str, file: Option<&Path>) -> Result<String, Failure> {
     if let Some(file) = file {
-        return secret_in(file);
+        return read_password_file(file);
     }
     let mut question = format!("New password of {user}: ");
     for _ in 0..3 {
-        let first = ask(&question, true)?;
-        let why = match first.is_empty() {
+        let first = prompt(&question, true)?;
+        let reason = match first.is_empty() {
             true => "The password must not be empty.",
-            false if ask("The same again: ", true)? == first => return Ok(first),
+            false if prompt("The same again: ", true)? == first => return Ok(first),
             false => "The passwords do not match. Try again.",
         };
-        question = format!("{why}\nNew password of {user}: ");
+        question = format!("{reason}\nNew password of {user}: ");
     }
     Err(Failure::usage("the passwords did not match; nothing was changed"))
 }
 
 /// Asks at the terminal itself, because standard input may be a file. A secret is not shown while
 /// it is typed.
-fn ask(question: &str, is_secret: bool) -> Result<String, Failure> {
+fn prompt(question: &str, is_secret: bool) -> Result<String, Failure> {
     const INTERRUPT: u8 = 3;
     const QUIT: u8 = 28;
     let mut terminal = File::options().read(true).write(true).open("/dev/tty").map_err(|_| {
@@ -574,27 +575,27 @@ fn ask(question: &str, is_secret: bool) -> Result<String, Failure> {
 // ---- Commands in messages ----
 
 /// `tenure` with the connection flags of this command line.
-static AGAIN: OnceLock<String> = OnceLock::new();
+static COMMAND_PREFIX: OnceLock<String> = OnceLock::new();
 /// The same, with only the flags that a login needs.
-static LOGIN_AGAIN: OnceLock<String> = OnceLock::new();
+static LOGIN_COMMAND_PREFIX: OnceLock<String> = OnceLock::new();
 /// Why the login of the context in use was not sent, and how to log in.
-static WITHHELD: OnceLock<String> = OnceLock::new();
+static WITHHELD_LOGIN_HINT: OnceLock<String> = OnceLock::new();
 
 /// The beginning of a printed command that people copy. It repeats the connection flags, because
 /// the command would otherwise act in another namespace or cluster.
-pub(crate) fn again() -> &'static str {
-    AGAIN.get().map_or("tenure", String::as_str)
+pub(crate) fn command_prefix() -> &'static str {
+    COMMAND_PREFIX.get().map_or("tenure", String::as_str)
 }
 
 /// The same for a printed `login`. Without the flags, the password would go to the cluster of
 /// another context.
-pub(crate) fn login_again() -> &'static str {
-    LOGIN_AGAIN.get().map_or("tenure", String::as_str)
+pub(crate) fn login_command_prefix() -> &'static str {
+    LOGIN_COMMAND_PREFIX.get().map_or("tenure", String::as_str)
 }
 
-/// Stores the connection flags for [`again`] and [`login_again`]. Variables are left out, because
+/// Stores the connection flags for [`command_prefix`] and [`login_command_prefix`]. Variables are left out, because
 /// the next command sees them too.
-fn keep_flags(context: Option<&Given>, has_context: bool, given: &BTreeMap<String, Given>) {
+fn set_command_prefixes(context: Option<&FlagValue>, has_context: bool, given: &BTreeMap<String, FlagValue>) {
     let context = context.map_or_else(String::new, |name| format!(" --context={}", quoted(&name.value)));
     let command = |is_repeated: &dyn Fn(&str) -> bool| {
         // A password from standard input cannot be read a second time.
@@ -602,10 +603,11 @@ fn keep_flags(context: Option<&Given>, has_context: bool, given: &BTreeMap<Strin
         let flags: String = flags.map(|(flag, it)| format!(" --{flag}={}", quoted(&it.value))).collect();
         format!("tenure{context}{flags}")
     };
-    let _ = AGAIN.set(command(&|flag| flag != "command-timeout"));
+    let _ = COMMAND_PREFIX.set(command(&|flag| flag != "command-timeout"));
     // `tenure login` stores its flags in the context. It must not store a namespace there, or
     // replace the endpoints of a context in use.
-    let _ = LOGIN_AGAIN.set(command(&|flag| !has_context && flag != "namespace" && KEPT.contains(&flag)));
+    let _ =
+        LOGIN_COMMAND_PREFIX.set(command(&|flag| !has_context && flag != "namespace" && STORED_FLAGS.contains(&flag)));
 }
 
 /// What to do when the server does not know the caller, or the caller lacks a permission.
@@ -615,9 +617,9 @@ pub(crate) fn hint(problem: &Problem) -> Option<String> {
         if problem.message.contains("client certificate") {
             return Some(NO_CERTIFICATE.to_owned());
         }
-        let who = quoted(fact("user").map_or("NAME", String::as_str));
-        let login = || format!("`{} login {who}` logs you in; or use --user NAME", login_again());
-        return Some(WITHHELD.get().cloned().unwrap_or_else(login));
+        let user = quoted(fact("user").map_or("NAME", String::as_str));
+        let login = || format!("`{} login {user}` logs you in; or use --user NAME", login_command_prefix());
+        return Some(WITHHELD_LOGIN_HINT.get().cloned().unwrap_or_else(login));
     }
     let right = fact("right")?;
     let names = match (fact("name"), fact("prefix")) {
@@ -693,9 +695,9 @@ impl Contexts {
         let text = match fs::read_to_string(&path) {
             // The file may be in the home directory of another user, as with `sudo`.
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => String::new(),
-            read => read.map_err(|error| wrong(&path, &error))?,
+            read => read.map_err(|error| file_failure(&path, &error))?,
         };
-        let contexts: Self = toml::from_str(&text).map_err(|error| wrong(&path, &error))?;
+        let contexts: Self = toml::from_str(&text).map_err(|error| file_failure(&path, &error))?;
         let has_secrets = contexts.all.values().any(|context| context.token.is_some());
         if has_secrets && fs::metadata(&path).is_ok_and(|file| file.permissions().mode() & 0o077 != 0) {
             let path = quoted(&path.display().to_string());
@@ -707,9 +709,9 @@ impl Contexts {
     /// Replaces the file atomically.
     fn write(&self) -> Result<(), Failure> {
         if self.path.exists() && !self.path.is_file() {
-            return Err(wrong(&self.path, &"it is not a regular file, so contexts cannot be stored there"));
+            return Err(file_failure(&self.path, &"it is not a regular file, so contexts cannot be stored there"));
         }
-        let text = toml::to_string(self).map_err(|error| wrong(&self.path, &error))?;
+        let text = toml::to_string(self).map_err(|error| file_failure(&self.path, &error))?;
         let written = || {
             if let Some(directory) = self.path.parent() {
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
@@ -721,9 +723,9 @@ impl Contexts {
             }
             let mut file = NewFile::create(&self.path)?;
             write!(file, "# Written by `tenure context` and `tenure login`.\n{text}")?;
-            file.keep()
+            file.commit()
         };
-        written().map_err(|error| wrong(&self.path, &error))
+        written().map_err(|error| file_failure(&self.path, &error))
     }
 
     fn get(&self, name: &str) -> Result<&Context, Failure> {
@@ -741,8 +743,8 @@ impl Contexts {
     }
 }
 
-fn wrong(path: &Path, why: &dyn Display) -> Failure {
-    Failure::usage(format!("{}: {why}", path.display()))
+fn file_failure(path: &Path, reason: &dyn Display) -> Failure {
+    Failure::usage(format!("{}: {reason}", path.display()))
 }
 
 // ---- `tenure context` ----
@@ -771,7 +773,7 @@ pub(crate) enum ContextCommand {
     Delete { name: String },
 }
 
-pub(crate) fn run(common: &Common, command: ContextCommand) -> Done {
+pub(crate) fn run(common: &CommonArgs, command: ContextCommand) -> CommandResult {
     let mut contexts = Contexts::read()?;
     match command {
         ContextCommand::List => {
@@ -788,7 +790,7 @@ pub(crate) fn run(common: &Common, command: ContextCommand) -> Done {
         }
         ContextCommand::Get { name } => {
             let context = contexts.get(&name)?;
-            return crate::answers::show_document(&name, context.document(&name, contexts.is_current(&name)), || {
+            return crate::output::show_document(&name, context.document(&name, contexts.is_current(&name)), || {
                 print_table("FLAG, VALUE", context.flags.iter().map(|(flag, value)| row![flag, value]));
             });
         }
@@ -799,7 +801,7 @@ pub(crate) fn run(common: &Common, command: ContextCommand) -> Done {
         }
         ContextCommand::Put { name } => {
             let context = contexts.all.entry(name.clone()).or_default();
-            for (flag, Given { value, .. }) in common.given.iter().filter(|(_, given)| given.is_flag) {
+            for (flag, FlagValue { value, .. }) in common.given.iter().filter(|(_, given)| given.is_flag) {
                 match value.as_str() {
                     "" => drop(context.flags.remove(flag)),
                     "-" => return Err(Failure::usage("`-` cannot be stored in a context: name a file")),
@@ -813,7 +815,7 @@ pub(crate) fn run(common: &Common, command: ContextCommand) -> Done {
             out!("context `{name}` is in {}{used}", contexts.path.display());
         }
         ContextCommand::Delete { name } => {
-            deleted(contexts.all.remove(&name).is_some());
+            print_deleted(contexts.all.remove(&name).is_some());
             contexts.current.take_if(|current| *current == name);
         }
     }
@@ -836,22 +838,22 @@ pub(crate) struct LoginArgs {
 /// The name of a context that was created without one.
 const DEFAULT: &str = "default";
 /// A login ends after this much time without a command: a working day.
-const UNUSED_MAX: Duration = Duration::from_secs(12 * 3_600);
+const LOGIN_IDLE_TIMEOUT: Duration = Duration::from_secs(12 * 3_600);
 /// The connection flags that `tenure login` stores in the context.
-const KEPT: [&str; 7] =
+const STORED_FLAGS: [&str; 7] =
     ["endpoints", "namespace", "cacert", "cert", "key", "insecure-transport", "insecure-skip-tls-verify"];
 
-pub(crate) async fn log_in(common: &Common, args: LoginArgs) -> Done {
+pub(crate) async fn log_in(common: &CommonArgs, args: LoginArgs) -> CommandResult {
     let named = args.name.or_else(|| common.identity.user.clone());
-    let user = named.map_or_else(|| ask("User: ", false), Ok)?;
+    let user = named.map_or_else(|| prompt("User: ", false), Ok)?;
     check_name(&user)?;
-    let client = Common { identity: Identity::default(), ..common.clone() }.client()?;
+    let client = CommonArgs { identity: Identity::default(), ..common.clone() }.client()?;
     // The context or the variables may have the password file of another user.
     let mut identity = common.identity.clone();
-    let is_for_login = |file: &Given| file.is_flag || !common.given.contains_key("user");
+    let is_for_login = |file: &FlagValue| file.is_flag || !common.given.contains_key("user");
     let is_own = identity.user.as_ref() == Some(&user) || common.given.get("password-file").is_some_and(is_for_login);
     identity.password_file.take_if(|_| !is_own);
-    let ttl_ms = Some(UNUSED_MAX.as_millis() as u64);
+    let ttl_ms = Some(LOGIN_IDLE_TIMEOUT.as_millis() as u64);
     let request = v1::LoginRequest { user: user.clone(), password: identity.password(&user)?, ttl_ms };
     // The server's message says what was wrong. The usual hint would be to log in.
     let reply = client.read(request).await.map_err(|error| match error.code() {
@@ -863,7 +865,7 @@ pub(crate) async fn log_in(common: &Common, args: LoginArgs) -> Done {
     let name = common.identity.context.clone().or_else(|| contexts.current.clone());
     let name = name.unwrap_or_else(|| DEFAULT.to_owned());
     let context = contexts.all.entry(name.clone()).or_default();
-    for (flag, given) in common.given.iter().filter(|(flag, _)| KEPT.contains(&flag.as_str())) {
+    for (flag, given) in common.given.iter().filter(|(flag, _)| STORED_FLAGS.contains(&flag.as_str())) {
         context.flags.insert(flag.clone(), given.value.clone());
     }
     if !["", user.as_str()].contains(&context.flag("user")) {
@@ -888,7 +890,7 @@ pub(crate) async fn log_in(common: &Common, args: LoginArgs) -> Done {
 
 /// Ends the login on the servers and deletes it here. If no server answers, it is only deleted
 /// here.
-pub(crate) async fn log_out(common: &Common) -> Done {
+pub(crate) async fn log_out(common: &CommonArgs) -> CommandResult {
     let mut contexts = Contexts::read()?;
     let name = common.identity.context.clone().unwrap_or_else(|| DEFAULT.to_owned());
     let context = contexts.all.get_mut(&name);
@@ -900,7 +902,7 @@ pub(crate) async fn log_out(common: &Common) -> Done {
     // The command line may name other endpoints.
     let endpoints = endpoints.split(',').map(str::to_owned).collect();
     let identity = Identity { token: Some(token), ..Identity::default() };
-    let mut own = Common { endpoints, identity, ..common.clone() };
+    let mut own = CommonArgs { endpoints, identity, ..common.clone() };
     own.add_scheme();
     if let Err(error) = own.client()?.read(v1::LogoutRequest {}).await
         && error.code() != Some(Code::Unauthenticated)
@@ -925,7 +927,7 @@ pub(crate) struct AsMember {
 
 impl AsMember {
     /// Replaces the login by the member's secret if `--data-dir` is given.
-    pub(crate) fn apply(&self, common: &Common) -> Result<Common, Failure> {
+    pub(crate) fn apply(&self, common: &CommonArgs) -> Result<CommonArgs, Failure> {
         let mut common = common.clone();
         let Some(directory) = &self.data_dir else { return Ok(common) };
         // The member writes this file at each start: a secret, and its address on the second line.
@@ -983,7 +985,7 @@ pub(crate) fn variable_warnings() -> Vec<String> {
         let is_without_flag = name.starts_with("HEADER_") || WITHOUT_FLAG.split(' ').any(|other| other == name);
         if !is_without_flag && !with_flag.contains(variable) {
             unknown.push(variable.as_str());
-        } else if is_link(value) {
+        } else if is_service_link(value) {
             links.push(variable.as_str());
         }
     }
@@ -992,23 +994,24 @@ pub(crate) fn variable_warnings() -> Vec<String> {
     }
     if !unknown.is_empty() {
         let is_of_kubernetes = unknown.iter().any(|name| name.ends_with("_SERVICE_HOST") || name.ends_with("_PORT"));
-        let why = match is_of_kubernetes {
+        let reason = match is_of_kubernetes {
             true => " (Kubernetes sets some for its services, unless a pod says `enableServiceLinks: false`)",
             false => "",
         };
-        warnings.push(format!("unknown variables are ignored: {}{why}", unknown.join(", ")));
+        warnings.push(format!("unknown variables are ignored: {}{reason}", unknown.join(", ")));
     }
     warnings
 }
 
-fn is_link(value: &OsStr) -> bool {
+fn is_service_link(value: &OsStr) -> bool {
     ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.as_encoded_bytes().starts_with(scheme.as_bytes()))
 }
 
 /// Lets flags ignore variables that are empty or hold the address of a service of Kubernetes.
-pub(crate) fn without_useless_variables(command: Command) -> Command {
-    let is_useless = |variable: &OsStr| std::env::var_os(variable).is_some_and(|it| it.is_empty() || is_link(&it));
-    command.mut_subcommands(without_useless_variables).mut_args(|flag| match flag.get_env().is_some_and(is_useless) {
+pub(crate) fn ignore_unusable_variables(command: Command) -> Command {
+    let is_useless =
+        |variable: &OsStr| std::env::var_os(variable).is_some_and(|it| it.is_empty() || is_service_link(&it));
+    command.mut_subcommands(ignore_unusable_variables).mut_args(|flag| match flag.get_env().is_some_and(is_useless) {
         true => flag.env(None::<&'static str>),
         false => flag,
     })
@@ -1035,7 +1038,7 @@ mod tests {
     }
 
     #[test]
-    fn contexts_come_back_as_they_were_written() {
+    fn contexts_survive_a_round_trip() {
         let flags =
             BTreeMap::from([("endpoints".to_owned(), "a:1,b:2".to_owned()), ("user".to_owned(), "\"é\\".into())]);
         let context = Context { flags: flags.clone(), token: Some("t".to_owned()) };

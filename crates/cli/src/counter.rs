@@ -5,9 +5,9 @@ use tenure_client::CounterAdd;
 use tenure_wire::tenure::v1;
 use v1::counter_expect::Fact;
 
-use crate::answers::{ListArgs, show};
-use crate::common::{Build as _, Common, Done, deleted, found};
-use crate::connection::again;
+use crate::common::{BuilderExt as _, CommandResult, CommonArgs, found, print_deleted};
+use crate::connection::command_prefix;
+use crate::output::{ListArgs, show};
 use crate::zero::ZeroIsAValue;
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -79,7 +79,7 @@ pub(crate) struct NextArgs {
     at_least: u64,
 }
 
-pub(crate) async fn run(common: &Common, command: CounterCommand) -> Done {
+pub(crate) async fn run(common: &CommonArgs, command: CounterCommand) -> CommandResult {
     let client = common.client()?;
     match command {
         CounterCommand::Add { name, delta, min, max } => {
@@ -98,25 +98,25 @@ pub(crate) async fn run(common: &Common, command: CounterCommand) -> Done {
             show::<v1::CounterSetReply>(name, || out!("{value}"))
         }
         CounterCommand::List(ListArgs { prefix, limit }) => {
-            let shown = list!(client, CounterListRequest { prefix: prefix } => counters, limit, "COUNTER, VALUE", |it| {
+            let exit_code = list!(client, CounterListRequest { prefix: prefix } => counters, limit, "COUNTER, VALUE", |it| {
                 row![it.name, it.value]
             })?;
             // Users of `counter next` would miss its sequences here.
             let sequences = v1::SequenceListRequest { prefix, limit: Some(1), ..Default::default() };
             if !client.read(sequences).await?.sequences.is_empty() {
-                err!("note: `{} sequence list` lists the sequences", again());
+                err!("note: `{} sequence list` lists the sequences", command_prefix());
             }
-            Ok(shown)
+            Ok(exit_code)
         }
         CounterCommand::Delete { name } => {
             let reply = client.change(v1::CounterDeleteRequest { name: name.clone(), ..Default::default() }).await?;
-            show::<v1::CounterDeleteReply>(name, || deleted(reply.deleted))
+            show::<v1::CounterDeleteReply>(name, || print_deleted(reply.deleted))
         }
         CounterCommand::Next(args) => sequence(common, SequenceCommand::Next(args)).await,
     }
 }
 
-pub(crate) async fn sequence(common: &Common, command: SequenceCommand) -> Done {
+pub(crate) async fn sequence(common: &CommonArgs, command: SequenceCommand) -> CommandResult {
     let client = common.client()?;
     match command {
         SequenceCommand::Get { name } => {

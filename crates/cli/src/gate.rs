@@ -13,18 +13,18 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use tenure_client::http::percent_decoded;
-use tenure_client::{Client, ClientOptions, Code, Registered};
-use tenure_gate::config::{Pattern, Settings, plain_path};
-use tenure_gate::{ANSWER, Gate, SCOPE_PREFIX, Upstream};
+use tenure_client::{Client, ClientOptions, Code, Registration};
+use tenure_gate::config::{Pattern, Settings, normalize_path};
+use tenure_gate::{Gate, RESPONSE_CHECKPOINT, SCOPE_PREFIX, Upstream};
 use tenure_server::{DirectoryError, Server, StartError};
 use tenure_wire::tenure::v1::{self, IdempotencyRecord};
 use tokio::net::TcpListener;
 use tokio::signal::unix::SignalKind;
 
-use crate::answers::{print_table, span_ms};
-use crate::common::{Common, Done, Failure, deleted, duration, exit, found, optional, quoted};
-use crate::connection::again;
+use crate::common::{CommandResult, CommonArgs, Failure, duration, exit, found, optional, print_deleted, quoted};
+use crate::connection::command_prefix;
 use crate::once::{DecisionArg, ResultArgs};
+use crate::output::{format_duration_ms, print_table};
 use crate::serve;
 
 /// The service name under which gates with shared records find each other.
@@ -50,7 +50,7 @@ docs/gate.md describes how the gate treats each response, and the settings file.
 )]
 pub(crate) struct GateArgs {
     #[command(subcommand)]
-    verb: Option<Verb>,
+    verb: Option<GateCommand>,
     /// The application, such as http://127.0.0.1:8000
     #[arg(value_name = "URL")]
     upstream: Option<String>,
@@ -80,11 +80,11 @@ pub(crate) struct GateArgs {
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum GateCommand {
     /// List requests with an unknown outcome
     List {
         #[command(flatten)]
-        which: Which,
+        filter: RequestFilter,
         /// Include requests that are running or finished
         #[arg(long, short)]
         all: bool,
@@ -104,7 +104,7 @@ enum Verb {
         #[arg(value_enum)]
         decision: DecisionArg,
         #[command(flatten)]
-        which: Which,
+        filter: RequestFilter,
         /// Settle all matching requests, not only one key
         #[arg(long)]
         yes: bool,
@@ -115,15 +115,15 @@ enum Verb {
 
 /// Selects requests.
 #[derive(Debug, Default, Args)]
-struct Which {
+struct RequestFilter {
     /// Idempotency key [default: every key]
     key: Option<String>,
     /// Method and path; `*` matches any text
     #[arg(long, value_name = "ROUTE", value_parser = |text: &str| Pattern::try_from(text.to_owned()))]
     route: Option<Pattern>,
     /// Only requests that the application answered with this status
-    #[arg(long, value_name = "STATUS")]
-    answered: Option<String>,
+    #[arg(id = "answered", long = "answered", value_name = "STATUS")]
+    response_status: Option<String>,
     /// Only requests that arrived within this time
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     since: Option<Duration>,
@@ -135,19 +135,19 @@ impl GateArgs {
     }
 }
 
-pub(crate) fn run(common: &Common, args: GateArgs) -> Done {
+pub(crate) fn run(common: &CommonArgs, args: GateArgs) -> CommandResult {
     match args.verb {
-        Some(verb) => crate::block_on(decide(common, verb)),
+        Some(verb) => crate::block_on(run_subcommand(common, verb)),
         None => serve_gate(common, &args),
     }
 }
 
 // ---- The gate ----
 
-fn serve_gate(common: &Common, args: &GateArgs) -> Done {
+fn serve_gate(common: &CommonArgs, args: &GateArgs) -> CommandResult {
     let settings = match &args.config {
         Some(path) => {
-            let wrong = |why: String| Failure::usage(format!("{}: {why}", path.display()));
+            let wrong = |reason: String| Failure::usage(format!("{}: {reason}", path.display()));
             let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
             Settings::read(&text).map_err(wrong)?
         }
@@ -163,7 +163,7 @@ fn serve_gate(common: &Common, args: &GateArgs) -> Done {
             upstream.path()
         )));
     }
-    serve::prepare_process(&serve::member_of(args.directory(), "127.0.0.1:0", args.insecure)?)?;
+    serve::prepare_process(&serve::embedded_member_args(args.directory(), "127.0.0.1:0", args.insecure)?)?;
     let runtime = serve::runtime()?;
     let ended = runtime.block_on(async {
         // This comes first, because a ready gate may be stopped immediately.
@@ -202,18 +202,18 @@ fn serve_gate(common: &Common, args: &GateArgs) -> Done {
 
 /// Starts the gate, its own member if it needs one, and its registration.
 async fn start(
-    common: &Common,
+    common: &CommonArgs,
     args: &GateArgs,
     upstream: Upstream,
     settings: Settings,
-) -> Result<(Gate, Option<Server>, Option<Registered>), Failure> {
+) -> Result<(Gate, Option<Server>, Option<Registration>), Failure> {
     let listener = bind("--listen", &args.listen).await?;
     let pages = bind("--admin-listen", args.admin_listen.as_deref().unwrap_or("127.0.0.1:0")).await?;
     let had_data = has_files(args.directory());
-    let servers = servers_of(common, args).await?;
-    let member = if servers.is_some() { None } else { Some(own_member(args).await?) };
+    let servers = find_record_servers(common, args).await?;
+    let member = if servers.is_some() { None } else { Some(start_embedded_member(args).await?) };
     let endpoints = match (&member, servers) {
-        (Some(member), _) => vec![serve::reachable(member.address()).to_string()],
+        (Some(member), _) => vec![serve::connectable_address(member.address()).to_string()],
         (None, servers) => servers.unwrap_or_default(),
     };
     // The member in this process has no users and no namespaces, and uses plain text.
@@ -229,7 +229,7 @@ async fn start(
     let (address, pages_address) = (listener.local_addr()?, pages.local_addr()?);
     let authority = upstream.authority();
     let service = args.service.clone().unwrap_or_else(|| authority.clone());
-    let (registered, others) = meet_others(&client, address, &service, member.is_some()).await;
+    let (registered, others) = register_and_find_peers(&client, address, &service, member.is_some()).await;
     // Large bodies go to the data directory if there is one: /tmp may be in memory.
     let directory = if member.is_some() { args.directory().to_owned() } else { std::env::temp_dir() };
     let gate = Gate::start(tenure_gate::Config {
@@ -285,7 +285,7 @@ fn has_files(directory: &Path) -> bool {
 /// Without a flag these are the servers that every other command uses, so that `gate list` finds
 /// the keys. The choice is stored in the gate's directory. Otherwise the gate would start its own
 /// member while that server is down, and run every request again.
-async fn servers_of(common: &Common, args: &GateArgs) -> Result<Option<Vec<String>>, Failure> {
+async fn find_record_servers(common: &CommonArgs, args: &GateArgs) -> Result<Option<Vec<String>>, Failure> {
     if common.endpoints_given {
         return Ok(Some(common.endpoints.clone()));
     }
@@ -309,10 +309,10 @@ async fn servers_of(common: &Common, args: &GateArgs) -> Result<Option<Vec<Strin
 }
 
 /// The beginning of a printed command, with all flags that it needs to find the records.
-fn command_for(common: &Common, records: &str, is_own: bool) -> Result<String, Failure> {
+fn command_for(common: &CommonArgs, records: &str, is_own: bool) -> Result<String, Failure> {
     let is_usual = !common.endpoints_given && records == common.endpoints.join(",");
     if !is_own {
-        let again = again();
+        let again = command_prefix();
         let is_named = is_usual || ["endpoints", "context"].iter().any(|flag| again.contains(&format!(" --{flag}=")));
         let endpoints = if is_named { String::new() } else { format!(" --endpoints={}", quoted(records)) };
         let namespace = common.identity.namespace.as_ref().filter(|_| !again.contains(" --namespace="));
@@ -329,8 +329,8 @@ fn command_for(common: &Common, records: &str, is_own: bool) -> Result<String, F
 }
 
 /// Starts a member in this process, on the default port if that is free.
-async fn own_member(args: &GateArgs) -> Result<Server, Failure> {
-    let config = |listen: &str| serve::config(serve::member_of(args.directory(), listen, args.insecure)?);
+async fn start_embedded_member(args: &GateArgs) -> Result<Server, Failure> {
+    let config = |listen: &str| serve::config(serve::embedded_member_args(args.directory(), listen, args.insecure)?);
     let started = match &args.records_listen {
         Some(listen) => Server::start(config(listen)?).await,
         None => match Server::start(config("127.0.0.1:2379")?).await {
@@ -348,12 +348,12 @@ async fn own_member(args: &GateArgs) -> Result<Server, Failure> {
 
 /// Registers this gate, and returns the others that share its keys. The gate works even if this
 /// fails.
-async fn meet_others(
+async fn register_and_find_peers(
     client: &Client,
     address: SocketAddr,
     service: &str,
     owns_records: bool,
-) -> (Option<Registered>, Vec<String>) {
+) -> (Option<Registration>, Vec<String>) {
     let registry = client.registry();
     let others = registry.find(SERVICE).await.map(|found| found.instances).unwrap_or_default();
     let others = others.iter().filter(|other| other.meta.get("service").is_some_and(|name| name == service));
@@ -369,34 +369,37 @@ async fn meet_others(
 
 // ---- Requests with an unknown outcome ----
 
-async fn decide(common: &Common, verb: Verb) -> Done {
+async fn run_subcommand(common: &CommonArgs, verb: GateCommand) -> CommandResult {
     let client = common.client()?;
     match verb {
-        Verb::List { which, all: true } => print(&requests(&client, &which, "").await?),
-        Verb::Get { key } => {
-            let matching = requests(&client, &Which { key: Some(key.clone()), ..Which::default() }, "").await?;
+        GateCommand::List { filter, all: true } => print_requests(&list_requests(&client, &filter, "").await?),
+        GateCommand::Get { key } => {
+            let matching =
+                list_requests(&client, &RequestFilter { key: Some(key.clone()), ..RequestFilter::default() }, "")
+                    .await?;
             found(matching.iter().find(|(it, _)| is_request(it)), "a request with the key", key)?;
-            print(&matching);
+            print_requests(&matching);
         }
-        Verb::Delete { key, yes } => {
-            let matching = requests(&client, &Which { key: Some(key), ..Which::default() }, "").await?;
+        GateCommand::Delete { key, yes } => {
+            let matching =
+                list_requests(&client, &RequestFilter { key: Some(key), ..RequestFilter::default() }, "").await?;
             let count = matching.iter().filter(|(it, _)| is_request(it)).count();
             if count > 1 && !yes {
-                print(&matching);
-                let why = format!("{count} requests have this key, and nothing was deleted");
-                return Err(Failure::usage(why).hint("--yes deletes all of them"));
+                print_requests(&matching);
+                let reason = format!("{count} requests have this key, and nothing was deleted");
+                return Err(Failure::usage(reason).hint("--yes deletes all of them"));
             }
             for (it, _) in &matching {
                 let (scope, key, attempt) = (it.scope.clone(), it.key.clone(), Some(it.attempt));
                 client.change(v1::IdempotencyDeleteRequest { scope, key, attempt, ..Default::default() }).await?;
             }
-            deleted(count > 0);
+            print_deleted(count > 0);
         }
-        Verb::List { which, all: false } => {
-            let open = requests(&client, &which, UNKNOWN).await?;
-            print(&open);
+        GateCommand::List { filter, all: false } => {
+            let open = list_requests(&client, &filter, UNKNOWN).await?;
+            print_requests(&open);
             err!("note: only requests with an unknown outcome are listed; --all includes the others");
-            let again = again();
+            let again = command_prefix();
             match open.first() {
                 Some((first, _)) => {
                     let end = if first.key.starts_with('-') { " --" } else { "" };
@@ -411,20 +414,20 @@ async fn decide(common: &Common, verb: Verb) -> Done {
                 None => print_owners(common, &client).await,
             }
         }
-        Verb::Settle { decision, which, yes, result } => {
-            let open = requests(&client, &which, UNKNOWN).await?;
-            let one = which.key.as_ref().filter(|_| open.len() <= 1);
+        GateCommand::Settle { decision, filter, yes, result } => {
+            let open = list_requests(&client, &filter, UNKNOWN).await?;
+            let one = filter.key.as_ref().filter(|_| open.len() <= 1);
             if open.is_empty() {
                 let of_key =
-                    which.key.as_ref().map_or_else(String::new, |key| format!(" under the key {}", quoted(key)));
-                let why = format!("no matching request{of_key} has an unknown outcome");
+                    filter.key.as_ref().map_or_else(String::new, |key| format!(" under the key {}", quoted(key)));
+                let reason = format!("no matching request{of_key} has an unknown outcome");
                 print_owners(common, &client).await;
-                return Err(Failure::new(exit::NOT_FOUND, why));
+                return Err(Failure::new(exit::NOT_FOUND, reason));
             }
             if one.is_none() && !yes {
-                print(&open);
-                let why = format!("{} requests match, and nothing was decided", open.len());
-                return Err(Failure::usage(why).hint("--yes settles all of them"));
+                print_requests(&open);
+                let reason = format!("{} requests match, and nothing was decided", open.len());
+                return Err(Failure::usage(reason).hint("--yes settles all of them"));
             }
             let decision = decision.with(result)?;
             let mut settled = 0;
@@ -446,20 +449,24 @@ async fn decide(common: &Common, verb: Verb) -> Done {
 }
 
 /// Prints which gates keep their keys here, because the user's gate may keep them elsewhere.
-async fn print_owners(common: &Common, client: &Client) {
+async fn print_owners(common: &CommonArgs, client: &Client) {
     let Ok(found) = client.registry().find(SERVICE).await else { return };
     let services: BTreeSet<&str> =
         found.instances.iter().filter_map(|gate| Some(gate.meta.get("service")?.as_str())).collect();
-    let whose = match services.is_empty() {
+    let owners = match services.is_empty() {
         true => "no gate keeps its keys".to_owned(),
         false => format!("only the gates of {} keep their keys", Vec::from_iter(services).join(", ")),
     };
     let here = common.endpoints.join(",");
-    err!("{whose} at {here}. Any other gate prints the right address in its line `records:`; use it with --endpoints");
+    err!("{owners} at {here}. Any other gate prints the right address in its line `records:`; use it with --endpoints");
 }
 
 /// The requests in a state (empty: in any), each with the status that the application answered.
-async fn requests(client: &Client, which: &Which, state: &str) -> Result<Vec<(IdempotencyRecord, String)>, Failure> {
+async fn list_requests(
+    client: &Client,
+    filter: &RequestFilter,
+    state: &str,
+) -> Result<Vec<(IdempotencyRecord, String)>, Failure> {
     let mut open = Vec::new();
     let page = |after, limit| v1::IdempotencyListRequest {
         all_scopes: true,
@@ -470,23 +477,26 @@ async fn requests(client: &Client, which: &Which, state: &str) -> Result<Vec<(Id
     };
     for record in client.list(usize::MAX, page, |reply| (reply.records, reply.next)).await? {
         let (method, path) = record.note.split_once(' ').unwrap_or_default();
-        let fits = record.scope.starts_with(SCOPE_PREFIX)
-            && which.key.as_ref().is_none_or(|key| *key == record.key)
-            && which.since.is_none_or(|since| Duration::from_millis(record.since_ms) <= since)
-            && which
-                .route
-                .as_ref()
-                .is_none_or(|route| method.parse().is_ok_and(|method| route.fit(&method, &plain_path(path)).is_some()));
-        if !fits {
+        let is_match = record.scope.starts_with(SCOPE_PREFIX)
+            && filter.key.as_ref().is_none_or(|key| *key == record.key)
+            && filter.since.is_none_or(|since| Duration::from_millis(record.since_ms) <= since)
+            && filter.route.as_ref().is_none_or(|route| {
+                method.parse().is_ok_and(|method| route.captures(&method, &normalize_path(path)).is_some())
+            });
+        if !is_match {
             continue;
         }
         // The record may have expired since it was listed.
-        let Some(whole) = optional(client.idempotent(&record.scope).get(&record.key).await)? else { continue };
-        let answered = whole.checkpoints.iter().rfind(|point| point.name == ANSWER).map(|point| point.data.clone());
-        let answered = whole.result.map(|result| result.status.to_string()).or(answered);
-        let answered = answered.unwrap_or_else(|| "no response".to_owned());
-        if which.answered.as_ref().is_none_or(|wanted| *wanted == answered) {
-            open.push((record, answered));
+        let Some(full_record) = optional(client.idempotent(&record.scope).get(&record.key).await)? else { continue };
+        let response_status = full_record
+            .checkpoints
+            .iter()
+            .rfind(|point| point.name == RESPONSE_CHECKPOINT)
+            .map(|point| point.data.clone());
+        let response_status = full_record.result.map(|result| result.status.to_string()).or(response_status);
+        let response_status = response_status.unwrap_or_else(|| "no response".to_owned());
+        if filter.response_status.as_ref().is_none_or(|wanted| *wanted == response_status) {
+            open.push((record, response_status));
         }
     }
     Ok(open)
@@ -498,10 +508,10 @@ fn is_request(record: &IdempotencyRecord) -> bool {
     !record.note.is_empty()
 }
 
-fn print(open: &[(IdempotencyRecord, String)]) {
-    let rows = open.iter().filter(|(it, _)| is_request(it)).map(|(it, answered)| {
+fn print_requests(open: &[(IdempotencyRecord, String)]) {
+    let rows = open.iter().filter(|(it, _)| is_request(it)).map(|(it, response_status)| {
         let caller = percent_decoded(it.scope.trim_start_matches(SCOPE_PREFIX).split(' ').nth(1).unwrap_or_default());
-        row![it.key, it.note, it.state, answered, span_ms(it.since_ms), caller]
+        row![it.key, it.note, it.state, response_status, format_duration_ms(it.since_ms), caller]
     });
     print_table("KEY, REQUEST, STATE, ANSWERED, SINCE, CALLER", rows);
 }

@@ -11,7 +11,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use tenure_guard::files::{self, Problem, Refusal};
 use tenure_guard::{Pack, Token};
 
-use crate::common::{self, Done, Failure, exit};
+use crate::common::{self, CommandResult, Failure, exit};
 use crate::supervise::Grant;
 
 #[derive(Debug, Subcommand)]
@@ -79,7 +79,7 @@ pub(crate) enum Database {
     Sqlite,
 }
 
-pub(crate) fn run(command: GuardCommand) -> Done {
+pub(crate) fn run(command: GuardCommand) -> CommandResult {
     let (database, plain) = match command {
         GuardCommand::Sql { database, plain } => (database, plain),
         GuardCommand::File(args) => return write_file(&args),
@@ -109,7 +109,7 @@ fn no_token() -> Failure {
         .hint(format!("run it under `tenure lock NAME`, or name another token with {flags}"))
 }
 
-fn write_file(args: &FileArgs) -> Done {
+fn write_file(args: &FileArgs) -> CommandResult {
     let number = args.token.ok_or_else(no_token)?;
     let token = Token::new(number);
     let token = args.issuer.as_deref().map_or(Ok(token), |issuer| token.of_issuer(issuer));

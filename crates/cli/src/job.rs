@@ -5,9 +5,9 @@ use clap::{Args, Subcommand};
 use tenure_client::Client;
 use tenure_wire::tenure::v1;
 
-use crate::answers::{self, report_limit, shortened, show, show_fields, span_ms};
-use crate::common::{Common, Done, Failure, deleted, either, exit, optional, quoted};
-use crate::connection::again;
+use crate::common::{CommandResult, CommonArgs, Failure, exit, optional, print_deleted, quoted, text_or_bytes};
+use crate::connection::command_prefix;
+use crate::output::{self, format_duration_ms, preview, report_limit, show, show_fields};
 use crate::queue;
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -25,9 +25,9 @@ pub(crate) const STATES: [&str; 8] = ["scheduled", "held", "backoff", "ready", "
 pub(crate) enum JobCommand {
     /// Add a job
     #[command(alias = "add")]
-    Put(Box<queue::PutArgs>),
+    Put(Box<queue::EnqueueArgs>),
     /// List jobs in every state, without taking them
-    List(ListArgs),
+    List(JobListArgs),
     /// Show a job with its attempts
     Get { job: String },
     /// Try a dead job again
@@ -48,7 +48,7 @@ pub(crate) enum JobCommand {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ListArgs {
+pub(crate) struct JobListArgs {
     /// Only jobs of this queue
     queue: Option<String>,
     /// Only jobs in this state
@@ -59,7 +59,7 @@ pub(crate) struct ListArgs {
     limit: Option<usize>,
 }
 
-pub(crate) async fn run(common: &Common, command: JobCommand) -> Done {
+pub(crate) async fn run(common: &CommonArgs, command: JobCommand) -> CommandResult {
     let client = common.client()?;
     let get = |id: &String| client.read(v1::JobGetRequest { id: id.clone(), ..Default::default() });
     match command {
@@ -73,13 +73,13 @@ pub(crate) async fn run(common: &Common, command: JobCommand) -> Done {
             let job = get(&id).await?.job.unwrap_or_default();
             let request = v1::RedriveRequest { queue: job.queue, ids: vec![id.clone()], ..Default::default() };
             let reply = client.change(request).await?;
-            let why = match &*reply.key_holder {
+            let reason = match &*reply.key_holder {
                 _ if reply.count > 0 => return show::<v1::SweepReply>(&id, || out!("job {id} is tried again")),
                 "" if job.state == "dead" => "its queue is full".to_owned(),
                 "" => format!("it is {}, not dead", job.state),
                 other => format!("job {other} has its key"),
             };
-            Err(Failure::new(exit::CONFLICT, format!("cannot retry job {id}: {why}")))
+            Err(Failure::new(exit::CONFLICT, format!("cannot retry job {id}: {reason}")))
         }
         JobCommand::Cancel { job: id, reason, force } => {
             let request = v1::JobCancelRequest { id: id.clone(), reason, force, ..Default::default() };
@@ -91,17 +91,19 @@ pub(crate) async fn run(common: &Common, command: JobCommand) -> Done {
         }
         JobCommand::Delete { job: id } => {
             let Some(job) = optional(get(&id).await)?.and_then(|reply| reply.job) else {
-                return show::<v1::SweepReply>(id, || deleted(false));
+                return show::<v1::SweepReply>(id, || print_deleted(false));
             };
             let (queue, confirm, ids) = (job.queue.clone(), job.queue, vec![id.clone()]);
             let reply = client.change(v1::PurgeRequest { queue, confirm, ids, ..Default::default() }).await?;
-            let refused = |why| Failure::new(exit::CONFLICT, format!("cannot delete job {id}: {why}"));
+            let refused = |reason| Failure::new(exit::CONFLICT, format!("cannot delete job {id}: {reason}"));
             match (reply.count, reply.skipped) {
-                (0, 0) => {
-                    Err(refused("it is running").hint(format!("`{} job cancel {}` stops it", again(), quoted(&id))))
-                }
+                (0, 0) => Err(refused("it is running").hint(format!(
+                    "`{} job cancel {}` stops it",
+                    command_prefix(),
+                    quoted(&id)
+                ))),
                 (0, _) => Err(refused("its key is kept until the end of its --window")),
-                _ => show::<v1::SweepReply>(&id, || deleted(true)),
+                _ => show::<v1::SweepReply>(&id, || print_deleted(true)),
             }
         }
     }
@@ -112,7 +114,7 @@ fn counts(it: &v1::Queue) -> [u64; 8] {
     [it.scheduled, it.held, it.backoff, it.ready, it.leased, it.dead, it.cancelled, it.done]
 }
 
-pub(crate) async fn list(client: &Client, args: ListArgs) -> Done {
+pub(crate) async fn list(client: &Client, args: JobListArgs) -> CommandResult {
     let queues = match &args.queue {
         Some(name) => vec![queue::read(client, name).await?],
         None => {
@@ -120,7 +122,7 @@ pub(crate) async fn list(client: &Client, args: ListArgs) -> Done {
             client.list(usize::MAX, page, |reply| (reply.queues, reply.next)).await?
         }
     };
-    let (limit, mut jobs, mut total, mut cut) = (args.limit.unwrap_or(usize::MAX), Vec::new(), 0, Vec::new());
+    let (limit, mut jobs, mut total, mut truncated) = (args.limit.unwrap_or(usize::MAX), Vec::new(), 0, Vec::new());
     for queue in &queues {
         let states = STATES.into_iter().zip(counts(queue));
         for (state, count) in states.filter(|(state, _)| args.state.as_ref().is_none_or(|only| only == state)) {
@@ -138,25 +140,26 @@ pub(crate) async fn list(client: &Client, args: ListArgs) -> Done {
             // Ready jobs have only one page. The second count rules out jobs that just left.
             if state == "ready" && jobs.len() < limit && listed < count {
                 let ready = queue::read(client, &queue.name).await?.ready;
-                cut.extend((listed < ready).then_some((&queue.name, listed, ready)));
+                truncated.extend((listed < ready).then_some((&queue.name, listed, ready)));
             }
         }
     }
     let has_queue = args.queue.is_none();
     let headings = format!("JOB, {}STATE, ATTEMPT, AGE, PAYLOAD, WHY", if has_queue { "QUEUE, " } else { "" });
-    let shown = answers::list::<v1::JobListReply, _>(&jobs, &headings, |it| {
+    let exit_code = output::list::<v1::JobListReply, _>(&jobs, &headings, |it| {
         let error = it.attempts.last().map_or("", |past| &past.error);
-        let why = if error.is_empty() { &it.reason } else { error };
-        let payload = shortened(either(&it.payload, &it.payload_bytes));
-        let mut row = row![it.id, it.state, it.attempt, span_ms(it.age_ms), payload, shortened(why.as_bytes())];
+        let detail = if error.is_empty() { &it.reason } else { error };
+        let payload = preview(text_or_bytes(&it.payload, &it.payload_bytes));
+        let mut row =
+            row![it.id, it.state, it.attempt, format_duration_ms(it.age_ms), payload, preview(detail.as_bytes())];
         if has_queue {
             row.insert(1, it.queue.clone());
         }
         row
     });
-    for (queue, listed, ready) in cut {
+    for (queue, listed, ready) in truncated {
         err!("note: only the first {listed} of {ready} ready jobs of `{queue}` can be listed");
     }
     report_limit(jobs.len(), jobs.len() == limit && total > limit as u64);
-    shown
+    exit_code
 }

@@ -11,11 +11,12 @@ use prost::{Message, Name};
 use tenure_client::{Client, Code, Delete, LockProof, Put, Range, Record};
 use tenure_wire::tenure::v1;
 
-use crate::answers::{Output, list_names, output, print_name, print_table, report_limit, shortened, show};
 use crate::common::{
-    Build as _, Common, Done, Failure, fenced_by_lock, found, payload, print_raw, print_value, quoted_bytes, readable,
+    BuilderExt as _, CommandResult, CommonArgs, Failure, fenced_by_lock, found, payload, print_raw, print_value,
+    quoted_bytes, readable,
 };
-use crate::connection::again;
+use crate::connection::command_prefix;
+use crate::output::{OutputFormat, list_names, output_format, preview, print_name, print_table, report_limit, show};
 use crate::zero::ZeroIsAValue;
 
 /// The largest number of records that the server returns at once.
@@ -43,7 +44,7 @@ pub(crate) enum KvCommand {
 
 /// The selected keys.
 #[derive(Debug, clap::Args)]
-struct Span {
+struct KeyRangeArgs {
     key: OsString,
     /// End of the range that starts at KEY; this key is not included
     #[arg(value_parser = range_end())]
@@ -53,7 +54,7 @@ struct Span {
     prefix: bool,
 }
 
-impl Span {
+impl KeyRangeArgs {
     fn bytes(self) -> (Vec<u8>, Option<Vec<u8>>, bool) {
         (self.key.into_vec(), self.range_end.map(OsString::into_vec), self.prefix)
     }
@@ -66,7 +67,7 @@ impl Span {
   tenure get config/colour -o yaml   also prints its version and revisions")]
 pub(crate) struct GetArgs {
     #[command(flatten)]
-    span: Span,
+    span: KeyRangeArgs,
     /// Print the keys as they were at this revision
     #[arg(long, alias = "rev", default_value_t = 0, hide_default_value = true, value_name = "N")]
     revision: u64,
@@ -94,7 +95,7 @@ pub(crate) fn range_end() -> impl TypedValueParser<Value = OsString> {
 
 /// Locks that must be held for a change.
 #[derive(Debug, clap::Args)]
-struct Guard {
+struct LockGuardArgs {
     /// Only while this lock is held under this token (exit code 12). For a shared lock,
     /// NAME:TOKEN@SESSION. Repeatable
     #[arg(long, value_name = "NAME:TOKEN", value_parser = lock_proof)]
@@ -116,7 +117,7 @@ pub(crate) struct PutArgs {
     #[arg(long, alias = "lease", default_value_t = 0, hide_default_value = true, value_name = "ID")]
     session: u64,
     #[command(flatten)]
-    guard: Guard,
+    guard: LockGuardArgs,
     /// Only if the key does not exist (exit code 10)
     #[arg(long, group = "expect")]
     if_absent: bool,
@@ -137,9 +138,9 @@ pub(crate) struct PutArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct DeleteArgs {
     #[command(flatten)]
-    span: Span,
+    span: KeyRangeArgs,
     #[command(flatten)]
-    guard: Guard,
+    guard: LockGuardArgs,
     /// Only if the key has this version (exit code 10)
     #[arg(long, conflicts_with_all = ["range_end", "prefix"], value_name = "N")]
     if_version: Option<u64>,
@@ -161,19 +162,19 @@ fn lock_proof(text: &str) -> Result<LockProof, String> {
     let number = |text: &str| text.parse::<u64>().ok().filter(|number| *number > 0).ok_or_else(wrong);
     Ok(match proof.split_once('@') {
         Some((token, session)) => (name, number(token)?, number(session)?).into(),
-        None => (name, number(proof)?, own_session(name, proof)).into(),
+        None => (name, number(proof)?, inherited_session(name, proof)).into(),
     })
 }
 
 /// Returns the session of the `tenure lock` that runs this command, if the proof belongs to its
 /// grant, or else 0.
-fn own_session(name: &str, token: &str) -> u64 {
+fn inherited_session(name: &str, token: &str) -> u64 {
     let is = |variable: &str, value: &str| std::env::var(variable).is_ok_and(|of_lock| of_lock == value);
     let session = std::env::var("TENURE_SESSION").ok().filter(|_| is("TENURE_LOCK", name) && is("TENURE_TOKEN", token));
     session.and_then(|session| session.parse().ok()).unwrap_or(0)
 }
 
-pub(crate) async fn run(common: &Common, command: KvCommand) -> Done {
+pub(crate) async fn run(common: &CommonArgs, command: KvCommand) -> CommandResult {
     match command {
         KvCommand::List { prefix, limit } => list_keys(&common.client()?, prefix.into_vec(), limit).await,
         KvCommand::Get(args) => get(common, args).await,
@@ -182,7 +183,7 @@ pub(crate) async fn run(common: &Common, command: KvCommand) -> Done {
     }
 }
 
-pub(crate) async fn get(common: &Common, args: GetArgs) -> Done {
+pub(crate) async fn get(common: &CommonArgs, args: GetArgs) -> CommandResult {
     let client = common.client()?;
     let (key, end, prefix) = args.span.bytes();
     let one = !prefix && end.is_none();
@@ -203,26 +204,26 @@ pub(crate) async fn get(common: &Common, args: GetArgs) -> Done {
         records => print_records(records, args.print_value_only, args.keys_only),
     })?;
     report_limit(range.records.len(), args.limit > 0 && !args.count_only && range.count > range.records.len() as u64);
-    if args.stale && output() == Output::Table {
+    if args.stale && output_format() == OutputFormat::Table {
         let age = range.age.map_or("of unknown age".to_owned(), |age| format!("at most {} ms old", age.as_millis()));
         err!("revision {}, {age}", range.revision);
     }
     found((!one || range.count > 0).then_some(ExitCode::SUCCESS), "key", readable(&key, &[]))
 }
 
-async fn list_keys(client: &Client, prefix: Vec<u8>, limit: Option<usize>) -> Done {
+async fn list_keys(client: &Client, prefix: Vec<u8>, limit: Option<usize>) -> CommandResult {
     let range = client.range(prefix).prefix();
     let found = match limit.and_then(|limit| u32::try_from(limit).ok()) {
         Some(limit @ 1..=PAGE_MAX) => range.limit(limit).await?,
         _ => range.all().await?,
     };
     let records = &found.records[..found.records.len().min(limit.unwrap_or(usize::MAX))];
-    let shown = list_names::<v1::RangeReply>(&keys_of(records), || {
-        let row = |it: &Record| row![readable(&it.key, &[]), it.version, it.mod_revision, shortened(&it.value)];
+    let exit_code = list_names::<v1::RangeReply>(&keys_of(records), || {
+        let row = |it: &Record| row![readable(&it.key, &[]), it.version, it.mod_revision, preview(&it.value)];
         print_table("KEY, VERSION, REVISION, VALUE", records.iter().map(row));
     });
     report_limit(records.len(), limit.is_some() && found.count > records.len() as u64);
-    shown
+    exit_code
 }
 
 fn keys_of(records: &[Record]) -> Vec<&[u8]> {
@@ -230,8 +231,8 @@ fn keys_of(records: &[Record]) -> Vec<&[u8]> {
 }
 
 /// Shows a response about one key.
-fn show_key<A: Message + Name>(key: &[u8], table: impl FnOnce()) -> Done {
-    if output() != Output::Name {
+fn show_key<A: Message + Name>(key: &[u8], table: impl FnOnce()) -> CommandResult {
+    if output_format() != OutputFormat::Name {
         return show::<A>("", table);
     }
     print_name(key);
@@ -253,17 +254,17 @@ fn print_records(records: &[Record], values_only: bool, keys_only: bool) {
 }
 
 /// Adds the key to the error, because a script may write several.
-fn refused(key: &[u8], error: tenure_client::Error) -> Failure {
+fn key_failure(key: &[u8], error: tenure_client::Error) -> Failure {
     let is_conflict = error.code() == Some(Code::Conflict);
     let mut failure = fenced_by_lock(error);
     if is_conflict {
         failure.message = failure.message.replacen("the key", &format!("key `{}`", readable(key, &[])), 1);
-        failure = failure.hint(format!("`{} get {} -o yaml` shows it", again(), quoted_bytes(key)));
+        failure = failure.hint(format!("`{} get {} -o yaml` shows it", command_prefix(), quoted_bytes(key)));
     }
     failure
 }
 
-pub(crate) async fn put(common: &Common, args: PutArgs) -> Done {
+pub(crate) async fn put(common: &CommonArgs, args: PutArgs) -> CommandResult {
     let client = common.client()?;
     let key = args.key.into_vec();
     let put = client.put(key.clone(), payload(args.value)?).session(args.session);
@@ -274,14 +275,14 @@ pub(crate) async fn put(common: &Common, args: PutArgs) -> Done {
         .with(args.if_revision, Put::expect_mod_revision)
         .with(args.if_value, |it, value| it.expect_value(value.into_vec()))
         .set_if(args.prev, Put::prev);
-    let done = put.await.map_err(|error| refused(&key, error))?;
+    let done = put.await.map_err(|error| key_failure(&key, error))?;
     show_key::<v1::PutReply>(&key, || {
         out!("ok, revision {}", done.revision);
         print_records(done.prev.as_slice(), false, false);
     })
 }
 
-pub(crate) async fn delete(common: &Common, args: DeleteArgs) -> Done {
+pub(crate) async fn delete(common: &CommonArgs, args: DeleteArgs) -> CommandResult {
     let client = common.client()?;
     let (key, range_end, prefix) = args.span.bytes();
     // In a script, the key may be a variable that is not set.
@@ -294,7 +295,7 @@ pub(crate) async fn delete(common: &Common, args: DeleteArgs) -> Done {
         .with(args.if_version, Delete::expect_version)
         .with(args.if_revision, Delete::expect_mod_revision)
         .set_if(args.prev, Delete::prev);
-    let done = delete.await.map_err(|error| refused(&key, error))?;
+    let done = delete.await.map_err(|error| key_failure(&key, error))?;
     show_key::<v1::DeleteReply>(&key, || {
         out!("{} deleted, revision {}", done.deleted, done.revision);
         print_records(&done.prev, false, false);

@@ -1,7 +1,7 @@
 //! The program `tenure`: the server, and all commands.
 //!
 //! Related commands share a file, such as `lock` and `elect`. All use `connection.rs` (endpoints
-//! and logins), `common.rs` (messages and exit codes), `answers.rs` (output) and `supervise` (which
+//! and logins), `common.rs` (messages and exit codes), `output.rs` (output) and `supervise` (which
 //! runs the commands of `lock`, `once`, `queue work` and others). The flags use the words of
 //! `docs/glossary.md`.
 
@@ -11,7 +11,6 @@
 mod common;
 
 mod access;
-mod answers;
 mod call;
 mod certs;
 mod completion;
@@ -30,6 +29,7 @@ mod member;
 mod migrate;
 mod namespace;
 mod once;
+mod output;
 mod pool;
 mod queue;
 mod reserve;
@@ -57,19 +57,19 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use clap::{Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-use answers::OutputArg;
-use common::{Common, Done, Failure};
+use common::{CommandResult, CommonArgs, Failure};
+use output::OutputArg;
 
 /// Locks, queues, settings and counters that stay right when machines fail
 #[derive(Parser)]
 #[command(name = "tenure", version, propagate_version = true, max_term_width = 80)]
 struct Cli {
     #[command(subcommand)]
-    command: Command,
+    command: CliCommand,
 }
 
 #[derive(Subcommand)]
-enum Command {
+enum CliCommand {
     /// Run a command while holding a lock
     Lock(lock::LockArgs),
     /// Run a command once per key, and replay its output afterwards
@@ -240,15 +240,16 @@ pub fn main() -> ExitCode {
     }
     let all: Vec<OsString> = std::env::args_os().collect();
     // etcd's flags are parsed separately, because some have the same names as ours.
-    if let Some(words) = etcd::words(&all) {
+    if let Some(words) = etcd::etcd_args(&all) {
         return etcd::run(words).unwrap_or_else(common::report);
     }
-    if let Some(done) = zookeeper::run_if_script(&all).or_else(|| consul::stand_in::run_if_named(&all)) {
+    if let Some(done) = zookeeper::run_if_script(&all).or_else(|| consul::drop_in::run_if_named(&all)) {
         return done.unwrap_or_else(common::report);
     }
-    completion::answer_shell(command_line);
-    let done = signals::end_as_first_process().and_then(|()| parse()).and_then(|(common, command)| {
-        run(&common, command).or_else(|failure| block_on(async { Err(common::name_sessions(&common, failure).await) }))
+    completion::complete_if_requested(command_line);
+    let done = signals::handle_signals_as_pid1().and_then(|()| parse()).and_then(|(common, command)| {
+        run(&common, command)
+            .or_else(|failure| block_on(async { Err(common::resolve_session_name(&common, failure).await) }))
     });
     done.unwrap_or_else(common::report)
 }
@@ -303,23 +304,23 @@ fn command_line_for(all: &[OsString]) -> clap::Command {
 
 fn with_shared_flags(cli: clap::Command) -> clap::Command {
     let cli = cli.mut_subcommands(verbs::with_aliases);
-    connection::without_useless_variables(connection::with_flags(with_output(cli, "")))
+    connection::ignore_unusable_variables(connection::with_flags(with_output(cli, "")))
 }
 
 /// Parses the arguments. If there is a settings file, parses them again with its settings.
-fn parse() -> Result<(Common, Command), Failure> {
+fn parse() -> Result<(CommonArgs, CliCommand), Failure> {
     let all: Vec<OsString> = std::env::args_os().collect();
     let mut cli = command_line_for(&all);
     // Help and errors need all commands.
     let matches = cli.try_get_matches_from_mut(&all).unwrap_or_else(|_| matches(&all));
     let common = connection::read(&matches)?;
-    let matches = serve::with_file(&all, &matches)?.map_or(matches, |more| self::matches(&more));
-    verbs::refuse(&cli, &matches, &all)?;
-    zero::refuse(&cli, &matches)?;
-    answers::read_output(&matches);
+    let matches = serve::merge_config_file(&all, &matches)?.map_or(matches, |more| self::matches(&more));
+    verbs::refuse_ambiguous(&cli, &matches, &all)?;
+    zero::refuse_zero_values(&cli, &matches)?;
+    output::apply_output_flag(&matches);
     let Cli { command } = Cli::from_arg_matches(&matches).unwrap_or_else(|e| e.exit());
     // `tenure serve` writes these warnings to its log.
-    if !matches!(command, Command::Serve(_) | Command::Zookeeper(_)) {
+    if !matches!(command, CliCommand::Serve(_) | CliCommand::Zookeeper(_)) {
         connection::variable_warnings().iter().for_each(|warning| err!("warning: {warning}"));
     }
     Ok((common, command))
@@ -361,7 +362,7 @@ fn is_connection(arg: &clap::Arg) -> bool {
 fn overview() -> String {
     let about = Cli::command().get_about().map(ToString::to_string).unwrap_or_default();
     let group = |(title, names): &(&str, &[&str])| {
-        let names = answers::wrapped(&" ".repeat(21), &names.join(" "));
+        let names = output::wrapped(&" ".repeat(21), &names.join(" "));
         format!("  {title:<19}{}\n", names.trim_start())
     };
     let groups: String = GROUPS.iter().map(group).collect();
@@ -409,64 +410,66 @@ fn matches(all: &[OsString]) -> clap::ArgMatches {
     })
 }
 
-fn run(common: &Common, command: Command) -> Done {
+fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
     match command {
-        Command::Lock(args) => block_on(lock::run(common, args)),
-        Command::Once(args) => block_on(once::run(common, args)),
-        Command::Elect(args) => block_on(lock::elect(common, args)),
-        Command::Call(args) => block_on(call::run(common, args)),
-        Command::Queue(args) => block_on(queue::run(common, args)),
-        Command::Job(args) => block_on(job::run(common, args)),
-        Command::Schedule(args) => block_on(queue::schedule(common, args)),
-        Command::Reserve(args) => block_on(reserve::run(common, args)),
-        Command::Pool(args) => block_on(pool::run(common, args)),
-        Command::Get(args) => block_on(kv::get(common, args)),
-        Command::Put(args) => block_on(kv::put(common, args)),
-        Command::Del(args) => block_on(kv::delete(common, args)),
-        Command::Kv(args) => block_on(kv::run(common, args)),
-        Command::Watch(args) => block_on(watch::run(common, args)),
-        Command::Config(args) => block_on(config::run(common, args)),
-        Command::Counter(args) => block_on(counter::run(common, args)),
-        Command::Sequence(args) => block_on(counter::sequence(common, args)),
-        Command::Service(args) => block_on(service::run(common, args)),
-        Command::Session(args) => block_on(session::run(common, args)),
-        Command::Znode(args) => block_on(znode::run(common, args)),
-        Command::Txn(args) => block_on(call::transact(common, args)),
-        Command::Gate(args) => gate::run(common, *args),
-        Command::Guard(args) => guard::run(args),
-        Command::Serve(args) => serve::run(*args),
-        Command::Etcd { words } => etcd::run(&words),
-        Command::Zookeeper(args) => zookeeper::run(args),
-        Command::Agent(args) => block_on(consul::agent::run(common, args)),
-        Command::Status => block_on(status::run(common)),
-        Command::Member(args) => block_on(member::run(common, args)),
-        Command::User(args) => block_on(access::user(common, args)),
-        Command::Role(args) => block_on(access::role(common, args)),
-        Command::Access(args) => block_on(access::access(common, args)),
-        Command::Namespace(args) => block_on(namespace::run(common, args)),
-        Command::Login(args) => block_on(connection::log_in(common, args)),
-        Command::Logout => block_on(connection::log_out(common)),
-        Command::Context(args) => connection::run(common, args),
-        Command::Certs(args) => certs::run(args),
-        Command::Snapshot(args) => block_on(snapshot::run(common, args)),
-        Command::Log(args) => log::run(args),
-        Command::Restore(args) => snapshot::restore(args),
-        Command::Migrate(args) => block_on(migrate::run(common, args)),
-        Command::Tour(args) => block_on(tour::run(*args)),
-        Command::Simulate(args) => simulate::run(args),
-        Command::Completion { shell } => completion::print_script(shell),
-        Command::Options => {
+        CliCommand::Lock(args) => block_on(lock::run(common, args)),
+        CliCommand::Once(args) => block_on(once::run(common, args)),
+        CliCommand::Elect(args) => block_on(lock::elect(common, args)),
+        CliCommand::Call(args) => block_on(call::run(common, args)),
+        CliCommand::Queue(args) => block_on(queue::run(common, args)),
+        CliCommand::Job(args) => block_on(job::run(common, args)),
+        CliCommand::Schedule(args) => block_on(queue::schedule(common, args)),
+        CliCommand::Reserve(args) => block_on(reserve::run(common, args)),
+        CliCommand::Pool(args) => block_on(pool::run(common, args)),
+        CliCommand::Get(args) => block_on(kv::get(common, args)),
+        CliCommand::Put(args) => block_on(kv::put(common, args)),
+        CliCommand::Del(args) => block_on(kv::delete(common, args)),
+        CliCommand::Kv(args) => block_on(kv::run(common, args)),
+        CliCommand::Watch(args) => block_on(watch::run(common, args)),
+        CliCommand::Config(args) => block_on(config::run(common, args)),
+        CliCommand::Counter(args) => block_on(counter::run(common, args)),
+        CliCommand::Sequence(args) => block_on(counter::sequence(common, args)),
+        CliCommand::Service(args) => block_on(service::run(common, args)),
+        CliCommand::Session(args) => block_on(session::run(common, args)),
+        CliCommand::Znode(args) => block_on(znode::run(common, args)),
+        CliCommand::Txn(args) => block_on(call::transact(common, args)),
+        CliCommand::Gate(args) => gate::run(common, *args),
+        CliCommand::Guard(args) => guard::run(args),
+        CliCommand::Serve(args) => serve::run(*args),
+        CliCommand::Etcd { words } => etcd::run(&words),
+        CliCommand::Zookeeper(args) => zookeeper::run(args),
+        CliCommand::Agent(args) => block_on(consul::agent::run(common, args)),
+        CliCommand::Status => block_on(status::run(common)),
+        CliCommand::Member(args) => block_on(member::run(common, args)),
+        CliCommand::User(args) => block_on(access::user(common, args)),
+        CliCommand::Role(args) => block_on(access::role(common, args)),
+        CliCommand::Access(args) => block_on(access::access(common, args)),
+        CliCommand::Namespace(args) => block_on(namespace::run(common, args)),
+        CliCommand::Login(args) => block_on(connection::log_in(common, args)),
+        CliCommand::Logout => block_on(connection::log_out(common)),
+        CliCommand::Context(args) => connection::run(common, args),
+        CliCommand::Certs(args) => certs::run(args),
+        CliCommand::Snapshot(args) => block_on(snapshot::run(common, args)),
+        CliCommand::Log(args) => log::run(args),
+        CliCommand::Restore(args) => snapshot::restore(args),
+        CliCommand::Migrate(args) => block_on(migrate::run(common, args)),
+        CliCommand::Tour(args) => block_on(tour::run(*args)),
+        CliCommand::Simulate(args) => simulate::run(args),
+        CliCommand::Completion { shell } => completion::print_script(shell),
+        CliCommand::Options => {
             let about = "These flags can be passed to every command that calls a server:";
             let page = clap::Command::new("options").about(about).args(connection::flags()).disable_help_flag(true);
             let text = page.max_term_width(80).help_template("{about}\n\n{options}").render_help().to_string();
             out!("{}", text.trim_end());
             Ok(ExitCode::SUCCESS)
         }
-        Command::ManPages { directory } => completion::write_man_pages(command_line().after_help(EXAMPLES), &directory),
+        CliCommand::ManPages { directory } => {
+            completion::write_man_pages(command_line().after_help(EXAMPLES), &directory)
+        }
     }
 }
 
-fn block_on(work: impl Future<Output = Done>) -> Done {
+fn block_on(work: impl Future<Output = CommandResult>) -> CommandResult {
     tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(work)
 }
 
@@ -502,27 +505,27 @@ mod tests {
     }
 
     #[test]
-    fn every_command_stands_in_one_group() {
+    fn every_command_is_in_one_group() {
         let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
         grouped.sort_unstable();
         let cli = Cli::command();
-        let shown = cli.get_subcommands().filter(|command| !command.is_hide_set());
-        let mut all: Vec<&str> = shown.map(clap::Command::get_name).chain(["help"]).collect();
+        let visible = cli.get_subcommands().filter(|command| !command.is_hide_set());
+        let mut all: Vec<&str> = visible.map(clap::Command::get_name).chain(["help"]).collect();
         all.sort_unstable();
         assert_eq!(grouped, all);
     }
 
     /// Calls `check` with each command and its full name.
     fn for_each_command(check: &mut dyn FnMut(&str, &mut clap::Command)) {
-        fn go(path: &str, command: &mut clap::Command, check: &mut dyn FnMut(&str, &mut clap::Command)) {
+        fn visit(path: &str, command: &mut clap::Command, check: &mut dyn FnMut(&str, &mut clap::Command)) {
             check(path, command);
             for inner in command.get_subcommands_mut() {
-                go(&format!("{path} {}", inner.get_name()), inner, check);
+                visit(&format!("{path} {}", inner.get_name()), inner, check);
             }
         }
         let mut cli = command_line();
         cli.build();
-        go("tenure", &mut cli, check);
+        visit("tenure", &mut cli, check);
     }
 
     #[test]
@@ -537,24 +540,24 @@ mod tests {
     }
 
     #[test]
-    fn usage_has_the_arguments_in_the_order_in_which_they_are_taken() {
+    fn usage_lists_arguments_in_order() {
         for_each_command(&mut |path, command| {
             let usage = command.render_usage().to_string();
             let names = command.get_positionals().filter(|arg| !arg.is_hide_set());
             let names = names.map(|arg| arg.get_value_names().map_or("", |names| names[0].as_str()));
-            let places: Vec<usize> = names.filter_map(|name| usage.find(name)).collect();
-            assert!(places.is_sorted(), "{path}: {usage}");
+            let positions: Vec<usize> = names.filter_map(|name| usage.find(name)).collect();
+            assert!(positions.is_sorted(), "{path}: {usage}");
         });
     }
 
     #[test]
-    fn zero_and_an_empty_text_are_refused_or_mean_what_they_say() {
+    fn zero_and_empty_values_are_refused_or_taken_literally() {
         let check = |line: &str| {
             let words = line.split(' ').map(|word| if word == "''" { "" } else { word });
             let matches = command_line().try_get_matches_from(words).unwrap_or_else(|error| panic!("{line}: {error}"));
-            zero::refuse(&command_line(), &matches).map_err(|failure| failure.message)
+            zero::refuse_zero_values(&command_line(), &matches).map_err(|failure| failure.message)
         };
-        for (line, why) in [
+        for (line, reason) in [
             ("tenure queue put q x --ttl 0", "--ttl must be greater than 0"),
             ("tenure queue put q x --ttl 0ms", "--ttl must be greater than 0"),
             ("tenure queue put q x --key ''", "--key is empty"),
@@ -570,7 +573,7 @@ mod tests {
             ("tenure get a --command-timeout 0", "--command-timeout must be greater than 0"),
             ("tenure serve --max-txn-ops 0", "--max-txn-ops must be greater than 0"),
         ] {
-            assert_eq!(check(line), Err(why.to_owned()), "{line}");
+            assert_eq!(check(line), Err(reason.to_owned()), "{line}");
         }
         for line in [
             "tenure lock l --wait 0 true",
@@ -591,7 +594,7 @@ mod tests {
     }
 
     #[test]
-    fn every_answer_is_tried_in_every_format() {
+    fn every_command_is_tested_in_every_format() {
         let script = include_str!("../tests/it/formats.txt");
         // These need another member, a file, users or a ZooKeeper client, or never end.
         let elsewhere = [

@@ -22,21 +22,26 @@ use tenure_client::{Acquire, Client, Code, Error, LockGuard, Session};
 use tenure_wire::tenure::v1;
 use tokio::time::timeout;
 
-use crate::answers::{ListArgs, Output, line, print_as, print_more, shortened, show, span, span_ms};
-use crate::common::{Build as _, Common, Done, Failure, duration, either, exit, hostname, one_of, quoted};
-use crate::connection::again;
-use crate::supervise::{self, Ended, Leftovers, Signals, Standing};
-use crate::verbs::as_a_name;
-use crate::waiting::{Reason, visibly, who};
-use crate::watch::watch_thing;
+use crate::common::{
+    BuilderExt as _, CommandResult, CommonArgs, Failure, duration, exit, hostname, one_of, quoted, text_or_bytes,
+};
+use crate::connection::command_prefix;
+use crate::output::{
+    ListArgs, OutputFormat, format_duration, format_duration_ms, preview, print_extra_table, set_output_format, show,
+    single_line,
+};
+use crate::supervise::{self, CommandExit, LeaseStatus, Leftovers, Signals};
+use crate::verbs::verb_as_name_hint;
+use crate::waiting::{WaitStatus, describe_owner, with_wait_status};
+use crate::watch::watch_object;
 use crate::zero::ZeroIsAValue;
 
 /// How long to wait for a server to release the lock or the session after the command.
-pub(crate) const GOODBYE: Duration = Duration::from_secs(2);
+pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same after a signal, when a person may be waiting.
-const GOODBYE_AFTER_A_SIGNAL: Duration = Duration::from_millis(600);
+const RELEASE_TIMEOUT_AFTER_SIGNAL: Duration = Duration::from_millis(600);
 /// How long to wait for the end of the session. Usually it holds nothing any more.
-const END_OF_SESSION: Duration = Duration::from_millis(300);
+const SESSION_END_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Run a command while holding a lock; the short flags are those of flock(1)
 #[derive(Debug, Args)]
@@ -59,7 +64,7 @@ The command finds in its environment TENURE_LOCK, TENURE_TOKEN, TENURE_ISSUER, T
 TENURE_SESSION, TENURE_DEADLINE_MS and TENURE_ENDPOINTS. For scripts written for etcd or Consul \
 it also has ETCD_LOCK_KEY, ETCD_LOCK_REV and CONSUL_LOCK_HELD.
 
-{}", supervise::PROMISE)
+{}", supervise::SUPERVISION_HELP)
 )]
 pub(crate) struct LockArgs {
     #[command(subcommand)]
@@ -121,14 +126,14 @@ pub(crate) struct LockArgs {
 #[derive(Debug, Subcommand)]
 enum LockCommand {
     #[command(flatten)]
-    Shared(Verb),
+    Shared(LockVerb),
     /// Change the number of permits of a lock
     Resize { name: String, permits: u32 },
 }
 
 /// The verbs of both `lock` and `elect`.
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum LockVerb {
     /// List the locks and elections that have a holder
     List(ListArgs),
     /// Show the holders, the waiters and the history
@@ -204,10 +209,10 @@ impl LockArgs {
     /// then parsed as the name or as a command.
     fn read_format(&mut self) -> Result<(), Failure> {
         if self.close {
-            let at = self.command.iter().rposition(|word| format(word).is_some());
+            let at = self.command.iter().rposition(|word| parse_format(word).is_some());
             let word = at.map(|at| self.command.remove(at)).or_else(|| self.name.take().map(OsString::from));
             let wrong = || Failure::usage("-o takes table, json, yaml, jsonl or name");
-            print_as(word.as_deref().and_then(format).ok_or_else(wrong)?);
+            set_output_format(word.as_deref().and_then(parse_format).ok_or_else(wrong)?);
         }
         if self.name.is_none() && !self.command.is_empty() {
             self.name = Some(self.command.remove(0).to_string_lossy().into_owned());
@@ -219,13 +224,13 @@ impl LockArgs {
             .hint("leave them out to run one"))
     }
 
-    fn verb_of_flags(&self) -> LockCommand {
+    fn command_from_flags(&self) -> LockCommand {
         let name = self.name().to_owned();
         LockCommand::Shared(match (self.resize, self.reason.clone()) {
             (Some(permits), _) => return LockCommand::Resize { name, permits },
-            (_, Some(reason)) => Verb::Release { name, token: self.token, reason },
-            _ if self.list => Verb::List(ListArgs { prefix: name, limit: None }),
-            _ => Verb::Get { name },
+            (_, Some(reason)) => LockVerb::Release { name, token: self.token, reason },
+            _ if self.list => LockVerb::List(ListArgs { prefix: name, limit: None }),
+            _ => LockVerb::Get { name },
         })
     }
 
@@ -242,7 +247,7 @@ impl LockArgs {
         if self.command.is_empty() {
             return Err(Failure::usage(format!("no command to run while `{name}` is held")).hint(format!(
                 "`{} lock get {}` shows who holds it",
-                again(),
+                command_prefix(),
                 quoted(name)
             )));
         }
@@ -263,14 +268,14 @@ impl LockArgs {
     }
 }
 
-fn format(word: &std::ffi::OsStr) -> Option<Output> {
-    Output::from_str(word.to_str()?, true).ok()
+fn parse_format(word: &std::ffi::OsStr) -> Option<OutputFormat> {
+    OutputFormat::from_str(word.to_str()?, true).ok()
 }
 
-pub(crate) async fn run(common: &Common, mut args: LockArgs) -> Done {
+pub(crate) async fn run(common: &CommonArgs, mut args: LockArgs) -> CommandResult {
     if args.list || args.show || args.force_release || args.resize.is_some() {
         args.read_format()?;
-        args.verb = Some(args.verb_of_flags());
+        args.verb = Some(args.command_from_flags());
     }
     match args.verb.take() {
         Some(LockCommand::Shared(verb)) => return run_verb(&common.client()?, "lock", verb).await,
@@ -278,7 +283,7 @@ pub(crate) async fn run(common: &Common, mut args: LockArgs) -> Done {
         None => {}
     }
     args.check()?;
-    let locked = Locked {
+    let locked = LockedCommand {
         name: args.name(),
         hold: &args.hold,
         wait: Some(args.wait),
@@ -309,11 +314,11 @@ invalid arguments; 126, 127 the command cannot be started.
 The command finds in its environment TENURE_LOCK, TENURE_TOKEN, TENURE_ISSUER, TENURE_SESSION, \
 TENURE_DEADLINE_MS and TENURE_ENDPOINTS.
 
-{}", supervise::PROMISE)
+{}", supervise::SUPERVISION_HELP)
 )]
 pub(crate) struct ElectArgs {
     #[command(subcommand)]
-    verb: Option<Verb>,
+    verb: Option<LockVerb>,
     #[arg(required = true)]
     name: Option<String>,
     /// Value that the leader publishes, such as its address
@@ -338,29 +343,29 @@ pub(crate) struct ElectArgs {
     command: Vec<OsString>,
 }
 
-pub(crate) async fn elect(common: &Common, args: ElectArgs) -> Done {
+pub(crate) async fn elect(common: &CommonArgs, args: ElectArgs) -> CommandResult {
     if let Some(verb) = args.verb {
         return run_verb(&common.client()?, "elect", verb).await;
     }
     let name = args.name.as_deref().unwrap_or_default();
     if args.watch {
-        return watch_thing(common, "lock", name).await;
+        return watch_object(common, "lock", name).await;
     }
     if args.command.is_empty() {
         return show_lock(&common.client()?, name).await;
     }
     let (yields, command) = (args.yields, &args.command);
-    let locked = Locked { name, hold: &args.hold, wait: args.wait, leftovers: Leftovers::End, yields, command };
+    let locked = LockedCommand { name, hold: &args.hold, wait: args.wait, leftovers: Leftovers::End, yields, command };
     locked.run(common, |session| session.lock(name).value(args.value.clone()).priority(args.priority)).await
 }
 
 /// The beginning of a command line, as people on other machines see it. Passwords are masked where
 /// they can be recognised.
-fn brief(command: &[OsString]) -> String {
+fn redacted_command(command: &[OsString]) -> String {
     const SECRETS: [&str; 4] = ["password", "passwd", "secret", "token"];
     let is_secret = |name: &str| SECRETS.iter().any(|secret| name.to_lowercase().contains(secret));
     let mut is_value = false;
-    let shown = command.iter().map(|word| {
+    let words = command.iter().map(|word| {
         let word = word.to_string_lossy();
         if std::mem::take(&mut is_value) {
             return "***".to_owned();
@@ -373,7 +378,7 @@ fn brief(command: &[OsString]) -> String {
             }
         }
     });
-    shown.collect::<Vec<_>>().join(" ").chars().take(120).collect()
+    words.collect::<Vec<_>>().join(" ").chars().take(120).collect()
 }
 
 /// `postgres://user:password@host/db` without the password.
@@ -389,18 +394,24 @@ fn without_password(word: &str) -> String {
 }
 
 /// Releases the lock after the command. Fails if it was lost before the command ended.
-async fn conclude(common: &Common, guard: LockGuard, lost_code: u8, ended: Ended) -> Done {
-    let what = format!("lock `{}` (token {})", guard.name(), guard.token());
-    let lost = |when: &str, why: &dyn fmt::Display, hint: &str| {
-        Err(Failure::new(lost_code, format!("{what} was lost {when}: {why}")).hint(hint))
+async fn release_after_command(
+    common: &CommonArgs,
+    guard: LockGuard,
+    lost_code: u8,
+    ended: CommandExit,
+) -> CommandResult {
+    let label = format!("lock `{}` (token {})", guard.name(), guard.token());
+    let lost = |when: &str, reason: &dyn fmt::Display, hint: &str| {
+        Err(Failure::new(lost_code, format!("{label} was lost {when}: {reason}")).hint(hint))
     };
-    if let Some(why) = &ended.stopped {
+    if let Some(reason) = &ended.stopped {
         let hint =
             "the command was stopped. The next owner has a higher token: writes that carry the old one are refused";
-        return lost("while the command ran", why, hint);
+        return lost("while the command ran", reason, hint);
     }
-    let patience = if ended.is_interrupted || ended.is_cut_off() { GOODBYE_AFTER_A_SIGNAL } else { GOODBYE };
-    match timeout(common.stretched(patience), guard.release()).await {
+    let release_timeout =
+        if ended.is_interrupted || ended.was_killed() { RELEASE_TIMEOUT_AFTER_SIGNAL } else { RELEASE_TIMEOUT };
+    match timeout(common.scale_timeout(release_timeout), guard.release()).await {
         Ok(Ok(())) => {}
         Ok(Err(error))
             if matches!(error, Error::Lost(_)) || matches!(error.code(), Some(Code::Fenced | Code::SessionExpired)) =>
@@ -408,16 +419,16 @@ async fn conclude(common: &Common, guard: LockGuard, lost_code: u8, ended: Ended
             let hint = "another may have run at the same time: check what it wrote, and let writes carry the token";
             return lost("before the command ended", &error, hint);
         }
-        Ok(Err(error)) => err!("warning: {what} was not released ({error}); it ends after its ttl"),
-        Err(_) => err!("warning: {what} was not released (no response); it ends after its ttl"),
+        Ok(Err(error)) => err!("warning: {label} was not released ({error}); it ends after its ttl"),
+        Err(_) => err!("warning: {label} was not released (no response); it ends after its ttl"),
     }
-    ended.done()
+    ended.exit_result()
 }
 
 // ---- Holding a lock ----
 
 /// A command that runs while it holds a lock.
-struct Locked<'a> {
+struct LockedCommand<'a> {
     name: &'a str,
     hold: &'a HoldArgs,
     /// `None` waits without a limit.
@@ -428,23 +439,23 @@ struct Locked<'a> {
     command: &'a [OsString],
 }
 
-impl Locked<'_> {
+impl LockedCommand<'_> {
     /// Runs it under a session that ends with it. Other waiters can see the host, the process and
     /// the command.
-    async fn run(&self, common: &Common, acquire: impl for<'s> Fn(&'s Session) -> Acquire<'s>) -> Done {
+    async fn run(&self, common: &CommonArgs, acquire: impl for<'s> Fn(&'s Session) -> Acquire<'s>) -> CommandResult {
         self.hold.check()?;
         let mut signals = Signals::catch()?;
         let client = common.client()?;
         let session = client.session().ttl(self.hold.ttl).name(format!("tenure lock {}", self.name));
-        let session = session.metadata("command", brief(self.command)).metadata("host", hostname());
+        let session = session.metadata("command", redacted_command(self.command)).metadata("host", hostname());
         let session = session.metadata("pid", std::process::id().to_string()).metadata("user", login_name()).await?;
         let work = async {
-            let guard = signals.or_end(self.take(acquire(&session), &session)).await??;
+            let guard = signals.or_terminate(self.take(acquire(&session), &session)).await??;
             self.run_under(common, guard, &mut signals).await
         };
         let done = work.await;
         // If this message is lost, the session ends after its TTL.
-        let _ = timeout(common.stretched(END_OF_SESSION), session.end()).await;
+        let _ = timeout(common.scale_timeout(SESSION_END_TIMEOUT), session.end()).await;
         done
     }
 
@@ -458,11 +469,11 @@ impl Locked<'_> {
             None => acquire.wait_for_ever(),
         };
         let client = session.client();
-        let what = format!("lock `{}`", self.name);
-        match visibly(&what, async { acquire.await }, || reason(client, self.name, session.id())).await {
+        let label = format!("lock `{}`", self.name);
+        match with_wait_status(&label, async { acquire.await }, || wait_status(client, self.name, session.id())).await {
             Ok(guard) => Ok(guard),
             Err(error) if matches!(error.code(), Some(Code::Held | Code::TimeoutWaiting)) => {
-                Err(self.held(client, &error).await)
+                Err(self.held_failure(client, &error).await)
             }
             Err(error) => {
                 let of = error.problem().and_then(|problem| problem.number("permits")).filter(|permits| *permits > 0);
@@ -472,23 +483,25 @@ impl Locked<'_> {
         }
     }
 
-    async fn held(&self, client: &Client, error: &Error) -> Failure {
+    async fn held_failure(&self, client: &Client, error: &Error) -> Failure {
         let name = self.name;
         let wait = if self.hold.nonblock { "--wait 30s waits for it" } else { "--wait sets how long to wait" };
         let now = client.lock_info(name).await.ok();
-        let message = match (now.as_ref().and_then(holders), self.wait) {
-            (Some((who, _)), Some(wait)) if !self.hold.nonblock => {
-                format!("lock `{name}` was not free within {}: {who}", span(wait))
+        let message = match (now.as_ref().and_then(describe_holders), self.wait) {
+            (Some((owner_text, _)), Some(wait)) if !self.hold.nonblock => {
+                format!("lock `{name}` was not free within {}: {owner_text}", format_duration(wait))
             }
-            (Some((who, held_ms)), _) => format!("lock `{name}` is {who} for {}", span_ms(held_ms)),
+            (Some((owner_text, held_ms)), _) => {
+                format!("lock `{name}` is {owner_text} for {}", format_duration_ms(held_ms))
+            }
             // It was released at this moment.
             (None, _) => error.to_string(),
         };
-        let hint = format!("`{} lock get {}` shows more; {wait}", again(), quoted(name));
+        let hint = format!("`{} lock get {}` shows more; {wait}", command_prefix(), quoted(name));
         Failure::new(self.hold.conflict_exit_code, message).hint(hint)
     }
 
-    async fn run_under(&self, common: &Common, guard: LockGuard, signals: &mut Signals) -> Done {
+    async fn run_under(&self, common: &CommonArgs, guard: LockGuard, signals: &mut Signals) -> CommandResult {
         let guard = Arc::new(guard);
         let (name, held) = (guard.name(), Arc::clone(&guard));
         let mut command = supervise::Command::new(common, self.command)
@@ -500,46 +513,47 @@ impl Locked<'_> {
             .env("ETCD_LOCK_KEY", name)
             .env("ETCD_LOCK_REV", guard.token().to_string())
             .env("CONSUL_LOCK_HELD", "true")
-            .under(move || Standing::of(held.check(), held.deadline()));
+            .with_lease(move || LeaseStatus::of(held.check(), held.deadline()));
         (command.grace, command.warning) = (self.hold.grace, self.hold.warn_signal);
         command.leftovers = self.leftovers;
         let yielding = async {
             guard.should_yield().await;
-            supervise::tell("a waiter has a higher priority: asking the command to stop".to_owned());
-            supervise::pass_on(self.hold.warn_signal);
+            supervise::print_nonblocking("a waiter has a higher priority: asking the command to stop".to_owned());
+            supervise::forward_signal(self.hold.warn_signal);
             std::future::pending::<Infallible>().await
         };
         let ended = tokio::select! {
             // First, because its first poll opens the connection that signals go through.
             biased;
-            ended = signals.pass_on(command.run()) => ended?,
+            ended = signals.forward_during(command.run()) => ended?,
             never = yielding, if self.yields => match never {},
         };
         let guard = Arc::into_inner(guard).expect("the supervisor of the command has ended with it");
-        conclude(common, guard, self.hold.lost_code, ended).await
+        release_after_command(common, guard, self.hold.lost_code, ended).await
     }
 }
 
 /// The holder of a lock, and the position of this session in its queue.
-async fn reason(client: &Client, name: &str, session: u64) -> Option<Reason> {
+async fn wait_status(client: &Client, name: &str, session: u64) -> Option<WaitStatus> {
     let info = client.lock_info(name).await.ok()?;
-    let place = info.waiters.iter().find(|waiter| waiter.session == session).map(|waiter| waiter.position);
+    let position = info.waiters.iter().find(|waiter| waiter.session == session).map(|waiter| waiter.position);
     // The request has not reached the queue yet. A line without the position would stay in a log.
-    if place.is_none() && info.waiters.len() as u64 == info.waiter_count {
+    if position.is_none() && info.waiters.len() as u64 == info.waiter_count {
         return None;
     }
-    let place = place.map_or_else(String::new, |place| format!("; place {place} of {}", info.waiter_count));
-    let (holder, held_ms) = holders(&info)?;
-    Some(Reason { holder, since: Some(Duration::from_millis(held_ms)), detail: place })
+    let position =
+        position.map_or_else(String::new, |position| format!("; position {position} of {}", info.waiter_count));
+    let (holder, held_ms) = describe_holders(&info)?;
+    Some(WaitStatus { holder, since: Some(Duration::from_millis(held_ms)), detail: position })
 }
 
 /// A short description of the holder, and how many milliseconds it has held the lock.
-fn holders(info: &v1::Lock) -> Option<(String, u64)> {
+fn describe_holders(info: &v1::Lock) -> Option<(String, u64)> {
     let first = info.holders.first()?;
-    let who = who(&first.metadata, &first.session_name, first.session);
+    let owner_text = describe_owner(&first.metadata, &first.session_name, first.session);
     let holders = match first.kept_ms {
-        0 => format!("held by {who}{}", and_others(info)),
-        kept => format!("lost by {who}, and kept from others for {}", span_ms(kept)),
+        0 => format!("held by {owner_text}{}", and_others(info)),
+        kept => format!("lost by {owner_text}, and kept from others for {}", format_duration_ms(kept)),
     };
     Some((holders, first.held_ms))
 }
@@ -556,29 +570,30 @@ fn and_others(info: &v1::Lock) -> String {
 // ---- Showing and changing locks ----
 
 /// `command` is `lock` or `elect`, for hints.
-async fn run_verb(client: &Client, command: &str, verb: Verb) -> Done {
+async fn run_verb(client: &Client, command: &str, verb: LockVerb) -> CommandResult {
     match verb {
-        Verb::List(ListArgs { prefix, limit }) => {
+        LockVerb::List(ListArgs { prefix, limit }) => {
             list!(client, LockListRequest { prefix: prefix } => locks, limit, "LOCK, TOKEN, HELD, WAITING, HOLDER", row)
         }
-        Verb::Get { name } => show_lock(client, &name).await,
+        LockVerb::Get { name } => show_lock(client, &name).await,
         // The holder may still be working, so the user must name the grant that they mean.
-        Verb::Release { name, token: None, .. } => {
+        LockVerb::Release { name, token: None, .. } => {
             let info = client.lock_info(&name).await?;
-            let Some(((holders, _), first)) = holders(&info).zip(info.holders.first()) else {
+            let Some(((holders, _), first)) = describe_holders(&info).zip(info.holders.first()) else {
                 // A failure, because the user may have meant to run `name` under a lock "release".
                 let free = Failure::new(exit::NOT_FOUND, format!("lock `{name}` is not held"));
-                return Err(free.hint(as_a_name(command, "release")));
+                return Err(free.hint(verb_as_name_hint(command, "release")));
             };
-            let release = format!("{} {command} release {} --token {}", again(), quoted(&name), first.token);
+            let release = format!("{} {command} release {} --token {}", command_prefix(), quoted(&name), first.token);
             Err(Failure::usage(format!("lock `{name}` is {holders}, and was not released"))
                 .hint(format!("it is released when its command ends; `{release}` takes it away by force")))
         }
-        Verb::Release { name, token: Some(token), reason } => {
+        LockVerb::Release { name, token: Some(token), reason } => {
             let request =
                 v1::LockForceReleaseRequest { name: name.clone(), expected_token: token, reason, ..Default::default() };
             let done = client.change(request).await.map_err(|error| {
-                let hint = format!("`{} lock get {}` shows who holds it, under which token", again(), quoted(&name));
+                let hint =
+                    format!("`{} lock get {}` shows who holds it, under which token", command_prefix(), quoted(&name));
                 let is_other = error.code() == Some(Code::Fenced);
                 Failure::from(error).hint_if(is_other.then_some(hint))
             })?;
@@ -589,13 +604,13 @@ async fn run_verb(client: &Client, command: &str, verb: Verb) -> Done {
     }
 }
 
-async fn resize(client: &Client, name: &str, permits: u32) -> Done {
+async fn resize(client: &Client, name: &str, permits: u32) -> CommandResult {
     let request = v1::LockResizeRequest { name: name.to_owned(), of: permits, ..Default::default() };
     let before = client.change(request).await?.before;
     show::<v1::LockResizeReply>(name, || out!("lock `{name}` has {permits} permits, {before} before"))
 }
 
-async fn show_lock(client: &Client, name: &str) -> Done {
+async fn show_lock(client: &Client, name: &str) -> CommandResult {
     let info = client.lock_info(name).await?;
     show::<v1::LockGetReply>(name, || print_lock(&info))
 }
@@ -604,8 +619,8 @@ fn row(info: &v1::Lock) -> Vec<String> {
     match holder(info).or_else(|| info.holders.first()) {
         None => row![info.name, "-", "-", info.waiter_count, "-"],
         Some(first) => {
-            let who = who(&first.metadata, &first.session_name, first.session) + &and_others(info);
-            row![info.name, first.token, span_ms(first.held_ms), info.waiter_count, who]
+            let owner_text = describe_owner(&first.metadata, &first.session_name, first.session) + &and_others(info);
+            row![info.name, first.token, format_duration_ms(first.held_ms), info.waiter_count, owner_text]
         }
     }
 }
@@ -619,31 +634,54 @@ fn print_lock(info: &v1::Lock) {
         0 => "free".to_owned(),
         holders => format!("held by {holders}"),
     };
-    out!("lock `{}`: {held}{free}, {} waiting", line(&info.name), info.waiter_count);
+    out!("lock `{}`: {held}{free}, {} waiting", single_line(&info.name), info.waiter_count);
     let holders = info.holders.iter().map(|it| {
-        let held = if it.kept_ms == 0 { span_ms(it.held_ms) } else { format!("kept {}", span_ms(it.kept_ms)) };
-        let (mode, who) = (mode(it.mode()), who(&it.metadata, &it.session_name, it.session));
-        row![it.token, held, span_ms(it.remaining_ms), mode, slots(&it.slots), it.session, owner(&it.owner_id), who]
+        let held = if it.kept_ms == 0 {
+            format_duration_ms(it.held_ms)
+        } else {
+            format!("kept {}", format_duration_ms(it.kept_ms))
+        };
+        let (mode, owner_text) = (mode(it.mode()), describe_owner(&it.metadata, &it.session_name, it.session));
+        row![
+            it.token,
+            held,
+            format_duration_ms(it.remaining_ms),
+            mode,
+            slots(&it.slots),
+            it.session,
+            owner(&it.owner_id),
+            owner_text
+        ]
     });
-    if let Some(value) = holder(info).map(|it| either(&it.value, &it.value_bytes)).filter(|value| !value.is_empty()) {
-        out!("value: {}", shortened(value));
+    if let Some(value) =
+        holder(info).map(|it| text_or_bytes(&it.value, &it.value_bytes)).filter(|value| !value.is_empty())
+    {
+        out!("value: {}", preview(value));
     }
     if info.should_yield {
         out!("the holder should yield: a waiter has a higher priority");
     }
-    print_more("TOKEN, HELD, TTL LEFT, MODE, SLOTS, SESSION, OWNER, HOLDER", holders);
+    print_extra_table("TOKEN, HELD, TTL LEFT, MODE, SLOTS, SESSION, OWNER, HOLDER", holders);
     let waiters = info.waiters.iter().map(|it| {
-        let who = who(&it.metadata, &it.session_name, it.session);
-        row![it.position, span_ms(it.waited_ms), mode(it.mode()), it.priority, it.session, owner(&it.owner_id), who]
+        let owner_text = describe_owner(&it.metadata, &it.session_name, it.session);
+        row![
+            it.position,
+            format_duration_ms(it.waited_ms),
+            mode(it.mode()),
+            it.priority,
+            it.session,
+            owner(&it.owner_id),
+            owner_text
+        ]
     });
-    print_more("PLACE, WAITED, MODE, PRIORITY, SESSION, OWNER, WAITS", waiters);
+    print_extra_table("PLACE, WAITED, MODE, PRIORITY, SESSION, OWNER, WAITS", waiters);
     let events = info.events.iter().map(|it| {
-        let [ago, after] = [it.ago_ms, it.after_ms].map(span_ms);
+        let [ago, after] = [it.ago_ms, it.after_ms].map(format_duration_ms);
         let known = ["user", "host", "command"].iter().filter_map(|name| it.metadata.get(*name));
-        let who = known.map(String::as_str).collect::<Vec<_>>().join(", ");
-        row![ago, it.kind, it.token, it.session, owner(&it.owner_id), after, who, it.detail]
+        let owner_text = known.map(String::as_str).collect::<Vec<_>>().join(", ");
+        row![ago, it.kind, it.token, it.session, owner(&it.owner_id), after, owner_text, it.detail]
     });
-    print_more("AGO, EVENT, TOKEN, SESSION, OWNER, AFTER, WHO, DETAIL", events);
+    print_extra_table("AGO, EVENT, TOKEN, SESSION, OWNER, AFTER, WHO, DETAIL", events);
 }
 
 /// The user who runs this command, for the history of the lock. Cron only sets `LOGNAME`.
@@ -676,16 +714,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_see_the_process_of_an_owner() {
+    fn an_owner_is_displayed_as_its_process() {
         assert_eq!(owner("web-1/412/01c229c90e684dbcb915ab8facd33449"), "web-1/412");
         assert_eq!(owner("6057c30890855c56-01c229c90e684dbcb915ab8facd33449"), "-");
         assert_eq!(owner("team/worker 1"), "team/worker 1");
     }
 
     #[test]
-    fn people_see_the_command_without_its_passwords() {
+    fn passwords_in_the_command_are_masked() {
         let check = |command: &str, expected: &str| {
-            assert_eq!(brief(&command.split(' ').map(OsString::from).collect::<Vec<_>>()), expected);
+            assert_eq!(redacted_command(&command.split(' ').map(OsString::from).collect::<Vec<_>>()), expected);
         };
         check("./report.sh --day=1 x", "./report.sh --day=1 x");
         check("pg_dump postgres://ann:hush@db:5432/shop", "pg_dump postgres://ann:***@db:5432/shop");

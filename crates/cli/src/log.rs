@@ -4,7 +4,7 @@
 //! An entry must be skipped on every member or on none: otherwise, members refuse to connect to
 //! each other. So `skip` prints the command to run on the others.
 
-use crate::common::{Done, Failure, exit};
+use crate::common::{CommandResult, Failure, exit};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use tenure_machine::{Batch, Key, Op, Txn};
@@ -12,8 +12,8 @@ use tenure_replica::LogEntry;
 use tenure_server::{DirectoryError, LogError, StoppedLog};
 
 /// The most transactions to show, and the most bytes of each.
-const SHOWN_MAX: usize = 20;
-const SHOWN_BYTES: usize = 600;
+const PRINTED_TXNS_MAX: usize = 20;
+const PRINTED_BYTES_MAX: usize = 600;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum LogCommand {
@@ -22,7 +22,7 @@ pub(crate) enum LogCommand {
         /// Index of the entry, from the error of `tenure serve`
         index: u64,
         #[command(flatten)]
-        directory: Directory,
+        directory: StoppedMemberArgs,
     },
     /// Leave out an entry that cannot be applied; run this on every member
     Skip {
@@ -33,33 +33,33 @@ pub(crate) enum LogCommand {
         #[arg(long, value_name = "N")]
         term: Option<u64>,
         #[command(flatten)]
-        directory: Directory,
+        directory: StoppedMemberArgs,
     },
     /// Retry the entry that ended the last start, for example with more memory
     Retry {
         #[command(flatten)]
-        directory: Directory,
+        directory: StoppedMemberArgs,
     },
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Directory {
+pub(crate) struct StoppedMemberArgs {
     /// Data directory of the member, which must be stopped
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
 }
 
-pub(crate) fn run(command: LogCommand) -> Done {
+pub(crate) fn run(command: LogCommand) -> CommandResult {
     match command {
         LogCommand::Show { index, directory } => show(&directory.data_dir, index)?,
         LogCommand::Skip { index, term, directory } => skip(&directory.data_dir, index, term)?,
         LogCommand::Retry { directory } => {
             let mut log = open(&directory.data_dir)?;
-            let Some(tried) = log.tried() else {
+            let Some(tried) = log.crash_record() else {
                 out!("the last start did not end with an entry of the log");
                 return Ok(ExitCode::SUCCESS);
             };
-            log.retry().map_err(failed)?;
+            log.retry().map_err(log_failure)?;
             out!("the next start tries entry {} again", tried.index);
         }
     }
@@ -67,23 +67,23 @@ pub(crate) fn run(command: LogCommand) -> Done {
 }
 
 fn open(directory: &Path) -> Result<StoppedLog, Failure> {
-    StoppedLog::open(directory).map_err(failed)
+    StoppedLog::open(directory).map_err(log_failure)
 }
 
-fn failed(error: LogError) -> Failure {
+fn log_failure(error: LogError) -> Failure {
     let hint = matches!(error, LogError::Directory(DirectoryError::Locked(_))).then_some("stop the member first");
     Failure::new(exit::FAILURE, error.to_string()).hint_if(hint)
 }
 
 /// The entry; `None` if the log ends before it.
 fn find(log: &mut StoppedLog, index: u64) -> Result<Option<LogEntry>, Failure> {
-    let found = log.entry(index).map_err(failed)?;
+    let found = log.entry(index).map_err(log_failure)?;
     if found.entry.is_none() && index <= found.last {
-        let why = match found.first > found.last {
+        let reason = match found.first > found.last {
             true => "the log has no entries: the newest snapshot has all of them".to_owned(),
             false => format!("the log has entries {} to {}", found.first, found.last),
         };
-        return Err(Failure::new(exit::NOT_FOUND, why));
+        return Err(Failure::new(exit::NOT_FOUND, reason));
     }
     Ok(found.entry)
 }
@@ -94,11 +94,11 @@ fn show(directory: &Path, index: u64) -> Result<(), Failure> {
         return Err(Failure::new(exit::NOT_FOUND, format!("the log ends before entry {index}")));
     };
     out!("entry {index}, term {}, {} bytes", entry.term, entry.data.len());
-    if entry.is_left_out {
+    if entry.is_skipped {
         out!("left out");
     }
-    if let Some(why) = StoppedLog::must_stay(&entry) {
-        out!("cannot be left out: {why}");
+    if let Some(reason) = StoppedLog::skip_blocker(&entry) {
+        out!("cannot be left out: {reason}");
     }
     if entry.changes_members || entry.data.is_empty() {
         return Ok(());
@@ -111,13 +111,13 @@ fn show(directory: &Path, index: u64) -> Result<(), Failure> {
         }
     };
     out!("{} transaction{}", batch.txns.len(), if batch.txns.len() == 1 { "" } else { "s" });
-    for txn in batch.txns.iter().take(SHOWN_MAX) {
+    for txn in batch.txns.iter().take(PRINTED_TXNS_MAX) {
         let text = describe(txn);
-        let shown = &text[..text.floor_char_boundary(SHOWN_BYTES)];
-        out!("- {shown}{}", if shown.len() < text.len() { " ..." } else { "" });
+        let excerpt = &text[..text.floor_char_boundary(PRINTED_BYTES_MAX)];
+        out!("- {excerpt}{}", if excerpt.len() < text.len() { " ..." } else { "" });
     }
-    if batch.txns.len() > SHOWN_MAX {
-        out!("- and {} more", batch.txns.len() - SHOWN_MAX);
+    if batch.txns.len() > PRINTED_TXNS_MAX {
+        out!("- and {} more", batch.txns.len() - PRINTED_TXNS_MAX);
     }
     Ok(())
 }
@@ -151,33 +151,33 @@ fn describe_ops(ops: &[Op]) -> String {
 fn skip(directory: &Path, index: u64, term: Option<u64>) -> Result<(), Failure> {
     let mut log = open(directory)?;
     let entry = find(&mut log, index)?;
-    let refuse = |why: String| Err(Failure::new(exit::CONFLICT, why));
+    let refuse = |reason: String| Err(Failure::new(exit::CONFLICT, reason));
     let term = match (&entry, term) {
         (None, None) => {
             return Err(Failure::new(exit::NOT_FOUND, format!("the log ends before entry {index}"))
                 .hint("add --term N: the member that left it out has printed the number"));
         }
         (None, Some(term)) => term,
-        (Some(entry), _) if entry.is_left_out => {
+        (Some(entry), _) if entry.is_skipped => {
             out!("entry {index} is already left out");
             return Ok(());
         }
-        (Some(entry), asked) => {
-            if let Some(why) = StoppedLog::must_stay(entry) {
-                return refuse(format!("entry {index} cannot be left out: {why}"));
+        (Some(entry), requested_term) => {
+            if let Some(reason) = StoppedLog::skip_blocker(entry) {
+                return refuse(format!("entry {index} cannot be left out: {reason}"));
             }
-            if asked.is_some_and(|term| term != entry.term) {
+            if requested_term.is_some_and(|term| term != entry.term) {
                 return refuse(format!("entry {index} has term {} here", entry.term));
             }
-            if asked.is_none() && log.tried().is_none_or(|tried| tried.index != index) {
-                let why = format!("no start of this member has ended with entry {index}");
-                return Err(Failure::new(exit::CONFLICT, why)
+            if requested_term.is_none() && log.crash_record().is_none_or(|tried| tried.index != index) {
+                let reason = format!("no start of this member has ended with entry {index}");
+                return Err(Failure::new(exit::CONFLICT, reason)
                     .hint(format!("if every other member leaves it out, add --term {}", entry.term)));
             }
             entry.term
         }
     };
-    log.leave_out(index, term).map_err(failed)?;
+    log.skip(index, term).map_err(log_failure)?;
     out!("entry {index} is left out from the next start on; clients must repeat the requests in it");
     out!("if there are other members, run this on each before it starts, with its own directory:");
     out!("  tenure log skip {index} --term {term} --data-dir DIR");

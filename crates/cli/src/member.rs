@@ -14,9 +14,9 @@ use tenure_server::ClusterSecret;
 use tenure_wire::Method;
 use tenure_wire::tenure::v1::{self, Member};
 
-use crate::answers::{LimitArg, keep_answer, list, replace_answer, report_limit, show, show_fields};
-use crate::common::{Common, Done, Failure, exit, explained, quoted};
-use crate::connection::again;
+use crate::common::{CommandResult, CommonArgs, Failure, exit, explain_tls_failure, quoted};
+use crate::connection::command_prefix;
+use crate::output::{LimitArg, list, record_response, replace_response, report_limit, show, show_fields};
 
 /// The server waits a few seconds for a change to complete. This is slightly longer.
 const SERVER_WAIT: Duration = Duration::from_secs(6);
@@ -96,16 +96,16 @@ pub(crate) enum MemberCommand {
     },
 }
 
-pub(crate) async fn run(common: &Common, command: MemberCommand) -> Done {
+pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandResult {
     match command {
         MemberCommand::List(LimitArg { limit }) => {
             let mut now = call(common, v1::MemberListRequest {}).await?;
             now.members.sort_by(|a, b| a.name.cmp(&b.name));
             let count = now.members.len();
             now.members.truncate(limit.unwrap_or(usize::MAX));
-            replace_answer(&now);
+            replace_response(&now);
             let headings = "NAME, ID, ROLE, CONNECTED, TLS, LAG, PEER, CLIENTS, VERSION";
-            let shown = list::<v1::MemberListReply, _>(&now.members, headings, |it| {
+            let exit_code = list::<v1::MemberListReply, _>(&now.members, headings, |it| {
                 let yes = |yes: bool| if yes { "yes" } else { "no" };
                 let lag = it.lag.map_or_else(|| "?".to_owned(), |lag| lag.to_string());
                 let (id, clients) = (format!("{:016x}", it.id), it.client_urls.join(","));
@@ -115,18 +115,18 @@ pub(crate) async fn run(common: &Common, command: MemberCommand) -> Done {
             if !now.has_majority {
                 err!("NO MAJORITY: this member knows no leader with a majority");
             }
-            Ok(shown)
+            Ok(exit_code)
         }
         MemberCommand::Get { member } => {
             let member = find(common, &member).await?;
             // The API has no call for one member, but this reply has the right form.
-            replace_answer(&v1::MemberUpdateReply { member: Some(member.clone()) });
+            replace_response(&v1::MemberUpdateReply { member: Some(member.clone()) });
             show_fields::<v1::MemberUpdateReply>(member.name)
         }
         MemberCommand::Promote { member } => {
             let Member { id, name, .. } = find(common, &member).await?;
-            let answer = call(common, v1::MemberPromoteRequest { id, wait: None }).await?;
-            let now = if answer.done { "is a voter" } else { "becomes a voter when it has caught up" };
+            let response = call(common, v1::MemberPromoteRequest { id, wait: None }).await?;
+            let now = if response.done { "is a voter" } else { "becomes a voter when it has caught up" };
             show::<v1::MemberPromoteReply>(&name, || out!("member `{name}` {now}"))
         }
         MemberCommand::Update { member, peer } => {
@@ -135,29 +135,29 @@ pub(crate) async fn run(common: &Common, command: MemberCommand) -> Done {
             show::<v1::MemberUpdateReply>(&name, || out!("member `{name}` has the address {peer}"))
         }
         MemberCommand::Add { name, peer, learner } => {
-            let answer = call(common, v1::MemberAddRequest { name, peer, learner }).await?;
-            let shown = print_added(common, &answer, None)?;
+            let response = call(common, v1::MemberAddRequest { name, peer, learner }).await?;
+            let exit_code = print_added(common, &response, None)?;
             let members = call(common, v1::MemberListRequest {}).await.map(|now| now.members).unwrap_or_default();
             if members.iter().filter(|it| it.wanted() == v1::MemberRole::Voter).count() == 2 {
                 err!(
                     "warning: with two voters, every write needs both: add a third one as soon as this one has joined"
                 );
             }
-            Ok(shown)
+            Ok(exit_code)
         }
         MemberCommand::Replace { member, new_name, peer } => {
-            let gone = find(common, &member).await?;
-            let request = v1::MemberReplaceRequest { id: gone.id, name: new_name, peer };
-            print_added(common, &call(common, request).await?, Some(&gone))
+            let old_member = find(common, &member).await?;
+            let request = v1::MemberReplaceRequest { id: old_member.id, name: new_name, peer };
+            print_added(common, &call(common, request).await?, Some(&old_member))
         }
         MemberCommand::Remove { member, no_wait } => {
             let Member { id, name, .. } = find(common, &member).await?;
-            let answer = call(common, v1::MemberRemoveRequest { id, wait: Some(!no_wait) }).await?;
-            let now = if answer.done { "is removed" } else { "will be removed as soon as the leader can do it" };
+            let response = call(common, v1::MemberRemoveRequest { id, wait: Some(!no_wait) }).await?;
+            let now = if response.done { "is removed" } else { "will be removed as soon as the leader can do it" };
             show::<v1::MemberRemoveReply>(&name, || out!("member `{name}` {now}"))
         }
         MemberCommand::Secret => {
-            let secret = ClusterSecret::draw()
+            let secret = ClusterSecret::generate()
                 .map_err(|error| Failure::new(exit::FAILURE, format!("the system gives no random numbers: {error}")))?;
             out!("{}", secret.to_text());
             Ok(ExitCode::SUCCESS)
@@ -165,13 +165,13 @@ pub(crate) async fn run(common: &Common, command: MemberCommand) -> Done {
         MemberCommand::MoveLeader { member } => move_leader(common, member.as_deref()).await,
         MemberCommand::Token { member } => {
             let member = find(common, &member).await?;
-            let answer = call(common, v1::MemberTokenRequest { id: member.id }).await?;
-            show::<v1::MemberTokenReply>(&member.name, || print_line(common, &member, &answer.join_token))
+            let response = call(common, v1::MemberTokenRequest { id: member.id }).await?;
+            show::<v1::MemberTokenReply>(&member.name, || print_serve_command(common, &member, &response.join_token))
         }
     }
 }
 
-async fn move_leader(common: &Common, member: Option<&str>) -> Done {
+async fn move_leader(common: &CommonArgs, member: Option<&str>) -> CommandResult {
     let members = call(common, v1::MemberListRequest {}).await?.members;
     let id = member.map(|text| find_in(&members, text)).transpose()?.map(|to| to.id);
     let moved = call(common, v1::MoveLeaderRequest { id }).await?;
@@ -181,19 +181,19 @@ async fn move_leader(common: &Common, member: Option<&str>) -> Done {
 
 /// Sends a request to the first member that accepts a connection. It is never retried, because the
 /// change may have been made even if the response was lost.
-async fn call<Q: Method + 'static>(common: &Common, request: Q) -> Result<Q::Reply, Failure> {
-    let (proof, (remote, channel)) = (common.proof().await?, common.connect(SERVER_WAIT).await?);
-    let answer = tenure_client::grpc::call(channel, &proof, request).await;
-    let answer = answer.map_err(|status| explained(&remote, refused(&status)))?;
-    keep_answer(Q::Reply::NAME, answer.encode_to_vec());
-    Ok(answer)
+async fn call<Q: Method + 'static>(common: &CommonArgs, request: Q) -> Result<Q::Reply, Failure> {
+    let (proof, (remote, channel)) = (common.credentials().await?, common.connect(SERVER_WAIT).await?);
+    let response = tenure_client::grpc::call(channel, &proof, request).await;
+    let response = response.map_err(|status| explain_tls_failure(&remote, status_failure(&status)))?;
+    record_response(Q::Reply::NAME, response.encode_to_vec());
+    Ok(response)
 }
 
-async fn find(common: &Common, text: &str) -> Result<Member, Failure> {
+async fn find(common: &CommonArgs, text: &str) -> Result<Member, Failure> {
     find_in(&call(common, v1::MemberListRequest {}).await?.members, text)
 }
 
-fn refused(status: &tonic::Status) -> Failure {
+fn status_failure(status: &tonic::Status) -> Failure {
     use tonic::Code;
     if let Some(denial) = tenure_client::grpc::denial(status) {
         return denial.into();
@@ -247,7 +247,7 @@ pub(crate) fn role(member: &Member) -> String {
 }
 
 /// The flags for the client port of a new member, which must be as strict as that of the others.
-fn client_flags(common: &Common, peer: &str) -> &'static str {
+fn client_flags(common: &CommonArgs, peer: &str) -> &'static str {
     let by_tls = matches!(common.tls(), Ok(Some(_))) || common.endpoints.iter().any(|it| it.starts_with("https://"));
     match by_tls {
         true if common.cert.is_some() => " --auto-tls --client-cert-auth",
@@ -258,19 +258,19 @@ fn client_flags(common: &Common, peer: &str) -> &'static str {
 }
 
 /// The command line that starts a member, and whether it must run on this machine.
-fn serve_line(member: &Member, token: &str, peer_tls: bool, clients: &str) -> (String, bool) {
+fn serve_command(member: &Member, token: &str, peer_tls: bool, clients: &str) -> (String, bool) {
     let (name, peer) = (&member.name, &member.peer);
     let host = peer.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
     let is_free = |address: &str| address != peer && TcpListener::bind(address).is_ok();
-    let is_here = is_free(&format!("{host}:0"));
+    let is_local = is_free(&format!("{host}:0"));
     // Another member on this machine has the default port. The new port is derived from the peer
     // port, so that members that are added together get different ones.
-    let beside = peer.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok()).unwrap_or(2380);
-    let mut ports = (1..600).map(|n| beside.checked_add(100 * n).unwrap_or(beside - 100 * (n % 100 + 1)));
-    let port = if is_here { ports.find(|port| is_free(&format!("{host}:{port}"))) } else { None };
+    let peer_port = peer.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok()).unwrap_or(2380);
+    let mut ports = (1..600).map(|n| peer_port.checked_add(100 * n).unwrap_or(peer_port - 100 * (n % 100 + 1)));
+    let port = if is_local { ports.find(|port| is_free(&format!("{host}:{port}"))) } else { None };
     let port = port.unwrap_or(2379);
     let directory = |n: u32| if n == 1 { format!("{name}-data") } else { format!("{name}-data-{n}") };
-    let data = if is_here { (1..100).map(directory).find(|directory| !Path::new(directory).exists()) } else { None };
+    let data = if is_local { (1..100).map(directory).find(|directory| !Path::new(directory).exists()) } else { None };
     let data = data.unwrap_or_else(|| directory(1));
     let mut more = String::new();
     if peer_tls {
@@ -287,28 +287,28 @@ fn serve_line(member: &Member, token: &str, peer_tls: bool, clients: &str) -> (S
         quoted(&format!("{host}:{port}")),
         quoted(peer)
     );
-    (line, is_here)
+    (line, is_local)
 }
 
-fn print_added(common: &Common, answer: &v1::MemberAddReply, replaced: Option<&Member>) -> Done {
-    let member = answer.member.clone().unwrap_or_default();
+fn print_added(common: &CommonArgs, response: &v1::MemberAddReply, replaced: Option<&Member>) -> CommandResult {
+    let member = response.member.clone().unwrap_or_default();
     let then = match replaced {
-        Some(gone) => format!("it replaces `{}` when it has caught up", gone.name),
+        Some(old_member) => format!("it replaces `{}` when it has caught up", old_member.name),
         None if member.wanted() == v1::MemberRole::Learner => {
-            format!("it stays a learner until `{} member promote {}`", again(), quoted(&member.name))
+            format!("it stays a learner until `{} member promote {}`", command_prefix(), quoted(&member.name))
         }
         None => "it becomes a voter when it has caught up".to_owned(),
     };
     show::<v1::MemberAddReply>(&member.name, || {
         out!("member `{}` ({:016x}) is added; {then}.", member.name, member.id);
-        print_line(common, &member, &answer.join_token);
+        print_serve_command(common, &member, &response.join_token);
     })
 }
 
-fn print_line(common: &Common, member: &Member, token: &str) {
+fn print_serve_command(common: &CommonArgs, member: &Member, token: &str) {
     let peer_tls = tenure_server::join_needs_tls(token);
-    let (line, is_here) = serve_line(member, token, peer_tls, client_flags(common, &member.peer));
-    let machine = if is_here { "this machine" } else { "its machine" };
+    let (line, is_local) = serve_command(member, token, peer_tls, client_flags(common, &member.peer));
+    let machine = if is_local { "this machine" } else { "its machine" };
     out!("Start it on {machine} with the command below, within a day. Until then keep the command secret:");
     out!("anyone who has it can become this member. Use the same command for every later start: without");
     out!("--join, a member that has lost its directory would start a new cluster.");
@@ -316,7 +316,7 @@ fn print_line(common: &Common, member: &Member, token: &str) {
         out!("--peer-cert, --peer-key and --peer-ca must name its certificate, its key and your CA.");
     }
     out!("\n{line}\n");
-    if is_here {
+    if is_local {
         out!("To start it on another machine, change --listen and --peer-listen to addresses of that machine.");
     }
 }

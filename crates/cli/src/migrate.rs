@@ -15,8 +15,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use tenure_client::{Proof, grpc};
-use tenure_server::import::{self, Founded, ImportError, Imported, Sum, Summing};
+use tenure_client::{AuthToken, grpc};
+use tenure_server::import::{self, Checksum, ChecksumBuilder, ImportError, ImportedState, NewCluster};
 use tenure_server::zookeeper_source::{Mirror, SourceError, Tree};
 use tenure_wire::etcd::etcdserverpb as pb;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -24,25 +24,25 @@ use tokio_stream::StreamExt as _;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use crate::answers::show_document;
-use crate::common::{Common, Done, Failure, exit};
-use crate::signals::are_handled;
-use crate::snapshot::{NewMember, enter_etcd, failure, fetch_for_etcd, hex, in_time};
+use crate::common::{CommandResult, CommonArgs, Failure, exit};
+use crate::output::show_document;
+use crate::signals::mark_handled;
+use crate::snapshot::{NewMemberArgs, backup_failure, connect_to_etcd, fetch_for_etcd, hex, with_timeout};
 
 /// The longest pause between two changes while the copy catches up.
-const SILENCE: Duration = Duration::from_secs(60);
+const CATCH_UP_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the switch waits for a moment without writes.
-const QUIET_MAX: Duration = Duration::from_secs(30);
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_secs(1);
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 /// How often the copy is compacted like the etcd.
 const COMPACT_EVERY: Duration = Duration::from_secs(60);
 /// How often the copy of a ZooKeeper is compared, to find the changes that fire no event.
 const COMPARE_EVERY: Duration = Duration::from_secs(60);
-/// The switch tries at least this many comparisons, because one may take longer than `QUIET_MAX`.
+/// The switch tries at least this many comparisons, because one may take longer than `QUIESCE_TIMEOUT`.
 const COMPARISONS_MIN: u32 = 3;
 /// The number of lease requests that run at the same time.
-const LEASES_AT_ONCE: usize = 64;
+const LEASE_CONCURRENCY: usize = 64;
 /// The size of a page of keys, approximately.
 const PAGE_BYTES: usize = 4 << 20;
 const PAGE_KEYS_MAX: i64 = 10_000;
@@ -66,7 +66,7 @@ pub(crate) struct FromZookeeperArgs {
     /// end, only that subtree is copied
     source: String,
     #[command(flatten)]
-    member: NewMember,
+    member: NewMemberArgs,
     /// Keep copying changes until Ctrl-C; stop the clients of the ZooKeeper first
     #[arg(long)]
     follow: bool,
@@ -82,7 +82,7 @@ pub(crate) struct FromEtcdArgs {
     /// save` wrote
     source: String,
     #[command(flatten)]
-    member: NewMember,
+    member: NewMemberArgs,
     /// Keep copying changes until Ctrl-C; stop the clients of the etcd first
     #[arg(long)]
     follow: bool,
@@ -91,7 +91,7 @@ pub(crate) struct FromEtcdArgs {
     skip_hash_check: bool,
 }
 
-pub(crate) async fn run(common: &Common, command: MigrateCommand) -> Done {
+pub(crate) async fn run(common: &CommonArgs, command: MigrateCommand) -> CommandResult {
     match command {
         MigrateCommand::FromEtcd(args) => from_etcd(common, args).await,
         MigrateCommand::FromZookeeper(args) => from_zookeeper(args).await,
@@ -99,7 +99,7 @@ pub(crate) async fn run(common: &Common, command: MigrateCommand) -> Done {
     }
 }
 
-async fn from_etcd(common: &Common, args: FromEtcdArgs) -> Done {
+async fn from_etcd(common: &CommonArgs, args: FromEtcdArgs) -> CommandResult {
     check_empty(&args.member.data_dir)?;
     let path = Path::new(&args.source);
     if path.exists() {
@@ -108,9 +108,9 @@ async fn from_etcd(common: &Common, args: FromEtcdArgs) -> Done {
         }
         let file =
             File::open(path).map_err(|error| Failure::new(exit::FAILURE, format!("{}: {error}", args.source)))?;
-        let mut copy = import::read(file, path, args.skip_hash_check).map_err(refused)?;
-        copy.settle();
-        return found(copy, &args, None);
+        let mut copy = import::read(file, path, args.skip_hash_check).map_err(import_failure)?;
+        copy.finalize();
+        return bootstrap_from_etcd(copy, &args, None);
     }
     let is_address = args.source.contains("://") || (args.source.contains(':') && !args.source.contains('/'));
     if !is_address {
@@ -118,43 +118,46 @@ async fn from_etcd(common: &Common, args: FromEtcdArgs) -> Done {
             .hint("to copy from a running etcd, use http://HOST:PORT"));
     }
     let endpoints = args.source.split(',').map(|endpoint| endpoint.trim().to_owned()).collect();
-    let source = Source { common: Common { endpoints, ..common.clone() } };
+    let source = EtcdSource { common: CommonArgs { endpoints, ..common.clone() } };
     let mut copy = source.copy(&args.member.data_dir).await?;
     if args.follow {
         source.follow(&mut copy, &args.member.data_dir).await?;
     }
-    copy.settle();
-    let there = source.sum(&copy).await?;
-    let here = copy.sum();
-    if there.as_ref().is_some_and(|there| *there != here) {
-        let there = there.unwrap_or_default();
-        return Err(Failure::new(exit::FAILURE, format!("the copy differs: {there} in the etcd, {here} in the copy"))
-            .hint("nothing was written. Please report this; meanwhile, copy from a snapshot file"));
+    copy.finalize();
+    let source_sum = source.sum(&copy).await?;
+    let copy_sum = copy.sum();
+    if source_sum.as_ref().is_some_and(|source_sum| *source_sum != copy_sum) {
+        let source_sum = source_sum.unwrap_or_default();
+        return Err(Failure::new(
+            exit::FAILURE,
+            format!("the copy differs: {source_sum} in the etcd, {copy_sum} in the copy"),
+        )
+        .hint("nothing was written. Please report this; meanwhile, copy from a snapshot file"));
     }
-    found(copy, &args, there)
+    bootstrap_from_etcd(copy, &args, source_sum)
 }
 
-/// Writes the directory and prints a summary. `there` is the checksum of the source, if it was
+/// Writes the directory and prints a summary. `source_sum` is the checksum of the source, if it was
 /// compared.
-fn found(copy: Imported, args: &FromEtcdArgs, there: Option<Sum>) -> Done {
+fn bootstrap_from_etcd(copy: ImportedState, args: &FromEtcdArgs, source_sum: Option<Checksum>) -> CommandResult {
     let (revision, compacted, versions, leases) = (copy.revision(), copy.compacted(), copy.versions(), copy.leases());
     let (orphans, users, left_out) = (copy.orphans, copy.users(), copy.left_out.clone());
-    let NewMember { data_dir, name, cluster_token } = &args.member;
-    let made = copy.found(data_dir, name, cluster_token).map_err(refused)?;
-    let Founded { member, cluster, issuer, sum } = made;
+    let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
+    let made = copy.create_cluster(data_dir, name, cluster_token).map_err(import_failure)?;
+    let NewCluster { member, cluster, issuer, sum } = made;
     let (directory, sha256) = (data_dir.display(), hex(&sum.sha256));
     let document = json!({
         "source": args.source, "data_dir": directory.to_string(), "name": name,
         "revision": revision.to_string(), "compact_revision": compacted.to_string(), "keys": sum.keys.to_string(),
         "revisions_kept": versions.to_string(), "leases": leases.to_string(), "sha256": sha256,
-        "compared_with_source": there.is_some(), "keys_without_their_lease": orphans.to_string(),
+        "compared_with_source": source_sum.is_some(), "keys_without_their_lease": orphans.to_string(),
         "users": users.to_string(), "left_out": left_out,
         "member_id": member.0.to_string(), "cluster_id": cluster.to_string(), "issuer_id": hex(&issuer),
     });
     show_document(name, document, || {
         out!("copied {} into {directory}: revision {revision}, compacted up to {compacted}", args.source);
         out!("{} keys in {versions} versions, {leases} leases", sum.keys);
-        match there {
+        match source_sum {
             Some(_) => out!("the copy equals the etcd: sha256 {sha256}"),
             None => out!("the directory was verified: sha256 {sha256}"),
         }
@@ -172,7 +175,7 @@ fn found(copy: Imported, args: &FromEtcdArgs, there: Option<Sum>) -> Done {
     })
 }
 
-fn refused(error: ImportError) -> Failure {
+fn import_failure(error: ImportError) -> Failure {
     use tenure_server::backup::RestoreError;
     match &error {
         ImportError::NoHash(_) => Failure::new(exit::DAMAGED, error.to_string())
@@ -180,7 +183,7 @@ fn refused(error: ImportError) -> Failure {
         ImportError::WrongHash(_) | ImportError::Damaged { .. } => {
             Failure::new(exit::DAMAGED, error.to_string()).hint("save it again with `etcdctl snapshot save`")
         }
-        ImportError::Directory(RestoreError::Backup(error)) => failure(error),
+        ImportError::Directory(RestoreError::Backup(error)) => backup_failure(error),
         _ => Failure::new(exit::FAILURE, error.to_string()),
     }
 }
@@ -191,11 +194,11 @@ fn check_empty(data_dir: &Path) -> Result<(), Failure> {
         Ok(mut entries) => match entries.find_map(|entry| entry.ok().filter(|it| it.file_name() != "lost+found")) {
             None => Ok(()),
             Some(entry) => {
-                let why = format!(
+                let reason = format!(
                     "the directory is not empty ({} is there): use an empty or a new one",
                     entry.path().display()
                 );
-                Err(Failure::usage(why))
+                Err(Failure::usage(reason))
             }
         },
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
@@ -206,7 +209,7 @@ fn check_empty(data_dir: &Path) -> Result<(), Failure> {
 /// From now on, Ctrl-C starts the switch instead of ending the program.
 fn interrupts() -> Result<Signal, Failure> {
     let interrupts = signal(SignalKind::interrupt())?;
-    are_handled(&[rustix::process::Signal::INT]);
+    mark_handled(&[rustix::process::Signal::INT]);
     Ok(interrupts)
 }
 
@@ -218,28 +221,28 @@ async fn second_interrupt(interrupts: &mut Signal) -> Failure {
 }
 
 /// The etcd that is copied.
-struct Source {
-    common: Common,
+struct EtcdSource {
+    common: CommonArgs,
 }
 
 /// Why a watch ended.
-enum Ended {
+enum WatchEnd {
     /// The user wants to switch.
     Interrupted,
     /// The connection failed. A new watch can continue.
-    Broken(String),
+    Disconnected(String),
     /// The next revision is already compacted.
-    Behind,
+    Compacted,
 }
 
-impl Source {
-    async fn connect(&self) -> Result<(Channel, Proof), Failure> {
-        enter_etcd(&self.common).await.map_err(|failure| Failure { hint: None, ..failure })
+impl EtcdSource {
+    async fn connect(&self) -> Result<(Channel, AuthToken), Failure> {
+        connect_to_etcd(&self.common).await.map_err(|failure| Failure { hint: None, ..failure })
     }
 
     /// Fetches a snapshot and reads it. Its file and a new directory are unlinked immediately, so
     /// that nothing is left behind after a crash.
-    async fn copy(&self, data_dir: &Path) -> Result<Imported, Failure> {
+    async fn copy(&self, data_dir: &Path) -> Result<ImportedState, Failure> {
         let unwritable = |error| Failure::new(exit::FAILURE, format!("{}: {error}", data_dir.display()));
         let connected = self.connect().await?;
         let is_new = !data_dir.exists();
@@ -259,11 +262,11 @@ impl Source {
             }
         })
         .await?;
-        import::read(file, Path::new("the snapshot that was sent"), false).map_err(refused)
+        import::read(file, Path::new("the snapshot that was sent"), false).map_err(import_failure)
     }
 
     /// Applies changes until the user wants to switch.
-    async fn follow(&self, copy: &mut Imported, data_dir: &Path) -> Result<(), Failure> {
+    async fn follow(&self, copy: &mut ImportedState, data_dir: &Path) -> Result<(), Failure> {
         let mut interrupts = interrupts()?;
         err!(
             "copied up to revision {}; following: stop the clients of the etcd, then press Ctrl-C to switch",
@@ -271,13 +274,13 @@ impl Source {
         );
         loop {
             match self.watch(copy, &mut interrupts).await? {
-                Ended::Interrupted => break,
-                Ended::Behind => {
+                WatchEnd::Interrupted => break,
+                WatchEnd::Compacted => {
                     err!("the etcd has already compacted the next revision: copying again");
                     *copy = self.copy(data_dir).await?;
                 }
-                Ended::Broken(why) => {
-                    err!("warning: the etcd does not answer ({why}); still trying");
+                WatchEnd::Disconnected(reason) => {
+                    err!("warning: the etcd does not answer ({reason}); still trying");
                     tokio::select! {
                         _ = interrupts.recv() => break,
                         () = tokio::time::sleep(RETRY) => {}
@@ -288,21 +291,21 @@ impl Source {
         tokio::select! {
             biased;
             cancelled = second_interrupt(&mut interrupts) => Err(cancelled),
-            done = self.switch(copy, data_dir) => done,
+            done = self.cut_over(copy, data_dir) => done,
         }
     }
 
     /// Applies changes until the user wants to switch, or the watch ends.
-    async fn watch(&self, copy: &mut Imported, interrupts: &mut Signal) -> Result<Ended, Failure> {
+    async fn watch(&self, copy: &mut ImportedState, interrupts: &mut Signal) -> Result<WatchEnd, Failure> {
         let mut changes = match self.changes(copy.revision() + 1).await {
             Ok(changes) => changes,
-            Err(why) => return Ok(Ended::Broken(why)),
+            Err(reason) => return Ok(WatchEnd::Disconnected(reason)),
         };
         let (mut reported, mut compacted) = (Instant::now(), Instant::now());
         let mut reported_revision = copy.revision();
         loop {
             let next = tokio::select! {
-                _ = interrupts.recv() => return Ok(Ended::Interrupted),
+                _ = interrupts.recv() => return Ok(WatchEnd::Interrupted),
                 next = changes.next(copy) => next?,
                 () = tokio::time::sleep(REPORT_EVERY) => None,
             };
@@ -322,11 +325,11 @@ impl Source {
         }
     }
 
-    async fn changes(&self, from: u64) -> Result<Changes, String> {
+    async fn changes(&self, from: u64) -> Result<ChangeStream, String> {
         let (channel, proof) = self.connect().await.map_err(|failure| failure.message)?;
         let create = pb::WatchCreateRequest {
-            key: EVERYTHING.into(),
-            range_end: EVERYTHING.into(),
+            key: ALL_KEYS.into(),
+            range_end: ALL_KEYS.into(),
             start_revision: from as i64,
             // Otherwise a response could exceed the size limit.
             fragment: true,
@@ -335,23 +338,24 @@ impl Source {
         let request = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) };
         // The watch ends when the stream of requests ends, so this one never does.
         let requests = tokio_stream::once(request).chain(tokio_stream::pending());
-        let answers = grpc::exchange(channel, &proof, requests).await.map_err(|status| status.message().to_owned())?;
-        Ok(Changes { answers, held: Vec::new() })
+        let responses =
+            grpc::exchange(channel, &proof, requests).await.map_err(|status| status.message().to_owned())?;
+        Ok(ChangeStream { responses, pending_events: Vec::new() })
     }
 
     /// Waits for a moment without writes, so that the copy has all changes and the leases that
     /// belong to them.
-    async fn switch(&self, copy: &mut Imported, data_dir: &Path) -> Result<(), Failure> {
+    async fn cut_over(&self, copy: &mut ImportedState, data_dir: &Path) -> Result<(), Failure> {
         // A watch does not send users and roles. An etcd before 3.5 does not report whether they
         // changed.
-        let users = ask_unless(self.call(pb::AuthStatusRequest {}), Code::Unimplemented).await?;
+        let users = request_optional(self.call(pb::AuthStatusRequest {}), Code::Unimplemented).await?;
         if users.is_none_or(|now| now.auth_revision != copy.access_revision()) {
             err!("users or roles may have changed: copying again");
             *copy = self.copy(data_dir).await?;
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let first = copy.revision();
-        while began.elapsed() < QUIET_MAX {
+        while started.elapsed() < QUIESCE_TIMEOUT {
             let (now, _) = self.revision().await?;
             if now > copy.revision() && !self.catch_up(copy, now).await? {
                 *copy = self.copy(data_dir).await?;
@@ -365,24 +369,24 @@ impl Source {
                 return Ok(());
             }
         }
-        let why = format!("the etcd is still written to: {} revisions since Ctrl-C", copy.revision() - first);
-        Err(Failure::new(exit::CONFLICT, why)
+        let reason = format!("the etcd is still written to: {} revisions since Ctrl-C", copy.revision() - first);
+        Err(Failure::new(exit::CONFLICT, reason)
             .hint("nothing was written. Stop its clients first, or leave out --follow to copy a single revision"))
     }
 
     /// Applies all changes up to a revision. Returns `false` if some of them are already compacted.
-    async fn catch_up(&self, copy: &mut Imported, to: u64) -> Result<bool, Failure> {
-        let broken = |why: String| Failure::new(exit::UNAVAILABLE, format!("the etcd does not answer: {why}"));
+    async fn catch_up(&self, copy: &mut ImportedState, to: u64) -> Result<bool, Failure> {
+        let broken = |reason: String| Failure::new(exit::UNAVAILABLE, format!("the etcd does not answer: {reason}"));
         let mut changes = self.changes(copy.revision() + 1).await.map_err(broken)?;
         while copy.revision() < to {
-            match tokio::time::timeout(SILENCE, changes.next(copy)).await {
+            match tokio::time::timeout(CATCH_UP_IDLE_TIMEOUT, changes.next(copy)).await {
                 Ok(next) => match next? {
                     None => {}
-                    Some(Ended::Behind) => return Ok(false),
-                    Some(Ended::Broken(why)) => return Err(broken(why)),
-                    Some(Ended::Interrupted) => {}
+                    Some(WatchEnd::Compacted) => return Ok(false),
+                    Some(WatchEnd::Disconnected(reason)) => return Err(broken(reason)),
+                    Some(WatchEnd::Interrupted) => {}
                 },
-                Err(_) => return Err(broken(format!("no change came for {} s", SILENCE.as_secs()))),
+                Err(_) => return Err(broken(format!("no change came for {} s", CATCH_UP_IDLE_TIMEOUT.as_secs()))),
             }
         }
         Ok(true)
@@ -396,12 +400,12 @@ impl Source {
     /// The current revision and the number of keys, by a linearizable read.
     async fn revision(&self) -> Result<(u64, i64), Failure> {
         let request = pb::RangeRequest {
-            key: EVERYTHING.into(),
-            range_end: EVERYTHING.into(),
+            key: ALL_KEYS.into(),
+            range_end: ALL_KEYS.into(),
             count_only: true,
             ..Default::default()
         };
-        let reply = ask(self.call(request)).await?;
+        let reply = request_with_timeout(self.call(request)).await?;
         Ok((reply.header.unwrap_or_default().revision as u64, reply.count))
     }
 
@@ -409,9 +413,9 @@ impl Source {
     /// revision that can be read.
     async fn compacted(&self, mut low: u64, high: u64) -> Result<u64, Failure> {
         let is_readable = async |revision: u64| {
-            let key = EVERYTHING.into();
+            let key = ALL_KEYS.into();
             let request = pb::RangeRequest { key, revision: revision as i64, count_only: true, ..Default::default() };
-            match ask_unless(self.call(request), Code::OutOfRange).await? {
+            match request_optional(self.call(request), Code::OutOfRange).await? {
                 Some(_) => Ok::<bool, Failure>(true),
                 None => Ok(false),
             }
@@ -431,17 +435,17 @@ impl Source {
     /// Every lease with its granted TTL.
     async fn leases(&self) -> Result<Vec<(i64, i64)>, Failure> {
         let (channel, proof) = self.connect().await?;
-        let ids = ask(grpc::call(channel.clone(), &proof, pb::LeaseLeasesRequest {})).await?.leases;
+        let ids = request_with_timeout(grpc::call(channel.clone(), &proof, pb::LeaseLeasesRequest {})).await?.leases;
         let mut leases = Vec::with_capacity(ids.len());
-        for some in ids.chunks(LEASES_AT_ONCE) {
+        for some in ids.chunks(LEASE_CONCURRENCY) {
             let mut requests = tokio::task::JoinSet::new();
             for lease in some {
                 let request = pb::LeaseTimeToLiveRequest { id: lease.id, keys: false };
                 let (channel, proof) = (channel.clone(), proof.clone());
-                requests.spawn(async move { ask(grpc::call(channel, &proof, request)).await });
+                requests.spawn(async move { request_with_timeout(grpc::call(channel, &proof, request)).await });
             }
-            while let Some(answer) = requests.join_next().await {
-                let lease = answer.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))??;
+            while let Some(response) = requests.join_next().await {
+                let lease = response.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))??;
                 // A lease that has ended meanwhile has -1.
                 if lease.granted_ttl > 0 {
                     leases.push((lease.id, lease.granted_ttl));
@@ -453,19 +457,19 @@ impl Source {
 
     /// The checksum of the source at the revision of the copy; `None` if that was compacted
     /// meanwhile.
-    async fn sum(&self, copy: &Imported) -> Result<Option<Sum>, Failure> {
+    async fn sum(&self, copy: &ImportedState) -> Result<Option<Checksum>, Failure> {
         let (channel, proof) = self.connect().await?;
-        let (mut sum, mut limit) = (Summing::default(), 40);
-        let mut key = EVERYTHING.to_vec();
+        let (mut sum, mut limit) = (ChecksumBuilder::default(), 40);
+        let mut key = ALL_KEYS.to_vec();
         loop {
             let request = pb::RangeRequest {
                 key: key.clone().into(),
-                range_end: EVERYTHING.into(),
+                range_end: ALL_KEYS.into(),
                 revision: copy.revision() as i64,
                 limit,
                 ..Default::default()
             };
-            let page = match ask_unless(grpc::call(channel.clone(), &proof, request), Code::OutOfRange).await? {
+            let page = match request_optional(grpc::call(channel.clone(), &proof, request), Code::OutOfRange).await? {
                 Some(page) => page,
                 None => return Ok(None),
             };
@@ -474,9 +478,9 @@ impl Source {
                 key = last.key.to_vec();
                 key.push(0);
             }
-            page.kvs.into_iter().for_each(|key| sum.add(&copy.shown(key)));
+            page.kvs.into_iter().for_each(|key| sum.add(&copy.as_imported(key)));
             if !page.more {
-                return Ok(Some(sum.done()));
+                return Ok(Some(sum.finish()));
             }
             let fits = limit * PAGE_BYTES as i64 / bytes.max(1) as i64;
             limit = fits.clamp(1, (2 * limit).min(PAGE_KEYS_MAX));
@@ -485,58 +489,58 @@ impl Source {
 }
 
 /// As the start of a range: the first key. As its end: no limit.
-const EVERYTHING: &[u8] = &[0];
+const ALL_KEYS: &[u8] = &[0];
 
-async fn ask<T>(work: impl Future<Output = Result<T, Status>>) -> Result<T, Failure> {
+async fn request_with_timeout<T>(work: impl Future<Output = Result<T, Status>>) -> Result<T, Failure> {
     // The hint is about saving a backup.
-    in_time(work).await.map_err(|failure| Failure { hint: None, ..failure })
+    with_timeout(work).await.map_err(|failure| Failure { hint: None, ..failure })
 }
 
-/// Like [`ask`], but returns `None` if the call was refused with this code.
-async fn ask_unless<T>(work: impl Future<Output = Result<T, Status>>, code: Code) -> Result<Option<T>, Failure> {
+/// Like [`request_with_timeout`], but returns `None` if the call was refused with this code.
+async fn request_optional<T>(work: impl Future<Output = Result<T, Status>>, code: Code) -> Result<Option<T>, Failure> {
     let work = async {
         match work.await {
-            Ok(answer) => Ok(Some(answer)),
+            Ok(response) => Ok(Some(response)),
             Err(status) if status.code() == code => Ok(None),
             Err(status) => Err(status),
         }
     };
-    ask(work).await
+    request_with_timeout(work).await
 }
 
 /// A watch of everything.
-struct Changes {
-    answers: Streaming<pb::WatchResponse>,
+struct ChangeStream {
+    responses: Streaming<pb::WatchResponse>,
     /// The first events of a revision that arrives in pieces. It must be applied as a whole.
-    held: Vec<tenure_wire::etcd::mvccpb::Event>,
+    pending_events: Vec<tenure_wire::etcd::mvccpb::Event>,
 }
 
-impl Changes {
+impl ChangeStream {
     /// Applies the next response of the watch. The future may be dropped while it waits.
-    async fn next(&mut self, copy: &mut Imported) -> Result<Option<Ended>, Failure> {
-        let mut answer = match self.answers.message().await {
-            Ok(Some(answer)) => answer,
-            Ok(None) => return Ok(Some(Ended::Broken("it ended the watch".to_owned()))),
-            Err(status) => return Ok(Some(Ended::Broken(status.message().to_owned()))),
+    async fn next(&mut self, copy: &mut ImportedState) -> Result<Option<WatchEnd>, Failure> {
+        let mut response = match self.responses.message().await {
+            Ok(Some(response)) => response,
+            Ok(None) => return Ok(Some(WatchEnd::Disconnected("it ended the watch".to_owned()))),
+            Err(status) => return Ok(Some(WatchEnd::Disconnected(status.message().to_owned()))),
         };
-        if answer.compact_revision > 0 {
-            return Ok(Some(Ended::Behind));
+        if response.compact_revision > 0 {
+            return Ok(Some(WatchEnd::Compacted));
         }
-        if answer.canceled {
-            let why = format!("the etcd refuses the watch: {}", answer.cancel_reason);
-            return Err(Failure::new(exit::DENIED, why));
+        if response.canceled {
+            let reason = format!("the etcd refuses the watch: {}", response.cancel_reason);
+            return Err(Failure::new(exit::DENIED, reason));
         }
-        self.held.append(&mut answer.events);
-        if !answer.fragment {
-            copy.follow(&std::mem::take(&mut self.held)).map_err(refused)?;
+        self.pending_events.append(&mut response.events);
+        if !response.fragment {
+            copy.follow(&std::mem::take(&mut self.pending_events)).map_err(import_failure)?;
         }
         Ok(None)
     }
 }
 
-async fn from_zookeeper(args: FromZookeeperArgs) -> Done {
-    let address = args.source.parse().map_err(|why: String| {
-        Failure::usage(why).hint("use HOST:PORT, or a connect string such as zk1:2181,zk2:2181/kafka")
+async fn from_zookeeper(args: FromZookeeperArgs) -> CommandResult {
+    let address = args.source.parse().map_err(|reason: String| {
+        Failure::usage(reason).hint("use HOST:PORT, or a connect string such as zk1:2181,zk2:2181/kafka")
     })?;
     let logins: Vec<String> = args.login.iter().filter(|login| !login.is_empty()).cloned().collect();
     if logins.iter().any(|login| !login.contains(':')) {
@@ -544,9 +548,9 @@ async fn from_zookeeper(args: FromZookeeperArgs) -> Done {
     }
     check_empty(&args.member.data_dir)?;
     let mut mirror = Mirror::open(address, logins).await.map_err(|error| match error {
-        SourceError::Lost(why) => Failure::new(exit::UNAVAILABLE, format!("no ZooKeeper answers ({why})"))
+        SourceError::Lost(reason) => Failure::new(exit::UNAVAILABLE, format!("no ZooKeeper answers ({reason})"))
             .hint("use its clientPort, without TLS, and check that it has a leader"),
-        error => unreadable(error),
+        error => source_failure(error),
     })?;
     if args.follow && !mirror.is_watching() {
         err!("warning: this ZooKeeper has no recursive watches, which came with 3.6. The copy");
@@ -555,9 +559,9 @@ async fn from_zookeeper(args: FromZookeeperArgs) -> Done {
     copy_zookeeper(&mut mirror).await?;
     let tree = match args.follow {
         true => follow_zookeeper(&mut mirror).await?,
-        false => switch_zookeeper(&mut mirror).await?,
+        false => cut_over_zookeeper(&mut mirror).await?,
     };
-    found_from_zookeeper(mirror, tree, &args).await
+    bootstrap_from_zookeeper(mirror, tree, &args).await
 }
 
 /// Reads every node once.
@@ -565,9 +569,9 @@ async fn copy_zookeeper(mirror: &mut Mirror) -> Result<(), Failure> {
     let (mut reported, mut waited) = (Instant::now(), Duration::ZERO);
     while !mirror.is_complete() {
         if let Err(error) = mirror.step().await {
-            let began = Instant::now();
-            reconnect(mirror, error, || waited + began.elapsed() >= QUIET_MAX).await?;
-            waited += began.elapsed();
+            let started = Instant::now();
+            reconnect(mirror, error, || waited + started.elapsed() >= QUIESCE_TIMEOUT).await?;
+            waited += started.elapsed();
         }
         if reported.elapsed() >= REPORT_EVERY {
             reported = Instant::now();
@@ -582,7 +586,7 @@ async fn reconnect(mirror: &mut Mirror, mut error: SourceError, gives_up: impl F
     let mut reported: Option<Instant> = None;
     loop {
         if !matches!(error, SourceError::Lost(_)) || gives_up() {
-            return Err(unreadable(error));
+            return Err(source_failure(error));
         }
         if reported.is_none_or(|reported| reported.elapsed() >= REPORT_EVERY) {
             reported = Some(Instant::now());
@@ -620,8 +624,8 @@ async fn follow_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
             };
             if let Err(error) = stepped {
                 // The wait is limited only once the clients are stopped.
-                let began = std::sync::OnceLock::new();
-                let is_late = || began.get_or_init(Instant::now).elapsed() >= QUIET_MAX;
+                let started = std::sync::OnceLock::new();
+                let is_late = || started.get_or_init(Instant::now).elapsed() >= QUIESCE_TIMEOUT;
                 reconnect(mirror, error, || switch_wanted.load(Ordering::Relaxed) && is_late()).await?;
             }
             // The pause between two comparisons begins when the first one ends.
@@ -633,7 +637,7 @@ async fn follow_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
                 err!("following: zxid {reported_zxid:#x}, {} nodes", mirror.count());
             }
         }
-        switch_zookeeper(mirror).await
+        cut_over_zookeeper(mirror).await
     };
     tokio::select! {
         biased;
@@ -643,10 +647,10 @@ async fn follow_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
 }
 
 /// Compares all nodes until no client has written during a comparison.
-async fn switch_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
-    let began = Instant::now();
+async fn cut_over_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
+    let started = Instant::now();
     let (mut comparisons, mut losses) = (0, 0);
-    while began.elapsed() < QUIET_MAX || comparisons < COMPARISONS_MIN {
+    while started.elapsed() < QUIESCE_TIMEOUT || comparisons < COMPARISONS_MIN {
         let tree = async {
             mirror.begin_comparison().await?;
             let mut reported = Instant::now();
@@ -666,32 +670,33 @@ async fn switch_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
             Ok(Some(tree)) => return Ok(tree),
             Ok(None) => comparisons += 1,
             Err(error) => {
-                let limit = QUIET_MAX + began.elapsed();
-                reconnect(mirror, error, || began.elapsed() >= limit || losses >= COMPARISONS_MIN).await?;
+                let limit = QUIESCE_TIMEOUT + started.elapsed();
+                reconnect(mirror, error, || started.elapsed() >= limit || losses >= COMPARISONS_MIN).await?;
                 losses += 1;
             }
         }
     }
-    let why = format!("the ZooKeeper is still written to: {comparisons} comparisons found changes");
-    Err(Failure::new(exit::CONFLICT, why).hint("nothing was written. Stop its clients before the copy ends"))
+    let reason = format!("the ZooKeeper is still written to: {comparisons} comparisons found changes");
+    Err(Failure::new(exit::CONFLICT, reason).hint("nothing was written. Stop its clients before the copy ends"))
 }
 
 /// Writes the directory and prints a summary.
-async fn found_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZookeeperArgs) -> Done {
+async fn bootstrap_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZookeeperArgs) -> CommandResult {
     let Tree { nodes, zxid, ephemeral, left_out, unknown_schemes } = tree;
-    let NewMember { data_dir, name, cluster_token } = &args.member;
+    let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
     let (count, directory) = (nodes.len(), data_dir.display());
     err!("all nodes are compared; writing the directory");
     let writing = tokio::task::spawn_blocking({
         let (data_dir, name, cluster_token) = (data_dir.clone(), name.clone(), cluster_token.clone());
-        move || Imported::of_nodes(nodes, zxid).found(&data_dir, &name, &cluster_token)
+        move || ImportedState::of_nodes(nodes, zxid).create_cluster(&data_dir, &name, &cluster_token)
     });
     // The watch continues meanwhile, to notice clients that were not stopped.
     let mut is_connected = true;
     while is_connected && !writing.is_finished() {
         is_connected = mirror.wait().await.is_ok();
     }
-    let made = writing.await.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?.map_err(refused)?;
+    let made =
+        writing.await.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?.map_err(import_failure)?;
     let changed = if is_connected { mirror.close().await.ok().flatten() } else { None };
     if let Some(path) = &changed {
         err!("warning: the ZooKeeper is still written to; the directory lacks a later change of");
@@ -716,8 +721,8 @@ async fn found_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZookeep
         if ephemeral > 0 {
             out!("not copied: ephemeral nodes ({ephemeral}); their clients create them again");
         }
-        for what in &left_out {
-            out!("not copied: {what}");
+        for item in &left_out {
+            out!("not copied: {item}");
         }
         out!("any containers and TTL nodes are now persistent: ZooKeeper hides their type");
         args.member.print_next_steps();
@@ -725,16 +730,16 @@ async fn found_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZookeep
     })
 }
 
-fn unreadable(error: SourceError) -> Failure {
-    let why = error.to_string();
+fn source_failure(error: SourceError) -> Failure {
+    let reason = error.to_string();
     match error {
-        SourceError::Lost(_) => Failure::new(exit::UNAVAILABLE, format!("the ZooKeeper does not answer: {why}"))
+        SourceError::Lost(_) => Failure::new(exit::UNAVAILABLE, format!("the ZooKeeper does not answer: {reason}"))
             .hint("nothing was written. Try again"),
-        SourceError::Unreadable(_) | SourceError::HiddenAcl(_) => Failure::new(exit::DENIED, why)
+        SourceError::Unreadable(_) | SourceError::HiddenAcl(_) => Failure::new(exit::DENIED, reason)
             .hint("add --login for a user with READ and ADMIN there, or for the super user"),
-        SourceError::Login => Failure::new(exit::DENIED, why),
-        SourceError::NoRoot(_) => Failure::new(exit::NOT_FOUND, why),
+        SourceError::Login => Failure::new(exit::DENIED, reason),
+        SourceError::NoRoot(_) => Failure::new(exit::NOT_FOUND, reason),
         SourceError::Malformed => Failure::new(exit::FAILURE, "the ZooKeeper sent an invalid answer"),
-        SourceError::Refused { .. } => Failure::new(exit::FAILURE, why),
+        SourceError::Refused { .. } => Failure::new(exit::FAILURE, reason),
     }
 }

@@ -4,10 +4,10 @@ use clap::{Args, Subcommand};
 use tenure_client::units::bytes;
 use tenure_wire::tenure::v1::{self, NamespaceQuota};
 
-use crate::answers::{ListArgs, print_table, show};
-use crate::common::{Common, Done, deleted, optional, quoted};
+use crate::common::{CommandResult, CommonArgs, optional, print_deleted, quoted};
 use crate::connection::AsMember;
-use crate::status::size;
+use crate::output::{ListArgs, print_table, show};
+use crate::status::format_size;
 use crate::zero::ZeroIsAValue;
 
 #[derive(Debug, Args)]
@@ -75,7 +75,7 @@ impl Limits {
 
 const HEADINGS: &str = "NAME, MEMORY, SESSIONS, JOBS, REQUESTS PER SECOND";
 
-pub(crate) async fn run(common: &Common, args: NamespaceArgs) -> Done {
+pub(crate) async fn run(common: &CommonArgs, args: NamespaceArgs) -> CommandResult {
     let client = args.as_member.apply(common)?.client()?;
     let get = |name: &String| client.read(v1::NamespaceGetRequest { name: name.clone(), ..Default::default() });
     match args.command {
@@ -103,7 +103,7 @@ pub(crate) async fn run(common: &Common, args: NamespaceArgs) -> Done {
         NamespaceCommand::Delete { name } => {
             let reply =
                 optional(client.change(v1::NamespaceDeleteRequest { name: name.clone(), request: None }).await)?;
-            show::<v1::NamespaceDeleteReply>(name, || deleted(reply.is_some()))
+            show::<v1::NamespaceDeleteReply>(name, || print_deleted(reply.is_some()))
         }
     }
 }
@@ -111,15 +111,16 @@ pub(crate) async fn run(common: &Common, args: NamespaceArgs) -> Done {
 /// The usage and the limits, for people.
 fn row(it: &v1::Namespace) -> Vec<String> {
     let quota = it.quota.unwrap_or_default();
-    let of = |used: String, most: String, is_limited: bool| if is_limited { format!("{used} of {most}") } else { used };
+    let of =
+        |used: String, limit: String, is_limited: bool| if is_limited { format!("{used} of {limit}") } else { used };
     vec![
         it.name.clone(),
-        of(size(it.bytes), size(quota.bytes), quota.bytes > 0),
+        of(format_size(it.bytes), format_size(quota.bytes), quota.bytes > 0),
         of(it.sessions.to_string(), quota.sessions.to_string(), quota.sessions > 0),
         of(it.jobs.to_string(), quota.jobs.to_string(), quota.jobs > 0),
         match quota.requests_per_second {
             0 => "no limit".to_owned(),
-            most => format!("at most {most}"),
+            limit => format!("at most {limit}"),
         },
     ]
 }

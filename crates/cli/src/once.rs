@@ -21,19 +21,19 @@ use std::time::Duration;
 use clap::builder::TypedValueParser;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use tenure_client::{
-    Begun, BodySink, BootTime, Code, Decision, Error, FOREVER, Fingerprint, Idempotent, OnDeath, Replay, StoredResult,
-    check_once_key,
+    BeginOutcome, BodySink, BootTime, Code, Decision, Error, FOREVER, Fingerprint, Idempotent, OnDeath, Replay,
+    StoredResult, check_once_key,
 };
 use tenure_wire::tenure::v1;
 
-use crate::answers::{ListArgs, print_table, shortened, show, span_ms};
 use crate::common::{
-    Build as _, Common, Done, Failure, deleted, duration, either, exit, found, locked, myself, one_of, optional, pair,
-    print_failure, print_value, quoted, read_file,
+    BuilderExt as _, CommandResult, CommonArgs, Failure, default_holder_name, duration, exit, found, locked, one_of,
+    optional, parse_pair, print_deleted, print_failure, print_value, quoted, read_file, text_or_bytes,
 };
-use crate::connection::again;
-use crate::supervise::{self, Signals, Standing};
-use crate::waiting::{Reason, visibly};
+use crate::connection::command_prefix;
+use crate::output::{ListArgs, format_duration_ms, preview, print_table, show};
+use crate::supervise::{self, LeaseStatus, Signals};
+use crate::waiting::{WaitStatus, with_wait_status};
 use crate::zero::ZeroIsAValue;
 
 const WAIT_HINT: &str = "--wait 30s waits for its result";
@@ -70,11 +70,11 @@ TENURE_ONCE_ATTEMPT and TENURE_ENDPOINTS.
 
 {}
 
-{}", supervise::BACKGROUND, supervise::PROMISE)
+{}", supervise::BACKGROUND_HELP, supervise::SUPERVISION_HELP)
 )]
 pub(crate) struct OnceArgs {
     #[command(subcommand)]
-    action: Option<Action>,
+    action: Option<OnceCommand>,
     /// What the command does: any text, or fields in any order, such as type=welcome,user=42
     #[arg(required = true)]
     key: Option<String>,
@@ -124,7 +124,7 @@ struct ScopeArg {
 }
 
 #[derive(Debug, Subcommand)]
-enum Action {
+enum OnceCommand {
     /// Show the record of a key, with its result
     #[command(alias = "show")]
     Get {
@@ -203,7 +203,7 @@ impl ResultArgs {
 fn header(text: &str) -> Result<(String, String), String> {
     match text.split_once(':') {
         Some((name, value)) if !name.contains('=') => Ok((name.trim().to_owned(), value.trim().to_owned())),
-        _ => pair(text),
+        _ => parse_pair(text),
     }
 }
 
@@ -249,12 +249,12 @@ fn retention(text: &str) -> Result<Duration, String> {
     if text == "forever" { Ok(FOREVER) } else { duration(text) }
 }
 
-pub(crate) async fn run(common: &Common, mut args: OnceArgs) -> Done {
+pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResult {
     let Some(action) = args.action.take() else { return once(common, args).await };
     let client = common.client()?;
     match action {
-        Action::Get { key, scope } => show_record(&client.idempotent(scope.scope), &key).await,
-        Action::List { of, scope, all_scopes: _, state } => {
+        OnceCommand::Get { key, scope } => show_record(&client.idempotent(scope.scope), &key).await,
+        OnceCommand::List { of, scope, all_scopes: _, state } => {
             // The server can search for a prefix only within one scope.
             let (all_scopes, omits_scopes) =
                 (scope.is_none() && of.prefix.is_empty(), scope.is_none() && !of.prefix.is_empty());
@@ -267,24 +267,24 @@ pub(crate) async fn run(common: &Common, mut args: OnceArgs) -> Done {
             }
             listed
         }
-        Action::Reconcile { key, decision, scope, token, result } => {
+        OnceCommand::Reconcile { key, decision, scope, token, result } => {
             let decision = decision.with(result)?;
             client.idempotent(scope.scope).reconcile(&key, token.unwrap_or_default(), decision).await?;
             show::<v1::IdempotencyReconcileReply>(key, || out!("decided"))
         }
-        Action::Delete { key, scope, reason, token } => {
+        OnceCommand::Delete { key, scope, reason, token } => {
             let (name, scope) = (key.clone(), scope.scope);
             if token.is_none()
                 && let Some(record) = optional(client.idempotent(scope.clone()).get(&key).await)?
                 && record.state == "running"
             {
-                let why = format!("`{key}` is running, and without its record a second run could overlap it");
+                let reason = format!("`{key}` is running, and without its record a second run could overlap it");
                 let hint = format!("wait for its end, or add --token {}", record.attempt);
-                return Err(Failure::new(exit::IN_FLIGHT, why).hint(hint));
+                return Err(Failure::new(exit::IN_FLIGHT, reason).hint(hint));
             }
             let request = v1::IdempotencyDeleteRequest { scope, key, attempt: token, reason, ..Default::default() };
-            let was_there = client.change(request).await?.deleted;
-            show::<v1::IdempotencyDeleteReply>(name, || deleted(was_there))
+            let existed = client.change(request).await?.deleted;
+            show::<v1::IdempotencyDeleteReply>(name, || print_deleted(existed))
         }
     }
 }
@@ -292,20 +292,23 @@ pub(crate) async fn run(common: &Common, mut args: OnceArgs) -> Done {
 // ---- What is printed ----
 
 fn row(it: &v1::IdempotencyRecord) -> Vec<String> {
-    let (since, left) = (span_ms(it.since_ms), if it.left_ms == 0 { "-".to_owned() } else { span_ms(it.left_ms) });
+    let (since, left) = (
+        format_duration_ms(it.since_ms),
+        if it.left_ms == 0 { "-".to_owned() } else { format_duration_ms(it.left_ms) },
+    );
     row![it.key, it.scope, it.state, it.attempt, it.attempt_no, since, left, it.checkpoint_count, it.note]
 }
 
-async fn show_record(records: &Idempotent, key: &str) -> Done {
+async fn show_record(records: &Idempotent, key: &str) -> CommandResult {
     let record = found(optional(records.get(key).await)?, "record", key)
-        .map_err(|missing| missing.hint(format!("`{} once list` shows the keys of all scopes", again())))?;
+        .map_err(|missing| missing.hint(format!("`{} once list` shows the keys of all scopes", command_prefix())))?;
     show::<v1::IdempotencyGetReply>(key, || print_record(&record))
 }
 
 fn print_record(record: &v1::IdempotencyRecord) {
     print_table(HEADINGS, [row(record)]);
     for point in &record.checkpoints {
-        out!("checkpoint {}: {}", point.name, shortened(either(&point.data, &point.data_bytes)));
+        out!("checkpoint {}: {}", point.name, preview(text_or_bytes(&point.data, &point.data_bytes)));
     }
     out!("key for other systems: {}", record.effect_key);
     if let Some(user) = &record.decided_by {
@@ -316,7 +319,7 @@ fn print_record(record: &v1::IdempotencyRecord) {
         for header in &result.headers {
             out!("{}: {}", header.name, header.value);
         }
-        let body = either(&result.body, &result.body_bytes);
+        let body = text_or_bytes(&result.body, &result.body_bytes);
         match (&result.not_retained, std::str::from_utf8(body)) {
             (Some(lost), _) => out!("{} bytes, not stored", lost.size),
             (None, Ok(text)) => out!("{text}"),
@@ -325,9 +328,9 @@ fn print_record(record: &v1::IdempotencyRecord) {
     }
 }
 
-fn how_to_decide(key: &str, scope: &str) -> String {
+fn reconcile_hint(key: &str, scope: &str) -> String {
     let scope = if scope.is_empty() { String::new() } else { format!(" --scope {}", quoted(scope)) };
-    let reconcile = format!("{} once reconcile {}", again(), quoted(key));
+    let reconcile = format!("{} once reconcile {}", command_prefix(), quoted(key));
     format!(
         "check whether the work was done, then run one of these:\n  {reconcile} complete{scope}   it was: never run it again\n  {reconcile} release{scope}    it was not: the next run does it"
     )
@@ -335,24 +338,24 @@ fn how_to_decide(key: &str, scope: &str) -> String {
 
 /// Reports that the key was used before. Work that may never have been done is always reported.
 fn report_repeat(note: &str, since_ms: u64, failed: bool, unconfirmed: bool, quiet: bool) {
-    let who = if note.is_empty() { String::new() } else { format!(" by `{note}`") };
+    let by = if note.is_empty() { String::new() } else { format!(" by `{note}`") };
     if unconfirmed {
-        err!("may already be done: it was started{who} {} ago, and that run died", span_ms(since_ms));
+        err!("may already be done: it was started{by} {} ago, and that run died", format_duration_ms(since_ms));
     } else if !quiet {
-        err!("already done{who} {} ago{}", span_ms(since_ms), if failed { ", and it failed" } else { "" });
+        err!("already done{by} {} ago{}", format_duration_ms(since_ms), if failed { ", and it failed" } else { "" });
     }
 }
 
 // ---- A command ----
 
 /// Begins the work of a key. While it waits for another attempt, it shows that attempt.
-async fn begin(records: &Idempotent, key: &str, quiet: bool) -> Result<Begun, Error> {
+async fn begin(records: &Idempotent, key: &str, quiet: bool) -> Result<BeginOutcome, Error> {
     let reason = || async {
         let record = records.get(key).await.ok().filter(|record| record.state == "running" && !quiet)?;
         let holder = format!("attempt {} is running", record.attempt_no);
-        Some(Reason { holder, since: Some(Duration::from_millis(record.since_ms)), detail: String::new() })
+        Some(WaitStatus { holder, since: Some(Duration::from_millis(record.since_ms)), detail: String::new() })
     };
-    visibly(&format!("the result of `{key}`"), async { records.begin(key).await }, reason).await
+    with_wait_status(&format!("the result of `{key}`"), async { records.begin(key).await }, reason).await
 }
 
 /// The exit code of a stored result. Programs can store a failure without a status.
@@ -368,7 +371,7 @@ fn stored_without_output(error: &Error) -> Option<(u64, bool)> {
 
 /// Ends a run that got no attempt. A missing output is not an error if the caller does not need
 /// it, and never hides that the work failed.
-fn refused(error: Error, key: &str, scope: &str, needs_output: bool) -> Done {
+fn finish_without_attempt(error: Error, key: &str, scope: &str, needs_output: bool) -> CommandResult {
     if let Some((status, failed)) = stored_without_output(&error) {
         let code = stored_exit(status, failed);
         return match (needs_output, failed) {
@@ -380,11 +383,11 @@ fn refused(error: Error, key: &str, scope: &str, needs_output: bool) -> Done {
         };
     }
     let is_undecided = error.code() == Some(Code::NeedsReconcile);
-    Err(Failure::from(error).hint_if(is_undecided.then(|| how_to_decide(key, scope))))
+    Err(Failure::from(error).hint_if(is_undecided.then(|| reconcile_hint(key, scope))))
 }
 
 /// Prints the output of the first run, and returns its exit code.
-fn replay(replay: &Replay, quiet: bool) -> Done {
+fn replay(replay: &Replay, quiet: bool) -> CommandResult {
     report_repeat(&replay.note, replay.finished.as_millis() as u64, replay.failed, replay.unconfirmed, quiet);
     let StoredResult { status, headers, body, .. } = &replay.result;
     // A program that stores a value sets its type. The output of a command has none.
@@ -403,15 +406,17 @@ fn replay(replay: &Replay, quiet: bool) -> Done {
     Ok(ExitCode::from(stored_exit((*status).into(), replay.failed)))
 }
 
-async fn mark_done(records: &Idempotent, key: &str, args: &OnceArgs) -> Done {
+async fn mark_done(records: &Idempotent, key: &str, args: &OnceArgs) -> CommandResult {
     let stored = match records.store(key, StoredResult::default()).await {
         Ok(stored) => stored,
-        Err(error) if stored_without_output(&error).is_some_and(|(_, failed)| failed) => return Err(not_marked(key)),
-        Err(error) => return refused(error, key, &args.scope.scope, false),
+        Err(error) if stored_without_output(&error).is_some_and(|(_, failed)| failed) => {
+            return Err(mark_done_failure(key));
+        }
+        Err(error) => return finish_without_attempt(error, key, &args.scope.scope, false),
     };
     let first = stored.record.as_ref().filter(|_| stored.already_done);
     if first.is_some_and(|record| record.state == "failed") {
-        return Err(not_marked(key));
+        return Err(mark_done_failure(key));
     }
     show::<v1::IdempotencyOnceReply>(key, || {
         if let Some(record) = first {
@@ -420,12 +425,12 @@ async fn mark_done(records: &Idempotent, key: &str, args: &OnceArgs) -> Done {
     })
 }
 
-fn not_marked(key: &str) -> Failure {
+fn mark_done_failure(key: &str) -> Failure {
     Failure::new(exit::FAILURE, format!("`{key}` was not marked as done, because it has a stored failure"))
         .hint("`tenure once delete` forgets the failure")
 }
 
-async fn once(common: &Common, args: OnceArgs) -> Done {
+async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
     let (key, scope) = (args.key.as_deref().unwrap_or_default(), &*args.scope.scope);
     check_once_key(key)?;
     let client = common.client()?;
@@ -436,14 +441,14 @@ async fn once(common: &Common, args: OnceArgs) -> Done {
         .with(args.retention, Idempotent::retention)
         .wait(args.wait)
         .on_death(args.on_death)
-        .note(args.by.clone().unwrap_or_else(myself));
+        .note(args.by.clone().unwrap_or_else(default_holder_name));
     if args.mark_done {
         return mark_done(&records, key, &args).await;
     }
     if args.command.is_empty() {
         return show_record(&records, key).await;
     }
-    let of_any_command = records.clone();
+    let without_fingerprint = records.clone();
     let records = records.set_if(!args.any_command, |it| it.fingerprint(Fingerprint::of(words)));
     // Without a wait, a slow server would make this run report that it waits for its own attempt.
     let quiet = args.quiet || args.wait.is_zero();
@@ -453,7 +458,7 @@ async fn once(common: &Common, args: OnceArgs) -> Done {
         // `--mark-done` or a program may have stored the record, without a command to compare.
         let is_mark = |record: v1::IdempotencyRecord| record.fingerprint.is_none() && record.result.is_some();
         if is_mismatch && records.get(key).await.is_ok_and(is_mark) {
-            return begin(&of_any_command, key, quiet).await;
+            return begin(&without_fingerprint, key, quiet).await;
         }
         begun
     };
@@ -462,57 +467,57 @@ async fn once(common: &Common, args: OnceArgs) -> Done {
         // Do not stop here at a signal: the response comes soon, and may be a grant, which must be
         // released.
         true => begin().await,
-        false => signals.or_end(begin()).await?,
+        false => signals.or_terminate(begin()).await?,
     };
     let attempt = match begun {
-        Ok(Begun::Granted(attempt)) => attempt,
-        Ok(Begun::InFlight(flight)) => {
+        Ok(BeginOutcome::Granted(attempt)) => attempt,
+        Ok(BeginOutcome::InFlight(flight)) => {
             return Err(Failure::new(exit::IN_FLIGHT, format!("`{key}` is running: {flight}")).hint(WAIT_HINT));
         }
-        Ok(Begun::Replay(first)) => return replay(&first, args.quiet),
-        Err(error) => return refused(error, key, scope, !args.quiet),
+        Ok(BeginOutcome::Replay(first)) => return replay(&first, args.quiet),
+        Err(error) => return finish_without_attempt(error, key, scope, !args.quiet),
     };
-    let unless_reported = format!("the key may need a decision; {}", how_to_decide(key, scope));
-    if let Err(stopped) = signals.or_end(std::future::ready(())).await {
-        supervise::deliver(&mut signals, &unless_reported, async || attempt.nothing_ran().await).await?;
+    let consequence = format!("the key may need a decision; {}", reconcile_hint(key, scope));
+    if let Err(stopped) = signals.or_terminate(std::future::ready(())).await {
+        supervise::report_with_retries(&mut signals, &consequence, async || attempt.nothing_ran().await).await?;
         return Err(stopped);
     }
-    let (output, standing) = (Arc::new(Mutex::new(BodySink::default())), attempt.clone());
-    let taken = output.clone();
+    let (output, checked_attempt) = (Arc::new(Mutex::new(BodySink::default())), attempt.clone());
+    let captured = output.clone();
     let command = supervise::Command::new(common, &args.command)
         .env("TENURE_KEY", attempt.effect_key())
         .token(supervise::Grant::Once, attempt.token(), &client)
         .env("TENURE_ONCE_ATTEMPT", attempt.number().to_string())
-        .under(move || match (standing.check(), standing.deadline()) {
+        .with_lease(move || match (checked_attempt.check(), checked_attempt.deadline()) {
             // Nothing is repeated without a decision, so the command may finish without a server.
-            (Ok(()), None) => Standing::Free,
-            (check, deadline) => Standing::of(check, deadline.unwrap_or_else(BootTime::now)),
+            (Ok(()), None) => LeaseStatus::Unlimited,
+            (check, deadline) => LeaseStatus::of(check, deadline.unwrap_or_else(BootTime::now)),
         })
         .finishing_leftovers()
-        .tap_stdout(move |bytes| locked(&taken).push(bytes));
-    let ended = match signals.pass_on(command.run()).await {
+        .tap_stdout(move |bytes| locked(&captured).push(bytes));
+    let ended = match signals.forward_during(command.run()).await {
         Ok(ended) => ended,
         Err(not_run) => {
-            supervise::deliver(&mut signals, &unless_reported, async || attempt.nothing_ran().await).await?;
+            supervise::report_with_retries(&mut signals, &consequence, async || attempt.nothing_ran().await).await?;
             return Err(not_run);
         }
     };
     if let Err(replaced @ Error::Refused(_)) = attempt.check() {
         return Err(replaced.into());
     }
-    if ended.stopped.is_some() || ended.is_cut_off() {
-        supervise::deliver(&mut signals, &unless_reported, async || attempt.abandon().await).await?;
-        let why = match &ended.stopped {
-            Some(why) => format!("the command was stopped: {why}"),
+    if ended.stopped.is_some() || ended.was_killed() {
+        supervise::report_with_retries(&mut signals, &consequence, async || attempt.abandon().await).await?;
+        let reason = match &ended.stopped {
+            Some(reason) => format!("the command was stopped: {reason}"),
             None => format!("signal {} ended the command", ended.code().saturating_sub(128)),
         };
         let hint = match args.on_death {
             OnDeath::Retry => "the next run does it again, because of --on-death retry".to_owned(),
             OnDeath::Skip => "it counts as done, because of --on-death skip".to_owned(),
-            OnDeath::Ask => how_to_decide(key, scope),
+            OnDeath::Ask => reconcile_hint(key, scope),
         };
-        print_failure(&format!("{why}; it is unknown whether its work was done"), Some(&hint));
-        return if ended.stopped.is_some() { Ok(ExitCode::from(exit::LOST)) } else { ended.done() };
+        print_failure(&format!("{reason}; it is unknown whether its work was done"), Some(&hint));
+        return if ended.stopped.is_some() { Ok(ExitCode::from(exit::LOST)) } else { ended.exit_result() };
     }
     let result = std::mem::take(&mut *locked(&output)).finish().status(ended.code().into());
     let has_failed = !ended.status.success();
@@ -520,8 +525,8 @@ async fn once(common: &Common, args: OnceArgs) -> Done {
         true => attempt.release().await,
         false => attempt.finish(&result, has_failed).await,
     };
-    supervise::deliver(&mut signals, &unless_reported, report).await?;
-    ended.done()
+    supervise::report_with_retries(&mut signals, &consequence, report).await?;
+    ended.exit_result()
 }
 
 #[cfg(test)]

@@ -5,9 +5,9 @@ use clap::Subcommand;
 use tenure_client::{Client, Code};
 use tenure_wire::tenure::v1;
 
-use crate::answers::{ListArgs, print_more, print_table, show, span_ms};
-use crate::common::{Common, Done, Failure, deleted, optional, quoted};
-use crate::connection::again;
+use crate::common::{CommandResult, CommonArgs, Failure, optional, print_deleted, quoted};
+use crate::connection::command_prefix;
+use crate::output::{ListArgs, format_duration_ms, print_extra_table, print_table, show};
 use crate::zero::ZeroIsAValue;
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -47,7 +47,7 @@ pub(crate) enum PoolCommand {
     Delete { pool: String },
 }
 
-pub(crate) async fn run(common: &Common, command: PoolCommand) -> Done {
+pub(crate) async fn run(common: &CommonArgs, command: PoolCommand) -> CommandResult {
     let client = common.client()?;
     let changed = match command {
         PoolCommand::List(ListArgs { prefix, limit }) => {
@@ -57,10 +57,10 @@ pub(crate) async fn run(common: &Common, command: PoolCommand) -> Done {
         PoolCommand::Delete { pool } => {
             let reply = client.change(v1::PoolDeleteRequest { name: pool.clone(), ..Default::default() }).await;
             let reply = optional(reply).map_err(|error| {
-                let hint = (error.code() == Some(Code::Held)).then(|| how_to_see_holds(&pool));
+                let hint = (error.code() == Some(Code::Held)).then(|| holds_hint(&pool));
                 Failure::from(error).hint_if(hint)
             })?;
-            return show::<v1::PoolReply>(pool, || deleted(reply.is_some()));
+            return show::<v1::PoolReply>(pool, || print_deleted(reply.is_some()));
         }
         PoolCommand::Create { pool: name, units } => {
             client.change(v1::PoolCreateRequest { name, capacity: units, ..Default::default() }).await?
@@ -79,11 +79,11 @@ pub(crate) async fn run(common: &Common, command: PoolCommand) -> Done {
     show::<v1::PoolReply>(&pool.name, || print_table(HEADINGS, [row(&pool)]))
 }
 
-pub(crate) fn how_to_see_holds(pool: &str) -> String {
-    format!("`{} pool get {}` shows the holds", again(), quoted(pool))
+pub(crate) fn holds_hint(pool: &str) -> String {
+    format!("`{} pool get {}` shows the holds", command_prefix(), quoted(pool))
 }
 
-async fn get(client: &Client, name: &str) -> Done {
+async fn get(client: &Client, name: &str) -> CommandResult {
     let page = |after| v1::PoolGetRequest { name: name.to_owned(), limit: Some(1_000), after, ..Default::default() };
     let mut reply = client.read(page(0)).await?;
     while reply.next != 0 {
@@ -92,16 +92,20 @@ async fn get(client: &Client, name: &str) -> Done {
         reply.next = more.next;
     }
     // Every page repeats the waiters, so the pages cannot simply be joined.
-    crate::answers::replace_answer(&reply);
+    crate::output::replace_response(&reply);
     show::<v1::PoolGetReply>(name, || {
         print_table(HEADINGS, reply.pool.iter().map(row));
         let holds = reply.holds.iter().map(|it| {
-            let left = if it.state() == v1::hold::State::Held { span_ms(it.left_ms) } else { "-".to_owned() };
-            row![it.id, it.token, it.quantity, state(it.state()), span_ms(it.age_ms), left, it.owner_id]
+            let left =
+                if it.state() == v1::hold::State::Held { format_duration_ms(it.left_ms) } else { "-".to_owned() };
+            row![it.id, it.token, it.quantity, state(it.state()), format_duration_ms(it.age_ms), left, it.owner_id]
         });
-        print_more("HOLD, TOKEN, UNITS, STATE, AGE, LEFT, OWNER", holds);
-        let waiters = reply.waiters.iter().map(|it| row![it.position, it.quantity, span_ms(it.waited_ms), it.owner_id]);
-        print_more("PLACE, UNITS, WAITED, OWNER", waiters);
+        print_extra_table("HOLD, TOKEN, UNITS, STATE, AGE, LEFT, OWNER", holds);
+        let waiters = reply
+            .waiters
+            .iter()
+            .map(|it| row![it.position, it.quantity, format_duration_ms(it.waited_ms), it.owner_id]);
+        print_extra_table("PLACE, UNITS, WAITED, OWNER", waiters);
     })
 }
 

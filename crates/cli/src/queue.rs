@@ -19,19 +19,21 @@ use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use rustix::process::Signal;
-use tenure_client::{BootTime, Client, Delivery, Failed, Work};
+use tenure_client::{BootTime, Client, Delivery, JobFailure, Work};
 use tenure_wire::tenure::v1;
 use tenure_wire::tenure::v1::schedule_expect::Fact;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::answers::{ListArgs, print_facts, replace_answer, shortened, show, show_fields, span, span_ms};
 use crate::common::{
-    Build as _, Common, Done, Failure, deleted, duration, duration_ms, either, exit, locked, myself, optional, pair,
-    payload,
+    BuilderExt as _, CommandResult, CommonArgs, Failure, default_holder_name, duration, duration_ms, exit, locked,
+    optional, parse_pair, payload, print_deleted, text_or_bytes,
 };
 use crate::job;
-use crate::supervise::{self, Signals, Standing};
+use crate::output::{
+    ListArgs, format_duration, format_duration_ms, preview, print_fields, replace_response, show, show_fields,
+};
+use crate::supervise::{self, LeaseStatus, Signals};
 use crate::zero::ZeroIsAValue;
 
 /// With this exit code, the job is tried again without losing an attempt.
@@ -39,9 +41,9 @@ const TEMPFAIL: i32 = 75;
 /// If a command fails, this much of the end of its standard error is the reason.
 const REASON_BYTES: usize = 500;
 /// How long a command may take to end after it was asked to stop. Includes the time to kill it.
-const STOP_TIME: Duration = Duration::from_secs(8);
+const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 /// Longer than any job runs.
-const FOR_EVER: Duration = Duration::from_secs(365 * 24 * 3_600);
+const FOREVER: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tenure queue put mails '{\"to\": 42}'
@@ -61,7 +63,7 @@ pub(crate) const SCHEDULE_EXAMPLES: &str = "Examples:
 pub(crate) enum QueueCommand {
     /// Add a job
     #[command(aliases = ["add", "enqueue"])]
-    Put(Box<PutArgs>),
+    Put(Box<EnqueueArgs>),
     /// Run a command for each job, with its payload on standard input
     Work(WorkArgs),
     /// List queues with their counts
@@ -70,7 +72,7 @@ pub(crate) enum QueueCommand {
     Get { queue: String },
     /// List jobs in every state, without taking them
     #[command(alias = "peek")]
-    Jobs(job::ListArgs),
+    Jobs(job::JobListArgs),
     /// Try dead letters again
     Redrive {
         queue: String,
@@ -113,7 +115,7 @@ pub(crate) enum QueueCommand {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct PutArgs {
+pub(crate) struct EnqueueArgs {
     queue: String,
     /// The payload; `-` reads standard input
     payload: OsString,
@@ -133,7 +135,7 @@ pub(crate) struct PutArgs {
     #[arg(long, requires = "key")]
     unique: bool,
     /// Ready at this time, such as 2026-12-24T09:00+01:00
-    #[arg(long, value_name = "TIME", conflicts_with = "delay", value_parser = moment)]
+    #[arg(long, value_name = "TIME", conflicts_with = "delay", value_parser = parse_timestamp)]
     at: Option<Timestamp>,
     #[command(flatten)]
     job: JobArgs,
@@ -164,7 +166,7 @@ struct JobArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
     ttl: Option<u64>,
     /// More data for its worker; repeatable
-    #[arg(long = "header", value_name = "NAME=VALUE", value_parser = pair)]
+    #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_pair)]
     headers: Vec<(String, String)>,
 }
 
@@ -186,7 +188,7 @@ impl JobArgs {
 }
 
 /// Parses a time with its offset from UTC.
-fn moment(text: &str) -> Result<Timestamp, String> {
+fn parse_timestamp(text: &str) -> Result<Timestamp, String> {
     text.parse().map_err(|_| format!("`{text}` is not a time such as 2026-12-24T09:00+01:00 or 2026-12-24T08:00Z"))
 }
 
@@ -237,7 +239,7 @@ The command finds in its environment TENURE_QUEUE, TENURE_JOB, TENURE_JOB_TOKEN,
 TENURE_JOB_ISSUER, TENURE_ATTEMPT, TENURE_MAX_ATTEMPTS, TENURE_GROUP, TENURE_TENANT, \
 TENURE_ENDPOINTS, TRACEPARENT, and TENURE_HEADER_NAME for each header.
 
-{}", supervise::BACKGROUND))]
+{}", supervise::BACKGROUND_HELP))]
 pub(crate) struct WorkArgs {
     queue: String,
     /// Number of jobs to run at the same time
@@ -260,7 +262,7 @@ pub(crate) struct WorkArgs {
     command: Vec<OsString>,
 }
 
-pub(crate) async fn run(common: &Common, command: QueueCommand) -> Done {
+pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandResult {
     if let QueueCommand::Work(args) = command {
         return work(common, args).await;
     }
@@ -271,7 +273,7 @@ pub(crate) async fn run(common: &Common, command: QueueCommand) -> Done {
             let headings = "QUEUE, READY, LATER, LEASED, DEAD, RECEIVERS, OLDEST";
             list!(client, QueueListRequest { prefix: args.prefix } => queues, args.limit, headings, |it| {
                 let later = it.scheduled + it.backoff + it.held;
-                row![it.name, it.ready, later, it.leased, it.dead, it.receivers, span_ms(it.oldest_ready_ms)]
+                row![it.name, it.ready, later, it.leased, it.dead, it.receivers, format_duration_ms(it.oldest_ready_ms)]
             })
         }
         QueueCommand::Get { queue } => {
@@ -310,7 +312,7 @@ pub(crate) async fn read(client: &Client, name: &str) -> Result<v1::Queue, tenur
     Ok(reply.queue.unwrap_or_default())
 }
 
-async fn set_paused(client: &Client, name: &str, paused: bool) -> Done {
+async fn set_paused(client: &Client, name: &str, paused: bool) -> CommandResult {
     // Otherwise, a typing error would create a queue, and leave the real one unchanged.
     read(client, name).await?;
     let settings = Some(v1::QueueSettings { paused: Some(paused), ..Default::default() });
@@ -329,15 +331,15 @@ async fn purge(client: &Client, name: &str, states: Vec<String>, remove: bool) -
         // Every call begins with the jobs that the one before has skipped.
         if part.next.is_empty() || part.count == 0 {
             let all = v1::SweepReply { count, ..part };
-            replace_answer(&all);
+            replace_response(&all);
             return Ok(all);
         }
     }
 }
 
-async fn delete(client: &Client, name: &str, force: bool) -> Done {
+async fn delete(client: &Client, name: &str, force: bool) -> CommandResult {
     let Some(queue) = optional(read(client, name).await)? else {
-        return show::<v1::SweepReply>(name, || deleted(false));
+        return show::<v1::SweepReply>(name, || print_deleted(false));
     };
     if queue.leased > 0 && !force {
         let failure = Failure::new(exit::CONFLICT, format!("queue `{name}` stays, because it has running jobs"));
@@ -345,17 +347,17 @@ async fn delete(client: &Client, name: &str, force: bool) -> Done {
     }
     let purged = purge(client, name, job::STATES.map(str::to_owned).into(), true).await?;
     if purged.skipped > 0 {
-        let why = format!("queue `{name}` stays: some done jobs keep their keys until the end of their --window");
-        return Err(Failure::new(exit::CONFLICT, why).hint("its other jobs were deleted; try again after that time"));
+        let reason = format!("queue `{name}` stays: some done jobs keep their keys until the end of their --window");
+        return Err(Failure::new(exit::CONFLICT, reason).hint("its other jobs were deleted; try again after that time"));
     }
     show::<v1::SweepReply>(name, || match purged.count {
-        0 => deleted(true),
+        0 => print_deleted(true),
         1 => out!("deleted, with 1 job"),
         count => out!("deleted, with {count} jobs"),
     })
 }
 
-pub(crate) async fn put(client: &Client, args: PutArgs) -> Done {
+pub(crate) async fn put(client: &Client, args: EnqueueArgs) -> CommandResult {
     let on_duplicate = match (args.replace, args.unique) {
         (true, _) => v1::OnDuplicate::ReplacePayload,
         (_, true) => v1::OnDuplicate::Error,
@@ -379,7 +381,7 @@ pub(crate) async fn put(client: &Client, args: PutArgs) -> Done {
     show::<v1::EnqueueReply>(&job.id, || out!("{}{}", job.id, if job.duplicate { " duplicate" } else { "" }))
 }
 
-async fn configure(client: &Client, args: ConfigureArgs) -> Done {
+async fn configure(client: &Client, args: ConfigureArgs) -> CommandResult {
     let settings = v1::QueueSettings {
         visibility_ms: args.visibility,
         max_attempts: args.max_attempts,
@@ -407,7 +409,7 @@ pub(crate) enum ScheduleCommand {
     /// Show a schedule with its next ticks
     Get { name: String },
     /// Add the job of a schedule now, even if it is paused
-    Run { name: String },
+    JobRunner { name: String },
     /// Skip all ticks until `resume`
     Pause { name: String },
     /// Continue a paused schedule from now
@@ -455,7 +457,7 @@ pub(crate) struct SchedulePutArgs {
     if_revision: Option<u64>,
 }
 
-pub(crate) async fn schedule(common: &Common, command: ScheduleCommand) -> Done {
+pub(crate) async fn schedule(common: &CommonArgs, command: ScheduleCommand) -> CommandResult {
     let client = common.client()?;
     match command {
         ScheduleCommand::Put(args) => put_schedule(&client, *args).await,
@@ -466,7 +468,7 @@ pub(crate) async fn schedule(common: &Common, command: ScheduleCommand) -> Done 
             let reply = client.read(v1::ScheduleGetRequest { name: name.clone(), ..Default::default() }).await?;
             show::<v1::ScheduleGetReply>(name, || print_schedule(&reply.schedule.unwrap_or_default()))
         }
-        ScheduleCommand::Run { name } => {
+        ScheduleCommand::JobRunner { name } => {
             let job =
                 client.change(v1::ScheduleRunRequest { name, ..Default::default() }).await?.job.unwrap_or_default();
             show::<v1::ScheduleRunReply>(&job.id, || {
@@ -483,7 +485,7 @@ pub(crate) async fn schedule(common: &Common, command: ScheduleCommand) -> Done 
         }
         ScheduleCommand::Delete { name } => {
             let reply = client.change(v1::ScheduleDeleteRequest { name: name.clone(), ..Default::default() }).await?;
-            show::<v1::ScheduleDeleteReply>(name, || deleted(reply.deleted))
+            show::<v1::ScheduleDeleteReply>(name, || print_deleted(reply.deleted))
         }
     }
 }
@@ -491,15 +493,16 @@ pub(crate) async fn schedule(common: &Common, command: ScheduleCommand) -> Done 
 const SCHEDULE_HEADINGS: &str = "NAME, CALENDAR, QUEUE, STATE, LAST, NEXT";
 
 fn print_schedule(it: &v1::Schedule) {
-    let mut facts: Vec<_> = SCHEDULE_HEADINGS.split(", ").map(str::to_lowercase).zip(row(it)).collect();
-    facts.extend(it.next_unix_ms.iter().skip(1).map(|at| ("then".to_owned(), shown_in(*at, &it.time_zone))));
-    let payload = it.job.as_ref().map(|job| shortened(either(&job.payload, &job.payload_bytes))).unwrap_or_default();
+    let mut fields: Vec<_> = SCHEDULE_HEADINGS.split(", ").map(str::to_lowercase).zip(row(it)).collect();
+    fields.extend(it.next_unix_ms.iter().skip(1).map(|at| ("then".to_owned(), format_in_zone(*at, &it.time_zone))));
+    let payload =
+        it.job.as_ref().map(|job| preview(text_or_bytes(&job.payload, &job.payload_bytes))).unwrap_or_default();
     let more = [("zone", &it.time_zone), ("payload", &payload), ("last job", &it.job_id), ("error", &it.last_error)];
-    facts.extend(more.map(|(name, value)| (name.to_owned(), value.clone())));
-    print_facts(&facts);
+    fields.extend(more.map(|(name, value)| (name.to_owned(), value.clone())));
+    print_fields(&fields);
 }
 
-async fn put_schedule(client: &Client, args: SchedulePutArgs) -> Done {
+async fn put_schedule(client: &Client, args: SchedulePutArgs) -> CommandResult {
     let missed = if args.run_missed { v1::MissedTicks::RunLastMissed } else { v1::MissedTicks::SkipMissed };
     let expect = if args.if_absent { Some(Fact::Absent(true)) } else { args.if_revision.map(Fact::Revision) };
     let request = v1::SchedulePutRequest {
@@ -517,12 +520,12 @@ async fn put_schedule(client: &Client, args: SchedulePutArgs) -> Done {
     let stored = client.change(request).await?;
     show::<v1::SchedulePutReply>(&args.name, || {
         out!("{} at revision {}", if stored.created { "created" } else { "stored" }, stored.revision);
-        stored.next_unix_ms.iter().for_each(|at| out!("next {}", shown_in(*at, &args.zone)));
+        stored.next_unix_ms.iter().for_each(|at| out!("next {}", format_in_zone(*at, &args.zone)));
     })
 }
 
 /// Formats a time in the zone of the schedule, or in UTC if this machine does not know the zone.
-fn shown_in(unix_ms: u64, zone: &str) -> String {
+fn format_in_zone(unix_ms: u64, zone: &str) -> String {
     let zone = jiff::tz::db().get(zone).unwrap_or(TimeZone::UTC);
     let at = i64::try_from(unix_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     at.unwrap_or_default().to_zoned(zone).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
@@ -532,27 +535,31 @@ fn row(it: &v1::Schedule) -> Vec<String> {
     let state = match it {
         it if it.paused => "paused".to_owned(),
         it if it.late_ms == 0 => "ok".to_owned(),
-        it => format!("late by {}", span_ms(it.late_ms)),
+        it => format!("late by {}", format_duration_ms(it.late_ms)),
     };
-    let shown = |at: Option<u64>| at.map_or_else(|| "-".to_owned(), |at| shown_in(at, &it.time_zone));
+    let format_time = |at: Option<u64>| at.map_or_else(|| "-".to_owned(), |at| format_in_zone(at, &it.time_zone));
     // Before the first job, `last` is the time when the schedule was created.
     let last = Some(it.last_unix_ms).filter(|at| *at > 0 && it.enqueued > 0);
-    row![it.name, it.calendar, it.queue, state, shown(last), shown(it.next_unix_ms.first().copied())]
+    row![it.name, it.calendar, it.queue, state, format_time(last), format_time(it.next_unix_ms.first().copied())]
 }
 
 // ---- Work ----
 
-async fn work(common: &Common, args: WorkArgs) -> Done {
-    let (client, mut signals) = (common.patient_client()?, Signals::catch()?);
+async fn work(common: &CommonArgs, args: WorkArgs) -> CommandResult {
+    let (client, mut signals) = (common.retrying_client()?, Signals::catch()?);
     if let Some(program) = args.command.first().filter(|program| !exists(program)) {
         let missing = Failure::new(exit::NO_SUCH_COMMAND, format!("program `{}` not found", program.display()));
-        return Err(missing.hint_if(supervise::for_a_shell(&args.command)));
+        return Err(missing.hint_if(supervise::shell_hint(&args.command)));
     }
     let (stopping, stopped) = watch::channel(None);
     let stopping = Arc::new(stopping);
     let cannot_run = Arc::new(Mutex::new(None));
-    let run =
-        Arc::new(Run { common: common.clone(), client: client.clone(), command: args.command, timeout: args.timeout });
+    let run = Arc::new(JobRunner {
+        common: common.clone(),
+        client: client.clone(),
+        command: args.command,
+        timeout: args.timeout,
+    });
     let handler = {
         let (stopping, cannot_run) = (stopping.clone(), cannot_run.clone());
         move |job: Arc<Delivery>| {
@@ -563,22 +570,22 @@ async fn work(common: &Common, args: WorkArgs) -> Done {
                     // the delivery was lost, it continues.
                     if failure.exit != exit::LOST {
                         locked(&cannot_run).get_or_insert(failure);
-                        stopping.send_modify(|end| *end = end.or_else(|| Some(Instant::now() + FOR_EVER)));
+                        stopping.send_modify(|end| *end = end.or_else(|| Some(Instant::now() + FOREVER)));
                     }
-                    Err(Failed::release())
+                    Err(JobFailure::release())
                 })
             }
         }
     };
-    let work = client.queue(&args.queue).work(handler).concurrency(args.concurrency.into()).stop_time(STOP_TIME);
-    let work = work.worker(args.by.unwrap_or_else(myself)).with(args.visibility, Work::visibility);
+    let work = client.queue(&args.queue).work(handler).concurrency(args.concurrency.into()).stop_time(STOP_TIMEOUT);
+    let work = work.worker(args.by.unwrap_or_else(default_holder_name)).with(args.visibility, Work::visibility);
     let mut working = std::pin::pin!(work.run_under(stopped));
     let done = loop {
         tokio::select! {
             done = &mut working => break done,
             signal = signals.next() => match signal {
                 Signal::INT | Signal::TERM if stopping.borrow().is_none() => {
-                    let time = if signal == Signal::INT { FOR_EVER } else { args.grace };
+                    let time = if signal == Signal::INT { FOREVER } else { args.grace };
                     stopping.send_replace(Some(Instant::now() + time));
                     err!("stopping: finishing the running jobs (Ctrl-C again stops and releases them)");
                 }
@@ -586,7 +593,7 @@ async fn work(common: &Common, args: WorkArgs) -> Done {
                     err!("stopping at once: stopping and releasing the running jobs");
                     stopping.send_replace(Some(Instant::now()));
                 }
-                signal => supervise::pass_on(signal),
+                signal => supervise::forward_signal(signal),
             },
         }
     };
@@ -608,46 +615,46 @@ fn exists(program: &OsStr) -> bool {
 }
 
 /// Runs the command for each job.
-struct Run {
-    common: Common,
+struct JobRunner {
+    common: CommonArgs,
     client: Client,
     command: Vec<OsString>,
     timeout: Option<Duration>,
 }
 
-impl Run {
+impl JobRunner {
     /// Runs the command, and returns what happens to the job. An error means that the command has
     /// not run.
-    async fn once(&self, job: &Arc<Delivery>) -> Result<Result<(), Failed>, Failure> {
-        let last_words = Arc::new(Mutex::new(Vec::new()));
-        let kept = last_words.clone();
+    async fn once(&self, job: &Arc<Delivery>) -> Result<Result<(), JobFailure>, Failure> {
+        let stderr_tail = Arc::new(Mutex::new(Vec::new()));
+        let tail = stderr_tail.clone();
         let command = self.command(job).tap_stderr(move |bytes| {
-            let mut kept = locked(&kept);
-            kept.extend_from_slice(bytes);
-            let excess = kept.len().saturating_sub(REASON_BYTES);
-            kept.drain(..excess);
+            let mut tail = locked(&tail);
+            tail.extend_from_slice(bytes);
+            let excess = tail.len().saturating_sub(REASON_BYTES);
+            tail.drain(..excess);
         });
         let ended = command.run().await?;
         let name = format!("job {} (attempt {} of {})", job.id(), job.attempt(), job.max_attempts());
-        let failed = |why: &dyn std::fmt::Display| {
+        let failed = |reason: &dyn std::fmt::Display| {
             // Its standard error has already been printed.
-            err!("{name} failed: {why}");
-            Err(Failed::retry(format!("{why}: {}", String::from_utf8_lossy(&locked(&last_words)).trim())))
+            err!("{name} failed: {reason}");
+            Err(JobFailure::retry(format!("{reason}: {}", String::from_utf8_lossy(&locked(&stderr_tail)).trim())))
         };
         Ok(match (&ended.stopped, ended.status.code()) {
-            (Some(why), _) if job.check().is_ok() && (job.must_stop() || job.is_cancel_requested()) => {
-                err!("{name} was stopped: {why}");
-                Err(Failed::release())
+            (Some(reason), _) if job.check().is_ok() && (job.must_stop() || job.is_cancel_requested()) => {
+                err!("{name} was stopped: {reason}");
+                Err(JobFailure::release())
             }
-            (Some(why), _) => failed(why),
+            (Some(reason), _) => failed(reason),
             (None, Some(0)) => Ok(()),
-            (None, Some(TEMPFAIL)) => Err(Failed::release()),
+            (None, Some(TEMPFAIL)) => Err(JobFailure::release()),
             (None, _) => failed(&ended.status),
         })
     }
 
     fn command(&self, job: &Arc<Delivery>) -> supervise::Command {
-        let (standing, began, timeout) = (job.clone(), BootTime::now(), self.timeout);
+        let (delivery, started, timeout) = (job.clone(), BootTime::now(), self.timeout);
         // This worker may itself be the command of a job, whose headers and trace do not apply.
         let is_nested = std::env::var_os("TENURE_JOB").is_some();
         let command = supervise::Command::new(&self.common, &self.command)
@@ -666,19 +673,19 @@ impl Run {
                 let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
                 it.env(format!("TENURE_HEADER_{}", name.chars().map(plain).collect::<String>()), value)
             });
-        command.under(move || {
-            let is_too_long = |timeout: &Duration| BootTime::now().since(began) >= *timeout;
-            if standing.check().is_err() {
+        command.with_lease(move || {
+            let is_too_long = |timeout: &Duration| BootTime::now().since(started) >= *timeout;
+            if delivery.check().is_err() {
                 // First, because there is no time for a graceful stop.
-                Standing::of(standing.check(), standing.deadline())
-            } else if standing.is_cancel_requested() {
-                Standing::Unwanted("the job was cancelled".to_owned())
-            } else if standing.must_stop() {
-                Standing::Unwanted("the worker is stopping".to_owned())
+                LeaseStatus::of(delivery.check(), delivery.deadline())
+            } else if delivery.is_cancel_requested() {
+                LeaseStatus::StopRequested("the job was cancelled".to_owned())
+            } else if delivery.must_stop() {
+                LeaseStatus::StopRequested("the worker is stopping".to_owned())
             } else if let Some(timeout) = timeout.filter(is_too_long) {
-                Standing::Unwanted(format!("it ran for longer than {} (--timeout)", span(timeout)))
+                LeaseStatus::StopRequested(format!("it ran for longer than {} (--timeout)", format_duration(timeout)))
             } else {
-                Standing::of(standing.check(), standing.deadline())
+                LeaseStatus::of(delivery.check(), delivery.deadline())
             }
         })
     }

@@ -16,14 +16,17 @@ use tenure_client::{Client, Code, Error, Reservation};
 use tenure_wire::tenure::v1;
 use tokio::time::timeout;
 
-use crate::answers::show;
-use crate::common::{Build as _, Common, Done, Failure, duration, duration_ms, exit, locked, myself, quoted};
-use crate::connection::again;
-use crate::lock::GOODBYE;
+use crate::common::{
+    BuilderExt as _, CommandResult, CommonArgs, Failure, default_holder_name, duration, duration_ms, exit, locked,
+    quoted,
+};
+use crate::connection::command_prefix;
+use crate::lock::RELEASE_TIMEOUT;
+use crate::output::show;
 use crate::pool::{self, PoolCommand};
-use crate::signals::end_requested;
-use crate::supervise::{self, Signals, Standing};
-use crate::waiting::{Reason, visibly};
+use crate::signals::wait_for_termination;
+use crate::supervise::{self, LeaseStatus, Signals};
+use crate::waiting::{WaitStatus, with_wait_status};
 use crate::zero::ZeroIsAValue;
 
 /// The longest time until the command notices that its hold was cancelled.
@@ -50,7 +53,7 @@ TENURE_RESERVATION_TOKEN, TENURE_RESERVATION_ISSUER and TENURE_ENDPOINTS.
 
 {}
 
-{}", supervise::BACKGROUND, supervise::PROMISE)
+{}", supervise::BACKGROUND_HELP, supervise::SUPERVISION_HELP)
 )]
 pub(crate) struct ReserveArgs {
     #[command(subcommand)]
@@ -107,7 +110,7 @@ struct HoldId {
     token: u64,
 }
 
-pub(crate) async fn run(common: &Common, args: ReserveArgs) -> Done {
+pub(crate) async fn run(common: &CommonArgs, args: ReserveArgs) -> CommandResult {
     let client = common.client()?;
     let hold = match args.command {
         None => return take_hold(common, &client, &args).await,
@@ -128,46 +131,47 @@ pub(crate) async fn run(common: &Common, args: ReserveArgs) -> Done {
 
 // ---- A hold, and a command under it ----
 
-async fn take_hold(common: &Common, client: &Client, take: &ReserveArgs) -> Done {
+async fn take_hold(common: &CommonArgs, client: &Client, take: &ReserveArgs) -> CommandResult {
     let (Some(pool), Some(quantity)) = (&take.pool, take.quantity) else {
         return Err(Failure::usage("set a pool and a quantity, such as `concert 2`"));
     };
-    let reserve = client.reserve(pool, quantity).hold(take.ttl).owner(take.by.clone().unwrap_or_else(myself));
+    let reserve =
+        client.reserve(pool, quantity).hold(take.ttl).owner(take.by.clone().unwrap_or_else(default_holder_name));
     let reserve = reserve.with(take.wait, |it, wait| it.wait(wait));
-    let what = format!("{quantity} of `{pool}`");
+    let label = format!("{quantity} of `{pool}`");
     let hold = async {
-        let hold = visibly(&what, async { reserve.await }, || reason(client, pool)).await;
-        hold.map_err(|error| refused(pool, error))
+        let hold = with_wait_status(&label, async { reserve.await }, || wait_status(client, pool)).await;
+        hold.map_err(|error| reserve_failure(pool, error))
     };
     if take.run.is_empty() {
         let hold = tokio::select! {
             hold = hold => hold?,
-            code = end_requested() => return Err(left(common, client, Failure::new(code, "")).await),
+            code = wait_for_termination() => return Err(cancel_wait(common, client, Failure::new(code, "")).await),
         };
         let (id, token) = (hold.id(), hold.token());
         hold.forget();
         return show::<v1::ReserveReply>(id, || {
             out!("{quantity} of {pool} held: id {id}, token {token}");
-            out!("confirm with: {}", confirmation(pool, id, token));
+            out!("confirm with: {}", confirm_command(pool, id, token));
         });
     }
     let mut signals = Signals::catch()?;
-    let hold = match signals.or_end(hold).await {
+    let hold = match signals.or_terminate(hold).await {
         Ok(hold) => hold?,
-        Err(stopped) => return Err(left(common, client, stopped).await),
+        Err(stopped) => return Err(cancel_wait(common, client, stopped).await),
     };
     run_under(common, client, take, hold, &mut signals).await
 }
 
 /// Returns this failure, but first cancels the wait. Otherwise, it would block the next waiters,
 /// and could then get units that no one uses.
-async fn left(common: &Common, client: &Client, stopped: Failure) -> Failure {
-    let _ = timeout(common.stretched(GOODBYE), client.reservations_returned()).await;
+async fn cancel_wait(common: &CommonArgs, client: &Client, stopped: Failure) -> Failure {
+    let _ = timeout(common.scale_timeout(RELEASE_TIMEOUT), client.reservations_returned()).await;
     stopped
 }
 
 /// Why there are not enough units.
-async fn reason(client: &Client, pool: &str) -> Option<Reason> {
+async fn wait_status(client: &Client, pool: &str) -> Option<WaitStatus> {
     let request = v1::PoolGetRequest { name: pool.to_owned(), limit: Some(1_000), ..Default::default() };
     let info = client.read(request).await.ok()?;
     let v1::Pool { available, capacity, waiter_count, .. } = info.pool?;
@@ -177,92 +181,96 @@ async fn reason(client: &Client, pool: &str) -> Option<Reason> {
         (Some(hold), holds) => format!(", `{}` and {} more hold some", hold.owner_id, holds - 1),
     };
     let holder = format!("{available} of {capacity} units are available{by}");
-    Some(Reason { holder, since: None, detail: format!("; {waiter_count} wait") })
+    Some(WaitStatus { holder, since: None, detail: format!("; {waiter_count} wait") })
 }
 
-fn refused(pool: &str, error: Error) -> Failure {
-    let holds = pool::how_to_see_holds(pool);
+fn reserve_failure(pool: &str, error: Error) -> Failure {
+    let holds = pool::holds_hint(pool);
     let hint = match error.code() {
         Some(Code::Held) => format!("--wait 30s waits for it; {holds}"),
         Some(Code::TimeoutWaiting) => format!("--wait sets how long to wait; {holds}"),
-        Some(Code::NotFound) => format!("`{} reserve create {} 100` creates one with 100 units", again(), quoted(pool)),
+        Some(Code::NotFound) => {
+            format!("`{} reserve create {} 100` creates one with 100 units", command_prefix(), quoted(pool))
+        }
         _ => return error.into(),
     };
     Failure::from(error).hint(hint)
 }
 
 /// The command that confirms a hold.
-fn confirmation(pool: &str, id: u64, token: u64) -> String {
+fn confirm_command(pool: &str, id: u64, token: u64) -> String {
     let end = if pool.starts_with('-') { " --" } else { "" };
-    format!("{} reserve confirm --token {token}{end} {} {id}", again(), quoted(pool))
+    format!("{} reserve confirm --token {token}{end} {} {id}", command_prefix(), quoted(pool))
 }
 
 /// Runs the command. Afterwards, confirms or cancels the hold, depending on the exit code.
 async fn run_under(
-    common: &Common,
+    common: &CommonArgs,
     client: &Client,
     take: &ReserveArgs,
     mut hold: Reservation,
     signals: &mut Signals,
-) -> Done {
-    let standing = Arc::new(Mutex::new(Standing::Until(hold.deadline())));
-    let known = Arc::clone(&standing);
+) -> CommandResult {
+    let lease = Arc::new(Mutex::new(LeaseStatus::Until(hold.deadline())));
+    let shared_lease = Arc::clone(&lease);
     let command = supervise::Command::new(common, &take.run)
         .env("TENURE_POOL", hold.pool())
         .env("TENURE_RESERVATION", hold.id().to_string())
         .token(supervise::Grant::Reservation, hold.token(), client)
         .env("TENURE_QUANTITY", hold.quantity().to_string())
         .finishing_leftovers()
-        .under(move || locked(&known).clone());
-    let ended = signals.pass_on(async {
+        .with_lease(move || locked(&shared_lease).clone());
+    let ended = signals.forward_during(async {
         tokio::select! {
             ended = command.run() => ended,
-            never = extend(&mut hold, take.ttl, &standing) => match never {},
+            never = extend(&mut hold, take.ttl, &lease) => match never {},
         }
     });
     let ended = match ended.await {
         Ok(ended) => ended,
         Err(failure) => {
-            give_back(hold).await;
+            cancel_hold(hold).await;
             return Err(failure);
         }
     };
     let (pool, id, token) = (hold.pool().to_owned(), hold.id(), hold.token());
-    if let Some(why) = &ended.stopped {
+    if let Some(reason) = &ended.stopped {
         hold.forget();
-        let failure = Failure::new(exit::LOST, format!("the hold on `{pool}` was lost while the command ran: {why}"));
+        let failure =
+            Failure::new(exit::LOST, format!("the hold on `{pool}` was lost while the command ran: {reason}"));
         return Err(failure.hint("the command was stopped; others may already have its units"));
     }
     if !ended.status.success() || take.give_back {
-        give_back(hold).await;
-        return ended.done();
+        cancel_hold(hold).await;
+        return ended.exit_result();
     }
     hold.forget();
-    let unless = format!("the command has run; confirm its hold before it ends: `{}`", confirmation(&pool, id, token));
+    let consequence =
+        format!("the command has run; confirm its hold before it ends: `{}`", confirm_command(&pool, id, token));
     let request = v1::ReservationConfirmRequest { pool, id, token, ..Default::default() };
     let confirm = async || client.change(request.clone()).await;
-    supervise::deliver(signals, &unless, confirm).await.map_err(|failure| match failure.exit {
+    supervise::report_with_retries(signals, &consequence, confirm).await.map_err(|failure| match failure.exit {
         exit::FENCED => Failure { exit: exit::LOST, ..failure }
             .hint("the command has run, but its hold ended before it was confirmed: others may have its units"),
         _ => failure,
     })?;
-    ended.done()
+    ended.exit_result()
 }
 
-async fn give_back(hold: Reservation) {
+async fn cancel_hold(hold: Reservation) {
     if let Err(error) = hold.cancel().await {
         err!("warning: the hold was not cancelled ({error}); it ends after its ttl");
     }
 }
 
-/// Extends the hold while this runs, and updates `standing`.
-async fn extend(hold: &mut Reservation, length: Duration, standing: &Mutex<Standing>) -> Infallible {
+/// Extends the hold while this runs, and updates `lease`.
+async fn extend(hold: &mut Reservation, length: Duration, lease: &Mutex<LeaseStatus>) -> Infallible {
     loop {
         tokio::time::sleep((length / 3).min(EXTEND_EVERY)).await;
         match hold.extend(length).await {
-            Ok(()) => *locked(standing) = Standing::Until(hold.deadline()),
+            Ok(()) => *locked(lease) = LeaseStatus::Until(hold.deadline()),
             Err(error) if matches!(error.code(), Some(Code::Fenced | Code::NotFound)) => {
-                *locked(standing) = Standing::Over(error.to_string());
+                *locked(lease) = LeaseStatus::Lost(error.to_string());
                 return std::future::pending().await;
             }
             // It is unknown whether the hold is lost. The next try or the deadline decides.

@@ -5,10 +5,10 @@
 //!
 //! With `--dev`, the data is in a temporary directory, and the server never belongs to a cluster.
 
-use crate::answers::line;
-use crate::common::{Done, Failure, duration, exit, quoted};
+use crate::common::{CommandResult, Failure, duration, exit, quoted};
 use crate::connection;
-use crate::signals::{are_handled, on_signals};
+use crate::output::single_line;
+use crate::signals::{mark_handled, on_signals};
 use crate::temp_data::TempData;
 use crate::zero::ZeroIsAValue;
 use clap::parser::ValueSource;
@@ -27,7 +27,7 @@ use std::time::Duration;
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use tenure_client::units::bytes;
 use tenure_replica::OpenError;
-use tenure_server::{Config, DirectoryError, FrontConfig, Server, StartError, TlsFiles, TlsSettings, TlsVersion};
+use tenure_server::{Config, DirectoryError, HttpConfig, Server, StartError, TlsFiles, TlsSettings, TlsVersion};
 use tokio::sync::Notify;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FormatFields;
@@ -207,8 +207,8 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "TENURE_MAX_TXN_KEYS", default_value_t = 100_000, value_name = "N")]
     max_txn_keys: u64,
     /// Largest response to a transaction; a single range has no such limit
-    #[arg(long, env = "TENURE_MAX_TXN_ANSWER_BYTES", default_value = "32MiB", value_parser = bytes, value_name = "SIZE")]
-    max_txn_answer_bytes: u64,
+    #[arg(id = "max_txn_answer_bytes", long = "max-txn-answer-bytes", env = "TENURE_MAX_TXN_ANSWER_BYTES", default_value = "32MiB", value_parser = bytes, value_name = "SIZE")]
+    max_txn_response_bytes: u64,
     /// Most watches and long polls at a time, including those of etcd's clients
     #[arg(long, env = "TENURE_MAX_WATCH_STREAMS", default_value_t = 20_000, value_name = "N")]
     max_watch_streams: u64,
@@ -280,18 +280,18 @@ pub(crate) struct ServeArgs {
 
 /// Adds the settings of the file to the arguments, unless a flag or a variable sets them. Returns
 /// `None` without a file.
-pub(crate) fn with_file(all: &[OsString], matches: &ArgMatches) -> Result<Option<Vec<OsString>>, Failure> {
+pub(crate) fn merge_config_file(all: &[OsString], matches: &ArgMatches) -> Result<Option<Vec<OsString>>, Failure> {
     let Some(("serve", serve)) = matches.subcommand() else { return Ok(None) };
     if serve.get_flag("dev") {
         // clap's own check for conflicts would refuse the variables too.
         let Some(id) = NOT_WITH_DEV.iter().find(|id| serve.value_source(id) == Some(ValueSource::CommandLine)) else {
             return Ok(None);
         };
-        let why = format!("--dev cannot be used with --{}", id.replace('_', "-"));
-        return Err(Failure::usage(why).hint("--dev starts a single, empty server; remove it to keep the data"));
+        let reason = format!("--dev cannot be used with --{}", id.replace('_', "-"));
+        return Err(Failure::usage(reason).hint("--dev starts a single, empty server; remove it to keep the data"));
     }
     let Some(path) = serve.get_one::<PathBuf>("config") else { return Ok(None) };
-    let wrong = |why: String| Failure::usage(format!("{}: {why}", path.display()));
+    let wrong = |reason: String| Failure::usage(format!("{}: {reason}", path.display()));
     let text = std::fs::read_to_string(path).map_err(|e| wrong(e.to_string()))?;
     let table: toml::Table = text.parse().map_err(|e: toml::de::Error| wrong(e.to_string()))?;
     let (mut all, known) = (all.to_vec(), ServeArgs::augment_args(clap::Command::new("serve")));
@@ -309,9 +309,9 @@ pub(crate) fn with_file(all: &[OsString], matches: &ArgMatches) -> Result<Option
             toml::Value::String(text) => format!("--{flag}={text}"),
             toml::Value::Integer(number) => format!("--{flag}={number}"),
             other => {
-                let why =
+                let reason =
                     format!("`{flag}` must be a string, an integer or a boolean, but its type is {}", other.type_str());
-                return Err(wrong(why));
+                return Err(wrong(reason));
             }
         };
         all.push(word.into());
@@ -321,16 +321,16 @@ pub(crate) fn with_file(all: &[OsString], matches: &ArgMatches) -> Result<Option
 
 /// The settings of a member that another command runs in its own process. The variables of `tenure
 /// serve` apply.
-pub(crate) fn member_of(data_dir: &Path, listen: &str, insecure: bool) -> Result<ServeArgs, Failure> {
+pub(crate) fn embedded_member_args(data_dir: &Path, listen: &str, insecure: bool) -> Result<ServeArgs, Failure> {
     let mut words: Vec<OsString> = ["serve", "--listen", listen, "--data-dir"].map(Into::into).into();
     words.push(data_dir.into());
     words.extend(insecure.then(|| "--insecure".into()));
-    by_words(words)
+    parse_args(words)
 }
 
 /// Parses the words of a command line. The first one is `serve`.
-pub(crate) fn by_words(words: Vec<OsString>) -> Result<ServeArgs, Failure> {
-    let command = connection::without_useless_variables(ServeArgs::augment_args(clap::Command::new("serve")));
+pub(crate) fn parse_args(words: Vec<OsString>) -> Result<ServeArgs, Failure> {
+    let command = connection::ignore_unusable_variables(ServeArgs::augment_args(clap::Command::new("serve")));
     let matches = command.try_get_matches_from(words);
     let args = matches.and_then(|matches| ServeArgs::from_arg_matches(&matches));
     args.map_err(|error| Failure::usage(error.to_string()))
@@ -339,14 +339,14 @@ pub(crate) fn by_words(words: Vec<OsString>) -> Result<ServeArgs, Failure> {
 /// Parses flags, and adds the defaults that neither a flag nor a variable sets. The value of a
 /// switch is empty.
 pub(crate) fn with_defaults(defaults: &[(&str, String)], flags: &[OsString]) -> Result<ServeArgs, Failure> {
-    let command = connection::without_useless_variables(ServeArgs::augment_args(clap::Command::new("serve")));
+    let command = connection::ignore_unusable_variables(ServeArgs::augment_args(clap::Command::new("serve")));
     let mut words = [&[OsString::from("serve")][..], flags].concat();
     let given = command.clone().try_get_matches_from(&words).map_err(|error| {
         let text = error.to_string();
-        let why = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
-        Failure::usage(why).hint("`tenure serve --help` lists the flags")
+        let reason = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
+        Failure::usage(reason).hint("`tenure serve --help` lists the flags")
     })?;
-    crate::zero::refuse(&command, &given)?;
+    crate::zero::refuse_zero_values(&command, &given)?;
     let is_given =
         |id: &str| matches!(given.value_source(id), Some(ValueSource::CommandLine | ValueSource::EnvVariable));
     if is_given("config") {
@@ -358,7 +358,7 @@ pub(crate) fn with_defaults(defaults: &[(&str, String)], flags: &[OsString]) -> 
             words.push(if value.is_empty() { format!("--{flag}") } else { format!("--{flag}={value}") }.into());
         }
     }
-    by_words(words)
+    parse_args(words)
 }
 
 /// Prepares the process for a member: logging, system limits and signals.
@@ -377,12 +377,12 @@ pub(crate) fn prepare_system() -> Result<(), Failure> {
     let maximum = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let signals = [Signal::TERM, Signal::INT];
-    are_handled(&signals);
+    mark_handled(&signals);
     on_signals(&signals, stop_on_signal)
 }
 
 /// Runs until a signal or a fault.
-pub(crate) fn run(command: ServeCommand) -> Done {
+pub(crate) fn run(command: ServeCommand) -> CommandResult {
     let args = command.settings;
     prepare_process(&args)?;
     if command.stop_on_eof {
@@ -395,40 +395,40 @@ pub(crate) fn run(command: ServeCommand) -> Done {
     if command.dev { run_dev(&args) } else { run_prepared(config(args.clone())?, &args) }
 }
 
-fn run_dev(args: &ServeArgs) -> Done {
+fn run_dev(args: &ServeArgs) -> CommandResult {
     let data = temp_data()?;
     let mut config =
         Config { data_dir: data.path(), cluster: Vec::new(), join: None, fsync: false, ..config(args.clone())? };
     // A worker that a test has left running must not delay the next test.
-    config.front.stop_grace = Duration::from_millis(20);
+    config.http.stop_grace = Duration::from_millis(20);
     let args = ServeArgs { data_dir: data.path(), ..args.clone() };
     run_member(config, async |server: &Server| {
         server.ready().await;
         // The caller may have closed the pipe.
-        let _ = writeln!(std::io::stdout(), "{}", reachable(server.address()));
-        greet(server, &args).await;
+        let _ = writeln!(std::io::stdout(), "{}", connectable_address(server.address()));
+        announce(server, &args).await;
     })
 }
 
 /// A data directory that is deleted however the member stops.
 pub(crate) fn temp_data() -> Result<TempData, Failure> {
     let signals: Vec<Signal> =
-        crate::supervise::to_catch().filter(|it| [Signal::HUP, Signal::QUIT].contains(it)).collect();
-    are_handled(&signals);
+        crate::supervise::signals_to_catch().filter(|it| [Signal::HUP, Signal::QUIT].contains(it)).collect();
+    mark_handled(&signals);
     on_signals(&signals, stop_on_signal)?;
     TempData::create().map_err(|error| {
-        let why = format!("cannot create a directory in {}: {error}", std::env::temp_dir().display());
-        Failure::new(exit::FAILURE, why).hint("set TMPDIR to a directory that this user can write to")
+        let reason = format!("cannot create a directory in {}: {error}", std::env::temp_dir().display());
+        Failure::new(exit::FAILURE, reason).hint("set TMPDIR to a directory that this user can write to")
     })
 }
 
 /// The same after [`prepare_process`].
-pub(crate) fn run_prepared(config: Config, args: &ServeArgs) -> Done {
+pub(crate) fn run_prepared(config: Config, args: &ServeArgs) -> CommandResult {
     connection::variable_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
     if args.unsafe_no_fsync {
         tracing::warn!("--unsafe-no-fsync: a crash of this machine WILL lose acknowledged writes");
     }
-    run_member(config, async |server: &Server| greet(server, args).await)
+    run_member(config, async |server: &Server| announce(server, args).await)
 }
 
 /// The runtime beside a member. It has one thread less than there are cores, because the driver has
@@ -438,8 +438,8 @@ pub(crate) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()
 }
 
-/// Runs a member until a signal or a fault. `greet` runs beside it, and may take long.
-pub(crate) fn run_member(config: Config, greet: impl AsyncFnOnce(&Server)) -> Done {
+/// Runs a member until a signal or a fault. `announce` runs beside it, and may take long.
+pub(crate) fn run_member(config: Config, announce: impl AsyncFnOnce(&Server)) -> CommandResult {
     let runtime = runtime()?;
     let ended = runtime.block_on(async {
         let server = tokio::select! {
@@ -449,12 +449,12 @@ pub(crate) fn run_member(config: Config, greet: impl AsyncFnOnce(&Server)) -> Do
         // The member is loaded and listens. Do not wait for a majority here: systemd would then
         // never finish starting the first member of a new cluster.
         notify_systemd("READY=1");
-        let greeted = async {
-            greet(&server).await;
+        let announced = async {
+            announce(&server).await;
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            () = greeted => {}
+            () = announced => {}
             () = STOP.notified() => tracing::info!("{}: stopping", STOP_REASON.get().unwrap_or(&"")),
             fault = server.wait() => {
                 tracing::error!("stopped: {fault}");
@@ -485,7 +485,7 @@ fn notify_systemd(state: &str) {
 
 /// The longest time from a signal to the end of the process. Many supervisors kill after ten
 /// seconds.
-const STOP_LIMIT: Duration = Duration::from_secs(9);
+const STOP_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// Stops the member of this process. It remembers a request that comes before the member starts.
 static STOP: Notify = Notify::const_new();
@@ -504,7 +504,7 @@ fn stop_on_signal(signal: Signal) {
 fn stop_member(reason: &'static str) {
     STOP_REASON.get_or_init(|| reason);
     STOP.notify_one();
-    std::thread::sleep(STOP_LIMIT);
+    std::thread::sleep(STOP_TIMEOUT);
     // Writing to standard error may block.
     std::thread::spawn(|| tracing::error!("the stop took too long: ending at once"));
     std::thread::sleep(Duration::from_millis(100));
@@ -513,25 +513,25 @@ fn stop_member(reason: &'static str) {
 
 /// The settings of a member. Most of them have the name of their flag.
 pub(crate) fn config(args: ServeArgs) -> Result<Config, Failure> {
-    let (cluster_secret, peer_tls) = (secret_in(args.cluster_secret_file.as_deref())?, peer_tls(&args));
+    let (cluster_secret, peer_tls) = (read_cluster_secret(args.cluster_secret_file.as_deref())?, peer_tls(&args));
     let (client_tls, fsync, active_checks) = (client_tls(&args)?, !args.unsafe_no_fsync, !args.no_active_checks);
-    let front = FrontConfig {
+    let http = HttpConfig {
         buffer_bytes_max: args.memory_buffer_limit as usize,
-        tour: Some(crate::tour::page::answer),
-        ..FrontConfig::default()
+        tour: Some(crate::tour::page::handle),
+        ..HttpConfig::default()
     };
     macro_rules! config {
         ($($flag:ident)*) => {
             Config {
                 $($flag: args.$flag,)*
-                cluster_secret, peer_tls, client_tls, front, fsync, active_checks, ..Config::default()
+                cluster_secret, peer_tls, client_tls, http, fsync, active_checks, ..Config::default()
             }
         };
     }
     Ok(config! {
         name label data_dir listen zookeeper advertise peer_listen peer_advertise cluster cluster_token join
         allowed_hosts insecure memory_soft_limit memory_hard_limit max_request_bytes max_txn_ops max_txn_keys
-        max_txn_answer_bytes max_watch_streams auth_token auth_token_ttl bcrypt_cost audit_log audit_reads
+        max_txn_response_bytes max_watch_streams auth_token auth_token_ttl bcrypt_cost audit_log audit_reads
         audit_required election_timeout heartbeat snapshot_log_bytes disk_reserve history history_revisions
         watch_progress_interval check_networks zookeeper_min_session_timeout zookeeper_max_session_timeout
         zookeeper_max_client_connections consul dns consul_datacenter consul_max_wait
@@ -542,7 +542,7 @@ pub(crate) const SECRET_VARIABLE: &str = "TENURE_CLUSTER_SECRET";
 
 /// Reads the secret from a file or a variable, never from the command line, which other users of
 /// the machine could read.
-pub(crate) fn secret_in(file: Option<&Path>) -> Result<Option<String>, Failure> {
+pub(crate) fn read_cluster_secret(file: Option<&Path>) -> Result<Option<String>, Failure> {
     let Some(file) = file else {
         return Ok(std::env::var(SECRET_VARIABLE).ok().filter(|s| !s.is_empty()));
     };
@@ -584,7 +584,7 @@ impl<'w> FormatFields<'w> for OneLine {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> std::fmt::Result {
         let mut text = String::new();
         self.0.format_fields(Writer::new(&mut text), fields)?;
-        writer.write_str(&line(&text))
+        writer.write_str(&single_line(&text))
     }
 }
 
@@ -627,8 +627,8 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
         StartError::Directory(DirectoryError::Locked(_)) => {
             Some("stop the member that uses it, or give this one its own --data-dir")
         }
-        StartError::Directory(DirectoryError::Make(_, why) | DirectoryError::Access(_, why))
-            if matches!(why.kind(), std::io::ErrorKind::AlreadyExists | std::io::ErrorKind::NotADirectory) =>
+        StartError::Directory(DirectoryError::Create(_, reason) | DirectoryError::Access(_, reason))
+            if matches!(reason.kind(), std::io::ErrorKind::AlreadyExists | std::io::ErrorKind::NotADirectory) =>
         {
             Some("a file is in its place; --data-dir DIR chooses another directory")
         }
@@ -646,7 +646,7 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
         StartError::Member(OpenError::Io { error, .. }) if error.kind() == std::io::ErrorKind::StorageFull => {
             Some("free some space on that disk: each start writes a new piece of the log before it deletes an old one")
         }
-        StartError::Stuck(_) => {
+        StartError::CrashLoop(_) => {
             Some("a newer release retries it automatically; after adding memory run `tenure log retry --data-dir DIR`")
         }
         StartError::Member(OpenError::Damaged { .. }) => Some(
@@ -666,10 +666,10 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
     };
     let own_flag = own_flag
         .map(|(flag, value)| format!("{flag} {} starts it; --data-dir DIR chooses another directory", quoted(value)));
-    Failure::new(exit_of(&error), error.to_string()).hint_if(hint).hint_if(own_flag)
+    Failure::new(exit_code_for(&error), error.to_string()).hint_if(hint).hint_if(own_flag)
 }
 
-fn exit_of(error: &StartError) -> u8 {
+fn exit_code_for(error: &StartError) -> u8 {
     let has_port = |address: &str| address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     match error {
         // The name may resolve a moment later, and systemd does not restart a service after USAGE.
@@ -688,14 +688,14 @@ fn exit_of(error: &StartError) -> u8 {
 }
 
 /// Replaces an unspecified address such as 0.0.0.0, which clients cannot connect to, by 127.0.0.1.
-pub(crate) fn reachable(address: SocketAddr) -> SocketAddr {
+pub(crate) fn connectable_address(address: SocketAddr) -> SocketAddr {
     if address.ip().is_unspecified() { SocketAddr::new([127, 0, 0, 1].into(), address.port()) } else { address }
 }
 
 /// Logs where the server listens. On a terminal it also prints commands to try.
-async fn greet(server: &Server, args: &ServeArgs) {
+async fn announce(server: &Server, args: &ServeArgs) {
     let address = server.address();
-    let here = reachable(address);
+    let here = connectable_address(address);
     let revision = server.revision().await;
     let has_tls = args.auto_tls || args.cert_file.is_some();
     let scheme = if has_tls { "https" } else { "http" };
@@ -734,9 +734,9 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Default)]
-    struct Lines(Arc<Mutex<Vec<u8>>>);
+    struct LogBuffer(Arc<Mutex<Vec<u8>>>);
 
-    impl std::io::Write for Lines {
+    impl std::io::Write for LogBuffer {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
             self.0.lock().unwrap().write(bytes)
         }
@@ -747,16 +747,16 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_is_not_found_yet_is_no_wrong_setting() {
+    fn an_unresolved_host_name_is_not_a_usage_error() {
         for (address, code) in [("db-1.internal:2379", exit::FAILURE), ("db-1", exit::USAGE), ("db-1:x", exit::USAGE)] {
-            let error = StartError::Address { address: address.to_owned(), why: String::new() };
-            assert_eq!(exit_of(&error), code, "{address}");
+            let error = StartError::Address { address: address.to_owned(), reason: String::new() };
+            assert_eq!(exit_code_for(&error), code, "{address}");
         }
     }
 
     #[test]
-    fn an_event_is_one_line_whatever_its_names_are() {
-        let lines = Lines::default();
+    fn a_log_event_is_always_one_line() {
+        let lines = LogBuffer::default();
         let own = lines.clone();
         let builder = tracing_subscriber::fmt().with_writer(move || own.clone()).with_ansi(true);
         let subscriber = builder.fmt_fields(OneLine(DefaultFields::new())).finish();

@@ -10,19 +10,21 @@ use clap::builder::TypedValueParser;
 use clap::{Args, Subcommand};
 use rustix::process::Signal;
 use tenure_client::{
-    Client, Code, Error, Finding, Following, Health, Registered, Registering, Registry, ServiceCheck, ServiceInstances,
+    Client, Code, Error, FindInstances, FollowInstances, Health, RegisterInstance, Registration, Registry,
+    ServiceCheck, ServiceInstances,
 };
 use tenure_wire::tenure::v1;
 use tokio::time::{sleep, timeout};
 
-use crate::answers::{LimitArg, Output, answer, change, list_names, output, print_table, show};
 use crate::common::{
-    Build as _, Common, Done, Failure, deleted, duration, exit, exit_of, hostname, one_of, pair, quoted,
+    BuilderExt as _, CommandResult, CommonArgs, Failure, duration, exit, exit_code_for, hostname, one_of, parse_pair,
+    print_deleted, quoted,
 };
-use crate::connection::again;
-use crate::lock::GOODBYE;
+use crate::connection::command_prefix;
+use crate::lock::RELEASE_TIMEOUT;
+use crate::output::{LimitArg, OutputFormat, list_names, output_format, print_table, show, show_change, take_response};
 use crate::supervise::{self, Signals};
-use crate::watch::begin;
+use crate::watch::open_with_retries;
 use crate::zero::ZeroIsAValue;
 
 /// Pause between two tries to register a command that is already running.
@@ -39,9 +41,9 @@ pub(crate) enum ServiceCommand {
     List(LimitArg),
     /// Show the instances of a service that can be called
     #[command(visible_alias = "find")]
-    Get(Filter),
+    Get(InstanceFilter),
     /// Show the instances of a service, now and after every change
-    Watch(Filter),
+    Watch(InstanceFilter),
     /// Give an instance no new callers
     Drain {
         service: String,
@@ -69,7 +71,7 @@ pub(crate) enum ServiceCommand {
     /// registered as soon as one answers.
     #[command(after_help = format!("The command finds in its environment TENURE_SERVICE, TENURE_INSTANCE, \
 TENURE_INSTANCE_TOKEN, TENURE_INSTANCE_ISSUER and TENURE_ENDPOINTS. Token and issuer are empty if \
-no server answered at the start.\n\n{}", supervise::PROMISE))]
+no server responded at the start.\n\n{}", supervise::SUPERVISION_HELP))]
     Run {
         service: String,
         /// Name of the instance [default: the name of this machine and the port]
@@ -79,7 +81,7 @@ no server answered at the start.\n\n{}", supervise::PROMISE))]
         #[arg(long, value_name = "HOST", default_value = "127.0.0.1")]
         address: String,
         #[command(flatten)]
-        spec: Box<Spec>,
+        spec: Box<InstanceArgs>,
         /// The command and its arguments, including all flags after it
         #[arg(trailing_var_arg = true, required = true, value_name = "COMMAND")]
         command: Vec<OsString>,
@@ -88,7 +90,7 @@ no server answered at the start.\n\n{}", supervise::PROMISE))]
 
 /// The description of an instance.
 #[derive(Debug, Args)]
-pub(crate) struct Spec {
+pub(crate) struct InstanceArgs {
     /// Its port
     #[arg(long, default_value = "0", hide_default_value = true)]
     port: u16,
@@ -96,7 +98,7 @@ pub(crate) struct Spec {
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
     /// More data for callers; repeatable
-    #[arg(long, value_name = "NAME=VALUE", value_parser = pair)]
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_pair)]
     meta: Vec<(String, String)>,
     /// Its share of the callers, relative to the other instances
     #[arg(long, default_value = "1", value_parser = clap::value_parser!(u32).range(1..=65535))]
@@ -135,7 +137,7 @@ pub(crate) struct Spec {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Filter {
+pub(crate) struct InstanceFilter {
     service: String,
     /// Only instances with this tag; repeatable, then they need all tags
     #[arg(long = "tag", value_name = "TAG")]
@@ -157,7 +159,7 @@ fn health() -> impl TypedValueParser<Value = Health> {
     ])
 }
 
-pub(crate) async fn run(common: &Common, command: ServiceCommand) -> Done {
+pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> CommandResult {
     let client = common.client()?;
     let registry = client.registry();
     match command {
@@ -173,11 +175,11 @@ pub(crate) async fn run(common: &Common, command: ServiceCommand) -> Done {
             })
         }
         ServiceCommand::Get(filter) => {
-            let found = filter.find(&registry).await.map_err(|error| failure(&filter.service, error))?;
+            let found = filter.find(&registry).await.map_err(|error| service_failure(&filter.service, error))?;
             let names: Vec<&str> = found.instances.iter().map(|it| it.instance.as_str()).collect();
-            let shown = list_names::<v1::ServiceGetReply>(&names, || print_instances(&found))?;
+            let exit_code = list_names::<v1::ServiceGetReply>(&names, || print_instances(&found))?;
             if filter.is_default() {
-                let all = Filter { all: true, ..filter }.find(&registry).await?.instances.len();
+                let all = InstanceFilter { all: true, ..filter }.find(&registry).await?.instances.len();
                 if all > names.len() {
                     err!(
                         "note: {} of {all} instances are critical or draining; --all includes them",
@@ -185,13 +187,13 @@ pub(crate) async fn run(common: &Common, command: ServiceCommand) -> Done {
                     );
                 }
             }
-            Ok(shown)
+            Ok(exit_code)
         }
         ServiceCommand::Watch(filter) => {
-            if filter.is_default() && output() == Output::Table {
+            if filter.is_default() && output_format() == OutputFormat::Table {
                 err!("note: critical and draining instances are left out; --all includes them");
             }
-            watch(&common.patient_client()?.registry(), &filter).await
+            watch(&common.retrying_client()?.registry(), &filter).await
         }
         ServiceCommand::Drain { service, instance, undo } => {
             let request = v1::ServiceDrainRequest { service, instance: instance.clone(), undo, ..Default::default() };
@@ -214,7 +216,7 @@ pub(crate) async fn run(common: &Common, command: ServiceCommand) -> Done {
             }
             let register = async || {
                 let registering = registry.register(&service, &instance, &address, spec.port);
-                spec.describe(registering.with(check.clone(), Registering::check)).await
+                spec.describe(registering.with(check.clone(), RegisterInstance::check)).await
             };
             let mut signals = Signals::catch()?;
             let registered = match register().await {
@@ -222,13 +224,13 @@ pub(crate) async fn run(common: &Common, command: ServiceCommand) -> Done {
                     err!("warning: {error}; the command starts, and is registered as soon as a server answers");
                     None
                 }
-                registered => Some(registered.map_err(|error| failure(&service, error))?),
+                registered => Some(registered.map_err(|error| service_failure(&service, error))?),
             };
             // Only after the response. Otherwise, the instance could be registered, and no one
             // would remove it.
-            if let Err(stopped) = signals.or_end(std::future::ready(())).await {
+            if let Err(stopped) = signals.or_terminate(std::future::ready(())).await {
                 if let Some(registered) = registered {
-                    let _ = timeout(common.stretched(GOODBYE), leave(registered)).await;
+                    let _ = timeout(common.scale_timeout(RELEASE_TIMEOUT), spawn_deregister(registered)).await;
                 }
                 return Err(stopped);
             }
@@ -246,7 +248,7 @@ pub(crate) async fn run(common: &Common, command: ServiceCommand) -> Done {
     }
 }
 
-async fn delete(client: &Client, service: &str, instance: Option<String>) -> Done {
+async fn delete(client: &Client, service: &str, instance: Option<String>) -> CommandResult {
     let mut existed = false;
     let instances = match instance {
         Some(instance) => vec![instance],
@@ -265,22 +267,22 @@ async fn delete(client: &Client, service: &str, instance: Option<String>) -> Don
         let request = v1::ServiceDeregisterRequest { service: service.to_owned(), instance, ..Default::default() };
         existed |= client.change(request).await?.deregistered;
     }
-    show::<v1::ServiceDeregisterReply>(service, || deleted(existed))
+    show::<v1::ServiceDeregisterReply>(service, || print_deleted(existed))
 }
 
 /// Adds a hint about services to a refusal.
-fn failure(service: &str, error: Error) -> Failure {
+fn service_failure(service: &str, error: Error) -> Failure {
     let hint = match error.code() {
         Some(Code::Held) => "choose another --instance, or replace the other one with --replace TOKEN".to_owned(),
         Some(Code::Fenced) => {
-            format!("`{} service get {} --all` shows the current registration", again(), quoted(service))
+            format!("`{} service get {} --all` shows the current registration", command_prefix(), quoted(service))
         }
         _ => return error.into(),
     };
     Failure::from(error).hint(hint)
 }
 
-impl Filter {
+impl InstanceFilter {
     /// Whether the user has not chosen a health, and so gets only the instances that can be called.
     fn is_default(&self) -> bool {
         !self.all && self.health.is_empty()
@@ -289,11 +291,11 @@ impl Filter {
     async fn find(&self, registry: &Registry) -> Result<ServiceInstances, Error> {
         let finding = registry.find(&self.service).with(&self.tags, |it, tag| it.tag(tag));
         let finding = finding.with(&self.health, |it, health| it.health(*health));
-        finding.set_if(self.all, Finding::all).await
+        finding.set_if(self.all, FindInstances::all).await
     }
 }
 
-impl Spec {
+impl InstanceArgs {
     fn check(&self) -> Option<ServiceCheck> {
         let check = self.http.as_ref().map(ServiceCheck::http).or_else(|| self.tcp.then(ServiceCheck::tcp));
         let check = check.or_else(|| self.grpc.as_ref().map(ServiceCheck::grpc))?;
@@ -306,7 +308,7 @@ impl Spec {
         Some(check)
     }
 
-    fn describe<'a>(&self, registering: Registering<'a>) -> Registering<'a> {
+    fn describe<'a>(&self, registering: RegisterInstance<'a>) -> RegisterInstance<'a> {
         let registering = registering.with(&self.tags, |it, tag| it.tag(tag));
         let registering = registering.with(&self.meta, |it, (name, value)| it.meta(name, value)).weight(self.weight);
         let registering = registering.deregister_critical_after(self.deregister_after);
@@ -314,21 +316,21 @@ impl Spec {
     }
 }
 
-async fn watch(registry: &Registry, filter: &Filter) -> Done {
+async fn watch(registry: &Registry, filter: &InstanceFilter) -> CommandResult {
     let follow = || async {
         let following = registry.follow(&filter.service).with(&filter.tags, |it, tag| it.tag(tag));
         let following = following.with(&filter.health, |it, health| it.health(*health));
-        following.set_if(filter.all, Following::all).await
+        following.set_if(filter.all, FollowInstances::all).await
     };
-    let mut cache = begin(follow).await?;
+    let mut cache = open_with_retries(follow).await?;
     loop {
-        if output() != Output::Table {
+        if output_format() != OutputFormat::Table {
             // Programs get the response to a new call.
-            begin(|| filter.find(registry)).await?;
+            open_with_retries(|| filter.find(registry)).await?;
         }
-        change(&filter.service, answer::<v1::ServiceGetReply>, || print_instances(&cache.now()))?;
+        show_change(&filter.service, take_response::<v1::ServiceGetReply>, || print_instances(&cache.now()))?;
         cache.changed().await;
-        if output() == Output::Table {
+        if output_format() == OutputFormat::Table {
             out!();
         }
     }
@@ -337,38 +339,38 @@ async fn watch(registry: &Registry, filter: &Filter) -> Done {
 /// Runs a command, and keeps its registration. `register` is called later if no server has answered
 /// yet.
 async fn run_registered(
-    common: &Common,
+    common: &CommonArgs,
     registry: &Registry,
-    mut registered: Option<Registered>,
-    register: impl AsyncFn() -> Result<Registered, Error>,
+    mut registered: Option<Registration>,
+    register: impl AsyncFn() -> Result<Registration, Error>,
     command: supervise::Command,
     signals: &mut Signals,
-) -> Done {
+) -> CommandResult {
     let mut running = std::pin::pin!(command.run());
-    let is_asking = Cell::new(false);
-    let mut registering = std::pin::pin!(register_later(register, &is_asking));
-    let (mut is_missing, mut leaving) = (registered.is_none(), None);
+    let is_in_flight = Cell::new(false);
+    let mut registering = std::pin::pin!(register_later(register, &is_in_flight));
+    let (mut is_missing, mut deregistration) = (registered.is_none(), None);
     let ended = loop {
         tokio::select! {
             biased;
             ended = &mut running => break ended,
             signal = signals.next() => {
-                supervise::pass_on(signal);
+                supervise::forward_signal(signal);
                 // Remove the registration while the command stops, because a server that does not
                 // answer must not delay this.
                 if [Signal::TERM, Signal::INT, Signal::QUIT].contains(&signal) {
                     is_missing = false;
-                    leaving = leaving.or(registered.take().map(leave));
+                    deregistration = deregistration.or(registered.take().map(spawn_deregister));
                 }
             }
             done = &mut registering, if is_missing => {
                 is_missing = false;
                 match done {
                     Ok(done) => {
-                        supervise::tell(format!("registered instance `{}`", done.instance()));
+                        supervise::print_nonblocking(format!("registered instance `{}`", done.instance()));
                         registered = Some(done);
                     }
-                    Err(error) => supervise::tell(format!("warning: the command is not registered: {error}")),
+                    Err(error) => supervise::print_nonblocking(format!("warning: the command is not registered: {error}")),
                 }
             }
             () = replaced(registered.as_ref()) => {
@@ -381,37 +383,37 @@ async fn run_registered(
     let removal = async {
         // The server may have registered the instance already, and only the response is missing.
         let response = |cx: &mut Context<'_>| match registering.as_mut().poll(cx) {
-            Poll::Pending if is_asking.get() => Poll::Pending,
+            Poll::Pending if is_in_flight.get() => Poll::Pending,
             Poll::Pending => Poll::Ready(None),
             Poll::Ready(done) => Poll::Ready(done.ok()),
         };
-        if is_asking.get() {
+        if is_in_flight.get() {
             registered = std::future::poll_fn(response).await;
         }
-        if let Some(leaving) = leaving.or(registered.map(leave)) {
-            let _ = leaving.await;
+        if let Some(deregistration) = deregistration.or(registered.map(spawn_deregister)) {
+            let _ = deregistration.await;
         }
     };
-    if timeout(common.stretched(GOODBYE), removal).await.is_err() {
+    if timeout(common.scale_timeout(RELEASE_TIMEOUT), removal).await.is_err() {
         err!("warning: the registration was not removed (no response); it ends with its check or its ttl");
     }
-    ended?.done()
+    ended?.exit_result()
 }
 
 fn is_outage(error: &Error) -> bool {
-    exit_of(error) == exit::UNAVAILABLE
+    exit_code_for(error) == exit::UNAVAILABLE
 }
 
-/// Registers as soon as a server answers. `is_asking` is true while a request is under way.
+/// Registers as soon as a server answers. `is_in_flight` is true while a request is under way.
 async fn register_later(
-    register: impl AsyncFn() -> Result<Registered, Error>,
-    is_asking: &Cell<bool>,
-) -> Result<Registered, Error> {
+    register: impl AsyncFn() -> Result<Registration, Error>,
+    is_in_flight: &Cell<bool>,
+) -> Result<Registration, Error> {
     loop {
         sleep(REGISTER_EVERY).await;
-        is_asking.set(true);
+        is_in_flight.set(true);
         let result = register().await;
-        is_asking.set(false);
+        is_in_flight.set(false);
         match result {
             Err(error) if is_outage(&error) => {}
             done => return done,
@@ -420,7 +422,7 @@ async fn register_later(
 }
 
 /// Waits until another registration has replaced this one.
-async fn replaced(registered: Option<&Registered>) {
+async fn replaced(registered: Option<&Registration>) {
     match registered {
         Some(registered) => registered.replaced().await,
         None => std::future::pending().await,
@@ -428,7 +430,7 @@ async fn replaced(registered: Option<&Registered>) {
 }
 
 /// Warns that callers now get another instance. The command continues.
-async fn warn_replaced(registry: &Registry, registered: &Registered) {
+async fn warn_replaced(registry: &Registry, registered: &Registration) {
     let (service, instance) = (registered.service(), registered.instance());
     let found = registry.find(service).all().await.ok();
     let other = found.and_then(|found| found.instances.into_iter().find(|one| one.instance == instance));
@@ -436,7 +438,7 @@ async fn warn_replaced(registry: &Registry, registered: &Registered) {
     err!("warning: another process has registered instance `{instance}` of service `{service}`{by}");
 }
 
-fn leave(registered: Registered) -> tokio::task::JoinHandle<()> {
+fn spawn_deregister(registered: Registration) -> tokio::task::JoinHandle<()> {
     tokio::spawn(async move {
         if let Err(error) = registered.deregister().await {
             err!("warning: the registration was not removed ({error}); it ends with its check or its ttl");

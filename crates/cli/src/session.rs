@@ -3,8 +3,8 @@
 use clap::Subcommand;
 use tenure_wire::tenure::v1;
 
-use crate::answers::{LimitArg, print_more, print_table, show, span_ms};
-use crate::common::{Common, Done, either, readable};
+use crate::common::{CommandResult, CommonArgs, readable, text_or_bytes};
+use crate::output::{LimitArg, format_duration_ms, print_extra_table, print_table, show};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tenure session list                         live clients and their hosts
@@ -33,7 +33,7 @@ pub(crate) enum SessionCommand {
     },
 }
 
-pub(crate) async fn run(common: &Common, command: SessionCommand) -> Done {
+pub(crate) async fn run(common: &CommonArgs, command: SessionCommand) -> CommandResult {
     let client = common.client()?;
     match command {
         SessionCommand::List(LimitArg { limit }) => {
@@ -46,9 +46,9 @@ pub(crate) async fn run(common: &Common, command: SessionCommand) -> Done {
                 print_table(HEADINGS, [row(&session)]);
                 let owned = session.owned.iter().map(|it| {
                     let kind = it.kind().as_str_name().to_lowercase().replace('_', " ");
-                    row![kind, readable(either(&it.name, &it.name_bytes), &[]), it.token]
+                    row![kind, readable(text_or_bytes(&it.name, &it.name_bytes), &[]), it.token]
                 });
-                print_more("KIND, NAME, TOKEN", owned);
+                print_extra_table("KIND, NAME, TOKEN", owned);
                 if (session.owned.len() as u64) < session.owned_count {
                     err!("note: {} of the {} objects that it owns are shown", session.owned.len(), session.owned_count);
                 }
@@ -66,9 +66,9 @@ const HEADINGS: &str = "ID, TOKEN, NAME, HOST, TTL, LEFT, AGE, OWNS, KIND";
 fn row(it: &v1::Session) -> Vec<String> {
     let host = it.metadata.get("host").map_or("", String::as_str);
     let kind = if it.lease { "etcd lease" } else { "session" };
-    let [ttl, left, age] = [it.ttl_ms, it.remaining_ms, it.age_ms].map(span_ms);
+    let [ttl, left, age] = [it.ttl_ms, it.remaining_ms, it.age_ms].map(format_duration_ms);
     let [ttl, left] =
-        [ttl, left].map(|time| if it.ttl_ms >= tenure_machine::ENDLESS_MS { "-".to_owned() } else { time });
+        [ttl, left].map(|time| if it.ttl_ms >= tenure_machine::NEVER_EXPIRES_MS { "-".to_owned() } else { time });
     row![it.id, it.token, it.name, host, ttl, left, age, it.owned_count, kind]
 }
 

@@ -10,11 +10,11 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::TypedValueParser;
 use serde_json::{Value, json};
-use tenure_sim::world::{Fault, Happened, Moment, Played, Who, play};
+use tenure_sim::world::{EventKind, Fault, RunReport, Subject, TimelineEvent, play};
 use tenure_tour::scene::{Kind, Scene, Step, Tone};
 
-use crate::answers::{show_document, span, span_ms};
-use crate::common::{Done, Failure, duration, exit, one_of};
+use crate::common::{CommandResult, Failure, duration, exit, one_of};
+use crate::output::{format_duration, format_duration_ms, show_document};
 use crate::zero::ZeroIsAValue;
 
 #[derive(Debug, Args)]
@@ -58,11 +58,11 @@ fn faults() -> impl TypedValueParser<Value = Option<Fault>> {
     one_of(FAULTS)
 }
 
-pub(crate) fn run(args: SimulateArgs) -> Done {
+pub(crate) fn run(args: SimulateArgs) -> CommandResult {
     // A short number is easy to type.
     let seed = args.seed.unwrap_or_else(|| RandomState::new().build_hasher().finish() % 1_000_000);
     if args.length > LENGTH_MAX {
-        return Err(Failure::usage(format!("--length is at most {}", span(LENGTH_MAX))));
+        return Err(Failure::usage(format!("--length is at most {}", format_duration(LENGTH_MAX))));
     }
     let mut faults: Vec<Fault> = args.faults.iter().copied().flatten().collect();
     let is_none = faults.is_empty();
@@ -70,21 +70,22 @@ pub(crate) fn run(args: SimulateArgs) -> Done {
     if faults.is_empty() && !is_none {
         return Err(Failure::usage("a single member has no network to other members").hint("add --members 3"));
     }
-    let again = command(seed, &args);
-    let played = play(seed, args.members.into(), args.length.as_millis() as u64, &faults).map_err(|why| {
-        Failure::new(exit::FAILURE, format!("the cluster has violated a guarantee: {why}"))
-            .hint(format!("this is a bug in Tenure. Please report it with the command that shows it:\n  {again}"))
+    let repeat_command = command(seed, &args);
+    let played = play(seed, args.members.into(), args.length.as_millis() as u64, &faults).map_err(|reason| {
+        Failure::new(exit::FAILURE, format!("the cluster has violated a guarantee: {reason}")).hint(format!(
+            "this is a bug in Tenure. Please report it with the command that shows it:\n  {repeat_command}"
+        ))
     })?;
-    let summary = summary(&args, &played, &again);
+    let summary = summary(&args, &played, &repeat_command);
     if let Some(file) = &args.html {
         let title = format!("{} members, seed {seed}", args.members);
-        let page = tenure_tour::book::simulation_page(&title, &summary, &scene(args.members.into(), &played.moments));
+        let page = tenure_tour::book::simulation_page(&title, &summary, &scene(args.members.into(), &played.timeline));
         std::fs::write(file, page)
             .map_err(|error| Failure::new(exit::FAILURE, format!("cannot write {}: {error}", file.display())))?;
     }
     show_document(seed, document(seed, &args, &played), || {
-        for Moment { at_us, who, what } in &played.moments {
-            out!("{:>7.3} s  {:<9}{what}", *at_us as f64 / 1e6, who.to_string());
+        for TimelineEvent { at_us, subject, event_kind } in &played.timeline {
+            out!("{:>7.3} s  {:<9}{event_kind}", *at_us as f64 / 1e6, subject.to_string());
         }
         out!();
         summary.iter().for_each(|line| out!("{line}"));
@@ -102,70 +103,71 @@ fn command(seed: u64, args: &SimulateArgs) -> String {
     format!("tenure simulate --seed {seed} --members {}{faults} --length {length}", args.members)
 }
 
-fn summary(args: &SimulateArgs, played: &Played, again: &str) -> Vec<String> {
+fn summary(args: &SimulateArgs, played: &RunReport, repeat_command: &str) -> Vec<String> {
     let calls = played.calls;
     vec![
         format!(
-            "{} calls were answered. {} were refused and changed nothing. {} had no response, and may have been done or not.",
-            calls.answered, calls.refused, calls.unknown
+            "{} calls got a response. {} were refused and changed nothing. {} had no response, and may have been done or not.",
+            calls.completed, calls.refused, calls.unknown
         ),
         "No acknowledged write was lost, and no term had two leaders.".to_owned(),
         "A leader that is cut off may still believe that it leads, but it can confirm no write.".to_owned(),
         format!(
             "The faults ended after {}. {} later every member served.",
-            span(args.length),
-            span_ms(played.recovery_ms)
+            format_duration(args.length),
+            format_duration_ms(played.recovery_ms)
         ),
-        format!("The same run again: {again}"),
+        format!("The same run again: {repeat_command}"),
     ]
 }
 
-fn document(seed: u64, args: &SimulateArgs, played: &Played) -> Value {
-    let moment =
-        |it: &Moment| json!({ "at_ms": it.at_us / 1_000, "who": it.who.to_string(), "what": it.what.to_string() });
+fn document(seed: u64, args: &SimulateArgs, played: &RunReport) -> Value {
+    let moment = |it: &TimelineEvent| json!({ "at_ms": it.at_us / 1_000, "who": it.subject.to_string(), "what": it.event_kind.to_string() });
     json!({
         "seed": seed.to_string(), "members": args.members, "length_ms": args.length.as_millis() as u64,
-        "moments": played.moments.iter().map(moment).collect::<Vec<_>>(),
-        "answered": played.calls.answered, "refused": played.calls.refused, "unknown": played.calls.unknown,
+        "moments": played.timeline.iter().map(moment).collect::<Vec<_>>(),
+        "answered": played.calls.completed, "refused": played.calls.refused, "unknown": played.calls.unknown,
         "terms": played.terms, "recovery_ms": played.recovery_ms,
     })
 }
 
 /// The run as a picture: a lane for each member, one for the network, and one for the clients.
-fn scene(members: usize, moments: &[Moment]) -> Scene {
+fn scene(members: usize, moments: &[TimelineEvent]) -> Scene {
     let mut scene = Scene { by_time: true, ..Scene::default() };
-    let all = (0..members).map(Who::Member).chain([Who::Network, Who::Clients]);
+    let all = (0..members).map(Subject::Member).chain([Subject::Network, Subject::Clients]);
     for who in all {
         scene.lane(&who.to_string());
     }
     let mut leads = vec![false; members];
-    for Moment { at_us, who, what } in moments {
-        let lane = scene.lane(&if *who == Who::All { Who::Network } else { *who }.to_string());
-        let (kind, tone) = match what {
-            Happened::Leads { .. } => (Kind::State, Tone::Held),
+    for TimelineEvent { at_us, subject, event_kind } in moments {
+        let lane = scene.lane(&if *subject == Subject::All { Subject::Network } else { *subject }.to_string());
+        let (kind, tone) = match event_kind {
+            EventKind::Leads { .. } => (Kind::State, Tone::Held),
             // It still believes that it leads, until another member contradicts it.
-            Happened::GoesOn if leads[lane] => (Kind::State, Tone::Held),
-            Happened::Starts | Happened::GoesOn | Happened::LeadsNoMore | Happened::Sound | Happened::Heals => {
-                (Kind::Idle, Tone::Plain)
-            }
-            Happened::Crashes | Happened::LosesPower | Happened::Stops(_) | Happened::Freezes => {
+            EventKind::Resumes if leads[lane] => (Kind::State, Tone::Held),
+            EventKind::Starts
+            | EventKind::Resumes
+            | EventKind::StepsDown
+            | EventKind::NetworkRestored
+            | EventKind::Heals => (Kind::Idle, Tone::Plain),
+            EventKind::Crashes | EventKind::LosesPower | EventKind::Stops(_) | EventKind::Freezes => {
                 (Kind::State, Tone::Over)
             }
-            Happened::CutOff(_) | Happened::Slow | Happened::Lossy | Happened::NotServed => {
+            EventKind::CutOff(_) | EventKind::Slow | EventKind::Lossy | EventKind::NotServed => {
                 (Kind::State, Tone::Waiting)
             }
-            Happened::Served => (Kind::State, Tone::Done),
-            Happened::ClockJumps(_) | Happened::DiskFull | Happened::DiskHasRoom => {
+            EventKind::Served => (Kind::State, Tone::Done),
+            EventKind::ClockJumps(_) | EventKind::DiskFull | EventKind::DiskFreed => {
                 (Kind::Mark { to: None }, Tone::Plain)
             }
         };
-        if lane < members && matches!(kind, Kind::State | Kind::Idle) && *what != Happened::Freezes {
+        if lane < members && matches!(kind, Kind::State | Kind::Idle) && *event_kind != EventKind::Freezes {
             leads[lane] = tone == Tone::Held;
         }
-        let text = match what {
+        let text = match event_kind {
             // The picture has no room for the reason.
-            Happened::Stops(_) => "stops".to_owned(),
-            _ => what.to_string(),
+            EventKind::Stops(_) => "stops".to_owned(),
+            _ => event_kind.to_string(),
         };
         scene.steps.push(Step { at_us: *at_us, lane, kind, tone, text });
     }

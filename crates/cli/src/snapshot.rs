@@ -5,16 +5,16 @@
 //! A pipe or a device gets the bytes as they arrive: check them at the other end with `tenure
 //! snapshot status`.
 
-use crate::answers::{moment, print_facts, show_document};
-use crate::common::{Common, Done, Failure, exit, explained, quoted};
+use crate::common::{CommandResult, CommonArgs, Failure, exit, explain_tls_failure, quoted};
+use crate::output::{format_timestamp, print_fields, show_document};
 use serde_json::{Value, json};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 use tenure_client::file::NewFile;
-use tenure_client::{Proof, grpc};
-use tenure_server::backup::{self, Backup, BackupError, RestoreConfig, RestoreError, Restored};
+use tenure_client::{AuthToken, grpc};
+use tenure_server::backup::{self, Backup, BackupError, RestoreConfig, RestoreError, RestoredMember};
 use tenure_server::import;
 use tenure_wire::etcd::etcdserverpb::{AuthenticateRequest, AuthenticateResponse, SnapshotRequest, StatusRequest};
 use tenure_wire::tenure::v1::SnapshotSaveRequest;
@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 
 /// How long to wait for the next piece. A member writes its snapshot to disk before it sends the
 /// first one, and the disk may be slow.
-const SILENCE: Duration = Duration::from_secs(120);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum SnapshotCommand {
@@ -58,10 +58,10 @@ pub(crate) enum Format {
     Etcd,
 }
 
-pub(crate) async fn run(common: &Common, command: SnapshotCommand) -> Done {
+pub(crate) async fn run(common: &CommonArgs, command: SnapshotCommand) -> CommandResult {
     match command {
         SnapshotCommand::Save { file: directory, stale, format, rotate: Some(count) } => {
-            let names = names_by_time(common, format).await?;
+            let names = rotation_pattern(common, format).await?;
             let file = directory.join(jiff::Timestamp::now().strftime(&names).to_string());
             let saved = save(common, &file, stale, format).await?;
             delete_older(&directory, &names, &file, count as usize - 1)?;
@@ -74,9 +74,9 @@ pub(crate) async fn run(common: &Common, command: SnapshotCommand) -> Done {
 
 /// The pattern for the names of the backups that `--rotate` writes and deletes. It has the id of
 /// the cluster, because other clusters may save into the same directory in the same second.
-async fn names_by_time(common: &Common, format: Format) -> Result<String, Failure> {
-    let (channel, proof) = enter_etcd(common).await?;
-    let status = in_time(grpc::call(channel, &proof, StatusRequest {})).await?;
+async fn rotation_pattern(common: &CommonArgs, format: Format) -> Result<String, Failure> {
+    let (channel, proof) = connect_to_etcd(common).await?;
+    let status = with_timeout(grpc::call(channel, &proof, StatusRequest {})).await?;
     let cluster = status.header.unwrap_or_default().cluster_id;
     let format = if format == Format::Etcd { "etcd" } else { "tenure" };
     Ok(format!("{format}-{cluster:016x}-%Y%m%dT%H%M%SZ"))
@@ -100,24 +100,24 @@ fn delete_older(directory: &Path, names: &str, new: &Path, others: usize) -> Res
     })
 }
 
-async fn save(common: &Common, file: &Path, stale: bool, format: Format) -> Done {
+async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> CommandResult {
     let unwritable = |error| Failure::new(exit::FAILURE, format!("{} cannot be written: {error}", file.display()));
     let (new, bytes) = match format {
         Format::Tenure => {
-            let (proof, (remote, channel)) = (common.proof().await?, common.connect(SILENCE).await?);
+            let (proof, (remote, channel)) = (common.credentials().await?, common.connect(CHUNK_TIMEOUT).await?);
             let mut new = NewFile::create(file).map_err(unwritable)?;
             let bytes = fetch(channel, &proof, &mut new, stale, unwritable).await;
-            (new, bytes.map_err(|failure| explained(&remote, failure))?)
+            (new, bytes.map_err(|failure| explain_tls_failure(&remote, failure))?)
         }
         // This may also be a real etcd.
         Format::Etcd => {
-            let connected = enter_etcd(common).await?;
+            let connected = connect_to_etcd(common).await?;
             let mut new = NewFile::create(file).map_err(unwritable)?;
             let bytes = fetch_for_etcd(connected, &mut new, unwritable, |_, _| ()).await?;
             (new, bytes)
         }
     };
-    let backup = match (new.beside(), format) {
+    let backup = match (new.temp_path(), format) {
         (Some(written), Format::Tenure) => Some(read(written)?),
         (Some(written), Format::Etcd) => {
             let mut written = std::fs::File::open(written).map_err(unwritable)?;
@@ -126,7 +126,7 @@ async fn save(common: &Common, file: &Path, stale: bool, format: Format) -> Done
         }
         (None, _) => None,
     };
-    new.keep().map_err(unwritable)?;
+    new.commit().map_err(unwritable)?;
     match backup {
         Some(backup) => show(file, &backup),
         None if format == Format::Etcd && file.as_os_str() != "-" => {
@@ -144,10 +144,10 @@ async fn save(common: &Common, file: &Path, stale: bool, format: Format) -> Done
 }
 
 /// Connects to a server with etcd's API, and logs in there: etcd has its own kind of login.
-pub(crate) async fn enter_etcd(common: &Common) -> Result<(Channel, Proof), Failure> {
-    let (_, channel) = common.connect(SILENCE).await?;
+pub(crate) async fn connect_to_etcd(common: &CommonArgs) -> Result<(Channel, AuthToken), Failure> {
+    let (_, channel) = common.connect(CHUNK_TIMEOUT).await?;
     let Some(name) = common.identity.user.clone().filter(|_| common.identity.token.is_none()) else {
-        return Ok((channel, common.proof().await?));
+        return Ok((channel, common.credentials().await?));
     };
     let password = common.identity.password(&name)?;
     match grpc::call(channel.clone(), &None, AuthenticateRequest { name, password }).await {
@@ -160,62 +160,62 @@ pub(crate) async fn enter_etcd(common: &Common) -> Result<(Channel, Proof), Fail
         // Authentication is off.
         Err(status) if status.code() == Code::FailedPrecondition => Ok((channel, None)),
         Err(status) if status.code() == Code::InvalidArgument => Err(Failure::new(exit::DENIED, status.message())),
-        Err(status) => Err(refused(&status)),
+        Err(status) => Err(status_failure(&status)),
     }
 }
 
 /// Fetches a snapshot over etcd's API, with the hash at its end. `progress` gets the number of
 /// bytes received so far, and the total.
 pub(crate) async fn fetch_for_etcd(
-    (channel, proof): (Channel, Proof),
+    (channel, proof): (Channel, AuthToken),
     file: &mut impl std::io::Write,
     unwritable: impl Fn(std::io::Error) -> Failure,
     mut progress: impl FnMut(u64, u64),
 ) -> Result<u64, Failure> {
-    let mut pieces = in_time(grpc::stream(channel, &proof, SnapshotRequest {})).await?;
+    let mut chunks = with_timeout(grpc::stream(channel, &proof, SnapshotRequest {})).await?;
     let mut received = 0;
-    while let Some(piece) = in_time(pieces.message()).await? {
-        received += piece.blob.len() as u64;
-        file.write_all(&piece.blob).map_err(&unwritable)?;
-        progress(received, received + piece.remaining_bytes);
+    while let Some(chunk) = with_timeout(chunks.message()).await? {
+        received += chunk.blob.len() as u64;
+        file.write_all(&chunk.blob).map_err(&unwritable)?;
+        progress(received, received + chunk.remaining_bytes);
     }
     // A complete snapshot has whole pages, and then a hash of 32 bytes.
     if received % 512 != 32 {
-        let why = format!("the snapshot ended after {received} bytes, before the hash that ends it");
-        return Err(Failure::new(exit::UNAVAILABLE, why));
+        let reason = format!("the snapshot ended after {received} bytes, before the hash that ends it");
+        return Err(Failure::new(exit::UNAVAILABLE, reason));
     }
     Ok(received)
 }
 
 async fn fetch(
     channel: Channel,
-    proof: &Proof,
+    proof: &AuthToken,
     file: &mut NewFile,
     stale: bool,
     unwritable: impl Fn(std::io::Error) -> Failure,
 ) -> Result<u64, Failure> {
-    let mut pieces = in_time(grpc::stream(channel, proof, SnapshotSaveRequest { stale })).await?;
+    let mut chunks = with_timeout(grpc::stream(channel, proof, SnapshotSaveRequest { stale })).await?;
     let (mut total, mut received) = (None, 0);
-    while let Some(piece) = in_time(pieces.message()).await? {
-        total.get_or_insert(piece.total_bytes);
-        received += piece.bytes.len() as u64;
-        file.write_all(&piece.bytes).map_err(&unwritable)?;
+    while let Some(chunk) = with_timeout(chunks.message()).await? {
+        total.get_or_insert(chunk.total_bytes);
+        received += chunk.bytes.len() as u64;
+        file.write_all(&chunk.bytes).map_err(&unwritable)?;
     }
     if total != Some(received) {
-        let why = format!("the backup ended after {received} bytes of {}", total.unwrap_or(0));
-        return Err(Failure::new(exit::UNAVAILABLE, why));
+        let reason = format!("the backup ended after {received} bytes of {}", total.unwrap_or(0));
+        return Err(Failure::new(exit::UNAVAILABLE, reason));
     }
     Ok(received)
 }
 
-pub(crate) async fn in_time<T>(work: impl Future<Output = Result<T, tonic::Status>>) -> Result<T, Failure> {
-    match tokio::time::timeout(SILENCE, work).await {
-        Ok(answer) => answer.map_err(|status| refused(&status)),
-        Err(_) => Err(Failure::new(exit::UNAVAILABLE, format!("no response for {} s", SILENCE.as_secs()))),
+pub(crate) async fn with_timeout<T>(work: impl Future<Output = Result<T, tonic::Status>>) -> Result<T, Failure> {
+    match tokio::time::timeout(CHUNK_TIMEOUT, work).await {
+        Ok(response) => response.map_err(|status| status_failure(&status)),
+        Err(_) => Err(Failure::new(exit::UNAVAILABLE, format!("no response for {} s", CHUNK_TIMEOUT.as_secs()))),
     }
 }
 
-fn refused(status: &tonic::Status) -> Failure {
+fn status_failure(status: &tonic::Status) -> Failure {
     if let Some(denial) = grpc::denial(status) {
         return denial.into();
     }
@@ -230,10 +230,10 @@ fn refused(status: &tonic::Status) -> Failure {
 }
 
 fn read(file: &Path) -> Result<Backup, Failure> {
-    backup::read(file).map_err(|error| failure(&error))
+    backup::read(file).map_err(|error| backup_failure(&error))
 }
 
-pub(crate) fn failure(error: &BackupError) -> Failure {
+pub(crate) fn backup_failure(error: &BackupError) -> Failure {
     match error {
         BackupError::Damaged { .. } => {
             Failure::new(exit::DAMAGED, error.to_string()).hint("use another backup: a damaged one cannot be restored")
@@ -251,7 +251,7 @@ fn document(file: &Path, backup: &Backup) -> Value {
         json!({ "id": member.id.0.to_string(), "name": member.name, "peer": member.peer, "voter": is_voter })
     });
     json!({
-        "file": file.display().to_string(), "time": time(file),
+        "file": file.display().to_string(), "time": modification_time(file),
         "bytes": backup.bytes.to_string(), "sha256": hex(&backup.digest),
         "revision": machine.revision().0.to_string(), "compact_revision": machine.compacted().0.to_string(),
         "index": backup.position.index.0.to_string(), "term": backup.position.term.0.to_string(),
@@ -263,14 +263,14 @@ fn document(file: &Path, backup: &Backup) -> Value {
     })
 }
 
-fn show(file: &Path, backup: &Backup) -> Done {
+fn show(file: &Path, backup: &Backup) -> CommandResult {
     let (machine, counts) = (&backup.machine, backup.machine.counts());
     let members = machine.members().filter(|member| member.is_live());
     let members: Vec<_> = members.map(|it| format!("{} ({:016x}, {})", it.name, it.id.0, it.peer)).collect();
-    let facts = [
+    let fields = [
         ("file", format!("{}, {} bytes", file.display(), backup.bytes)),
         ("sha256", hex(&backup.digest)),
-        ("time", time(file)),
+        ("time", modification_time(file)),
         ("revision", format!("{} (compacted up to {})", machine.revision(), machine.compacted())),
         ("log", format!("entry {} of term {}", backup.position.index, backup.position.term)),
         ("cluster", format!("{:016x}", machine.cluster())),
@@ -280,14 +280,14 @@ fn show(file: &Path, backup: &Backup) -> Done {
         ("locks", format!("{} held, {} waiting", counts.locks_held, counts.waiters)),
         ("members", members.join(", ")),
     ];
-    show_document(file.display(), document(file, backup), || print_facts(&facts))
+    show_document(file.display(), document(file, backup), || print_fields(&fields))
 }
 
 /// When the file was written.
-fn time(file: &Path) -> String {
+fn modification_time(file: &Path) -> String {
     let written = std::fs::metadata(file).and_then(|metadata| metadata.modified()).ok();
     let since_1970 = written.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
-    since_1970.map_or_else(|| "unknown".to_owned(), |since| moment(since.as_millis() as u64))
+    since_1970.map_or_else(|| "unknown".to_owned(), |since| format_timestamp(since.as_millis() as u64))
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {
@@ -305,7 +305,7 @@ pub(crate) struct RestoreArgs {
     /// Backup from `tenure snapshot save`; `-` is standard input, and needs --revision
     file: PathBuf,
     #[command(flatten)]
-    member: NewMember,
+    member: NewMemberArgs,
     /// Replace the old cluster, which must never run again: tokens stay comparable, and new ones
     /// are higher
     #[arg(long)]
@@ -321,7 +321,7 @@ pub(crate) struct RestoreArgs {
 
 /// The member whose directory is made.
 #[derive(Debug, clap::Args)]
-pub(crate) struct NewMember {
+pub(crate) struct NewMemberArgs {
     /// Directory of the new member; it must be empty or not exist
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: PathBuf,
@@ -335,7 +335,7 @@ pub(crate) struct NewMember {
 
 const DEFAULT_TOKEN: &str = "tenure-cluster";
 
-impl NewMember {
+impl NewMemberArgs {
     /// Prints the next commands.
     pub(crate) fn print_next_steps(&self) {
         let Self { data_dir, name, cluster_token } = self;
@@ -349,8 +349,8 @@ impl NewMember {
     }
 }
 
-pub(crate) fn restore(args: RestoreArgs) -> Done {
-    let NewMember { data_dir, name, cluster_token } = &args.member;
+pub(crate) fn restore(args: RestoreArgs) -> CommandResult {
+    let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
     let config = RestoreConfig {
         file: args.file,
         data_dir: data_dir.clone(),
@@ -359,7 +359,7 @@ pub(crate) fn restore(args: RestoreArgs) -> Done {
         clone: args.clone,
         revision: args.revision,
     };
-    let made = backup::restore(&config).map_err(not_restored)?;
+    let made = backup::restore(&config).map_err(restore_failure)?;
     let (file, directory, issuer) = (config.file.display(), data_dir.display(), hex(&made.issuer));
     let document = json!({
         "file": file.to_string(), "data_dir": directory.to_string(), "name": name,
@@ -367,7 +367,7 @@ pub(crate) fn restore(args: RestoreArgs) -> Done {
         "member_id": made.member.0.to_string(), "cluster_id": made.cluster.to_string(), "issuer_id": issuer,
     });
     show_document(name, document, || {
-        let Restored { member, cluster, revision, backup_revision, .. } = made;
+        let RestoredMember { member, cluster, revision, backup_revision, .. } = made;
         out!("restored {file} into {directory}: revision {backup_revision} became {revision}");
         out!("member {:016x}, cluster {cluster:016x}, issuer {issuer}", member.0);
         args.member.print_next_steps();
@@ -385,9 +385,9 @@ pub(crate) fn restore(args: RestoreArgs) -> Done {
     })
 }
 
-fn not_restored(error: RestoreError) -> Failure {
+fn restore_failure(error: RestoreError) -> Failure {
     match &error {
-        RestoreError::Backup(error) => failure(error),
+        RestoreError::Backup(error) => backup_failure(error),
         RestoreError::ClockBehind(_) | RestoreError::ClockTooLow { .. } => {
             Failure::new(exit::CONFLICT, error.to_string())
                 .hint("with a revision that is too low, tokens would be issued twice: when in doubt, correct the clock")

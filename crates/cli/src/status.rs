@@ -4,14 +4,14 @@
 //! answer, its row shows what another member knows about it. Without a majority the first line
 //! reports that, and the exit code is the same as without a server.
 
-use crate::answers::{print_table, show_all, span_ms, value_of};
-use crate::common::{Common, Done, Failure, exit, quoted, unreachable};
-use crate::connection::{again, dial};
+use crate::common::{CommandResult, CommonArgs, Failure, exit, quoted, unreachable_failure};
+use crate::connection::{command_prefix, dial};
+use crate::output::{format_duration_ms, print_table, show_all, value_of};
 use prost::Message as _;
 use serde_json::{Value, json};
 use std::process::ExitCode;
 use std::time::Duration;
-use tenure_client::{Proof, TlsOptions, grpc};
+use tenure_client::{AuthToken, TlsOptions, grpc};
 use tenure_wire::tenure::v1::{self, StatusGetReply, StatusGetRequest};
 
 /// The time limit for members that are not on the command line.
@@ -22,12 +22,12 @@ struct Probe {
     endpoint: String,
     /// Empty if no member knows it.
     name: String,
-    answer: Result<StatusGetReply, String>,
+    response: Result<StatusGetReply, String>,
 }
 
-pub(crate) async fn run(common: &Common) -> Done {
+pub(crate) async fn run(common: &CommonArgs) -> CommandResult {
     // Without a majority a login is impossible, but members may still answer: continue without it.
-    let proof = match tokio::time::timeout(common.command_timeout, common.proof()).await {
+    let proof = match tokio::time::timeout(common.command_timeout, common.credentials()).await {
         Ok(Err(failure)) if failure.exit != exit::UNAVAILABLE => return Err(failure),
         proof => proof.ok().and_then(Result::ok).flatten(),
     };
@@ -38,12 +38,14 @@ pub(crate) async fn run(common: &Common) -> Done {
         let others: Vec<(String, String)> = view
             .members
             .iter()
-            .filter(|member| !answers(&all).any(|answer| answer.member_id == member.id))
+            .filter(|member| !responses(&all).any(|response| response.member_id == member.id))
             .filter_map(|member| Some((member.client_urls.first()?.clone(), member.name.clone())))
             .collect();
         // An endpoint that did not answer may be the address of a known member.
         for (url, name) in &others {
-            let probe = all.iter_mut().find(|probe| probe.answer.is_err() && plain(&probe.endpoint) == plain(url));
+            let probe = all
+                .iter_mut()
+                .find(|probe| probe.response.is_err() && without_scheme(&probe.endpoint) == without_scheme(url));
             probe.into_iter().for_each(|probe| probe.name.clone_from(name));
         }
         let others = others.into_iter().filter(|(_, name)| all.iter().all(|probe| probe.name != *name)).collect();
@@ -51,18 +53,19 @@ pub(crate) async fn run(common: &Common) -> Done {
     }
     let view = best_view(&all);
     let documents = all.iter().map(document).collect::<Result<Vec<_>, Failure>>()?;
-    let shown = show_all("name", &documents, || view.into_iter().for_each(|view| print(view, &all)))?;
+    let exit_code = show_all("name", &documents, || view.into_iter().for_each(|view| print(view, &all)))?;
     let Some(view) = view else {
-        let why = all.iter().filter_map(|it| it.answer.as_ref().err().map(|why| format!("{}: {why}", it.endpoint)));
-        return Err(unreachable(&why.collect::<Vec<_>>()));
+        let reason =
+            all.iter().filter_map(|it| it.response.as_ref().err().map(|reason| format!("{}: {reason}", it.endpoint)));
+        return Err(unreachable_failure(&reason.collect::<Vec<_>>()));
     };
-    Ok(if view.has_majority { shown } else { ExitCode::from(exit::UNAVAILABLE) })
+    Ok(if view.has_majority { exit_code } else { ExitCode::from(exit::UNAVAILABLE) })
 }
 
 /// The TLS options and the login for all endpoints.
-type Access = (Option<TlsOptions>, Proof);
+type Credentials = (Option<TlsOptions>, AuthToken);
 
-async fn probe_all(endpoints: Vec<(String, String)>, access: &Access, timeout: Duration) -> Vec<Probe> {
+async fn probe_all(endpoints: Vec<(String, String)>, access: &Credentials, timeout: Duration) -> Vec<Probe> {
     let probes =
         endpoints.into_iter().map(|(endpoint, name)| tokio::spawn(probe_one(endpoint, name, access.clone(), timeout)));
     let mut all = Vec::new();
@@ -72,82 +75,83 @@ async fn probe_all(endpoints: Vec<(String, String)>, access: &Access, timeout: D
     all
 }
 
-async fn probe_one(endpoint: String, name: String, (tls, proof): Access, timeout: Duration) -> Probe {
-    let answer = match dial(&endpoint, tls.as_ref(), timeout, Duration::ZERO).await {
+async fn probe_one(endpoint: String, name: String, (tls, proof): Credentials, timeout: Duration) -> Probe {
+    let response = match dial(&endpoint, tls.as_ref(), timeout, Duration::ZERO).await {
         Ok((remote, channel)) => {
-            let answer = grpc::call(channel, &proof, StatusGetRequest {}).await;
-            answer.map_err(|status| remote.explain(status.message().to_owned()))
+            let response = grpc::call(channel, &proof, StatusGetRequest {}).await;
+            response.map_err(|status| remote.explain(status.message().to_owned()))
         }
-        Err(why) => Err(why),
+        Err(reason) => Err(reason),
     };
-    let name = answer.as_ref().map_or(name, |answer| answer.name.clone());
-    Probe { endpoint, name, answer }
+    let name = response.as_ref().map_or(name, |response| response.name.clone());
+    Probe { endpoint, name, response }
 }
 
-fn plain(endpoint: &str) -> &str {
+fn without_scheme(endpoint: &str) -> &str {
     endpoint.split_once("://").map_or(endpoint, |(_, plain)| plain).trim_end_matches('/')
 }
 
-fn answers(all: &[Probe]) -> impl Iterator<Item = &StatusGetReply> {
-    all.iter().filter_map(|probe| probe.answer.as_ref().ok())
+fn responses(all: &[Probe]) -> impl Iterator<Item = &StatusGetReply> {
+    all.iter().filter_map(|probe| probe.response.as_ref().ok())
 }
 
 /// The best answer: one with a majority, then that of a leader, then the newest term.
 fn best_view(all: &[Probe]) -> Option<&StatusGetReply> {
-    let knows = |s: &&StatusGetReply| (s.has_majority, s.leader == s.member_id, s.raft_term, s.applied_index);
-    answers(all).max_by_key(knows)
+    let rank = |s: &&StatusGetReply| (s.has_majority, s.leader == s.member_id, s.raft_term, s.applied_index);
+    responses(all).max_by_key(rank)
 }
 
 fn print(view: &StatusGetReply, all: &[Probe]) {
     // This happens if a member was started on an empty directory without `--join`. It may even have
     // the same id.
-    let is_other = |answer: &StatusGetReply| ![0, view.cluster_id].contains(&answer.cluster_id);
-    let answer_of =
-        |member: &v1::Member| answers(all).find(|answer| answer.member_id == member.id && !is_other(answer));
+    let is_other = |response: &StatusGetReply| ![0, view.cluster_id].contains(&response.cluster_id);
+    let response_of =
+        |member: &v1::Member| responses(all).find(|response| response.member_id == member.id && !is_other(response));
     // A member that is running but cut off from the majority cannot serve clients.
-    let serves = |answer: &StatusGetReply| answer.has_majority || !view.has_majority;
-    let down = down(view, |member| answer_of(member).is_some_and(serves));
-    out!("{}", verdict(view, &down));
+    let serves = |response: &StatusGetReply| response.has_majority || !view.has_majority;
+    let down = down_voters(view, |member| response_of(member).is_some_and(serves));
+    out!("{}", summary_line(view, &down));
     let StatusGetReply { revision, keys, sessions, locks, waiters, .. } = view;
-    let counted = |(count, thing): (&u64, &str)| format!("{count} {thing}{}", if *count == 1 { "" } else { "s" });
-    let things = [(keys, "key"), (sessions, "session"), (locks, "lock")].map(counted).join(", ");
-    out!("revision {revision}, {things} held (+{waiters} waiting)");
+    let counted = |(count, noun): (&u64, &str)| format!("{count} {noun}{}", if *count == 1 { "" } else { "s" });
+    let counts = [(keys, "key"), (sessions, "session"), (locks, "lock")].map(counted).join(", ");
+    out!("revision {revision}, {counts} held (+{waiters} waiting)");
     let mut members: Vec<&v1::Member> = view.members.iter().collect();
     members.sort_by(|a, b| a.name.cmp(&b.name));
-    let speech = match &*members {
+    let transport = match &*members {
         [] | [_] => "",
         members if members.iter().all(|member| member.encrypted) => ", members speak TLS",
         _ => ", members speak PLAIN TEXT",
     };
-    let release = |member: &v1::Member| answer_of(member).map_or(&member.version, |answer| &answer.version).clone();
+    let release =
+        |member: &v1::Member| response_of(member).map_or(&member.version, |response| &response.version).clone();
     // Releases differ during an upgrade.
     let differs = |member: &&&v1::Member| !["", &view.version].contains(&release(member).as_str());
     let others = members.iter().filter(differs).map(|it| format!(" ({} has {})", it.name, release(it)));
     let others = others.collect::<String>();
-    out!("release {}{others}, rules of version {}{speech}", view.version, view.behaviour_version);
+    out!("release {}{others}, rules of version {}{transport}", view.version, view.behaviour_version);
     out!();
-    let rows = members.iter().map(|member| row(member, answer_of(member), all));
+    let rows = members.iter().map(|member| row(member, response_of(member), all));
     // No wider than 80 columns. The rest is in `-o json`.
     print_table("NAME, ENDPOINT, ROLE, STATE, LAG, MEMORY, DISK FREE, UPTIME", rows);
-    let ports = members.iter().filter_map(|member| Some((&member.name, answer_of(member)?.zookeeper.as_ref()?)));
+    let ports = members.iter().filter_map(|member| Some((&member.name, response_of(member)?.zookeeper.as_ref()?)));
     print_zookeeper(&ports.collect::<Vec<_>>());
-    let ports = members.iter().filter_map(|member| Some((&member.name, answer_of(member)?.consul.as_ref()?)));
+    let ports = members.iter().filter_map(|member| Some((&member.name, response_of(member)?.consul.as_ref()?)));
     print_consul(&ports.collect::<Vec<_>>());
-    for probe in all.iter().filter(|probe| probe.answer.is_err() && !members.iter().any(|m| m.name == probe.name)) {
-        out!("{}: no response ({})", probe.endpoint, probe.answer.as_ref().err().map_or("", String::as_str));
+    for probe in all.iter().filter(|probe| probe.response.is_err() && !members.iter().any(|m| m.name == probe.name)) {
+        out!("{}: no response ({})", probe.endpoint, probe.response.as_ref().err().map_or("", String::as_str));
     }
-    for probe in all.iter().filter(|probe| probe.answer.as_ref().is_ok_and(is_other)) {
+    for probe in all.iter().filter(|probe| probe.response.as_ref().is_ok_and(is_other)) {
         out!(
             "DANGER: {} serves ANOTHER CLUSTER. Two clients could hold the same lock: stop this member",
             probe.endpoint
         );
     }
     for member in members {
-        let alarms = answer_of(member).map_or(&member.alarms, |answer| &answer.alarm_texts);
+        let alarms = response_of(member).map_or(&member.alarms, |response| &response.alarm_texts);
         alarms.iter().for_each(|alarm| out!("ALARM at {}: {alarm}", member.name));
     }
-    if let Some(cure) = cure(view, &down) {
-        err!("hint: {cure}");
+    if let Some(hint) = recovery_hint(view, &down) {
+        err!("hint: {hint}");
     }
 }
 
@@ -186,26 +190,26 @@ fn print_consul(members: &[(&String, &v1::ConsulStatus)]) {
 
 /// The voters that do not serve, sorted by name. `answers` returns whether a member has answered
 /// and is not cut off.
-fn down(view: &StatusGetReply, answers: impl Fn(&v1::Member) -> bool) -> Vec<&v1::Member> {
+fn down_voters(view: &StatusGetReply, is_serving: impl Fn(&v1::Member) -> bool) -> Vec<&v1::Member> {
     let is_down =
-        |member: &&v1::Member| member.role() == v1::MemberRole::Voter && !answers(member) && !member.connected;
+        |member: &&v1::Member| member.role() == v1::MemberRole::Voter && !is_serving(member) && !member.connected;
     let mut down: Vec<&v1::Member> = view.members.iter().filter(is_down).collect();
     down.sort_by(|a, b| a.name.cmp(&b.name));
     down
 }
 
 /// How to bring back the members that are down.
-fn cure(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> {
+fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> {
     let first = down.first()?;
     let names = down.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(" and ");
     let start = format!("start {names} again, with the same flags and directory: no acknowledged write is lost");
-    let tenure = again();
+    let tenure = command_prefix();
     if let Some(next) = view.members.iter().find(|member| member.replaces == first.id && view.has_majority) {
-        let (gone, name) = (&first.name, &next.name);
+        let (old_name, name) = (&first.name, &next.name);
         return Some(match next.started {
-            true => format!("{name} takes the place of {gone} as soon as it has caught up"),
+            true => format!("{name} replaces {old_name} as soon as it has caught up"),
             false => format!(
-                "{name} is to take the place of {gone}, and has not started yet. Another line that starts it:\n  \
+                "{name} is to replace {old_name}, and has not started yet. Another line that starts it:\n  \
                  {tenure} member token {}",
                 quoted(name)
             ),
@@ -228,7 +232,7 @@ fn cure(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> {
 }
 
 /// The state of the cluster in one line.
-fn verdict(view: &StatusGetReply, down: &[&v1::Member]) -> String {
+fn summary_line(view: &StatusGetReply, down: &[&v1::Member]) -> String {
     let down: Vec<&str> = down.iter().map(|member| member.name.as_str()).collect();
     let are_down = format!("{} {} down", down.join(", "), if down.len() == 1 { "is" } else { "are" });
     let all = view.members.iter().filter(|member| member.role() == v1::MemberRole::Voter).count();
@@ -237,12 +241,12 @@ fn verdict(view: &StatusGetReply, down: &[&v1::Member]) -> String {
     let cluster = format!("cluster {:016x}", view.cluster_id);
     if !view.has_majority {
         let missing = if down.is_empty() { String::new() } else { format!(" (not {})", down.join(", ")) };
-        let cure = if up >= quorum {
+        let consequence = if up >= quorum {
             "an election is under way, or the members do not reach each other".to_owned()
         } else {
             format!("writes and consistent reads are refused until {quorum} are up")
         };
-        return format!("{cluster}: NO MAJORITY: {up} of {all} voters are up{missing}; {cure}");
+        return format!("{cluster}: NO MAJORITY: {up} of {all} voters are up{missing}; {consequence}");
     }
     let leader = view.members.iter().find(|m| m.leader).map_or("?", |m| m.name.as_str());
     let alarmed = view.members.iter().any(|m| !m.alarms.is_empty());
@@ -255,13 +259,13 @@ fn verdict(view: &StatusGetReply, down: &[&v1::Member]) -> String {
     format!("{cluster}: {health}; {leader} leads in term {}", view.raft_term)
 }
 
-fn row(member: &v1::Member, answer: Option<&StatusGetReply>, all: &[Probe]) -> Vec<String> {
-    let size_or = |own: Option<u64>, known: Option<u64>| own.or(known).map_or_else(|| "?".to_owned(), size);
+fn row(member: &v1::Member, response: Option<&StatusGetReply>, all: &[Probe]) -> Vec<String> {
+    let size_or = |own: Option<u64>, known: Option<u64>| own.or(known).map_or_else(|| "?".to_owned(), format_size);
     let probe = all.iter().find(|probe| probe.name == member.name);
-    let endpoint = probe.map(|probe| plain(&probe.endpoint).to_owned());
-    let state = match answer {
+    let endpoint = probe.map(|probe| without_scheme(&probe.endpoint).to_owned());
+    let state = match response {
         Some(s) if s.fetch_bytes > 0 => format!("fetching {}%", s.fetched_bytes * 100 / s.fetch_bytes),
-        Some(s) if s.handing_over => "handing over".to_owned(),
+        Some(s) if s.handing_over => "transferring".to_owned(),
         Some(s) if !s.has_majority => "no majority".to_owned(),
         Some(s) if !s.alarms.is_empty() => format!("up, {}", s.alarms.join(", ")),
         Some(_) => "up".to_owned(),
@@ -274,14 +278,14 @@ fn row(member: &v1::Member, answer: Option<&StatusGetReply>, all: &[Probe]) -> V
         endpoint.unwrap_or_else(|| "?".to_owned()),
         crate::member::role(member),
         state,
-        member.lag.filter(|_| answer.is_some() || member.connected).map_or_else(|| "?".to_owned(), |n| n.to_string()),
-        size_or(answer.map(|s| s.memory_used_bytes), member.memory_used_bytes),
-        size_or(answer.map(|s| s.disk_free_bytes), member.disk_free_bytes),
-        answer.map_or_else(|| "?".to_owned(), |s| span_ms(s.uptime_ms)),
+        member.lag.filter(|_| response.is_some() || member.connected).map_or_else(|| "?".to_owned(), |n| n.to_string()),
+        size_or(response.map(|s| s.memory_used_bytes), member.memory_used_bytes),
+        size_or(response.map(|s| s.disk_free_bytes), member.disk_free_bytes),
+        response.map_or_else(|| "?".to_owned(), |s| format_duration_ms(s.uptime_ms)),
     ]
 }
 
-pub(crate) fn size(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     match bytes {
         b if b >= 1 << 30 => format!("{:.1} GiB", b as f64 / f64::from(1 << 30)),
         b if b >= 1 << 20 => format!("{:.1} MiB", b as f64 / f64::from(1 << 20)),
@@ -291,9 +295,9 @@ pub(crate) fn size(bytes: u64) -> String {
 
 /// The response of `GET /v1/status` at an endpoint, with the endpoint itself.
 fn document(probe: &Probe) -> Result<Value, Failure> {
-    let mut document = match &probe.answer {
-        Ok(answer) => value_of::<StatusGetReply>(&[answer.encode_to_vec()])?,
-        Err(why) => json!({ "name": probe.name, "error": why }),
+    let mut document = match &probe.response {
+        Ok(response) => value_of::<StatusGetReply>(&[response.encode_to_vec()])?,
+        Err(reason) => json!({ "name": probe.name, "error": reason }),
     };
     document["endpoint"] = json!(probe.endpoint);
     Ok(document)
@@ -317,11 +321,11 @@ mod tests {
     }
 
     #[test]
-    fn the_verdict_says_what_an_operator_must_know() {
+    fn the_summary_line_reports_cluster_health() {
         let check = |has_majority: bool, connected: &[bool], expected: &str| {
             let view = view(has_majority, connected);
-            let verdict = verdict(&view, &down(&view, |_| false));
-            assert!(verdict.contains(expected), "{verdict}");
+            let summary_line = summary_line(&view, &down_voters(&view, |_| false));
+            assert!(summary_line.contains(expected), "{summary_line}");
         };
         check(true, &[true], "healthy, 1 of 1 voters are up; n0 leads in term 4");
         check(true, &[true, true, true], "healthy, 3 of 3");
@@ -337,9 +341,9 @@ mod tests {
 
     /// The command that starts a new member may be lost before it was used.
     #[test]
-    fn the_cure_of_a_member_that_is_replaced_is_its_successor() {
+    fn the_hint_for_a_replaced_member_names_its_successor() {
         let mut view = view(true, &[true, true, false]);
-        let cure_now = |view: &StatusGetReply| cure(view, &down(view, |_| false)).unwrap();
+        let cure_now = |view: &StatusGetReply| recovery_hint(view, &down_voters(view, |_| false)).unwrap();
         assert!(cure_now(&view).contains("member replace n2 n2b"), "{}", cure_now(&view));
         view.members.push(v1::Member { id: 9, name: "n2b".into(), replaces: 3, ..Default::default() });
         assert!(cure_now(&view).contains("member token n2b"), "{}", cure_now(&view));

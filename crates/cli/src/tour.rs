@@ -15,18 +15,18 @@ use std::sync::Arc;
 
 use clap::Args;
 use serde_json::{Value, json};
-use tenure_tour::book::{self, USUAL, addressed, needs_member};
+use tenure_tour::book::{self, DEFAULT_ADDRESS, needs_member, with_endpoint};
 use tenure_tour::quiz::QUESTIONS;
 use tenure_tour::stage::clean_up;
 use tenure_tour::terminal::{self, Colours};
-use tenure_tour::{Ending, GROUPS, Played, Progress, Scene, Stage, Story, StoryRun, Tone};
+use tenure_tour::{ActRun, Ending, GROUPS, Progress, Scene, Stage, Story, StoryRun, Tone};
 use tokio::sync::Semaphore;
 
-use crate::common::{Done, Failure, exit};
-use crate::signals::end_requested;
+use crate::common::{CommandResult, Failure, exit};
+use crate::signals::wait_for_termination;
 
 /// How many stories run at the same time. They mostly wait for leases to end.
-const TOGETHER: usize = 4;
+const CONCURRENCY: usize = 4;
 
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
@@ -67,13 +67,13 @@ pub(crate) struct TourArgs {
     events: bool,
 }
 
-pub(crate) async fn run(args: TourArgs) -> Done {
+pub(crate) async fn run(args: TourArgs) -> CommandResult {
     if args.serve {
         return page::serve(args.listen).await;
     }
     tokio::select! {
         done = run_once(args) => done,
-        code = end_requested() => {
+        code = wait_for_termination() => {
             clean_up();
             // A thread may still read the terminal, and the runtime would wait for it.
             std::process::exit(code.into())
@@ -81,7 +81,7 @@ pub(crate) async fn run(args: TourArgs) -> Done {
     }
 }
 
-async fn run_once(args: TourArgs) -> Done {
+async fn run_once(args: TourArgs) -> CommandResult {
     if args.quiz {
         return quiz().await;
     }
@@ -140,18 +140,18 @@ fn failed(error: anyhow::Error) -> Failure {
 
 /// Plays a story without printing it.
 async fn play(story: &'static Story) -> anyhow::Result<StoryRun> {
-    tenure_tour::tell(story, Arc::new(|_| {}), |_| {}).await
+    tenure_tour::run_story(story, Arc::new(|_| {}), |_| {}).await
 }
 
 /// Plays several stories at the same time, and prints them in order.
 async fn play_all(stories: Vec<&'static Story>, is_printed: bool) -> Result<Vec<StoryRun>, Failure> {
-    let turns = Arc::new(Semaphore::new(TOGETHER));
+    let permits = Arc::new(Semaphore::new(CONCURRENCY));
     let playing: Vec<_> = stories
         .into_iter()
         .map(|story| {
-            let turns = turns.clone();
+            let permits = permits.clone();
             tokio::spawn(async move {
-                let _turn = turns.acquire().await;
+                let _permit = permits.acquire().await;
                 play(story).await
             })
         })
@@ -160,7 +160,7 @@ async fn play_all(stories: Vec<&'static Story>, is_printed: bool) -> Result<Vec<
     for task in playing {
         let outcome = task.await.map_err(|error| failed(error.into()))?.map_err(failed)?;
         if is_printed {
-            print(colours().story(&outcome, USUAL));
+            print(colours().story(&outcome, DEFAULT_ADDRESS));
         }
         all.push(outcome);
     }
@@ -169,17 +169,17 @@ async fn play_all(stories: Vec<&'static Story>, is_printed: bool) -> Result<Vec<
 
 /// Plays a story, and prints each step as it happens. On a terminal, a member then keeps running so
 /// that the user can try the commands.
-async fn play_live(story: &'static Story) -> Done {
+async fn play_live(story: &'static Story) -> CommandResult {
     print(terminal::opening(story));
     let on_step = |scene: &Scene| scene.steps.last().into_iter().for_each(|step| print(colours().step(scene, step)));
-    let outcome = tenure_tour::tell(story, Arc::new(on_step), |progress| match progress {
+    let outcome = tenure_tour::run_story(story, Arc::new(on_step), |progress| match progress {
         Progress::Begins(act) => print(terminal::act(act) + "\n"),
         Progress::Ended(played) => print(colours().ending(&played.ending)),
     });
     let outcome = outcome.await.map_err(failed)?;
-    let is_watched = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
-    if !is_watched || !story.commands.iter().any(|command| needs_member(command)) {
-        print_end(&outcome, USUAL);
+    let is_interactive = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
+    if !is_interactive || !story.commands.iter().any(|command| needs_member(command)) {
+        print_end(&outcome, DEFAULT_ADDRESS);
         return Ok(ExitCode::SUCCESS);
     }
     let stage = Stage::open(Arc::new(|_| {})).await.map_err(failed)?;
@@ -210,12 +210,12 @@ fn print_end(outcome: &StoryRun, address: &str) {
 }
 
 fn document(outcome: &StoryRun) -> Value {
-    let act = |played: &Played| {
-        let Ending { damage, says, numbers } = &played.ending;
+    let act = |played: &ActRun| {
+        let Ending { damage, summary: says, numbers } = &played.ending;
         let numbers: serde_json::Map<_, _> =
             numbers.iter().map(|(name, value)| ((*name).to_owned(), value.clone().into())).collect();
         json!({
-            "guarded": played.act.guarded, "says": played.act.says, "damage": damage, "ending": says, "numbers": numbers,
+            "guarded": played.act.guarded, "says": played.act.description, "damage": damage, "ending": says, "numbers": numbers,
             "took_ms": played.took.as_millis() as u64, "scene": played.scene.to_json(),
         })
     };
@@ -224,29 +224,29 @@ fn document(outcome: &StoryRun) -> Value {
     json!({
         "name": story.name, "theme": group.map(|(title, _)| title), "title": story.title, "intro": story.intro,
         "rule": story.rule,
-        "commands": story.commands.iter().map(|command| addressed(command, USUAL)).collect::<Vec<_>>(),
+        "commands": story.commands.iter().map(|command| with_endpoint(command, DEFAULT_ADDRESS)).collect::<Vec<_>>(),
         "acts": outcome.acts.iter().map(act).collect::<Vec<_>>(), "skipped": outcome.skipped,
     })
 }
 
 // ---- The quiz ----
 
-async fn quiz() -> Done {
+async fn quiz() -> CommandResult {
     let mut right = 0;
     let mut asked = 0;
     for (number, question) in QUESTIONS.iter().enumerate() {
         print(terminal::question(number + 1, question));
-        let Some(choice) = choose(question.answers.len())? else { break };
+        let Some(choice) = choose(question.choices.len())? else { break };
         asked += 1;
-        let is_right = choice == question.right;
+        let is_right = choice == question.correct;
         right += usize::from(is_right);
         let verdict = if is_right {
             colours().paint(Tone::Done, "✓ Right.")
         } else {
-            colours().paint(Tone::Wrong, &format!("✗ It is {}.", question.right + 1))
+            colours().paint(Tone::Wrong, &format!("✗ It is {}.", question.correct + 1))
         };
         print(format!("\n{verdict}"));
-        print(terminal::paragraph("", question.why));
+        print(terminal::paragraph("", question.explanation));
         print(format!("\nSee it: tenure tour {}", question.story));
         let outcome = play(find(question.story)?).await.map_err(failed)?;
         for played in &outcome.acts {
@@ -261,10 +261,10 @@ async fn quiz() -> Done {
 }
 
 /// Reads the number of a response, and returns its index; `None` at the end of the input.
-fn choose(answers: usize) -> Result<Option<usize>, Failure> {
+fn choose(choices: usize) -> Result<Option<usize>, Failure> {
     loop {
         let mut out = std::io::stdout();
-        let _ = write!(out, "\nYour answer (1 to {answers}): ");
+        let _ = write!(out, "\nYour answer (1 to {choices}): ");
         let _ = out.flush();
         let mut line = String::new();
         if std::io::stdin().lock().read_line(&mut line)? == 0 {
@@ -272,19 +272,19 @@ fn choose(answers: usize) -> Result<Option<usize>, Failure> {
             return Ok(None);
         }
         match line.trim().parse::<usize>() {
-            Ok(number) if (1..=answers).contains(&number) => return Ok(Some(number - 1)),
-            _ => print(format!("Type a number from 1 to {answers}.")),
+            Ok(number) if (1..=choices).contains(&number) => return Ok(Some(number - 1)),
+            _ => print(format!("Type a number from 1 to {choices}.")),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::addressed;
+    use super::with_endpoint;
 
     #[test]
     fn commands_name_their_member() {
-        assert_eq!(addressed("tenure lock a -- date", "h:1"), "tenure --endpoints h:1 lock a -- date");
-        assert_eq!(addressed("tenure guard sql postgres", "h:1"), "tenure guard sql postgres");
+        assert_eq!(with_endpoint("tenure lock a -- date", "h:1"), "tenure --endpoints h:1 lock a -- date");
+        assert_eq!(with_endpoint("tenure guard sql postgres", "h:1"), "tenure guard sql postgres");
     }
 }

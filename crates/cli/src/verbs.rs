@@ -16,7 +16,7 @@ use crate::common::{Failure, quoted};
 const ALIASES: [(&str, &[&str]); 3] = [("list", &["ls"]), ("get", &["show"]), ("delete", &["del", "rm", "remove"])];
 
 /// The commands that take a name instead of a verb, and their arguments in that form.
-const TAKE_A_NAME: [(&str, &str); 5] = [
+const NAME_COMMANDS: [(&str, &str); 5] = [
     ("lock", "NAME COMMAND"),
     ("elect", "NAME COMMAND"),
     ("once", "KEY COMMAND"),
@@ -91,7 +91,7 @@ fn contains(words: &str, word: &str) -> bool {
 }
 
 /// The verb of `command` that `word` is, or means.
-fn meaning<'a>(command: &Command, word: &'a str) -> Option<&'a str> {
+fn resolve_verb<'a>(command: &Command, word: &'a str) -> Option<&'a str> {
     let synonyms = SYNONYMS.iter().filter(|(words, _)| contains(words, word)).flat_map(|(_, verbs)| verbs.split(' '));
     std::iter::once(word).chain(synonyms).find(|verb| command.find_subcommand(verb).is_some())
 }
@@ -104,9 +104,9 @@ fn kind_named<'a>(cli: &'a Command, word: &str) -> Option<&'a Command> {
 
 /// The arguments of this process, which hints repeat with a correction. All flags stay, because
 /// they may select the cluster and the namespace.
-struct Line(Vec<String>);
+struct CommandLine(Vec<String>);
 
-impl Line {
+impl CommandLine {
     fn new(all: &[OsString]) -> Self {
         Self(all.iter().skip(1).map(|word| word.to_string_lossy().into_owned()).collect())
     }
@@ -128,11 +128,11 @@ impl Line {
         if let Some(hint) = explanation(name, word) {
             return hint.to_owned();
         }
-        if let Some(verb) = meaning(command, word) {
+        if let Some(verb) = resolve_verb(command, word) {
             return format!("did you mean `{}`?", self.corrected(written, name, verb));
         }
         let verbs: Vec<&str> = command.get_subcommands().map(Command::get_name).filter(|it| *it != "help").collect();
-        let form = TAKE_A_NAME.iter().find(|(other, _)| *other == name);
+        let form = NAME_COMMANDS.iter().find(|(other, _)| *other == name);
         let form = form.map_or_else(String::new, |(_, form)| format!("use `tenure {name} {form}`, or "));
         format!("{form}the commands of `tenure {name}`: {}", verbs.join(", "))
     }
@@ -143,7 +143,7 @@ fn explanation(command: &str, word: &str) -> Option<&'static str> {
 }
 
 /// How to use a verb as a name.
-pub(crate) fn as_a_name(command: &str, word: &str) -> String {
+pub(crate) fn verb_as_name_hint(command: &str, word: &str) -> String {
     format!("if `{word}` is a name, put the flags first, then `--`: `tenure {command} -- {word} ...`")
 }
 
@@ -151,7 +151,7 @@ pub(crate) fn as_a_name(command: &str, word: &str) -> String {
 
 /// Fails if a verb would be taken for a name or a program, or a kind of object for a key. `cli`
 /// only needs the commands that the line names.
-pub(crate) fn refuse(cli: &Command, matches: &ArgMatches, all: &[OsString]) -> Result<(), Failure> {
+pub(crate) fn refuse_ambiguous(cli: &Command, matches: &ArgMatches, all: &[OsString]) -> Result<(), Failure> {
     let Some((name, matches)) = matches.subcommand() else { return Ok(()) };
     let command = cli.find_subcommand(name).expect("its arguments were just read");
     let verb = matches.subcommand_name().and_then(|verb| command.find_subcommand(verb));
@@ -162,7 +162,7 @@ pub(crate) fn refuse(cli: &Command, matches: &ArgMatches, all: &[OsString]) -> R
     let escaped = all.iter().skip_while(|word| *word != "--").skip(1).count();
     // The arguments before `--`.
     let plain = &values[..values.len().saturating_sub(escaped)];
-    let (Some(first), line) = (plain.first(), Line::new(all)) else { return Ok(()) };
+    let (Some(first), line) = (plain.first(), CommandLine::new(all)) else { return Ok(()) };
 
     // `tenure delete queue reports` would delete all keys from "queue" to "reports".
     if ["get", "del", "watch"].contains(&name)
@@ -180,18 +180,18 @@ pub(crate) fn refuse(cli: &Command, matches: &ArgMatches, all: &[OsString]) -> R
     let deletes_keys =
         name == "del" || name == "kv" && verb.is_some_and(|verb| ["del", "delete"].contains(&verb.get_name()));
     if let (true, [_, end]) = (deletes_keys, &values[..]) {
-        let why = format!("this would delete the whole range of keys from `{first}` to just before `{end}`");
+        let reason = format!("this would delete the whole range of keys from `{first}` to just before `{end}`");
         let range = format!("`tenure del -- {} {}`", quoted(first), quoted(end));
         let hint = format!("delete one key at a time; for the range, put the flags first, then `--`: {range}");
-        return Err(Failure::usage(why).hint(hint));
+        return Err(Failure::usage(reason).hint(hint));
     }
 
-    let takes_a_name = TAKE_A_NAME.iter().any(|(other, _)| *other == name);
+    let takes_a_name = NAME_COMMANDS.iter().any(|(other, _)| *other == name);
     if let Some(verb) = verb.map(Command::get_name) {
         // A script that calls its lock `list` must not believe that its command has run.
         if takes_a_name && first.starts_with("./") {
-            let why = format!("`{first}` looks like a program, but `tenure {name} {verb}` runs none");
-            return Err(Failure::usage(why).hint(as_a_name(name, verb)));
+            let reason = format!("`{first}` looks like a program, but `tenure {name} {verb}` runs none");
+            return Err(Failure::usage(reason).hint(verb_as_name_hint(name, verb)));
         }
         return Ok(());
     }
@@ -206,7 +206,7 @@ pub(crate) fn refuse(cli: &Command, matches: &ArgMatches, all: &[OsString]) -> R
         is_synonym || contains(OTHER_VERBS, word) || command.find_subcommand(word).is_some()
     };
     if is_verb(first) {
-        let hint = format!("{}\nhint: {}", line.hint([name, first], command, first), as_a_name(name, first));
+        let hint = format!("{}\nhint: {}", line.hint([name, first], command, first), verb_as_name_hint(name, first));
         return Err(Failure::usage(format!("`{first}` is a verb, and is not taken for a name")).hint(hint));
     }
     match plain.get(1) {
@@ -230,7 +230,7 @@ fn is_program(name: &str) -> bool {
 
 /// A hint for an error of clap. Without one, the error itself suggests a command.
 pub(crate) fn suggest(cli: &Command, error: &mut clap::Error, all: &[OsString]) -> Option<String> {
-    let line = Line::new(all);
+    let line = CommandLine::new(all);
     let text = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => Some(text.clone()),
         _ => None,
@@ -245,9 +245,9 @@ pub(crate) fn suggest(cli: &Command, error: &mut clap::Error, all: &[OsString]) 
         }
     }
     match (error.kind(), &path[..]) {
-        (ErrorKind::UnknownArgument, [name, verb]) if TAKE_A_NAME.iter().any(|(other, _)| other == name) => {
+        (ErrorKind::UnknownArgument, [name, verb]) if NAME_COMMANDS.iter().any(|(other, _)| other == name) => {
             let usage = format!("`tenure {name} {verb} --help` lists its arguments");
-            return Some(format!("{usage}\nhint: {}", as_a_name(name, verb)));
+            return Some(format!("{usage}\nhint: {}", verb_as_name_hint(name, verb)));
         }
         (ErrorKind::UnknownArgument, _) if !wrong.starts_with('-') => {
             return Some(format!("put quotes around a text with spaces: \"... {wrong}\""));
@@ -268,7 +268,7 @@ pub(crate) fn suggest(cli: &Command, error: &mut clap::Error, all: &[OsString]) 
     let is_meant = |name: &&str| strsim::osa_distance(name, &wrong) == 1 || wrong.len() > 2 && name.starts_with(&wrong);
     let similar: Vec<String> =
         command.get_subcommands().map(Command::get_name).filter(is_meant).map(Into::into).collect();
-    if !similar.is_empty() && meaning(command, &wrong).is_none() {
+    if !similar.is_empty() && resolve_verb(command, &wrong).is_none() {
         error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(similar));
         return None;
     }

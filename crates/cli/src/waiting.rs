@@ -10,17 +10,17 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::answers::{line, span};
+use crate::output::{format_duration, single_line};
 use crate::supervise::is_in_background;
 
 /// Shorter waits show nothing.
-const FIRST: Duration = Duration::from_millis(400);
-const EVERY: Duration = Duration::from_secs(1);
+const INITIAL_DELAY: Duration = Duration::from_millis(400);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two lines where a line cannot be overwritten.
-const LINES_EVERY: Duration = Duration::from_secs(10);
+const MIN_LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What a command waits for.
-pub(crate) struct Reason {
+pub(crate) struct WaitStatus {
     /// The current holder. When it changes, a new line is printed.
     pub(crate) holder: String,
     /// How long it has been held, by the server's clock, which may be slightly behind.
@@ -29,34 +29,34 @@ pub(crate) struct Reason {
     pub(crate) detail: String,
 }
 
-/// Runs `work`. Until it is done, calls `ask` every second, and shows the reason for the wait.
-pub(crate) async fn visibly<T, Fut: Future<Output = Option<Reason>>>(
-    what: &str,
+/// Runs `work`. Until it is done, calls `fetch_status` every second, and shows the reason for the wait.
+pub(crate) async fn with_wait_status<T, Fut: Future<Output = Option<WaitStatus>>>(
+    label: &str,
     work: impl Future<Output = T>,
-    ask: impl Fn() -> Fut,
+    fetch_status: impl Fn() -> Fut,
 ) -> T {
     let mut work = std::pin::pin!(work);
     let live = std::io::stderr().is_terminal() && std::env::var_os("TERM").is_some_and(|kind| kind != "dumb");
-    let mut shown = WaitLine { live, is_shown: false, holder: None, at: Instant::now(), began: None };
-    let mut pause = FIRST;
+    let mut status_line = WaitLine { live, is_visible: false, holder: None, at: Instant::now(), held_since: None };
+    let mut pause = INITIAL_DELAY;
     loop {
-        let asking = async {
+        let polling = async {
             sleep(pause).await;
-            ask().await
+            fetch_status().await
         };
         tokio::select! {
             biased;
             done = &mut work => {
-                shown.clear();
+                status_line.clear();
                 return done;
             }
-            reason = asking => {
+            reason = polling => {
                 if let Some(reason) = reason {
-                    shown.update(what, reason);
+                    status_line.update(label, reason);
                 }
             }
         }
-        pause = EVERY;
+        pause = POLL_INTERVAL;
     }
 }
 
@@ -64,33 +64,35 @@ struct WaitLine {
     /// Whether standard error is a terminal on which a line can be overwritten.
     live: bool,
     /// Whether the terminal shows a line that must be cleared.
-    is_shown: bool,
+    is_visible: bool,
     holder: Option<String>,
     /// When the last line was printed.
     at: Instant,
     /// When the holder got it.
-    began: Option<Instant>,
+    held_since: Option<Instant>,
 }
 
 impl WaitLine {
-    fn update(&mut self, what: &str, reason: Reason) {
+    fn update(&mut self, label: &str, reason: WaitStatus) {
         if is_in_background() {
             return;
         }
         if self.holder.as_ref() != Some(&reason.holder) {
-            self.began = None;
+            self.held_since = None;
         }
-        let began = reason.since.and_then(|since| Instant::now().checked_sub(since));
+        let held_since = reason.since.and_then(|since| Instant::now().checked_sub(since));
         // The earliest time of all answers, so that the duration never decreases.
-        self.began = self.began.min(began).or(self.began).or(began);
-        let since = self.began.map_or_else(String::new, |began| format!(" for {}", span(began.elapsed())));
-        let text = line(&format!("waiting for {what}: {}{since}{}", reason.holder, reason.detail));
+        self.held_since = self.held_since.min(held_since).or(self.held_since).or(held_since);
+        let since = self
+            .held_since
+            .map_or_else(String::new, |held_since| format!(" for {}", format_duration(held_since.elapsed())));
+        let text = single_line(&format!("waiting for {label}: {}{since}{}", reason.holder, reason.detail));
         if self.live {
             // Without line wrapping, a long line can be overwritten.
             let _ = write!(std::io::stderr(), "\r\x1b[2K\x1b[?7l{text}\x1b[?7h");
-            self.is_shown = true;
+            self.is_visible = true;
         } else if self.holder.as_ref() != Some(&reason.holder)
-            && (self.holder.is_none() || self.at.elapsed() >= LINES_EVERY)
+            && (self.holder.is_none() || self.at.elapsed() >= MIN_LINE_INTERVAL)
         {
             err!("{text}");
             self.at = Instant::now();
@@ -101,7 +103,7 @@ impl WaitLine {
     }
 
     fn clear(&mut self) {
-        if std::mem::take(&mut self.is_shown) && !is_in_background() {
+        if std::mem::take(&mut self.is_visible) && !is_in_background() {
             let _ = write!(std::io::stderr(), "\r\x1b[2K");
         }
     }
@@ -115,7 +117,7 @@ impl Drop for WaitLine {
 
 /// Describes the owner of a session: its command, process and host if they are known, otherwise its
 /// name.
-pub(crate) fn who(metadata: &BTreeMap<String, String>, name: &str, session: u64) -> String {
+pub(crate) fn describe_owner(metadata: &BTreeMap<String, String>, name: &str, session: u64) -> String {
     let of = |key: &str| metadata.get(key).filter(|value| !value.is_empty());
     match (of("command"), of("pid"), of("host")) {
         (Some(command), Some(pid), Some(host)) => format!("`{command}` (process {pid} on {host})"),
@@ -134,9 +136,9 @@ mod tests {
     fn an_owner_is_a_process_and_not_a_number() {
         let metadata = |pairs: &[(&str, &str)]| pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
         let all = metadata(&[("host", "web-3"), ("pid", "42"), ("command", "./report.sh")]);
-        assert_eq!(who(&all, "x", 7), "`./report.sh` (process 42 on web-3)");
-        assert_eq!(who(&metadata(&[("host", "web-3"), ("pid", "42")]), "x", 7), "process 42 on web-3");
-        assert_eq!(who(&metadata(&[]), "nightly", 7), "`nightly` (session 7)");
-        assert_eq!(who(&metadata(&[]), "", 7), "session 7");
+        assert_eq!(describe_owner(&all, "x", 7), "`./report.sh` (process 42 on web-3)");
+        assert_eq!(describe_owner(&metadata(&[("host", "web-3"), ("pid", "42")]), "x", 7), "process 42 on web-3");
+        assert_eq!(describe_owner(&metadata(&[]), "nightly", 7), "`nightly` (session 7)");
+        assert_eq!(describe_owner(&metadata(&[]), "", 7), "session 7");
     }
 }

@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use prost::Message as _;
 use serde_json::Value;
-use tenure_client::{Client, Error, EventKind, ThingEvent, WatchEvent, Watching, WatchingThings};
+use tenure_client::{Client, Error, EventKind, ObjectEvent, WatchEvent, WatchKeys, WatchObjects};
 use tenure_wire::tenure::v1;
 use v1::watch_reply::Type;
 
-use crate::answers::{Output, change, newest, output, value_of};
-use crate::common::{Build as _, Common, Done, Failure, print_raw, readable};
+use crate::common::{BuilderExt as _, CommandResult, CommonArgs, Failure, print_raw, readable};
 use crate::kv::range_end;
+use crate::output::{OutputFormat, output_format, show_change, take_latest_response, value_of};
 
 /// The time between two attempts to open a watch.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
@@ -53,95 +53,97 @@ pub(crate) struct WatchArgs {
 
 /// Prints changes until the command is stopped, the limit is reached, or the history that it needs
 /// is compacted.
-pub(crate) async fn run(common: &Common, args: WatchArgs) -> Done {
-    let client = common.patient_client()?;
-    let mut left = args.limit.unwrap_or(u64::MAX);
+pub(crate) async fn run(common: &CommonArgs, args: WatchArgs) -> CommandResult {
+    let client = common.retrying_client()?;
+    let mut remaining = args.limit.unwrap_or(u64::MAX);
     if let Some(kind) = &args.kind {
-        return watch_things(&client, kind, &args, left).await;
+        return watch_objects(&client, kind, &args, remaining).await;
     }
-    let watching = client.watch(args.key.unwrap_or_default().into_vec()).set_if(args.prefix, Watching::prefix);
+    let watching = client.watch(args.key.unwrap_or_default().into_vec()).set_if(args.prefix, WatchKeys::prefix);
     let watching = watching.with(args.range_end, |it, end| it.until(end.into_vec()));
-    let watching = watching.with(args.revision, Watching::from_revision).set_if(args.prev, Watching::prev);
-    let mut watch = begin(|| async { watching.clone().await }).await?;
-    while left > 0
+    let watching = watching.with(args.revision, WatchKeys::from_revision).set_if(args.prev, WatchKeys::prev);
+    let mut watch = open_with_retries(|| async { watching.clone().await }).await?;
+    while remaining > 0
         && let Some(event) = watch.next().await
     {
         print(&event?)?;
-        left -= 1;
+        remaining -= 1;
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Opens a watch, and waits for a server without a time limit.
-pub(crate) async fn begin<T, Fut: Future<Output = Result<T, Error>>>(open: impl Fn() -> Fut) -> Result<T, Failure> {
+pub(crate) async fn open_with_retries<T, Fut: Future<Output = Result<T, Error>>>(
+    open: impl Fn() -> Fut,
+) -> Result<T, Failure> {
     loop {
         match open().await {
-            Err(Error::Unavailable { .. }) => tokio::time::sleep(PAUSE).await,
+            Err(Error::Unavailable { .. }) => tokio::time::sleep(RETRY_INTERVAL).await,
             opened => return opened.map_err(Failure::from),
         }
     }
 }
 
 /// Prints the state of one thing, and each of its changes.
-pub(crate) async fn watch_thing(common: &Common, kind: &str, name: &str) -> Done {
-    let client = common.patient_client()?;
-    let mut watch = begin(|| async { client.watch_things(kind).name(name).snapshot().await }).await?;
+pub(crate) async fn watch_object(common: &CommonArgs, kind: &str, name: &str) -> CommandResult {
+    let client = common.retrying_client()?;
+    let mut watch = open_with_retries(|| async { client.watch_objects(kind).name(name).snapshot().await }).await?;
     while let Some(event) = watch.next().await {
-        print_thing(&event?)?;
+        print_object_event(&event?)?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn watch_things(client: &Client, kind: &str, args: &WatchArgs, mut left: u64) -> Done {
+async fn watch_objects(client: &Client, kind: &str, args: &WatchArgs, mut remaining: u64) -> CommandResult {
     let name =
         args.key.as_ref().map(|name| name.to_str().ok_or_else(|| Failure::usage("the name must be text in UTF-8")));
-    let watching = client.watch_things(kind).with(name.transpose()?, |it, name| match args.prefix {
+    let watching = client.watch_objects(kind).with(name.transpose()?, |it, name| match args.prefix {
         true => it.prefix(name),
         false => it.name(name),
     });
-    let watching = watching.set_if(args.snapshot, WatchingThings::snapshot).set_if(args.prev, WatchingThings::prev);
-    let watching = watching.with(args.revision, WatchingThings::from_revision);
-    let mut watch = begin(|| async { watching.clone().await }).await?;
-    while left > 0
+    let watching = watching.set_if(args.snapshot, WatchObjects::snapshot).set_if(args.prev, WatchObjects::prev);
+    let watching = watching.with(args.revision, WatchObjects::from_revision);
+    let mut watch = open_with_retries(|| async { watching.clone().await }).await?;
+    while remaining > 0
         && let Some(event) = watch.next().await
     {
         let event = event?;
-        print_thing(&event)?;
+        print_object_event(&event)?;
         // Messages about the watch itself do not count as changes.
-        left -= u64::from(!matches!(event, ThingEvent::Synced(_) | ThingEvent::Resync));
+        remaining -= u64::from(!matches!(event, ObjectEvent::Synced(_) | ObjectEvent::Resync));
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn print_thing(event: &ThingEvent) -> Result<(), Failure> {
-    let (kind, thing) = match event {
-        ThingEvent::Snapshot(thing) => (Type::Snapshot, thing),
-        ThingEvent::Put(thing) => (Type::Put, thing),
-        ThingEvent::Delete(thing) => (Type::Delete, thing),
-        ThingEvent::Synced(revision) => return print_state(Type::Synced, *revision),
-        ThingEvent::Resync => return print_state(Type::ResyncRequired, 0),
+fn print_object_event(event: &ObjectEvent) -> Result<(), Failure> {
+    let (kind, object) = match event {
+        ObjectEvent::Snapshot(object) => (Type::Snapshot, object),
+        ObjectEvent::Put(object) => (Type::Put, object),
+        ObjectEvent::Delete(object) => (Type::Delete, object),
+        ObjectEvent::Synced(revision) => return print_state(Type::Synced, *revision),
+        ObjectEvent::Resync => return print_state(Type::ResyncRequired, 0),
     };
-    let name = readable(&thing.name, &[]);
+    let name = readable(&object.name, &[]);
     let facts = |facts: &BTreeMap<String, String>| {
         facts.iter().map(|(name, fact)| format!(" {name}={fact:?}")).collect::<String>()
     };
-    let document = || newest::<v1::WatchReply>().map(without_position);
-    change(&thing.name, document, || {
-        out!("{} {} {} {name}{}", kind.as_str_name(), thing.revision, thing.kind, facts(&thing.facts));
-        if !thing.prev.is_empty() {
-            out!("was:{}", facts(&thing.prev));
+    let document = || take_latest_response::<v1::WatchReply>().map(without_position);
+    show_change(&object.name, document, || {
+        out!("{} {} {} {name}{}", kind.as_str_name(), object.revision, object.kind, facts(&object.facts));
+        if !object.prev.is_empty() {
+            out!("was:{}", facts(&object.prev));
         }
     })
 }
 
 /// Prints the progress of the watch.
 fn print_state(kind: Type, revision: u64) -> Result<(), Failure> {
-    if output() == Output::Name {
+    if output_format() == OutputFormat::Name {
         return Ok(());
     }
     let reply = v1::WatchReply { r#type: kind.into(), revision, ..Default::default() };
     let document = || value_of::<v1::WatchReply>(&[reply.encode_to_vec()]).map(without_position);
-    change("", document, || out!("{} {revision}", kind.as_str_name()))
+    show_change("", document, || out!("{} {revision}", kind.as_str_name()))
 }
 
 fn print(event: &WatchEvent) -> Result<(), Failure> {
@@ -149,8 +151,8 @@ fn print(event: &WatchEvent) -> Result<(), Failure> {
         EventKind::Put => (Type::Put, &event.record),
         EventKind::Delete => (Type::Delete, &event.record),
     };
-    let document = || newest::<v1::WatchReply>().map(without_position);
-    change(&record.key, document, || {
+    let document = || take_latest_response::<v1::WatchReply>().map(without_position);
+    show_change(&record.key, document, || {
         let mut text = format!("{} {}\n", kind.as_str_name(), record.mod_revision).into_bytes();
         text.extend([&record.key[..], b"\n"].concat());
         if kind == Type::Put {

@@ -22,7 +22,7 @@ pub(crate) struct ZeroIsAValue;
 impl ArgExt for ZeroIsAValue {}
 
 /// Fails if an argument is zero or empty and not marked with [`ZeroIsAValue`].
-pub(crate) fn refuse(cli: &Command, matches: &ArgMatches) -> Result<(), Failure> {
+pub(crate) fn refuse_zero_values(cli: &Command, matches: &ArgMatches) -> Result<(), Failure> {
     let mut known: BTreeMap<&str, &Arg> = BTreeMap::new();
     let (mut command, mut matches) = (cli, matches);
     loop {

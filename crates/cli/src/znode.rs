@@ -3,8 +3,8 @@
 use clap::Subcommand;
 use tenure_wire::tenure::v1;
 
-use crate::answers::{LimitArg, moment, replace_answer, show};
-use crate::common::{Common, Done, either, optional, print_value};
+use crate::common::{CommandResult, CommonArgs, optional, print_value, text_or_bytes};
+use crate::output::{LimitArg, format_timestamp, replace_response, show};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ZnodeCommand {
@@ -29,20 +29,20 @@ pub(crate) enum ZnodeCommand {
     },
 }
 
-pub(crate) async fn run(common: &Common, command: ZnodeCommand) -> Done {
+pub(crate) async fn run(common: &CommonArgs, command: ZnodeCommand) -> CommandResult {
     let client = common.client()?;
     match command {
         ZnodeCommand::List { path, limit } => {
             list!(client, NodeListRequest { path: path } => nodes, limit.limit, "PATH, CHILDREN, SIZE, CHANGED", |it| {
                 match it.protected {
                     true => row![it.path, "?", "?", "?"],
-                    false => row![it.path, it.children, it.size.unwrap_or(0), moment(it.changed_ms)],
+                    false => row![it.path, it.children, it.size.unwrap_or(0), format_timestamp(it.changed_ms)],
                 }
             })
         }
         ZnodeCommand::Get { path } => {
-            let node = client.read(v1::NodeGetRequest { path, ..Default::default() }).await?.node.unwrap_or_default();
-            show::<v1::NodeGetReply>(&node.path, || print_value(either(&node.data, &node.data_bytes)))
+            let znode = client.read(v1::NodeGetRequest { path, ..Default::default() }).await?.node.unwrap_or_default();
+            show::<v1::NodeGetReply>(&znode.path, || print_value(text_or_bytes(&znode.data, &znode.data_bytes)))
         }
         ZnodeCommand::Delete { path, recursive, ignore_acl } => {
             let request = v1::NodeDeleteRequest { path: path.clone(), recursive, ignore_acl, ..Default::default() };
@@ -53,7 +53,7 @@ pub(crate) async fn run(common: &Common, command: ZnodeCommand) -> Done {
                     break;
                 }
             }
-            replace_answer(&all);
+            replace_response(&all);
             show::<v1::NodeDeleteReply>(path, || out!("{} deleted", all.deleted))
         }
     }

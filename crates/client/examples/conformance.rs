@@ -30,7 +30,7 @@ const UNSUPPORTED: &str = "unsupported";
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// An object that later calls use.
-enum Made {
+enum Handle {
     Session(Session),
     Lock(Arc<LockGuard>),
     Work(Worker),
@@ -46,7 +46,7 @@ struct Worker {
 
 struct Driver {
     client: Client,
-    made: Mutex<HashMap<String, Made>>,
+    made: Mutex<HashMap<String, Handle>>,
 }
 
 #[tokio::main]
@@ -118,12 +118,12 @@ impl Driver {
             "session" => {
                 let session = client.session().ttl(time("ttl_ms")).await?;
                 let id = session.id().to_string();
-                self.keep(call, Made::Session(session));
+                self.keep(call, Handle::Session(session));
                 Ok(json!({"id": id}))
             }
             "session.state" => lost(self.session(&call["on"])?.state()),
             "session.end" => {
-                let Made::Session(session) = self.take(call)? else { return Err("it is not a session".into()) };
+                let Handle::Session(session) = self.take(call)? else { return Err("it is not a session".into()) };
                 session.end().await?;
                 Ok(json!({}))
             }
@@ -135,7 +135,7 @@ impl Driver {
                 let acquire = session.lock(text("name")).value(text("value"));
                 let guard = if number("wait_ms") > 0 { acquire.wait(time("wait_ms")) } else { acquire }.await?;
                 let token = guard.token();
-                self.keep(call, Made::Lock(Arc::new(guard)));
+                self.keep(call, Handle::Lock(Arc::new(guard)));
                 Ok(json!({"token": token}))
             }
             "lock.state" | "leader.state" => lost(self.lock(call)?.state()),
@@ -146,7 +146,7 @@ impl Driver {
                 Ok(json!({"revision": put.revision}))
             }
             "lock.release" | "leader.resign" => {
-                let Made::Lock(guard) = self.take(call)? else { return Err("it is not a lock".into()) };
+                let Handle::Lock(guard) = self.take(call)? else { return Err("it is not a lock".into()) };
                 Arc::into_inner(guard).ok_or("a put under the lock is still running")?.release().await?;
                 Ok(json!({}))
             }
@@ -185,7 +185,7 @@ impl Driver {
                 let effect = |_| async {
                     sleep(time("work_ms")).await;
                     if args["unknown"] == true {
-                        return Err(Error::Unknown { request: "once", why: "as requested".to_owned() }.into());
+                        return Err(Error::Unknown { request: "once", reason: "as requested".to_owned() }.into());
                     }
                     Ok(StoredResult::new(text("result").repeat(usize::try_from(number("repeat").max(1))?)))
                 };
@@ -200,15 +200,15 @@ impl Driver {
             "idempotent" => pay(&client, args).await,
             "enqueue" => Ok(json!({"id": client.queue(text("queue")).enqueue(text("body")).await?.id})),
             "work" => {
-                self.keep(call, Made::Work(work(&client, args)));
+                self.keep(call, Handle::Work(work(&client, args)));
                 Ok(json!({}))
             }
             "work.done" => match self.made.lock().expect("no panic").get(name(&call["on"])) {
-                Some(Made::Work(worker)) => Ok(json!({"bodies": *worker.bodies.lock().expect("no panic")})),
+                Some(Handle::Work(worker)) => Ok(json!({"bodies": *worker.bodies.lock().expect("no panic")})),
                 _ => Err("no worker has this name".into()),
             },
             "work.stop" => {
-                let Made::Work(worker) = self.take(call)? else { return Err("it is not a worker".into()) };
+                let Handle::Work(worker) = self.take(call)? else { return Err("it is not a worker".into()) };
                 // It may have already ended.
                 let _ = worker.stop.send(());
                 worker.running.await??;
@@ -221,11 +221,11 @@ impl Driver {
                 }
                 let settings = settings.open(|content| String::from_utf8(content.to_vec()).ok()).await?;
                 let value = settings.get();
-                self.keep(call, Made::Settings(settings));
+                self.keep(call, Handle::Settings(settings));
                 Ok(json!({"value": *value}))
             }
             "settings.get" => match self.made.lock().expect("no panic").get(name(&call["on"])) {
-                Some(Made::Settings(settings)) => Ok(json!({"value": *settings.get()})),
+                Some(Handle::Settings(settings)) => Ok(json!({"value": *settings.get()})),
                 _ => Err("no settings have this name".into()),
             },
             "pool" => {
@@ -236,11 +236,11 @@ impl Driver {
             "reserve" => {
                 let held = client.reserve(text("pool"), number("amount")).hold(time("ttl_ms")).await?;
                 let token = held.token();
-                self.keep(call, Made::Reservation(held));
+                self.keep(call, Handle::Reservation(held));
                 Ok(json!({"token": token}))
             }
             "reserve.confirm" | "reserve.release" => {
-                let Made::Reservation(held) = self.take(call)? else { return Err("it is not a reservation".into()) };
+                let Handle::Reservation(held) = self.take(call)? else { return Err("it is not a reservation".into()) };
                 if call["call"] == "reserve.confirm" {
                     held.confirm().await?
                 } else {
@@ -252,27 +252,27 @@ impl Driver {
         }
     }
 
-    fn keep(&self, call: &Value, made: Made) {
+    fn keep(&self, call: &Value, made: Handle) {
         if let Some(name) = call["as"].as_str() {
             self.made.lock().expect("no panic").insert(name.to_owned(), made);
         }
     }
 
-    fn take(&self, call: &Value) -> Result<Made, Failure> {
+    fn take(&self, call: &Value) -> Result<Handle, Failure> {
         let made = self.made.lock().expect("no panic").remove(name(&call["on"]));
         made.ok_or_else(|| format!("nothing is named {}", call["on"]).into())
     }
 
     fn session(&self, on: &Value) -> Result<Session, Failure> {
         match self.made.lock().expect("no panic").get(name(on)) {
-            Some(Made::Session(session)) => Ok(session.clone()),
+            Some(Handle::Session(session)) => Ok(session.clone()),
             _ => Err(format!("no session is named {on}").into()),
         }
     }
 
     fn lock(&self, call: &Value) -> Result<Arc<LockGuard>, Failure> {
         match self.made.lock().expect("no panic").get(name(&call["on"])) {
-            Some(Made::Lock(guard)) => Ok(Arc::clone(guard)),
+            Some(Handle::Lock(guard)) => Ok(Arc::clone(guard)),
             _ => Err(format!("no lock is named {}", call["on"]).into()),
         }
     }
@@ -317,8 +317,8 @@ async fn pay(client: &Client, args: &Value) -> Result<Value, Failure> {
     if let Some(key) = args["key"].as_str() {
         request = request.header(IDEMPOTENCY_KEY, key);
     }
-    let answer = service.call(request.body(Body::from(name(&args["body"]).to_owned()))?).await?;
-    let (status, replayed) = (answer.status().as_u16(), answer.headers().contains_key(IDEMPOTENT_REPLAYED));
-    let body = to_bytes(answer.into_body(), 1 << 20).await?;
+    let response = service.call(request.body(Body::from(name(&args["body"]).to_owned()))?).await?;
+    let (status, replayed) = (response.status().as_u16(), response.headers().contains_key(IDEMPOTENT_REPLAYED));
+    let body = to_bytes(response.into_body(), 1 << 20).await?;
     Ok(json!({"status": status, "body": String::from_utf8_lossy(&body), "replayed": replayed}))
 }

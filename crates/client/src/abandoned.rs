@@ -10,16 +10,16 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 
-use crate::client::{Client, until_answered};
+use crate::client::{Client, retry_until_response};
 use crate::error::{Error, Outcome};
 
 /// How long to try to undo a grant. After that, its lease ends it.
 const UNDO_MAX: Duration = Duration::from_secs(30);
 
 /// A request, and what to do with the rest of it if it is dropped.
-struct Unfinished<T, G: FnOnce(BoxFuture<'static, T>)>(Option<(BoxFuture<'static, T>, G)>);
+struct PendingRequest<T, G: FnOnce(BoxFuture<'static, T>)>(Option<(BoxFuture<'static, T>, G)>);
 
-impl<T, G: FnOnce(BoxFuture<'static, T>)> Drop for Unfinished<T, G> {
+impl<T, G: FnOnce(BoxFuture<'static, T>)> Drop for PendingRequest<T, G> {
     fn drop(&mut self) {
         if let Some((request, on_drop)) = self.0.take() {
             on_drop(request);
@@ -37,29 +37,29 @@ pub async fn finish_if_dropped<T, F>(
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let mut unfinished = Unfinished(Some((Box::pin(request), |rest| client.in_background(finish(rest)))));
-    let (request, _) = unfinished.0.as_mut().expect("it was just created");
-    let answer = request.await;
-    unfinished.0 = None;
-    answer
+    let mut pending = PendingRequest(Some((Box::pin(request), |rest| client.spawn(finish(rest)))));
+    let (request, _) = pending.0.as_mut().expect("it was just created");
+    let response = request.await;
+    pending.0 = None;
+    response
 }
 
 /// Makes a request that may grant something. If the caller is dropped before the response, or the
-/// response is lost, `give_back` gets the request, and runs in the background.
-pub(crate) async fn give_back_if_lost<T, F>(
+/// response is lost, `on_lost` gets the request, and runs in the background.
+pub(crate) async fn undo_if_lost<T, F>(
     client: &Client,
     request: impl Future<Output = Result<T, Error>> + Send + 'static,
-    give_back: impl FnOnce(BoxFuture<'static, Result<T, Error>>) -> F + Clone,
+    on_lost: impl FnOnce(BoxFuture<'static, Result<T, Error>>) -> F + Clone,
 ) -> Result<T, Error>
 where
     T: Send + 'static,
     F: Future<Output = ()> + Send + 'static,
 {
-    let result = finish_if_dropped(client, request, give_back.clone()).await;
+    let result = finish_if_dropped(client, request, on_lost.clone()).await;
     if let Err(error) = &result
         && error.outcome() == Outcome::Unknown
     {
-        client.in_background(give_back(Box::pin(ready(Err(error.clone())))));
+        client.spawn(on_lost(Box::pin(ready(Err(error.clone())))));
     }
     result
 }
@@ -69,6 +69,6 @@ pub(crate) async fn undo<T, Fut>(call: impl FnMut() -> Fut) -> Option<T>
 where
     Fut: Future<Output = Result<T, Error>>,
 {
-    let undone = timeout(UNDO_MAX, until_answered(call)).await.ok()?;
+    let undone = timeout(UNDO_MAX, retry_until_response(call)).await.ok()?;
     undone.inspect_err(|error| tracing::debug!(%error, "a grant was not undone")).ok()
 }

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use prost::Name;
 use tenure_wire::tenure::v1;
-use tenure_wire::{Answer as _, Method, Plain};
+use tenure_wire::{Method, Plain, ReplyMessage as _};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -26,10 +26,10 @@ use tonic::transport::Channel;
 
 use crate::credentials::{Credentials, LoginOptions, Password};
 use crate::declare::setters;
-use crate::error::{Code, Error, Outcome, Problem, of_read};
-use crate::grpc::{self, Proof};
+use crate::error::{Code, Error, Outcome, Problem, read_error};
+use crate::grpc::{self, AuthToken};
 use crate::outage::Outage;
-use crate::pipeline::{Answer, Call, InProcess, Pipeline, Undelivered, wrong_cluster};
+use crate::pipeline::{Call, CallResponse, InProcess, Pipeline, SendError, wrong_cluster};
 use crate::remote::{Remote, TlsOptions};
 use crate::requests::{OPEN_MAX, RequestId, RequestIds, WAITS_SPAN, jitter};
 
@@ -41,9 +41,9 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// With [`ClientOptions::fail_fast`], how long to wait for a server that refuses connections: it
 /// may be starting.
-const REFUSED_FOR: Duration = Duration::from_millis(250);
+const FAIL_FAST_REFUSED: Duration = Duration::from_millis(250);
 /// The same without a majority: an election usually takes less time.
-const LEADERLESS_FOR: Duration = Duration::from_millis(750);
+const FAIL_FAST_LEADERLESS: Duration = Duration::from_millis(750);
 
 /// These fields have the same number in every request: the namespace, and the request id of a
 /// change.
@@ -62,7 +62,7 @@ pub struct ClientOptions {
     namespace: String,
     fail_fast: bool,
     tls: Option<TlsOptions>,
-    on_answer: Option<fn(&'static str, Vec<u8>)>,
+    on_response: Option<fn(&'static str, Vec<u8>)>,
     on_outage: Option<fn(Option<&str>)>,
     login: LoginOptions,
     in_process: Option<InProcess>,
@@ -76,7 +76,7 @@ impl Default for ClientOptions {
             namespace: String::new(),
             fail_fast: false,
             tls: None,
-            on_answer: None,
+            on_response: None,
             on_outage: None,
             login: LoginOptions::default(),
             in_process: None,
@@ -106,7 +106,7 @@ setters! { impl ClientOptions;
 
     /// Called with every response to a call and every message of a watch: its name in `tenure.v1`,
     /// and its encoded bytes. For programs that print answers unchanged.
-    fn on_answer(it, listener: fn(&'static str, Vec<u8>)) { it.on_answer = Some(listener) }
+    fn on_response(it, listener: fn(&'static str, Vec<u8>)) { it.on_response = Some(listener) }
 
     /// Called with the reason if no server has answered for a second, and with `None` when one
     /// answers again. For programs that keep trying. Workers then do not log outages themselves.
@@ -154,10 +154,10 @@ impl ClientOptions {
 /// ```
 #[derive(Clone)]
 pub struct Client {
-    inner: Arc<Inner>,
+    inner: Arc<ClientInner>,
 }
 
-struct Inner {
+struct ClientInner {
     options: ClientOptions,
     pipeline: Pipeline,
     request_ids: RequestIds,
@@ -167,9 +167,9 @@ struct Inner {
     /// watches. They connect when they are first used.
     members: Vec<(Remote, Channel)>,
     /// The member that answered last.
-    served: AtomicUsize,
+    last_member: AtomicUsize,
     /// Whether any call has been answered.
-    answered: AtomicBool,
+    has_response: AtomicBool,
     outage: Outage,
     watch_permits: Semaphore,
     credentials: Credentials,
@@ -201,7 +201,7 @@ impl Client {
             Ok(Ok(())) => Ok(client),
             Ok(Err(undelivered)) => Err(undelivered.into()),
             Err(_) => {
-                Err(Error::Unavailable { why: format!("no connection within {:?}", client.inner.options.timeout) })
+                Err(Error::Unavailable { reason: format!("no connection within {:?}", client.inner.options.timeout) })
             }
         }
     }
@@ -222,7 +222,7 @@ impl Client {
         }
         let members: Vec<_> = remotes.iter().map(|remote| (remote.clone(), remote.connect_lazy())).collect();
         let credentials = Credentials::new(&options.login, members.clone())?;
-        let inner = Inner {
+        let inner = ClientInner {
             pipeline: Pipeline::start(
                 remotes,
                 options.connect_timeout,
@@ -232,8 +232,8 @@ impl Client {
             request_ids: RequestIds::new(OPEN_MAX),
             wait_ids: RequestIds::new(WAITS_SPAN),
             members,
-            served: AtomicUsize::new(0),
-            answered: AtomicBool::new(false),
+            last_member: AtomicUsize::new(0),
+            has_response: AtomicBool::new(false),
             outage: Outage::new(options.on_outage),
             watch_permits: Semaphore::new(WATCHED_MAX),
             options,
@@ -257,7 +257,7 @@ impl Client {
 
     /// Runs `work` in the background. May be called from any thread. Once the runtime of this
     /// client has ended, nothing is sent.
-    pub(crate) fn in_background(&self, work: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.inner.runtime.spawn(work);
     }
 
@@ -280,19 +280,19 @@ impl Client {
     }
 
     /// All members with their numbers, starting with the last one to answer.
-    pub(crate) fn members_in_turn(&self) -> impl Iterator<Item = (usize, &(Remote, Channel))> {
-        let (first, members) = (self.inner.served.load(Ordering::Relaxed), &self.inner.members);
+    pub(crate) fn members_in_order(&self) -> impl Iterator<Item = (usize, &(Remote, Channel))> {
+        let (first, members) = (self.inner.last_member.load(Ordering::Relaxed), &self.inner.members);
         (first..first + members.len()).map(|number| number % members.len()).map(|number| (number, &members[number]))
     }
 
     /// Remembers that this member answered: the next call begins with it.
-    pub(crate) fn served_by(&self, number: usize) {
-        self.inner.served.store(number, Ordering::Relaxed);
+    pub(crate) fn set_last_member(&self, number: usize) {
+        self.inner.last_member.store(number, Ordering::Relaxed);
     }
 
     /// Remembers that no endpoint has answered.
-    pub(crate) fn no_member_answered(&self, why: &str) {
-        self.inner.outage.failed(why);
+    pub(crate) fn record_outage(&self, reason: &str) {
+        self.inner.outage.record_failure(reason);
     }
 
     /// The reason of the current outage, unless [`ClientOptions::on_outage`] reports it.
@@ -301,18 +301,18 @@ impl Client {
     }
 
     /// Remembers that an endpoint has answered.
-    pub(crate) fn member_answered(&self) {
-        self.inner.answered.store(true, Ordering::Relaxed);
-        self.inner.outage.over();
+    pub(crate) fn record_response(&self) {
+        self.inner.has_response.store(true, Ordering::Relaxed);
+        self.inner.outage.record_success();
     }
 
     /// When to give up a call that began at `began` and has always failed: at `until`, or sooner
     /// with [`ClientOptions::fail_fast`].
     fn give_up_at(&self, began: Instant, until: Instant, leaderless: bool) -> Instant {
-        if !self.is_in_a_hurry() {
+        if !self.should_fail_fast() {
             return until;
         }
-        until.min(began + if leaderless { LEADERLESS_FOR } else { REFUSED_FOR })
+        until.min(began + if leaderless { FAIL_FAST_LEADERLESS } else { FAIL_FAST_REFUSED })
     }
 
     /// Whether a try that began then, and got no response, has timed out. Its member may only be
@@ -322,19 +322,19 @@ impl Client {
     }
 
     /// Whether to fail fast, because no server has ever answered.
-    fn is_in_a_hurry(&self) -> bool {
-        self.inner.options.fail_fast && !self.inner.answered.load(Ordering::Relaxed)
+    fn should_fail_fast(&self) -> bool {
+        self.inner.options.fail_fast && !self.inner.has_response.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn report_answer<A: Plain + Name>(&self, answer: &A) {
-        if let Some(listener) = self.inner.options.on_answer {
-            listener(A::NAME, answer.to_bytes());
+    pub(crate) fn report_response<A: Plain + Name>(&self, response: &A) {
+        if let Some(listener) = self.inner.options.on_response {
+            listener(A::NAME, response.to_bytes());
         }
     }
 
     /// How long to wait for one member before trying the next. If there is only one, it gets the
     /// whole timeout.
-    pub(crate) fn share(&self) -> Duration {
+    pub(crate) fn member_timeout(&self) -> Duration {
         let timeout = self.inner.options.timeout;
         if self.inner.members.len() == 1 { timeout } else { third(timeout) }
     }
@@ -346,15 +346,15 @@ impl Client {
 
     /// Sends a request over the pipeline once, for callers that do their own retries.
     pub(crate) async fn send_once<Q: Method>(&self, request: Q) -> Result<Q::Reply, Error> {
-        self.inner.credentials.given().await?;
+        self.inner.credentials.ensure_login().await?;
         let body = self.with_namespace(request).to_bytes().into();
-        let Answer { result, link } = self.send(Call { path: Q::PATH, body, waits: false }).await?;
+        let CallResponse { result, link } = self.send(Call { path: Q::PATH, body, waits: false }).await?;
         match result {
             Ok(message) => Ok(Q::Reply::from_bytes(message)?),
             Err(error) => {
                 let problem = Problem::from(error);
                 if problem.code == Code::NoQuorum {
-                    self.inner.pipeline.leave(link);
+                    self.inner.pipeline.disconnect(link);
                 }
                 Err(Error::Refused(Box::new(problem)))
             }
@@ -362,50 +362,52 @@ impl Client {
     }
 
     /// Sends a call. If the login has expired, logs in and sends it again.
-    async fn send(&self, call: Call) -> Result<Answer, Undelivered> {
+    async fn send(&self, call: Call) -> Result<CallResponse, SendError> {
         let (credentials, pipeline) = (&self.inner.credentials, &self.inner.pipeline);
         if !credentials.can_log_in() {
             return pipeline.send(call).await;
         }
         let mut logins = 0;
         loop {
-            let given = credentials.now();
+            let login = credentials.current();
             let refused = pipeline.send(call.clone()).await;
             let link = match &refused {
-                Err(Undelivered::Refused(problem)) if problem.code == Code::Unauthenticated => None,
-                Ok(Answer { result: Err(error), link }) if error.code == Code::Unauthenticated.name() => Some(*link),
+                Err(SendError::Refused(problem)) if problem.code == Code::Unauthenticated => None,
+                Ok(CallResponse { result: Err(error), link }) if error.code == Code::Unauthenticated.name() => {
+                    Some(*link)
+                }
                 _ => return refused,
             };
             // A new password ends all logins at once. So even the newer login, or the next
             // connection, may have to be replaced.
             logins += 1;
-            let is_newest = credentials.is_newest(&given);
-            let renewed = match credentials.renewed(&given).await {
+            let is_newest = credentials.is_newest(&login);
+            let renewed = match credentials.renew(&login).await {
                 // This login may have failed just before the new password was set.
-                Err(_) if !is_newest => credentials.renewed(&credentials.now()).await?,
+                Err(_) if !is_newest => credentials.renew(&credentials.current()).await?,
                 renewed => renewed?,
             };
             if logins > LOGINS_MAX || !renewed {
                 return refused;
             }
             // The connection was opened with the old login, or before the service had users.
-            link.into_iter().for_each(|link| pipeline.leave(link));
+            link.into_iter().for_each(|link| pipeline.disconnect(link));
         }
     }
 
     /// Calls one member. If the login has expired, logs in and calls it again.
-    async fn ask(&self, channel: Channel, path: &'static str, request: Bytes) -> Result<Bytes, Error> {
+    async fn call_member(&self, channel: Channel, path: &'static str, request: Bytes) -> Result<Bytes, Error> {
         let credentials = &self.inner.credentials;
-        let given = credentials.now();
-        let refused = match grpc::call_encoded(channel.clone(), &given.proof, path, request.clone()).await {
-            Ok(answer) => return Ok(answer),
-            Err(status) => of_read(&status),
+        let login = credentials.current();
+        let refused = match grpc::call_encoded(channel.clone(), &login.proof, path, request.clone()).await {
+            Ok(response) => return Ok(response),
+            Err(status) => read_error(&status),
         };
-        if refused.code() != Some(Code::Unauthenticated) || !credentials.renewed(&given).await? {
+        if refused.code() != Some(Code::Unauthenticated) || !credentials.renew(&login).await? {
             return Err(refused);
         }
-        let answer = grpc::call_encoded(channel, &credentials.now().proof, path, request).await;
-        answer.map_err(|status| of_read(&status))
+        let response = grpc::call_encoded(channel, &credentials.current().proof, path, request).await;
+        response.map_err(|status| read_error(&status))
     }
 
     /// Returns an error text if the member behind a channel belongs to another cluster than the
@@ -415,7 +417,7 @@ impl Client {
         if ours == 0 {
             return None;
         }
-        let proof = self.inner.credentials.now().proof;
+        let proof = self.inner.credentials.current().proof;
         let status = grpc::call(channel, &proof, v1::StatusGetRequest {}).await.ok()?;
         wrong_cluster(status.cluster_id, ours)
     }
@@ -425,10 +427,10 @@ impl Client {
     }
 
     /// Logs in if necessary, and returns the login.
-    async fn log_in(&self, until: Instant) -> Result<Proof, Error> {
+    async fn log_in(&self, until: Instant) -> Result<AuthToken, Error> {
         let log_in = || async {
-            let late = |_| Err(Error::Unavailable { why: "no response to a login in time".to_owned() });
-            timeout_at(until, self.inner.credentials.given()).await.unwrap_or_else(late)
+            let late = |_| Err(Error::Unavailable { reason: "no response to a login in time".to_owned() });
+            timeout_at(until, self.inner.credentials.ensure_login()).await.unwrap_or_else(late)
         };
         Ok(self.while_unavailable(until, log_in).await?.proof)
     }
@@ -438,23 +440,23 @@ impl Client {
     /// # Errors
     /// If no member can be reached, or none accepts the login.
     #[doc(hidden)]
-    pub async fn proof(&self) -> Result<Proof, Error> {
+    pub async fn proof(&self) -> Result<AuthToken, Error> {
         self.log_in(Instant::now() + self.timeout()).await
     }
 
-    /// Repeats `ask` while no member can be reached or none has a majority.
-    async fn while_unavailable<T, Fut>(&self, until: Instant, ask: impl Fn() -> Fut) -> Result<T, Error>
+    /// Repeats `call_member` while no member can be reached or none has a majority.
+    async fn while_unavailable<T, Fut>(&self, until: Instant, attempt: impl Fn() -> Fut) -> Result<T, Error>
     where
         Fut: Future<Output = Result<T, Error>>,
     {
         let (began, mut pause) = (Instant::now(), BACKOFF_MIN);
         loop {
             let asked_at = Instant::now();
-            let error = match ask().await {
+            let error = match attempt().await {
                 Err(error) if is_unavailable(&error) => error,
                 done => return done,
             };
-            self.no_member_answered(&error.why());
+            self.record_outage(&error.reason());
             let leaderless = error.code() == Some(Code::NoQuorum);
             let is_slow = !leaderless && self.is_slow(asked_at);
             if Instant::now() + pause >= if is_slow { until } else { self.give_up_at(began, until, leaderless) } {
@@ -466,55 +468,56 @@ impl Client {
     }
 
     /// Makes a call over the pipeline. Retries under the same request id until `plan.until`.
-    async fn call(&self, plan: Plan, path: &'static str, body: Bytes) -> Result<Bytes, Error> {
+    async fn call(&self, plan: CallPlan, path: &'static str, body: Bytes) -> Result<Bytes, Error> {
         let call = Call { path, body, waits: plan.try_timeout.is_none() };
-        let mut tries = Tries { plan, sent: false, why: String::new(), refusals: 0, silences: 0, pause: BACKOFF_MIN };
+        let mut tries =
+            RetryState { plan, sent: false, reason: String::new(), refusals: 0, timeouts: 0, pause: BACKOFF_MIN };
         let began = Instant::now();
         self.log_in(plan.until).await?;
         loop {
-            let (sent_at, turn) = (Instant::now(), self.inner.pipeline.turn());
+            let (sent_at, epoch) = (Instant::now(), self.inner.pipeline.epoch());
             let until = plan.try_timeout.map_or(plan.until, |time| plan.until.min(sent_at + time));
             let outcome = timeout_at(until, self.send(call.clone())).await;
             let is_slow = !matches!(outcome, Ok(Ok(_))) && self.is_slow(sent_at);
             match outcome {
-                Ok(Ok(Answer { result: Err(error), link })) => {
+                Ok(Ok(CallResponse { result: Err(error), link })) => {
                     let problem = Problem::from(error);
                     if problem.code == Code::NoQuorum {
-                        self.inner.pipeline.leave(link);
+                        self.inner.pipeline.disconnect(link);
                     }
-                    if !tries.again_after_refusal(&problem) {
-                        self.member_answered();
+                    if !tries.should_retry_refusal(&problem) {
+                        self.record_response();
                         return Err(tries.refused(problem));
                     }
                     // Another member may know the leader, so try all of them before pausing.
-                    if tries.may_ask_another(self.inner.members.len()) {
+                    if tries.may_try_another(self.inner.members.len()) {
                         continue;
                     }
-                    if !self.is_in_a_hurry() {
+                    if !self.should_fail_fast() {
                         tries.pause = tries.pause.max(problem.retry_after.unwrap_or_default());
                     }
                 }
-                Ok(Ok(Answer { result: Ok(message), .. })) => {
-                    self.member_answered();
+                Ok(Ok(CallResponse { result: Ok(message), .. })) => {
+                    self.record_response();
                     return Ok(message);
                 }
-                Ok(Err(Undelivered::NotSent(why))) => tries.why = why,
-                Ok(Err(Undelivered::Refused(problem))) => return Err(tries.refused(*problem)),
-                Ok(Err(Undelivered::Broken(why))) => tries.lost(why),
+                Ok(Err(SendError::NotSent(reason))) => tries.reason = reason,
+                Ok(Err(SendError::Refused(problem))) => return Err(tries.refused(*problem)),
+                Ok(Err(SendError::Broken(reason))) => tries.lost(reason),
                 Err(_) => {
-                    if self.inner.pipeline.was_cut_off(turn) {
+                    if self.inner.pipeline.was_disconnected_since(epoch) {
                         tries.not_sent("no member took the connection in time");
                     } else {
                         self.inner.pipeline.suspect(sent_at);
                         tries.lost("no response in time".to_owned());
                     }
-                    tries.silences += 1;
-                    if tries.may_ask_another(self.inner.members.len()) {
+                    tries.timeouts += 1;
+                    if tries.may_try_another(self.inner.members.len()) {
                         continue;
                     }
                 }
             }
-            self.no_member_answered(&tries.why);
+            self.record_outage(&tries.reason);
             // If the change may have been applied, use the whole time: only a response shows the
             // outcome.
             let unclear = tries.sent && plan.changes;
@@ -532,7 +535,7 @@ impl Client {
 
     /// Reads keys over the pipeline.
     pub(crate) async fn read_keys<Q: Method>(&self, request: Q) -> Result<Q::Reply, Error> {
-        self.change_raw(Plan { changes: false, ..self.plan::<Q>() }, request).await
+        self.change_raw(CallPlan { changes: false, ..self.plan::<Q>() }, request).await
     }
 
     /// Makes any call of the API that changes something, with a new request id. [`v1`] has the
@@ -545,7 +548,12 @@ impl Client {
     }
 
     /// Like `change`, but with an id from the caller, who must keep it until the call is over.
-    pub(crate) async fn change_as<Q: Method>(&self, id: &RequestId, plan: Plan, request: Q) -> Result<Q::Reply, Error> {
+    pub(crate) async fn change_as<Q: Method>(
+        &self,
+        id: &RequestId,
+        plan: CallPlan,
+        request: Q,
+    ) -> Result<Q::Reply, Error> {
         let mut body = self.with_namespace(request).to_bytes();
         // All changes have their id in this field, which a test of the definitions checks.
         prost::encoding::message::encode(REQUEST_FIELD, &id.meta(), &mut body);
@@ -554,14 +562,14 @@ impl Client {
 
     /// Like `change`, but with the id in the request. If it has none, a retry counts as a new
     /// request.
-    pub(crate) async fn change_raw<Q: Method>(&self, plan: Plan, request: Q) -> Result<Q::Reply, Error> {
+    pub(crate) async fn change_raw<Q: Method>(&self, plan: CallPlan, request: Q) -> Result<Q::Reply, Error> {
         self.by_path::<Q>(plan, self.with_namespace(request).to_bytes()).await
     }
 
-    async fn by_path<Q: Method>(&self, plan: Plan, body: Vec<u8>) -> Result<Q::Reply, Error> {
-        let answer = Q::Reply::from_bytes(self.call(plan, Q::PATH, body.into()).await?)?;
-        self.report_answer(&answer);
-        Ok(answer)
+    async fn by_path<Q: Method>(&self, plan: CallPlan, body: Vec<u8>) -> Result<Q::Reply, Error> {
+        let response = Q::Reply::from_bytes(self.call(plan, Q::PATH, body.into()).await?)?;
+        self.report_response(&response);
+        Ok(response)
     }
 
     /// A new request id for a change. It must be kept until the call is over.
@@ -576,18 +584,18 @@ impl Client {
     }
 
     /// A plan for a call that may wait: `wait` is added to the timeout.
-    pub(crate) fn patient_plan<Q: Method>(&self, wait: Duration) -> Plan {
+    pub(crate) fn waiting_plan<Q: Method>(&self, wait: Duration) -> CallPlan {
         // A longer wait might overflow the clock.
         let wait = wait.min(Duration::from_secs(100 * 365 * 24 * 3_600));
-        Plan { until: Instant::now() + wait + self.timeout(), try_timeout: None, ..self.plan::<Q>() }
+        CallPlan { until: Instant::now() + wait + self.timeout(), try_timeout: None, ..self.plan::<Q>() }
     }
 
     /// A plan for a change, with the timeout of the client.
-    pub(crate) fn plan<Q: Method>(&self) -> Plan {
+    pub(crate) fn plan<Q: Method>(&self) -> CallPlan {
         let timeout = self.inner.options.timeout;
-        let what = Q::PATH.strip_prefix("/tenure.v1.").unwrap_or(Q::PATH);
-        Plan {
-            what,
+        let name = Q::PATH.strip_prefix("/tenure.v1.").unwrap_or(Q::PATH);
+        CallPlan {
+            name,
             changes: true,
             until: Instant::now() + timeout,
             try_timeout: Some(third(timeout)),
@@ -601,19 +609,19 @@ impl Client {
     /// [`Error::Unavailable`] if no endpoint answers, and the refusals of the call.
     pub async fn read<Q: Method>(&self, request: Q) -> Result<Q::Reply, Error> {
         let request = Bytes::from(self.with_namespace(request).to_bytes());
-        let ask = |channel| {
+        let attempt = |channel| {
             let request = request.clone();
             async move {
-                let answer = Q::Reply::from_bytes(self.ask(channel, Q::PATH, request).await?)?;
-                match wrong_cluster(answer.cluster_id(), self.inner.pipeline.cluster()) {
-                    Some(why) => Err(Error::Unavailable { why }),
-                    None => Ok(answer),
+                let response = Q::Reply::from_bytes(self.call_member(channel, Q::PATH, request).await?)?;
+                match wrong_cluster(response.cluster_id(), self.inner.pipeline.cluster()) {
+                    Some(reason) => Err(Error::Unavailable { reason }),
+                    None => Ok(response),
                 }
             }
         };
-        let answer = self.first_answer(ask).await?;
-        self.report_answer(&answer);
-        Ok(answer)
+        let response = self.first_response(attempt).await?;
+        self.report_response(&response);
+        Ok(response)
     }
 
     /// Makes a call by the path of its method, such as `/tenure.v1.Queues/Nack`, with encoded
@@ -639,51 +647,51 @@ impl Client {
         }
         let request = Bytes::from([&body, request].concat());
         if !changes {
-            let ask = |channel: Channel| {
+            let attempt = |channel: Channel| {
                 let request = request.clone();
                 async move {
                     // Not every response has the cluster in the same place.
-                    match tokio::join!(self.ask(channel.clone(), path, request), self.wrong_cluster(channel)) {
-                        (_, Some(why)) => Err(Error::Unavailable { why }),
-                        (answer, None) => answer,
+                    match tokio::join!(self.call_member(channel.clone(), path, request), self.wrong_cluster(channel)) {
+                        (_, Some(reason)) => Err(Error::Unavailable { reason }),
+                        (response, None) => response,
                     }
                 }
             };
-            return self.first_answer(ask).await;
+            return self.first_response(attempt).await;
         }
-        let plan = Plan { what: path, sent_once: id.is_none(), ..self.patient_plan::<v1::TxnRunRequest>(wait) };
+        let plan = CallPlan { name: path, sent_once: id.is_none(), ..self.waiting_plan::<v1::TxnRunRequest>(wait) };
         self.call(plan, path, request).await
     }
 
     /// Asks the members in turn until one answers.
-    async fn first_answer<T, Fut>(&self, ask: impl Fn(Channel) -> Fut) -> Result<T, Error>
+    async fn first_response<T, Fut>(&self, attempt: impl Fn(Channel) -> Fut) -> Result<T, Error>
     where
         Fut: Future<Output = Result<T, Error>>,
     {
         let until = Instant::now() + self.inner.options.timeout;
         self.log_in(until).await?;
-        self.while_unavailable(until, || self.ask_each(until, &ask)).await
+        self.while_unavailable(until, || self.try_each_member(until, &attempt)).await
     }
 
     /// Asks each member once, until one answers.
-    async fn ask_each<T, Fut>(&self, until: Instant, ask: &impl Fn(Channel) -> Fut) -> Result<T, Error>
+    async fn try_each_member<T, Fut>(&self, until: Instant, attempt: &impl Fn(Channel) -> Fut) -> Result<T, Error>
     where
         Fut: Future<Output = Result<T, Error>>,
     {
-        let (mut whys, mut last) = (Vec::new(), Error::Unavailable { why: "no response in time".to_owned() });
-        for (number, (remote, channel)) in self.members_in_turn() {
-            let late = |_| Err(Error::Unavailable { why: "no response in time".to_owned() });
-            let asking = timeout_at(until.min(Instant::now() + self.share()), ask(channel.clone()));
+        let (mut reasons, mut last) = (Vec::new(), Error::Unavailable { reason: "no response in time".to_owned() });
+        for (number, (remote, channel)) in self.members_in_order() {
+            let late = |_| Err(Error::Unavailable { reason: "no response in time".to_owned() });
+            let asking = timeout_at(until.min(Instant::now() + self.member_timeout()), attempt(channel.clone()));
             last = match asking.await.unwrap_or_else(late) {
-                Err(Error::Unavailable { why }) => {
-                    whys.push(remote.failure(why));
-                    Error::Unavailable { why: whys.join("; ") }
+                Err(Error::Unavailable { reason }) => {
+                    reasons.push(remote.failure(reason));
+                    Error::Unavailable { reason: reasons.join("; ") }
                 }
                 Err(error) if is_unavailable(&error) => error,
-                answer => {
-                    self.served_by(number);
-                    self.member_answered();
-                    return answer;
+                response => {
+                    self.set_last_member(number);
+                    self.record_response();
+                    return response;
                 }
             };
             if Instant::now() >= until {
@@ -754,7 +762,7 @@ impl Client {
 
 /// Repeats a call until it is answered, even if no member answers for a long time. The call must be
 /// safe to repeat.
-pub async fn until_answered<T, F, Fut>(mut call: F) -> Result<T, Error>
+pub async fn retry_until_response<T, F, Fut>(mut call: F) -> Result<T, Error>
 where
     F: FnMut() -> Fut,
     Fut: Future<Output = Result<T, Error>>,
@@ -780,9 +788,9 @@ fn third(timeout: Duration) -> Duration {
 
 /// How to make a call.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Plan {
+pub(crate) struct CallPlan {
     /// The name of the call, for errors.
-    pub(crate) what: &'static str,
+    pub(crate) name: &'static str,
     /// If a change gets no response, its outcome is unknown.
     pub(crate) changes: bool,
     pub(crate) until: Instant,
@@ -794,46 +802,46 @@ pub(crate) struct Plan {
 }
 
 /// The outcomes of the tries of one call.
-struct Tries {
-    plan: Plan,
+struct RetryState {
+    plan: CallPlan,
     /// A try was sent but not answered, or its outcome is unknown: the change may have happened.
     sent: bool,
     /// How often a server answered that it has no majority.
     refusals: usize,
     /// How many tries got no response in time.
-    silences: usize,
-    why: String,
+    timeouts: usize,
+    reason: String,
     pause: Duration,
 }
 
-impl Tries {
-    fn lost(&mut self, why: String) {
+impl RetryState {
+    fn lost(&mut self, reason: String) {
         self.sent = true;
-        self.why = why;
+        self.reason = reason;
     }
 
     /// Keeps an earlier reason, which names the members.
-    fn not_sent(&mut self, why: &str) {
-        if self.why.is_empty() {
-            why.clone_into(&mut self.why);
+    fn not_sent(&mut self, reason: &str) {
+        if self.reason.is_empty() {
+            reason.clone_into(&mut self.reason);
         }
     }
 
     /// Whether to try another member without a pause: each one gets a try before the call may fail
     /// fast.
-    fn may_ask_another(&self, members: usize) -> bool {
+    fn may_try_another(&self, members: usize) -> bool {
         let is_over = (self.plan.sent_once && self.sent) || Instant::now() >= self.plan.until;
-        self.refusals + self.silences < members && !is_over
+        self.refusals + self.timeouts < members && !is_over
     }
 
     /// Whether to retry after a refusal that is only temporary.
-    fn again_after_refusal(&mut self, problem: &Problem) -> bool {
+    fn should_retry_refusal(&mut self, problem: &Problem) -> bool {
         if problem.code != Code::NoQuorum {
             return false;
         }
         self.refusals += 1;
         self.sent |= problem.outcome == Outcome::Unknown;
-        self.why = problem.message.clone();
+        self.reason = problem.message.clone();
         true
     }
 
@@ -848,13 +856,13 @@ impl Tries {
     }
 
     fn failed(self) -> Error {
-        let request = self.plan.what;
+        let request = self.plan.name;
         if self.sent && self.plan.changes {
-            Error::Unknown { request, why: self.why }
+            Error::Unknown { request, reason: self.reason }
         } else if self.refusals > 0 {
-            Error::NotApplied { request, why: self.why }
+            Error::NotApplied { request, reason: self.reason }
         } else {
-            Error::Unavailable { why: self.why }
+            Error::Unavailable { reason: self.reason }
         }
     }
 
@@ -893,21 +901,21 @@ fn is_unavailable(error: &Error) -> bool {
 }
 
 /// The error for a response of the wrong type.
-pub(crate) fn mismatched(what: &'static str) -> Error {
-    Error::Protocol(format!("the response to `{what}` has the wrong type"))
+pub(crate) fn wrong_response_type(name: &'static str) -> Error {
+    Error::Protocol(format!("the response to `{name}` has the wrong type"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn tries(changes: bool) -> Tries {
-        let plan = Plan { what: "put", changes, until: Instant::now(), try_timeout: None, sent_once: false };
-        Tries { plan, sent: false, refusals: 0, silences: 0, why: "gone".to_owned(), pause: BACKOFF_MIN }
+    fn tries(changes: bool) -> RetryState {
+        let plan = CallPlan { name: "put", changes, until: Instant::now(), try_timeout: None, sent_once: false };
+        RetryState { plan, sent: false, refusals: 0, timeouts: 0, reason: "gone".to_owned(), pause: BACKOFF_MIN }
     }
 
     #[test]
-    fn a_change_that_was_sent_and_not_answered_is_unknown_a_read_is_not() {
+    fn only_a_change_without_a_response_has_an_unknown_outcome() {
         let mut change = tries(true);
         assert!(matches!(tries(true).failed(), Error::Unavailable { .. }));
         change.lost("broken".into());
@@ -918,18 +926,22 @@ mod tests {
     }
 
     #[test]
-    fn no_quorum_is_tried_again_and_told_as_not_applied_or_unknown() {
+    fn no_quorum_is_retried_and_reported_as_not_applied_or_unknown() {
         let mut clear = tries(true);
-        assert!(clear.again_after_refusal(&Problem { code: Code::NoQuorum, ..Problem::default() }));
+        assert!(clear.should_retry_refusal(&Problem { code: Code::NoQuorum, ..Problem::default() }));
         assert!(matches!(clear.failed(), Error::NotApplied { .. }));
         let mut unclear = tries(true);
-        unclear.again_after_refusal(&Problem { code: Code::NoQuorum, outcome: Outcome::Unknown, ..Problem::default() });
+        unclear.should_retry_refusal(&Problem {
+            code: Code::NoQuorum,
+            outcome: Outcome::Unknown,
+            ..Problem::default()
+        });
         assert!(matches!(unclear.failed(), Error::Unknown { .. }));
-        assert!(!tries(true).again_after_refusal(&Problem { code: Code::Held, ..Problem::default() }));
+        assert!(!tries(true).should_retry_refusal(&Problem { code: Code::Held, ..Problem::default() }));
     }
 
     #[test]
-    fn a_refusal_after_a_lost_try_holds_unless_the_memory_is_gone() {
+    fn a_refusal_covers_lost_tries_unless_the_server_forgot_them() {
         let mut change = tries(true);
         change.lost("broken".into());
         let fenced = change.refused(Problem { code: Code::Fenced, ..Problem::default() });

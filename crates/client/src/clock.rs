@@ -81,7 +81,7 @@ mod tests {
         std::thread::sleep(Duration::from_millis(5));
         assert!(BootTime::now().since(first) >= Duration::from_millis(5));
         let wall = || millis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap());
-        let (before, shown, after) = (wall(), BootTime::now().plus(Duration::from_secs(10)).unix_ms(), wall());
-        assert!((before + 9_000..after + 11_000).contains(&shown), "{shown} between {before} and {after}");
+        let (before, converted, after) = (wall(), BootTime::now().plus(Duration::from_secs(10)).unix_ms(), wall());
+        assert!((before + 9_000..after + 11_000).contains(&converted), "{converted} between {before} and {after}");
     }
 }

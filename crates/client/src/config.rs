@@ -25,16 +25,16 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::{Client, mismatched};
+use crate::client::{Client, wrong_response_type};
 use crate::declare::{either, mirror, setters};
 #[cfg(doc)]
 use crate::error::Code;
-use crate::error::{Error, found};
+use crate::error::{Error, not_found_as_none};
 use crate::file::NewFile;
-use crate::stream::Stream;
+use crate::stream::ResumableStream;
 
 /// Pause before a refused stream is opened again.
-const AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The first line of a stored value.
 const MAGIC: &str = "tenure-config 1";
 
@@ -81,7 +81,7 @@ impl Client {
     /// If no member answers.
     pub async fn read_config(&self, key: impl Into<String>) -> Result<Option<ConfigVersion>, Error> {
         let reply = self.read(v1::ConfigGetRequest { key: key.into(), ..Default::default() }).await;
-        found(reply.map(|reply| reply.version.map(ConfigVersion::from)))
+        not_found_as_none(reply.map(|reply| reply.version.map(ConfigVersion::from)))
     }
 
     /// Loads the configuration of an application and keeps it up to date. The last good value is
@@ -101,7 +101,13 @@ impl Client {
     #[must_use = "nothing is followed before .open()"]
     pub fn follow_config(&self, key: impl Into<String>) -> FollowConfig {
         let request = v1::ConfigWatchRequest { key: key.into(), ..Default::default() };
-        FollowConfig { client: self.clone(), request, cache: None, default: None, patience: Duration::from_secs(5) }
+        FollowConfig {
+            client: self.clone(),
+            request,
+            cache: None,
+            default: None,
+            startup_timeout: Duration::from_secs(5),
+        }
     }
 
     /// Watches the versions that an instance gets of one key, or of all keys with a prefix.
@@ -154,8 +160,8 @@ impl WatchConfig {
     #[must_use]
     pub fn open(self) -> ConfigWatch {
         let Self { client, request } = self;
-        let (known, before) = (BTreeMap::new(), BTreeSet::new());
-        ConfigWatch { stream: Stream::new(&client, request), known, before, events: VecDeque::new() }
+        let (known, unconfirmed) = (BTreeMap::new(), BTreeSet::new());
+        ConfigWatch { stream: ResumableStream::new(&client, request), known, unconfirmed, events: VecDeque::new() }
     }
 }
 
@@ -163,11 +169,11 @@ impl WatchConfig {
 /// lost.
 #[derive(Debug)]
 pub struct ConfigWatch {
-    stream: Stream<v1::ConfigWatchRequest>,
+    stream: ResumableStream<v1::ConfigWatchRequest>,
     /// The last reported version and revision of each key. A new stream repeats them.
     known: BTreeMap<String, (u64, u64)>,
     /// Keys that were known when the stream restarted, and that it has not repeated yet.
-    before: BTreeSet<String>,
+    unconfirmed: BTreeSet<String>,
     events: VecDeque<ConfigEvent>,
 }
 
@@ -190,36 +196,38 @@ impl ConfigWatch {
         let was_lost = self.stream.is_lost();
         let reply = self.stream.advance().await?;
         if reply.is_none() && was_lost && !self.stream.is_lost() && self.stream.request.resume.is_empty() {
-            self.begin_anew();
+            self.start_resync();
         }
-        Ok(reply.map(|reply| self.take(reply)))
+        Ok(reply.map(|reply| self.handle_reply(reply)))
     }
 
-    fn begin_anew(&mut self) {
-        self.before = self.known.keys().cloned().collect();
+    fn start_resync(&mut self) {
+        self.unconfirmed = self.known.keys().cloned().collect();
     }
 
-    fn take(&mut self, reply: v1::ConfigWatchReply) -> Type {
+    fn handle_reply(&mut self, reply: v1::ConfigWatchReply) -> Type {
         let kind = reply.r#type();
         match (kind, reply.version) {
             (Type::Given, Some(version)) => {
                 let version = ConfigVersion::from(version);
                 let now = (version.version, version.revision);
-                self.before.remove(&version.key);
+                self.unconfirmed.remove(&version.key);
                 if self.known.insert(version.key.clone(), now) != Some(now) {
                     self.events.push_back(ConfigEvent::Given(version));
                 }
             }
-            (Type::Deleted, Some(version)) => self.gone(version.key),
-            (Type::Reset, _) => self.begin_anew(),
-            (Type::Synced, _) => std::mem::take(&mut self.before).into_iter().for_each(|key| self.gone(key)),
+            (Type::Deleted, Some(version)) => self.handle_delete(version.key),
+            (Type::Reset, _) => self.start_resync(),
+            (Type::Synced, _) => {
+                std::mem::take(&mut self.unconfirmed).into_iter().for_each(|key| self.handle_delete(key))
+            }
             _ => {}
         }
         kind
     }
 
-    fn gone(&mut self, key: String) {
-        self.before.remove(&key);
+    fn handle_delete(&mut self, key: String) {
+        self.unconfirmed.remove(&key);
         if self.known.remove(&key).is_some() {
             self.events.push_back(ConfigEvent::Deleted(key));
         }
@@ -233,7 +241,7 @@ pub struct FollowConfig {
     request: v1::ConfigWatchRequest,
     cache: Option<PathBuf>,
     default: Option<Bytes>,
-    patience: Duration,
+    startup_timeout: Duration,
 }
 
 setters! { impl FollowConfig;
@@ -251,7 +259,7 @@ setters! { impl FollowConfig;
     fn default(it, content: impl Into<Bytes>) { it.default = Some(content.into()) }
 
     /// How long to wait for the service at the start before using the stored value: 5 s by default.
-    fn patience(it, patience: Duration) { it.patience = patience }
+    fn startup_timeout(it, startup_timeout: Duration) { it.startup_timeout = startup_timeout }
 }
 
 impl FollowConfig {
@@ -267,7 +275,7 @@ impl FollowConfig {
         T: Send + Sync + 'static,
         R: Fn(&[u8]) -> Option<T> + Send + Sync + 'static,
     {
-        let Self { client, request, cache, default, patience } = self;
+        let Self { client, request, cache, default, startup_timeout } = self;
         let valid = |version: ConfigVersion| Some((read(&version.content)?, version));
         let stored = cache.as_deref().and_then(|file| load(file, &request.key)).and_then(valid);
         let stored = stored.or_else(|| {
@@ -280,9 +288,9 @@ impl FollowConfig {
             labels: request.labels.clone(),
             ..Default::default()
         };
-        let version = match timeout(patience, client.read(get)).await {
-            Ok(reply) => reply.and_then(|reply| reply.version.ok_or_else(|| mismatched("get config"))),
-            Err(_) => Err(Error::Unavailable { why: format!("no response within {patience:?}") }),
+        let version = match timeout(startup_timeout, client.read(get)).await {
+            Ok(reply) => reply.and_then(|reply| reply.version.ok_or_else(|| wrong_response_type("get config"))),
+            Err(_) => Err(Error::Unavailable { reason: format!("no response within {startup_timeout:?}") }),
         };
         let version = version.map(ConfigVersion::from);
         let (value, version, stale) = match (version.map(|version| (read(&version.content), version)), stored) {
@@ -299,13 +307,14 @@ impl FollowConfig {
             }
             (Err(error), None) => return Err(error),
         };
-        let (sender, receiver) = watch::channel(Current { value: Arc::new(value), version: Arc::new(version), stale });
-        let keeper = keep(WatchConfig { client, request }.open(), read, cache, sender);
+        let (sender, receiver) =
+            watch::channel(ConfigState { value: Arc::new(value), version: Arc::new(version), stale });
+        let keeper = keep_updated(WatchConfig { client, request }.open(), read, cache, sender);
         Ok(Config { receiver, _keeper: Arc::new(AbortOnDropHandle::new(tokio::spawn(keeper))) })
     }
 }
 
-struct Current<T> {
+struct ConfigState<T> {
     value: Arc<T>,
     version: Arc<ConfigVersion>,
     stale: bool,
@@ -314,7 +323,7 @@ struct Current<T> {
 /// A configuration value that is kept up to date. Clones share it. Updates end when the last clone
 /// is dropped.
 pub struct Config<T> {
-    receiver: watch::Receiver<Current<T>>,
+    receiver: watch::Receiver<ConfigState<T>>,
     _keeper: Arc<AbortOnDropHandle<()>>,
 }
 
@@ -362,8 +371,12 @@ impl<T> Config<T> {
 }
 
 /// Updates the value until the task is aborted.
-async fn keep<T, R>(mut watch: ConfigWatch, read: R, cache: Option<PathBuf>, sender: watch::Sender<Current<T>>)
-where
+async fn keep_updated<T, R>(
+    mut watch: ConfigWatch,
+    read: R,
+    cache: Option<PathBuf>,
+    sender: watch::Sender<ConfigState<T>>,
+) where
     R: Fn(&[u8]) -> Option<T>,
 {
     // Whether the application can read the newest version.
@@ -383,7 +396,7 @@ where
             let known = sender.borrow().version.clone();
             if (known.version, known.revision) != (version.version, version.revision) {
                 store(cache.as_deref(), &version);
-                sender.send_replace(Current { value: Arc::new(value), version: Arc::new(version), stale: false });
+                sender.send_replace(ConfigState { value: Arc::new(value), version: Arc::new(version), stale: false });
             }
         }
         let stale = match &progress {
@@ -397,7 +410,7 @@ where
         if let Err(error) = progress {
             // The service may have the key again later.
             tracing::warn!(%error, key = watch.stream.request.key, "cannot watch a configuration");
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }
@@ -417,7 +430,7 @@ fn write(file: &Path, version: &ConfigVersion) -> io::Result<()> {
     let mut new = NewFile::create(file)?;
     writeln!(new, "{:x}", Sha256::digest(&text))?;
     new.write_all(&text)?;
-    new.keep()
+    new.commit()
 }
 
 /// Returns `None` if the file is missing, damaged or belongs to another key.
@@ -443,7 +456,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_stored_comes_back_and_what_is_damaged_does_not() {
+    fn a_stored_value_is_loaded_unless_it_is_damaged() {
         let directory = std::env::temp_dir().join(format!("tenure-config-{}", std::process::id()));
         fs::create_dir_all(&directory).unwrap();
         let file = directory.join("app.config");
@@ -454,11 +467,11 @@ mod tests {
         assert_eq!(load(&file, "app"), Some(version.clone()));
         assert_eq!(load(&file, "other"), None);
         let whole = fs::read(&file).unwrap();
-        for place in [0, 70, whole.len() - 1] {
+        for offset in [0, 70, whole.len() - 1] {
             let mut damaged = whole.clone();
-            damaged[place] ^= 1;
+            damaged[offset] ^= 1;
             fs::write(&file, damaged).unwrap();
-            assert_eq!(load(&file, "app"), None, "{place}");
+            assert_eq!(load(&file, "app"), None, "{offset}");
         }
         fs::write(&file, &whole[..40]).unwrap();
         assert_eq!(load(&file, "app"), None);

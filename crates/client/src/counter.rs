@@ -7,9 +7,9 @@ use std::ops::RangeInclusive;
 
 use tenure_wire::tenure::v1;
 
-use crate::client::{Client, mismatched};
+use crate::client::{Client, wrong_response_type};
 use crate::declare::{awaitable, setters};
-use crate::error::{Error, found};
+use crate::error::{Error, not_found_as_none};
 
 impl Client {
     /// Returns the counter with this name. If it does not exist, it counts as 0, and its first
@@ -70,7 +70,7 @@ impl Counter {
     /// The errors of every read.
     pub async fn get(&self) -> Result<Option<v1::Counter>, Error> {
         let request = v1::CounterGetRequest { name: self.name.clone(), ..Default::default() };
-        found(self.client.read(request).await.map(|reply| reply.counter))
+        not_found_as_none(self.client.read(request).await.map(|reply| reply.counter))
     }
 }
 
@@ -93,7 +93,7 @@ setters! { impl CounterAdd<'_>;
 
 impl CounterAdd<'_> {
     async fn run(self) -> Result<v1::Counter, Error> {
-        self.client.change(self.request).await?.counter.ok_or_else(|| mismatched("add to a counter"))
+        self.client.change(self.request).await?.counter.ok_or_else(|| wrong_response_type("add to a counter"))
     }
 }
 

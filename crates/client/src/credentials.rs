@@ -21,18 +21,18 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 
-use crate::error::{Code, Error, of_read};
-use crate::grpc::{self, Proof};
+use crate::error::{Code, Error, read_error};
+use crate::grpc::{self, AuthToken};
 use crate::remote::Remote;
 
 /// How long one member may take. Checking a password takes time, and others may be waiting.
-const TRY_TIME: Duration = Duration::from_secs(5);
+const TRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to retry a login if members ask the client to wait.
 const LOGIN_MAX: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long to wait before checking again whether access control is on, or retrying to replace a
 /// token that is still valid.
-const ASK_AGAIN: Duration = Duration::from_secs(30);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The source of a password.
 #[derive(Clone)]
@@ -73,26 +73,26 @@ impl fmt::Debug for LoginOptions {
 
 /// The current login.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Given {
-    pub(crate) proof: Proof,
+pub(crate) struct Login {
+    pub(crate) proof: AuthToken,
     /// How many logins came before.
     number: u64,
 }
 
 /// Shared by all connections of a client.
 #[derive(Clone)]
-pub(crate) struct Credentials(Arc<Shared>);
+pub(crate) struct Credentials(Arc<CredentialsInner>);
 
-struct Shared {
+struct CredentialsInner {
     user: Option<(String, Password)>,
     members: Vec<(Remote, Channel)>,
-    state: watch::Sender<State>,
+    state: watch::Sender<LoginState>,
 }
 
-struct State {
-    given: Given,
+struct LoginState {
+    login: Login,
     /// The client has a token, or needs none.
-    is_settled: bool,
+    is_ready: bool,
     /// When to log in again in the background. `None`: never.
     due: Option<Instant>,
     is_busy: bool,
@@ -104,35 +104,35 @@ impl Credentials {
     pub(crate) fn new(login: &LoginOptions, members: Vec<(Remote, Channel)>) -> Result<Self, Error> {
         let LoginOptions { user, token } = login.clone();
         let proof = token.map(|token| bearer(&token)).transpose()?;
-        let state = State {
-            is_settled: proof.is_some() || user.is_none(),
+        let state = LoginState {
+            is_ready: proof.is_some() || user.is_none(),
             // The age of a token from the settings is unknown.
-            due: proof.is_some().then(|| Instant::now() + ASK_AGAIN),
-            given: Given { proof, number: 0 },
+            due: proof.is_some().then(|| Instant::now() + RECHECK_INTERVAL),
+            login: Login { proof, number: 0 },
             is_busy: false,
             failed: None,
         };
-        Ok(Self(Arc::new(Shared { user, members, state: watch::Sender::new(state) })))
+        Ok(Self(Arc::new(CredentialsInner { user, members, state: watch::Sender::new(state) })))
     }
 
     /// The current login. Never waits.
-    pub(crate) fn now(&self) -> Given {
-        self.0.state.borrow().given.clone()
+    pub(crate) fn current(&self) -> Login {
+        self.0.state.borrow().login.clone()
     }
 
     /// The current login. Logs in first if necessary.
-    pub(crate) async fn given(&self) -> Result<Given, Error> {
-        let (given, is_settled, is_due) = {
+    pub(crate) async fn ensure_login(&self) -> Result<Login, Error> {
+        let (login, is_ready, is_due) = {
             let state = self.0.state.borrow();
-            (state.given.clone(), state.is_settled, state.due.is_some_and(|due| due <= Instant::now()))
+            (state.login.clone(), state.is_ready, state.due.is_some_and(|due| due <= Instant::now()))
         };
-        if !is_settled {
-            return self.0.after(given.number).await;
+        if !is_ready {
+            return self.0.wait_for_login_after(login.number).await;
         }
         if is_due {
-            self.0.begin();
+            self.0.start_login();
         }
-        Ok(given)
+        Ok(login)
     }
 
     pub(crate) fn can_log_in(&self) -> bool {
@@ -140,35 +140,35 @@ impl Credentials {
     }
 
     /// Whether this is the newest login.
-    pub(crate) fn is_newest(&self, given: &Given) -> bool {
-        self.now().number == given.number
+    pub(crate) fn is_newest(&self, login: &Login) -> bool {
+        self.current().number == login.number
     }
 
     /// Logs in again after `refused` was refused. Returns false if this client has no password, or
     /// needs none.
-    pub(crate) async fn renewed(&self, refused: &Given) -> Result<bool, Error> {
-        Ok(self.can_log_in() && self.0.after(refused.number).await?.proof.is_some())
+    pub(crate) async fn renew(&self, refused: &Login) -> Result<bool, Error> {
+        Ok(self.can_log_in() && self.0.wait_for_login_after(refused.number).await?.proof.is_some())
     }
 }
 
-impl Shared {
+impl CredentialsInner {
     /// Waits for the first login after this number.
-    async fn after(self: &Arc<Self>, number: u64) -> Result<Given, Error> {
+    async fn wait_for_login_after(self: &Arc<Self>, number: u64) -> Result<Login, Error> {
         let mut states = self.state.subscribe();
-        if states.borrow().given.number <= number {
-            self.begin();
+        if states.borrow().login.number <= number {
+            self.start_login();
         }
-        let state = states.wait_for(|state| state.given.number > number).await;
-        let state = state.map_err(|_| Error::Unavailable { why: "the client has been shut down".to_owned() })?;
+        let state = states.wait_for(|state| state.login.number > number).await;
+        let state = state.map_err(|_| Error::Unavailable { reason: "the client has been shut down".to_owned() })?;
         match &state.failed {
             Some(error) => Err(error.clone()),
-            None => Ok(state.given.clone()),
+            None => Ok(state.login.clone()),
         }
     }
 
     /// Begins a login, unless one is in progress. It runs in its own task, because its callers may
     /// give up.
-    fn begin(self: &Arc<Self>) {
+    fn start_login(self: &Arc<Self>) {
         let mut is_busy = false;
         self.state.send_if_modified(|state| {
             is_busy = std::mem::replace(&mut state.is_busy, true);
@@ -178,7 +178,7 @@ impl Shared {
             let shared = self.clone();
             tokio::spawn(async move {
                 let outcome = shared.log_in().await;
-                shared.state.send_modify(|state| state.note(outcome));
+                shared.state.send_modify(|state| state.record_result(outcome));
             });
         }
     }
@@ -190,27 +190,27 @@ impl Shared {
                 (v1::LoginRequest { user: name.clone(), password: password.read()?, ..Default::default() }, None)
             }
             // A valid token can be exchanged for a new one.
-            None => (v1::LoginRequest::default(), self.state.borrow().given.proof.clone()),
+            None => (v1::LoginRequest::default(), self.state.borrow().login.proof.clone()),
         };
         let until = Instant::now() + LOGIN_MAX;
         loop {
-            let (mut last, mut pause) = (Error::Unavailable { why: "no endpoint".to_owned() }, None);
+            let (mut last, mut pause) = (Error::Unavailable { reason: "no endpoint".to_owned() }, None);
             for (remote, channel) in &self.members {
-                last = match timeout(TRY_TIME, grpc::call(channel.clone(), &proof, request.clone())).await {
+                last = match timeout(TRY_TIMEOUT, grpc::call(channel.clone(), &proof, request.clone())).await {
                     Ok(Ok(reply)) => return Ok(Some((bearer(&reply.token)?, Duration::from_millis(reply.ttl_ms)))),
-                    Ok(Err(status)) => of_read(&status),
-                    Err(_) => Error::Unavailable { why: "no response to a login in time".to_owned() },
+                    Ok(Err(status)) => read_error(&status),
+                    Err(_) => Error::Unavailable { reason: "no response to a login in time".to_owned() },
                 };
-                if let Error::Unavailable { why } = last {
-                    last = Error::Unavailable { why: remote.failure(why) };
+                if let Error::Unavailable { reason } = last {
+                    last = Error::Unavailable { reason: remote.failure(reason) };
                 }
                 match last.code() {
                     Some(Code::Conflict) => return Ok(None),
                     Some(Code::RateLimited | Code::NoQuorum) => {
                         pause = Some(last.problem().and_then(|problem| problem.retry_after).unwrap_or(PAUSE));
                     }
-                    Some(Code::Unauthenticated) if !checks_rights(channel).await => {
-                        tracing::warn!(why = %last, "login refused: calls will fail once access control is on");
+                    Some(Code::Unauthenticated) if !enforces_permissions(channel).await => {
+                        tracing::warn!(reason = %last, "login refused: calls will fail once access control is on");
                         return Ok(None);
                     }
                     Some(_) => return Err(last),
@@ -225,30 +225,30 @@ impl Shared {
 }
 
 /// A wrong password only matters if access control is on. The mode `observe` refuses nothing.
-async fn checks_rights(channel: &Channel) -> bool {
+async fn enforces_permissions(channel: &Channel) -> bool {
     let status = grpc::call(channel.clone(), &None, v1::AccessStatusRequest::default());
-    !matches!(timeout(TRY_TIME, status).await, Ok(Ok(now)) if now.mode != "on")
+    !matches!(timeout(TRY_TIMEOUT, status).await, Ok(Ok(now)) if now.mode != "on")
 }
 
-impl State {
-    fn note(&mut self, outcome: Result<Option<(AsciiMetadataValue, Duration)>, Error>) {
-        self.given.number += 1;
+impl LoginState {
+    fn record_result(&mut self, outcome: Result<Option<(AsciiMetadataValue, Duration)>, Error>) {
+        self.login.number += 1;
         self.is_busy = false;
         let now = Instant::now();
         match outcome {
             Ok(Some((proof, ttl))) => {
-                (self.given.proof, self.is_settled, self.failed) = (Some(proof), true, None);
+                (self.login.proof, self.is_ready, self.failed) = (Some(proof), true, None);
                 self.due = Some(now + ttl / 2);
             }
             Ok(None) => {
-                self.given.proof = None;
-                (self.is_settled, self.failed, self.due) = (true, None, Some(now + ASK_AGAIN));
+                self.login.proof = None;
+                (self.is_ready, self.failed, self.due) = (true, None, Some(now + RECHECK_INTERVAL));
             }
             Err(error) => {
                 tracing::debug!(%error, "the login failed");
                 // The old token may still be valid, so try again later. After a refusal, that would
                 // not help.
-                self.due = error.problem().is_none().then(|| now + ASK_AGAIN);
+                self.due = error.problem().is_none().then(|| now + RECHECK_INTERVAL);
                 self.failed = Some(error);
             }
         }
@@ -275,10 +275,10 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_login_leaves_a_token_that_may_be_good() {
-        let mut state = State { given: Given::default(), is_settled: false, due: None, is_busy: true, failed: None };
-        state.note(Ok(Some((bearer("t").unwrap(), Duration::from_secs(60)))));
-        state.note(Err(Error::Unavailable { why: "gone".to_owned() }));
-        assert!(state.is_settled && state.given.proof.is_some() && state.due.is_some() && state.given.number == 2);
+    fn a_failed_login_keeps_the_old_token() {
+        let mut state = LoginState { login: Login::default(), is_ready: false, due: None, is_busy: true, failed: None };
+        state.record_result(Ok(Some((bearer("t").unwrap(), Duration::from_secs(60)))));
+        state.record_result(Err(Error::Unavailable { reason: "gone".to_owned() }));
+        assert!(state.is_ready && state.login.proof.is_some() && state.due.is_some() && state.login.number == 2);
     }
 }

@@ -92,7 +92,7 @@ pub(crate) trait FromWire<W> {
     fn from_wire(wire: W) -> Self;
 }
 
-macro_rules! as_it_is {
+macro_rules! identity_from_wire {
     ($($type:ty),*) => {$(
         impl FromWire<$type> for $type {
             fn from_wire(wire: $type) -> Self {
@@ -101,7 +101,7 @@ macro_rules! as_it_is {
         }
     )*};
 }
-as_it_is!(bool, u32, u64, String, Bytes, BTreeMap<String, String>, v1::IdempotencyBodyLost);
+identity_from_wire!(bool, u32, u64, String, Bytes, BTreeMap<String, String>, v1::IdempotencyBodyLost);
 
 /// Durations are sent in milliseconds.
 impl FromWire<u64> for Duration {

@@ -22,26 +22,26 @@ pub enum Error {
     #[error("{0}")]
     Refused(Box<Problem>),
     /// The request was sent, but no response came. It may have happened, or may still happen.
-    #[error("no response to `{request}`, its outcome is unknown: {why}")]
+    #[error("no response to `{request}`, its outcome is unknown: {reason}")]
     Unknown {
         /// The name of the call.
         request: &'static str,
         /// What happened instead of a response.
-        why: String,
+        reason: String,
     },
     /// The members were reached, but could not apply the request. Nothing changed.
-    #[error("`{request}` was not applied: {why}")]
+    #[error("`{request}` was not applied: {reason}")]
     NotApplied {
         /// The name of the call.
         request: &'static str,
         /// The reason from the members.
-        why: String,
+        reason: String,
     },
     /// No endpoint could be reached, so the request was never sent.
-    #[error("could not connect: {why}")]
+    #[error("could not connect: {reason}")]
     Unavailable {
         /// What happened at each endpoint.
-        why: String,
+        reason: String,
     },
     /// The session of this call is lost. Nothing was sent.
     #[error("the session is lost: {0}")]
@@ -90,9 +90,9 @@ impl Error {
     }
 
     /// The reason alone, if no server could be reached. For other errors, the whole text.
-    pub(crate) fn why(&self) -> String {
+    pub(crate) fn reason(&self) -> String {
         match self {
-            Self::Unavailable { why } => why.clone(),
+            Self::Unavailable { reason } => reason.clone(),
             other => other.to_string(),
         }
     }
@@ -201,7 +201,7 @@ pub(crate) fn problem_of(status: &tonic::Status) -> Option<Problem> {
 }
 
 /// Turns the refusal `NOT_FOUND` of a read into `None`.
-pub(crate) fn found<T>(read: Result<Option<T>, Error>) -> Result<Option<T>, Error> {
+pub(crate) fn not_found_as_none<T>(read: Result<Option<T>, Error>) -> Result<Option<T>, Error> {
     match read {
         Err(error) if error.code() == Some(Code::NotFound) => Ok(None),
         other => other,
@@ -209,18 +209,18 @@ pub(crate) fn found<T>(read: Result<Option<T>, Error>) -> Result<Option<T>, Erro
 }
 
 /// The error of a call that only reads, so its outcome does not matter.
-pub(crate) fn of_read(status: &tonic::Status) -> Error {
+pub(crate) fn read_error(status: &tonic::Status) -> Error {
     if let Some(problem) = problem_of(status) {
         return Error::Refused(Box::new(problem));
     }
     // An error with a source does not come from the server: the connection broke, or the stream was
     // reset.
     if let Some(cause) = std::error::Error::source(status) {
-        return Error::Unavailable { why: deepest(cause) };
+        return Error::Unavailable { reason: root_cause(cause) };
     }
     let code = match status.code() {
         tonic::Code::Unavailable | tonic::Code::DeadlineExceeded => {
-            return Error::Unavailable { why: status.message().to_owned() };
+            return Error::Unavailable { reason: status.message().to_owned() };
         }
         tonic::Code::NotFound => Code::NotFound,
         tonic::Code::OutOfRange => Code::Compacted,
@@ -234,7 +234,7 @@ pub(crate) fn of_read(status: &tonic::Status) -> Error {
 }
 
 /// The innermost cause. "connection refused" is more useful than "transport error".
-pub(crate) fn deepest(error: &dyn std::error::Error) -> String {
+pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(inner) = cause.source() {
         cause = inner;
@@ -347,7 +347,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_has_a_name_of_its_own() {
+    fn every_code_has_a_unique_name() {
         for &(name, code) in Code::NAMES {
             assert_eq!((code.name(), Code::from_name(name)), (name, code));
         }
@@ -359,20 +359,20 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_connection_is_no_word_of_the_server() {
+    fn a_broken_connection_is_not_a_refusal() {
         for code in [tonic::Code::Unknown, tonic::Code::Internal, tonic::Code::Cancelled] {
             let mut status = tonic::Status::new(code, "transport error");
-            assert!(matches!(of_read(&status), Error::Protocol(_)), "{code:?}");
+            assert!(matches!(read_error(&status), Error::Protocol(_)), "{code:?}");
             status.set_source(std::sync::Arc::new(std::io::Error::other("reset")));
-            assert!(matches!(of_read(&status), Error::Unavailable { .. }), "{code:?}");
+            assert!(matches!(read_error(&status), Error::Unavailable { .. }), "{code:?}");
         }
     }
 
     #[test]
-    fn only_what_was_sent_and_not_answered_is_unknown() {
-        let unknown = Error::Unknown { request: "put", why: "connection closed".into() };
+    fn only_a_request_sent_without_a_response_has_an_unknown_outcome() {
+        let unknown = Error::Unknown { request: "put", reason: "connection closed".into() };
         assert_eq!((unknown.outcome(), unknown.retryable()), (Outcome::Unknown, true));
-        let unavailable = Error::Unavailable { why: "refused".into() };
+        let unavailable = Error::Unavailable { reason: "refused".into() };
         assert_eq!((unavailable.outcome(), unavailable.retryable()), (Outcome::NotApplied, true));
         let fenced = Error::Refused(Box::new(Problem { code: Code::Fenced, ..Problem::default() }));
         assert_eq!(

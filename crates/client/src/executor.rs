@@ -17,37 +17,37 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 
-type Part = BoxFuture<'static, ()>;
+type Subtask = BoxFuture<'static, ()>;
 
 /// Spawns parts into the task that runs [`in_one_task`].
 #[derive(Clone, Debug)]
-pub(crate) struct Parts(mpsc::UnboundedSender<Part>);
+pub(crate) struct Spawner(mpsc::UnboundedSender<Subtask>);
 
-impl hyper::rt::Executor<Part> for Parts {
-    fn execute(&self, part: Part) {
+impl hyper::rt::Executor<Subtask> for Spawner {
+    fn execute(&self, subtask: Subtask) {
         // After the task has ended, no part is needed.
-        let _ = self.0.send(part);
+        let _ = self.0.send(subtask);
     }
 }
 
-pub(crate) fn parts() -> (Parts, mpsc::UnboundedReceiver<Part>) {
+pub(crate) fn spawner() -> (Spawner, mpsc::UnboundedReceiver<Subtask>) {
     let (spawn, spawned) = mpsc::unbounded_channel();
-    (Parts(spawn), spawned)
+    (Spawner(spawn), spawned)
 }
 
 /// Runs `work` and everything that it has spawned to the end.
-pub(crate) async fn in_one_task(work: impl Future<Output = ()>, mut spawned: mpsc::UnboundedReceiver<Part>) {
+pub(crate) async fn in_one_task(work: impl Future<Output = ()>, mut spawned: mpsc::UnboundedReceiver<Subtask>) {
     let mut work = pin!(futures_util::future::maybe_done(work));
-    let mut parts = FuturesUnordered::new();
-    tenure_rounds::rounds(|cx| {
-        while let Poll::Ready(Some(())) = parts.poll_next_unpin(cx) {}
+    let mut subtasks = FuturesUnordered::new();
+    tenure_rounds::poll_loop(|cx| {
+        while let Poll::Ready(Some(())) = subtasks.poll_next_unpin(cx) {}
         let is_done = work.as_mut().poll(cx).is_ready();
-        while let Poll::Ready(Some(part)) = spawned.poll_recv(cx) {
-            parts.push(part);
+        while let Poll::Ready(Some(subtask)) = spawned.poll_recv(cx) {
+            subtasks.push(subtask);
             // It runs only when it is polled, and nothing else wakes this task.
             cx.waker().wake_by_ref();
         }
-        if is_done && parts.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+        if is_done && subtasks.is_empty() { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
 }
@@ -61,19 +61,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_one_part_makes_ready_for_another_is_done_in_the_same_turn() {
-        let (parts, spawned) = parts();
+    fn a_subtask_woken_by_another_runs_in_the_same_poll() {
+        let (parts, spawned) = spawner();
         let work = async move {
             let (ask, mut asked) = mpsc::unbounded_channel::<u32>();
-            let (answer, mut answered) = mpsc::unbounded_channel();
+            let (sender, mut receiver) = mpsc::unbounded_channel();
             parts.execute(Box::pin(async move {
                 while let Some(number) = asked.recv().await {
-                    answer.send(number + 1).unwrap();
+                    sender.send(number + 1).unwrap();
                 }
             }));
             for number in 0..5 {
                 ask.send(number).unwrap();
-                assert_eq!(answered.recv().await, Some(number + 1));
+                assert_eq!(receiver.recv().await, Some(number + 1));
             }
         };
         let mut task = pin!(in_one_task(work, spawned));
@@ -82,8 +82,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_spawned_is_finished_after_the_work() {
-        let (parts, spawned) = parts();
+    async fn subtasks_run_to_completion_after_the_work_ends() {
+        let (parts, spawned) = spawner();
         let (done, is_done) = tokio::sync::oneshot::channel();
         let late = parts.clone();
         in_one_task(

@@ -13,11 +13,11 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Unfinished files end like this, after the name of the file and a number.
-const ENDING: &str = ".part";
+const TEMP_SUFFIX: &str = ".part";
 /// The longest chain of links.
 const LINKS_MAX: usize = 40;
 
-/// A file that is being written. If it is dropped before [`Self::keep`], it is deleted.
+/// A file that is being written. If it is dropped before [`Self::commit`], it is deleted.
 #[derive(Debug)]
 pub struct NewFile {
     file: File,
@@ -34,46 +34,46 @@ impl NewFile {
             return Ok(Self { file, names: None });
         }
         let target = match fs::metadata(path) {
-            Ok(there) if there.is_dir() => {
+            Ok(existing) if existing.is_dir() => {
                 return Err(io::Error::new(
                     io::ErrorKind::IsADirectory,
                     "it is a directory: set the name of a file in it",
                 ));
             }
-            Ok(there) if there.is_file() => {
+            Ok(existing) if existing.is_file() => {
                 let target = fs::canonicalize(path)?;
                 // `/dev/stdout` and similar paths can lead to an open file that no longer has a
                 // name.
-                if !fs::metadata(&target).is_ok_and(|found| found.ino() == there.ino()) {
+                if !fs::metadata(&target).is_ok_and(|found| found.ino() == existing.ino()) {
                     return Ok(Self { file: OpenOptions::new().write(true).truncate(true).open(path)?, names: None });
                 }
                 target
             }
             Ok(_) => return Ok(Self { file: OpenOptions::new().write(true).open(path)?, names: None }),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => end_of_links(path)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => resolve_links(path)?,
             Err(error) => return Err(error),
         };
-        remove_left(&target);
-        let (file, beside) = begin(&target)?;
-        Ok(Self { file, names: Some((beside, target)) })
+        remove_stale_temp_files(&target);
+        let (file, temp_path) = create_temp(&target)?;
+        Ok(Self { file, names: Some((temp_path, target)) })
     }
 
     /// The path of the unfinished file. `None` if it cannot be read again.
-    pub fn beside(&self) -> Option<&Path> {
-        self.names.as_ref().map(|(beside, _)| &**beside)
+    pub fn temp_path(&self) -> Option<&Path> {
+        self.names.as_ref().map(|(temp_path, _)| &**temp_path)
     }
 
     /// Syncs the file to disk, and gives it its name.
-    pub fn keep(mut self) -> io::Result<()> {
+    pub fn commit(mut self) -> io::Result<()> {
         self.file.flush()?;
         if let Some((_, target)) = &self.names {
             copy_access(target, &self.file)?;
         }
         // Some devices do not support this.
         let synced = self.file.sync_all();
-        let Some((beside, target)) = &self.names else { return Ok(()) };
+        let Some((temp_path, target)) = &self.names else { return Ok(()) };
         synced?;
-        fs::rename(beside, target)?;
+        fs::rename(temp_path, target)?;
         let directory = directory_of(target);
         self.names = None;
         File::open(directory)?.sync_all()
@@ -92,8 +92,8 @@ impl Write for NewFile {
 
 impl Drop for NewFile {
     fn drop(&mut self) {
-        if let Some((beside, _)) = &self.names {
-            let _ = fs::remove_file(beside);
+        if let Some((temp_path, _)) = &self.names {
+            let _ = fs::remove_file(temp_path);
         }
     }
 }
@@ -134,7 +134,7 @@ fn directory_of(file: &Path) -> PathBuf {
 }
 
 /// Follows links, and returns the path at which to create the file.
-fn end_of_links(path: &Path) -> io::Result<PathBuf> {
+fn resolve_links(path: &Path) -> io::Result<PathBuf> {
     let mut path = path.to_owned();
     for _ in 0..LINKS_MAX {
         match fs::read_link(&path) {
@@ -146,34 +146,34 @@ fn end_of_links(path: &Path) -> io::Result<PathBuf> {
 }
 
 /// Creates a temporary file, which stays locked while it is written.
-fn begin(target: &Path) -> io::Result<(File, PathBuf)> {
+fn create_temp(target: &Path) -> io::Result<(File, PathBuf)> {
     loop {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let mut name = target.as_os_str().to_owned();
-        name.push(format!(".{}-{}{ENDING}", std::process::id(), now.subsec_nanos()));
-        let beside = PathBuf::from(name);
+        name.push(format!(".{}-{}{TEMP_SUFFIX}", std::process::id(), now.subsec_nanos()));
+        let temp_path = PathBuf::from(name);
         // `create_new` does not follow links, which another user may have created.
-        let file = match OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&beside) {
+        let file = match OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&temp_path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
             opened => opened?,
         };
         // Another process may have removed it, because it was not locked yet.
         let is_ours = !matches!(file.try_lock(), Err(TryLockError::WouldBlock));
-        if is_ours && fs::metadata(&beside).is_ok() {
-            return Ok((file, beside));
+        if is_ours && fs::metadata(&temp_path).is_ok() {
+            return Ok((file, temp_path));
         }
     }
 }
 
 /// Removes unfinished versions of this file that killed processes have left. Their locks are free.
-fn remove_left(target: &Path) {
+fn remove_stale_temp_files(target: &Path) {
     let Some(name) = target.file_name().and_then(|name| name.to_str()) else { return };
     let Ok(entries) = fs::read_dir(directory_of(target)) else { return };
     for entry in entries.flatten() {
         let other = entry.file_name();
-        let number = other.to_str().and_then(|o| o.strip_prefix(name)?.strip_prefix('.')?.strip_suffix(ENDING));
-        let is_left = number.is_some_and(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit() || b == b'-'));
-        if is_left
+        let number = other.to_str().and_then(|o| o.strip_prefix(name)?.strip_prefix('.')?.strip_suffix(TEMP_SUFFIX));
+        let is_stale = number.is_some_and(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit() || b == b'-'));
+        if is_stale
             && entry.file_type().is_ok_and(|kind| kind.is_file())
             && File::open(entry.path()).is_ok_and(|file| file.try_lock().is_ok())
         {
@@ -201,12 +201,12 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_whole_private_and_alone() {
+    fn a_file_is_complete_and_private_and_leaves_no_temp_files() {
         let directory = directory("whole");
         let file = directory.join("backup");
         let mut first = NewFile::create(&file).unwrap();
         first.write_all(b"old").unwrap();
-        first.keep().unwrap();
+        first.commit().unwrap();
         // Two writers do not disturb each other, and the file of a killed one is removed later.
         fs::write(directory.join("backup.12-34.part"), "left").unwrap();
         fs::write(directory.join("backup.notes.part"), "notes").unwrap();
@@ -214,7 +214,7 @@ mod tests {
         one.write_all(b"one").unwrap();
         two.write_all(b"two").unwrap();
         assert_eq!(fs::read(&file).unwrap(), b"old");
-        one.keep().unwrap();
+        one.commit().unwrap();
         drop(two);
         assert_eq!(fs::read(&file).unwrap(), b"one");
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
@@ -233,7 +233,7 @@ mod tests {
         for mode in [0o644, 0o440, 0o2750] {
             fs::set_permissions(&file, Permissions::from_mode(mode)).unwrap();
             let before = access();
-            NewFile::create(&file).unwrap().keep().unwrap();
+            NewFile::create(&file).unwrap().commit().unwrap();
             assert_eq!(access(), before, "{mode:o}");
         }
         fs::remove_dir_all(&directory).unwrap();
@@ -249,15 +249,15 @@ mod tests {
             symlink(format!("vault/{target}"), &link).unwrap();
             let mut new = NewFile::create(&link).unwrap();
             new.write_all(b"new").unwrap();
-            new.keep().unwrap();
+            new.commit().unwrap();
             assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
             assert_eq!(fs::read(directory.join("vault").join(target)).unwrap(), b"new");
         }
         assert!(NewFile::create(&directory).is_err(), "a directory is not a file");
         let mut null = NewFile::create(Path::new("/dev/null")).unwrap();
         null.write_all(b"gone").unwrap();
-        assert!(null.beside().is_none());
-        null.keep().unwrap();
+        assert!(null.temp_path().is_none());
+        null.commit().unwrap();
         assert!(!fs::metadata("/dev/null").unwrap().is_file());
         fs::remove_dir_all(&directory).unwrap();
     }

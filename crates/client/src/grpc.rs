@@ -11,10 +11,10 @@ use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use crate::error::{Code, Error, of_read};
+use crate::error::{Code, Error, read_error};
 
 /// The value of the header `authorization`, if the client has a login.
-pub type Proof = Option<AsciiMetadataValue>;
+pub type AuthToken = Option<AsciiMetadataValue>;
 
 /// The largest message that this client accepts.
 const RECEIVE_BYTES: usize = 64 << 20;
@@ -23,8 +23,8 @@ const RECEIVE_BYTES: usize = 64 << 20;
 ///
 /// # Errors
 /// The status from the server, or why it could not be reached.
-pub async fn call<Q: Method>(channel: Channel, proof: &Proof, request: Q) -> Result<Q::Reply, Status> {
-    let reply = call_encoded(channel, proof, Q::PATH, request.to_bytes().into()).await?;
+pub async fn call<Q: Method>(channel: Channel, token: &AuthToken, request: Q) -> Result<Q::Reply, Status> {
+    let reply = call_encoded(channel, token, Q::PATH, request.to_bytes().into()).await?;
     Q::Reply::from_bytes(reply).map_err(|error| Status::internal(error.to_string()))
 }
 
@@ -34,19 +34,19 @@ pub async fn call<Q: Method>(channel: Channel, proof: &Proof, request: Q) -> Res
 /// The errors of [`call`].
 pub(crate) async fn call_encoded(
     channel: Channel,
-    proof: &Proof,
+    token: &AuthToken,
     path: &'static str,
     request: Bytes,
 ) -> Result<Bytes, Status> {
     let mut grpc = ready(channel).await?;
-    let reply = grpc.unary(with_login(proof, request), PathAndQuery::from_static(path), Encoded).await;
+    let reply = grpc.unary(with_login(token, request), PathAndQuery::from_static(path), RawCodec).await;
     reply.map(tonic::Response::into_inner)
 }
 
 /// A codec for messages that are already encoded.
-struct Encoded;
+struct RawCodec;
 
-impl Codec for Encoded {
+impl Codec for RawCodec {
     type Encode = Bytes;
     type Decode = Bytes;
     type Encoder = Self;
@@ -61,7 +61,7 @@ impl Codec for Encoded {
     }
 }
 
-impl Encoder for Encoded {
+impl Encoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -71,7 +71,7 @@ impl Encoder for Encoded {
     }
 }
 
-impl Decoder for Encoded {
+impl Decoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -86,10 +86,10 @@ impl Decoder for Encoded {
 /// The errors of [`call`].
 pub async fn stream<Q: Method + 'static>(
     channel: Channel,
-    proof: &Proof,
+    token: &AuthToken,
     request: Q,
 ) -> Result<Streaming<Q::Reply>, Status> {
-    exchange(channel, proof, tokio_stream::once(request)).await
+    exchange(channel, token, tokio_stream::once(request)).await
 }
 
 /// Sends a stream of requests and returns the stream of their replies.
@@ -98,25 +98,25 @@ pub async fn stream<Q: Method + 'static>(
 /// The errors of [`call`].
 pub async fn exchange<Q: Method + 'static>(
     channel: Channel,
-    proof: &Proof,
+    token: &AuthToken,
     requests: impl Stream<Item = Q> + Send + 'static,
 ) -> Result<Streaming<Q::Reply>, Status> {
     let mut grpc = ready(channel).await?;
     let path = PathAndQuery::from_static(Q::PATH);
-    let replies = grpc.streaming(with_login(proof, requests), path, ProstCodec::default()).await;
+    let replies = grpc.streaming(with_login(token, requests), path, ProstCodec::default()).await;
     replies.map(tonic::Response::into_inner)
 }
 
 /// The error with its facts, if the status refuses the login or the permission of the caller.
 pub fn denial(status: &Status) -> Option<Error> {
-    Some(of_read(status)).filter(|error| matches!(error.code(), Some(Code::Unauthenticated | Code::Denied)))
+    Some(read_error(status)).filter(|error| matches!(error.code(), Some(Code::Unauthenticated | Code::Denied)))
 }
 
 /// Adds the login of the caller to a request.
-fn with_login<T>(proof: &Proof, message: T) -> Request<T> {
+fn with_login<T>(token: &AuthToken, message: T) -> Request<T> {
     let mut request = Request::new(message);
-    if let Some(proof) = proof {
-        request.metadata_mut().insert("authorization", proof.clone());
+    if let Some(token) = token {
+        request.metadata_mut().insert("authorization", token.clone());
     }
     request
 }

@@ -14,17 +14,17 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::client::Client;
 use crate::error::Code;
-use crate::watch::ThingWatch;
+use crate::watch::ObjectWatch;
 
 /// Sessions and locks that end within this time are not watched.
-const SETTLED: Duration = Duration::from_millis(300);
+const WATCH_DELAY: Duration = Duration::from_millis(300);
 /// After changes within this time, the state is read only once.
-const TOGETHER: Duration = Duration::from_millis(150);
+const DEBOUNCE: Duration = Duration::from_millis(150);
 /// Pause between two tries to open the watch.
-const AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The same if this client has no permission to watch. It works without, and each try adds a
 /// refusal to logs.
-const AGAIN_DENIED: Duration = Duration::from_secs(600);
+const DENIED_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// Reports when to read the state of a session or lock again.
 pub(crate) struct Hints<'a> {
@@ -32,7 +32,7 @@ pub(crate) struct Hints<'a> {
     kind: &'static str,
     name: String,
     permit: Option<SemaphorePermit<'a>>,
-    changes: Option<ThingWatch>,
+    changes: Option<ObjectWatch>,
 }
 
 impl<'a> Hints<'a> {
@@ -44,26 +44,26 @@ impl<'a> Hints<'a> {
     /// earlier changes.
     pub(crate) async fn next(&mut self) {
         if self.permit.is_none() {
-            sleep(SETTLED).await;
+            sleep(WATCH_DELAY).await;
             self.permit = self.client.watch_permit().await;
         }
         loop {
             if let Some(changes) = &mut self.changes {
                 if let Some(Ok(_)) = changes.next().await {
-                    let until = Instant::now() + TOGETHER;
+                    let until = Instant::now() + DEBOUNCE;
                     while let Ok(Some(Ok(_))) = timeout_at(until, changes.next()).await {}
                     return;
                 }
                 self.changes = None;
-                sleep(AGAIN).await;
+                sleep(RETRY_DELAY).await;
             }
-            match self.client.watch_things(self.kind).name(self.name.as_str()).await {
+            match self.client.watch_objects(self.kind).name(self.name.as_str()).await {
                 Ok(changes) => {
                     self.changes = Some(changes);
                     return;
                 }
-                Err(error) if error.code() == Some(Code::Denied) => sleep(AGAIN_DENIED).await,
-                Err(_) => sleep(AGAIN).await,
+                Err(error) if error.code() == Some(Code::Denied) => sleep(DENIED_RETRY_DELAY).await,
+                Err(_) => sleep(RETRY_DELAY).await,
             }
         }
     }

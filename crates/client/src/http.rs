@@ -42,7 +42,7 @@ use sha2::{Digest, Sha256};
 
 use crate::error::{Code, Error};
 use crate::idempotent::{Fingerprint, InFlight, Replay};
-use crate::pipeline::SPLIT;
+use crate::pipeline::SPLIT_BRAIN;
 
 /// The header with the key.
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -100,7 +100,7 @@ const LOGINS: [&str; 9] =
 const LOGIN_WORDS: [&str; 10] =
     ["login", "log_in", "log-in", "wp-login", "signin", "sign_in", "sign-in", "oauth", "oauth2", "openid-connect"];
 
-/// The printable characters that [`word`] escapes.
+/// The printable characters that [`escape`] escapes.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 
 /// Names the rules for fingerprints, which are the same in all languages. Fingerprints of different
@@ -137,7 +137,7 @@ pub enum Verdict {
 }
 
 /// Decides by the status, unless the response has the header [`IDEMPOTENCY_OUTCOME`].
-pub type Judge = fn(StatusCode) -> Verdict;
+pub type StatusPolicy = fn(StatusCode) -> Verdict;
 
 /// 2xx, 3xx and 4xx are stored. Some statuses free the key instead, because nothing was done and a
 /// retry may succeed: 401, 403, 407, 409, 412, 419 (Laravel: the CSRF token has expired), 421, 423,
@@ -170,10 +170,10 @@ pub fn success_only(status: StatusCode) -> Verdict {
 
 /// Decides about a response without the header [`IDEMPOTENCY_OUTCOME`].
 #[must_use]
-pub fn verdict(judge: Judge, status: StatusCode, has_forgery_token: bool) -> Verdict {
+pub fn verdict(policy: StatusPolicy, status: StatusCode, has_forgery_token: bool) -> Verdict {
     // If the CSRF token is too old, Rails answers with 422 and ASP.NET with 400. The page then
     // sends the same request with a new token.
-    if has_forgery_token && [400, 422].contains(&status.as_u16()) { Verdict::Release } else { judge(status) }
+    if has_forgery_token && [400, 422].contains(&status.as_u16()) { Verdict::Release } else { policy(status) }
 }
 
 /// The HTTP status that fits the result of a gRPC call. gRPC always uses 200 itself.
@@ -211,15 +211,15 @@ pub fn is_login(path: &str) -> bool {
 
 /// True if a response redirects to a login page, which means that nothing was done.
 #[must_use]
-pub fn leads_to_login(answer: &http::response::Parts) -> bool {
-    let target = answer.headers.get(LOCATION).filter(|_| answer.status.is_redirection());
+pub fn leads_to_login(response: &http::response::Parts) -> bool {
+    let target = response.headers.get(LOCATION).filter(|_| response.status.is_redirection());
     let target = target.and_then(|target| target.to_str().ok()).unwrap_or_default().to_ascii_lowercase();
     let path = target.split('?').next().unwrap_or_default();
     path.split(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c)).any(|word| LOGIN_WORDS.contains(&word))
 }
 
 /// Removes the header [`IDEMPOTENCY_OUTCOME`] from a response, and returns what it says.
-pub fn told_outcome(headers: &mut HeaderMap) -> Option<Verdict> {
+pub fn take_outcome_header(headers: &mut HeaderMap) -> Option<Verdict> {
     match headers.remove(IDEMPOTENCY_OUTCOME)?.as_bytes() {
         b"final" => Some(Verdict::Store),
         b"retryable" => Some(Verdict::Release),
@@ -311,12 +311,12 @@ pub fn is_guest(caller: &str) -> bool {
 pub fn scope(service: &str, caller: &str, method: &str, path: &str) -> String {
     let path: Vec<u8> = percent_decode(path.as_bytes()).collect();
     let words = [service.as_bytes(), caller.as_bytes(), method.as_bytes(), &path];
-    let scope = words.map(word).join(" ");
+    let scope = words.map(escape).join(" ");
     if scope.len() <= SCOPE_BYTES_MAX { scope } else { format!("sha256:{:x}", Sha256::digest(scope)) }
 }
 
 /// Printable text without spaces, different for different bytes.
-fn word(bytes: &[u8]) -> String {
+fn escape(bytes: &[u8]) -> String {
     percent_encode(bytes, ESCAPED).to_string()
 }
 
@@ -352,10 +352,10 @@ fn unquoted(text: &str) -> Option<String> {
     (after.is_empty() || after.starts_with(';')).then_some(key)
 }
 
-/// The headers that are stored with a response: all except `left_out`.
+/// The headers that are stored with a response: all except `excluded`.
 #[must_use]
-pub fn stored_headers(headers: &HeaderMap, left_out: &[HeaderName]) -> Vec<(String, String)> {
-    let kept = headers.iter().filter(|(name, _)| !left_out.contains(name));
+pub fn stored_headers(headers: &HeaderMap, excluded: &[HeaderName]) -> Vec<(String, String)> {
+    let kept = headers.iter().filter(|(name, _)| !excluded.contains(name));
     kept.filter_map(|(name, value)| Some((name.to_string(), std::str::from_utf8(value.as_bytes()).ok()?.to_owned())))
         .collect()
 }
@@ -379,10 +379,10 @@ pub fn replayed_trailers(replay: &Replay) -> HeaderMap {
 /// A stored response, marked as a replay.
 #[must_use]
 pub fn replayed<B>(replay: &Replay, body: B) -> Response<B> {
-    let mut answer = Response::new(body);
+    let mut response = Response::new(body);
     let status = u16::try_from(replay.result.status).ok().and_then(|code| StatusCode::from_u16(code).ok());
-    *answer.status_mut() = status.unwrap_or(StatusCode::OK);
-    let headers = answer.headers_mut();
+    *response.status_mut() = status.unwrap_or(StatusCode::OK);
+    let headers = response.headers_mut();
     for (name, value) in &replay.result.headers {
         if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::from_bytes(value.as_bytes())) {
             headers.append(name, value);
@@ -391,7 +391,7 @@ pub fn replayed<B>(replay: &Replay, body: B) -> Response<B> {
     headers.insert(IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"));
     headers.insert(AGE, HeaderValue::from(replay.finished.as_secs()));
     headers.insert(IDEMPOTENCY_FIRST_SEEN, HeaderValue::from(replay.first_seen.as_secs()));
-    answer
+    response
 }
 
 /// What the client of a refused request should do. Sent in the header `idempotency-retry`.
@@ -426,7 +426,7 @@ pub struct Refusal {
     /// `guard:fenced`, comes after `urn:tenure:` instead.
     pub kind: &'static str,
     /// An explanation for developers.
-    pub why: String,
+    pub reason: String,
     /// What the client should do.
     pub retry: Retry,
     /// When to retry.
@@ -438,8 +438,8 @@ pub struct Refusal {
 impl Refusal {
     /// A refusal without additional members.
     #[must_use]
-    pub fn new(status: StatusCode, kind: &'static str, retry: Retry, why: impl Into<String>) -> Self {
-        Self { status, kind, why: why.into(), retry, retry_after: None, facts: Vec::new() }
+    pub fn new(status: StatusCode, kind: &'static str, retry: Retry, reason: impl Into<String>) -> Self {
+        Self { status, kind, reason: reason.into(), retry, retry_after: None, facts: Vec::new() }
     }
 
     /// Sets when to retry.
@@ -457,59 +457,59 @@ impl Refusal {
 
     /// The key is malformed.
     #[must_use]
-    pub fn malformed(why: impl Into<String>) -> Self {
-        Self::new(StatusCode::BAD_REQUEST, "key-malformed", Retry::NewKey, why)
+    pub fn malformed(reason: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, "key-malformed", Retry::NewKey, reason)
     }
 
     /// The route requires a key, and the request has none. `name` is the header or the field to
     /// set.
     #[must_use]
     pub fn missing(name: &str) -> Self {
-        let why =
+        let reason =
             format!("this request needs an idempotency key in `{name}`: a new random one, and the same for each retry");
-        Self::new(StatusCode::BAD_REQUEST, "key-missing", Retry::NewKey, why)
+        Self::new(StatusCode::BAD_REQUEST, "key-missing", Retry::NewKey, reason)
     }
 
     /// The first request with the key is still running.
     #[must_use]
     pub fn in_flight(flight: &InFlight) -> Self {
-        let why = "a request with this key is still running: retry later";
-        Self::new(StatusCode::CONFLICT, "in-flight", Retry::SameKey, why).retry_after(flight.retry_after)
+        let reason = "a request with this key is still running: retry later";
+        Self::new(StatusCode::CONFLICT, "in-flight", Retry::SameKey, reason).retry_after(flight.retry_after)
     }
 
     /// Another attempt took over.
     #[must_use]
     pub fn superseded() -> Self {
-        let why = "another attempt took over while this one was running: retry to get its response";
-        Self::new(StatusCode::CONFLICT, "superseded", Retry::SameKey, why).retry_after(Duration::from_secs(1))
+        let reason = "another attempt took over while this one was running: retry to get its response";
+        Self::new(StatusCode::CONFLICT, "superseded", Retry::SameKey, reason).retry_after(Duration::from_secs(1))
     }
 
     /// Nothing was done, and a retry may succeed.
     #[must_use]
-    pub fn unavailable(why: impl Into<String>) -> Self {
-        let refusal = Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", Retry::SameKey, why);
+    pub fn unavailable(reason: impl Into<String>) -> Self {
+        let refusal = Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", Retry::SameKey, reason);
         refusal.retry_after(Duration::from_secs(1))
     }
 
     /// The refusal for an error of [`Idempotent::begin`](crate::Idempotent::begin).
     #[must_use]
     pub fn of(error: &Error) -> Self {
-        let refuse = |status, kind, retry, why: &str| Self::new(status, kind, retry, why);
+        let refuse = |status, kind, retry, reason: &str| Self::new(status, kind, retry, reason);
         match error.code() {
             Some(Code::Mismatch) => {
-                let why = "the key was first used for another request. Use a new key for a new request. If this is a \
+                let reason = "the key was first used for another request. Use a new key for a new request. If this is a \
                            retry, something in it has changed: with a new key, the work may be done twice";
-                refuse(StatusCode::UNPROCESSABLE_ENTITY, "mismatch", Retry::Ask, why)
+                refuse(StatusCode::UNPROCESSABLE_ENTITY, "mismatch", Retry::Ask, reason)
             }
             Some(Code::NeedsReconcile) => {
-                let why = "an earlier request with this key may have done its work: \
+                let reason = "an earlier request with this key may have done its work: \
                            someone has to check this, and decide";
-                refuse(StatusCode::CONFLICT, "needs-reconcile", Retry::Ask, why)
+                refuse(StatusCode::CONFLICT, "needs-reconcile", Retry::Ask, reason)
             }
             Some(Code::ResultNotRetained) => {
-                let why = "the request has run, but its response is no longer stored: read what it has changed";
+                let reason = "the request has run, but its response is no longer stored: read what it has changed";
                 let status = error.problem().and_then(|problem| problem.number("status"));
-                refuse(StatusCode::CONFLICT, "result-not-retained", Retry::Ask, why).fact("original_status", status)
+                refuse(StatusCode::CONFLICT, "result-not-retained", Retry::Ask, reason).fact("original_status", status)
             }
             Some(Code::Invalid) => Self::malformed(error.to_string()),
             code => {
@@ -517,7 +517,7 @@ impl Refusal {
                 tracing::warn!(%error, "a request is refused because its key cannot be checked");
                 // An earlier try may have done its work.
                 Self::unavailable(match code {
-                    _ if error.why().contains(SPLIT) => {
+                    _ if error.reason().contains(SPLIT_BRAIN) => {
                         "the stored keys were deleted or replaced, so earlier requests could run again: \
                          restart the gate, or this service, to continue without them"
                     }
@@ -532,27 +532,27 @@ impl Refusal {
 
     /// The response.
     #[must_use]
-    pub fn answer<B: From<Bytes>>(self) -> Response<B> {
+    pub fn into_response<B: From<Bytes>>(self) -> Response<B> {
         let family = if self.kind.contains(':') { "urn:tenure:" } else { PROBLEM_TYPES };
         let mut problem = serde_json::json!({
             "type": format!("{family}{}", self.kind),
             "title": self.status.canonical_reason().unwrap_or_default(),
             "status": self.status.as_u16(),
-            "detail": self.why,
+            "detail": self.reason,
         });
         for (name, value) in self.facts {
             problem[name] = value;
         }
-        let mut answer = Response::new(B::from(problem.to_string().into()));
-        *answer.status_mut() = self.status;
-        let headers = answer.headers_mut();
+        let mut response = Response::new(B::from(problem.to_string().into()));
+        *response.status_mut() = self.status;
+        let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
         headers.insert(IDEMPOTENCY_RETRY, HeaderValue::from_static(self.retry.name()));
         if let Some(after) = self.retry_after {
             let seconds = after.as_millis().div_ceil(1_000).max(1);
             headers.insert(RETRY_AFTER, HeaderValue::from(u64::try_from(seconds).unwrap_or(1)));
         }
-        answer
+        response
     }
 }
 
@@ -566,7 +566,7 @@ impl Refusal {
 pub fn fingerprint(parts: &Parts, headers: &[HeaderName], body: &Bytes, without: &[String]) -> Fingerprint {
     let mut all = Vec::new();
     add(&mut all, parts.method.as_str());
-    add(&mut all, word(&Vec::from_iter(percent_decode(parts.uri.path().as_bytes()))));
+    add(&mut all, escape(&Vec::from_iter(percent_decode(parts.uri.path().as_bytes()))));
     add(&mut all, parts.uri.query().unwrap_or_default());
     for name in headers {
         add(&mut all, name);
@@ -578,7 +578,7 @@ pub fn fingerprint(parts: &Parts, headers: &[HeaderName], body: &Bytes, without:
     add(&mut all, &kind);
     let content = if kind.starts_with("multipart/") {
         // Each try has a different boundary.
-        let field = |(head, value): (&[u8], &'_ [u8])| Field {
+        let field = |(head, value): (&[u8], &'_ [u8])| FormField {
             name: parameter(head, "name").unwrap_or_else(|| head.to_vec()),
             file: parameter(head, "filename").unwrap_or_default(),
             digest: Sha256::digest(value).to_vec(),
@@ -590,7 +590,7 @@ pub fn fingerprint(parts: &Parts, headers: &[HeaderName], body: &Bytes, without:
         let json = is_json.then(|| json(body, without)).flatten().map(String::into_bytes);
         json.or_else(|| {
             let fields = body.split(|byte| *byte == b'&').filter(|field| !field.is_empty());
-            (kind == "application/x-www-form-urlencoded").then(|| form(fields.map(Field::read), without))
+            (kind == "application/x-www-form-urlencoded").then(|| form(fields.map(FormField::read), without))
         })
     };
     // Some compressors write the time into the header of a gzip body.
@@ -611,7 +611,7 @@ fn add(all: &mut Vec<u8>, part: impl AsRef<[u8]>) {
 }
 
 /// A field of a form.
-struct Field {
+struct FormField {
     name: Vec<u8>,
     /// The name of the file. Empty for other fields.
     file: Vec<u8>,
@@ -619,7 +619,7 @@ struct Field {
     digest: Vec<u8>,
 }
 
-impl Field {
+impl FormField {
     /// Reads a field of a form without files.
     fn read(text: &[u8]) -> Self {
         let end = text.iter().position(|byte| *byte == b'=').unwrap_or(text.len());
@@ -629,19 +629,19 @@ impl Field {
 }
 
 /// The fields of a form, sorted by name. Fields with the same name keep their order.
-fn form(fields: impl Iterator<Item = Field>, without: &[String]) -> Vec<u8> {
-    let counts = |field: &Field| std::str::from_utf8(&field.name).map_or(true, |name| !is_left_out(name, without));
-    let mut fields: Vec<Field> = fields.filter(counts).collect();
+fn form(fields: impl Iterator<Item = FormField>, without: &[String]) -> Vec<u8> {
+    let counts = |field: &FormField| std::str::from_utf8(&field.name).map_or(true, |name| !is_ignored(name, without));
+    let mut fields: Vec<FormField> = fields.filter(counts).collect();
     fields.sort_by(|a, b| a.name.cmp(&b.name));
     let mut content = Vec::new();
-    for Field { name, file, digest } in fields {
+    for FormField { name, file, digest } in fields {
         [name, file, digest].iter().for_each(|part| add(&mut content, part));
     }
     content
 }
 
 /// Whether to ignore a field of a form.
-fn is_left_out(name: &str, without: &[String]) -> bool {
+fn is_ignored(name: &str, without: &[String]) -> bool {
     FORGERY_TOKENS.contains(&name) || without.iter().any(|pointer| pointer.strip_prefix('/') == Some(name))
 }
 
@@ -714,18 +714,18 @@ fn parts_of<'a>(media: &str, body: &'a [u8]) -> Option<Vec<(&'a [u8], &'a [u8])>
 fn json(body: &[u8], without: &[String]) -> Option<String> {
     let text = std::str::from_utf8(body).ok()?;
     serde_json::from_str::<serde::de::IgnoredAny>(text).ok()?;
-    let mut reader = Json { text, at: 0, without };
+    let mut reader = JsonCanonicalizer { text, at: 0, without };
     reader.value(&mut String::new(), 0)
 }
 
 /// Reads a document that has been validated.
-struct Json<'a> {
+struct JsonCanonicalizer<'a> {
     text: &'a str,
     at: usize,
     without: &'a [String],
 }
 
-impl Json<'_> {
+impl JsonCanonicalizer<'_> {
     /// The next byte that is not white space.
     fn peek(&mut self) -> Option<u8> {
         let rest = &self.text.as_bytes()[self.at..];
@@ -925,7 +925,7 @@ mod tests {
         for example in list(&shared["statuses"]) {
             let outcome = example["outcome"].as_str().map(|outcome| (IDEMPOTENCY_OUTCOME, outcome.parse().unwrap()));
             let status = example["status"].to_string().parse().unwrap();
-            let is = match told_outcome(&mut outcome.into_iter().collect()).unwrap_or(standard(status)) {
+            let is = match take_outcome_header(&mut outcome.into_iter().collect()).unwrap_or(standard(status)) {
                 Verdict::Store => "store",
                 Verdict::Release => "release",
                 Verdict::Ambiguous => "unknown",
@@ -945,7 +945,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_that_do_not_count_are_left_out() {
+    fn ignored_fields_do_not_affect_the_fingerprint() {
         let canonical = |text: &str| json(text.as_bytes(), &["/at".into(), "/a/b~1c".into()]).unwrap();
         let first = canonical(r#"{"x": 1, "a": {"y": [2, {"z": "\u0041\/"}], "b/c": 3}, "at": "now"}"#);
         assert_eq!(first, r#"{"a":{"y":[2,{"z":"A/"}]},"x":1}"#);
@@ -968,16 +968,16 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_judged_by_their_status() {
-        let judged = |code| standard(StatusCode::from_u16(code).unwrap());
+    fn the_status_decides_whether_a_response_is_stored() {
+        let verdict_for = |code| standard(StatusCode::from_u16(code).unwrap());
         for code in [200, 201, 302, 400, 404, 422] {
-            assert_eq!(judged(code), Verdict::Store, "{code}");
+            assert_eq!(verdict_for(code), Verdict::Store, "{code}");
         }
         for code in [307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428, 429] {
-            assert_eq!(judged(code), Verdict::Release, "{code}");
+            assert_eq!(verdict_for(code), Verdict::Release, "{code}");
         }
         for code in [408, 500, 502, 503, 504] {
-            assert_eq!(judged(code), Verdict::Ambiguous, "{code}");
+            assert_eq!(verdict_for(code), Verdict::Ambiguous, "{code}");
         }
         assert_eq!(keep_errors(StatusCode::INTERNAL_SERVER_ERROR), Verdict::Store);
         assert_eq!(success_only(StatusCode::NOT_FOUND), Verdict::Release);
@@ -985,13 +985,13 @@ mod tests {
 
     /// The request may come from anyone.
     #[test]
-    fn a_refusal_does_not_tell_the_addresses_of_the_network() {
-        let why = "10.0.0.7:2379: connection refused";
-        let full = Problem { code: Code::Quota, message: why.to_owned(), ..Problem::default() };
-        for error in [Error::Unavailable { why: why.to_owned() }, Error::Refused(Box::new(full))] {
-            let answer = Refusal::of(&error).answer::<Bytes>();
-            assert_eq!(answer.status(), StatusCode::SERVICE_UNAVAILABLE);
-            let body = String::from_utf8_lossy(answer.body());
+    fn a_refusal_does_not_leak_network_addresses() {
+        let reason = "10.0.0.7:2379: connection refused";
+        let full = Problem { code: Code::Quota, message: reason.to_owned(), ..Problem::default() };
+        for error in [Error::Unavailable { reason: reason.to_owned() }, Error::Refused(Box::new(full))] {
+            let response = Refusal::of(&error).into_response::<Bytes>();
+            assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
+            let body = String::from_utf8_lossy(response.body());
             assert!(!body.contains("10.0.0.7"), "{body}");
         }
     }

@@ -24,8 +24,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::abandoned::{give_back_if_lost, undo};
-use crate::client::{Client, Plan, mismatched, until_answered};
+use crate::abandoned::{undo, undo_if_lost};
+use crate::client::{CallPlan, Client, retry_until_response, wrong_response_type};
 use crate::clock::{BootTime, millis};
 use crate::declare::{FromWire, either, mirror, setters, unless_zero};
 use crate::error::{Code, Error, Outcome, Problem};
@@ -40,7 +40,7 @@ pub const FOREVER: Duration = Duration::from_millis(3_155_760_000_000);
 /// The shortest lease of an attempt.
 const TTL_MIN: Duration = Duration::from_secs(1);
 /// Pause before a new wait if the response to the last one was lost.
-const AGAIN: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// Returns the key of one step of a larger operation. It is the same for each attempt, and
 /// different for each parent and step.
@@ -126,7 +126,7 @@ impl StoredResult {
     }
 
     /// The result without its headers and body, which cannot be stored.
-    pub(crate) fn noted(&self) -> Self {
+    pub(crate) fn without_content(&self) -> Self {
         let not_retained = self.not_retained.clone().or_else(|| Some(size_and_digest(&self.body)));
         let Self { status, replaceable, .. } = *self;
         Self { status, not_retained, replaceable, ..Self::default() }
@@ -155,7 +155,7 @@ fn size_and_digest(body: &[u8]) -> v1::IdempotencyBodyLost {
 /// Collects a body in parts. If it becomes too large, only its size and digest are computed.
 #[derive(Clone, Debug, Default)]
 pub struct BodySink {
-    kept: Vec<u8>,
+    body: Vec<u8>,
     size: u64,
     hash: Sha256,
 }
@@ -166,9 +166,9 @@ impl BodySink {
         self.size += bytes.len() as u64;
         self.hash.update(bytes);
         if self.size > BODY_BYTES_MAX as u64 {
-            self.kept = Vec::new();
+            self.body = Vec::new();
         } else {
-            self.kept.extend_from_slice(bytes);
+            self.body.extend_from_slice(bytes);
         }
     }
 
@@ -178,7 +178,7 @@ impl BodySink {
         let sha256 = self.hash.finalize().to_vec().into();
         let too_large = self.size > BODY_BYTES_MAX as u64;
         let not_retained = too_large.then_some(v1::IdempotencyBodyLost { size: self.size, sha256 });
-        StoredResult { not_retained, ..StoredResult::new(self.kept) }
+        StoredResult { not_retained, ..StoredResult::new(self.body) }
     }
 }
 
@@ -195,7 +195,7 @@ mirror! {
 
 /// The outcome of [`Idempotent::begin`].
 #[derive(Debug)]
-pub enum Begun {
+pub enum BeginOutcome {
     /// The caller has to do the work.
     Granted(Attempt),
     /// Another caller is doing the work.
@@ -215,7 +215,7 @@ mirror! {
         /// How long it has been running.
         pub running: Duration = flight.running_ms,
         /// The remaining time of its lease.
-        pub lease_left: Duration = flight.lease_left_ms,
+        pub lease_remaining: Duration = flight.lease_left_ms,
         /// When to try again.
         pub retry_after: Duration = flight.retry_after_ms,
     }
@@ -236,7 +236,7 @@ mirror! {
         /// How long ago the first attempt began.
         pub first_seen: Duration = replay.first_seen_ms,
         /// How much longer the result is stored.
-        pub kept: Duration = replay.kept_ms,
+        pub retention_remaining: Duration = replay.kept_ms,
         /// The attempt died, and its policy was [`OnDeath::Skip`]: the work may never have been
         /// done.
         pub unconfirmed: bool,
@@ -278,7 +278,7 @@ pub struct Idempotent {
 
 /// The outcome of [`Idempotent::run`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ran<T = StoredResult> {
+pub struct RunOutcome<T = StoredResult> {
     /// The result of the work.
     pub result: T,
     /// The result was stored earlier, and nothing ran now.
@@ -410,36 +410,36 @@ impl Idempotent {
     /// # Errors
     /// [`Code::Mismatch`], [`Code::NeedsReconcile`], [`Code::ResultNotRetained`], [`Code::Quota`],
     /// [`Code::Invalid`].
-    pub async fn begin(&self, key: &str) -> Result<Begun, Error> {
+    pub async fn begin(&self, key: &str) -> Result<BeginOutcome, Error> {
         let begin = v1::IdempotencyBeginRequest { key: key.to_owned(), ..self.request.clone() };
         if begin.wait_ms == 0 { self.begin_at_once(begin).await } else { self.begin_or_wait(begin).await }
     }
 
     /// Begins under a request id: if the response is lost, the same request gets it again.
-    async fn begin_at_once(&self, begin: v1::IdempotencyBeginRequest) -> Result<Begun, Error> {
+    async fn begin_at_once(&self, begin: v1::IdempotencyBeginRequest) -> Result<BeginOutcome, Error> {
         let (records, id) = (self.clone(), Arc::new(self.client.request_id()?));
         let send = move || {
             let (records, id, begin) = (records.clone(), id.clone(), begin.clone());
             async move { records.send(begin, Some(&id)).await }
         };
         let beginning = send();
-        let take_back = |beginning: BoxFuture<'static, Result<Begun, Error>>| async move {
-            let begun = match beginning.await {
+        let undo_begin = |beginning: BoxFuture<'static, Result<BeginOutcome, Error>>| async move {
+            let outcome = match beginning.await {
                 Err(error) if error.outcome() == Outcome::Unknown => undo(send).await,
-                begun => begun.ok(),
+                outcome => outcome.ok(),
             };
             // Heartbeats continue until the attempt is undone.
-            if let Some(Begun::Granted(attempt)) = begun {
+            if let Some(BeginOutcome::Granted(attempt)) = outcome {
                 undo(|| attempt.nothing_ran()).await;
             }
         };
-        give_back_if_lost(&self.client, beginning, take_back).await
+        undo_if_lost(&self.client, beginning, undo_begin).await
     }
 
     /// Begins under the name of a waiter, with which the wait can be taken back. It has no request
     /// id, so the service also takes it back when the connection ends: a process that is killed
     /// while it waits gets no attempt. If a response is lost, a new wait begins.
-    async fn begin_or_wait(&self, mut begin: v1::IdempotencyBeginRequest) -> Result<Begun, Error> {
+    async fn begin_or_wait(&self, mut begin: v1::IdempotencyBeginRequest) -> Result<BeginOutcome, Error> {
         let end = Instant::now() + Duration::from_millis(begin.wait_ms);
         loop {
             begin.waiter = random_name()?;
@@ -447,33 +447,33 @@ impl Idempotent {
             let (client, scope, key, waiter) =
                 (self.client.clone(), begin.scope.clone(), begin.key.clone(), begin.waiter.clone());
             // If the waiter was granted an attempt meanwhile, that is undone.
-            let take_back = |_| async move {
+            let undo_begin = |_| async move {
                 let leave = v1::IdempotencyLeaveRequest { scope, key, waiter, ..Default::default() };
                 undo(|| client.change_raw(client.plan::<v1::IdempotencyLeaveRequest>(), leave.clone())).await;
             };
             let (records, sent) = (self.clone(), begin.clone());
             let beginning = async move { records.send(sent, None).await };
-            match give_back_if_lost(&self.client, beginning, take_back).await {
+            match undo_if_lost(&self.client, beginning, undo_begin).await {
                 Err(error) if error.outcome() == Outcome::Unknown && Instant::now() < end => {
                     tracing::debug!(%error, key = begin.key, "a wait was lost; another one begins");
-                    sleep(AGAIN).await;
+                    sleep(RETRY_DELAY).await;
                 }
-                begun => return begun,
+                outcome => return outcome,
             }
         }
     }
 
-    async fn send(&self, begin: v1::IdempotencyBeginRequest, id: Option<&RequestId>) -> Result<Begun, Error> {
+    async fn send(&self, begin: v1::IdempotencyBeginRequest, id: Option<&RequestId>) -> Result<BeginOutcome, Error> {
         let (key, sent) = (begin.key.clone(), BootTime::now());
-        let plan = self.client.patient_plan::<v1::IdempotencyBeginRequest>(Duration::from_millis(begin.wait_ms));
+        let plan = self.client.waiting_plan::<v1::IdempotencyBeginRequest>(Duration::from_millis(begin.wait_ms));
         let reply = match id {
             Some(id) => self.client.change_as(id, plan, begin).await?,
-            None => self.client.change_raw(Plan { sent_once: true, ..plan }, begin).await?,
+            None => self.client.change_raw(CallPlan { sent_once: true, ..plan }, begin).await?,
         };
         match reply.result {
-            Some(Begin::Granted(granted)) => Ok(Begun::Granted(self.granted(&key, sent, granted).await?)),
-            Some(Begin::InFlight(flight)) => Ok(Begun::InFlight(flight.into())),
-            Some(Begin::Replay(replay)) => Ok(Begun::Replay(replay.into())),
+            Some(Begin::Granted(granted)) => Ok(BeginOutcome::Granted(self.granted(&key, sent, granted).await?)),
+            Some(Begin::InFlight(flight)) => Ok(BeginOutcome::InFlight(flight.into())),
+            Some(Begin::Replay(replay)) => Ok(BeginOutcome::Replay(replay.into())),
             None => Err(Error::Protocol("the response has no result".to_owned())),
         }
     }
@@ -493,15 +493,15 @@ impl Idempotent {
         let known = if granted.more_checkpoints { self.get(key).await?.checkpoints } else { granted.checkpoints };
         let (may_repeat, ttl) =
             (self.request.on_death() == OnDeath::Retry, Duration::from_millis(granted.attempt_ttl_ms));
-        let inner = Arc::new(Inner {
+        let inner = Arc::new(AttemptInner {
             number: granted.attempt_no,
             effect_key: granted.effect_key,
             checkpoints: known.into_iter().map(Checkpoint::from).collect(),
-            right: watch::Sender::new(Right { may_repeat, beaten: Some((sent, ttl)), fenced: None }),
+            state: watch::Sender::new(AttemptState { may_repeat, last_heartbeat: Some((sent, ttl)), fenced: None }),
             ..self.inner(key, granted.attempt)
         });
-        let keeper = Arc::new(AbortOnDropHandle::new(tokio::spawn(keep_alive(inner.clone(), ttl))));
-        let attempt = Attempt { inner, keeper: Some(keeper) };
+        let heartbeat_task = Arc::new(AbortOnDropHandle::new(tokio::spawn(keep_alive(inner.clone(), ttl))));
+        let attempt = Attempt { inner, heartbeat_task: Some(heartbeat_task) };
         // The lease began when the attempt was granted, at an unknown time during the wait. A
         // heartbeat makes the deadline exact.
         if may_repeat && self.request.wait_ms > 0 {
@@ -513,11 +513,11 @@ impl Idempotent {
     /// Returns an attempt that was granted elsewhere, by its token. This does not keep it alive.
     #[must_use]
     pub fn attempt(&self, key: &str, token: u64) -> Attempt {
-        Attempt { inner: Arc::new(self.inner(key, token)), keeper: None }
+        Attempt { inner: Arc::new(self.inner(key, token)), heartbeat_task: None }
     }
 
-    fn inner(&self, key: &str, token: u64) -> Inner {
-        Inner {
+    fn inner(&self, key: &str, token: u64) -> AttemptInner {
+        AttemptInner {
             client: self.client.clone(),
             scope: self.request.scope.clone(),
             key: key.to_owned(),
@@ -525,7 +525,7 @@ impl Idempotent {
             number: 0,
             effect_key: String::new(),
             checkpoints: Vec::new(),
-            right: watch::Sender::default(),
+            state: watch::Sender::default(),
         }
     }
 
@@ -544,7 +544,7 @@ impl Idempotent {
     /// The errors of [`Idempotent::begin`], and [`RunError::InFlight`] if another caller runs the
     /// work for longer than [`Idempotent::wait`]. [`RunError::Failed`] if the work has failed
     /// permanently, now or earlier.
-    pub async fn run<F, Fut>(&self, key: impl fmt::Display, work: F) -> Result<Ran, RunError>
+    pub async fn run<F, Fut>(&self, key: impl fmt::Display, work: F) -> Result<RunOutcome, RunError>
     where
         F: FnOnce(Attempt) -> Fut,
         Fut: Future<Output = Result<StoredResult, Failure>>,
@@ -552,18 +552,18 @@ impl Idempotent {
         let key = &*key.to_string();
         check_once_key(key)?;
         let attempt = match self.begin(key).await.map_err(RunError::of_begin)? {
-            Begun::Granted(attempt) => attempt,
-            Begun::InFlight(flight) => return Err(RunError::InFlight(flight)),
-            Begun::Replay(Replay { result, failed: true, .. }) => return Err(RunError::failed(result, true)),
-            Begun::Replay(Replay { result, unconfirmed, .. }) => {
-                return Ok(Ran { result, replayed: true, unconfirmed });
+            BeginOutcome::Granted(attempt) => attempt,
+            BeginOutcome::InFlight(flight) => return Err(RunError::InFlight(flight)),
+            BeginOutcome::Replay(Replay { result, failed: true, .. }) => return Err(RunError::failed(result, true)),
+            BeginOutcome::Replay(Replay { result, unconfirmed, .. }) => {
+                return Ok(RunOutcome { result, replayed: true, unconfirmed });
             }
         };
         let outcome = tokio::select! {
             problem = attempt.fenced() => return Err(Error::Refused(Box::new(problem)).into()),
             outcome = work(attempt.clone()) => outcome,
         };
-        let note = |reported: Result<(), Error>| {
+        let log_failure = |reported: Result<(), Error>| {
             if let Err(error) = reported {
                 tracing::debug!(%error, key, "could not report that the work has failed");
             }
@@ -572,11 +572,11 @@ impl Idempotent {
             Ok(result) => (result, false),
             Err(Failure::Final(result)) => (result, true),
             Err(Failure::Retryable(error)) => {
-                note(until_answered(|| attempt.release()).await);
+                log_failure(retry_until_response(|| attempt.release()).await);
                 return Err(RunError::Work(error));
             }
             Err(Failure::Unknown(error)) => {
-                note(until_answered(|| attempt.abandon()).await);
+                log_failure(retry_until_response(|| attempt.abandon()).await);
                 return Err(RunError::Work(error));
             }
         };
@@ -587,7 +587,7 @@ impl Idempotent {
         if failed {
             return Err(RunError::failed(result, false));
         }
-        Ok(Ran { result, replayed: false, unconfirmed: false })
+        Ok(RunOutcome { result, replayed: false, unconfirmed: false })
     }
 
     /// Stores a finished result, or returns the record that exists.
@@ -632,7 +632,7 @@ impl Idempotent {
     pub async fn get(&self, key: &str) -> Result<v1::IdempotencyRecord, Error> {
         let (key, scope) = (key.to_owned(), self.request.scope.clone());
         let record = self.client.read(v1::IdempotencyGetRequest { key, scope, ..Default::default() }).await?.record;
-        record.ok_or_else(|| mismatched("get record"))
+        record.ok_or_else(|| wrong_response_type("get record"))
     }
 
     /// Decides about an attempt that died. `attempt` is the token of the attempt that you have
@@ -671,14 +671,14 @@ pub enum Decision {
 /// same attempt.
 #[derive(Clone, Debug)]
 pub struct Attempt {
-    inner: Arc<Inner>,
+    inner: Arc<AttemptInner>,
     /// Sends heartbeats until the last clone is dropped. `None` if the attempt was begun elsewhere.
-    keeper: Option<Arc<AbortOnDropHandle<()>>>,
+    heartbeat_task: Option<Arc<AbortOnDropHandle<()>>>,
 }
 
 /// What this process knows about an attempt.
 #[derive(Debug)]
-struct Inner {
+struct AttemptInner {
     client: Client,
     scope: String,
     key: String,
@@ -686,17 +686,17 @@ struct Inner {
     number: u32,
     effect_key: String,
     checkpoints: Vec<Checkpoint>,
-    right: watch::Sender<Right>,
+    state: watch::Sender<AttemptState>,
 }
 
 #[derive(Debug, Default)]
-struct Right {
+struct AttemptState {
     /// The refusal of a heartbeat: the attempt is over.
     fenced: Option<Problem>,
     /// Another attempt may follow once the lease is over.
     may_repeat: bool,
     /// When the last successful heartbeat was sent, and the lease that it got.
-    beaten: Option<(BootTime, Duration)>,
+    last_heartbeat: Option<(BootTime, Duration)>,
 }
 
 impl Attempt {
@@ -747,13 +747,13 @@ impl Attempt {
     /// Waits until a heartbeat is refused because the attempt is over, and returns the refusal.
     /// Then stop the work: another attempt may be running.
     pub async fn fenced(&self) -> Problem {
-        let mut right = self.inner.right.subscribe();
+        let mut state = self.inner.state.subscribe();
         loop {
-            if let Some(problem) = &right.borrow_and_update().fenced {
+            if let Some(problem) = &state.borrow_and_update().fenced {
                 return problem.clone();
             }
             // The sender lives as long as `self`.
-            let _ = right.changed().await;
+            let _ = state.changed().await;
         }
     }
 
@@ -762,8 +762,8 @@ impl Attempt {
     /// [`OnDeath::Skip`]): then the work may continue even if heartbeats fail.
     #[must_use]
     pub fn deadline(&self) -> Option<BootTime> {
-        let right = self.inner.right.borrow();
-        right.beaten.filter(|_| right.may_repeat).map(|(sent, ttl)| sent.plus(LeaseTiming::of(ttl).usable()))
+        let state = self.inner.state.borrow();
+        state.last_heartbeat.filter(|_| state.may_repeat).map(|(sent, ttl)| sent.plus(LeaseTiming::of(ttl).usable()))
     }
 
     /// Checks that the attempt is still valid, by the last heartbeat and the clock of this machine.
@@ -772,7 +772,7 @@ impl Attempt {
     /// # Errors
     /// [`Code::Fenced`], and [`Error::Lost`] after the [deadline](Attempt::deadline).
     pub fn check(&self) -> Result<(), Error> {
-        if let Some(problem) = &self.inner.right.borrow().fenced {
+        if let Some(problem) = &self.inner.state.borrow().fenced {
             return Err(Error::Refused(Box::new(problem.clone())));
         }
         let now = BootTime::now();
@@ -831,7 +831,7 @@ impl Attempt {
         match self.finish_as(result, failed).await {
             Err(Error::Refused(problem)) if problem.code != Code::Fenced && !problem.retryable => {
                 tracing::warn!(%problem, key = self.key(), "could not store a result: it will not be replayed");
-                self.finish_as(&result.noted(), failed).await
+                self.finish_as(&result.without_content(), failed).await
             }
             finished => finished,
         }
@@ -842,7 +842,7 @@ impl Attempt {
     /// # Errors
     /// [`Code::Fenced`].
     pub async fn deliver(&self, result: &StoredResult, failed: bool) -> Result<(), Error> {
-        until_answered(|| self.finish(result, failed)).await
+        retry_until_response(|| self.finish(result, failed)).await
     }
 
     async fn finish_as(&self, result: &StoredResult, failed: bool) -> Result<(), Error> {
@@ -881,14 +881,14 @@ impl Attempt {
     /// # Errors
     /// The errors of [`Attempt::complete`].
     pub async fn abandon(&self) -> Result<(), Error> {
-        if let Some(keeper) = &self.keeper {
-            keeper.abort();
+        if let Some(heartbeat_task) = &self.heartbeat_task {
+            heartbeat_task.abort();
         }
         self.end(v1::idempotency_fail_request::How::Unknown(true)).await
     }
 }
 
-impl Inner {
+impl AttemptInner {
     fn names(&self) -> (String, String, u64) {
         (self.scope.clone(), self.key.clone(), self.token)
     }
@@ -906,9 +906,9 @@ impl Inner {
         let sent = BootTime::now();
         let reply = self.client.change(request).await?;
         let ttl = Duration::from_millis(reply.attempt_ttl_ms);
-        self.right.send_modify(|right| {
-            right.beaten = Some((sent, ttl));
-            right.may_repeat = on_death.map_or(right.may_repeat, |on_death| on_death == OnDeath::Retry);
+        self.state.send_modify(|state| {
+            state.last_heartbeat = Some((sent, ttl));
+            state.may_repeat = on_death.map_or(state.may_repeat, |on_death| on_death == OnDeath::Retry);
         });
         Ok(ttl)
     }
@@ -916,16 +916,16 @@ impl Inner {
 
 /// Sends three heartbeats per lease until the attempt is over. A heartbeat that fails is repeated:
 /// even a late one counts if no other attempt has replaced this one.
-async fn keep_alive(inner: Arc<Inner>, mut ttl: Duration) {
+async fn keep_alive(inner: Arc<AttemptInner>, mut ttl: Duration) {
     loop {
         sleep(ttl.max(TTL_MIN) / 3).await;
         match inner.heartbeat(None, None).await {
             Ok(granted) => ttl = granted,
             Err(Error::Refused(problem)) if problem.code == Code::Fenced => {
-                inner.right.send_modify(|right| right.fenced = Some(*problem));
+                inner.state.send_modify(|state| state.fenced = Some(*problem));
                 return;
             }
-            Err(error) => tracing::debug!(%error, key = inner.key, "a heartbeat was not answered"),
+            Err(error) => tracing::debug!(%error, key = inner.key, "a heartbeat got no response"),
         }
     }
 }

@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::idempotent::{Attempt, Failure, Idempotent, Ran, RunError, StoredResult};
+use crate::idempotent::{Attempt, Failure, Idempotent, RunError, RunOutcome, StoredResult};
 
 const CONTENT_TYPE: &str = "Content-Type";
 const JSON: &str = "application/json";
@@ -36,7 +36,7 @@ impl Idempotent {
     /// The errors of [`Idempotent::run`], and [`RunError::Decode`] if the stored result has another
     /// type. [`RunError::Unconfirmed`] if the work has no result because its attempt died, unless
     /// `T` can be empty, like `()` or an `Option`.
-    pub async fn run_json<T, F, Fut>(&self, key: impl Display, work: F) -> Result<Ran<T>, RunError>
+    pub async fn run_json<T, F, Fut>(&self, key: impl Display, work: F) -> Result<RunOutcome<T>, RunError>
     where
         T: Serialize + DeserializeOwned,
         F: FnOnce(Attempt) -> Fut,
@@ -51,19 +51,19 @@ impl Idempotent {
                 Err(error) => {
                     let key = attempt.key();
                     tracing::warn!(key, %error, "JSON cannot represent a result: later callers get an error");
-                    (StoredResult::default().noted(), value)
+                    (StoredResult::default().without_content(), value)
                 }
             };
             *slot = Some(value);
             Ok(stored)
         };
-        let Ran { result, replayed, unconfirmed } = self.run(key, store).await?;
+        let RunOutcome { result, replayed, unconfirmed } = self.run(key, store).await?;
         let result = match first {
             Some(value) => value,
             None if unconfirmed => T::deserialize(Value::Null).map_err(|_| RunError::Unconfirmed)?,
             None => decode(&result).map_err(|error| RunError::Decode(error.into()))?,
         };
-        Ok(Ran { result, replayed, unconfirmed })
+        Ok(RunOutcome { result, replayed, unconfirmed })
     }
 }
 

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use crate::client::Client;
 use crate::declare::{awaitable, mirror, setters};
-use crate::error::{Code, Error, found};
+use crate::error::{Code, Error, not_found_as_none};
 use crate::lock::LockGuard;
 use crate::record::Record;
 use crate::requests::jitter;
@@ -162,7 +162,7 @@ setters! { impl Get<'_>;
 
 impl Get<'_> {
     async fn run(self) -> Result<Option<Record>, Error> {
-        found(self.client.read_keys(self.request).await.map(|reply| reply.record.map(Record::from)))
+        not_found_as_none(self.client.read_keys(self.request).await.map(|reply| reply.record.map(Record::from)))
     }
 }
 

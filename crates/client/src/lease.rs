@@ -202,8 +202,8 @@ impl Lease {
     }
 
     /// Ends the lease for another reason than time.
-    pub fn end(&mut self, why: LostReason) {
-        self.lost.get_or_insert(why);
+    pub fn end(&mut self, reason: LostReason) {
+        self.lost.get_or_insert(reason);
     }
 
     /// Why the lease was lost.
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn d1_the_deadline_counts_from_the_sending_less_drift_and_margin() {
+    fn the_deadline_is_send_time_plus_ttl_minus_drift_and_margin() {
         // 15 s: 1 % drift is 150 ms, the margin a tenth.
         assert_eq!(lease(15_000, 1_000).deadline(), at(1_000 + 15_000 - 150 - 1_500));
         // 1 s: the margin is the smallest one.
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn d1_a_replayed_create_does_not_lengthen_the_deadline() {
+    fn a_replayed_create_does_not_extend_the_deadline() {
         // The first try at 0 got no response. The second one at 3 s got the remembered response,
         // but the TTL has been running since 0.
         let lease = lease(15_000, 0);
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn d1_three_tries_fit_before_the_deadline() {
+    fn three_tries_fit_before_the_deadline() {
         let timing = LeaseTiming::of(ms(15_000));
         let slowest = timing.renew_every(0) + timing.try_timeout() * 3;
         assert!(slowest < timing.usable(), "{slowest:?} of {:?}", timing.usable());
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn d2_an_answer_after_the_deadline_renews_nothing() {
+    fn a_response_after_the_deadline_renews_nothing() {
         let mut lease = lease(1_000, 0);
         assert_eq!(lease.renewed(at(700), ms(1_000), at(800)), LeaseState::Lost);
         assert_eq!(lease.renewed(at(801), ms(1_000), at(802)), LeaseState::Lost);
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_renewal_answered_late_moves_nothing_back() {
+    fn a_late_response_to_an_older_renewal_is_ignored() {
         let mut lease = lease(15_000, 0);
         lease.renewed(at(5_000), ms(15_000), at(5_010));
         lease.renewed(at(4_000), ms(15_000), at(5_020));
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn d3_the_first_reason_of_a_loss_stays() {
+    fn the_first_reason_for_a_loss_is_kept() {
         let mut lease = lease(1_000, 0);
         assert_eq!((lease.state(at(789)), lease.lost()), (LeaseState::AtRisk, None));
         assert_eq!(lease.state(at(790)), LeaseState::Lost);
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn d4_a_frozen_process_is_lost_at_its_next_check() {
+    fn a_frozen_process_notices_the_loss_at_its_next_check() {
         let mut lease = lease(15_000, 0);
         assert_eq!(lease.state(at(7_000)), LeaseState::Safe);
         // SIGSTOP for an hour: no timer ran, but the first call detects the loss.
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn states_go_safe_at_risk_lost_and_back_to_safe_only_before_the_loss() {
+    fn a_lease_at_risk_can_recover_but_a_lost_one_cannot() {
         let mut lease = lease(10_000, 0);
         assert_eq!(lease.state(at(4_999)), LeaseState::Safe);
         assert_eq!(lease.next_change(at(4_999)), Some(at(5_000)));
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn the_server_may_grant_another_ttl_and_a_margin_of_ones_own_stays() {
+    fn a_custom_margin_survives_a_ttl_change() {
         let mut lease = Lease::granted(LeaseTiming::of(ms(10_000)).with_margin(ms(3_000)), at(0));
         assert_eq!(lease.deadline(), at(6_900));
         lease.renewed(at(1_000), ms(20_000), at(1_001));

@@ -91,27 +91,27 @@ mod worker;
 #[doc(hidden)]
 pub use abandoned::finish_if_dropped;
 #[doc(hidden)]
-pub use client::until_answered;
+pub use client::retry_until_response;
 pub use client::{Client, ClientOptions, RETRY_MAX};
 pub use clock::BootTime;
 pub use config::{Config, ConfigEvent, ConfigVersion, ConfigWatch, FollowConfig, WatchConfig};
 pub use counter::{Counter, CounterAdd, Sequence};
 pub use error::{Code, Error, Holder, Outcome, Problem};
 #[doc(hidden)]
-pub use grpc::Proof;
+pub use grpc::AuthToken;
 pub use idempotent::{
-    Attempt, BODY_BYTES_MAX, Begun, BodySink, Checkpoint, Decision, FOREVER, Failure, Fingerprint, Idempotent,
-    InFlight, Ran, Replay, RunError, StoredResult, derive,
+    Attempt, BODY_BYTES_MAX, BeginOutcome, BodySink, Checkpoint, Decision, FOREVER, Failure, Fingerprint, Idempotent,
+    InFlight, Replay, RunError, RunOutcome, StoredResult, derive,
 };
 pub use kv::{Delete, DeleteReply, Get, LockProof, Put, PutReply, Range, RangeReply};
 pub use lease::{LeaseState, LeaseTiming, LostReason};
 pub use lock::{Acquire, LockGuard};
 pub use once_key::check_once_key;
-pub use queue::{Delivery, Failed, NewJob, Queue, Receive};
+pub use queue::{Delivery, JobFailure, NewJob, Queue, Receive};
 pub use record::Record;
 pub use registry::{
-    Finding, Following, Registered, Registering, Registry, ServiceCache, ServiceCheck, ServiceInstance,
-    ServiceInstances,
+    FindInstances, FollowInstances, RegisterInstance, Registration, Registry, ServiceCache, ServiceCheck,
+    ServiceInstance, ServiceInstances,
 };
 #[doc(hidden)]
 pub use remote::Remote;
@@ -123,5 +123,5 @@ pub use tenure_wire::tenure::v1;
 #[doc(inline)]
 pub use tenure_wire::tenure::v1::{Health, OnDeadlock, OnDeath, OnDuplicate, OnExpire};
 pub use txn::{Check, Step, Transaction};
-pub use watch::{EventKind, Thing, ThingEvent, ThingWatch, Watch, WatchEvent, Watching, WatchingThings};
-pub use worker::{Work, WorkDone};
+pub use watch::{EventKind, Object, ObjectEvent, ObjectWatch, Watch, WatchEvent, WatchKeys, WatchObjects};
+pub use worker::{Work, WorkStats};

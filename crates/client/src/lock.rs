@@ -22,18 +22,18 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::abandoned::give_back_if_lost;
-use crate::client::{Client, until_answered};
+use crate::abandoned::undo_if_lost;
+use crate::client::{Client, retry_until_response};
 use crate::clock::{BootTime, millis};
 use crate::declare::{awaitable, setters};
 use crate::error::{Code, Error, Outcome};
 use crate::hints::Hints;
 use crate::lease::{LeaseState, LostReason};
 use crate::requests::{RequestId, random_name};
-use crate::session::{Core, Session};
+use crate::session::{Session, SessionCore};
 
 /// Pause between two tries to release a lock, or to cancel a wait that was not found.
-const AGAIN: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 impl Session {
     /// Acquires a lock. Without [`Acquire::wait`], a lock that is held is refused at once, and the
@@ -200,7 +200,7 @@ impl<'a> Acquire<'a> {
                 reason = waiting.core.lost() => Err(Error::Lost(reason)),
             }
         };
-        let grant = give_back_if_lost(client, acquiring, |acquiring| give_up(waiter.clone(), acquiring)).await?;
+        let grant = undo_if_lost(client, acquiring, |acquiring| cancel_or_release(waiter.clone(), acquiring)).await?;
         let guard = LockGuard::new(session, &waiter, grant);
         // This process may have been frozen for longer than the lease.
         guard.check()?;
@@ -212,7 +212,7 @@ awaitable!(Acquire<'a> => Result<LockGuard, Error>);
 
 /// A caller that waits for locks.
 struct Waiter {
-    core: Arc<Core>,
+    core: Arc<SessionCore>,
     names: Vec<String>,
     /// The request for the first lock. The others have the same settings.
     request: v1::LockAcquireRequest,
@@ -226,8 +226,8 @@ async fn acquire(waiter: &Waiter, many: bool) -> Result<v1::LockAcquireReply, Er
     let (client, one) = (&waiter.core.client, waiter.request.clone());
     let plan = match one.wait {
         // The service ends the wait. The client adds its usual timeout for the response.
-        Some(Wait::WaitMs(ms)) => client.patient_plan::<v1::LockAcquireRequest>(Duration::from_millis(ms)),
-        Some(Wait::Forever(_)) => client.patient_plan::<v1::LockAcquireRequest>(Duration::MAX),
+        Some(Wait::WaitMs(ms)) => client.waiting_plan::<v1::LockAcquireRequest>(Duration::from_millis(ms)),
+        Some(Wait::Forever(_)) => client.waiting_plan::<v1::LockAcquireRequest>(Duration::MAX),
         None => client.plan::<v1::LockAcquireRequest>(),
     };
     if !many {
@@ -261,7 +261,7 @@ async fn acquire(waiter: &Waiter, many: bool) -> Result<v1::LockAcquireReply, Er
 }
 
 /// Cancels a wait. If the grant came first, releases the locks.
-async fn give_up(waiter: Arc<Waiter>, acquiring: BoxFuture<'static, Result<v1::LockAcquireReply, Error>>) {
+async fn cancel_or_release(waiter: Arc<Waiter>, acquiring: BoxFuture<'static, Result<v1::LockAcquireReply, Error>>) {
     let mut cancelled = pin!(cancel(&waiter));
     let granted = tokio::select! {
         granted = &mut cancelled => granted,
@@ -272,18 +272,18 @@ async fn give_up(waiter: Arc<Waiter>, acquiring: BoxFuture<'static, Result<v1::L
         },
     };
     if let Some(token) = granted {
-        Release::of(&waiter, token).finish(&waiter.core).await;
+        PendingRelease::of(&waiter, token).finish(&waiter.core).await;
     }
 }
 
 /// Cancels a wait, with retries until the session ends. Returns the token if the grant came first.
 async fn cancel(waiter: &Waiter) -> Option<u64> {
     let cancelling = async {
-        match until_answered(|| cancel_once(waiter)).await {
+        match retry_until_response(|| cancel_once(waiter)).await {
             // The request itself may arrive after the first cancellation.
             Err(error) if error.code() == Some(Code::NotFound) => {
-                sleep(AGAIN).await;
-                until_answered(|| cancel_once(waiter)).await
+                sleep(RETRY_DELAY).await;
+                retry_until_response(|| cancel_once(waiter)).await
             }
             cancelled => cancelled,
         }
@@ -311,7 +311,7 @@ async fn cancel_once(waiter: &Waiter) -> Result<Option<u64>, Error> {
 
 /// A release of one or several locks, which may be partly done.
 #[derive(Default)]
-struct Release {
+struct PendingRelease {
     /// Distinguishes grants of one commit to one session. Empty for an exclusive lock, which the
     /// token alone identifies.
     owner: String,
@@ -319,21 +319,21 @@ struct Release {
     /// The names that are not released yet. Each has one request id for all tries: an owner may
     /// hold a lock several times under one token, so a release must not count twice if its response
     /// is lost.
-    left: Vec<(String, Option<RequestId>)>,
+    remaining: Vec<(String, Option<RequestId>)>,
 }
 
-impl Release {
+impl PendingRelease {
     fn of(waiter: &Waiter, token: u64) -> Self {
         let is_exclusive = waiter.request.mode() == v1::LockMode::Exclusive;
         let owner = if is_exclusive { String::new() } else { waiter.request.owner_id.clone() };
-        Self { owner, token, left: waiter.names.iter().map(|name| (name.clone(), None)).collect() }
+        Self { owner, token, remaining: waiter.names.iter().map(|name| (name.clone(), None)).collect() }
     }
 
     /// Tries to release each name once, and returns the first error.
-    async fn once(&mut self, core: &Core) -> Result<(), Error> {
+    async fn try_release(&mut self, core: &SessionCore) -> Result<(), Error> {
         let mut result = Ok(());
         let mut at = 0;
-        while let Some((name, id)) = self.left.get_mut(at) {
+        while let Some((name, id)) = self.remaining.get_mut(at) {
             let tried = async {
                 let id = match id {
                     Some(id) => id,
@@ -359,7 +359,7 @@ impl Release {
                     at += 1;
                 }
                 // It is released, or was no longer held.
-                _ => drop(self.left.remove(at)),
+                _ => drop(self.remaining.remove(at)),
             }
             result = result.and(tried);
         }
@@ -367,17 +367,17 @@ impl Release {
     }
 
     /// Retries until all names are released, or the session has ended.
-    async fn finish(mut self, core: &Core) {
+    async fn finish(mut self, core: &SessionCore) {
         loop {
-            if let Err(error) = self.once(core).await {
-                let name = self.left.first().map_or("", |(name, _)| name);
+            if let Err(error) = self.try_release(core).await {
+                let name = self.remaining.first().map_or("", |(name, _)| name);
                 tracing::debug!(lock = name, token = self.token, %error, "could not release a lock yet");
             }
-            if self.left.is_empty() {
+            if self.remaining.is_empty() {
                 return;
             }
             tokio::select! {
-                () = sleep(AGAIN) => {}
+                () = sleep(RETRY_DELAY) => {}
                 _ = core.lost() => return,
             }
         }
@@ -392,11 +392,11 @@ pub struct LockGuard {
     session: Session,
     names: Vec<String>,
     grant: v1::LockAcquireReply,
-    release: Release,
+    release: PendingRelease,
     /// An operator has taken one of the locks away.
-    is_taken: watch::Receiver<bool>,
+    is_revoked: watch::Receiver<bool>,
     /// Watches each lock until this is dropped.
-    _followers: JoinSet<()>,
+    _watchers: JoinSet<()>,
 }
 
 impl fmt::Debug for LockGuard {
@@ -411,16 +411,17 @@ impl fmt::Debug for LockGuard {
 
 impl LockGuard {
     fn new(session: &Session, waiter: &Waiter, grant: v1::LockAcquireReply) -> Self {
-        let ((taken, is_taken), mut followers) = (watch::channel(false), JoinSet::new());
+        let ((revoked, is_revoked), mut watchers) = (watch::channel(false), JoinSet::new());
         for name in waiter.names.clone() {
             // Not the session itself, which must end when its last owner is dropped.
-            let (client, session, token, taken) = (session.client().clone(), session.id(), grant.token, taken.clone());
-            followers.spawn(async move {
+            let (client, session, token, revoked) =
+                (session.client().clone(), session.id(), grant.token, revoked.clone());
+            watchers.spawn(async move {
                 let mut hints = Hints::of(&client, "lock", &*name);
                 loop {
                     hints.next().await;
                     if !is_held(&client, &name, token, session).await {
-                        taken.send_replace(true);
+                        revoked.send_replace(true);
                     }
                 }
             });
@@ -428,10 +429,10 @@ impl LockGuard {
         Self {
             session: session.clone(),
             names: waiter.names.clone(),
-            release: Release::of(waiter, grant.token),
+            release: PendingRelease::of(waiter, grant.token),
             grant,
-            is_taken,
-            _followers: followers,
+            is_revoked,
+            _watchers: watchers,
         }
     }
 
@@ -492,22 +493,22 @@ impl LockGuard {
     /// [`Error::Lost`] if the session is lost or the lock was taken away by force.
     pub fn check(&self) -> Result<(), Error> {
         self.session.check()?;
-        if *self.is_taken.borrow() { Err(Error::Lost(LostReason::TakenAway)) } else { Ok(()) }
+        if *self.is_revoked.borrow() { Err(Error::Lost(LostReason::TakenAway)) } else { Ok(()) }
     }
 
     /// Returns the state of the lock. Reads the clock.
     #[must_use]
     pub fn state(&self) -> LeaseState {
-        if *self.is_taken.borrow() { LeaseState::Lost } else { self.session.state() }
+        if *self.is_revoked.borrow() { LeaseState::Lost } else { self.session.state() }
     }
 
     /// Waits until the session is lost or the lock is taken away by force, and returns the reason.
     pub async fn lost(&self) -> LostReason {
-        let mut is_taken = self.is_taken.clone();
+        let mut is_revoked = self.is_revoked.clone();
         tokio::select! {
             biased;
             reason = self.session.lost() => reason,
-            Ok(_) = is_taken.wait_for(|is_taken| *is_taken) => LostReason::TakenAway,
+            Ok(_) = is_revoked.wait_for(|is_revoked| *is_revoked) => LostReason::TakenAway,
         }
     }
 
@@ -541,18 +542,18 @@ impl LockGuard {
     /// both cases, there may have been another owner before this call.
     pub async fn release(mut self) -> Result<(), Error> {
         self.check()?;
-        self.release.once(self.session.core()).await
+        self.release.try_release(self.session.core()).await
     }
 }
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
-        if self.release.left.is_empty() || self.state() == LeaseState::Lost {
+        if self.release.remaining.is_empty() || self.state() == LeaseState::Lost {
             return;
         }
         // The clone keeps the session alive until the lock is released.
         let (release, session) = (std::mem::take(&mut self.release), self.session.clone());
-        self.session.client().in_background(async move { release.finish(session.core()).await });
+        self.session.client().spawn(async move { release.finish(session.core()).await });
     }
 }
 

@@ -16,7 +16,7 @@ use crate::error::Error;
 /// # Errors
 /// [`Error::Invalid`], which says what is likely wrong.
 pub fn check_once_key(key: &str) -> Result<(), Error> {
-    mistake_in(key).map_or(Ok(()), |why| Err(Error::Invalid(why)))
+    mistake_in(key).map_or(Ok(()), |reason| Err(Error::Invalid(reason)))
 }
 
 fn mistake_in(key: &str) -> Option<String> {
@@ -34,7 +34,7 @@ fn mistake_in(key: &str) -> Option<String> {
     if key.strip_suffix(['-', ':']).is_some_and(is_plain) {
         return Some(format!("the key `{key}` ends where a value should follow: is a variable not set?"));
     }
-    let refuse = |what: &str, advice: &str| Some(format!("the key `{key}` contains {what}: {advice}"));
+    let refuse = |mistake: &str, advice: &str| Some(format!("the key `{key}` contains {mistake}: {advice}"));
     let contains = |parts: &[&'static str]| parts.iter().copied().find(|part| key.contains(part));
     let words: Vec<&str> =
         key.split(|c: char| c.is_ascii() && !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
@@ -91,8 +91,8 @@ mod tests {
             ("$ORDER", "not expanded"),
             ("mail-{1, 2}", "printed set"),
         ] {
-            let why = check_once_key(key).unwrap_err().to_string();
-            assert!(why.contains(mistake), "{key}: {why}");
+            let reason = check_once_key(key).unwrap_err().to_string();
+            assert!(reason.contains(mistake), "{key}: {reason}");
         }
         for key in ["42", "email-not-null", "annulled", "YWJjZA==", "{a: 1, b: 2}", "price=$5", "0xdeadbeef"] {
             assert!(check_once_key(key).is_ok(), "{key}");

@@ -17,20 +17,20 @@ pub(crate) type Listener = fn(Option<&str>);
 pub(crate) struct Outage {
     listener: Option<Listener>,
     reported_after: Duration,
-    now: Mutex<Option<Since>>,
+    current: Mutex<Option<OutageStart>>,
     /// The reason, from the first failure until the next response. Only set without a listener.
     reason: watch::Sender<Option<String>>,
 }
 
 #[derive(Debug)]
-struct Since {
+struct OutageStart {
     first: Instant,
     is_reported: bool,
 }
 
 impl Outage {
     pub(crate) fn new(listener: Option<Listener>) -> Self {
-        Self { listener, reported_after: REPORTED_AFTER, now: Mutex::new(None), reason: watch::Sender::default() }
+        Self { listener, reported_after: REPORTED_AFTER, current: Mutex::new(None), reason: watch::Sender::default() }
     }
 
     /// The outages that no listener reports.
@@ -39,26 +39,26 @@ impl Outage {
     }
 
     /// No endpoint has answered a request.
-    pub(crate) fn failed(&self, why: &str) {
+    pub(crate) fn record_failure(&self, reason: &str) {
         let Some(listener) = self.listener else {
-            self.reason.send_replace(Some(why.to_owned()));
+            self.reason.send_replace(Some(reason.to_owned()));
             return;
         };
-        let mut now = self.now.lock().unwrap_or_else(PoisonError::into_inner);
-        let since = now.get_or_insert_with(|| Since { first: Instant::now(), is_reported: false });
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = current.get_or_insert_with(|| OutageStart { first: Instant::now(), is_reported: false });
         if !since.is_reported && since.first.elapsed() >= self.reported_after {
             since.is_reported = true;
-            listener(Some(why));
+            listener(Some(reason));
         }
     }
 
     /// An endpoint has answered.
-    pub(crate) fn over(&self) {
+    pub(crate) fn record_success(&self) {
         let Some(listener) = self.listener else {
             self.reason.send_if_modified(|reason| reason.take().is_some());
             return;
         };
-        let ended = self.now.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let ended = self.current.lock().unwrap_or_else(PoisonError::into_inner).take();
         if ended.is_some_and(|since| since.is_reported) {
             listener(None);
         }
@@ -74,20 +74,20 @@ mod tests {
     static ENDED: AtomicUsize = AtomicUsize::new(0);
 
     #[test]
-    fn an_outage_is_told_once_and_so_is_its_end() {
-        let mut outage = Outage::new(Some(|why| {
-            if why.is_some() { &BEGAN } else { &ENDED }.fetch_add(1, Ordering::Relaxed);
+    fn the_start_and_end_of_an_outage_are_each_reported_once() {
+        let mut outage = Outage::new(Some(|reason| {
+            if reason.is_some() { &BEGAN } else { &ENDED }.fetch_add(1, Ordering::Relaxed);
         }));
         let reported = || (BEGAN.load(Ordering::Relaxed), ENDED.load(Ordering::Relaxed));
         outage.reported_after = Duration::from_secs(3_600);
-        outage.failed("refused");
-        outage.over();
+        outage.record_failure("refused");
+        outage.record_success();
         assert_eq!(reported(), (0, 0), "a short outage is not reported");
         outage.reported_after = Duration::ZERO;
-        (0..3).for_each(|_| outage.failed("refused"));
+        (0..3).for_each(|_| outage.record_failure("refused"));
         assert_eq!(reported(), (1, 0));
-        outage.over();
-        outage.over();
+        outage.record_success();
+        outage.record_success();
         assert_eq!(reported(), (1, 1));
     }
 }

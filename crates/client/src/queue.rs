@@ -22,7 +22,7 @@ use futures_util::future::BoxFuture;
 use tenure_wire::tenure::v1;
 
 use crate::abandoned::finish_if_dropped;
-use crate::client::{Client, mismatched};
+use crate::client::{Client, wrong_response_type};
 use crate::clock::{BootTime, millis};
 use crate::declare::setters;
 use crate::error::Error;
@@ -74,7 +74,7 @@ impl Queue {
     /// DUPLICATE or IN_FLIGHT, depending on `on_duplicate` of the job, QUOTA, TOO_LARGE, and the
     /// errors of every change.
     pub async fn enqueue(&self, job: impl Into<NewJob>) -> Result<v1::EnqueuedJob, Error> {
-        self.enqueue_all([job.into()]).await?.pop().ok_or_else(|| mismatched("enqueue"))
+        self.enqueue_all([job.into()]).await?.pop().ok_or_else(|| wrong_response_type("enqueue"))
     }
 
     /// Adds up to 100 jobs in one commit, or none of them.
@@ -176,7 +176,7 @@ setters! { impl Receive;
 impl Receive {
     async fn send(self) -> Result<Vec<Delivery>, Error> {
         let client = &self.client;
-        let plan = client.patient_plan::<v1::ReceiveRequest>(Duration::from_millis(self.request.wait_ms));
+        let plan = client.waiting_plan::<v1::ReceiveRequest>(Duration::from_millis(self.request.wait_ms));
         let sent = BootTime::now();
         // This has no request id, because the server would remember the response for minutes. If a
         // response is lost, its jobs are delivered again after their visibility.
@@ -208,26 +208,31 @@ impl IntoFuture for Receive {
         }
         Box::pin(async move {
             let (client, receiver) = (self.client.clone(), self.request.receiver.clone());
-            finish_if_dropped(&client.clone(), self.send(), |receiving| give_up(client, receiver, receiving)).await
+            finish_if_dropped(&client.clone(), self.send(), |receiving| abandon_receive(client, receiver, receiving))
+                .await
         })
     }
 }
 
 /// Ends a wait at the server, because the connection stays open. Jobs that were already delivered
 /// are released.
-async fn give_up(client: Client, receiver: String, receiving: BoxFuture<'static, Result<Vec<Delivery>, Error>>) {
-    if leave(&client, &receiver).await.is_err() {
+async fn abandon_receive(
+    client: Client,
+    receiver: String,
+    receiving: BoxFuture<'static, Result<Vec<Delivery>, Error>>,
+) {
+    if cancel_wait(&client, &receiver).await.is_err() {
         return;
     }
     for job in receiving.await.unwrap_or_default() {
-        if let Err(error) = job.nack(Failed::put_back()).await {
+        if let Err(error) = job.nack(JobFailure::put_back()).await {
             tracing::debug!(job = job.id(), %error, "could not release a job");
         }
     }
 }
 
 /// Ends the wait of a receiver, which then gets its response.
-pub(crate) async fn leave(client: &Client, receiver: &str) -> Result<v1::LeaveReply, Error> {
+pub(crate) async fn cancel_wait(client: &Client, receiver: &str) -> Result<v1::LeaveReply, Error> {
     let request = v1::LeaveRequest { receiver: receiver.to_owned(), ..Default::default() };
     client.change_raw(client.plan::<v1::LeaveRequest>(), request).await
 }
@@ -412,14 +417,14 @@ impl Delivery {
     ///
     /// # Errors
     /// FENCED if another delivery has replaced this one, and the errors of every change.
-    pub async fn nack(&self, failed: impl Into<Failed>) -> Result<(), Error> {
+    pub async fn nack(&self, failed: impl Into<JobFailure>) -> Result<(), Error> {
         let failed = failed.into();
-        let (id, token, reason, end) = (self.job.id.clone(), self.job.token, failed.reason(), failed.end);
-        let (delay_ms, dead) = match end {
-            Ending::Retry(delay) => (delay.map(millis), false),
-            Ending::Reject => (None, true),
-            Ending::Release | Ending::PutBack => {
-                let stopping = end == Ending::PutBack;
+        let (id, token, reason, action) = (self.job.id.clone(), self.job.token, failed.reason(), failed.action);
+        let (delay_ms, dead) = match action {
+            JobAction::Retry(delay) => (delay.map(millis), false),
+            JobAction::Reject => (None, true),
+            JobAction::Release | JobAction::PutBack => {
+                let stopping = action == JobAction::PutBack;
                 let request = v1::JobReleaseRequest { id, token, stopping, ..Default::default() };
                 return self.client.change(request).await.map(drop);
             }
@@ -431,51 +436,51 @@ impl Delivery {
 /// What happens to a job whose attempt has failed. Texts and errors mean another attempt after the
 /// backoff of the queue. The job stores the error with its causes.
 #[derive(Clone, Debug)]
-pub struct Failed {
+pub struct JobFailure {
     /// `None` if the job is only released.
     pub(crate) error: Option<Arc<DynError>>,
-    pub(crate) end: Ending,
+    pub(crate) action: JobAction,
 }
 
 pub(crate) type DynError = dyn std::error::Error + Send + Sync;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ending {
+pub(crate) enum JobAction {
     Retry(Option<Duration>),
     Reject,
     Release,
     PutBack,
 }
 
-impl Failed {
+impl JobFailure {
     /// Another attempt after the backoff of the queue.
     #[must_use]
     pub fn retry(reason: impl Into<Box<DynError>>) -> Self {
-        Self { error: Some(reason.into().into()), end: Ending::Retry(None) }
+        Self { error: Some(reason.into().into()), action: JobAction::Retry(None) }
     }
 
     /// Another attempt after this time.
     #[must_use]
     pub fn retry_in(delay: Duration, reason: impl Into<Box<DynError>>) -> Self {
-        Self { error: Some(reason.into().into()), end: Ending::Retry(Some(delay)) }
+        Self { error: Some(reason.into().into()), action: JobAction::Retry(Some(delay)) }
     }
 
     /// No attempt can succeed: the job becomes a dead letter.
     #[must_use]
     pub fn reject(reason: impl Into<Box<DynError>>) -> Self {
-        Self { error: Some(reason.into().into()), end: Ending::Reject }
+        Self { error: Some(reason.into().into()), action: JobAction::Reject }
     }
 
     /// The job cannot be done now. It goes behind the others, after a pause that grows each time.
     /// This does not count as an attempt.
     #[must_use]
     pub fn release() -> Self {
-        Self { error: None, end: Ending::Release }
+        Self { error: None, action: JobAction::Release }
     }
 
     /// The worker is stopping. This does not count as an attempt, and the job is delivered next.
     pub(crate) fn put_back() -> Self {
-        Self { error: None, end: Ending::PutBack }
+        Self { error: None, action: JobAction::PutBack }
     }
 
     /// The error and its causes in one line.
@@ -493,12 +498,12 @@ impl Failed {
 
     /// Whether the handler has decided what happens to the job. Other failures may be a result of
     /// being stopped.
-    pub(crate) fn is_verdict(&self) -> bool {
-        !matches!(self.end, Ending::Retry(None))
+    pub(crate) fn is_explicit(&self) -> bool {
+        !matches!(self.action, JobAction::Retry(None))
     }
 }
 
-impl<E: Into<Box<DynError>>> From<E> for Failed {
+impl<E: Into<Box<DynError>>> From<E> for JobFailure {
     fn from(reason: E) -> Self {
         Self::retry(reason)
     }

@@ -3,7 +3,7 @@
 //!
 //! A registration is kept by heartbeats, which are sent at a third of the TTL. If an operator
 //! removes it, it is created again, unless another process has taken its place
-//! ([`Registered::replaced`]). If a cache loses its stream, it keeps its instances, reconnects and
+//! ([`Registration::replaced`]). If a cache loses its stream, it keeps its instances, reconnects and
 //! catches up.
 //!
 //! An instance that is passing may still fail. So callers need timeouts, and another instance to
@@ -26,7 +26,7 @@ use crate::declare::{FromWire, awaitable, mirror, setters};
 use crate::error::{Code, Error, Outcome};
 use crate::requests::RequestId;
 use crate::session::Session;
-use crate::stream::Stream;
+use crate::stream::ResumableStream;
 
 /// The default TTL.
 const TTL_DEFAULT: Duration = Duration::from_secs(15);
@@ -176,22 +176,22 @@ impl ServiceInstances {
     }
 
     /// Applies a message of a watch.
-    fn update(&mut self, answer: v1::ServiceWatchReply) {
+    fn update(&mut self, response: v1::ServiceWatchReply) {
         let is_old = |one: &ServiceInstance| {
-            answer.whole
-                || answer.removed.contains(&one.instance)
-                || answer.instances.iter().any(|new| new.instance == one.instance)
+            response.whole
+                || response.removed.contains(&one.instance)
+                || response.instances.iter().any(|new| new.instance == one.instance)
         };
         self.instances.retain(|one| !is_old(one));
-        self.instances.extend(answer.instances.into_iter().map(ServiceInstance::from));
+        self.instances.extend(response.instances.into_iter().map(ServiceInstance::from));
         self.instances.sort_by(|a, b| a.instance.cmp(&b.instance));
-        (self.index, self.guarded) = (answer.index, answer.guarded);
+        (self.index, self.guarded) = (response.index, response.guarded);
     }
 
-    fn at(&self, mut place: u64, wanted: impl Fn(&ServiceInstance) -> bool) -> Option<&ServiceInstance> {
+    fn at(&self, mut offset: u64, wanted: impl Fn(&ServiceInstance) -> bool) -> Option<&ServiceInstance> {
         self.instances.iter().filter(|one| wanted(one)).find(|one| {
-            let is_here = place < u64::from(one.weight);
-            place = place.saturating_sub(one.weight.into());
+            let is_here = offset < u64::from(one.weight);
+            offset = offset.saturating_sub(one.weight.into());
             is_here
         })
     }
@@ -227,7 +227,7 @@ impl Client {
 
 impl Registry {
     /// Registers an instance of a service at an address. Without a session or a check, it has a TTL
-    /// of 15 s. Heartbeats are sent until the [`Registered`] is dropped, which also removes the
+    /// of 15 s. Heartbeats are sent until the [`Registration`] is dropped, which also removes the
     /// registration.
     ///
     /// Each id belongs to one machine. If another machine has registered it and is alive, this
@@ -239,7 +239,7 @@ impl Registry {
         instance: impl Into<String>,
         address: impl Into<String>,
         port: u16,
-    ) -> Registering<'_> {
+    ) -> RegisterInstance<'_> {
         let request = v1::ServiceRegisterRequest {
             service: service.into(),
             instance: instance.into(),
@@ -248,7 +248,7 @@ impl Registry {
             host: rustix::system::uname().nodename().to_string_lossy().into_owned(),
             ..Default::default()
         };
-        Registering { client: &self.client, request }
+        RegisterInstance { client: &self.client, request }
     }
 
     /// Reads the instances of a service. By default, only instances that accept callers.
@@ -260,17 +260,17 @@ impl Registry {
     /// # Ok(()) }
     /// ```
     #[must_use = "nothing is read before .await"]
-    pub fn find(&self, service: impl Into<String>) -> Finding<'_> {
+    pub fn find(&self, service: impl Into<String>) -> FindInstances<'_> {
         let request = v1::ServiceGetRequest { service: service.into(), ..Default::default() };
-        Finding { client: &self.client, request }
+        FindInstances { client: &self.client, request }
     }
 
     /// Keeps the instances of a service in a local cache that is updated with every change. Waits
     /// until it is filled.
     #[must_use = "nothing is followed before .await"]
-    pub fn follow(&self, service: impl Into<String>) -> Following<'_> {
+    pub fn follow(&self, service: impl Into<String>) -> FollowInstances<'_> {
         let request = v1::ServiceWatchRequest { service: service.into(), ..Default::default() };
-        Following { client: &self.client, request }
+        FollowInstances { client: &self.client, request }
     }
 }
 
@@ -278,12 +278,12 @@ impl Registry {
 
 /// A call that registers an instance; see [`Registry::register`].
 #[derive(Clone, Debug)]
-pub struct Registering<'a> {
+pub struct RegisterInstance<'a> {
     client: &'a Client,
     request: v1::ServiceRegisterRequest,
 }
 
-setters! { impl Registering<'_>;
+setters! { impl RegisterInstance<'_>;
     /// Adds a tag, for filters.
     fn tag(it, tag: impl Into<String>) { it.request.tags.push(tag.into()) }
 
@@ -311,8 +311,8 @@ setters! { impl Registering<'_>;
     fn replace(it, token: u64) { it.request.replace_token = Some(token) }
 }
 
-impl Registering<'_> {
-    async fn run(self) -> Result<Registered, Error> {
+impl RegisterInstance<'_> {
+    async fn run(self) -> Result<Registration, Error> {
         let Self { client, mut request } = self;
         if request.session == 0 && request.check.is_none() {
             request.check = Some(ServiceCheck::ttl(TTL_DEFAULT).0);
@@ -324,32 +324,33 @@ impl Registering<'_> {
             Some(v1::service_check::Kind::TtlMs(ms)) => Some(Duration::from_millis(ms)),
             _ => None,
         });
-        let core = Arc::new(Core {
+        let core = Arc::new(RegistrationCore {
             client: client.clone(),
             request,
             token: watch::Sender::new(reply.token),
             health: watch::Sender::new((Health::Passing, String::new())),
             replaced: watch::Sender::new(false),
-            unanswered: Mutex::new(None),
+            pending_request: Mutex::new(None),
         });
         // A registration with only a session needs no heartbeats.
         let every = ttl.map(|ttl| ttl / 3).or_else(|| core.request.check.is_some().then_some(CHECK_EVERY));
-        let keeper = every.map(|every| AbortOnDropHandle::new(tokio::spawn(keep(core.clone(), every, ttl.is_some()))));
-        Ok(Registered { core, keeper, leave_on_drop: AtomicBool::new(false) })
+        let heartbeat_task =
+            every.map(|every| AbortOnDropHandle::new(tokio::spawn(keep_alive(core.clone(), every, ttl.is_some()))));
+        Ok(Registration { core, heartbeat_task, leave_on_drop: AtomicBool::new(false) })
     }
 }
 
-awaitable!(Registering<'a> => Result<Registered, Error>);
+awaitable!(RegisterInstance<'a> => Result<Registration, Error>);
 
 /// A registered instance of this process. If it is dropped, the registration is removed in the
 /// background.
-pub struct Registered {
-    core: Arc<Core>,
-    keeper: Option<AbortOnDropHandle<()>>,
+pub struct Registration {
+    core: Arc<RegistrationCore>,
+    heartbeat_task: Option<AbortOnDropHandle<()>>,
     leave_on_drop: AtomicBool,
 }
 
-struct Core {
+struct RegistrationCore {
     client: Client,
     request: v1::ServiceRegisterRequest,
     token: watch::Sender<u64>,
@@ -359,10 +360,10 @@ struct Core {
     /// The request id of a repeated registration without a response, and when it was sent. A retry
     /// with this id gets the first response. Without it, the registration would look like one of
     /// another process.
-    unanswered: Mutex<Option<(Arc<RequestId>, Instant)>>,
+    pending_request: Mutex<Option<(Arc<RequestId>, Instant)>>,
 }
 
-impl fmt::Debug for Registered {
+impl fmt::Debug for Registration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Registered")
             .field("service", &self.core.request.service)
@@ -372,7 +373,7 @@ impl fmt::Debug for Registered {
     }
 }
 
-impl Registered {
+impl Registration {
     /// The service.
     #[must_use]
     pub fn service(&self) -> &str {
@@ -397,10 +398,10 @@ impl Registered {
     /// # Errors
     /// If the heartbeat is refused or its outcome is unknown. Later heartbeats send the same
     /// health.
-    pub async fn set_health(&self, health: Health, why: impl Into<String>) -> Result<(), Error> {
-        let why = why.into();
-        self.core.health.send_replace((health, why.clone()));
-        self.core.beat(health, why).await
+    pub async fn set_health(&self, health: Health, reason: impl Into<String>) -> Result<(), Error> {
+        let reason = reason.into();
+        self.core.health.send_replace((health, reason.clone()));
+        self.core.heartbeat(health, reason).await
     }
 
     /// Marks the instance as draining, so it gets no new callers.
@@ -435,51 +436,52 @@ impl Registered {
     /// If the outcome is unknown.
     pub async fn deregister(mut self) -> Result<(), Error> {
         self.leave_on_drop();
-        self.keeper = None;
-        match self.core.leave().await {
+        self.heartbeat_task = None;
+        match self.core.deregister().await {
             Err(error) if error.code() == Some(Code::Fenced) => Ok(()),
             result => result,
         }
     }
 }
 
-impl Drop for Registered {
+impl Drop for Registration {
     fn drop(&mut self) {
-        self.keeper = None;
+        self.heartbeat_task = None;
         if self.leave_on_drop.load(Ordering::Relaxed) {
             return;
         }
         let core = self.core.clone();
         // If the process ends first, the check or the session ends the registration.
-        self.core.client.in_background(async move { drop(core.leave().await) });
+        self.core.client.spawn(async move { drop(core.deregister().await) });
     }
 }
 
-impl Core {
+impl RegistrationCore {
     /// The service, the instance and its token.
     fn identity(&self) -> (String, String, Option<u64>) {
         (self.request.service.clone(), self.request.instance.clone(), Some(*self.token.borrow()))
     }
 
-    async fn beat(&self, health: Health, why: String) -> Result<(), Error> {
+    async fn heartbeat(&self, health: Health, reason: String) -> Result<(), Error> {
         let ((service, instance, token), health) = (self.identity(), health.into());
-        let request = v1::ServiceHeartbeatRequest { service, instance, token, health, why, ..Default::default() };
+        let request =
+            v1::ServiceHeartbeatRequest { service, instance, token, health, why: reason, ..Default::default() };
         self.client.change(request).await.map(drop)
     }
 
     /// Sends one heartbeat, and registers again if the registration was removed. Returns false if
     /// another process has replaced it.
     async fn send_heartbeat(&self) -> Result<bool, Error> {
-        let (health, why) = self.health.borrow().clone();
-        match self.beat(health, why.clone()).await {
+        let (health, reason) = self.health.borrow().clone();
+        match self.heartbeat(health, reason.clone()).await {
             Ok(()) => return Ok(true),
             Err(error) if error.code() == Some(Code::NotFound) => {}
             Err(error) if error.code() == Some(Code::Fenced) => return Ok(false),
             Err(error) => return Err(error),
         }
-        let is_ours = self.again().await?;
+        let is_ours = self.reregister().await?;
         if is_ours && health != Health::Passing {
-            self.beat(health, why).await?;
+            self.heartbeat(health, reason).await?;
         }
         Ok(is_ours)
     }
@@ -490,27 +492,27 @@ impl Core {
         let found = self.client.registry().find(&self.request.service).all().await?;
         match found.instances.iter().find(|one| one.instance == self.request.instance) {
             Some(one) => Ok(one.token == *self.token.borrow()),
-            None => self.again().await,
+            None => self.reregister().await,
         }
     }
 
-    async fn again(&self) -> Result<bool, Error> {
-        let earlier = self.unanswered();
+    async fn reregister(&self) -> Result<bool, Error> {
+        let earlier = self.pending_request();
         let is_first = earlier.is_none();
         let id = earlier.map_or_else(|| self.client.request_id().map(Arc::new), Ok)?;
         if is_first {
             // Store it before sending, because this future may be dropped.
-            self.note_unanswered(Some((id.clone(), Instant::now())));
+            self.set_pending_request(Some((id.clone(), Instant::now())));
         }
         let plan = self.client.plan::<v1::ServiceRegisterRequest>();
         let result = self.client.change_as(&id, plan, self.request.clone()).await;
-        let is_judged = match &result {
+        let is_outcome_known = match &result {
             Ok(_) => true,
             Err(error) if is_first => error.outcome() == Outcome::NotApplied,
             Err(error) => error.code().is_some_and(|code| !hides_earlier_tries(code)),
         };
-        if is_judged {
-            self.note_unanswered(None);
+        if is_outcome_known {
+            self.set_pending_request(None);
         }
         match result {
             Ok(reply) => {
@@ -523,23 +525,23 @@ impl Core {
     }
 
     /// Repeats a registration without a response. Returns false if another process has replaced it.
-    async fn is_settled(&self) -> Result<bool, Error> {
-        if self.unanswered().is_some() { self.again().await } else { Ok(true) }
+    async fn resolve_pending(&self) -> Result<bool, Error> {
+        if self.pending_request().is_some() { self.reregister().await } else { Ok(true) }
     }
 
-    fn unanswered(&self) -> Option<Arc<RequestId>> {
-        let mut unanswered = self.unanswered.lock().unwrap_or_else(PoisonError::into_inner);
+    fn pending_request(&self) -> Option<Arc<RequestId>> {
+        let mut pending_request = self.pending_request.lock().unwrap_or_else(PoisonError::into_inner);
         // After this time, the server may have forgotten the id, and would register again.
-        unanswered.take_if(|(_, since)| since.elapsed() >= RETRY_MAX);
-        unanswered.as_ref().map(|(id, _)| id.clone())
+        pending_request.take_if(|(_, since)| since.elapsed() >= RETRY_MAX);
+        pending_request.as_ref().map(|(id, _)| id.clone())
     }
 
-    fn note_unanswered(&self, id: Option<(Arc<RequestId>, Instant)>) {
-        *self.unanswered.lock().unwrap_or_else(PoisonError::into_inner) = id;
+    fn set_pending_request(&self, id: Option<(Arc<RequestId>, Instant)>) {
+        *self.pending_request.lock().unwrap_or_else(PoisonError::into_inner) = id;
     }
 
-    async fn leave(&self) -> Result<(), Error> {
-        match self.is_settled().await {
+    async fn deregister(&self) -> Result<(), Error> {
+        match self.resolve_pending().await {
             Ok(false) => return Ok(()),
             Err(error) if error.code().is_none() => return Err(error),
             _ => {}
@@ -551,11 +553,11 @@ impl Core {
 }
 
 /// Keeps a registration until this task is aborted or another process replaces it.
-async fn keep(core: Arc<Core>, every: Duration, beats: bool) {
+async fn keep_alive(core: Arc<RegistrationCore>, every: Duration, beats: bool) {
     loop {
         sleep(every).await;
         let keeping = async {
-            match core.is_settled().await? {
+            match core.resolve_pending().await? {
                 true if beats => core.send_heartbeat().await,
                 true => core.check_registration().await,
                 false => Ok(false),
@@ -597,40 +599,40 @@ macro_rules! filters {
 
 /// A call that reads the instances of a service; see [`Registry::find`].
 #[derive(Clone, Debug)]
-pub struct Finding<'a> {
+pub struct FindInstances<'a> {
     client: &'a Client,
     request: v1::ServiceGetRequest,
 }
 
-filters!(Finding);
+filters!(FindInstances);
 
-impl Finding<'_> {
+impl FindInstances<'_> {
     async fn run(self) -> Result<ServiceInstances, Error> {
         self.client.read(self.request).await.map(ServiceInstances::from)
     }
 }
 
-awaitable!(Finding<'a> => Result<ServiceInstances, Error>);
+awaitable!(FindInstances<'a> => Result<ServiceInstances, Error>);
 
 /// A call that creates a cache; see [`Registry::follow`].
 #[derive(Clone, Debug)]
-pub struct Following<'a> {
+pub struct FollowInstances<'a> {
     client: &'a Client,
     request: v1::ServiceWatchRequest,
 }
 
-filters!(Following);
+filters!(FollowInstances);
 
-impl Following<'_> {
+impl FollowInstances<'_> {
     async fn run(self) -> Result<ServiceCache, Error> {
-        let (mut stream, mut first) = (Stream::new(self.client, self.request), ServiceInstances::default());
-        first.update(stream.begin().await?);
+        let (mut stream, mut first) = (ResumableStream::new(self.client, self.request), ServiceInstances::default());
+        first.update(stream.start().await?);
         let (sender, now) = watch::channel(Arc::new(first));
         Ok(ServiceCache { now, _follower: AbortOnDropHandle::new(tokio::spawn(follow(stream, sender))) })
     }
 }
 
-awaitable!(Following<'a> => Result<ServiceCache, Error>);
+awaitable!(FollowInstances<'a> => Result<ServiceCache, Error>);
 
 /// The instances of a service, which a task keeps up to date until this is dropped.
 ///
@@ -666,16 +668,16 @@ impl ServiceCache {
 }
 
 /// Keeps a cache up to date.
-async fn follow(mut stream: Stream<v1::ServiceWatchRequest>, now: watch::Sender<Arc<ServiceInstances>>) {
+async fn follow(mut stream: ResumableStream<v1::ServiceWatchRequest>, now: watch::Sender<Arc<ServiceInstances>>) {
     loop {
         match stream.advance().await {
             // After a reconnect, the server sends everything again.
-            Ok(Some(answer)) => drop(now.send_if_modified(|known| {
+            Ok(Some(response)) => drop(now.send_if_modified(|known| {
                 let mut new = ServiceInstances::clone(known);
-                new.update(answer);
-                let is_news = (known.guarded, &known.instances) != (new.guarded, &new.instances);
+                new.update(response);
+                let is_changed = (known.guarded, &known.instances) != (new.guarded, &new.instances);
                 *known = Arc::new(new);
-                is_news
+                is_changed
             })),
             Ok(None) => {}
             // The request was accepted before, so this refusal is temporary.
@@ -696,19 +698,19 @@ mod tests {
     }
 
     #[test]
-    fn weights_are_shares() {
-        let mut shown = ServiceInstances::default();
+    fn instances_are_picked_in_proportion_to_their_weight() {
+        let mut cache = ServiceInstances::default();
         let instances = vec![instance("a", 1), instance("b", 3)];
-        shown.update(v1::ServiceWatchReply { whole: true, instances, ..Default::default() });
-        let at = |place| shown.at(place, |_| true).map(|one| one.instance.as_str());
+        cache.update(v1::ServiceWatchReply { whole: true, instances, ..Default::default() });
+        let at = |offset| cache.at(offset, |_| true).map(|one| one.instance.as_str());
         assert_eq!([at(0), at(1), at(3), at(4)], [Some("a"), Some("b"), Some("b"), None]);
-        assert_eq!(shown.pick_where(|one| one.instance != "b").unwrap().instance, "a");
-        assert_eq!(shown.pick_where(|_| false), None);
+        assert_eq!(cache.pick_where(|one| one.instance != "b").unwrap().instance, "a");
+        assert_eq!(cache.pick_where(|_| false), None);
         assert_eq!(ServiceInstances::default().pick(), None);
     }
 
     #[test]
-    fn a_whole_answer_replaces_what_was_known() {
+    fn a_full_response_replaces_the_cached_instances() {
         let mut state = ServiceInstances::default();
         let ids = |state: &ServiceInstances| {
             state.instances.iter().map(|one| one.instance.as_str()).collect::<Vec<_>>().join(" ")

@@ -32,7 +32,7 @@ use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::declare::setters;
-use crate::error::{Error, deepest};
+use crate::error::{Error, root_cause};
 
 /// Certificates and other settings for TLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -72,7 +72,7 @@ struct Tls {
     name: ServerName<'static>,
     /// Why the last connection ended, if TLS knows the cause. With TLS 1.3, a server refuses a
     /// client certificate only after the client has sent something.
-    trouble: Arc<Mutex<Option<String>>>,
+    last_error: Arc<Mutex<Option<String>>>,
 }
 
 impl Remote {
@@ -106,7 +106,7 @@ impl Remote {
         let options = tls.cloned().unwrap_or_default();
         let name = options.server_name.as_deref().unwrap_or(host.trim_matches(['[', ']'])).to_owned();
         let name = ServerName::try_from(name).map_err(|error| wrong(&error))?;
-        let tls = Tls { options, name, trouble: Arc::default() };
+        let tls = Tls { options, name, last_error: Arc::default() };
         Ok(Self { endpoint: endpoint.origin(origin), tls: Some(tls) })
     }
 
@@ -136,24 +136,24 @@ impl Remote {
             None => self.endpoint.connect().await,
             Some(tls) => self.endpoint.connect_with_connector(Connector(tls.clone())).await,
         };
-        connected.map_err(|error| self.explain(deepest(&error)))
+        connected.map_err(|error| self.explain(root_cause(&error)))
     }
 
     /// The address, and why a call failed.
-    pub(crate) fn failure(&self, why: String) -> String {
-        format!("{}: {}", self.authority(), self.explain(why))
+    pub(crate) fn failure(&self, reason: String) -> String {
+        format!("{}: {}", self.authority(), self.explain(reason))
     }
 
     /// Returns the cause that TLS knows for the end of the last connection, or else `why`.
-    pub fn explain(&self, why: String) -> String {
-        let Some(tls) = &self.tls else { return why };
-        match lock(&tls.trouble).take() {
-            Some(trouble) => trouble,
+    pub fn explain(&self, reason: String) -> String {
+        let Some(tls) = &self.tls else { return reason };
+        match lock(&tls.last_error).take() {
+            Some(last_error) => last_error,
             // A server may disconnect before this client has read its reason.
-            None if why == "operation was canceled" && tls.options.pair.is_some() => {
+            None if reason == "operation was canceled" && tls.options.pair.is_some() => {
                 "the server ended the connection: it may not accept this client's certificate".to_owned()
             }
-            None => why,
+            None => reason,
         }
     }
 }
@@ -161,7 +161,7 @@ impl Remote {
 struct Connector(Tls);
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Explained>;
+    type Response = TokioIo<ErrorRecordingStream>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
 
@@ -172,14 +172,14 @@ impl Service<Uri> for Connector {
     fn call(&mut self, uri: Uri) -> Self::Future {
         let tls = self.0.clone();
         Box::pin(async move {
-            *lock(&tls.trouble) = None;
+            *lock(&tls.last_error) = None;
             let config = tls.config().map_err(io::Error::other)?;
             let mut tcp = HttpConnector::new();
             tcp.set_nodelay(true);
-            let stream = tcp.call(uri).await.map_err(|error| io::Error::other(deepest(&error)))?.into_inner();
+            let stream = tcp.call(uri).await.map_err(|error| io::Error::other(root_cause(&error)))?.into_inner();
             let stream = TlsConnector::from(Arc::new(config)).connect(tls.name.clone(), stream).await;
-            let stream = stream.map_err(|error| io::Error::other(tls.in_words(&error)))?;
-            Ok(TokioIo::new(Explained { stream, tls }))
+            let stream = stream.map_err(|error| io::Error::other(tls.describe_error(&error)))?;
+            Ok(TokioIo::new(ErrorRecordingStream { stream, tls }))
         })
     }
 }
@@ -209,8 +209,8 @@ impl Tls {
     }
 
     /// Explains why TLS failed, and what to do.
-    fn in_words(&self, error: &io::Error) -> String {
-        let Some(why) = error.get_ref().and_then(|error| error.downcast_ref::<TlsError>()) else {
+    fn describe_error(&self, error: &io::Error) -> String {
+        let Some(cause) = error.get_ref().and_then(|error| error.downcast_ref::<TlsError>()) else {
             return match error.kind() {
                 io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
                     "the server closed the connection during the TLS handshake".to_owned()
@@ -219,7 +219,7 @@ impl Tls {
             };
         };
         let clocks = "it has expired, or the clocks of the two machines differ";
-        match why {
+        match cause {
             TlsError::InvalidMessage(_) | TlsError::AlertReceived(Alert::InsufficientSecurity) => {
                 "the server speaks plain text, but this client uses TLS: write http:// before the address, \
                  or give the server certificates (--auto-tls)"
@@ -252,8 +252,8 @@ impl Tls {
                 | CertificateError::NotValidYetContext { .. },
             ) => format!("the server's certificate is not valid now: {clocks}"),
             // `rustls` has no variant for this.
-            TlsError::InvalidCertificate(CertificateError::Other(why))
-                if why.to_string().contains("UnsupportedCertVersion") =>
+            TlsError::InvalidCertificate(CertificateError::Other(cause))
+                if cause.to_string().contains("UnsupportedCertVersion") =>
             {
                 "the server's certificate has X.509 version 1, but TLS needs version 3: create one with extensions"
                     .to_owned()
@@ -273,38 +273,38 @@ impl Tls {
             TlsError::AlertReceived(Alert::CertificateRequired) => {
                 "the server accepts only clients with a certificate: set --cert and --key".to_owned()
             }
-            why => why.to_string(),
+            cause => cause.to_string(),
         }
     }
 }
 
 /// A connection that remembers why TLS has ended it.
-struct Explained {
+struct ErrorRecordingStream {
     stream: TlsStream<TcpStream>,
     tls: Tls,
 }
 
-impl Explained {
-    fn note_error<T>(&self, done: io::Result<T>) -> Poll<io::Result<T>> {
+impl ErrorRecordingStream {
+    fn record_error<T>(&self, done: io::Result<T>) -> Poll<io::Result<T>> {
         Poll::Ready(done.inspect_err(|error| {
             if error.get_ref().is_some_and(|error| error.is::<TlsError>()) {
-                *lock(&self.tls.trouble) = Some(self.tls.in_words(error));
+                *lock(&self.tls.last_error) = Some(self.tls.describe_error(error));
             }
         }))
     }
 }
 
-impl AsyncRead for Explained {
+impl AsyncRead for ErrorRecordingStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let done = ready!(Pin::new(&mut self.stream).poll_read(cx, buf));
-        self.note_error(done)
+        self.record_error(done)
     }
 }
 
-impl AsyncWrite for Explained {
+impl AsyncWrite for ErrorRecordingStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let done = ready!(Pin::new(&mut self.stream).poll_write(cx, buf));
-        self.note_error(done)
+        self.record_error(done)
     }
 
     fn poll_write_vectored(
@@ -313,7 +313,7 @@ impl AsyncWrite for Explained {
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let done = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, parts));
-        self.note_error(done)
+        self.record_error(done)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -24,13 +24,13 @@ pub(crate) const WAITS_SPAN: usize = 64;
 
 /// The numbers of one series.
 #[derive(Debug)]
-struct Sequence {
+struct SeqWindow {
     next: u64,
     open: BTreeSet<u64>,
     span: u64,
 }
 
-impl Sequence {
+impl SeqWindow {
     fn new(span: usize) -> Self {
         Self { next: 1, open: BTreeSet::new(), span: span as u64 }
     }
@@ -69,11 +69,11 @@ pub(crate) struct RequestIds {
 #[derive(Debug)]
 struct Series {
     id: u64,
-    sequence: Mutex<Sequence>,
+    sequence: Mutex<SeqWindow>,
 }
 
 impl Series {
-    fn sequence<T>(&self, act: impl FnOnce(&mut Sequence) -> T) -> T {
+    fn sequence<T>(&self, act: impl FnOnce(&mut SeqWindow) -> T) -> T {
         act(&mut self.sequence.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -86,11 +86,11 @@ impl RequestIds {
     pub(crate) fn next(&self) -> Result<RequestId, Error> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(series) = &*current
-            && let Some(seq) = series.sequence(Sequence::begin)
+            && let Some(seq) = series.sequence(SeqWindow::begin)
         {
             return Ok(RequestId { series: series.clone(), seq });
         }
-        let mut sequence = Sequence::new(self.span);
+        let mut sequence = SeqWindow::new(self.span);
         let seq = sequence.begin().unwrap_or(1);
         let series = Arc::new(Series { id: random()?, sequence: Mutex::new(sequence) });
         *current = Some(series.clone());
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn acked_below_never_passes_an_open_request() {
-        let mut sequence = Sequence::new(OPEN_MAX);
+        let mut sequence = SeqWindow::new(OPEN_MAX);
         let [a, b, c] = [(); 3].map(|()| sequence.begin().unwrap());
         assert_eq!((a, b, c), (1, 2, 3));
         sequence.done(b);
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn one_old_open_request_bounds_the_later_ones() {
-        let mut sequence = Sequence::new(OPEN_MAX);
+        let mut sequence = SeqWindow::new(OPEN_MAX);
         let first = sequence.begin().unwrap();
         for _ in 1..OPEN_MAX {
             let seq = sequence.begin().unwrap();
@@ -167,19 +167,19 @@ mod tests {
     #[test]
     fn an_old_request_does_not_hold_up_those_of_the_next_series() {
         use v1::request_meta::Id;
-        let place = |id: &RequestId| match id.meta().id {
+        let position = |id: &RequestId| match id.meta().id {
             Some(Id::Series(at)) => (at.series, at.seq, at.acked_below),
             other => panic!("{other:?}"),
         };
         let ids = RequestIds::new(OPEN_MAX);
         let waits = ids.next().unwrap();
-        let (first, ..) = place(&waits);
+        let (first, ..) = position(&waits);
         for seq in 2..=OPEN_MAX as u64 {
-            assert_eq!(place(&ids.next().unwrap()), (first, seq, 1));
+            assert_eq!(position(&ids.next().unwrap()), (first, seq, 1));
         }
         let next = ids.next().unwrap();
-        assert_eq!((place(&next).1, place(&next).2), (1, 1));
-        assert_ne!(place(&next).0, first);
-        assert_eq!(place(&waits), (first, 1, 1));
+        assert_eq!((position(&next).1, position(&next).2), (1, 1));
+        assert_ne!(position(&next).0, first);
+        assert_eq!(position(&waits), (first, 1, 1));
     }
 }

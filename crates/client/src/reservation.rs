@@ -12,7 +12,7 @@ use std::time::Duration;
 use tenure_wire::tenure::v1;
 use tenure_wire::tenure::v1::reserve_request::Wait;
 
-use crate::abandoned::{give_back_if_lost, undo};
+use crate::abandoned::{undo, undo_if_lost};
 use crate::client::Client;
 use crate::clock::{BootTime, millis};
 use crate::declare::{awaitable, setters};
@@ -82,7 +82,7 @@ impl<'a> Reserve<'a> {
         let Self { client, mut request, wait } = self;
         let (id, plan) = match wait.is_zero() {
             true => (client.request_id()?, client.plan::<v1::ReserveRequest>()),
-            false => (client.wait_id()?, client.patient_plan::<v1::ReserveRequest>(wait)),
+            false => (client.wait_id()?, client.waiting_plan::<v1::ReserveRequest>(wait)),
         };
         request.request = Some(id.meta());
         let first_sent = BootTime::now();
@@ -94,10 +94,10 @@ impl<'a> Reserve<'a> {
             undo(|| cancel(&canceller, &request)).await;
             drop(open);
         };
-        let grant = give_back_if_lost(client, reserving, give_up).await?;
+        let grant = undo_if_lost(client, reserving, give_up).await?;
         // At the service, the hold began after the call was sent and the wait was over.
         let deadline = first_sent.plus(Duration::from_millis(grant.waited_ms + grant.hold_ms));
-        Ok(Reservation { client: client.clone(), grant, deadline, settled: false })
+        Ok(Reservation { client: client.clone(), grant, deadline, resolved: false })
     }
 }
 
@@ -132,7 +132,7 @@ pub struct Reservation {
     client: Client,
     grant: v1::ReserveReply,
     deadline: BootTime,
-    settled: bool,
+    resolved: bool,
 }
 
 impl fmt::Debug for Reservation {
@@ -201,7 +201,7 @@ impl Reservation {
     /// # Errors
     /// [`Code::Fenced`] if it has ended. Others may have its units.
     pub async fn confirm(mut self) -> Result<(), Error> {
-        self.settled = true;
+        self.resolved = true;
         self.client.change(self.confirmation()).await.map(drop)
     }
 
@@ -215,23 +215,23 @@ impl Reservation {
     /// # Errors
     /// If the outcome is unknown. The hold then expires.
     pub async fn cancel(mut self) -> Result<(), Error> {
-        self.settled = true;
+        self.resolved = true;
         self.client.change(cancellation(&self.grant)).await.map(drop)
     }
 
     /// Drops the guard without cancelling the hold, which then expires.
     pub fn forget(mut self) {
-        self.settled = true;
+        self.resolved = true;
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        if self.settled || BootTime::now() >= self.deadline {
+        if self.resolved || BootTime::now() >= self.deadline {
             return;
         }
         let (client, open, request) = (self.client.clone(), self.client.returning(), cancellation(&self.grant));
-        self.client.in_background(async move {
+        self.client.spawn(async move {
             if let Err(error) = client.change(request).await {
                 tracing::debug!(%error, "could not cancel a hold: it will expire");
             }

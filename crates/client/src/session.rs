@@ -18,7 +18,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::{Client, mismatched};
+use crate::client::{Client, wrong_response_type};
 use crate::clock::{BootTime, millis};
 use crate::declare::{awaitable, setters};
 use crate::error::{Code, Error};
@@ -94,18 +94,18 @@ awaitable!(CreateSession<'a> => Result<Session, Error>);
 /// wait for the TTL.
 #[derive(Clone)]
 pub struct Session {
-    owner: Arc<Owner>,
+    owner: Arc<SessionOwner>,
 }
 
 /// Only the clones have this, so its drop means that the session is no longer used.
-struct Owner {
-    core: Arc<Core>,
-    _keeper: AbortOnDropHandle<()>,
+struct SessionOwner {
+    core: Arc<SessionCore>,
+    _keep_alive_task: AbortOnDropHandle<()>,
     end_on_drop: AtomicBool,
 }
 
 /// The state that the clones and the background task share.
-pub(crate) struct Core {
+pub(crate) struct SessionCore {
     pub(crate) client: Client,
     pub(crate) id: u64,
     token: u64,
@@ -130,7 +130,7 @@ impl fmt::Debug for Session {
 
 impl Session {
     fn start(client: Client, id: u64, token: u64, lease: Lease) -> Result<Self, Error> {
-        let core = Arc::new(Core {
+        let core = Arc::new(SessionCore {
             client,
             id,
             token,
@@ -139,8 +139,9 @@ impl Session {
             renew_now: Notify::new(),
             yields: watch::Sender::default(),
         });
-        let _keeper = AbortOnDropHandle::new(tokio::spawn(keep(Arc::clone(&core))));
-        let session = Self { owner: Arc::new(Owner { core, _keeper, end_on_drop: AtomicBool::new(true) }) };
+        let _keep_alive_task = AbortOnDropHandle::new(tokio::spawn(keep_alive(Arc::clone(&core))));
+        let session =
+            Self { owner: Arc::new(SessionOwner { core, _keep_alive_task, end_on_drop: AtomicBool::new(true) }) };
         // If the response took longer than the TTL, the session is already over.
         session.check().map(|()| session.clone())
     }
@@ -226,12 +227,12 @@ impl Session {
         self.owner.end_on_drop.store(false, Ordering::Relaxed);
     }
 
-    pub(crate) fn core(&self) -> &Arc<Core> {
+    pub(crate) fn core(&self) -> &Arc<SessionCore> {
         &self.owner.core
     }
 }
 
-impl Drop for Owner {
+impl Drop for SessionOwner {
     fn drop(&mut self) {
         let core = Arc::clone(&self.core);
         core.end(LostReason::Closed);
@@ -239,7 +240,7 @@ impl Drop for Owner {
             return;
         }
         // If the process ends first, the session ends with its TTL.
-        self.core.client.in_background(async move {
+        self.core.client.spawn(async move {
             if let Err(error) = core.end_at_service().await {
                 tracing::debug!(session = core.id, %error, "could not end a dropped session: its TTL will end it");
             }
@@ -247,7 +248,7 @@ impl Drop for Owner {
     }
 }
 
-impl Core {
+impl SessionCore {
     // The lock is safe to use after a panic, because no change is left half-done.
     fn lease(&self) -> MutexGuard<'_, Lease> {
         self.lease.lock().unwrap_or_else(PoisonError::into_inner)
@@ -270,8 +271,8 @@ impl Core {
         self.client.change(request).await.map(drop)
     }
 
-    pub(crate) fn end(&self, why: LostReason) {
-        self.lease().end(why);
+    pub(crate) fn end(&self, reason: LostReason) {
+        self.lease().end(reason);
         self.update_state(BootTime::now());
     }
 
@@ -302,7 +303,7 @@ impl Core {
 }
 
 /// Keeps a session alive until it is lost.
-async fn keep(core: Arc<Core>) {
+async fn keep_alive(core: Arc<SessionCore>) {
     tokio::select! {
         () = watch_time(&core) => {}
         () = renew_forever(&core) => {}
@@ -311,7 +312,7 @@ async fn keep(core: Arc<Core>) {
 }
 
 /// Renews the session whenever the service reports a change of it.
-async fn listen(core: &Core) {
+async fn listen(core: &SessionCore) {
     let mut hints = Hints::of(&core.client, "session", core.id.to_string());
     loop {
         hints.next().await;
@@ -320,7 +321,7 @@ async fn listen(core: &Core) {
 }
 
 /// Publishes changes of the state that are due to time. Ends when the session is lost.
-async fn watch_time(core: &Core) {
+async fn watch_time(core: &SessionCore) {
     loop {
         let now = BootTime::now();
         if core.update_state(now) == LeaseState::Lost {
@@ -331,7 +332,7 @@ async fn watch_time(core: &Core) {
     }
 }
 
-async fn renew_forever(core: &Core) {
+async fn renew_forever(core: &SessionCore) {
     let mut spread = jitter();
     loop {
         let (renewed_at, timing) = {
@@ -367,12 +368,12 @@ async fn renew_forever(core: &Core) {
     }
 }
 
-async fn renew_once(core: &Core) -> Result<v1::SessionRenewal, Error> {
+async fn renew_once(core: &SessionCore) -> Result<v1::SessionRenewal, Error> {
     let sessions = vec![v1::SessionRef { id: core.id, token: Some(core.token) }];
     let reply = core.client.send_once(v1::SessionRenewRequest { sessions, ..Default::default() }).await?;
     match reply.renewals.into_iter().next() {
         Some(v1::SessionRenewal { error: Some(error), .. }) => Err(Error::Refused(Box::new(error.into()))),
         Some(renewal) if renewal.ttl_ms > 0 => Ok(renewal),
-        _ => Err(mismatched("renew session")),
+        _ => Err(wrong_response_type("renew session")),
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A stream that ends, breaks or stays silent is opened again after a growing pause, if necessary
 //! at another member. The request contains the position after which the next stream continues
-//! ([`Followed::continue_after`]). Errors that a retry cannot fix are returned.
+//! ([`ResumableRequest::continue_after`]). Errors that a retry cannot fix are returned.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use tenure_wire::tenure::v1;
 use tokio::time::{sleep, timeout};
 
 use crate::client::Client;
-use crate::credentials::Given;
-use crate::error::{Code, Error, Problem, of_read};
+use crate::credentials::Login;
+use crate::error::{Code, Error, Problem, read_error};
 use crate::grpc;
 
 /// The longest pause between two tries to reconnect.
@@ -24,75 +24,75 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 const SILENCE_MAX: Duration = Duration::from_secs(12);
 
 /// The request of a stream that reconnects.
-pub(crate) trait Followed: Method + Clone + 'static {
+pub(crate) trait ResumableRequest: Method + Clone + 'static {
     /// Whether a member sends the first message at once. If it does not, another member is tried.
-    const ANSWERS_AT_ONCE: bool = true;
+    const RESPONDS_IMMEDIATELY: bool = true;
     /// Whether the messages are changes, and not the current state. Such a stream regularly sends a
     /// sign of life.
     const SENDS_CHANGES: bool = false;
 
     /// Makes the next stream continue after this message. By default, it starts with the current
     /// state.
-    fn continue_after(&mut self, _answer: &Self::Reply) {}
+    fn continue_after(&mut self, _reply: &Self::Reply) {}
 }
 
-impl Followed for v1::ServiceWatchRequest {}
+impl ResumableRequest for v1::ServiceWatchRequest {}
 
-impl Followed for v1::WatchRequest {
+impl ResumableRequest for v1::WatchRequest {
     const SENDS_CHANGES: bool = true;
 
-    fn continue_after(&mut self, answer: &v1::WatchReply) {
-        if !answer.resume.is_empty() {
-            self.resume.clone_from(&answer.resume);
+    fn continue_after(&mut self, reply: &v1::WatchReply) {
+        if !reply.resume.is_empty() {
+            self.resume.clone_from(&reply.resume);
             // This was only the start of the first stream. `resume` is newer.
             self.revision = None;
         }
     }
 }
 
-impl Followed for v1::ConfigWatchRequest {
-    const ANSWERS_AT_ONCE: bool = false;
+impl ResumableRequest for v1::ConfigWatchRequest {
+    const RESPONDS_IMMEDIATELY: bool = false;
     const SENDS_CHANGES: bool = true;
 
-    fn continue_after(&mut self, answer: &v1::ConfigWatchReply) {
-        if answer.r#type() == v1::config_watch_reply::Type::Reset {
+    fn continue_after(&mut self, reply: &v1::ConfigWatchReply) {
+        if reply.r#type() == v1::config_watch_reply::Type::Reset {
             // If the stream is lost before everything was repeated, the next one must start from
             // the beginning.
             self.resume.clear();
-        } else if !answer.resume.is_empty() {
-            self.resume.clone_from(&answer.resume);
+        } else if !reply.resume.is_empty() {
+            self.resume.clone_from(&reply.resume);
         }
     }
 }
 
 /// A stream that reconnects.
 #[derive(Debug)]
-pub(crate) struct Stream<Q: Followed> {
+pub(crate) struct ResumableStream<Q: ResumableRequest> {
     client: Client,
     pub(crate) request: Q,
-    answers: Option<tonic::Streaming<Q::Reply>>,
+    responses: Option<tonic::Streaming<Q::Reply>>,
     /// Failed tries to open the stream since the last message.
     tries: u32,
     /// The client has logged in again since the last message.
     has_new_login: bool,
     /// The login with which the last stream was opened.
-    given: Given,
+    login: Login,
 }
 
-impl<Q: Followed> Stream<Q> {
+impl<Q: ResumableRequest> ResumableStream<Q> {
     pub(crate) fn new(client: &Client, request: Q) -> Self {
         Self {
             client: client.clone(),
             request: client.with_namespace(request),
-            answers: None,
+            responses: None,
             tries: 0,
             has_new_login: false,
-            given: Given::default(),
+            login: Login::default(),
         }
     }
 
     /// Opens the stream within the timeout of the client, and returns the first message.
-    pub(crate) async fn begin(&mut self) -> Result<Q::Reply, Error> {
+    pub(crate) async fn start(&mut self) -> Result<Q::Reply, Error> {
         let time = self.client.timeout();
         let attempt = async {
             loop {
@@ -103,103 +103,103 @@ impl<Q: Followed> Stream<Q> {
                 }
             }
         };
-        let late = |_| Err(Error::Unavailable { why: format!("no member opened the stream within {time:?}") });
+        let late = |_| Err(Error::Unavailable { reason: format!("no member opened the stream within {time:?}") });
         timeout(time, attempt).await.unwrap_or_else(late)
     }
 
     /// Whether the stream must be opened again.
     pub(crate) fn is_lost(&self) -> bool {
-        self.answers.is_none()
+        self.responses.is_none()
     }
 
     /// Returns the next message, or `None` if the stream was lost, was opened, or could not be
     /// opened yet. Returns only errors that a retry cannot fix. May be dropped at any time.
     pub(crate) async fn advance(&mut self) -> Result<Option<Q::Reply>, Error> {
-        let Some(answers) = &mut self.answers else {
+        let Some(responses) = &mut self.responses else {
             sleep(pause(self.tries)).await;
             self.tries = self.tries.saturating_add(1);
             return match self.open().await {
-                Err(Error::Unavailable { why }) => {
-                    tracing::debug!(method = Q::PATH, why, "stream not open yet");
+                Err(Error::Unavailable { reason }) => {
+                    tracing::debug!(method = Q::PATH, reason, "stream not open yet");
                     Ok(None)
                 }
                 opened => opened,
             };
         };
         let silence_max = if Q::SENDS_CHANGES { SILENCE_MAX } else { Duration::MAX };
-        let why = match timeout(silence_max, answers.message()).await {
-            Ok(Ok(Some(reply))) => return Ok(Some(self.note(reply))),
+        let reason = match timeout(silence_max, responses.message()).await {
+            Ok(Ok(Some(reply))) => return Ok(Some(self.record_message(reply))),
             Ok(Ok(None)) => "the server closed the stream".to_owned(),
             Ok(Err(status)) => {
-                if let Err(error) = lasting(&status)
-                    && !self.logs_in_again(&error).await
+                if let Err(error) = check_permanent(&status)
+                    && !self.try_relogin(&error).await
                 {
                     return Err(error);
                 }
-                of_read(&status).why()
+                read_error(&status).reason()
             }
             Err(_) => "the server sent nothing in time".to_owned(),
         };
-        tracing::debug!(method = Q::PATH, why, "stream lost");
+        tracing::debug!(method = Q::PATH, reason, "stream lost");
         if self.tries > 0 {
             // The member opened the stream, and then sent nothing.
-            self.client.no_member_answered(&why);
+            self.client.record_outage(&reason);
         }
-        self.answers = None;
+        self.responses = None;
         Ok(None)
     }
 
     /// Opens the stream at the first endpoint that accepts it. Returns the first message if it is
     /// sent at once.
     async fn open(&mut self) -> Result<Option<Q::Reply>, Error> {
-        self.given = self.client.credentials().given().await?;
-        let (client, mut why) = (self.client.clone(), String::new());
-        let limit = OPEN_TIMEOUT.min(client.share());
-        let mut members: Vec<_> = client.members_in_turn().collect();
+        self.login = self.client.credentials().ensure_login().await?;
+        let (client, mut reason) = (self.client.clone(), String::new());
+        let limit = OPEN_TIMEOUT.min(client.member_timeout());
+        let mut members: Vec<_> = client.members_in_order().collect();
         // Do not begin with a member that opened the last stream and then sent nothing.
-        let turn = self.tries.saturating_sub(1) as usize % members.len();
-        members.rotate_left(turn);
+        let offset = self.tries.saturating_sub(1) as usize % members.len();
+        members.rotate_left(offset);
         for (number, (remote, channel)) in members {
-            let (request, proof) = (self.request.clone(), self.given.proof.clone());
+            let (request, proof) = (self.request.clone(), self.login.proof.clone());
             let opening = async {
-                let mut answers = grpc::stream(channel.clone(), &proof, request).await?;
-                let first = if Q::ANSWERS_AT_ONCE { answers.message().await? } else { None };
-                Ok::<_, tonic::Status>((answers, first))
+                let mut responses = grpc::stream(channel.clone(), &proof, request).await?;
+                let first = if Q::RESPONDS_IMMEDIATELY { responses.message().await? } else { None };
+                Ok::<_, tonic::Status>((responses, first))
             };
             let wrong_cluster = client.wrong_cluster(channel.clone());
-            why = remote.failure(match timeout(limit, async { tokio::join!(opening, wrong_cluster) }).await {
+            reason = remote.failure(match timeout(limit, async { tokio::join!(opening, wrong_cluster) }).await {
                 Ok((_, Some(wrong_cluster))) => wrong_cluster,
-                Ok((Ok((answers, first)), None)) if first.is_some() || !Q::ANSWERS_AT_ONCE => {
-                    self.answers = Some(answers);
+                Ok((Ok((responses, first)), None)) if first.is_some() || !Q::RESPONDS_IMMEDIATELY => {
+                    self.responses = Some(responses);
                     return Ok(first.map(|first| {
-                        client.served_by(number);
-                        client.member_answered();
-                        self.note(first)
+                        client.set_last_member(number);
+                        client.record_response();
+                        self.record_message(first)
                     }));
                 }
                 Ok((Ok(_), None)) => "the server closed the stream".to_owned(),
-                Ok((Err(status), None)) => match lasting(&status) {
-                    Ok(()) => of_read(&status).why(),
-                    Err(error) if self.logs_in_again(&error).await => return Ok(None),
+                Ok((Err(status), None)) => match check_permanent(&status) {
+                    Ok(()) => read_error(&status).reason(),
+                    Err(error) if self.try_relogin(&error).await => return Ok(None),
                     Err(error) => return Err(error),
                 },
                 Err(_) => format!("no response within {limit:?}"),
             });
         }
-        self.client.no_member_answered(&why);
-        Err(Error::Unavailable { why })
+        self.client.record_outage(&reason);
+        Err(Error::Unavailable { reason })
     }
 
     /// Logs in again if a refusal may be due to an expired login, but only once between two
     /// messages. Returns whether to retry.
-    async fn logs_in_again(&mut self, refused: &Error) -> bool {
+    async fn try_relogin(&mut self, refused: &Error) -> bool {
         if refused.code() != Some(Code::Unauthenticated) || self.has_new_login {
             return false;
         }
         let credentials = self.client.credentials();
         // If a newer login exists, it may have ended at the same time, and then needs a second try.
-        let is_newest = credentials.is_newest(&self.given);
-        match credentials.renewed(&self.given).await {
+        let is_newest = credentials.is_newest(&self.login);
+        match credentials.renew(&self.login).await {
             Ok(is_new) => {
                 self.has_new_login = is_new && is_newest;
                 is_new
@@ -210,13 +210,13 @@ impl<Q: Followed> Stream<Q> {
     }
 
     /// Remembers the position after this message.
-    pub(crate) fn note(&mut self, reply: Q::Reply) -> Q::Reply {
+    pub(crate) fn record_message(&mut self, reply: Q::Reply) -> Q::Reply {
         self.has_new_login = false;
         if std::mem::take(&mut self.tries) > 0 {
-            self.client.member_answered();
+            self.client.record_response();
         }
         if Q::SENDS_CHANGES {
-            self.client.report_answer(&reply);
+            self.client.report_response(&reply);
         }
         self.request.continue_after(&reply);
         reply
@@ -224,21 +224,21 @@ impl<Q: Followed> Stream<Q> {
 }
 
 /// Returns an error if a retry cannot help.
-fn lasting(status: &tonic::Status) -> Result<(), Error> {
-    match of_read(status) {
+fn check_permanent(status: &tonic::Status) -> Result<(), Error> {
+    match read_error(status) {
         Error::Refused(problem) if problem.code == Code::Compacted => {
-            Err(problem.lowest_revision.map_or_else(|| Error::Refused(problem), missing))
+            Err(problem.lowest_revision.map_or_else(|| Error::Refused(problem), compacted_error))
         }
         // A proxy may send these without marking them as retryable.
         Error::Refused(problem) if matches!(problem.code, Code::NoQuorum | Code::RateLimited) => Ok(()),
         Error::Refused(problem) if !problem.retryable => Err(Error::Refused(problem)),
-        _ if status.code() == tonic::Code::Unimplemented => Err(of_read(status)),
+        _ if status.code() == tonic::Code::Unimplemented => Err(read_error(status)),
         _ => Ok(()),
     }
 }
 
 /// The error if the changes that a watch needs are no longer stored.
-pub(crate) fn missing(lowest: u64) -> Error {
+pub(crate) fn compacted_error(lowest: u64) -> Error {
     let message = format!(
         "changes below revision {lowest} are no longer stored, and this watch has missed some: \
          read the current state, and watch from there"
@@ -260,8 +260,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn w2_what_no_other_member_can_mend_ends_the_watch() {
-        let is_lasting = |code: tonic::Code| lasting(&tonic::Status::new(code, "")).is_err();
+    fn a_permanent_error_ends_the_watch() {
+        let is_lasting = |code: tonic::Code| check_permanent(&tonic::Status::new(code, "")).is_err();
         for code in [tonic::Code::InvalidArgument, tonic::Code::OutOfRange, tonic::Code::Unimplemented] {
             assert!(is_lasting(code), "{code}");
         }

@@ -88,14 +88,14 @@ use self::response::{BoxBody, Recorder, boxed};
 use crate::client::Client;
 use crate::declare::setters;
 pub use crate::http::{
-    IDEMPOTENCY_FIRST_SEEN, IDEMPOTENCY_KEY, IDEMPOTENCY_OUTCOME, IDEMPOTENT_REPLAYED, Judge, PROBLEM_TYPES, Verdict,
-    keep_errors, standard, success_only,
+    IDEMPOTENCY_FIRST_SEEN, IDEMPOTENCY_KEY, IDEMPOTENCY_OUTCOME, IDEMPOTENT_REPLAYED, PROBLEM_TYPES, StatusPolicy,
+    Verdict, keep_errors, standard, success_only,
 };
 use crate::http::{
     KEY_RETENTION, MAX_BODY, NOT_STORED_HEADERS, RETENTION, Refusal, Retry, WAIT, check_guest_key, fingerprint,
     has_forgery_token, is_guest, is_login, is_placeholder, key_in, replayed, replayed_trailers, scope, service_of_host,
 };
-use crate::idempotent::{Attempt, Begun, BoxError, Idempotent, Replay};
+use crate::idempotent::{Attempt, BeginOutcome, BoxError, Idempotent, Replay};
 
 /// How long the rest of a refused request is read.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -111,7 +111,7 @@ pub struct IdempotencyLayer {
     protects_logins: bool,
     service: Option<String>,
     principal: Principal,
-    judge: Judge,
+    status_policy: StatusPolicy,
     request_bytes_max: usize,
     ignored_fields: Vec<String>,
     headers: Vec<HeaderName>,
@@ -141,7 +141,7 @@ impl IdempotencyLayer {
             protects_logins: false,
             service: std::env::var("TENURE_SERVICE").ok().filter(|name| !name.is_empty()),
             principal: Arc::new(principal),
-            judge: standard,
+            status_policy: standard,
             request_bytes_max: MAX_BODY,
             ignored_fields: Vec::new(),
             headers: Vec::new(),
@@ -167,7 +167,7 @@ setters! { impl IdempotencyLayer;
     fn service(it, name: impl Into<String>) { it.service = Some(name.into()) }
 
     /// Decides which responses are stored: [`standard`] by default.
-    fn judge(it, judge: Judge) { it.judge = judge }
+    fn status_policy(it, status_policy: StatusPolicy) { it.status_policy = status_policy }
 
     /// How long a response is stored: 1 minute to 100 years, 24 hours by default.
     fn retention(it, retention: Duration) { it.records = it.records.retention(retention) }
@@ -206,7 +206,7 @@ setters! { impl IdempotencyLayer;
 
     /// Does not store this header with a response. `set-cookie`, `date` and the headers of a
     /// connection or a trace are never stored.
-    fn leave_header_out(it, header: HeaderName) { it.not_stored_headers.push(header) }
+    fn exclude_header(it, header: HeaderName) { it.not_stored_headers.push(header) }
 }
 
 impl<S> Layer<S> for IdempotencyLayer {
@@ -277,7 +277,7 @@ where
             let recorder = Recorder {
                 has_forgery_token: has_forgery_token(&parts.headers, &body),
                 attempt,
-                judge: settings.judge,
+                status_policy: settings.status_policy,
                 not_stored_headers: settings.not_stored_headers.clone(),
             };
             let work = async move {
@@ -338,13 +338,13 @@ async fn begin(
     let records = settings.records.clone().scope(scope).fingerprint(print);
     let begun = match records.begin(&key).await {
         // Set the wait only now. In the first call, it would also be spent on an outage.
-        Ok(Begun::InFlight(_)) if !settings.wait.is_zero() => records.wait(settings.wait).begin(&key).await,
+        Ok(BeginOutcome::InFlight(_)) if !settings.wait.is_zero() => records.wait(settings.wait).begin(&key).await,
         begun => begun,
     };
     match begun {
-        Ok(Begun::Granted(attempt)) => Ok((attempt, content)),
-        Ok(Begun::Replay(stored)) => Err(replay(&stored)),
-        Ok(Begun::InFlight(flight)) => Err(refuse(Refusal::in_flight(&flight))),
+        Ok(BeginOutcome::Granted(attempt)) => Ok((attempt, content)),
+        Ok(BeginOutcome::Replay(stored)) => Err(replay(&stored)),
+        Ok(BeginOutcome::InFlight(flight)) => Err(refuse(Refusal::in_flight(&flight))),
         Err(error) => Err(refuse(Refusal::of(&error))),
     }
 }
@@ -353,13 +353,14 @@ async fn read(body: &mut BoxBody, max: usize) -> Result<Bytes, Refusal> {
     let mut content = Vec::new();
     while let Some(frame) = body.frame().await {
         let Ok(frame) = frame else {
-            let why = "the request is incomplete: nothing was done";
-            return Err(Refusal::new(StatusCode::BAD_REQUEST, "request-unreadable", Retry::SameKey, why));
+            let reason = "the request is incomplete: nothing was done";
+            return Err(Refusal::new(StatusCode::BAD_REQUEST, "request-unreadable", Retry::SameKey, reason));
         };
         let data = frame.into_data().unwrap_or_default();
         if content.len() + data.len() > max {
-            let why = format!("a request with a key can have at most {max} bytes here: `request_bytes_max` sets this");
-            return Err(Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "request-too-large", Retry::NewKey, why));
+            let reason =
+                format!("a request with a key can have at most {max} bytes here: `request_bytes_max` sets this");
+            return Err(Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "request-too-large", Retry::NewKey, reason));
         }
         content.extend_from_slice(&data);
     }
@@ -375,7 +376,7 @@ fn replay(stored: &Replay) -> Response<BoxBody> {
 }
 
 fn refuse(refusal: Refusal) -> Response<BoxBody> {
-    refusal.answer::<Full<Bytes>>().map(boxed)
+    refusal.into_response::<Full<Bytes>>().map(boxed)
 }
 
 /// Returns the key, or `None` if the request has none and does not need one.
@@ -396,8 +397,8 @@ fn key_of(settings: &IdempotencyLayer, parts: &Parts) -> Result<Option<String>, 
 /// The scope of a key: who owns it.
 fn scope_of(settings: &IdempotencyLayer, parts: &Parts, key: &str) -> Result<String, Refusal> {
     let caller = (settings.principal)(parts).filter(|name| !is_placeholder(name)).ok_or_else(|| {
-        let why = "a request with a key needs a known caller";
-        Refusal::new(StatusCode::UNAUTHORIZED, "caller-missing", Retry::SameKey, why)
+        let reason = "a request with a key needs a known caller";
+        Refusal::new(StatusCode::UNAUTHORIZED, "caller-missing", Retry::SameKey, reason)
     })?;
     if is_guest(&caller) {
         check_guest_key(key).map_err(Refusal::malformed)?;

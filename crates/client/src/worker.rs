@@ -23,11 +23,11 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::until_answered;
+use crate::client::retry_until_response;
 use crate::clock::{BootTime, millis};
 use crate::declare::setters;
 use crate::error::{Code, Error, Problem};
-use crate::queue::{Delivery, DynError, Ending, Failed, Queue, Receive, WAIT_MAX, leave};
+use crate::queue::{Delivery, DynError, JobAction, JobFailure, Queue, Receive, WAIT_MAX, cancel_wait};
 use crate::requests::{jitter, random_name};
 
 /// Pauses of a worker whose server cannot be reached. They double from the first value to the
@@ -36,7 +36,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// How long a stopping worker tries to cancel its wait for jobs, or a tenth of the client's timeout
 /// if that is longer. A job that is delivered after it gives up stays leased for its visibility.
-const LEAVE_TIMEOUT: Duration = Duration::from_millis(800);
+const CANCEL_WAIT_TIMEOUT: Duration = Duration::from_millis(800);
 /// How long running jobs may continue after the worker was stopped.
 const GRACE: Duration = Duration::from_secs(30);
 
@@ -65,7 +65,7 @@ impl Queue {
     where
         F: Fn(Arc<Delivery>) -> R + Send + Sync + 'static,
         R: Future<Output = Result<(), E>> + Send + 'static,
-        E: Into<Failed> + Send + 'static,
+        E: Into<JobFailure> + Send + 'static,
     {
         let handler: Handler = Arc::new(move |job| {
             let running = handler(job);
@@ -83,7 +83,7 @@ impl Queue {
     }
 }
 
-type Handler = Arc<dyn Fn(Arc<Delivery>) -> BoxFuture<'static, Result<(), Failed>> + Send + Sync>;
+type Handler = Arc<dyn Fn(Arc<Delivery>) -> BoxFuture<'static, Result<(), JobFailure>> + Send + Sync>;
 type ErrorHook = Arc<dyn Fn(&DynError, &Delivery) + Send + Sync>;
 
 /// A worker before it runs; see [`Queue::work`].
@@ -105,7 +105,7 @@ impl fmt::Debug for Work {
 
 /// What a worker has done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct WorkDone {
+pub struct WorkStats {
     /// Jobs whose handler succeeded, and whose acknowledgement was accepted.
     pub acked: u64,
     /// Jobs whose handler failed.
@@ -117,7 +117,7 @@ pub struct WorkDone {
     pub released: u64,
 }
 
-impl WorkDone {
+impl WorkStats {
     fn finished(&mut self, acked: bool) {
         self.acked += u64::from(acked);
         self.lost += u64::from(!acked);
@@ -154,7 +154,7 @@ impl Work {
     ///
     /// # Errors
     /// The errors of [`Work::run_under`].
-    pub async fn run_until(self, stop: impl Future<Output = ()>) -> Result<WorkDone, Error> {
+    pub async fn run_until(self, stop: impl Future<Output = ()>) -> Result<WorkStats, Error> {
         let (stopping, stopped) = watch::channel(None);
         let grace = self.grace;
         let mut running = pin!(self.run_under(stopped));
@@ -173,15 +173,15 @@ impl Work {
     /// # Errors
     /// Refusals that will not go away, for example because the name of the queue is invalid. All
     /// jobs are settled first.
-    pub async fn run_under(self, stopped: watch::Receiver<Option<Instant>>) -> Result<WorkDone, Error> {
+    pub async fn run_under(self, stopped: watch::Receiver<Option<Instant>>) -> Result<WorkStats, Error> {
         let _outages = AbortOnDropHandle::new(tokio::spawn(log_outages(self.queue.clone())));
         let work = Arc::new(self);
         let mut loops = tokio::task::JoinSet::new();
         for _ in 0..work.concurrency {
             let (work, stopped) = (work.clone(), stopped.clone());
-            loops.spawn(async move { work.one_loop(stopped).await });
+            loops.spawn(async move { work.run_loop(stopped).await });
         }
-        let (mut all, mut refused) = (WorkDone::default(), None);
+        let (mut all, mut refused) = (WorkStats::default(), None);
         while let Some(ended) = loops.join_next().await {
             match ended {
                 Ok(Ok(done)) => {
@@ -197,8 +197,8 @@ impl Work {
         refused.map_or(Ok(all), Err)
     }
 
-    async fn one_loop(&self, mut stopped: Stopped) -> Result<WorkDone, Error> {
-        let mut done = WorkDone::default();
+    async fn run_loop(&self, mut stopped: StopSignal) -> Result<WorkStats, Error> {
+        let mut done = WorkStats::default();
         let mut pause = PAUSE_MIN;
         let mut receive = self.receive.clone();
         // A new call replaces one whose response was lost.
@@ -224,7 +224,7 @@ impl Work {
                         // separately.
                         done.finished(self.ack(&job, &mut stopped).await);
                     }
-                    if never_passes(&error) {
+                    if is_permanent(&error) {
                         tracing::error!(queue = self.queue.name, %error, "a worker cannot receive jobs, and stops");
                         return Err(error);
                     }
@@ -237,27 +237,27 @@ impl Work {
             done.acked += u64::from(finished.take().is_some());
             for job in jobs {
                 let job = Arc::new(job);
-                let put_back = Failed::put_back();
+                let put_back = JobFailure::put_back();
                 if stopped.borrow().is_some() {
-                    done.released += u64::from(self.settle(&job, &put_back, &mut stopped).await);
+                    done.released += u64::from(self.nack(&job, &put_back, &mut stopped).await);
                     continue;
                 }
-                match self.attend(&job, &mut stopped).await {
-                    Attended::Done => finished = Some(job),
-                    Attended::Failed(failed) => {
-                        let is_release = failed.end == Ending::Release;
+                match self.run_job(&job, &mut stopped).await {
+                    JobOutcome::Done => finished = Some(job),
+                    JobOutcome::Failed(failed) => {
+                        let is_release = failed.action == JobAction::Release;
                         done.released += u64::from(is_release);
                         done.failed += u64::from(!is_release);
                         let stops = is_release && stopped.borrow().is_some();
-                        self.settle(&job, if stops { &put_back } else { &failed }, &mut stopped).await;
+                        self.nack(&job, if stops { &put_back } else { &failed }, &mut stopped).await;
                     }
-                    Attended::Cancelled => {
+                    JobOutcome::Cancelled => {
                         done.lost += 1;
-                        self.settle(&job, &Failed::retry("cancelled"), &mut stopped).await;
+                        self.nack(&job, &JobFailure::retry("cancelled"), &mut stopped).await;
                     }
-                    Attended::Lost => done.lost += 1,
-                    Attended::OutOfGrace => {
-                        done.released += u64::from(self.settle(&job, &put_back, &mut stopped).await);
+                    JobOutcome::Lost => done.lost += 1,
+                    JobOutcome::OutOfGrace => {
+                        done.released += u64::from(self.nack(&job, &put_back, &mut stopped).await);
                     }
                 }
             }
@@ -270,15 +270,15 @@ impl Work {
 
     /// Receives jobs. If the worker is stopped, cancels the wait, but still returns jobs that were
     /// already delivered.
-    async fn next(&self, receive: Receive, receiver: &str, stopped: &mut Stopped) -> Result<Vec<Delivery>, Error> {
+    async fn next(&self, receive: Receive, receiver: &str, stopped: &mut StopSignal) -> Result<Vec<Delivery>, Error> {
         let mut call = pin!(receive.into_future());
         tokio::select! {
             got = &mut call => return got,
             () = async { drop(stopped.wait_for(Option::is_some).await) } => {}
         }
-        let why = || Error::Unavailable { why: "no member has cancelled the wait for jobs".to_owned() };
-        let limit = LEAVE_TIMEOUT.max(self.queue.client.timeout() / 10);
-        match timeout(limit, leave(&self.queue.client, receiver)).await.unwrap_or_else(|_| Err(why())) {
+        let timeout_error = || Error::Unavailable { reason: "no member has cancelled the wait for jobs".to_owned() };
+        let limit = CANCEL_WAIT_TIMEOUT.max(self.queue.client.timeout() / 10);
+        match timeout(limit, cancel_wait(&self.queue.client, receiver)).await.unwrap_or_else(|_| Err(timeout_error())) {
             Ok(_) => call.await,
             // The service did not cancel the wait, so continue to wait while there is time.
             Err(error @ Error::Refused(_)) => tokio::select! {
@@ -291,7 +291,7 @@ impl Work {
     }
 
     /// Acknowledges a job. Returns whether that succeeded.
-    async fn ack(&self, job: &Delivery, stopped: &mut Stopped) -> bool {
+    async fn ack(&self, job: &Delivery, stopped: &mut StopSignal) -> bool {
         match self.until_reported(job, stopped, || job.ack()).await {
             Some(Err(error)) => was_acked(&error, job),
             outcome => outcome.is_some(),
@@ -299,7 +299,7 @@ impl Work {
     }
 
     /// Reports what happens to a job that is not done. Returns whether that succeeded.
-    async fn settle(&self, job: &Delivery, failed: &Failed, stopped: &mut Stopped) -> bool {
+    async fn nack(&self, job: &Delivery, failed: &JobFailure, stopped: &mut StopSignal) -> bool {
         matches!(self.until_reported(job, stopped, || job.nack(failed.clone())).await, Some(Ok(())))
     }
 
@@ -308,7 +308,7 @@ impl Work {
     async fn until_reported<F, Fut>(
         &self,
         job: &Delivery,
-        stopped: &mut Stopped,
+        stopped: &mut StopSignal,
         report: F,
     ) -> Option<Result<(), Error>>
     where
@@ -321,8 +321,8 @@ impl Work {
             sleep(self.queue.client.timeout()).await;
         };
         let outcome = tokio::select! {
-            outcome = until_answered(report) => Some(outcome),
-            never = keep(job) => never,
+            outcome = retry_until_response(report) => Some(outcome),
+            never = keep_alive(job) => never,
             () = end => None,
         };
         match &outcome {
@@ -340,19 +340,19 @@ impl Work {
     }
 
     /// Runs the handler, and sends heartbeats meanwhile.
-    async fn attend(&self, job: &Arc<Delivery>, stopped: &mut Stopped) -> Attended {
+    async fn run_job(&self, job: &Arc<Delivery>, stopped: &mut StopSignal) -> JobOutcome {
         let (give_up, given_up) = oneshot::channel();
         let handling = handle(self.handler.clone(), self.on_error.clone(), job.clone(), given_up);
         let mut running = AbortOnDropHandle::new(tokio::spawn(handling));
-        let why = tokio::select! {
+        let outcome = tokio::select! {
             biased;
-            ended = &mut running => return Attended::of(ended),
-            why = beat(job) => why,
-            () = out_of_time(stopped) => Attended::OutOfGrace,
+            ended = &mut running => return JobOutcome::of(ended),
+            outcome = heartbeat_loop(job) => outcome,
+            () = out_of_time(stopped) => JobOutcome::OutOfGrace,
         };
         // After the deadline, a handler with a stop time may still report a success: the ack counts
         // unless the job was delivered again.
-        if matches!(why, Attended::Lost) && (job.check().is_ok() || self.stop_time.is_zero()) {
+        if matches!(outcome, JobOutcome::Lost) && (job.check().is_ok() || self.stop_time.is_zero()) {
             // If the process was paused, whatever the handler awaits may be ready too. Let the
             // runtime notice that first.
             sleep(Duration::from_millis(1)).await;
@@ -360,31 +360,31 @@ impl Work {
             tokio::select! {
                 biased;
                 ended = &mut running => if matches!(ended, Ok(Ok(()))) {
-                    return Attended::Done;
+                    return JobOutcome::Done;
                 },
                 () = out_of_time(stopped) => {}
             }
             tracing::warn!(queue = job.queue(), job = job.id(), "a delivery was lost while its handler ran");
-            return why;
+            return outcome;
         }
         job.stopping.store(true, Ordering::Relaxed);
         let stopping = tokio::select! {
             ended = timeout(self.stop_time, &mut running) => ended,
-            never = keep(job) => never,
+            never = keep_alive(job) => never,
         };
         match stopping {
-            Ok(Ok(Ok(()))) => return Attended::Done,
+            Ok(Ok(Ok(()))) => return JobOutcome::Done,
             // The decision of the handler counts, even though it had to stop.
-            Ok(Ok(Err(failed))) if failed.is_verdict() => return Attended::Failed(failed),
-            Ok(_) => return why,
+            Ok(Ok(Err(failed))) if failed.is_explicit() => return JobOutcome::Failed(failed),
+            Ok(_) => return outcome,
             Err(_) => {}
         }
         // It continues until its next `.await`. No other worker gets the job before that.
         running.abort();
         match timeout(job.deadline().since(BootTime::now()), &mut running).await {
-            Ok(Err(error)) if error.is_cancelled() => why,
-            Ok(ended) => Attended::of(ended),
-            Err(_) => Attended::Lost,
+            Ok(Err(error)) if error.is_cancelled() => outcome,
+            Ok(ended) => JobOutcome::of(ended),
+            Err(_) => JobOutcome::Lost,
         }
     }
 }
@@ -396,7 +396,7 @@ async fn handle(
     on_error: ErrorHook,
     job: Arc<Delivery>,
     given_up: oneshot::Receiver<()>,
-) -> Result<(), Failed> {
+) -> Result<(), JobFailure> {
     // A panic is a failed attempt, and does not end the worker. It may even happen before the
     // handler returns a future.
     let running = AssertUnwindSafe(async { handler(job.clone()).await }).catch_unwind();
@@ -405,9 +405,9 @@ async fn handle(
         ended = running => match ended {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(failed)) => failed,
-            Err(panic) => Failed::retry(format!("the handler panicked: {}", message(&*panic))),
+            Err(panic) => JobFailure::retry(format!("the handler panicked: {}", message(&*panic))),
         },
-        _ = given_up => Failed::release(),
+        _ = given_up => JobFailure::release(),
     };
     if let Some(error) = failed.error.as_deref() {
         let (queue, id, attempt) = (job.queue(), job.id(), job.attempt());
@@ -429,8 +429,8 @@ fn message(panic: &(dyn Any + Send)) -> &str {
 /// whole wait.
 async fn log_outages(queue: Queue) {
     let mut outages = queue.client.unreported_outages();
-    while let Ok(why) = outages.wait_for(Option::is_some).await.map(|why| why.clone().unwrap_or_default()) {
-        tracing::warn!(queue = queue.name, why, "a worker cannot reach a server, and keeps trying");
+    while let Ok(reason) = outages.wait_for(Option::is_some).await.map(|reason| reason.clone().unwrap_or_default()) {
+        tracing::warn!(queue = queue.name, reason, "a worker cannot reach a server, and keeps trying");
         while outages.borrow().is_some() {
             // On an empty queue, the worker's own call would get no response for 20 s. A refusal
             // ends the outage too.
@@ -443,10 +443,10 @@ async fn log_outages(queue: Queue) {
 
 /// `None` while the worker may run. After it was stopped, the time until which its jobs may
 /// continue.
-type Stopped = watch::Receiver<Option<Instant>>;
+type StopSignal = watch::Receiver<Option<Instant>>;
 
 /// Waits until the worker was stopped, and its time is over.
-async fn out_of_time(stopped: &mut Stopped) {
+async fn out_of_time(stopped: &mut StopSignal) {
     loop {
         let end = *stopped.borrow_and_update();
         let later = match end {
@@ -463,7 +463,7 @@ async fn out_of_time(stopped: &mut Stopped) {
 }
 
 /// Whether retries would be refused, too.
-fn never_passes(error: &Error) -> bool {
+fn is_permanent(error: &Error) -> bool {
     let is_final =
         |code| matches!(code, Code::Invalid | Code::Denied | Code::Unauthenticated | Code::NotFound | Code::TooLarge);
     matches!(error, Error::Invalid(_)) || error.code().is_some_and(is_final)
@@ -476,32 +476,32 @@ fn was_acked(error: &Error, job: &Delivery) -> bool {
     error.code() == Some(Code::Fenced) && error.problem().is_some_and(is_gone) && job.check().is_ok()
 }
 
-enum Attended {
+enum JobOutcome {
     Done,
-    Failed(Failed),
+    Failed(JobFailure),
     Cancelled,
     Lost,
     OutOfGrace,
 }
 
-impl Attended {
-    fn of(ended: Result<Result<(), Failed>, tokio::task::JoinError>) -> Self {
+impl JobOutcome {
+    fn of(ended: Result<Result<(), JobFailure>, tokio::task::JoinError>) -> Self {
         match ended {
             Ok(Ok(())) => Self::Done,
             Ok(Err(failed)) => Self::Failed(failed),
-            Err(error) => Self::Failed(Failed::retry(format!("the handler did not return: {error}"))),
+            Err(error) => Self::Failed(JobFailure::retry(format!("the handler did not return: {error}"))),
         }
     }
 }
 
 /// Extends a delivery as long as possible, even if the job was cancelled.
-async fn keep<T>(job: &Delivery) -> T {
-    while matches!(beat(job).await, Attended::Cancelled) {}
+async fn keep_alive<T>(job: &Delivery) -> T {
+    while matches!(heartbeat_loop(job).await, JobOutcome::Cancelled) {}
     std::future::pending().await
 }
 
 /// Extends a delivery until it is lost or cancelled.
-async fn beat(job: &Delivery) -> Attended {
+async fn heartbeat_loop(job: &Delivery) -> JobOutcome {
     loop {
         let timing = job.lease().timing();
         // A third of the visibility, so that there is time for two more tries. Never sleep past the
@@ -509,11 +509,11 @@ async fn beat(job: &Delivery) -> Attended {
         let left = job.deadline().since(BootTime::now());
         sleep(timing.renew_every(jitter()).min(left)).await;
         if job.check().is_err() {
-            return Attended::Lost;
+            return JobOutcome::Lost;
         }
         match timeout(timing.try_timeout().max(Duration::from_millis(300)), job.heartbeat("")).await {
-            Ok(Ok(())) if job.is_cancel_requested() => return Attended::Cancelled,
-            Ok(Err(error)) if error.code() == Some(Code::Fenced) => return Attended::Lost,
+            Ok(Ok(())) if job.is_cancel_requested() => return JobOutcome::Cancelled,
+            Ok(Err(error)) if error.code() == Some(Code::Fenced) => return JobOutcome::Lost,
             // Try again later. The deadline stays the same.
             Ok(_) | Err(_) => {}
         }

@@ -22,7 +22,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 
 /// Ends a test that hangs.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout of a call that must succeed at its first try.
 const LONG_MS: u64 = 60_000;
 /// The timeout of a call that must succeed after a try has timed out, which takes a third of it.
@@ -79,8 +79,8 @@ calls! {
 }
 
 /// What the scripted service does with a request.
-enum Act {
-    Answer(Reply),
+enum Action {
+    Respond(Reply),
     /// Answers after this time.
     Late(Duration, Reply),
     Silence,
@@ -88,10 +88,10 @@ enum Act {
     Break,
 }
 
-type Script = Arc<Mutex<dyn FnMut(Call) -> Act + Send>>;
+type Script = Arc<Mutex<dyn FnMut(Call) -> Action + Send>>;
 
 /// Serves until the test ends.
-async fn serve(script: impl FnMut(Call) -> Act + Send + 'static) -> SocketAddr {
+async fn serve(script: impl FnMut(Call) -> Action + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let script: Script = Arc::new(Mutex::new(script));
@@ -121,12 +121,12 @@ async fn connection(socket: TcpStream, script: Script) {
 
 async fn stream(
     mut body: h2::RecvStream,
-    mut respond: h2::server::SendResponse<Bytes>,
+    mut responder: h2::server::SendResponse<Bytes>,
     script: Script,
     break_off: mpsc::Sender<()>,
 ) {
     let head = http::Response::builder().header("content-type", "application/grpc").body(()).unwrap();
-    let send = Arc::new(Mutex::new(respond.send_response(head, false).unwrap()));
+    let send = Arc::new(Mutex::new(responder.send_response(head, false).unwrap()));
     let mut buffer = BytesMut::new();
     while let Some(Ok(chunk)) = body.data().await {
         body.flow_control().release_capacity(chunk.len()).unwrap();
@@ -136,16 +136,16 @@ async fn stream(
                 let id = request.id;
                 let act = script.lock().unwrap()(request.into());
                 match act {
-                    Act::Answer(result) => answer(&send, id, result),
-                    Act::Late(time, result) => {
+                    Action::Respond(result) => respond(&send, id, result),
+                    Action::Late(time, result) => {
                         let send = Arc::clone(&send);
                         tokio::spawn(async move {
                             tokio::time::sleep(time).await;
-                            answer(&send, id, result);
+                            respond(&send, id, result);
                         });
                     }
-                    Act::Silence => {}
-                    Act::Break => break_off.send(()).await.unwrap(),
+                    Action::Silence => {}
+                    Action::Break => break_off.send(()).await.unwrap(),
                 }
             }
         }
@@ -161,7 +161,7 @@ fn next_message(buffer: &mut BytesMut) -> Option<Bytes> {
     Some(buffer.split_to(len).freeze())
 }
 
-fn answer(send: &Mutex<h2::SendStream<Bytes>>, id: u64, reply: Reply) {
+fn respond(send: &Mutex<h2::SendStream<Bytes>>, id: u64, reply: Reply) {
     let replies = v1::Replies { replies: vec![v1::Reply { id, result: Some(reply.into()) }] };
     // The connection may be gone by then.
     let _ = send.lock().unwrap().send_data(frame(&replies), false);
@@ -203,10 +203,10 @@ fn serve_paths_on(listener: TcpListener, script: fn(&str) -> Option<Bytes>) -> S
                 let mut open = Vec::new();
                 while let Some(Ok((request, mut respond))) = connection.accept().await {
                     let path = request.uri().path().to_owned();
-                    let Some(answer) = script(&path) else { return };
+                    let Some(response) = script(&path) else { return };
                     let head = http::Response::builder().header("content-type", "application/grpc").body(()).unwrap();
                     let mut send = respond.send_response(head, false).unwrap();
-                    send.send_data(answer, false).unwrap();
+                    send.send_data(response, false).unwrap();
                     if path.ends_with("/Watch") {
                         open.push((request, send));
                     } else {
@@ -262,7 +262,7 @@ fn client(addresses: &[SocketAddr], timeout_ms: u64) -> Client {
 
 /// A client that waits long for a connection or a response, but not for a member that refuses.
 fn failing_fast(address: SocketAddr) -> Client {
-    let options = ClientOptions::default().timeout(PATIENCE).connect_timeout(PATIENCE).fail_fast();
+    let options = ClientOptions::default().timeout(TEST_TIMEOUT).connect_timeout(TEST_TIMEOUT).fail_fast();
     Client::with_options([address.to_string()], options).unwrap()
 }
 
@@ -293,21 +293,21 @@ async fn a_stream_that_is_refused_at_once_reports_the_refusal() {
         }
     });
     for tries in 1..=20 {
-        let options = ClientOptions::default().timeout(PATIENCE).connect_timeout(PATIENCE);
+        let options = ClientOptions::default().timeout(TEST_TIMEOUT).connect_timeout(TEST_TIMEOUT);
         let error = Client::with_options([address.to_string()], options).unwrap().get("k").await.unwrap_err();
         assert_eq!((error.code(), *connections.lock().unwrap()), (Some(Code::Unauthenticated), tries), "{error}");
     }
 }
 
 #[tokio::test]
-async fn a_lost_answer_is_asked_for_again_under_the_same_id() {
+async fn a_lost_response_is_retried_under_the_same_id() {
     let ids = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&ids);
     let address = serve(move |call| {
         let Call::Put(put) = call else { panic!("{call:?}") };
         let mut seen = seen.lock().unwrap();
         seen.push(put.request.unwrap());
-        if seen.len() == 1 { Act::Break } else { Act::Answer(put_reply(7, true)) }
+        if seen.len() == 1 { Action::Break } else { Action::Respond(put_reply(7, true)) }
     })
     .await;
     let put = client(&[address], LONG_MS).put("k", "v").await.unwrap();
@@ -317,16 +317,16 @@ async fn a_lost_answer_is_asked_for_again_under_the_same_id() {
 }
 
 #[tokio::test]
-async fn a_change_without_any_answer_is_unknown_and_a_read_is_unavailable() {
+async fn without_a_response_a_change_is_unknown_and_a_read_is_unavailable() {
     let address = serve(|call| match call {
-        Call::Get(get) if get.key_bytes == "ready"[..] => Act::Answer(Reply::Get(v1::GetReply::default())),
-        _ => Act::Break,
+        Call::Get(get) if get.key_bytes == "ready"[..] => Action::Respond(Reply::Get(v1::GetReply::default())),
+        _ => Action::Break,
     })
     .await;
     let client = client(&[address], 400);
     // Without a connection, the change might never be sent in this short time.
     let connected = async { while let Err(Error::Unavailable { .. }) = client.get("ready").await {} };
-    tokio::time::timeout(PATIENCE, connected).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, connected).await.unwrap();
     let change = client.put("k", "v").await.unwrap_err();
     assert!(matches!(change, Error::Unknown { .. }), "{change}");
     assert_eq!(change.outcome(), Outcome::Unknown);
@@ -335,7 +335,7 @@ async fn a_change_without_any_answer_is_unknown_and_a_read_is_unavailable() {
 }
 
 #[tokio::test]
-async fn a_service_that_cannot_be_reached_was_never_asked() {
+async fn a_call_to_an_unreachable_service_is_not_applied() {
     let (unreachable, _reserved) = unreachable();
     let error = client(&[unreachable], 300).put("k", "v").await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
@@ -345,7 +345,7 @@ async fn a_service_that_cannot_be_reached_was_never_asked() {
 }
 
 #[tokio::test]
-async fn members_that_are_all_frozen_were_never_asked() {
+async fn a_call_is_not_applied_if_all_members_are_frozen() {
     let members = [frozen().await, frozen().await, frozen().await];
     let addresses: Vec<SocketAddr> = members.iter().map(|(address, _)| *address).collect();
     let error = client(&addresses, 2_000).put("k", "v").await.unwrap_err();
@@ -354,8 +354,8 @@ async fn members_that_are_all_frozen_were_never_asked() {
 
 #[tokio::test]
 async fn no_quorum_moves_on_to_the_next_endpoint() {
-    let minority = serve(|_| Act::Answer(refusal("NO_QUORUM", v1::Outcome::NotApplied))).await;
-    let majority = serve(|_| Act::Answer(put_reply(3, false))).await;
+    let minority = serve(|_| Action::Respond(refusal("NO_QUORUM", v1::Outcome::NotApplied))).await;
+    let majority = serve(|_| Action::Respond(put_reply(3, false))).await;
     assert_eq!(client(&[minority, majority], LONG_MS).put("k", "v").await.unwrap().revision, 3);
     let error = failing_fast(minority).put("k", "v").await.unwrap_err();
     assert!(matches!(error, Error::NotApplied { .. }), "{error}");
@@ -366,19 +366,24 @@ async fn no_quorum_moves_on_to_the_next_endpoint() {
 async fn no_try_begins_with_too_little_time() {
     let address = serve(|_| {
         let (code, outcome) = ("NO_QUORUM".to_owned(), v1::Outcome::NotApplied.into());
-        Act::Answer(Reply::Error(v1::Error { code, outcome, retry_after_ms: TTL_MS * 95 / 100, ..Default::default() }))
+        Action::Respond(Reply::Error(v1::Error {
+            code,
+            outcome,
+            retry_after_ms: TTL_MS * 95 / 100,
+            ..Default::default()
+        }))
     })
     .await;
     let client = client(&[address], TTL_MS);
     let put = client.put("k", "v").into_future();
-    let error = tokio::time::timeout(PATIENCE, put).await.expect("it waits for another try").unwrap_err();
+    let error = tokio::time::timeout(TEST_TIMEOUT, put).await.expect("it waits for another try").unwrap_err();
     assert!(matches!(error, Error::NotApplied { .. }), "{error}");
 }
 
 #[tokio::test]
 async fn a_silent_member_is_given_up_for_the_next_one() {
-    let silent = serve(|_| Act::Silence).await;
-    let live = serve(|_| Act::Answer(put_reply(3, false))).await;
+    let silent = serve(|_| Action::Silence).await;
+    let live = serve(|_| Action::Respond(put_reply(3, false))).await;
     assert_eq!(client(&[silent, live], RETRY_MS).put("k", "v").await.unwrap().revision, 3);
 }
 
@@ -390,7 +395,7 @@ async fn a_network_slower_than_the_connect_timeout_gets_more_time() {
         // The client gives up before it gets a response.
         let _first = listener.accept().await.unwrap();
         while let Ok((socket, _)) = listener.accept().await {
-            let script: Script = Arc::new(Mutex::new(|_: Call| Act::Answer(put_reply(7, false))));
+            let script: Script = Arc::new(Mutex::new(|_: Call| Action::Respond(put_reply(7, false))));
             tokio::spawn(async move {
                 // The slow network.
                 tokio::time::sleep(Duration::from_millis(300)).await;
@@ -398,17 +403,17 @@ async fn a_network_slower_than_the_connect_timeout_gets_more_time() {
             });
         }
     });
-    let options = ClientOptions::default().timeout(PATIENCE).connect_timeout(Duration::from_millis(200));
+    let options = ClientOptions::default().timeout(TEST_TIMEOUT).connect_timeout(Duration::from_millis(200));
     let client = Client::with_options([address.to_string()], options).unwrap();
     assert_eq!(client.put("k", "v").await.unwrap().revision, 7);
 }
 
 #[tokio::test]
-async fn a_refusal_carries_its_facts() {
+async fn a_refusal_carries_its_details() {
     let address = serve(|_| {
         let facts =
             [("presented", "812"), ("newest", "900"), ("token", "900"), ("holder_session", "77"), ("holder", "b")];
-        Act::Answer(Reply::Error(v1::Error {
+        Action::Respond(Reply::Error(v1::Error {
             code: "FENCED".to_owned(),
             facts: facts.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
             outcome: v1::Outcome::NotApplied.into(),
@@ -428,18 +433,18 @@ async fn a_refusal_carries_its_facts() {
 }
 
 #[tokio::test]
-async fn many_callers_share_a_stream_and_each_gets_its_own_answer() {
+async fn many_callers_share_a_stream_and_each_gets_its_own_response() {
     let address = serve(|call| match call {
         // Answers out of order. Each response contains its key.
         Call::Get(get) => {
             let number: u64 = std::str::from_utf8(&get.key_bytes).unwrap().parse().unwrap();
             let record = v1::Record { key: number.to_string(), mod_revision: number, ..Default::default() };
-            Act::Late(
+            Action::Late(
                 Duration::from_millis(number % 7),
                 Reply::Get(v1::GetReply { header: None, record: Some(record) }),
             )
         }
-        _ => Act::Silence,
+        _ => Action::Silence,
     })
     .await;
     let client = client(&[address], LONG_MS);
@@ -459,13 +464,13 @@ async fn a_replayed_create_does_not_lengthen_the_deadline() {
     let first_try = Arc::new(Mutex::new(None));
     let seen = Arc::clone(&first_try);
     let address = serve(move |call| match call {
-        Call::SessionCreate(_) if seen.lock().unwrap().is_some() => Act::Answer(created(TTL_MS)),
+        Call::SessionCreate(_) if seen.lock().unwrap().is_some() => Action::Respond(created(TTL_MS)),
         // The first try was accepted, and its response is lost.
         Call::SessionCreate(_) => {
             *seen.lock().unwrap() = Some(BootTime::now());
-            Act::Silence
+            Action::Silence
         }
-        _ => Act::Silence,
+        _ => Action::Silence,
     })
     .await;
     let session = client(&[address], RETRY_MS).session().ttl(TTL).await.unwrap();
@@ -478,8 +483,8 @@ async fn a_replayed_create_does_not_lengthen_the_deadline() {
 #[tokio::test]
 async fn a_session_that_cannot_be_renewed_is_lost_at_its_own_deadline() {
     let address = serve(|call| match call {
-        Call::SessionCreate(_) => Act::Answer(created(4_000)),
-        _ => Act::Silence,
+        Call::SessionCreate(_) => Action::Respond(created(4_000)),
+        _ => Action::Silence,
     })
     .await;
     let before = BootTime::now();
@@ -488,7 +493,7 @@ async fn a_session_that_cannot_be_renewed_is_lost_at_its_own_deadline() {
     let usable = Duration::from_millis(3_560);
     assert!(session.deadline() <= BootTime::now().plus(usable));
     let mut states = session.states();
-    let reason = tokio::time::timeout(PATIENCE, session.lost()).await.unwrap();
+    let reason = tokio::time::timeout(TEST_TIMEOUT, session.lost()).await.unwrap();
     assert!(matches!(reason, LostReason::DeadlinePassed { .. }), "{reason}");
     let after = BootTime::now().since(before);
     assert!(after >= usable, "{after:?}");
@@ -505,19 +510,19 @@ async fn a_session_that_cannot_be_renewed_is_lost_at_its_own_deadline() {
 }
 
 #[tokio::test]
-async fn renewals_keep_a_session_and_the_word_of_the_service_ends_it() {
+async fn renewals_keep_a_session_until_the_server_ends_it() {
     let mut renewals = 0;
     let address = serve(move |call| match call {
-        Call::SessionCreate(_) => Act::Answer(created(6_000)),
+        Call::SessionCreate(_) => Action::Respond(created(6_000)),
         Call::SessionRenew(_) => {
             renewals += 1;
             if renewals <= 2 {
-                Act::Answer(renewed(6_000))
+                Action::Respond(renewed(6_000))
             } else {
-                Act::Answer(refusal("SESSION_EXPIRED", v1::Outcome::NotApplied))
+                Action::Respond(refusal("SESSION_EXPIRED", v1::Outcome::NotApplied))
             }
         }
-        _ => Act::Silence,
+        _ => Action::Silence,
     })
     .await;
     let before = BootTime::now();
@@ -530,25 +535,25 @@ async fn renewals_keep_a_session_and_the_word_of_the_service_ends_it() {
 
 /// The grant arrives only in the response to the cancellation.
 #[tokio::test]
-async fn a_grant_to_a_caller_that_left_is_given_back() {
+async fn a_grant_to_a_dropped_caller_is_released() {
     let (acquire_sent, mut acquires) = mpsc::unbounded_channel();
     let (release_sent, mut released) = mpsc::unbounded_channel();
     let address = serve(move |call| match call {
-        Call::SessionCreate(_) => Act::Answer(created(TTL_MS)),
+        Call::SessionCreate(_) => Action::Respond(created(TTL_MS)),
         Call::LockAcquire(_) => {
             acquire_sent.send(()).unwrap();
-            Act::Silence
+            Action::Silence
         }
         Call::LockCancel(_) => {
             let granted = v1::LockAcquireReply { token: 41, session: 5, ..Default::default() };
             let result = Some(v1::lock_cancel_reply::Result::Granted(granted));
-            Act::Answer(Reply::LockCancel(v1::LockCancelReply { header: None, result }))
+            Action::Respond(Reply::LockCancel(v1::LockCancelReply { header: None, result }))
         }
         Call::LockRelease(release) => {
             release_sent.send(release.token).unwrap();
-            Act::Answer(Reply::LockRelease(v1::LockReleaseReply::default()))
+            Action::Respond(Reply::LockRelease(v1::LockReleaseReply::default()))
         }
-        _ => Act::Silence,
+        _ => Action::Silence,
     })
     .await;
     let session = client(&[address], LONG_MS).session().ttl(TTL).await.unwrap();
@@ -556,7 +561,7 @@ async fn a_grant_to_a_caller_that_left_is_given_back() {
         result = session.lock("l").wait(TTL).into_future() => panic!("{result:?}"),
         _ = acquires.recv() => {}
     }
-    assert_eq!(tokio::time::timeout(PATIENCE, released.recv()).await.unwrap(), Some(41));
+    assert_eq!(tokio::time::timeout(TEST_TIMEOUT, released.recv()).await.unwrap(), Some(41));
 }
 
 /// Some threads, such as those of rayon, have no runtime.
@@ -564,31 +569,31 @@ async fn a_grant_to_a_caller_that_left_is_given_back() {
 async fn a_guard_that_is_dropped_on_a_plain_thread_frees_its_lock() {
     let (release_sent, mut released) = mpsc::unbounded_channel();
     let address = serve(move |call| match call {
-        Call::SessionCreate(_) => Act::Answer(created(TTL_MS)),
+        Call::SessionCreate(_) => Action::Respond(created(TTL_MS)),
         Call::LockAcquire(_) => {
-            Act::Answer(Reply::LockAcquire(v1::LockAcquireReply { token: 8, session: 5, ..Default::default() }))
+            Action::Respond(Reply::LockAcquire(v1::LockAcquireReply { token: 8, session: 5, ..Default::default() }))
         }
         Call::LockRelease(release) => {
             release_sent.send(release.token).unwrap();
-            Act::Answer(Reply::LockRelease(v1::LockReleaseReply::default()))
+            Action::Respond(Reply::LockRelease(v1::LockReleaseReply::default()))
         }
-        _ => Act::Silence,
+        _ => Action::Silence,
     })
     .await;
     let session = client(&[address], LONG_MS).session().ttl(TTL).await.unwrap();
     let guard = session.lock("l").await.unwrap();
     std::thread::spawn(move || drop(guard)).join().unwrap();
-    assert_eq!(tokio::time::timeout(PATIENCE, released.recv()).await.unwrap(), Some(8));
+    assert_eq!(tokio::time::timeout(TEST_TIMEOUT, released.recv()).await.unwrap(), Some(8));
 }
 
 #[tokio::test]
-async fn what_a_leader_has_done_is_returned_though_its_resigning_is_not_answered() {
+async fn lead_returns_its_result_even_if_the_release_gets_no_response() {
     let address = serve(|call| match call {
-        Call::SessionCreate(_) => Act::Answer(created(TTL_MS)),
+        Call::SessionCreate(_) => Action::Respond(created(TTL_MS)),
         Call::LockAcquire(_) => {
-            Act::Answer(Reply::LockAcquire(v1::LockAcquireReply { token: 8, session: 5, ..Default::default() }))
+            Action::Respond(Reply::LockAcquire(v1::LockAcquireReply { token: 8, session: 5, ..Default::default() }))
         }
-        _ => Act::Silence,
+        _ => Action::Silence,
     })
     .await;
     // The release takes this whole time, and the other calls must succeed within it.
@@ -602,23 +607,25 @@ async fn a_waiting_acquire_survives_a_broken_stream_with_its_id_and_owner() {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&requests);
     let address = serve(move |call| match call {
-        Call::SessionCreate(_) => Act::Answer(created(TTL_MS)),
+        Call::SessionCreate(_) => Action::Respond(created(TTL_MS)),
         Call::LockAcquire(acquire) => {
             let mut seen = seen.lock().unwrap();
             seen.push(acquire);
             match seen.len() {
-                1 => Act::Break,
-                _ => {
-                    Act::Answer(Reply::LockAcquire(v1::LockAcquireReply { token: 8, session: 5, ..Default::default() }))
-                }
+                1 => Action::Break,
+                _ => Action::Respond(Reply::LockAcquire(v1::LockAcquireReply {
+                    token: 8,
+                    session: 5,
+                    ..Default::default()
+                })),
             }
         }
-        Call::LockRelease(_) => Act::Answer(Reply::LockRelease(v1::LockReleaseReply::default())),
-        _ => Act::Silence,
+        Call::LockRelease(_) => Action::Respond(Reply::LockRelease(v1::LockReleaseReply::default())),
+        _ => Action::Silence,
     })
     .await;
     let session = client(&[address], LONG_MS).session().ttl(TTL).await.unwrap();
-    let guard = session.lock("l").wait(PATIENCE).await.unwrap();
+    let guard = session.lock("l").wait(TEST_TIMEOUT).await.unwrap();
     assert_eq!(guard.token(), 8);
     guard.release().await.unwrap();
     let requests = requests.lock().unwrap();
@@ -626,16 +633,16 @@ async fn a_waiting_acquire_survives_a_broken_stream_with_its_id_and_owner() {
 }
 
 #[tokio::test]
-async fn guards_of_one_session_are_owners_of_their_own() {
+async fn each_guard_of_a_session_has_its_own_owner() {
     let owners = Arc::new(Mutex::new(HashSet::new()));
     let seen = Arc::clone(&owners);
     let address = serve(move |call| match call {
-        Call::SessionCreate(_) => Act::Answer(created(TTL_MS)),
+        Call::SessionCreate(_) => Action::Respond(created(TTL_MS)),
         Call::LockAcquire(acquire) => {
             seen.lock().unwrap().insert(acquire.owner_id);
-            Act::Answer(refusal("HELD", v1::Outcome::NotApplied))
+            Action::Respond(refusal("HELD", v1::Outcome::NotApplied))
         }
-        _ => Act::Silence,
+        _ => Action::Silence,
     })
     .await;
     let session = client(&[address], LONG_MS).session().ttl(TTL).await.unwrap();
@@ -650,7 +657,7 @@ async fn guards_of_one_session_are_owners_of_their_own() {
 }
 
 #[tokio::test]
-async fn a_read_goes_past_a_frozen_member_and_then_begins_behind_it() {
+async fn reads_skip_a_frozen_member_and_then_avoid_it() {
     let ((stopped, listener), live) = (frozen().await, serve_paths(live).await);
     let client = client(&[stopped, live], RETRY_MS);
     client.read(v1::QueueGetRequest::default()).await.unwrap();
@@ -663,7 +670,7 @@ async fn a_read_goes_past_a_frozen_member_and_then_begins_behind_it() {
 }
 
 #[tokio::test]
-async fn a_watch_and_a_cache_go_past_a_frozen_member() {
+async fn a_watch_and_a_cache_skip_a_frozen_member() {
     let ((stopped, _held), live) = (frozen().await, serve_paths(live).await);
     let (watcher, registry) = (client(&[stopped, live], RETRY_MS), client(&[stopped, live], RETRY_MS).registry());
     let (watch, followed) = tokio::join!(watcher.watch("k").into_future(), registry.follow("web").into_future());
@@ -672,7 +679,7 @@ async fn a_watch_and_a_cache_go_past_a_frozen_member() {
 }
 
 #[tokio::test]
-async fn a_read_goes_on_where_the_connection_broke_under_it() {
+async fn a_read_is_retried_after_a_broken_connection() {
     let (killed, live) = (serve_paths(|_| None).await, serve_paths(live).await);
     client(&[killed, live], LONG_MS).read(v1::QueueGetRequest::default()).await.unwrap();
     let error = client(&[killed], 300).read(v1::QueueGetRequest::default()).await.unwrap_err();
@@ -680,7 +687,7 @@ async fn a_read_goes_on_where_the_connection_broke_under_it() {
 }
 
 #[tokio::test]
-async fn settings_begin_with_their_default_where_nobody_has_others() {
+async fn config_starts_with_its_default_if_no_value_is_available() {
     let (address, _reserved) = unreachable();
     let settings = client(&[address], 300).follow_config("limit").default("10");
     let settings = settings.open(|content| Some(content.to_vec())).await.unwrap();
@@ -690,14 +697,14 @@ async fn settings_begin_with_their_default_where_nobody_has_others() {
 /// A registration expires, and is repeated without a response. The next retry with the same id
 /// finds it, so the client does not think that it belongs to another process.
 #[tokio::test]
-async fn a_registration_made_anew_without_an_answer_is_not_taken_for_somebody_elses() {
+async fn a_reregistration_with_a_lost_response_is_recognized_as_our_own() {
     let registered = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&registered);
     let (beat_sent, mut beats) = mpsc::unbounded_channel();
     let unary = |message: &dyn Fn(&mut BytesMut)| {
         let mut body = BytesMut::new();
         message(&mut body);
-        Act::Answer(Reply::Other(body.freeze()))
+        Action::Respond(Reply::Other(body.freeze()))
     };
     let address = serve(move |call| {
         let Call::Other(call) = call else { panic!("{call:?}") };
@@ -707,7 +714,7 @@ async fn a_registration_made_anew_without_an_answer_is_not_taken_for_somebody_el
                 seen.push(v1::ServiceRegisterRequest::decode(call.body).unwrap().request.unwrap());
                 let token = [5, 0, 9][seen.len().min(3) - 1];
                 if token == 0 {
-                    return Act::Silence;
+                    return Action::Silence;
                 }
                 let reply = v1::ServiceRegisterReply { token, ..Default::default() };
                 unary(&|body| reply.encode(body).unwrap())
@@ -715,15 +722,15 @@ async fn a_registration_made_anew_without_an_answer_is_not_taken_for_somebody_el
             "/tenure.v1.Services/Heartbeat" => {
                 let token = v1::ServiceHeartbeatRequest::decode(call.body).unwrap().token;
                 match (seen.len(), token) {
-                    (1, Some(5)) => Act::Answer(refusal("NOT_FOUND", v1::Outcome::NotApplied)),
+                    (1, Some(5)) => Action::Respond(refusal("NOT_FOUND", v1::Outcome::NotApplied)),
                     (_, Some(9)) => {
                         beat_sent.send(()).unwrap();
                         unary(&|body| v1::ServiceHeartbeatReply::default().encode(body).unwrap())
                     }
-                    _ => Act::Answer(refusal("FENCED", v1::Outcome::NotApplied)),
+                    _ => Action::Respond(refusal("FENCED", v1::Outcome::NotApplied)),
                 }
             }
-            _ => Act::Silence,
+            _ => Action::Silence,
         }
     })
     .await;
@@ -732,7 +739,7 @@ async fn a_registration_made_anew_without_an_answer_is_not_taken_for_somebody_el
     let kept = registry.register("web", "a", "10.0.0.1", 80).check(check).await.unwrap();
     tokio::select! {
         () = kept.replaced() => panic!("it took its own registration for that of another process"),
-        beat = tokio::time::timeout(PATIENCE, beats.recv()) => beat.unwrap().unwrap(),
+        beat = tokio::time::timeout(TEST_TIMEOUT, beats.recv()) => beat.unwrap().unwrap(),
     }
     assert_eq!(kept.token(), 9);
     let registered = registered.lock().unwrap();
@@ -747,25 +754,25 @@ struct NotSent(#[source] Error);
 /// The next caller must not get a new attempt if this one may have done the work.
 #[tokio::test]
 async fn work_whose_outcome_is_unknown_is_not_free_for_the_next_caller() {
-    use v1::idempotency_begin_reply::Result as Begun;
+    use v1::idempotency_begin_reply::Result as BeginResult;
     use v1::idempotency_fail_request::How;
     let ends = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&ends);
     let address = serve(move |call| match call {
         Call::Other(call) if call.method == "/tenure.v1.Idempotency/Begin" => {
             let granted = v1::IdempotencyGranted { attempt: 7, attempt_no: 1, ..Default::default() };
-            let reply = v1::IdempotencyBeginReply { result: Some(Begun::Granted(granted)), ..Default::default() };
-            Act::Answer(Reply::Other(reply.encode_to_vec().into()))
+            let reply = v1::IdempotencyBeginReply { result: Some(BeginResult::Granted(granted)), ..Default::default() };
+            Action::Respond(Reply::Other(reply.encode_to_vec().into()))
         }
         Call::Other(call) if call.method == "/tenure.v1.Idempotency/Fail" => {
             seen.lock().unwrap().push(v1::IdempotencyFailRequest::decode(call.body).unwrap().how.unwrap());
-            Act::Answer(Reply::Other(v1::IdempotencyFailReply::default().encode_to_vec().into()))
+            Action::Respond(Reply::Other(v1::IdempotencyFailReply::default().encode_to_vec().into()))
         }
-        _ => Act::Silence,
+        _ => Action::Silence,
     })
     .await;
     let records = client(&[address], LONG_MS).idempotent("");
-    let unknown = || Error::Unknown { request: "put", why: "no response".to_owned() };
+    let unknown = || Error::Unknown { request: "put", reason: "no response".to_owned() };
     let failures: [(Failure, How); 3] = [
         (unknown().into(), How::Unknown(true)),
         (NotSent(unknown()).into(), How::Unknown(true)),

@@ -86,26 +86,27 @@ impl Caller {
     /// An empty name, or a placeholder such as `undefined` or `anonymous`, counts as no name.
     pub(crate) fn named(name: &str) -> Self {
         let is_known = !name.is_empty() && !is_placeholder(name) && !is_guest(name);
-        Self::new(Some(if is_known { format!("user {}", word(name)) } else { GUEST.to_owned() }), b"")
+        Self::new(Some(if is_known { format!("user {}", escape_word(name)) } else { GUEST.to_owned() }), b"")
     }
 
     /// The caller of a request. `in_query` has the credentials from its query.
     pub(crate) fn of(route: &Route, headers: &HeaderMap, in_query: &str) -> Self {
         match &route.caller {
-            Some(config::Caller::Header(name)) => {
+            Some(config::CallerSource::Header(name)) => {
                 return Self::named(&String::from_utf8_lossy(&joined(headers, name)));
             }
-            Some(config::Caller::Cookie(name)) => {
+            Some(config::CallerSource::Cookie(name)) => {
                 let cookie = cookies(headers, |given| given == name);
                 return Self::new(cookie.is_empty().then(|| GUEST.to_owned()), cookie.as_bytes());
             }
             // Each try may have a new signature, and the response is not confidential.
             None if route.profile == Profile::Webhook => return Self::new(Some("webhook".to_owned()), b""),
-            Some(config::Caller::Check(_)) | None => {}
+            Some(config::CallerSource::Check(_)) | None => {}
         }
         let has_key = |name: &HeaderName| matches!(&route.key, KeyLocation::Header(key) if key == name);
-        let counts = |name: &HeaderName| is_credential(name) && !has_key(name) && !is_missing(&joined(headers, name));
-        let mut names: Vec<&HeaderName> = headers.keys().filter(|name| counts(name)).collect();
+        let is_relevant =
+            |name: &HeaderName| is_credential(name) && !has_key(name) && !is_missing(&joined(headers, name));
+        let mut names: Vec<&HeaderName> = headers.keys().filter(|name| is_relevant(name)).collect();
         names.sort_unstable_by_key(|name| name.as_str());
         let mut credentials = in_query.as_bytes().to_vec();
         for name in names {
@@ -131,14 +132,14 @@ impl Caller {
 }
 
 /// Splits a query into the parameters that count for the request, and the credentials. Parameters
-/// in `left_out` are dropped.
-pub(crate) fn split_query(query: &str, left_out: &[String]) -> (String, String) {
+/// in `ignored` are dropped.
+pub(crate) fn split_query(query: &str, ignored: &[String]) -> (String, String) {
     let (mut counted, mut credentials) = (Vec::new(), Vec::new());
     for parameter in query.split('&') {
         let name = parameter.split('=').next().unwrap_or_default();
         if has_word(name, &QUERY_WORDS) {
             credentials.push(parameter);
-        } else if !left_out.iter().any(|field| field.strip_prefix('?') == Some(name)) {
+        } else if !ignored.iter().any(|field| field.strip_prefix('?') == Some(name)) {
             counted.push(parameter);
         }
     }
@@ -164,7 +165,7 @@ fn has_word(name: &str, words: &[&str]) -> bool {
 }
 
 /// Escapes spaces, because a space separates the parts of a name.
-pub(crate) fn word(text: &str) -> String {
+pub(crate) fn escape_word(text: &str) -> String {
     text.replace('%', "%25").replace(' ', "%20")
 }
 
@@ -184,7 +185,7 @@ fn cookies(headers: &HeaderMap, fits: impl Fn(&str) -> bool) -> String {
 fn basic_user(encoded: &str) -> Option<String> {
     let decoded = STANDARD_NO_PAD.decode(encoded.trim_end_matches('=')).ok()?;
     let text = String::from_utf8(decoded).ok()?;
-    Some(format!("basic {}", word(text.split_once(':')?.0)))
+    Some(format!("basic {}", escape_word(text.split_once(':')?.0)))
 }
 
 /// The issuer and the subject of a JWT.
@@ -197,7 +198,7 @@ fn jwt_subject(token: &str) -> Option<String> {
     let claims: serde_json::Value = serde_json::from_slice(&claims).ok()?;
     let subject = claims.get("sub")?.as_str()?;
     let issuer = claims.get("iss").and_then(|issuer| issuer.as_str()).unwrap_or_default();
-    Some(format!("jwt {} {}", word(issuer), word(subject)))
+    Some(format!("jwt {} {}", escape_word(issuer), escape_word(subject)))
 }
 
 /// The host name of a request, to distinguish applications. Ports and addresses are left out,
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn callers_are_known_by_name_and_proof() {
+    fn callers_are_identified_by_name_and_proof() {
         let basic = |text: &str| format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(text));
         let (one, other) = (basic("ann:1"), basic("ann:2"));
         let (one, other) = (caller(&[("authorization", &one)]), caller(&[("authorization", &other)]));
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn session_cookies_stand_for_a_caller_and_others_do_not() {
+    fn only_session_cookies_identify_a_caller() {
         let one = caller(&[("cookie", "theme=dark; sessionid=a; csrftoken=1")]);
         assert_eq!(one, caller(&[("cookie", "sessionid=a; csrftoken=2; _ga=5")]));
         assert_ne!(one, caller(&[("cookie", "sessionid=b")]));
@@ -249,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changes_with_each_try_is_no_credential() {
+    fn values_that_change_with_each_try_are_not_credentials() {
         let one = caller(&[("authorization", "Bearer opaque"), ("sec-fetch-user", "?1"), ("x-captcha-token", "1")]);
         assert_eq!(one, caller(&[("authorization", "Bearer opaque"), ("x-captcha-token", "2")]));
         assert_eq!(caller(&[("cookie", "_hjSession_3=a; _uetsid=b; __stripe_sid=c")]), caller(&[]));
@@ -257,8 +258,8 @@ mod tests {
 
     #[test]
     fn a_query_may_hold_credentials() {
-        let left_out = ["?sent".to_owned(), "/to".to_owned()];
-        let split = |query: &str| split_query(query, &left_out);
+        let ignored = ["?sent".to_owned(), "/to".to_owned()];
+        let split = |query: &str| split_query(query, &ignored);
         assert_eq!(split("to=a&sent=1&access_token=x&b"), ("to=a&b".to_owned(), "access_token=x".to_owned()));
         let of = |query| Caller::of(&Route::default(), &HeaderMap::new(), query);
         assert_eq!((of("api_key=1").name, of("").name.as_deref()), (None, Some(GUEST)));
@@ -266,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn sites_are_names() {
+    fn a_site_is_a_host_name() {
         let site = |host: &str| super::site(&[(HOST, host.parse().unwrap())].into_iter().collect());
         assert_eq!([site("Shop.example:8080"), site("shop.example.")], ["shop.example"; 2]);
         assert_eq!((site("127.0.0.1:1"), site("[::1]:2"), site("localhost")), Default::default());

@@ -14,12 +14,13 @@ use http::{HeaderName, HeaderValue, Method};
 use serde::Deserialize;
 use serde::de::Error as _;
 use tenure_client::http::{
-    Judge, KEY_RETENTION, MAX_BODY, RETENTION, WAIT, is_login, keep_errors, percent_decoded, standard, success_only,
+    KEY_RETENTION, MAX_BODY, RETENTION, StatusPolicy, WAIT, is_login, keep_errors, percent_decoded, standard,
+    success_only,
 };
 use tenure_client::{OnDeath, units};
 
 /// The default page that explains idempotency keys.
-const STANDARD: &str = "https://datatracker.ietf.org/doc/draft-ietf-httpapi-idempotency-key-header/";
+const DEFAULT_DOCUMENTATION: &str = "https://datatracker.ietf.org/doc/draft-ietf-httpapi-idempotency-key-header/";
 
 /// The usual methods.
 pub(crate) const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
@@ -82,7 +83,7 @@ pub struct Route {
     /// Whether the application gets the header of the key as the client sent it.
     pub pass_key: bool,
     /// How to identify the caller, if not with `Authorization`.
-    pub caller: Option<Caller>,
+    pub caller: Option<CallerSource>,
     /// Headers that separate keys, such as the organisation: equal keys with different values are
     /// different keys.
     #[serde(deserialize_with = "header_names")]
@@ -128,7 +129,7 @@ impl Default for Route {
             ignore_fields: Vec::new(),
             check: None,
             keep_cookies: false,
-            store: Store::Answer,
+            store: Store::Response,
             on_unknown: OnUnknown::Ask,
             settle: None,
             max_body: MAX_BODY as u64,
@@ -146,7 +147,7 @@ impl Route {
         self.wait.unwrap_or(usual)
     }
 
-    pub(crate) fn judge(&self) -> Judge {
+    pub(crate) fn status_policy(&self) -> StatusPolicy {
         match self.profile {
             Profile::Standard | Profile::Ietf => standard,
             Profile::Stripe => keep_errors,
@@ -175,7 +176,7 @@ impl Route {
 
     /// Refuses settings without an effect. `given` has the settings of this route alone.
     fn check_effects(&self, given: &toml::Table) -> Result<(), String> {
-        let none = |name: &str, why: &str| Err(format!("`{name}` has no effect {why}: remove one of them"));
+        let none = |name: &str, reason: &str| Err(format!("`{name}` has no effect {reason}: remove one of them"));
         let names = || given.keys().filter(|name| !["match", "timeout", "ignore_key"].contains(&name.as_str()));
         if let Some(method) = self.pattern.method.as_ref().filter(|method| method.is_safe())
             && let Some(name) = names().next()
@@ -199,7 +200,7 @@ impl Route {
             ("key_retention", self.key_retention < self.retention, "where it is shorter than `retention`"),
         ];
         match pairs.into_iter().find(|(name, is_void, _)| *is_void && given.contains_key(*name)) {
-            Some((name, _, why)) => none(name, why),
+            Some((name, _, reason)) => none(name, reason),
             None => Ok(()),
         }
     }
@@ -207,8 +208,8 @@ impl Route {
     /// True if a caller has the same name in each try.
     pub(crate) fn names_callers(&self) -> bool {
         match self.caller {
-            Some(Caller::Header(_) | Caller::Check(_)) => true,
-            Some(Caller::Cookie(_)) => false,
+            Some(CallerSource::Header(_) | CallerSource::Check(_)) => true,
+            Some(CallerSource::Cookie(_)) => false,
             None => self.profile == Profile::Webhook,
         }
     }
@@ -241,7 +242,8 @@ pub enum Profile {
 #[serde(rename_all = "lowercase")]
 pub enum Store {
     /// The whole response.
-    Answer,
+    #[serde(rename = "answer")]
+    Response,
     /// Only the status, because the rest is secret.
     Status,
 }
@@ -277,7 +279,7 @@ impl TryFrom<String> for KeyLocation {
 /// How to identify the caller.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
-pub enum Caller {
+pub enum CallerSource {
     /// A header that is set by a proxy in front of the gate.
     Header(HeaderName),
     /// A cookie.
@@ -286,7 +288,7 @@ pub enum Caller {
     Check(String),
 }
 
-impl TryFrom<String> for Caller {
+impl TryFrom<String> for CallerSource {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
@@ -342,7 +344,7 @@ impl TryFrom<String> for Pattern {
             return Err(format!("`{text}` matches no request: use a method and a path, such as `POST /orders*`"));
         }
         let method = if method == "*" { None } else { Some(method_of(method)?) };
-        Ok(Self { method, pieces: plain_path(path).split('*').map(str::to_owned).collect() })
+        Ok(Self { method, pieces: normalize_path(path).split('*').map(str::to_owned).collect() })
     }
 }
 
@@ -360,7 +362,7 @@ fn method_of(text: &str) -> Result<Method, String> {
 /// become `/a`. Routes use this form, so that clients cannot avoid a route by writing the path
 /// differently.
 #[must_use]
-pub fn plain_path(path: &str) -> Cow<'_, str> {
+pub fn normalize_path(path: &str) -> Cow<'_, str> {
     let path = percent_decoded(path);
     if !path.starts_with('/') || (!path.contains("//") && !path.contains("/.")) {
         return path;
@@ -384,13 +386,13 @@ impl Pattern {
         let method = self.method.as_ref().or(other.method.as_ref()).unwrap_or(&Method::POST);
         let has_method = self.method.is_none() || self.method == other.method;
         // Only a star matches a star.
-        has_method && self.fit(method, &other.pieces.join("*")).is_some()
+        has_method && self.captures(method, &other.pieces.join("*")).is_some()
     }
 
     /// If the request matches, returns the texts that the stars stand for. `path` must be a
-    /// [`plain_path`].
+    /// [`normalize_path`].
     #[must_use]
-    pub fn fit<'a>(&self, method: &Method, path: &'a str) -> Option<Vec<&'a str>> {
+    pub fn captures<'a>(&self, method: &Method, path: &'a str) -> Option<Vec<&'a str>> {
         if self.method.as_ref().is_some_and(|wanted| wanted != method) {
             return None;
         }
@@ -428,7 +430,7 @@ impl Settings {
         };
         let trusted = common.remove("trusted_proxies").unwrap_or(toml::Value::Array(Vec::new()));
         let trusted_proxies = trusted.try_into().map_err(|error| format!("`trusted_proxies`: {error}"))?;
-        let page = common.remove("documentation").unwrap_or_else(|| STANDARD.into());
+        let page = common.remove("documentation").unwrap_or_else(|| DEFAULT_DOCUMENTATION.into());
         let link = page.as_str().map(|url| format!("<{url}>; rel=\"describedby\"; type=\"text/html\""));
         let documentation = link
             .and_then(|link| HeaderValue::from_str(&link).ok())
@@ -445,15 +447,15 @@ impl Settings {
         }
         let mut routes: Vec<Arc<Route>> = Vec::new();
         for (number, route) in listed.into_iter().enumerate() {
-            let wrong = |why: String| format!("route {}: {}", number + 1, why.trim_end());
+            let wrong = |reason: String| format!("route {}: {}", number + 1, reason.trim_end());
             let toml::Value::Table(route) = route else { return Err(wrong("it is not a table".to_owned())) };
             if !route.contains_key("match") {
-                let why = "it has no `match`. Move settings for all requests above the first route";
-                return Err(wrong(why.to_owned()));
+                let reason = "it has no `match`. Move settings for all requests above the first route";
+                return Err(wrong(reason.to_owned()));
             }
             let mut whole = common.clone();
             whole.extend(route.clone());
-            let mut read = checked(whole).map_err(wrong)?;
+            let mut read = parse_route(whole).map_err(wrong)?;
             read.check_effects(&route).map_err(wrong)?;
             if let Some(first) = routes.iter().position(|earlier| earlier.pattern.covers(&read.pattern)) {
                 return Err(wrong(format!(
@@ -467,7 +469,7 @@ impl Settings {
             }
             routes.push(Arc::new(read));
         }
-        let rest = checked(common.clone())?;
+        let rest = parse_route(common.clone())?;
         rest.check_effects(&common)?;
         routes.push(Arc::new(rest));
         Ok(Self { upstream, trusted_proxies, documentation, routes })
@@ -475,19 +477,19 @@ impl Settings {
 
     /// The route for a request, and the texts that its stars stand for.
     pub(crate) fn route<'a>(&self, method: &Method, path: &'a str) -> (&Arc<Route>, Vec<&'a str>) {
-        let found = self.routes.iter().find_map(|route| Some((route, route.pattern.fit(method, path)?)));
+        let found = self.routes.iter().find_map(|route| Some((route, route.pattern.captures(method, path)?)));
         found.expect("the last route matches every request")
     }
 }
 
-fn checked(table: toml::Table) -> Result<Route, String> {
+fn parse_route(table: toml::Table) -> Result<Route, String> {
     let route: Route =
         table.try_into().map_err(|error: toml::de::Error| error.to_string().trim().replace('\n', " "))?;
     let stars = vec![""; route.pattern.pieces.len().saturating_sub(1)];
-    if route.fence.as_ref().is_some_and(|name| filled(name, &stars).contains('{')) {
+    if route.fence.as_ref().is_some_and(|name| fill_in(name, &stars).contains('{')) {
         return Err(format!("`fence` has a number above {}, which is the number of stars in `match`", stars.len()));
     }
-    if matches!(route.caller, Some(Caller::Check(_))) && route.check.is_none() {
+    if matches!(route.caller, Some(CallerSource::Check(_))) && route.check.is_none() {
         return Err("`caller` uses the response of `check`: set `check`, too".to_owned());
     }
     let in_range = |time: Duration| (60..=36_525 * 24 * 3_600).contains(&time.as_secs());
@@ -498,13 +500,13 @@ fn checked(table: toml::Table) -> Result<Route, String> {
         return Err("`timeout` must be greater than zero".to_owned());
     }
     if let Some(url) = &route.settle {
-        crate::upstream::Upstream::new(url).map_err(|why| format!("`settle`: {why}"))?;
+        crate::upstream::Upstream::new(url).map_err(|reason| format!("`settle`: {reason}"))?;
     }
     Ok(route)
 }
 
 /// Replaces `{1}` and so on in a name by the texts that the stars of its route stand for.
-pub(crate) fn filled(name: &str, stars: &[&str]) -> String {
+pub(crate) fn fill_in(name: &str, stars: &[&str]) -> String {
     let numbered = stars.iter().enumerate();
     numbered.fold(name.to_owned(), |name, (number, star)| name.replace(&format!("{{{}}}", number + 1), star))
 }
@@ -535,7 +537,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_route_takes_over_what_holds_for_all() {
+    fn a_route_inherits_the_top_level_settings() {
         let text =
             "profile = \"stripe\"\nretention = \"2h\"\n[[route]]\nmatch = \"POST /orders/*/pay\"\nwait = \"3s\"\n";
         let settings = Settings::read(text).unwrap();
@@ -546,15 +548,16 @@ mod tests {
     }
 
     #[test]
-    fn patterns_fit_as_written() {
-        let fit = |pattern: &str, path| Pattern::try_from(pattern.to_owned()).unwrap().fit(&Method::POST, path);
-        assert_eq!(fit("* /a", "/a"), Some(vec![]));
-        assert_eq!(fit("/a", "/ab"), None);
-        assert_eq!(fit("GET /a", "/a"), None);
-        assert_eq!(fit("POST /a*", "/a/b"), Some(vec!["/b"]));
-        assert_eq!(fit("/a/*/b/*", "/a/1/b/2/3"), Some(vec!["1", "2/3"]));
-        assert_eq!(fit("/a*a", "/a"), None);
-        assert_eq!(fit("/b%C3%BCro//*", "/büro/1"), Some(vec!["1"]));
+    fn patterns_match_as_written() {
+        let captures =
+            |pattern: &str, path| Pattern::try_from(pattern.to_owned()).unwrap().captures(&Method::POST, path);
+        assert_eq!(captures("* /a", "/a"), Some(vec![]));
+        assert_eq!(captures("/a", "/ab"), None);
+        assert_eq!(captures("GET /a", "/a"), None);
+        assert_eq!(captures("POST /a*", "/a/b"), Some(vec!["/b"]));
+        assert_eq!(captures("/a/*/b/*", "/a/1/b/2/3"), Some(vec!["1", "2/3"]));
+        assert_eq!(captures("/a*a", "/a"), None);
+        assert_eq!(captures("/b%C3%BCro//*", "/büro/1"), Some(vec!["1"]));
         for (path, plain) in [
             ("/reports/%37", "/reports/7"),
             ("//reports/./7", "/reports/7"),
@@ -564,7 +567,7 @@ mod tests {
             ("/..", "/"),
             ("/.well-known/a.", "/.well-known/a."),
         ] {
-            assert_eq!(plain_path(path), plain);
+            assert_eq!(normalize_path(path), plain);
         }
     }
 
@@ -581,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_problem() {
         for (text, wanted) in [
             ("retries = 3", "retries"),
             ("[[route]]\nmatch = \"orders\"", "route 1"),
@@ -606,8 +609,8 @@ mod tests {
             ("profile = \"webhook\"\non_unknown = \"ask\"", "on_unknown"),
             ("retention = \"2h\"\nkey_retention = \"1h\"", "key_retention"),
         ] {
-            let why = Settings::read(text).unwrap_err();
-            assert!(why.contains(wanted), "{text}: {why}");
+            let reason = Settings::read(text).unwrap_err();
+            assert!(reason.contains(wanted), "{text}: {reason}");
         }
     }
 }

@@ -27,7 +27,7 @@ const RESOURCE_BYTES_MAX: usize = 512;
 /// A mutex for each resource, so that its requests are forwarded one after another.
 #[derive(Debug, Default)]
 pub(crate) struct Fences {
-    turns: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    mutexes: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
 }
 
 /// Reads the resource and the token of a request. If the route sets the resource, the header may
@@ -39,8 +39,8 @@ pub(crate) fn token_in(headers: &HeaderMap, resource: Option<String>) -> Result<
         return match resource {
             None => Ok(None),
             Some(resource) => {
-                let why = format!("writes to `{resource}` need the token of its lock: send `Fencing-Token: TOKEN`");
-                Err(Refusal::new(StatusCode::BAD_REQUEST, "guard:token-missing", Retry::SameKey, why))
+                let reason = format!("writes to `{resource}` need the token of its lock: send `Fencing-Token: TOKEN`");
+                Err(Refusal::new(StatusCode::BAD_REQUEST, "guard:token-missing", Retry::SameKey, reason))
             }
         };
     };
@@ -59,10 +59,10 @@ pub(crate) fn token_in(headers: &HeaderMap, resource: Option<String>) -> Result<
         }
         _ => {
             let resource = resource.as_deref().unwrap_or("reports/nightly");
-            let why = format!(
+            let reason = format!(
                 "send one header `Fencing-Token: RESOURCE;TOKEN` with the token of the lock, such as `{resource};34`"
             );
-            Err(Refusal::new(StatusCode::BAD_REQUEST, "guard:token-malformed", Retry::SameKey, why))
+            Err(Refusal::new(StatusCode::BAD_REQUEST, "guard:token-malformed", Retry::SameKey, reason))
         }
     }
 }
@@ -76,23 +76,23 @@ impl Fences {
         fence: Option<&(String, u64)>,
     ) -> Result<Option<OwnedMutexGuard<()>>, Refusal> {
         let Some((resource, token)) = fence else { return Ok(None) };
-        let turn = {
-            let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
-            if turns.len() > 1_000 {
-                turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+        let mutex = {
+            let mut mutexes = self.mutexes.lock().unwrap_or_else(PoisonError::into_inner);
+            if mutexes.len() > 1_000 {
+                mutexes.retain(|_, mutex| Arc::strong_count(mutex) > 1);
             }
-            turns.entry(resource.clone()).or_default().clone()
+            mutexes.entry(resource.clone()).or_default().clone()
         };
-        let turn = turn.lock_owned().await;
+        let guard = mutex.lock_owned().await;
         match raise(client, resource, *token).await {
             Ok(highest) if highest > *token => {
-                let why = format!(
+                let reason = format!(
                     "token {token} for `{resource}` is stale, the newest is {highest}: another client has the lock now, so nothing was done"
                 );
-                let refusal = Refusal::new(StatusCode::PRECONDITION_FAILED, "guard:fenced", Retry::Ask, why);
+                let refusal = Refusal::new(StatusCode::PRECONDITION_FAILED, "guard:fenced", Retry::Ask, reason);
                 Err(refusal.fact("highest", highest.to_string()).fact("presented", token.to_string()))
             }
-            Ok(_) => Ok(Some(turn)),
+            Ok(_) => Ok(Some(guard)),
             Err(error) => Err(Refusal::of(&error)),
         }
     }

@@ -51,23 +51,23 @@ use sha2::{Digest, Sha256};
 use tenure_client::http::{
     NOT_STORED_HEADERS, Refusal, Retry, TRAILER, Verdict, call_status, check_guest_key, fingerprint, form_field,
     has_forgery_token, leads_to_login, replayed, replayed_trailers, scope, stored_headers, stored_trailers,
-    told_outcome, verdict,
+    take_outcome_header, verdict,
 };
 use tenure_client::{
-    Attempt, BODY_BYTES_MAX, Begun, BodySink, BootTime, Code, Decision, Error, Fingerprint, Idempotent, OnDeath,
-    Replay, StoredResult, finish_if_dropped, until_answered,
+    Attempt, BODY_BYTES_MAX, BeginOutcome, BodySink, BootTime, Code, Decision, Error, Fingerprint, Idempotent, OnDeath,
+    Replay, StoredResult, finish_if_dropped, retry_until_response,
 };
 use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::caller::{Caller, GUEST, site, split_query, word};
+use crate::caller::{Caller, GUEST, escape_word, site, split_query};
 use crate::config::{self, KeyLocation, Route, Store};
-use crate::letters;
+use crate::header_case;
 use crate::metrics::Outcome;
-use crate::proxy::{Gate, Out, without_hops};
-use crate::spool::{Relay, Spool, Whole};
-use crate::upstream::{Failure, FromApp, Reuse, ToApp, Upstream, drain};
+use crate::proxy::{GateState, ResponseBody, without_hops};
+use crate::spool::{BufferedBody, Relay, Spool};
+use crate::upstream::{Failure, Reuse, Upstream, UpstreamRequestBody, UpstreamResponseBody, drain};
 
 /// The header with the key for the application. It has another name than `Idempotency-Key`, because
 /// some HTTP clients automatically resend requests with that header when a connection breaks.
@@ -81,7 +81,7 @@ pub(crate) const OMITTED: HeaderName = HeaderName::from_static("idempotency-omit
 /// The time until which a repeat is safe.
 pub(crate) const EXPIRES: HeaderName = HeaderName::from_static("idempotency-key-expires");
 /// The checkpoint with the response of the application to a request whose outcome is unknown.
-pub const ANSWER: &str = "answer";
+pub const RESPONSE_CHECKPOINT: &str = "answer";
 /// The scopes of all records of a gate start with this.
 pub const SCOPE_PREFIX: &str = "gate ";
 
@@ -96,7 +96,7 @@ const HOLD: Duration = Duration::from_secs(1);
 const STORE_WAIT: Duration = Duration::from_secs(5);
 
 /// The maximum size of a response to `check` and of a hook.
-const SHORT_ANSWER_MAX: usize = 1 << 20;
+const SHORT_RESPONSE_MAX: usize = 1 << 20;
 /// Larger bodies are compared byte by byte, unless they are forms.
 const COMPARED_BYTES_MAX: u64 = 16 << 20;
 /// The total memory for comparing large bodies.
@@ -109,10 +109,10 @@ pub(crate) const REPLACED: &str = "the stored keys were deleted or replaced whil
                                    requests could run again: restart the gate to continue without them";
 
 /// A complete request with a key.
-pub(crate) struct Ask {
+pub(crate) struct KeyedRequest {
     route: Arc<Route>,
     parts: Parts,
-    body: Whole,
+    body: BufferedBody,
     /// True if the request comes from a web page with a CSRF token.
     has_forgery_token: bool,
     key: String,
@@ -134,7 +134,7 @@ struct Run {
     second: Option<Attempt>,
 }
 
-impl Gate {
+impl GateState {
     /// Reads the whole request and finds its key. The inner `Err` has a request without a key.
     pub(crate) async fn read(
         &self,
@@ -143,15 +143,18 @@ impl Gate {
         body: Incoming,
         key: Option<String>,
         fence: Option<(String, u64)>,
-    ) -> Result<Result<Ask, (Parts, Whole)>, Response<Out>> {
-        let body = self.body(body, route.max_body).await.map_err(Refusal::answer)?;
-        let (text, reading) = self.text(route, &parts, &body).await.map_err(|error| no_room(&error).answer())?;
+    ) -> Result<Result<KeyedRequest, (Parts, BufferedBody)>, Response<ResponseBody>> {
+        let body = self.body(body, route.max_body).await.map_err(Refusal::into_response)?;
+        let (text, reading) =
+            self.text(route, &parts, &body).await.map_err(|error| spool_full(&error).into_response())?;
         let key = match (&route.key, key) {
             (_, Some(key)) => key,
             (KeyLocation::Body(pointer), None) => {
-                match key_in_body(&parts, &text, pointer).map_err(|why| Refusal::malformed(why).answer())? {
+                match key_in_body(&parts, &text, pointer)
+                    .map_err(|reason| Refusal::malformed(reason).into_response())?
+                {
                     Some(key) => key,
-                    None if route.requires_key(&parts.method) => return Err(Refusal::missing(pointer).answer()),
+                    None if route.requires_key(&parts.method) => return Err(Refusal::missing(pointer).into_response()),
                     None => return Ok(Err((parts, body))),
                 }
             }
@@ -180,21 +183,20 @@ impl Gate {
         drop((text, reading));
         parts.uri = whole;
         let caller = match &route.caller {
-            Some(config::Caller::Check(pointer)) => {
-                let answer = self.check(route, &parts).await?;
-                let (head, body) = answer.into_parts();
-                let body = Limited::new(body, SHORT_ANSWER_MAX).collect().await;
+            Some(config::CallerSource::Check(pointer)) => {
+                let response = self.check(route, &parts).await?;
+                let (head, body) = response.into_parts();
+                let body = Limited::new(body, SHORT_RESPONSE_MAX).collect().await;
                 let body = body.map(http_body_util::Collected::to_bytes).unwrap_or_default();
-                match serde_json::from_slice(&body).ok().and_then(|answer| in_json(answer, pointer)) {
+                match serde_json::from_slice(&body).ok().and_then(|response| in_json(response, pointer)) {
                     Some(name) => Caller::named(&name),
                     None => {
-                        let why = format!(
+                        let reason = format!(
                             "the response {} to `check` has no `{pointer}`, which names the caller",
                             head.status
                         );
-                        return Err(
-                            Refusal::new(StatusCode::BAD_GATEWAY, "caller-unknown", Retry::SameKey, why).answer()
-                        );
+                        return Err(Refusal::new(StatusCode::BAD_GATEWAY, "caller-unknown", Retry::SameKey, reason)
+                            .into_response());
                     }
                 }
             }
@@ -202,15 +204,15 @@ impl Gate {
         };
         // The ids of events may be short, because a single provider chooses all of them.
         if caller.name.as_deref() == Some(GUEST) && !is_event {
-            check_guest_key(&key).map_err(|why| Refusal::malformed(why).answer())?;
+            check_guest_key(&key).map_err(|reason| Refusal::malformed(reason).into_response())?;
         }
         let scope = |caller: &str| self.scope(route, &parts, caller, &address);
         let of_content = format!("content {}", hex(&content.digest[..16]));
-        let remember = |whose: &str, print: Fingerprint, how_long: Duration| {
-            let records = self.client.idempotent(scope(whose)).fingerprint(print);
+        let remember = |owner: &str, print: Fingerprint, how_long: Duration| {
+            let records = self.client.idempotent(scope(owner)).fingerprint(print);
             records.on_death(OnDeath::Retry).retention(how_long)
         };
-        let (whose, second) = match &caller.name {
+        let (owner, second) = match &caller.name {
             // All callers of this route have names, so one record is enough.
             Some(name) if route.names_callers() => (scope(name), None),
             Some(name) => {
@@ -225,7 +227,7 @@ impl Gate {
         let note = note(&parts);
         let records = self
             .client
-            .idempotent(whose)
+            .idempotent(owner)
             .fingerprint(with_proof(&content, &caller))
             .note(&note[..note.floor_char_boundary(NOTE_BYTES_MAX)]);
         // The records notice a killed gate after this time.
@@ -233,7 +235,7 @@ impl Gate {
         let records = records.on_death(route.on_death());
         let records = records.retention(route.retention).key_retention(route.key_retention);
         let route = route.clone();
-        Ok(Ok(Ask { route, parts, body, has_forgery_token, key, caller, content, records, second, fence }))
+        Ok(Ok(KeyedRequest { route, parts, body, has_forgery_token, key, caller, content, records, second, fence }))
     }
 
     /// The scope of a key: service, caller, method and path. The route may add headers to the
@@ -242,7 +244,7 @@ impl Gate {
         let mut caller = format!("{} {caller}", site(&parts.headers));
         for name in &route.scope_headers {
             for value in parts.headers.get_all(name) {
-                caller.push_str(&format!(" {name}={}", word(&String::from_utf8_lossy(value.as_bytes()))));
+                caller.push_str(&format!(" {name}={}", escape_word(&String::from_utf8_lossy(value.as_bytes()))));
             }
         }
         let scope = scope(&self.service, caller.trim_start(), parts.method.as_str(), path);
@@ -251,22 +253,22 @@ impl Gate {
     }
 
     /// Reads the body of a request with a key.
-    pub(crate) async fn body(&self, mut body: Incoming, max: u64) -> Result<Whole, Refusal> {
+    pub(crate) async fn body(&self, mut body: Incoming, max: u64) -> Result<BufferedBody, Refusal> {
         let too_large = |rest| {
             drain(rest);
-            let why = format!(
+            let reason = format!(
                 "a request with a key can have at most {max} bytes here: `max_body` of the gate sets this limit"
             );
-            Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "request-too-large", Retry::NewKey, why)
+            Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "request-too-large", Retry::NewKey, reason)
         };
         if http_body::Body::size_hint(&body).lower() > max {
             return Err(too_large(body));
         }
-        let mut all = Spool::new(&self.room);
+        let mut all = Spool::new(&self.spool_dir);
         loop {
             let frame = timeout(BODY_PAUSE_MAX, body.frame()).await.map_err(|_| {
-                let why = "the rest of the request did not arrive in time: nothing was done";
-                Refusal::new(StatusCode::REQUEST_TIMEOUT, "request-unreadable", Retry::SameKey, why)
+                let reason = "the rest of the request did not arrive in time: nothing was done";
+                Refusal::new(StatusCode::REQUEST_TIMEOUT, "request-unreadable", Retry::SameKey, reason)
             })?;
             match frame {
                 None => return Ok(all.finish()),
@@ -277,12 +279,12 @@ impl Gate {
                     }
                     if let Err(error) = all.push(&data) {
                         drain(body);
-                        return Err(no_room(&error));
+                        return Err(spool_full(&error));
                     }
                 }
                 Some(Err(_)) => {
-                    let why = "the request is incomplete: nothing was done";
-                    return Err(Refusal::new(StatusCode::BAD_REQUEST, "request-unreadable", Retry::SameKey, why));
+                    let reason = "the request is incomplete: nothing was done";
+                    return Err(Refusal::new(StatusCode::BAD_REQUEST, "request-unreadable", Retry::SameKey, reason));
                 }
             }
         }
@@ -294,9 +296,9 @@ impl Gate {
         &self,
         route: &Route,
         parts: &Parts,
-        body: &Whole,
+        body: &BufferedBody,
     ) -> io::Result<(Bytes, Option<SemaphorePermit<'_>>)> {
-        if let Whole::Memory(body) = body {
+        if let BufferedBody::Memory(body) = body {
             return Ok((body.clone(), None));
         }
         // A form has a new boundary in each try, so its digest would differ.
@@ -318,37 +320,37 @@ impl Gate {
     }
 
     /// Runs a request once for its key.
-    pub(crate) async fn once(self: &Arc<Self>, ask: Ask) -> Response<Out> {
-        let run = match self.begin(&ask).await {
+    pub(crate) async fn once(self: &Arc<Self>, keyed: KeyedRequest) -> Response<ResponseBody> {
+        let run = match self.begin(&keyed).await {
             Ok(run) => run,
-            Err(answer) => return answer,
+            Err(response) => return response,
         };
-        let limit = ask.route.timeout;
-        let (reply, answer) = oneshot::channel();
+        let limit = keyed.route.timeout;
+        let (reply, response) = oneshot::channel();
         let gate = self.clone();
         let running = self.busy.clone();
         // This runs in its own task, so that it continues if the client disconnects.
         tokio::spawn(async move {
             let _running = running;
-            gate.carry_out(ask, run, reply).await;
+            gate.execute(keyed, run, reply).await;
         });
-        match timeout(limit, answer).await {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(_)) => Refusal::unavailable("the gate is stopping").answer(),
+        match timeout(limit, response).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(_)) => Refusal::unavailable("the gate is stopping").into_response(),
             Err(_) => {
-                let why = "the application is still working on the request: send it again later with the same key";
-                let refusal = Refusal::new(StatusCode::GATEWAY_TIMEOUT, "in-flight", Retry::SameKey, why);
-                refusal.retry_after(Duration::from_secs(5)).answer()
+                let reason = "the application is still working on the request: send it again later with the same key";
+                let refusal = Refusal::new(StatusCode::GATEWAY_TIMEOUT, "in-flight", Retry::SameKey, reason);
+                refusal.retry_after(Duration::from_secs(5)).into_response()
             }
         }
     }
 
     /// Begins an attempt. If the request must not run, returns its response.
-    async fn begin(&self, ask: &Ask) -> Result<Run, Response<Out>> {
-        let known = self.known.newest();
-        let mut records = ask.records.clone();
-        let (mut is_accepted, mut has_waited) = (false, ask.route.wait().is_zero());
-        let (first, second, key) = (records.clone(), ask.second.clone(), ask.key.clone());
+    async fn begin(&self, keyed: &KeyedRequest) -> Result<Run, Response<ResponseBody>> {
+        let known = self.tokens.newest();
+        let mut records = keyed.records.clone();
+        let (mut is_accepted, mut has_waited) = (false, keyed.route.wait().is_zero());
+        let (first, second, key) = (records.clone(), keyed.second.clone(), keyed.key.clone());
         let beginning = async move {
             // Begin both at the same time, so that they share a sync of the disk.
             let second = async { if let Some(second) = &second { Some(second.begin(&key).await) } else { None } };
@@ -358,91 +360,91 @@ impl Gate {
         let (begun, second) = finish_if_dropped(&self.client, beginning, |beginning| async {
             let (first, second) = beginning.await;
             for begun in [Some(first), second].into_iter().flatten().flatten() {
-                if let Begun::Granted(attempt) = begun {
-                    let _ = until_answered(|| attempt.nothing_ran()).await;
+                if let BeginOutcome::Granted(attempt) = begun {
+                    let _ = retry_until_response(|| attempt.nothing_ran()).await;
                 }
             }
         })
         .await;
         let (second, other) = match second {
-            Some(Ok(Begun::Granted(second))) => (Some(second), None),
+            Some(Ok(BeginOutcome::Granted(second))) => (Some(second), None),
             Some(Err(error)) => (None, Some(error)),
             _ => (None, None),
         };
-        let has_name = ask.caller.name.is_some();
+        let has_name = keyed.caller.name.is_some();
         // A caller with a name gets its own stored response, even if another caller has sent the
         // same request.
         if let Some(error) = other
-            && !(has_name && matches!(begun, Ok(Begun::Replay(_))))
+            && !(has_name && matches!(begun, Ok(BeginOutcome::Replay(_))))
         {
-            if let Ok(Begun::Granted(attempt)) = begun {
-                Run { attempt, second: None }.end(End::NothingRan).await;
+            if let Ok(BeginOutcome::Granted(attempt)) = begun {
+                Run { attempt, second: None }.end(AttemptEnd::NothingRan).await;
             }
             let is_same_request = has_name && error.code() == Some(Code::Mismatch);
-            return Err(self.refuse(if is_same_request { unsure(ask) } else { Refusal::of(&error) }));
+            return Err(self.refuse(if is_same_request { caller_unsure(keyed) } else { Refusal::of(&error) }));
         }
         // Each round learns something new. A record may disappear between two calls.
         let mut first = Some(begun);
         for _ in 0..6 {
             let begun = match first.take() {
                 Some(begun) => begun,
-                None => records.begin(&ask.key).await,
+                None => records.begin(&keyed.key).await,
             };
             let error = match begun {
-                Ok(Begun::Granted(attempt)) => {
+                Ok(BeginOutcome::Granted(attempt)) => {
                     let run = Run { attempt, second };
-                    if self.known.fits(known, run.attempt.token(), BootTime::now()) {
+                    if self.tokens.observe(known, run.attempt.token(), BootTime::now()) {
                         return Ok(run);
                     }
-                    run.end(End::NothingRan).await;
+                    run.end(AttemptEnd::NothingRan).await;
                     tracing::error!("{REPLACED}");
                     return Err(self.refuse(Refusal::unavailable(REPLACED)));
                 }
-                Ok(Begun::InFlight(_)) if !has_waited => {
+                Ok(BeginOutcome::InFlight(_)) if !has_waited => {
                     // Set the wait only now. In the first call, it would also be spent if the
                     // records cannot be reached.
-                    records = records.wait(ask.route.wait());
+                    records = records.wait(keyed.route.wait());
                     has_waited = true;
                     continue;
                 }
-                Ok(Begun::InFlight(flight)) => return Err(self.refuse(Refusal::in_flight(&flight))),
-                Ok(Begun::Replay(replay)) => {
+                Ok(BeginOutcome::InFlight(flight)) => return Err(self.refuse(Refusal::in_flight(&flight))),
+                Ok(BeginOutcome::Replay(replay)) => {
                     // A corrected request may use the key, even after a repeat of the wrong one.
                     if replay.result.replaceable {
-                        forget(second.as_ref()).await;
+                        release_second(second.as_ref()).await;
                     }
-                    if ask.route.check.is_some() && !is_accepted {
-                        self.check(&ask.route, &ask.parts).await?;
+                    if keyed.route.check.is_some() && !is_accepted {
+                        self.check(&keyed.route, &keyed.parts).await?;
                     }
                     self.metrics.count(Outcome::Replayed);
-                    return Err(again(&ask.route, &replay).await);
+                    return Err(replay_response(&keyed.route, &replay).await);
                 }
                 Err(error) => error,
             };
             match error.code() {
                 Some(Code::Mismatch) => {}
-                Some(Code::NeedsReconcile) => match self.decide(ask, &records, &error).await {
+                Some(Code::NeedsReconcile) => match self.run_settle_hook(keyed, &records, &error).await {
                     true => continue,
-                    false => return Err(self.refuse(self.undecided(ask, &error))),
+                    false => return Err(self.refuse(self.undecided(keyed, &error))),
                 },
                 _ => return Err(self.refuse(Refusal::of(&error))),
             }
-            let stored = match records.get(&ask.key).await {
+            let stored = match records.get(&keyed.key).await {
                 Ok(record) => record.fingerprint.map(Fingerprint::from),
                 Err(error) if error.code() == Some(Code::NotFound) => continue,
                 Err(error) => return Err(self.refuse(Refusal::of(&error))),
             };
             let content = stored.as_ref().and_then(|print| print.digest.get(..32));
-            if content == Some(&ask.content.digest[..]) {
+            if content == Some(&keyed.content.digest[..]) {
                 // The request is the same, but the credentials differ.
-                if ask.caller.name.is_none() || ask.route.check.is_none() || is_accepted {
-                    return Err(self.refuse(unsure(ask)));
+                if keyed.caller.name.is_none() || keyed.route.check.is_none() || is_accepted {
+                    return Err(self.refuse(caller_unsure(keyed)));
                 }
-                self.check(&ask.route, &ask.parts).await?;
+                self.check(&keyed.route, &keyed.parts).await?;
                 is_accepted = true;
                 records = records.fingerprint(stored.expect("the fingerprint was read above"));
             } else {
-                forget(second.as_ref()).await;
+                release_second(second.as_ref()).await;
                 return Err(self.refuse(Refusal::of(&error)));
             }
         }
@@ -450,9 +452,13 @@ impl Gate {
     }
 
     /// Asks the application whether it still accepts the caller. If not, `Err` has its response.
-    async fn check(&self, route: &Route, parts: &Parts) -> Result<Response<FromApp>, Response<Out>> {
+    async fn check(
+        &self,
+        route: &Route,
+        parts: &Parts,
+    ) -> Result<Response<UpstreamResponseBody>, Response<ResponseBody>> {
         let check = route.check.as_ref().expect("the caller has checked that the route has one");
-        let mut request = Request::new(ToApp::from(Bytes::new()));
+        let mut request = Request::new(UpstreamRequestBody::from(Bytes::new()));
         *request.method_mut() = check.method.clone();
         *request.uri_mut() = check.path.parse().expect("the settings were checked");
         *request.headers_mut() = parts.headers.clone();
@@ -463,69 +469,76 @@ impl Gate {
             request.headers_mut().remove(name);
         }
         match timeout(route.timeout, self.upstream.send(request, Reuse::Any)).await {
-            Ok(Ok(answer)) if answer.status().is_success() => Ok(answer),
-            Ok(Ok(answer)) => Err(without_hops(answer).map(Out::App)),
-            Ok(Err(failure)) => Err(self.no_answer(&failure).answer()),
+            Ok(Ok(response)) if response.status().is_success() => Ok(response),
+            Ok(Ok(response)) => Err(without_hops(response).map(ResponseBody::App)),
+            Ok(Err(failure)) => Err(self.upstream_refusal(&failure).into_response()),
             Err(_) => {
-                Err(Refusal::unavailable("the application did not answer the `check` request: nothing was done")
-                    .answer())
+                Err(Refusal::unavailable("the application did not respond to the `check` request: nothing was done")
+                    .into_response())
             }
         }
     }
 
     /// Sends the request to the application and stores the outcome.
-    async fn carry_out(&self, ask: Ask, run: Run, reply: oneshot::Sender<Response<Out>>) {
-        let _in_turn = match self.fences.admit(&self.client, ask.fence.as_ref()).await {
-            Ok(in_turn) => in_turn,
+    async fn execute(&self, keyed: KeyedRequest, run: Run, reply: oneshot::Sender<Response<ResponseBody>>) {
+        let _fence_guard = match self.fences.admit(&self.client, keyed.fence.as_ref()).await {
+            Ok(guard) => guard,
             Err(refusal) => {
-                run.end(End::NothingRan).await;
+                run.end(AttemptEnd::NothingRan).await;
                 return drop(reply.send(self.refuse(refusal)));
             }
         };
-        let sending = self.upstream.send(request(&ask), Reuse::Never);
-        let answer = tokio::select! {
-            _ = run.attempt.fenced() => return drop(reply.send(Refusal::superseded().answer())),
-            answer = timeout(RUN_MAX, sending) => answer,
+        let sending = self.upstream.send(request(&keyed), Reuse::Never);
+        let response = tokio::select! {
+            _ = run.attempt.fenced() => return drop(reply.send(Refusal::superseded().into_response())),
+            response = timeout(RUN_MAX, sending) => response,
         };
-        match answer {
-            Ok(Ok(answer)) => self.store(&ask, run, without_hops(answer), reply).await,
+        match response {
+            Ok(Ok(response)) => self.store(&keyed, run, without_hops(response), reply).await,
             Ok(Err(failure @ (Failure::NotSent(_) | Failure::OtherProtocol))) => {
-                run.end(End::NothingRan).await;
-                drop(reply.send(self.no_answer(&failure).answer()));
+                run.end(AttemptEnd::NothingRan).await;
+                drop(reply.send(self.upstream_refusal(&failure).into_response()));
             }
             Ok(Err(failure)) => {
-                self.unknown(&ask, &run, &failure.to_string()).await;
-                drop(reply.send(self.no_answer(&failure).answer()));
+                self.unknown(&keyed, &run, &failure.to_string()).await;
+                drop(reply.send(self.upstream_refusal(&failure).into_response()));
             }
-            Err(_) => self.unknown(&ask, &run, "no response within an hour").await,
+            Err(_) => self.unknown(&keyed, &run, "no response within an hour").await,
         }
     }
 
-    async fn store(&self, ask: &Ask, run: Run, answer: Response<FromApp>, reply: oneshot::Sender<Response<Out>>) {
-        let (mut parts, mut body) = answer.into_parts();
-        let stated = told_outcome(&mut parts.headers);
-        let judge = |status| stated.unwrap_or_else(|| verdict(ask.route.judge(), status, ask.has_forgery_token));
+    async fn store(
+        &self,
+        keyed: &KeyedRequest,
+        run: Run,
+        response: Response<UpstreamResponseBody>,
+        reply: oneshot::Sender<Response<ResponseBody>>,
+    ) {
+        let (mut parts, mut body) = response.into_parts();
+        let stated = take_outcome_header(&mut parts.headers);
+        let verdict_for =
+            |status| stated.unwrap_or_else(|| verdict(keyed.route.status_policy(), status, keyed.has_forgery_token));
         let status = call_status(&parts.headers).unwrap_or(parts.status);
-        let verdict = judge(status);
+        let verdict = verdict_for(status);
         if verdict != Verdict::Store {
-            self.leave(ask, &run, verdict, stated.is_some(), status).await;
-            drop(reply.send(Response::from_parts(parts, Out::App(body))));
+            self.end_without_storing(keyed, &run, verdict, stated.is_some(), status).await;
+            drop(reply.send(Response::from_parts(parts, ResponseBody::App(body))));
             return;
         }
         let mut head = StoredResult {
             status: u32::from(parts.status.as_u16()),
-            headers: kept_headers(&ask.route, &parts).await,
+            headers: headers_to_store(&keyed.route, &parts).await,
             // A corrected request may use the same key, and so may the same request after a login.
             replaceable: status.is_client_error() || leads_to_login(&parts),
             ..StoredResult::default()
         };
-        parts.headers.insert(EXPIRES, http_date(ask.route.key_retention.max(ask.route.retention)));
+        parts.headers.insert(EXPIRES, http_date(keyed.route.key_retention.max(keyed.route.retention)));
 
         // A short response is stored before it is sent.
         let (mut sink, mut held, mut size) = (BodySink::default(), VecDeque::new(), 0);
         let mut trailers = HeaderMap::new();
         let mut keep = |frame: &Frame<Bytes>| {
-            if let Some(data) = frame.data_ref().filter(|_| ask.route.store == Store::Answer) {
+            if let Some(data) = frame.data_ref().filter(|_| keyed.route.store == Store::Response) {
                 sink.push(data);
             }
             trailers.extend(frame.trailers_ref().cloned().unwrap_or_default());
@@ -552,27 +565,27 @@ impl Gate {
         let (end, relay, reply) = match end {
             Some(end) => (end, None, Some(reply)),
             None => {
-                let (mut relay, rest) = Relay::new(&self.room);
+                let (mut relay, rest) = Relay::new(&self.spool_dir);
                 let (held, rest) = (std::mem::take(&mut held), Some(rest));
-                drop(reply.send(Response::from_parts(parts.clone(), Out::Held { held, rest })));
+                drop(reply.send(Response::from_parts(parts.clone(), ResponseBody::Buffered { buffered: held, rest })));
                 (relay.read(&mut body, false, keep).await, Some(relay), None)
             }
         };
         drop(body);
         // A gRPC call has its status at the end.
         let status = call_status(&trailers).unwrap_or(status);
-        let verdict = judge(status);
+        let verdict = verdict_for(status);
         let mut is_fenced = false;
         if end.is_err() {
-            self.unknown(ask, &run, "an incomplete answer").await;
+            self.unknown(keyed, &run, "an incomplete response").await;
         } else if verdict != Verdict::Store {
             parts.headers.remove(EXPIRES);
-            self.leave(ask, &run, verdict, stated.is_some(), status).await;
+            self.end_without_storing(keyed, &run, verdict, stated.is_some(), status).await;
         } else {
-            self.metrics.count(Outcome::Ran);
+            self.metrics.count(Outcome::Executed);
             head.headers.extend(stored_trailers(&trailers));
             let StoredResult { body, not_retained, .. } = sink.finish();
-            is_fenced = run.end(End::Result(StoredResult { body, not_retained, ..head })).await;
+            is_fenced = run.end(AttemptEnd::Result(StoredResult { body, not_retained, ..head })).await;
         }
         if let Some(relay) = relay {
             // The client sees the end of the response after it was stored.
@@ -580,72 +593,81 @@ impl Gate {
         } else if let Some(reply) = reply {
             // Send the response even if storing it takes too long. The request has run, and after
             // an error the client would repeat it.
-            let answer = match end {
+            let response = match end {
                 Err(error) => {
-                    let why = format!("the response is incomplete, so it is unknown what was done: {error}");
-                    Refusal::new(StatusCode::BAD_GATEWAY, "answer-broken", Retry::Ask, why).answer()
+                    let reason = format!("the response is incomplete, so it is unknown what was done: {error}");
+                    Refusal::new(StatusCode::BAD_GATEWAY, "answer-broken", Retry::Ask, reason).into_response()
                 }
-                Ok(()) if is_fenced => Refusal::superseded().answer(),
-                Ok(()) => Response::from_parts(parts, Out::Held { held, rest: None }),
+                Ok(()) if is_fenced => Refusal::superseded().into_response(),
+                Ok(()) => Response::from_parts(parts, ResponseBody::Buffered { buffered: held, rest: None }),
             };
-            drop(reply.send(answer));
+            drop(reply.send(response));
         }
     }
 
     /// Ends an attempt whose response is not stored. `is_stated` means that the application has set
     /// the verdict in a header.
-    async fn leave(&self, ask: &Ask, run: &Run, verdict: Verdict, is_stated: bool, status: StatusCode) {
+    async fn end_without_storing(
+        &self,
+        keyed: &KeyedRequest,
+        run: &Run,
+        verdict: Verdict,
+        is_stated: bool,
+        status: StatusCode,
+    ) {
         if verdict == Verdict::Ambiguous {
-            return self.unknown(ask, run, status.as_str()).await;
+            return self.unknown(keyed, run, status.as_str()).await;
         }
         self.metrics.count(Outcome::Released);
         // With a header, the application may have done a part of the work. If there is only a
         // status, the gate assumes that nothing was done.
-        run.end(if is_stated { End::Released } else { End::NothingRan }).await;
+        run.end(if is_stated { AttemptEnd::Released } else { AttemptEnd::NothingRan }).await;
     }
 
     /// Marks the outcome of a sent request as unknown.
-    async fn unknown(&self, ask: &Ask, run: &Run, answer: &str) {
+    async fn unknown(&self, keyed: &KeyedRequest, run: &Run, response: &str) {
         self.metrics.count(Outcome::Unknown);
-        let settle = to_settle(&ask.key, &self.command);
-        tracing::warn!(key = ask.key, request = %note(&ask.parts), answer, %settle, "the outcome of a request is unknown");
-        run.end(End::Unknown(answer.to_owned())).await;
+        let settle = settle_command(&keyed.key, &self.command);
+        tracing::warn!(key = keyed.key, request = %note(&keyed.parts), response, %settle, "the outcome of a request is unknown");
+        run.end(AttemptEnd::Unknown(response.to_owned())).await;
     }
 
     /// Asks the hook of the route for the outcome of a request. Returns true if it is decided.
-    async fn decide(&self, ask: &Ask, records: &Idempotent, error: &Error) -> bool {
-        let Some(url) = &ask.route.settle else { return false };
+    async fn run_settle_hook(&self, keyed: &KeyedRequest, records: &Idempotent, error: &Error) -> bool {
+        let Some(url) = &keyed.route.settle else { return false };
         let attempt = error.problem().and_then(|problem| problem.number("attempt")).unwrap_or_default();
-        let known = records.get(&ask.key).await.ok();
-        let answered = known.as_ref().and_then(|record| record.checkpoints.iter().rfind(|point| point.name == ANSWER));
+        let known = records.get(&keyed.key).await.ok();
+        let checkpoint = known
+            .as_ref()
+            .and_then(|record| record.checkpoints.iter().rfind(|point| point.name == RESPONSE_CHECKPOINT));
         let facts = serde_json::json!({
-            "answered": answered.map(|point| &point.data),
-            "key": ask.key,
-            "request": note(&ask.parts),
-            "query": ask.parts.uri.query(),
-            "caller": ask.caller.name,
+            "answered": checkpoint.map(|point| &point.data),
+            "key": keyed.key,
+            "request": note(&keyed.parts),
+            "query": keyed.parts.uri.query(),
+            "caller": keyed.caller.name,
             "attempt": attempt,
         });
         let decision = match hook(url, &facts).await {
             Ok(Some(decision)) => decision,
             Ok(None) => return false,
-            Err(why) => {
-                tracing::warn!(url, why, "the `settle` hook has not decided about an unknown outcome");
+            Err(reason) => {
+                tracing::warn!(url, reason, "the `settle` hook has not decided about an unknown outcome");
                 return false;
             }
         };
-        match records.reconcile(&ask.key, attempt, decision).await {
+        match records.reconcile(&keyed.key, attempt, decision).await {
             Ok(()) => true,
             // Another decision was faster.
             Err(error) => matches!(error.code(), Some(Code::Conflict | Code::Fenced | Code::NotFound | Code::InFlight)),
         }
     }
 
-    fn undecided(&self, ask: &Ask, error: &Error) -> Refusal {
+    fn undecided(&self, keyed: &KeyedRequest, error: &Error) -> Refusal {
         let mut refusal = Refusal::of(error);
         // The request may come from anyone, so do not reveal the address of the records.
         if self.command == "tenure" {
-            refusal = refusal.fact("settle", to_settle(&ask.key, &self.command));
+            refusal = refusal.fact("settle", settle_command(&keyed.key, &self.command));
         }
         match error.problem().and_then(|problem| problem.number("attempt")) {
             Some(attempt) => refusal.fact("attempt", attempt),
@@ -654,85 +676,86 @@ impl Gate {
     }
 
     /// The error for a request that the application did not answer.
-    pub(crate) fn no_answer(&self, failure: &Failure) -> Refusal {
+    pub(crate) fn upstream_refusal(&self, failure: &Failure) -> Refusal {
         tracing::warn!(%failure, "no response from the application");
-        let refuse = |kind, retry, why: String| Refusal::new(StatusCode::BAD_GATEWAY, kind, retry, why);
+        let refuse = |kind, retry, reason: String| Refusal::new(StatusCode::BAD_GATEWAY, kind, retry, reason);
         match failure {
             // The failure has the address of the application, which clients must not see.
             Failure::NotSent(_) => {
-                let why = "the application cannot be reached, so it has not received this request";
-                refuse("upstream-unreachable", Retry::SameKey, why.to_owned())
+                let reason = "the application cannot be reached, so it has not received this request";
+                refuse("upstream-unreachable", Retry::SameKey, reason.to_owned())
             }
             Failure::OtherProtocol => {
-                let why = "the application uses another version of HTTP, so nothing was done. The next try will use it";
-                refuse("upstream-unreachable", Retry::SameKey, why.to_owned())
+                let reason =
+                    "the application uses another version of HTTP, so nothing was done. The next try will use it";
+                refuse("upstream-unreachable", Retry::SameKey, reason.to_owned())
             }
-            Failure::NoAnswer(_) => refuse("outcome-unknown", Retry::Ask, failure.to_string()),
+            Failure::NoResponse(_) => refuse("outcome-unknown", Retry::Ask, failure.to_string()),
         }
     }
 }
 
 /// The request as the application gets it.
-fn request(ask: &Ask) -> Request<ToApp> {
-    let mut request = Request::new(ToApp::from(ask.body.clone()));
-    *request.method_mut() = ask.parts.method.clone();
-    *request.uri_mut() = ask.parts.uri.clone();
-    *request.extensions_mut() = ask.parts.extensions.clone();
+fn request(keyed: &KeyedRequest) -> Request<UpstreamRequestBody> {
+    let mut request = Request::new(UpstreamRequestBody::from(keyed.body.clone()));
+    *request.method_mut() = keyed.parts.method.clone();
+    *request.uri_mut() = keyed.parts.uri.clone();
+    *request.extensions_mut() = keyed.parts.extensions.clone();
     let headers = request.headers_mut();
-    headers.clone_from(&ask.parts.headers);
-    if ask.body.len() > 0 || ask.parts.method != Method::DELETE {
-        headers.insert(CONTENT_LENGTH, HeaderValue::from(ask.body.len()));
+    headers.clone_from(&keyed.parts.headers);
+    if keyed.body.len() > 0 || keyed.parts.method != Method::DELETE {
+        headers.insert(CONTENT_LENGTH, HeaderValue::from(keyed.body.len()));
     }
     // The stored response must not be compressed, because another client may get it later.
     headers.remove(ACCEPT_ENCODING);
-    if !ask.route.pass_key {
+    if !keyed.route.pass_key {
         HIDDEN_KEYS.iter().for_each(|name| drop(headers.remove(*name)));
-        headers.insert(TENURE_KEY, HeaderValue::from_str(&ask.key).expect("a key is printable"));
+        headers.insert(TENURE_KEY, HeaderValue::from_str(&keyed.key).expect("a key is printable"));
     }
     request
 }
 
-async fn again(route: &Route, replay: &Replay) -> Response<Out> {
-    let mut answer = replayed(replay, Out::from(replay.result.body.clone()));
+async fn replay_response(route: &Route, replay: &Replay) -> Response<ResponseBody> {
+    let mut response = replayed(replay, ResponseBody::from(replay.result.body.clone()));
     let trailers = replayed_trailers(replay);
     if !trailers.is_empty() {
         let held = [Frame::data(replay.result.body.clone()), Frame::trailers(trailers)].into();
-        *answer.body_mut() = Out::Held { held, rest: None };
+        *response.body_mut() = ResponseBody::Buffered { buffered: held, rest: None };
     }
     let names = replay.result.headers.iter().map(|(name, _)| name.as_str()).filter(|name| !name.starts_with(TRAILER));
     if names.clone().any(|name| name.bytes().any(|letter| letter.is_ascii_uppercase()))
-        && let Some(letters) = letters::read(names).await
+        && let Some(casing) = header_case::extensions_for(names).await
     {
-        answer.extensions_mut().extend(letters);
+        response.extensions_mut().extend(casing);
     }
     let longer = route.key_retention.saturating_sub(route.retention);
-    answer.headers_mut().insert(EXPIRES, http_date(replay.kept + longer));
-    answer
+    response.headers_mut().insert(EXPIRES, http_date(replay.retention_remaining + longer));
+    response
 }
 
-async fn kept_headers(route: &Route, answer: &http::response::Parts) -> Vec<(String, String)> {
-    let headers = &answer.headers;
-    let left_out = NOT_STORED_HEADERS.map(HeaderName::from_static);
-    let left_out: Vec<HeaderName> =
-        left_out.into_iter().filter(|name| !(route.keep_cookies && name == SET_COOKIE)).collect();
+async fn headers_to_store(route: &Route, response: &http::response::Parts) -> Vec<(String, String)> {
+    let headers = &response.headers;
+    let excluded = NOT_STORED_HEADERS.map(HeaderName::from_static);
+    let excluded: Vec<HeaderName> =
+        excluded.into_iter().filter(|name| !(route.keep_cookies && name == SET_COOKIE)).collect();
     let is_text = |value: &HeaderValue| std::str::from_utf8(value.as_bytes()).is_ok();
     let is_kept = |name: &HeaderName, value: &HeaderValue| match name == SET_COOKIE {
         true => route.keep_cookies,
-        false => left_out.contains(name) || (is_text(value) && route.store == Store::Answer),
+        false => excluded.contains(name) || (is_text(value) && route.store == Store::Response),
     };
     let omitted = headers.iter().filter(|(name, value)| !is_kept(name, value));
     let omitted = omitted.map(|(name, _)| (OMITTED.to_string(), name.to_string()));
     if route.store == Store::Status {
         return omitted.chain([(OMITTED.to_string(), "body".to_owned())]).collect();
     }
-    let letters = letters::written(answer).await;
-    let kept = stored_headers(headers, &left_out).into_iter();
-    kept.map(|(name, value)| (letters.get(&name).cloned().unwrap_or(name), value)).chain(omitted).collect()
+    let casing = header_case::original_names(response).await;
+    let kept = stored_headers(headers, &excluded).into_iter();
+    kept.map(|(name, value)| (casing.get(&name).cloned().unwrap_or(name), value)).chain(omitted).collect()
 }
 
-fn no_room(error: &io::Error) -> Refusal {
-    tracing::warn!(%error, "no room for the body of a request");
-    Refusal::unavailable("the gate currently has no room for a request of this size: nothing was done")
+fn spool_full(error: &io::Error) -> Refusal {
+    tracing::warn!(%error, "no space for the body of a request");
+    Refusal::unavailable("the gate currently has no space for a request of this size: nothing was done")
 }
 
 fn with_proof(content: &Fingerprint, caller: &Caller) -> Fingerprint {
@@ -741,7 +764,7 @@ fn with_proof(content: &Fingerprint, caller: &Caller) -> Fingerprint {
 }
 
 /// Frees the key in the second record.
-async fn forget(second: Option<&Attempt>) {
+async fn release_second(second: Option<&Attempt>) {
     if let Some(second) = second
         && let Err(error) = second.nothing_ran().await
     {
@@ -749,18 +772,18 @@ async fn forget(second: Option<&Attempt>) {
     }
 }
 
-fn unsure(ask: &Ask) -> Refusal {
-    let how = match &ask.caller.name {
+fn caller_unsure(keyed: &KeyedRequest) -> Refusal {
+    let how = match &keyed.caller.name {
         Some(_) => "To let the application confirm the caller, set `check` in the settings of the gate",
         None => {
             "To let the application name the caller, set `check` and `caller = \"check:/FIELD\"` in the settings of the gate"
         }
     };
-    let why = format!(
+    let reason = format!(
         "the same request was sent before with this key, but with other credentials. If that was you, its response is stored, \
          and it will not run again. {how}. If a provider signs events again for each try, use `profile = \"webhook\"`"
     );
-    Refusal::new(StatusCode::CONFLICT, "caller-unsure", Retry::Ask, why)
+    Refusal::new(StatusCode::CONFLICT, "caller-unsure", Retry::Ask, reason)
 }
 
 /// Finds the key in a JSON document or in a form.
@@ -774,7 +797,7 @@ fn key_in_body(parts: &Parts, body: &[u8], pointer: &str) -> Result<Option<Strin
     };
     // As in a header, spaces around a key do not count.
     let Some(key) = key.map(|key| key.trim().to_owned()) else { return Ok(None) };
-    tenure_client::http::check_key(&key).map_err(|why| format!("`{pointer}`: {why}"))?;
+    tenure_client::http::check_key(&key).map_err(|reason| format!("`{pointer}`: {reason}"))?;
     Ok(Some(key))
 }
 
@@ -802,26 +825,26 @@ async fn hook(url: &str, facts: &serde_json::Value) -> Result<Option<Decision>, 
     let body = Bytes::from(facts.to_string());
     let request = Request::post(hook.path()).header(http::header::HOST, hook.authority());
     let request = request.header(CONTENT_TYPE, "application/json").header(CONTENT_LENGTH, body.len());
-    let request = request.body(ToApp::from(body)).map_err(|error| error.to_string())?;
+    let request = request.body(UpstreamRequestBody::from(body)).map_err(|error| error.to_string())?;
     let asking = async {
-        let answer = hook.send(request, Reuse::Never).await.map_err(|failure| failure.to_string())?;
-        if !answer.status().is_success() {
-            return Err(format!("the hook answered {}", answer.status()));
+        let response = hook.send(request, Reuse::Never).await.map_err(|failure| failure.to_string())?;
+        if !response.status().is_success() {
+            return Err(format!("the hook responded with {}", response.status()));
         }
-        let answer = Limited::new(answer.into_body(), SHORT_ANSWER_MAX).collect().await;
-        answer.map(|body| body.to_bytes()).map_err(|error| error.to_string())
+        let response = Limited::new(response.into_body(), SHORT_RESPONSE_MAX).collect().await;
+        response.map(|body| body.to_bytes()).map_err(|error| error.to_string())
     };
-    let answer = timeout(STORE_WAIT, asking).await.map_err(|_| "no response in time".to_owned())??;
-    let answer: serde_json::Value = serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
-    match answer["decision"].as_str() {
+    let response = timeout(STORE_WAIT, asking).await.map_err(|_| "no response in time".to_owned())??;
+    let response: serde_json::Value = serde_json::from_slice(&response).map_err(|error| error.to_string())?;
+    match response["decision"].as_str() {
         Some("complete") => {
-            let status = answer["status"].as_u64().and_then(|status| u32::try_from(status).ok()).unwrap_or(200);
-            let body = match &answer["body"] {
+            let status = response["status"].as_u64().and_then(|status| u32::try_from(status).ok()).unwrap_or(200);
+            let body = match &response["body"] {
                 serde_json::Value::String(text) => text.clone(),
                 serde_json::Value::Null => String::new(),
                 other => other.to_string(),
             };
-            let headers = answer["headers"].as_object().into_iter().flatten();
+            let headers = response["headers"].as_object().into_iter().flatten();
             let headers =
                 headers.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect();
             Ok(Some(Decision::Complete(StoredResult { headers, ..StoredResult::new(body).status(status) })))
@@ -833,7 +856,7 @@ async fn hook(url: &str, facts: &serde_json::Value) -> Result<Option<Decision>, 
 }
 
 /// How an attempt ends.
-enum End {
+enum AttemptEnd {
     NothingRan,
     Released,
     /// The outcome is unknown. The text is the response of the application.
@@ -844,27 +867,29 @@ enum End {
 impl Run {
     /// Ends the attempt. Returns true if a newer attempt has replaced it. This retries until the
     /// records have stored the end, but the client waits only for a short time.
-    async fn end(&self, end: End) -> bool {
+    async fn end(&self, end: AttemptEnd) -> bool {
         let (attempt, second) = (self.attempt.clone(), self.second.clone());
         let storing = tokio::spawn(async move {
             let frees_key = match &end {
-                End::NothingRan | End::Released => true,
-                End::Unknown(_) => false,
-                End::Result(result) => result.replaceable,
+                AttemptEnd::NothingRan | AttemptEnd::Released => true,
+                AttemptEnd::Unknown(_) => false,
+                AttemptEnd::Result(result) => result.replaceable,
             };
             if let Some(second) = second.filter(|_| frees_key)
-                && let Err(error) = until_answered(|| second.nothing_ran()).await
+                && let Err(error) = retry_until_response(|| second.nothing_ran()).await
             {
                 tracing::debug!(%error, "a second record stays");
             }
             let stored = match end {
-                End::NothingRan => until_answered(|| attempt.nothing_ran()).await,
-                End::Released => until_answered(|| attempt.release()).await,
-                End::Result(result) => attempt.deliver(&result, false).await,
-                End::Unknown(answer) => match until_answered(|| attempt.checkpoint(ANSWER, answer.clone())).await {
-                    Ok(()) => until_answered(|| attempt.abandon()).await,
-                    refused => refused,
-                },
+                AttemptEnd::NothingRan => retry_until_response(|| attempt.nothing_ran()).await,
+                AttemptEnd::Released => retry_until_response(|| attempt.release()).await,
+                AttemptEnd::Result(result) => attempt.deliver(&result, false).await,
+                AttemptEnd::Unknown(response) => {
+                    match retry_until_response(|| attempt.checkpoint(RESPONSE_CHECKPOINT, response.clone())).await {
+                        Ok(()) => retry_until_response(|| attempt.abandon()).await,
+                        refused => refused,
+                    }
+                }
             };
             if let Err(error) = &stored {
                 tracing::warn!(%error, key = attempt.key(), "the end of an attempt was not stored");
@@ -877,7 +902,7 @@ impl Run {
 
 /// The command that shows a request and how to settle it. `tenure` is the start of the command,
 /// with the flags for the server.
-fn to_settle(key: &str, tenure: &str) -> String {
+fn settle_command(key: &str, tenure: &str) -> String {
     // The client chose the key. A key like `--yes` must not become a flag.
     let end = if key.starts_with('-') { " --" } else { "" };
     format!("{tenure} gate list{end} '{}'", key.replace('\'', "'\\''"))

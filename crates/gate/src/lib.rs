@@ -26,8 +26,8 @@
 mod caller;
 pub mod config;
 mod fence;
+mod header_case;
 mod keyed;
-mod letters;
 mod metrics;
 mod pages;
 mod proxy;
@@ -47,7 +47,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-pub use crate::keyed::{ANSWER, SCOPE_PREFIX};
+pub use crate::keyed::{RESPONSE_CHECKPOINT, SCOPE_PREFIX};
 pub use crate::upstream::Upstream;
 
 /// How long requests may take to end when the gate stops.
@@ -98,21 +98,22 @@ impl Gate {
         let upstream = Arc::new(config.upstream);
         let mut tasks = JoinSet::new();
         tasks.spawn(upstream.clone().close_idle());
-        let gate = Arc::new(proxy::Gate {
+        let gate = Arc::new(proxy::GateState {
             client: config.client,
             upstream,
             routes: proxy::Routes::new(config.settings),
             fences: fence::Fences::default(),
-            known: records::Known::default(),
+            tokens: records::TokenTracker::default(),
             metrics: metrics::Metrics::default(),
-            room: spool::Room::new(config.directory),
+            spool_dir: spool::SpoolDir::new(config.directory),
             reading: Semaphore::new(keyed::READING_KIB_MAX),
             service: config.service,
             command: config.command,
             busy,
         });
-        let shown = gate.clone();
-        tasks.spawn(accept(config.pages, move |stream, _| drop(tokio::spawn(pages::serve(shown.clone(), stream)))));
+        let pages_gate = gate.clone();
+        tasks
+            .spawn(accept(config.pages, move |stream, _| drop(tokio::spawn(pages::serve(pages_gate.clone(), stream)))));
         tasks.spawn(accept(config.listener, move |stream, peer| {
             tokio::spawn(gate.clone().connection(stream, peer.ip(), stopped.clone()));
         }));

@@ -19,7 +19,7 @@ outcomes! {
     /// It had no key.
     Passed = "passed",
     /// It ran, and its response is stored.
-    Ran = "ran",
+    Executed = "ran",
     /// It got a stored response.
     Replayed = "replayed",
     /// The application did nothing, and the key is free.

@@ -15,19 +15,19 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::keyed::REPLACED;
-use crate::proxy::Gate;
+use crate::proxy::GateState;
 
 /// How long a check of the records may take.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(crate) async fn serve(gate: Arc<Gate>, stream: TcpStream) {
+pub(crate) async fn serve(gate: Arc<GateState>, stream: TcpStream) {
     let service = service_fn(|request| page(&gate, request));
     let mut settings = hyper::server::conn::http1::Builder::new();
     settings.timer(TokioTimer::new());
     let _ = settings.serve_connection(TokioIo::new(stream), service).await;
 }
 
-async fn page(gate: &Gate, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+async fn page(gate: &GateState, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     let (status, text) = match request.uri().path() {
         "/metrics" => (StatusCode::OK, gate.metrics.text()),
         "/livez" => (StatusCode::OK, "ok\n".to_owned()),
@@ -38,20 +38,20 @@ async fn page(gate: &Gate, request: Request<Incoming>) -> Result<Response<Full<B
         }
         _ => (StatusCode::NOT_FOUND, "unknown page: use /metrics, /livez or /readyz\n".to_owned()),
     };
-    let mut answer = Response::new(Full::from(text));
-    *answer.status_mut() = status;
-    Ok(answer)
+    let mut response = Response::new(Full::from(text));
+    *response.status_mut() = status;
+    Ok(response)
 }
 
 /// Checks that the records and the application can be reached. This does not check the disk:
 /// requests without a key work even if it is full.
-async fn ready(gate: &Gate) -> (StatusCode, String) {
+async fn ready(gate: &GateState) -> (StatusCode, String) {
     let (records, application) = tokio::join!(
         timeout(CHECK_TIMEOUT, gate.client.get("tenure/gate/ready")),
-        timeout(CHECK_TIMEOUT, gate.upstream.is_there()),
+        timeout(CHECK_TIMEOUT, gate.upstream.probe()),
     );
     let records = match records {
-        Ok(Ok(_)) if gate.known.are_replaced() => REPLACED.to_owned(),
+        Ok(Ok(_)) if gate.tokens.are_replaced() => REPLACED.to_owned(),
         Ok(Ok(_)) => "ok".to_owned(),
         Ok(Err(error)) => error.to_string(),
         Err(_) => "no response in time".to_owned(),

@@ -38,13 +38,15 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
 
 use crate::caller::is_credential;
-use crate::config::{self, KeyLocation, METHODS, Route, Settings, filled, plain_path};
+use crate::config::{self, KeyLocation, METHODS, Route, Settings, fill_in, normalize_path};
 use crate::fence::{FENCING_TOKEN, Fences, token_in};
 use crate::keyed::{HIDDEN_KEYS, TENURE_KEY};
 use crate::metrics::{Metrics, Outcome};
-use crate::records::Known;
-use crate::spool::{BoxError, MEMORY_BYTES_MAX, Relay, Room};
-use crate::upstream::{FromApp, Progress, Reuse, ToApp, Upstream, drain, is_grpc, while_it_moves};
+use crate::records::TokenTracker;
+use crate::spool::{BoxError, MEMORY_BYTES_MAX, Relay, SpoolDir};
+use crate::upstream::{
+    Progress, Reuse, Upstream, UpstreamRequestBody, UpstreamResponseBody, drain, is_grpc, with_idle_timeout,
+};
 
 /// How long a client may take for the head of a request, and how long its connection may be idle.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(75);
@@ -53,7 +55,7 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(75);
 const PROXY_HEAD_TIMEOUT: Duration = Duration::from_secs(620);
 const HEADERS_MAX: usize = 256;
 /// Bodies up to this size are read completely before they are forwarded.
-const SMALL: u64 = 8 << 10;
+const SMALL_BODY_BYTES: u64 = 8 << 10;
 /// How long a refusal waits for the end of a short body.
 const UNREAD_WAIT: Duration = Duration::from_millis(500);
 const HEAD_BYTES_MAX: usize = 128 << 10;
@@ -64,7 +66,7 @@ const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
 /// Headers that belong to a single connection.
-const HOPS: [HeaderName; 6] = [
+const HOP_BY_HOP: [HeaderName; 6] = [
     CONNECTION,
     HeaderName::from_static("keep-alive"),
     HeaderName::from_static("proxy-connection"),
@@ -75,15 +77,15 @@ const HOPS: [HeaderName; 6] = [
 
 /// The shared state of all requests.
 #[derive(Debug)]
-pub(crate) struct Gate {
+pub(crate) struct GateState {
     pub(crate) client: Client,
     pub(crate) upstream: Arc<Upstream>,
     pub(crate) routes: Routes,
     pub(crate) fences: Fences,
-    pub(crate) known: Known,
+    pub(crate) tokens: TokenTracker,
     pub(crate) metrics: Metrics,
     /// Files for large bodies.
-    pub(crate) room: Arc<Room>,
+    pub(crate) spool_dir: Arc<SpoolDir>,
     /// Memory for comparing large bodies, in KiB.
     pub(crate) reading: Semaphore,
     /// The name of the application, to which the keys belong.
@@ -106,7 +108,7 @@ impl Routes {
     pub(crate) fn new(settings: Settings) -> Self {
         let names = settings.routes.iter().flat_map(|route| {
             let key = if let KeyLocation::Header(name) = &route.key { Some(name) } else { None };
-            let caller = if let Some(config::Caller::Header(name)) = &route.caller { Some(name) } else { None };
+            let caller = if let Some(config::CallerSource::Header(name)) = &route.caller { Some(name) } else { None };
             route.scope_headers.iter().chain(key).chain(caller).cloned()
         });
         let names = names.collect();
@@ -115,7 +117,7 @@ impl Routes {
 
     /// True if a header identifies the caller or matters for a key. A client must not be able to
     /// remove such a header by listing it in `Connection`.
-    fn rely_on(&self, name: &HeaderName) -> bool {
+    fn is_protected(&self, name: &HeaderName) -> bool {
         let others = [COOKIE, FORWARDED, FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PROTO, FENCING_TOKEN, CONTENT_TYPE];
         self.names.contains(name) || others.contains(name) || is_credential(name)
     }
@@ -138,7 +140,7 @@ impl Routes {
     }
 }
 
-impl Gate {
+impl GateState {
     /// Serves a client connection until it ends or the gate stops.
     pub(crate) async fn connection(self: Arc<Self>, stream: TcpStream, peer: IpAddr, mut stop: watch::Receiver<bool>) {
         let _running = self.busy.clone();
@@ -169,16 +171,16 @@ impl Gate {
         self.metrics.connections.fetch_sub(1, Ordering::Relaxed);
     }
 
-    async fn serve(self: Arc<Self>, mut request: Request<Incoming>, peer: IpAddr) -> Response<Out> {
+    async fn serve(self: Arc<Self>, mut request: Request<Incoming>, peer: IpAddr) -> Response<ResponseBody> {
         let upgrade = upgrade_of(&mut request);
         let (mut parts, body) = request.into_parts();
         let version = parts.version;
         let is_preflight = parts.method == Method::OPTIONS && parts.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD);
         let is_call = is_grpc(&parts.headers);
-        if let Err(why) = tidy(&mut parts, upgrade.as_ref().map(|(protocol, _)| protocol), &self.routes) {
+        if let Err(reason) = normalize(&mut parts, upgrade.as_ref().map(|(protocol, _)| protocol), &self.routes) {
             self.metrics.count(Outcome::Refused);
             drain(body);
-            return bad_request(why);
+            return bad_request(reason);
         }
         forwarded(&mut parts.headers, peer, self.routes.trusts(peer));
         if is_preflight {
@@ -190,21 +192,25 @@ impl Gate {
         let page =
             page.map(|origin| (origin, parts.method.clone(), parts.uri.clone(), parts.headers.get(HOST).cloned()));
 
-        let mut answer = match may_change {
+        let mut response = match may_change {
             true => self.change(parts, body, upgrade).await,
-            false => self.pass(parts, ToApp::stream(body), upgrade).await,
+            false => self.forward(parts, UpstreamRequestBody::stream(body), upgrade).await,
         };
-        *answer.version_mut() = version;
+        *response.version_mut() = version;
         if is_preflight {
-            allow_own_names(answer.headers_mut());
+            allow_own_names(response.headers_mut());
         }
-        if answer.headers().contains_key(IDEMPOTENCY_RETRY) {
-            answer.headers_mut().append(LINK, self.routes.settings.documentation.clone());
+        if response.headers().contains_key(IDEMPOTENCY_RETRY) {
+            response.headers_mut().append(LINK, self.routes.settings.documentation.clone());
         }
         if let Some(page) = page {
-            self.open_to_page(&mut answer, page).await;
+            self.add_cors_headers(&mut response, page).await;
         }
-        if is_call && answer.headers().contains_key(IDEMPOTENCY_RETRY) { refused_call(answer).await } else { answer }
+        if is_call && response.headers().contains_key(IDEMPOTENCY_RETRY) {
+            to_grpc_error(response).await
+        } else {
+            response
+        }
     }
 
     /// Serves a request that may change something.
@@ -213,10 +219,10 @@ impl Gate {
         mut parts: Parts,
         body: Incoming,
         upgrade: Option<(HeaderValue, OnUpgrade)>,
-    ) -> Response<Out> {
-        let path = plain_path(parts.uri.path()).into_owned();
+    ) -> Response<ResponseBody> {
+        let path = normalize_path(parts.uri.path()).into_owned();
         let (route, stars) = self.routes.of(&parts.method, &path);
-        let resource = route.fence.as_ref().map(|name| filled(name, &stars).trim_end_matches('/').to_owned());
+        let resource = route.fence.as_ref().map(|name| fill_in(name, &stars).trim_end_matches('/').to_owned());
         let fence = match token_in(&parts.headers, resource) {
             Ok(fence) => fence,
             Err(refusal) => return self.refuse_unread(Some(body), refusal).await,
@@ -228,7 +234,7 @@ impl Gate {
             }
         } else {
             let key = match &route.key {
-                KeyLocation::Header(name) => match key_in(&parts.headers, sent_as(name, &parts.headers)) {
+                KeyLocation::Header(name) => match key_in(&parts.headers, key_header(name, &parts.headers)) {
                     Ok(None) if route.requires_key(&parts.method) => Err(Refusal::missing(name.as_str())),
                     key => key.map_err(Refusal::malformed),
                 },
@@ -246,105 +252,105 @@ impl Gate {
                     Ok(Ok(ask)) => return self.once(ask).await,
                     Ok(Err((without_key, read))) => {
                         parts = without_key;
-                        return self.in_turn(parts, (ToApp::from(read), None), None, fence).await;
+                        return self.forward_fenced(parts, (UpstreamRequestBody::from(read), None), None, fence).await;
                     }
-                    Err(answer) => return answer,
+                    Err(response) => return response,
                 }
             }
         }
         let body = body.expect("the body has not been read");
         let body = match body.size_hint().exact() {
             // A small body has usually arrived already. Then head and body are sent together.
-            Some(1..=SMALL) => match self.body(body, SMALL).await {
-                Ok(whole) => (ToApp::from(whole), None),
+            Some(1..=SMALL_BODY_BYTES) => match self.body(body, SMALL_BODY_BYTES).await {
+                Ok(whole) => (UpstreamRequestBody::from(whole), None),
                 Err(refusal) => return self.refuse(refusal),
             },
-            _ => ToApp::stream(body),
+            _ => UpstreamRequestBody::stream(body),
         };
-        self.in_turn(parts, body, upgrade, fence).await
+        self.forward_fenced(parts, body, upgrade, fence).await
     }
 
     /// Refuses a request whose body has not been read. If the response comes before the end of a
     /// short body, some HTTP/2 clients, such as curl, only report a broken stream.
-    async fn refuse_unread(&self, body: Option<Incoming>, refusal: Refusal) -> Response<Out> {
+    async fn refuse_unread(&self, body: Option<Incoming>, refusal: Refusal) -> Response<ResponseBody> {
         if let Some(mut body) = body {
-            let _ = timeout(UNREAD_WAIT, Limited::new(&mut body, SMALL as usize).collect()).await;
+            let _ = timeout(UNREAD_WAIT, Limited::new(&mut body, SMALL_BODY_BYTES as usize).collect()).await;
             drain(body);
         }
         self.refuse(refusal)
     }
 
-    pub(crate) fn refuse(&self, refusal: Refusal) -> Response<Out> {
+    pub(crate) fn refuse(&self, refusal: Refusal) -> Response<ResponseBody> {
         self.metrics.count(Outcome::of(refusal.kind));
-        refusal.answer()
+        refusal.into_response()
     }
 
     /// Forwards a request. If it has a fencing token, it waits for its turn.
-    async fn in_turn(
+    async fn forward_fenced(
         self: &Arc<Self>,
         parts: Parts,
-        body: (ToApp, Option<Progress>),
+        body: (UpstreamRequestBody, Option<Progress>),
         upgrade: Option<(HeaderValue, OnUpgrade)>,
         fence: Option<(String, u64)>,
-    ) -> Response<Out> {
+    ) -> Response<ResponseBody> {
         if fence.is_none() {
-            return self.pass(parts, body, upgrade).await;
+            return self.forward(parts, body, upgrade).await;
         }
         // This runs in its own task, because the turn lasts until the application has answered,
         // even if the client disconnects.
         let gate = self.clone();
         let passing = tokio::spawn(async move {
             match gate.fences.admit(&gate.client, fence.as_ref()).await {
-                Ok(_in_turn) => gate.pass(parts, body, upgrade).await,
+                Ok(_guard) => gate.forward(parts, body, upgrade).await,
                 Err(refusal) => gate.refuse(refusal),
             }
         });
-        passing.await.unwrap_or_else(|_| Refusal::unavailable("the gate is stopping").answer())
+        passing.await.unwrap_or_else(|_| Refusal::unavailable("the gate is stopping").into_response())
     }
 
     /// Streams a request to the application, and the response to the client.
-    async fn pass(
+    async fn forward(
         self: &Arc<Self>,
         parts: Parts,
-        (body, progress): (ToApp, Option<Progress>),
+        (body, progress): (UpstreamRequestBody, Option<Progress>),
         upgrade: Option<(HeaderValue, OnUpgrade)>,
-    ) -> Response<Out> {
-        let limit = self.routes.of(&parts.method, &plain_path(parts.uri.path())).0.timeout;
+    ) -> Response<ResponseBody> {
+        let limit = self.routes.of(&parts.method, &normalize_path(parts.uri.path())).0.timeout;
         let reuse = match parts.method.is_safe() {
             _ if upgrade.is_some() => Reuse::Never,
             true => Reuse::Any,
             false => Reuse::Recent,
         };
         let request = Request::from_parts(parts, body);
-        let answer = match while_it_moves(self.upstream.send(request, reuse), limit, progress.as_ref()).await {
-            Some(Ok(answer)) => answer,
+        let response = match with_idle_timeout(self.upstream.send(request, reuse), limit, progress.as_ref()).await {
+            Some(Ok(response)) => response,
             Some(Err(_)) if progress.as_ref().is_some_and(|it| it.lock().is_ok_and(|it| it.is_broken)) => {
                 self.metrics.count(Outcome::Refused);
                 return bad_request("the body of the request is incomplete or malformed");
             }
-            Some(Err(failure)) => return self.refuse(self.no_answer(&failure)),
+            Some(Err(failure)) => return self.refuse(self.upstream_refusal(&failure)),
             None => {
-                let why = format!(
-                    "the application has not answered within {limit:?}: it may still be working on the request"
+                let reason = format!(
+                    "the application has not responded within {limit:?}: it may still be working on the request"
                 );
-                return self.refuse(Refusal::new(StatusCode::GATEWAY_TIMEOUT, "outcome-unknown", Retry::Ask, why));
+                return self.refuse(Refusal::new(StatusCode::GATEWAY_TIMEOUT, "outcome-unknown", Retry::Ask, reason));
             }
         };
         self.metrics.count(Outcome::Passed);
         match upgrade {
-            Some((_, client)) if answer.status() == StatusCode::SWITCHING_PROTOCOLS => self.join(client, answer),
-            _ => self.relay(without_hops(answer)),
+            Some((_, client)) if response.status() == StatusCode::SWITCHING_PROTOCOLS => self.join(client, response),
+            _ => self.relay(without_hops(response)),
         }
     }
 
     /// Forwards a response. The application does not have to wait for a slow client.
-    fn relay(&self, answer: Response<FromApp>) -> Response<Out> {
-        let is_short = answer.body().size_hint().exact().is_some_and(|size| size <= MEMORY_BYTES_MAX as u64);
-        if is_short || answer.body().is_end_stream() {
-            return answer.map(Out::App);
+    fn relay(&self, response: Response<UpstreamResponseBody>) -> Response<ResponseBody> {
+        let is_short = response.body().size_hint().exact().is_some_and(|size| size <= MEMORY_BYTES_MAX as u64);
+        if is_short || response.body().is_end_stream() {
+            return response.map(ResponseBody::App);
         }
-        answer.map(|mut body| {
-            let (mut relay, frames) = Relay::new(&self.room);
+        response.map(|mut body| {
+            let (mut relay, frames) = Relay::new(&self.spool_dir);
             let running = self.busy.clone();
             tokio::spawn(async move {
                 let ended = relay.read(&mut body, true, |_| ()).await;
@@ -352,30 +358,34 @@ impl Gate {
                 relay.finish(ended).await;
                 drop(running);
             });
-            Out::Held { held: VecDeque::new(), rest: Some(frames) }
+            ResponseBody::Buffered { buffered: VecDeque::new(), rest: Some(frames) }
         })
     }
 
     /// Connects the two sides of an upgraded connection.
-    fn join(self: &Arc<Self>, client: OnUpgrade, mut answer: Response<FromApp>) -> Response<Out> {
-        let application = hyper::upgrade::on(&mut answer);
+    fn join(
+        self: &Arc<Self>,
+        client: OnUpgrade,
+        mut response: Response<UpstreamResponseBody>,
+    ) -> Response<ResponseBody> {
+        let application = hyper::upgrade::on(&mut response);
         tokio::spawn(async move {
             let (Ok(client), Ok(application)) = (client.await, application.await) else { return };
             let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(application)).await;
         });
         // This response has no body. The data after it belongs to the new protocol.
-        answer.map(|_| Out::from(Bytes::new()))
+        response.map(|_| ResponseBody::from(Bytes::new()))
     }
 
     /// Adds the CORS headers to a response of the gate, if the application allows the page to read
     /// its responses. Without them the page would only see a network error.
-    async fn open_to_page(
+    async fn add_cors_headers(
         &self,
-        answer: &mut Response<Out>,
+        response: &mut Response<ResponseBody>,
         page: (HeaderValue, Method, http::Uri, Option<HeaderValue>),
     ) {
         let (origin, method, uri, host) = page;
-        let headers = answer.headers();
+        let headers = response.headers();
         // A stored response may have the headers for a page of another origin, or none if the
         // request was settled by hand. Pages of the application itself need no headers.
         let scheme = host.as_ref().and_then(|host| origin.as_bytes().strip_suffix(host.as_bytes()));
@@ -383,9 +393,9 @@ impl Gate {
         let is_for_another = headers.contains_key(IDEMPOTENT_REPLAYED)
             && headers.get(ACCESS_CONTROL_ALLOW_ORIGIN).map_or(!is_own, |allowed| allowed != "*" && allowed != origin);
         if headers.contains_key(IDEMPOTENCY_RETRY) || is_for_another {
-            answer.headers_mut().remove(ACCESS_CONTROL_ALLOW_ORIGIN);
-            answer.headers_mut().remove(ALLOW_CREDENTIALS);
-            let mut preflight = Request::new(ToApp::from(Bytes::new()));
+            response.headers_mut().remove(ACCESS_CONTROL_ALLOW_ORIGIN);
+            response.headers_mut().remove(ALLOW_CREDENTIALS);
+            let mut preflight = Request::new(UpstreamRequestBody::from(Bytes::new()));
             (*preflight.method_mut(), *preflight.uri_mut()) = (Method::OPTIONS, uri);
             let headers = preflight.headers_mut();
             headers.insert(ORIGIN, origin);
@@ -399,21 +409,21 @@ impl Gate {
                 };
                 let allowed = allowed.headers().iter().filter(|(name, _)| of_origin(name));
                 for (name, value) in allowed {
-                    answer.headers_mut().append(name, value.clone());
+                    response.headers_mut().append(name, value.clone());
                 }
             }
         }
-        if answer.headers().contains_key(ACCESS_CONTROL_ALLOW_ORIGIN) {
+        if response.headers().contains_key(ACCESS_CONTROL_ALLOW_ORIGIN) {
             let names = "retry-after, age, idempotent-replayed, idempotency-retry, idempotency-key-expires, \
                          idempotency-first-seen, idempotency-omitted";
-            answer.headers_mut().append(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(names));
+            response.headers_mut().append(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(names));
         }
     }
 }
 
 /// Turns an error into a gRPC error, because gRPC clients cannot read others.
-async fn refused_call(answer: Response<Out>) -> Response<Out> {
-    let (mut parts, body) = answer.into_parts();
+async fn to_grpc_error(response: Response<ResponseBody>) -> Response<ResponseBody> {
+    let (mut parts, body) = response.into_parts();
     let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
     let problem: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
     let status = match parts.headers.get(IDEMPOTENCY_RETRY).map(HeaderValue::as_bytes) {
@@ -427,23 +437,23 @@ async fn refused_call(answer: Response<Out>) -> Response<Out> {
     parts.status = StatusCode::OK;
     parts.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     parts.headers.insert("grpc-status", HeaderValue::from_static(status));
-    let why = problem["detail"].as_str().unwrap_or_default().bytes();
-    let why = why.map(|byte| match byte {
+    let reason = problem["detail"].as_str().unwrap_or_default().bytes();
+    let reason = reason.map(|byte| match byte {
         b' '..=b'~' if byte != b'%' => char::from(byte).to_string(),
         _ => format!("%{byte:02X}"),
     });
-    if let Ok(why) = HeaderValue::from_str(&why.collect::<String>()) {
-        parts.headers.insert("grpc-message", why);
+    if let Ok(reason) = HeaderValue::from_str(&reason.collect::<String>()) {
+        parts.headers.insert("grpc-message", reason);
     }
-    Response::from_parts(parts, Out::from(Bytes::new()))
+    Response::from_parts(parts, ResponseBody::from(Bytes::new()))
 }
 
-fn bad_request(why: &str) -> Response<Out> {
-    let refusal = Refusal::new(StatusCode::BAD_REQUEST, "request-malformed", Retry::NewKey, why);
-    let mut answer: Response<Out> = refusal.answer();
+fn bad_request(reason: &str) -> Response<ResponseBody> {
+    let refusal = Refusal::new(StatusCode::BAD_REQUEST, "request-malformed", Retry::NewKey, reason);
+    let mut response: Response<ResponseBody> = refusal.into_response();
     // It is unclear where the next request would start.
-    answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-    answer
+    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    response
 }
 
 /// The protocol that a client wants to upgrade to, and its side of the connection.
@@ -473,28 +483,28 @@ fn without_hops_in(headers: &mut HeaderMap, kept: impl Fn(&HeaderName) -> bool) 
             headers.remove(name);
         }
     }
-    HOPS.iter().for_each(|name| drop(headers.remove(name)));
+    HOP_BY_HOP.iter().for_each(|name| drop(headers.remove(name)));
 }
 
-pub(crate) fn without_hops<B>(mut answer: Response<B>) -> Response<B> {
+pub(crate) fn without_hops<B>(mut response: Response<B>) -> Response<B> {
     // The chunks determine the length of a chunked answer.
-    if answer.headers().contains_key(TRANSFER_ENCODING) {
-        answer.headers_mut().remove(CONTENT_LENGTH);
+    if response.headers().contains_key(TRANSFER_ENCODING) {
+        response.headers_mut().remove(CONTENT_LENGTH);
     }
-    without_hops_in(answer.headers_mut(), |_| false);
+    without_hops_in(response.headers_mut(), |_| false);
     // Only the gate may set this.
-    answer.headers_mut().remove(IDEMPOTENCY_RETRY);
-    answer
+    response.headers_mut().remove(IDEMPOTENCY_RETRY);
+    response
 }
 
 /// Normalizes a request, so that it can only be interpreted in one way.
-fn tidy(parts: &mut Parts, upgrade: Option<&HeaderValue>, routes: &Routes) -> Result<(), &'static str> {
+fn normalize(parts: &mut Parts, upgrade: Option<&HeaderValue>, routes: &Routes) -> Result<(), &'static str> {
     if parts.method == Method::CONNECT {
         return Err("this proxy serves a single application and does not open tunnels");
     }
     // Many applications treat `post` like POST, but the gate would ignore its key.
     let method = parts.method.as_str();
-    if METHODS.iter().any(|known| *known != method && known.eq_ignore_ascii_case(method)) {
+    if METHODS.iter().any(|tokens| *tokens != method && tokens.eq_ignore_ascii_case(method)) {
         return Err("the method must be in upper case, such as `POST`");
     }
     let mut hosts = parts.headers.get_all(HOST).iter();
@@ -532,7 +542,7 @@ fn tidy(parts: &mut Parts, upgrade: Option<&HeaderValue>, routes: &Routes) -> Re
     // Only the gate may set this.
     parts.headers.remove(TENURE_KEY);
     let wants_trailers = names_in(&parts.headers, &TE).iter().any(|name| name == "trailers");
-    without_hops_in(&mut parts.headers, |name| routes.rely_on(name));
+    without_hops_in(&mut parts.headers, |name| routes.is_protected(name));
     parts.headers.remove(EXPECT);
     if wants_trailers {
         parts.headers.insert(TE, HeaderValue::from_static("trailers"));
@@ -571,7 +581,7 @@ fn forwarded(headers: &mut HeaderMap, peer: IpAddr, is_trusted: bool) {
 }
 
 /// The header with the key. `X-Idempotency-Key` is accepted in place of the usual header.
-fn sent_as<'a>(name: &'a HeaderName, headers: &HeaderMap) -> &'a HeaderName {
+fn key_header<'a>(name: &'a HeaderName, headers: &HeaderMap) -> &'a HeaderName {
     let is_older = *name == IDEMPOTENCY_KEY && !headers.contains_key(name);
     if is_older { &X_IDEMPOTENCY_KEY } else { name }
 }
@@ -601,30 +611,30 @@ fn allow_own_names(headers: &mut HeaderMap) {
 
 /// The body of a response.
 #[derive(Debug)]
-pub(crate) enum Out {
-    App(FromApp),
+pub(crate) enum ResponseBody {
+    App(UpstreamResponseBody),
     /// The frames that were already read, and then the rest.
-    Held {
-        held: VecDeque<Frame<Bytes>>,
+    Buffered {
+        buffered: VecDeque<Frame<Bytes>>,
         rest: Option<mpsc::Receiver<Result<Frame<Bytes>, BoxError>>>,
     },
 }
 
-impl From<Bytes> for Out {
+impl From<Bytes> for ResponseBody {
     fn from(body: Bytes) -> Self {
-        let held = if body.is_empty() { VecDeque::new() } else { [Frame::data(body)].into() };
-        Self::Held { held, rest: None }
+        let buffered = if body.is_empty() { VecDeque::new() } else { [Frame::data(body)].into() };
+        Self::Buffered { buffered, rest: None }
     }
 }
 
-impl Body for Out {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = BoxError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         match &mut *self {
             Self::App(body) => Pin::new(body).poll_frame(cx).map_err(BoxError::from),
-            Self::Held { held, rest } => match (held.pop_front(), rest) {
+            Self::Buffered { buffered, rest } => match (buffered.pop_front(), rest) {
                 (Some(frame), _) => Poll::Ready(Some(Ok(frame))),
                 (None, Some(rest)) => Poll::Ready(ready!(rest.poll_recv(cx))),
                 (None, None) => Poll::Ready(None),
@@ -635,7 +645,7 @@ impl Body for Out {
     fn is_end_stream(&self) -> bool {
         match self {
             Self::App(body) => body.is_end_stream(),
-            Self::Held { held, rest } => held.is_empty() && rest.is_none(),
+            Self::Buffered { buffered, rest } => buffered.is_empty() && rest.is_none(),
         }
     }
 
@@ -643,10 +653,10 @@ impl Body for Out {
         match self {
             Self::App(body) => body.size_hint(),
             // If there is a length, some clients do not read the trailers.
-            Self::Held { held, rest: None } if held.iter().all(Frame::is_data) => {
-                SizeHint::with_exact(held.iter().filter_map(Frame::data_ref).map(|data| data.len() as u64).sum())
+            Self::Buffered { buffered, rest: None } if buffered.iter().all(Frame::is_data) => {
+                SizeHint::with_exact(buffered.iter().filter_map(Frame::data_ref).map(|data| data.len() as u64).sum())
             }
-            Self::Held { .. } => SizeHint::default(),
+            Self::Buffered { .. } => SizeHint::default(),
         }
     }
 }

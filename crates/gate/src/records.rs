@@ -25,19 +25,19 @@ const SLACK_SECONDS: u64 = 60;
 
 /// The newest attempt that this gate was granted.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Newest {
+pub(crate) struct NewestToken {
     token: u64,
     at: BootTime,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Known {
-    newest: Mutex<Option<Newest>>,
+pub(crate) struct TokenTracker {
+    newest: Mutex<Option<NewestToken>>,
 }
 
-impl Known {
+impl TokenTracker {
     /// Read this before requesting an attempt.
-    pub(crate) fn newest(&self) -> Option<Newest> {
+    pub(crate) fn newest(&self) -> Option<NewestToken> {
         *self.newest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -48,13 +48,13 @@ impl Known {
 
     /// Remembers a token that was just granted. Returns true if it can come from the same records
     /// as `before`.
-    pub(crate) fn fits(&self, before: Option<Newest>, token: u64, now: BootTime) -> bool {
+    pub(crate) fn observe(&self, before: Option<NewestToken>, token: u64, now: BootTime) -> bool {
         let fits = before.is_none_or(|before| {
             let seconds = now.since(before.at).as_secs() + SLACK_SECONDS;
             let highest = before.token.saturating_add(seconds.saturating_mul(REVISIONS_PER_SECOND));
             before.token < token && token <= highest
         });
-        let seen = Newest { token: if fits { token } else { u64::MAX }, at: now };
+        let seen = NewestToken { token: if fits { token } else { u64::MAX }, at: now };
         let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
         if newest.is_none_or(|newest| newest.token < seen.token) {
             *newest = Some(seen);
@@ -70,24 +70,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_records_are_noticed() {
+    fn replaced_records_are_detected() {
         let at = |seconds| BootTime::from_boot(Duration::from_secs(seconds));
         let known = || {
-            let known = Known::default();
-            assert!(known.fits(None, 500, at(0)));
-            assert!(known.fits(known.newest(), 501, at(1)));
+            let known = TokenTracker::default();
+            assert!(known.observe(None, 500, at(0)));
+            assert!(known.observe(known.newest(), 501, at(1)));
             known
         };
         let same = known();
         // The responses to concurrent requests may arrive in any order.
         let before = same.newest();
-        assert!(same.fits(before, 503, at(2)) && same.fits(before, 502, at(2)));
-        assert!(same.fits(same.newest(), 50_000_000, at(3)));
+        assert!(same.observe(before, 503, at(2)) && same.observe(before, 502, at(2)));
+        assert!(same.observe(same.newest(), 50_000_000, at(3)));
         assert!(!same.are_replaced());
         for other in [2, 501, 1 << 47] {
             let known = known();
-            assert!(!known.fits(known.newest(), other, at(3_600)), "{other}");
-            assert!(known.are_replaced() && !known.fits(known.newest(), 600, at(3_601)), "it stays so");
+            assert!(!known.observe(known.newest(), other, at(3_600)), "{other}");
+            assert!(known.are_replaced() && !known.observe(known.newest(), 600, at(3_601)), "it stays so");
         }
     }
 }

@@ -28,56 +28,56 @@ pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// How much of a body may wait in memory.
 pub(crate) const MEMORY_BYTES_MAX: usize = 64 << 10;
 /// How much of a response may wait in a file. Above this, the application waits for the client.
-const ANSWER_BYTES_MAX: u64 = 1 << 30;
+const RESPONSE_BYTES_MAX: u64 = 1 << 30;
 /// How much is read from a file at once.
-const PIECE: u64 = 64 << 10;
+const CHUNK_BYTES: u64 = 64 << 10;
 
 /// The directory for the files, and how much space they use.
 #[derive(Debug)]
-pub(crate) struct Room {
+pub(crate) struct SpoolDir {
     directory: PathBuf,
     used: AtomicU64,
 }
 
-impl Room {
+impl SpoolDir {
     pub(crate) fn new(directory: PathBuf) -> Arc<Self> {
         Arc::new(Self { directory, used: AtomicU64::new(0) })
     }
 
-    fn take(&self, bytes: u64) -> io::Result<()> {
+    fn reserve(&self, bytes: u64) -> io::Result<()> {
         let disk = rustix::fs::statvfs(&self.directory)?;
         let used = self.used.fetch_add(bytes, Ordering::Relaxed) + bytes;
         if used > disk.f_bavail.saturating_mul(disk.f_frsize) {
-            self.give_back(bytes);
+            self.release(bytes);
             return Err(io::ErrorKind::StorageFull.into());
         }
         Ok(())
     }
 
-    fn give_back(&self, bytes: u64) {
+    fn release(&self, bytes: u64) {
         self.used.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
 
 /// A file without a name.
 #[derive(Debug)]
-pub(crate) struct Kept {
+pub(crate) struct SpoolFile {
     file: File,
     len: u64,
-    room: Arc<Room>,
+    spool_dir: Arc<SpoolDir>,
 }
 
-impl Kept {
-    fn new(room: &Arc<Room>) -> io::Result<Self> {
-        let file = block_in_place(|| tempfile::tempfile_in(&room.directory))?;
-        Ok(Self { file, len: 0, room: room.clone() })
+impl SpoolFile {
+    fn new(spool_dir: &Arc<SpoolDir>) -> io::Result<Self> {
+        let file = block_in_place(|| tempfile::tempfile_in(&spool_dir.directory))?;
+        Ok(Self { file, len: 0, spool_dir: spool_dir.clone() })
     }
 
     fn push(&mut self, data: &[u8]) -> io::Result<()> {
         let size = data.len() as u64;
-        self.room.take(size)?;
+        self.spool_dir.reserve(size)?;
         if let Err(error) = block_in_place(|| self.file.write_all_at(data, self.len)) {
-            self.room.give_back(size);
+            self.spool_dir.release(size);
             return Err(error);
         }
         self.len += size;
@@ -85,37 +85,37 @@ impl Kept {
     }
 
     fn read(&self, at: u64) -> io::Result<Bytes> {
-        let mut piece = vec![0; (self.len - at).min(PIECE) as usize];
+        let mut piece = vec![0; (self.len - at).min(CHUNK_BYTES) as usize];
         block_in_place(|| self.file.read_exact_at(&mut piece, at))?;
         Ok(piece.into())
     }
 
     fn clear(&mut self) {
-        self.room.give_back(self.len);
+        self.spool_dir.release(self.len);
         self.len = 0;
         // If this fails, the space stays in use, and the next bytes reuse it.
         let _ = self.file.set_len(0);
     }
 }
 
-impl Drop for Kept {
+impl Drop for SpoolFile {
     fn drop(&mut self) {
-        self.room.give_back(self.len);
+        self.spool_dir.release(self.len);
     }
 }
 
 /// A complete request body.
 #[derive(Clone, Debug)]
-pub(crate) enum Whole {
+pub(crate) enum BufferedBody {
     Memory(Bytes),
-    File(Arc<Kept>),
+    File(Arc<SpoolFile>),
 }
 
-impl Whole {
+impl BufferedBody {
     pub(crate) fn len(&self) -> u64 {
         match self {
             Self::Memory(body) => body.len() as u64,
-            Self::File(kept) => kept.len,
+            Self::File(spilled) => spilled.len,
         }
     }
 
@@ -123,9 +123,9 @@ impl Whole {
     pub(crate) fn bytes(&self) -> io::Result<Bytes> {
         match self {
             Self::Memory(body) => Ok(body.clone()),
-            Self::File(kept) => {
-                let mut all = vec![0; kept.len as usize];
-                block_in_place(|| kept.file.read_exact_at(&mut all, 0))?;
+            Self::File(spilled) => {
+                let mut all = vec![0; spilled.len as usize];
+                block_in_place(|| spilled.file.read_exact_at(&mut all, 0))?;
                 Ok(all.into())
             }
         }
@@ -135,7 +135,7 @@ impl Whole {
     pub(crate) fn read(&self, at: u64) -> io::Result<Bytes> {
         match self {
             Self::Memory(body) => Ok(body.slice(at as usize..)),
-            Self::File(kept) => kept.read(at),
+            Self::File(spilled) => spilled.read(at),
         }
     }
 }
@@ -143,37 +143,37 @@ impl Whole {
 /// Collects a body.
 #[derive(Debug)]
 pub(crate) struct Spool {
-    room: Arc<Room>,
+    spool_dir: Arc<SpoolDir>,
     memory: Vec<u8>,
-    kept: Option<Kept>,
+    spilled: Option<SpoolFile>,
 }
 
 impl Spool {
-    pub(crate) fn new(room: &Arc<Room>) -> Self {
-        Self { room: room.clone(), memory: Vec::new(), kept: None }
+    pub(crate) fn new(spool_dir: &Arc<SpoolDir>) -> Self {
+        Self { spool_dir: spool_dir.clone(), memory: Vec::new(), spilled: None }
     }
 
     pub(crate) fn len(&self) -> u64 {
-        self.kept.as_ref().map_or(self.memory.len() as u64, |kept| kept.len)
+        self.spilled.as_ref().map_or(self.memory.len() as u64, |spilled| spilled.len)
     }
 
     pub(crate) fn push(&mut self, data: &[u8]) -> io::Result<()> {
-        if let Some(kept) = &mut self.kept {
-            return kept.push(data);
+        if let Some(spilled) = &mut self.spilled {
+            return spilled.push(data);
         }
         self.memory.extend_from_slice(data);
         if self.memory.len() > MEMORY_BYTES_MAX {
-            let mut kept = Kept::new(&self.room)?;
-            kept.push(&std::mem::take(&mut self.memory))?;
-            self.kept = Some(kept);
+            let mut spilled = SpoolFile::new(&self.spool_dir)?;
+            spilled.push(&std::mem::take(&mut self.memory))?;
+            self.spilled = Some(spilled);
         }
         Ok(())
     }
 
-    pub(crate) fn finish(self) -> Whole {
-        match self.kept {
-            Some(kept) => Whole::File(Arc::new(kept)),
-            None => Whole::Memory(self.memory.into()),
+    pub(crate) fn finish(self) -> BufferedBody {
+        match self.spilled {
+            Some(spilled) => BufferedBody::File(Arc::new(spilled)),
+            None => BufferedBody::Memory(self.memory.into()),
         }
     }
 }
@@ -181,22 +181,23 @@ impl Spool {
 /// A response that is being passed from the application to a client.
 #[derive(Debug)]
 pub(crate) struct Relay {
-    room: Arc<Room>,
+    spool_dir: Arc<SpoolDir>,
     to_client: mpsc::Sender<Result<Frame<Bytes>, BoxError>>,
     /// The waiting parts, in this order: `first`, the file from `read` on, and `last`.
     first: VecDeque<Frame<Bytes>>,
     first_bytes: usize,
-    kept: Option<Kept>,
+    spilled: Option<SpoolFile>,
     read: u64,
     last: VecDeque<Frame<Bytes>>,
 }
 
 impl Relay {
     /// Also returns the frames for the client.
-    pub(crate) fn new(room: &Arc<Room>) -> (Self, mpsc::Receiver<Result<Frame<Bytes>, BoxError>>) {
+    pub(crate) fn new(spool_dir: &Arc<SpoolDir>) -> (Self, mpsc::Receiver<Result<Frame<Bytes>, BoxError>>) {
         let (to_client, frames) = mpsc::channel(1);
         let (first, last) = (VecDeque::new(), VecDeque::new());
-        let relay = Self { room: room.clone(), to_client, first, first_bytes: 0, kept: None, read: 0, last };
+        let relay =
+            Self { spool_dir: spool_dir.clone(), to_client, first, first_bytes: 0, spilled: None, read: 0, last };
         (relay, frames)
     }
 
@@ -246,7 +247,7 @@ impl Relay {
     }
 
     fn waits_in_file(&self) -> bool {
-        self.kept.as_ref().is_some_and(|kept| self.read < kept.len)
+        self.spilled.as_ref().is_some_and(|spilled| self.read < spilled.len)
     }
 
     fn push(&mut self, frame: Frame<Bytes>) {
@@ -257,21 +258,21 @@ impl Relay {
             return self.first.push_back(Frame::data(Bytes::copy_from_slice(data)));
         }
         // If it cannot be kept, the application waits until the client has read up to here.
-        if self.keep(data).is_err() {
+        if self.spill(data).is_err() {
             self.last.push_back(frame);
         }
     }
 
-    fn keep(&mut self, data: &[u8]) -> io::Result<()> {
-        let kept = match self.kept.take() {
-            Some(kept) => kept,
-            None => Kept::new(&self.room)?,
+    fn spill(&mut self, data: &[u8]) -> io::Result<()> {
+        let spilled = match self.spilled.take() {
+            Some(spilled) => spilled,
+            None => SpoolFile::new(&self.spool_dir)?,
         };
-        let kept = self.kept.insert(kept);
-        if kept.len + data.len() as u64 > ANSWER_BYTES_MAX {
+        let spilled = self.spilled.insert(spilled);
+        if spilled.len + data.len() as u64 > RESPONSE_BYTES_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
-        kept.push(data)
+        spilled.push(data)
     }
 
     fn next(&mut self) -> Result<Frame<Bytes>, BoxError> {
@@ -279,11 +280,11 @@ impl Relay {
             self.first_bytes -= frame.data_ref().map_or(0, Bytes::len);
             return Ok(frame);
         }
-        if let Some(kept) = self.kept.as_mut().filter(|kept| self.read < kept.len) {
-            let piece = kept.read(self.read)?;
+        if let Some(spilled) = self.spilled.as_mut().filter(|spilled| self.read < spilled.len) {
+            let piece = spilled.read(self.read)?;
             self.read += piece.len() as u64;
-            if self.read == kept.len {
-                kept.clear();
+            if self.read == spilled.len {
+                spilled.clear();
                 self.read = 0;
             }
             return Ok(Frame::data(piece));
@@ -293,7 +294,7 @@ impl Relay {
 
     /// Drops everything, because the client has disconnected.
     fn forget(&mut self) {
-        (self.first, self.last, self.kept) = Default::default();
+        (self.first, self.last, self.spilled) = Default::default();
         (self.first_bytes, self.read) = (0, 0);
     }
 }

@@ -48,7 +48,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf, Take};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::spool::{BoxError, Whole};
+use crate::spool::{BoxError, BufferedBody};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of idle connections.
@@ -65,14 +65,14 @@ const READ_BYTES_MAX: u64 = 64 << 10;
 /// How long to read the rest of a request that was answered early.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-type Sender = http1::SendRequest<ToApp>;
+type Sender = http1::SendRequest<UpstreamRequestBody>;
 /// The progress of a body from a client.
-pub(crate) type Progress = Arc<Mutex<Coming>>;
+pub(crate) type Progress = Arc<Mutex<BodyProgress>>;
 
 #[derive(Debug)]
-pub(crate) struct Coming {
+pub(crate) struct BodyProgress {
     /// When the last data arrived.
-    moved: Instant,
+    last_progress: Instant,
     /// The client has disconnected, or sent an invalid body.
     pub(crate) is_broken: bool,
 }
@@ -87,7 +87,7 @@ pub struct Upstream {
     /// True if the application is known to support only HTTP/2.
     speaks_http2: AtomicBool,
     /// The HTTP/2 connection that all requests without a key share.
-    shared: Mutex<Option<(http2::SendRequest<ToApp>, FirstByte)>>,
+    shared: Mutex<Option<(http2::SendRequest<UpstreamRequestBody>, FirstByte)>>,
 }
 
 /// Why a request has no response.
@@ -98,7 +98,7 @@ pub(crate) enum Failure {
     NotSent(String),
     /// The application may have processed the request.
     #[error("the application gave no response: {0}")]
-    NoAnswer(String),
+    NoResponse(String),
     /// The application could not read the request.
     #[error("the application uses another version of HTTP")]
     OtherProtocol,
@@ -159,7 +159,7 @@ impl Upstream {
 
     /// Connects to the first address of the name that answers. A machine that is off never answers,
     /// so each address only gets a part of the time.
-    async fn reach(&self) -> io::Result<TcpStream> {
+    async fn connect_tcp(&self) -> io::Result<TcpStream> {
         let addresses: Vec<SocketAddr> = lookup_host((self.host.as_str(), self.port)).await?.collect();
         let Some((last, others)) = addresses.split_last() else {
             return Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));
@@ -173,13 +173,13 @@ impl Upstream {
         TcpStream::connect(*last).await
     }
 
-    async fn connect(&self) -> Result<(Patient, FirstByte), Failure> {
-        let failed = |why: &dyn std::fmt::Display| Failure::NotSent(format!("{}: {why}", self.authority()));
-        let connecting = timeout(CONNECT_TIMEOUT, self.reach());
+    async fn connect(&self) -> Result<(TolerantStream, FirstByte), Failure> {
+        let failed = |reason: &dyn std::fmt::Display| Failure::NotSent(format!("{}: {reason}", self.authority()));
+        let connecting = timeout(CONNECT_TIMEOUT, self.connect_tcp());
         let stream = connecting.await.map_err(|_| failed(&"no connection in time"))?.map_err(|error| failed(&error))?;
         stream.set_nodelay(true).map_err(|error| failed(&error))?;
         let first = FirstByte::default();
-        Ok((Patient { stream: stream.take(0), cannot_write: false, first: first.clone() }, first))
+        Ok((TolerantStream { stream: stream.take(0), cannot_write: false, first: first.clone() }, first))
     }
 
     async fn connect_http1(&self) -> Result<(Sender, FirstByte), Failure> {
@@ -197,7 +197,7 @@ impl Upstream {
         Ok((sender, first))
     }
 
-    async fn connect_http2(&self) -> Result<(http2::SendRequest<ToApp>, FirstByte), Failure> {
+    async fn connect_http2(&self) -> Result<(http2::SendRequest<UpstreamRequestBody>, FirstByte), Failure> {
         let (stream, first) = self.connect().await?;
         let mut settings = http2::Builder::new(TokioExecutor::new());
         settings.timer(TokioTimer::new()).max_header_list_size(HEAD_BYTES_MAX as u32);
@@ -212,7 +212,7 @@ impl Upstream {
     }
 
     /// Checks that the application accepts a connection.
-    pub(crate) async fn is_there(&self) -> Result<(), Failure> {
+    pub(crate) async fn probe(&self) -> Result<(), Failure> {
         self.connect().await.map(drop)
     }
 
@@ -244,7 +244,7 @@ impl Upstream {
         }
     }
 
-    fn give_back(&self, sender: Sender) {
+    fn return_to_pool(&self, sender: Sender) {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         if idle.len() < IDLE_MAX && !sender.is_closed() {
             idle.push((sender, Instant::now()));
@@ -254,9 +254,9 @@ impl Upstream {
     /// Sends a request and returns the head of its response.
     pub(crate) async fn send(
         self: &Arc<Self>,
-        request: Request<ToApp>,
+        request: Request<UpstreamRequestBody>,
         reuse: Reuse,
-    ) -> Result<Response<FromApp>, Failure> {
+    ) -> Result<Response<UpstreamResponseBody>, Failure> {
         let is_fixed = is_grpc(request.headers()) || request.headers().contains_key(UPGRADE);
         let by_http2 = match is_fixed {
             true => is_grpc(request.headers()),
@@ -279,17 +279,17 @@ impl Upstream {
     async fn send_by(
         self: &Arc<Self>,
         by_http2: bool,
-        request: Request<ToApp>,
+        request: Request<UpstreamRequestBody>,
         reuse: Reuse,
-    ) -> Result<Response<FromApp>, Failure> {
+    ) -> Result<Response<UpstreamResponseBody>, Failure> {
         if by_http2 { self.send_http2(request, reuse).await } else { self.send_http1(request, reuse).await }
     }
 
     async fn send_http1(
         self: &Arc<Self>,
-        mut request: Request<ToApp>,
+        mut request: Request<UpstreamRequestBody>,
         reuse: Reuse,
-    ) -> Result<Response<FromApp>, Failure> {
+    ) -> Result<Response<UpstreamResponseBody>, Failure> {
         while let Some((mut sender, unused)) = self.idle(reuse) {
             if sender.ready().await.is_err() {
                 continue;
@@ -297,26 +297,30 @@ impl Upstream {
             let may_repeat = reuse == Reuse::Any && unused > FRESH && request.body().is_empty();
             let again = if may_repeat { copy(&request) } else { None };
             match sender.try_send_request(request).await {
-                Ok(answer) => return Ok(self.from_app(sender, answer, reuse)),
+                Ok(response) => return Ok(self.from_app(sender, response, reuse)),
                 Err(mut error) => match error.take_message().or(again) {
                     // The request was never sent, or it may be sent twice.
                     Some(unsent) => request = unsent,
-                    None => return Err(no_answer(error.error())),
+                    None => return Err(no_response(error.error())),
                 },
             }
         }
         let (mut sender, first) = self.connect_http1().await?;
         match sender.try_send_request(request).await {
-            Ok(answer) => Ok(self.from_app(sender, answer, reuse)),
+            Ok(response) => Ok(self.from_app(sender, response, reuse)),
             // An HTTP/2 frame starts with its length, which is below 65,536 here. So its first byte
             // is zero.
             Err(_) if first.get() == Some(&0) => Err(Failure::OtherProtocol),
             Err(error) if error.message().is_some() => Err(Failure::NotSent(error.error().to_string())),
-            Err(error) => Err(no_answer(error.error())),
+            Err(error) => Err(no_response(error.error())),
         }
     }
 
-    async fn send_http2(&self, request: Request<ToApp>, reuse: Reuse) -> Result<Response<FromApp>, Failure> {
+    async fn send_http2(
+        &self,
+        request: Request<UpstreamRequestBody>,
+        reuse: Reuse,
+    ) -> Result<Response<UpstreamResponseBody>, Failure> {
         let mut request = for_http2(request);
         loop {
             let shared = || self.shared.lock().unwrap_or_else(PoisonError::into_inner);
@@ -330,10 +334,10 @@ impl Upstream {
                 *shared() = Some((sender.clone(), first.clone()));
             }
             let mut error = match sender.try_send_request(request).await {
-                Ok(answer) => {
-                    return Ok(answer.map(|body| {
+                Ok(response) => {
+                    return Ok(response.map(|body| {
                         let connection = Connection::Http2 { _sender: sender };
-                        FromApp { ended: body.is_end_stream(), body, connection }
+                        UpstreamResponseBody { ended: body.is_end_stream(), body, connection }
                     }));
                 }
                 Err(error) => error,
@@ -341,7 +345,7 @@ impl Upstream {
             if first.get() == Some(&b'H') {
                 return Err(Failure::OtherProtocol);
             }
-            let (failure, was_refused) = (no_answer(error.error()), was_refused(error.error()));
+            let (failure, was_refused) = (no_response(error.error()), was_refused(error.error()));
             match error.take_message() {
                 Some(unsent) if !is_new => request = unsent,
                 Some(_) => return Err(Failure::NotSent(failure.to_string())),
@@ -351,12 +355,17 @@ impl Upstream {
         }
     }
 
-    fn from_app(self: &Arc<Self>, sender: Sender, answer: Response<Incoming>, reuse: Reuse) -> Response<FromApp> {
-        let is_upgrade = answer.status() == http::StatusCode::SWITCHING_PROTOCOLS;
-        answer.map(|body| {
-            let way_back = (!is_upgrade && reuse != Reuse::Never).then(|| self.clone());
-            let connection = if is_upgrade { Connection::Upgraded } else { Connection::Http1 { sender, way_back } };
-            FromApp { ended: body.is_end_stream(), body, connection }
+    fn from_app(
+        self: &Arc<Self>,
+        sender: Sender,
+        response: Response<Incoming>,
+        reuse: Reuse,
+    ) -> Response<UpstreamResponseBody> {
+        let is_upgrade = response.status() == http::StatusCode::SWITCHING_PROTOCOLS;
+        response.map(|body| {
+            let pool = (!is_upgrade && reuse != Reuse::Never).then(|| self.clone());
+            let connection = if is_upgrade { Connection::Upgraded } else { Connection::Http1 { sender, pool } };
+            UpstreamResponseBody { ended: body.is_end_stream(), body, connection }
         })
     }
 }
@@ -374,7 +383,7 @@ fn was_refused(error: &hyper::Error) -> bool {
 }
 
 /// Moves the host into the request target, as HTTP/2 requires.
-fn for_http2(mut request: Request<ToApp>) -> Request<ToApp> {
+fn for_http2(mut request: Request<UpstreamRequestBody>) -> Request<UpstreamRequestBody> {
     let host = request.headers().get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
     let target = request.uri().path_and_query().cloned();
     if let (Some(host), Some(target)) = (host, target)
@@ -386,19 +395,19 @@ fn for_http2(mut request: Request<ToApp>) -> Request<ToApp> {
     request
 }
 
-fn no_answer(error: &hyper::Error) -> Failure {
+fn no_response(error: &hyper::Error) -> Failure {
     let mut cause: &dyn std::error::Error = error;
     while let Some(inner) = cause.source() {
         cause = inner;
     }
-    let why = if cause.to_string() == error.to_string() { error.to_string() } else { format!("{error}: {cause}") };
-    Failure::NoAnswer(why)
+    let reason = if cause.to_string() == error.to_string() { error.to_string() } else { format!("{error}: {cause}") };
+    Failure::NoResponse(reason)
 }
 
 /// Copies a request. Returns `None` if its body is streamed.
-fn copy(request: &Request<ToApp>) -> Option<Request<ToApp>> {
-    let ToApp::Whole { body, at } = request.body() else { return None };
-    let mut copy = Request::new(ToApp::Whole { body: body.clone(), at: *at });
+fn copy(request: &Request<UpstreamRequestBody>) -> Option<Request<UpstreamRequestBody>> {
+    let UpstreamRequestBody::Whole { body, at } = request.body() else { return None };
+    let mut copy = Request::new(UpstreamRequestBody::Whole { body: body.clone(), at: *at });
     *copy.method_mut() = request.method().clone();
     *copy.uri_mut() = request.uri().clone();
     *copy.headers_mut() = request.headers().clone();
@@ -408,7 +417,7 @@ fn copy(request: &Request<ToApp>) -> Option<Request<ToApp>> {
 
 /// The body of a response. After its end, the connection can be reused.
 #[derive(Debug)]
-pub(crate) struct FromApp {
+pub(crate) struct UpstreamResponseBody {
     body: Incoming,
     ended: bool,
     connection: Connection,
@@ -417,12 +426,12 @@ pub(crate) struct FromApp {
 /// Keeps the connection of a response open.
 #[derive(Debug)]
 enum Connection {
-    Http1 { sender: Sender, way_back: Option<Arc<Upstream>> },
-    Http2 { _sender: http2::SendRequest<ToApp> },
+    Http1 { sender: Sender, pool: Option<Arc<Upstream>> },
+    Http2 { _sender: http2::SendRequest<UpstreamRequestBody> },
     Upgraded,
 }
 
-impl Body for FromApp {
+impl Body for UpstreamResponseBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -441,56 +450,56 @@ impl Body for FromApp {
     }
 }
 
-impl Drop for FromApp {
+impl Drop for UpstreamResponseBody {
     fn drop(&mut self) {
         let has_ended = self.ended || self.body.is_end_stream();
-        if let Connection::Http1 { sender, way_back: Some(upstream) } =
+        if let Connection::Http1 { sender, pool: Some(upstream) } =
             std::mem::replace(&mut self.connection, Connection::Upgraded)
             && has_ended
         {
-            upstream.give_back(sender);
+            upstream.return_to_pool(sender);
         }
     }
 }
 
 /// The body of a request to the application.
 #[derive(Debug)]
-pub(crate) enum ToApp {
+pub(crate) enum UpstreamRequestBody {
     /// A complete body, from position `at` on.
     Whole {
-        body: Whole,
+        body: BufferedBody,
         at: u64,
     },
-    Stream(FromClient),
+    Stream(ClientBody),
 }
 
 /// A body that is streamed from the client.
 #[derive(Debug)]
-pub(crate) struct FromClient {
+pub(crate) struct ClientBody {
     body: Option<Incoming>,
     progress: Progress,
 }
 
-impl From<Bytes> for ToApp {
+impl From<Bytes> for UpstreamRequestBody {
     fn from(body: Bytes) -> Self {
-        Self::from(Whole::Memory(body))
+        Self::from(BufferedBody::Memory(body))
     }
 }
 
-impl From<Whole> for ToApp {
-    fn from(body: Whole) -> Self {
+impl From<BufferedBody> for UpstreamRequestBody {
+    fn from(body: BufferedBody) -> Self {
         Self::Whole { body, at: 0 }
     }
 }
 
-impl ToApp {
+impl UpstreamRequestBody {
     /// A streamed body and its progress.
     pub(crate) fn stream(body: Incoming) -> (Self, Option<Progress>) {
         if body.is_end_stream() {
             return (Self::from(Bytes::new()), None);
         }
-        let progress = Arc::new(Mutex::new(Coming { moved: Instant::now(), is_broken: false }));
-        (Self::Stream(FromClient { body: Some(body), progress: progress.clone() }), Some(progress))
+        let progress = Arc::new(Mutex::new(BodyProgress { last_progress: Instant::now(), is_broken: false }));
+        (Self::Stream(ClientBody { body: Some(body), progress: progress.clone() }), Some(progress))
     }
 
     fn is_empty(&self) -> bool {
@@ -498,7 +507,7 @@ impl ToApp {
     }
 }
 
-impl Body for ToApp {
+impl Body for UpstreamRequestBody {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -517,7 +526,7 @@ impl Body for ToApp {
                     from.body = None;
                 }
                 let mut progress = from.progress.lock().unwrap_or_else(PoisonError::into_inner);
-                *progress = Coming { moved: Instant::now(), is_broken: matches!(frame, Some(Err(_))) };
+                *progress = BodyProgress { last_progress: Instant::now(), is_broken: matches!(frame, Some(Err(_))) };
                 drop(progress);
                 Poll::Ready(frame.map(|frame| frame.map_err(BoxError::from)))
             }
@@ -539,7 +548,7 @@ impl Body for ToApp {
     }
 }
 
-impl Drop for FromClient {
+impl Drop for ClientBody {
     fn drop(&mut self) {
         if let Some(rest) = self.body.take() {
             drain(rest);
@@ -559,7 +568,7 @@ pub(crate) fn drain(mut rest: Incoming) {
 /// request and close the connection before it has read everything. Its response has then arrived,
 /// and the failed write must not hide it.
 #[derive(Debug)]
-struct Patient {
+struct TolerantStream {
     stream: Take<TcpStream>,
     cannot_write: bool,
     first: FirstByte,
@@ -568,14 +577,14 @@ struct Patient {
 /// The first byte that was received on a connection. It distinguishes HTTP/1.1 from HTTP/2.
 type FirstByte = Arc<OnceLock<u8>>;
 
-impl Patient {
+impl TolerantStream {
     fn wrote(&mut self, written: io::Result<usize>, len: usize) -> io::Result<usize> {
         self.cannot_write |= written.is_err();
         if self.cannot_write { Ok(len) } else { written }
     }
 }
 
-impl AsyncRead for Patient {
+impl AsyncRead for TolerantStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         // hyper grows its buffer to the size of a single read.
@@ -588,7 +597,7 @@ impl AsyncRead for Patient {
     }
 }
 
-impl AsyncWrite for Patient {
+impl AsyncWrite for TolerantStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let written =
             if self.cannot_write { Ok(0) } else { ready!(Pin::new(self.stream.get_mut()).poll_write(cx, buf)) };
@@ -622,20 +631,20 @@ impl AsyncWrite for Patient {
 }
 
 /// Waits for a response until `limit` after the last progress of the request body.
-pub(crate) async fn while_it_moves<T>(
-    answer: impl Future<Output = T>,
+pub(crate) async fn with_idle_timeout<T>(
+    response: impl Future<Output = T>,
     limit: Duration,
     progress: Option<&Progress>,
 ) -> Option<T> {
-    let mut answer = std::pin::pin!(answer);
+    let mut response = std::pin::pin!(response);
     let mut end = Instant::now() + limit;
     loop {
-        if let Ok(answer) = tokio::time::timeout_at(end, &mut answer).await {
-            return Some(answer);
+        if let Ok(response) = tokio::time::timeout_at(end, &mut response).await {
+            return Some(response);
         }
-        let moved = progress.map(|at| at.lock().unwrap_or_else(PoisonError::into_inner).moved + limit);
-        match moved.filter(|moved| *moved > end) {
-            Some(moved) => end = moved,
+        let last_progress = progress.map(|at| at.lock().unwrap_or_else(PoisonError::into_inner).last_progress + limit);
+        match last_progress.filter(|last_progress| *last_progress > end) {
+            Some(last_progress) => end = last_progress,
             None => return None,
         }
     }

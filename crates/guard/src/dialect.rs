@@ -184,7 +184,7 @@ impl Dialect for sqlx::MySql {
 #[cfg(feature = "mysql")]
 fn for_mysql(sql: &str) -> sqlx::AssertSqlSafe<String> {
     let own = sql.replace(" on conflict do nothing", "");
-    let own = ["$1", "$2", "$3", "$4"].iter().fold(own, |own, place| own.replace(place, "?"));
+    let own = ["$1", "$2", "$3", "$4"].iter().fold(own, |own, placeholder| own.replace(placeholder, "?"));
     sqlx::AssertSqlSafe(own.replace("delimiter //", "").replace("delimiter ;", "").replace("//", ";"))
 }
 

@@ -213,15 +213,15 @@ pub fn change_issuer(path: impl AsRef<Path>, token: Token) -> Result<(), Error> 
 }
 
 /// The locked directory next to a file.
-struct Fence {
+struct FenceDirectory {
     file: PathBuf,
     directory: PathBuf,
     /// Dropping this releases the lock.
     lock: File,
 }
 
-fn locked(path: &Path, change: impl FnOnce(&Fence) -> Result<(), Problem>) -> Result<(), Error> {
-    let change = || change(&Fence::lock(resolve(path)?)?);
+fn locked(path: &Path, change: impl FnOnce(&FenceDirectory) -> Result<(), Problem>) -> Result<(), Error> {
+    let change = || change(&FenceDirectory::lock(resolve(path)?)?);
     change().map_err(|problem| Error { path: path.to_owned(), problem })
 }
 
@@ -241,7 +241,7 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
-impl Fence {
+impl FenceDirectory {
     fn lock(file: PathBuf) -> Result<Self, Problem> {
         if is_mounted(&file) {
             return Err(Problem::Mounted);

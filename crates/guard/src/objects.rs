@@ -66,10 +66,10 @@ const MARK: &str = "tenure-fence ";
 /// deleted.
 const PROBE: &str = "tenure-probe";
 /// The number of concurrent writes in the test. Only one of them may succeed.
-const RIVALS: u64 = 8;
+const PROBE_WRITERS: u64 = 8;
 /// How often to retry a write that was refused although nothing has changed. S3 refuses writes with
 /// status 409 during a delete or another write.
-const CONFLICTS: u32 = 10;
+const CONFLICT_RETRIES: u32 = 10;
 
 /// An object that was not read or written, and why.
 #[derive(Debug, thiserror::Error)]
@@ -78,19 +78,19 @@ pub struct Error {
     /// The object.
     pub path: Path,
     /// What is wrong.
-    pub problem: Problem,
+    pub problem: ObjectProblem,
 }
 
 impl Error {
     /// True if a newer token has written. The worker has lost its lock and must stop.
     pub fn is_stale(&self) -> bool {
-        matches!(self.problem, Problem::Refused(Refusal::Stale { .. }))
+        matches!(self.problem, ObjectProblem::Refused(Refusal::Stale { .. }))
     }
 }
 
 /// What can be wrong with a guarded object.
 #[derive(Debug, thiserror::Error)]
-pub enum Problem {
+pub enum ObjectProblem {
     /// The token may not write here. Nothing was written.
     #[error(transparent)]
     Refused(#[from] Refusal),
@@ -138,12 +138,12 @@ pub struct GuardedObject {
 #[derive(Clone, Debug, Default)]
 struct ObjectVersion {
     version: Option<UpdateVersion>,
-    fence: Option<Fence>,
+    fence: Option<FenceLine>,
 }
 
 /// The first line of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Fence {
+struct FenceLine {
     highest: Token,
     /// The number of writes, so that no two versions are equal.
     writes: u64,
@@ -183,7 +183,7 @@ impl GuardedStore {
         }
     }
 
-    async fn open_as(&self, path: &Path, token: Token, adopt: bool) -> Result<GuardedObject, Problem> {
+    async fn open_as(&self, path: &Path, token: Token, adopt: bool) -> Result<GuardedObject, ObjectProblem> {
         let etags = match self.tested.get() {
             Some(etags) => *etags,
             None => {
@@ -195,7 +195,7 @@ impl GuardedStore {
         match known.fence.map(|fence| token.check(fence.highest)) {
             Some(Err(Refusal::OtherIssuer { .. })) if adopt => {}
             Some(checked) => checked?,
-            None if known.version.is_some() && !adopt => return Err(Problem::NotGuarded),
+            None if known.version.is_some() && !adopt => return Err(ObjectProblem::NotGuarded),
             None => {}
         }
         let mut object = GuardedObject { store: self.clone(), etags, path: path.clone(), token, known };
@@ -205,7 +205,7 @@ impl GuardedStore {
                 Ok(Some(newer)) => content = newer,
                 // The object was deleted after it was read here. Continue as if it had never
                 // existed.
-                Err(Problem::Deleted) => (object.known, content) = Default::default(),
+                Err(ObjectProblem::Deleted) => (object.known, content) = Default::default(),
                 Err(problem) => return Err(problem),
             }
         }
@@ -234,7 +234,7 @@ impl GuardedStore {
         path: &Path,
         known: &ObjectVersion,
         etags: Etags,
-        fence: Fence,
+        fence: FenceLine,
         content: Bytes,
     ) -> Result<UpdateVersion, object_store::Error> {
         let mode = match known.version.clone() {
@@ -248,20 +248,20 @@ impl GuardedStore {
     }
 
     /// Tests that this store refuses conflicting writes, and accepts others.
-    async fn test_conditions(&self, probe: &Path) -> Result<Etags, Problem> {
+    async fn test_conditions(&self, probe: &Path) -> Result<Etags, ObjectProblem> {
         let (mut etags, mut refusals) = (Etags::Quoted, 0);
         loop {
             // If the probe does not exist, all of these try to create it.
             let (known, _) = self.get_version(probe).await?;
             let is_new = known.version.is_none();
             let mut winners = 0;
-            for won in join_all((0..RIVALS).map(|rival| self.write_probe(probe, &known, etags, rival))).await {
+            for won in join_all((0..PROBE_WRITERS).map(|rival| self.write_probe(probe, &known, etags, rival))).await {
                 winners += u64::from(won?);
             }
             match winners {
                 0 | 1 => {}
-                _ if is_new => return Err(Problem::CannotGuard("it ignores `If-None-Match`")),
-                _ => return Err(Problem::CannotGuard("several writes with one ETag in `If-Match` succeed")),
+                _ if is_new => return Err(ObjectProblem::CannotGuard("it ignores `If-None-Match`")),
+                _ => return Err(ObjectProblem::CannotGuard("several writes with one ETag in `If-Match` succeed")),
             }
             let (now, content) = self.get_version(probe).await?;
             let is_changed = now.fence != known.fence;
@@ -272,17 +272,17 @@ impl GuardedStore {
             }
             refusals = if is_changed { 0 } else { refusals + 1 };
             match etags {
-                _ if refusals < CONFLICTS => {}
+                _ if refusals < CONFLICT_RETRIES => {}
                 _ if is_new => {
-                    return Err(Problem::CannotGuard("it refuses `If-None-Match` for a new object"));
+                    return Err(ObjectProblem::CannotGuard("it refuses `If-None-Match` for a new object"));
                 }
                 Etags::Quoted => (etags, refusals) = (Etags::Bare, 0),
-                Etags::Bare => return Err(Problem::CannotGuard("it refuses the right ETag in `If-Match`")),
+                Etags::Bare => return Err(ObjectProblem::CannotGuard("it refuses the right ETag in `If-Match`")),
             }
         }
         // The probe exists now.
         if self.write_probe(probe, &ObjectVersion::default(), etags, 0).await? {
-            return Err(Problem::CannotGuard("it ignores `If-None-Match`"));
+            return Err(ObjectProblem::CannotGuard("it ignores `If-None-Match`"));
         }
         Ok(etags)
     }
@@ -294,14 +294,14 @@ impl GuardedStore {
         known: &ObjectVersion,
         etags: Etags,
         rival: u64,
-    ) -> Result<bool, Problem> {
-        let fence = Fence { highest: Token::new(0), writes: known.next() };
+    ) -> Result<bool, ObjectProblem> {
+        let fence = FenceLine { highest: Token::new(0), writes: known.next() };
         let content = format!("{etags:?}, rival {rival}\n");
         match self.replace(probe, known, etags, fence, content.into()).await {
             Ok(_) => Ok(true),
             Err(error) if is_refusal(&error) => Ok(false),
             Err(object_store::Error::NotImplemented { .. } | object_store::Error::NotSupported { .. }) => {
-                Err(Problem::CannotGuard("it has no conditional writes"))
+                Err(ObjectProblem::CannotGuard("it has no conditional writes"))
             }
             Err(error) => Err(error.into()),
         }
@@ -334,17 +334,17 @@ impl GuardedObject {
     }
 
     /// Checks that this worker may replace the current version.
-    fn check(&self, now: &ObjectVersion) -> Result<(), Problem> {
+    fn check(&self, now: &ObjectVersion) -> Result<(), ObjectProblem> {
         match now.fence {
             Some(fence) => Ok(self.token.check(fence.highest)?),
-            None if now.version.is_some() => Err(Problem::NotGuarded),
-            None => Err(Problem::Deleted),
+            None if now.version.is_some() => Err(ObjectProblem::NotGuarded),
+            None => Err(ObjectProblem::Deleted),
         }
     }
 
     /// Writes once. If another permitted write was faster, returns its content.
-    async fn put(&mut self, content: &Bytes) -> Result<Option<Bytes>, Problem> {
-        let fence = Fence { highest: self.token, writes: self.known.next() };
+    async fn put(&mut self, content: &Bytes) -> Result<Option<Bytes>, ObjectProblem> {
+        let fence = FenceLine { highest: self.token, writes: self.known.next() };
         let mut refusals = 0;
         loop {
             let error = match self.store.replace(&self.path, &self.known, self.etags, fence, content.clone()).await {
@@ -364,7 +364,7 @@ impl GuardedObject {
                 return Ok((!is_own).then_some(found));
             }
             refusals += 1;
-            if !is_refusal(&error) || refusals == CONFLICTS {
+            if !is_refusal(&error) || refusals == CONFLICT_RETRIES {
                 return Err(error.into());
             }
         }
@@ -394,13 +394,13 @@ impl Etags {
     }
 }
 
-impl fmt::Display for Fence {
+impl fmt::Display for FenceLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{MARK}{} {}", self.highest, self.writes)
     }
 }
 
-impl FromStr for Fence {
+impl FromStr for FenceLine {
     type Err = InvalidToken;
 
     fn from_str(line: &str) -> Result<Self, InvalidToken> {

@@ -100,7 +100,7 @@ mod tests {
     ];
 
     #[test]
-    fn the_mysql_pack_has_no_word_that_mysql_or_mariadb_lacks() {
+    fn the_mysql_pack_uses_only_syntax_common_to_mysql_and_mariadb() {
         let pack = Pack::Mysql.sql().to_lowercase();
         for word in NOT_BOTH {
             assert!(!pack.contains(word), "`{word}` is not in both MySQL and MariaDB");

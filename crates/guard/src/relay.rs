@@ -24,7 +24,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use sqlx::Pool;
-use tenure_client::{Client, Code, Error as Refusal, NewJob};
+use tenure_client::{Client, Code, Error as ClientError, NewJob};
 use tokio::task::JoinSet;
 
 use crate::dialect::{Dialect, Value};
@@ -69,13 +69,13 @@ pub struct Relay<DB: Dialect> {
 
 /// The result of one pass over the outbox.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Swept {
+pub struct SweepStats {
     /// Rows that became jobs.
     pub sent: usize,
     /// Rows that were rejected permanently.
     pub refused: usize,
     /// Rows that could not be sent yet.
-    pub left: usize,
+    pub remaining: usize,
 }
 
 struct Message {
@@ -89,7 +89,7 @@ struct Message {
 enum Outcome {
     Sent,
     Refused(String),
-    Left(Refusal),
+    Deferred(ClientError),
 }
 
 impl<DB: Dialect> Relay<DB> {
@@ -108,15 +108,15 @@ impl<DB: Dialect> Relay<DB> {
     /// Sends messages until there is an error that a person must solve. If the database or the
     /// service cannot be reached, this tries again.
     pub async fn run(&self) -> Error {
-        let (mut pause, mut last) = (IDLE, Swept::default());
+        let (mut pause, mut last) = (IDLE, SweepStats::default());
         loop {
             let mut closed = HashMap::new();
             match self.sweep_open_queues(&mut closed).await {
-                Ok(swept) => {
-                    if let Some((queue, why)) = closed.iter().next().filter(|_| last.left == 0) {
-                        eprintln!("tenure-relay: {} messages are waiting. Queue `{queue}`: {why}", swept.left);
+                Ok(stats) => {
+                    if let Some((queue, reason)) = closed.iter().next().filter(|_| last.remaining == 0) {
+                        eprintln!("tenure-relay: {} messages are waiting. Queue `{queue}`: {reason}", stats.remaining);
                     }
-                    (pause, last) = (if swept.left > 0 { IDLE * 4 } else { IDLE }, swept);
+                    (pause, last) = (if stats.remaining > 0 { IDLE * 4 } else { IDLE }, stats);
                 }
                 Err(error @ (Error::OtherIssuer { .. } | Error::Database(tx::Error::Pack(..)))) => return error,
                 Err(error) => {
@@ -133,14 +133,14 @@ impl<DB: Dialect> Relay<DB> {
     ///
     /// # Errors
     /// See [`Error`]. Rows that were not sent are still in the outbox.
-    pub async fn sweep(&self) -> Result<Swept, Error> {
+    pub async fn sweep(&self) -> Result<SweepStats, Error> {
         self.sweep_open_queues(&mut HashMap::new()).await
     }
 
     /// Adds the queues that currently accept nothing to `closed`, with the reason. Their other rows
     /// are skipped.
-    async fn sweep_open_queues(&self, closed: &mut HashMap<String, String>) -> Result<Swept, Error> {
-        let (mut all, mut after) = (Swept::default(), i64::MIN);
+    async fn sweep_open_queues(&self, closed: &mut HashMap<String, String>) -> Result<SweepStats, Error> {
+        let (mut all, mut after) = (SweepStats::default(), i64::MIN);
         let newest = "select cast(max(id) as char(20)) from tenure_outbox where refused is null";
         let newest = self.read(newest, &[]).await?.into_iter().flatten().flatten().next();
         let Some(newest) = newest.and_then(|id| id.trim().parse().ok()) else { return Ok(all) };
@@ -152,11 +152,11 @@ impl<DB: Dialect> Relay<DB> {
             self.check_issuer().await?;
             let count = page.len();
             page.retain(|message| !closed.contains_key(&message.queue));
-            all.left += count - page.len();
-            let swept = self.send(page, closed).await?;
-            all.sent += swept.sent;
-            all.refused += swept.refused;
-            all.left += swept.left;
+            all.remaining += count - page.len();
+            let stats = self.send(page, closed).await?;
+            all.sent += stats.sent;
+            all.refused += stats.refused;
+            all.remaining += stats.remaining;
         }
     }
 
@@ -174,7 +174,7 @@ impl<DB: Dialect> Relay<DB> {
     /// The next rows, in the order of their ids. So skipped rows do not block later ones.
     async fn page(&self, after: i64, newest: i64) -> Result<Vec<Message>, Error> {
         // The column has another name than `id`. Otherwise PostgreSQL would sort by its text.
-        let select = "select cast(id as char(20)) as place, dedup_key, queue, payload from tenure_outbox
+        let select = "select cast(id as char(20)) as id_text, dedup_key, queue, payload from tenure_outbox
             where refused is null and id > $1 and id <= $2 order by id limit 100";
         let rows = self.read(select, &[Value::Number(Some(after)), Value::Number(Some(newest))]).await?;
         let message = |row: Vec<Option<String>>| {
@@ -206,7 +206,7 @@ impl<DB: Dialect> Relay<DB> {
     }
 
     /// Enqueues all messages concurrently, and then stores the result of each.
-    async fn send(&self, page: Vec<Message>, closed: &mut HashMap<String, String>) -> Result<Swept, Error> {
+    async fn send(&self, page: Vec<Message>, closed: &mut HashMap<String, String>) -> Result<SweepStats, Error> {
         let mut sending = JoinSet::new();
         for message in page {
             let queue = self.client.queue(&message.queue);
@@ -221,34 +221,34 @@ impl<DB: Dialect> Relay<DB> {
                 (message.key, message.queue, outcome)
             });
         }
-        let (mut swept, mut why) = (Swept::default(), None);
+        let (mut stats, mut last_error) = (SweepStats::default(), None);
         let outcomes = sending.join_all().await;
         let mut tx = Tx::begin(&self.pool).await?;
         for (key, queue, outcome) in outcomes {
             let key = Value::Text(Some(&key));
             match outcome {
                 Outcome::Sent => {
-                    swept.sent += 1;
+                    stats.sent += 1;
                     tx.execute("delete from tenure_outbox where dedup_key = $1", &[key]).await?;
                 }
                 Outcome::Refused(reason) => {
-                    swept.refused += 1;
+                    stats.refused += 1;
                     eprintln!("tenure-relay: queue `{queue}` rejected a message, see `refused` in its row: {reason}");
                     let update = "update tenure_outbox set refused = $1 where dedup_key = $2";
                     tx.execute(update, &[Value::Text(Some(&reason)), key]).await?;
                 }
-                Outcome::Left(error) => {
-                    swept.left += 1;
+                Outcome::Deferred(error) => {
+                    stats.remaining += 1;
                     closed.insert(queue, error.to_string());
-                    why = Some(error);
+                    last_error = Some(error);
                 }
             }
         }
         tx.commit().await?;
-        match why {
+        match last_error {
             // The service cannot be reached, so do not try the other pages.
             Some(error) if error.problem().is_none() => Err(service(error)),
-            _ => Ok(swept),
+            _ => Ok(stats),
         }
     }
 
@@ -261,17 +261,17 @@ impl<DB: Dialect> Relay<DB> {
     }
 }
 
-fn outcome(enqueued: Result<(), Refusal>) -> Outcome {
+fn outcome(enqueued: Result<(), ClientError>) -> Outcome {
     match enqueued {
         Ok(()) => Outcome::Sent,
         // These errors concern the relay, not the message: missing rights, or an unknown namespace.
         Err(error) if matches!(error.code(), Some(Code::Unauthenticated | Code::Denied | Code::NotFound)) => {
-            Outcome::Left(error)
+            Outcome::Deferred(error)
         }
-        Err(error @ (Refusal::Refused(_) | Refusal::Invalid(_))) if !error.retryable() => {
+        Err(error @ (ClientError::Refused(_) | ClientError::Invalid(_))) if !error.retryable() => {
             Outcome::Refused(error.to_string())
         }
-        Err(error) => Outcome::Left(error),
+        Err(error) => Outcome::Deferred(error),
     }
 }
 

@@ -127,10 +127,12 @@ impl<DB: Dialect> Tx<DB> {
             Value::Text(Some(issuer).filter(|issuer| *issuer != "-")),
         ];
         match (self.execute(DB::FENCE, &values).await, DB::USED) {
-            (Err(Error::Fenced(why)), Some(used)) => {
+            (Err(Error::Fenced(reason)), Some(used)) => {
                 let used = DB::fetch(&mut self.0, used, &values[..1]).await.unwrap_or_default();
                 let used = used.into_iter().flatten().flatten().next().unwrap_or_default();
-                Err(Error::Fenced(format!("{why}. `{resource}` has been used with token {used}, but this is {token}")))
+                Err(Error::Fenced(format!(
+                    "{reason}. `{resource}` has been used with token {used}, but this is {token}"
+                )))
             }
             (done, _) => done.map(|_| self),
         }
@@ -146,7 +148,7 @@ impl<DB: Dialect> Tx<DB> {
     }
 
     /// Returns the stored response to a request, or `None` the first time. Then do the work, and
-    /// store the [`Tx::answer`] in this transaction. `request` identifies the request: use its body
+    /// store the [`Tx::store_response`] in this transaction. `request` identifies the request: use its body
     /// or a digest of it.
     ///
     /// # Errors
@@ -161,7 +163,9 @@ impl<DB: Dialect> Tx<DB> {
             }
             let stored = DB::fetch(&mut self.0, select, &[name(key)?]).await.map_err(error::<DB>)?;
             match stored.first().map(Vec::as_slice) {
-                Some([Some(first), answer]) if first == request => return Ok(Some(answer.clone().unwrap_or_default())),
+                Some([Some(first), response]) if first == request => {
+                    return Ok(Some(response.clone().unwrap_or_default()));
+                }
                 Some(_) => return Err(Error::Mismatch(key.to_owned())),
                 // Another transaction has just deleted the row, so the key is new again.
                 None => {}
@@ -173,9 +177,9 @@ impl<DB: Dialect> Tx<DB> {
     ///
     /// # Errors
     /// [`Error::Unchanged`] without an earlier [`Tx::idem`], or an error of the database.
-    pub async fn answer(&mut self, key: &str, answer: &str) -> Result<(), Error> {
+    pub async fn store_response(&mut self, key: &str, store_response: &str) -> Result<(), Error> {
         let update = "update tenure_idem set answer = $1, done_at = current_timestamp where idem_key = $2";
-        let changed = self.execute(update, &[Value::Text(Some(answer)), name(key)?]).await?;
+        let changed = self.execute(update, &[Value::Text(Some(store_response)), name(key)?]).await?;
         if changed == 0 { Err(Error::Unchanged) } else { Ok(()) }
     }
 

@@ -33,11 +33,11 @@ fn work(task: &[&str]) {
     let result = match how {
         "once" => {
             files::raise(path, token).unwrap();
-            worker::pauses("ready");
+            worker::pause_at("ready");
             write(number.to_string().as_bytes())
         }
         "once-unguarded" => {
-            worker::pauses("ready");
+            worker::pause_at("ready");
             fs::write(path, number.to_string()).unwrap();
             Ok(())
         }
@@ -45,13 +45,13 @@ fn work(task: &[&str]) {
             println!("ready");
             b"ab".iter().cycle().try_for_each(|letter| {
                 if Path::new(path).with_extension("pause").exists() {
-                    worker::pauses("paused");
+                    worker::pause_at("paused");
                 }
                 write(&vec![*letter; LARGE])
             })
         }
         "every-third" => {
-            worker::pauses("ready");
+            worker::pause_at("ready");
             for number in (number..number + 90).step_by(3) {
                 until(|| {
                     let begun = Instant::now();
@@ -101,7 +101,7 @@ impl Guarded {
 
     fn worker(&self, how: &str, number: u64) -> Worker {
         let mut worker = Worker::start(&[how, self.file().to_str().unwrap(), &number.to_string()]);
-        worker.says("ready");
+        worker.expect_line("ready");
         worker
     }
 
@@ -151,10 +151,10 @@ fn a_worker_that_was_frozen_before_its_write_is_refused() {
         old.resume();
         old.thaw();
         if how == "once" {
-            let refusal = old.says("refused");
+            let refusal = old.expect_line("refused");
             assert!(refusal.contains("token 33 is stale, token 34 has already written"), "{refusal}");
         } else {
-            old.says("written");
+            old.expect_line("written");
         }
         assert_eq!(guarded.content(), last, "{how}");
     }
@@ -172,13 +172,13 @@ fn a_worker_that_is_frozen_in_its_write_is_named_and_overtaken() {
     old.thaw();
     files::write(guarded.file(), Token::new(34), "34").unwrap();
     old.resume();
-    old.says("refused");
+    old.expect_line("refused");
     assert_eq!(guarded.content(), "34");
 }
 
 /// The lock of a frozen worker is removed by hand. Its write must not take effect later.
 #[test]
-fn a_fence_that_is_deleted_or_moved_lets_nobody_write_beside_the_next_holder() {
+fn a_deleted_or_moved_fence_does_not_let_the_old_holder_write() {
     for is_moved in [false, true] {
         let guarded = Guarded::new();
         let mut old = guarded.frozen_in_a_write(33);
@@ -189,7 +189,7 @@ fn a_fence_that_is_deleted_or_moved_lets_nobody_write_beside_the_next_holder() {
         }
         files::write(guarded.file(), Token::new(34), "34").unwrap();
         old.thaw();
-        let refusal = old.says("refused");
+        let refusal = old.expect_line("refused");
         assert!(refusal.contains("nothing was written"), "{refusal}");
         assert_eq!(guarded.content(), "34");
     }
@@ -234,7 +234,7 @@ fn three_processes_never_write_over_a_newer_one() {
         assert!(last > before, "{last} was written over {before}");
     }
     for worker in &mut workers {
-        worker.says("written");
+        worker.expect_line("written");
     }
     assert_eq!(guarded.content(), "90");
 }
@@ -276,7 +276,7 @@ fn all_names_of_a_file_lead_to_one_fence() {
 }
 
 #[test]
-fn a_damaged_token_is_no_token_zero() {
+fn a_damaged_token_is_not_treated_as_zero() {
     let guarded = Guarded::new();
     files::write(guarded.file(), Token::new(34), "34").unwrap();
     fs::write(guarded.fence().join("token"), "").unwrap();
@@ -307,7 +307,7 @@ fn a_fence_that_cannot_be_used_is_named() {
 
 /// Like a container where only the file is mounted. `/proc` is a mount point on every machine.
 #[test]
-fn a_file_that_is_mounted_by_itself_is_refused_with_the_way_out() {
+fn a_mounted_file_is_refused_with_advice() {
     for refused in [files::write("/proc", Token::new(34), "34"), files::raise("/proc", Token::new(34))] {
         let error = refused.unwrap_err();
         assert!(

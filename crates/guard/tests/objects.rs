@@ -29,7 +29,7 @@ use object_store::{
     ObjectStoreExt as _, PutMode, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UpdateVersion,
 };
 use tenure_guard::files::{Refusal, Token};
-use tenure_guard::objects::{GuardedStore, Problem};
+use tenure_guard::objects::{GuardedStore, ObjectProblem};
 use worker::Worker;
 
 /// Larger than the socket buffers between a worker and the server.
@@ -145,13 +145,13 @@ async fn work(task: &[&str]) {
     let content = b"old".repeat(size.parse().unwrap());
     if how == "guarded" {
         let mut object = GuardedStore::new(store).open(path, Token::new(33)).await.unwrap();
-        worker::pauses("ready");
+        worker::pause_at("ready");
         match object.write(content).await {
             Ok(()) => println!("written"),
             Err(error) => println!("refused: {error}"),
         }
     } else {
-        worker::pauses("ready");
+        worker::pause_at("ready");
         store.put(&path, content.into()).await.unwrap();
         println!("written");
     }
@@ -159,7 +159,7 @@ async fn work(task: &[&str]) {
 
 fn start_worker(how: &str, address: SocketAddr, path: &Path, size: usize) -> Worker {
     let mut worker = Worker::start(&[how, &address.to_string(), path.as_ref(), &size.to_string()]);
-    worker.says("ready");
+    worker.expect_line("ready");
     worker
 }
 
@@ -169,13 +169,13 @@ async fn overtake(how: &str, path: &Path, mut frozen: Worker) {
     if how == "guarded" {
         guarded.open(path.clone(), Token::new(34)).await.unwrap().write("new").await.unwrap();
         frozen.thaw();
-        let refusal = frozen.says("refused");
+        let refusal = frozen.expect_line("refused");
         assert!(refusal.contains("token 33 is stale, token 34 has already written"), "{refusal}");
         assert_eq!(guarded.read(path.clone()).await.unwrap(), "new");
     } else {
         s3().put(path, "new".into()).await.unwrap();
         frozen.thaw();
-        frozen.says("written");
+        frozen.expect_line("written");
         assert_eq!(s3().get_range(path, 0..3).await.unwrap(), "old", "this is what a guard is for");
     }
 }
@@ -223,8 +223,8 @@ impl Gate {
         std::thread::spawn(move || {
             for client in listener.incoming().map(Result::unwrap) {
                 let server = TcpStream::connect(server()).unwrap();
-                let (mut answers, mut back) = (server.try_clone().unwrap(), client.try_clone().unwrap());
-                std::thread::spawn(move || io::copy(&mut answers, &mut back));
+                let (mut responses, mut back) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+                std::thread::spawn(move || io::copy(&mut responses, &mut back));
                 let (say, opened) = (say.clone(), opened.clone());
                 std::thread::spawn(move || {
                     let half = io::copy(&mut (&client).take(LARGE as u64 / 8), &mut &server)?;
@@ -282,9 +282,9 @@ async fn a_token_that_is_raised_over_the_same_content_shuts_out_the_older_one() 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
     /// It writes, and the connection breaks before the response.
-    LosesAnswers,
+    LosesResponses,
     /// The same, and the client resends the request automatically.
-    LosesAnswersAndRetries,
+    LosesResponsesAndRetries,
     IgnoresIfNoneMatch,
     IgnoresIfMatch,
     /// It compares the ETag first, and writes later without checking again.
@@ -356,11 +356,11 @@ impl ObjectStore for Faulty {
         match fault {
             // A store with this fault would fail the test, so it has no fault for the probe.
             _ if is_probe => put,
-            Fault::LosesAnswers => {
+            Fault::LosesResponses => {
                 put?;
                 Err(Error::Generic { store: "test", source: "the connection was closed".into() })
             }
-            Fault::LosesAnswersAndRetries => {
+            Fault::LosesResponsesAndRetries => {
                 put?;
                 self.s3.put_opts(path, payload, options).await
             }
@@ -394,8 +394,8 @@ impl ObjectStore for Faulty {
 }
 
 #[tokio::test]
-async fn a_write_whose_answer_was_lost_is_written() {
-    for fault in [Fault::LosesAnswers, Fault::LosesAnswersAndRetries] {
+async fn a_write_succeeds_even_if_its_response_is_lost() {
+    for fault in [Fault::LosesResponses, Fault::LosesResponsesAndRetries] {
         let (faulty, path) = (Faulty::new(fault), fresh());
         let mut object = faulty.guarded().open(path.clone(), Token::new(34)).await.unwrap();
         object.write("one").await.unwrap();
@@ -409,7 +409,7 @@ async fn a_write_whose_answer_was_lost_is_written() {
 }
 
 #[tokio::test]
-async fn a_conflict_with_a_request_beside_it_is_no_reason_to_give_up() {
+async fn a_conflict_with_a_concurrent_request_is_retried() {
     for fault in [Fault::Conflicts, Fault::Deletes] {
         let s3: Arc<dyn ObjectStore> = Arc::new(object_store::memory::InMemory::new());
         GuardedStore::new(s3.clone()).open("a/report", Token::new(33)).await.unwrap();
@@ -430,7 +430,7 @@ async fn a_store_that_does_not_refuse_is_refused() {
         let (faulty, path) = (Faulty::new(fault), fresh());
         s3().put(&path, "precious".into()).await.unwrap();
         let error = faulty.guarded().adopt(path.clone(), Token::new(34)).await.unwrap_err();
-        assert!(matches!(error.problem, Problem::CannotGuard(_)), "{fault:?}: {error}");
+        assert!(matches!(error.problem, ObjectProblem::CannotGuard(_)), "{fault:?}: {error}");
         assert_eq!(s3().get(&path).await.unwrap().bytes().await.unwrap(), "precious");
     }
     let local = Arc::new(object_store::memory::InMemory::new());
@@ -438,7 +438,7 @@ async fn a_store_that_does_not_refuse_is_refused() {
 }
 
 #[tokio::test]
-async fn a_store_that_wants_etags_without_quotes_gets_them_so() {
+async fn unquoted_etags_are_used_if_the_store_needs_them() {
     let (faulty, path) = (Faulty::new(Fault::RefusesQuotes), fresh());
     let mut old = faulty.guarded().open(path.clone(), Token::new(33)).await.unwrap();
     old.write("old").await.unwrap();
@@ -479,7 +479,7 @@ async fn an_object_is_guarded_from_its_adoption_on() {
     let store = GuardedStore::new(s3.clone());
     s3.put(&path, "two\nlines".into()).await.unwrap();
     let error = store.open(path.clone(), Token::new(33)).await.unwrap_err();
-    assert!(matches!(error.problem, Problem::NotGuarded), "{error}");
+    assert!(matches!(error.problem, ObjectProblem::NotGuarded), "{error}");
     assert_eq!(store.read(path.clone()).await.unwrap(), "two\nlines");
 
     let issuer = "0123456789abcdef0123456789abcdef";
@@ -488,13 +488,13 @@ async fn an_object_is_guarded_from_its_adoption_on() {
     assert_eq!(old.read().await.unwrap(), "two\nlines");
     let mut new = store.open(path.clone(), token(34)).await.unwrap();
     let error = store.open(path.clone(), Token::new(35)).await.unwrap_err();
-    assert!(matches!(error.problem, Problem::Refused(Refusal::OtherIssuer { .. })), "{error}");
+    assert!(matches!(error.problem, ObjectProblem::Refused(Refusal::OtherIssuer { .. })), "{error}");
     let bytes = s3.get(&path).await.unwrap().bytes().await.unwrap();
     assert_eq!(bytes, format!("tenure-fence 34 {issuer} 2\ntwo\nlines"));
 
     // Deleting an object also deletes its highest token. Workers that had opened it cannot write
     // any more.
     s3.delete(&path).await.unwrap();
-    assert!(matches!(new.write("late").await.unwrap_err().problem, Problem::Deleted));
-    assert!(matches!(old.write("late").await.unwrap_err().problem, Problem::Deleted));
+    assert!(matches!(new.write("late").await.unwrap_err().problem, ObjectProblem::Deleted));
+    assert!(matches!(old.write("late").await.unwrap_err().problem, ObjectProblem::Deleted));
 }

@@ -41,12 +41,12 @@ fn main() {
     }
 }
 
-fn run(what: &str, per_entry: u64, ops: impl Fn(u64) -> Vec<Op>) {
+fn run(label: &str, per_entry: u64, ops: impl Fn(u64) -> Vec<Op>) {
     let mut machine = Machine::new();
-    let mut out = Applied::default();
+    let mut out = ApplyOutput::default();
     let session = SessionCreate {
         id: SessionId(7),
-        face: SessionFace::Native,
+        api: SessionApi::Native,
         ttl_ms: 15_000,
         on_expire: OnExpire::Delete,
         name: "".into(),
@@ -82,5 +82,5 @@ fn run(what: &str, per_entry: u64, ops: impl Fn(u64) -> Vec<Op>) {
     let applied = cpu_ns() - start;
     let each = |ns: u64| ns / ENTRIES;
     let (encode, decode, apply) = (each(encoded), each(decoded), each(applied));
-    println!("{what}, {per_entry} per entry: encode {encode} ns, read {decode} ns, apply {apply} ns");
+    println!("{label}, {per_entry} per entry: encode {encode} ns, read {decode} ns, apply {apply} ns");
 }

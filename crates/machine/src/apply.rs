@@ -17,7 +17,7 @@
 //! cannot understand an entry. After a fault the machine must not be used.
 //!
 //! The memory limits of members are checked before proposing (`admit`), not here. The quotas of
-//! namespaces are part of the state, and are checked here: see `room.rs`.
+//! namespaces are part of the state, and are checked here: see `quota.rs`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -26,18 +26,18 @@ use crate::commit::{Commit, sum_event};
 use crate::entry::codec;
 use crate::entry::codec::DecodeError;
 use crate::entry::command::{Batch, Limit, Op, Ticket, Txn};
-use crate::entry::refusal::{Refusal, RefusalCode, text};
-use crate::entry::reply::{Applied, OpReply, Rejection, Reply, TxnReply};
+use crate::entry::reply::{ApplyOutput, OpReply, Rejection, Reply, TxnReply};
 use crate::entry::request_id::RequestId;
-use crate::rules::conditions::{Branch, add_place};
+use crate::entry::rule_error::{RuleError, RuleErrorCode, text};
+use crate::rules::conditions::{Branch, add_position};
 use crate::state::{Machine, Position};
 use crate::tables::locks::Lock;
 use crate::tables::members;
-use crate::tables::requests::{Lookup, crowded, forgotten_with};
-use crate::tables::rights::AccessChanges;
+use crate::tables::permissions::AccessChanges;
+use crate::tables::requests::{Lookup, forgotten_with_session, too_many_retries};
 use crate::tables::schema::{AccessMode, LOCKS};
 use crate::tables::schema::{LockEventKind, ObjectKey};
-use crate::tables::waits::{Waiter, WaiterNumber, Wanted};
+use crate::tables::waits::{WaitTarget, Waiter, WaiterNumber};
 use crate::types::*;
 
 /// How many due locks, and how many due objects, an entry handles.
@@ -55,13 +55,13 @@ pub enum Fault {
     /// The entry contains something that this release does not know.
     UnknownEntry {
         index: Index,
-        what: &'static str,
+        subject: &'static str,
         number: u64,
     },
     /// The bytes of the entry are malformed.
     Malformed {
         index: Index,
-        why: DecodeError,
+        reason: DecodeError,
     },
     /// The state of this member differs from the leader's.
     ChecksumDiffers {
@@ -69,7 +69,7 @@ pub enum Fault {
         leader: u64,
         here: u64,
     },
-    StampWentBack {
+    TimeWentBackwards {
         index: Index,
         stamp: LogTime,
         before: LogTime,
@@ -80,11 +80,11 @@ impl Fault {
     /// The fault of an entry that could not be read.
     pub fn unreadable(index: Index, error: DecodeError) -> Self {
         match error {
-            DecodeError::UnknownFormat { what, format } => {
-                Self::UnknownEntry { index, what, number: u64::from(format) }
+            DecodeError::UnknownFormat { subject, format } => {
+                Self::UnknownEntry { index, subject, number: u64::from(format) }
             }
-            DecodeError::UnknownNumber { what, number } => Self::UnknownEntry { index, what, number },
-            why => Self::Malformed { index, why },
+            DecodeError::UnknownNumber { subject, number } => Self::UnknownEntry { index, subject, number },
+            reason => Self::Malformed { index, reason },
         }
     }
 }
@@ -98,17 +98,17 @@ impl fmt::Display for Fault {
                     "entry {index} has behaviour version {behaviour}, but this release supports only up to {known}: run a newer release"
                 )
             }
-            Self::UnknownEntry { index, what, number } => {
-                write!(f, "entry {index} has {what} {number}, which this release does not know: run a newer release")
+            Self::UnknownEntry { index, subject, number } => {
+                write!(f, "entry {index} has {subject} {number}, which this release does not know: run a newer release")
             }
-            Self::Malformed { index, why } => write!(f, "entry {index} cannot be read: {why}"),
+            Self::Malformed { index, reason } => write!(f, "entry {index} cannot be read: {reason}"),
             Self::ChecksumDiffers { index, leader, here } => {
                 write!(
                     f,
                     "the state after entry {index} differs from the leader's: checksum {here:016x} here, {leader:016x} there"
                 )
             }
-            Self::StampWentBack { index, stamp, before } => {
+            Self::TimeWentBackwards { index, stamp, before } => {
                 write!(f, "entry {index} has log time {stamp}, which is before the {before} of an earlier one")
             }
         }
@@ -119,8 +119,8 @@ impl std::error::Error for Fault {}
 
 impl Machine {
     /// Acts like a release that supports behaviour versions up to this one, for tests of upgrades.
-    pub fn know(&mut self, behaviour: u16) {
-        self.known = behaviour;
+    pub fn set_supported_behaviour(&mut self, behaviour: u16) {
+        self.supported_behaviour = behaviour;
     }
 
     /// Advances past an entry without content.
@@ -130,23 +130,23 @@ impl Machine {
 
     /// Advances past an entry that an operator has had every member skip. The event changes the
     /// checksum, so that a member that applied the entry is detected.
-    pub fn leave_out(&mut self, at: Position) {
+    pub fn skip_by_operator(&mut self, at: Position) {
         self.position = at;
-        self.sums.event([sum_event::LEFT_OUT, at.index.0, at.term.0]);
-        self.sums.note(at.index);
+        self.sums.event([sum_event::ENTRY_SKIPPED, at.index.0, at.term.0]);
+        self.sums.record(at.index);
     }
 
     /// Applies one entry. Clears `out`, then fills it with the replies to this entry's
     /// transactions, and to earlier waits that this entry ended. After a fault the machine must not
     /// be used.
-    pub fn apply(&mut self, at: Position, batch: Batch, out: &mut Applied) -> Result<(), Fault> {
+    pub fn apply(&mut self, at: Position, batch: Batch, out: &mut ApplyOutput) -> Result<(), Fault> {
         out.changes.clear();
         out.replies.clear();
         out.sessions.clear();
         self.check_entry(at, &batch)?;
         self.position = at;
         let newest = self.revision;
-        (self.stamp, self.wall, self.away_ms) = (batch.stamp, batch.wall, batch.away_ms);
+        (self.stamp, self.wall, self.leaderless_ms) = (batch.stamp, batch.wall, batch.leaderless_ms);
         self.end_due_waits(out);
         self.run_due(out);
         self.requests.drop_old(self.stamp, batch.txns.len());
@@ -155,7 +155,7 @@ impl Machine {
         for (number, txn) in (batch.origin.first..).zip(&batch.txns) {
             let ticket = Ticket { member: batch.origin.member, boot: batch.origin.boot, number };
             self.check_system(txn)?;
-            if let Some(reply) = self.answer(txn, ticket, out)
+            if let Some(reply) = self.apply_txn(txn, ticket, out)
                 && out.is_awaited(ticket)
             {
                 out.replies.push((ticket, reply));
@@ -166,31 +166,31 @@ impl Machine {
         }
         assert!(self.revision >= newest, "revision {} comes after {newest}", self.revision);
         if self.revision > newest {
-            self.times.note(newest.next(), self.wall);
+            self.times.record(newest.next(), self.wall);
         }
-        self.marks.note(self.stamp, self.revision);
-        self.sums.note(at.index);
+        self.marks.record(self.stamp, self.revision);
+        self.sums.record(at.index);
         Ok(())
     }
 
     /// Ends the waits of callers who have lost the permission. They may have blocked others, who
     /// are served then.
-    fn end_denied_waits(&mut self, out: &mut Applied) {
-        let mut left = BTreeSet::new();
+    fn end_denied_waits(&mut self, out: &mut ApplyOutput) {
+        let mut queues = BTreeSet::new();
         for (number, refusal) in self.denied_waits() {
-            left.extend(self.waits.get(number).into_iter().flat_map(|waiter| waiter.on.iter().cloned()));
+            queues.extend(self.waits.get(number).into_iter().flat_map(|waiter| waiter.on.iter().cloned()));
             self.system_commit(out, |commit| {
                 commit.end_wait(number, Err(refusal.into()));
                 Ok(())
             });
         }
-        for key in left {
-            self.system_commit(out, |commit| commit.waiter_gone(&key));
+        for key in queues {
+            self.system_commit(out, |commit| commit.waiter_removed(&key));
         }
     }
 
     /// Decodes an entry and applies it.
-    pub fn apply_encoded(&mut self, at: Position, entry: &[u8], out: &mut Applied) -> Result<(), Fault> {
+    pub fn apply_encoded(&mut self, at: Position, entry: &[u8], out: &mut ApplyOutput) -> Result<(), Fault> {
         let batch = Batch::decode(entry).map_err(|error| Fault::unreadable(at.index, error))?;
         self.apply(at, batch, out)
     }
@@ -199,11 +199,11 @@ impl Machine {
         assert!(at.index > self.position.index, "entry {} comes after entry {}", at.index, self.position.index);
         let index = at.index;
         let behaviour = batch.behaviour.max(self.behaviour);
-        if behaviour > self.known {
-            return Err(Fault::UnknownBehaviour { index, behaviour, known: self.known });
+        if behaviour > self.supported_behaviour {
+            return Err(Fault::UnknownBehaviour { index, behaviour, known: self.supported_behaviour });
         }
         if batch.stamp < self.stamp {
-            return Err(Fault::StampWentBack { index, stamp: batch.stamp, before: self.stamp });
+            return Err(Fault::TimeWentBackwards { index, stamp: batch.stamp, before: self.stamp });
         }
         Ok(())
     }
@@ -213,13 +213,19 @@ impl Machine {
         let index = self.position.index;
         for op in txn.then.iter().chain(&txn.otherwise) {
             match op {
-                Op::Genesis { behaviour, .. } if *behaviour > self.known && self.cluster == 0 => {
-                    return Err(Fault::UnknownBehaviour { index, behaviour: *behaviour, known: self.known });
+                Op::Genesis { behaviour, .. } if *behaviour > self.supported_behaviour && self.cluster == 0 => {
+                    return Err(Fault::UnknownBehaviour {
+                        index,
+                        behaviour: *behaviour,
+                        known: self.supported_behaviour,
+                    });
                 }
                 // If the raise will be refused because of this very member, the member need not
                 // stop.
-                Op::RaiseBehaviour { to } if *to > self.known && self.members.check_behaviour(*to).is_ok() => {
-                    return Err(Fault::UnknownBehaviour { index, behaviour: *to, known: self.known });
+                Op::RaiseBehaviour { to }
+                    if *to > self.supported_behaviour && self.members.check_behaviour(*to).is_ok() =>
+                {
+                    return Err(Fault::UnknownBehaviour { index, behaviour: *to, known: self.supported_behaviour });
                 }
                 Op::Checksum { at, sum } => match self.sums.at(*at).filter(|_| *at < index) {
                     Some(here) if here != *sum => {
@@ -234,23 +240,23 @@ impl Machine {
     }
 
     /// Ends the waits that have timed out. They may have blocked others, who are served then.
-    fn end_due_waits(&mut self, out: &mut Applied) {
-        let mut left = BTreeSet::new();
+    fn end_due_waits(&mut self, out: &mut ApplyOutput) {
+        let mut queues = BTreeSet::new();
         while let Some(number) = self.waits.due(self.stamp) {
             self.system_commit(out, |commit| {
-                left.extend(commit.time_out(number));
+                queues.extend(commit.time_out(number));
                 Ok(())
             });
         }
-        for key in left {
-            self.system_commit(out, |commit| commit.waiter_gone(&key));
+        for key in queues {
+            self.system_commit(out, |commit| commit.waiter_removed(&key));
         }
     }
 
     /// Handles locks and objects whose time has come, each in a commit of its own, so that it can
     /// get a token of its own. The number per entry is limited. The others stay due, and
     /// `next_deadline` returns their time.
-    fn run_due(&mut self, out: &mut Applied) {
+    fn run_due(&mut self, out: &mut ApplyOutput) {
         for _ in 0..DUE_PER_ENTRY {
             let Some(key) = self.locks.first_due(self.stamp) else { break };
             self.system_commit(out, |commit| commit.lock_due(&key));
@@ -262,7 +268,7 @@ impl Machine {
     }
 
     /// Runs a commit that does not belong to a transaction.
-    fn system_commit(&mut self, out: &mut Applied, run: impl FnOnce(&mut Commit<'_>) -> Result<(), Rejection>) {
+    fn system_commit(&mut self, out: &mut ApplyOutput, run: impl FnOnce(&mut Commit<'_>) -> Result<(), Rejection>) {
         let system = Txn::default();
         let mut commit = Commit::new(self, &system, Ticket::default(), out, true);
         match run(&mut commit) {
@@ -272,16 +278,16 @@ impl Machine {
     }
 
     /// The reply to a waiter that has timed out.
-    fn timeout_answer(&self, waiter: &Waiter) -> Result<OpReply, Rejection> {
+    fn timeout_reply(&self, waiter: &Waiter) -> Result<OpReply, Rejection> {
         let waited_ms = self.stamp.0 - waiter.since.0;
-        let own = match &waiter.wanted {
-            Wanted::Lock(_) => None,
-            Wanted::Call(asked) => asked.call.timeout_answer(self, waiter).map(|it| it.map(Into::into)),
+        let own = match &waiter.target {
+            WaitTarget::Lock(_) => None,
+            WaitTarget::Call(logged) => logged.call.timeout_reply(self, waiter).map(|it| it.map(Into::into)),
             // An empty delivery is not an error.
-            Wanted::Receive(waiting) => Some(Ok(waiting.answer(Vec::new(), waited_ms))),
+            WaitTarget::Receive(waiting) => Some(Ok(waiting.reply_with(Vec::new(), waited_ms))),
         };
-        if let Some(answer) = own {
-            return answer;
+        if let Some(reply) = own {
+            return reply;
         }
         let on = &waiter.on[0];
         let name = on.name();
@@ -289,22 +295,22 @@ impl Machine {
             let holder = self.locks.get(on).and_then(Lock::holder).cloned();
             return Err(Rejection::TimeoutWaiting { name: name.into(), waited_ms, holder });
         }
-        let why = format!("waited {waited_ms} ms for `{}` in vain", text(name));
-        let refusal = Refusal::new(RefusalCode::TimeoutWaiting, why).fact("name", text(name));
+        let reason = format!("waited {waited_ms} ms for `{}` in vain", text(name));
+        let refusal = RuleError::new(RuleErrorCode::TimeoutWaiting, reason).fact("name", text(name));
         Err(refusal.fact("waited_ms", waited_ms).into())
     }
 
     /// Read up the request, runs the transaction, and remembers its reply. `None` if the reply
     /// comes later.
-    fn answer(&mut self, txn: &Txn, ticket: Ticket, out: &mut Applied) -> Option<Reply> {
+    fn apply_txn(&mut self, txn: &Txn, ticket: Ticket, out: &mut ApplyOutput) -> Option<Reply> {
         // An id that the server has drawn only names a wait. No client retries with it.
-        let Some(request) = txn.request.as_ref().filter(|request| !request.is_drawn()) else {
+        let Some(request) = txn.request.as_ref().filter(|request| !request.is_generated()) else {
             if let Err(denied) = self.authorize(txn) {
                 return Some(self.reply(Err(denied)));
             }
             return match self.run(txn, ticket, out) {
-                Ran::Answered(result) => Some(self.reply(result)),
-                Ran::Waits(_) => None,
+                TxnOutcome::Replied(result) => Some(self.reply(result)),
+                TxnOutcome::Waiting(_) => None,
             };
         };
         let digest = txn.digest();
@@ -315,20 +321,21 @@ impl Machine {
         // A remembered request takes memory, and one under a session acknowledges earlier replies.
         // So the caller must be a known user, and the session must be theirs.
         if self.access_mode() == AccessMode::On {
-            let asker = self.asker(&txn.principal, txn.proof.as_ref());
-            let allowed = session.map_or_else(|| self.is_known(asker), |id| self.may_use(asker, txn.namespace, id));
+            let principal = self.principal_ref(&txn.principal, txn.proof.as_ref());
+            let allowed =
+                session.map_or_else(|| self.require_login(principal), |id| self.may_use(principal, txn.namespace, id));
             if let Err(denied) = allowed {
                 return Some(self.reply(Err(denied.into())));
             }
         }
         let incarnation = session.and_then(|id| self.token_of(id));
-        match self.look_up(txn, request, digest) {
+        match self.lookup_request(txn, request, digest) {
             Lookup::New => {}
-            Lookup::Answered(reply) => return Some(reply),
+            Lookup::Replied(reply) => return Some(reply),
             Lookup::Refused(rejection) => return Some(self.reply(Err(rejection))),
             Lookup::Waiting(number) => {
                 if let Some(oldest) = self.waits.join(number, ticket) {
-                    out.replies.push((oldest, self.reply(Err(crowded()))));
+                    out.replies.push((oldest, self.reply(Err(too_many_retries()))));
                 }
                 return None;
             }
@@ -337,68 +344,69 @@ impl Machine {
         if let Err(denied) = self.authorize(txn) {
             return Some(self.reply(Err(denied)));
         }
-        let ran = self.run(txn, ticket, out);
+        let outcome = self.run(txn, ticket, out);
         // A transaction that ends its request's own session cannot be remembered.
         let rememberable = session.is_none_or(|id| self.token_of(id) == incarnation);
-        match ran {
-            Ran::Waits(number) => {
+        match outcome {
+            TxnOutcome::Waiting(number) => {
                 if rememberable {
-                    self.requests.begin_series(&txn.principal, request, txn.namespace, self.stamp);
+                    self.requests.ensure_series(&txn.principal, request, txn.namespace, self.stamp);
                     self.requests.wait(&txn.principal, request, (txn.namespace, digest), number);
                 }
                 None
             }
-            Ran::Answered(result) => {
+            TxnOutcome::Replied(result) => {
                 // A refusal for lack of room is not remembered, because the retry may find room.
-                let lacks_room = matches!(&result, Err(Rejection::Refused(why)) if why.code == RefusalCode::Quota);
+                let is_over_quota =
+                    matches!(&result, Err(Rejection::Refused(reason)) if reason.code == RuleErrorCode::Quota);
                 let reply = self.reply(result);
-                if rememberable && !lacks_room {
-                    self.requests.begin_series(&txn.principal, request, txn.namespace, self.stamp);
-                    self.requests.answer(&txn.principal, request, (txn.namespace, digest), &reply, self.stamp);
-                    self.fit_answers(txn.namespace);
+                if rememberable && !is_over_quota {
+                    self.requests.ensure_series(&txn.principal, request, txn.namespace, self.stamp);
+                    self.requests.remember_reply(&txn.principal, request, (txn.namespace, digest), &reply, self.stamp);
+                    self.trim_replies_to_quota(txn.namespace);
                 }
                 Some(reply)
             }
         }
     }
 
-    fn look_up(&mut self, txn: &Txn, request: &RequestId, digest: [u8; 16]) -> Lookup {
+    fn lookup_request(&mut self, txn: &Txn, request: &RequestId, digest: [u8; 16]) -> Lookup {
         if let RequestId::Session { session, .. } = request
             && self.session_in(txn.namespace, *session).is_none()
         {
-            return Lookup::Refused(forgotten_with(*session));
+            return Lookup::Refused(forgotten_with_session(*session));
         }
         let (max_open, max_kept) = (self.limit(Limit::SessionRequests), self.limit(Limit::OneShotRequests));
-        self.requests.look_up(&txn.principal, request, digest, self.stamp, max_open, max_kept)
+        self.requests.lookup(&txn.principal, request, digest, self.stamp, max_open, max_kept)
     }
 
     fn reply(&self, result: Result<TxnReply, Rejection>) -> Reply {
         Reply { revision: self.revision, replayed: false, result }
     }
 
-    fn run(&mut self, txn: &Txn, ticket: Ticket, out: &mut Applied) -> Ran {
+    fn run(&mut self, txn: &Txn, ticket: Ticket, out: &mut ApplyOutput) -> TxnOutcome {
         if let Err(rejection) = self.check_txn(txn) {
-            return Ran::Answered(Err(rejection));
+            return TxnOutcome::Replied(Err(rejection));
         }
-        let branch = self.decide(txn.namespace, &txn.compares, &txn.then, &txn.otherwise);
+        let branch = self.select_branch(txn.namespace, &txn.compares, &txn.then, &txn.otherwise);
         let ops = branch.ops;
         let used = self.usage_under_quota(txn.namespace);
         let mut commit = Commit::new(self, txn, ticket, out, branch.succeeded);
-        let ran = commit.run(branch, true);
-        if ran.is_err() && commit.keeps_changes {
+        let outcome = commit.run(branch, true);
+        if outcome.is_err() && commit.keeps_changes {
             commit.finish();
-            return Ran::Answered(ran);
+            return TxnOutcome::Replied(outcome);
         }
-        let ran = ran.and_then(|reply| {
-            used.map_or(Ok(()), |used| commit.keep_quota(used, ops))?;
+        let outcome = outcome.and_then(|reply| {
+            used.map_or(Ok(()), |used| commit.enforce_quota(used, ops))?;
             Ok(reply)
         });
-        match ran {
+        match outcome {
             Ok(reply) => match commit.finish() {
-                Some(waiter) => Ran::Waits(waiter),
+                Some(waiter) => TxnOutcome::Waiting(waiter),
                 None => {
-                    reply.results.iter().for_each(|reply| self.tallies.answered(reply));
-                    Ran::Answered(Ok(reply))
+                    reply.results.iter().for_each(|reply| self.metrics.record_reply(reply));
+                    TxnOutcome::Replied(Ok(reply))
                 }
             },
             Err(rejection) => {
@@ -407,17 +415,17 @@ impl Machine {
                 if let (Rejection::Fenced { .. }, [op, ..]) = (&rejection, ops)
                     && !matches!(op, Op::Call(_))
                 {
-                    self.tallies.fenced("requirement");
+                    self.metrics.record_fenced("requirement");
                 }
-                Ran::Answered(Err(rejection))
+                TxnOutcome::Replied(Err(rejection))
             }
         }
     }
 }
 
-enum Ran {
-    Answered(Result<TxnReply, Rejection>),
-    Waits(WaiterNumber),
+enum TxnOutcome {
+    Replied(Result<TxnReply, Rejection>),
+    Waiting(WaiterNumber),
 }
 
 impl Commit<'_> {
@@ -427,8 +435,8 @@ impl Commit<'_> {
         for (lock, _) in waiter.lock_items() {
             self.waiter_event(LockEventKind::TimedOut, &lock, &waiter);
         }
-        let answer = self.m.timeout_answer(&waiter);
-        self.end_wait(number, answer);
+        let reply = self.m.timeout_reply(&waiter);
+        self.end_wait(number, reply);
         waiter.on
     }
 
@@ -450,7 +458,7 @@ impl Commit<'_> {
             match result {
                 Ok(result) => results.push(result),
                 Err(rejection) if alone => return Err(rejection),
-                Err(rejection) => return Err(add_place(rejection, ops, at)),
+                Err(rejection) => return Err(add_position(rejection, ops, at)),
             }
         }
         Ok(TxnReply { succeeded, results })
@@ -473,10 +481,10 @@ impl Commit<'_> {
             Op::Consul(write) => self.consul_write(write),
             Op::Explain => self.explain(),
             Op::Require(condition) => self.require(condition),
-            Op::Call(asked) => self.call(asked),
+            Op::Call(logged) => self.call(logged),
             Op::Tick(tick) => Ok(OpReply::Ticked(self.tick(tick))),
             Op::Probed(probed) => {
-                self.probed(probed);
+                self.apply_probe(probed);
                 Ok(OpReply::Done)
             }
             // These operations cannot be undone.
@@ -494,14 +502,14 @@ impl Commit<'_> {
                 self.cut_history(*namespace, *revision);
                 Ok(OpReply::Compacted)
             }
-            Op::MakeRoom { bytes } => {
-                self.make_room(*bytes);
+            Op::ReclaimMemory { bytes } => {
+                self.reclaim_memory(*bytes);
                 Ok(OpReply::Done)
             }
             Op::EndLogin { user, login, for_ms } => Ok(self.end_login(user, *login, *for_ms)),
             // The checksum was compared before the transaction ran.
             Op::Checksum { .. } => {
-                self.m.sums.note_compared(self.m.position.index, self.m.stamp);
+                self.m.sums.record_comparison(self.m.position.index, self.m.stamp);
                 Ok(OpReply::Done)
             }
             Op::MemberAdd { .. }

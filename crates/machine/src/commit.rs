@@ -5,17 +5,17 @@
 
 use std::collections::BTreeSet;
 
-use crate::entry::command::{Added, JobId, Limit, Ticket, Txn};
+use crate::entry::command::{JobId, Limit, ServerInput, Ticket, Txn};
 use crate::entry::record::{Meta, Record};
-use crate::entry::refusal::text;
-use crate::entry::reply::{Applied, Change, Failed, OpReply, Rejection, Reply, SessionEvent, TxnReply};
+use crate::entry::reply::{ApplyOutput, Change, FailedCompare, OpReply, Rejection, Reply, SessionEvent, TxnReply};
 use crate::entry::request_id::RequestId;
+use crate::entry::rule_error::text;
 use crate::state::Machine;
-use crate::tables::locks::{HoldKey, Lock, LockHold, Shape};
+use crate::tables::locks::{HoldKey, Lock, LockHold, LockShape};
 use crate::tables::objects;
 use crate::tables::schema::{LOCKS, LockEvent, Object, ObjectKey, Stored, has_history, is_watched, kind_of};
-use crate::tables::sessions::{Session, SessionFacts};
-use crate::tables::waits::{Waiter, WaiterNumber, Wanted};
+use crate::tables::sessions::{Session, SessionAttrs};
+use crate::tables::waits::{WaitTarget, Waiter, WaiterNumber};
 use crate::types::*;
 
 /// A wait that an operation asks for.
@@ -27,7 +27,7 @@ pub(crate) struct NewWaiter {
     pub(crate) session: SessionId,
     pub(crate) owner: Box<[u8]>,
     pub(crate) deadline: Option<LogTime>,
-    pub(crate) wanted: Wanted,
+    pub(crate) target: WaitTarget,
 }
 
 /// Events that enter the checksum beside changes. The numbers never change.
@@ -40,7 +40,7 @@ pub(crate) mod sum_event {
     pub(crate) const RESTORED: u64 = 6;
     pub(crate) const OBJECT: u64 = 7;
     pub(crate) const LOCK_HOLD: u64 = 8;
-    pub(crate) const LEFT_OUT: u64 = 9;
+    pub(crate) const ENTRY_SKIPPED: u64 = 9;
 }
 
 /// How to undo one step.
@@ -49,7 +49,7 @@ pub(crate) enum Undo {
     Attach(SessionId, Key),
     Detach(SessionId, Key),
     Lock(ObjectKey, Option<Lock>),
-    LockShape(ObjectKey, Option<Shape>),
+    LockShape(ObjectKey, Option<LockShape>),
     LockHold(ObjectKey, HoldKey, Option<Box<LockHold>>),
     LockEvent(ObjectKey, Option<Box<LockEvent>>),
     Waiter(WaiterNumber, Option<Waiter>),
@@ -65,7 +65,7 @@ impl Undo {
             Self::Lock(key, old) => drop(m.locks.set_lock(&key, old)),
             Self::LockShape(key, old) => drop(m.locks.set_shape(&key, old)),
             Self::LockHold(key, at, old) => drop(m.locks.set_hold(&key, at, old.map(|hold| *hold))),
-            Self::LockEvent(key, gone) => m.objects.pop_lock_event(&key, gone.map(|event| *event)),
+            Self::LockEvent(key, removed) => m.objects.pop_lock_event(&key, removed.map(|event| *event)),
             Self::Waiter(number, old) => drop(m.waits.set(number, old)),
             Self::Object(key, old) => drop(m.objects.set(&key, old)),
         }
@@ -73,7 +73,7 @@ impl Undo {
 }
 
 /// A point within a transaction.
-pub(crate) struct Mark {
+pub(crate) struct Savepoint {
     steps: usize,
     changes: usize,
     index: u32,
@@ -82,11 +82,11 @@ pub(crate) struct Mark {
 /// One transaction while it runs.
 pub(crate) struct Commit<'a> {
     pub(crate) m: &'a mut Machine,
-    pub(crate) out: &'a mut Applied,
+    pub(crate) out: &'a mut ApplyOutput,
     pub(crate) txn: &'a Txn,
     ticket: Ticket,
     /// Whether anyone needs the reply: a caller that waits here, or a later retry.
-    pub(crate) needs_answer: bool,
+    pub(crate) needs_reply: bool,
     succeeded: bool,
     /// The revision before the transaction.
     pub(crate) base: Revision,
@@ -99,35 +99,41 @@ pub(crate) struct Commit<'a> {
     events_before: usize,
     undo: Vec<Undo>,
     /// Waits that it ends, with their replies.
-    answers: Vec<(WaiterNumber, Waiter, Result<OpReply, Rejection>)>,
+    ended_waits: Vec<(WaiterNumber, Waiter, Result<OpReply, Rejection>)>,
     pub(crate) ended: Vec<SessionId>,
     /// What got a token in this commit. A token is the revision, so nothing can get two.
     pub(crate) created: Vec<SessionId>,
     granted: BTreeSet<ObjectKey>,
     /// The locks of `granted` that were granted exclusively.
-    granted_alone: BTreeSet<ObjectKey>,
+    granted_exclusively: BTreeSet<ObjectKey>,
     /// Wide locks that it has changed. Their watchers get one change, with the final state.
     pub(crate) touched: BTreeSet<ObjectKey>,
     /// Permits that it has granted, by their slots.
-    pub(crate) slots_given: BTreeSet<(ObjectKey, u32)>,
+    pub(crate) granted_slots: BTreeSet<(ObjectKey, u32)>,
     /// The wait that the transaction became.
-    joined: Option<WaiterNumber>,
+    new_wait: Option<WaiterNumber>,
     /// Whether the current operation is the only one: only then may it wait.
     pub(crate) alone: bool,
     /// The changes so far stay even if the operation is refused. Only for one that is `alone`.
     pub(crate) keeps_changes: bool,
     /// What the server added to the current call.
-    pub(crate) added: Added,
+    pub(crate) server_input: ServerInput,
     /// Objects that got this revision as a token.
-    numbered: BTreeSet<ObjectKey>,
+    tokens_issued: BTreeSet<ObjectKey>,
     /// Why the second list runs, until an operation reports it.
-    pub(crate) failed: Option<Box<Failed>>,
+    pub(crate) failed: Option<Box<FailedCompare>>,
 }
 
 impl<'a> Commit<'a> {
-    pub(crate) fn new(m: &'a mut Machine, txn: &'a Txn, ticket: Ticket, out: &'a mut Applied, succeeded: bool) -> Self {
+    pub(crate) fn new(
+        m: &'a mut Machine,
+        txn: &'a Txn,
+        ticket: Ticket,
+        out: &'a mut ApplyOutput,
+        succeeded: bool,
+    ) -> Self {
         Self {
-            needs_answer: txn.request.is_some() || out.is_awaited(ticket),
+            needs_reply: txn.request.is_some() || out.is_awaited(ticket),
             base: m.revision,
             at: m.revision.next(),
             index: 0,
@@ -135,18 +141,18 @@ impl<'a> Commit<'a> {
             changes_before: out.changes.len(),
             events_before: out.sessions.len(),
             undo: Vec::new(),
-            answers: Vec::new(),
+            ended_waits: Vec::new(),
             ended: Vec::new(),
             created: Vec::new(),
             granted: BTreeSet::new(),
-            granted_alone: BTreeSet::new(),
+            granted_exclusively: BTreeSet::new(),
             touched: BTreeSet::new(),
-            slots_given: BTreeSet::new(),
-            joined: None,
+            granted_slots: BTreeSet::new(),
+            new_wait: None,
             alone: false,
             keeps_changes: false,
-            added: Added::Nothing,
-            numbered: BTreeSet::new(),
+            server_input: ServerInput::Nothing,
+            tokens_issued: BTreeSet::new(),
             failed: None,
             m,
             out,
@@ -183,7 +189,7 @@ impl<'a> Commit<'a> {
         for step in &self.undo {
             match step {
                 Undo::Object(key, _) => {
-                    let [name, digest] = objects::sum_parts(key, m.objects.any(key));
+                    let [name, digest] = objects::checksum_parts(key, m.objects.any(key));
                     m.sums.event([sum_event::OBJECT, name, digest]);
                 }
                 Undo::LockHold(key, at, _) => {
@@ -196,13 +202,13 @@ impl<'a> Commit<'a> {
         for session in self.ended {
             m.requests.forget_session(session);
         }
-        for (number, waiter, result) in self.answers {
-            m.answer_waiter(number, waiter, result, out);
+        for (number, waiter, result) in self.ended_waits {
+            m.reply_to_waiter(number, waiter, result, out);
         }
-        if let Some(number) = self.joined {
+        if let Some(number) = self.new_wait {
             m.sums.event([sum_event::WAIT_BEGAN, number, 0]);
         }
-        self.joined
+        self.new_wait
     }
 
     /// Undoes all changes.
@@ -217,12 +223,12 @@ impl<'a> Commit<'a> {
     }
 
     /// The point up to which [`Self::undo_objects`] can go back.
-    pub(crate) fn mark(&self) -> Mark {
-        Mark { steps: self.undo.len(), changes: self.out.changes.len(), index: self.index }
+    pub(crate) fn savepoint(&self) -> Savepoint {
+        Savepoint { steps: self.undo.len(), changes: self.out.changes.len(), index: self.index }
     }
 
     /// Undoes everything since the mark, if only objects have changed.
-    pub(crate) fn undo_objects(&mut self, since: &Mark) {
+    pub(crate) fn undo_objects(&mut self, since: &Savepoint) {
         for step in self.undo.drain(since.steps..).rev() {
             assert!(matches!(step, Undo::Object(..)), "only changes of objects can be undone alone");
             step.undo(self.m);
@@ -247,17 +253,17 @@ impl<'a> Commit<'a> {
     pub(crate) fn put_key(&mut self, key: &[u8], value: &[u8], tail: &[u8], owner: SessionId) -> Option<Record> {
         let index = self.next_index();
         let change = self.m.keys.put(key, value, tail, owner, self.at, index);
-        self.note_key_change(change)
+        self.record_key_change(change)
     }
 
     pub(crate) fn delete_key(&mut self, key: &[u8]) -> Option<Record> {
         let change = self.m.keys.delete(key, self.at, self.index)?;
         self.index += 1;
-        self.note_key_change(change)
+        self.record_key_change(change)
     }
 
     /// Updates the owners of the key, and sends the change to watchers. Returns the old version.
-    fn note_key_change(&mut self, change: Change) -> Option<Record> {
+    fn record_key_change(&mut self, change: Change) -> Option<Record> {
         self.keys_changed = true;
         let old = change.before.as_ref().map_or(SessionId(0), |r| r.meta().owner);
         let new = change.record.meta().owner;
@@ -294,9 +300,9 @@ impl<'a> Commit<'a> {
 
     /// The facts of a session that gets something. It may belong to another namespace than the
     /// transaction, because it has waited.
-    pub(crate) fn facts_of(&self, id: SessionId) -> Result<&SessionFacts, Rejection> {
+    pub(crate) fn session_attrs(&self, id: SessionId) -> Result<&SessionAttrs, Rejection> {
         let session = self.m.sessions.get(id).ok_or(Rejection::SessionExpired { session: id })?;
-        Ok(&session.facts)
+        Ok(&session.attrs)
     }
 
     /// Turns the current operation into a wait. Its caller is answered when the wait ends. The
@@ -315,18 +321,18 @@ impl<'a> Commit<'a> {
             proof: self.txn.proof,
             request: self.txn.request,
             succeeded: self.succeeded,
-            wanted: new.wanted,
+            target: new.target,
         };
         let number = self.m.waits.next;
         self.m.waits.next += 1;
         let old = self.m.waits.set(number, Some(waiter));
-        assert!(old.is_none(), "waiter {number} has lost its place");
+        assert!(old.is_none(), "waiter {number} already exists");
         self.undo.push(Undo::Waiter(number, None));
-        self.joined = Some(number);
+        self.new_wait = Some(number);
     }
 
     pub(crate) fn has_become_wait(&self) -> bool {
-        self.joined.is_some()
+        self.new_wait.is_some()
     }
 
     /// Refuses a wait that would not be the only operation of its transaction.
@@ -339,7 +345,7 @@ impl<'a> Commit<'a> {
     pub(crate) fn end_wait(&mut self, number: WaiterNumber, result: Result<OpReply, Rejection>) {
         if let Some(waiter) = self.m.waits.set(number, None) {
             self.undo.push(Undo::Waiter(number, Some(waiter.clone())));
-            self.answers.push((number, waiter, result));
+            self.ended_waits.push((number, waiter, result));
         }
     }
 
@@ -363,7 +369,7 @@ impl<'a> Commit<'a> {
         self.undo.push(Undo::Lock(key.clone(), old));
     }
 
-    pub(crate) fn set_lock_shape(&mut self, key: &ObjectKey, shape: Option<Shape>) {
+    pub(crate) fn set_lock_shape(&mut self, key: &ObjectKey, shape: Option<LockShape>) {
         let old = self.m.locks.set_shape(key, shape);
         self.undo.push(Undo::LockShape(key.clone(), old));
     }
@@ -375,8 +381,8 @@ impl<'a> Commit<'a> {
 
     /// Adds an event to those of a lock in place. Returns the event if the lock has none yet.
     pub(crate) fn push_lock_event(&mut self, key: &ObjectKey, event: LockEvent) -> Result<(), LockEvent> {
-        let gone = self.m.objects.push_lock_event(key, event)?;
-        self.undo.push(Undo::LockEvent(key.clone(), gone.map(Box::new)));
+        let removed = self.m.objects.push_lock_event(key, event)?;
+        self.undo.push(Undo::LockEvent(key.clone(), removed.map(Box::new)));
         Ok(())
     }
 
@@ -396,11 +402,11 @@ impl<'a> Commit<'a> {
 
     /// Notes that this revision becomes a token of the lock. That can happen once, except for
     /// holders who share the lock.
-    pub(crate) fn note_grant(&mut self, key: &ObjectKey, alone: bool) -> Result<(), Rejection> {
-        if self.granted_alone.contains(key) || (alone && self.granted.contains(key)) {
+    pub(crate) fn record_grant(&mut self, key: &ObjectKey, alone: bool) -> Result<(), Rejection> {
+        if self.granted_exclusively.contains(key) || (alone && self.granted.contains(key)) {
             return Err(Rejection::invalid(format!("a transaction can grant lock `{}` only once", text(key.name()))));
         }
-        let list = if alone { &mut self.granted_alone } else { &mut self.granted };
+        let list = if alone { &mut self.granted_exclusively } else { &mut self.granted };
         list.insert(key.clone());
         Ok(())
     }
@@ -451,8 +457,8 @@ impl<'a> Commit<'a> {
             let record = objects::record(key, new.as_ref(), self.at, index);
             // Watchers get the whole object, so they do not need the earlier version. Only for a
             // deleted node, it says who may know.
-            let gone = old.as_ref().filter(|old| new.is_none() && matches!(old, Object::Node(_)));
-            let before = gone.map(|gone| objects::record(key, Some(gone), self.at, index));
+            let removed = old.as_ref().filter(|old| new.is_none() && matches!(old, Object::Znode(_)));
+            let before = removed.map(|removed| objects::record(key, Some(removed), self.at, index));
             self.out.changes.push(Change { record, before });
         }
         self.undo.push(Undo::Object(key.clone(), old));
@@ -465,37 +471,37 @@ impl<'a> Commit<'a> {
     }
 
     /// Notes that this revision becomes a token of the object. That can happen once.
-    pub(crate) fn number_once(&mut self, key: &ObjectKey) -> Result<Revision, Rejection> {
-        if self.numbered.contains(key) {
+    pub(crate) fn issue_token(&mut self, key: &ObjectKey) -> Result<Revision, Rejection> {
+        if self.tokens_issued.contains(key) {
             // The name of an idempotency record begins with its scope.
             let name = key.name().rsplit(|&byte| byte == 0).next().map(text).unwrap_or_default();
             return Err(Rejection::invalid(format!("a transaction can give `{name}` only one token")));
         }
-        self.numbered.insert(key.clone());
+        self.tokens_issued.insert(key.clone());
         Ok(self.at)
     }
 }
 
 impl Machine {
     /// Ends a wait with its reply, for all callers that sent the request.
-    pub(crate) fn answer_waiter(
+    pub(crate) fn reply_to_waiter(
         &mut self,
         number: WaiterNumber,
         waiter: Waiter,
         result: Result<OpReply, Rejection>,
-        out: &mut Applied,
+        out: &mut ApplyOutput,
     ) {
         if let Ok(reply) = &result {
-            self.tallies.answered(reply);
+            self.metrics.record_reply(reply);
             if waiter.on.first().is_some_and(|on| on.kind() == LOCKS) {
-                self.tallies.waited_for_lock(self.stamp.0 - waiter.since.0);
+                self.metrics.record_lock_wait(self.stamp.0 - waiter.since.0);
             }
         }
         let result = result.map(|reply| TxnReply { succeeded: waiter.succeeded, results: vec![reply] });
         self.sums.event([sum_event::WAIT_ENDED, number, u64::from(result.is_ok())]);
         let reply = Reply { revision: self.revision, replayed: false, result };
         if let Some(request) = &waiter.request {
-            self.requests.answer_waiter(&waiter.principal, request, number, &reply, self.stamp);
+            self.requests.remember_waiter_reply(&waiter.principal, request, number, &reply, self.stamp);
         }
         // Usually there is one caller, and nothing is copied.
         let callers: Vec<Ticket> = waiter.callers.into_iter().filter(|caller| out.is_awaited(*caller)).collect();

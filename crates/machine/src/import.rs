@@ -10,17 +10,17 @@
 
 use std::collections::BTreeMap;
 
-use crate::entry::command::{OnExpire, SessionCreate, SessionFace};
+use crate::entry::command::{OnExpire, SessionApi, SessionCreate};
 use crate::entry::record::{Meta, Record};
 use crate::entry::reply::Rejection;
-use crate::entry::tree::Node;
-use crate::rules::tree::{end_of, fixed_nodes, parent_of};
+use crate::entry::tree::Znode;
+use crate::rules::tree::{builtin_znodes, expiry_of, parent_of};
 use crate::snapshot::attach_keys;
 use crate::state::{BEHAVIOUR, Machine, Position};
 use crate::tables::all_keys::AllKeys;
-use crate::tables::history::{Ring, Sums};
+use crate::tables::history::{ChangeRing, Checksums};
 use crate::tables::schema::{Access, ObjectKey, Role, Stored, User};
-use crate::tables::sessions::{Session, SessionFacts};
+use crate::tables::sessions::{Session, SessionAttrs};
 use crate::types::*;
 
 /// The contents of another server.
@@ -34,8 +34,8 @@ pub struct Import {
     pub access: Option<Access>,
     pub users: BTreeMap<String, User>,
     pub roles: BTreeMap<String, Role>,
-    /// By path. Call [`Self::plant`] when they are complete.
-    pub nodes: BTreeMap<Box<str>, Node>,
+    /// By path. Call [`Self::complete_tree`] when they are complete.
+    pub znodes: BTreeMap<Box<str>, Znode>,
     pub revision: Revision,
     /// Zero before the first compaction.
     pub compacted: Revision,
@@ -63,24 +63,24 @@ impl Import {
     }
 
     /// Adds the nodes that always exist, and counts the children of each.
-    pub fn plant(&mut self) {
-        for (path, node) in fixed_nodes() {
-            self.nodes.entry(path.into()).or_insert(node);
+    pub fn complete_tree(&mut self) {
+        for (path, node) in builtin_znodes() {
+            self.znodes.entry(path.into()).or_insert(node);
         }
         let mut children = BTreeMap::<Box<str>, u32>::new();
-        for parent in self.nodes.keys().filter(|path| ***path != *"/").filter_map(|path| parent_of(path).ok()) {
+        for parent in self.znodes.keys().filter(|path| ***path != *"/").filter_map(|path| parent_of(path).ok()) {
             *children.entry(parent.into()).or_default() += 1;
         }
-        for (path, node) in &mut self.nodes {
+        for (path, node) in &mut self.znodes {
             node.children = children.get(path).copied().unwrap_or_default();
-            node.until = end_of(LogTime(0), node, node.children);
+            node.until = expiry_of(LogTime(0), node, node.children);
         }
     }
 
     /// The live keys, in order. Call [`Self::compact`] before.
     pub fn live(&self) -> impl Iterator<Item = &Record> {
-        let places = 0..self.records.len();
-        places.filter(move |&at| self.is_live(at)).map(move |at| &self.records[at])
+        let indexes = 0..self.records.len();
+        indexes.filter(move |&at| self.is_live(at)).map(move |at| &self.records[at])
     }
 
     fn is_live(&self, at: usize) -> bool {
@@ -122,7 +122,7 @@ impl Machine {
         for (id, ttl_ms) in std::mem::take(&mut import.leases) {
             let create = SessionCreate {
                 id,
-                face: SessionFace::Etcd,
+                api: SessionApi::Etcd,
                 ttl_ms,
                 on_expire: OnExpire::Delete,
                 name: Box::default(),
@@ -130,7 +130,7 @@ impl Machine {
                 alias: None,
                 secret: None,
             };
-            let facts = SessionFacts {
+            let attrs = SessionAttrs {
                 create,
                 token: import.position.index.0,
                 index: 0,
@@ -138,29 +138,29 @@ impl Machine {
                 principal: Box::default(),
                 namespace: NamespaceId::DEFAULT,
             };
-            let session = Session::new(facts);
+            let session = Session::new(attrs);
             if id == SessionId(0) || m.sessions.set(id, Some(session)).is_some() {
                 return Err(Rejection::invalid("a lease cannot have the id 0"));
             }
         }
-        import.access.take().into_iter().for_each(|access| m.keep("", access));
-        std::mem::take(&mut import.users).into_iter().for_each(|(name, user)| m.keep(&name, user));
-        std::mem::take(&mut import.roles).into_iter().for_each(|(name, role)| m.keep(&name, role));
-        for (path, node) in std::mem::take(&mut import.nodes) {
-            m.objects.set(&ObjectKey::of::<Node>(NamespaceId::DEFAULT, path.as_bytes()), Some(node.into_object()));
+        import.access.take().into_iter().for_each(|access| m.put_global("", access));
+        std::mem::take(&mut import.users).into_iter().for_each(|(name, user)| m.put_global(&name, user));
+        std::mem::take(&mut import.roles).into_iter().for_each(|(name, role)| m.put_global(&name, role));
+        for (path, node) in std::mem::take(&mut import.znodes) {
+            m.objects.set(&ObjectKey::of::<Znode>(NamespaceId::DEFAULT, path.as_bytes()), Some(node.into_object()));
         }
         import.compact(import.compacted);
         m.keys = AllKeys::load(&import.records, import.compacted, &[])
             .ok_or_else(|| Rejection::invalid("a key has two versions with the same revision"))?;
-        m.ring = Ring::load(Vec::new(), m.revision.next());
-        m.busy_ring = Ring::busy(m.revision.next());
-        m.sums = Sums::new(m.position.index, 0);
+        m.ring = ChangeRing::load(Vec::new(), m.revision.next());
+        m.busy_ring = ChangeRing::busy(m.revision.next());
+        m.sums = Checksums::new(m.position.index, 0);
         attach_keys(&mut m)
             .map_err(|_| Rejection::invalid("a key has a lease that does not exist, or a revision in the future"))?;
         Ok(m)
     }
 
-    fn keep<T: Stored>(&mut self, name: &str, object: T) {
+    fn put_global<T: Stored>(&mut self, name: &str, object: T) {
         let key = ObjectKey::of::<T>(NamespaceId::SYSTEM, name.as_bytes());
         self.objects.set(&key, Some(object.into_object()));
     }
@@ -194,7 +194,7 @@ mod tests {
             access: Some(Access { mode: AccessMode::On, revision: 9, ..Access::default() }),
             users: BTreeMap::from([("ann".to_owned(), user("reader"))]),
             roles: BTreeMap::from([("reader".to_owned(), Role::default())]),
-            nodes: BTreeMap::new(),
+            znodes: BTreeMap::new(),
             revision: Revision(20),
             compacted: Revision(compacted),
             position: Position { index: Index(20), term: Term(1) },
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_whose_lease_is_gone_stay_without_one() {
+    fn keys_with_a_missing_lease_are_detached() {
         let mut import = Import { records: vec![record("b", 4, 1, 8), record("a", 3, 1, 8)], ..Import::default() };
         import.records.push(record("b", 5, 2, 0));
         import.compact(Revision(0));
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_together_is_refused() {
+    fn inconsistent_input_is_refused() {
         for records in
             [vec![record("a", 3, 1, 0), record("a", 3, 1, 0)], vec![record("a", 3, 1, 8)], vec![record("a", 21, 1, 0)]]
         {

@@ -20,64 +20,64 @@
 mod apply;
 mod commit;
 mod entry;
-mod excerpt;
 mod import;
+mod metrics;
 mod query;
 mod restore;
 mod rules;
 mod snapshot;
+mod snapshot_items;
 mod state;
 mod tables;
-mod tallies;
 mod types;
 mod watched;
 
 pub use apply::Fault;
-pub use entry::calls::{Answer, Call, Found, Frame, Framed, Look};
+pub use entry::calls::{Call, CallEnvelope, CallMessage, CallReply, Query, QueryReply};
 pub use entry::codec::{DecodeError, MAX_DEPTH};
 pub use entry::command::*;
 pub use entry::consul;
 pub use entry::record::{Meta, Record};
-pub use entry::refusal::{Refusal, RefusalCode, check_name, check_token, either};
 pub use entry::reply::*;
-pub use entry::request_id::{RequestId, id_made_by, request_id, session_id, uuid};
+pub use entry::request_id::{RequestId, derive_id, request_id, session_id, uuid};
+pub use entry::rule_error::{RuleError, RuleErrorCode, check_name, check_token, text_or_bytes_field};
 pub use entry::tree::*;
 pub use entry::wait::{CanWait, Wait};
-pub use excerpt::Excerpt;
 pub use import::Import;
+pub use metrics::{BEGIN_OUTCOMES, FENCED_KINDS, MachineMetrics, WAIT_BOUNDS_MS, WaitHistogram};
 pub use query::{Counts, Overload};
 pub use restore::revision_at;
-pub use rules::access::checks::{Asker, Names};
+pub use rules::access::checks::{NameSet, PrincipalRef};
 pub use rules::configs::{ROLLOUT_ALL, check_config_key, check_instance};
-pub use rules::consul::reads::{Listed, Populated};
+pub use rules::consul::reads::{NodeEntry, ServiceEntry};
 pub use rules::counters::SEQUENCE_MAX;
 pub use rules::pages::page_limit;
 pub use rules::queues::reads::JobCounts;
-pub use rules::reads::View as Looking;
+pub use rules::quota::Usage;
+pub use rules::reads::QueryContext;
 pub use rules::registry::NOT_CHECKED;
 pub use rules::registry::reads::{ProbedInstance, check_get};
-pub use rules::room::Usage;
 pub use rules::schedules::DueSchedule;
 pub use rules::tree::acl_allows;
-pub use snapshot::Loader;
+pub use snapshot::SnapshotLoader;
+pub use snapshot_items::SnapshotItem;
 pub use state::{BEHAVIOUR, LockCounts, Machine, Memory, MemoryLimits, Position};
 pub use tables::keys::{ChangeSlice, Cost};
 pub use tables::locks::{HoldInfo, HoldMode, LockInfo, PERMITS_MAX, Permits, WaiterInfo};
 pub use tables::members::MEMBERS_MAX;
-pub use tables::requests::{crowded, forgotten_with};
-pub use tables::rights::{Known, Rights, Verb};
+pub use tables::permissions::{PermissionSet, UserAuth, Verb};
+pub use tables::requests::{forgotten_with_session, too_many_retries};
 pub use tables::schema::{
-    Access, AccessMode, Config, ConfigCandidate, ConfigSchema, ConfigVersion, Counter, Health, Hold, HoldState,
-    IdempotencyRecord, Instance, JOB_STATES, Job, Kind, LOCKS, LockEvent, LockEventKind, LockEvents, Namespace, Object,
-    Pool, Pulse, Queue, ROOT, RecordState, Right, Role, SESSIONS, Schedule, Sequence, Service, Stored, Trouble, User,
-    is_busy, kind_of,
+    Access, AccessMode, CheckDeadline, Config, ConfigCandidate, ConfigSchema, ConfigVersion, Counter, Health, Hold,
+    HoldState, IdempotencyRecord, Instance, JOB_STATES, Job, Kind, LOCKS, LockEvent, LockEventKind, LockEvents,
+    Namespace, Object, Permission, Pool, Queue, ROOT, RecordState, Role, SESSIONS, Schedule, Sequence, Service, Stored,
+    TickFailure, User, is_busy, kind_of,
 };
-pub use tables::sessions::{SessionInfo, SessionThing, ThingKind};
+pub use tables::sessions::{ResourceKind, SessionInfo, SessionResource};
 #[cfg(debug_assertions)]
 pub use tables::steps::steps_taken;
 pub use tables::waits::OnDeadlock;
-pub use tallies::{BEGIN_OUTCOMES, FENCED_KINDS, Tallies, WAIT_BOUNDS_MS, WaitTally};
 /// The messages of the native API.
 pub use tenure_wire::tenure::v1;
 pub use types::*;
-pub use watched::{Seen, SharedLock};
+pub use watched::{SharedLock, WatchedValue};

@@ -17,15 +17,15 @@ use crate::entry::consul;
 use crate::entry::record::Record;
 use crate::entry::reply::{Holder, MemberRecord, OpReply, RangeReply, Rejection, Reply, TxnReply};
 use crate::entry::request_id::RequestId;
-use crate::rules::access::checks::Asker;
+use crate::metrics::MachineMetrics;
+use crate::rules::access::checks::PrincipalRef;
 use crate::rules::conditions::Branch;
 use crate::state::{LockCounts, Machine, Memory, MemoryLimits};
 use crate::tables::keys::ChangeSlice;
-use crate::tables::locks::{Lock, LockInfo, Plain, lock_key};
+use crate::tables::locks::{Lock, LockInfo, PlainLock, lock_key};
 use crate::tables::requests::Lookup;
 use crate::tables::schema::{LockEvent, LockEvents, Object, ObjectKey, Pool, Stored, hold_path, is_busy, kind_of};
-use crate::tables::sessions::{Session, SessionInfo, SessionThing, ThingKind};
-use crate::tallies::Tallies;
+use crate::tables::sessions::{ResourceKind, Session, SessionInfo, SessionResource};
 use crate::types::*;
 
 /// The number of things in the state.
@@ -45,14 +45,14 @@ pub struct Counts {
 /// The transaction must not be proposed, because it would exceed a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Overload {
-    pub what: &'static str,
+    pub subject: &'static str,
     pub used: u64,
     pub limit: u64,
 }
 
 impl fmt::Display for Overload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {} used, {} allowed", self.what, self.used, self.limit)
+        write!(f, "{}: {} used, {} allowed", self.subject, self.used, self.limit)
     }
 }
 
@@ -67,11 +67,11 @@ impl Txn {
 }
 
 /// An upper bound of the values in a reply, which are remembered for a retry.
-fn answer_growth(ops: &[Op]) -> u64 {
+fn reply_growth(ops: &[Op]) -> u64 {
     let returns_values = |op: &Op| match op {
         Op::Range(range) => !range.count_only,
         Op::Put(put) => put.prev,
-        Op::Txn(sub) => answer_growth(&sub.then).max(answer_growth(&sub.otherwise)) > 0,
+        Op::Txn(sub) => reply_growth(&sub.then).max(reply_growth(&sub.otherwise)) > 0,
         _ => false,
     };
     if ops.iter().any(returns_values) { crate::tables::requests::BODY_BYTES_MAX as u64 } else { 0 }
@@ -89,13 +89,13 @@ fn ops_read_only(ops: &[Op]) -> bool {
 impl Machine {
     /// The lowest readable revision of the default namespace. Zero before the first compaction.
     pub fn compacted(&self) -> Revision {
-        self.keys.beside(b"").compacted()
+        self.keys.for_key(b"").compacted()
     }
 
     /// The lowest readable revision in the namespace of this key. Namespaces with too much history
     /// are compacted further.
-    pub fn compacted_beside(&self, key: &Key) -> Revision {
-        self.keys.beside(key.as_bytes()).compacted()
+    pub fn compacted_for_key(&self, key: &Key) -> Revision {
+        self.keys.for_key(key.as_bytes()).compacted()
     }
 
     /// From this revision on, everything can be read in all namespaces.
@@ -106,9 +106,9 @@ impl Machine {
     /// Whether the behaviour version is about to rise, or this member has yet to register what it
     /// supports. Until then a new cluster refuses calls that all of its members support.
     pub fn awaits_behaviour(&self, member: MemberId) -> bool {
-        let has_come = self.member(member).is_some_and(MemberRecord::has_come);
-        let counted = self.members().filter(|m| m.is_live() && (m.has_come() || m.role == MemberRole::Voter));
-        !has_come || counted.map(|m| m.behaviour).min().is_some_and(|able| able > self.behaviour)
+        let has_registered = self.member(member).is_some_and(MemberRecord::has_registered);
+        let counted = self.members().filter(|m| m.is_live() && (m.has_registered() || m.role == MemberRole::Voter));
+        !has_registered || counted.map(|m| m.behaviour).min().is_some_and(|able| able > self.behaviour)
     }
 
     /// The identity of the cluster; zero before its first entry.
@@ -154,7 +154,7 @@ impl Machine {
         }
         self.authorize(txn)?;
         self.check_txn(txn)?;
-        self.read_ops(self.decide(txn.namespace, &txn.compares, &txn.then, &txn.otherwise))
+        self.read_ops(self.select_branch(txn.namespace, &txn.compares, &txn.then, &txn.otherwise))
     }
 
     fn read_ops(&self, Branch { succeeded, ops, nested, .. }: Branch<'_>) -> Result<TxnReply, Rejection> {
@@ -212,7 +212,7 @@ impl Machine {
     /// new leader starts its deadlines from this.
     pub fn session_times(&self) -> impl Iterator<Item = (SessionId, SessionToken, u64, Option<u64>)> {
         let all = self.sessions.table.iter();
-        all.map(|(id, session)| (*id, session.facts.token, session.facts.create.ttl_ms, session.remaining_ms))
+        all.map(|(id, session)| (*id, session.attrs.token, session.attrs.create.ttl_ms, session.remaining_ms))
     }
 
     /// Its attached keys, in key order.
@@ -221,24 +221,25 @@ impl Machine {
     }
 
     /// The other things that a session holds, and what it waits for.
-    pub fn session_things(&self, id: SessionId) -> Vec<SessionThing> {
+    pub fn session_resources(&self, id: SessionId) -> Vec<SessionResource> {
         // Each grant is listed, because a session may hold several permits of a lock.
         let locks = self.locks.locks_of(id).into_iter().flat_map(|key| {
             let own = self.locks.get(&key).into_iter().flat_map(|lock| lock.holders_of(id));
             let (native, name) = (key.native_key(), key.name().to_vec());
-            let thing = |token| SessionThing { kind: ThingKind::Lock, key: native.clone(), name: name.clone(), token };
-            own.map(|holder| thing(holder.token)).collect::<Vec<_>>()
+            let resource =
+                |token| SessionResource { kind: ResourceKind::Lock, key: native.clone(), name: name.clone(), token };
+            own.map(|holder| resource(holder.token)).collect::<Vec<_>>()
         });
         let held = self.objects.of_session(id).into_iter().filter_map(|key| held_by(&key, self.objects.any(&key)?));
         let waits = self.waits.of_session(id).into_iter().filter_map(|number| self.waits.table.get(&number));
-        let places = waits.flat_map(|waiter| &waiter.on).map(|queue| {
+        let queued = waits.flat_map(|waiter| &waiter.on).map(|queue| {
             let kind = match queue.kind() {
-                Pool::KIND => ThingKind::ReservationWait,
-                _ => ThingKind::LockWait,
+                Pool::KIND => ResourceKind::ReservationWait,
+                _ => ResourceKind::LockWait,
             };
-            SessionThing { kind, key: queue.native_key(), name: queue.name().to_vec(), token: Revision(0) }
+            SessionResource { kind, key: queue.native_key(), name: queue.name().to_vec(), token: Revision(0) }
         });
-        locks.chain(held).chain(places).collect()
+        locks.chain(held).chain(queued).collect()
     }
 
     /// Up to `max` live sessions with larger ids, in the order of ids.
@@ -247,18 +248,18 @@ impl Machine {
     }
 
     pub(crate) fn session_info(&self, session: &Session) -> SessionInfo {
-        let facts = &session.facts;
-        let create = &facts.create;
+        let attrs = &session.attrs;
+        let create = &attrs.create;
         SessionInfo {
             id: create.id,
-            token: facts.token,
-            namespace: facts.namespace,
-            face: create.face,
+            token: attrs.token,
+            namespace: attrs.namespace,
+            api: create.api,
             ttl_ms: create.ttl_ms,
             on_expire: create.on_expire,
             name: create.name.clone(),
             metadata: create.metadata.clone(),
-            created: facts.created,
+            created: attrs.created,
             remaining_ms: session.remaining_ms,
             keys: self.sessions.key_count(create.id),
             locks: self.locks.lock_count(create.id),
@@ -268,11 +269,11 @@ impl Machine {
 
     /// A held lock with its waiters. `None` if it is free.
     pub fn lock(&self, ns: NamespaceId, name: &[u8]) -> Option<LockInfo> {
-        self.lock_with(ns, name, usize::MAX)
+        self.lock_with_max_waiters(ns, name, usize::MAX)
     }
 
     /// The same with no more than `waiters_max` of its waiters: there may be very many.
-    pub fn lock_with(&self, ns: NamespaceId, name: &[u8], waiters_max: usize) -> Option<LockInfo> {
+    pub fn lock_with_max_waiters(&self, ns: NamespaceId, name: &[u8], waiters_max: usize) -> Option<LockInfo> {
         self.lock_info(&lock_key(ns, name), waiters_max)
     }
 
@@ -289,10 +290,10 @@ impl Machine {
         session: SessionId,
         owner: &str,
     ) -> Option<v1::LockAcquireReply> {
-        let facts = &self.sessions.get(session)?.facts;
+        let attrs = &self.sessions.get(session)?.attrs;
         let is_owner = |holder: &Holder| owner.is_empty() || *holder.owner == *owner.as_bytes();
         let (holder, slots, depth) = match self.locks.get(&lock_key(ns, name.as_bytes()))? {
-            Lock::Plain(Plain { holder, .. }) => (holder, Vec::new(), 1),
+            Lock::Plain(PlainLock { holder, .. }) => (holder, Vec::new(), 1),
             Lock::Wide(wide) => {
                 let own = wide.of_session(session).filter(|(_, hold)| hold.is_live() && is_owner(&hold.holder));
                 let (_, hold) = own.last()?;
@@ -302,8 +303,8 @@ impl Machine {
         (holder.session == session && is_owner(holder)).then(|| v1::LockAcquireReply {
             token: holder.token.0,
             session: session.0,
-            session_token: facts.token,
-            ttl_ms: facts.create.ttl_ms,
+            session_token: attrs.token,
+            ttl_ms: attrs.create.ttl_ms,
             slots,
             depth,
             ..Default::default()
@@ -323,8 +324,8 @@ impl Machine {
     }
 
     /// What this member has counted since it started.
-    pub fn tallies(&self) -> &Tallies {
-        &self.tallies
+    pub fn metrics(&self) -> &MachineMetrics {
+        &self.metrics
     }
 
     /// Counts of lock events since this member started.
@@ -358,8 +359,12 @@ impl Machine {
     }
 
     /// Runs a transaction of Consul whose operations only read.
-    pub fn read_consul_txn(&self, asker: Asker<'_>, ops: &[consul::Op]) -> Result<Vec<consul::Row>, Rejection> {
-        self.caller(asker, NamespaceId::DEFAULT).consul_ops(ops)?;
+    pub fn read_consul_txn(
+        &self,
+        principal: PrincipalRef<'_>,
+        ops: &[consul::ConsulOp],
+    ) -> Result<Vec<consul::Row>, Rejection> {
+        self.caller(principal, NamespaceId::DEFAULT).consul_ops(ops)?;
         self.consul_read_txn(ops)
     }
 
@@ -378,15 +383,15 @@ impl Machine {
 }
 
 /// What a session holds of an object that names it.
-fn held_by(key: &ObjectKey, object: &Object) -> Option<SessionThing> {
+fn held_by(key: &ObjectKey, object: &Object) -> Option<SessionResource> {
     let slashed = |key: &ObjectKey| key.name().iter().map(|&byte| if byte == 0 { b'/' } else { byte }).collect();
     let (kind, name, token) = match object {
-        Object::Instance(instance) => (ThingKind::Instance, slashed(key), instance.token),
-        Object::Hold(hold) => (ThingKind::Reservation, hold_path(key), hold.token),
-        Object::Node(node) => (ThingKind::Node, key.name().to_vec(), node.created),
+        Object::Instance(instance) => (ResourceKind::Instance, slashed(key), instance.token),
+        Object::Hold(hold) => (ResourceKind::Reservation, hold_path(key), hold.token),
+        Object::Znode(node) => (ResourceKind::Znode, key.name().to_vec(), node.created),
         _ => return None,
     };
-    Some(SessionThing { kind, key: key.native_key(), name, token })
+    Some(SessionResource { kind, key: key.native_key(), name, token })
 }
 
 /// For callers whose entries this member never applied, because it loaded a snapshot instead.
@@ -394,9 +399,9 @@ impl Machine {
     /// The remembered reply to a request, marked as repeated. `digest` is that of the transaction;
     /// a different one is answered with a mismatch. `None` if nothing is remembered, or if the
     /// request still waits (see `waiting_tickets`).
-    pub fn remembered(&self, principal: &str, request: &RequestId, digest: [u8; 16]) -> Option<Reply> {
+    pub fn remembered_reply(&self, principal: &str, request: &RequestId, digest: [u8; 16]) -> Option<Reply> {
         match self.requests.find(principal, request, digest, self.stamp)? {
-            Lookup::Answered(reply) => Some(reply),
+            Lookup::Replied(reply) => Some(reply),
             Lookup::Refused(rejection) => {
                 Some(Reply { revision: self.revision, replayed: false, result: Err(rejection) })
             }
@@ -417,15 +422,15 @@ impl Machine {
         let depth = txn.depth();
         if depth > MAX_DEPTH {
             return Err(Overload {
-                what: "levels of nested transactions",
+                subject: "levels of nested transactions",
                 used: depth as u64,
                 limit: MAX_DEPTH as u64,
             });
         }
         let limit = self.memory_limits.hard;
         let growth_of = |ops: &[Op]| {
-            let answer = if txn.request.is_some() { answer_growth(ops) } else { 0 };
-            self.ops_growth(txn.namespace, ops) + answer
+            let reply = if txn.request.is_some() { reply_growth(ops) } else { 0 };
+            self.ops_growth(txn.namespace, ops) + reply
         };
         let growth = growth_of(&txn.then).max(growth_of(&txn.otherwise));
         if limit == 0 || growth == 0 {
@@ -442,13 +447,13 @@ impl Machine {
         if fits && used + growth <= limit + limit / 16 {
             return Ok(());
         }
-        Err(Overload { what: "bytes of memory", used, limit })
+        Err(Overload { subject: "bytes of memory", used, limit })
     }
 
     /// The size of the keys that the operations replace.
     fn replaced_bytes(&self, ops: &[Op]) -> u64 {
         let replaced = ops.iter().map(|op| match op {
-            Op::Put(put) => self.keys.beside(put.key.as_bytes()).held_bytes(put.key.as_bytes()),
+            Op::Put(put) => self.keys.for_key(put.key.as_bytes()).held_bytes(put.key.as_bytes()),
             _ => 0,
         });
         replaced.sum()
@@ -457,16 +462,19 @@ impl Machine {
     /// Whether a transaction would add nothing in the current state: it returns a stored reply,
     /// frees something, or has a compare that fails. Then it may be proposed even when memory is
     /// full.
-    pub fn only_tells(&self, txn: &Txn) -> bool {
+    pub fn adds_no_state(&self, txn: &Txn) -> bool {
         if txn.depth() > MAX_DEPTH || self.check_txn(txn).is_err() {
             return false;
         }
-        self.branch_adds_nothing(txn.namespace, &self.decide(txn.namespace, &txn.compares, &txn.then, &txn.otherwise))
+        self.branch_adds_nothing(
+            txn.namespace,
+            &self.select_branch(txn.namespace, &txn.compares, &txn.then, &txn.otherwise),
+        )
     }
 
     fn branch_adds_nothing(&self, namespace: NamespaceId, branch: &Branch<'_>) -> bool {
         let adds = |op: &Op| match op {
-            Op::Call(asked) => !asked.call.adds_nothing(self, namespace),
+            Op::Call(logged) => !logged.call.adds_nothing(self, namespace),
             Op::Put(_) | Op::SessionCreate(_) | Op::Tick(_) => true,
             Op::Tree(write) => write.growth() > 0,
             Op::Consul(write) => write.growth() > 0,
@@ -476,15 +484,15 @@ impl Machine {
     }
 
     /// The earliest log time at which something is due. The leader must propose an entry then.
-    /// `away_ms` is the value that this entry will have.
-    pub fn next_deadline(&self, away_ms: u64) -> Option<LogTime> {
-        let (waits, objects) = (self.waits.next_deadline(), self.objects.next_deadline(away_ms));
+    /// `leaderless_ms` is the value that this entry will have.
+    pub fn next_deadline(&self, leaderless_ms: u64) -> Option<LogTime> {
+        let (waits, objects) = (self.waits.next_deadline(), self.objects.next_deadline(leaderless_ms));
         waits.into_iter().chain(objects).chain(self.locks.next_deadline()).min()
     }
 
     /// The earliest time of day at which something is due. The leader must propose an entry when
     /// its clock reaches it.
-    pub fn next_moment(&self) -> Option<WallTime> {
+    pub fn next_wall_deadline(&self) -> Option<WallTime> {
         self.objects.next_time()
     }
 
@@ -494,11 +502,11 @@ impl Machine {
     pub fn autocompact(&self, keep_ms: u64, keep_revisions: u64, history_share_percent: u64) -> Option<Op> {
         let old = self.compactable_by_age(keep_ms, keep_revisions).filter(|to| *to > self.keys.compacted());
         let old = old.and_then(|to| i64::try_from(to.0).ok());
-        match (old, self.compactable_for_room(history_share_percent)) {
+        match (old, self.compactable_by_memory(history_share_percent)) {
             (Some(old), Some(Op::Compact { revision })) => Some(Op::Compact { revision: revision.max(old) }),
             // The rest may be due once the old part is gone.
             (Some(old), _) => Some(Op::Compact { revision: old }),
-            (None, room) => room,
+            (None, by_memory) => by_memory,
         }
     }
 
@@ -514,11 +522,11 @@ impl Machine {
     /// revision goes, or half of them if memory is short, and the leader asks again.
     ///
     /// If several namespaces have history, only the largest one is cut.
-    fn compactable_for_room(&self, percent: u64) -> Option<Op> {
+    fn compactable_by_memory(&self, percent: u64) -> Option<Op> {
         let Memory { used, history, soft, hard, .. } = self.memory();
         let limit = [soft, hard].into_iter().find(|limit| *limit > 0);
         // The effect of the last compaction is not visible yet.
-        if history == 0 || self.keys.gives_back() {
+        if history == 0 || self.keys.has_reclaimable() {
             return None;
         }
         if let Some(cut) = self.cut_by_quota() {
@@ -527,7 +535,7 @@ impl Machine {
         let limit = limit?;
         let allowed = (u128::from(limit) * u128::from(percent) / 100) as u64;
         let excess = history.saturating_sub(allowed);
-        let is_short = used > self.memory_limits.comfortable()? && history > limit / 64;
+        let is_short = used > self.memory_limits.reclaim_threshold()? && history > limit / 64;
         if let Some((namespace, most)) = self.keys.largest_history().filter(|(_, most)| *most > self.ring.memory()) {
             let bytes = if is_short { excess.max(most / 2) } else { excess };
             let revision = self.keys.cut_for(namespace, bytes).filter(|_| bytes > 0);
@@ -566,13 +574,13 @@ impl Machine {
     /// zero, although they leave tombstones.
     pub(crate) fn ops_growth(&self, namespace: NamespaceId, ops: &[Op]) -> u64 {
         /// For each thing, besides keys, values and names.
-        const THING: u64 = 512;
+        const ITEM_BYTES: u64 = 512;
         let growth = ops.iter().map(|op| match op {
-            Op::Put(p) => THING + (2 * p.key.as_bytes().len() + p.value.len()) as u64,
+            Op::Put(p) => ITEM_BYTES + (2 * p.key.as_bytes().len() + p.value.len()) as u64,
             Op::SessionCreate(create) => create.growth(),
             Op::Tree(write) => write.growth(),
             Op::Consul(write) => write.growth(),
-            Op::Call(asked) => asked.call.growth() + self.scheduled_growth(namespace, op),
+            Op::Call(logged) => logged.call.growth() + self.scheduled_growth(namespace, op),
             Op::Tick(_) => self.scheduled_growth(namespace, op),
             Op::Txn(sub) => self.ops_growth(namespace, &sub.then).max(self.ops_growth(namespace, &sub.otherwise)),
             _ => 0,
@@ -601,7 +609,7 @@ impl Machine {
     /// What a member should be in the configuration, given who votes in it: its role, or `Removed`
     /// once its replacement votes. (The leader then removes it from the table too, with
     /// `Op::MemberRemove`.)
-    pub fn member_wanted(&self, id: MemberId, votes: impl Fn(MemberId) -> bool) -> MemberRole {
+    pub fn desired_role(&self, id: MemberId, votes: impl Fn(MemberId) -> bool) -> MemberRole {
         let replaced = self.members().any(|m| m.replaces == Some(id) && m.role == MemberRole::Voter && votes(m.id));
         match self.member(id) {
             Some(record) if !replaced => record.role,

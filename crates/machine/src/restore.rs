@@ -24,7 +24,7 @@
 use crate::commit::sum_event;
 use crate::entry::reply::Rejection;
 use crate::state::{Machine, Position};
-use crate::tables::history::{Marks, Ring};
+use crate::tables::history::{ChangeRing, CompactionMarks};
 use crate::tables::schema::{Config, Object, Pool, Stored};
 use crate::types::*;
 
@@ -66,14 +66,14 @@ impl Machine {
         self.revision = revision;
         self.compact_floor = revision.0 as i64;
         self.keys.compact(revision);
-        self.ring = Ring::load(Vec::new(), revision);
-        self.busy_ring = Ring::busy(revision);
-        self.marks = Marks::default();
+        self.ring = ChangeRing::load(Vec::new(), revision);
+        self.busy_ring = ChangeRing::busy(revision);
+        self.marks = CompactionMarks::default();
         self.members.clear();
         self.forget_token_key();
         self.position.index = Index(self.position.index.0.max(revision.0));
         self.sums.event([sum_event::RESTORED, revision.0, self.cluster]);
-        self.sums.note(self.position.index);
+        self.sums.record(self.position.index);
         Ok(self.position)
     }
 

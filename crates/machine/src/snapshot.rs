@@ -20,7 +20,7 @@ use crate::entry::reply::Change;
 use crate::state::{BEHAVIOUR, Machine, Position};
 use crate::tables::all_keys::AllKeys;
 use crate::tables::blocks::{BLOCK_FORMAT, RunningSnapshot, Section};
-use crate::tables::history::{Marks, Ring, Sums};
+use crate::tables::history::{ChangeRing, Checksums, CompactionMarks};
 use crate::tables::members::Members;
 use crate::tables::requests::RequestKey;
 use crate::tables::schema::LOCKS;
@@ -109,7 +109,7 @@ impl Machine {
         b.varint(self.revision.0);
         b.varint(self.stamp.0);
         b.varint(self.wall.0);
-        b.varint(self.away_ms);
+        b.varint(self.leaderless_ms);
         b.varint(u64::from(self.behaviour));
         b.extend_from_slice(&self.cluster.to_le_bytes());
         b.extend_from_slice(&self.issuer);
@@ -192,7 +192,7 @@ fn write_pair(b: &mut Vec<u8>, key: &impl Coded, value: &impl Coded) {
 }
 
 /// Builds a machine from the blocks of a snapshot.
-pub struct Loader {
+pub struct SnapshotLoader {
     machine: Machine,
     section: Option<Section>,
     compacted: Revision,
@@ -205,13 +205,13 @@ pub struct Loader {
     sum: u64,
 }
 
-impl Default for Loader {
+impl Default for SnapshotLoader {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Loader {
+impl SnapshotLoader {
     pub fn new() -> Self {
         Self {
             machine: Machine::new(),
@@ -251,14 +251,14 @@ impl Loader {
     /// Returns the machine after the last block.
     pub fn finish(self) -> Result<Machine, DecodeError> {
         if self.section != Some(Section::End) {
-            return Err(DecodeError::Truncated { what: "a snapshot" });
+            return Err(DecodeError::Truncated { subject: "a snapshot" });
         }
         let mut m = self.machine;
         m.keys = AllKeys::load(&self.records, self.compacted, &self.cuts)
-            .ok_or(DecodeError::Malformed { what: "the keys of a snapshot" })?;
-        m.ring = Ring::load(self.ring, self.ring_floor);
-        m.busy_ring = Ring::busy(m.revision.next());
-        m.marks = Marks::load(self.marks);
+            .ok_or(DecodeError::Malformed { subject: "the keys of a snapshot" })?;
+        m.ring = ChangeRing::load(self.ring, self.ring_floor);
+        m.busy_ring = ChangeRing::busy(m.revision.next());
+        m.marks = CompactionMarks::load(self.marks);
         m.requests.finish_load();
         attach_keys(&mut m)?;
         check_links(&m)?;
@@ -268,9 +268,9 @@ impl Loader {
     fn check_order(&self, section: Section) -> Result<(), DecodeError> {
         let in_order = match self.section {
             None => section == Section::Header,
-            Some(last) => section.place() > last.place() || (section == last && !section.is_single()),
+            Some(last) => section.index() > last.index() || (section == last && !section.is_single()),
         };
-        if in_order { Ok(()) } else { Err(DecodeError::Malformed { what: "the next block of this snapshot" }) }
+        if in_order { Ok(()) } else { Err(DecodeError::Malformed { subject: "the next block of this snapshot" }) }
     }
 
     fn check_end(&self, r: &mut Reader<'_>) -> Result<(), DecodeError> {
@@ -278,39 +278,39 @@ impl Loader {
         let sum = r.u64_fixed("an end")?;
         r.finish("an end")?;
         if blocks != self.blocks || sum != self.sum {
-            return Err(DecodeError::ChecksumDiffers { what: "a snapshot" });
+            return Err(DecodeError::ChecksumDiffers { subject: "a snapshot" });
         }
         Ok(())
     }
 
     fn read_header(&mut self, r: &mut Reader<'_>) -> Result<(), DecodeError> {
-        const WHAT: &str = "a header";
+        const SUBJECT: &str = "a header";
         let m = &mut self.machine;
-        m.position = Position { index: Index(r.varint(WHAT)?), term: Term(r.varint(WHAT)?) };
-        m.revision = Revision(r.varint(WHAT)?);
-        m.stamp = LogTime(r.varint(WHAT)?);
-        (m.wall, m.away_ms) = (WallTime(r.varint(WHAT)?), r.varint(WHAT)?);
-        let behaviour = r.varint(WHAT)?;
+        m.position = Position { index: Index(r.varint(SUBJECT)?), term: Term(r.varint(SUBJECT)?) };
+        m.revision = Revision(r.varint(SUBJECT)?);
+        m.stamp = LogTime(r.varint(SUBJECT)?);
+        (m.wall, m.leaderless_ms) = (WallTime(r.varint(SUBJECT)?), r.varint(SUBJECT)?);
+        let behaviour = r.varint(SUBJECT)?;
         m.behaviour = u16::try_from(behaviour)
             .ok()
             .filter(|b| *b <= BEHAVIOUR)
-            .ok_or(DecodeError::UnknownNumber { what: "behaviour version", number: behaviour })?;
-        m.cluster = r.u64_fixed(WHAT)?;
-        m.issuer = r.array(WHAT)?;
-        m.sums = Sums::new(m.position.index, r.u64_fixed(WHAT)?);
-        self.compacted = Revision(r.varint(WHAT)?);
-        m.compact_floor = r.signed(WHAT)?;
-        m.gap = r.varint(WHAT)?;
-        m.waits.next = r.varint(WHAT)?;
-        m.requests.next_order = r.varint(WHAT)?;
-        self.ring_floor = Revision(r.varint(WHAT)?);
-        for _ in 0..r.varint(WHAT)? {
+            .ok_or(DecodeError::UnknownNumber { subject: "behaviour version", number: behaviour })?;
+        m.cluster = r.u64_fixed(SUBJECT)?;
+        m.issuer = r.array(SUBJECT)?;
+        m.sums = Checksums::new(m.position.index, r.u64_fixed(SUBJECT)?);
+        self.compacted = Revision(r.varint(SUBJECT)?);
+        m.compact_floor = r.signed(SUBJECT)?;
+        m.gap = r.varint(SUBJECT)?;
+        m.waits.next = r.varint(SUBJECT)?;
+        m.requests.next_order = r.varint(SUBJECT)?;
+        self.ring_floor = Revision(r.varint(SUBJECT)?);
+        for _ in 0..r.varint(SUBJECT)? {
             let limit = Limit::read(r, "a limit")?;
-            m.limits[limit as usize - 1] = r.varint(WHAT)?;
+            m.limits[limit as usize - 1] = r.varint(SUBJECT)?;
         }
-        self.cuts = r.list(WHAT, |r| Ok((NamespaceId(r.u32(WHAT)?), Revision(r.varint(WHAT)?))))?;
+        self.cuts = r.list(SUBJECT, |r| Ok((NamespaceId(r.u32(SUBJECT)?), Revision(r.varint(SUBJECT)?))))?;
         if self.compacted > m.revision || self.cuts.iter().any(|(_, to)| *to > m.revision) {
-            return Err(DecodeError::Malformed { what: WHAT });
+            return Err(DecodeError::Malformed { subject: SUBJECT });
         }
         Ok(())
     }
@@ -321,20 +321,20 @@ impl Loader {
             Section::Keys => self.records.push(Record::read(r, "a record")?),
             Section::Sessions => {
                 let session = sessions::read(r)?;
-                let id = session.facts.create.id;
-                ensure_sound(m.sessions.set(id, Some(session)).is_none(), "a session")?;
+                let id = session.attrs.create.id;
+                ensure_valid(m.sessions.set(id, Some(session)).is_none(), "a session")?;
             }
             Section::Locks => {
                 let (key, lock) = locks::read(r)?;
-                ensure_sound(m.locks.set_lock(&key, Some(lock)).is_none(), "a lock")?;
+                ensure_valid(m.locks.set_lock(&key, Some(lock)).is_none(), "a lock")?;
             }
             Section::Waiters => {
                 let (number, waiter) = waits::read(r)?;
-                ensure_sound(number < m.waits.next && m.waits.set(number, Some(waiter)).is_none(), "a waiter")?;
+                ensure_valid(number < m.waits.next && m.waits.set(number, Some(waiter)).is_none(), "a waiter")?;
             }
             Section::Objects => {
                 let (key, object) = objects::read(r)?;
-                ensure_sound(m.objects.set(&key, Some(object)).is_none(), "an object")?;
+                ensure_valid(m.objects.set(&key, Some(object)).is_none(), "an object")?;
             }
             Section::OneShot => {
                 let (id, request) = requests::read(r)?;
@@ -369,8 +369,8 @@ impl Loader {
     }
 }
 
-fn ensure_sound(new: bool, what: &'static str) -> Result<(), DecodeError> {
-    if new { Ok(()) } else { Err(DecodeError::Malformed { what }) }
+fn ensure_valid(new: bool, subject: &'static str) -> Result<(), DecodeError> {
+    if new { Ok(()) } else { Err(DecodeError::Malformed { subject }) }
 }
 
 /// Rebuilds the index of the keys that each session owns.
@@ -378,10 +378,10 @@ pub(crate) fn attach_keys(m: &mut Machine) -> Result<(), DecodeError> {
     for record in m.keys.all_live() {
         let meta = record.meta();
         if meta.mod_revision > m.revision {
-            return Err(DecodeError::Malformed { what: "a key of this snapshot" });
+            return Err(DecodeError::Malformed { subject: "a key of this snapshot" });
         }
         if meta.owner != SessionId(0) {
-            ensure_sound(m.sessions.get(meta.owner).is_some(), "a key of a live session")?;
+            ensure_valid(m.sessions.get(meta.owner).is_some(), "a key of a live session")?;
             m.sessions.attach(meta.owner, record.key());
         }
     }
@@ -391,23 +391,23 @@ pub(crate) fn attach_keys(m: &mut Machine) -> Result<(), DecodeError> {
 /// Checks the references between the tables.
 fn check_links(m: &Machine) -> Result<(), DecodeError> {
     for (_, lock) in m.locks.held.iter() {
-        ensure_sound(
+        ensure_valid(
             lock.holders().all(|holder| m.sessions.get(holder.session).is_some()),
             "a lock of a live session",
         )?;
     }
     for (_, waiter) in m.waits.table.iter() {
-        let lock = waiter.only().filter(|on| on.kind() == LOCKS);
+        let lock = waiter.single_queue().filter(|on| on.kind() == LOCKS);
         // A free lock only has waiters if one of them also waits for other locks.
-        let held = m.waits.any_of_several() || lock.is_none_or(|lock| m.locks.get(lock).is_some());
+        let held = m.waits.any_multi_queue_waiter() || lock.is_none_or(|lock| m.locks.get(lock).is_some());
         let lives = waiter.session == SessionId(0) || m.sessions.get(waiter.session).is_some();
-        ensure_sound(held && lives, "a waiter of a live session at a held lock")?;
+        ensure_valid(held && lives, "a waiter of a live session at a held lock")?;
     }
     let one_shot = m.requests.one_shot.iter().filter_map(|(_, r)| r.waiter());
     let numbered = m.requests.numbered.iter().filter_map(|(_, r)| r.waiter());
     let series = m.requests.in_series.iter().filter_map(|(_, r)| r.waiter());
     for number in one_shot.chain(numbered).chain(series) {
-        ensure_sound(m.waits.get(number).is_some(), "a request of a waiter")?;
+        ensure_valid(m.waits.get(number).is_some(), "a request of a waiter")?;
     }
     Ok(())
 }
@@ -416,16 +416,16 @@ fn check_links(m: &Machine) -> Result<(), DecodeError> {
 mod tests {
     use super::*;
     use crate::entry::command::*;
-    use crate::entry::reply::Applied;
+    use crate::entry::reply::ApplyOutput;
 
     /// A snapshot with the smallest block size once hung here: the ring wrote nothing into a block
     /// that was already full with its header.
     #[test]
-    fn blocks_of_the_smallest_size_come_to_an_end() {
+    fn snapshot_terminates_with_the_smallest_block_size() {
         let mut machine = Machine::new();
         let create = SessionCreate {
             id: SessionId(1),
-            face: SessionFace::Native,
+            api: SessionApi::Native,
             ttl_ms: 1000,
             on_expire: OnExpire::Delete,
             name: "n".into(),
@@ -436,9 +436,9 @@ mod tests {
         let txns = vec![Txn::of(Op::SessionCreate(create))];
         let batch = Batch { behaviour: 1, stamp: LogTime(1), txns, ..Batch::default() };
         let at = Position { index: Index(1), term: Term(1) };
-        machine.apply(at, batch, &mut Applied::default()).unwrap();
+        machine.apply(at, batch, &mut ApplyOutput::default()).unwrap();
         machine.snapshot_begin();
-        let mut loader = Loader::new();
+        let mut loader = SnapshotLoader::new();
         for _ in 0..1000 {
             match machine.snapshot_next(1) {
                 Some(block) => loader.push(&block).unwrap(),

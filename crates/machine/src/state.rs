@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use crate::entry::command::Limit;
+use crate::metrics::MachineMetrics;
 use crate::tables::all_keys::AllKeys;
 use crate::tables::blocks::RunningSnapshot;
 use crate::tables::counts::ByNamespace;
-use crate::tables::history::{Marks, Ring, Sums, Times};
+use crate::tables::history::{ChangeRing, Checksums, CompactionMarks, RevisionTimes};
 use crate::tables::locks::Locks;
 use crate::tables::members::Members;
 use crate::tables::objects::Objects;
@@ -15,7 +16,6 @@ use crate::tables::requests::Requests;
 use crate::tables::schema::{ObjectKey, Stored, is_busy, kind_of};
 use crate::tables::sessions::{Session, Sessions};
 use crate::tables::waits::Waits;
-use crate::tallies::Tallies;
 use crate::types::*;
 
 /// The newest behaviour version that this release knows.
@@ -50,7 +50,7 @@ pub struct MemoryLimits {
 impl MemoryLimits {
     /// Above this, finished work should be dropped, before growth is refused. `None` without a
     /// limit.
-    pub(crate) fn comfortable(&self) -> Option<u64> {
+    pub(crate) fn reclaim_threshold(&self) -> Option<u64> {
         [self.soft, self.hard - self.hard / 8].into_iter().filter(|limit| *limit > 0).min()
     }
 }
@@ -74,7 +74,7 @@ pub struct Machine {
     pub(crate) revision: Revision,
     pub(crate) stamp: LogTime,
     pub(crate) wall: WallTime,
-    pub(crate) away_ms: u64,
+    pub(crate) leaderless_ms: u64,
     pub(crate) behaviour: u16,
     pub(crate) cluster: u64,
     pub(crate) issuer: [u8; 16],
@@ -91,23 +91,23 @@ pub struct Machine {
     pub(crate) waits: Waits,
     pub(crate) objects: Objects,
     pub(crate) requests: Requests,
-    pub(crate) ring: Ring,
+    pub(crate) ring: ChangeRing,
     /// The changes of busy kinds. They are not in snapshots, so after a restart of the member their
     /// watchers must start anew.
-    pub(crate) busy_ring: Ring,
+    pub(crate) busy_ring: ChangeRing,
     pub(crate) members: Members,
-    pub(crate) marks: Marks,
-    pub(crate) sums: Sums,
+    pub(crate) marks: CompactionMarks,
+    pub(crate) sums: Checksums,
     /// What searches for deadlocks have cost in the current entry: see `deadlocks.rs`.
-    pub(crate) searched: (Index, usize),
+    pub(crate) deadlock_search_cost: (Index, usize),
     // Belongs to this member, not to the state: `apply` reads nothing below.
     pub(crate) memory_limits: MemoryLimits,
     pub(crate) snapshot: Option<RunningSnapshot>,
     pub(crate) lock_counts: LockCounts,
-    pub(crate) tallies: Tallies,
-    pub(crate) times: Times,
+    pub(crate) metrics: MachineMetrics,
+    pub(crate) times: RevisionTimes,
     /// The newest behaviour version that this member supports.
-    pub(crate) known: u16,
+    pub(crate) supported_behaviour: u16,
     /// Per user, the requests that access control would have refused while it only observes.
     pub(crate) would_refuse: Mutex<BTreeMap<Box<str>, u64>>,
 }
@@ -126,7 +126,7 @@ impl Machine {
             revision: Revision(1),
             stamp: LogTime(0),
             wall: WallTime(0),
-            away_ms: 0,
+            leaderless_ms: 0,
             behaviour: 0,
             cluster: 0,
             issuer: [0; 16],
@@ -139,18 +139,18 @@ impl Machine {
             waits: Waits::new(),
             objects: Objects::default(),
             requests: Requests::new(),
-            ring: Ring::new(),
-            busy_ring: Ring::busy(Revision(0)),
+            ring: ChangeRing::new(),
+            busy_ring: ChangeRing::busy(Revision(0)),
             members: Members::default(),
-            marks: Marks::default(),
-            sums: Sums::new(Index(0), 0),
+            marks: CompactionMarks::default(),
+            sums: Checksums::new(Index(0), 0),
             memory_limits: MemoryLimits::default(),
             snapshot: None,
             lock_counts: LockCounts::default(),
-            searched: (Index(0), 0),
-            tallies: Tallies::default(),
-            times: Times::default(),
-            known: BEHAVIOUR,
+            deadlock_search_cost: (Index(0), 0),
+            metrics: MachineMetrics::default(),
+            times: RevisionTimes::default(),
+            supported_behaviour: BEHAVIOUR,
             would_refuse: Mutex::default(),
         }
     }
@@ -178,12 +178,12 @@ impl Machine {
     /// The leader's clock at the last entry, and how long the cluster has been without a leader
     /// until then.
     pub fn wall(&self) -> (WallTime, u64) {
-        (self.wall, self.away_ms)
+        (self.wall, self.leaderless_ms)
     }
 
     /// Log time plus the time without a leader.
     pub fn age(&self) -> Age {
-        Age(self.stamp.0.saturating_add(self.away_ms))
+        Age(self.stamp.0.saturating_add(self.leaderless_ms))
     }
 
     /// The behaviour version that apply follows.
@@ -193,11 +193,11 @@ impl Machine {
 
     /// A live session of a namespace. Sessions of other namespaces are not found.
     pub(crate) fn session_in(&self, namespace: NamespaceId, id: SessionId) -> Option<&Session> {
-        self.sessions.get(id).filter(|session| session.facts.namespace == namespace)
+        self.sessions.get(id).filter(|session| session.attrs.namespace == namespace)
     }
 
     pub(crate) fn token_of(&self, session: SessionId) -> Option<SessionToken> {
-        self.sessions.get(session).map(|s| s.facts.token)
+        self.sessions.get(session).map(|s| s.attrs.token)
     }
 
     /// An object of a kind, by name.
@@ -206,7 +206,7 @@ impl Machine {
     }
 
     /// The ring that keeps the changes of a native key.
-    pub(crate) fn ring_of(&mut self, key: &[u8]) -> &mut Ring {
+    pub(crate) fn ring_of(&mut self, key: &[u8]) -> &mut ChangeRing {
         if kind_of(key).is_some_and(is_busy) { &mut self.busy_ring } else { &mut self.ring }
     }
 

@@ -21,8 +21,8 @@ macro_rules! number {
                 b.varint(self.0);
             }
 
-            fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Self, DecodeError> {
-                r.varint(what).map(Self)
+            fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
+                r.varint(subject).map(Self)
             }
         }
     };
@@ -108,8 +108,8 @@ impl Coded for NamespaceId {
         b.varint(u64::from(self.0));
     }
 
-    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Self, DecodeError> {
-        r.u32(what).map(Self)
+    fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
+        r.u32(subject).map(Self)
     }
 }
 
@@ -184,8 +184,8 @@ impl Coded for Key {
         b.bytes(self.as_bytes());
     }
 
-    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Self, DecodeError> {
-        r.bytes(what).map(Self::from_bytes)
+    fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
+        r.bytes(subject).map(Self::from_bytes)
     }
 }
 

@@ -16,17 +16,17 @@ use crate::entry::command::SessionCreate;
 use crate::entry::record::Record;
 use crate::entry::reply::Holder;
 use crate::state::Machine;
-use crate::tables::locks::{Lock, PLAIN_FORMAT, PUBLISHED_FORMAT, Published, WIDE_FORMAT};
+use crate::tables::locks::{Lock, PLAIN_FORMAT, PUBLISHED_FORMAT, PublishedValue, WIDE_FORMAT};
 use crate::tables::objects;
 use crate::tables::schema::{LOCKS, Object, ObjectKey, SESSIONS, is_busy, is_watched, kind_of};
 use crate::types::*;
 
 /// The contents of a record of the native space.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Seen {
+pub enum WatchedValue {
     Session(Box<SessionCreate>),
     /// Held by one owner, which may publish a value.
-    Lock(Holder, Option<Published>),
+    Lock(Holder, Option<PublishedValue>),
     /// Held by readers or in permits, or kept from others for a while.
     SharedLock(SharedLock),
     Object(Object),
@@ -42,7 +42,7 @@ pub struct SharedLock {
     pub newest: Option<Holder>,
 }
 
-impl Seen {
+impl WatchedValue {
     /// Decodes a record. `None` for the end of a thing, and for malformed bytes.
     pub fn of(record: &Record) -> Option<Self> {
         let value = record.value();
@@ -58,15 +58,17 @@ impl Seen {
     }
 }
 
-fn lock(format: u8, value: &[u8]) -> Option<Seen> {
-    const WHAT: &str = "a lock";
+fn lock(format: u8, value: &[u8]) -> Option<WatchedValue> {
+    const SUBJECT: &str = "a lock";
     let mut r = Reader::new(value);
     Some(match format {
-        PLAIN_FORMAT => Seen::Lock(Holder::read(&mut r, WHAT).ok()?, None),
-        PUBLISHED_FORMAT => Seen::Lock(Holder::read(&mut r, WHAT).ok()?, Some(Published::read(&mut r, WHAT).ok()?)),
+        PLAIN_FORMAT => WatchedValue::Lock(Holder::read(&mut r, SUBJECT).ok()?, None),
+        PUBLISHED_FORMAT => {
+            WatchedValue::Lock(Holder::read(&mut r, SUBJECT).ok()?, Some(PublishedValue::read(&mut r, SUBJECT).ok()?))
+        }
         WIDE_FORMAT => {
-            let (permits, holds) = (r.u32(WHAT).ok()?, r.varint(WHAT).ok()?);
-            Seen::SharedLock(SharedLock { permits, holds, newest: Option::read(&mut r, WHAT).ok()? })
+            let (permits, holds) = (r.u32(SUBJECT).ok()?, r.varint(SUBJECT).ok()?);
+            WatchedValue::SharedLock(SharedLock { permits, holds, newest: Option::read(&mut r, SUBJECT).ok()? })
         }
         _ => return None,
     })
@@ -85,21 +87,21 @@ impl Machine {
         let is_object = !matches!(phase, Some(SESSIONS | LOCKS));
         let mut page: Vec<Record> = Vec::new();
         if is_object {
-            page.extend(self.seen_objects(span, after).take(max));
+            page.extend(self.watched_objects(span, after).take(max));
         }
         if phase != Some(SESSIONS) && page.len() < max {
             let after = after.filter(|_| phase == Some(LOCKS));
-            page.extend(self.seen_locks(span, after, max - page.len()));
+            page.extend(self.watched_locks(span, after, max - page.len()));
         }
         if page.len() < max {
             let after = after.filter(|_| phase == Some(SESSIONS));
-            page.extend(self.seen_sessions(span, after).take(max - page.len()));
+            page.extend(self.watched_sessions(span, after).take(max - page.len()));
         }
         let next = page.last().filter(|_| page.len() == max).map(|last| Key::from_bytes(last.key()));
         (page, next)
     }
 
-    fn seen_objects<'a>(&'a self, span: &'a Span, after: Option<&Key>) -> impl Iterator<Item = Record> + 'a {
+    fn watched_objects<'a>(&'a self, span: &'a Span, after: Option<&Key>) -> impl Iterator<Item = Record> + 'a {
         let from = match after {
             Some(after) => Bound::Excluded(ObjectKey::from_native(after.as_bytes())),
             None => Bound::Included(ObjectKey::from_native(span.start.as_bytes())),
@@ -112,7 +114,7 @@ impl Machine {
             .map(|(key, object)| objects::record(key, Some(object), Revision(0), 0))
     }
 
-    fn seen_locks(&self, span: &Span, after: Option<&Key>, max: usize) -> Vec<Record> {
+    fn watched_locks(&self, span: &Span, after: Option<&Key>, max: usize) -> Vec<Record> {
         let Some(prefix) = names_of(span, LOCKS) else { return Vec::new() };
         let from = after.map_or(Bound::Unbounded, |after| Bound::Excluded(&after.as_bytes()[Key::PREFIX + 1..]));
         let locks = self.locks.list(Key::namespace_of(span.start.as_bytes()), prefix, from).take(max);
@@ -125,7 +127,7 @@ impl Machine {
         within.filter_map(record).collect()
     }
 
-    fn seen_sessions<'a>(&'a self, span: &'a Span, after: Option<&Key>) -> impl Iterator<Item = Record> + 'a {
+    fn watched_sessions<'a>(&'a self, span: &'a Span, after: Option<&Key>) -> impl Iterator<Item = Record> + 'a {
         let first = match (after, names_of(span, SESSIONS)) {
             (_, None) => SessionId(u64::MAX),
             (Some(after), _) => session_of(after.as_bytes()),

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn order_does_not_tell_configurations_apart() {
+    fn configurations_are_equal_in_any_order() {
         let a = ConfState::from((vec![1, 2, 3], vec![4]));
         assert!(conf_state_eq(&a, &ConfState::from((vec![3, 1, 2], vec![4]))));
         assert!(!conf_state_eq(&a, &ConfState::from((vec![1, 2], vec![3, 4]))));

@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn strange_bytes_are_refused() {
+    fn invalid_bytes_are_refused() {
         let unknown_version = &[2][..];
         let unknown_type = &[1, 3];
         // A length far above what follows reserves nothing.

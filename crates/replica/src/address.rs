@@ -17,7 +17,7 @@ pub fn is_loopback(address: &str) -> bool {
 }
 
 /// Whether the address can only be listened on, not connected to: `0.0.0.0`, `[::]`, or port 0.
-pub fn is_nowhere(address: &str) -> bool {
+pub fn is_unspecified(address: &str) -> bool {
     let port = address.trim_end_matches('/').rsplit_once(':').map(|(_, port)| port.parse::<u16>());
     port == Some(Ok(0)) || host(address).parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_unspecified())
 }
@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_that_lead_nowhere_or_only_here() {
+    fn unspecified_and_loopback_addresses_are_recognised() {
         for (address, loopback, nowhere) in [
             ("127.0.0.1:2380", true, false),
             ("127.1.2.3:1", true, false),
@@ -43,7 +43,7 @@ mod tests {
             ("db-1:2380", false, false),
             ("[fe80::1]:2380", false, false),
         ] {
-            assert_eq!((is_loopback(address), is_nowhere(address)), (loopback, nowhere), "{address}");
+            assert_eq!((is_loopback(address), is_unspecified(address)), (loopback, nowhere), "{address}");
         }
     }
 }

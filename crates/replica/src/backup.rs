@@ -4,7 +4,7 @@
 //! # Restoring
 //!
 //! The new member is the only one of its cluster, and serves the state of the backup at
-//! `Restore::revision`. `Machine::restore` explains what the jump to that revision means.
+//! `RestoreOptions::revision`. `Machine::restore` explains what the jump to that revision means.
 //!
 //! A backup is read whole before anything is written, and only into an empty directory. The
 //! identity is written last, so no member starts with a directory whose restore was interrupted.
@@ -16,17 +16,17 @@
 //! the two serves.
 
 use crate::disk::{Disk, rename_synced};
-use crate::fault::{During, OpenError};
+use crate::fault::{IoContext, OpenError};
 use crate::identity::Identity;
-use crate::log::{Log, Sizes};
-use crate::snapshot::{self, LoadError, Meta};
+use crate::log::{Log, SegmentSizes};
+use crate::snapshot::{self, LoadError, SnapshotMeta};
 use raft::eraftpb::ConfState;
 use sha2::Digest as _;
 use std::{fmt, io};
 use tenure_machine::{Index, Machine, MemberId, Position, Rejection, Revision, Term};
 
 /// The same as in `Config::alone`.
-const SIZES: Sizes = Sizes { first_segment: 1 << 20, segment: 16 << 20 };
+const SIZES: SegmentSizes = SegmentSizes { first_segment: 1 << 20, segment: 16 << 20 };
 const DIGEST_BYTES: usize = 1 << 20;
 
 /// A backup that was read and checked completely.
@@ -42,7 +42,7 @@ pub struct Backup {
 }
 
 /// What the new member is to be.
-pub struct Restore {
+pub struct RestoreOptions {
     pub member: MemberId,
     pub name: String,
     pub cluster_token: String,
@@ -66,11 +66,11 @@ pub enum BackupError {
     Damaged {
         file: String,
         offset: u64,
-        why: String,
+        reason: String,
     },
     /// Nothing was written.
     Refused {
-        why: String,
+        reason: String,
     },
     /// The directory is not empty. Nothing was written.
     NotEmpty {
@@ -87,10 +87,10 @@ impl fmt::Display for BackupError {
             Self::OtherFormat { file, format } => {
                 write!(f, "{file} is of format {format}, which this release does not know: use a newer one")
             }
-            Self::Damaged { file, offset, why } => {
-                write!(f, "{file} is not a whole snapshot: damaged at byte {offset}: {why}")
+            Self::Damaged { file, offset, reason } => {
+                write!(f, "{file} is not a whole snapshot: damaged at byte {offset}: {reason}")
             }
-            Self::Refused { why } => f.write_str(why),
+            Self::Refused { reason } => f.write_str(reason),
             Self::NotEmpty { file } => {
                 write!(f, "the directory is not empty ({file} is there): choose an empty or a new one")
             }
@@ -111,17 +111,17 @@ pub fn read_blocks(
     mut block: impl FnMut(u64, &[u8]) -> Result<(), String>,
 ) -> Result<(), BackupError> {
     let each = |offset: u64, bytes: &[u8]| {
-        block(offset + snapshot::BLOCK_HEAD, bytes).map_err(|why| LoadError::Damaged { offset, why })
+        block(offset + snapshot::BLOCK_HEAD, bytes).map_err(|reason| LoadError::Damaged { offset, reason })
     };
-    snapshot::read(disk, file, each).map(|_| ()).map_err(|error| unloaded(file, error))
+    snapshot::read(disk, file, each).map(|_| ()).map_err(|error| from_load_error(file, error))
 }
 
-fn unloaded(file: &str, error: LoadError) -> BackupError {
+fn from_load_error(file: &str, error: LoadError) -> BackupError {
     let file = file.to_owned();
     match error {
         LoadError::Io(error) => BackupError::Unreadable { file, error },
         LoadError::Format(format) => BackupError::OtherFormat { file, format },
-        LoadError::Damaged { offset, why } => BackupError::Damaged { file, offset, why },
+        LoadError::Damaged { offset, reason } => BackupError::Damaged { file, offset, reason },
     }
 }
 
@@ -129,7 +129,7 @@ impl Backup {
     pub fn read(disk: &mut dyn Disk, file: &str) -> Result<Self, BackupError> {
         let unreadable = |error| BackupError::Unreadable { file: file.to_owned(), error };
         let bytes = disk.len(file).map_err(unreadable)?;
-        let (meta, machine) = snapshot::load(disk, file).map_err(|error| unloaded(file, error))?;
+        let (meta, machine) = snapshot::load(disk, file).map_err(|error| from_load_error(file, error))?;
         let digest = digest(disk, file, bytes).map_err(unreadable)?;
         let ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
         let (voters, learners) = (ids(&meta.conf.1.voters), ids(&meta.conf.1.learners));
@@ -137,23 +137,27 @@ impl Backup {
     }
 
     /// Makes the directory of a lone member. Returns the position where its log begins.
-    pub fn restore(mut self, directory: &mut dyn Disk, restore: &Restore) -> Result<Position, BackupError> {
+    pub fn restore(mut self, directory: &mut dyn Disk, restore: &RestoreOptions) -> Result<Position, BackupError> {
         let position = self.machine.restore(restore.revision, restore.identity).map_err(|rejection| {
-            let why = match rejection {
-                Rejection::Invalid { why } => why.into(),
+            let reason = match rejection {
+                Rejection::Invalid { reason } => reason.into(),
                 other => other.to_string(),
             };
-            BackupError::Refused { why }
+            BackupError::Refused { reason }
         })?;
         assert_eq!(self.machine.position(), position, "the log continues where the state ends");
-        found(directory, &mut self.machine, restore)?;
+        create_from_import(directory, &mut self.machine, restore)?;
         Ok(position)
     }
 }
 
 /// Makes the directory of a lone member from an imported state. Revision and ids are those of the
 /// state.
-pub fn found(directory: &mut dyn Disk, machine: &mut Machine, restore: &Restore) -> Result<(), BackupError> {
+pub fn create_from_import(
+    directory: &mut dyn Disk,
+    machine: &mut Machine,
+    restore: &RestoreOptions,
+) -> Result<(), BackupError> {
     let names = directory.list().map_err(|error| BackupError::Unreadable { file: ".".to_owned(), error })?;
     match names.into_iter().next() {
         Some(file) => Err(BackupError::NotEmpty { file }),
@@ -176,7 +180,7 @@ fn digest(disk: &mut dyn Disk, file: &str, bytes: u64) -> io::Result<[u8; 32]> {
 }
 
 /// Writes the state, then the log, then the identity: no member starts without it.
-fn write_directory(directory: &mut dyn Disk, machine: &mut Machine, restore: &Restore) -> Result<(), OpenError> {
+fn write_directory(directory: &mut dyn Disk, machine: &mut Machine, restore: &RestoreOptions) -> Result<(), OpenError> {
     let identity = Identity {
         cluster: restore.cluster_token.clone(),
         member: restore.member.0,
@@ -185,19 +189,23 @@ fn write_directory(directory: &mut dyn Disk, machine: &mut Machine, restore: &Re
     };
     let conf = ConfState::from((vec![restore.member.0], Vec::new()));
     let Position { index: Index(index), term: Term(term) } = machine.position();
-    write_snapshot(directory, machine, Meta { cluster: machine.cluster(), index, term, conf: (index, conf.clone()) })?;
+    write_snapshot(
+        directory,
+        machine,
+        SnapshotMeta { cluster: machine.cluster(), index, term, conf: (index, conf.clone()) },
+    )?;
     Log::create(directory, &identity, SIZES, conf, (index, term))?;
     identity.store(directory)
 }
 
-fn write_snapshot(directory: &mut dyn Disk, machine: &mut Machine, meta: Meta) -> Result<(), OpenError> {
+fn write_snapshot(directory: &mut dyn Disk, machine: &mut Machine, meta: SnapshotMeta) -> Result<(), OpenError> {
     let (file, name) = (snapshot::TEMPORARY, snapshot::file(meta.index));
     directory.create(file, 0).during("create", file)?;
     let mut writer = snapshot::Writer::new(meta);
     machine.snapshot_begin();
     while let Some(block) = machine.snapshot_next(snapshot::BLOCK_BYTES) {
         let (offset, bytes) = writer.block(&block).map_err(|len| OpenError::Config {
-            why: format!("the state has a part of {len} bytes, more than a snapshot holds"),
+            reason: format!("the state has a part of {len} bytes, more than a snapshot holds"),
         })?;
         directory.write(file, offset, &bytes).during("write", file)?;
     }
@@ -211,20 +219,20 @@ fn write_snapshot(directory: &mut dyn Disk, machine: &mut Machine, meta: Meta) -
 mod tests {
     use super::*;
     use crate::disk::MemoryDisk;
-    use crate::{Answer, Config, Effects, Member, Millis, revision_at, run_job};
+    use crate::{Completion, Config, Effects, Member, Millis, revision_at, run_job};
     use tenure_machine::{
-        Key, NamespaceId, OnExpire, Op, OpReply, Put, SessionCreate, SessionFace, SessionId, Space, Txn, v1,
+        Key, NamespaceId, OnExpire, Op, OpReply, Put, SessionApi, SessionCreate, SessionId, Space, Txn, v1,
     };
 
     const NS: NamespaceId = NamespaceId::DEFAULT;
 
-    struct Alone {
+    struct SingleMember {
         disk: MemoryDisk,
         member: Member<MemoryDisk>,
         now: u64,
     }
 
-    impl Alone {
+    impl SingleMember {
         fn start(disk: MemoryDisk, member: u64) -> Self {
             let peers = vec![(MemberId(member), "n0".to_owned(), "h:1".to_owned())];
             let alone = Config::alone(MemberId(member), "n0", 5 + member, [7; 32]);
@@ -249,8 +257,8 @@ mod tests {
         fn run(&mut self, op: Op) -> (u64, OpReply) {
             let ticket = self.member.submit(Txn::of(op)).unwrap();
             let out = self.poll();
-            let answer = out.answers.into_iter().find(|(t, _)| *t == ticket);
-            let Some((_, Answer::Done(reply))) = answer else { panic!("{answer:?}") };
+            let reply = out.completions.into_iter().find(|(t, _)| *t == ticket);
+            let Some((_, Completion::Done(reply))) = reply else { panic!("{reply:?}") };
             (reply.revision.0, reply.result.unwrap().results.pop().unwrap())
         }
 
@@ -266,7 +274,7 @@ mod tests {
         }
 
         fn backup(&mut self) -> String {
-            let index = self.member.want_snapshot();
+            let index = self.member.request_snapshot();
             for _ in 0..20 {
                 self.poll();
             }
@@ -277,10 +285,10 @@ mod tests {
 
     /// A key, a session and a lock that it holds, with the token of the lock.
     fn saved() -> (MemoryDisk, String, u64) {
-        let mut old = Alone::start(MemoryDisk::new(), 1);
+        let mut old = SingleMember::start(MemoryDisk::new(), 1);
         old.run(Op::SessionCreate(SessionCreate {
             id: SessionId(9),
-            face: SessionFace::Native,
+            api: SessionApi::Native,
             ttl_ms: 60_000,
             on_expire: OnExpire::Delete,
             name: "".into(),
@@ -294,8 +302,8 @@ mod tests {
         (old.disk, file, token)
     }
 
-    fn restore(revision: u64, identity: Option<(u64, [u8; 16])>) -> Restore {
-        Restore {
+    fn restore(revision: u64, identity: Option<(u64, [u8; 16])>) -> RestoreOptions {
+        RestoreOptions {
             member: MemberId(2),
             name: "n0".to_owned(),
             cluster_token: "tenure".to_owned(),
@@ -306,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn the_state_goes_on_at_the_revision_in_a_cluster_of_one_through_restarts() {
+    fn a_restored_state_continues_at_the_revision_and_survives_restarts() {
         let (mut disk, file, token) = saved();
         let backup = Backup::read(&mut disk, &file).unwrap();
         assert_eq!(
@@ -319,7 +327,7 @@ mod tests {
         assert!(position.index.0 >= 1 << 40);
         let mut tokens = vec![token];
         for round in 0..3u64 {
-            let mut new = Alone::start(directory.clone(), 2);
+            let mut new = SingleMember::start(directory.clone(), 2);
             assert!(new.member.is_leader());
             let machine = new.member.machine();
             assert_eq!((machine.issuer(), machine.compacted()), (issuer, Revision(1 << 40)));
@@ -339,32 +347,32 @@ mod tests {
     }
 
     #[test]
-    fn one_backup_twice_gives_no_token_twice() {
+    fn restoring_a_backup_twice_reuses_no_token() {
         let (mut disk, file, _) = saved();
         let mut given = Vec::new();
         for moment in [1_700_000_000_000, 1_700_000_000_001] {
             let mut directory = MemoryDisk::new();
             let revision = revision_at(moment).0;
             Backup::read(&mut disk, &file).unwrap().restore(&mut directory, &restore(revision, None)).unwrap();
-            let mut new = Alone::start(directory, 2);
+            let mut new = SingleMember::start(directory, 2);
             given.extend((0..100).map(|i| new.lock(&format!("l{i}"), 9)));
         }
         assert!(given.is_sorted_by(|a, b| a < b), "{given:?}");
         let mut directory = MemoryDisk::new();
         let clone = restore(revision_at(1_700_000_000_002).0, Some((77, [8; 16])));
         Backup::read(&mut disk, &file).unwrap().restore(&mut directory, &clone).unwrap();
-        let new = Alone::start(directory, 2);
+        let new = SingleMember::start(directory, 2);
         assert_eq!((new.member.machine().cluster(), new.member.machine().issuer()), (77, [8; 16]));
     }
 
     #[test]
-    fn what_must_not_be_restored_is_refused_and_writes_nothing() {
+    fn an_invalid_restore_is_refused_and_writes_nothing() {
         let (mut disk, file, _) = saved();
         let backup = |disk: &mut MemoryDisk| Backup::read(disk, &file);
         let mut directory = MemoryDisk::new();
         let low = backup(&mut disk).unwrap().machine.revision().0;
         let error = backup(&mut disk).unwrap().restore(&mut directory, &restore(low, None)).unwrap_err();
-        assert!(matches!(&error, BackupError::Refused { why } if why.contains("above")), "{error}");
+        assert!(matches!(&error, BackupError::Refused { reason } if reason.contains("above")), "{error}");
         assert!(directory.names().is_empty());
         directory.create("notes", 0).unwrap();
         let error = backup(&mut disk).unwrap().restore(&mut directory, &restore(1 << 40, None)).unwrap_err();
@@ -382,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_that_stops_at_any_step_leaves_nothing_that_starts() {
+    fn no_member_starts_from_an_interrupted_restore() {
         let (mut disk, file, _) = saved();
         let mut whole = MemoryDisk::new();
         Backup::read(&mut disk, &file).unwrap().restore(&mut whole, &restore(1 << 40, None)).unwrap();
@@ -396,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn revisions_by_the_clock() {
+    fn revisions_are_derived_from_the_clock() {
         // 2020-01-01.
         const EPOCH_UNIX_MS: u64 = 1_577_836_800_000;
         assert_eq!(revision_at(EPOCH_UNIX_MS), Revision(0));

@@ -66,7 +66,7 @@ impl Clock {
     }
 
     /// When the driver's clock will reach this moment, unless a gap comes first.
-    pub(crate) fn moment(&self, elapsed: u64) -> Millis {
+    pub(crate) fn driver_time_at(&self, elapsed: u64) -> Millis {
         self.last.plus(elapsed.saturating_sub(self.elapsed))
     }
 }
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gap_is_not_counted_and_nothing_goes_back() {
+    fn a_gap_is_not_counted_and_time_never_goes_back() {
         let mut c = Clock::new(Millis(5), 100, 1000);
         assert_eq!(c.advance(Millis(255)), 2);
         assert_eq!(c.advance(Millis(305)), 1);
@@ -87,6 +87,6 @@ mod tests {
         assert_eq!(c.advance(Millis(8000)), 0);
         assert_eq!((c.elapsed, c.missed), (300, 8695));
         assert_eq!(c.advance(Millis(10_000)), 10);
-        assert_eq!(c.moment(1400), Millis(10_100));
+        assert_eq!(c.driver_time_at(1400), Millis(10_100));
     }
 }

@@ -1,6 +1,6 @@
 //! The settings of a member. Apply does not read them, so members may have different values.
 
-use crate::left_out::{ApplyWatch, Unwatched};
+use crate::skipped_entries::{ApplyObserver, NoopObserver};
 use std::sync::Arc;
 use tenure_machine::{MemberId, MemoryLimits};
 
@@ -22,7 +22,7 @@ pub struct Config {
     /// Set for a new member of a running cluster. Then `peers` has only this member.
     pub join: Option<Join>,
     /// Members use TLS, so every connected peer has proved that it belongs to the cluster.
-    pub is_proven: bool,
+    pub peers_authenticated: bool,
     /// The URLs that are published to clients.
     pub clients: Vec<String>,
     /// The newest behaviour version that this release knows. Tests set less to play an older
@@ -60,7 +60,7 @@ pub struct Config {
     /// `None`: history is compacted only when a client asks for it.
     pub autocompact: Option<AutoCompact>,
     /// Called for each entry that is applied.
-    pub watch: Arc<dyn ApplyWatch>,
+    pub apply_observer: Arc<dyn ApplyObserver>,
 }
 
 /// What a new member knows about the cluster that it joins, from its join token.
@@ -111,7 +111,7 @@ impl Config {
             peers: Vec::new(),
             peer_port: 0,
             join: None,
-            is_proven: true,
+            peers_authenticated: true,
             clients: Vec::new(),
             behaviour: tenure_machine::BEHAVIOUR,
             release: env!("CARGO_PKG_VERSION").to_owned(),
@@ -132,7 +132,7 @@ impl Config {
             disk_reserve_bytes: 64 << 20,
             memory: MemoryLimits::default(),
             autocompact: Some(AutoCompact::default()),
-            watch: Arc::new(Unwatched),
+            apply_observer: Arc::new(NoopObserver),
         }
     }
 
@@ -158,24 +158,24 @@ impl Config {
     }
 
     pub(crate) fn check(&self) -> Result<(), String> {
-        let wrong = |what: &str| Err(what.to_owned());
+        let invalid = |problem: &str| Err(problem.to_owned());
         if self.member.0 == 0 {
-            return wrong("the id of a member must not be zero");
+            return invalid("the id of a member must not be zero");
         }
         if self.join.is_none() && !self.voters().contains(&self.member.0) {
-            return wrong("the list of members does not name this member");
+            return invalid("the list of members does not name this member");
         }
         if self.tick_ms == 0 || self.heartbeat_ticks == 0 || self.election_ticks <= self.heartbeat_ticks {
-            return wrong("the election timeout must be longer than the heartbeat interval");
+            return invalid("the election timeout must be longer than the heartbeat interval");
         }
         if self.first_segment_bytes < 64 << 10 || self.segment_bytes < 64 << 10 || self.segment_bytes > 1 << 30 {
-            return wrong("a segment of the log must have 64 KiB to 1 GiB");
+            return invalid("a segment of the log must have 64 KiB to 1 GiB");
         }
         if self.max_batch_bytes == 0
             || self.max_request_bytes > REQUEST_BYTES_MAX
             || self.max_batch_bytes > REQUEST_BYTES_MAX
         {
-            return wrong("the limits of a request and of a batch must be at most 64 MiB");
+            return invalid("the limits of a request and of a batch must be at most 64 MiB");
         }
         Ok(())
     }

@@ -10,13 +10,13 @@
 //! - An unsynced write may be on disk completely, in part, or not at all, with its sectors in any
 //!   order.
 
-use crate::fault::{DiskError, During};
+use crate::fault::{DiskError, IoContext};
 use std::io;
 
 #[cfg(test)]
 pub(crate) use tests::MemoryDisk;
 
-/// No file that `read_if_there` reads is longer.
+/// No file that `read_if_exists` reads is longer.
 const SMALL_FILE_BYTES: usize = 1 << 20;
 
 /// A directory of plain files. Names contain no separators.
@@ -41,7 +41,7 @@ pub trait Disk: Send {
     /// How many bytes can still be added to files.
     fn free_bytes(&mut self) -> io::Result<u64>;
     /// How many more bytes can be written because they are reserved for this directory.
-    fn kept_bytes(&mut self) -> u64 {
+    fn reserved_bytes(&mut self) -> u64 {
         0
     }
 }
@@ -52,7 +52,7 @@ pub(crate) fn rename_synced(disk: &mut dyn Disk, from: &str, to: &str) -> io::Re
     disk.sync_directory()
 }
 
-pub(crate) fn remove_if_there(disk: &mut dyn Disk, name: &str) -> io::Result<()> {
+pub(crate) fn remove_if_exists(disk: &mut dyn Disk, name: &str) -> io::Result<()> {
     match disk.remove(name) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -60,7 +60,7 @@ pub(crate) fn remove_if_there(disk: &mut dyn Disk, name: &str) -> io::Result<()>
 }
 
 /// The content of a small file, if there is one.
-pub(crate) fn read_if_there(disk: &mut dyn Disk, name: &str) -> Result<Option<Vec<u8>>, DiskError> {
+pub(crate) fn read_if_exists(disk: &mut dyn Disk, name: &str) -> Result<Option<Vec<u8>>, DiskError> {
     match disk.read(name, 0, SMALL_FILE_BYTES) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         read => read.map(Some).during("read", name),
@@ -68,7 +68,7 @@ pub(crate) fn read_if_there(disk: &mut dyn Disk, name: &str) -> Result<Option<Ve
 }
 
 /// The number in a file name that consists of `prefix` and 16 hexadecimal digits.
-pub(crate) fn numbered(name: &str, prefix: &str) -> Option<u64> {
+pub(crate) fn parse_file_number(name: &str, prefix: &str) -> Option<u64> {
     let digits = name.strip_prefix(prefix).filter(|digits| digits.len() == 16)?;
     u64::from_str_radix(digits, 16).ok()
 }
@@ -85,10 +85,10 @@ mod tests {
     /// A crash undoes whole writes that were not synced; names are durable at once. The faulty disk
     /// of the simulator is stricter.
     #[derive(Clone, Debug, Default)]
-    pub(crate) struct MemoryDisk(Arc<Mutex<Directory>>);
+    pub(crate) struct MemoryDisk(Arc<Mutex<MemoryFiles>>);
 
     #[derive(Debug)]
-    struct Directory {
+    struct MemoryFiles {
         files: BTreeMap<String, File>,
         capacity: u64,
         fail_syncs: bool,
@@ -96,7 +96,7 @@ mod tests {
         writes: u64,
     }
 
-    impl Default for Directory {
+    impl Default for MemoryFiles {
         fn default() -> Self {
             Self { files: BTreeMap::new(), capacity: u64::MAX, fail_syncs: false, syncs: 0, writes: 0 }
         }
@@ -129,7 +129,7 @@ mod tests {
         }
     }
 
-    impl Directory {
+    impl MemoryFiles {
         fn file(&mut self, name: &str) -> io::Result<&mut File> {
             self.files.get_mut(name).ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("no file {name}")))
         }
@@ -138,7 +138,7 @@ mod tests {
             self.files.values().map(|f| f.data.len() as u64).sum()
         }
 
-        fn room_for(&self, more: u64) -> io::Result<()> {
+        fn check_capacity(&self, more: u64) -> io::Result<()> {
             if self.used().saturating_add(more) > self.capacity {
                 return Err(io::Error::new(io::ErrorKind::StorageFull, "no space left"));
             }
@@ -160,7 +160,7 @@ mod tests {
         pub(crate) fn copy(&self) -> Self {
             let directory = self.directory();
             let files = directory.files.clone();
-            Self(Arc::new(Mutex::new(Directory { files, capacity: directory.capacity, ..Directory::default() })))
+            Self(Arc::new(Mutex::new(MemoryFiles { files, capacity: directory.capacity, ..MemoryFiles::default() })))
         }
 
         pub(crate) fn set_capacity(&self, bytes: u64) {
@@ -187,7 +187,7 @@ mod tests {
             (directory.writes, directory.syncs)
         }
 
-        fn directory(&self) -> MutexGuard<'_, Directory> {
+        fn directory(&self) -> MutexGuard<'_, MemoryFiles> {
             self.0.lock().unwrap_or_else(PoisonError::into_inner)
         }
     }
@@ -213,7 +213,7 @@ mod tests {
             if directory.files.contains_key(name) {
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("file {name} is there already")));
             }
-            directory.room_for(zeros)?;
+            directory.check_capacity(zeros)?;
             directory.files.insert(name.to_owned(), File { data: vec![0; zeros as usize], undo: Vec::new() });
             Ok(())
         }
@@ -223,7 +223,7 @@ mod tests {
             let end = offset + data.len() as u64;
             let grows = end.saturating_sub(directory.file(name)?.data.len() as u64);
             if grows > 0 {
-                directory.room_for(grows)?;
+                directory.check_capacity(grows)?;
             }
             directory.writes += 1;
             directory.file(name)?.write(offset as usize, data);

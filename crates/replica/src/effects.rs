@@ -2,7 +2,7 @@
 
 use crate::clock::Millis;
 use crate::job::Job;
-use crate::peer::PeerFacts;
+use crate::peer::PeerStats;
 use std::fmt;
 use tenure_machine::{Change, MemberId, MemberRecord, Overload, Rejection, Reply, SessionId, SessionToken, Ticket};
 
@@ -12,7 +12,7 @@ use tenure_machine::{Change, MemberId, MemberRecord, Overload, Rejection, Reply,
 pub struct Effects {
     /// In (revision, index) order.
     pub changes: Vec<Change>,
-    pub answers: Vec<(Ticket, Answer)>,
+    pub completions: Vec<(Ticket, Completion)>,
     /// The whole state was replaced by a snapshot of another member. `changes` do not say what
     /// happened in between, so watchers must be brought up to date from the state.
     pub restored: bool,
@@ -22,23 +22,23 @@ pub struct Effects {
     pub wake_at: Option<Millis>,
 }
 
-/// Proof that `Member::hear` has begun a round, which `Member::work` then finishes.
+/// Proof that `Member::handle_messages` has begun a round, which `Member::work` then finishes.
 #[derive(Debug)]
 #[must_use]
-pub struct Heard {
+pub struct PollToken {
     pub(crate) at: Millis,
     /// Consensus ticks that were due.
     pub(crate) ticks: u64,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
+pub enum Completion {
     /// Committed, on disk and applied, or refused by apply.
     Done(Reply),
     /// Neither success nor failure: leadership was lost while the request was in progress.
     Unknown,
     /// It was not applied and will not be.
-    Refused(Refusal),
+    Refused(AdmissionError),
     /// `Member::machine` now contains every write that was answered before this read arrived.
     ReadReady,
     Renewed(Result<Renewal, Rejection>),
@@ -53,7 +53,7 @@ pub struct Renewal {
 
 /// Why a request was not accepted. Nothing of it was or will be done.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Refusal {
+pub enum AdmissionError {
     /// More requests wait for the next poll than is allowed.
     Overloaded,
     /// This member knows no leader that a majority follows.
@@ -61,7 +61,7 @@ pub enum Refusal {
     Memory(Overload),
     /// The transaction costs more than one transaction may. Apply would refuse it with the same
     /// message.
-    Costly(Box<Rejection>),
+    TooExpensive(Box<Rejection>),
     DiskFull,
     TooLarge {
         bytes: usize,
@@ -75,23 +75,23 @@ pub enum Refusal {
     },
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for AdmissionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Overloaded => write!(f, "too many requests are waiting; try again later"),
             Self::NoQuorum => write!(f, "no leader with a majority is known"),
             Self::Memory(overload) => write!(f, "{overload}"),
-            Self::Costly(rejection) => write!(f, "{rejection}"),
+            Self::TooExpensive(rejection) => write!(f, "{rejection}"),
             Self::DiskFull => write!(f, "the disk is nearly full: only requests that free space are accepted"),
             Self::TooLarge { bytes, max } => write!(f, "the request has {bytes} bytes; the limit is {max}"),
             Self::Stopping => write!(f, "the member is stopping"),
             // The state machine would refuse it with the same message.
-            Self::NotYet { behaviour } => write!(f, "{}", Rejection::NotYet { behaviour: *behaviour }),
+            Self::NotYet { behaviour } => write!(f, "{}", Rejection::NotYetSupported { behaviour: *behaviour }),
         }
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for AdmissionError {}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
@@ -106,16 +106,16 @@ pub enum Alarm {
     /// Writes that need space are refused until there is room again. Then the alarm ends by itself.
     DiskFull { free: u64, reserve: u64 },
     /// The job will be retried. Meanwhile the log grows.
-    JobFailed { what: &'static str, why: String },
+    JobFailed { job: &'static str, reason: String },
     /// An older snapshot was loaded, or none, with the log since then. Ends with the next snapshot.
-    SnapshotDamaged { file: String, offset: u64, why: String },
+    SnapshotDamaged { file: String, offset: u64, reason: String },
     /// The end of the log was cut off: a write that a crash had interrupted, or a flipped bit in
     /// the last batch.
     TornTail { file: String, offset: u64 },
     /// The clock of another member differs by this much. That only affects times that people read.
     ClockSkew { member: String, ms: i64 },
     /// This member and another cannot talk to each other, and why.
-    Peer { member: String, why: String },
+    Peer { member: String, reason: String },
 }
 
 impl fmt::Display for Alarm {
@@ -129,11 +129,11 @@ impl fmt::Display for Alarm {
                     size(*reserve)
                 )
             }
-            Self::JobFailed { what, why } => write!(f, "{what} failed and will be retried: {why}"),
-            Self::SnapshotDamaged { file, offset, why } => {
+            Self::JobFailed { job, reason } => write!(f, "{job} failed and will be retried: {reason}"),
+            Self::SnapshotDamaged { file, offset, reason } => {
                 write!(
                     f,
-                    "{file} is damaged at byte {offset} ({why}); an older state was loaded, and the log since then"
+                    "{file} is damaged at byte {offset} ({reason}); an older state was loaded, and the log since then"
                 )
             }
             Self::TornTail { file, offset } => {
@@ -143,7 +143,7 @@ impl fmt::Display for Alarm {
                 let (by, how) = (ms.unsigned_abs() / 1000, if *ms > 0 { "ahead of" } else { "behind" });
                 write!(f, "the clock of member `{member}` is {by} s {how} this one")
             }
-            Self::Peer { member, why } => write!(f, "no connection with member `{member}`: {why}"),
+            Self::Peer { member, reason } => write!(f, "no connection with member `{member}`: {reason}"),
         }
     }
 }
@@ -177,10 +177,10 @@ pub struct Status {
     pub members: Vec<PeerStatus>,
     /// Whether there was contact with a majority within an election timeout, as far as this member
     /// can know.
-    pub in_touch: bool,
-    pub handing_over: bool,
+    pub has_quorum_contact: bool,
+    pub transferring_leadership: bool,
     /// The snapshot that is being fetched: how many bytes have arrived, and its length.
-    pub fetching: Option<(u64, u64)>,
+    pub snapshot_progress: Option<(u64, u64)>,
     pub disk_free: u64,
     pub log_file_bytes: u64,
     pub log_segments: usize,
@@ -206,10 +206,10 @@ pub struct PeerStatus {
     pub record: MemberRecord,
     /// Whether it is connected, and has sent something lately.
     pub is_connected: bool,
-    pub heard_ms: Option<u64>,
+    pub last_contact_ms: Option<u64>,
     /// Up to which index its log equals the leader's. Only the leader knows.
     pub matched: Option<u64>,
     /// What it last reported about itself.
-    pub facts: Option<PeerFacts>,
+    pub stats: Option<PeerStats>,
     pub skew_ms: i64,
 }

@@ -10,7 +10,7 @@ pub enum OpenError {
     /// The directory holds a format that this release does not read.
     OtherFormat {
         file: String,
-        why: String,
+        reason: String,
     },
     OtherCluster {
         found: String,
@@ -27,28 +27,30 @@ pub enum OpenError {
     Damaged {
         file: String,
         offset: u64,
-        why: String,
+        reason: String,
     },
     /// The log holds an entry that this release cannot apply, or the state differs from what the
     /// log expects.
     Machine(tenure_machine::Fault),
     Consensus {
-        why: String,
+        reason: String,
     },
     Io {
-        doing: &'static str,
+        operation: &'static str,
         file: String,
         error: io::Error,
     },
     Config {
-        why: String,
+        reason: String,
     },
 }
 
 impl fmt::Display for OpenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::OtherFormat { file, why } => write!(f, "the data directory is of another format: {file}: {why}"),
+            Self::OtherFormat { file, reason } => {
+                write!(f, "the data directory is of another format: {file}: {reason}")
+            }
             Self::OtherCluster { found, wanted } => {
                 write!(f, "the data directory belongs to the cluster `{found}`, this member was started for `{wanted}`")
             }
@@ -58,16 +60,18 @@ impl fmt::Display for OpenError {
                     "the data directory belongs to member `{found_name}` ({found}), this one was started as `{wanted_name}` ({wanted})"
                 )
             }
-            Self::Damaged { file, offset, why } => {
+            Self::Damaged { file, offset, reason } => {
                 write!(
                     f,
-                    "the data directory is damaged: {file} at byte {offset}: {why}; the directory was not changed"
+                    "the data directory is damaged: {file} at byte {offset}: {reason}; the directory was not changed"
                 )
             }
             Self::Machine(fault) => write!(f, "the log cannot be applied: {fault}"),
-            Self::Consensus { why } => write!(f, "the consensus library refused to start: {why}"),
-            Self::Io { doing, file, error } => write!(f, "cannot {doing} {file} in the data directory: {error}"),
-            Self::Config { why } => write!(f, "the member's configuration is wrong: {why}"),
+            Self::Consensus { reason } => write!(f, "the consensus library refused to start: {reason}"),
+            Self::Io { operation, file, error } => {
+                write!(f, "cannot {operation} {file} in the data directory: {error}")
+            }
+            Self::Config { reason } => write!(f, "the member's configuration is wrong: {reason}"),
         }
     }
 }
@@ -78,26 +82,26 @@ impl std::error::Error for OpenError {}
 #[derive(Debug)]
 pub(crate) struct DiskError(&'static str, String, io::Error);
 
-pub(crate) trait During<T> {
+pub(crate) trait IoContext<T> {
     /// Adds what was being done, as in "cannot {doing} {file}".
-    fn during(self, doing: &'static str, file: &str) -> Result<T, DiskError>;
+    fn during(self, operation: &'static str, file: &str) -> Result<T, DiskError>;
 }
 
-impl<T> During<T> for io::Result<T> {
-    fn during(self, doing: &'static str, file: &str) -> Result<T, DiskError> {
-        self.map_err(|error| DiskError(doing, file.to_owned(), error))
+impl<T> IoContext<T> for io::Result<T> {
+    fn during(self, operation: &'static str, file: &str) -> Result<T, DiskError> {
+        self.map_err(|error| DiskError(operation, file.to_owned(), error))
     }
 }
 
 impl From<DiskError> for OpenError {
-    fn from(DiskError(doing, file, error): DiskError) -> Self {
-        Self::Io { doing, file, error }
+    fn from(DiskError(operation, file, error): DiskError) -> Self {
+        Self::Io { operation, file, error }
     }
 }
 
 impl From<DiskError> for Fault {
-    fn from(DiskError(doing, file, error): DiskError) -> Self {
-        Self::Disk { doing, file, error }
+    fn from(DiskError(operation, file, error): DiskError) -> Self {
+        Self::Disk { operation, file, error }
     }
 }
 
@@ -106,7 +110,7 @@ impl From<DiskError> for Fault {
 pub enum Fault {
     /// The log could not be written, or a sync failed. Then it is unknown what is on disk.
     Disk {
-        doing: &'static str,
+        operation: &'static str,
         file: String,
         error: io::Error,
     },
@@ -114,15 +118,15 @@ pub enum Fault {
     Damaged {
         file: String,
         offset: u64,
-        why: String,
+        reason: String,
     },
     Machine(tenure_machine::Fault),
     Consensus {
-        why: String,
+        reason: String,
     },
     /// The other members do not accept this directory as that of a member, or no longer.
     Expelled {
-        why: String,
+        reason: String,
     },
     /// The member had stopped before.
     Stopped,
@@ -131,11 +135,11 @@ pub enum Fault {
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Disk { doing, file, error } => write!(f, "cannot {doing} {file}: {error}"),
-            Self::Damaged { file, offset, why } => write!(f, "{file} is damaged at byte {offset}: {why}"),
+            Self::Disk { operation, file, error } => write!(f, "cannot {operation} {file}: {error}"),
+            Self::Damaged { file, offset, reason } => write!(f, "{file} is damaged at byte {offset}: {reason}"),
             Self::Machine(fault) => write!(f, "the log cannot be applied: {fault}"),
-            Self::Consensus { why } => write!(f, "consensus stopped: {why}"),
-            Self::Expelled { why } => write!(f, "this member cannot continue with its directory: {why}"),
+            Self::Consensus { reason } => write!(f, "consensus stopped: {reason}"),
+            Self::Expelled { reason } => write!(f, "this member cannot continue with its directory: {reason}"),
             Self::Stopped => write!(f, "the member has stopped"),
         }
     }

@@ -22,44 +22,44 @@ use crate::job::Job;
 pub(crate) const REFRESH_MS: u64 = 1_000;
 /// What stays free of the disk, or of the files of the log, for what the member itself has to
 /// write.
-const LAST_ROOM_BYTES: u64 = 4 << 20;
+const MIN_FREE_BYTES: u64 = 4 << 20;
 
 #[derive(Debug)]
 pub(crate) struct FreeSpace {
     /// With less than this free, only requests are accepted that free some.
     reserve: u64,
     /// The free bytes at the last query.
-    found: u64,
+    measured: u64,
     /// Bytes that the disk reserves for this member beyond that.
-    kept: u64,
+    preallocated: u64,
     /// Written since the last query.
     written: u64,
     /// How much the running jobs may write.
-    promised: u64,
+    pending_jobs: u64,
     refresh_at: u64,
 }
 
 impl FreeSpace {
     /// Before the first query there is room for everything.
     pub(crate) fn unknown(reserve: u64) -> Self {
-        Self { reserve, found: u64::MAX, kept: 0, written: 0, promised: 0, refresh_at: 0 }
+        Self { reserve, measured: u64::MAX, preallocated: 0, written: 0, pending_jobs: 0, refresh_at: 0 }
     }
 
     pub(crate) fn free(&self) -> u64 {
-        self.found.saturating_sub(self.written).saturating_sub(self.promised)
+        self.measured.saturating_sub(self.written).saturating_sub(self.pending_jobs)
     }
 
     /// Whether there is too little for anything that grows. Queued requests count as far as the
     /// files of the log have to grow for them.
-    pub(crate) fn is_full(&self, queued: usize, log_room: u64) -> bool {
-        let growth = (queued as u64).saturating_sub(log_room);
+    pub(crate) fn is_full(&self, queued: usize, log_capacity: u64) -> bool {
+        let growth = (queued as u64).saturating_sub(log_capacity);
         self.free().saturating_sub(growth) < self.reserve
     }
 
     /// Whether this many bytes fit, even if they use up the reserve: that is its purpose.
-    pub(crate) fn has_room_for(&self, bytes: u64, log_room: u64) -> bool {
-        let last = LAST_ROOM_BYTES.min(self.reserve);
-        self.free().saturating_add(log_room).saturating_add(self.kept) > bytes.saturating_add(last)
+    pub(crate) fn has_space_for(&self, bytes: u64, log_capacity: u64) -> bool {
+        let last = MIN_FREE_BYTES.min(self.reserve);
+        self.free().saturating_add(log_capacity).saturating_add(self.preallocated) > bytes.saturating_add(last)
     }
 
     /// Queries the disk if it is time, or if it seems full because of what was written since.
@@ -69,9 +69,9 @@ impl FreeSpace {
         }
         self.refresh_at = now + REFRESH_MS;
         if let Ok(free) = disk.free_bytes() {
-            self.found = free;
+            self.measured = free;
             self.written = 0;
-            self.kept = disk.kept_bytes();
+            self.preallocated = disk.reserved_bytes();
         }
     }
 
@@ -79,15 +79,15 @@ impl FreeSpace {
         self.written += bytes;
     }
 
-    pub(crate) fn job_begins(&mut self, job: &Job) {
-        self.promised += job.bytes();
+    pub(crate) fn job_started(&mut self, job: &Job) {
+        self.pending_jobs += job.bytes();
     }
 
     /// Even a failed job may have written something.
-    pub(crate) fn job_ends(&mut self, job: &Job) {
+    pub(crate) fn job_finished(&mut self, job: &Job) {
         let bytes = job.bytes();
-        assert!(bytes <= self.promised, "a job ended that did not begin: {job:?}");
-        self.promised -= bytes;
+        assert!(bytes <= self.pending_jobs, "a job ended that did not begin: {job:?}");
+        self.pending_jobs -= bytes;
         self.written += bytes;
     }
 }
@@ -98,7 +98,7 @@ mod tests {
     use crate::disk::MemoryDisk;
 
     #[test]
-    fn what_is_written_and_promised_is_not_free() {
+    fn written_and_pending_bytes_are_not_free() {
         let mut space = FreeSpace::unknown(30);
         assert_eq!(space.free(), u64::MAX);
         let mut disk = MemoryDisk::new();
@@ -110,14 +110,14 @@ mod tests {
         space.wrote(10);
         assert_eq!(space.free(), 90);
         let jobs = [None, Some("spare".to_owned())].map(|spare| Job::PrepareSegment { id: 1, bytes: 50, spare });
-        jobs.iter().for_each(|job| space.job_begins(job));
+        jobs.iter().for_each(|job| space.job_started(job));
         assert_eq!(space.free(), 40);
         assert!(!space.is_full(10, 0) && space.is_full(11, 0) && !space.is_full(11, 1));
         query(&mut space, 70, 1, false);
         assert_eq!(space.free(), 40, "it is too soon for another query");
         query(&mut space, 70, 1, true);
         assert_eq!(space.free(), 20, "the job may have written nothing so far");
-        jobs.iter().for_each(|job| space.job_ends(job));
+        jobs.iter().for_each(|job| space.job_finished(job));
         assert_eq!(space.free(), 20);
         query(&mut space, 60, REFRESH_MS + 1, false);
         assert_eq!(space.free(), 60);

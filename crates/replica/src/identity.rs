@@ -5,17 +5,17 @@
 //! storage id is random for each directory, so a wiped directory gets a new one. The file is
 //! written last when a directory is created, so a directory that has it also has a log.
 //!
-//! A copy of the directory has the same identity. `member/standing.rs` explains how an older copy
+//! A copy of the directory has the same identity. `member/registration.rs` explains how an older copy
 //! is detected.
 
-use crate::disk::{Disk, read_if_there, rename_synced};
-use crate::fault::{DiskError, During, OpenError};
+use crate::disk::{Disk, read_if_exists, rename_synced};
+use crate::fault::{DiskError, IoContext, OpenError};
 use tenure_machine::MemberId;
 
 pub(crate) const FILE: &str = "identity";
 pub(crate) const TEMPORARY: &str = "identity.tmp";
 /// Has the number of the last start that was refused.
-pub(crate) const TURNED_AWAY: &str = "turned-away";
+pub(crate) const REFUSED_START_FILE: &str = "turned-away";
 const FIRST_LINE: &str = "tenure member directory, format ";
 const FORMAT: u32 = 1;
 
@@ -32,34 +32,34 @@ pub(crate) struct Identity {
 /// If the directory belongs to a member of this name: the id of the member and its cluster token.
 /// So a member that has joined with a token needs none for later starts.
 pub fn owner_of(disk: &mut dyn Disk, name: &str) -> Result<Option<(MemberId, String)>, OpenError> {
-    let owner = identity_in(disk)?.filter(|owner| owner.name == name.escape_default().to_string());
+    let owner = read_identity(disk)?.filter(|owner| owner.name == name.escape_default().to_string());
     Ok(owner.map(|owner| (MemberId(owner.member), owner.cluster)))
 }
 
 /// The name of the member that owns the directory and its cluster token, for a start without these
 /// flags. Both texts are escaped, as in the file.
-pub fn name_in(disk: &mut dyn Disk) -> Result<Option<(String, String)>, OpenError> {
-    Ok(identity_in(disk)?.map(|owner| (owner.name, owner.cluster)))
+pub fn read_name(disk: &mut dyn Disk) -> Result<Option<(String, String)>, OpenError> {
+    Ok(read_identity(disk)?.map(|owner| (owner.name, owner.cluster)))
 }
 
-fn identity_in(disk: &mut dyn Disk) -> Result<Option<Identity>, OpenError> {
-    read_if_there(disk, FILE)?.map(|bytes| Identity::read(&bytes)).transpose()
+fn read_identity(disk: &mut dyn Disk) -> Result<Option<Identity>, OpenError> {
+    read_if_exists(disk, FILE)?.map(|bytes| Identity::read(&bytes)).transpose()
 }
 
 impl Identity {
     /// Reads the identity without checking whose it is. Its texts are escaped, as in the file.
     pub(crate) fn read(bytes: &[u8]) -> Result<Self, OpenError> {
-        let other = |why: &str| OpenError::OtherFormat { file: FILE.to_owned(), why: why.to_owned() };
+        let other = |reason: &str| OpenError::OtherFormat { file: FILE.to_owned(), reason: reason.to_owned() };
         let text = std::str::from_utf8(bytes).map_err(|_| other("it is not text"))?;
         let format = text.lines().next().and_then(|line| line.strip_prefix(FIRST_LINE));
         let format = format.ok_or_else(|| other("its first line is wrong"))?;
         if format != FORMAT.to_string() {
             return Err(other(&format!("format {format}, this release reads format {FORMAT}")));
         }
-        Self::take(text).ok_or_else(|| damaged(FILE))
+        Self::parse(text).ok_or_else(|| damaged(FILE))
     }
 
-    fn take(text: &str) -> Option<Self> {
+    fn parse(text: &str) -> Option<Self> {
         let mut lines = without_checksum(text)?.lines().skip(1);
         let mut field = |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ').map(str::to_owned);
         Some(Self {
@@ -98,7 +98,7 @@ impl Identity {
     }
 
     pub(crate) fn store(&self, disk: &mut dyn Disk) -> Result<(), OpenError> {
-        Ok(put(disk, FILE, &self.encode())?)
+        Ok(write_atomically(disk, FILE, &self.encode())?)
     }
 
     /// The seed for the checksums of this directory's records, so that bytes of another directory,
@@ -108,7 +108,7 @@ impl Identity {
     }
 
     /// A hash of the cluster token, for headers.
-    pub(crate) fn cluster_mark(&self) -> u64 {
+    pub(crate) fn cluster_hash(&self) -> u64 {
         // FNV-1a. It only has to distinguish names.
         self.cluster.bytes().fold(0xcbf2_9ce4_8422_2325, |h, b| (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3))
     }
@@ -129,11 +129,11 @@ pub(crate) fn without_checksum(text: &str) -> Option<&str> {
 
 /// The error for a text file with a checksum.
 pub(crate) fn damaged(file: &str) -> OpenError {
-    OpenError::Damaged { file: file.to_owned(), offset: 0, why: "its lines or its checksum are wrong".to_owned() }
+    OpenError::Damaged { file: file.to_owned(), offset: 0, reason: "its lines or its checksum are wrong".to_owned() }
 }
 
 /// Writes a small file, completely or not at all.
-pub(crate) fn put(disk: &mut dyn Disk, name: &str, bytes: &[u8]) -> Result<(), DiskError> {
+pub(crate) fn write_atomically(disk: &mut dyn Disk, name: &str, bytes: &[u8]) -> Result<(), DiskError> {
     disk.create(TEMPORARY, 0).during("create", name)?;
     disk.write(TEMPORARY, 0, bytes).during("write", name)?;
     disk.sync(TEMPORARY).during("sync", name)?;
@@ -141,20 +141,20 @@ pub(crate) fn put(disk: &mut dyn Disk, name: &str, bytes: &[u8]) -> Result<(), D
 }
 
 /// Records that the start with this number was refused.
-pub(crate) fn put_refused_start(disk: &mut dyn Disk, boots: u64) -> Result<(), DiskError> {
+pub(crate) fn record_refused_start(disk: &mut dyn Disk, boots: u64) -> Result<(), DiskError> {
     let boots = boots.to_le_bytes();
-    put(disk, TURNED_AWAY, &[&boots[..], &crc32c::crc32c(&boots).to_le_bytes()].concat())
+    write_atomically(disk, REFUSED_START_FILE, &[&boots[..], &crc32c::crc32c(&boots).to_le_bytes()].concat())
 }
 
 /// The number of the start that was refused, if the directory has not been accepted since.
 pub(crate) fn refused_start(disk: &mut dyn Disk) -> Result<Option<u64>, OpenError> {
-    let Some(bytes) = read_if_there(disk, TURNED_AWAY)? else { return Ok(None) };
+    let Some(bytes) = read_if_exists(disk, REFUSED_START_FILE)? else { return Ok(None) };
     match bytes.split_first_chunk() {
         Some((boots, crc)) if crc32c::crc32c(boots).to_le_bytes() == *crc => Ok(Some(u64::from_le_bytes(*boots))),
         _ => Err(OpenError::Damaged {
-            file: TURNED_AWAY.to_owned(),
+            file: REFUSED_START_FILE.to_owned(),
             offset: 0,
-            why: "its length or its checksum is wrong".to_owned(),
+            reason: "its length or its checksum is wrong".to_owned(),
         }),
     }
 }

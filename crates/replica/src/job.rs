@@ -4,9 +4,9 @@
 //! handle of the directory. Then it hands back the results. A job touches only files that the
 //! member does not write meanwhile, and a failed one leaves nothing behind that counts.
 
-use crate::disk::{Disk, remove_if_there, rename_synced};
+use crate::disk::{Disk, remove_if_exists, rename_synced};
 use crate::log::segment_file;
-use crate::snapshot::{self, Loaded};
+use crate::snapshot::{self, LoadedSnapshot};
 use std::io;
 use tenure_machine::MemberId;
 
@@ -25,7 +25,7 @@ pub enum Job {
         spare: Option<String>,
     },
     /// Keeps a segment that is no longer needed as a spare file.
-    Retire {
+    RecycleSegment {
         name: String,
         spare: String,
     },
@@ -69,7 +69,7 @@ impl Job {
             Self::PrepareSegment { bytes, spare: None, .. } => *bytes,
             Self::WritePiece { bytes, .. } | Self::FinishSnapshot { bytes, .. } => bytes.len() as u64,
             Self::PrepareSegment { .. }
-            | Self::Retire { .. }
+            | Self::RecycleSegment { .. }
             | Self::LoadSnapshot { .. }
             | Self::ReadSnapshot { .. }
             | Self::Remove { .. } => 0,
@@ -78,23 +78,23 @@ impl Job {
 }
 
 /// A finished job, with what it has read or why it failed.
-pub struct JobDone {
+pub struct JobResult {
     pub(crate) job: Job,
-    pub(crate) result: Result<Output, String>,
+    pub(crate) result: Result<JobOutput, String>,
 }
 
-pub(crate) enum Output {
+pub(crate) enum JobOutput {
     None,
     Piece(Vec<u8>),
-    Loaded(Loaded),
+    Loaded(LoadedSnapshot),
 }
 
-pub fn run_job(disk: &mut dyn Disk, job: Job) -> JobDone {
+pub fn run_job(disk: &mut dyn Disk, job: Job) -> JobResult {
     let result = run(disk, &job).map_err(|error| error.to_string());
-    JobDone { job, result }
+    JobResult { job, result }
 }
 
-fn run(disk: &mut dyn Disk, job: &Job) -> io::Result<Output> {
+fn run(disk: &mut dyn Disk, job: &Job) -> io::Result<JobOutput> {
     match job {
         Job::PrepareSegment { id, bytes, spare } => {
             if spare.is_none() {
@@ -102,10 +102,10 @@ fn run(disk: &mut dyn Disk, job: &Job) -> io::Result<Output> {
             }
             rename_synced(disk, spare.as_deref().unwrap_or(PREPARE_TEMPORARY), &segment_file(*id))?;
         }
-        Job::Retire { name, spare } => rename_synced(disk, name, spare)?,
+        Job::RecycleSegment { name, spare } => rename_synced(disk, name, spare)?,
         Job::WritePiece { file, offset, bytes, .. } => {
             if *offset == 0 {
-                remove_if_there(disk, file)?;
+                remove_if_exists(disk, file)?;
                 disk.create(file, 0)?;
             }
             disk.write(file, *offset, bytes)?;
@@ -123,26 +123,26 @@ fn run(disk: &mut dyn Disk, job: &Job) -> io::Result<Output> {
             let loaded =
                 snapshot::load(disk, snapshot::INCOMING).map_err(|error| io::Error::other(error.to_string()))?;
             rename_synced(disk, snapshot::INCOMING, &snapshot::fetched_file(*index))?;
-            return Ok(Output::Loaded(Box::new(loaded)));
+            return Ok(JobOutput::Loaded(Box::new(loaded)));
         }
         Job::ReadSnapshot { index, offset, len, .. } => {
             let bytes = disk.read(&snapshot::file(*index), *offset, *len as usize)?;
             if bytes.len() as u64 != *len {
                 return Err(io::Error::other("the file is shorter than it was"));
             }
-            return Ok(Output::Piece(bytes));
+            return Ok(JobOutput::Piece(bytes));
         }
         Job::Remove { name } => {
             disk.remove(name)?;
             disk.sync_directory()?;
         }
     }
-    Ok(Output::None)
+    Ok(JobOutput::None)
 }
 
 /// Creates the file of a segment, with zeros that are synced.
 fn fill(disk: &mut dyn Disk, bytes: u64) -> io::Result<()> {
-    remove_if_there(disk, PREPARE_TEMPORARY)?;
+    remove_if_exists(disk, PREPARE_TEMPORARY)?;
     disk.create(PREPARE_TEMPORARY, 0)?;
     let zeros = vec![0; ZEROS_AT_ONCE.min(bytes) as usize];
     let mut at = 0;

@@ -29,13 +29,13 @@
 //! # Limits
 //!
 //! A flipped bit in the very last batch looks like a torn write, until a later record says that the
-//! batch was synced. `synced_mark` writes one when the log is quiet.
+//! batch was synced. `append_sync_marker` writes one when the log is quiet.
 
-use crate::disk::{Disk, numbered, remove_if_there};
-use crate::fault::{DiskError, During, Fault, OpenError};
+use crate::disk::{Disk, parse_file_number, remove_if_exists};
+use crate::fault::{DiskError, Fault, IoContext, OpenError};
 use crate::identity::Identity;
 use crate::job::{Job, PREPARE_TEMPORARY};
-use crate::record::{self, ALIGN, HEADER_BYTES, Header, Kind, RECORD_HEADER, Record};
+use crate::record::{self, ALIGN, HEADER_BYTES, RECORD_HEADER, Record, RecordKind, SegmentHeader};
 use crate::snapshot;
 use bytes::{Buf as _, Bytes};
 use raft::eraftpb::{ConfState, Entry, HardState};
@@ -67,26 +67,26 @@ fn spare_file(segment: &str) -> String {
 }
 
 /// Whether this is a file of a log, in use or spare.
-pub(crate) fn is_ours(name: &str) -> bool {
-    numbered(name, "log-").or_else(|| numbered(name, "spare-")).is_some()
+pub(crate) fn is_log_file(name: &str) -> bool {
+    parse_file_number(name, "log-").or_else(|| parse_file_number(name, "spare-")).is_some()
 }
 
 /// Whether a file of the log has any record of the directory that its header names.
 pub(crate) fn holds_records(disk: &mut dyn Disk, name: &str) -> Result<bool, OpenError> {
-    let Some(id) = numbered(name, "log-") else { return Ok(false) };
+    let Some(id) = parse_file_number(name, "log-") else { return Ok(false) };
     let data = read_file(disk, id)?;
-    let Ok(Some(header)) = Header::decode(&data) else { return Ok(false) };
+    let Ok(Some(header)) = SegmentHeader::decode(&data) else { return Ok(false) };
     let seed = crc32c::crc32c(&header.storage);
     Ok(header.segment == id && record::record_at(&data, HEADER_BYTES, seed, id).is_some())
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sizes {
+pub(crate) struct SegmentSizes {
     pub(crate) first_segment: u64,
     pub(crate) segment: u64,
 }
 
-impl Sizes {
+impl SegmentSizes {
     fn growth(self) -> u64 {
         self.segment.min(GROW_BYTES)
     }
@@ -117,7 +117,7 @@ impl Segment {
 
 /// A record that waits to be written.
 struct PendingRecord {
-    kind: Kind,
+    kind: RecordKind,
     /// Where it begins in `Log::pending`.
     start: usize,
     first_entry: Option<u64>,
@@ -126,7 +126,7 @@ struct PendingRecord {
 /// The log, open for writing.
 pub(crate) struct Log {
     identity: Identity,
-    sizes: Sizes,
+    sizes: SegmentSizes,
     /// Oldest first, and never empty. The last one is being written.
     segments: VecDeque<Segment>,
     /// How far the last segment is synced according to a record on disk.
@@ -158,7 +158,7 @@ pub(crate) fn log_bytes(entry: &Entry) -> u64 {
 
 /// The contents of a log.
 #[derive(Debug, Default)]
-pub(crate) struct Recovered {
+pub(crate) struct RecoveredLog {
     pub(crate) hard_state: HardState,
     pub(crate) conf: (u64, ConfState),
     /// The entry before the first, and its term.
@@ -168,7 +168,7 @@ pub(crate) struct Recovered {
     pub(crate) torn: Option<(String, u64)>,
 }
 
-impl Recovered {
+impl RecoveredLog {
     pub(crate) fn last(&self) -> (u64, u64) {
         self.entries.last().map_or(self.before, |e| (e.index, e.term))
     }
@@ -188,27 +188,27 @@ impl Recovered {
     /// Applies a record. `None`: it does not follow from the records before it.
     fn replay(&mut self, record: &Record) -> Option<()> {
         match record.kind {
-            Kind::Entries => {
+            RecordKind::Entries => {
                 let (commit, entries) = record::take_entries(&record.body)?;
                 for entry in entries {
                     self.push(entry)?;
                 }
                 self.hard_state.commit = self.hard_state.commit.max(commit);
             }
-            Kind::HardState => {
+            RecordKind::HardState => {
                 let [term, vote, commit] = record::take_numbers(&record.body)?;
                 self.hard_state = HardState { term, vote, commit: commit.max(self.hard_state.commit) };
             }
-            Kind::Truncate => {
+            RecordKind::Truncate => {
                 let [from] = record::take_numbers(&record.body)?;
                 self.truncate(from);
             }
-            Kind::Compact => {
+            RecordKind::Compact => {
                 let [index, term] = record::take_numbers(&record.body)?;
                 self.compact(index, term);
             }
-            Kind::ConfState => self.conf = record::take_conf_state(&record.body)?,
-            Kind::Synced | Kind::Grown => {}
+            RecordKind::ConfState => self.conf = record::take_conf_state(&record.body)?,
+            RecordKind::Synced | RecordKind::Grown => {}
         }
         Some(())
     }
@@ -232,8 +232,8 @@ impl Recovered {
         if index <= self.before.0 {
             return;
         }
-        let gone = (index - self.before.0).min(self.entries.len() as u64) as usize;
-        self.entries.drain(..gone);
+        let removed = (index - self.before.0).min(self.entries.len() as u64) as usize;
+        self.entries.drain(..removed);
         self.before = (index, term);
     }
 }
@@ -244,14 +244,14 @@ impl Log {
     pub(crate) fn create(
         disk: &mut dyn Disk,
         identity: &Identity,
-        sizes: Sizes,
+        sizes: SegmentSizes,
         conf: ConfState,
         before: (u64, u64),
-    ) -> Result<(Self, Recovered), OpenError> {
+    ) -> Result<(Self, RecoveredLog), OpenError> {
         let hard_state = HardState { term: before.1, vote: 0, commit: before.0 };
-        let contents = Recovered { hard_state, conf: (before.0, conf), before, ..Recovered::default() };
+        let contents = RecoveredLog { hard_state, conf: (before.0, conf), before, ..RecoveredLog::default() };
         let mut log = Self::new(identity, sizes, 1, &contents);
-        log.begin(disk, (0, 0), before, &[])?;
+        log.start_segment(disk, (0, 0), before, &[])?;
         Ok((log, contents))
     }
 
@@ -260,13 +260,13 @@ impl Log {
     pub(crate) fn open(
         disk: &mut dyn Disk,
         identity: &Identity,
-        sizes: Sizes,
+        sizes: SegmentSizes,
         covered: u64,
-    ) -> Result<(Self, Recovered), OpenError> {
-        let mut files = Files::find(disk, identity)?;
+    ) -> Result<(Self, RecoveredLog), OpenError> {
+        let mut files = LogFiles::find(disk, identity)?;
         let (recovered, segments, tail) = files.read(disk, identity)?;
         files.check(&recovered, covered)?;
-        files.make_way(disk, 2 * sizes.growth())?;
+        files.free_disk_space(disk, 2 * sizes.growth())?;
         let mut log = Self::new(identity, sizes, files.next_id, &recovered);
         files.unused.extend(log.resume(disk, segments, &tail, &recovered)?);
         log.recycle(disk, files.unused)?;
@@ -274,12 +274,12 @@ impl Log {
     }
 
     /// Reads the log of an existing directory without changing anything.
-    pub(crate) fn inspect(disk: &mut dyn Disk, identity: &Identity) -> Result<Recovered, OpenError> {
-        Files::find(disk, identity)?.read(disk, identity).map(|(recovered, ..)| recovered)
+    pub(crate) fn inspect(disk: &mut dyn Disk, identity: &Identity) -> Result<RecoveredLog, OpenError> {
+        LogFiles::find(disk, identity)?.read(disk, identity).map(|(recovered, ..)| recovered)
     }
 
     /// A log with these contents, and without a segment so far.
-    fn new(identity: &Identity, sizes: Sizes, next_id: u64, contents: &Recovered) -> Self {
+    fn new(identity: &Identity, sizes: SegmentSizes, next_id: u64, contents: &RecoveredLog) -> Self {
         Self {
             identity: identity.clone(),
             sizes,
@@ -308,15 +308,15 @@ impl Log {
         disk: &mut dyn Disk,
         segments: VecDeque<Segment>,
         tail: &[Record],
-        recovered: &Recovered,
+        recovered: &RecoveredLog,
     ) -> Result<Vec<String>, OpenError> {
         let bytes: usize = recovered.entries.iter().map(|e| e.data.len() + e.context.len() + 32).sum();
         if bytes <= COPY_WHOLE_BYTES {
             let mut body = Vec::new();
             record::put_entries(&mut body, recovered.hard_state.commit, &recovered.entries);
-            let whole = Record { kind: Kind::Entries, synced: 0, body: body.into() };
+            let whole = Record { kind: RecordKind::Entries, synced: 0, body: body.into() };
             let records = if recovered.entries.is_empty() { &[][..] } else { &[whole] };
-            self.begin(disk, (0, 0), recovered.before, records)?;
+            self.start_segment(disk, (0, 0), recovered.before, records)?;
             return Ok(segments.iter().map(|s| segment_file(s.id)).collect());
         }
         let previous = segments.back().map_or((0, 0), |s| (s.id, s.end));
@@ -324,14 +324,14 @@ impl Log {
         let first = copied.unwrap_or(self.last.0 + 1).max(recovered.before.0 + 1);
         let before = (first - 1, recovered.term_of(first - 1));
         self.segments = segments;
-        self.begin(disk, previous, before, tail)?;
+        self.start_segment(disk, previous, before, tail)?;
         Ok(Vec::new())
     }
 
     /// Creates a segment with `records`. Its header is written when they are synced, and makes it
     /// part of the log. The file gets its name when all its bytes are on disk, so a file of the log
     /// is never shorter than its original length.
-    fn begin(
+    fn start_segment(
         &mut self,
         disk: &mut dyn Disk,
         previous: (u64, u32),
@@ -349,7 +349,7 @@ impl Log {
         let is_tight = disk.free_bytes().is_ok_and(|free| free < 32 * self.sizes.growth());
         let first = self.sizes.first_segment.min(if is_tight { SMALL_SEGMENT_BYTES } else { u64::MAX });
         let len = first.max(u64::from(end) + GROWN_BYTES);
-        remove_if_there(disk, PREPARE_TEMPORARY).during("make room for", &file)?;
+        remove_if_exists(disk, PREPARE_TEMPORARY).during("remove the temporary file for", &file)?;
         disk.create(PREPARE_TEMPORARY, len).during("create", &file)?;
         disk.write(PREPARE_TEMPORARY, HEADER_BYTES as u64, &self.pending[HEADER_BYTES..]).during("write", &file)?;
         disk.sync(PREPARE_TEMPORARY).during("sync", &file)?;
@@ -359,13 +359,13 @@ impl Log {
         disk.sync_directory().during("sync the directory of", &file)?;
         self.segments.push_back(Segment { id, first_index: before.0 + 1, len, end, marks: Vec::new() });
         self.proven = 0;
-        self.note_written(HEADER_BYTES as u32, end);
+        self.record_written(HEADER_BYTES as u32, end);
         Ok(())
     }
 
-    fn header(&self, id: u64, previous: (u64, u32), before: (u64, u64), file_bytes: u64) -> Header {
-        Header {
-            cluster: self.identity.cluster_mark(),
+    fn header(&self, id: u64, previous: (u64, u32), before: (u64, u64), file_bytes: u64) -> SegmentHeader {
+        SegmentHeader {
+            cluster: self.identity.cluster_hash(),
             member: self.identity.member,
             storage: self.identity.storage,
             segment: id,
@@ -414,7 +414,7 @@ impl Log {
             last.term
         );
         let commit = self.hard_state.commit;
-        self.put(Kind::Entries, |out| record::put_entries(out, commit, entries));
+        self.put(RecordKind::Entries, |out| record::put_entries(out, commit, entries));
         self.pending_last = (last.index, last.term);
     }
 
@@ -422,7 +422,7 @@ impl Log {
         let (old, new) = (self.hard_state.term, hard_state.term);
         assert!(new >= old, "the term would go back on disk from {old} to {new}");
         self.hard_state = hard_state.clone();
-        self.put(Kind::HardState, |out| {
+        self.put(RecordKind::HardState, |out| {
             record::put_numbers(out, &[hard_state.term, hard_state.vote, hard_state.commit])
         });
     }
@@ -435,7 +435,7 @@ impl Log {
 
     pub(crate) fn conf_state(&mut self, index: u64, conf: &ConfState) {
         self.conf = (index, conf.clone());
-        self.put(Kind::ConfState, |out| record::put_conf_state(out, index, conf));
+        self.put(RecordKind::ConfState, |out| record::put_conf_state(out, index, conf));
     }
 
     /// A snapshot from another member replaces everything up to `index`. Later entries no longer
@@ -443,27 +443,27 @@ impl Log {
     pub(crate) fn reset(&mut self, index: u64, term: u64, conf: &ConfState) {
         let commit = self.hard_state.commit;
         assert!(index >= commit, "a snapshot of entry {index} would undo what is committed up to {commit}");
-        self.put(Kind::Truncate, |out| record::put_numbers(out, &[index + 1]));
+        self.put(RecordKind::Truncate, |out| record::put_numbers(out, &[index + 1]));
         self.compact(index, term);
         self.conf_state(index, conf);
         self.pending_last = (index, term);
     }
 
     pub(crate) fn compact(&mut self, index: u64, term: u64) {
-        self.put(Kind::Compact, |out| record::put_numbers(out, &[index, term]));
+        self.put(RecordKind::Compact, |out| record::put_numbers(out, &[index, term]));
     }
 
     /// Whether the last batch is on disk but no record confirms that yet, or other records wait to
     /// be written.
-    pub(crate) fn wants_mark(&self) -> bool {
+    pub(crate) fn needs_sync_marker(&self) -> bool {
         self.proven < self.newest().end || !self.pending_records.is_empty()
     }
 
-    pub(crate) fn synced_mark(&mut self) {
-        self.put(Kind::Synced, |_| {});
+    pub(crate) fn append_sync_marker(&mut self) {
+        self.put(RecordKind::Synced, |_| {});
     }
 
-    fn put(&mut self, kind: Kind, body: impl FnOnce(&mut Vec<u8>)) {
+    fn put(&mut self, kind: RecordKind, body: impl FnOnce(&mut Vec<u8>)) {
         let start = record::put_record(&mut self.pending, kind, body);
         let first_entry = first_entry(kind, &self.pending[start + RECORD_HEADER..]);
         self.pending_records.push(PendingRecord { kind, start, first_entry });
@@ -479,7 +479,7 @@ impl Log {
         let is_new = next.is_some();
         match next {
             Some(prepared) => self.rotate(disk, prepared)?,
-            None => self.make_room(disk)?,
+            None => self.grow_if_needed(disk)?,
         }
         let &Segment { id, end: first_record, .. } = self.newest();
         // The header of a new segment is written together with its first records.
@@ -490,16 +490,16 @@ impl Log {
         self.bytes_written += bytes.len() as u64;
         let end = start + bytes.len() as u32;
         // A mark has no content, so no other record has to prove it.
-        let only_marks = self.pending_records.iter().all(|record| record.kind == Kind::Synced);
+        let only_marks = self.pending_records.iter().all(|record| record.kind == RecordKind::Synced);
         self.proven = if only_marks { end } else { start };
         self.durable_commit = self.hard_state.commit;
         self.last = self.pending_last;
-        self.note_written(first_record, end);
+        self.record_written(first_record, end);
         Ok(())
     }
 
     /// The waiting records are on disk, in the last segment from `first_record` to `end`.
-    fn note_written(&mut self, first_record: u32, end: u32) {
+    fn record_written(&mut self, first_record: u32, end: u32) {
         let segment = self.newest_mut();
         let (id, len) = (segment.id, segment.len);
         assert!(u64::from(end) + GROWN_BYTES <= len, "segment {id} of {len} bytes was written to {end}");
@@ -537,7 +537,7 @@ impl Log {
     }
 
     /// Lengthens the last segment if the waiting records do not fit.
-    fn make_room(&mut self, disk: &mut dyn Disk) -> Result<(), Fault> {
+    fn grow_if_needed(&mut self, disk: &mut dyn Disk) -> Result<(), Fault> {
         let &Segment { id, end, len, .. } = self.newest();
         if self.fits(end, len) {
             return Ok(());
@@ -547,7 +547,7 @@ impl Log {
         // Only after the file is longer, and before anything is written to the new part: a start
         // that finds such bytes must find this record first.
         let mut record = Vec::new();
-        record::put_record(&mut record, Kind::Grown, |out| record::put_numbers(out, &[grown]));
+        record::put_record(&mut record, RecordKind::Grown, |out| record::put_numbers(out, &[grown]));
         record::seal(&mut record, self.identity.seed(), id, end, end);
         write_synced(disk, &file, u64::from(end), &record)?;
         self.bytes_written += record.len() as u64;
@@ -628,7 +628,7 @@ impl Log {
             let name = segment_file(segment.id);
             if spares < SPARES_MAX && segment.len == self.sizes.segment {
                 spares += 1;
-                jobs.push(Job::Retire { spare: spare_file(&name), name });
+                jobs.push(Job::RecycleSegment { spare: spare_file(&name), name });
             } else {
                 jobs.push(Job::Remove { name });
             }
@@ -636,7 +636,7 @@ impl Log {
         jobs
     }
 
-    pub(crate) fn retired(&mut self, spare: String) {
+    pub(crate) fn add_spare(&mut self, spare: String) {
         self.spares.insert(spare);
     }
 
@@ -655,7 +655,7 @@ impl Log {
     }
 
     /// How much can be written before a file has to grow.
-    pub(crate) fn room(&self) -> u64 {
+    pub(crate) fn spare_capacity(&self) -> u64 {
         let last = self.newest();
         last.len.saturating_sub(u64::from(last.end) + GROWN_BYTES) + self.prepared.map_or(0, |(_, len)| len)
     }
@@ -671,22 +671,22 @@ impl Log {
         term_of: impl Fn(u64) -> Option<u64>,
     ) -> Result<Vec<Entry>, Fault> {
         // Begin at the last marked position that is not after `low`.
-        let marked = self.segments.iter().enumerate().rev().find_map(|(place, segment)| {
+        let marked = self.segments.iter().enumerate().rev().find_map(|(position, segment)| {
             let (_, offset) = segment.marks.iter().rev().find(|(first, _)| *first <= low)?;
-            Some((place, *offset as usize))
+            Some((position, *offset as usize))
         });
-        let (place, mut at) = marked.unwrap_or((0, HEADER_BYTES));
+        let (position, mut at) = marked.unwrap_or((0, HEADER_BYTES));
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        for segment in self.segments.iter().skip(place) {
+        for segment in self.segments.iter().skip(position) {
             let file = segment_file(segment.id);
             let data = Bytes::from(disk.read(&file, 0, segment.end as usize).during("read", &file)?);
             while at < segment.end as usize {
                 let Some(record) = record::record_at(&data, at, self.identity.seed(), segment.id) else {
-                    let why = "a record that was written is missing".to_owned();
-                    return Err(Fault::Damaged { file, offset: at as u64, why });
+                    let reason = "a record that was written is missing".to_owned();
+                    return Err(Fault::Damaged { file, offset: at as u64, reason });
                 };
                 at += record::record_bytes(record.body.len());
-                if record.kind != Kind::Entries {
+                if record.kind != RecordKind::Entries {
                     continue;
                 }
                 for e in record::take_entries(&record.body).map_or_else(Vec::new, |(_, entries)| entries) {
@@ -713,26 +713,26 @@ fn write_synced(disk: &mut dyn Disk, file: &str, offset: u64, bytes: &[u8]) -> R
 }
 
 /// The index of the first entry in the body of a record, if it has any.
-fn first_entry(kind: Kind, body: &[u8]) -> Option<u64> {
-    (kind == Kind::Entries).then(|| (&body[8..]).get_u64_le()).filter(|index| *index > 0)
+fn first_entry(kind: RecordKind, body: &[u8]) -> Option<u64> {
+    (kind == RecordKind::Entries).then(|| (&body[8..]).get_u64_le()).filter(|index| *index > 0)
 }
 
 /// The files of a log, in the order that their headers define.
-struct Files {
+struct LogFiles {
     /// The headers of its segments, oldest first. Each continues the one before it.
-    chain: Vec<Header>,
+    chain: Vec<SegmentHeader>,
     /// Files that do not belong to the log.
     unused: Vec<String>,
     /// No file has this number or a higher one.
     next_id: u64,
 }
 
-impl Files {
+impl LogFiles {
     /// The log is the newest segment and all that it continues: each header names the segment
     /// before it.
     fn find(disk: &mut dyn Disk, identity: &Identity) -> Result<Self, OpenError> {
         let names = disk.list().during("list", ".")?;
-        let mut ids: Vec<u64> = names.iter().filter_map(|n| numbered(n, "log-")).collect();
+        let mut ids: Vec<u64> = names.iter().filter_map(|n| parse_file_number(n, "log-")).collect();
         ids.sort_unstable();
         let (mut chain, mut unused) = (Vec::new(), Vec::new());
         let mut previous = None;
@@ -759,14 +759,14 @@ impl Files {
                 None => OpenError::Damaged {
                     file: crate::identity::FILE.to_owned(),
                     offset: 0,
-                    why: "the directory is in use since this file was written, but no log is left".to_owned(),
+                    reason: "the directory is in use since this file was written, but no log is left".to_owned(),
                 },
             });
         }
         chain.reverse();
         let mut highest = ids.last().copied().unwrap_or(0);
         for name in names {
-            if let Some(id) = numbered(&name, "spare-") {
+            if let Some(id) = parse_file_number(&name, "spare-") {
                 highest = highest.max(id);
                 unused.push(name);
             }
@@ -780,13 +780,13 @@ impl Files {
         &self,
         disk: &mut dyn Disk,
         identity: &Identity,
-    ) -> Result<(Recovered, VecDeque<Segment>, Vec<Record>), OpenError> {
-        let mut recovered = Recovered::default();
+    ) -> Result<(RecoveredLog, VecDeque<Segment>, Vec<Record>), OpenError> {
+        let mut recovered = RecoveredLog::default();
         let mut segments = VecDeque::new();
         let mut tail = Vec::new();
-        for (place, header) in self.chain.iter().enumerate() {
-            let closed = self.chain.get(place + 1).map(|next| next.previous_end);
-            if place == 0 {
+        for (position, header) in self.chain.iter().enumerate() {
+            let closed = self.chain.get(position + 1).map(|next| next.previous_end);
+            if position == 0 {
                 recovered.hard_state = header.hard_state.clone();
                 recovered.conf = (header.conf_index, header.conf_state.clone());
                 recovered.before = (header.first_index.saturating_sub(1), header.before_term);
@@ -800,7 +800,7 @@ impl Files {
 
     /// Removes unused files if the disk has too little room for the segment that each start
     /// creates.
-    fn make_way(&mut self, disk: &mut dyn Disk, bytes: u64) -> Result<(), OpenError> {
+    fn free_disk_space(&mut self, disk: &mut dyn Disk, bytes: u64) -> Result<(), OpenError> {
         while disk.free_bytes().is_ok_and(|free| free < bytes) {
             let Some(file) = self.unused.pop() else { break };
             disk.remove(&file).during("remove", &file)?;
@@ -809,33 +809,33 @@ impl Files {
     }
 
     /// Checks that the log has everything from the snapshot to the commit index.
-    fn check(&self, recovered: &Recovered, covered: u64) -> Result<(), OpenError> {
+    fn check(&self, recovered: &RecoveredLog, covered: u64) -> Result<(), OpenError> {
         let (first, last, commit) = (recovered.before.0 + 1, recovered.last().0, recovered.hard_state.commit);
         let log = segment_file(self.chain[0].segment);
-        let (file, why) = if first > covered + 1 {
-            let why = match covered {
+        let (file, reason) = if first > covered + 1 {
+            let reason = match covered {
                 0 => format!("the log begins at entry {first}, and the snapshot of the entries before it is missing"),
                 _ => format!("the log begins at entry {first}, but the snapshot ends at {covered}"),
             };
-            (log, why)
+            (log, reason)
         } else if commit > last {
             (log, format!("entries up to {commit} were committed, the log ends at {last}"))
         } else if covered > last {
-            let why = format!("the log has entries {first} to {last}, and the snapshot ends at {covered}");
-            (snapshot::file(covered), why)
+            let reason = format!("the log has entries {first} to {last}, and the snapshot ends at {covered}");
+            (snapshot::file(covered), reason)
         } else {
             return Ok(());
         };
-        Err(OpenError::Damaged { file, offset: 0, why })
+        Err(OpenError::Damaged { file, offset: 0, reason })
     }
 }
 
 /// `None`: the file does not begin with a header of this segment.
-fn read_header(disk: &mut dyn Disk, id: u64, identity: &Identity) -> Result<Option<Header>, OpenError> {
+fn read_header(disk: &mut dyn Disk, id: u64, identity: &Identity) -> Result<Option<SegmentHeader>, OpenError> {
     let file = segment_file(id);
     let bytes = disk.read(&file, 0, HEADER_BYTES).during("read", &file)?;
-    let other = |why: String| Err(OpenError::OtherFormat { file: segment_file(id), why });
-    match Header::decode(&bytes) {
+    let other = |reason: String| Err(OpenError::OtherFormat { file: segment_file(id), reason });
+    match SegmentHeader::decode(&bytes) {
         Ok(Some(header)) if header.segment != id => Ok(None),
         Ok(Some(header)) if header.storage != identity.storage || header.member != identity.member => {
             other("it belongs to the directory of another member".to_owned())
@@ -845,8 +845,8 @@ fn read_header(disk: &mut dyn Disk, id: u64, identity: &Identity) -> Result<Opti
     }
 }
 
-fn no_header(id: u64, why: &str) -> OpenError {
-    OpenError::Damaged { file: segment_file(id), offset: 0, why: format!("the header of this segment {why}") }
+fn no_header(id: u64, reason: &str) -> OpenError {
+    OpenError::Damaged { file: segment_file(id), offset: 0, reason: format!("the header of this segment {reason}") }
 }
 
 /// A segment without a header was never used, or its first write was torn. But if it has an intact
@@ -854,7 +854,7 @@ fn no_header(id: u64, why: &str) -> OpenError {
 fn check_unused(disk: &mut dyn Disk, identity: &Identity, id: u64) -> Result<(), OpenError> {
     let data = read_file(disk, id)?;
     if data.len() < HEADER_BYTES {
-        return Err(cut_short(id, data.len(), HEADER_BYTES as u64));
+        return Err(truncated(id, data.len(), HEADER_BYTES as u64));
     }
     match proof_after(&data, 0, identity, id) {
         0 => Ok(()),
@@ -862,9 +862,9 @@ fn check_unused(disk: &mut dyn Disk, identity: &Identity, id: u64) -> Result<(),
     }
 }
 
-fn cut_short(id: u64, len: usize, made: u64) -> OpenError {
-    let why = format!("the file ends here, and it had at least {made} bytes: it was cut short from outside");
-    OpenError::Damaged { file: segment_file(id), offset: len as u64, why }
+fn truncated(id: u64, len: usize, min_len: u64) -> OpenError {
+    let reason = format!("the file ends here, and it had at least {min_len} bytes: it was cut short from outside");
+    OpenError::Damaged { file: segment_file(id), offset: len as u64, reason }
 }
 
 fn read_file(disk: &mut dyn Disk, id: u64) -> Result<Bytes, OpenError> {
@@ -875,8 +875,8 @@ fn read_file(disk: &mut dyn Disk, id: u64) -> Result<Bytes, OpenError> {
 
 /// How far this segment was synced, according to records at or after `from`.
 fn proof_after(data: &Bytes, from: usize, identity: &Identity, id: u64) -> u32 {
-    let places = (from.next_multiple_of(ALIGN).max(HEADER_BYTES)..data.len()).step_by(ALIGN);
-    places.filter_map(|at| record::record_at(data, at, identity.seed(), id)).map(|r| r.synced).max().unwrap_or(0)
+    let offsets = (from.next_multiple_of(ALIGN).max(HEADER_BYTES)..data.len()).step_by(ALIGN);
+    offsets.filter_map(|at| record::record_at(data, at, identity.seed(), id)).map(|r| r.synced).max().unwrap_or(0)
 }
 
 /// Replays one segment. `closed` is where it ends according to the next segment. The last segment
@@ -884,14 +884,17 @@ fn proof_after(data: &Bytes, from: usize, identity: &Identity, id: u64) -> u32 {
 fn read_segment(
     disk: &mut dyn Disk,
     identity: &Identity,
-    header: &Header,
+    header: &SegmentHeader,
     closed: Option<u32>,
-    recovered: &mut Recovered,
+    recovered: &mut RecoveredLog,
 ) -> Result<(Segment, Vec<Record>), OpenError> {
     let (id, mut file_bytes) = (header.segment, header.file_bytes);
     let data = read_file(disk, id)?;
-    let damaged =
-        |at: usize, why: &str| OpenError::Damaged { file: segment_file(id), offset: at as u64, why: why.to_owned() };
+    let damaged = |at: usize, reason: &str| OpenError::Damaged {
+        file: segment_file(id),
+        offset: at as u64,
+        reason: reason.to_owned(),
+    };
     let mut segment =
         Segment { id, first_index: header.first_index, len: data.len() as u64, end: 0, marks: Vec::new() };
     let mut at = HEADER_BYTES;
@@ -905,7 +908,7 @@ fn read_segment(
         }
         proven = proven.max(record.synced as usize);
         let next = at + record::record_bytes(record.body.len());
-        if record.kind == Kind::Grown {
+        if record.kind == RecordKind::Grown {
             let [bytes] = record::take_numbers(&record.body).ok_or_else(|| damaged(at, "this growth has no length"))?;
             file_bytes = bytes;
         } else if closed.is_none() {
@@ -917,7 +920,7 @@ fn read_segment(
     match closed {
         Some(end) if at != end as usize => return Err(damaged(at, "a record that was synced is missing")),
         Some(_) => {}
-        None if (data.len() as u64) < file_bytes => return Err(cut_short(id, data.len(), file_bytes)),
+        None if (data.len() as u64) < file_bytes => return Err(truncated(id, data.len(), file_bytes)),
         None => {
             if proof_after(&data, at, identity, id) as usize > at {
                 return Err(damaged(at, "a record is missing that was synced, according to a later one"));
@@ -945,10 +948,10 @@ mod tests {
     use super::*;
     use crate::disk::MemoryDisk;
 
-    const SIZES: Sizes = Sizes { first_segment: 8 << 10, segment: 8 << 10 };
+    const SIZES: SegmentSizes = SegmentSizes { first_segment: 8 << 10, segment: 8 << 10 };
 
     #[test]
-    fn a_flip_in_the_very_bits_that_name_the_segment_is_told_as_torn_too() {
+    fn a_flip_in_the_segment_id_is_also_reported_as_torn() {
         let header = |id: u64| {
             let mut bytes = vec![0; RECORD_HEADER];
             bytes[8..16].copy_from_slice(&id.to_le_bytes());
@@ -957,7 +960,7 @@ mod tests {
         assert!(torn(&header(4), 0, 1, 4) && torn(&header(5), 0, 1, 4) && torn(&header(4 | 1 << 40), 0, 1, 4));
         assert!(!torn(&header(0), 0, 1, 4) && !torn(&header(3), 0, 1, 4));
         let mut older = Vec::new();
-        let start = record::put_record(&mut older, Kind::Synced, |_| {});
+        let start = record::put_record(&mut older, RecordKind::Synced, |_| {});
         record::seal(&mut older[start..], 1, 5, 0, 0);
         assert!(!torn(&Bytes::from(older), 0, 1, 4), "an intact record of an older segment in the file");
     }
@@ -978,7 +981,7 @@ mod tests {
         log.entries(entries);
         log.flush(disk).unwrap();
         if let Some(job) = log.prepare() {
-            let crate::JobDone { job: Job::PrepareSegment { id, bytes, .. }, result } = crate::run_job(disk, job)
+            let crate::JobResult { job: Job::PrepareSegment { id, bytes, .. }, result } = crate::run_job(disk, job)
             else {
                 panic!()
             };
@@ -986,7 +989,7 @@ mod tests {
         }
     }
 
-    fn terms(recovered: &Recovered) -> Vec<(u64, u64)> {
+    fn terms(recovered: &RecoveredLog) -> Vec<(u64, u64)> {
         recovered.entries.iter().map(|e| (e.index, e.term)).collect()
     }
 
@@ -1007,7 +1010,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_log_is_continued_behind_a_copy_of_its_unproven_tail() {
+    fn a_long_log_continues_after_a_copy_of_its_unproven_tail() {
         let mut disk = MemoryDisk::new();
         let mut log = new_log(&mut disk);
         for i in 1..=400 {
@@ -1099,9 +1102,9 @@ mod tests {
             // The steps: the file, its record, the batch.
             let done = match steps {
                 0 => log.lengthen(&mut disk, &segment_file(1), SIZES.first_segment, 4_300).map(drop),
-                1 => log.make_room(&mut disk),
+                1 => log.grow_if_needed(&mut disk),
                 2 => {
-                    log.make_room(&mut disk).unwrap();
+                    log.grow_if_needed(&mut disk).unwrap();
                     disk.fail_syncs(true);
                     log.flush(&mut disk)
                 }
@@ -1118,7 +1121,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_no_snapshot_covers_is_kept() {
+    fn only_entries_after_the_snapshot_are_kept() {
         let mut disk = MemoryDisk::new();
         let mut log = new_log(&mut disk);
         for i in 1..=400 {

@@ -54,7 +54,7 @@ pub struct Hello {
     /// The address at which the sender reached the receiver. Empty in a reply.
     pub found_at: String,
     /// Entries of the log that the sender leaves out, with their terms.
-    pub left_out: Vec<(u64, u64)>,
+    pub skipped_entries: Vec<(u64, u64)>,
 }
 
 const HELLO_VERSION: u64 = 1;
@@ -87,7 +87,7 @@ impl Hello {
 pub struct PeerRefusal {
     /// The refused member must stop: with this directory it cannot be a member.
     pub fatal: bool,
-    pub why: String,
+    pub reason: String,
 }
 
 impl PeerRefusal {
@@ -104,13 +104,13 @@ impl PeerRefusal {
 
 impl fmt::Display for PeerRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.why)
+        f.write_str(&self.reason)
     }
 }
 
 /// What members regularly report about themselves to each other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PeerFacts {
+pub struct PeerStats {
     pub applied: u64,
     pub last_index: u64,
     pub disk_free: u64,
@@ -125,15 +125,15 @@ pub struct PeerFacts {
 /// Why a forwarded request was not accepted. Nothing of it was or will be done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum NotTaken {
+pub(crate) enum ForwardRefusal {
     /// This member does not lead, or is handing over. The request should go to the next leader.
-    Elsewhere = 1,
+    NotLeader = 1,
     Overloaded = 2,
     Memory = 3,
     DiskFull = 4,
     Stopping = 5,
     /// It would cost more than one transaction may.
-    Costly = 6,
+    TooExpensive = 6,
 }
 
 /// The reply to a renewal.
@@ -187,7 +187,7 @@ messages! {
     1 Raft { bytes: &'a [u8] }
     /// Transactions of the sender's callers, as an encoded batch. Its origin says where they wait.
     2 Forward { to_boot: u64, batch: &'a [u8] }
-    3 NotTaken { to_boot: u64, number: u64, why: NotTaken }
+    3 ForwardRefusal { to_boot: u64, number: u64, reason: ForwardRefusal }
     /// Requests an index up to which the sender's reads must wait.
     4 GetReadIndex { to_boot: u64, number: u64 }
     /// The reply. `None`: this member cannot answer.
@@ -202,25 +202,25 @@ messages! {
     10 NoPiece { index: u64 }
     /// The sender cannot receive the snapshot now.
     11 CannotFetch { index: u64 }
-    12 Facts { facts: PeerFacts }
+    12 Stats { stats: PeerStats }
     /// Asks the leader of this term to hand leadership to a member.
-    13 HandOver { term: u64, to: MemberId }
+    13 TransferLeadership { term: u64, to: MemberId }
 }
 
 /// The kind of a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Beat {
+pub enum HeartbeatKind {
     /// A request, which must be answered.
-    Asks,
-    Answers,
+    Request,
+    Response,
 }
 
 /// Whether an encoded message is a heartbeat. Looks only at its first bytes.
-pub fn beat_in(message: &[u8]) -> Option<Beat> {
+pub fn heartbeat_kind(message: &[u8]) -> Option<HeartbeatKind> {
     // A message of the consensus library begins with the version of its encoding and its type.
     match message {
-        [1, _, 8, ..] => Some(Beat::Asks),
-        [1, _, 9, ..] => Some(Beat::Answers),
+        [1, _, 8, ..] => Some(HeartbeatKind::Request),
+        [1, _, 9, ..] => Some(HeartbeatKind::Response),
         _ => None,
     }
 }
@@ -252,10 +252,10 @@ macro_rules! fields {
 fields! {
     Hello {
         cluster_token, cluster, member, name, boot, storage, boots, last_term, last_index, behaviour, release, wall_ms,
-        join, addresses, port, found_at, left_out
+        join, addresses, port, found_at, skipped_entries
     }
-    PeerFacts { applied, last_index, disk_free, disk_full, log_bytes, memory, alarms, members }
-    PeerRefusal { fatal, why }
+    PeerStats { applied, last_index, disk_free, disk_full, log_bytes, memory, alarms, members }
+    PeerRefusal { fatal, reason }
 }
 
 /// Numbers, and types that are encoded as one.
@@ -284,19 +284,19 @@ numbers! {
     MemberId: 0, |id| id.0, |n| Some(MemberId(n));
     SessionId: 0, |id| id.0, |n| Some(SessionId(n));
     Option<u64>: 0, |n| n.map_or(0, |n| n + 1), |n| Some(n.checked_sub(1));
-    NotTaken: 0, |why| *why as u64, |n| {
-        use NotTaken::{Costly, DiskFull, Elsewhere, Memory, Overloaded, Stopping};
-        [Elsewhere, Overloaded, Memory, DiskFull, Stopping, Costly].into_iter().find(|why| *why as u64 == n)
+    ForwardRefusal: 0, |reason| *reason as u64, |n| {
+        use ForwardRefusal::{TooExpensive, DiskFull, NotLeader, Memory, Overloaded, Stopping};
+        [NotLeader, Overloaded, Memory, DiskFull, Stopping, TooExpensive].into_iter().find(|reason| *reason as u64 == n)
     };
 }
 
 macro_rules! tuples {
-    ($(($($type:ident $place:tt),*): $max:expr;)*) => {
+    ($(($($type:ident $index:tt),*): $max:expr;)*) => {
         $(impl Field<'_> for ($($type),*) {
             const LIST_MAX: usize = $max;
 
             fn put(&self, out: &mut Vec<u8>) {
-                $(self.$place.put(out);)*
+                $(self.$index.put(out);)*
             }
 
             fn take(from: &mut &[u8]) -> Option<Self> {
@@ -307,7 +307,7 @@ macro_rules! tuples {
 }
 
 tuples! {
-    (u64 0, u64 1): crate::left_out::MAX;
+    (u64 0, u64 1): crate::skipped_entries::MAX;
     (u64 0, RenewalReply 1): RENEWALS_MAX;
     (u64 0, SessionId 1, SessionToken 2): RENEWALS_MAX;
 }
@@ -413,7 +413,7 @@ mod tests {
             addresses: vec!["h:1".to_owned(), "i:1".to_owned()],
             port: 300,
             found_at: "j:1".to_owned(),
-            left_out: vec![(5, 2)],
+            skipped_entries: vec![(5, 2)],
         }
     }
 
@@ -421,7 +421,7 @@ mod tests {
         vec![
             PeerMessage::Raft { bytes: b"raft" },
             PeerMessage::Forward { to_boot: 1, batch: b"batch" },
-            PeerMessage::NotTaken { to_boot: 1, number: 2, why: NotTaken::Memory },
+            PeerMessage::ForwardRefusal { to_boot: 1, number: 2, reason: ForwardRefusal::Memory },
             PeerMessage::GetReadIndex { to_boot: 300, number: u64::MAX },
             PeerMessage::ReadIndex { to_boot: 1, number: 2, index: Some(0) },
             PeerMessage::ReadIndex { to_boot: 1, number: 2, index: None },
@@ -438,8 +438,8 @@ mod tests {
             PeerMessage::Piece { index: 1, offset: 200, bytes: b"piece" },
             PeerMessage::NoPiece { index: 1 },
             PeerMessage::CannotFetch { index: 1 },
-            PeerMessage::Facts {
-                facts: PeerFacts {
+            PeerMessage::Stats {
+                stats: PeerStats {
                     applied: 1,
                     last_index: 2,
                     disk_free: 3,
@@ -450,21 +450,21 @@ mod tests {
                     members: vec![7, 300],
                 },
             },
-            PeerMessage::HandOver { term: 2, to: MemberId(7) },
+            PeerMessage::TransferLeadership { term: 2, to: MemberId(7) },
         ]
     }
 
     #[test]
-    fn heartbeats_are_known_by_their_first_bytes() {
+    fn heartbeats_are_recognised_by_their_first_bytes() {
         use protobuf::Message as _;
         use raft::eraftpb::{Message, MessageType};
 
         let beat = |kind| {
             let message = Message { msg_type: kind, ..Message::default() };
-            beat_in(&PeerMessage::Raft { bytes: &message.write_to_bytes().unwrap() }.encode())
+            heartbeat_kind(&PeerMessage::Raft { bytes: &message.write_to_bytes().unwrap() }.encode())
         };
-        assert_eq!(beat(MessageType::MsgHeartbeat), Some(Beat::Asks));
-        assert_eq!(beat(MessageType::MsgHeartbeatResponse), Some(Beat::Answers));
+        assert_eq!(beat(MessageType::MsgHeartbeat), Some(HeartbeatKind::Request));
+        assert_eq!(beat(MessageType::MsgHeartbeatResponse), Some(HeartbeatKind::Response));
         assert_eq!(beat(MessageType::MsgAppend), None);
     }
 
@@ -518,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hello_is_read_back_and_a_later_one_too() {
+    fn a_hello_is_read_back_even_from_a_later_release() {
         assert_eq!(Hello::decode(&hello().encode()), Some(hello()));
         let mut later = hello().encode();
         later[0] = 2;
@@ -527,7 +527,7 @@ mod tests {
         for cut in 0..hello().encode().len() {
             assert_eq!(Hello::decode(&hello().encode()[..cut]), None);
         }
-        let refusal = PeerRefusal { fatal: true, why: "no".to_owned() };
+        let refusal = PeerRefusal { fatal: true, reason: "no".to_owned() };
         assert_eq!(PeerRefusal::decode(&refusal.encode()), Some(refusal));
     }
 }

@@ -29,7 +29,7 @@ const GROUP: u32 = 0;
 /// The type of a record. The numbers are stored and never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Kind {
+pub(crate) enum RecordKind {
     Entries = 1,
     HardState = 2,
     /// Entries from an index on no longer count.
@@ -43,9 +43,9 @@ pub(crate) enum Kind {
     Grown = 7,
 }
 
-impl Kind {
+impl RecordKind {
     fn of(number: u8) -> Option<Self> {
-        use Kind::{Compact, ConfState, Entries, Grown, HardState, Synced, Truncate};
+        use RecordKind::{Compact, ConfState, Entries, Grown, HardState, Synced, Truncate};
         [Entries, HardState, Truncate, Compact, ConfState, Synced, Grown].into_iter().find(|k| *k as u8 == number)
     }
 }
@@ -53,7 +53,7 @@ impl Kind {
 /// A decoded record.
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
-    pub(crate) kind: Kind,
+    pub(crate) kind: RecordKind,
     /// How far its segment was known to be synced when the record was written.
     pub(crate) synced: u32,
     pub(crate) body: Bytes,
@@ -65,7 +65,7 @@ pub(crate) fn record_bytes(body: usize) -> usize {
 }
 
 /// Appends a record without its position and checksum. `seal` adds them.
-pub(crate) fn put_record(out: &mut Vec<u8>, kind: Kind, body: impl FnOnce(&mut Vec<u8>)) -> usize {
+pub(crate) fn put_record(out: &mut Vec<u8>, kind: RecordKind, body: impl FnOnce(&mut Vec<u8>)) -> usize {
     let start = out.len();
     out.resize(start + RECORD_HEADER, 0);
     body(out);
@@ -107,7 +107,7 @@ pub(crate) fn record_at(segment: &Bytes, offset: usize, seed: u32, id: u64) -> O
     if checksum(segment.get(offset..end)?, len, seed) != crc || group != GROUP {
         return None;
     }
-    Some(Record { kind: Kind::of(kind)?, synced, body: segment.slice(body..end) })
+    Some(Record { kind: RecordKind::of(kind)?, synced, body: segment.slice(body..end) })
 }
 
 pub(crate) fn put_entries(out: &mut Vec<u8>, commit: u64, entries: &[Entry]) {
@@ -182,7 +182,7 @@ pub(crate) fn take_conf_state(body: &[u8]) -> Option<(u64, ConfState)> {
 /// The beginning of a segment. It has everything that a start needs from older segments, so they
 /// can be removed.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Header {
+pub(crate) struct SegmentHeader {
     pub(crate) cluster: u64,
     pub(crate) member: u64,
     pub(crate) storage: [u8; 16],
@@ -201,7 +201,7 @@ pub(crate) struct Header {
     pub(crate) conf_state: ConfState,
 }
 
-impl Header {
+impl SegmentHeader {
     /// Exactly `HEADER_BYTES`.
     pub(crate) fn encode(&self) -> Vec<u8> {
         assert!(self.previous < self.segment, "segment {} would continue segment {}", self.segment, self.previous);
@@ -290,7 +290,7 @@ mod tests {
     #[test]
     fn golden_record() {
         let mut out = Vec::new();
-        put_record(&mut out, Kind::Entries, |b| put_entries(b, 8, &entries()));
+        put_record(&mut out, RecordKind::Entries, |b| put_entries(b, 8, &entries()));
         seal(&mut out, 7, 3, 4096, 4000);
         assert_eq!(
             hex(&out),
@@ -301,7 +301,7 @@ mod tests {
         segment.extend_from_slice(&out);
         let segment = Bytes::from(segment);
         let record = record_at(&segment, 4096, 7, 3).unwrap();
-        assert_eq!((record.kind, record.synced), (Kind::Entries, 4000));
+        assert_eq!((record.kind, record.synced), (RecordKind::Entries, 4000));
         assert_eq!(take_entries(&record.body), Some((8, entries())));
         assert!(record_at(&segment, 4096, 8, 3).is_none(), "another directory");
         assert!(record_at(&segment, 4096, 7, 4).is_none(), "another life of the file");
@@ -309,9 +309,9 @@ mod tests {
     }
 
     #[test]
-    fn a_flip_anywhere_in_a_record_is_seen() {
+    fn a_flip_anywhere_in_a_record_is_detected() {
         let mut out = Vec::new();
-        put_record(&mut out, Kind::HardState, |b| put_numbers(b, &[1, 2, 3]));
+        put_record(&mut out, RecordKind::HardState, |b| put_numbers(b, &[1, 2, 3]));
         seal(&mut out, 7, 3, 0, 0);
         assert!(record_at(&Bytes::copy_from_slice(&out), 0, 7, 3).is_some());
         for bit in 0..out.len() * 8 {
@@ -323,7 +323,7 @@ mod tests {
 
     #[test]
     fn golden_header() {
-        let header = Header {
+        let header = SegmentHeader {
             cluster: 1,
             member: 2,
             storage: [3; 16],
@@ -345,18 +345,18 @@ mod tests {
              0a000000000000000c000000000000000b000000000000000101010000000000"
                 .replace(char::is_whitespace, "")
         );
-        assert_eq!(Header::decode(&bytes), Ok(Some(header)));
+        assert_eq!(SegmentHeader::decode(&bytes), Ok(Some(header)));
         // The two bytes after the format are reserved.
         for bit in (0..139 * 8).filter(|b| !(80..96).contains(b)) {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Header::decode(&flipped), Ok(None), "bit {bit}");
+            assert_eq!(SegmentHeader::decode(&flipped), Ok(None), "bit {bit}");
         }
         let zeros = [&bytes[..12], &[0; HEADER_BYTES - 12]].concat();
-        assert_eq!(Header::decode(&zeros), Ok(None), "magic, version and nothing else");
+        assert_eq!(SegmentHeader::decode(&zeros), Ok(None), "magic, version and nothing else");
         let mut newer = bytes;
         newer[8] = 2;
         newer[16] ^= 2 ^ 1;
-        assert_eq!(Header::decode(&newer), Err(2));
+        assert_eq!(SegmentHeader::decode(&newer), Err(2));
     }
 }

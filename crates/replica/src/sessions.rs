@@ -21,7 +21,7 @@
 //! # Dropped proposals
 //!
 //! The consensus library may drop a proposal when too much is undecided. So everything that was
-//! proposed and has not been applied is proposed again every [`AGAIN_MS`].
+//! proposed and has not been applied is proposed again every [`RETRY_MS`].
 //!
 //! # Limits
 //!
@@ -29,7 +29,7 @@
 
 use crate::peer::RenewalReply;
 use std::collections::{BTreeMap, BTreeSet};
-use tenure_machine::{ENDLESS_MS, Op, SessionEvent, SessionId, SessionToken, Term, Ticket};
+use tenure_machine::{NEVER_EXPIRES_MS, Op, SessionEvent, SessionId, SessionToken, Term, Ticket};
 
 /// How often the remaining time of a session is written to the log, if its time to live is longer.
 pub(crate) const CHECKPOINT_EVERY_MS: u64 = 300_000;
@@ -37,10 +37,10 @@ pub(crate) const CHECKPOINT_EVERY_MS: u64 = 300_000;
 /// How long to wait for a proposal to be applied before it is repeated. Repeating does no harm: an
 /// expiry names its incarnation, and a checkpoint is cleared before the renewals that wait for it
 /// are answered.
-const AGAIN_MS: u64 = 5_000;
+const RETRY_MS: u64 = 5_000;
 
 /// Answers a renewal that waited for the log: where its caller waits, the session, and the reply.
-pub(crate) type RenewalAnswer = (Ticket, SessionId, RenewalReply);
+pub(crate) type RenewalCompletion = (Ticket, SessionId, RenewalReply);
 
 #[derive(Debug)]
 struct Session {
@@ -50,13 +50,13 @@ struct Session {
     /// When to check it again: at the deadline at the latest, or when a proposal must be repeated.
     check_at: u64,
     checkpoint_at: u64,
-    state: State,
+    state: SessionState,
     /// Renewals that wait for the log.
     waiting: Vec<Ticket>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum SessionState {
     Live,
     /// The log has a checkpoint, which a renewal must clear.
     Checkpointed,
@@ -65,20 +65,20 @@ enum State {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Deadlines {
+pub(crate) struct SessionDeadlines {
     sessions: BTreeMap<SessionId, Session>,
     /// One position for each session. A renewal does not move it: `due` does when its time comes.
     queue: BTreeSet<(u64, SessionId)>,
 }
 
-impl Deadlines {
+impl SessionDeadlines {
     /// Starts the deadline of a session: of all of them at a new leader, later of each new one.
     pub(crate) fn start(&mut self, now: u64, id: SessionId, token: SessionToken, ttl_ms: u64, checkpoint: Option<u64>) {
-        let left = checkpoint.map_or(ttl_ms, |c| c.min(ttl_ms));
-        let deadline = now.saturating_add(left);
-        let checkpoint_at = next_checkpoint(now, left);
+        let remaining = checkpoint.map_or(ttl_ms, |c| c.min(ttl_ms));
+        let deadline = now.saturating_add(remaining);
+        let checkpoint_at = next_checkpoint(now, remaining);
         let check_at = deadline.min(checkpoint_at);
-        let state = if checkpoint.is_some() { State::Checkpointed } else { State::Live };
+        let state = if checkpoint.is_some() { SessionState::Checkpointed } else { SessionState::Live };
         let session = Session { token, ttl_ms, deadline, check_at, checkpoint_at, state, waiting: Vec::new() };
         if let Some(old) = self.sessions.insert(id, session) {
             self.queue.remove(&(old.check_at, id));
@@ -90,14 +90,14 @@ impl Deadlines {
     /// reply follows with an event of the log.
     pub(crate) fn renew(&mut self, now: u64, id: SessionId, ticket: Ticket) -> Option<RenewalReply> {
         let Some(session) = self.sessions.get_mut(&id) else { return Some(RenewalReply::Ended) };
-        if session.state == State::Live {
+        if session.state == SessionState::Live {
             session.extend(now);
             return Some(RenewalReply::Renewed { token: session.token, ttl_ms: session.ttl_ms });
         }
         session.waiting.push(ticket);
-        if session.state == State::Checkpointed {
+        if session.state == SessionState::Checkpointed {
             // `due` proposes to clear the checkpoint.
-            session.state = State::Clearing;
+            session.state = SessionState::Clearing;
             self.check_again(id, now);
         }
         None
@@ -119,21 +119,21 @@ impl Deadlines {
             let Some(&(at, id)) = self.queue.first().filter(|&&(at, _)| at <= now) else { break };
             self.queue.remove(&(at, id));
             let Some(session) = self.sessions.get_mut(&id) else { continue };
-            let (token, again) = (session.token, now + AGAIN_MS);
-            session.check_at = if session.state == State::Clearing {
+            let (token, retry_at) = (session.token, now + RETRY_MS);
+            session.check_at = if session.state == SessionState::Clearing {
                 // A renewal waits for the clearing, so the session does not end.
                 due.push(Op::SessionCheckpoint { session: id, token, remaining_ms: None });
-                again
+                retry_at
             } else if session.deadline <= now {
-                session.state = State::Expiring;
+                session.state = SessionState::Expiring;
                 due.push(Op::SessionExpire { session: id, token, term });
-                again
+                retry_at
             } else {
                 if session.checkpoint_at <= now {
                     session.checkpoint_at = now + CHECKPOINT_EVERY_MS;
                     // From now on, not from when it is applied: a renewal in between must put the
                     // clearing behind it in the log.
-                    session.state = State::Checkpointed;
+                    session.state = SessionState::Checkpointed;
                     let remaining_ms = Some(session.deadline - now);
                     due.push(Op::SessionCheckpoint { session: id, token, remaining_ms });
                 }
@@ -150,20 +150,22 @@ impl Deadlines {
     }
 
     /// The log has changed a session. Returns the renewals that can be answered now.
-    pub(crate) fn event(&mut self, now: u64, event: &SessionEvent) -> Vec<RenewalAnswer> {
-        match *event {
+    pub(crate) fn handle_event(&mut self, now: u64, handle_event: &SessionEvent) -> Vec<RenewalCompletion> {
+        match *handle_event {
             SessionEvent::Created { id, token, ttl_ms } => {
                 self.start(now, id, token, ttl_ms, None);
                 Vec::new()
             }
             SessionEvent::Ended { id, token } => self.ended(id, token),
-            SessionEvent::ExpiryDropped { id, token } => self.resumed(now, id, token, State::Expiring),
-            SessionEvent::Checkpoint { id, token, remaining_ms: None } => self.resumed(now, id, token, State::Clearing),
+            SessionEvent::ExpiryDropped { id, token } => self.resumed(now, id, token, SessionState::Expiring),
+            SessionEvent::Checkpoint { id, token, remaining_ms: None } => {
+                self.resumed(now, id, token, SessionState::Clearing)
+            }
             SessionEvent::Checkpoint { id, token, remaining_ms: Some(_) } => {
                 if let Some(session) = self.of(id, token)
-                    && session.state == State::Live
+                    && session.state == SessionState::Live
                 {
-                    session.state = State::Checkpointed;
+                    session.state = SessionState::Checkpointed;
                 }
                 Vec::new()
             }
@@ -174,7 +176,7 @@ impl Deadlines {
         self.sessions.get_mut(&id).filter(|session| session.token == token)
     }
 
-    fn ended(&mut self, id: SessionId, token: SessionToken) -> Vec<RenewalAnswer> {
+    fn ended(&mut self, id: SessionId, token: SessionToken) -> Vec<RenewalCompletion> {
         if self.of(id, token).is_none() {
             return Vec::new();
         }
@@ -184,15 +186,15 @@ impl Deadlines {
     }
 
     /// The expiry had no effect, or the checkpoint is cleared. So the renewals that waited succeed.
-    fn resumed(&mut self, now: u64, id: SessionId, token: SessionToken, from: State) -> Vec<RenewalAnswer> {
+    fn resumed(&mut self, now: u64, id: SessionId, token: SessionToken, from: SessionState) -> Vec<RenewalCompletion> {
         let Some(session) = self.of(id, token).filter(|session| session.state == from) else { return Vec::new() };
-        session.state = State::Live;
+        session.state = SessionState::Live;
         session.extend(now);
         let reply = RenewalReply::Renewed { token, ttl_ms: session.ttl_ms };
-        let answered = std::mem::take(&mut session.waiting).into_iter().map(|ticket| (ticket, id, reply)).collect();
+        let completed = std::mem::take(&mut session.waiting).into_iter().map(|ticket| (ticket, id, reply)).collect();
         let at = session.deadline.min(session.checkpoint_at);
         self.check_again(id, at);
-        answered
+        completed
     }
 
     pub(crate) fn remaining_ms(&self, now: u64, id: SessionId) -> Option<u64> {
@@ -200,7 +202,7 @@ impl Deadlines {
     }
 
     /// This member no longer leads, and cannot answer the renewals that waited.
-    pub(crate) fn clear(&mut self) -> Vec<RenewalAnswer> {
+    pub(crate) fn clear(&mut self) -> Vec<RenewalCompletion> {
         self.queue.clear();
         let sessions = std::mem::take(&mut self.sessions).into_iter();
         let refused = |(id, session): (SessionId, Session)| {
@@ -220,8 +222,12 @@ impl Session {
 }
 
 /// Short sessions need no checkpoint, and neither do endless ones.
-fn next_checkpoint(now: u64, left_ms: u64) -> u64 {
-    if left_ms > CHECKPOINT_EVERY_MS && left_ms < ENDLESS_MS { now + CHECKPOINT_EVERY_MS } else { u64::MAX }
+fn next_checkpoint(now: u64, remaining_ms: u64) -> u64 {
+    if remaining_ms > CHECKPOINT_EVERY_MS && remaining_ms < NEVER_EXPIRES_MS {
+        now + CHECKPOINT_EVERY_MS
+    } else {
+        u64::MAX
+    }
 }
 
 #[cfg(test)]
@@ -234,9 +240,9 @@ mod tests {
         Ticket { number, ..Ticket::default() }
     }
 
-    fn one(ttl_ms: u64) -> Deadlines {
-        let mut d = Deadlines::default();
-        d.event(0, &SessionEvent::Created { id: S, token: 5, ttl_ms });
+    fn one(ttl_ms: u64) -> SessionDeadlines {
+        let mut d = SessionDeadlines::default();
+        d.handle_event(0, &SessionEvent::Created { id: S, token: 5, ttl_ms });
         d
     }
 
@@ -262,19 +268,19 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_against_an_expiry_in_flight_waits_for_its_fate() {
+    fn a_renewal_waits_for_the_outcome_of_a_proposed_expiry() {
         let mut d = one(1000);
         assert_eq!(d.due(1000, TERM, 9), [EXPIRE]);
         assert_eq!(d.renew(1001, S, ticket(1)), None);
-        let answered = d.event(1002, &SessionEvent::Ended { id: S, token: 5 });
-        assert_eq!(answered, [(ticket(1), S, RenewalReply::Ended)]);
+        let completed = d.handle_event(1002, &SessionEvent::Ended { id: S, token: 5 });
+        assert_eq!(completed, [(ticket(1), S, RenewalReply::Ended)]);
         assert_eq!(d.renew(1003, S, ticket(2)), Some(RenewalReply::Ended));
 
         let mut d = one(1000);
         assert_eq!(d.due(1000, TERM, 9), [EXPIRE]);
         assert_eq!(d.renew(1001, S, ticket(1)), None);
-        let answered = d.event(1002, &SessionEvent::ExpiryDropped { id: S, token: 5 });
-        assert_eq!(answered, [(ticket(1), S, renewed(1000))]);
+        let completed = d.handle_event(1002, &SessionEvent::ExpiryDropped { id: S, token: 5 });
+        assert_eq!(completed, [(ticket(1), S, renewed(1000))]);
         assert_eq!(d.due(2001, TERM, 9), []);
         assert_eq!(d.due(2002, TERM, 9), [EXPIRE]);
     }
@@ -282,14 +288,14 @@ mod tests {
     #[test]
     fn the_end_of_an_older_incarnation_does_not_touch_a_newer() {
         let mut d = one(1000);
-        assert_eq!(d.event(10, &SessionEvent::Created { id: S, token: 6, ttl_ms: 1000 }), []);
-        assert_eq!(d.event(11, &SessionEvent::Ended { id: S, token: 5 }), []);
+        assert_eq!(d.handle_event(10, &SessionEvent::Created { id: S, token: 6, ttl_ms: 1000 }), []);
+        assert_eq!(d.handle_event(11, &SessionEvent::Ended { id: S, token: 5 }), []);
         assert_eq!(d.due(1010, TERM, 9), [Op::SessionExpire { session: S, token: 6, term: TERM }]);
     }
 
     #[test]
-    fn a_checkpoint_lowers_the_start_and_is_cleared_before_a_renewal_is_answered() {
-        let mut d = Deadlines::default();
+    fn a_checkpoint_shortens_the_deadline_and_is_cleared_before_a_renewal_succeeds() {
+        let mut d = SessionDeadlines::default();
         d.start(0, S, 5, 1_000_000, Some(400));
         assert_eq!(d.remaining_ms(0, S), Some(400));
         assert_eq!(d.renew(100, S, ticket(1)), None);
@@ -297,14 +303,14 @@ mod tests {
         assert_eq!(d.renew(100, S, ticket(2)), None);
         assert_eq!(d.due(5_099, TERM, 9), [], "not while a renewal waits for the clearing");
         assert_eq!(d.due(5_100, TERM, 9), [CLEAR], "which is proposed again");
-        let answered = d.event(5_200, &SessionEvent::Checkpoint { id: S, token: 5, remaining_ms: None });
-        assert_eq!(answered, [1, 2].map(|number| (ticket(number), S, renewed(1_000_000))));
+        let completed = d.handle_event(5_200, &SessionEvent::Checkpoint { id: S, token: 5, remaining_ms: None });
+        assert_eq!(completed, [1, 2].map(|number| (ticket(number), S, renewed(1_000_000))));
         assert_eq!(d.remaining_ms(5_200, S), Some(1_000_000));
         assert_eq!(d.renew(5_300, S, ticket(3)), Some(renewed(1_000_000)));
     }
 
     #[test]
-    fn long_sessions_are_checkpointed_now_and_then() {
+    fn long_sessions_are_checkpointed_periodically() {
         let mut d = one(700_000);
         assert_eq!(d.due(299_999, TERM, 9), []);
         assert_eq!(
@@ -319,13 +325,13 @@ mod tests {
 
     #[test]
     fn due_work_is_bounded() {
-        let mut d = Deadlines::default();
+        let mut d = SessionDeadlines::default();
         for id in 1..=10 {
             d.start(0, SessionId(id), id, 10, None);
         }
         assert_eq!(d.due(10, TERM, 4).len(), 4);
         assert_eq!(d.next(), Some(10));
         assert_eq!(d.due(10, TERM, 100).len(), 6);
-        assert_eq!(d.next(), Some(10 + AGAIN_MS));
+        assert_eq!(d.next(), Some(10 + RETRY_MS));
     }
 }

@@ -17,12 +17,12 @@
 //! 3. The trailer: zero (u32), CRC32C of what follows (u32), blocks, bytes, index, term (u64 each).
 
 use crate::config::REQUEST_BYTES_MAX;
-use crate::disk::{Disk, numbered};
+use crate::disk::{Disk, parse_file_number};
 use crate::record::{put_conf_state, put_numbers, take_conf_state, take_numbers};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use raft::eraftpb::ConfState;
 use std::io;
-use tenure_machine::{Loader, Machine};
+use tenure_machine::{Machine, SnapshotLoader};
 
 /// This member's snapshot while it is written, and another member's while it is fetched.
 pub(crate) const TEMPORARY: &str = "snapshot.tmp";
@@ -44,7 +44,7 @@ pub(crate) fn file(index: u64) -> String {
 }
 
 pub(crate) fn index_of(name: &str) -> Option<u64> {
-    numbered(name, "snapshot-")
+    parse_file_number(name, "snapshot-")
 }
 
 /// The name of a snapshot that was fetched completely. The log does not continue from it yet.
@@ -53,21 +53,21 @@ pub(crate) fn fetched_file(index: u64) -> String {
 }
 
 pub(crate) fn fetched_index(name: &str) -> Option<u64> {
-    numbered(name, "taken-")
+    parse_file_number(name, "taken-")
 }
 
 /// A state, with the header of its file.
-pub(crate) type Loaded = Box<(Meta, Machine)>;
+pub(crate) type LoadedSnapshot = Box<(SnapshotMeta, Machine)>;
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Meta {
+pub(crate) struct SnapshotMeta {
     pub(crate) cluster: u64,
     pub(crate) index: u64,
     pub(crate) term: u64,
     pub(crate) conf: (u64, ConfState),
 }
 
-impl Meta {
+impl SnapshotMeta {
     fn encode(&self) -> Vec<u8> {
         let mut body = Vec::new();
         put_numbers(&mut body, &[self.cluster, self.index, self.term]);
@@ -86,14 +86,14 @@ impl Meta {
 /// Produces the pieces of one file, in order, with their positions.
 #[derive(Debug)]
 pub(crate) struct Writer {
-    pub(crate) meta: Meta,
+    pub(crate) meta: SnapshotMeta,
     offset: u64,
     blocks: u64,
     bytes: u64,
 }
 
 impl Writer {
-    pub(crate) fn new(meta: Meta) -> Self {
+    pub(crate) fn new(meta: SnapshotMeta) -> Self {
         Self { meta, offset: 0, blocks: 0, bytes: 0 }
     }
 
@@ -109,7 +109,7 @@ impl Writer {
         piece.extend_from_slice(block);
         self.blocks += 1;
         self.bytes += block.len() as u64;
-        Ok(self.place(piece))
+        Ok(self.assign_offset(piece))
     }
 
     pub(crate) fn trailer(&mut self) -> (u64, Vec<u8>) {
@@ -119,10 +119,10 @@ impl Writer {
         piece.put_u32_le(0);
         piece.put_u32_le(crc32c::crc32c(&totals));
         piece.extend_from_slice(&totals);
-        self.place(piece)
+        self.assign_offset(piece)
     }
 
-    fn place(&mut self, piece: Vec<u8>) -> (u64, Vec<u8>) {
+    fn assign_offset(&mut self, piece: Vec<u8>) -> (u64, Vec<u8>) {
         let at = self.offset;
         self.offset += piece.len() as u64;
         (at, piece)
@@ -138,7 +138,7 @@ fn block_checksum(number: u64, block: &[u8]) -> u32 {
 pub(crate) enum LoadError {
     Io(io::Error),
     Format(u16),
-    Damaged { offset: u64, why: String },
+    Damaged { offset: u64, reason: String },
 }
 
 impl std::fmt::Display for LoadError {
@@ -146,23 +146,23 @@ impl std::fmt::Display for LoadError {
         match self {
             Self::Io(error) => write!(f, "{error}"),
             Self::Format(format) => write!(f, "this release does not know format {format} of a snapshot"),
-            Self::Damaged { offset, why } => write!(f, "damaged at byte {offset}: {why}"),
+            Self::Damaged { offset, reason } => write!(f, "damaged at byte {offset}: {reason}"),
         }
     }
 }
 
-pub(crate) fn load(disk: &mut dyn Disk, name: &str) -> Result<(Meta, Machine), LoadError> {
-    let mut loader = Loader::new();
+pub(crate) fn load(disk: &mut dyn Disk, name: &str) -> Result<(SnapshotMeta, Machine), LoadError> {
+    let mut loader = SnapshotLoader::new();
     let meta = read(disk, name, |offset, block| {
-        loader.push(block).map_err(|e| LoadError::Damaged { offset, why: format!("this block cannot be read: {e}") })
+        loader.push(block).map_err(|e| LoadError::Damaged { offset, reason: format!("this block cannot be read: {e}") })
     })?;
     let machine = loader
         .finish()
-        .map_err(|e| LoadError::Damaged { offset: 0, why: format!("the blocks do not fit together: {e}") })?;
+        .map_err(|e| LoadError::Damaged { offset: 0, reason: format!("the blocks do not fit together: {e}") })?;
     let position = machine.position();
     if (position.index.0, position.term.0) != (meta.index, meta.term) {
-        let why = format!("the header says entry {}, but the state is at entry {}", meta.index, position.index);
-        return Err(LoadError::Damaged { offset: 0, why });
+        let reason = format!("the header says entry {}, but the state is at entry {}", meta.index, position.index);
+        return Err(LoadError::Damaged { offset: 0, reason });
     }
     Ok((meta, machine))
 }
@@ -172,14 +172,14 @@ pub(crate) fn read(
     disk: &mut dyn Disk,
     name: &str,
     mut block: impl FnMut(u64, &[u8]) -> Result<(), LoadError>,
-) -> Result<Meta, LoadError> {
+) -> Result<SnapshotMeta, LoadError> {
     let len = disk.len(name).map_err(LoadError::Io)?;
     let mut file = Source { disk, name, len, at: 0, buffer: Bytes::new() };
     let meta = read_meta(&mut file)?;
     let (mut blocks, mut bytes) = (0, 0);
     loop {
         let offset = file.at;
-        let damaged = |why: &str| LoadError::Damaged { offset, why: why.to_owned() };
+        let damaged = |reason: &str| LoadError::Damaged { offset, reason: reason.to_owned() };
         let mut head = file.take(BLOCK_HEAD as usize)?;
         let (len, crc) = (head.get_u32_le() as usize, head.get_u32_le());
         if len == 0 {
@@ -203,8 +203,8 @@ pub(crate) fn read(
     }
 }
 
-fn read_meta(file: &mut Source<'_>) -> Result<Meta, LoadError> {
-    let damaged = || LoadError::Damaged { offset: 0, why: "the header is wrong".to_owned() };
+fn read_meta(file: &mut Source<'_>) -> Result<SnapshotMeta, LoadError> {
+    let damaged = || LoadError::Damaged { offset: 0, reason: "the header is wrong".to_owned() };
     let mut head = file.take(20)?;
     if head.split_to(MAGIC.len()) != MAGIC[..] {
         return Err(damaged());
@@ -222,7 +222,7 @@ fn read_meta(file: &mut Source<'_>) -> Result<Meta, LoadError> {
     }
     let (numbers, conf) = body.split_at_checked(24).ok_or_else(damaged)?;
     let [cluster, index, term] = take_numbers(numbers).ok_or_else(damaged)?;
-    Ok(Meta { cluster, index, term, conf: take_conf_state(conf).ok_or_else(damaged)? })
+    Ok(SnapshotMeta { cluster, index, term, conf: take_conf_state(conf).ok_or_else(damaged)? })
 }
 
 /// A file that is read from front to back in large pieces.
@@ -244,8 +244,8 @@ impl Source<'_> {
             let piece = (len.max(Self::PIECE) as u64).min(self.len - self.at) as usize;
             self.buffer = self.disk.read(self.name, self.at, piece).map_err(LoadError::Io)?.into();
             if self.buffer.len() < len {
-                let why = "the file ends before what begins here".to_owned();
-                return Err(LoadError::Damaged { offset: self.at, why });
+                let reason = "the file ends before what begins here".to_owned();
+                return Err(LoadError::Damaged { offset: self.at, reason });
             }
         }
         self.at += len as u64;
@@ -258,8 +258,8 @@ mod tests {
     use super::*;
     use crate::disk::MemoryDisk;
 
-    fn meta() -> Meta {
-        Meta { cluster: 1, index: 2, term: 3, conf: (4, ConfState::from((vec![1], vec![]))) }
+    fn meta() -> SnapshotMeta {
+        SnapshotMeta { cluster: 1, index: 2, term: 3, conf: (4, ConfState::from((vec![1], vec![]))) }
     }
 
     fn written() -> MemoryDisk {
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_and_nothing_else() {
+    fn only_the_exact_bytes_written_are_read_back() {
         assert_eq!(blocks(&written()).unwrap(), [b"one".to_vec(), b"three".to_vec()]);
         let bytes = written().edit("s", |b| b.clone()).unwrap();
         for cut in 0..bytes.len() {

@@ -7,8 +7,8 @@
 //! The member writes entries and hard state to `log.rs` in the same step in which it puts them
 //! here.
 
-use crate::log::Recovered;
-use crate::snapshot::Meta;
+use crate::log::RecoveredLog;
+use crate::snapshot::SnapshotMeta;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::util::limit_size;
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
@@ -30,9 +30,9 @@ pub(crate) struct Store {
     /// Older entries that were read back.
     fetched: Vec<Entry>,
     /// Entries that the library waits for.
-    wanted: RefCell<Vec<Wanted>>,
+    wanted: RefCell<Vec<EntryRequest>>,
     /// The newest snapshot, for members that are too far behind.
-    pub(crate) newest: Option<Offer>,
+    pub(crate) newest: Option<SnapshotOffer>,
     /// The library needs a newer snapshot than there is.
     pub(crate) wants_snapshot: Cell<bool>,
 }
@@ -44,19 +44,19 @@ pub(crate) fn all_members(conf: &ConfState) -> impl Iterator<Item = u64> {
 
 /// A snapshot file that other members may fetch.
 #[derive(Clone, Debug)]
-pub(crate) struct Offer {
-    pub(crate) meta: Meta,
+pub(crate) struct SnapshotOffer {
+    pub(crate) meta: SnapshotMeta,
     pub(crate) bytes: u64,
 }
 
-pub(crate) struct Wanted {
+pub(crate) struct EntryRequest {
     pub(crate) low: u64,
     pub(crate) high: u64,
     pub(crate) context: GetEntriesContext,
 }
 
 impl Store {
-    pub(crate) fn new(log: Recovered, newest: Option<Offer>) -> Self {
+    pub(crate) fn new(log: RecoveredLog, newest: Option<SnapshotOffer>) -> Self {
         let mut store = Self {
             hard_state: log.hard_state,
             conf: log.conf,
@@ -183,7 +183,7 @@ impl Store {
         self.cached.iter().filter(move |e| e.index > applied)
     }
 
-    pub(crate) fn take_wanted(&mut self) -> Vec<Wanted> {
+    pub(crate) fn take_wanted(&mut self) -> Vec<EntryRequest> {
         self.wanted.take()
     }
 
@@ -191,7 +191,7 @@ impl Store {
         self.fetched = entries;
     }
 
-    fn held(&self, low: u64, high: u64) -> Option<Vec<Entry>> {
+    fn cached_range(&self, low: u64, high: u64) -> Option<Vec<Entry>> {
         let first = self.cached.front().map_or(self.last + 1, |e| e.index);
         if low >= first {
             let (from, to) = ((low - first) as usize, (high - first) as usize);
@@ -224,12 +224,12 @@ impl Storage for Store {
             return Err(StorageError::Compacted.into());
         }
         assert!(high <= self.last + 1, "the library needs entries beyond the end of the log");
-        if let Some(mut entries) = self.held(low, high) {
+        if let Some(mut entries) = self.cached_range(low, high) {
             limit_size(&mut entries, max.into());
             return Ok(entries);
         }
         if context.can_async() {
-            self.wanted.borrow_mut().push(Wanted { low, high, context });
+            self.wanted.borrow_mut().push(EntryRequest { low, high, context });
             return Err(StorageError::LogTemporarilyUnavailable.into());
         }
         Err(StorageError::Unavailable.into())
@@ -253,7 +253,7 @@ impl Storage for Store {
     /// Returns only the length of the file; the receiver fetches it. Snapshots from before `to` was
     /// a member are not offered, because it would refuse them.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        let fits = |offer: &&Offer| {
+        let fits = |offer: &&SnapshotOffer| {
             let conf = &offer.meta.conf.1;
             let knows = all_members(conf).any(|id| id == to);
             knows && offer.meta.index >= request_index && offer.meta.index >= self.before.0
@@ -278,11 +278,11 @@ mod tests {
 
     fn store() -> Store {
         let entries = entries(&[(1, 1), (2, 1), (3, 2), (4, 2), (5, 4)]);
-        Store::new(Recovered { entries, ..Recovered::default() }, None)
+        Store::new(RecoveredLog { entries, ..RecoveredLog::default() }, None)
     }
 
     #[test]
-    fn terms_survive_what_is_trimmed_compacted_and_replaced() {
+    fn terms_survive_trimming_compaction_and_replacement() {
         let mut s = store();
         let terms = |s: &Store| (0..7).map(|i| s.term_of(i)).collect::<Vec<_>>();
         assert_eq!(terms(&s), [Some(0), Some(1), Some(1), Some(2), Some(2), Some(4), None]);
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_left_memory_are_asked_for() {
+    fn evicted_entries_are_requested_from_disk() {
         let mut s = store();
         s.trim(4, 0);
         assert!(s.entries(5, 6, None, GetEntriesContext::empty(false)).is_ok());

@@ -16,9 +16,9 @@ use std::task::{Context, Poll, Wake, Waker};
 use futures_util::task::AtomicWaker;
 
 /// The most rounds in one turn.
-const ROUNDS_MAX: usize = 16;
+const ITERATIONS_MAX: usize = 16;
 
-/// Calls `round` until it is ready. Within a turn, it is called again as long as something that it
+/// Calls `poll` until it is ready. Within a turn, it is called again as long as something that it
 /// did has woken it.
 ///
 /// ```
@@ -35,18 +35,18 @@ const ROUNDS_MAX: usize = 16;
 /// countdown.await;
 /// # });
 /// ```
-pub fn rounds<T>(mut round: impl FnMut(&mut Context<'_>) -> Poll<T>) -> impl Future<Output = T> {
-    let turn = Arc::new(Turn::default());
-    let waker = Waker::from(turn.clone());
+pub fn poll_loop<T>(mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> impl Future<Output = T> {
+    let loop_waker = Arc::new(LoopWaker::default());
+    let waker = Waker::from(loop_waker.clone());
     poll_fn(move |cx| {
-        turn.task.register(cx.waker());
+        loop_waker.task.register(cx.waker());
         let mut inner = Context::from_waker(&waker);
-        for _ in 0..ROUNDS_MAX {
-            turn.enter();
-            if let Poll::Ready(out) = round(&mut inner) {
+        for _ in 0..ITERATIONS_MAX {
+            loop_waker.enter();
+            if let Poll::Ready(out) = poll(&mut inner) {
                 return Poll::Ready(out);
             }
-            if turn.leave() {
+            if loop_waker.leave() {
                 return Poll::Pending;
             }
         }
@@ -56,7 +56,7 @@ pub fn rounds<T>(mut round: impl FnMut(&mut Context<'_>) -> Poll<T>) -> impl Fut
 }
 
 #[derive(Default)]
-struct Turn {
+struct LoopWaker {
     state: AtomicU8,
     task: AtomicWaker,
 }
@@ -65,7 +65,7 @@ const OUTSIDE: u8 = 0;
 const INSIDE: u8 = 1;
 const INSIDE_WOKEN: u8 = 2;
 
-impl Turn {
+impl LoopWaker {
     fn enter(&self) {
         self.state.store(INSIDE, Ordering::SeqCst);
     }
@@ -76,7 +76,7 @@ impl Turn {
     }
 }
 
-impl Wake for Turn {
+impl Wake for LoopWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -106,12 +106,12 @@ mod tests {
     }
 
     #[test]
-    fn wake_ups_from_inside_stay_inside_and_others_get_out() {
+    fn wake_ups_during_a_poll_bypass_the_scheduler() {
         let outside = Arc::new(Count::default());
         let waker = Waker::from(outside.clone());
         let mut cx = Context::from_waker(&waker);
         let (mut called, mut kept) = (0, None);
-        let mut task = pin!(rounds(|cx| {
+        let mut task = pin!(poll_loop(|cx| {
             called += 1;
             if called < 5 {
                 cx.waker().wake_by_ref();
@@ -129,11 +129,11 @@ mod tests {
     }
 
     #[test]
-    fn a_wake_up_between_turns_reaches_the_task() {
+    fn a_wake_up_between_polls_reaches_the_task() {
         let outside = Arc::new(Count::default());
         let waker = Waker::from(outside.clone());
         let (give, take) = std::sync::mpsc::channel();
-        let mut task = pin!(rounds(|cx| {
+        let mut task = pin!(poll_loop(|cx| {
             let _ = give.send(cx.waker().clone());
             Poll::<()>::Pending
         }));
@@ -143,16 +143,16 @@ mod tests {
     }
 
     #[test]
-    fn who_never_rests_lets_others_in() {
+    fn a_busy_loop_yields_to_other_tasks() {
         let outside = Arc::new(Count::default());
         let waker = Waker::from(outside.clone());
         let called = AtomicUsize::new(0);
-        let mut task = pin!(rounds(|cx| {
+        let mut task = pin!(poll_loop(|cx| {
             called.fetch_add(1, Ordering::SeqCst);
             cx.waker().wake_by_ref();
             Poll::<()>::Pending
         }));
         assert!(task.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-        assert_eq!((called.load(Ordering::SeqCst), outside.0.load(Ordering::SeqCst)), (ROUNDS_MAX, 1));
+        assert_eq!((called.load(Ordering::SeqCst), outside.0.load(Ordering::SeqCst)), (ITERATIONS_MAX, 1));
     }
 }

@@ -28,17 +28,17 @@ use std::time::{Duration, Instant};
 
 use http::header::{AUTHORIZATION, HeaderValue};
 use ring::hmac;
-use tenure_machine::{AccessMode, Call as Change, Kind, Look, NamespaceId, Op, Proof, Refusal, Txn};
+use tenure_machine::{AccessMode, Call, Kind, LoginProof, NamespaceId, Op, Query, RuleError, Txn};
 
-use crate::call::Call;
-use crate::core::caller::{AccessView, CERTIFICATE, Named, Who};
-use crate::core::handle::{Failure, View};
+use crate::call::RequestMetadata;
+use crate::core::handle::{RequestError, View};
+use crate::core::principal::{AccessView, AuthenticatedUser, CERTIFICATE, Principal};
 use crate::{Config, Context};
 
 pub(crate) use jwt::Jwt;
-use passwords::Claim;
+use passwords::LoginAttempt;
 pub(crate) use passwords::Passwords;
-use tokens::Token;
+use tokens::LoginToken;
 pub(crate) use tokens::Tokens;
 
 /// What logins need, shared by all calls.
@@ -55,7 +55,7 @@ pub(crate) struct Logins {
 const ADMIN_FILE: &str = "admin.token";
 /// How long a call waits to learn whether access control is still off. Stale reads must work
 /// without a majority, so the call continues after this time.
-const CATCH_UP: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Logins {
     /// `address` is where this member serves clients, for programs that read the file.
@@ -71,7 +71,7 @@ impl Logins {
         }
         let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
         let ip = if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
-        let scheme = if crate::config::takes_only_tls(config, address) { "https://" } else { "" };
+        let scheme = if crate::config::is_tls_only(config, address) { "https://" } else { "" };
         file.write_all(format!("{token}\n{scheme}{}\n", SocketAddr::new(ip, address.port())).as_bytes())?;
         let passwords = Passwords::new(config.bcrypt_cost);
         let admin = passwords.digest("", &token);
@@ -83,9 +83,9 @@ impl Logins {
 
 /// Why a caller was not accepted.
 #[derive(Debug)]
-pub(crate) enum Unknown {
+pub(crate) enum AuthError {
     /// It calls from another machine, and cannot be identified while access control is off.
-    Stranger,
+    RemoteCaller,
     /// A token that is not from this cluster, has expired, or whose user has changed.
     Token,
     /// A wrong name or password.
@@ -95,15 +95,15 @@ pub(crate) enum Unknown {
     /// Another system issues the tokens: this member can only check them.
     NoSigner,
     /// It is known, but may not do this.
-    Refused(Refusal),
-    Failed(Failure),
+    Refused(RuleError),
+    Failed(RequestError),
 }
 
-impl Unknown {
+impl AuthError {
     /// The sentence for the caller.
-    pub(crate) fn why(&self) -> &str {
+    pub(crate) fn message(&self) -> &str {
         match self {
-            Self::Stranger => {
+            Self::RemoteCaller => {
                 "this member only serves other machines when access control is on: run `tenure access enable` on its own machine, or start it with --client-cert-auth or --insecure"
             }
             Self::Token => "this token is not valid, or it has expired: log in again",
@@ -112,7 +112,7 @@ impl Unknown {
             Self::NoSigner => {
                 "this member can only check tokens, because --auth-token has no priv-key: get one from their issuer"
             }
-            Self::Refused(refusal) => &refusal.why,
+            Self::Refused(refusal) => &refusal.reason,
             Self::Failed(_) => "this member cannot check the caller now",
         }
     }
@@ -120,7 +120,7 @@ impl Unknown {
 
 /// What a call needs that the state machine does not check.
 #[derive(Clone, Copy)]
-enum Need {
+enum RequiredAccess {
     /// The state machine checks the transaction or the read, or everyone may do this.
     Nothing,
     /// The caller must have identified itself.
@@ -130,9 +130,9 @@ enum Need {
 }
 
 /// Found by the path of the call. Calls that are not listed need the role `root`.
-fn need(path: &str) -> Option<Need> {
-    if Change::PATHS.iter().any(|(known, _)| *known == path) || Look::PATHS.contains(&path) {
-        return Some(Need::Nothing);
+fn required_access(path: &str) -> Option<RequiredAccess> {
+    if Call::PATHS.iter().any(|(known, _)| *known == path) || Query::PATHS.contains(&path) {
+        return Some(RequiredAccess::Nothing);
     }
     let (service, method) = path.strip_prefix('/')?.rsplit_once('/')?;
     Some(match (service, method) {
@@ -141,49 +141,49 @@ fn need(path: &str) -> Option<Need> {
         | ("tenure.v1.Configs" | "tenure.v1.Services", "Watch")
         | ("tenure.v1.Access", "Login")
         // Users and roles are checked like those of the native API.
-        | ("etcdserverpb.Auth", _) => Need::Nothing,
+        | ("etcdserverpb.Auth", _) => RequiredAccess::Nothing,
         // Everything else that these calls do is checked later.
         ("etcdserverpb.Lease" | "v3lockpb.Lock" | "v3electionpb.Election", _)
         | ("etcdserverpb.Maintenance", "Status" | "Alarm")
         | ("etcdserverpb.Cluster", "MemberList")
         | ("tenure.v1.Members", "List")
         | ("tenure.v1.Access", "Logout")
-        | ("tenure.v1.Sessions" | "tenure.v1.Pipeline" | "tenure.v1.Status", _) => Need::Login,
-        ("etcdserverpb.Maintenance", "Snapshot") | ("tenure.v1.Snapshots", "Save") => Need::Read(Kind::Backups),
-        ("etcdserverpb.Maintenance" | "etcdserverpb.Cluster" | "tenure.v1.Members", _) => Need::Manage(Kind::Members),
+        | ("tenure.v1.Sessions" | "tenure.v1.Pipeline" | "tenure.v1.Status", _) => RequiredAccess::Login,
+        ("etcdserverpb.Maintenance", "Snapshot") | ("tenure.v1.Snapshots", "Save") => RequiredAccess::Read(Kind::Backups),
+        ("etcdserverpb.Maintenance" | "etcdserverpb.Cluster" | "tenure.v1.Members", _) => RequiredAccess::Manage(Kind::Members),
         _ => return None,
     })
 }
 
 /// The token, or the name and password, that a caller has sent.
-fn credentials(call: &Call) -> Option<&HeaderValue> {
+fn credentials(call: &RequestMetadata) -> Option<&HeaderValue> {
     call.metadata.get("token").or_else(|| call.metadata.get(AUTHORIZATION))
 }
 
 impl Context {
     /// The same context for the work of this member.
     pub(crate) fn into_member(mut self) -> Self {
-        self.handle.who = Who::Member;
+        self.handle.principal = Principal::Member;
         self
     }
 
     /// The same context for the caller of a call, if the caller is valid and may begin the call.
-    pub(crate) async fn admit(mut self, call: &Call, path: &'static str) -> Result<Self, Unknown> {
-        self.audited.clone_from(&call.audited);
+    pub(crate) async fn admit(mut self, call: &RequestMetadata, path: &'static str) -> Result<Self, AuthError> {
+        self.audited.clone_from(&call.audit_entry);
         self.peer = call.peer;
         // The caller may have logged in at a member that already knows that access control is on.
         // Taken for anonymous here, it would be refused as soon as this member learns that, too.
         if self.access.borrow().mode == AccessMode::Off && credentials(call).is_some() {
-            let _ = tokio::time::timeout(CATCH_UP, self.catch_up()).await;
+            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.catch_up()).await;
         }
         let mode = self.access.borrow().mode;
-        let is_near = || call.peer.is_none_or(|peer| peer.ip().to_canonical().is_loopback());
-        if self.settings.needs_users && mode != AccessMode::On && !is_near() {
-            return Err(Unknown::Stranger);
+        let is_local = || call.peer.is_none_or(|peer| peer.ip().to_canonical().is_loopback());
+        if self.settings.needs_users && mode != AccessMode::On && !is_local() {
+            return Err(AuthError::RemoteCaller);
         }
         if mode == AccessMode::Off {
             if let Some(entry) = &self.audited {
-                entry.is_of(call.certified.as_deref().map(|name| (Some(name), CERTIFICATE)), true);
+                entry.set_identity(call.client_cn.as_deref().map(|name| (Some(name), CERTIFICATE)), true);
             }
             return Ok(self);
         }
@@ -191,109 +191,111 @@ impl Context {
         // are only observed.
         let is_lenient = mode == AccessMode::Observe
             || ["/etcdserverpb.Auth/Authenticate", "/tenure.v1.Access/Login"].contains(&path);
-        self.handle.who = match self.identify(call).await {
-            Err(_) if is_lenient => Who::Anonymous,
+        self.handle.principal = match self.identify(call).await {
+            Err(_) if is_lenient => Principal::Anonymous,
             identified => identified?,
         };
         if let Some(entry) = &self.audited {
-            let identity = self.who.proved();
-            entry.is_of(identity, mode == AccessMode::Observe || identity.is_some());
+            let identity = self.principal.identity();
+            entry.set_identity(identity, mode == AccessMode::Observe || identity.is_some());
         }
-        self.check_need(path).await?;
+        self.check_required_access(path).await?;
         Ok(self)
     }
 
-    async fn check_need(&self, path: &'static str) -> Result<(), Unknown> {
-        let need = need(path);
-        match (&need, &self.who) {
-            (Some(Need::Nothing), _) | (_, Who::Member) => return Ok(()),
-            (Some(Need::Login), Who::User(named)) if self.access.borrow().users.contains_key(&named.name) => {
+    async fn check_required_access(&self, path: &'static str) -> Result<(), AuthError> {
+        let required = required_access(path);
+        match (&required, &self.principal) {
+            (Some(RequiredAccess::Nothing), _) | (_, Principal::Member) => return Ok(()),
+            (Some(RequiredAccess::Login), Principal::User(user))
+                if self.access.borrow().users.contains_key(&user.name) =>
+            {
                 return Ok(());
             }
             _ => {}
         }
-        let judge = move |view: &View<'_>| match need {
-            Some(Need::Nothing) => Ok(()),
-            Some(Need::Login) => view.machine.is_known(view.asker),
-            Some(Need::Manage(kind)) => view.machine.may_manage(view.asker, kind),
-            Some(Need::Read(kind)) => {
-                view.machine.may_read(view.asker, NamespaceId::DEFAULT, kind, tenure_machine::Names::Prefix(b""))
+        let authorize = move |view: &View<'_>| match required {
+            Some(RequiredAccess::Nothing) => Ok(()),
+            Some(RequiredAccess::Login) => view.machine.require_login(view.asker),
+            Some(RequiredAccess::Manage(kind)) => view.machine.may_manage(view.asker, kind),
+            Some(RequiredAccess::Read(kind)) => {
+                view.machine.may_read(view.asker, NamespaceId::DEFAULT, kind, tenure_machine::NameSet::Prefix(b""))
             }
-            None => view.machine.may_all(view.asker),
+            None => view.machine.require_root(view.asker),
         };
         // Calls outside of the log are checked only here, so this needs the newest state. But
         // status and backup must work without a majority, too.
-        let judged = match need {
-            Some(Need::Login) => self.query(true, judge).await,
-            Some(Need::Read(_)) => match self.query(false, judge).await {
-                Err(Failure::Refused(_)) => self.query(true, judge).await,
-                judged => judged,
+        let authorized = match required {
+            Some(RequiredAccess::Login) => self.query(true, authorize).await,
+            Some(RequiredAccess::Read(_)) => match self.query(false, authorize).await {
+                Err(RequestError::Refused(_)) => self.query(true, authorize).await,
+                authorized => authorized,
             },
-            _ => self.query(false, judge).await,
+            _ => self.query(false, authorize).await,
         };
-        judged.map_err(Unknown::Failed)?.map_err(Unknown::Refused)
+        authorized.map_err(AuthError::Failed)?.map_err(AuthError::Refused)
     }
 
     /// The namespaces whose metrics a caller may see; `None` if it may see those of the whole
     /// cluster. Without access control or namespaces everyone may, as in etcd.
-    pub(crate) async fn seen_namespaces(&self, call: &Call) -> Result<Option<Vec<Box<str>>>, Unknown> {
+    pub(crate) async fn visible_namespaces(&self, call: &RequestMetadata) -> Result<Option<Vec<Box<str>>>, AuthError> {
         let access = self.access.borrow().clone();
         if access.mode != AccessMode::On || access.namespaces.is_empty() {
             return Ok(None);
         }
         let mut caller = Self { peer: call.peer, ..self.clone() };
-        caller.handle.who = caller.identify(call).await?;
+        caller.handle.principal = caller.identify(call).await?;
         let may_see_all = |view: &View<'_>| {
-            view.machine.may_read(view.asker, NamespaceId::DEFAULT, Kind::Members, tenure_machine::Names::Prefix(b""))
+            view.machine.may_read(view.asker, NamespaceId::DEFAULT, Kind::Members, tenure_machine::NameSet::Prefix(b""))
         };
-        let Err(refusal) = caller.query(true, may_see_all).await.map_err(Unknown::Failed)? else { return Ok(None) };
-        let seen = access.namespaces.iter().filter(|(_, id)| access.sees(&caller.who, **id));
-        let seen: Vec<_> = seen.map(|(name, _)| name.clone()).collect();
-        if seen.is_empty() { Err(Unknown::Refused(refusal)) } else { Ok(Some(seen)) }
+        let Err(refusal) = caller.query(true, may_see_all).await.map_err(AuthError::Failed)? else { return Ok(None) };
+        let visible = access.namespaces.iter().filter(|(_, id)| access.can_access(&caller.principal, **id));
+        let visible: Vec<_> = visible.map(|(name, _)| name.clone()).collect();
+        if visible.is_empty() { Err(AuthError::Refused(refusal)) } else { Ok(Some(visible)) }
     }
 
     /// Identifies the caller of a call.
-    async fn identify(&self, call: &Call) -> Result<Who, Unknown> {
+    async fn identify(&self, call: &RequestMetadata) -> Result<Principal, AuthError> {
         let Some(sent) = credentials(call) else {
-            return Ok(call.certified.as_deref().map_or(Who::Anonymous, Who::certified));
+            return Ok(call.client_cn.as_deref().map_or(Principal::Anonymous, Principal::certified));
         };
-        let sent = sent.to_str().map_err(|_| Unknown::Token)?;
+        let sent = sent.to_str().map_err(|_| AuthError::Token)?;
         let (scheme, rest) = sent.split_once(' ').unwrap_or(("", sent));
         if scheme.eq_ignore_ascii_case("basic") {
-            let (name, password) = passwords::read_basic(rest).ok_or(Unknown::Password)?;
+            let (name, password) = passwords::read_basic(rest).ok_or(AuthError::Password)?;
             if let Some(entry) = &self.audited {
-                entry.claims(&name);
+                entry.set_claimed_name(&name);
             }
-            let known = self.settings.logins.passwords.known(&name, &password);
+            let known = self.settings.logins.passwords.verified(&name, &password);
             let is_current = |since: &u64| self.access.borrow().users.get(&*name).is_some_and(|it| it.since == *since);
             let known = known.filter(is_current);
             let since = match known {
                 Some(since) => since,
                 None => self.check_password(&name, &password).await?,
             };
-            return Ok(Who::with_password(&name, since));
+            return Ok(Principal::with_password(&name, since));
         }
         if self.settings.logins.passwords.digest("", rest) == self.settings.logins.admin {
-            return Ok(Who::Member);
+            return Ok(Principal::Member);
         }
-        if let Some(who) = self.logged_in(rest) {
-            return Ok(who);
+        if let Some(principal) = self.logged_in(rest) {
+            return Ok(principal);
         }
         // Another member may know a user that this one does not know yet.
         self.catch_up().await?;
-        self.logged_in(rest).ok_or(Unknown::Token)
+        self.logged_in(rest).ok_or(AuthError::Token)
     }
 
     /// The user that a token belongs to.
-    fn logged_in(&self, token: &str) -> Option<Who> {
+    fn logged_in(&self, token: &str) -> Option<Principal> {
         let access = self.access.borrow().clone();
-        let is_taken = |token: &Token| {
-            access.users.get(&*token.name).is_some_and(|known| known.accepts(&token.proof(), &access.ended))
+        let is_accepted = |token: &LoginToken| {
+            access.users.get(&*token.name).is_some_and(|known| known.accepts(&token.proof(), &access.ended_logins))
         };
-        let token = self.settings.logins.tokens.read(token, &self.token_keys(&access), is_taken)?;
+        let token = self.settings.logins.tokens.read(token, &self.token_keys(&access), is_accepted)?;
         let (proof, login) = (Some(token.proof()), Some(token.login));
-        let named = Named { name: token.name.into(), proof, login, means: "token" };
-        Some(Who::User(Arc::new(named)))
+        let user = AuthenticatedUser { name: token.name.into(), proof, login, auth_method: "token" };
+        Some(Principal::User(Arc::new(user)))
     }
 
     fn token_keys(&self, access: &AccessView) -> Vec<hmac::Key> {
@@ -301,81 +303,81 @@ impl Context {
     }
 
     /// Waits until this member knows everything that was decided before now.
-    pub(crate) async fn catch_up(&self) -> Result<(), Unknown> {
-        self.query(false, |_| ()).await.map_err(Unknown::Failed)
+    pub(crate) async fn catch_up(&self) -> Result<(), AuthError> {
+        self.query(false, |_| ()).await.map_err(AuthError::Failed)
     }
 
     /// Checks a password, and returns the revision that set it.
-    pub(crate) async fn check_password(&self, name: &str, password: &str) -> Result<u64, Unknown> {
-        let claim = Claim { peer: self.peer, name };
-        let asked = name.to_owned();
-        let found = self.query(false, move |view: &View<'_>| view.machine.user(&asked).cloned());
-        let user = found.await.map_err(Unknown::Failed)?;
+    pub(crate) async fn check_password(&self, name: &str, password: &str) -> Result<u64, AuthError> {
+        let claim = LoginAttempt { peer: self.peer, name };
+        let user_name = name.to_owned();
+        let found = self.query(false, move |view: &View<'_>| view.machine.user(&user_name).cloned());
+        let user = found.await.map_err(AuthError::Failed)?;
         self.settings.logins.passwords.check(claim, user, password).await
     }
 
     /// The hash of a new password, for callers that may change users. It takes as long as a login.
-    pub(crate) async fn hash_password(&self, password: String, seed: [u8; 16]) -> Result<String, Unknown> {
-        let judged = self.query(false, |view: &View<'_>| view.machine.may_all(view.asker));
-        judged.await.map_err(Unknown::Failed)?.map_err(Unknown::Refused)?;
+    pub(crate) async fn hash_password(&self, password: String, seed: [u8; 16]) -> Result<String, AuthError> {
+        let authorized = self.query(false, |view: &View<'_>| view.machine.require_root(view.asker));
+        authorized.await.map_err(AuthError::Failed)?.map_err(AuthError::Refused)?;
         self.settings.logins.passwords.hash(password, seed).await
     }
 
     /// A token for a user whose password was right. It continues `login`, or begins a new one.
-    pub(crate) async fn give_token(
+    pub(crate) async fn issue_token(
         &self,
         name: &str,
         since: u64,
         login: Option<u64>,
         ttl: Duration,
-    ) -> Result<String, Unknown> {
-        let login = login.map_or_else(getrandom::u64, Ok).map_err(|_| Unknown::Busy)?;
+    ) -> Result<String, AuthError> {
+        let login = login.map_or_else(getrandom::u64, Ok).map_err(|_| AuthError::Busy)?;
         if let Some(jwt) = self.settings.logins.tokens.jwt() {
             // This must not be the newest revision: the password may have changed since it was
             // checked.
-            return jwt.give(name, since, login, ttl).ok_or(Unknown::NoSigner);
+            return jwt.issue(name, since, login, ttl).ok_or(AuthError::NoSigner);
         }
         if self.access.borrow().token_key.is_empty() {
             let mut key = vec![0; 32];
-            getrandom::fill(&mut key).map_err(|_| Unknown::Busy)?;
+            getrandom::fill(&mut key).map_err(|_| AuthError::Busy)?;
             let member = self.clone().into_member();
-            member.write(Txn::of(Op::SetTokenKey { key: key.into() })).await.map_err(Unknown::Failed)?;
+            member.write(Txn::of(Op::SetTokenKey { key: key.into() })).await.map_err(AuthError::Failed)?;
             // The driver publishes the key before the response, or together with it.
             self.catch_up().await?;
         }
         let access = self.access.borrow().clone();
         let keys = self.token_keys(&access);
-        let key = keys.first().ok_or(Unknown::Busy)?;
-        Ok(self.settings.logins.tokens.give(name, since, login, ttl, key))
+        let key = keys.first().ok_or(AuthError::Busy)?;
+        Ok(self.settings.logins.tokens.issue(name, since, login, ttl, key))
     }
 
     /// The user of the call and the proof of its identity, which a certificate does not have.
-    pub(crate) fn caller(&self) -> Option<(Box<str>, Option<Proof>)> {
-        let Who::User(named) = &self.who else { return None };
-        Some((named.name.clone(), named.proof))
+    pub(crate) fn caller(&self) -> Option<(Box<str>, Option<LoginProof>)> {
+        let Principal::User(user) = &self.principal else { return None };
+        Some((user.name.clone(), user.proof))
     }
 
     /// Ends the login that the caller's token belongs to.
-    pub(crate) async fn end_login(&self) -> Result<(), Unknown> {
-        let Who::User(named) = &self.who else { return Err(Unknown::Token) };
-        let login = named.login.ok_or(Unknown::Token)?;
-        let for_ms = self.settings.logins.tokens.kept_ms(login);
-        let end = Op::EndLogin { user: named.name.clone(), login: login.id, for_ms };
-        self.clone().into_member().write(Txn::of(end)).await.map(drop).map_err(Unknown::Failed)
+    pub(crate) async fn end_login(&self) -> Result<(), AuthError> {
+        let Principal::User(user) = &self.principal else { return Err(AuthError::Token) };
+        let login = user.login.ok_or(AuthError::Token)?;
+        let for_ms = self.settings.logins.tokens.revocation_retention_ms(login);
+        let end = Op::EndLogin { user: user.name.clone(), login: login.id, for_ms };
+        self.clone().into_member().write(Txn::of(end)).await.map(drop).map_err(AuthError::Failed)
     }
 
     /// Returns when the caller is no longer valid.
-    pub(crate) async fn voided(&self) {
+    pub(crate) async fn invalidated(&self) {
         let mut access = self.access.subscribe();
-        let who = self.who.clone();
-        if access.wait_for(|access| !access.knows(&who)).await.is_err() {
+        let principal = self.principal.clone();
+        if access.wait_for(|access| !access.is_valid(&principal)).await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 
     /// Counts a request to a namespace. If it exceeds the rate, returns the rate and how long to
     /// wait.
-    pub(crate) fn pace(&self, namespace: NamespaceId) -> Result<(), (u64, Duration)> {
+    pub(crate) fn check_rate(&self, namespace: NamespaceId) -> Result<(), (u64, Duration)> {
         if namespace == NamespaceId::DEFAULT {
             return Ok(());
         }
@@ -390,6 +392,6 @@ impl Context {
         }
         let access = self.access.borrow();
         let id = access.namespaces.get(name)?;
-        access.sees(&self.who, *id).then_some(*id)
+        access.can_access(&self.principal, *id).then_some(*id)
     }
 }

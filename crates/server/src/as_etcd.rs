@@ -10,27 +10,27 @@ use crate::core::disk_fs::FsDisk;
 use crate::peers::invite;
 use crate::peers::join_token::JoinToken;
 use crate::startup::check_clients;
-use crate::{Config, StartError, reach};
+use crate::{Config, StartError, advertise};
 
 /// Opens the additional ports: those for clients, and those for metrics, which reveal nothing about
 /// the member's data.
 pub(crate) fn listeners(config: &Config) -> Result<(Vec<TcpListener>, Vec<TcpListener>), StartError> {
     let Some(etcd) = &config.as_etcd else { return Ok((Vec::new(), Vec::new())) };
     let for_clients = |address: &String| {
-        let address = reach::resolve(address)?;
+        let address = advertise::resolve(address)?;
         check_clients(config, address)?;
-        reach::listen(address, "--listen-client-urls")
+        advertise::listen(address, "--listen-client-urls")
     };
-    let for_metrics = |address: &String| reach::listen(reach::resolve(address)?, "--listen-metrics-urls");
+    let for_metrics = |address: &String| advertise::listen(advertise::resolve(address)?, "--listen-metrics-urls");
     let clients = etcd.listen_more.iter().map(for_clients).collect::<Result<_, _>>()?;
     Ok((clients, etcd.listen_metrics.iter().map(for_metrics).collect::<Result<_, _>>()?))
 }
 
 /// Determines which member this is. In etcd, only the flags of the first start decide that; later
 /// ones may have another name or token.
-pub(crate) async fn settle(config: &mut Config, disk: &mut FsDisk) -> Result<(), StartError> {
+pub(crate) async fn resolve_identity(config: &mut Config, disk: &mut FsDisk) -> Result<(), StartError> {
     let Some(etcd) = &config.as_etcd else { return Ok(()) };
-    if let Some((name, token)) = tenure_replica::name_in(disk)? {
+    if let Some((name, token)) = tenure_replica::read_name(disk)? {
         if config.cluster_token.escape_default().to_string() != token {
             config.cluster_token = token;
         }
@@ -41,7 +41,7 @@ pub(crate) async fn settle(config: &mut Config, disk: &mut FsDisk) -> Result<(),
         return Ok(());
     }
     if etcd.is_added {
-        let text = invite::ask(config).await?;
+        let text = invite::request_token(config).await?;
         let token = JoinToken::decode(&text).map_err(StartError::Join)?;
         tracing::info!("the other members know this one as {}", token.name);
         config.name = token.name;

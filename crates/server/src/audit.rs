@@ -36,27 +36,27 @@ use bytes::Bytes;
 use prost::Message as _;
 use serde::Serializer as _;
 use serde_json::Value;
-use tenure_machine::{Call as Change, Look};
+use tenure_machine::{Call, Query};
 use tenure_wire::tenure::v1;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 
 use crate::config::Config;
+use crate::descriptors::{Cardinality, FieldType, MessageLayout, RawValue, descriptors, next_field};
 use crate::limits::network;
 use crate::lock;
 use crate::metrics::{Counter, Exposition};
-use crate::shape::{Form, Raw, Shape, Type, descriptors, next_field};
 
 /// The limit of lines that wait.
-const WAITING_BYTES: usize = 8 << 20;
+const QUEUE_BYTES_MAX: usize = 8 << 20;
 /// The pause before a failed write is repeated.
-const AGAIN: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How often an idle thread checks whether the file was renamed.
-const IDLE: Duration = Duration::from_secs(1);
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A write that takes longer counts as failed.
-const HANGS: Duration = Duration::from_secs(1);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a stop waits for the last lines.
-const PATIENCE: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The limits for the names in a line, for all together and for each: of a call, and of a refused
 /// call.
 const NAMES_BYTES: (usize, usize) = (16 << 10, 1 << 10);
@@ -66,9 +66,9 @@ const WINDOW: Duration = Duration::from_secs(10);
 /// The refusals that get lines of their own in this time: for a user, and for a network of
 /// unidentified callers.
 const USER_LINES: u64 = 100;
-const STRANGER_LINES: u64 = 10;
+const ANONYMOUS_LINES: u64 = 10;
 /// Above this number, all further networks are counted together.
-const STRANGERS_MAX: usize = 1_000;
+const NETWORKS_MAX: usize = 1_000;
 const PIPELINE: &str = "/tenure.v1.Pipeline/Stream";
 /// The limit for nested transactions.
 const DEPTH: usize = 64;
@@ -83,7 +83,7 @@ const READS: &str = "AuthStatus Get Hash HashKV Heartbeat KeepAlive Leader Lease
 
 /// The kind of a call, which decides whether it is logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum What {
+enum AuditCategory {
     Change,
     Login,
     /// Always logged, although it is not a change: backups, logouts and alarms.
@@ -92,20 +92,20 @@ enum What {
     Read,
 }
 
-fn what(path: &str) -> What {
+fn category_of(path: &str) -> AuditCategory {
     let method = path.rsplit_once('/').map_or(path, |(_, method)| method);
     match path {
-        "/etcdserverpb.Auth/Authenticate" | "/tenure.v1.Access/Login" => What::Login,
+        "/etcdserverpb.Auth/Authenticate" | "/tenure.v1.Access/Login" => AuditCategory::Login,
         "/tenure.v1.Access/Logout"
         | "/etcdserverpb.Maintenance/Snapshot"
         | "/etcdserverpb.Maintenance/Alarm"
         | "/consul/Snapshot"
-        | "/tenure.v1.Snapshots/Save" => What::Notable,
-        _ if Look::PATHS.contains(&path) => What::Read,
-        _ if Change::PATHS.iter().any(|(known, _)| *known == path) && method != "Heartbeat" => What::Change,
-        _ if has_word(READS, method) => What::Read,
+        | "/tenure.v1.Snapshots/Save" => AuditCategory::Notable,
+        _ if Query::PATHS.contains(&path) => AuditCategory::Read,
+        _ if Call::PATHS.iter().any(|(known, _)| *known == path) && method != "Heartbeat" => AuditCategory::Change,
+        _ if has_word(READS, method) => AuditCategory::Read,
         // A new method counts as a change until it is listed as a read.
-        _ => What::Change,
+        _ => AuditCategory::Change,
     }
 }
 
@@ -122,7 +122,7 @@ pub(crate) struct Audit {
     path: PathBuf,
     logs_reads: bool,
     is_required: bool,
-    queue: Mutex<Queue>,
+    queue: Mutex<LineQueue>,
     wake: Condvar,
     /// The thread has ended.
     done: Notify,
@@ -131,19 +131,19 @@ pub(crate) struct Audit {
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct LineQueue {
     lines: VecDeque<Vec<u8>>,
     bytes: usize,
     /// Lost lines that the log has not mentioned yet.
     lost: u64,
     /// The last write failed.
-    fails: bool,
+    is_failing: bool,
     /// Since when the thread has been writing.
     busy: Option<Instant>,
     is_ending: bool,
-    refusals: HashMap<RefusedCaller, Refusals>,
+    refusals: HashMap<RefusedCaller, RefusalWindow>,
     /// When the thread last looked for windows that are over.
-    looked: Option<Instant>,
+    windows_checked_at: Option<Instant>,
 }
 
 /// A user, or the network of unidentified callers.
@@ -151,23 +151,25 @@ type RefusedCaller = (Option<Arc<str>>, Option<IpAddr>);
 
 /// The refusals of one caller in one [`WINDOW`].
 #[derive(Debug)]
-struct Refusals {
-    begun: Instant,
+struct RefusalWindow {
+    started: Instant,
     /// The same time, for the log.
     since: Value,
     count: u64,
     /// Refusals without a line of their own.
-    left_out: u64,
+    omitted: u64,
 }
 
-impl Queue {
+impl LineQueue {
     fn push(&mut self, line: Vec<u8>) {
         self.bytes += line.len();
         self.lines.push_back(line);
     }
 
     fn is_writable(&self) -> bool {
-        !self.fails && self.bytes < WAITING_BYTES / 2 && self.busy.is_none_or(|since| since.elapsed() < HANGS)
+        !self.is_failing
+            && self.bytes < QUEUE_BYTES_MAX / 2
+            && self.busy.is_none_or(|since| since.elapsed() < WRITE_TIMEOUT)
     }
 }
 
@@ -202,28 +204,35 @@ impl Audit {
             while let Some(log) = log.upgrade()
                 && let Some(line) = log.next()
             {
-                log.wrote(write(&mut file, &log.path, &line), line);
+                log.finish_write(write(&mut file, &log.path, &line), line);
             }
         };
         Ok(Some((audit, write_lines)))
     }
 
     /// An entry for a call that begins. `request` is its message, unless it is a stream.
-    pub(crate) fn begin(
+    pub(crate) fn new_entry(
         self: &Arc<Self>,
         path: &'static str,
         address: Option<SocketAddr>,
         request: Option<Bytes>,
-    ) -> Entry {
+    ) -> AuditEntry {
         let request = request.map(OnceLock::from).unwrap_or_default();
-        Entry { audit: self.clone(), what: what(path), path, address, caller: Mutex::default(), request }
+        AuditEntry {
+            audit: self.clone(),
+            category: category_of(path),
+            path,
+            address,
+            caller: Mutex::default(),
+            request,
+        }
     }
 
     /// Writes the remaining lines, if there is time.
     pub(crate) async fn finish(&self) {
         lock(&self.queue).is_ending = true;
         self.wake.notify_one();
-        if tokio::time::timeout(PATIENCE, self.done.notified()).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.done.notified()).await.is_err() {
             tracing::warn!("the last lines of the audit log {} could not be written", self.path.display());
         }
     }
@@ -248,10 +257,10 @@ impl Audit {
 
     /// Adds a line. Half of the queue is reserved for changes.
     fn put(&self, line: Vec<u8>, is_change: bool) {
-        let max = if is_change { WAITING_BYTES } else { WAITING_BYTES / 2 };
+        let max = if is_change { QUEUE_BYTES_MAX } else { QUEUE_BYTES_MAX / 2 };
         let mut queue = lock(&self.queue);
         if queue.bytes + line.len() <= max {
-            self.mention_lost(&mut queue);
+            self.report_lost(&mut queue);
             queue.push(line);
             self.lines.add(1);
             self.wake.notify_one();
@@ -267,7 +276,7 @@ impl Audit {
     }
 
     /// Adds a line that says how many are missing here.
-    fn mention_lost(&self, queue: &mut Queue) {
+    fn report_lost(&self, queue: &mut LineQueue) {
         if queue.lost > 0 {
             let lost = std::mem::take(&mut queue.lost);
             queue.push(to_line(vec![("time", self.time()), ("lost_lines", lost.into())]));
@@ -277,32 +286,32 @@ impl Audit {
     /// Counts a refusal. Returns true if it gets a line of its own.
     fn count_refusal(&self, mut caller: RefusedCaller) -> bool {
         let mut queue = lock(&self.queue);
-        let max = if caller.0.is_some() { USER_LINES } else { STRANGER_LINES };
-        if caller.0.is_none() && queue.refusals.len() >= STRANGERS_MAX && !queue.refusals.contains_key(&caller) {
+        let max = if caller.0.is_some() { USER_LINES } else { ANONYMOUS_LINES };
+        if caller.0.is_none() && queue.refusals.len() >= NETWORKS_MAX && !queue.refusals.contains_key(&caller) {
             caller.1 = None;
         }
-        let new = || Refusals { begun: Instant::now(), since: self.time(), count: 0, left_out: 0 };
+        let new = || RefusalWindow { started: Instant::now(), since: self.time(), count: 0, omitted: 0 };
         let refusals = queue.refusals.entry(caller).or_insert_with(new);
         refusals.count += 1;
         let has_line = refusals.count <= max;
-        refusals.left_out += u64::from(!has_line);
+        refusals.omitted += u64::from(!has_line);
         has_line
     }
 
     /// Ends the counts of refusals whose time is over, and at the end all of them. Adds a line for
     /// each that left out some.
-    fn end_windows(&self, queue: &mut Queue) {
+    fn end_windows(&self, queue: &mut LineQueue) {
         let is_ending = queue.is_ending;
-        let is_over = |refusals: &Refusals| is_ending || refusals.begun.elapsed() >= WINDOW;
+        let is_over = |refusals: &RefusalWindow| is_ending || refusals.started.elapsed() >= WINDOW;
         let over: Vec<_> = queue.refusals.extract_if(|_, refusals| is_over(refusals)).collect();
-        for ((user, network), refusals) in over.into_iter().filter(|(_, refusals)| refusals.left_out > 0) {
+        for ((user, network), refusals) in over.into_iter().filter(|(_, refusals)| refusals.omitted > 0) {
             queue.push(to_line(vec![
                 ("time", self.time()),
                 ("member", self.member.as_str().into()),
                 ("user", user.as_deref().into()),
                 ("address", network.map(|network| network.to_string()).into()),
                 ("refused", true.into()),
-                ("refusals_left_out", refusals.left_out.into()),
+                ("refusals_left_out", refusals.omitted.into()),
                 ("since", refusals.since),
             ]));
         }
@@ -312,19 +321,19 @@ impl Audit {
     /// one. `None` at the end.
     fn next(&self) -> Option<Vec<u8>> {
         let queue = lock(&self.queue);
-        let pause = if queue.fails { AGAIN } else { IDLE };
-        let waits = |queue: &mut Queue| !queue.is_ending && (queue.fails || queue.lines.is_empty());
+        let pause = if queue.is_failing { RETRY_INTERVAL } else { IDLE_INTERVAL };
+        let waits = |queue: &mut LineQueue| !queue.is_ending && (queue.is_failing || queue.lines.is_empty());
         let waited = self.wake.wait_timeout_while(queue, pause, waits);
         let mut queue = waited.unwrap_or_else(PoisonError::into_inner).0;
         // A busy log is never empty here.
-        if queue.lines.is_empty() || queue.looked.is_none_or(|at| at.elapsed() >= IDLE) {
-            queue.looked = Some(Instant::now());
+        if queue.lines.is_empty() || queue.windows_checked_at.is_none_or(|at| at.elapsed() >= IDLE_INTERVAL) {
+            queue.windows_checked_at = Some(Instant::now());
             self.end_windows(&mut queue);
         }
         if queue.lines.is_empty() {
-            self.mention_lost(&mut queue);
+            self.report_lost(&mut queue);
         }
-        if queue.is_ending && (queue.fails || queue.lines.is_empty()) {
+        if queue.is_ending && (queue.is_failing || queue.lines.is_empty()) {
             self.done.notify_one();
             return None;
         }
@@ -335,12 +344,12 @@ impl Audit {
     }
 
     /// Records how a write ended. A line that was not written comes next again.
-    fn wrote(&self, result: io::Result<()>, line: Vec<u8>) {
+    fn finish_write(&self, result: io::Result<()>, line: Vec<u8>) {
         let mut queue = lock(&self.queue);
         queue.busy = None;
-        let has_changed = queue.fails != result.is_err();
-        queue.fails = result.is_err();
-        if queue.fails {
+        let has_changed = queue.is_failing != result.is_err();
+        queue.is_failing = result.is_err();
+        if queue.is_failing {
             queue.bytes += line.len();
             queue.lines.push_front(line);
         }
@@ -361,7 +370,7 @@ impl Audit {
 fn to_line(fields: Vec<(&str, Value)>) -> Vec<u8> {
     let mut line = Vec::with_capacity(512);
     let written = serde_json::Serializer::new(&mut line).collect_map(fields);
-    debug_assert!(written.is_ok(), "memory has room, and all names are strings");
+    debug_assert!(written.is_ok(), "writing to memory cannot fail, and all keys are strings");
     line.push(b'\n');
     line
 }
@@ -424,45 +433,45 @@ fn write(file: &mut Option<File>, path: &Path, line: &[u8]) -> io::Result<()> {
 
 /// What is known about a call, for its line.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub(crate) struct AuditEntry {
     audit: Arc<Audit>,
     path: &'static str,
-    what: What,
+    category: AuditCategory,
     address: Option<SocketAddr>,
-    caller: Mutex<Caller>,
+    caller: Mutex<AuditCaller>,
     /// The message of the call, or the start of the first message of a stream.
     request: OnceLock<Bytes>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Caller {
+struct AuditCaller {
     /// The user, if there is one, and how the caller was identified.
     identity: Option<(Option<Arc<str>>, &'static str)>,
     /// The name that an unidentified caller claims to have.
     claimed: Option<String>,
     /// It has proved its identity, or did not have to.
-    is_let_in: bool,
+    is_admitted: bool,
 }
 
-impl Entry {
+impl AuditEntry {
     /// Records who calls: the user, if there is one, and how the caller was identified.
-    /// `is_let_in`: it has proved its identity, or did not have to.
-    pub(crate) fn is_of(&self, identity: Option<(Option<&str>, &'static str)>, is_let_in: bool) {
+    /// `is_admitted`: it has proved its identity, or did not have to.
+    pub(crate) fn set_identity(&self, identity: Option<(Option<&str>, &'static str)>, is_admitted: bool) {
         let mut caller = lock(&self.caller);
         caller.identity = identity.map(|(user, known_by)| (user.map(Into::into), known_by));
-        caller.is_let_in = is_let_in;
+        caller.is_admitted = is_admitted;
     }
 
     pub(crate) fn is_identified(&self) -> bool {
         lock(&self.caller).identity.is_some()
     }
 
-    pub(crate) fn claims(&self, name: &str) {
-        lock(&self.caller).claimed = Some(cut(name.as_bytes(), REFUSED_NAMES_BYTES.1));
+    pub(crate) fn set_claimed_name(&self, name: &str) {
+        lock(&self.caller).claimed = Some(truncate_name(name.as_bytes(), REFUSED_NAMES_BYTES.1));
     }
 
     /// Records the first request of a stream. Requests of a pipeline have entries of their own.
-    pub(crate) fn asks(&self, message: &Bytes) {
+    pub(crate) fn set_request(&self, message: &Bytes) {
         if self.path != PIPELINE {
             // The entry lives as long as the stream, and the message may be long.
             self.request.get_or_init(|| Bytes::copy_from_slice(&message[..message.len().min(NAMES_BYTES.0)]));
@@ -472,12 +481,12 @@ impl Entry {
     /// An entry for a request on this pipeline. `path` and `request` are those of a single call.
     pub(crate) fn for_request(&self, path: &'static str, request: Bytes) -> Self {
         let caller = lock(&self.caller).clone().into();
-        Self { caller, ..self.audit.begin(path, self.address, Some(request)) }
+        Self { caller, ..self.audit.new_entry(path, self.address, Some(request)) }
     }
 
     /// True if the call must be refused, because it is a change that could not be recorded.
     pub(crate) fn must_be_refused(&self) -> bool {
-        self.audit.is_required && self.what == What::Change && !lock(&self.audit.queue).is_writable()
+        self.audit.is_required && self.category == AuditCategory::Change && !lock(&self.audit.queue).is_writable()
     }
 
     /// The file of the log.
@@ -485,14 +494,14 @@ impl Entry {
         self.audit.path.display()
     }
 
-    /// Writes the line of a call that has ended with a gRPC code. `answer` is the start of its
+    /// Writes the line of a call that has ended with a gRPC code. `response` is the start of its
     /// response, with the whole header.
-    pub(crate) fn end(&self, code: &str, is_refused: bool, answer: &[u8]) {
+    pub(crate) fn end(&self, code: &str, is_refused: bool, response: &[u8]) {
         if !self.is_logged(is_refused) {
             return;
         }
         let shapes = self.shapes();
-        let revision = shapes.and_then(|(_, output)| output.number(answer, "header.revision"));
+        let revision = shapes.and_then(|(_, output)| output.number(response, "header.revision"));
         self.write(code, is_refused, revision, |names| {
             if let (Some((input, _)), Some(request)) = (shapes, self.request.get()) {
                 names.collect(input, request, DEPTH);
@@ -510,11 +519,11 @@ impl Entry {
     }
 
     fn is_logged(&self, is_refused: bool) -> bool {
-        self.what != What::Read || self.audit.logs_reads || is_refused
+        self.category != AuditCategory::Read || self.audit.logs_reads || is_refused
     }
 
     /// Writes a line for a watch that was refused on a stream that continues.
-    pub(crate) fn denied(&self, start: &[u8], end: &[u8]) {
+    pub(crate) fn log_denied_watch(&self, start: &[u8], end: &[u8]) {
         self.write("PermissionDenied", true, None, |names| {
             names.put("key", start);
             names.put("range_end", end);
@@ -522,19 +531,19 @@ impl Entry {
     }
 
     /// Of the request and of the response.
-    fn shapes(&self) -> Option<(&'static Shape, &'static Shape)> {
+    fn shapes(&self) -> Option<(&'static MessageLayout, &'static MessageLayout)> {
         let (service, method) = self.path.strip_prefix('/')?.split_once('/')?;
         let method = descriptors().get_service_by_name(service)?.methods().find(|known| known.name() == method)?;
-        Some((Shape::named(method.input().full_name()), Shape::named(method.output().full_name())))
+        Some((MessageLayout::named(method.input().full_name()), MessageLayout::named(method.output().full_name())))
     }
 
-    fn write(&self, code: &str, is_refused: bool, revision: Option<u64>, read: impl FnOnce(&mut Names)) {
+    fn write(&self, code: &str, is_refused: bool, revision: Option<u64>, read: impl FnOnce(&mut LoggedNames)) {
         let audit = &self.audit;
         let is_ok = code == "OK";
-        let Caller { identity, claimed, is_let_in } = lock(&self.caller).clone();
-        let is_stranger = !is_let_in || self.what == What::Login;
-        let mut names = Names { limits: NAMES_BYTES, ..Names::default() };
-        if is_refused || (is_stranger && !is_ok) {
+        let AuditCaller { identity, claimed, is_admitted } = lock(&self.caller).clone();
+        let is_anonymous = !is_admitted || self.category == AuditCategory::Login;
+        let mut names = LoggedNames { limits: NAMES_BYTES, ..LoggedNames::default() };
+        if is_refused || (is_anonymous && !is_ok) {
             let caller = match &identity {
                 Some((user, _)) => (user.clone(), None),
                 None => (None, self.address.map(|address| network(address.ip()))),
@@ -545,7 +554,7 @@ impl Entry {
             names.limits = REFUSED_NAMES_BYTES;
         }
         read(&mut names);
-        let login = if self.what == What::Login { names.user() } else { None };
+        let login = if self.category == AuditCategory::Login { names.user() } else { None };
         let (user, known_by, claimed) = match (login, &identity) {
             (Some(user), _) if is_ok => (Some(user), Some("password"), None),
             (Some(user), _) => (None, None, Some(user)),
@@ -558,44 +567,48 @@ impl Entry {
         line.push(("address", self.address.map(|address| address.to_string()).into()));
         line.push(("call", self.path.into()));
         line.push(("names", names.found.into_iter().collect()));
-        line.extend((names.left_out > 0).then(|| ("names_left_out", names.left_out.into())));
+        line.extend((names.omitted > 0).then(|| ("names_left_out", names.omitted.into())));
         line.extend(names.request.map(|request| ("request", request.into())));
         line.extend([("code", code.into()), ("refused", is_refused.into())]);
         line.extend(revision.map(|revision| ("revision", revision.into())));
-        audit.put(to_line(line), self.what == What::Change);
+        audit.put(to_line(line), self.category == AuditCategory::Change);
     }
 }
 
 /// What a call is about.
 #[derive(Default)]
-struct Names {
+struct LoggedNames {
     found: BTreeMap<String, Vec<String>>,
     bytes: usize,
     /// The limits for all names together, and for each.
     limits: (usize, usize),
     /// Names for which there was no room.
-    left_out: usize,
+    omitted: usize,
     /// The id of the request.
     request: Option<String>,
 }
 
-impl Names {
+impl LoggedNames {
     /// Adds the names in a message. If it is invalid, adds those before the error.
-    fn collect(&mut self, shape: &Shape, mut message: &[u8], depth: usize) {
+    fn collect(&mut self, shape: &MessageLayout, mut message: &[u8], depth: usize) {
         while let Some((number, raw)) = next_field(&mut message) {
             // Callers choose the keys of a map, so these are not names.
-            let field = shape.fields.iter().find(|field| field.number == number && field.form != Form::Map);
+            let field = shape.fields.iter().find(|field| field.number == number && field.form != Cardinality::Map);
             let Some(field) = field else { continue };
             match (&field.kind, raw) {
-                (Type::Message(inner), Raw::Bytes(content)) if depth > 0 => match inner.shape().name.as_str() {
-                    "tenure.v1.RequestMeta" => self.request = request_id(content),
-                    // Its path is part of a URL, which may contain a secret.
-                    "tenure.v1.HttpProbe" => {}
-                    _ => self.collect(inner.shape(), content, depth - 1),
-                },
+                (FieldType::Message(inner), RawValue::Bytes(content)) if depth > 0 => {
+                    match inner.layout().name.as_str() {
+                        "tenure.v1.RequestMeta" => self.request = request_id(content),
+                        // Its path is part of a URL, which may contain a secret.
+                        "tenure.v1.HttpProbe" => {}
+                        _ => self.collect(inner.layout(), content, depth - 1),
+                    }
+                }
                 _ if !has_word(NAMES, &field.name) => {}
-                (Type::String | Type::Bytes, Raw::Bytes(name)) => self.put(&field.name, name),
-                (Type::Int64 | Type::Uint64, Raw::Number(id @ 1..)) => self.put(&field.name, id.to_string().as_bytes()),
+                (FieldType::String | FieldType::Bytes, RawValue::Bytes(name)) => self.put(&field.name, name),
+                (FieldType::Int64 | FieldType::Uint64, RawValue::Number(id @ 1..)) => {
+                    self.put(&field.name, id.to_string().as_bytes())
+                }
                 _ => {}
             }
         }
@@ -608,10 +621,10 @@ impl Names {
             return;
         }
         if self.bytes + name.len().min(one_max) > all_max {
-            self.left_out += 1;
+            self.omitted += 1;
             return;
         }
-        let text = cut(name, one_max);
+        let text = truncate_name(name, one_max);
         self.bytes += text.len();
         self.found.entry(field.trim_end_matches("_bytes").to_owned()).or_default().push(text);
     }
@@ -623,7 +636,7 @@ impl Names {
 }
 
 /// The beginning of a name, with a mark if it was cut.
-fn cut(name: &[u8], max: usize) -> String {
+fn truncate_name(name: &[u8], max: usize) -> String {
     let mut text = String::from_utf8_lossy(&name[..name.len().min(max)]).into_owned();
     if name.len() > max {
         text.push('…');
@@ -651,8 +664,8 @@ mod tests {
         let put = tenure_wire::etcd::etcdserverpb::PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
         // Field 15 as a number, 32 bits, 64 bits, bytes and a group.
         for unknown in [&b"\x78\x01"[..], b"\x7d1234", b"\x7912345678", b"\x7a\x01a", b"\x7b\x08\x01\x7c"] {
-            let mut names = Names { limits: NAMES_BYTES, ..Names::default() };
-            names.collect(Shape::named("etcdserverpb.PutRequest"), &[unknown, &put].concat(), DEPTH);
+            let mut names = LoggedNames { limits: NAMES_BYTES, ..LoggedNames::default() };
+            names.collect(MessageLayout::named("etcdserverpb.PutRequest"), &[unknown, &put].concat(), DEPTH);
             assert_eq!(names.found.get("key"), Some(&vec!["k".to_owned()]), "{unknown:?}");
         }
     }

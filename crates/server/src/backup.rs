@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 
 pub use tenure_machine::{MemberId, Revision};
 pub use tenure_replica::{Backup, BackupError};
-use tenure_replica::{Disk, Restore, revision_at};
+use tenure_replica::{Disk, RestoreOptions, revision_at};
 
 use crate::core::disk_fs::{FsDisk, read_at_most};
 use crate::{DirectoryError, member_id};
@@ -34,7 +34,7 @@ pub struct RestoreConfig {
 
 /// The new member.
 #[derive(Clone, Debug)]
-pub struct Restored {
+pub struct RestoredMember {
     pub member: MemberId,
     pub cluster: u64,
     pub issuer: [u8; 16],
@@ -68,7 +68,7 @@ pub enum RestoreError {
 /// Reads and checks a whole file or pipe; `-` is standard input.
 pub fn read(file: &Path) -> Result<Backup, BackupError> {
     let name = file.display().to_string();
-    match ReadOnly::open(file) {
+    match ReadOnlyDisk::open(file) {
         Ok(mut disk) => Backup::read(&mut disk, &name),
         Err(error) => Err(BackupError::Unreadable { file: name, error }),
     }
@@ -78,12 +78,12 @@ fn is_stream(file: &Path) -> bool {
     file.as_os_str() == "-" || std::fs::metadata(file).is_ok_and(|there| !there.is_file() && !there.is_dir())
 }
 
-pub fn restore(config: &RestoreConfig) -> Result<Restored, RestoreError> {
+pub fn restore(config: &RestoreConfig) -> Result<RestoredMember, RestoreError> {
     let backup = read(&config.file).map_err(RestoreError::Backup)?;
     let backup_revision = backup.machine.revision();
     let revision = match config.revision {
         Some(revision) => Revision(revision),
-        None => by_clock(&config.file, backup_revision)?,
+        None => revision_from_clock(&config.file, backup_revision)?,
     };
     check_empty(&config.data_dir)?;
     let identity = if config.clone { Some((cluster_id()?, random()?)) } else { None };
@@ -92,13 +92,13 @@ pub fn restore(config: &RestoreConfig) -> Result<Restored, RestoreError> {
     let (name, cluster_token) = (config.name.clone(), config.cluster_token.clone());
     let member = member_id(&name, &cluster_token);
     let mut directory = FsDisk::open(&config.data_dir, true)?;
-    let wanted = Restore { member, name, cluster_token, revision, identity, storage };
+    let wanted = RestoreOptions { member, name, cluster_token, revision, identity, storage };
     let position = backup.restore(&mut directory, &wanted).map_err(RestoreError::Backup)?;
-    directory.keep_private();
-    Ok(Restored { member, cluster, issuer, revision, index: position.index.0, backup_revision })
+    directory.make_private();
+    Ok(RestoredMember { member, cluster, issuer, revision, index: position.index.0, backup_revision })
 }
 
-fn by_clock(file: &Path, backup: Revision) -> Result<Revision, RestoreError> {
+fn revision_from_clock(file: &Path, backup: Revision) -> Result<Revision, RestoreError> {
     if is_stream(file) {
         return Err(RestoreError::NoTime);
     }
@@ -150,14 +150,14 @@ pub(crate) fn cluster_id() -> Result<u64, RestoreError> {
 }
 
 /// A single file. All writes are refused.
-pub(crate) enum ReadOnly {
+pub(crate) enum ReadOnlyDisk {
     File(File),
     /// The content of a pipe, which can be read only once and in order. The state has to fit into
     /// memory anyway.
     Bytes(Vec<u8>),
 }
 
-impl ReadOnly {
+impl ReadOnlyDisk {
     fn open(path: &Path) -> io::Result<Self> {
         let mut bytes = Vec::new();
         if path.as_os_str() == "-" {
@@ -175,7 +175,7 @@ fn refused() -> io::Error {
     io::Error::new(io::ErrorKind::Unsupported, "a backup is only read")
 }
 
-impl Disk for ReadOnly {
+impl Disk for ReadOnlyDisk {
     fn len(&mut self, _: &str) -> io::Result<u64> {
         Ok(match self {
             Self::File(file) => file.metadata()?.len(),

@@ -25,14 +25,14 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::TryFutureExt as _;
 use tenure_wire::tenure::v1;
 
-use crate::audit::Entry;
-use crate::limits::account::{Held, SMALL, Share, Spent, What};
-use crate::limits::unread::NoTurn;
+use crate::audit::AuditEntry;
+use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse, SMALL};
+use crate::limits::send_backlog::ResponsePermitError;
 use crate::lock;
 
 /// The protocol of a call. A service only needs it where the protocols differ in behaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Face {
+pub enum Encoding {
     /// gRPC, both protocols.
     Grpc,
     /// `/v3/*`, as etcd's gateway.
@@ -43,33 +43,33 @@ pub enum Face {
 
 /// The metadata of a call.
 #[derive(Clone, Debug)]
-pub struct Call {
-    pub face: Face,
+pub struct RequestMetadata {
+    pub encoding: Encoding,
     /// gRPC metadata, or the HTTP headers.
     pub metadata: http::HeaderMap,
     /// Absent for a call made in process.
     pub peer: Option<SocketAddr>,
     /// The common name of the certificate that the caller has proved to own, over TLS.
-    pub(crate) certified: Option<Arc<str>>,
+    pub(crate) client_cn: Option<Arc<str>>,
     /// The account of the connection.
-    pub(crate) share: Arc<Share>,
+    pub(crate) budget: Arc<ConnectionBudget>,
     /// The entry of the call in the audit log.
-    pub(crate) audited: Option<Arc<Entry>>,
+    pub(crate) audit_entry: Option<Arc<AuditEntry>>,
     /// From `grpc-timeout`. The front enforces it. A service may use it to refuse a call that
     /// cannot finish in time.
     pub deadline: Option<tokio::time::Instant>,
 }
 
-impl Call {
+impl RequestMetadata {
     /// A call without a peer or headers, for tests and for calls made in process.
-    pub fn local(face: Face) -> Self {
+    pub fn local(encoding: Encoding) -> Self {
         Self {
-            face,
+            encoding,
             metadata: http::HeaderMap::new(),
             peer: None,
-            certified: None,
-            share: Share::of_nobody(),
-            audited: None,
+            client_cn: None,
+            budget: ConnectionBudget::unlimited(),
+            audit_entry: None,
             deadline: None,
         }
     }
@@ -192,11 +192,11 @@ impl Status {
     }
 
     /// There is no memory for the response. A change must not look like a refused one.
-    pub(crate) fn unsent(spent: Spent, is_read: bool) -> Self {
+    pub(crate) fn no_memory_for_response(exceeded: BudgetExceeded, is_read: bool) -> Self {
         if is_read {
-            return spent.into();
+            return exceeded.into();
         }
-        Self::new(Code::Unknown, format!("the request was carried out, but its response cannot be sent: {spent}"))
+        Self::new(Code::Unknown, format!("the request was carried out, but its response cannot be sent: {exceeded}"))
     }
 
     pub fn invalid_argument(message: impl Into<String>) -> Self {
@@ -239,33 +239,33 @@ impl fmt::Display for Status {
 impl std::error::Error for Status {}
 
 /// The caller uses too much memory.
-impl From<Spent> for Status {
-    fn from(spent: Spent) -> Self {
-        Self::new(Code::ResourceExhausted, spent.to_string())
+impl From<BudgetExceeded> for Status {
+    fn from(exceeded: BudgetExceeded) -> Self {
+        Self::new(Code::ResourceExhausted, exceeded.to_string())
     }
 }
 
-impl From<NoTurn> for Status {
-    fn from(refused: NoTurn) -> Self {
+impl From<ResponsePermitError> for Status {
+    fn from(refused: ResponsePermitError) -> Self {
         Self::new(Code::ResourceExhausted, refused.to_string())
     }
 }
 
 /// The error if there are too many large responses. The call itself was carried out.
-pub(crate) fn unanswered() -> Status {
-    let why = "the call was carried out, but its response was not sent: there are too many large responses at once";
-    Status::new(Code::Unknown, why)
+pub(crate) fn response_not_sent() -> Status {
+    let reason = "the call was carried out, but its response was not sent: there are too many large responses at once";
+    Status::new(Code::Unknown, reason)
 }
 
 /// The response of a unary call.
-pub enum Answer {
+pub enum UnaryResponse {
     Whole(Bytes),
     /// Too large to encode at once: it is encoded while the caller reads it.
-    Long(Box<dyn LongAnswer>),
+    Chunked(Box<dyn ChunkedResponse>),
 }
 
 /// A response with a long list. It is encoded piece by piece, while its caller reads it.
-pub trait LongAnswer: Send {
+pub trait ChunkedResponse: Send {
     /// True for the response to a range read.
     fn is_range(&self) -> bool;
 
@@ -274,14 +274,14 @@ pub trait LongAnswer: Send {
 
     /// The message without its list, and the field number of the list. Call this before the first
     /// piece.
-    fn rest(&self) -> (Bytes, u32);
+    fn without_list(&self) -> (Bytes, u32);
 
     /// Updates the account with the records that only this list keeps in memory. Call this
     /// regularly while the response waits.
-    fn recount(&mut self) -> Result<(), Spent>;
+    fn recount(&mut self) -> Result<(), BudgetExceeded>;
 
     /// The next piece of the message, or `None` after the last.
-    fn next_piece(&mut self) -> Option<Bytes>;
+    fn next_chunk(&mut self) -> Option<Bytes>;
 
     /// The length of everything that [`Self::next_json`] returns.
     fn json_len(&self) -> usize;
@@ -290,18 +290,18 @@ pub trait LongAnswer: Send {
     fn next_json(&mut self, is_first: bool) -> Option<Bytes>;
 }
 
-impl From<Bytes> for Answer {
+impl From<Bytes> for UnaryResponse {
     fn from(message: Bytes) -> Self {
         Self::Whole(message)
     }
 }
 
-impl Answer {
+impl UnaryResponse {
     /// The length of the message.
     pub(crate) fn len(&self) -> usize {
         match self {
             Self::Whole(message) => message.len(),
-            Self::Long(answer) => answer.message_len(),
+            Self::Chunked(response) => response.message_len(),
         }
     }
 
@@ -309,28 +309,30 @@ impl Answer {
     pub(crate) fn head(&self) -> Bytes {
         match self {
             Self::Whole(message) => message.clone(),
-            Self::Long(answer) => answer.rest().0,
+            Self::Chunked(response) => response.without_list().0,
         }
     }
 
     /// True for the response to a range read.
     pub(crate) fn is_range(&self) -> bool {
-        matches!(self, Self::Long(answer) if answer.is_range())
+        matches!(self, Self::Chunked(response) if response.is_range())
     }
 
     /// The whole message, for callers in process.
     pub fn into_bytes(self) -> Bytes {
         match self {
             Self::Whole(message) => message,
-            Self::Long(mut answer) => std::iter::from_fn(|| answer.next_piece()).collect::<Vec<_>>().concat().into(),
+            Self::Chunked(mut response) => {
+                std::iter::from_fn(|| response.next_chunk()).collect::<Vec<_>>().concat().into()
+            }
         }
     }
 }
 
-pub type UnaryFuture = Pin<Box<dyn Future<Output = Result<Answer, Status>> + Send>>;
+pub type UnaryFuture = Pin<Box<dyn Future<Output = Result<UnaryResponse, Status>> + Send>>;
 pub type StreamFuture = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
-pub type UnaryFn = Arc<dyn Fn(Call, Bytes) -> UnaryFuture + Send + Sync>;
-pub type StreamFn = Arc<dyn Fn(Call, Incoming, Outgoing) -> StreamFuture + Send + Sync>;
+pub type UnaryFn = Arc<dyn Fn(RequestMetadata, Bytes) -> UnaryFuture + Send + Sync>;
+pub type StreamFn = Arc<dyn Fn(RequestMetadata, Incoming, Outgoing) -> StreamFuture + Send + Sync>;
 
 /// A method with one request and one response, or with streams. A server stream reads its only
 /// request from `Incoming`.
@@ -353,17 +355,17 @@ impl Router {
 
     pub fn unary<F, R>(&mut self, path: &'static str, method: F)
     where
-        F: Fn(Call, Bytes) -> R + Send + Sync + 'static,
+        F: Fn(RequestMetadata, Bytes) -> R + Send + Sync + 'static,
         R: Future<Output = Result<Bytes, Status>> + Send + 'static,
     {
-        self.unary_long(path, move |call, message| method(call, message).map_ok(Answer::Whole));
+        self.unary_chunked(path, move |call, message| method(call, message).map_ok(UnaryResponse::Whole));
     }
 
-    /// Like [`Self::unary`], but the response may be [`Answer::Long`].
-    pub(crate) fn unary_long<F, R>(&mut self, path: &'static str, method: F)
+    /// Like [`Self::unary`], but the response may be [`Answer::Chunked`].
+    pub(crate) fn unary_chunked<F, R>(&mut self, path: &'static str, method: F)
     where
-        F: Fn(Call, Bytes) -> R + Send + Sync + 'static,
-        R: Future<Output = Result<Answer, Status>> + Send + 'static,
+        F: Fn(RequestMetadata, Bytes) -> R + Send + Sync + 'static,
+        R: Future<Output = Result<UnaryResponse, Status>> + Send + 'static,
     {
         let method: UnaryFn = Arc::new(move |call, message| Box::pin(method(call, message)));
         self.insert(path, Method::Unary(method));
@@ -371,7 +373,7 @@ impl Router {
 
     pub fn stream<F, R>(&mut self, path: &'static str, method: F)
     where
-        F: Fn(Call, Incoming, Outgoing) -> R + Send + Sync + 'static,
+        F: Fn(RequestMetadata, Incoming, Outgoing) -> R + Send + Sync + 'static,
         R: Future<Output = Result<(), Status>> + Send + 'static,
     {
         let method: StreamFn = Arc::new(move |call, incoming, outgoing| Box::pin(method(call, incoming, outgoing)));
@@ -383,9 +385,9 @@ impl Router {
         assert!(before.is_none(), "method {path} is mounted twice");
     }
 
-    /// Replaces every method by `around` of it.
-    pub(crate) fn wrap(&mut self, around: impl Fn(&'static str, Method) -> Method) {
-        self.methods = self.methods.drain().map(|(path, method)| (path, around(path, method))).collect();
+    /// Replaces every method by `wrapper` of it.
+    pub(crate) fn wrap(&mut self, wrapper: impl Fn(&'static str, Method) -> Method) {
+        self.methods = self.methods.drain().map(|(path, method)| (path, wrapper(path, method))).collect();
     }
 
     pub fn find(&self, path: &str) -> Option<&Method> {
@@ -431,7 +433,7 @@ pub fn frame_message<M: prost::Message>(message: &M, out: &mut BytesMut) {
     out.put_u32(u32::try_from(len).unwrap_or(u32::MAX));
     // A `BytesMut` grows, so encoding cannot run out of room.
     let encoded = message.encode(out);
-    debug_assert!(encoded.is_ok(), "a BytesMut has room");
+    debug_assert!(encoded.is_ok(), "a BytesMut grows on demand");
 }
 
 /// Cuts a byte stream into gRPC messages and refuses what is malformed, compressed or too large.
@@ -453,13 +455,13 @@ impl Deframer {
             self.chunk = data;
             return;
         }
-        self.keep();
+        self.copy_chunk_to_buffer();
         self.buffer.extend_from_slice(&data);
     }
 
     /// Copies the rest of the chunk to the buffer: a small slice would keep the whole chunk in
     /// memory.
-    fn keep(&mut self) {
+    fn copy_chunk_to_buffer(&mut self) {
         if !self.chunk.is_empty() {
             self.buffer.extend_from_slice(&self.chunk);
             self.chunk = Bytes::new();
@@ -504,7 +506,7 @@ impl Deframer {
     }
 
     /// The number of bytes of an incomplete message.
-    fn unfinished(&self) -> usize {
+    fn incomplete_bytes(&self) -> usize {
         self.buffer.len() + self.chunk.len()
     }
 }
@@ -513,50 +515,51 @@ type MessageStream = Pin<Box<dyn tokio_stream::Stream<Item = Result<Bytes, Statu
 
 /// The messages from the caller, without frames.
 pub struct Incoming {
-    source: Source,
+    source: IncomingSource,
     /// Set after the end or an error: nothing more is read.
-    over: bool,
+    is_finished: bool,
 }
 
-enum Source {
-    H2(Arrival),
+enum IncomingSource {
+    H2(H2Reader),
     Messages(MessageStream),
 }
 
 /// Smaller messages are not counted on their own: `front/http2.rs` counts something for each call.
-const UNCOUNTED: usize = 4 << 10;
+const UNCOUNTED_BYTES: usize = 4 << 10;
 
 /// Messages as they arrive over HTTP/2.
-struct Arrival {
+struct H2Reader {
     stream: h2::RecvStream,
     deframer: Deframer,
-    share: Arc<Share>,
+    budget: Arc<ConnectionBudget>,
     /// Memory for the incomplete message, or for the last returned one.
-    held: Option<Held>,
+    permit: Option<MemoryPermit>,
     /// How long a message may take from its start to its end. A unary message starts with the
     /// headers of its call.
     timeout: Duration,
     timer: Option<Pin<Box<tokio::time::Sleep>>>,
     is_unary: bool,
-    has_begun: bool,
+    has_started: bool,
 }
 
 impl Incoming {
     pub(crate) fn from_h2(
         stream: h2::RecvStream,
         message_bytes_max: usize,
-        share: Arc<Share>,
+        budget: Arc<ConnectionBudget>,
         timeout: Duration,
         is_unary: bool,
     ) -> Self {
         let deframer = Deframer::new(message_bytes_max);
-        let arrival = Arrival { stream, deframer, share, held: None, timeout, timer: None, is_unary, has_begun: false };
-        Self { source: Source::H2(arrival), over: false }
+        let reader =
+            H2Reader { stream, deframer, budget, permit: None, timeout, timer: None, is_unary, has_started: false };
+        Self { source: IncomingSource::H2(reader), is_finished: false }
     }
 
     /// Messages from another source, such as a JSON body or a test.
     pub fn from_stream(messages: impl tokio_stream::Stream<Item = Result<Bytes, Status>> + Send + 'static) -> Self {
-        Self { source: Source::Messages(Box::pin(messages)), over: false }
+        Self { source: IncomingSource::Messages(Box::pin(messages)), is_finished: false }
     }
 
     /// The next message, or `None` at the end. Nothing follows an error.
@@ -573,8 +576,8 @@ impl Incoming {
             Poll::Pending => {
                 // The time limit of the next message starts when the service waits for it. Until
                 // then the caller may have no window to send the rest.
-                if let Source::H2(arrival) = &mut self.source {
-                    arrival.timer = None;
+                if let IncomingSource::H2(reader) = &mut self.source {
+                    reader.timer = None;
                 }
                 None
             }
@@ -582,29 +585,29 @@ impl Incoming {
     }
 
     /// Stops reading, and drops whatever still arrives. Returns the memory of the last message.
-    pub(crate) fn close(self) -> Option<Held> {
+    pub(crate) fn close(self) -> Option<MemoryPermit> {
         match self.source {
-            Source::H2(arrival) => arrival.held,
-            Source::Messages(_) => None,
+            IncomingSource::H2(reader) => reader.permit,
+            IncomingSource::Messages(_) => None,
         }
     }
 
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
-        if self.over {
+        if self.is_finished {
             return Poll::Ready(None);
         }
         let polled = match &mut self.source {
-            Source::Messages(messages) => messages.as_mut().poll_next(cx),
-            Source::H2(arrival) => arrival.poll_next(cx),
+            IncomingSource::Messages(messages) => messages.as_mut().poll_next(cx),
+            IncomingSource::H2(reader) => reader.poll_next(cx),
         };
         if matches!(polled, Poll::Ready(None | Some(Err(_)))) {
-            self.over = true;
+            self.is_finished = true;
         }
         polled
     }
 }
 
-impl Arrival {
+impl H2Reader {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
             match self.deframer.next() {
@@ -614,9 +617,9 @@ impl Arrival {
                         return Poll::Ready(Some(Err(Status::new(Code::ResourceExhausted, text))));
                     }
                     self.timer = None;
-                    self.has_begun = true;
+                    self.has_started = true;
                     return Poll::Ready(Some(
-                        hold_arriving(&mut self.held, &self.share, message.len()).map(|()| message),
+                        reserve_for_request(&mut self.permit, &self.budget, message.len()).map(|()| message),
                     ));
                 }
                 Ok(None) => {}
@@ -633,25 +636,25 @@ impl Arrival {
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(read_failed(&error)))),
                 Poll::Ready(None) if self.deframer.is_between_messages() => return Poll::Ready(None),
                 Poll::Ready(None) => return Poll::Ready(Some(Err(Status::internal("unexpected EOF")))),
-                Poll::Pending => return self.poll_late(cx),
+                Poll::Pending => return self.poll_incomplete(cx),
             }
         }
     }
 
     /// Called when no more data has arrived: counts the incomplete message and checks the time
     /// limit.
-    fn poll_late(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
-        let unfinished = self.deframer.unfinished();
-        if unfinished == 0 && !self.is_unary {
+    fn poll_incomplete(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+        let incomplete_bytes = self.deframer.incomplete_bytes();
+        if incomplete_bytes == 0 && !self.is_unary {
             // A stream may be silent for as long as it likes.
-            self.held = None;
+            self.permit = None;
             return Poll::Pending;
         }
-        if unfinished == 0 && self.has_begun {
+        if incomplete_bytes == 0 && self.has_started {
             return Poll::Pending;
         }
-        self.deframer.keep();
-        hold_arriving(&mut self.held, &self.share, unfinished)?;
+        self.deframer.copy_chunk_to_buffer();
+        reserve_for_request(&mut self.permit, &self.budget, incomplete_bytes)?;
         let timeout = self.timeout;
         let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
         std::task::ready!(timer.as_mut().poll(cx));
@@ -659,18 +662,22 @@ impl Arrival {
     }
 }
 
-/// Adjusts `held` to `bytes` of a request. Few bytes are not counted, and a growing request is
+/// Adjusts `permit` to `bytes` of a request. Few bytes are not counted, and a growing request is
 /// counted in large steps.
-pub(crate) fn hold_arriving(held: &mut Option<Held>, share: &Arc<Share>, bytes: usize) -> Result<(), Status> {
-    if bytes <= UNCOUNTED {
-        *held = None;
+pub(crate) fn reserve_for_request(
+    permit: &mut Option<MemoryPermit>,
+    budget: &Arc<ConnectionBudget>,
+    bytes: usize,
+) -> Result<(), Status> {
+    if bytes <= UNCOUNTED_BYTES {
+        *permit = None;
         return Ok(());
     }
     let bytes = bytes.next_power_of_two().min(bytes.next_multiple_of(256 << 10));
-    match held {
-        Some(held) if held.bytes() == bytes => {}
-        Some(held) => held.resize(bytes)?,
-        None => *held = Some(share.hold(What::Request, bytes)?),
+    match permit {
+        Some(permit) if permit.bytes() == bytes => {}
+        Some(permit) => permit.resize(bytes)?,
+        None => *permit = Some(budget.reserve(MemoryUse::Request, bytes)?),
     }
     Ok(())
 }
@@ -729,36 +736,36 @@ impl From<Closed> for Status {
 }
 
 /// The queue of a stream may hold this many bytes without counting them in the account.
-const OUTGOING_FREE: usize = 8 << 10;
+const OUTGOING_UNCOUNTED_BYTES: usize = 8 << 10;
 /// Senders for which the account had no room try again after this time.
-const ROOM_AGAIN: Duration = Duration::from_millis(50);
+const RESERVE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// A buffer of small messages is sent when it reaches this size.
-const GATHERED_BYTES: usize = 64 << 10;
+const BATCH_BYTES: usize = 64 << 10;
 
 /// The messages to the caller: a queue with a limit in bytes, which the front drains as the caller
 /// reads. Clones share the queue.
 #[derive(Clone)]
 pub struct Outgoing {
-    shared: Arc<Shared>,
+    shared: Arc<OutgoingShared>,
 }
 
-struct Shared {
+struct OutgoingShared {
     bytes_max: usize,
     /// The account of the connection.
-    share: Arc<Share>,
-    state: Mutex<State>,
+    budget: Arc<ConnectionBudget>,
+    state: Mutex<OutgoingState>,
 }
 
 #[derive(Default)]
-struct State {
+struct OutgoingState {
     /// Framed messages. A buffer may have several.
     queue: VecDeque<Bytes>,
     bytes: usize,
-    /// The entry in the account, above `OUTGOING_FREE` bytes.
-    held: Option<Held>,
+    /// The entry in the account, above `OUTGOING_UNCOUNTED_BYTES` bytes.
+    permit: Option<MemoryPermit>,
     /// A sender waits because the account had no room.
-    is_poor: bool,
-    keeps_place: bool,
+    is_waiting_for_memory: bool,
+    is_resumable: bool,
     closed: bool,
     /// Wakes the front when there is something to send.
     reader: Option<Waker>,
@@ -767,47 +774,49 @@ struct State {
     next_waiter: u64,
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl OutgoingShared {
+    fn lock(&self) -> MutexGuard<'_, OutgoingState> {
         // No other code runs under the lock, so the state is consistent even after a panic.
         lock(&self.state)
     }
 
     /// Whether senders have to wait.
-    fn is_full(&self, state: &mut State) -> bool {
-        if state.bytes < OUTGOING_FREE || state.bytes >= self.bytes_max {
+    fn is_full(&self, state: &mut OutgoingState) -> bool {
+        if state.bytes < OUTGOING_UNCOUNTED_BYTES || state.bytes >= self.bytes_max {
             return state.bytes >= self.bytes_max;
         }
-        if state.held.as_ref().is_some_and(|held| state.bytes < held.bytes()) {
+        if state.permit.as_ref().is_some_and(|permit| state.bytes < permit.bytes()) {
             return false;
         }
         let more = (state.bytes * 4).min(self.bytes_max);
-        let has_room = match &mut state.held {
-            _ if self.share.is_scarce() => false,
-            Some(held) => held.resize(more).is_ok(),
+        let has_memory = match &mut state.permit {
+            _ if self.budget.is_scarce() => false,
+            Some(permit) => permit.resize(more).is_ok(),
             None => {
-                state.held = self.share.hold(What::Answer, more).ok();
-                state.held.is_some()
+                state.permit = self.budget.reserve(MemoryUse::Response, more).ok();
+                state.permit.is_some()
             }
         };
-        state.is_poor |= !has_room;
-        !has_room
+        state.is_waiting_for_memory |= !has_memory;
+        !has_memory
     }
 
-    fn taken(&self, state: &mut State, len: usize) {
+    fn on_dequeued(&self, state: &mut OutgoingState, len: usize) {
         let was_full = state.bytes >= self.bytes_max;
         state.bytes -= len;
         if state.bytes == 0 {
-            state.held = None;
+            state.permit = None;
         }
-        if (was_full && state.bytes < self.bytes_max) || (state.is_poor && state.bytes < OUTGOING_FREE) {
-            state.is_poor = false;
+        if (was_full && state.bytes < self.bytes_max)
+            || (state.is_waiting_for_memory && state.bytes < OUTGOING_UNCOUNTED_BYTES)
+        {
+            state.is_waiting_for_memory = false;
             state.wake_waiting();
         }
     }
 }
 
-impl State {
+impl OutgoingState {
     fn wake_waiting(&mut self) {
         for (_, waker) in self.waiting.drain(..) {
             waker.wake();
@@ -817,13 +826,13 @@ impl State {
 
 /// The front's end of an [`Outgoing`]. Dropping it closes the queue.
 pub(crate) struct OutgoingReader {
-    shared: Arc<Shared>,
+    shared: Arc<OutgoingShared>,
 }
 
 impl Outgoing {
     /// A queue that accepts messages while it holds less than `bytes_max`.
-    pub(crate) fn new(bytes_max: usize, share: Arc<Share>) -> (Self, OutgoingReader) {
-        let shared = Arc::new(Shared { bytes_max, share, state: Mutex::default() });
+    pub(crate) fn new(bytes_max: usize, budget: Arc<ConnectionBudget>) -> (Self, OutgoingReader) {
+        let shared = Arc::new(OutgoingShared { bytes_max, budget, state: Mutex::default() });
         (Self { shared: shared.clone() }, OutgoingReader { shared })
     }
 
@@ -837,7 +846,7 @@ impl Outgoing {
     /// Sends a buffer of messages with their frame heads (see [`frame`]). Waits while the queue is
     /// full.
     pub async fn send_framed(&self, frames: Bytes) -> Result<(), Closed> {
-        let mut waiter = Waiter { shared: &self.shared, number: None };
+        let mut waiter = OutgoingWaiter { shared: &self.shared, number: None };
         std::future::poll_fn(|cx| {
             let mut state = self.shared.lock();
             if state.closed {
@@ -864,34 +873,38 @@ impl Outgoing {
 
     /// For watches: if the caller does not read, this stream only remembers its position in the
     /// history. So the front may keep it for longer than other unread streams.
-    pub(crate) fn keep_place(&self) {
-        self.shared.lock().keeps_place = true;
+    pub(crate) fn mark_resumable(&self) {
+        self.shared.lock().is_resumable = true;
     }
 
     /// The account of the connection.
-    pub(crate) fn share(&self) -> &Arc<Share> {
-        &self.shared.share
+    pub(crate) fn budget(&self) -> &Arc<ConnectionBudget> {
+        &self.shared.budget
     }
 
     /// Waits until the account has room for a message of about `bytes`. Call this before making the
     /// message. Small ones need no room.
-    pub(crate) async fn room(&self, bytes: usize) -> Option<Held> {
-        room(&self.shared.share, bytes).await
+    pub(crate) async fn reserve(&self, bytes: usize) -> Option<MemoryPermit> {
+        reserve(&self.shared.budget, bytes).await
     }
 
-    /// Sends a message. `room` is held until its bytes have been sent.
-    pub(crate) async fn send_message<M: prost::Message>(&self, message: M, room: Option<Held>) -> Result<(), Closed> {
+    /// Sends a message. `reserve` is held until its bytes have been sent.
+    pub(crate) async fn send_message<M: prost::Message>(
+        &self,
+        message: M,
+        memory: Option<MemoryPermit>,
+    ) -> Result<(), Closed> {
         let mut frames = BytesMut::new();
         frame_message(&message, &mut frames);
         drop(message);
-        self.send_framed(kept(frames.freeze(), room)).await
+        self.send_framed(attach_permit(frames.freeze(), memory)).await
     }
 
     /// Sends a piece of a very long response. The piece is counted until it has been sent.
-    pub(crate) async fn send_piece(&self, frames: Bytes) -> Result<(), Status> {
-        let frames = match self.room(frames.len()).await {
+    pub(crate) async fn send_chunk(&self, frames: Bytes) -> Result<(), Status> {
+        let frames = match self.reserve(frames.len()).await {
             None => frames,
-            Some(held) => Bytes::from_owner(Kept { bytes: frames, _held: held }),
+            Some(permit) => Bytes::from_owner(BudgetedBytes { bytes: frames, _permit: permit }),
         };
         self.send_framed(frames).await.map_err(Status::from)
     }
@@ -914,7 +927,7 @@ impl Outgoing {
 
     /// Returns when the caller has disconnected.
     pub async fn closed(&self) {
-        let mut waiter = Waiter { shared: &self.shared, number: None };
+        let mut waiter = OutgoingWaiter { shared: &self.shared, number: None };
         std::future::poll_fn(|cx| {
             let mut state = self.shared.lock();
             if state.closed {
@@ -928,34 +941,38 @@ impl Outgoing {
 }
 
 /// Sends messages to a caller, and puts several small ones into one buffer.
-pub(crate) struct Gathered<'a> {
+pub(crate) struct MessageBatcher<'a> {
     pub(crate) outgoing: &'a Outgoing,
     buffer: BytesMut,
 }
 
-impl<'a> Gathered<'a> {
+impl<'a> MessageBatcher<'a> {
     pub(crate) fn new(outgoing: &'a Outgoing) -> Self {
         Self { outgoing, buffer: BytesMut::new() }
     }
 
     /// Waits for room for a message made from `bytes` of the state, and for its encoding. Pass the
     /// result to [`Self::put`].
-    pub(crate) async fn room(&mut self, bytes: usize) -> Result<Option<Held>, Closed> {
+    pub(crate) async fn reserve(&mut self, bytes: usize) -> Result<Option<MemoryPermit>, Closed> {
         if bytes >= SMALL {
             // The messages in the buffer must not wait for this.
             self.flush().await?;
         }
-        Ok(self.outgoing.room(2 * bytes).await)
+        Ok(self.outgoing.reserve(2 * bytes).await)
     }
 
-    /// Adds a message. `room` is held until its bytes have been sent.
-    pub(crate) async fn put<M: prost::Message>(&mut self, message: M, room: Option<Held>) -> Result<(), Closed> {
-        if room.is_some() {
+    /// Adds a message. `reserve` is held until its bytes have been sent.
+    pub(crate) async fn put<M: prost::Message>(
+        &mut self,
+        message: M,
+        memory: Option<MemoryPermit>,
+    ) -> Result<(), Closed> {
+        if memory.is_some() {
             self.flush().await?;
-            return self.outgoing.send_message(message, room).await;
+            return self.outgoing.send_message(message, memory).await;
         }
         frame_message(&message, &mut self.buffer);
-        if self.buffer.len() >= GATHERED_BYTES { self.flush().await } else { Ok(()) }
+        if self.buffer.len() >= BATCH_BYTES { self.flush().await } else { Ok(()) }
     }
 
     pub(crate) async fn flush(&mut self) -> Result<(), Closed> {
@@ -967,47 +984,47 @@ impl<'a> Gathered<'a> {
 }
 
 /// Waits until the account has room for `bytes`. Few bytes need no room.
-pub(crate) async fn room(share: &Arc<Share>, bytes: usize) -> Option<Held> {
+pub(crate) async fn reserve(budget: &Arc<ConnectionBudget>, bytes: usize) -> Option<MemoryPermit> {
     loop {
-        match try_room(share, bytes) {
-            Ok(room) => return room,
-            Err(_) => tokio::time::sleep(ROOM_AGAIN).await,
+        match try_reserve(budget, bytes) {
+            Ok(memory) => return memory,
+            Err(_) => tokio::time::sleep(RESERVE_RETRY_INTERVAL).await,
         }
     }
 }
 
-fn try_room(share: &Arc<Share>, bytes: usize) -> Result<Option<Held>, Spent> {
-    if bytes < SMALL { Ok(None) } else { share.hold(What::Watch, bytes).map(Some) }
+fn try_reserve(budget: &Arc<ConnectionBudget>, bytes: usize) -> Result<Option<MemoryPermit>, BudgetExceeded> {
+    if bytes < SMALL { Ok(None) } else { budget.reserve(MemoryUse::Watch, bytes).map(Some) }
 }
 
-/// Ties `room` to the bytes that were made, so that both are released together.
-pub(crate) fn kept(bytes: Bytes, room: Option<Held>) -> Bytes {
-    let Some(mut held) = room else { return bytes };
+/// Ties `reserve` to the bytes that were made, so that both are released together.
+pub(crate) fn attach_permit(bytes: Bytes, memory: Option<MemoryPermit>) -> Bytes {
+    let Some(mut permit) = memory else { return bytes };
     // This is usually less than before. If it is more, the difference is small and may fail.
-    let _ = held.resize(bytes.len());
-    Bytes::from_owner(Kept { bytes, _held: held })
+    let _ = permit.resize(bytes.len());
+    Bytes::from_owner(BudgetedBytes { bytes, _permit: permit })
 }
 
 /// Bytes with their entry in the account.
-struct Kept {
+struct BudgetedBytes {
     bytes: Bytes,
-    _held: Held,
+    _permit: MemoryPermit,
 }
 
-impl AsRef<[u8]> for Kept {
+impl AsRef<[u8]> for BudgetedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-/// An entry in `State::waiting` that is removed when its future ends or is dropped.
-struct Waiter<'a> {
-    shared: &'a Shared,
+/// An entry in `OutgoingState::waiting` that is removed when its future ends or is dropped.
+struct OutgoingWaiter<'a> {
+    shared: &'a OutgoingShared,
     number: Option<u64>,
 }
 
-impl Waiter<'_> {
-    fn register(&mut self, state: &mut State, cx: &Context<'_>) {
+impl OutgoingWaiter<'_> {
+    fn register(&mut self, state: &mut OutgoingState, cx: &Context<'_>) {
         let number = *self.number.get_or_insert_with(|| {
             state.next_waiter += 1;
             state.next_waiter
@@ -1019,7 +1036,7 @@ impl Waiter<'_> {
     }
 }
 
-impl Drop for Waiter<'_> {
+impl Drop for OutgoingWaiter<'_> {
     fn drop(&mut self) {
         if let Some(number) = self.number {
             self.shared.lock().waiting.retain(|(known, _)| *known != number);
@@ -1033,7 +1050,7 @@ impl OutgoingReader {
         let mut state = self.shared.lock();
         match state.queue.pop_front() {
             Some(frames) => {
-                self.shared.taken(&mut state, frames.len());
+                self.shared.on_dequeued(&mut state, frames.len());
                 Poll::Ready(frames)
             }
             None => {
@@ -1043,19 +1060,19 @@ impl OutgoingReader {
         }
     }
 
-    pub(crate) fn share(&self) -> &Arc<Share> {
-        &self.shared.share
+    pub(crate) fn budget(&self) -> &Arc<ConnectionBudget> {
+        &self.shared.budget
     }
 
-    pub(crate) fn keeps_place(&self) -> bool {
-        self.shared.lock().keeps_place
+    pub(crate) fn is_resumable(&self) -> bool {
+        self.shared.lock().is_resumable
     }
 
     /// The next buffer if it is ready and not longer than `len_max`, for joining small ones.
     pub(crate) fn try_take_below(&mut self, len_max: usize) -> Option<Bytes> {
         let mut state = self.shared.lock();
         let frames = state.queue.pop_front_if(|frames| frames.len() <= len_max)?;
-        self.shared.taken(&mut state, frames.len());
+        self.shared.on_dequeued(&mut state, frames.len());
         Some(frames)
     }
 }
@@ -1066,7 +1083,7 @@ impl Drop for OutgoingReader {
         state.closed = true;
         state.queue.clear();
         state.bytes = 0;
-        state.held = None;
+        state.permit = None;
         state.wake_waiting();
     }
 }

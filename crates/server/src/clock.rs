@@ -2,7 +2,7 @@
 //!
 //! A computer's clock can be wrong for a while: a person sets it, or a time server fails. A job
 //! that ran too early cannot be undone. So after a jump, the new time is used only once the clock
-//! has kept to it for [`BELIEVED_AFTER`]. Until then, the time of day continues from its old value.
+//! has kept to it for [`JUMP_ACCEPTED_AFTER`]. Until then, the time of day continues from its old value.
 //!
 //! A clock that was wrong when the server started, or stays wrong for longer, is not detected.
 
@@ -12,9 +12,9 @@ use tenure_machine::WallTime;
 use tenure_replica::Millis;
 
 /// In milliseconds.
-const BELIEVED_AFTER: u64 = 10_000;
+const JUMP_ACCEPTED_AFTER: u64 = 10_000;
 /// A smaller difference is not a jump: clocks are corrected by this much all the time.
-const SMALL: u64 = 1_000;
+const JUMP_THRESHOLD: u64 = 1_000;
 
 /// Milliseconds of a monotonic clock that stands still while the computer is suspended.
 pub(crate) fn now() -> Millis {
@@ -41,12 +41,12 @@ impl WallClock {
         WallTime(self.follow(now.0, (self.clock)()))
     }
 
-    fn follow(&mut self, now: u64, shown: u64) -> u64 {
-        let found = shown as i64 - now as i64;
-        let is_near = |other: i64| other.abs_diff(found) <= SMALL;
+    fn follow(&mut self, now: u64, system_time: u64) -> u64 {
+        let found = system_time as i64 - now as i64;
+        let is_near = |other: i64| other.abs_diff(found) <= JUMP_THRESHOLD;
         let ahead = match (self.ahead, self.jump) {
             (Some(ahead), _) if is_near(ahead) => found,
-            (Some(_), Some((to, since))) if is_near(to) && now >= since + BELIEVED_AFTER => found,
+            (Some(_), Some((to, since))) if is_near(to) && now >= since + JUMP_ACCEPTED_AFTER => found,
             (Some(ahead), jump) => {
                 self.jump = jump.filter(|(to, _)| is_near(*to)).or(Some((found, now)));
                 return now.saturating_add_signed(ahead);
@@ -54,7 +54,7 @@ impl WallClock {
             (None, _) => found,
         };
         (self.ahead, self.jump) = (Some(ahead), None);
-        shown
+        system_time
     }
 }
 
@@ -68,11 +68,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_jump_is_believed_when_it_lasts() {
+    fn a_jump_is_accepted_only_if_it_lasts() {
         const YEAR: u64 = 31_536_000_000;
         let mut clock = WallClock::new(unix_ms);
-        let mut check = |now: u64, shown: u64, expected: u64| {
-            assert_eq!(clock.follow(now, shown), expected, "{shown} at {now}");
+        let mut check = |now: u64, system_time: u64, expected: u64| {
+            assert_eq!(clock.follow(now, system_time), expected, "{system_time} at {now}");
         };
         check(5_000, 2 * YEAR, 2 * YEAR);
         check(6_000, 2 * YEAR + 1_400, 2 * YEAR + 1_400);

@@ -74,7 +74,7 @@ pub struct Config {
     pub max_txn_ops: u64,
     /// The keys that one transaction may look at, and the bytes of its response.
     pub max_txn_keys: u64,
-    pub max_txn_answer_bytes: u64,
+    pub max_txn_response_bytes: u64,
     /// Open watches and long polls of all clients, including those of etcd.
     pub max_watch_streams: u64,
     /// The kind of login tokens: `simple`, or `jwt` with options as in etcd.
@@ -110,7 +110,7 @@ pub struct Config {
     pub check_networks: Vec<String>,
     /// Returns milliseconds since 1970. Tests use a wrong clock.
     pub clock: fn() -> u64,
-    pub front: FrontConfig,
+    pub http: HttpConfig,
     /// `None` for `tenure serve`.
     pub as_etcd: Option<AsEtcd>,
     pub as_zookeeper: Option<AsZooKeeper>,
@@ -149,7 +149,7 @@ impl Default for Config {
             max_request_bytes: 1536 << 10,
             max_txn_ops: 128,
             max_txn_keys: Limit::TxnKeys.default_value(),
-            max_txn_answer_bytes: Limit::TxnAnswerBytes.default_value(),
+            max_txn_response_bytes: Limit::TxnReplyBytes.default_value(),
             max_watch_streams: 20_000,
             auth_token: "simple".to_owned(),
             auth_token_ttl: Duration::from_secs(300),
@@ -170,7 +170,7 @@ impl Default for Config {
             active_checks: true,
             check_networks: Vec::new(),
             clock: clock::unix_ms,
-            front: FrontConfig::default(),
+            http: HttpConfig::default(),
             as_etcd: None,
             as_zookeeper: None,
         }
@@ -179,7 +179,7 @@ impl Default for Config {
 
 /// Limits of the front. Each is a flag or a constant; none is part of the replicated state.
 #[derive(Clone, Debug)]
-pub struct FrontConfig {
+pub struct HttpConfig {
     /// The largest request of the etcd API. etcd's own limit is 1.5 MiB plus 512 KiB.
     pub message_bytes_max: usize,
     /// The largest request of the native API, where one message may carry many requests.
@@ -187,7 +187,7 @@ pub struct FrontConfig {
     /// The memory that all callers together may use, besides the state.
     pub buffer_bytes_max: usize,
     /// Host names by which browsers may call this member, besides the names that no attacker can
-    /// own; see `sites.rs`.
+    /// own; see `origin_check.rs`.
     pub allowed_hosts: Vec<String>,
     /// Open connections of all ports. A further one gets the place of an idle one, or waits.
     pub connections_max: usize,
@@ -227,7 +227,7 @@ pub struct FrontConfig {
 pub type TourHook = fn(&http::Method, &str, bool) -> http::Response<TourBody>;
 pub type TourBody = http_body_util::combinators::UnsyncBoxBody<bytes::Bytes, std::convert::Infallible>;
 
-impl Default for FrontConfig {
+impl Default for HttpConfig {
     fn default() -> Self {
         Self {
             message_bytes_max: 2 << 20,
@@ -357,26 +357,26 @@ pub enum Compaction {
 
 /// True if clients may speak plain text: always on this machine, elsewhere if the operator allows
 /// it.
-pub(crate) fn takes_plain_text(config: &Config, address: SocketAddr) -> bool {
-    let is_asked_for = config.as_etcd.as_ref().is_none_or(|etcd| etcd.plain_clients);
-    address.ip().is_loopback() || (config.insecure && is_asked_for)
+pub(crate) fn accepts_plain_text(config: &Config, address: SocketAddr) -> bool {
+    let is_requested = config.as_etcd.as_ref().is_none_or(|etcd| etcd.plain_clients);
+    address.ip().is_loopback() || (config.insecure && is_requested)
 }
 
 /// The same for the port of ZooKeeper's clients, at this address.
-pub(crate) fn zookeeper_takes_plain_text(config: &Config, address: SocketAddr) -> bool {
-    config.as_zookeeper.map_or_else(|| takes_plain_text(config, address), |file| file.plain_clients)
+pub(crate) fn zookeeper_accepts_plain_text(config: &Config, address: SocketAddr) -> bool {
+    config.as_zookeeper.map_or_else(|| accepts_plain_text(config, address), |file| file.plain_clients)
 }
 
-pub(crate) fn takes_only_tls(config: &Config, address: SocketAddr) -> bool {
-    let is_ended = config.data_dir.join(TLS_ONLY_FILE).exists();
-    config.client_tls.is_some() && (is_ended || !takes_plain_text(config, address))
+pub(crate) fn is_tls_only(config: &Config, address: SocketAddr) -> bool {
+    let has_tls_only_file = config.data_dir.join(TLS_ONLY_FILE).exists();
+    config.client_tls.is_some() && (has_tls_only_file || !accepts_plain_text(config, address))
 }
 
 /// True if callers from other machines are served only while access control is on, because nothing
 /// else identifies them. etcd accepts anyone who speaks TLS, and leaves the rest to its users.
 pub(crate) fn needs_users(config: &Config, address: SocketAddr) -> bool {
     let needs_certificate = config.client_tls.as_ref().is_some_and(TlsSettings::needs_certificate);
-    !(takes_plain_text(config, address) || needs_certificate || config.as_etcd.is_some())
+    !(accepts_plain_text(config, address) || needs_certificate || config.as_etcd.is_some())
 }
 
 /// The TLS settings of a port for clients, completed with what follows from others.
@@ -389,7 +389,7 @@ pub(crate) fn client_tls(config: &Config, plain_text: bool) -> Option<TlsSetting
 }
 
 /// An address without its scheme.
-pub(crate) fn plain(address: &str) -> &str {
+pub(crate) fn strip_scheme(address: &str) -> &str {
     address.strip_prefix("http://").or_else(|| address.strip_prefix("https://")).unwrap_or(address)
 }
 

@@ -8,18 +8,18 @@ use std::time::Duration;
 use tenure_machine::{Limit, Op, Txn};
 
 use crate::access::Logins;
-use crate::audit::{Audit, Entry};
+use crate::advertise;
+use crate::audit::{Audit, AuditEntry};
 use crate::config::{Config, MESSAGE_OVERHEAD_BYTES, needs_users};
-use crate::core::applying::Applying;
-use crate::core::handle::{Failure, Handle};
-use crate::limits::account::{Held, Share, Spent, What};
-use crate::limits::places::{Full, Holder, Place, Places};
-use crate::limits::probe_targets::Targets;
-use crate::limits::rates::Rates;
+use crate::core::crash_loop::CrashLoopGuard;
+use crate::core::handle::{Handle, RequestError};
+use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse};
+use crate::limits::probe_targets::ProbePolicy;
+use crate::limits::rates::RateLimiter;
 use crate::limits::shared::SharedValues;
-use crate::metrics::{ConsulFacts, WatchFacts, ZooKeeperFacts};
+use crate::limits::watch_slots::{SlotOwner, WatchLimitExceeded, WatchSlot, WatchSlots};
+use crate::metrics::{ConsulMetrics, WatchMetrics, ZooKeeperMetrics};
 use crate::peers::{PeerTls, Peers};
-use crate::reach;
 
 /// The memory of an open stream: its task, its state in HTTP/2, and small unread responses.
 const STREAM_BYTES: usize = 16 << 10;
@@ -31,7 +31,7 @@ pub(crate) struct Context {
     pub(crate) handle: Handle,
     pub(crate) settings: Arc<Settings>,
     /// The audit entry of the call that this context is for.
-    pub(crate) audited: Option<Arc<Entry>>,
+    pub(crate) audited: Option<Arc<AuditEntry>>,
     /// The address of its caller.
     pub(crate) peer: Option<SocketAddr>,
 }
@@ -45,28 +45,31 @@ impl std::ops::Deref for Context {
 }
 
 /// The place of an open stream or long poll that watches. It is given back at the end.
-pub(crate) struct StreamPlace {
-    _place: Place,
+pub(crate) struct StreamPermit {
+    _slot: WatchSlot,
     /// The memory that a stream takes even when it is silent, and for a few unread responses.
-    _held: Option<Held>,
+    _memory: Option<MemoryPermit>,
 }
 
 /// Why a stream or long poll gets no place.
-pub(crate) enum NoPlace {
-    Memory(Spent),
-    Streams(Full),
+pub(crate) enum StreamPermitError {
+    Memory(BudgetExceeded),
+    Streams(WatchLimitExceeded),
 }
 
 impl Context {
-    /// Takes a place for a stream or long poll that watches, through any API. `share` is that of
+    /// Takes a place for a stream or long poll that watches, through any API. `budget` is that of
     /// the stream's connection; a long poll does not need it.
-    pub(crate) fn stream_place(&self, share: Option<&Arc<Share>>) -> Result<StreamPlace, NoPlace> {
-        let held = share.map(|share| share.hold(What::Watch, STREAM_BYTES)).transpose();
-        let held = held.map_err(NoPlace::Memory)?;
-        let user = self.who.proved().and_then(|(user, _)| user);
-        let holder = user.map_or(Holder::Connection(self.peer), |user| Holder::User(user.into()));
-        let place = self.settings.watch_streams.take(holder);
-        Ok(StreamPlace { _place: place.map_err(NoPlace::Streams)?, _held: held })
+    pub(crate) fn acquire_stream_permit(
+        &self,
+        budget: Option<&Arc<ConnectionBudget>>,
+    ) -> Result<StreamPermit, StreamPermitError> {
+        let memory = budget.map(|budget| budget.reserve(MemoryUse::Watch, STREAM_BYTES)).transpose();
+        let memory = memory.map_err(StreamPermitError::Memory)?;
+        let user = self.principal.identity().and_then(|(user, _)| user);
+        let holder = user.map_or(SlotOwner::Connection(self.peer), |user| SlotOwner::User(user.into()));
+        let slot = self.settings.watch_streams.acquire(holder);
+        Ok(StreamPermit { _slot: slot.map_err(StreamPermitError::Streams)?, _memory: memory })
     }
 
     /// True if this member follows or is a leader with recent contact: within an election timeout.
@@ -75,7 +78,7 @@ impl Context {
     }
 
     pub(crate) fn watch_streams(&self) -> usize {
-        self.settings.watch_streams.taken()
+        self.settings.watch_streams.in_use()
     }
 }
 
@@ -96,8 +99,8 @@ pub(crate) struct Settings {
     pub(crate) data_dir: PathBuf,
     pub(crate) max_request_bytes: usize,
     pub(crate) max_txn_ops: usize,
-    pub(crate) probe_targets: Targets,
-    watch_streams: Arc<Places>,
+    pub(crate) probe_targets: ProbePolicy,
+    watch_streams: Arc<WatchSlots>,
     pub(crate) memory_hard_limit: u64,
     pub(crate) election_ms: u64,
     /// The smallest TTL of an etcd lease, in seconds.
@@ -105,20 +108,20 @@ pub(crate) struct Settings {
     /// The smallest TTL of a native session.
     pub(crate) min_session_ttl_ms: u64,
     pub(crate) started: std::time::Instant,
-    pub(crate) applying: Arc<Applying>,
+    pub(crate) crash_loop: Arc<CrashLoopGuard>,
     pub(crate) logins: Logins,
     /// Callers from other machines are served only while access control is on.
     pub(crate) needs_users: bool,
     /// Members can be changed only after all have been connected for a while, as in etcd.
     pub(crate) strict_reconfig: bool,
     pub(crate) audit: Option<Arc<Audit>>,
-    pub(crate) rates: Rates,
+    pub(crate) rates: RateLimiter,
     /// Watch responses of at least this size are split if the watcher allows it.
     pub(crate) fragment_bytes: usize,
     pub(crate) watch_progress: Duration,
-    pub(crate) watches: WatchFacts,
-    pub(crate) zookeeper: ZooKeeperFacts,
-    pub(crate) consul: ConsulFacts,
+    pub(crate) watches: WatchMetrics,
+    pub(crate) zookeeper: ZooKeeperMetrics,
+    pub(crate) consul: ConsulMetrics,
     pub(crate) shared_values: Arc<SharedValues>,
 }
 
@@ -127,21 +130,21 @@ pub(crate) fn settings(
     address: SocketAddr,
     own_peer: &str,
     is_secure: bool,
-    applying: Arc<Applying>,
+    crash_loop: Arc<CrashLoopGuard>,
     logins: Logins,
     audit: Option<Arc<Audit>>,
 ) -> Settings {
-    let peer_listen = reach::resolve(&config.peer_listen).ok();
+    let peer_listen = advertise::resolve(&config.peer_listen).ok();
     let own_ports = [address.port(), peer_listen.map_or(0, |address| address.port())];
     let election_ms = config.election_timeout.as_millis() as u64;
     // These ports may face other machines even if Tenure's own does not.
     let zookeeper = config.zookeeper.iter().filter(|_| config.as_zookeeper.is_none());
-    let others = zookeeper.chain(&config.consul).filter_map(|address| reach::resolve(address).ok());
+    let others = zookeeper.chain(&config.consul).filter_map(|address| advertise::resolve(address).ok());
     Settings {
         name: config.name.clone(),
         label: config.label.clone(),
         clock: config.clock,
-        client_urls: reach::client_urls(config, address),
+        client_urls: advertise::client_urls(config, address),
         peer_urls: vec![format!("{}://{own_peer}", if is_secure { "https" } else { "http" })],
         peer_listen,
         peer_tls: OnceLock::new(),
@@ -149,35 +152,35 @@ pub(crate) fn settings(
         max_request_bytes: config.max_request_bytes as usize,
         max_txn_ops: config.max_txn_ops as usize,
         // `check` has refused invalid networks.
-        probe_targets: Targets::new(&config.check_networks, own_ports).unwrap_or_default(),
-        watch_streams: Places::new(config.max_watch_streams as usize),
+        probe_targets: ProbePolicy::new(&config.check_networks, own_ports).unwrap_or_default(),
+        watch_streams: WatchSlots::new(config.max_watch_streams as usize),
         memory_hard_limit: config.memory_hard_limit,
         election_ms,
         // One and a half election timeouts, in whole seconds.
         min_lease_ttl: (election_ms * 3 / 2).div_ceil(1000).max(1) as i64,
         min_session_ttl_ms: (election_ms * 3 / 2).max(1000),
         started: std::time::Instant::now(),
-        applying,
+        crash_loop,
         logins,
         needs_users: others.chain([address]).any(|address| needs_users(config, address)),
         strict_reconfig: config.as_etcd.as_ref().is_some_and(|etcd| etcd.strict_reconfig),
         audit,
-        rates: Rates::default(),
+        rates: RateLimiter::default(),
         fragment_bytes: config.max_request_bytes as usize + MESSAGE_OVERHEAD_BYTES,
         watch_progress: config.watch_progress_interval,
-        zookeeper: ZooKeeperFacts::default(),
-        consul: ConsulFacts::default(),
-        watches: WatchFacts::default(),
+        zookeeper: ZooKeeperMetrics::default(),
+        consul: ConsulMetrics::default(),
+        watches: WatchMetrics::default(),
         shared_values: Arc::default(),
     }
 }
 
 /// Limits that apply reads are part of the state. If a flag has another value, this proposes it.
-pub(crate) async fn propose_limits(context: &Context, config: &Config) -> Result<(), Failure> {
+pub(crate) async fn propose_limits(context: &Context, config: &Config) -> Result<(), RequestError> {
     let wanted = [
         (Limit::TxnOps, config.max_txn_ops),
         (Limit::TxnKeys, config.max_txn_keys),
-        (Limit::TxnAnswerBytes, config.max_txn_answer_bytes),
+        (Limit::TxnReplyBytes, config.max_txn_response_bytes),
     ];
     for (limit, value) in wanted {
         if context.query(true, move |view| view.machine.limit(limit)).await? != value {

@@ -19,12 +19,12 @@ use prost::Message as _;
 // Clients wait for these sums at the switch, and `sha2` is slower without SHA instructions.
 use ring::digest::{Context, SHA256};
 use tenure_bolt::Reader;
-use tenure_bolt::etcd::{self, Moment};
+use tenure_bolt::etcd::{self, RevisionId};
 use tenure_machine::{
-    Access, AccessMode, Import, Index, Key, Kind, Loader, Machine, MemberId, Meta, NamespaceId, Node, Position, Range,
-    Record, Revision, Right, Role, SessionId, Space, Span, Term, User, Verb,
+    Access, AccessMode, Import, Index, Key, Kind, Machine, MemberId, Meta, NamespaceId, Permission, Position, Range,
+    Record, Revision, Role, SessionId, SnapshotLoader, Space, Span, Term, User, Verb, Znode,
 };
-use tenure_replica::{BackupError, Restore, found, read_blocks};
+use tenure_replica::{BackupError, RestoreOptions, create_from_import, read_blocks};
 use tenure_wire::etcd::authpb;
 use tenure_wire::etcd::mvccpb::{Event, KeyValue, event::EventType};
 
@@ -47,59 +47,59 @@ pub enum ImportError {
     #[error("{}: {error}", .path.display())]
     Damaged { path: PathBuf, error: tenure_bolt::Error },
     #[error("the source sent invalid data: {0}")]
-    Unfit(String),
+    InvalidData(String),
     #[error("the data in {} differs from the source: {read} there, {written} here", .directory.display())]
-    Differs { directory: PathBuf, read: Sum, written: Sum },
+    Differs { directory: PathBuf, read: Checksum, written: Checksum },
     #[error(transparent)]
     Directory(#[from] RestoreError),
 }
 
 /// The number of keys or nodes, and a SHA-256 over all that belongs to them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Sum {
+pub struct Checksum {
     pub keys: u64,
     pub sha256: [u8; 32],
 }
 
-impl std::fmt::Display for Sum {
+impl std::fmt::Display for Checksum {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} keys, sha256 ", self.keys)?;
         self.sha256.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
 
-/// Computes a [`Sum`] of keys, which must be added in order.
-pub struct Summing(u64, Context);
+/// Computes a [`Checksum`] of keys, which must be added in order.
+pub struct ChecksumBuilder(u64, Context);
 
-impl Default for Summing {
+impl Default for ChecksumBuilder {
     fn default() -> Self {
         Self(0, Context::new(&SHA256))
     }
 }
 
-impl Summing {
+impl ChecksumBuilder {
     pub fn add(&mut self, key: &KeyValue) {
         self.0 += 1;
         self.1.update(&key.encode_length_delimited_to_vec());
     }
 
-    fn add_node(&mut self, path: &str, node: &Node) {
+    fn add_node(&mut self, path: &str, node: &Znode) {
         self.0 += 1;
         self.1.update(path.as_bytes());
         self.1.update(&node.to_bytes());
     }
 
-    pub fn done(self) -> Sum {
-        Sum { keys: self.0, sha256: self.1.finish().as_ref().try_into().expect("a SHA-256 has 32 bytes") }
+    pub fn finish(self) -> Checksum {
+        Checksum { keys: self.0, sha256: self.1.finish().as_ref().try_into().expect("a SHA-256 has 32 bytes") }
     }
 }
 
 /// What was imported so far.
 #[derive(Default)]
-pub struct Imported {
+pub struct ImportedState {
     state: Import,
     /// The newest change: its revision, and its position within the revision.
-    newest: Moment,
+    newest: RevisionId,
     /// Users and roles whose names are not allowed here.
     pub left_out: Vec<String>,
     /// Keys with a lease that does not exist. They stay forever, as in etcd.
@@ -108,11 +108,11 @@ pub struct Imported {
 
 /// The new member.
 #[derive(Debug)]
-pub struct Founded {
+pub struct NewCluster {
     pub member: MemberId,
     pub cluster: u64,
     pub issuer: [u8; 16],
-    pub sum: Sum,
+    pub sum: Checksum,
 }
 
 /// Checks the hash at the end of an etcd snapshot, and returns the length of the data before it.
@@ -123,7 +123,7 @@ pub fn check(file: &mut File, path: &Path) -> Result<u64, ImportError> {
         return Err(ImportError::NoHash(path.to_owned()));
     }
     let length = length - HASH_BYTES;
-    match is_hash_right(file, length).map_err(unreadable)? {
+    match hash_matches(file, length).map_err(unreadable)? {
         true => Ok(length),
         false => Err(ImportError::WrongHash(path.to_owned())),
     }
@@ -131,7 +131,7 @@ pub fn check(file: &mut File, path: &Path) -> Result<u64, ImportError> {
 
 /// Reads an etcd snapshot; `path` is its name in errors. `unhashed` accepts a file without a hash,
 /// or with a wrong one.
-pub fn read(mut file: File, path: &Path, unhashed: bool) -> Result<Imported, ImportError> {
+pub fn read(mut file: File, path: &Path, unhashed: bool) -> Result<ImportedState, ImportError> {
     let length = match check(&mut file, path) {
         // Data after the pages is ignored.
         Err(ImportError::NoHash(_) | ImportError::WrongHash(_)) if unhashed => {
@@ -141,19 +141,19 @@ pub fn read(mut file: File, path: &Path, unhashed: bool) -> Result<Imported, Imp
     };
     let damaged = |error| ImportError::Damaged { path: path.to_owned(), error };
     let mut database = Reader::open(file, length).map_err(damaged)?;
-    let mut imported = Imported::default();
-    let facts =
+    let mut imported = ImportedState::default();
+    let metadata =
         etcd::read(&mut database, |at, is_deletion, key| imported.add(at, is_deletion, &key)).map_err(damaged)?;
-    let (state, compacted) = (&mut imported.state, facts.compacted.unwrap_or(0));
-    for lease in facts.leases {
+    let (state, compacted) = (&mut imported.state, metadata.compacted.unwrap_or(0));
+    for lease in metadata.leases {
         state.leases.insert(SessionId(lease.id as u64), (lease.ttl.max(1) as u64).saturating_mul(1000));
     }
     state.revision = state.revision.max(Revision(compacted.max(1)));
     // Indexes continue to rise, too: clients may compare them with indexes from etcd.
-    let index = Index(facts.index.max(state.revision.0));
-    state.position = Position { index, term: Term(facts.term.max(1)) };
+    let index = Index(metadata.index.max(state.revision.0));
+    state.position = Position { index, term: Term(metadata.term.max(1)) };
     state.compact(Revision(compacted));
-    imported.take_access(facts.access);
+    imported.take_access(metadata.access);
     Ok(imported)
 }
 
@@ -188,20 +188,20 @@ fn role_of(role: &authpb::Role) -> Role {
             Err(_) => 0,
         };
         let (key, range_end) = (permission.key[..].into(), permission.range_end[..].into());
-        Right { namespace: NamespaceId::DEFAULT, kind: Kind::Keys, key, range_end, may }
+        Permission { namespace: NamespaceId::DEFAULT, kind: Kind::Keys, key, range_end, verbs: may }
     };
-    Role { rights: role.key_permission.iter().map(right).collect() }
+    Role { permissions: role.key_permission.iter().map(right).collect() }
 }
 
-fn is_hash_right(file: &mut File, length: u64) -> io::Result<bool> {
+fn hash_matches(file: &mut File, length: u64) -> io::Result<bool> {
     file.seek(SeekFrom::Start(0))?;
     let mut sum = Context::new(&SHA256);
-    let mut piece = vec![0; 1 << 20];
+    let mut chunk = vec![0; 1 << 20];
     let mut left = length;
     while left > 0 {
-        let wanted = left.min(piece.len() as u64) as usize;
-        file.read_exact(&mut piece[..wanted])?;
-        sum.update(&piece[..wanted]);
+        let wanted = left.min(chunk.len() as u64) as usize;
+        file.read_exact(&mut chunk[..wanted])?;
+        sum.update(&chunk[..wanted]);
         left -= wanted as u64;
     }
     let mut hash = [0; HASH_BYTES as usize];
@@ -209,13 +209,13 @@ fn is_hash_right(file: &mut File, length: u64) -> io::Result<bool> {
     Ok(hash == sum.finish().as_ref())
 }
 
-impl Imported {
+impl ImportedState {
     /// The nodes of a ZooKeeper, by path. A zxid becomes a revision.
-    pub fn of_nodes(nodes: BTreeMap<Box<str>, Node>, zxid: u64) -> Self {
+    pub fn of_nodes(nodes: BTreeMap<Box<str>, Znode>, zxid: u64) -> Self {
         let revision = Revision(zxid.max(1));
         let position = Position { index: Index(revision.0), term: Term(1) };
-        let mut state = Import { nodes, revision, position, ..Import::default() };
-        state.plant();
+        let mut state = Import { znodes: nodes, revision, position, ..Import::default() };
+        state.complete_tree();
         Self { state, ..Self::default() }
     }
 
@@ -268,11 +268,12 @@ impl Imported {
     /// Adds the changes of a watch, which must come in order and without a gap.
     pub fn follow(&mut self, events: &[Event]) -> Result<(), ImportError> {
         for event in events {
-            let key = event.kv.as_ref().ok_or_else(|| ImportError::Unfit("a change without its key".to_owned()))?;
+            let key =
+                event.kv.as_ref().ok_or_else(|| ImportError::InvalidData("a change without its key".to_owned()))?;
             let revision = key.mod_revision as u64;
-            let place = if revision == self.newest.revision { self.newest.place + 1 } else { 0 };
+            let index = if revision == self.newest.revision { self.newest.sub + 1 } else { 0 };
             let is_deletion = event.r#type == EventType::Delete as i32;
-            self.add(Moment { revision, place }, is_deletion, key).map_err(ImportError::Unfit)?;
+            self.add(RevisionId { revision, sub: index }, is_deletion, key).map_err(ImportError::InvalidData)?;
         }
         Ok(())
     }
@@ -288,7 +289,7 @@ impl Imported {
         self.state.compact(Revision(to));
     }
 
-    fn add(&mut self, at: Moment, is_deletion: bool, key: &KeyValue) -> Result<(), String> {
+    fn add(&mut self, at: RevisionId, is_deletion: bool, key: &KeyValue) -> Result<(), String> {
         if at <= self.newest {
             return Err(format!("revision {} comes after revision {}", at.revision, self.newest.revision));
         }
@@ -299,7 +300,7 @@ impl Imported {
             return Ok(());
         }
         let number = |n: i64| u64::try_from(n).map_err(|_| "a key has a negative revision".to_owned());
-        let index = u32::try_from(at.place).map_err(|_| "a revision has too many changes".to_owned())?;
+        let index = u32::try_from(at.sub).map_err(|_| "a revision has too many changes".to_owned())?;
         let meta = Meta { tombstone: is_deletion, mod_revision: Revision(at.revision), index, ..Meta::default() };
         let meta = match is_deletion {
             true => meta,
@@ -317,26 +318,31 @@ impl Imported {
     }
 
     /// Sorts everything. Call this before [`Self::sum`].
-    pub fn settle(&mut self) {
+    pub fn finalize(&mut self) {
         self.state.compact(Revision(0));
         self.orphans = self.state.release_orphans();
     }
 
     /// The sum of the current keys and nodes.
-    pub fn sum(&self) -> Sum {
-        sum(self.state.live(), self.state.nodes.iter().map(|(path, node)| (&**path, node)))
+    pub fn sum(&self) -> Checksum {
+        sum(self.state.live(), self.state.znodes.iter().map(|(path, node)| (&**path, node)))
     }
 
     /// A key as it will be here: without its lease if that does not exist.
-    pub fn shown(&self, mut key: KeyValue) -> KeyValue {
+    pub fn as_imported(&self, mut key: KeyValue) -> KeyValue {
         if !self.state.leases.contains_key(&SessionId(key.lease as u64)) {
             key.lease = 0;
         }
         key
     }
 
-    /// Makes the directory for the first member of a new cluster. Call [`Self::settle`] first.
-    pub fn found(mut self, data_dir: &Path, name: &str, cluster_token: &str) -> Result<Founded, ImportError> {
+    /// Makes the directory for the first member of a new cluster. Call [`Self::finalize`] first.
+    pub fn create_cluster(
+        mut self,
+        data_dir: &Path,
+        name: &str,
+        cluster_token: &str,
+    ) -> Result<NewCluster, ImportError> {
         backup::check_empty(data_dir)?;
         let (cluster, issuer, storage) = (backup::cluster_id()?, backup::random()?, backup::random()?);
         let read = self.sum();
@@ -344,9 +350,9 @@ impl Imported {
         let (index, revision) = (&mut self.state.position.index, self.state.revision);
         *index = Index(index.0.max(revision.0));
         let index = index.0;
-        let mut machine = Machine::import(self.state).map_err(|error| ImportError::Unfit(error.to_string()))?;
+        let mut machine = Machine::import(self.state).map_err(|error| ImportError::InvalidData(error.to_string()))?;
         let member = member_id(name, cluster_token);
-        let restore = Restore {
+        let restore = RestoreOptions {
             member,
             name: name.to_owned(),
             cluster_token: cluster_token.to_owned(),
@@ -355,39 +361,43 @@ impl Imported {
             storage,
         };
         let mut directory = FsDisk::open(data_dir, true).map_err(RestoreError::from)?;
-        let written: Result<(), BackupError> = found(&mut directory, &mut machine, &restore);
+        let written: Result<(), BackupError> = create_from_import(&mut directory, &mut machine, &restore);
         written.map_err(RestoreError::Backup)?;
-        directory.keep_private();
+        directory.make_private();
         // Free the state first, so that it is not in memory twice.
         drop(machine);
         let written = sum_of(&load(&mut directory, &format!("snapshot-{index:016x}")).map_err(RestoreError::Backup)?);
         if written != read {
             return Err(ImportError::Differs { directory: data_dir.to_owned(), read, written });
         }
-        Ok(Founded { member, cluster, issuer, sum: written })
+        Ok(NewCluster { member, cluster, issuer, sum: written })
     }
 }
 
 /// Reads a snapshot back. Unlike [`backup::read`], this spends no time on a hash of the file.
 fn load(directory: &mut FsDisk, file: &str) -> Result<Machine, BackupError> {
-    let mut loader = Loader::new();
+    let mut loader = SnapshotLoader::new();
     read_blocks(directory, file, |_, block| loader.push(block).map_err(|error| error.to_string()))?;
-    loader.finish().map_err(|error| BackupError::Damaged { file: file.to_owned(), offset: 0, why: error.to_string() })
+    loader.finish().map_err(|error| BackupError::Damaged {
+        file: file.to_owned(),
+        offset: 0,
+        reason: error.to_string(),
+    })
 }
 
-fn sum_of(machine: &Machine) -> Sum {
+fn sum_of(machine: &Machine) -> Checksum {
     let span = Span {
         // No key is empty, so this is the first one.
         start: Key::new(Space::Keys, NamespaceId::DEFAULT, &[0]),
         end: Some(Key::end_of(Space::Keys, NamespaceId::DEFAULT)),
     };
     let all = machine.range(&Range::of(span)).map(|reply| reply.records).unwrap_or_default();
-    let root = machine.node("/", &[], 0).ok().map(|node| ("/", &**node));
-    sum(all.iter(), root.into_iter().chain(machine.nodes_below("/")))
+    let root = machine.znode("/", &[], 0).ok().map(|node| ("/", &**node));
+    sum(all.iter(), root.into_iter().chain(machine.znodes_below("/")))
 }
 
-fn sum<'r>(records: impl Iterator<Item = &'r Record>, nodes: impl Iterator<Item = (&'r str, &'r Node)>) -> Sum {
-    let mut sum = Summing::default();
+fn sum<'r>(records: impl Iterator<Item = &'r Record>, nodes: impl Iterator<Item = (&'r str, &'r Znode)>) -> Checksum {
+    let mut sum = ChecksumBuilder::default();
     for record in records {
         let (meta, _, value) = record.parts();
         sum.add(&KeyValue {
@@ -400,5 +410,5 @@ fn sum<'r>(records: impl Iterator<Item = &'r Record>, nodes: impl Iterator<Item 
         });
     }
     nodes.for_each(|(path, node)| sum.add_node(path, node));
-    sum.done()
+    sum.finish()
 }

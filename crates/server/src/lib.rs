@@ -15,6 +15,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod access;
+mod advertise;
 mod as_etcd;
 mod audit;
 pub mod backup;
@@ -24,47 +25,46 @@ mod clock;
 mod config;
 mod context;
 mod core;
+mod descriptors;
 mod doors;
 mod duties;
 mod front;
 pub mod import;
 mod limits;
 pub mod metrics;
+mod origin_check;
 mod peers;
-mod reach;
 mod schema;
 mod server;
-mod shape;
-mod sites;
 mod startup;
 
 pub use tenure_replica::is_loopback;
 
 pub use crate::certs::authority::ClusterSecret;
 pub use crate::config::{
-    AsEtcd, AsZooKeeper, Compaction, Config, FrontConfig, REVOKED_FILE, TLS_ONLY_FILE, TlsFiles, TlsSettings,
+    AsEtcd, AsZooKeeper, Compaction, Config, HttpConfig, REVOKED_FILE, TLS_ONLY_FILE, TlsFiles, TlsSettings,
     TlsVersion, TourBody, TourHook,
 };
-pub(crate) use crate::config::{member_id, plain};
+pub(crate) use crate::config::{member_id, strip_scheme};
 pub(crate) use crate::context::Context;
-pub use crate::core::applying::{LogError, StoppedLog, Stuck, Tried};
+pub use crate::core::crash_loop::{CrashLoopError, CrashRecord, LogError, StoppedLog};
 pub use crate::core::disk_fs::DirectoryError;
-pub use crate::core::driver::Ending;
-pub use crate::doors::http::Front;
+pub use crate::core::driver::DriverExit;
+pub use crate::doors::http::HttpServer;
 pub use crate::doors::pages::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 pub use crate::doors::zookeeper::source as zookeeper_source;
 pub use crate::doors::{json, pages, transcode};
+pub use crate::origin_check::OriginCheck;
 pub use crate::peers::join_token::join_needs_tls;
 pub use crate::server::Server;
-pub use crate::sites::Sites;
 pub use crate::startup::StartError;
 
 /// What `tenure agent` needs of Consul's API.
 pub mod consul {
-    pub use crate::doors::consul::dns::{DnsPort, Resolver, Transport};
+    pub use crate::advertise::source_for;
+    pub use crate::doors::consul::dns::{DnsListener, Resolver, Transport};
     pub use crate::doors::consul::{AGENT_HEADER, CONSUL_VERSION, NO_LEADER};
-    pub use crate::duties::probes::{ProbedCheck, Probes, Reporter};
-    pub use crate::reach::source_for;
+    pub use crate::duties::probes::{ProbeRunner, ProbedCheck, Reporter};
     pub use tenure_machine::consul::CheckResult;
 
     /// Opens the port that a flag names.
@@ -72,7 +72,7 @@ pub mod consul {
     /// # Errors
     /// If the address is not valid or not free.
     pub fn listen(address: &str, flag: &'static str) -> Result<tokio::net::TcpListener, crate::StartError> {
-        crate::reach::listen(crate::reach::resolve(address)?, flag)
+        crate::advertise::listen(crate::advertise::resolve(address)?, flag)
     }
 }
 

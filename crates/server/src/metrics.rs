@@ -12,7 +12,7 @@ use std::time::Duration;
 
 /// Counters of the watches of etcd's API.
 #[derive(Debug, Default)]
-pub(crate) struct WatchFacts {
+pub(crate) struct WatchMetrics {
     pub(crate) streams: AtomicU64,
     pub(crate) watchers: AtomicU64,
     pub(crate) slow_watchers: AtomicU64,
@@ -21,12 +21,12 @@ pub(crate) struct WatchFacts {
 
 /// Where this member serves clients of Consul, and DNS.
 #[derive(Debug, Default)]
-pub(crate) struct ConsulFacts {
+pub(crate) struct ConsulMetrics {
     pub(crate) address: std::sync::OnceLock<std::net::SocketAddr>,
     pub(crate) dns_address: std::sync::OnceLock<std::net::SocketAddr>,
 }
 
-impl ConsulFacts {
+impl ConsulMetrics {
     pub(crate) fn is_used(&self) -> bool {
         self.address.get().or(self.dns_address.get()).is_some()
     }
@@ -34,7 +34,7 @@ impl ConsulFacts {
 
 /// Counters of the port for ZooKeeper's clients.
 #[derive(Debug, Default)]
-pub(crate) struct ZooKeeperFacts {
+pub(crate) struct ZooKeeperMetrics {
     /// Not set if there is no such port.
     pub(crate) address: OnceLock<SocketAddr>,
     /// Connections with a session.
@@ -51,9 +51,9 @@ pub(crate) struct ZooKeeperFacts {
 
 /// The ticks of schedules that this member has proposed as the leader.
 #[derive(Debug, Default)]
-pub(crate) struct ScheduleFacts {
+pub(crate) struct ScheduleMetrics {
     pub(crate) done: AtomicU64,
-    pub(crate) left_out: AtomicU64,
+    pub(crate) skipped: AtomicU64,
     pub(crate) refused: AtomicU64,
 }
 
@@ -80,18 +80,18 @@ impl Exposition {
         self.sample(name, "", labels, None, value);
     }
 
-    /// Writes a histogram. The counts in `figures` are not cumulative: there is one for each bound
+    /// Writes a histogram. The counts in `snapshot` are not cumulative: there is one for each bound
     /// and one for everything above.
-    pub fn histogram(&mut self, name: &'static str, help: &str, labels: &[(&str, &str)], figures: &HistogramFigures) {
+    pub fn histogram(&mut self, name: &'static str, help: &str, labels: &[(&str, &str)], snapshot: &HistogramSnapshot) {
         self.head(name, help, "histogram");
         let mut total = 0_u64;
-        for (bound, count) in figures.bounds.iter().zip(&figures.counts) {
+        for (bound, count) in snapshot.bounds.iter().zip(&snapshot.counts) {
             total += count;
             self.sample(name, "_bucket", labels, Some(&bound.to_string()), total as f64);
         }
-        total += figures.counts.get(figures.bounds.len()).copied().unwrap_or(0);
+        total += snapshot.counts.get(snapshot.bounds.len()).copied().unwrap_or(0);
         self.sample(name, "_bucket", labels, Some("+Inf"), total as f64);
-        self.sample(name, "_sum", labels, None, figures.sum);
+        self.sample(name, "_sum", labels, None, snapshot.sum);
         self.sample(name, "_count", labels, None, total as f64);
     }
 
@@ -127,7 +127,7 @@ impl Exposition {
 }
 
 /// The values of a histogram. `counts` has one more entry than `bounds`.
-pub struct HistogramFigures {
+pub struct HistogramSnapshot {
     pub bounds: Vec<f64>,
     pub counts: Vec<u64>,
     pub sum: f64,
@@ -175,8 +175,8 @@ impl DurationHistogram {
         self.sum_nanos.fetch_add(nanos, Ordering::Relaxed);
     }
 
-    pub fn figures(&self) -> HistogramFigures {
-        HistogramFigures {
+    pub fn snapshot(&self) -> HistogramSnapshot {
+        HistogramSnapshot {
             bounds: self.bounds.to_vec(),
             counts: self.counts.iter().map(|count| count.load(Ordering::Relaxed)).collect(),
             sum: Duration::from_nanos(self.sum_nanos.load(Ordering::Relaxed)).as_secs_f64(),
@@ -247,7 +247,7 @@ mod tests {
             histogram.record(Duration::from_millis(millis));
         }
         let mut out = Exposition::new();
-        out.histogram("h", "help", &[], &histogram.figures());
+        out.histogram("h", "help", &[], &histogram.snapshot());
         let text = out.into_text();
         for line in ["h_bucket{le=\"0.001\"} 1", "h_bucket{le=\"0.01\"} 2", "h_bucket{le=\"+Inf\"} 3", "h_count 3"] {
             assert!(text.contains(line), "{line} in {text}");

@@ -17,37 +17,37 @@ use tokio::sync::{Mutex, oneshot};
 use tokio::task::JoinHandle;
 
 use crate::access::Logins;
+use crate::advertise;
 use crate::as_etcd;
 use crate::audit::Audit;
-use crate::call::{Answer, Call, Face, Router};
+use crate::call::{Encoding, RequestMetadata, Router, UnaryResponse};
 use crate::certs;
 use crate::clock;
 use crate::config::{
-    Config, FrontConfig, MESSAGE_OVERHEAD_BYTES, client_tls, takes_plain_text, zookeeper_takes_plain_text,
+    Config, HttpConfig, MESSAGE_OVERHEAD_BYTES, accepts_plain_text, client_tls, zookeeper_accepts_plain_text,
 };
 use crate::context::{Context, Settings, propose_limits, settings};
-use crate::core::applying::Applying;
+use crate::core::crash_loop::CrashLoopGuard;
 use crate::core::disk_fs::FsDisk;
-use crate::core::driver::{Driver, Ending, PeerDoor};
+use crate::core::driver::{Driver, DriverExit, PeerTransport};
 use crate::core::handle::View;
-use crate::core::{absence, majority};
-use crate::doors::consul::Consul;
-use crate::doors::consul::dns::DnsPort;
-use crate::doors::http::Front;
+use crate::core::{missing_peers, quorum_loss};
+use crate::doors::consul::ConsulApi;
+use crate::doors::consul::dns::DnsListener;
+use crate::doors::http::HttpServer;
 use crate::doors::transcode::problem;
-use crate::doors::zookeeper::ZooKeeper;
+use crate::doors::zookeeper::ZooKeeperApi;
 use crate::doors::{audited, etcd, native};
 use crate::duties::{checks, probes, schedules};
-use crate::front::{self, DoorTls};
-use crate::peers::trust::{Settled, Trust};
-use crate::peers::{Limits, Peers};
-use crate::reach;
-use crate::startup::{StartError, check, check_clients, member_config, peer_listen_address, places_for_clients};
+use crate::front::{self, ListenerTls};
+use crate::peers::trust::{PeerSecurity, TrustSource};
+use crate::peers::{PeerLimits, Peers};
+use crate::startup::{StartError, check, check_clients, max_client_connections, member_config, peer_listen_address};
 
 /// If a limit could not be proposed, it is tried again after this time.
-const PROPOSE_AGAIN: Duration = Duration::from_secs(1);
+const PROPOSE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often `ready` checks the member.
-const CHECK_AGAIN: Duration = Duration::from_millis(20);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A running member.
 pub struct Server {
@@ -56,10 +56,10 @@ pub struct Server {
     peers: Arc<OnceLock<Peers>>,
     /// Background tasks.
     tasks: Vec<JoinHandle<()>>,
-    stop_front: Mutex<Option<oneshot::Sender<()>>>,
-    front: Mutex<Option<JoinHandle<io::Result<()>>>>,
+    stop_listeners: Mutex<Option<oneshot::Sender<()>>>,
+    listeners: Mutex<Option<JoinHandle<io::Result<()>>>>,
     audit: Option<Arc<Audit>>,
-    services: Front,
+    services: HttpServer,
 }
 
 impl Server {
@@ -72,28 +72,28 @@ impl Server {
     }
 
     async fn launch(mut config: Config) -> Result<Self, StartError> {
-        let trust = Trust::of(&config)?;
+        let trust = TrustSource::of(&config)?;
         let is_secure = trust.is_secure();
         check(&config, is_secure)?;
-        let address = reach::resolve(&config.listen)?;
+        let address = advertise::resolve(&config.listen)?;
         check_clients(&config, address)?;
         let audit = open_audit(&config)?;
-        let listener = reach::listen(address, "--listen")?;
+        let listener = advertise::listen(address, "--listen")?;
         let address = listener.local_addr().map_err(|error| StartError::Listen { address, flag: "--listen", error })?;
         let consul_port = consul_listener(&config)?;
         let dns_port = match &config.dns {
-            Some(address) => Some(DnsPort::bind(address).await?),
+            Some(address) => Some(DnsListener::bind(address).await?),
             None => None,
         };
         let (more, for_metrics) = as_etcd::listeners(&config)?;
         let mut disk = FsDisk::open(&config.data_dir, config.fsync)?;
-        as_etcd::settle(&mut config, &mut disk).await?;
+        as_etcd::resolve_identity(&mut config, &mut disk).await?;
         let is_new = tenure_replica::owner_of(&mut disk, &config.name)?.is_none();
-        let applying = Applying::begin(&disk, &config.data_dir)?;
+        let crash_loop = CrashLoopGuard::open(&disk, &config.data_dir)?;
         let mut member_config = member_config(&config, &mut disk, address)?;
-        member_config.watch = applying.clone();
-        let moves_over = trust.moves_over(&config, is_new);
-        member_config.is_proven = is_secure && !moves_over;
+        member_config.apply_observer = crash_loop.clone();
+        let is_migrating = trust.is_migrating(&config, is_new);
+        member_config.peers_authenticated = is_secure && !is_migrating;
         let own_peer = member_config.peers.iter().find(|(id, ..)| *id == member_config.member);
         let own_peer = own_peer.map_or_else(String::new, |(.., address)| address.clone());
         let own_id = member_config.member;
@@ -105,43 +105,44 @@ impl Server {
         // Reading a directory may take seconds, and must not block the runtime.
         let opening = tokio::task::spawn_blocking(move || Member::open(opened, member_config, clock::now()));
         let member = opening.await.map_err(|error| StartError::Fault(error.to_string()))??;
-        disk.keep_private();
-        applying.keep_notes(&disk);
+        disk.make_private();
+        crash_loop.enable_recording(&disk);
         let status = member.status();
         log_start(&config, &status, is_new);
         let is_alone = status.voters.len() == 1 && status.members.len() <= 1;
-        let trust = trust.settle(&config, own_id, is_alone, moves_over)?;
-        let is_secure = !matches!(trust, Settled::Plain);
+        let trust = trust.resolve(&config, own_id, is_alone, is_migrating)?;
+        let is_secure = !matches!(trust, PeerSecurity::Plain);
         let (ready, is_ready) = oneshot::channel();
         let peers = Arc::new(OnceLock::new());
         let wanted = tokio::sync::watch::Sender::new(Vec::new());
-        let door = PeerDoor { peers: peers.clone(), trips: Arc::default(), wanted: wanted.clone() };
+        let transport = PeerTransport { peers: peers.clone(), peer_rtt: Arc::default(), wanted: wanted.clone() };
         let logins = Logins::new(&config, address).map_err(StartError::Logins)?;
-        let settings = Arc::new(settings(&config, address, &own_peer, is_secure, applying, logins, audit.clone()));
-        if let Settled::Tls(tls) = &trust {
+        let settings = Arc::new(settings(&config, address, &own_peer, is_secure, crash_loop, logins, audit.clone()));
+        if let PeerSecurity::Tls(tls) = &trust {
             settings.peer_tls.get_or_init(|| tls.clone());
         }
-        let is_joining = matches!(trust, Settled::Join(_));
-        let tls = door_tls(&config, address, takes_plain_text(&config, address), &own_peer, &settings, is_joining)?;
-        let driver = Driver::start(member, disk, config.clock, door, ready).map_err(StartError::Thread)?;
+        let is_joining = matches!(trust, PeerSecurity::Join(_));
+        let tls =
+            listener_tls(&config, address, accepts_plain_text(&config, address), &own_peer, &settings, is_joining)?;
+        let driver = Driver::start(member, disk, config.clock, transport, ready).map_err(StartError::Thread)?;
         let driver = Arc::new(driver);
         let context =
             Context { peers: peers.clone(), handle: driver.handle.clone(), settings, audited: None, peer: None };
-        // `own` is for the work of this member itself. The doors identify each caller.
-        let (context, own) = (context.clone(), context.into_member());
-        let connecting = keep_peers(config.clone(), own_id, peer_listener, trust, wanted, own.clone());
+        // `internal` is for the work of this member itself. The doors identify each caller.
+        let (context, internal) = (context.clone(), context.into_member());
+        let connecting = maintain_peers(config.clone(), own_id, peer_listener, trust, wanted, internal.clone());
         let mut tasks = vec![tokio::spawn(connecting)];
         if is_alone {
             tokio::select! {
                 Ok(()) = is_ready => {}
                 ending = driver.ended() => return Err(StartError::Fault(ending.to_string())),
             }
-            if let Err(failure) = propose_limits(&own, &config).await {
+            if let Err(failure) = propose_limits(&internal, &config).await {
                 tracing::warn!(?failure, "could not set the transaction limits");
             }
         } else {
             // A member of a group starts at once, and becomes ready later.
-            let (context, config) = (own.clone(), config.clone());
+            let (context, config) = (internal.clone(), config.clone());
             tasks.push(tokio::spawn(async move {
                 if is_ready.await.is_err() {
                     return;
@@ -149,38 +150,39 @@ impl Server {
                 // There may be no leader yet.
                 while let Err(failure) = propose_limits(&context, &config).await {
                     tracing::debug!(?failure, "could not set the transaction limits; trying again");
-                    tokio::time::sleep(PROPOSE_AGAIN).await;
+                    tokio::time::sleep(PROPOSE_RETRY_INTERVAL).await;
                 }
             }));
         }
-        tasks.push(tokio::spawn(absence::watch(own.handle.clone(), peers.clone())));
+        tasks.push(tokio::spawn(missing_peers::watch(internal.handle.clone(), peers.clone())));
         if config.active_checks {
-            tasks.push(tokio::spawn(checks::run(own.clone())));
-            tasks.push(tokio::spawn(probes::run(own.clone())));
+            tasks.push(tokio::spawn(checks::run(internal.clone())));
+            tasks.push(tokio::spawn(probes::run(internal.clone())));
         }
-        tasks.push(tokio::spawn(schedules::run(own.clone())));
-        tasks.push(tokio::spawn(majority::watch_leader(own.clone())));
-        tasks.push(tokio::spawn(certs::ends::watch(certificates_of_operator(&config))));
+        tasks.push(tokio::spawn(schedules::run(internal.clone())));
+        tasks.push(tokio::spawn(quorum_loss::watch_leader(internal.clone())));
+        tasks.push(tokio::spawn(certs::expiry::watch(certificates_of_operator(&config))));
         let zookeeper = zookeeper_listener(&config)?;
-        let front = front(&config, &own_peer, tls, &context, audit.as_ref());
-        let (services, pages) = (front.clone(), front.pages());
-        let clients = std::iter::once(listener).chain(more).map(|listener| (front.clone(), listener));
+        let http = http_server(&config, &own_peer, tls, &context, audit.as_ref());
+        let (services, pages) = (http.clone(), http.pages());
+        let clients = std::iter::once(listener).chain(more).map(|listener| (http.clone(), listener));
         let mut all: Vec<_> =
             clients.chain(for_metrics.into_iter().map(|listener| (pages.clone(), listener))).collect();
-        let consul = Arc::new(Consul::new(context.clone(), &config, consul_port.as_ref().map(|(address, _)| *address)));
-        front.mount_consul(consul.clone());
+        let consul =
+            Arc::new(ConsulApi::new(context.clone(), &config, consul_port.as_ref().map(|(address, _)| *address)));
+        http.mount_consul(consul.clone());
         if let Some((address, listener)) = consul_port {
             tracing::info!("clients of Consul connect to {address}");
             context.settings.consul.address.get_or_init(|| address);
-            let tls = door_tls(
+            let tls = listener_tls(
                 &config,
                 address,
-                takes_plain_text(&config, address),
+                accepts_plain_text(&config, address),
                 &own_peer,
                 &context.settings,
                 is_joining,
             )?;
-            all.push((front.for_consul(tls), listener));
+            all.push((http.for_consul(tls), listener));
         }
         if let Some(port) = dns_port {
             tracing::info!("DNS for the domain `consul` is served on {}", port.address);
@@ -188,26 +190,26 @@ impl Server {
             tasks.push(tokio::spawn(port.serve(consul.clone().resolver())));
         }
         if context.settings.consul.is_used() {
-            tasks.push(tokio::spawn(consul.keep_node()));
+            tasks.push(tokio::spawn(consul.keep_node_registered()));
         }
-        let (stop_front, stopped) = oneshot::channel::<()>();
+        let (stop_listeners, stopped) = oneshot::channel::<()>();
         let stopped = async { drop(stopped.await) }.boxed().shared();
         let mut serving: Vec<BoxFuture<'static, io::Result<()>>> = Vec::new();
-        for (front, listener) in all {
+        for (http, listener) in all {
             let stopped = stopped.clone();
-            serving.push(async move { front.serve(listener, stopped).await }.boxed());
+            serving.push(async move { http.serve(listener, stopped).await }.boxed());
         }
         if let Some((address, listener)) = zookeeper {
             // Its own address decides whether this port accepts plain text.
-            let plain_text = zookeeper_takes_plain_text(&config, address);
-            let zookeeper_tls = door_tls(&config, address, plain_text, &own_peer, &context.settings, is_joining)?;
-            let protocol = Arc::new(ZooKeeper::new(pages.port(zookeeper_tls), address, context.clone(), &config));
-            tasks.push(tokio::spawn(protocol.clone().keep_balance()));
+            let plain_text = zookeeper_accepts_plain_text(&config, address);
+            let zookeeper_tls = listener_tls(&config, address, plain_text, &own_peer, &context.settings, is_joining)?;
+            let protocol = Arc::new(ZooKeeperApi::new(pages.port(zookeeper_tls), address, context.clone(), &config));
+            tasks.push(tokio::spawn(protocol.clone().run_rebalancer()));
             serving.push(async move { front::serve(&protocol, listener, stopped).await }.boxed());
         }
-        let front = tokio::spawn(async move { try_join_all(serving).await.map(drop) });
-        let (stop_front, front) = (Mutex::new(Some(stop_front)), Mutex::new(Some(front)));
-        Ok(Self { address, driver, peers, tasks, stop_front, front, audit, services })
+        let listeners = tokio::spawn(async move { try_join_all(serving).await.map(drop) });
+        let (stop_listeners, listeners) = (Mutex::new(Some(stop_listeners)), Mutex::new(Some(listeners)));
+        Ok(Self { address, driver, peers, tasks, stop_listeners, listeners, audit, services })
     }
 
     /// Where clients connect.
@@ -220,10 +222,10 @@ impl Server {
     pub fn in_process(
         &self,
     ) -> impl Fn(&str, Bytes) -> BoxFuture<'static, Result<Bytes, v1::Error>> + Send + Sync + use<> {
-        let (services, call) = (self.services.clone(), Call::local(Face::Grpc));
+        let (services, call) = (self.services.clone(), RequestMetadata::local(Encoding::Grpc));
         move |path, message| {
-            let answer = services.unary(path, call.clone(), message);
-            answer.map_ok(Answer::into_bytes).map_err(|status| problem::error_of(&status).into_owned()).boxed()
+            let response = services.unary(path, call.clone(), message);
+            response.map_ok(UnaryResponse::into_bytes).map_err(|status| problem::error_of(&status).into_owned()).boxed()
         }
     }
 
@@ -232,7 +234,7 @@ impl Server {
     pub async fn ready(&self) {
         let settled = |view: &View<'_>| !view.machine.awaits_behaviour(MemberId(view.identity.member()));
         while !matches!(self.driver.handle.query(false, settled).await, Ok(true)) {
-            tokio::time::sleep(CHECK_AGAIN).await;
+            tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
     }
 
@@ -242,7 +244,7 @@ impl Server {
     }
 
     /// Returns when the member has stopped by itself, which happens only after a fault.
-    pub async fn wait(&self) -> Ending {
+    pub async fn wait(&self) -> DriverExit {
         self.driver.ended().await
     }
 
@@ -250,19 +252,19 @@ impl Server {
     pub async fn stop(&self) {
         // Hand over leadership first, so that the next requests find a leader.
         self.driver.begin_stop().await;
-        if let Some(stop) = self.stop_front.lock().await.take() {
+        if let Some(stop) = self.stop_listeners.lock().await.take() {
             let _ = stop.send(());
         }
         self.driver.handle.end_streams();
-        if let Some(front) = self.front.lock().await.take() {
-            match front.await {
+        if let Some(listeners) = self.listeners.lock().await.take() {
+            match listeners.await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => tracing::warn!(%error, "the front ended with an error"),
                 Err(error) => tracing::warn!(%error, "the front ended with an error"),
             }
         }
-        if let Ending::Fault(why) = self.driver.stop().await {
-            tracing::error!(why, "the member had already stopped");
+        if let DriverExit::Fault(reason) = self.driver.stop().await {
+            tracing::error!(reason, "the member had already stopped");
         }
         if let Some(audit) = &self.audit {
             audit.finish().await;
@@ -274,11 +276,11 @@ impl Server {
     }
 }
 
-impl std::fmt::Display for Ending {
+impl std::fmt::Display for DriverExit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Stopped => f.write_str("stopped"),
-            Self::Fault(why) => f.write_str(why),
+            Self::Fault(reason) => f.write_str(reason),
         }
     }
 }
@@ -300,52 +302,52 @@ fn log_start(config: &Config, status: &Status, is_new: bool) {
 }
 
 /// TLS of a port for clients, if it is configured.
-fn door_tls(
+fn listener_tls(
     config: &Config,
     address: SocketAddr,
     plain_text: bool,
     own_peer: &str,
     settings: &Arc<Settings>,
     is_joining: bool,
-) -> Result<Option<Arc<DoorTls>>, StartError> {
+) -> Result<Option<Arc<ListenerTls>>, StartError> {
     let Some(tls) = client_tls(config, plain_text) else { return Ok(None) };
-    let (hosts, settings) = (reach::names_of_door(config, address, own_peer), settings.clone());
+    let (hosts, settings) = (advertise::certificate_hosts(config, address, own_peer), settings.clone());
     let secrets = Box::new(move || settings.peer_tls.get()?.secrets());
-    DoorTls::new(tls, hosts, secrets, is_joining).map(Some).map_err(StartError::ClientTls)
+    ListenerTls::new(tls, hosts, secrets, is_joining).map(Some).map_err(StartError::ClientTls)
 }
 
 /// All services.
-fn front(
+fn http_server(
     config: &Config,
     own_peer: &str,
-    tls: Option<Arc<DoorTls>>,
+    tls: Option<Arc<ListenerTls>>,
     context: &Context,
     audit: Option<&Arc<Audit>>,
-) -> Front {
+) -> HttpServer {
     let mut router = Router::new();
     etcd::mount(&mut router, context);
     native::mount(&mut router, context);
     if let Some(audit) = audit {
-        audited::watch(audit, &mut router);
+        audited::wrap_router(audit, &mut router);
     }
-    let front = FrontConfig {
-        allowed_hosts: reach::own_names(config, own_peer),
+    let http_config = HttpConfig {
+        allowed_hosts: advertise::own_names(config, own_peer),
         message_bytes_max: config.max_request_bytes as usize + MESSAGE_OVERHEAD_BYTES,
-        connections_max: places_for_clients(config.front.connections_max),
-        ..config.front.clone()
+        connections_max: max_client_connections(config.http.connections_max),
+        ..config.http.clone()
     };
     let health = context.clone().into_member();
-    Front::with_tls(router, Arc::new(health), front, tls)
+    HttpServer::with_tls(router, Arc::new(health), http_config, tls)
 }
 
 /// The port for ZooKeeper's clients, if there is one.
 fn zookeeper_listener(config: &Config) -> Result<Option<(SocketAddr, TcpListener)>, StartError> {
     let Some(address) = &config.zookeeper else { return Ok(None) };
-    let address = reach::resolve(address)?;
-    if !zookeeper_takes_plain_text(config, address) {
+    let address = advertise::resolve(address)?;
+    if !zookeeper_accepts_plain_text(config, address) {
         check_clients(config, address)?;
     }
-    let listener = reach::listen(address, "--zookeeper")?;
+    let listener = advertise::listen(address, "--zookeeper")?;
     let address = listener.local_addr().unwrap_or(address);
     tracing::info!("clients of ZooKeeper connect to {address}");
     Ok(Some((address, listener)))
@@ -354,9 +356,9 @@ fn zookeeper_listener(config: &Config) -> Result<Option<(SocketAddr, TcpListener
 /// The port for Consul's clients, if there is one.
 fn consul_listener(config: &Config) -> Result<Option<(SocketAddr, TcpListener)>, StartError> {
     let Some(address) = &config.consul else { return Ok(None) };
-    let address = reach::resolve(address)?;
+    let address = advertise::resolve(address)?;
     check_clients(config, address)?;
-    let listener = reach::listen(address, "--consul")?;
+    let listener = advertise::listen(address, "--consul")?;
     Ok(Some((listener.local_addr().unwrap_or(address), listener)))
 }
 
@@ -367,16 +369,16 @@ fn certificates_of_operator(config: &Config) -> BTreeSet<PathBuf> {
 }
 
 fn listen_for_peers(config: &Config, is_secure: bool) -> Result<TcpListener, StartError> {
-    reach::listen(peer_listen_address(config, is_secure)?, "--peer-listen")
+    advertise::listen(peer_listen_address(config, is_secure)?, "--peer-listen")
 }
 
 /// Connects to the other members. It listens for them only once there are any, because a lone
 /// member needs no second port.
-async fn keep_peers(
+async fn maintain_peers(
     config: Config,
     own_id: MemberId,
     listener: Option<TcpListener>,
-    trust: Settled,
+    trust: PeerSecurity,
     wanted: tokio::sync::watch::Sender<Vec<(MemberId, String, Vec<String>)>>,
     context: Context,
 ) {
@@ -401,7 +403,7 @@ async fn keep_peers(
             }
         }
     };
-    let peers = Peers::start(listener, tls, Limits::default(), send_event);
+    let peers = Peers::start(listener, tls, PeerLimits::default(), send_event);
     let peers = context.peers.get_or_init(|| peers).clone();
     loop {
         let list = wanted.borrow_and_update().clone();

@@ -5,23 +5,23 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tenure_machine::{MemberId, MemoryLimits};
-use tenure_replica::{AutoCompact, is_nowhere};
+use tenure_replica::{AutoCompact, is_unspecified};
 
 use crate::access::Jwt;
 use crate::config::{
-    Compaction, Config, DEFAULT_CLUSTER_TOKEN, MESSAGE_OVERHEAD_BYTES, member_id, plain, takes_plain_text,
+    Compaction, Config, DEFAULT_CLUSTER_TOKEN, MESSAGE_OVERHEAD_BYTES, accepts_plain_text, member_id, strip_scheme,
 };
-use crate::core::applying::Stuck;
+use crate::core::crash_loop::CrashLoopError;
 use crate::core::disk_fs::{DirectoryError, FsDisk};
-use crate::limits::probe_targets::Targets;
+use crate::limits::probe_targets::ProbePolicy;
 use crate::peers::join_token::JoinToken;
-use crate::{reach, sites};
+use crate::{advertise, origin_check};
 
 /// Why a server did not start. Each message says what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("`{address}` is not an address to listen on, such as 127.0.0.1:2379: {why}")]
-    Address { address: String, why: String },
+    #[error("`{address}` is not an address to listen on, such as 127.0.0.1:2379: {reason}")]
+    Address { address: String, reason: String },
     #[error("{address} is in use: another process listens there")]
     AddressInUse { address: SocketAddr, flag: &'static str },
     #[error("cannot listen on {address}: {error}")]
@@ -51,7 +51,7 @@ pub enum StartError {
     #[error("{0}")]
     Member(#[from] tenure_replica::OpenError),
     #[error(transparent)]
-    Stuck(#[from] Stuck),
+    CrashLoop(#[from] CrashLoopError),
     #[error("the system gives no random numbers: {0}")]
     Random(getrandom::Error),
     #[error("cannot write the administrator's token to the data directory: {0}")]
@@ -63,7 +63,7 @@ pub enum StartError {
 }
 
 pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> {
-    let wrong = |why: &str| Err(StartError::Setting(why.to_owned()));
+    let wrong = |reason: &str| Err(StartError::Setting(reason.to_owned()));
     if config.memory_soft_limit > config.memory_hard_limit {
         return wrong("the soft memory limit is above the hard one: raise --memory-hard-limit");
     }
@@ -73,8 +73,10 @@ pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> 
     if config.max_request_bytes == 0 || config.max_request_bytes > 64 << 20 {
         return wrong("--max-request-bytes must be between 1 and 64MiB");
     }
-    if let Err(why) = sites::check(&config.allowed_hosts).and(Targets::new(&config.check_networks, [0; 2]).map(drop)) {
-        return wrong(&why);
+    if let Err(reason) = origin_check::validate_allowed_hosts(&config.allowed_hosts)
+        .and(ProbePolicy::new(&config.check_networks, [0; 2]).map(drop))
+    {
+        return wrong(&reason);
     }
     let is_label = |name: &str| name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it));
     if !(1..64).contains(&config.consul_datacenter.len()) || !is_label(&config.consul_datacenter) {
@@ -87,16 +89,16 @@ pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> 
     if config.max_txn_ops == 0 {
         return wrong("--max-txn-ops must be at least 1");
     }
-    if config.max_txn_keys == 0 || config.max_txn_answer_bytes == 0 {
+    if config.max_txn_keys == 0 || config.max_txn_response_bytes == 0 {
         return wrong("--max-txn-keys and --max-txn-answer-bytes must be at least 1");
     }
     // An event may have two values, needs three times its size until it is sent, and a single
     // connection gets only half of the memory.
-    if config.front.buffer_bytes_max < 16 * config.max_request_bytes as usize {
+    if config.http.buffer_bytes_max < 16 * config.max_request_bytes as usize {
         return wrong("--memory-buffer-limit must be at least sixteen times --max-request-bytes");
     }
-    if let Err(why) = Jwt::of(&config.auth_token) {
-        return wrong(&format!("--auth-token: {why}"));
+    if let Err(reason) = Jwt::of(&config.auth_token) {
+        return wrong(&format!("--auth-token: {reason}"));
     }
     if !(4..=31).contains(&config.bcrypt_cost) {
         return wrong("--bcrypt-cost must be between 4 and 31");
@@ -126,17 +128,17 @@ pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> 
     if config.cluster.len() > 1 || config.join.is_some() {
         peer_listen_address(config, is_secure)?;
     }
-    if reach::resolve(&config.peer_listen)?.port() == 0 {
+    if advertise::resolve(&config.peer_listen)?.port() == 0 {
         return wrong("--peer-listen needs a fixed port, because other members must know it");
     }
-    reach::check_reachable(config, &own, &others)?;
-    reach::check_advertised("--advertise", config.advertise.as_ref())?;
-    reach::check_advertised("--peer-advertise", config.peer_advertise.as_ref())
+    advertise::check_reachable(config, &own, &others)?;
+    advertise::check_advertised("--advertise", config.advertise.as_ref())?;
+    advertise::check_advertised("--peer-advertise", config.peer_advertise.as_ref())
 }
 
 /// Refuses to serve other machines in plain text.
 pub(crate) fn check_clients(config: &Config, address: SocketAddr) -> Result<(), StartError> {
-    match takes_plain_text(config, address) || config.client_tls.is_some() {
+    match accepts_plain_text(config, address) || config.client_tls.is_some() {
         true => Ok(()),
         false => Err(StartError::NotLoopback { address }),
     }
@@ -144,14 +146,14 @@ pub(crate) fn check_clients(config: &Config, address: SocketAddr) -> Result<(), 
 
 /// The members of a static start: id, name and address.
 pub(crate) fn static_members(config: &Config) -> Result<Vec<(MemberId, String, String)>, StartError> {
-    let wrong = |why: String| StartError::Cluster(why);
+    let wrong = |reason: String| StartError::Cluster(reason);
     let mut members: Vec<(MemberId, String, String)> = Vec::new();
     for entry in &config.cluster {
         let (name, address) = entry
             .split_once('=')
             .ok_or_else(|| wrong(format!("`{entry}` is not a member: use name=host:port, separated by commas")))?;
-        let address = plain(address);
-        if is_nowhere(address) {
+        let address = strip_scheme(address);
+        if is_unspecified(address) {
             return Err(wrong(format!(
                 "`{entry}` is not an address where others can reach {name}: use its own address"
             )));
@@ -168,13 +170,13 @@ pub(crate) fn static_members(config: &Config) -> Result<Vec<(MemberId, String, S
         members.push((
             member_id(&config.name, &config.cluster_token),
             config.name.clone(),
-            reach::peer_address(config)?,
+            advertise::peer_address(config)?,
         ));
     }
     if config.peer_advertise.is_some()
         && let Some(own) = members.iter_mut().find(|(_, name, _)| *name == config.name)
     {
-        own.2 = reach::peer_address(config)?;
+        own.2 = advertise::peer_address(config)?;
     }
     if !members.iter().any(|(_, name, _)| *name == config.name) {
         return Err(wrong(format!("this member's name `{}` is not in the list: set it with --name", config.name)));
@@ -184,7 +186,7 @@ pub(crate) fn static_members(config: &Config) -> Result<Vec<(MemberId, String, S
 
 /// `is_secure`: members speak TLS.
 pub(crate) fn peer_listen_address(config: &Config, is_secure: bool) -> Result<SocketAddr, StartError> {
-    let address = reach::resolve(&config.peer_listen)?;
+    let address = advertise::resolve(&config.peer_listen)?;
     if !address.ip().is_loopback() && !is_secure && !config.insecure && config.as_zookeeper.is_none() {
         return Err(StartError::PeerNotLoopback { address });
     }
@@ -204,8 +206,8 @@ pub(crate) fn member_config(
     if let Some(text) = &config.join {
         let token = JoinToken::decode(text).map_err(StartError::Join)?;
         if token.name != config.name {
-            let why = format!("the token is for a member called `{}`: start it with --name {0}", token.name);
-            return Err(StartError::Join(why));
+            let reason = format!("the token is for a member called `{}`: start it with --name {0}", token.name);
+            return Err(StartError::Join(reason));
         }
         join = Some(token.join());
         (own, cluster_token) = (token.member, token.cluster_token);
@@ -221,7 +223,7 @@ pub(crate) fn member_config(
         }
     }
     if peers.is_empty() {
-        peers.push((own, config.name.clone(), reach::peer_address(config)?));
+        peers.push((own, config.name.clone(), advertise::peer_address(config)?));
     }
     let mut random = [0; 32];
     getrandom::fill(&mut random).map_err(StartError::Random)?;
@@ -231,8 +233,8 @@ pub(crate) fn member_config(
         cluster_token,
         peers,
         join,
-        clients: reach::client_urls(config, address),
-        peer_port: reach::resolve(&config.peer_listen)?.port(),
+        clients: advertise::client_urls(config, address),
+        peer_port: advertise::resolve(&config.peer_listen)?.port(),
         tick_ms: config.tick.as_millis() as u64,
         election_ticks: ticks(config.election_timeout) as _,
         heartbeat_ticks: ticks(config.heartbeat) as _,
@@ -265,10 +267,10 @@ fn autocompact(config: &Config) -> Option<AutoCompact> {
 
 /// The number of client connections that leaves file descriptors for everything else: files, other
 /// members, health checks.
-pub(crate) fn places_for_clients(wanted: usize) -> usize {
-    const OTHERS: u64 = 384;
+pub(crate) fn max_client_connections(wanted: usize) -> usize {
+    const RESERVED_FDS: u64 = 384;
     let Some(files) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current else { return wanted };
-    wanted.min((files - OTHERS.min(files / 2)) as usize).max(1)
+    wanted.min((files - RESERVED_FDS.min(files / 2)) as usize).max(1)
 }
 
 #[cfg(test)]

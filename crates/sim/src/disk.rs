@@ -42,8 +42,8 @@ struct Directory {
     pending_names: Vec<NameChange>,
     next_file: u64,
     random: Random,
-    faults: Faults,
-    lie: Option<Lie>,
+    faults: FaultRates,
+    bug: Option<DiskBug>,
     /// How many bytes all files may have together. `None`: unlimited.
     capacity: Option<u64>,
     /// The number of calls so far. Crashes are placed by it.
@@ -55,7 +55,7 @@ struct Directory {
     last_write: Option<(String, u64)>,
     /// By segment of the log: where the writes began that are not synced yet, and where those began
     /// that the last sync covered.
-    begun: BTreeMap<String, u64>,
+    unsynced_from: BTreeMap<String, u64>,
     synced: BTreeMap<String, u64>,
 }
 
@@ -78,7 +78,7 @@ enum NameChange {
 
 /// How often calls fail, per 10,000.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Faults {
+pub struct FaultRates {
     pub write: u64,
     pub sync: u64,
     pub names: u64,
@@ -87,7 +87,7 @@ pub struct Faults {
 
 /// A broken guarantee of the disk, to test that the checks notice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lie {
+pub enum DiskBug {
     /// Reports a file as synced without doing it.
     Sync,
     /// Reports names as synced without doing it.
@@ -98,7 +98,7 @@ pub enum Lie {
 
 /// A flipped bit, to report it and to flip it back.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Flip {
+pub struct BitFlip {
     pub name: String,
     pub offset: u64,
     pub bit: u8,
@@ -113,20 +113,20 @@ impl SimDisk {
     /// planned death.
     pub fn copy(&self) -> Self {
         let directory = self.directory().clone();
-        let faults = Faults::default();
+        let faults = FaultRates::default();
         Self(Arc::new(Mutex::new(Directory { faults, die_at: None, dead: false, capacity: None, ..directory })))
     }
 
-    pub fn set_faults(&self, faults: Faults) {
+    pub fn set_faults(&self, faults: FaultRates) {
         self.directory().faults = faults;
     }
 
-    pub fn set_lie(&self, lie: Option<Lie>) {
-        self.directory().lie = lie;
+    pub fn set_bug(&self, bug: Option<DiskBug>) {
+        self.directory().bug = bug;
     }
 
     /// Limits the free space to this many bytes; `None` removes the limit.
-    pub fn set_room(&self, more: Option<u64>) {
+    pub fn set_free_space(&self, more: Option<u64>) {
         let mut directory = self.directory();
         directory.capacity = more.map(|more| directory.used() + more);
     }
@@ -153,7 +153,7 @@ impl SimDisk {
 
     /// Whether a position belongs to what the last sync of its log segment made durable. No later
     /// record on the disk may confirm that sync yet.
-    pub fn is_in_last_batch(&self, flip: &Flip) -> bool {
+    pub fn is_in_last_batch(&self, flip: &BitFlip) -> bool {
         // A segment that was never synced may still be on disk, and no record confirms it.
         self.directory().synced.get(&flip.name).is_none_or(|start| flip.offset >= *start)
     }
@@ -172,7 +172,7 @@ impl SimDisk {
     }
 
     /// Flips one bit of a file. `None` if there are no bytes.
-    pub fn flip(&self, random: &mut Random) -> Option<Flip> {
+    pub fn flip(&self, random: &mut Random) -> Option<BitFlip> {
         let names = self.names();
         let full: Vec<_> = names.into_iter().filter(|n| self.content(n).is_some_and(|c| !c.is_empty())).collect();
         if full.is_empty() {
@@ -184,13 +184,13 @@ impl SimDisk {
         // never read.
         let used = content.iter().rposition(|&b| b != 0).map_or(content.len(), |last| last + 1);
         let within = if random.chance(3, 4) { used } else { content.len() };
-        let flip = Flip { name, offset: random.below(within as u64), bit: random.below(8) as u8 };
+        let flip = BitFlip { name, offset: random.below(within as u64), bit: random.below(8) as u8 };
         self.apply_flip(&flip);
         Some(flip)
     }
 
     /// Flipping twice restores the bit.
-    pub fn apply_flip(&self, flip: &Flip) {
+    pub fn apply_flip(&self, flip: &BitFlip) {
         let mut directory = self.directory();
         let Some(&id) = directory.names.get(&flip.name) else { return };
         let Some(file) = directory.files.get_mut(&id) else { return };
@@ -212,7 +212,7 @@ impl SimDisk {
     }
 
     /// Replaces a file without the member's knowledge, on the platter too.
-    pub fn plant(&self, name: &str, content: Vec<u8>) {
+    pub fn overwrite(&self, name: &str, content: Vec<u8>) {
         let mut directory = self.directory();
         let id = match directory.names.get(name) {
             Some(&id) => id,
@@ -236,7 +236,7 @@ impl Directory {
     /// by then, a read or a sync has not.
     fn step(&mut self) -> io::Result<bool> {
         if self.dead {
-            return Err(power());
+            return Err(power_lost_error());
         }
         self.calls += 1;
         self.dead = self.die_at.is_some_and(|at| self.calls > at);
@@ -244,10 +244,10 @@ impl Directory {
     }
 
     /// Fails with this chance.
-    fn fault(&mut self, what: &str, chance: u64) -> io::Result<()> {
+    fn fault(&mut self, operation: &str, chance: u64) -> io::Result<()> {
         if chance > 0 && self.random.chance(chance, 10_000) {
             self.counts.add("disk errors", 1);
-            return Err(io::Error::other(format!("injected {what} error")));
+            return Err(io::Error::other(format!("injected {operation} error")));
         }
         Ok(())
     }
@@ -265,7 +265,7 @@ impl Directory {
         self.names.values().filter_map(|id| self.files.get(id)).map(|f| f.current.len() as u64).sum()
     }
 
-    fn need_room(&mut self, more: u64) -> io::Result<()> {
+    fn check_capacity(&mut self, more: u64) -> io::Result<()> {
         if more > 0 && self.capacity.is_some_and(|capacity| self.used() + more > capacity) {
             self.counts.add("writes to a full disk", 1);
             return Err(io::Error::new(io::ErrorKind::StorageFull, "no space left on the simulated disk"));
@@ -297,9 +297,9 @@ impl Directory {
     }
 
     fn lose_power(&mut self) {
-        self.begun.clear();
+        self.unsynced_from.clear();
         let changes = std::mem::take(&mut self.pending_names);
-        let keep = Keep::draw(&mut self.random, changes.len());
+        let keep = SurvivalPolicy::draw(&mut self.random, changes.len());
         for (i, change) in changes.into_iter().enumerate() {
             if keep.keeps(&mut self.random, i) {
                 apply_name_change(&mut self.durable_names, change);
@@ -310,10 +310,10 @@ impl Directory {
         self.names = self.durable_names.clone();
         let random = &mut self.random;
         for file in self.files.values_mut() {
-            file.settle(random, &mut self.counts);
+            file.resolve_unsynced(random, &mut self.counts);
             file.current.clone_from(&file.durable);
         }
-        if self.lie == Some(Lie::LoseSector) {
+        if self.bug == Some(DiskBug::LoseSector) {
             self.lose_sector();
         }
         self.drop_nameless();
@@ -335,7 +335,7 @@ impl Directory {
 }
 
 /// Which unsynced changes survive a loss of power.
-enum Keep {
+enum SurvivalPolicy {
     /// This many from the beginning, as with a journal that writes in order. The last one may be
     /// torn.
     First(usize),
@@ -345,7 +345,7 @@ enum Keep {
     Sectors,
 }
 
-impl Keep {
+impl SurvivalPolicy {
     fn draw(random: &mut Random, len: usize) -> Self {
         match random.below(6) {
             0 => Self::First(0),
@@ -377,11 +377,11 @@ impl File {
     }
 
     /// Decides which unsynced writes are on the platter.
-    fn settle(&mut self, random: &mut Random, counts: &mut Counts) {
+    fn resolve_unsynced(&mut self, random: &mut Random, counts: &mut Counts) {
         let pieces = std::mem::take(&mut self.pending);
-        let keep = Keep::draw(random, pieces.len());
+        let keep = SurvivalPolicy::draw(random, pieces.len());
         for (i, (offset, data)) in pieces.into_iter().enumerate() {
-            if matches!(keep, Keep::Sectors) {
+            if matches!(keep, SurvivalPolicy::Sectors) {
                 self.tear(random, offset, &data);
                 counts.add("torn writes", 1);
             } else if keep.keeps(random, i) {
@@ -431,38 +431,38 @@ fn apply_name_change(names: &mut BTreeMap<String, u64>, change: NameChange) {
     }
 }
 
-fn power() -> io::Error {
+fn power_lost_error() -> io::Error {
     io::Error::other("the simulated machine has lost its power")
 }
 
 impl SimDisk {
     /// A call that only reads, or that has no effect unless it is completed.
-    fn look<T>(&self, look: impl FnOnce(&mut Directory) -> io::Result<T>) -> io::Result<T> {
+    fn access<T>(&self, access: impl FnOnce(&mut Directory) -> io::Result<T>) -> io::Result<T> {
         let mut directory = self.directory();
-        if directory.step()? { Err(power()) } else { look(&mut directory) }
+        if directory.step()? { Err(power_lost_error()) } else { access(&mut directory) }
     }
 
     /// A call that changes names.
-    fn change(&self, what: &str, change: impl FnOnce(&mut Directory) -> io::Result<()>) -> io::Result<()> {
+    fn change(&self, operation: &str, change: impl FnOnce(&mut Directory) -> io::Result<()>) -> io::Result<()> {
         let directory = &mut *self.directory();
         let last = directory.step()?;
-        directory.fault(what, directory.faults.names)?;
+        directory.fault(operation, directory.faults.names)?;
         change(directory)?;
-        if last { Err(power()) } else { Ok(()) }
+        if last { Err(power_lost_error()) } else { Ok(()) }
     }
 }
 
 impl Disk for SimDisk {
     fn list(&mut self) -> io::Result<Vec<String>> {
-        self.look(|directory| Ok(directory.names.keys().cloned().collect()))
+        self.access(|directory| Ok(directory.names.keys().cloned().collect()))
     }
 
     fn len(&mut self, name: &str) -> io::Result<u64> {
-        self.look(|directory| Ok(directory.file(name)?.current.len() as u64))
+        self.access(|directory| Ok(directory.file(name)?.current.len() as u64))
     }
 
     fn read(&mut self, name: &str, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-        self.look(|directory| {
+        self.access(|directory| {
             directory.fault("read", directory.faults.read)?;
             let data = &directory.file(name)?.current;
             let start = data.len().min(offset as usize);
@@ -475,7 +475,7 @@ impl Disk for SimDisk {
             if directory.names.contains_key(name) {
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("file {name} is there already")));
             }
-            directory.need_room(zeros)?;
+            directory.check_capacity(zeros)?;
             directory.link(name);
             directory.file(name)?.write(0, &vec![0; zeros as usize]);
             Ok(())
@@ -487,7 +487,7 @@ impl Disk for SimDisk {
         let last = directory.step()?;
         let end = offset + data.len() as u64;
         let grows = end.saturating_sub(directory.file(name)?.current.len() as u64);
-        directory.need_room(grows)?;
+        directory.check_capacity(grows)?;
         if let Err(error) = directory.fault("write", directory.faults.write) {
             // A failed write may have written a part.
             let part = directory.random.index(data.len() + 1);
@@ -496,26 +496,26 @@ impl Disk for SimDisk {
         }
         directory.file(name)?.write(offset, data);
         if name.starts_with("log-") {
-            directory.begun.entry(name.to_owned()).or_insert(offset);
+            directory.unsynced_from.entry(name.to_owned()).or_insert(offset);
             directory.last_write = Some((name.to_owned(), offset));
         }
-        if last { Err(power()) } else { Ok(()) }
+        if last { Err(power_lost_error()) } else { Ok(()) }
     }
 
     fn sync(&mut self, name: &str) -> io::Result<()> {
-        self.look(|directory| {
+        self.access(|directory| {
             if let Err(error) = directory.fault("sync", directory.faults.sync) {
                 // The system drops pages that it could not write. They can be read until they leave
                 // memory, and a later sync succeeds without them.
                 let id = directory.id(name)?;
                 let file = directory.files.get_mut(&id).expect("a name points at a file");
-                file.settle(&mut directory.random, &mut directory.counts);
+                file.resolve_unsynced(&mut directory.random, &mut directory.counts);
                 return Err(error);
             }
-            if let Some(start) = directory.begun.remove(name) {
+            if let Some(start) = directory.unsynced_from.remove(name) {
                 directory.synced.insert(name.to_owned(), start);
             }
-            if directory.lie != Some(Lie::Sync) {
+            if directory.bug != Some(DiskBug::Sync) {
                 directory.file(name)?.sync();
             }
             Ok(())
@@ -526,7 +526,7 @@ impl Disk for SimDisk {
         self.change("rename", |directory| {
             let file = directory.id(from)?;
             for name in [from, to] {
-                directory.begun.remove(name);
+                directory.unsynced_from.remove(name);
                 directory.synced.remove(name);
             }
             directory.change_name(NameChange::Rename { from: from.to_owned(), to: to.to_owned(), file });
@@ -543,9 +543,9 @@ impl Disk for SimDisk {
     }
 
     fn sync_directory(&mut self) -> io::Result<()> {
-        self.look(|directory| {
+        self.access(|directory| {
             directory.fault("sync of the directory", directory.faults.sync)?;
-            if directory.lie != Some(Lie::SyncDirectory) {
+            if directory.bug != Some(DiskBug::SyncDirectory) {
                 directory.durable_names = directory.names.clone();
                 directory.pending_names.clear();
                 directory.drop_nameless();
@@ -555,7 +555,7 @@ impl Disk for SimDisk {
     }
 
     fn free_bytes(&mut self) -> io::Result<u64> {
-        self.look(|directory| Ok(directory.capacity.unwrap_or(u64::MAX).saturating_sub(directory.used())))
+        self.access(|directory| Ok(directory.capacity.unwrap_or(u64::MAX).saturating_sub(directory.used())))
     }
 }
 
@@ -568,7 +568,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_synced_survives_and_the_rest_is_anybodys_guess() {
+    fn synced_writes_survive_and_unsynced_ones_may_not() {
         let (mut lost, mut kept, mut torn) = (0, 0, 0);
         for seed in 0..200 {
             let mut d = disk(seed);
@@ -608,7 +608,7 @@ mod tests {
     }
 
     #[test]
-    fn names_without_a_directory_sync_may_go() {
+    fn names_without_a_directory_sync_may_be_lost() {
         let (mut old, mut new) = (0, 0);
         for seed in 0..100 {
             let mut d = disk(seed);
@@ -623,7 +623,7 @@ mod tests {
     }
 
     #[test]
-    fn it_dies_at_the_chosen_call_and_stays_dead() {
+    fn the_disk_dies_at_the_chosen_call_and_stays_dead() {
         let mut d = disk(1);
         d.create("a", 1).unwrap();
         d.die_after(Some(1));
@@ -644,9 +644,9 @@ mod tests {
             d.sync("a").unwrap();
             d.sync_directory().unwrap();
             d.write("a", 0, &[9; 512]).unwrap();
-            d.set_faults(Faults { sync: 10_000, ..Faults::default() });
+            d.set_faults(FaultRates { sync: 10_000, ..FaultRates::default() });
             assert!(d.sync("a").is_err());
-            d.set_faults(Faults::default());
+            d.set_faults(FaultRates::default());
             d.sync("a").unwrap();
             assert_eq!(d.content("a").unwrap(), [9; 512]);
             d.power_lost();
@@ -659,11 +659,11 @@ mod tests {
     fn a_full_disk_refuses_growth_only() {
         let mut d = disk(1);
         d.create("a", 100).unwrap();
-        d.set_room(Some(10));
+        d.set_free_space(Some(10));
         assert_eq!(d.write("a", 100, &[0; 11]).unwrap_err().kind(), io::ErrorKind::StorageFull);
         d.write("a", 0, &[1; 100]).unwrap();
         assert_eq!(d.free_bytes().unwrap(), 10);
-        d.set_room(None);
+        d.set_free_space(None);
         d.write("a", 100, &[0; 11]).unwrap();
     }
 }

@@ -2,7 +2,7 @@
 //! that do not survive another round of encoding and decoding.
 //!
 //! Each run starts from valid bytes and changes a few of them, so that it gets past the first
-//! check. Data directories are mutated as a whole and opened. `liars.rs` does the same with
+//! check. Data directories are mutated as a whole and opened. `malicious_peer.rs` does the same with
 //! messages between members.
 
 use crate::disk::SimDisk;
@@ -14,9 +14,9 @@ use tenure_machine::*;
 use tenure_replica::{Config, Effects, Hello, Lane, Member, Millis, OpenError, run_job};
 
 /// Runs a few hundred mutations of one seed.
-pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
+pub fn run(seed: u64, verbose: bool) -> Result<Counts, String> {
     let mut random = Random::new(seed);
-    let (mut machine, mut out) = (Machine::new(), Applied::default());
+    let (mut machine, mut out) = (Machine::new(), ApplyOutput::default());
     let (mut batches, mut replies) = (Vec::new(), Vec::new());
     for (at, batch) in lists::log(seed, 20) {
         batches.push(batch.encode());
@@ -39,8 +39,8 @@ pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
         }
         load_mutated(&blocks, &mut random);
     }
-    greet_mutated(&mut random)?;
-    open_mutated(seed, &mut random, shown)?;
+    send_mutated_hellos(&mut random)?;
+    open_mutated(seed, &mut random, verbose)?;
     Ok(Counts::default())
 }
 
@@ -78,7 +78,7 @@ fn load_mutated(blocks: &[Vec<u8>], random: &mut Random) {
     let mut blocks = blocks.to_vec();
     let chosen = random.index(blocks.len());
     blocks[chosen] = mutate(std::mem::take(&mut blocks[chosen]), random);
-    let mut loader = Loader::new();
+    let mut loader = SnapshotLoader::new();
     // A state that loads must be readable.
     if blocks.iter().all(|block| loader.push(block).is_ok())
         && let Ok(machine) = loader.finish()
@@ -88,7 +88,7 @@ fn load_mutated(blocks: &[Vec<u8>], random: &mut Random) {
 }
 
 /// A member receives hellos from anyone who can reach its port. They must not stop it.
-fn greet_mutated(random: &mut Random) -> Result<(), String> {
+fn send_mutated_hellos(random: &mut Random) -> Result<(), String> {
     let peers = (1..=3).map(|id| (MemberId(id), format!("n{id}"), format!("n{id}:1"))).collect();
     let config = Config { peers, ..config(random) };
     let mut member = Member::open(SimDisk::new(random.fork()), config, Millis(0)).map_err(|e| e.to_string())?;
@@ -96,7 +96,7 @@ fn greet_mutated(random: &mut Random) -> Result<(), String> {
         let (name, storage) = (format!("n{peer}"), [peer as u8; 16]);
         let hello = Hello { member: MemberId(peer), name, boot: peer, storage, ..member.hello(0) };
         if let Some(hello) = Hello::decode(&mutate(hello.encode(), random)) {
-            let _ = member.greet(&hello, 0);
+            let _ = member.handle_hello(&hello, 0);
         }
         member
             .poll(Millis(1), &mut Effects::default(), &mut drop_messages)
@@ -107,7 +107,7 @@ fn greet_mutated(random: &mut Random) -> Result<(), String> {
 
 /// Mutates one file of a directory with a log and a snapshot. The directory must open or be
 /// refused.
-fn open_mutated(seed: u64, random: &mut Random, shown: bool) -> Result<(), String> {
+fn open_mutated(seed: u64, random: &mut Random, verbose: bool) -> Result<(), String> {
     let disk = SimDisk::new(random.fork());
     let mut member = open(disk.clone(), random).map_err(|e| e.to_string())?;
     for (now, (_, batch)) in (1..).zip(lists::log(seed, 30)) {
@@ -134,13 +134,13 @@ fn open_mutated(seed: u64, random: &mut Random, shown: bool) -> Result<(), Strin
         if random.coin() {
             mutated.resize(len.max(mutated.len()), 0);
         }
-        copy.plant(name, mutated);
+        copy.overwrite(name, mutated);
         match open(copy, random) {
             Ok(mut member) => {
                 let _ = member.poll(Millis(1), &mut Effects::default(), &mut drop_messages);
                 let _ = state::dump(member.machine());
             }
-            Err(why) if shown => println!("{name}: {why}"),
+            Err(reason) if verbose => println!("{name}: {reason}"),
             Err(_) => {}
         }
     }

@@ -7,7 +7,7 @@
 //!   `oracle` has the checks.
 //! - `lists` applies random log entries to the state machine and to `model`, a naive second
 //!   implementation.
-//! - `fuzz` mutates bytes for every decoder. `liars` sends members messages that no correct member
+//! - `fuzz` mutates bytes for every decoder. `malicious_peer` sends members messages that no correct member
 //!   sends.
 //!
 //! A run is a function of its seed: a test runs some seeds twice and compares every byte.
@@ -22,8 +22,8 @@
 
 pub mod disk;
 pub mod fuzz;
-pub mod liars;
 pub mod lists;
+pub mod malicious_peer;
 pub mod model;
 pub mod oracle;
 pub mod random;

@@ -9,7 +9,7 @@
 //! the machine is replaced by one loaded from its snapshot, which was taken while more entries were
 //! applied. A list that shows a difference is shortened before it is reported.
 
-use crate::model::{Expected, Model};
+use crate::model::{ExpectedResults, Model};
 use crate::oracle::state;
 use crate::random::Random;
 use crate::trace::Counts;
@@ -24,69 +24,69 @@ const BLOCKS_MAX: usize = 20_000;
 pub type Entry = (Position, Batch);
 
 /// Draws entries, using a model that has applied the earlier ones.
-struct Draw {
+struct EntryGenerator {
     random: Random,
     model: Model,
     at: Position,
     stamp: LogTime,
     ticket: u64,
     /// Earlier requests, to be repeated.
-    asked: Vec<Txn>,
+    earlier_requests: Vec<Txn>,
     next_uuid: u8,
     /// How many of sixteen operations are about members.
-    about_members: u64,
+    member_weight: u64,
 }
 
 /// The entries of one seed, for tests without a model.
 pub fn log(seed: u64, len: usize) -> Vec<Entry> {
-    let mut draw = Draw::new(Random::new(seed));
-    let mut log: Vec<_> = draw.small_limits().into_iter().map(|limit| draw.entry(vec![limit])).collect();
+    let mut generator = EntryGenerator::new(Random::new(seed));
+    let mut log: Vec<_> = generator.small_limits().into_iter().map(|limit| generator.entry(vec![limit])).collect();
     for _ in 0..len {
-        let txns = draw.txns();
-        log.push(draw.entry(txns));
+        let txns = generator.txns();
+        log.push(generator.entry(txns));
     }
     log.into_iter().map(|(at, batch, _)| (at, batch)).collect()
 }
 
-struct List {
-    draw: Draw,
+struct ListRun {
+    generator: EntryGenerator,
     machine: Machine,
     done: Vec<Entry>,
     counts: Counts,
     /// Whether to print the entries.
-    shown: bool,
+    verbose: bool,
 }
 
 /// Runs one list. The error says what differed.
-pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
+pub fn run(seed: u64, verbose: bool) -> Result<Counts, String> {
     let mut random = Random::new(seed);
     let entries = random.between(20, 120);
-    let (draw, counts) = (Draw::new(random), Counts::default());
-    let mut list = List { draw, machine: Machine::new(), done: Vec::new(), counts, shown };
+    let (generator, counts) = (EntryGenerator::new(random), Counts::default());
+    let mut list = ListRun { generator, machine: Machine::new(), done: Vec::new(), counts, verbose };
     match list.play(entries) {
         Ok(()) => Ok(list.counts),
         // The entries alone may not reproduce a problem of snapshots or compaction.
-        Err(why) => Err(match shortest(list.done) {
+        Err(reason) => Err(match shrink(list.done) {
             Some((log, same)) => format!("{same}\nafter {log:#?}"),
-            None => why,
+            None => reason,
         }),
     }
 }
 
 /// A shorter list that still differs from the model, with its error.
-fn shortest(mut log: Vec<Entry>) -> Option<(Vec<Entry>, String)> {
-    let mut why = compare_all(&log).err()?;
+fn shrink(mut log: Vec<Entry>) -> Option<(Vec<Entry>, String)> {
+    let mut reason = compare_all(&log).err()?;
     for n in (0..log.len()).rev() {
         for txn in (0..log[n].1.txns.len()).rev() {
             let mut shorter = log.clone();
             shorter[n].1.txns.remove(txn);
             if let Err(still) = compare_all(&shorter) {
-                (log, why) = (shorter, still);
+                (log, reason) = (shorter, still);
             }
         }
     }
     log.retain(|(_, batch)| !batch.txns.is_empty());
-    Some((log, why))
+    Some((log, reason))
 }
 
 fn compare_all(log: &[Entry]) -> Result<(), String> {
@@ -99,22 +99,22 @@ fn compare_all(log: &[Entry]) -> Result<(), String> {
 }
 
 /// Applies one entry, and compares the results of the machine with those of the model.
-fn compare_entry(machine: &mut Machine, at: Position, batch: &Batch, wanted: &Expected) -> Result<(), String> {
+fn compare_entry(machine: &mut Machine, at: Position, batch: &Batch, wanted: &ExpectedResults) -> Result<(), String> {
     let bytes = batch.encode();
     let decoded = Batch::decode(&bytes).map_err(|e| format!("{batch:?} cannot be decoded: {e:?}"))?;
     compare("an entry that is read back", &decoded, batch)?;
-    let mut out = Applied::default();
+    let mut out = ApplyOutput::default();
     machine.apply_encoded(at, &bytes, &mut out).map_err(|f| f.to_string())?;
     check_order(&out.changes)?;
     let keys: Vec<Record> =
         out.changes.iter().map(|c| c.record.clone()).filter(|r| r.key()[0] == Space::Keys as u8).collect();
     compare(&format!("{batch:?}\nthe changes"), &keys, &wanted.keys)?;
     let tickets = |replies: &[(Ticket, Reply)]| replies.iter().map(|(ticket, _)| *ticket).collect::<Vec<_>>();
-    compare(&format!("{batch:?}\nwho is answered"), &tickets(&out.replies), &tickets(&wanted.replies))?;
+    compare(&format!("{batch:?}\nthe tickets that get a reply"), &tickets(&out.replies), &tickets(&wanted.replies))?;
     for ((ticket, got), (_, wanted)) in out.replies.iter().zip(&wanted.replies) {
         if !equal(wanted, got) {
             let txn = ticket.number.checked_sub(batch.origin.first).and_then(|n| batch.txns.get(n as usize));
-            return Err(format!("{txn:?}\nanswered {got:?}\nwanted   {wanted:?}"));
+            return Err(format!("{txn:?}\ngot      {got:?}\nwanted   {wanted:?}"));
         }
         let mut bytes = Vec::new();
         got.encode(&mut bytes);
@@ -159,31 +159,31 @@ fn compare_state(machine: &Machine, model: &Model) -> Result<(), String> {
     compare("members", &machine.members().cloned().collect::<Vec<_>>().as_slice(), &model.members())
 }
 
-impl List {
+impl ListRun {
     fn play(&mut self, entries: u64) -> Result<(), String> {
-        for limit in self.draw.small_limits() {
+        for limit in self.generator.small_limits() {
             self.entry(vec![limit])?;
         }
         for _ in 0..entries {
-            let txns = self.draw.txns();
+            let txns = self.generator.txns();
             self.entry(txns)?;
-            if self.draw.random.coin() {
-                let budget = self.draw.random.between(1, 50) as usize;
+            if self.generator.random.coin() {
+                let budget = self.generator.random.between(1, 50) as usize;
                 self.machine.maintain(budget);
             }
-            if self.draw.random.chance(1, 4) {
-                compare_state(&self.machine, &self.draw.model)?;
+            if self.generator.random.chance(1, 4) {
+                compare_state(&self.machine, &self.generator.model)?;
             }
-            if self.draw.random.chance(1, 25) {
+            if self.generator.random.chance(1, 25) {
                 self.reload()?;
             }
         }
-        compare_state(&self.machine, &self.draw.model)
+        compare_state(&self.machine, &self.generator.model)
     }
 
     fn entry(&mut self, txns: Vec<Txn>) -> Result<(), String> {
-        let (at, batch, expected) = self.draw.entry(txns);
-        if self.shown {
+        let (at, batch, expected) = self.generator.entry(txns);
+        if self.verbose {
             println!("{batch:?}");
         }
         self.done.push((at, batch.clone()));
@@ -208,24 +208,24 @@ impl List {
     fn reload(&mut self) -> Result<(), String> {
         let pinned = self.machine.snapshot_begin();
         let expected = state::dump(&self.machine);
-        let mut loader = Loader::new();
+        let mut loader = SnapshotLoader::new();
         let first = self.done.len();
         let mut blocks = 0;
-        while let Some(block) = self.machine.snapshot_next(self.draw.random.between(1, 2000) as usize) {
+        while let Some(block) = self.machine.snapshot_next(self.generator.random.between(1, 2000) as usize) {
             blocks += 1;
             if blocks > BLOCKS_MAX {
                 return Err(format!("the snapshot of {pinned:?} does not end: block of {} bytes", block.len()));
             }
             loader.push(&block).map_err(|e| format!("a snapshot block is refused: {e:?}"))?;
-            if self.draw.random.chance(1, 3) {
-                let txns = self.draw.txns();
+            if self.generator.random.chance(1, 3) {
+                let txns = self.generator.txns();
                 self.entry(txns)?;
             }
         }
         let mut loaded = loader.finish().map_err(|e| format!("a snapshot is refused: {e:?}"))?;
         compare("the position of the snapshot", &loaded.position(), &pinned)?;
         compare("the state of the snapshot", &state::dump(&loaded), &expected)?;
-        let mut out = Applied::default();
+        let mut out = ApplyOutput::default();
         for (at, batch) in &self.done[first..] {
             loaded.apply(*at, batch.clone(), &mut out).map_err(|f| f.to_string())?;
         }
@@ -236,16 +236,16 @@ impl List {
     }
 }
 
-impl Draw {
+impl EntryGenerator {
     fn new(mut random: Random) -> Self {
         Self {
-            about_members: *random.pick(&[0, 1, 12]),
+            member_weight: *random.pick(&[0, 1, 12]),
             random,
             model: Model::default(),
             at: Position { index: Index(0), term: Term(1) },
             stamp: LogTime(0),
             ticket: 0,
-            asked: Vec::new(),
+            earlier_requests: Vec::new(),
             next_uuid: 0,
         }
     }
@@ -254,7 +254,7 @@ impl Draw {
     fn small_limits(&mut self) -> Vec<Txn> {
         let limits = [
             (Limit::LockWaiters, 3),
-            (Limit::SessionThings, 4),
+            (Limit::SessionResources, 4),
             (Limit::SessionRequests, 3),
             (Limit::OneShotRequests, 3),
             (Limit::RingChanges, 20),
@@ -268,7 +268,7 @@ impl Draw {
     }
 
     /// An entry with these transactions, and the results of the model.
-    fn entry(&mut self, txns: Vec<Txn>) -> (Position, Batch, Expected) {
+    fn entry(&mut self, txns: Vec<Txn>) -> (Position, Batch, ExpectedResults) {
         self.at.index.0 += self.random.between(1, 2);
         self.at.term.0 += u64::from(self.random.chance(1, 40));
         let step = match self.random.below(20) {
@@ -285,15 +285,15 @@ impl Draw {
     }
 
     fn txn(&mut self) -> Txn {
-        if !self.asked.is_empty() && self.random.chance(1, 10) {
-            let mut again = self.random.pick(&self.asked).clone();
+        if !self.earlier_requests.is_empty() && self.random.chance(1, 10) {
+            let mut again = self.random.pick(&self.earlier_requests).clone();
             if self.random.chance(1, 8) {
                 again.requires.push(self.requirement());
             }
             return again;
         }
-        if self.random.chance(self.about_members, 16) {
-            return self.about_members();
+        if self.random.chance(self.member_weight, 16) {
+            return self.member_txn();
         }
         let mut txn = match self.random.weighted(&[6, 3, 6, 2, 6, 3, 1, 2]) {
             0 => self.kv_txn(),
@@ -310,8 +310,8 @@ impl Draw {
         }
         if self.random.chance(1, 3) {
             txn.request = Some(self.request_id());
-            if self.asked.len() < 40 {
-                self.asked.push(txn.clone());
+            if self.earlier_requests.len() < 40 {
+                self.earlier_requests.push(txn.clone());
             }
         }
         txn
@@ -420,28 +420,28 @@ impl Draw {
         txn
     }
 
-    fn kv_ops(&mut self, taken: &mut Vec<Span>, depth: u64) -> Vec<Op> {
+    fn kv_ops(&mut self, used_spans: &mut Vec<Span>, depth: u64) -> Vec<Op> {
         let mut ops = Vec::new();
         for _ in 0..self.random.below(4) {
             match self.random.below(8) {
                 0..=3 => {
                     let put = self.put(ops.len() as u8);
-                    if !taken.iter().any(|s| s.contains(put.key.as_bytes())) {
-                        taken.push(Span::one(put.key.clone()));
+                    if !used_spans.iter().any(|s| s.contains(put.key.as_bytes())) {
+                        used_spans.push(Span::one(put.key.clone()));
                         ops.push(Op::Put(put));
                     }
                 }
                 4 | 5 => {
                     let span = self.span();
-                    if !taken.iter().any(|s| overlap(s, &span)) {
-                        taken.push(span.clone());
+                    if !used_spans.iter().any(|s| overlap(s, &span)) {
+                        used_spans.push(span.clone());
                         ops.push(Op::Delete(Delete { span, prev: self.random.coin() }));
                     }
                 }
                 6 if depth > 0 => {
                     let compares = if self.random.coin() { vec![self.compare()] } else { Vec::new() };
-                    let then = self.kv_ops(taken, depth - 1);
-                    let otherwise = self.kv_ops(taken, depth - 1);
+                    let then = self.kv_ops(used_spans, depth - 1);
+                    let otherwise = self.kv_ops(used_spans, depth - 1);
                     ops.push(Op::Txn(Box::new(SubTxn { compares, then, otherwise })));
                 }
                 _ => ops.push(self.range()),
@@ -454,7 +454,7 @@ impl Draw {
         let id = self.session_id();
         SessionCreate {
             id,
-            face: if self.random.coin() { SessionFace::Native } else { SessionFace::Etcd },
+            api: if self.random.coin() { SessionApi::Native } else { SessionApi::Etcd },
             ttl_ms: self.random.between(1, 100) * 100,
             on_expire: if self.random.coin() { OnExpire::Delete } else { OnExpire::Release },
             name: "worker".into(),
@@ -486,7 +486,7 @@ impl Draw {
             1 => Wait::Forever,
             _ => Wait::Ms(self.random.below(3_000)),
         };
-        let ask = v1::LockAcquireRequest {
+        let request = v1::LockAcquireRequest {
             name,
             session: if made.is_some() { 0 } else { self.session_id().0 },
             ttl_ms: made.as_ref().map_or(0, |create| create.ttl_ms),
@@ -494,9 +494,9 @@ impl Draw {
             wait: wait.into(),
             ..Default::default()
         };
-        Op::Call(Box::new(Asked {
-            call: Call::LockAcquire(ask),
-            added: made.map_or(Added::Nothing, |create| Added::Session(create.id)),
+        Op::Call(Box::new(LoggedCall {
+            call: Call::LockAcquire(request),
+            server_input: made.map_or(ServerInput::Nothing, |create| ServerInput::Session(create.id)),
         }))
     }
 
@@ -504,7 +504,7 @@ impl Draw {
         let name = self.lock_name();
         if self.random.chance(1, 5) {
             let session = self.session_id().0;
-            let own = self.asked.iter().filter_map(|t| t.request).next();
+            let own = self.earlier_requests.iter().filter_map(|t| t.request).next();
             let acquire = own.filter(|_| self.random.coin()).map(Into::into);
             return v1::LockCancelRequest { name, session, acquire, ..Default::default() }.into();
         }
@@ -541,7 +541,7 @@ impl Draw {
         txn
     }
 
-    fn about_members(&mut self) -> Txn {
+    fn member_txn(&mut self) -> Txn {
         let request = self.random.chance(1, 3).then(|| self.request_id());
         Txn { request, ..Txn::of(self.member_op()) }
     }
@@ -580,23 +580,23 @@ fn overlap(a: &Span, b: &Span) -> bool {
     (b'a'..=b'z').map(|c| Key::new(Space::Keys, NS, &[c])).any(|k| a.contains(k.as_bytes()) && b.contains(k.as_bytes()))
 }
 
-fn compare<T: PartialEq + std::fmt::Debug>(what: &str, got: &T, wanted: &T) -> Result<(), String> {
-    if got == wanted { Ok(()) } else { Err(format!("{what}:\ngot    {got:?}\nwanted {wanted:?}")) }
+fn compare<T: PartialEq + std::fmt::Debug>(label: &str, got: &T, wanted: &T) -> Result<(), String> {
+    if got == wanted { Ok(()) } else { Err(format!("{label}:\ngot    {got:?}\nwanted {wanted:?}")) }
 }
 
 /// Equality, except for the texts and numbers of refusals that the model does not reproduce, and
 /// for the position of an operation.
 fn equal(wanted: &Reply, got: &Reply) -> bool {
-    let (Err(want), Err(why)) = (&wanted.result, &got.result) else { return wanted == got };
-    let why = why.cause();
+    let (Err(want), Err(reason)) = (&wanted.result, &got.result) else { return wanted == got };
+    let reason = reason.cause();
     let is_same = match want {
-        want if want.leaves_open() => why.leaves_open(),
+        want if want.is_outcome_unknown() => reason.is_outcome_unknown(),
         Rejection::Invalid { .. }
         | Rejection::Quota { .. }
         | Rejection::RateLimited { .. }
         | Rejection::NotFound { .. }
-        | Rejection::MemberExists { .. } => discriminant(want) == discriminant(why),
-        want => want == why && wanted.replayed == got.replayed,
+        | Rejection::MemberExists { .. } => discriminant(want) == discriminant(reason),
+        want => want == reason && wanted.replayed == got.replayed,
     };
     is_same && wanted.revision == got.revision
 }
@@ -609,7 +609,7 @@ mod tests {
     fn the_machine_agrees_with_the_naive_model() {
         let mut all = Counts::default();
         for seed in 0..300 {
-            all.merge(&run(seed, false).unwrap_or_else(|why| panic!("list {seed}: {why}")));
+            all.merge(&run(seed, false).unwrap_or_else(|reason| panic!("list {seed}: {reason}")));
         }
         // The lists reach the cases that they are meant for.
         assert!(all.sum("transactions") > 10_000 && all.sum("members") > 1_000, "{all:?}");

@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 use tenure_sim::trace::Counts;
 use tenure_sim::world::{self, Options};
-use tenure_sim::{fuzz, liars, lists};
+use tenure_sim::{fuzz, lists, malicious_peer};
 
 /// Simulates Tenure with faults, and checks that it keeps its promises
 #[derive(clap::Parser)]
@@ -43,7 +43,8 @@ enum Case {
     /// Mutated bytes for every decoder
     Fuzz,
     /// Three members, and a peer that sends harmful messages
-    Liar,
+    #[value(name = "liar")]
+    MaliciousPeer,
     /// A cluster
     Cluster,
     /// A cluster that grows to three members while the first one loses its power
@@ -60,7 +61,7 @@ const CI: [(Case, u64, u64); 9] = [
     (Case::Crash, 250, 0),
     (Case::List, 150, 0),
     (Case::Fuzz, 60, 0),
-    (Case::Liar, 80, 0),
+    (Case::MaliciousPeer, 80, 0),
     (Case::Cluster, 100, 30),
     (Case::Grow, 100, 0),
     (Case::Tree, 20, 20),
@@ -68,8 +69,8 @@ const CI: [(Case, u64, u64); 9] = [
 ];
 
 impl Case {
-    fn run(self, seed: u64, shown: bool) -> Result<Counts, String> {
-        let cluster = Options { shown, ..Options::default() };
+    fn run(self, seed: u64, verbose: bool) -> Result<Counts, String> {
+        let cluster = Options { verbose, ..Options::default() };
         let alone = Options { alone: true, ..cluster };
         let simulate = |seed, options| world::run(seed, options).map(|report| report.counts);
         match self {
@@ -77,9 +78,9 @@ impl Case {
             Self::Member => simulate(seed, alone),
             // Four scenarios alternate, and each time the crash comes one call later.
             Self::Crash => simulate(seed % 4, Options { die_at: Some(seed / 4), ..alone }),
-            Self::List => lists::run(seed, shown),
-            Self::Fuzz => fuzz::run(seed, shown),
-            Self::Liar => liars::run(seed, shown),
+            Self::List => lists::run(seed, verbose),
+            Self::Fuzz => fuzz::run(seed, verbose),
+            Self::MaliciousPeer => malicious_peer::run(seed, verbose),
             Self::Cluster => simulate(seed, cluster),
             Self::Grow => simulate(seed, Options { die_at: Some(seed), ..cluster }),
             Self::Tree => simulate(seed, Options { tree: true, ..cluster }),
@@ -88,17 +89,17 @@ impl Case {
     }
 
     /// Runs a seed, and reports a failure with the arguments that repeat it.
-    fn passes(self, seed: u64, shown: bool) -> Option<Counts> {
-        let result = catch_unwind(AssertUnwindSafe(|| self.run(seed, shown))).unwrap_or_else(|panic| {
+    fn run_and_report(self, seed: u64, verbose: bool) -> Option<Counts> {
+        let result = catch_unwind(AssertUnwindSafe(|| self.run(seed, verbose))).unwrap_or_else(|panic| {
             let text = panic.downcast_ref::<String>().cloned();
             Err(text.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned())).unwrap_or("a panic".to_owned()))
         });
-        let why = match result {
+        let reason = match result {
             Ok(counts) => return Some(counts),
-            Err(why) => shortened(&why.replace('\n', " | ")),
+            Err(reason) => shortened(&reason.replace('\n', " | ")),
         };
         let (commit, name) = (git_hash("HEAD"), self.name());
-        println!("FAIL seed {seed} commit {commit}: {why}\nrepeat: {name} --seed {seed} --trace");
+        println!("FAIL seed {seed} commit {commit}: {reason}\nrepeat: {name} --seed {seed} --trace");
         None
     }
 
@@ -108,10 +109,10 @@ impl Case {
 }
 
 /// The beginning and the end of a long error: its subject, and what was expected.
-fn shortened(why: &str) -> String {
-    let chars: Vec<char> = why.chars().collect();
+fn shortened(reason: &str) -> String {
+    let chars: Vec<char> = reason.chars().collect();
     match chars.len() {
-        0..=1600 => why.to_owned(),
+        0..=1600 => reason.to_owned(),
         len => chars[..1_000].iter().chain(&[' ', '…', ' ']).chain(&chars[len - 600..]).collect(),
     }
 }
@@ -123,30 +124,30 @@ fn git_hash(object: &str) -> String {
 }
 
 #[derive(Default)]
-struct Tally {
+struct Summary {
     passed: u64,
     failed: u64,
     counts: Counts,
 }
 
-impl Tally {
+impl Summary {
     /// Seeds are independent, so each thread takes the next one.
-    fn run(&mut self, case: Case, seeds: Range<u64>, shown: bool) {
-        let (next, tally) = (AtomicU64::new(seeds.start), Mutex::new(self));
+    fn run(&mut self, case: Case, seeds: Range<u64>, verbose: bool) {
+        let (next, summary) = (AtomicU64::new(seeds.start), Mutex::new(self));
         let work = || {
             loop {
                 let seed = next.fetch_add(1, Ordering::Relaxed);
                 if seed >= seeds.end {
                     return;
                 }
-                let result = case.passes(seed, shown);
-                let mut tally = tally.lock().unwrap_or_else(PoisonError::into_inner);
+                let result = case.run_and_report(seed, verbose);
+                let mut summary = summary.lock().unwrap_or_else(PoisonError::into_inner);
                 match result {
                     Some(counts) => {
-                        tally.passed += 1;
-                        tally.counts.merge(&counts);
+                        summary.passed += 1;
+                        summary.counts.merge(&counts);
                     }
-                    None => tally.failed += 1,
+                    None => summary.failed += 1,
                 }
             }
         };
@@ -161,20 +162,20 @@ fn main() -> ExitCode {
         // A panic is a failure with a seed. Its own report would only clutter the output.
         std::panic::set_hook(Box::new(|_| {}));
     }
-    let (mut tally, began) = (Tally::default(), Instant::now());
+    let (mut summary, began) = (Summary::default(), Instant::now());
     // The same files get the same seeds, so a second run has the same result.
     let fresh = u64::from_str_radix(&git_hash("HEAD^{tree}"), 16).unwrap_or(1 << 48);
     for (one, always, new) in CI.into_iter().filter(|(one, ..)| case == Case::Ci || *one == case) {
         match (seed, seeds) {
-            (Some(seed), _) => tally.run(one, seed..seed + 1, trace),
-            (None, Some(seeds)) => tally.run(one, from..from.saturating_add(seeds), trace),
+            (Some(seed), _) => summary.run(one, seed..seed + 1, trace),
+            (None, Some(seeds)) => summary.run(one, from..from.saturating_add(seeds), trace),
             (None, None) => {
-                tally.run(one, 0..always, trace);
-                tally.run(one, fresh..fresh + new, trace);
+                summary.run(one, 0..always, trace);
+                summary.run(one, fresh..fresh + new, trace);
             }
         }
-        println!("{}: {} passed, {} failed, {:?}", one.name(), tally.passed, tally.failed, began.elapsed());
+        println!("{}: {} passed, {} failed, {:?}", one.name(), summary.passed, summary.failed, began.elapsed());
     }
-    println!("{:?}\n{} passed, {} failed", tally.counts, tally.passed, tally.failed);
-    if tally.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    println!("{:?}\n{} passed, {} failed", summary.counts, summary.passed, summary.failed);
+    if summary.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

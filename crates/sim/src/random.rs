@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_means_the_same_for_ever() {
+    fn a_seed_always_gives_the_same_numbers() {
         let mut random = Random::new(1);
         assert_eq!([random.u32(), random.u32(), random.u32()], GOLDEN);
         let (mut a, mut b) = (Random::new(7), Random::new(7));

@@ -6,17 +6,17 @@ use std::collections::BTreeMap;
 #[derive(Default)]
 pub struct Trace {
     hash: u64,
-    shown: bool,
+    verbose: bool,
 }
 
 impl Trace {
-    pub fn new(shown: bool) -> Self {
-        Self { hash: 0, shown }
+    pub fn new(verbose: bool) -> Self {
+        Self { hash: 0, verbose }
     }
 
-    pub fn say(&mut self, line: impl FnOnce() -> String) {
+    pub fn log(&mut self, line: impl FnOnce() -> String) {
         let line = line();
-        if self.shown {
+        if self.verbose {
             println!("{line}");
         }
         self.bytes(line.as_bytes());
@@ -51,21 +51,21 @@ pub struct Counts {
 }
 
 impl Counts {
-    pub fn add(&mut self, what: &'static str, n: u64) {
-        *self.sums.entry(what).or_default() += n;
+    pub fn add(&mut self, name: &'static str, n: u64) {
+        *self.sums.entry(name).or_default() += n;
     }
 
-    pub fn measure(&mut self, what: &'static str, value: u64) {
-        let highest = self.highest.entry(what).or_default();
+    pub fn record_max(&mut self, name: &'static str, value: u64) {
+        let highest = self.highest.entry(name).or_default();
         *highest = value.max(*highest);
     }
 
     pub fn merge(&mut self, other: &Self) {
-        other.sums.iter().for_each(|(what, n)| self.add(what, *n));
-        other.highest.iter().for_each(|(what, value)| self.measure(what, *value));
+        other.sums.iter().for_each(|(name, n)| self.add(name, *n));
+        other.highest.iter().for_each(|(name, value)| self.record_max(name, *value));
     }
 
-    pub fn sum(&self, what: &str) -> u64 {
-        self.sums.get(what).copied().unwrap_or(0)
+    pub fn sum(&self, name: &str) -> u64 {
+        self.sums.get(name).copied().unwrap_or(0)
     }
 }

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 
 use crate::scene::Scene;
 use crate::svg::{draw, escaped, escaped_lines};
-use crate::{Act, GROUPS, Played, StoryRun};
+use crate::{Act, ActRun, GROUPS, StoryRun};
 
 const STYLE: &str = "body{font:16px/1.55 system-ui,sans-serif;max-width:62rem;margin:2rem auto;padding:0 1rem;color:#1c1f24;background:#f4f5f7}\
     h1{font-size:1.7rem}h2{margin-top:3.5rem}h3{font-size:1rem;color:#4a515c;margin-top:2.2rem}\
@@ -15,7 +15,7 @@ const STYLE: &str = "body{font:16px/1.55 system-ui,sans-serif;max-width:62rem;ma
     dl{display:grid;grid-template-columns:max-content 1fr;gap:.1rem 1rem}dd{margin:0}";
 
 /// The address of the reader's own member, in the commands to try.
-pub const USUAL: &str = "127.0.0.1:2379";
+pub const DEFAULT_ADDRESS: &str = "127.0.0.1:2379";
 
 pub fn needs_member(command: &str) -> bool {
     let alone = ["guard", "serve", "simulate", "tour", "restore"];
@@ -24,7 +24,7 @@ pub fn needs_member(command: &str) -> bool {
 
 /// Adds the address of the member to a command. Otherwise the reader's environment could select
 /// another cluster.
-pub fn addressed(command: &str, address: &str) -> String {
+pub fn with_endpoint(command: &str, address: &str) -> String {
     match command.strip_prefix("tenure ").filter(|_| needs_member(command)) {
         Some(rest) => format!("tenure --endpoints {address} {rest}"),
         None => command.to_owned(),
@@ -66,10 +66,10 @@ pub fn page(runs: &[StoryRun]) -> String {
 fn body(run: &StoryRun) -> String {
     let (story, mut html) = (run.story, String::new());
     run.acts.iter().for_each(|played| html.push_str(&act(played)));
-    if let Some(why) = &run.skipped {
-        let _ = writeln!(html, "<p>Not played here: {}</p>", escaped(why));
+    if let Some(reason) = &run.skipped {
+        let _ = writeln!(html, "<p>Not played here: {}</p>", escaped(reason));
     }
-    let commands: Vec<String> = story.commands.iter().map(|command| addressed(command, USUAL)).collect();
+    let commands: Vec<String> = story.commands.iter().map(|command| with_endpoint(command, DEFAULT_ADDRESS)).collect();
     let _ = writeln!(
         html,
         "<p class=\"rule\">{}</p>\n<pre>{}</pre>",
@@ -82,15 +82,15 @@ fn body(run: &StoryRun) -> String {
     html
 }
 
-fn act(played: &Played) -> String {
+fn act(played: &ActRun) -> String {
     let (act, ending) = (played.act, &played.ending);
     let class = if ending.damage > 0 { "harm" } else { "well" };
     let mut html = format!(
         "<h3>{}: {}</h3>\n<figure>{}</figure>\n<p class=\"{class}\"><strong>{}</strong></p>\n",
         heading(act),
-        escaped(act.says),
-        draw(&played.scene, act.says),
-        escaped(&ending.says)
+        escaped(act.description),
+        draw(&played.scene, act.description),
+        escaped(&ending.summary)
     );
     if !ending.numbers.is_empty() {
         let numbers =
@@ -114,7 +114,7 @@ pub fn chapters(runs: &[StoryRun]) -> Vec<(String, String)> {
     for StoryRun { story, acts, .. } in runs {
         files.push((format!("{}.md", story.name), story.with_results(acts)));
         for (number, played) in acts.iter().enumerate() {
-            files.push((format!("{}-{}.svg", story.name, number + 1), draw(&played.scene, played.act.says)));
+            files.push((format!("{}-{}.svg", story.name, number + 1), draw(&played.scene, played.act.description)));
         }
     }
     files

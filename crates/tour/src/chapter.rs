@@ -3,7 +3,7 @@
 //! A chapter has an introduction, a section for each act, and the rule at the end. In the section
 //! of an act, everything after the picture is the result of the last recorded run.
 
-use crate::{Act, Played, Playing, Stage, Story};
+use crate::{Act, ActFuture, ActRun, Stage, Story};
 
 /// A story: the texts of its chapter, and what its acts do.
 pub struct Chapter {
@@ -24,13 +24,13 @@ pub struct Chapter {
 
 impl Chapter {
     /// Reads a chapter. `plays` are its acts, in the same order.
-    pub(crate) fn read(name: &'static str, text: &'static str, plays: &[fn(Stage) -> Playing]) -> Self {
+    pub(crate) fn read(name: &'static str, text: &'static str, plays: &[fn(Stage) -> ActFuture]) -> Self {
         let sections: Vec<&str> = text.split("\n## ").collect();
         let [opening, acts @ .., rule] = &*sections else { panic!("docs/tour/{name}.md has no sections") };
         assert_eq!(acts.len(), plays.len(), "docs/tour/{name}.md has a section for each act");
-        let act = |(section, play): (&&str, &fn(Stage) -> Playing)| Act {
+        let act = |(section, play): (&&str, &fn(Stage) -> ActFuture)| Act {
             guarded: paragraph(section, 0) != "Without",
-            says: paragraph(section, 1),
+            description: paragraph(section, 1),
             play: *play,
         };
         Self {
@@ -51,13 +51,13 @@ impl Chapter {
     }
 
     /// The text of the chapter with the results of these acts, and a link to the next one.
-    pub(crate) fn with_results(&self, acts: &[Played]) -> String {
+    pub(crate) fn with_results(&self, acts: &[ActRun]) -> String {
         let text = self.text.split("\nNext: ").next().unwrap_or_default();
         let mut sections: Vec<String> = text.split("\n## ").map(str::to_owned).collect();
-        for (section, Played { ending, .. }) in sections[1..].iter_mut().zip(acts) {
+        for (section, ActRun { ending, .. }) in sections[1..].iter_mut().zip(acts) {
             let picture_end = section.match_indices("\n\n").nth(2).map_or(section.len(), |(at, _)| at);
             section.truncate(picture_end);
-            *section += &format!("\n\n{}\n", wrapped(&format!("**{}**", ending.says), 100));
+            *section += &format!("\n\n{}\n", wrapped(&format!("**{}**", ending.summary), 100));
             if !ending.numbers.is_empty() {
                 *section += "\n| | |\n| --- | --- |\n";
                 section.extend(ending.numbers.iter().map(|(name, value)| format!("| {name} | {value} |\n")));

@@ -36,14 +36,14 @@ pub use stories::GROUPS;
 /// A story. Its chapter is read when the story is first used.
 pub type Story = LazyLock<Chapter>;
 
-pub type Playing = Pin<Box<dyn Future<Output = Result<Ending>> + Send>>;
+pub type ActFuture = Pin<Box<dyn Future<Output = Result<Ending>> + Send>>;
 
 pub struct Act {
     /// Whether the mechanism is used. Without it there must be damage, with it none.
     pub guarded: bool,
     /// What the act does, in a sentence.
-    pub says: &'static str,
-    pub play: fn(Stage) -> Playing,
+    pub description: &'static str,
+    pub play: fn(Stage) -> ActFuture,
 }
 
 /// How an act ended.
@@ -52,14 +52,14 @@ pub struct Ending {
     /// How many charges, writes or mails are too many or missing.
     pub damage: u64,
     /// The outcome, in a sentence.
-    pub says: String,
+    pub summary: String,
     /// The measured values: a name and a number.
     pub numbers: Vec<(&'static str, String)>,
 }
 
 impl Ending {
-    pub fn new(damage: u64, says: impl Into<String>) -> Self {
-        Self { damage, says: says.into(), numbers: Vec::new() }
+    pub fn new(damage: u64, summary: impl Into<String>) -> Self {
+        Self { damage, summary: summary.into(), numbers: Vec::new() }
     }
 
     #[must_use]
@@ -82,7 +82,7 @@ impl std::fmt::Display for Skipped {
 impl std::error::Error for Skipped {}
 
 /// An act that has run.
-pub struct Played {
+pub struct ActRun {
     pub act: &'static Act,
     pub scene: Scene,
     pub ending: Ending,
@@ -96,7 +96,7 @@ const TRIES: u32 = 3;
 ///
 /// # Errors
 /// If the act cannot run, or does not show what it should.
-pub async fn play(act: &'static Act, listener: Listener) -> Result<Played> {
+pub async fn play(act: &'static Act, listener: Listener) -> Result<ActRun> {
     for _ in 0..TRIES {
         let began = Instant::now();
         let stage = Stage::open(listener.clone()).await?;
@@ -104,18 +104,18 @@ pub async fn play(act: &'static Act, listener: Listener) -> Result<Played> {
         let scene = stage.close().await;
         let ending = ended?;
         match (act.guarded, ending.damage) {
-            (true, 0) | (false, 1..) => return Ok(Played { act, scene, ending, took: began.elapsed() }),
-            (true, _) => bail!("this must not happen: {}", ending.says),
+            (true, 0) | (false, 1..) => return Ok(ActRun { act, scene, ending, took: began.elapsed() }),
+            (true, _) => bail!("this must not happen: {}", ending.summary),
             (false, 0) => {}
         }
     }
-    bail!("no damage came in {TRIES} tries, so this shows nothing: {}", act.says)
+    bail!("no damage came in {TRIES} tries, so this shows nothing: {}", act.description)
 }
 
 /// A story with the results of its acts.
 pub struct StoryRun {
     pub story: &'static Story,
-    pub acts: Vec<Played>,
+    pub acts: Vec<ActRun>,
     /// Why an act was skipped.
     pub skipped: Option<String>,
 }
@@ -123,14 +123,18 @@ pub struct StoryRun {
 /// Progress reports for a caller that prints the story while it runs.
 pub enum Progress<'a> {
     Begins(&'a Act),
-    Ended(&'a Played),
+    Ended(&'a ActRun),
 }
 
 /// Runs all acts of a story, one after the other.
 ///
 /// # Errors
 /// As [`play`].
-pub async fn tell(story: &'static Story, listener: Listener, mut report: impl FnMut(Progress<'_>)) -> Result<StoryRun> {
+pub async fn run_story(
+    story: &'static Story,
+    listener: Listener,
+    mut report: impl FnMut(Progress<'_>),
+) -> Result<StoryRun> {
     let mut run = StoryRun { story, acts: Vec::new(), skipped: None };
     for act in &story.acts {
         report(Progress::Begins(act));

@@ -86,7 +86,7 @@ impl Scene {
     }
 
     /// What a step did, and to which lane.
-    pub fn deed(&self, step: &Step) -> String {
+    pub fn describe_step(&self, step: &Step) -> String {
         let to = match step.kind {
             Kind::Mark { to: Some(to) } => format!(" → {}", self.lanes[to]),
             _ => String::new(),

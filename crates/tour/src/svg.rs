@@ -90,7 +90,7 @@ fn target(step: &Step) -> Option<usize> {
 
 /// The horizontal position of each step. Without a time axis, a step is to the right of the
 /// previous one, and of all texts in its way. The effect of a call is at the tip of its arrow.
-fn places(scene: &Scene) -> Vec<f64> {
+fn positions(scene: &Scene) -> Vec<f64> {
     if scene.by_time {
         let last = scene.steps.last().map_or(1, |step| step.at_us.max(1));
         return scene.steps.iter().map(|step| NAMES + TIMED * step.at_us as f64 / last as f64).collect();
@@ -98,7 +98,7 @@ fn places(scene: &Scene) -> Vec<f64> {
     // Where the texts of each row end. From the top, each lane has a row of bars and one of marks.
     let mut free = vec![NAMES + INSET; 2 * scene.lanes.len()];
     let (mut at, mut called) = (NAMES - GAP, None);
-    let place = |step: &Step| {
+    let position = |step: &Step| {
         let (bars, marks) = (2 * step.lane, 2 * step.lane + 1);
         let in_the_way = match (step.kind, target(step)) {
             (_, Some(to)) => marks.min(2 * to + 1)..=marks.max(2 * to + 1),
@@ -115,14 +115,17 @@ fn places(scene: &Scene) -> Vec<f64> {
         free[row] = at + INSET + width(&text) + 12.0;
         at
     };
-    scene.steps.iter().map(place).collect()
+    scene.steps.iter().map(position).collect()
 }
 
 /// The picture of a scene. Screen readers read `title`.
 pub fn draw(scene: &Scene, title: &str) -> String {
-    let places = places(scene);
-    let ends =
-        scene.steps.iter().zip(&places).map(|(step, at)| at + if scene.by_time { 0.0 } else { width(&marked(step)) });
+    let positions = positions(scene);
+    let ends = scene
+        .steps
+        .iter()
+        .zip(&positions)
+        .map(|(step, at)| at + if scene.by_time { 0.0 } else { width(&marked(step)) });
     let right = ends.fold(NAMES + 100.0, f64::max) + INSET + 20.0;
     let bottom = TOP + LANE * scene.lanes.len() as f64;
     let height = bottom + if scene.by_time { 26.0 } else { 4.0 };
@@ -146,12 +149,12 @@ pub fn draw(scene: &Scene, title: &str) -> String {
     let mut below = vec![0.0; scene.lanes.len()];
     for (number, step) in scene.steps.iter().enumerate() {
         if step.kind == Kind::State {
-            let next = scene.steps.iter().zip(&places).skip(number + 1);
+            let next = scene.steps.iter().zip(&positions).skip(number + 1);
             let end = next
                 .filter(|(other, _)| other.lane == step.lane && !matches!(other.kind, Kind::Mark { .. }))
                 .map(|(_, at)| *at)
                 .next();
-            let (from, to) = (places[number], end.unwrap_or(right - 12.0));
+            let (from, to) = (positions[number], end.unwrap_or(right - 12.0));
             let text_end = from + width(&step.text);
             let is_inside = !scene.by_time || text_end + 14.0 < to;
             svg += &group(number);
@@ -168,9 +171,9 @@ pub fn draw(scene: &Scene, title: &str) -> String {
     for (number, step) in scene.steps.iter().enumerate().filter(|(_, step)| step.kind != Kind::State) {
         svg += &group(number);
         if let Some(to) = target(step) {
-            arrow(&mut svg, step, places[number], to);
+            arrow(&mut svg, step, positions[number], to);
         }
-        mark(&mut svg, scene, step, places[number]);
+        mark(&mut svg, scene, step, positions[number]);
         svg += "</g>\n";
     }
     // The page moves the names over the lanes when it scrolls, so they have a background.
@@ -262,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_stay_texts_and_do_not_overlap() {
+    fn texts_are_escaped_and_do_not_overlap() {
         let step = |lane, kind, text: &str| Step { at_us: 0, lane, kind, tone: Tone::Held, text: text.to_owned() };
         let scene = Scene {
             lanes: vec!["<script>".to_owned(), "storage".to_owned()],
@@ -274,10 +277,10 @@ mod tests {
             ],
             by_time: false,
         };
-        let places = places(&scene);
-        assert!(places[2] - places[0] > width("a long text of a state"));
-        assert!(places[1] < places[2]);
-        assert!(places[3] - places[2] > width("the next state"));
+        let positions = positions(&scene);
+        assert!(positions[2] - positions[0] > width("a long text of a state"));
+        assert!(positions[1] < positions[2]);
+        assert!(positions[3] - positions[2] > width("the next state"));
         let svg = draw(&scene, "<b>");
         assert!(!svg.contains("<script>") && !svg.contains("<b>") && svg.contains("&quot;&amp;"));
     }
@@ -286,12 +289,15 @@ mod tests {
     fn the_effect_of_a_call_is_at_the_tip_of_its_arrow() {
         let step = |lane, to| Step { at_us: 0, lane, kind: Kind::Mark { to }, tone: Tone::Plain, text: "x".repeat(20) };
         let steps = vec![step(1, None), step(0, Some(1)), step(1, None), step(1, None)];
-        let places = places(&Scene { lanes: vec![String::new(); 2], steps, by_time: false });
-        assert!(places[0] < places[1] && places[1] == places[2] && places[2] < places[3], "{places:?}");
+        let positions = positions(&Scene { lanes: vec![String::new(); 2], steps, by_time: false });
+        assert!(
+            positions[0] < positions[1] && positions[1] == positions[2] && positions[2] < positions[3],
+            "{positions:?}"
+        );
     }
 
     #[test]
-    fn a_text_that_does_not_fit_stands_below_its_bar() {
+    fn a_text_that_does_not_fit_is_drawn_below_its_bar() {
         let step = |at_us, kind| Step { at_us, lane: 0, kind, tone: Tone::Over, text: "is frozen".to_owned() };
         let steps = vec![step(0, Kind::State), step(1, Kind::Idle), step(100, Kind::Idle)];
         let scene = Scene { lanes: vec!["n0".to_owned()], steps, by_time: true };

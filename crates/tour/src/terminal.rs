@@ -3,7 +3,7 @@
 //! Lines break between words. A long command continues after a backslash, so it can still be
 //! copied. Code is printed as the chapter has it.
 
-use crate::book::{addressed, heading};
+use crate::book::{heading, with_endpoint};
 use crate::chapter::wrapped;
 use crate::quiz::Question;
 use crate::scene::Step;
@@ -36,14 +36,14 @@ pub fn opening(story: &Story) -> String {
 }
 
 pub fn act(act: &Act) -> String {
-    format!("\n{}", paragraph("  ", &format!("{}: {}", heading(act).to_uppercase(), act.says)))
+    format!("\n{}", paragraph("  ", &format!("{}: {}", heading(act).to_uppercase(), act.description)))
 }
 
 /// The rule, and the commands for the member at `address`.
 pub fn rule(StoryRun { story, skipped, .. }: &StoryRun, address: &str) -> String {
-    let commands: Vec<_> = story.commands.iter().map(|it| command(&addressed(it, address))).collect();
+    let commands: Vec<_> = story.commands.iter().map(|it| command(&with_endpoint(it, address))).collect();
     let parts = [
-        skipped.as_ref().map_or_else(String::new, |why| paragraph("  ", &format!("Not played here: {why}"))),
+        skipped.as_ref().map_or_else(String::new, |reason| paragraph("  ", &format!("Not played here: {reason}"))),
         paragraph("  ", &format!("REMEMBER: {}", story.rule)),
         commands.join("\n"),
         story.code.lines().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n"),
@@ -76,8 +76,8 @@ fn command(command: &str) -> String {
 
 pub fn question(number: usize, question: &Question) -> String {
     let mut text = format!("\n{}", paragraph(&format!("{number}. "), question.question));
-    for (answer, number) in question.answers.iter().zip(1..) {
-        text += &format!("\n{}", paragraph(&format!("   {number}  "), answer));
+    for (choice, number) in question.choices.iter().zip(1..) {
+        text += &format!("\n{}", paragraph(&format!("   {number}  "), choice));
     }
     text
 }
@@ -101,13 +101,13 @@ impl Colours {
 
     pub fn step(self, scene: &Scene, step: &Step) -> String {
         let lead = format!("  {:>6.2} s  {:<14}", step.at_us as f64 / 1e6, scene.lanes[step.lane]);
-        let text = paragraph(&lead, &scene.deed(step));
+        let text = paragraph(&lead, &scene.describe_step(step));
         format!("{lead}{}", self.paint(step.tone, &text[lead.len()..]))
     }
 
     pub fn ending(self, ending: &Ending) -> String {
         let tone = if ending.damage > 0 { Tone::Wrong } else { Tone::Done };
-        let mut text = format!("\n{}", self.paint(tone, &paragraph(&format!("  {} ", tone.sign()), &ending.says)));
+        let mut text = format!("\n{}", self.paint(tone, &paragraph(&format!("  {} ", tone.sign()), &ending.summary)));
         for (name, value) in &ending.numbers {
             text += &format!("\n{}", paragraph("      ", &format!("{name}: {value}")));
         }
@@ -138,7 +138,7 @@ mod tests {
             String::from_utf8(output.stdout).unwrap().split_whitespace().collect::<Vec<_>>().join(" ")
         };
         for command in crate::stories().flat_map(|story| &story.commands) {
-            let command = crate::book::addressed(command, "127.0.0.1:65535");
+            let command = crate::book::with_endpoint(command, "127.0.0.1:65535");
             assert_eq!(words(&super::command(&command)["  $".len()..]), words(&command));
         }
     }

@@ -15,10 +15,10 @@ async fn shows(name: &str) {
     let story = tenure_tour::find(name).unwrap();
     assert!(story.acts.iter().any(|act| act.guarded) && story.acts.iter().any(|act| !act.guarded), "{name}");
     let print = |scene: &Scene| println!("{}", Colours(false).step(scene, scene.steps.last().unwrap()));
-    let run = tenure_tour::tell(story, Arc::new(print), |progress| {
+    let run = tenure_tour::run_story(story, Arc::new(print), |progress| {
         if let Progress::Ended(played) = progress {
             println!("{:>14} {:?}", "", played.ending);
-            assert!(played.scene.steps.len() >= 3, "{name}: {}: too little to see", played.act.says);
+            assert!(played.scene.steps.len() >= 3, "{name}: {}: too little to see", played.act.description);
         }
     });
     let run = run.await.unwrap_or_else(|error| panic!("{error:#}"));
@@ -59,8 +59,8 @@ fn the_list_and_the_quiz_fit_a_terminal() {
 #[test]
 fn the_first_groups_are_the_five_jobs_of_the_readme() {
     let readme = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../README.md")).unwrap();
-    let places: Vec<_> = GROUPS[..5].iter().map(|(title, _)| readme.find(&format!("# {title}\n"))).collect();
-    assert!(places[0].is_some() && places.is_sorted(), "{places:?}");
+    let positions: Vec<_> = GROUPS[..5].iter().map(|(title, _)| readme.find(&format!("# {title}\n"))).collect();
+    assert!(positions[0].is_some() && positions.is_sorted(), "{positions:?}");
 }
 
 fn is_in_the_book(run: StoryRun) {

@@ -48,7 +48,7 @@ macro_rules! plain {
             }
 
             fn append_to(&self, out: &mut Vec<u8>) {
-                ::prost::Message::encode(self, out).expect("a Vec has room");
+                ::prost::Message::encode(self, out).expect("a Vec grows as needed");
             }
         })*
     };
@@ -61,7 +61,7 @@ pub trait Method: Plain {
     const PATH: &'static str;
 
     /// The type of the reply.
-    type Reply: Answer;
+    type Reply: ReplyMessage;
 
     /// The namespace in the request. Empty means `default`, and so does a request without this
     /// field.
@@ -74,7 +74,7 @@ pub trait Method: Plain {
 }
 
 /// The reply of a method.
-pub trait Answer: Plain + prost::Name {
+pub trait ReplyMessage: Plain + prost::Name {
     /// The cluster that answered; 0 if the reply does not say.
     fn cluster_id(&self) -> u64 {
         0
@@ -107,7 +107,7 @@ macro_rules! reply {
             const PACKAGE: &'static str = $package;
             const NAME: &'static str = $name;
         }
-        impl crate::Answer for $reply {
+        impl crate::ReplyMessage for $reply {
             $(
                 fn cluster_id(&self) -> u64 {
                     self.$header.as_ref().map_or(0, |header| header.cluster_id)

@@ -154,7 +154,7 @@ impl ServiceGenerator for Methods {
 /// The name of the element at a path of field numbers and indexes, as `descriptor.proto` defines
 /// them.
 fn name_at(file: &FileDescriptorProto, path: &[i32]) -> Option<String> {
-    let at = |place: i32| usize::try_from(place).ok();
+    let at = |index: i32| usize::try_from(index).ok();
     match path {
         [6, service] => Some(file.service.get(at(*service)?)?.name().to_owned()),
         [6, service, 2, method] => {
@@ -168,7 +168,7 @@ fn name_at(file: &FileDescriptorProto, path: &[i32]) -> Option<String> {
 }
 
 fn in_message(message: &DescriptorProto, path: &[i32]) -> Option<String> {
-    let at = |place: i32| usize::try_from(place).ok();
+    let at = |index: i32| usize::try_from(index).ok();
     let inner = match path {
         [] => return Some(message.name().to_owned()),
         [2, field] => message.field.get(at(*field)?)?.name().to_owned(),
@@ -212,9 +212,9 @@ fn read(directory: &Path) -> Result<Files> {
 }
 
 /// The names of files that are missing, left over or different.
-fn differences(fresh: &Files, there: &Files) -> Vec<String> {
-    let names: BTreeSet<&String> = fresh.keys().chain(there.keys()).collect();
-    names.into_iter().filter(|name| fresh.get(*name) != there.get(*name)).cloned().collect()
+fn differences(fresh: &Files, existing: &Files) -> Vec<String> {
+    let names: BTreeSet<&String> = fresh.keys().chain(existing.keys()).collect();
+    names.into_iter().filter(|name| fresh.get(*name) != existing.get(*name)).cloned().collect()
 }
 
 #[cfg(test)]
@@ -229,8 +229,8 @@ mod tests {
     fn stale_files_are_named() {
         let fresh = files(&[("a", "1"), ("b", "2"), ("c", "3")]);
         assert_eq!(differences(&fresh, &fresh), Vec::<String>::new());
-        let there = files(&[("a", "1"), ("b", "x"), ("d", "4")]);
-        assert_eq!(differences(&fresh, &there), ["b", "c", "d"]);
+        let existing = files(&[("a", "1"), ("b", "x"), ("d", "4")]);
+        assert_eq!(differences(&fresh, &existing), ["b", "c", "d"]);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! connection, except with [`RedisShared`].
 
 use super::servers::Server;
-use crate::load::{Client, Numbers};
+use crate::load::{Load, Rng};
 use anyhow::{Context as _, Result, bail, ensure};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -15,12 +15,12 @@ pub(crate) const JOB_BYTES: usize = 256;
 const LOCK_MS: u64 = 10_000;
 
 /// A line protocol over TCP.
-struct Line<S = TcpStream> {
+struct LineStream<S = TcpStream> {
     stream: BufReader<S>,
     line: Vec<u8>,
 }
 
-impl Line {
+impl LineStream {
     async fn connect(server: &Server) -> Result<Self> {
         let stream = TcpStream::connect(("127.0.0.1", server.port)).await?;
         stream.set_nodelay(true)?;
@@ -32,7 +32,7 @@ impl Line {
     }
 }
 
-impl<S: AsyncRead + Unpin> Line<S> {
+impl<S: AsyncRead + Unpin> LineStream<S> {
     /// The next line, without its end.
     async fn line(&mut self) -> Result<&str> {
         self.line.clear();
@@ -52,7 +52,7 @@ impl<S: AsyncRead + Unpin> Line<S> {
 // ---- Redis ----
 
 /// A connection that speaks RESP.
-struct Redis<S = TcpStream>(Line<S>);
+struct Redis<S = TcpStream>(LineStream<S>);
 
 #[derive(Debug)]
 enum Resp {
@@ -76,12 +76,12 @@ impl Redis {
         let mut b = Vec::new();
         resp_call(&mut b, words);
         self.0.send(&b).await?;
-        self.answer().await
+        self.read_response().await
     }
 }
 
 impl<S: AsyncRead + Unpin + Send> Redis<S> {
-    async fn answer(&mut self) -> Result<Resp> {
+    async fn read_response(&mut self) -> Result<Resp> {
         let line = self.0.line().await?.to_owned();
         let (kind, rest) = line.split_at_checked(1).context("an empty response")?;
         Ok(match kind {
@@ -96,7 +96,7 @@ impl<S: AsyncRead + Unpin + Send> Redis<S> {
                 len => {
                     let mut list = Vec::new();
                     for _ in 0..len {
-                        list.push(Box::pin(self.answer()).await?);
+                        list.push(Box::pin(self.read_response()).await?);
                     }
                     Resp::List(list)
                 }
@@ -115,10 +115,10 @@ pub(crate) struct RedisQueue {
 
 impl RedisQueue {
     pub(crate) async fn connect(server: &Server, i: usize) -> Result<Self> {
-        let mut redis = Redis(Line::connect(server).await?);
+        let mut redis = Redis(LineStream::connect(server).await?);
         // Fails for all workers but the first: the group exists.
         let _ = redis.call(&[b"XGROUP", b"CREATE", b"jobs", b"g", b"$", b"MKSTREAM"]).await;
-        Ok(Self { redis, consumer: format!("c{i}"), job: Numbers::new(i as u64 + 1).bytes(JOB_BYTES) })
+        Ok(Self { redis, consumer: format!("c{i}"), job: Rng::new(i as u64 + 1).bytes(JOB_BYTES) })
     }
 }
 
@@ -129,8 +129,8 @@ impl RedisQueue {
 
     fn read(&self, b: &mut Vec<u8>) {
         let group: [&[u8]; 4] = [b"XREADGROUP", b"GROUP", b"g", self.consumer.as_bytes()];
-        let what: [&[u8]; 7] = [b"COUNT", b"1", b"BLOCK", b"5000", b"STREAMS", b"jobs", b">"];
-        resp_call(b, &[&group[..], &what].concat());
+        let options: [&[u8]; 7] = [b"COUNT", b"1", b"BLOCK", b"5000", b"STREAMS", b"jobs", b">"];
+        resp_call(b, &[&group[..], &options].concat());
     }
 
     fn done(b: &mut Vec<u8>, id: &[u8]) {
@@ -139,24 +139,24 @@ impl RedisQueue {
     }
 
     async fn added(&mut self) -> Result<()> {
-        ensure!(matches!(self.redis.answer().await?, Resp::Text(_)), "the job was not added");
+        ensure!(matches!(self.redis.read_response().await?, Resp::Text(_)), "the job was not added");
         Ok(())
     }
 
-    async fn got(&mut self) -> Result<Vec<u8>> {
-        let got = self.redis.answer().await?;
+    async fn read_job_id(&mut self) -> Result<Vec<u8>> {
+        let got = self.redis.read_response().await?;
         Ok(first_id(&got).context("no job came")?.to_vec())
     }
 
     async fn acknowledged(&mut self) -> Result<()> {
         for _ in 0..2 {
-            ensure!(matches!(self.redis.answer().await?, Resp::Number(1)), "the job was not acknowledged");
+            ensure!(matches!(self.redis.read_response().await?, Resp::Number(1)), "the job was not acknowledged");
         }
         Ok(())
     }
 }
 
-impl Client for RedisQueue {
+impl Load for RedisQueue {
     async fn operate(&mut self) -> Result<()> {
         let mut b = Vec::new();
         self.add(&mut b);
@@ -165,7 +165,7 @@ impl Client for RedisQueue {
         b.clear();
         self.read(&mut b);
         self.redis.0.send(&b).await?;
-        let id = self.got().await?;
+        let id = self.read_job_id().await?;
         b.clear();
         Self::done(&mut b, &id);
         self.redis.0.send(&b).await?;
@@ -174,18 +174,18 @@ impl Client for RedisQueue {
 }
 
 /// A worker that acknowledges the last job, adds a new one and asks for the next in one write.
-pub(crate) struct Together<Q> {
+pub(crate) struct PipelinedWorker<Q> {
     queue: Q,
     done: Option<Vec<u8>>,
 }
 
-impl<Q> Together<Q> {
+impl<Q> PipelinedWorker<Q> {
     pub(crate) fn new(queue: Q) -> Self {
         Self { queue, done: None }
     }
 }
 
-impl Client for Together<RedisQueue> {
+impl Load for PipelinedWorker<RedisQueue> {
     async fn operate(&mut self) -> Result<()> {
         let mut b = Vec::new();
         let done = self.done.take();
@@ -199,14 +199,14 @@ impl Client for Together<RedisQueue> {
             self.queue.acknowledged().await?;
         }
         self.queue.added().await?;
-        self.done = Some(self.queue.got().await?);
+        self.done = Some(self.queue.read_job_id().await?);
         Ok(())
     }
 }
 
 /// The id in `[[stream, [[id, fields]]]]`.
-fn first_id(answer: &Resp) -> Option<&[u8]> {
-    let Resp::List(streams) = answer else { return None };
+fn first_id(response: &Resp) -> Option<&[u8]> {
+    let Resp::List(streams) = response else { return None };
     let Resp::List(stream) = streams.first()? else { return None };
     let Resp::List(entries) = stream.get(1)? else { return None };
     let Resp::List(entry) = entries.first()? else { return None };
@@ -217,18 +217,18 @@ fn first_id(answer: &Resp) -> Option<&[u8]> {
 /// SET NX GET: inserts a value or returns the existing one. Each key is asked for twice.
 pub(crate) struct RedisOnce {
     redis: Redis,
-    keys: Keys,
+    keys: KeySequence,
     value: Vec<u8>,
 }
 
 impl RedisOnce {
     pub(crate) async fn connect(server: &Server, i: usize) -> Result<Self> {
-        let value = Numbers::new(i as u64 + 1).bytes(JOB_BYTES);
-        Ok(Self { redis: Redis(Line::connect(server).await?), keys: Keys::new(i), value })
+        let value = Rng::new(i as u64 + 1).bytes(JOB_BYTES);
+        Ok(Self { redis: Redis(LineStream::connect(server).await?), keys: KeySequence::new(i), value })
     }
 }
 
-impl Client for RedisOnce {
+impl Load for RedisOnce {
     async fn operate(&mut self) -> Result<()> {
         let (key, is_first) = self.keys.next();
         let got = self.redis.call(&[b"SET", key.as_bytes(), &self.value, b"NX", b"GET", b"EX", b"86400"]).await?;
@@ -248,14 +248,14 @@ impl RedisShared {
         stream.set_nodelay(true)?;
         let (read, mut write) = stream.into_split();
         let (calls, mut queue) = mpsc::unbounded_channel::<(Vec<u8>, oneshot::Sender<Resp>)>();
-        let (asked, mut answers) = mpsc::unbounded_channel();
+        let (pending, mut responses) = mpsc::unbounded_channel();
         tokio::spawn(async move {
             while let Some(first) = queue.recv().await {
                 let mut b = Vec::new();
                 let mut next = Some(first);
-                while let Some((call, answer)) = next {
+                while let Some((call, response)) = next {
                     b.extend_from_slice(&call);
-                    let _ = asked.send(answer);
+                    let _ = pending.send(response);
                     next = queue.try_recv().ok();
                 }
                 write.write_all(&b).await?;
@@ -263,9 +263,9 @@ impl RedisShared {
             anyhow::Ok(())
         });
         tokio::spawn(async move {
-            let mut redis = Redis(Line { stream: BufReader::new(read), line: Vec::new() });
-            while let Some(answer) = answers.recv().await {
-                let _ = answer.send(redis.answer().await?);
+            let mut redis = Redis(LineStream { stream: BufReader::new(read), line: Vec::new() });
+            while let Some(response) = responses.recv().await {
+                let _ = response.send(redis.read_response().await?);
             }
             anyhow::Ok(())
         });
@@ -276,32 +276,32 @@ impl RedisShared {
 /// Like [`RedisOnce`], over a shared connection.
 pub(crate) struct RedisSharedOnce {
     shared: RedisShared,
-    keys: Keys,
+    keys: KeySequence,
     value: Vec<u8>,
 }
 
 impl RedisSharedOnce {
     pub(crate) fn new(shared: RedisShared, i: usize) -> Self {
-        Self { shared, keys: Keys::new(i), value: Numbers::new(i as u64 + 1).bytes(JOB_BYTES) }
+        Self { shared, keys: KeySequence::new(i), value: Rng::new(i as u64 + 1).bytes(JOB_BYTES) }
     }
 }
 
-impl Client for RedisSharedOnce {
+impl Load for RedisSharedOnce {
     async fn operate(&mut self) -> Result<()> {
         let (key, is_first) = self.keys.next();
-        let (mut call, (answer, answered)) = (Vec::new(), oneshot::channel());
+        let (mut call, (response, receiver)) = (Vec::new(), oneshot::channel());
         resp_call(&mut call, &[b"SET", key.as_bytes(), &self.value, b"NX", b"GET", b"EX", b"86400"]);
-        self.shared.0.send((call, answer)).ok().context("the connection is gone")?;
-        ensure!(matches!(answered.await?, Resp::Nil) == is_first, "the key was not as expected");
+        self.shared.0.send((call, response)).ok().context("the connection is gone")?;
+        ensure!(matches!(receiver.await?, Resp::Nil) == is_first, "the key was not as expected");
         Ok(())
     }
 }
 
-/// Adds `things` jobs to a stream, or as many keys with results, a thousand in a write.
-pub(super) async fn fill_redis(server: &Server, things: u64, stream: bool) -> Result<()> {
-    let mut redis = Redis(Line::connect(server).await?);
-    for thousand in 0..things / 1000 {
-        let (mut b, mut numbers) = (Vec::new(), Numbers::new(thousand + 1));
+/// Adds `count` jobs to a stream, or as many keys with results, a thousand in a write.
+pub(super) async fn fill_redis(server: &Server, count: u64, stream: bool) -> Result<()> {
+    let mut redis = Redis(LineStream::connect(server).await?);
+    for thousand in 0..count / 1000 {
+        let (mut b, mut numbers) = (Vec::new(), Rng::new(thousand + 1));
         for n in 0..1000 {
             let (key, bytes) = (format!("bench/{:012}", thousand * 1000 + n), numbers.bytes(JOB_BYTES));
             match stream {
@@ -311,46 +311,46 @@ pub(super) async fn fill_redis(server: &Server, things: u64, stream: bool) -> Re
         }
         redis.0.send(&b).await?;
         for _ in 0..1000 {
-            ensure!(matches!(redis.answer().await?, Resp::Text(_)), "Redis took no more");
+            ensure!(matches!(redis.read_response().await?, Resp::Text(_)), "Redis took no more");
         }
     }
     Ok(())
 }
 
 /// The keys of one caller. Each comes twice in a row.
-pub(crate) struct Keys {
+pub(crate) struct KeySequence {
     caller: usize,
-    asked: u64,
+    requests: u64,
 }
 
-impl Keys {
+impl KeySequence {
     pub(crate) fn new(caller: usize) -> Self {
-        Self { caller, asked: 0 }
+        Self { caller, requests: 0 }
     }
 
     /// The key, and whether it is asked for the first time.
     pub(crate) fn next(&mut self) -> (String, bool) {
-        let key = format!("bench/{}/{:012}", self.caller, self.asked / 2);
-        self.asked += 1;
-        (key, self.asked % 2 == 1)
+        let key = format!("bench/{}/{:012}", self.caller, self.requests / 2);
+        self.requests += 1;
+        (key, self.requests % 2 == 1)
     }
 }
 
 /// SET NX PX, with a new try after 1 to 9 ms. Compare and delete releases it.
 pub(crate) struct RedisLock {
     redis: Redis,
-    numbers: Numbers,
+    numbers: Rng,
     owner: String,
 }
 
 impl RedisLock {
     pub(crate) async fn connect(server: &Server, i: usize) -> Result<Self> {
-        let (numbers, owner) = (Numbers::new(i as u64 + 1), format!("owner-{i}"));
-        Ok(Self { redis: Redis(Line::connect(server).await?), numbers, owner })
+        let (numbers, owner) = (Rng::new(i as u64 + 1), format!("owner-{i}"));
+        Ok(Self { redis: Redis(LineStream::connect(server).await?), numbers, owner })
     }
 }
 
-impl Client for RedisLock {
+impl Load for RedisLock {
     async fn operate(&mut self) -> Result<()> {
         let ttl = LOCK_MS.to_string();
         loop {
@@ -371,13 +371,13 @@ impl Client for RedisLock {
 
 /// put, reserve, delete.
 pub(crate) struct BeanstalkQueue {
-    line: Line,
+    line: LineStream,
     job: Vec<u8>,
 }
 
 impl BeanstalkQueue {
     pub(crate) async fn connect(server: &Server, i: usize) -> Result<Self> {
-        Ok(Self { line: Line::connect(server).await?, job: Numbers::new(i as u64 + 1).bytes(JOB_BYTES) })
+        Ok(Self { line: LineStream::connect(server).await?, job: Rng::new(i as u64 + 1).bytes(JOB_BYTES) })
     }
 }
 
@@ -415,7 +415,7 @@ impl BeanstalkQueue {
     }
 }
 
-impl Client for BeanstalkQueue {
+impl Load for BeanstalkQueue {
     async fn operate(&mut self) -> Result<()> {
         let mut b = Vec::new();
         self.put(&mut b);
@@ -430,7 +430,7 @@ impl Client for BeanstalkQueue {
     }
 }
 
-impl Client for Together<BeanstalkQueue> {
+impl Load for PipelinedWorker<BeanstalkQueue> {
     async fn operate(&mut self) -> Result<()> {
         let mut b = Vec::new();
         let done = self.done.take();
@@ -453,18 +453,18 @@ impl Client for Together<BeanstalkQueue> {
 
 /// A work-queue stream with a durable pull consumer. The server confirms each acknowledgement.
 pub(crate) struct NatsQueue {
-    line: Line,
+    line: LineStream,
     inbox: String,
     job: Vec<u8>,
 }
 
 impl NatsQueue {
     pub(crate) async fn connect(server: &Server, i: usize) -> Result<Self> {
-        let mut line = Line::connect(server).await?;
+        let mut line = LineStream::connect(server).await?;
         line.line().await?;
         let inbox = format!("_INBOX.{i}");
         line.send(format!("CONNECT {{\"verbose\":false,\"pedantic\":false}}\r\nSUB {inbox} 1\r\n").as_bytes()).await?;
-        let mut queue = Self { line, inbox, job: Numbers::new(i as u64 + 1).bytes(JOB_BYTES) };
+        let mut queue = Self { line, inbox, job: Rng::new(i as u64 + 1).bytes(JOB_BYTES) };
         let stream = r#"{"name":"JOBS","subjects":["jobs"],"retention":"workqueue","storage":"file"}"#;
         queue.request("$JS.API.STREAM.CREATE.JOBS", stream.as_bytes()).await?;
         let consumer =
@@ -499,7 +499,7 @@ impl NatsQueue {
     }
 }
 
-impl Client for NatsQueue {
+impl Load for NatsQueue {
     async fn operate(&mut self) -> Result<()> {
         let job = self.job.clone();
         let (_, published) = self.request("jobs", &job).await?;
@@ -552,11 +552,11 @@ impl PostgresQueue {
                  returning payload",
             )
             .await?;
-        Ok(Self { client, insert, take, job: Numbers::new(i as u64 + 1).bytes(JOB_BYTES) })
+        Ok(Self { client, insert, take, job: Rng::new(i as u64 + 1).bytes(JOB_BYTES) })
     }
 }
 
-impl Client for PostgresQueue {
+impl Load for PostgresQueue {
     async fn operate(&mut self) -> Result<()> {
         self.client.execute(&self.insert, &[&self.job]).await?;
         // Another worker may have locked the only job that is left.
@@ -572,7 +572,7 @@ pub(crate) struct PostgresOnce {
     client: tokio_postgres::Client,
     insert: tokio_postgres::Statement,
     select: tokio_postgres::Statement,
-    keys: Keys,
+    keys: KeySequence,
     value: Vec<u8>,
 }
 
@@ -581,12 +581,12 @@ impl PostgresOnce {
         let client = postgres(server).await?;
         let insert = client.prepare("insert into once values ($1, $2) on conflict do nothing").await?;
         let select = client.prepare("select result from once where key = $1").await?;
-        let value = Numbers::new(i as u64 + 1).bytes(JOB_BYTES);
-        Ok(Self { client, insert, select, keys: Keys::new(i), value })
+        let value = Rng::new(i as u64 + 1).bytes(JOB_BYTES);
+        Ok(Self { client, insert, select, keys: KeySequence::new(i), value })
     }
 }
 
-impl Client for PostgresOnce {
+impl Load for PostgresOnce {
     async fn operate(&mut self) -> Result<()> {
         let (key, is_first) = self.keys.next();
         let made = self.client.execute(&self.insert, &[&key, &self.value]).await?;
@@ -614,7 +614,7 @@ impl PostgresLock {
     }
 }
 
-impl Client for PostgresLock {
+impl Load for PostgresLock {
     async fn operate(&mut self) -> Result<()> {
         self.client.query_one(&self.lock, &[]).await?;
         let freed: bool = self.client.query_one(&self.unlock, &[]).await?.get(0);

@@ -10,14 +10,14 @@ mod scale;
 pub(crate) mod servers;
 mod tenure;
 
-use crate::load::{Client, Target, closed_loop};
-use crate::measure::Figures;
+use crate::load::{Load, Target, closed_loop};
+use crate::measure::RunStats;
 use crate::member::{Kind, Member, Programs};
 use crate::{TenureArg, duration, native};
 use anyhow::Result;
 use clients::{
-    BeanstalkQueue, NatsQueue, PostgresLock, PostgresOnce, PostgresQueue, RedisLock, RedisOnce, RedisQueue,
-    RedisShared, RedisSharedOnce, Together, prepare_postgres,
+    BeanstalkQueue, NatsQueue, PipelinedWorker, PostgresLock, PostgresOnce, PostgresQueue, RedisLock, RedisOnce,
+    RedisQueue, RedisShared, RedisSharedOnce, prepare_postgres,
 };
 use servers::{Engine, Server};
 use std::path::PathBuf;
@@ -41,16 +41,16 @@ pub(crate) struct PeersArgs {
 
 #[derive(Clone, Copy)]
 struct Work {
-    what: What,
+    kind: WorkKind,
     callers: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum What {
+enum WorkKind {
     /// Enqueue, receive and acknowledge a job of 256 bytes, one request after the other.
     Queue,
     /// The same, but requests that need no earlier response are sent together.
-    QueueTogether,
+    QueuePipelined,
     /// Tenure begins and completes a record. The peers insert a key or return the existing one;
     /// each key is asked for twice.
     Once,
@@ -62,41 +62,41 @@ enum What {
 
 impl Work {
     const ALL: [Self; 7] = [
-        Self { what: What::Queue, callers: 1 },
-        Self { what: What::QueueTogether, callers: 1 },
-        Self { what: What::Queue, callers: 16 },
-        Self { what: What::QueueTogether, callers: 16 },
-        Self { what: What::Once, callers: 64 },
-        Self { what: What::OnceShared, callers: 64 },
-        Self { what: What::Lock, callers: 64 },
+        Self { kind: WorkKind::Queue, callers: 1 },
+        Self { kind: WorkKind::QueuePipelined, callers: 1 },
+        Self { kind: WorkKind::Queue, callers: 16 },
+        Self { kind: WorkKind::QueuePipelined, callers: 16 },
+        Self { kind: WorkKind::Once, callers: 64 },
+        Self { kind: WorkKind::OnceShared, callers: 64 },
+        Self { kind: WorkKind::Lock, callers: 64 },
     ];
 
     fn name(self) -> String {
-        match self.what {
-            What::Queue if self.callers == 1 => "queue, 1 worker".to_owned(),
-            What::Queue => format!("queue, {} workers", self.callers),
-            What::QueueTogether if self.callers == 1 => "queue, 1 worker, requests sent together".to_owned(),
-            What::QueueTogether => format!("queue, {} workers, requests sent together", self.callers),
-            What::Once => format!("idempotency, {} clients", self.callers),
-            What::OnceShared => format!("idempotency, {} callers on one connection", self.callers),
-            What::Lock => format!("one lock, {} waiters", self.callers),
+        match self.kind {
+            WorkKind::Queue if self.callers == 1 => "queue, 1 worker".to_owned(),
+            WorkKind::Queue => format!("queue, {} workers", self.callers),
+            WorkKind::QueuePipelined if self.callers == 1 => "queue, 1 worker, requests sent together".to_owned(),
+            WorkKind::QueuePipelined => format!("queue, {} workers, requests sent together", self.callers),
+            WorkKind::Once => format!("idempotency, {} clients", self.callers),
+            WorkKind::OnceShared => format!("idempotency, {} callers on one connection", self.callers),
+            WorkKind::Lock => format!("one lock, {} waiters", self.callers),
         }
     }
 
     fn engines(self) -> &'static [Engine] {
-        match self.what {
-            What::Queue => &[Engine::Postgres, Engine::Redis, Engine::Beanstalkd, Engine::Nats],
-            What::QueueTogether => &[Engine::Redis, Engine::Beanstalkd],
-            What::OnceShared => &[Engine::Redis],
-            What::Once | What::Lock => &[Engine::Postgres, Engine::Redis],
+        match self.kind {
+            WorkKind::Queue => &[Engine::Postgres, Engine::Redis, Engine::Beanstalkd, Engine::Nats],
+            WorkKind::QueuePipelined => &[Engine::Redis, Engine::Beanstalkd],
+            WorkKind::OnceShared => &[Engine::Redis],
+            WorkKind::Once | WorkKind::Lock => &[Engine::Postgres, Engine::Redis],
         }
     }
 }
 
 pub(crate) async fn run(args: PeersArgs) -> Result<()> {
     let programs = Programs { tenure: args.tenure.program()?, etcd: PathBuf::new() };
-    if let Some(things) = args.scale {
-        return scale::run(&programs, things).await;
+    if let Some(count) = args.scale {
+        return scale::run(&programs, count).await;
     }
     println!("| work | server | operations/s | p50 ms | p99 ms | server us/operation | per server CPU s |");
     println!("|---|---|---|---|---|---|---|");
@@ -105,11 +105,11 @@ pub(crate) async fn run(args: PeersArgs) -> Result<()> {
         if !args.only.is_empty() && !args.only.iter().any(|only| name.contains(only.as_str())) {
             continue;
         }
-        let ours = tenure_figures(&programs, work, args.duration).await?;
+        let ours = measure_tenure(&programs, work, args.duration).await?;
         print(&name, "Tenure", &ours);
         let mut best: Option<(f64, f64)> = None;
         for &engine in work.engines() {
-            let theirs = peer_figures(engine, work, args.duration).await?;
+            let theirs = measure_peer(engine, work, args.duration).await?;
             print(&name, engine.name(), &theirs);
             if engine.is_durable() {
                 let (rate, per_cpu) = best.unwrap_or_default();
@@ -127,10 +127,10 @@ pub(crate) async fn run(args: PeersArgs) -> Result<()> {
     Ok(())
 }
 
-fn print(work: &str, server: &str, figures: &Figures) {
-    eprintln!("{server} {work}: {figures}");
-    let (rate, us, per_cpu) = (figures.rate(), figures.server_us_per_op(), figures.per_cpu());
-    let (p50, p99) = (figures.p(0.5), figures.p(0.99));
+fn print(work: &str, server: &str, stats: &RunStats) {
+    eprintln!("{server} {work}: {stats}");
+    let (rate, us, per_cpu) = (stats.rate(), stats.server_us_per_op(), stats.per_cpu());
+    let (p50, p99) = (stats.p(0.5), stats.p(0.99));
     println!("| {work} | {server} | {rate:.0} | {p50:.2} | {p99:.2} | {us:.0} | {per_cpu:.0} |");
 }
 
@@ -138,59 +138,72 @@ fn target(pids: Vec<u32>, callers: usize, duration: Duration) -> Target {
     Target { endpoints: Vec::new(), pids, clients: callers, duration, value_bytes: clients::JOB_BYTES, keys: 0 }
 }
 
-async fn tenure_figures(programs: &Programs, work: Work, duration: Duration) -> Result<Figures> {
+async fn measure_tenure(programs: &Programs, work: Work, duration: Duration) -> Result<RunStats> {
     let member = Member::start(Kind::Tenure, programs).await?;
     let target = Target { endpoints: vec![member.endpoint()], ..target(vec![member.pid()], work.callers, duration) };
-    match work.what {
-        What::Queue => tenure::queue(&target, false).await,
-        What::QueueTogether => tenure::queue(&target, true).await,
-        What::Once => tenure::once(&target, false).await,
-        What::OnceShared => tenure::once(&target, true).await,
-        What::Lock => native::lock(&target, true).await,
+    match work.kind {
+        WorkKind::Queue => tenure::queue(&target, false).await,
+        WorkKind::QueuePipelined => tenure::queue(&target, true).await,
+        WorkKind::Once => tenure::once(&target, false).await,
+        WorkKind::OnceShared => tenure::once(&target, true).await,
+        WorkKind::Lock => native::lock(&target, true).await,
     }
 }
 
-async fn peer_figures(engine: Engine, work: Work, duration: Duration) -> Result<Figures> {
+async fn measure_peer(engine: Engine, work: Work, duration: Duration) -> Result<RunStats> {
     let server = Server::start(engine).await?;
     if engine == Engine::Postgres {
         prepare_postgres(&server).await?;
     }
     let (server, n) = (&server, work.callers);
-    match (engine, work.what) {
-        (Engine::Redis, What::Queue) => each(server, n, duration, |i| RedisQueue::connect(server, i)).await,
-        (Engine::Redis, What::QueueTogether) => {
-            each(server, n, duration, |i| async move { Ok(Together::new(RedisQueue::connect(server, i).await?)) }).await
+    match (engine, work.kind) {
+        (Engine::Redis, WorkKind::Queue) => {
+            measure_callers(server, n, duration, |i| RedisQueue::connect(server, i)).await
         }
-        (Engine::Redis, What::OnceShared) => {
-            let shared = RedisShared::connect(server).await?;
-            each(server, n, duration, |i| {
-                let asker = RedisSharedOnce::new(shared.clone(), i);
-                async move { Ok(asker) }
+        (Engine::Redis, WorkKind::QueuePipelined) => {
+            measure_callers(server, n, duration, |i| async move {
+                Ok(PipelinedWorker::new(RedisQueue::connect(server, i).await?))
             })
             .await
         }
-        (Engine::Redis, What::Once) => each(server, n, duration, |i| RedisOnce::connect(server, i)).await,
-        (Engine::Redis, What::Lock) => each(server, n, duration, |i| RedisLock::connect(server, i)).await,
-        (Engine::Postgres, What::Queue | What::QueueTogether) => {
-            each(server, n, duration, |i| PostgresQueue::connect(server, i)).await
+        (Engine::Redis, WorkKind::OnceShared) => {
+            let shared = RedisShared::connect(server).await?;
+            measure_callers(server, n, duration, |i| {
+                let caller = RedisSharedOnce::new(shared.clone(), i);
+                async move { Ok(caller) }
+            })
+            .await
         }
-        (Engine::Postgres, What::Once | What::OnceShared) => {
-            each(server, n, duration, |i| PostgresOnce::connect(server, i)).await
+        (Engine::Redis, WorkKind::Once) => {
+            measure_callers(server, n, duration, |i| RedisOnce::connect(server, i)).await
         }
-        (Engine::Postgres, What::Lock) => each(server, n, duration, |_| PostgresLock::connect(server)).await,
-        (Engine::Beanstalkd, What::QueueTogether) => {
-            each(server, n, duration, |i| async move { Ok(Together::new(BeanstalkQueue::connect(server, i).await?)) })
-                .await
+        (Engine::Redis, WorkKind::Lock) => {
+            measure_callers(server, n, duration, |i| RedisLock::connect(server, i)).await
         }
-        (Engine::Beanstalkd, _) => each(server, n, duration, |i| BeanstalkQueue::connect(server, i)).await,
-        (Engine::Nats, _) => each(server, n, duration, |i| NatsQueue::connect(server, i)).await,
+        (Engine::Postgres, WorkKind::Queue | WorkKind::QueuePipelined) => {
+            measure_callers(server, n, duration, |i| PostgresQueue::connect(server, i)).await
+        }
+        (Engine::Postgres, WorkKind::Once | WorkKind::OnceShared) => {
+            measure_callers(server, n, duration, |i| PostgresOnce::connect(server, i)).await
+        }
+        (Engine::Postgres, WorkKind::Lock) => {
+            measure_callers(server, n, duration, |_| PostgresLock::connect(server)).await
+        }
+        (Engine::Beanstalkd, WorkKind::QueuePipelined) => {
+            measure_callers(server, n, duration, |i| async move {
+                Ok(PipelinedWorker::new(BeanstalkQueue::connect(server, i).await?))
+            })
+            .await
+        }
+        (Engine::Beanstalkd, _) => measure_callers(server, n, duration, |i| BeanstalkQueue::connect(server, i)).await,
+        (Engine::Nats, _) => measure_callers(server, n, duration, |i| NatsQueue::connect(server, i)).await,
     }
 }
 
 /// Connects every caller, then measures them all.
-async fn each<C, F, R>(server: &Server, callers: usize, duration: Duration, connect: F) -> Result<Figures>
+async fn measure_callers<C, F, R>(server: &Server, callers: usize, duration: Duration, connect: F) -> Result<RunStats>
 where
-    C: Client,
+    C: Load,
     F: Fn(usize) -> R,
     R: Future<Output = Result<C>>,
 {

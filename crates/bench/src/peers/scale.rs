@@ -21,48 +21,48 @@ use tenure_wire::etcd::etcdserverpb as pb;
 use tenure_wire::tenure::v1;
 
 /// Requests in flight while things are made.
-const MAKERS: u64 = 256;
+const MAX_IN_FLIGHT: u64 = 256;
 /// Sessions that are renewed every 20 ms, each on its own connection.
 const RENEWERS: usize = 16;
 
-pub(super) async fn run(programs: &Programs, things: u64) -> Result<()> {
+pub(super) async fn run(programs: &Programs, objects: u64) -> Result<()> {
     println!("| what | server | number | seconds to make | MiB | bytes each |");
     println!("|---|---|---|---|---|---|");
-    let row = |what: &str, server: &str, n: u64, made: Duration, mib: f64| {
+    let row = |label: &str, server: &str, n: u64, made: Duration, mib: f64| {
         let each = mib * 1_048_576.0 / n as f64;
-        println!("| {what} | {server} | {n} | {:.1} | {mib:.0} | {each:.0} |", made.as_secs_f64());
+        println!("| {label} | {server} | {n} | {:.1} | {mib:.0} | {each:.0} |", made.as_secs_f64());
     };
 
     let (member, before) = fresh(programs).await?;
     let began = Instant::now();
-    tenure::enqueue(&member.endpoint(), things).await?;
-    row("queued jobs of 256 B", "Tenure", things, began.elapsed(), member.rss_mib()? - before);
+    tenure::enqueue(&member.endpoint(), objects).await?;
+    row("queued jobs of 256 B", "Tenure", objects, began.elapsed(), member.rss_mib()? - before);
     drop(member);
-    let redis = |what: &'static str, list: bool| async move {
+    let redis = |label: &'static str, list: bool| async move {
         let server = Server::start(Engine::Redis).await?;
         let pid = *server.pids()?.first().context("no process")?;
         let (before, began) = (rss_mib(pid)?, Instant::now());
-        clients::fill_redis(&server, things, list).await?;
-        row(what, "Redis", things, began.elapsed(), rss_mib(pid)? - before);
+        clients::fill_redis(&server, objects, list).await?;
+        row(label, "Redis", objects, began.elapsed(), rss_mib(pid)? - before);
         anyhow::Ok(())
     };
     redis("queued jobs of 256 B", true).await?;
 
     let (member, before) = fresh(programs).await?;
     let began = Instant::now();
-    tenure::complete(&member.endpoint(), things).await?;
-    row("completed idempotency records of 256 B", "Tenure", things, began.elapsed(), member.rss_mib()? - before);
+    tenure::complete(&member.endpoint(), objects).await?;
+    row("completed idempotency records of 256 B", "Tenure", objects, began.elapsed(), member.rss_mib()? - before);
     drop(member);
     redis("completed idempotency records of 256 B", false).await?;
 
     let (member, before) = fresh(programs).await?;
     let began = Instant::now();
-    let sessions = things / 10;
+    let sessions = objects / 10;
     let session = || v1::SessionCreateRequest { ttl_ms: Some(3_600_000), ..Default::default() };
     make(&member.endpoint(), sessions, session).await?;
     row("native sessions", "Tenure", sessions, began.elapsed(), member.rss_mib()? - before);
     drop(member);
-    storm(programs, things).await
+    storm(programs, objects).await
 }
 
 async fn fresh(programs: &Programs) -> Result<(Member, f64)> {
@@ -78,10 +78,10 @@ async fn make<Q: Method + 'static>(
     request: impl Fn() -> Q + Clone + Send + 'static,
 ) -> Result<()> {
     let mut connections = Vec::new();
-    for _ in 0..MAKERS / 16 {
+    for _ in 0..MAX_IN_FLIGHT / 16 {
         connections.push(Rpc::connect(endpoint).await?);
     }
-    in_parallel(count, MAKERS, move |n| {
+    in_parallel(count, MAX_IN_FLIGHT, move |n| {
         let mut rpc = connections[n as usize % connections.len()].clone();
         let request = request();
         async move { rpc.undecoded(&request).await.map(drop) }
@@ -117,21 +117,21 @@ async fn storm(programs: &Programs, leases: u64) -> Result<()> {
             while !stop.load(Ordering::Relaxed) {
                 ticks.tick().await;
                 let (at, began) = (phase.load(Ordering::Relaxed) as usize, Instant::now());
-                let answer = rpc.unary(&renew).await?;
-                ensure!(answer.renewals.iter().all(|renewal| renewal.error.is_none()), "a session was lost");
+                let response = rpc.unary(&renew).await?;
+                ensure!(response.renewals.iter().all(|renewal| renewal.error.is_none()), "a session was lost");
                 seen[at].add(began.elapsed());
             }
             anyhow::Ok(seen)
         }));
     }
-    let mut asker = Rpc::connect(&endpoint).await?;
-    let there = alive(&mut asker).await?;
+    let mut status_rpc = Rpc::connect(&endpoint).await?;
+    let there = alive(&mut status_rpc).await?;
     ensure!(there >= leases, "only {there} of {leases} leases were there before the end");
     tokio::time::sleep(end.saturating_duration_since(Instant::now()).saturating_sub(Duration::from_secs(2))).await;
     phase.store(1, Ordering::Relaxed);
     let (mut first, began) = (None, Instant::now());
     loop {
-        let left = alive(&mut asker).await?;
+        let left = alive(&mut status_rpc).await?;
         if left < leases && first.is_none() {
             first = Some(Instant::now());
         }

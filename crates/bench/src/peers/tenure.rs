@@ -1,11 +1,11 @@
 //! The workloads on Tenure, using its Rust client.
 
 use super::clients::JOB_BYTES;
-use crate::load::{Client as Load, Numbers, Target, closed_loop, in_parallel};
-use crate::measure::Figures;
+use crate::load::{Load, Rng, Target, closed_loop, in_parallel};
+use crate::measure::RunStats;
 use anyhow::{Context as _, Result, bail};
 use std::time::Duration;
-use tenure_client::{Begun, Client, Delivery, Idempotent, NewJob, Queue, StoredResult};
+use tenure_client::{BeginOutcome, Client, Delivery, Idempotent, NewJob, Queue, StoredResult};
 
 struct Worker {
     queue: Queue,
@@ -35,27 +35,27 @@ impl Load for Worker {
 
 /// Enqueues a job, then receives one and acknowledges the one before. With `together` both requests
 /// are sent at once and share a commit.
-pub(crate) async fn queue(target: &Target, together: bool) -> Result<Figures> {
+pub(crate) async fn queue(target: &Target, together: bool) -> Result<RunStats> {
     let mut workers = Vec::new();
     for i in 0..target.clients {
         let queue = Client::connect([target.endpoint(i)]).await?.queue("jobs");
-        workers.push(Worker { queue, job: Numbers::new(i as u64 + 1).bytes(JOB_BYTES), done: None, together });
+        workers.push(Worker { queue, job: Rng::new(i as u64 + 1).bytes(JOB_BYTES), done: None, together });
     }
     closed_loop(target, workers).await
 }
 
-struct Asker {
+struct OnceCaller {
     idempotent: Idempotent,
     caller: usize,
-    asked: u64,
+    requests: u64,
     result: StoredResult,
 }
 
-impl Load for Asker {
+impl Load for OnceCaller {
     async fn operate(&mut self) -> Result<()> {
-        self.asked += 1;
-        let key = format!("bench/{}/{:012}", self.caller, self.asked);
-        let Begun::Granted(attempt) = self.idempotent.begin(&key).await? else { bail!("the key is new") };
+        self.requests += 1;
+        let key = format!("bench/{}/{:012}", self.caller, self.requests);
+        let BeginOutcome::Granted(attempt) = self.idempotent.begin(&key).await? else { bail!("the key is new") };
         attempt.complete(&self.result).await?;
         Ok(())
     }
@@ -63,16 +63,16 @@ impl Load for Asker {
 
 /// Begins and completes a new key, in two commits; the insert of the other servers is one. With
 /// `shared`, all callers use one connection.
-pub(crate) async fn once(target: &Target, shared: bool) -> Result<Figures> {
-    let mut askers = Vec::new();
+pub(crate) async fn once(target: &Target, shared: bool) -> Result<RunStats> {
+    let mut callers = Vec::new();
     let first = Client::connect([target.endpoint(0)]).await?;
     for i in 0..target.clients {
         let client = if shared { first.clone() } else { Client::connect([target.endpoint(i)]).await? };
         let idempotent = client.idempotent("bench");
-        let result = StoredResult::new(Numbers::new(i as u64 + 1).bytes(JOB_BYTES));
-        askers.push(Asker { idempotent, caller: i, asked: 0, result });
+        let result = StoredResult::new(Rng::new(i as u64 + 1).bytes(JOB_BYTES));
+        callers.push(OnceCaller { idempotent, caller: i, requests: 0, result });
     }
-    closed_loop(target, askers).await
+    closed_loop(target, callers).await
 }
 
 /// Adds `jobs` jobs to a queue, a hundred in a commit.
@@ -81,7 +81,7 @@ pub(super) async fn enqueue(endpoint: &str, jobs: u64) -> Result<()> {
     in_parallel(jobs / 100, 16, move |n| {
         let queue = queue.clone();
         async move {
-            let mut numbers = Numbers::new(n + 1);
+            let mut numbers = Rng::new(n + 1);
             queue.enqueue_all((0..100).map(|_| NewJob::new(numbers.bytes(JOB_BYTES)))).await?;
             Ok(())
         }
@@ -96,8 +96,8 @@ pub(super) async fn complete(endpoint: &str, records: u64) -> Result<()> {
         let idempotent = idempotent.clone();
         async move {
             let key = format!("bench/{n:012}");
-            let Begun::Granted(attempt) = idempotent.begin(&key).await? else { bail!("the key is new") };
-            attempt.complete(&StoredResult::new(Numbers::new(n + 1).bytes(JOB_BYTES))).await?;
+            let BeginOutcome::Granted(attempt) = idempotent.begin(&key).await? else { bail!("the key is new") };
+            attempt.complete(&StoredResult::new(Rng::new(n + 1).bytes(JOB_BYTES))).await?;
             Ok(())
         }
     })

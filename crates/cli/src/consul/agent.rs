@@ -17,8 +17,8 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
 use tenure_client::units::duration;
-use tenure_server::Sites;
-use tenure_server::consul::{CheckResult, DnsPort, ProbedCheck, Probes, Transport, listen, source_for};
+use tenure_server::OriginCheck;
+use tenure_server::consul::{CheckResult, DnsListener, ProbeRunner, ProbedCheck, Transport, listen, source_for};
 use tenure_wire::tenure::v1::Health;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -26,9 +26,9 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use tonic::body::Body;
 
-use super::members::{Members, encoded};
-use crate::common::{Done, Failure, hostname, pair};
-use crate::connection::Common;
+use super::members::{MemberPool, percent_encode};
+use crate::common::{CommandResult, Failure, hostname, parse_pair};
+use crate::connection::CommonArgs;
 use crate::serve;
 
 /// The session of a node lasts 20 s.
@@ -46,7 +46,7 @@ const SNAPSHOT_MAX: usize = 128 << 20;
   tenure agent --join n0.internal:2379
   tenure agent --join n0:2379 --user agent --password-file /etc/tenure/agent
 
-A request without a token has the rights of the agent's user. See docs/consul.md.")]
+A request without a token has the permissions of the agent's user. See docs/consul.md.")]
 pub(crate) struct AgentArgs {
     /// Members to connect to, comma separated; they name the others
     #[arg(long, env = "TENURE_AGENT_JOIN", required = true, value_delimiter = ',', value_name = "HOST:PORT,...")]
@@ -64,7 +64,7 @@ pub(crate) struct AgentArgs {
     #[arg(long, env = "TENURE_DNS", default_value = "127.0.0.1:8600", value_name = "HOST:PORT")]
     pub(super) dns: String,
     /// Metadata of this node; repeatable
-    #[arg(long, value_parser = pair, value_name = "KEY=VALUE")]
+    #[arg(long, value_parser = parse_pair, value_name = "KEY=VALUE")]
     pub(super) node_meta: Vec<(String, String)>,
     /// Remove this node and its services when the agent has been gone for this long
     #[arg(long, default_value = "1h", value_parser = duration, value_name = "DURATION")]
@@ -72,23 +72,23 @@ pub(crate) struct AgentArgs {
 }
 
 struct Agent {
-    members: Members,
+    members: MemberPool,
     /// `Ok` once the node is registered. Until then, why it is not.
     attached: watch::Sender<Result<(), String>>,
 }
 
-pub(crate) async fn run(common: &Common, args: AgentArgs) -> Done {
+pub(crate) async fn run(common: &CommonArgs, args: AgentArgs) -> CommandResult {
     serve::prepare_system()?;
     let mut terminate = signal(SignalKind::terminate())?;
     let name = args.name.clone().unwrap_or_else(hostname);
-    let members = Members::new(common, &args.join, &name)?;
+    let members = MemberPool::new(common, &args.join, &name)?;
     let listener = listen(&args.consul, "--consul").map_err(serve::start_failure)?;
     let address = listener.local_addr()?;
     if !address.ip().is_loopback() {
         return Err(Failure::usage(format!("--consul {address} is not a loopback address"))
             .hint("an agent serves its own machine only; other machines run their own, or use a member"));
     }
-    let dns = DnsPort::bind(&args.dns).await.map_err(serve::start_failure)?;
+    let dns = DnsListener::bind(&args.dns).await.map_err(serve::start_failure)?;
     err!("node {name}: clients of Consul connect to {address}, and DNS is served on {}", dns.address);
     let agent = Arc::new(Agent { members, attached: watch::Sender::new(Err("it has just started".to_owned())) });
     let resolver = agent.clone();
@@ -99,7 +99,7 @@ pub(crate) async fn run(common: &Common, args: AgentArgs) -> Done {
         })
     }));
     tokio::select! {
-        () = agent.keep_node(&name, &args) => {}
+        () = agent.keep_node_registered(&name, &args) => {}
         () = agent.run_probes(&name) => {}
         () = agent.accept(listener) => {}
         () = dns => {}
@@ -111,14 +111,14 @@ pub(crate) async fn run(common: &Common, args: AgentArgs) -> Done {
 }
 
 impl Agent {
-    async fn keep_node(&self, name: &str, args: &AgentArgs) {
+    async fn keep_node_registered(&self, name: &str, args: &AgentArgs) {
         let (mut address, mut last) = (args.advertise, None);
         loop {
             let result = self.attach(name, &mut address, args).await;
             if last.replace(result.is_ok()) != Some(result.is_ok()) {
                 match &result {
                     Ok(()) => err!("node {name} is registered"),
-                    Err(why) => err!("warning: node {name} cannot be registered, still trying: {why}"),
+                    Err(reason) => err!("warning: node {name} cannot be registered, still trying: {reason}"),
                 }
             }
             let pause = if result.is_ok() { RENEW_EVERY } else { RETRY };
@@ -150,8 +150,8 @@ impl Agent {
     /// Follows the checks of this node. They continue while no member answers.
     async fn run_probes(self: &Arc<Self>, node: &str) {
         let reporter = self.clone();
-        let mut probes = Probes::of_agent(Arc::new(move |ProbedCheck { id, token, result, .. }| {
-            let (agent, path) = (reporter.clone(), format!("/v1/tenure/probed/{}", encoded(&id)));
+        let mut probes = ProbeRunner::of_agent(Arc::new(move |ProbedCheck { id, token, result, .. }| {
+            let (agent, path) = (reporter.clone(), format!("/v1/tenure/probed/{}", percent_encode(&id)));
             let report = json!({"Token": token, "Status": result.status as i32, "Output": result.output});
             Box::pin(async move { drop(agent.members.json(Method::PUT, &path, &report).await) })
         }));
@@ -189,8 +189,8 @@ impl Agent {
     }
 
     async fn accept(self: &Arc<Self>, listener: TcpListener) {
-        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-        while let Ok(place) = places.clone().acquire_owned().await {
+        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        while let Ok(permit) = permits.clone().acquire_owned().await {
             let Ok((stream, _)) = listener.accept().await else {
                 sleep(RETRY).await;
                 continue;
@@ -200,19 +200,19 @@ impl Agent {
             let agent = self.clone();
             let service = hyper::service::service_fn(move |request| {
                 let agent = agent.clone();
-                async move { Ok::<_, Infallible>(agent.forward(request).await.unwrap_or_else(refusal)) }
+                async move { Ok::<_, Infallible>(agent.forward(request).await.unwrap_or_else(error_response)) }
             });
             let mut http = hyper::server::conn::http1::Builder::new();
             http.title_case_headers(true);
             let connection =
                 http.timer(TokioTimer::new()).header_read_timeout(IDLE).serve_connection(TokioIo::new(stream), service);
-            tokio::spawn(async move { drop((connection.await, place)) });
+            tokio::spawn(async move { drop((connection.await, permit)) });
         }
     }
 
     async fn forward(&self, request: Request<Incoming>) -> Result<Response<Body>, (StatusCode, String)> {
-        let failed = |why| (StatusCode::INTERNAL_SERVER_ERROR, why);
-        Sites::default().judge(&request).map_err(|why| (StatusCode::FORBIDDEN, why))?;
+        let failed = |reason| (StatusCode::INTERNAL_SERVER_ERROR, reason);
+        OriginCheck::default().check(&request).map_err(|reason| (StatusCode::FORBIDDEN, reason))?;
         let (head, body) = request.into_parts();
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
         if path.starts_with("/v1/tenure/") {
@@ -225,7 +225,7 @@ impl Agent {
             .map_err(|_| (StatusCode::PAYLOAD_TOO_LARGE, format!("Request body too large, max size: {max} bytes")))?;
         let mut attached = self.attached.subscribe();
         let _ = timeout(RENEW_EVERY, async { drop(attached.wait_for(Result::is_ok).await) }).await;
-        attached.borrow().clone().map_err(|why| failed(format!("this agent has not joined yet: {why}")))?;
+        attached.borrow().clone().map_err(|reason| failed(format!("this agent has not joined yet: {reason}")))?;
         let names = [HeaderName::from_static("x-consul-token"), AUTHORIZATION];
         let headers =
             names.into_iter().filter_map(|name| Some((name.clone(), head.headers.get(name)?.clone()))).collect();
@@ -233,7 +233,7 @@ impl Agent {
     }
 }
 
-fn refusal((status, why): (StatusCode, String)) -> Response<Body> {
+fn error_response((status, reason): (StatusCode, String)) -> Response<Body> {
     let response = Response::builder().status(status).header(CONTENT_TYPE, "text/plain; charset=utf-8");
-    response.body(Body::new(Full::new(bytes::Bytes::from(why)))).expect("status and header are valid")
+    response.body(Body::new(Full::new(bytes::Bytes::from(reason)))).expect("status and header are valid")
 }

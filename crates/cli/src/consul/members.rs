@@ -15,15 +15,15 @@ use tonic::client::GrpcService as _;
 use tonic::transport::Channel;
 
 use crate::common::{Failure, locked};
-use crate::connection::Common;
+use crate::connection::CommonArgs;
 
 /// A member that does not answer a ping is given up after twice this time. So the holder of a lock
 /// learns that its machine is cut off long before its session ends.
-const PING: Duration = Duration::from_secs(2);
+const PING_INTERVAL: Duration = Duration::from_secs(2);
 const TOKEN_HEADER: &str = "x-consul-token";
 
 /// Connections to members, over HTTP/2. Both of a member's ports accept these requests.
-pub(super) struct Members {
+pub(super) struct MemberPool {
     tls: Option<TlsOptions>,
     /// Empty for requests that are not those of an agent.
     node: HeaderValue,
@@ -33,11 +33,11 @@ pub(super) struct Members {
     known: Mutex<Vec<(Remote, Channel)>>,
 }
 
-impl Members {
-    pub(super) fn new(common: &Common, addresses: &[String], node: &str) -> Result<Self, Failure> {
-        let header = |text: &str, what: &str| {
+impl MemberPool {
+    pub(super) fn new(common: &CommonArgs, addresses: &[String], node: &str) -> Result<Self, Failure> {
+        let header = |text: &str, label: &str| {
             let value = HeaderValue::try_from(text).ok().filter(|_| text.is_ascii());
-            value.ok_or_else(|| Failure::usage(format!("{what} can only have printable ASCII characters")))
+            value.ok_or_else(|| Failure::usage(format!("{label} can only have printable ASCII characters")))
         };
         let token = common.consul_token()?.map(|token| header(&token, "the login")).transpose()?;
         let members = Self { tls: common.tls()?, node: header(node, "--name")?, token, known: Mutex::default() };
@@ -48,7 +48,10 @@ impl Members {
     /// Has no effect if the member is known.
     pub(super) fn add(&self, address: &str) -> Result<(), Failure> {
         let remote = Remote::new(address, self.tls.as_ref())?.with(|it| {
-            it.connect_timeout(PING).http2_keep_alive_interval(PING).keep_alive_timeout(PING).tcp_nodelay(true)
+            it.connect_timeout(PING_INTERVAL)
+                .http2_keep_alive_interval(PING_INTERVAL)
+                .keep_alive_timeout(PING_INTERVAL)
+                .tcp_nodelay(true)
         });
         let mut known = locked(&self.known);
         if known.iter().all(|(other, _)| other.authority() != remote.authority()) {
@@ -74,7 +77,7 @@ impl Members {
             headers.insert(TOKEN_HEADER, token.clone());
         }
         let may_repeat = method.is_safe() || path.starts_with("/v1/session/renew/") || path.starts_with("/v1/tenure/");
-        let (known, mut why) = (locked(&self.known).clone(), Vec::new());
+        let (known, mut reason) = (locked(&self.known).clone(), Vec::new());
         for (remote, channel) in known {
             let request = Request::builder().method(method).uri(path).body(Body::new(Full::new(body.clone())));
             let mut request = request.map_err(|error| error.to_string())?;
@@ -87,12 +90,12 @@ impl Members {
                         remote.authority()
                     ));
                 }
-                Err((failed, _)) => why.push(format!("{}: {}", remote.authority(), remote.explain(failed))),
+                Err((failed, _)) => reason.push(format!("{}: {}", remote.authority(), remote.explain(failed))),
             }
             // It becomes the last choice.
             locked(&self.known).sort_by_key(|(other, _)| other.authority() == remote.authority());
         }
-        Err(format!("{NO_LEADER}: no member with a majority answers ({})", why.join("; ")))
+        Err(format!("{NO_LEADER}: no member with a majority answers ({})", reason.join("; ")))
     }
 
     /// The body of a response with status 200.
@@ -103,11 +106,11 @@ impl Members {
     }
 
     pub(super) async fn json(&self, method: Method, path: &str, body: &Value) -> Result<Value, String> {
-        let answer = self.call(method, path, body.to_string()).await?;
-        if answer.is_empty() {
+        let response = self.call(method, path, body.to_string()).await?;
+        if response.is_empty() {
             Ok(Value::Null)
         } else {
-            serde_json::from_slice(&answer).map_err(|error| error.to_string())
+            serde_json::from_slice(&response).map_err(|error| error.to_string())
         }
     }
 }
@@ -116,8 +119,8 @@ impl Members {
 async fn exchange(mut channel: Channel, request: Request<Body>) -> Result<Response<Body>, (String, bool)> {
     let failed = |error: tonic::transport::Error| {
         let causes = || std::iter::successors(Some(&error as &dyn std::error::Error), |cause| cause.source());
-        let why = causes().last().map(ToString::to_string).unwrap_or_default();
-        (why, !causes().any(|cause| cause.is::<tonic::ConnectError>()))
+        let reason = causes().last().map(ToString::to_string).unwrap_or_default();
+        (reason, !causes().any(|cause| cause.is::<tonic::ConnectError>()))
     };
     std::future::poll_fn(|cx| channel.poll_ready(cx)).await.map_err(|error| (failed(error).0, false))?;
     let response = channel.call(request).await.map_err(failed)?;
@@ -133,7 +136,7 @@ async fn exchange(mut channel: Channel, request: Request<Body>) -> Result<Respon
 }
 
 /// A name as a part of a path.
-pub(super) fn encoded(name: &str) -> String {
+pub(super) fn percent_encode(name: &str) -> String {
     let encode =
         |byte: u8| if byte.is_ascii_alphanumeric() { char::from(byte).to_string() } else { format!("%{byte:02X}") };
     name.bytes().map(encode).collect()

@@ -15,17 +15,17 @@ use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use super::members::{Members, encoded};
-use crate::answers::{line, show_document};
-use crate::common::{Done, Failure, exit};
-use crate::connection::Common;
+use super::members::{MemberPool, percent_encode};
+use crate::common::{CommandResult, Failure, exit};
+use crate::connection::CommonArgs;
+use crate::output::{show_document, single_line};
 
 /// A transaction has at most this many keys, and stops growing at this size.
-const PIECE_KEYS: usize = 128;
-const PIECE_BYTES: usize = 512 << 10;
-const ANSWER_TIME: Duration = Duration::from_secs(120);
+const BATCH_KEYS: usize = 128;
+const BATCH_BYTES: usize = 512 << 10;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The report names this many of each kind.
-const NAMES_SHOWN: usize = 5;
+const NAMES_LISTED: usize = 5;
 /// What is compared of a node, a service and a check.
 const NODE_FIELDS: [&str; 4] = ["ID", "Address", "TaggedAddresses", "Meta"];
 const SERVICE_FIELDS: [&str; 7] = ["Service", "Kind", "Tags", "Address", "Port", "Meta", "Weights"];
@@ -43,7 +43,7 @@ pub(crate) struct FromConsulArgs {
 
 /// What is copied, by name.
 #[derive(Default)]
-struct Contents {
+struct ConsulData {
     keys: BTreeMap<String, Value>,
     /// Each with its services and its checks.
     nodes: BTreeMap<String, (Value, Vec<Value>, Vec<Value>)>,
@@ -51,18 +51,18 @@ struct Contents {
     agent_services: Vec<String>,
 }
 
-pub(crate) async fn run(common: &Common, FromConsulArgs { source }: FromConsulArgs) -> Done {
+pub(crate) async fn run(common: &CommonArgs, FromConsulArgs { source }: FromConsulArgs) -> CommandResult {
     let source = source.trim_start_matches("http://").trim_end_matches('/');
     if source.contains("://") {
         return Err(Failure::usage("the Consul must be reached over plain HTTP")
             .hint("or save a snapshot with `consul snapshot save`, and restore it into Tenure"));
     }
-    let tenure = Members::new(common, &common.endpoints, "")?;
-    let at_tenure = |why: String| Failure::new(exit::FAILURE, format!("Tenure: {why}"));
+    let tenure = MemberPool::new(common, &common.endpoints, "")?;
+    let at_tenure = |reason: String| Failure::new(exit::FAILURE, format!("Tenure: {reason}"));
     let from_tenure = async |path: &str| match tenure.json(Method::GET, path, &Value::Null).await {
         // That is a list without keys.
-        Err(why) if why.is_empty() => Ok(Value::Null),
-        answer => answer.map_err(at_tenure),
+        Err(reason) if reason.is_empty() => Ok(Value::Null),
+        response => response.map_err(at_tenure),
     };
     let from_consul = async |path: &str| get(source, path).await;
     let contents = read(&from_consul).await?;
@@ -98,17 +98,18 @@ pub(crate) async fn run(common: &Common, FromConsulArgs { source }: FromConsulAr
     Ok(ExitCode::SUCCESS)
 }
 
-async fn read(get: &impl AsyncFn(&str) -> Result<Value, Failure>) -> Result<Contents, Failure> {
+async fn read(get: &impl AsyncFn(&str) -> Result<Value, Failure>) -> Result<ConsulData, Failure> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let keys = items(get("/v1/kv/?recurse&consistent").await?).into_iter().map(|key| (text(&key["Key"]), key));
-    let mut contents = Contents { keys: keys.collect(), ..Contents::default() };
+    let mut contents = ConsulData { keys: keys.collect(), ..ConsulData::default() };
     let mut checks = BTreeMap::<String, Vec<Value>>::new();
     for check in items(get("/v1/health/state/any").await?) {
         checks.entry(text(&check["Node"])).or_default().push(check);
     }
     for node in items(get("/v1/catalog/nodes").await?) {
         let name = text(&node["Node"]);
-        let services = items(get(&format!("/v1/catalog/node-services/{}", encoded(&name))).await?["Services"].take());
+        let services =
+            items(get(&format!("/v1/catalog/node-services/{}", percent_encode(&name))).await?["Services"].take());
         let checks = checks.remove(&name).unwrap_or_default();
         if checks.iter().any(|check| check["CheckID"] == "serfHealth") {
             let own = services.iter().filter(|service| service["ID"] != "consul");
@@ -120,11 +121,11 @@ async fn read(get: &impl AsyncFn(&str) -> Result<Value, Failure>) -> Result<Cont
     Ok(contents)
 }
 
-async fn write(tenure: &Members, contents: &Contents) -> Result<(), String> {
+async fn write(tenure: &MemberPool, contents: &ConsulData) -> Result<(), String> {
     let mut keys = contents.keys.values().peekable();
     while keys.peek().is_some() {
         let (mut ops, mut bytes) = (Vec::new(), 0);
-        while let Some(key) = keys.next_if(|_| ops.len() < PIECE_KEYS && bytes < PIECE_BYTES) {
+        while let Some(key) = keys.next_if(|_| ops.len() < BATCH_KEYS && bytes < BATCH_BYTES) {
             bytes += [&key["Key"], &key["Value"]].map(|text| text.as_str().map_or(0, str::len)).iter().sum::<usize>();
             ops.push(json!({"KV": {"Verb": "set", "Key": key["Key"], "Value": key["Value"], "Flags": key["Flags"]}}));
         }
@@ -141,14 +142,14 @@ async fn write(tenure: &Members, contents: &Contents) -> Result<(), String> {
             tenure
                 .json(Method::PUT, "/v1/catalog/register", &registration)
                 .await
-                .map_err(|why| format!("node {name}: {why}"))?;
+                .map_err(|reason| format!("node {name}: {reason}"))?;
         }
     }
     Ok(())
 }
 
 /// The names of what the copy lacks, or has in another form.
-fn differences(source: &Contents, copy: &Contents) -> Vec<String> {
+fn differences(source: &ConsulData, copy: &ConsulData) -> Vec<String> {
     let is_empty = |value: &Value| [Value::Null, json!(""), json!([]), json!({})].contains(value);
     let agree = |one: &Value, other: &Value, fields: &[&str]| {
         fields.iter().all(|field| one[field] == other[field] || (is_empty(&one[field]) && is_empty(&other[field])))
@@ -179,10 +180,10 @@ fn items(list: Value) -> Vec<Value> {
 
 /// Their number, and the first few.
 fn names(all: &[String]) -> String {
-    let first = line(&all[..all.len().min(NAMES_SHOWN)].join(", "));
+    let first = single_line(&all[..all.len().min(NAMES_LISTED)].join(", "));
     match all.len() {
         0 => "0".to_owned(),
-        count => format!("{count} ({first}{})", if count > NAMES_SHOWN { ", ..." } else { "" }),
+        count => format!("{count} ({first}{})", if count > NAMES_LISTED { ", ..." } else { "" }),
     }
 }
 
@@ -198,9 +199,9 @@ async fn get(address: &str, path: &str) -> Result<Value, Failure> {
         let (head, body) = sender.send_request(request).await?.into_parts();
         anyhow::Ok((head, body.collect().await?.to_bytes()))
     };
-    let answer = tokio::time::timeout(ANSWER_TIME, exchange).await.map_err(anyhow::Error::from).flatten();
-    let (head, body) =
-        answer.map_err(|error| Failure::new(exit::UNAVAILABLE, format!("no Consul answers at {address}: {error}")))?;
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(anyhow::Error::from).flatten();
+    let (head, body) = response
+        .map_err(|error| Failure::new(exit::UNAVAILABLE, format!("no Consul answers at {address}: {error}")))?;
     let is_filtered = head.headers.get("x-consul-results-filtered-by-acls").is_some_and(|it| it == "true");
     let is_hidden = head.headers.get("x-consul-default-acl-policy").is_some_and(|it| it == "deny")
         && std::env::var_os("CONSUL_HTTP_TOKEN").is_none_or(|token| token.is_empty());
@@ -209,8 +210,8 @@ async fn get(address: &str, path: &str) -> Result<Value, Failure> {
             .hint("set CONSUL_HTTP_TOKEN to a token that may read everything"));
     }
     let wrong = || {
-        let text = line(&String::from_utf8_lossy(&body[..body.len().min(200)]));
-        Failure::new(exit::FAILURE, format!("{address} answers {path} with {}: {text}", head.status))
+        let text = single_line(&String::from_utf8_lossy(&body[..body.len().min(200)]));
+        Failure::new(exit::FAILURE, format!("{address} responds to {path} with {}: {text}", head.status))
     };
     match head.status {
         StatusCode::NOT_FOUND if head.headers.contains_key("x-consul-index") => Ok(Value::Null),

@@ -2,6 +2,6 @@
 //! program under the name `consul`.
 
 pub(crate) mod agent;
+pub(crate) mod drop_in;
 mod members;
 pub(crate) mod migrate;
-pub(crate) mod stand_in;

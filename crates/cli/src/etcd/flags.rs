@@ -5,14 +5,14 @@
 
 use std::sync::LazyLock;
 
-use Does::{Acts, Ignored, Only, Serve};
+use FlagSupport::{Forwarded, Ignored, Only, Translated};
 
 #[derive(Clone, Copy)]
-pub(super) enum Does {
+pub(super) enum FlagSupport {
     /// `tenure serve` has this flag too.
-    Serve,
+    Forwarded,
     /// `settings.rs` handles it.
-    Acts,
+    Translated,
     /// It has no effect, for this reason.
     Ignored(&'static str),
     /// Only this value is allowed, for this reason.
@@ -23,13 +23,13 @@ pub(super) struct Flag {
     pub(super) name: &'static str,
     /// `--flag` alone means `--flag=true`. Other flags need a value.
     pub(super) is_switch: bool,
-    pub(super) does: Does,
+    pub(super) support: FlagSupport,
 }
 
 pub(super) static FLAGS: LazyLock<Vec<Flag>> = LazyLock::new(|| {
     let switches: Vec<&str> = SWITCHES.split(' ').collect();
-    let flag = |name, does| Flag { name, is_switch: switches.contains(&name), does };
-    GROUPS.iter().flat_map(|(names, does)| names.split(' ').map(move |name| flag(name, *does))).collect()
+    let flag = |name, support| Flag { name, is_switch: switches.contains(&name), support };
+    GROUPS.iter().flat_map(|(names, support)| names.split(' ').map(move |name| flag(name, *support))).collect()
 });
 
 const SWITCHES: &str = "auto-tls client-cert-auth cluster-active-size cluster-remove-delay cluster-sync-interval config \
@@ -42,21 +42,21 @@ const SWITCHES: &str = "auto-tls client-cert-auth cluster-active-size cluster-re
     socket-reuse-address socket-reuse-port strict-reconfig-check unsafe-no-fsync v version vv";
 
 /// Flags with the same effect.
-const GROUPS: &[(&str, Does)] = &[
+const GROUPS: &[(&str, FlagSupport)] = &[
     (
         "name data-dir heartbeat-interval election-timeout listen-peer-urls listen-client-urls listen-client-http-urls \
          listen-metrics-urls quota-backend-bytes max-concurrent-streams watch-progress-notify-interval \
          initial-advertise-peer-urls advertise-client-urls initial-cluster initial-cluster-state initial-cluster-token \
          auto-compaction-retention auto-compaction-mode host-whitelist log-outputs log-level log-format config-file \
          strict-reconfig-check peer-auto-tls version help h",
-        Acts,
+        Translated,
     ),
     // The TLS flags for clients only apply if --listen-client-urls has https, as in etcd.
     (
         "max-txn-ops max-request-bytes auth-token auth-token-ttl bcrypt-cost cert-file key-file trusted-ca-file \
          client-crl-file tls-min-version tls-max-version cipher-suites peer-cert-file peer-key-file \
          peer-trusted-ca-file peer-crl-file client-cert-auth auto-tls unsafe-no-fsync",
-        Serve,
+        Forwarded,
     ),
     // Only one value is allowed.
     (
@@ -155,7 +155,7 @@ pub(super) fn find(name: &str) -> Option<&'static Flag> {
 }
 
 /// The flag for a key in one of the two TLS groups of the settings file.
-pub(super) fn in_group(group: &str, key: &str) -> Option<&'static str> {
+pub(super) fn find_in_group(group: &str, key: &str) -> Option<&'static str> {
     let prefix = match group {
         "client-transport-security" => "",
         "peer-transport-security" => "peer-",

@@ -11,7 +11,7 @@
 //! etcd's data directory cannot be used: `tenure migrate` copies the keys.
 
 mod flags;
-mod lines;
+mod logging;
 mod settings;
 mod yaml;
 
@@ -20,14 +20,14 @@ use std::path::Path;
 
 use tenure_server::{ETCD_VERSION, Server};
 
-use crate::answers::wrapped;
-use crate::common::{Done, Failure};
+use crate::common::{CommandResult, Failure};
+use crate::output::wrapped;
 use crate::serve;
-use flags::{Does, FLAGS};
-use settings::{Given, settings};
+use flags::{FLAGS, FlagSupport};
+use settings::{EtcdFlags, to_config};
 
 /// The arguments after `tenure etcd`, or after the program's name if that is `etcd`.
-pub(crate) fn words(all: &[OsString]) -> Option<&[OsString]> {
+pub(crate) fn etcd_args(all: &[OsString]) -> Option<&[OsString]> {
     let (program, rest) = all.split_first()?;
     if Path::new(program).file_name().is_some_and(|name| name == "etcd") {
         return Some(rest);
@@ -35,8 +35,8 @@ pub(crate) fn words(all: &[OsString]) -> Option<&[OsString]> {
     rest.split_first().filter(|(first, _)| *first == "etcd").map(|(_, words)| words)
 }
 
-pub(crate) fn run(words: &[OsString]) -> Done {
-    let mut given = Given::by_words(words)?;
+pub(crate) fn run(words: &[OsString]) -> CommandResult {
+    let mut given = EtcdFlags::from_args(words)?;
     if given.is_on("help", false)? || given.is_on("h", false)? {
         out!("{}", help());
         return Ok(std::process::ExitCode::SUCCESS);
@@ -52,7 +52,7 @@ pub(crate) fn run(words: &[OsString]) -> Done {
     let file = file.or_else(|| std::env::var("ETCD_CONFIG_FILE").ok().filter(|file| !file.is_empty()));
     match file {
         Some(file) => {
-            given = Given::by_file(Path::new(&file))?;
+            given = EtcdFlags::from_file(Path::new(&file))?;
             given.warnings.push(format!("the settings come from {file}: flags and variables are ignored"));
         }
         None => {
@@ -61,19 +61,19 @@ pub(crate) fn run(words: &[OsString]) -> Done {
             given.add_variables(variables.map(|(name, value)| (name, value.to_string_lossy().into_owned())))?;
         }
     }
-    let (config, notes) = settings(&given)?;
-    lines::begin(&given)?;
+    let (config, notes) = to_config(&given)?;
+    logging::init(&given)?;
     serve::prepare_system()?;
     notes.iter().for_each(|note| tracing::info!("{note}"));
     let ready = async |server: &Server| {
         server.ready().await;
         tracing::info!(address = %server.address(), "ready to serve client requests");
     };
-    serve::run_member(config, ready).map_err(with_flags_of_etcd)
+    serve::run_member(config, ready).map_err(translate_flag_names)
 }
 
 /// Replaces the flags of `serve` in a failure by those of etcd.
-fn with_flags_of_etcd(mut failure: Failure) -> Failure {
+fn translate_flag_names(mut failure: Failure) -> Failure {
     const WORDS: [(&str, &str); 7] = [
         ("--peer-listen HOST:PORT", "--listen-peer-urls URL"),
         ("--peer-listen", "--listen-peer-urls"),
@@ -95,21 +95,23 @@ fn help() -> String {
                     Each flag can also be set by a variable, such as ETCD_DATA_DIR for --data-dir,\n\
                     or by a line in the file of --config-file.\n"
             .to_owned();
-    let mut group = |title: &str, line: &dyn Fn(Does) -> Option<String>| {
+    let mut group = |title: &str, line: &dyn Fn(FlagSupport) -> Option<String>| {
         text.push_str(&format!("\n{title}:\n"));
         for flag in FLAGS.iter() {
-            if let Some(more) = line(flag.does) {
+            if let Some(more) = line(flag.support) {
                 text.push_str(&format!("  --{}{more}\n", flag.name));
             }
         }
     };
-    group("Flags that work as in etcd", &|does| matches!(does, Does::Acts | Does::Serve).then(String::new));
+    group("Flags that work as in etcd", &|does| {
+        matches!(does, FlagSupport::Translated | FlagSupport::Forwarded).then(String::new)
+    });
     group("Flags with only one allowed value", &|does| match does {
-        Does::Only(value, why) => Some(format!("={value}\n{}", wrapped("          ", why))),
+        FlagSupport::Only(value, reason) => Some(format!("={value}\n{}", wrapped("          ", reason))),
         _ => None,
     });
     group("Flags without an effect", &|does| match does {
-        Does::Ignored(why) => Some(format!("\n{}", wrapped("          ", why))),
+        FlagSupport::Ignored(reason) => Some(format!("\n{}", wrapped("          ", reason))),
         _ => None,
     });
     text.trim_end().to_owned()
@@ -120,11 +122,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_of_the_program_or_the_command_chooses() {
+    fn etcd_mode_is_selected_by_program_name_or_subcommand() {
         let check = |all: &[&str], expected: Option<&[&str]>| {
             let all: Vec<OsString> = all.iter().map(OsString::from).collect();
             let expected: Option<Vec<OsString>> = expected.map(|words| words.iter().map(OsString::from).collect());
-            assert_eq!(words(&all).map(<[_]>::to_vec), expected);
+            assert_eq!(etcd_args(&all).map(<[_]>::to_vec), expected);
         };
         check(&["/usr/bin/etcd", "--name=a"], Some(&["--name=a"]));
         check(&["tenure", "etcd", "--name=a"], Some(&["--name=a"]));

@@ -7,32 +7,32 @@ use std::time::Duration;
 
 use tenure_server::{AsEtcd, Compaction, Config, is_loopback};
 
-use super::flags::{self, Does, FLAGS, Flag};
+use super::flags::{self, FLAGS, Flag, FlagSupport};
 use super::yaml;
 use crate::common::{Failure, duration};
 use crate::serve;
 
 /// etcd's default, which differs from that of `serve`.
-const QUOTA: u64 = 2 << 30;
+const DEFAULT_QUOTA: u64 = 2 << 30;
 const ELECTION_MS_MAX: u64 = 50_000;
 /// The value for a negative quota: a limit that is never reached.
 const NO_QUOTA: u64 = 1 << 60;
 /// The TLS flags of the client port.
-const OF_CLIENTS: &str = "cert-file key-file client-cert-auth trusted-ca-file client-crl-file auto-tls \
+const CLIENT_TLS_FLAGS: &str = "cert-file key-file client-cert-auth trusted-ca-file client-crl-file auto-tls \
     tls-min-version tls-max-version cipher-suites";
 
 /// Flags by name, with their values as text.
 #[derive(Debug, Default)]
-pub(super) struct Given {
+pub(super) struct EtcdFlags {
     values: BTreeMap<&'static str, String>,
     /// Warnings to log as soon as there is a log.
     pub(super) warnings: Vec<String>,
 }
 
-impl Given {
+impl EtcdFlags {
     /// Parses the arguments as Go's `flag` package does: with one dash or two, with `=` or a second
     /// word. The last value of a flag wins.
-    pub(super) fn by_words(words: &[OsString]) -> Result<Self, Failure> {
+    pub(super) fn from_args(words: &[OsString]) -> Result<Self, Failure> {
         let mut given = Self::default();
         let mut words = words.iter().map(|word| word.to_string_lossy().into_owned());
         while let Some(word) = words.next() {
@@ -77,14 +77,14 @@ impl Given {
     }
 
     /// Reads a settings file of etcd. As in etcd, flags and variables are then ignored.
-    pub(super) fn by_file(file: &Path) -> Result<Self, Failure> {
-        let wrong = |why: String| Failure::usage(format!("{}: {why}", file.display()));
+    pub(super) fn from_file(file: &Path) -> Result<Self, Failure> {
+        let wrong = |reason: String| Failure::usage(format!("{}: {reason}", file.display()));
         let text = std::fs::read_to_string(file).map_err(|error| wrong(error.to_string()))?;
         let mut given = Self::default();
-        for yaml::Line { group, key, value } in yaml::read(&text).map_err(wrong)? {
+        for yaml::YamlSetting { group, key, value } in yaml::read(&text).map_err(wrong)? {
             let flag = match group.as_str() {
                 "" => flags::find(&key).map(|flag| flag.name),
-                group => flags::in_group(group, &key),
+                group => flags::find_in_group(group, &key),
             };
             match flag {
                 // An empty value counts as not set.
@@ -105,7 +105,7 @@ impl Given {
     }
 
     pub(super) fn is_on(&self, flag: &str, default: bool) -> Result<bool, Failure> {
-        self.get(flag).map_or(Ok(default), |value| truth(flag, value))
+        self.get(flag).map_or(Ok(default), |value| parse_bool(flag, value))
     }
 
     fn number<N: std::str::FromStr>(&self, flag: &str, default: N) -> Result<N, Failure> {
@@ -119,7 +119,7 @@ impl Given {
     }
 }
 
-fn truth(flag: &str, value: &str) -> Result<bool, Failure> {
+fn parse_bool(flag: &str, value: &str) -> Result<bool, Failure> {
     match value {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
@@ -137,7 +137,7 @@ struct Url {
 
 impl Url {
     fn read(flag: &str, text: &str) -> Result<Self, Failure> {
-        let wrong = |why: &str| Failure::usage(format!("--{flag}: `{text}` {why}"));
+        let wrong = |reason: &str| Failure::usage(format!("--{flag}: `{text}` {reason}"));
         if text.starts_with("unix") {
             return Err(wrong("is a Unix socket, which is not supported: use http://HOST:PORT"));
         }
@@ -164,7 +164,7 @@ fn addresses(urls: &[Url]) -> Vec<String> {
 
 /// Returns the settings of a member, and lines for the log: flags without an effect, and other
 /// things that an operator should know.
-pub(super) fn settings(given: &Given) -> Result<(Config, Vec<String>), Failure> {
+pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Failure> {
     let mut notes = given.warnings.clone();
     let name = given.get("name").unwrap_or("default");
     let clients = given.urls("listen-client-urls", "http://localhost:2379")?;
@@ -199,14 +199,14 @@ pub(super) fn settings(given: &Given) -> Result<(Config, Vec<String>), Failure> 
     let has_any = |files: [&str; 2]| files.iter().any(|flag| given.get(flag).is_some_and(|file| !file.is_empty()));
     let of_clients = clients.iter().map(|url| ("listen-client-urls", url));
     let open_client = of_clients.chain(http.iter().map(|url| ("listen-client-http-urls", url))).find(is_open);
-    let open_peer = Some(("listen-peer-urls", peer)).filter(|door| !peers_tls && is_open(door));
+    let open_peer = Some(("listen-peer-urls", peer)).filter(|listener| !peers_tls && is_open(listener));
     let unwanted = open_client
         .filter(|_| clients_tls || has_any(["cert-file", "trusted-ca-file"]))
         .or(open_peer.filter(|_| has_any(["peer-cert-file", "peer-trusted-ca-file"])));
     if let Some((flag, url)) = unwanted {
-        let why =
+        let reason =
             format!("--{flag}: {} serves other machines without TLS, although there are certificates", url.text());
-        return Err(Failure::usage(why).hint("write https:// there, or leave the certificates out"));
+        return Err(Failure::usage(reason).hint("write https:// there, or leave the certificates out"));
     }
 
     // The flags that `serve` has too are parsed by it, so that both check them in the same way.
@@ -234,33 +234,36 @@ pub(super) fn settings(given: &Given) -> Result<(Config, Vec<String>), Failure> 
     set("heartbeat", &format!("{heartbeat}ms"));
     set("election-timeout", &format!("{election}ms"));
     let quota = match given.number::<i64>("quota-backend-bytes", 0)? {
-        0 => QUOTA,
+        0 => DEFAULT_QUOTA,
         quota => u64::try_from(quota).unwrap_or(NO_QUOTA),
     };
     set("memory-soft-limit", &quota.to_string());
     set("memory-hard-limit", &quota.to_string());
     if let Some(text) = given.get("watch-progress-notify-interval") {
-        set("watch-progress-interval", &format!("{}ms", time("watch-progress-notify-interval", text)?.as_millis()));
+        set(
+            "watch-progress-interval",
+            &format!("{}ms", parse_duration("watch-progress-notify-interval", text)?.as_millis()),
+        );
     }
     if let Some(hosts) = given.get("host-whitelist") {
         set("allowed-hosts", hosts);
     }
     for (&name, value) in given.values.iter().filter(|(_, value)| !value.is_empty()) {
-        let Flag { is_switch, does, .. } = flags::find(name).expect("only known flags are stored");
-        let is_of_clients = OF_CLIENTS.split(' ').any(|flag| flag == name);
+        let Flag { is_switch, support: does, .. } = flags::find(name).expect("only known flags are stored");
+        let is_of_clients = CLIENT_TLS_FLAGS.split(' ').any(|flag| flag == name);
         let is_unused_tls = (is_of_clients && !clients_tls) || (name.starts_with("peer-") && !peers_tls);
         match does {
-            Does::Acts => {}
-            Does::Ignored(why) => notes.push(format!("--{name} has no effect: {why}")),
-            Does::Serve if is_unused_tls => {
+            FlagSupport::Translated => {}
+            FlagSupport::Ignored(reason) => notes.push(format!("--{name} has no effect: {reason}")),
+            FlagSupport::Forwarded if is_unused_tls => {
                 notes.push(format!("--{name} has no effect, because the URLs have http://"));
             }
-            Does::Serve if !*is_switch => words.push(format!("--{name}={value}")),
-            Does::Serve => words.extend(truth(name, value)?.then(|| format!("--{name}"))),
-            Does::Only(only, why) => {
-                let chosen = if *is_switch { truth(name, value)?.to_string() } else { value.clone() };
+            FlagSupport::Forwarded if !*is_switch => words.push(format!("--{name}={value}")),
+            FlagSupport::Forwarded => words.extend(parse_bool(name, value)?.then(|| format!("--{name}"))),
+            FlagSupport::Only(only, reason) => {
+                let chosen = if *is_switch { parse_bool(name, value)?.to_string() } else { value.clone() };
                 if chosen != *only {
-                    return Err(Failure::usage(format!("--{name}={value} is not supported: {why}")));
+                    return Err(Failure::usage(format!("--{name}={value} is not supported: {reason}")));
                 }
             }
         }
@@ -269,7 +272,7 @@ pub(super) fn settings(given: &Given) -> Result<(Config, Vec<String>), Failure> 
         return Err(Failure::usage("--listen-client-urls has https://, but a certificate is missing")
             .hint("add --cert-file and --key-file, or --auto-tls"));
     }
-    let args = serve::by_words(words.into_iter().map(OsString::from).collect())?;
+    let args = serve::parse_args(words.into_iter().map(OsString::from).collect())?;
     let mut config = serve::config(args)?;
     check_peer_tls(given, &config, peers_tls)?;
     // The operator has written http://, which is how etcd allows plain text.
@@ -282,7 +285,7 @@ pub(super) fn settings(given: &Given) -> Result<(Config, Vec<String>), Failure> 
             open.join(", ")
         ));
     }
-    config.front.streams_max = given.number("max-concurrent-streams", u32::MAX)?.clamp(1, config.front.streams_max);
+    config.http.streams_max = given.number("max-concurrent-streams", u32::MAX)?.clamp(1, config.http.streams_max);
     let mut listen_more = addresses(&clients[1..]);
     listen_more.extend(addresses(&http));
     config.as_etcd = Some(AsEtcd {
@@ -291,7 +294,7 @@ pub(super) fn settings(given: &Given) -> Result<(Config, Vec<String>), Failure> 
         advertise_more: advertised.iter().skip(1).map(Url::text).collect(),
         plain_clients: open_client.is_some(),
         plain_peers: !peers_tls && config.cluster_secret.is_none(),
-        is_added: is_added(given)?,
+        is_added: joins_existing_cluster(given)?,
         strict_reconfig: given.is_on("strict-reconfig-check", true)?,
         compaction: compaction(given)?,
     });
@@ -299,7 +302,7 @@ pub(super) fn settings(given: &Given) -> Result<(Config, Vec<String>), Failure> 
 }
 
 /// Converts `--initial-cluster` to the format of `serve --cluster`.
-fn members(given: &Given, name: &str, own: &Url, notes: &mut Vec<String>) -> Result<Vec<String>, Failure> {
+fn members(given: &EtcdFlags, name: &str, own: &Url, notes: &mut Vec<String>) -> Result<Vec<String>, Failure> {
     const FLAG: &str = "initial-cluster";
     let Some(text) = given.get(FLAG) else { return Ok(vec![format!("{name}={}", own.address)]) };
     let mut members: Vec<(&str, String)> = Vec::new();
@@ -325,7 +328,7 @@ fn members(given: &Given, name: &str, own: &Url, notes: &mut Vec<String>) -> Res
     }
 }
 
-fn is_added(given: &Given) -> Result<bool, Failure> {
+fn joins_existing_cluster(given: &EtcdFlags) -> Result<bool, Failure> {
     match given.get("initial-cluster-state").unwrap_or("new") {
         "new" => Ok(false),
         "existing" => Ok(true),
@@ -334,7 +337,7 @@ fn is_added(given: &Given) -> Result<bool, Failure> {
 }
 
 /// Checks that members with TLS can recognise each other, by certificates or by a secret.
-fn check_peer_tls(given: &Given, config: &Config, peers_tls: bool) -> Result<(), Failure> {
+fn check_peer_tls(given: &EtcdFlags, config: &Config, peers_tls: bool) -> Result<(), Failure> {
     if !peers_tls || config.peer_tls.is_some() || config.cluster_secret.is_some() {
         return Ok(());
     }
@@ -352,7 +355,7 @@ fn check_peer_tls(given: &Given, config: &Config, peers_tls: bool) -> Result<(),
         .hint("add --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"))
 }
 
-fn compaction(given: &Given) -> Result<Option<Compaction>, Failure> {
+fn compaction(given: &EtcdFlags) -> Result<Option<Compaction>, Failure> {
     let (mode, text) = (given.get("auto-compaction-mode"), given.get("auto-compaction-retention").unwrap_or("0"));
     let number = text.parse::<u64>().ok();
     if number == Some(0) {
@@ -361,7 +364,7 @@ fn compaction(given: &Given) -> Result<Option<Compaction>, Failure> {
     match (mode.unwrap_or("periodic"), number) {
         ("periodic", Some(hours)) => Ok(Some(Compaction::Periodic(Duration::from_secs(hours.saturating_mul(3600))))),
         ("periodic", None) => {
-            let keep = time("auto-compaction-retention", text)?;
+            let keep = parse_duration("auto-compaction-retention", text)?;
             Ok((!keep.is_zero()).then_some(Compaction::Periodic(keep)))
         }
         ("revision", Some(revisions)) => Ok(Some(Compaction::Revisions(revisions))),
@@ -375,31 +378,31 @@ fn compaction(given: &Given) -> Result<Option<Compaction>, Failure> {
 }
 
 /// A duration in Go's format. In the settings file it may also be a plain number of nanoseconds.
-fn time(flag: &str, text: &str) -> Result<Duration, Failure> {
+fn parse_duration(flag: &str, text: &str) -> Result<Duration, Failure> {
     if let Ok(nanos) = text.parse() {
         return Ok(Duration::from_nanos(nanos));
     }
-    duration(text).map_err(|why| Failure::usage(format!("--{flag}: {why}")))
+    duration(text).map_err(|reason| Failure::usage(format!("--{flag}: {reason}")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn given(words: &[&str]) -> Result<Given, Failure> {
-        Given::by_words(&words.iter().map(OsString::from).collect::<Vec<_>>())
+    fn given(words: &[&str]) -> Result<EtcdFlags, Failure> {
+        EtcdFlags::from_args(&words.iter().map(OsString::from).collect::<Vec<_>>())
     }
 
-    fn made(words: &[&str]) -> Result<(Config, Vec<String>), Failure> {
-        settings(&given(words)?)
+    fn config_for(words: &[&str]) -> Result<(Config, Vec<String>), Failure> {
+        to_config(&given(words)?)
     }
 
-    fn why(words: &[&str]) -> String {
-        made(words).map(|_| String::new()).unwrap_or_else(|failure| failure.message)
+    fn error_for(words: &[&str]) -> String {
+        config_for(words).map(|_| String::new()).unwrap_or_else(|failure| failure.message)
     }
 
     #[test]
-    fn words_are_read_as_go_reads_them() {
+    fn arguments_are_parsed_as_in_go() {
         let given =
             given(&["--name=a", "-data-dir", "d", "--pre-vote", "-name", "b", "--strict-reconfig-check=F"]).unwrap();
         assert_eq!(given.get("name"), Some("b"));
@@ -410,13 +413,13 @@ mod tests {
             (&["x"], "`x` is not a flag"),
             (&["--name"], "--name needs a value"),
         ] {
-            assert!(why(words).contains(expected), "{}", why(words));
+            assert!(error_for(words).contains(expected), "{}", error_for(words));
         }
     }
 
     #[test]
-    fn the_flags_of_a_common_cluster() {
-        let (config, notes) = made(&[
+    fn typical_cluster_flags_are_translated() {
+        let (config, notes) = config_for(&[
             "--name=infra1",
             "--data-dir=/var/lib/etcd",
             "--listen-client-urls=http://10.0.0.2:2379,http://127.0.0.1:2379",
@@ -441,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_had_is_refused_with_the_reason() {
+    fn unsupported_settings_are_refused_with_a_reason() {
         for (words, expected) in [
             (&["--force-new-cluster"][..], "is not supported: the directory of one member"),
             (&["--discovery-srv=example.com"], "discovery is not supported"),
@@ -475,39 +478,39 @@ mod tests {
             (&["--auto-compaction-mode=revision", "--auto-compaction-retention=5m"], "this must be a number"),
             (&["--quota-backend-bytes=2G"], "whole number"),
         ] {
-            assert!(why(words).contains(expected), "{words:?}: {}", why(words));
+            assert!(error_for(words).contains(expected), "{words:?}: {}", error_for(words));
         }
         // Plain text on this machine alone opens no other door, and needs no certificate.
         let urls = ["--listen-client-urls=https://0.0.0.0:1,http://127.0.0.1:2", "--advertise-client-urls=https://a:1"];
-        let (beside, _) = made(&[&["--auto-tls"][..], &urls].concat()).unwrap();
+        let (beside, _) = config_for(&[&["--auto-tls"][..], &urls].concat()).unwrap();
         assert!(!beside.as_etcd.unwrap().plain_clients);
-        let (other, _) = made(&["--listen-client-http-urls=http://0.0.0.0:1"]).unwrap();
+        let (other, _) = config_for(&["--listen-client-http-urls=http://0.0.0.0:1"]).unwrap();
         assert!(other.as_etcd.unwrap().plain_clients);
-        assert!(made(&["--cert-file=/c", "--key-file=/k"]).is_ok());
+        assert!(config_for(&["--cert-file=/c", "--key-file=/k"]).is_ok());
         // The defaults may be written out.
-        assert!(made(&["--force-new-cluster=false", "--cors=*", "--discovery-srv=", "--logger=zap"]).is_ok());
+        assert!(config_for(&["--force-new-cluster=false", "--cors=*", "--discovery-srv=", "--logger=zap"]).is_ok());
     }
 
     /// As kubeadm writes them for etcd 3.5.
     #[test]
-    fn flags_of_etcd_3_5_are_taken() {
+    fn etcd_3_5_flags_are_accepted() {
         let words = [
             "--experimental-initial-corrupt-check=true",
             "--experimental-watch-progress-notify-interval=5s",
             "--enable-v2=false",
         ];
-        let (config, notes) = made(&words).unwrap();
+        let (config, notes) = config_for(&words).unwrap();
         assert_eq!(config.watch_progress_interval, Duration::from_secs(5));
         assert!(notes.iter().any(|note| note.contains("--experimental-initial-corrupt-check has no effect")));
-        assert!(why(&["--experimental-free"]).contains("has no flag --experimental-free"));
+        assert!(error_for(&["--experimental-free"]).contains("has no flag --experimental-free"));
     }
 
     #[test]
-    fn variables_stand_for_flags() {
+    fn variables_set_flags() {
         let set = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         let variables =
             [set("ETCD_NAME", "v"), set("ETCD_PORT", "tcp://1"), set("ETCD_DATA_DIR", ""), set("TENURE_X", "")];
-        let mut by_variables = Given::default();
+        let mut by_variables = EtcdFlags::default();
         by_variables.add_variables(variables.clone().into_iter()).unwrap();
         assert_eq!((by_variables.get("name"), by_variables.get("data-dir")), (Some("v"), None));
         assert_eq!(by_variables.warnings, ["the variable ETCD_PORT is unknown in etcd, and ignored"]);
@@ -522,7 +525,7 @@ mod tests {
                     watch-progress-notify-interval: 60000000000\npeer-transport-security:\n  cert-file: /p.crt\n  allowed-cn: [a]\n\
                     client-transport-security:\n  auto-tls: true\nfree: 1\n";
         std::fs::write(&directory, text).unwrap();
-        let given = Given::by_file(&directory).unwrap();
+        let given = EtcdFlags::from_file(&directory).unwrap();
         std::fs::remove_file(&directory).unwrap();
         for (flag, value) in [
             ("name", "n1"),
@@ -536,6 +539,9 @@ mod tests {
             assert_eq!(given.get(flag), Some(value), "{flag}");
         }
         assert_eq!(given.warnings, ["the settings file has `free`, which etcd 3.7 does not know"]);
-        assert_eq!(time("x", given.get("watch-progress-notify-interval").unwrap()).unwrap(), Duration::from_secs(60));
+        assert_eq!(
+            parse_duration("x", given.get("watch-progress-notify-interval").unwrap()).unwrap(),
+            Duration::from_secs(60)
+        );
     }
 }

@@ -6,18 +6,18 @@
 
 /// One setting. `group` is empty outside of groups, and the items of a list are joined with commas.
 #[derive(Debug, PartialEq)]
-pub(super) struct Line {
+pub(super) struct YamlSetting {
     pub(super) group: String,
     pub(super) key: String,
     pub(super) value: String,
 }
 
-pub(super) fn read(text: &str) -> Result<Vec<Line>, String> {
-    let mut lines: Vec<Line> = Vec::new();
+pub(super) fn read(text: &str) -> Result<Vec<YamlSetting>, String> {
+    let mut lines: Vec<YamlSetting> = Vec::new();
     // The last top-level key, if it has no value, and the indentation below it.
     let (mut open, mut depth) = (None::<String>, None);
-    for (at, text) in &whole_lines(text) {
-        let wrong = |why: &str| format!("line {at} {why}");
+    for (at, text) in &logical_lines(text) {
+        let wrong = |reason: &str| format!("line {at} {reason}");
         let line = text.trim_start_matches(' ');
         if line.is_empty() || text == "---" || text == "..." {
             continue;
@@ -28,10 +28,10 @@ pub(super) fn read(text: &str) -> Result<Vec<Line>, String> {
         let indent = text.len() - line.len();
         if let Some(item) = line.strip_prefix("- ") {
             let group = open.as_ref().ok_or_else(|| wrong("is a list item without a key above it"))?;
-            let value = scalar(item).map_err(|why| wrong(&why))?;
+            let value = scalar(item).map_err(|reason| wrong(&reason))?;
             match lines.last_mut().filter(|last| last.group.is_empty() && last.key == *group) {
                 Some(list) => list.value = format!("{},{value}", list.value),
-                None => lines.push(Line { group: String::new(), key: group.clone(), value }),
+                None => lines.push(YamlSetting { group: String::new(), key: group.clone(), value }),
             }
             continue;
         }
@@ -39,26 +39,26 @@ pub(super) fn read(text: &str) -> Result<Vec<Line>, String> {
             Some((key, value)) => (key, value.trim()),
             None => (line.strip_suffix(':').ok_or_else(|| wrong("is not `key: value`"))?, ""),
         };
-        let key = scalar(key.trim_end()).map_err(|why| wrong(&why))?;
-        let value = scalar(value).map_err(|why| wrong(&why))?;
+        let key = scalar(key.trim_end()).map_err(|reason| wrong(&reason))?;
+        let value = scalar(value).map_err(|reason| wrong(&reason))?;
         if indent == 0 {
             (open, depth) = (line.ends_with(':').then(|| key.clone()), None);
             // A key without a value is not stored: its group or list follows, if there is one.
             if open.is_none() {
-                lines.push(Line { group: String::new(), key, value });
+                lines.push(YamlSetting { group: String::new(), key, value });
             }
             continue;
         }
         let group = open.clone().filter(|_| depth.is_none_or(|depth| depth == indent));
         let group = group.ok_or_else(|| wrong("is indented too far"))?;
         depth = Some(indent);
-        lines.push(Line { group, key, value });
+        lines.push(YamlSetting { group, key, value });
     }
     Ok(lines)
 }
 
 /// The lines with their numbers and without comments. A list in brackets becomes a single line.
-fn whole_lines(text: &str) -> Vec<(usize, String)> {
+fn logical_lines(text: &str) -> Vec<(usize, String)> {
     let mut lines: Vec<(usize, String)> = Vec::new();
     let mut is_open = false;
     for (at, line) in text.lines().enumerate() {
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_settings_files_have() {
+    fn configuration_file_syntax_is_parsed() {
         let text = "---\n# a comment\nname: 'it''s' # why\ndata-dir: \"/a b#c\"\nurl: http://a:1#x\nempty:\nlist: [a, \"b\"]\n\
                     long: [\n  a, # why\n  b\n]\nbelow:\n- x\n- y\ngroup:\n  cert-file: /p\n  auto-tls: true\nlast: ~\n";
         let read: Vec<String> =
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_names_its_line() {
+    fn a_syntax_error_names_its_line() {
         for (text, expected) in [
             ("a: b\nc", "line 2 is not `key: value`"),
             ("a: |\n  b", "line 1 has `|`"),
@@ -146,8 +146,8 @@ mod tests {
             ("- a", "line 1 is a list item without a key"),
             ("\ta: b", "line 1 begins with a tab"),
         ] {
-            let why = read(text).unwrap_err();
-            assert!(why.starts_with(expected), "{why}");
+            let reason = read(text).unwrap_err();
+            assert!(reason.starts_with(expected), "{reason}");
         }
     }
 }

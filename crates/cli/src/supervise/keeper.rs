@@ -35,7 +35,7 @@ use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use tokio::io::AsyncReadExt as _;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::to_catch;
+use super::signals_to_catch;
 
 /// The keeper's name in process lists, followed by the process id of its supervisor. A `pkill` for
 /// `tenure` or for the command must not match the keeper.
@@ -43,26 +43,26 @@ pub(super) const NAME: &str = "keeper-of-";
 
 /// An order is one byte: the number of a signal for the command's group. With this bit the signal
 /// is for everything that the command has started.
-pub(super) const EVERYTHING: u8 = 0x80;
+pub(super) const ALL_DESCENDANTS: u8 = 0x80;
 /// With this bit it is for everything outside the group, which has already received the signal.
-pub(super) const OUTSIDE: u8 = 0x40;
+pub(super) const OUTSIDE_GROUP: u8 = 0x40;
 /// With this bit it is for the command's own process alone.
-pub(super) const ALONE: u8 = 0x20;
+pub(super) const COMMAND_ONLY: u8 = 0x20;
 /// Kills everything that the command has started, until nothing is left.
-pub(super) const KILL_ALL: u8 = EVERYTHING | 9;
+pub(super) const KILL_ALL: u8 = ALL_DESCENDANTS | 9;
 /// The keeper ends, and everything else continues.
-pub(super) const LET_GO: u8 = 0;
+pub(super) const DETACH: u8 = 0;
 
 pub(super) fn order(signal: Signal) -> u8 {
     u8::try_from(signal.as_raw()).unwrap_or(0)
 }
 
 /// How often to check the terminal while the command waits for it.
-const TERMINAL_EVERY: Duration = Duration::from_millis(100);
+const TERMINAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What the keeper reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum News {
+pub(super) enum KeeperEvent {
     /// The command runs as this process.
     Started(i32),
     /// It cannot be started, by this error of the system.
@@ -76,7 +76,7 @@ pub(super) enum News {
     Empty,
 }
 
-impl News {
+impl KeeperEvent {
     pub(super) const BYTES: usize = 5;
 
     fn bytes(self) -> [u8; Self::BYTES] {
@@ -106,8 +106,8 @@ impl News {
 
 /// Sends the command line and its standard input. The keeper's own arguments do not have the
 /// command line, because a search for the command must not find the keeper.
-pub(super) fn hand_over(
-    mut line: &UnixStream,
+pub(super) fn send_command(
+    mut socket: &UnixStream,
     words: &[OsString],
     has_terminal: bool,
     input: BorrowedFd<'_>,
@@ -116,35 +116,35 @@ pub(super) fn hand_over(
     let mut with = SendAncillaryBuffer::new(&mut space);
     let input = [input];
     with.push(SendAncillaryMessage::ScmRights(&input));
-    rustix::net::sendmsg(line, &[IoSlice::new(&[has_terminal.into()])], &mut with, SendFlags::empty())?;
+    rustix::net::sendmsg(socket, &[IoSlice::new(&[has_terminal.into()])], &mut with, SendFlags::empty())?;
     let words = words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>().join(&0);
     let length = u32::try_from(words.len()).map_err(|_| ErrorKind::ArgumentListTooLong)?;
-    line.write_all(&length.to_le_bytes())?;
-    line.write_all(&words)
+    socket.write_all(&length.to_le_bytes())?;
+    socket.write_all(&words)
 }
 
-struct Task {
+struct CommandSpec {
     words: Vec<OsString>,
     has_terminal: bool,
     input: OwnedFd,
 }
 
-fn take_over(mut line: &UnixStream) -> io::Result<Task> {
+fn receive_command(mut socket: &UnixStream) -> io::Result<CommandSpec> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut with = RecvAncillaryBuffer::new(&mut space);
     let mut has_terminal = [0];
     let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::WAITALL;
-    rustix::net::recvmsg(line, &mut [IoSliceMut::new(&mut has_terminal)], &mut with, flags)?;
+    rustix::net::recvmsg(socket, &mut [IoSliceMut::new(&mut has_terminal)], &mut with, flags)?;
     let input = with.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut files) => files.next(),
         _ => None,
     });
     let mut length = [0; 4];
-    line.read_exact(&mut length)?;
+    socket.read_exact(&mut length)?;
     let mut words = vec![0; u32::from_le_bytes(length) as usize];
-    line.read_exact(&mut words)?;
+    socket.read_exact(&mut words)?;
     let words = words.split(|&byte| byte == 0).map(|word| OsString::from_vec(word.to_vec())).collect();
-    Ok(Task { words, has_terminal: has_terminal == [1], input: input.ok_or(ErrorKind::InvalidData)? })
+    Ok(CommandSpec { words, has_terminal: has_terminal == [1], input: input.ok_or(ErrorKind::InvalidData)? })
 }
 
 /// Runs the keeper, if this process was started as one.
@@ -155,59 +155,59 @@ pub(crate) fn run_if_keeper() -> Option<ExitCode> {
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     // After any error the supervisor sees the end of the socket.
-    let kept = runtime.and_then(|runtime| runtime.block_on(keep()));
-    Some(if kept.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let state = runtime.and_then(|runtime| runtime.block_on(run_keeper()));
+    Some(if state.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn keep() -> io::Result<()> {
+async fn run_keeper() -> io::Result<()> {
     // These signals are caught and ignored. A service manager sends TERM to every process, and this
     // one must end last.
-    let _caught: Vec<_> = to_catch().map(|number| signal(SignalKind::from_raw(number.as_raw()))).collect();
+    let _caught: Vec<_> = signals_to_catch().map(|number| signal(SignalKind::from_raw(number.as_raw()))).collect();
     let mut child_changed = signal(SignalKind::child())?;
     let _ = rustix::thread::set_name(c"keeper");
     rustix::process::set_child_subreaper(Some(getpid()))?;
-    let line = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let task = take_over(&line)?;
+    let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let task = receive_command(&socket)?;
     let command = match start_command(&task) {
         Ok(command) => command,
         Err(error) => {
             let number = error.raw_os_error().unwrap_or(Errno::IO.raw_os_error());
-            return (&line).write_all(&News::NotStarted(number).bytes());
+            return (&socket).write_all(&KeeperEvent::NotStarted(number).bytes());
         }
     };
     let terminal = fs::File::open("/dev/tty").ok().filter(|_| task.has_terminal);
     drop(task);
-    let mut kept = Kept {
+    let mut state = KeeperState {
         command,
         has_ended: false,
         is_empty: false,
         is_stop_ordered: false,
         terminal,
-        lender: None,
+        previous_foreground: None,
         waits_for_terminal: false,
-        line: line.try_clone()?,
+        socket: socket.try_clone()?,
     };
-    kept.report(News::Started(command.as_raw_pid()));
-    line.set_nonblocking(true)?;
-    let mut orders = tokio::net::UnixStream::from_std(line)?;
+    state.report(KeeperEvent::Started(command.as_raw_pid()));
+    socket.set_nonblocking(true)?;
+    let mut orders = tokio::net::UnixStream::from_std(socket)?;
     let mut is_killing = false;
     loop {
-        kept.collect();
-        if kept.waits_for_terminal {
-            kept.lend_terminal();
+        state.reap();
+        if state.waits_for_terminal {
+            state.grant_terminal();
         }
-        if kept.is_empty && is_killing {
+        if state.is_empty && is_killing {
             return Ok(());
         }
-        let mut taken = [0; 64];
+        let mut buffer = [0; 64];
         tokio::select! {
-            read = orders.read(&mut taken) => match read {
+            read = orders.read(&mut buffer) => match read {
                 Ok(count @ 1..) => {
-                    for &order in &taken[..count] {
+                    for &order in &buffer[..count] {
                         match order {
-                            LET_GO => return Ok(()),
+                            DETACH => return Ok(()),
                             KILL_ALL => is_killing = true,
-                            order => kept.obey(order),
+                            order => state.execute(order),
                         }
                     }
                 }
@@ -217,15 +217,15 @@ async fn keep() -> io::Result<()> {
             _ = child_changed.recv() => {}
             // Repeat this until no process is left: one may have started another meanwhile.
             () = tokio::time::sleep(Duration::from_millis(10)), if is_killing => {}
-            () = tokio::time::sleep(TERMINAL_EVERY), if kept.waits_for_terminal => {}
+            () = tokio::time::sleep(TERMINAL_POLL_INTERVAL), if state.waits_for_terminal => {}
         }
         if is_killing {
-            kept.obey(KILL_ALL);
+            state.execute(KILL_ALL);
         }
     }
 }
 
-fn start_command(task: &Task) -> io::Result<Pid> {
+fn start_command(task: &CommandSpec) -> io::Result<Pid> {
     let start = |program: &OsStr, args: &[OsString]| {
         let mut command = std::process::Command::new(program);
         let child = command.args(args).stdin(task.input.try_clone()?).process_group(0).spawn()?;
@@ -239,7 +239,7 @@ fn start_command(task: &Task) -> io::Result<Pid> {
     })
 }
 
-struct Kept {
+struct KeeperState {
     command: Pid,
     has_ended: bool,
     is_empty: bool,
@@ -248,38 +248,38 @@ struct Kept {
     /// The terminal, if the command may use it.
     terminal: Option<fs::File>,
     /// The group that gets the terminal back from the command.
-    lender: Option<Pid>,
+    previous_foreground: Option<Pid>,
     waits_for_terminal: bool,
-    line: UnixStream,
+    socket: UnixStream,
 }
 
-impl Kept {
-    fn report(&self, news: News) {
+impl KeeperState {
+    fn report(&self, event: KeeperEvent) {
         // If the supervisor has ended, the next read from the socket shows it.
-        let _ = (&self.line).write_all(&news.bytes());
+        let _ = (&self.socket).write_all(&event.bytes());
     }
 
     /// Collects the processes that have ended, and reports the command.
-    fn collect(&mut self) {
-        const ANY_NEWS: WaitIdOptions = WaitIdOptions::EXITED
+    fn reap(&mut self) {
+        const ANY_CHANGE: WaitIdOptions = WaitIdOptions::EXITED
             .union(WaitIdOptions::STOPPED)
             .union(WaitIdOptions::NOWAIT)
             .union(WaitIdOptions::NOHANG);
         while !self.is_empty {
-            if self.lender.is_some() {
+            if self.previous_foreground.is_some() {
                 // This must come before `wait`: a group disappears when its last process is
                 // collected, and then the terminal cannot be taken back from it.
-                match waitid(WaitId::Pid(self.command), ANY_NEWS) {
-                    Ok(Some(_)) => self.take_terminal_back(),
+                match waitid(WaitId::Pid(self.command), ANY_CHANGE) {
+                    Ok(Some(_)) => self.restore_foreground(),
                     _ => return,
                 }
             }
             match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
                 Ok(Some((pid, status))) if pid == self.command && !self.has_ended => match status.stopping_signal() {
-                    Some(signal) => self.note_stop(signal),
+                    Some(signal) => self.handle_stop(signal),
                     None => {
                         self.has_ended = true;
-                        self.report(News::Ended(status.as_raw()));
+                        self.report(KeeperEvent::Ended(status.as_raw()));
                     }
                 },
                 Ok(Some(_)) | Err(Errno::INTR) => {}
@@ -287,21 +287,21 @@ impl Kept {
                 // There are no children, so everything that the command has started has ended.
                 Err(_) => {
                     self.is_empty = true;
-                    self.report(News::Empty);
+                    self.report(KeeperEvent::Empty);
                 }
             }
         }
     }
 
     /// Handles a stop of the command. If it only needs the terminal, it gets that and continues.
-    fn note_stop(&mut self, signal: i32) {
+    fn handle_stop(&mut self, signal: i32) {
         if [Signal::TTIN, Signal::TTOU].map(Signal::as_raw).contains(&signal) {
             self.waits_for_terminal = self.terminal.is_some();
-            if !self.waits_for_terminal || !self.lend_terminal() {
-                self.report(News::Stopped(signal));
+            if !self.waits_for_terminal || !self.grant_terminal() {
+                self.report(KeeperEvent::Stopped(signal));
             }
         } else if !self.is_stop_ordered && self.foreground_of_supervisor().is_some() {
-            self.report(News::Stopped(signal));
+            self.report(KeeperEvent::Stopped(signal));
         }
     }
 
@@ -309,29 +309,29 @@ impl Kept {
     fn foreground_of_supervisor(&self) -> Option<Pid> {
         let group = tcgetpgrp(self.terminal.as_ref()?).ok()?;
         // The parent of a keeper is its supervisor.
-        is_of_supervisor(getppid(), group).then_some(group)
+        contains_supervisor(getppid(), group).then_some(group)
     }
 
     /// Gives the command the terminal and continues it, unless another job has the terminal.
-    fn lend_terminal(&mut self) -> bool {
-        let Some(lender) = self.foreground_of_supervisor() else { return false };
-        if !self.give_terminal(self.command) {
+    fn grant_terminal(&mut self) -> bool {
+        let Some(previous_foreground) = self.foreground_of_supervisor() else { return false };
+        if !self.set_foreground(self.command) {
             return false;
         }
-        (self.lender, self.waits_for_terminal) = (Some(lender), false);
+        (self.previous_foreground, self.waits_for_terminal) = (Some(previous_foreground), false);
         let _ = kill_process_group(self.command, Signal::CONT);
         true
     }
 
-    fn take_terminal_back(&mut self) {
-        if let Some(lender) = self.lender.take() {
-            self.give_terminal(lender);
+    fn restore_foreground(&mut self) {
+        if let Some(previous_foreground) = self.previous_foreground.take() {
+            self.set_foreground(previous_foreground);
         }
     }
 
     /// Puts a group into the foreground. The system stops a process that tries this from the
     /// background, so this process joins the foreground group for a moment.
-    fn give_terminal(&self, to: Pid) -> bool {
+    fn set_foreground(&self, to: Pid) -> bool {
         let Some(terminal) = &self.terminal else { return false };
         let given = tcgetpgrp(terminal)
             .and_then(|foreground| setpgid(None, Some(foreground)))
@@ -341,24 +341,27 @@ impl Kept {
     }
 
     /// Sends the signal. It is not a failure if the receiver has just ended.
-    fn obey(&mut self, order: u8) {
-        let Some(signal) = Signal::from_named_raw(i32::from(order & !(EVERYTHING | OUTSIDE | ALONE))) else { return };
+    fn execute(&mut self, order: u8) {
+        let Some(signal) = Signal::from_named_raw(i32::from(order & !(ALL_DESCENDANTS | OUTSIDE_GROUP | COMMAND_ONLY)))
+        else {
+            return;
+        };
         self.is_stop_ordered = match signal {
             Signal::TSTP | Signal::STOP => true,
             Signal::CONT => false,
             _ => self.is_stop_ordered,
         };
-        if order & (EVERYTHING | OUTSIDE) == 0 || order == KILL_ALL {
-            let _ = match order & ALONE != 0 {
+        if order & (ALL_DESCENDANTS | OUTSIDE_GROUP) == 0 || order == KILL_ALL {
+            let _ = match order & COMMAND_ONLY != 0 {
                 false => kill_process_group(self.command, signal),
                 true if self.has_ended => Ok(()),
                 true => kill_process(self.command, signal),
             };
         }
-        if order & (EVERYTHING | OUTSIDE) != 0 {
-            for process in below(getpid(), &[]) {
-                let is_in_group = || relatives_of(process).is_some_and(|it| it.group == self.command.as_raw_pid());
-                if order & OUTSIDE == 0 || !is_in_group() {
+        if order & (ALL_DESCENDANTS | OUTSIDE_GROUP) != 0 {
+            for process in descendants(getpid(), &[]) {
+                let is_in_group = || process_ids(process).is_some_and(|it| it.group == self.command.as_raw_pid());
+                if order & OUTSIDE_GROUP == 0 || !is_in_group() {
                     let _ = kill_process(process, signal);
                 }
             }
@@ -368,13 +371,13 @@ impl Kept {
 
 /// Whether a process group contains this supervisor or an outer one. A `lock` that runs a `once` is
 /// an outer supervisor.
-pub(super) fn is_of_supervisor(mut supervisor: Option<Pid>, group: Pid) -> bool {
+pub(super) fn contains_supervisor(mut supervisor: Option<Pid>, group: Pid) -> bool {
     let is_keeper = |process: &Pid| {
         let line = fs::read(format!("/proc/{}/cmdline", process.as_raw_pid()));
         line.is_ok_and(|line| line.starts_with(NAME.as_bytes()))
     };
     while let Some(process) = supervisor {
-        if relatives_of(process).is_some_and(|it| it.group == group.as_raw_pid()) {
+        if process_ids(process).is_some_and(|it| it.group == group.as_raw_pid()) {
             return true;
         }
         let outer = std::iter::successors(parent_of(process), |process| parent_of(*process)).find(is_keeper);
@@ -384,7 +387,7 @@ pub(super) fn is_of_supervisor(mut supervisor: Option<Pid>, group: Pid) -> bool 
 }
 
 /// All descendants of `root`, without `except` and their descendants.
-pub(super) fn below(root: Pid, except: &[Pid]) -> Vec<Pid> {
+pub(super) fn descendants(root: Pid, except: &[Pid]) -> Vec<Pid> {
     let mut children: HashMap<Pid, Vec<Pid>> = HashMap::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let pid = entry.file_name().to_str().and_then(|name| name.parse().ok()).and_then(Pid::from_raw);
@@ -405,24 +408,24 @@ pub(super) fn below(root: Pid, except: &[Pid]) -> Vec<Pid> {
 }
 
 pub(super) fn parent_of(pid: Pid) -> Option<Pid> {
-    Pid::from_raw(relatives_of(pid)?.parent)
+    Pid::from_raw(process_ids(pid)?.parent)
 }
 
 /// Process numbers. A process outside of this PID namespace, such as the shell that started a
 /// container, has the number 0. `getpgid` and `getsid` of rustix panic for it.
-pub(super) struct Relatives {
+pub(super) struct ProcessIds {
     pub(super) parent: i32,
     pub(super) group: i32,
     pub(super) session: i32,
 }
 
-pub(super) fn relatives_of(pid: Pid) -> Option<Relatives> {
+pub(super) fn process_ids(pid: Pid) -> Option<ProcessIds> {
     // `4711 (any name) S 4710 4711 4700 ...`
     let stat = fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
     let name_end = stat.iter().rposition(|&byte| byte == b')')?;
     let mut fields = std::str::from_utf8(&stat[name_end + 1..]).ok()?.split_whitespace().skip(1);
     let mut next = || fields.next()?.parse().ok();
-    Some(Relatives { parent: next()?, group: next()?, session: next()? })
+    Some(ProcessIds { parent: next()?, group: next()?, session: next()? })
 }
 
 #[cfg(test)]
@@ -430,11 +433,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_line_is_handed_over_as_it_is() {
+    fn a_command_line_is_transferred_unchanged() {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let words = ["sh", "", "two words\n", "é"].map(OsString::from);
-        hand_over(&ours, &words, false, io::stdin().as_fd()).unwrap();
-        let task = take_over(&theirs).unwrap();
+        send_command(&ours, &words, false, io::stdin().as_fd()).unwrap();
+        let task = receive_command(&theirs).unwrap();
         assert_eq!((task.words, task.has_terminal), (words.to_vec(), false));
     }
 }

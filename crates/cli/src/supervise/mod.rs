@@ -52,42 +52,42 @@ use tenure_client::{BootTime, Client, Error};
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::keeper::{
-    ALONE, EVERYTHING, KILL_ALL, LET_GO, News, OUTSIDE, below, hand_over, is_of_supervisor, order, parent_of,
-    relatives_of,
+    ALL_DESCENDANTS, COMMAND_ONLY, DETACH, KILL_ALL, KeeperEvent, OUTSIDE_GROUP, contains_supervisor, descendants,
+    order, parent_of, process_ids, send_command,
 };
-use crate::common::{Common, Done, Failure, exit, locked, quoted};
-use crate::signals::are_handled;
+use crate::common::{CommandResult, CommonArgs, Failure, exit, locked, quoted};
+use crate::signals::mark_handled;
 
 pub(crate) use self::keeper::run_if_keeper;
 
 /// The longest time between two checks of the lease. Timers stand still while the machine is
 /// suspended, so a kill may come this late after it wakes up.
-const CHECK_EVERY: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a command that is asked to stop may take, unless its deadline comes first.
 const GRACE: Duration = Duration::from_secs(5);
 /// The shortest and the longest time before the deadline at which a command is warned that its
 /// lease cannot be renewed. In between, it is a tenth of the lease.
-const WARNING: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(10)];
+const WARNING_LEAD_RANGE: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(10)];
 /// After a signal to stop: how long the processes that the command has started may outlive it.
-const GOODBYE: Duration = Duration::from_secs(30);
+const LEFTOVER_GRACE: Duration = Duration::from_secs(30);
 /// A keeper that takes longer to kill everything counts as stopped.
-const KILL_LIMIT: Duration = Duration::from_secs(2);
+const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Output is read to its end. If nothing arrives for this long after the command has ended, an
 /// escaped process still has the pipe open.
-const SILENCE: Duration = Duration::from_millis(300);
+const OUTPUT_IDLE_TIMEOUT: Duration = Duration::from_millis(300);
 /// After Ctrl-Z: how long programs have to restore the terminal.
 const TERMINAL_TIME: Duration = Duration::from_millis(100);
 /// Shorter waits for leftover work are not reported, such as for a `tee` that is about to end.
 const REPORT_WAIT_AFTER: Duration = Duration::from_secs(1);
 /// The time between two attempts to report how a command ended.
-const DELIVER_EVERY: Duration = Duration::from_millis(500);
+const REPORT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// For the help of every command that runs another program.
-pub(crate) const PROMISE: &str = "The command and everything that it starts end with this program, even if it is killed. This needs \
+pub(crate) const SUPERVISION_HELP: &str = "The command and everything that it starts end with this program, even if it is killed. This needs \
 /proc, and does not reach processes of other users (sudo).";
 
 /// For the help of commands that use [`Leftovers::Finish`].
-pub(crate) const BACKGROUND: &str = "After a success, the work is done only when the processes that the command left in the \
+pub(crate) const BACKGROUND_HELP: &str = "After a success, the work is done only when the processes that the command left in the \
 background have ended too. A daemon with its own session and output keeps running.";
 
 // ---- What callers use ----
@@ -120,25 +120,25 @@ impl Grant {
 
 /// Whether the command may still run.
 #[derive(Clone, Debug)]
-pub(crate) enum Standing {
+pub(crate) enum LeaseStatus {
     /// It may run, and nothing ends it.
-    Free,
+    Unlimited,
     /// It may run until this deadline. A renewal extends it.
     Until(BootTime),
     /// It should end, for this reason. It is asked to stop, and killed a few seconds later.
-    Unwanted(String),
+    StopRequested(String),
     /// It must not run any more, for this reason. It is killed at once.
-    Over(String),
+    Lost(String),
 }
 
-impl Standing {
+impl LeaseStatus {
     /// The standing of something that the client library checks by the clock of this machine: a
     /// session, a guard, a delivery or an attempt.
     pub(crate) fn of(check: Result<(), Error>, deadline: BootTime) -> Self {
         match check {
             Ok(()) => Self::Until(deadline),
-            Err(Error::Lost(reason)) => Self::Over(reason.to_string()),
-            Err(error) => Self::Over(error.to_string()),
+            Err(Error::Lost(reason)) => Self::Lost(reason.to_string()),
+            Err(error) => Self::Lost(error.to_string()),
         }
     }
 }
@@ -161,7 +161,7 @@ pub(crate) enum Leftovers {
 
 /// How a command ended.
 #[derive(Debug)]
-pub(crate) struct Ended {
+pub(crate) struct CommandExit {
     /// If a signal to this program ended work that the command left behind, this is that signal.
     pub(crate) status: ExitStatus,
     /// Why it was stopped, if it did not end by itself.
@@ -170,28 +170,28 @@ pub(crate) struct Ended {
     pub(crate) is_interrupted: bool,
 }
 
-impl Ended {
+impl CommandExit {
     /// The command's own exit code, or 128 + the signal that ended it.
     pub(crate) fn code(&self) -> u8 {
         match self.status.code() {
             Some(code) => u8::try_from(code).unwrap_or(exit::FAILURE),
-            None => code_of(self.status.signal().unwrap_or(0)),
+            None => signal_exit_code(self.status.signal().unwrap_or(0)),
         }
     }
 
     /// The result of this program if it adds nothing to that of the command.
-    pub(crate) fn done(&self) -> Done {
+    pub(crate) fn exit_result(&self) -> CommandResult {
         Ok(ExitCode::from(self.code()))
     }
 
     /// Whether a signal ended it, or the program that its shell ran. Then it is unknown how much of
     /// its work is done.
-    pub(crate) fn is_cut_off(&self) -> bool {
-        is_cut_off(self.status)
+    pub(crate) fn was_killed(&self) -> bool {
+        was_killed(self.status)
     }
 }
 
-fn is_cut_off(status: ExitStatus) -> bool {
+fn was_killed(status: ExitStatus) -> bool {
     status.code().is_none_or(|code| (129..=192).contains(&code))
 }
 
@@ -201,7 +201,7 @@ type Tap = Box<dyn FnMut(&[u8]) + Send>;
 pub(crate) struct Command {
     words: Vec<OsString>,
     keeper: std::process::Command,
-    standing: Box<dyn Fn() -> Standing + Send>,
+    lease_status: Box<dyn Fn() -> LeaseStatus + Send>,
     /// How long before its deadline it is warned, instead of a tenth of the lease.
     pub(crate) grace: Option<Duration>,
     /// The signal that asks it to stop.
@@ -216,7 +216,7 @@ pub(crate) struct Command {
 impl Command {
     /// A command from a program and its arguments. Its environment has the connection flags of this
     /// program, such as TENURE_ENDPOINTS.
-    pub(crate) fn new(common: &Common, words: &[OsString]) -> Self {
+    pub(crate) fn new(common: &CommonArgs, words: &[OsString]) -> Self {
         // This is the same version of the program, even after an upgrade has replaced its file.
         let mut keeper = std::process::Command::new("/proc/self/exe");
         // The keeper has its own group, so that a KILL for the supervisor's group spares it.
@@ -225,7 +225,7 @@ impl Command {
         Self {
             words: words.to_vec(),
             keeper,
-            standing: Box::new(|| Standing::Free),
+            lease_status: Box::new(|| LeaseStatus::Unlimited),
             grace: None,
             warning: Signal::TERM,
             has_terminal: true,
@@ -258,8 +258,8 @@ impl Command {
 
     /// Sets the function that returns whether the command may still run. It must return
     /// immediately, without asking a server.
-    pub(crate) fn under(mut self, standing: impl Fn() -> Standing + Send + 'static) -> Self {
-        self.standing = Box::new(standing);
+    pub(crate) fn with_lease(mut self, lease_status: impl Fn() -> LeaseStatus + Send + 'static) -> Self {
+        self.lease_status = Box::new(lease_status);
         self
     }
 
@@ -296,22 +296,22 @@ impl Command {
     ///
     /// The command has not run. The exit code is 127 if the program does not exist, 126 if it
     /// cannot be started, and 76 if the lease has already ended.
-    pub(crate) async fn run(self) -> Result<Ended, Failure> {
+    pub(crate) async fn run(self) -> Result<CommandExit, Failure> {
         let (ours, theirs) = UnixStream::pair().map_err(cannot_start)?;
-        let line = Line::open(ours);
+        let socket = KeeperSocket::open(ours);
         let (done, ended) = tokio::sync::oneshot::channel();
-        let (gone, is_gone) = mpsc::channel();
-        let warden = {
-            let line = Arc::clone(&line);
+        let (exit_sender, watchdog_exited) = mpsc::channel();
+        let watchdog = {
+            let socket = Arc::clone(&socket);
             move || {
                 // The receiver is gone if the future was dropped.
-                let _ = done.send(watch(self, &line, theirs));
-                drop(gone);
+                let _ = done.send(watch(self, &socket, theirs));
+                drop(exit_sender);
             }
         };
-        let started = thread::Builder::new().name("warden".to_owned()).spawn(warden);
-        started.inspect_err(|_| line.close()).map_err(cannot_start)?;
-        let killer = KillOnDrop { line, is_gone };
+        let started = thread::Builder::new().name("watchdog".to_owned()).spawn(watchdog);
+        started.inspect_err(|_| socket.close()).map_err(cannot_start)?;
+        let killer = KillOnDrop { socket, watchdog_exited };
         let ended = ended.await;
         drop(killer);
         ended
@@ -320,16 +320,16 @@ impl Command {
 }
 
 struct KillOnDrop {
-    line: Arc<Line>,
+    socket: Arc<KeeperSocket>,
     /// Closed when the warden has ended.
-    is_gone: mpsc::Receiver<()>,
+    watchdog_exited: mpsc::Receiver<()>,
 }
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        self.line.is_unwanted.store(true, Ordering::Relaxed);
-        self.line.order(KILL_ALL);
-        let _ = self.is_gone.recv_timeout(KILL_LIMIT);
+        self.socket.is_cancelled.store(true, Ordering::Relaxed);
+        self.socket.order(KILL_ALL);
+        let _ = self.watchdog_exited.recv_timeout(KILL_TIMEOUT);
     }
 }
 
@@ -339,9 +339,9 @@ fn cannot_start(error: io::Error) -> Failure {
 
 /// Writes a line to standard error from another thread, because a full pipe must not block the
 /// supervisor.
-pub(crate) fn tell(line: String) {
+pub(crate) fn print_nonblocking(line: String) {
     // Without a thread the line is lost.
-    let _ = thread::Builder::new().name("tell".to_owned()).spawn(move || err!("{line}"));
+    let _ = thread::Builder::new().name("stderr".to_owned()).spawn(move || err!("{line}"));
 }
 
 // ---- Signals to the supervisor ----
@@ -368,11 +368,11 @@ impl Signals {
     /// # Errors
     /// This machine cannot supervise a command.
     pub(crate) fn catch() -> Result<Self, Failure> {
-        crate::answers::hear_nothing();
+        crate::output::stop_recording();
         prepare()?;
-        are_handled(&CAUGHT);
+        mark_handled(&CAUGHT);
         let (sender, receiver) = tokio::sync::mpsc::channel(64);
-        for number in to_catch() {
+        for number in signals_to_catch() {
             let mut stream = signal(SignalKind::from_raw(number.as_raw())).map_err(cannot_start)?;
             let sender = sender.clone();
             tokio::spawn(async move { while stream.recv().await.is_some() && sender.send(number).await.is_ok() {} });
@@ -389,10 +389,10 @@ impl Signals {
     }
 
     /// The next signal that would end a program. Others are handled here.
-    async fn next_deadly(&mut self) -> Signal {
+    async fn next_terminating(&mut self) -> Signal {
         loop {
             match self.next().await {
-                signal @ (Signal::CONT | Signal::WINCH | Signal::TSTP) => pass_on(signal),
+                signal @ (Signal::CONT | Signal::WINCH | Signal::TSTP) => forward_signal(signal),
                 signal => return signal,
             }
         }
@@ -402,16 +402,16 @@ impl Signals {
     ///
     /// # Errors
     /// A signal came first. The failure has no message, and the exit code of that signal.
-    pub(crate) async fn or_end<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Failure> {
+    pub(crate) async fn or_terminate<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Failure> {
         tokio::select! {
             biased;
-            signal = self.next_deadly() => Err(Failure::new(code_of(signal.as_raw()), "")),
+            signal = self.next_terminating() => Err(Failure::new(signal_exit_code(signal.as_raw()), "")),
             done = work => Ok(done),
         }
     }
 
     /// Runs `work` that runs commands, and passes all signals on to them.
-    pub(crate) async fn pass_on<T>(&mut self, work: impl Future<Output = T>) -> T {
+    pub(crate) async fn forward_during<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
             tokio::select! {
@@ -419,7 +419,7 @@ impl Signals {
                 // through.
                 biased;
                 done = &mut work => return done,
-                signal = self.next() => pass_on(signal),
+                signal = self.next() => forward_signal(signal),
             }
         }
     }
@@ -430,7 +430,7 @@ impl Signals {
 ///
 /// # Errors
 /// The refusal of a server. After a signal, the last failure with `hint`.
-pub(crate) async fn deliver<T>(
+pub(crate) async fn report_with_retries<T>(
     signals: &mut Signals,
     hint: &str,
     report: impl AsyncFn() -> Result<T, Error>,
@@ -446,34 +446,34 @@ pub(crate) async fn deliver<T>(
             err!("warning: the command has ended, but no server accepts the report ({error}); still trying");
         }
         tokio::select! {
-            () = tokio::time::sleep(DELIVER_EVERY) => {}
-            _ = signals.next_deadly() => return Err(Failure::from(error).hint(hint)),
+            () = tokio::time::sleep(REPORT_RETRY_INTERVAL) => {}
+            _ = signals.next_terminating() => return Err(Failure::from(error).hint(hint)),
         }
     }
 }
 
 /// The exit code of a program that was ended by a signal.
-pub(crate) fn code_of(signal: i32) -> u8 {
+pub(crate) fn signal_exit_code(signal: i32) -> u8 {
     u8::try_from(128 + signal).unwrap_or(exit::FAILURE)
 }
 
 /// Sends a signal to every running command. TSTP then stops this program too, as the shell expects.
 /// While it is stopped, nothing renews or checks the leases. So everything that the commands have
 /// started is stopped first, and killed if this program continues too late.
-pub(crate) fn pass_on(signal: Signal) {
-    for line in locked(&RUNNING).iter() {
-        line.signal(signal);
+pub(crate) fn forward_signal(signal: Signal) {
+    for socket in locked(&RUNNING).iter() {
+        socket.signal(signal);
         if signal == Signal::CONT {
-            line.order(EVERYTHING | order(signal));
+            socket.order(ALL_DESCENDANTS | order(signal));
         }
     }
     if signal == Signal::TSTP && !is_continued_by_a_shell() {
-        return locked(&RUNNING).iter().for_each(|line| line.order(order(Signal::CONT)));
+        return locked(&RUNNING).iter().for_each(|socket| socket.order(order(Signal::CONT)));
     }
     if signal == Signal::TSTP {
         thread::sleep(TERMINAL_TIME);
         // A program may ignore TSTP, and one in another group does not get it.
-        locked(&RUNNING).iter().for_each(|line| line.order(EVERYTHING | order(Signal::STOP)));
+        locked(&RUNNING).iter().for_each(|socket| socket.order(ALL_DESCENDANTS | order(Signal::STOP)));
         let _ = kill_process(getpid(), Signal::STOP);
     }
 }
@@ -481,23 +481,23 @@ pub(crate) fn pass_on(signal: Signal) {
 /// Sends every running command the signal to reload its settings. Its children do not get it,
 /// because it would end most programs.
 pub(crate) fn signal_reload(signal: Signal) {
-    for line in locked(&RUNNING).iter() {
-        line.order(ALONE | order(signal));
+    for socket in locked(&RUNNING).iter() {
+        socket.order(COMMAND_ONLY | order(signal));
     }
 }
 
 /// Whether a shell could continue this program after a stop. A shell with job control gives each
 /// job its own group. For other groups the system ignores Ctrl-Z.
 fn is_continued_by_a_shell() -> bool {
-    let Some(own) = relatives_of(getpid()) else { return false };
+    let Some(own) = process_ids(getpid()) else { return false };
     let ancestors = std::iter::successors(parent_of(getpid()), |process| parent_of(*process));
-    let mut others = ancestors.filter_map(relatives_of).skip_while(|it| it.group == own.group);
+    let mut others = ancestors.filter_map(process_ids).skip_while(|it| it.group == own.group);
     others.next().is_some_and(|shell| shell.session == own.session)
 }
 
 /// Whether standard error is a terminal on which another job is in the foreground.
 pub(crate) fn is_in_background() -> bool {
-    tcgetpgrp(io::stderr()).is_ok_and(|foreground| !is_of_supervisor(Some(getpid()), foreground))
+    tcgetpgrp(io::stderr()).is_ok_and(|foreground| !contains_supervisor(Some(getpid()), foreground))
 }
 
 fn prepare() -> Result<(), Failure> {
@@ -511,7 +511,7 @@ fn prepare() -> Result<(), Failure> {
 
 /// The signals in [`CAUGHT`], without HUP if this program was started to ignore it. Under nohup(1),
 /// neither this program nor the command ends with the terminal.
-pub(crate) fn to_catch() -> impl Iterator<Item = Signal> {
+pub(crate) fn signals_to_catch() -> impl Iterator<Item = Signal> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
     let ignores_hangup = ignored.is_some_and(|signals| signals & 1 != 0);
@@ -521,34 +521,34 @@ pub(crate) fn to_catch() -> impl Iterator<Item = Signal> {
 // ---- Between supervisor and keeper ----
 
 /// The supervisor's end of the socket to one keeper.
-struct Line {
+struct KeeperSocket {
     stream: UnixStream,
     /// Orders that are held back until the keeper has its command line; `None` after that.
     early: Mutex<Option<Vec<u8>>>,
-    is_unwanted: AtomicBool,
+    is_cancelled: AtomicBool,
     /// The last signal that asked the command to end.
     end_signal: AtomicI32,
     /// The process id of the keeper, once it has started.
     keeper: AtomicI32,
 }
 
-static RUNNING: Mutex<Vec<Arc<Line>>> = Mutex::new(Vec::new());
+static RUNNING: Mutex<Vec<Arc<KeeperSocket>>> = Mutex::new(Vec::new());
 
-impl Line {
+impl KeeperSocket {
     fn open(stream: UnixStream) -> Arc<Self> {
-        let line = Arc::new(Self {
+        let socket = Arc::new(Self {
             stream,
             early: Mutex::new(Some(Vec::new())),
-            is_unwanted: AtomicBool::new(false),
+            is_cancelled: AtomicBool::new(false),
             end_signal: AtomicI32::new(0),
             keeper: AtomicI32::new(0),
         });
-        locked(&RUNNING).push(Arc::clone(&line));
-        line
+        locked(&RUNNING).push(Arc::clone(&socket));
+        socket
     }
 
     fn close(&self) {
-        locked(&RUNNING).retain(|line| !std::ptr::eq(&**line, self));
+        locked(&RUNNING).retain(|socket| !std::ptr::eq(&**socket, self));
         let _ = self.stream.shutdown(std::net::Shutdown::Both);
     }
 
@@ -561,30 +561,30 @@ impl Line {
     }
 
     fn signal(&self, signal: Signal) {
-        let is_deadly = [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT].contains(&signal);
-        if is_deadly {
+        let is_terminating = [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT].contains(&signal);
+        if is_terminating {
             // Stored first, because the command may end before this thread continues.
             self.end_signal.store(signal.as_raw(), Ordering::Relaxed);
         }
         self.order(order(signal));
-        if is_deadly {
+        if is_terminating {
             // A stopped process reacts only once it is continued.
             self.order(order(Signal::CONT));
         }
     }
 
     /// Whether a report of the keeper can be read without waiting.
-    fn has_news(&self) -> bool {
+    fn has_event(&self) -> bool {
         poll(&mut [PollFd::new(&self.stream, PollFlags::IN)], Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
     }
 
     /// The next report of the keeper; `None` if there is none within `limit`.
-    fn receive(&self, limit: Duration) -> io::Result<Option<News>> {
+    fn receive(&self, limit: Duration) -> io::Result<Option<KeeperEvent>> {
         self.stream.set_read_timeout(Some(limit.max(Duration::from_millis(1))))?;
-        let mut news = [0; News::BYTES];
-        match (&self.stream).read(&mut news) {
+        let mut event = [0; KeeperEvent::BYTES];
+        match (&self.stream).read(&mut event) {
             // The keeper writes each report at once, so it also arrives as a whole.
-            Ok(News::BYTES) => News::read(news).map(Some),
+            Ok(KeeperEvent::BYTES) => KeeperEvent::read(event).map(Some),
             Ok(_) => Err(ErrorKind::UnexpectedEof.into()),
             Err(error) => match error.kind() {
                 ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted => Ok(None),
@@ -598,19 +598,19 @@ impl Line {
 
 /// How far the end of the command has progressed.
 #[derive(Clone, Copy)]
-enum Course {
+enum StopState {
     Running,
     /// It was asked to stop, and is killed at this time, or when its lease ends.
-    Asked(Option<BootTime>),
+    Stopping(Option<BootTime>),
     Killed(BootTime),
 }
 
-struct Warden<'a> {
-    line: &'a Line,
+struct Watchdog<'a> {
+    socket: &'a KeeperSocket,
     keeper: Child,
     command: Command,
     grace: Duration,
-    course: Course,
+    stop_state: StopState,
     stopped: Option<String>,
     group: Option<Pid>,
     status: Option<ExitStatus>,
@@ -621,26 +621,26 @@ struct Warden<'a> {
     tapped: Vec<usize>,
 }
 
-fn watch(mut command: Command, line: &Line, theirs: UnixStream) -> Result<Ended, Failure> {
+fn watch(mut command: Command, socket: &KeeperSocket, theirs: UnixStream) -> Result<CommandExit, Failure> {
     // There may have been a pause since the grant.
-    let lease = match (command.standing)() {
-        Standing::Over(why) | Standing::Unwanted(why) => {
-            line.close();
-            return Err(Failure::new(exit::LOST, format!("the command was not started: {why}")));
+    let lease = match (command.lease_status)() {
+        LeaseStatus::Lost(reason) | LeaseStatus::StopRequested(reason) => {
+            socket.close();
+            return Err(Failure::new(exit::LOST, format!("the command was not started: {reason}")));
         }
-        Standing::Until(deadline) => deadline.since(BootTime::now()),
-        Standing::Free => Duration::MAX,
+        LeaseStatus::Until(deadline) => deadline.since(BootTime::now()),
+        LeaseStatus::Unlimited => Duration::MAX,
     };
-    let [least, most] = WARNING;
+    let [least, most] = WARNING_LEAD_RANGE;
     let tapped = [1, 2].into_iter().filter(|descriptor| command.taps[descriptor - 1].is_some()).collect();
-    let started = start(&mut command, line, theirs).map_err(cannot_start);
-    let (keeper, pumps) = started.inspect_err(|_| line.close())?;
-    let mut warden = Warden {
-        line,
+    let started = start(&mut command, socket, theirs).map_err(cannot_start);
+    let (keeper, pumps) = started.inspect_err(|_| socket.close())?;
+    let mut watchdog = Watchdog {
+        socket,
         keeper,
         grace: command.grace.unwrap_or((lease / 10).clamp(least, most)),
         command,
-        course: Course::Running,
+        stop_state: StopState::Running,
         stopped: None,
         group: None,
         status: None,
@@ -648,25 +648,25 @@ fn watch(mut command: Command, line: &Line, theirs: UnixStream) -> Result<Ended,
         finishing: None,
         tapped,
     };
-    let watched = warden.watch();
+    let watched = watchdog.watch();
     // The leftover work may have ended at the signal before the warden saw that signal.
-    warden.note_interrupted_work();
-    line.close();
+    watchdog.record_interrupted_work();
+    socket.close();
     // The keeper ends when the socket is closed.
-    let of_keeper = warden.keeper.wait();
+    let of_keeper = watchdog.keeper.wait();
     pumps.into_iter().for_each(Pump::finish);
     watched?;
-    let status = warden.status.or(of_keeper.ok()).unwrap_or(ExitStatus::from_raw(Signal::KILL.as_raw()));
-    Ok(Ended { status, is_interrupted: warden.is_interrupted(), stopped: warden.stopped })
+    let status = watchdog.status.or(of_keeper.ok()).unwrap_or(ExitStatus::from_raw(Signal::KILL.as_raw()));
+    Ok(CommandExit { status, is_interrupted: watchdog.is_interrupted(), stopped: watchdog.stopped })
 }
 
-fn start(command: &mut Command, line: &Line, theirs: UnixStream) -> io::Result<(Child, Vec<Pump>)> {
+fn start(command: &mut Command, socket: &KeeperSocket, theirs: UnixStream) -> io::Result<(Child, Vec<Pump>)> {
     command.keeper.stdin(OwnedFd::from(theirs));
     let mut keeper = {
-        // Under the lock, because `rescue` kills all children that are not known keepers.
+        // Under the lock, because `kill_orphans` kills all children that are not known keepers.
         let _running = locked(&RUNNING);
         let keeper = command.keeper.spawn()?;
-        line.keeper.store(Pid::from_child(&keeper).as_raw_pid(), Ordering::Relaxed);
+        socket.keeper.store(Pid::from_child(&keeper).as_raw_pid(), Ordering::Relaxed);
         keeper
     };
     // Only the keeper may hold that end of the socket: with a copy here, its death would go
@@ -675,14 +675,14 @@ fn start(command: &mut Command, line: &Line, theirs: UnixStream) -> io::Result<(
     let prepared = prepare_pipes(command, &mut keeper);
     // This comes last, because from here on the command may run.
     let own_input = io::stdin();
-    let handed_over = prepared.and_then(|(pumps, input)| {
+    let sent = prepared.and_then(|(pumps, input)| {
         let input = input.as_ref().map_or(own_input.as_fd(), AsFd::as_fd);
-        hand_over(&line.stream, &command.words, command.has_terminal, input)?;
-        let mut early = locked(&line.early);
-        let _ = (&line.stream).write_all(&early.take().unwrap_or_default());
+        send_command(&socket.stream, &command.words, command.has_terminal, input)?;
+        let mut early = locked(&socket.early);
+        let _ = (&socket.stream).write_all(&early.take().unwrap_or_default());
         Ok(pumps)
     });
-    match handed_over {
+    match sent {
         Ok(pumps) => Ok((keeper, pumps)),
         Err(error) => {
             let _ = keeper.kill().and_then(|()| keeper.wait());
@@ -708,44 +708,44 @@ fn prepare_pipes(command: &mut Command, keeper: &mut Child) -> io::Result<(Vec<P
     Ok((pumps, Some(reader)))
 }
 
-impl Warden<'_> {
+impl Watchdog<'_> {
     /// Runs until nothing is left to supervise.
     fn watch(&mut self) -> Result<(), Failure> {
         loop {
             // The check comes first in every turn, so that it is the first action after a freeze.
             // But work that has finished meanwhile must be reported as done, not as stopped.
-            let may_have_finished = self.command.leftovers == Leftovers::Finish && self.line.has_news();
+            let may_have_finished = self.command.leftovers == Leftovers::Finish && self.socket.has_event();
             let pause = if may_have_finished { Duration::ZERO } else { self.check() };
             if self.status.is_some() && self.is_done() {
                 return Ok(());
             }
-            match self.line.receive(pause) {
+            match self.socket.receive(pause) {
                 Ok(None) => {}
-                Ok(Some(News::Started(pid))) => self.group = Pid::from_raw(pid),
-                Ok(Some(News::NotStarted(error))) => return Err(cannot_run(&self.command.words, error)),
-                Ok(Some(News::Stopped(signal))) => self.note_stop(signal),
-                Ok(Some(News::Ended(status))) => {
+                Ok(Some(KeeperEvent::Started(pid))) => self.group = Pid::from_raw(pid),
+                Ok(Some(KeeperEvent::NotStarted(error))) => return Err(cannot_run(&self.command.words, error)),
+                Ok(Some(KeeperEvent::Stopped(signal))) => self.handle_stop(signal),
+                Ok(Some(KeeperEvent::Ended(status))) => {
                     self.status = Some(ExitStatus::from_raw(status));
                     self.end_leftovers();
                     if self.command.leftovers == Leftovers::Finish && self.is_done() {
                         return Ok(());
                     }
                 }
-                Ok(Some(News::Empty)) => return Ok(()),
-                Err(_) => return self.rescue(),
+                Ok(Some(KeeperEvent::Empty)) => return Ok(()),
+                Err(_) => return self.kill_orphans(),
             }
         }
     }
 
-    fn note_stop(&self, signal: i32) {
+    fn handle_stop(&self, signal: i32) {
         if ![Signal::TTIN, Signal::TTOU].map(Signal::as_raw).contains(&signal) {
             // Ctrl-Z went to the command, which has the terminal. The shell waits until this
             // program and all others in its group have stopped.
             let _ = kill_process_group(getpgrp(), Signal::TSTP);
         } else if self.command.has_terminal {
-            tell("the command waits for the terminal; `fg` gives it to the command".to_owned());
+            print_nonblocking("the command waits for the terminal; `fg` gives it to the command".to_owned());
         } else {
-            tell("warning: the command was stopped because it wants to use the terminal".to_owned());
+            print_nonblocking("warning: the command was stopped because it wants to use the terminal".to_owned());
         }
     }
 
@@ -753,70 +753,75 @@ impl Warden<'_> {
     /// next check.
     fn check(&mut self) -> Duration {
         let now = BootTime::now();
-        if let Course::Killed(at) = self.course {
-            if now.since(at) > KILL_LIMIT {
+        if let StopState::Killed(at) = self.stop_state {
+            if now.since(at) > KILL_TIMEOUT {
                 // The keeper itself is stopped, or a process cannot be killed. When the keeper
                 // ends, this process inherits its children.
                 let _ = self.keeper.kill();
             }
-            return CHECK_EVERY;
+            return CHECK_INTERVAL;
         }
-        if self.line.is_unwanted.load(Ordering::Relaxed) {
+        if self.socket.is_cancelled.load(Ordering::Relaxed) {
             return self.kill();
         }
-        let standing = match (self.command.standing)() {
-            Standing::Until(deadline) if now >= deadline => {
-                Standing::Over("the lease was not renewed and its deadline passed".to_owned())
+        let lease_status = match (self.command.lease_status)() {
+            LeaseStatus::Until(deadline) if now >= deadline => {
+                LeaseStatus::Lost("the lease was not renewed and its deadline passed".to_owned())
             }
-            standing => standing,
+            lease_status => lease_status,
         };
-        let next = match (standing, self.course) {
-            (Standing::Over(why), _) => {
+        let next = match (lease_status, self.stop_state) {
+            (LeaseStatus::Lost(reason), _) => {
                 // A command that had already ended was not stopped. But a lock is also held for the
                 // processes that the command left behind.
                 if self.status.is_none() || self.command.leftovers != Leftovers::End {
-                    self.stopped.get_or_insert(why);
+                    self.stopped.get_or_insert(reason);
                 }
                 self.kill()
             }
-            (_, Course::Asked(Some(end))) if now >= end => self.kill(),
-            (_, Course::Asked(Some(end))) => end.since(now),
-            (Standing::Until(deadline), Course::Asked(None)) => deadline.since(now),
-            (Standing::Unwanted(why), Course::Running) if self.status.is_none() || self.finishing.is_some() => {
-                self.ask_to_stop(why, Some(now.plus(GRACE)), GRACE);
+            (_, StopState::Stopping(Some(end))) if now >= end => self.kill(),
+            (_, StopState::Stopping(Some(end))) => end.since(now),
+            (LeaseStatus::Until(deadline), StopState::Stopping(None)) => deadline.since(now),
+            (LeaseStatus::StopRequested(reason), StopState::Running)
+                if self.status.is_none() || self.finishing.is_some() =>
+            {
+                self.ask_to_stop(reason, Some(now.plus(GRACE)), GRACE);
                 GRACE
             }
-            (Standing::Until(deadline), Course::Running) if deadline.since(now) <= self.grace => {
-                let why = "the lease could not be renewed and its deadline was near".to_owned();
-                self.ask_to_stop(why, None, deadline.since(now));
+            (LeaseStatus::Until(deadline), StopState::Running) if deadline.since(now) <= self.grace => {
+                let reason = "the lease could not be renewed and its deadline was near".to_owned();
+                self.ask_to_stop(reason, None, deadline.since(now));
                 deadline.since(now)
             }
-            (Standing::Until(deadline), Course::Running) => deadline.since(now).saturating_sub(self.grace),
-            _ => CHECK_EVERY,
+            (LeaseStatus::Until(deadline), StopState::Running) => deadline.since(now).saturating_sub(self.grace),
+            _ => CHECK_INTERVAL,
         };
-        next.min(CHECK_EVERY)
+        next.min(CHECK_INTERVAL)
     }
 
-    fn ask_to_stop(&mut self, why: String, end: Option<BootTime>, left: Duration) {
-        self.line.order(order(self.command.warning));
+    fn ask_to_stop(&mut self, reason: String, end: Option<BootTime>, left: Duration) {
+        self.socket.order(order(self.command.warning));
         // A stopped process reacts to no other signal.
-        self.line.order(order(Signal::CONT));
-        tell(format!("warning: {why}; the command is asked to stop and is killed in {:.1} s", left.as_secs_f64()));
-        (self.course, self.stopped) = (Course::Asked(end), Some(why));
+        self.socket.order(order(Signal::CONT));
+        print_nonblocking(format!(
+            "warning: {reason}; the command is asked to stop and is killed in {:.1} s",
+            left.as_secs_f64()
+        ));
+        (self.stop_state, self.stopped) = (StopState::Stopping(end), Some(reason));
     }
 
     fn kill(&mut self) -> Duration {
-        self.line.order(KILL_ALL);
-        self.course = Course::Killed(BootTime::now());
-        CHECK_EVERY
+        self.socket.order(KILL_ALL);
+        self.stop_state = StopState::Killed(BootTime::now());
+        CHECK_INTERVAL
     }
 
     /// Whether a signal to this program has asked the command to end.
     fn is_interrupted(&self) -> bool {
-        match self.line.end_signal.load(Ordering::Relaxed) {
+        match self.socket.end_signal.load(Ordering::Relaxed) {
             0 => false,
             // Many programs reload their settings at this signal.
-            signal if signal == Signal::HUP.as_raw() => self.status.is_some_and(is_cut_off),
+            signal if signal == Signal::HUP.as_raw() => self.status.is_some_and(was_killed),
             _ => true,
         }
     }
@@ -824,13 +829,13 @@ impl Warden<'_> {
     /// The command has ended. Processes that it has started may still run.
     fn end_leftovers(&mut self) {
         let (to, grace) = match self.command.leftovers {
-            _ if self.is_interrupted() || self.stopped.is_some() => (OUTSIDE, GOODBYE),
+            _ if self.is_interrupted() || self.stopped.is_some() => (OUTSIDE_GROUP, LEFTOVER_GRACE),
             Leftovers::Finish if self.status.is_some_and(|status| status.success()) => {
                 // The command has survived any earlier signal.
-                self.line.end_signal.store(0, Ordering::Relaxed);
+                self.socket.end_signal.store(0, Ordering::Relaxed);
                 return;
             }
-            Leftovers::End | Leftovers::Finish => (EVERYTHING, GRACE),
+            Leftovers::End | Leftovers::Finish => (ALL_DESCENDANTS, GRACE),
             Leftovers::Await | Leftovers::Leave => return,
         };
         self.terminate_leftovers(to, grace);
@@ -838,16 +843,16 @@ impl Warden<'_> {
 
     fn terminate_leftovers(&mut self, to: u8, grace: Duration) {
         self.command.leftovers = Leftovers::End;
-        self.line.order(to | order(Signal::TERM));
-        self.line.order(to | order(Signal::CONT));
-        if let Course::Running = self.course {
-            self.course = Course::Asked(Some(BootTime::now().plus(grace)));
+        self.socket.order(to | order(Signal::TERM));
+        self.socket.order(to | order(Signal::CONT));
+        if let StopState::Running = self.stop_state {
+            self.stop_state = StopState::Stopping(Some(BootTime::now().plus(grace)));
         }
     }
 
     /// If a signal came while leftover work was running, the success of the command does not count.
-    fn note_interrupted_work(&mut self) -> bool {
-        let signal = self.line.end_signal.load(Ordering::Relaxed);
+    fn record_interrupted_work(&mut self) -> bool {
+        let signal = self.socket.end_signal.load(Ordering::Relaxed);
         let is_interrupted = self.finishing.is_some() && signal != 0;
         if is_interrupted {
             self.status = Some(ExitStatus::from_raw(signal));
@@ -868,9 +873,9 @@ impl Warden<'_> {
         };
         let keeper = Pid::from_child(&self.keeper);
         let pipes: Vec<_> = self.tapped.iter().filter_map(|&descriptor| target(keeper, descriptor)).collect();
-        let session = |process| relatives_of(process).map(|relatives| relatives.session);
+        let session = |process| process_ids(process).map(|relatives| relatives.session);
         let ours = session(keeper);
-        below(keeper, &[]).into_iter().any(|process| {
+        descendants(keeper, &[]).into_iter().any(|process| {
             let mut outputs = [1, 2].into_iter().filter_map(|descriptor| target(process, descriptor));
             ours.is_some() && session(process) == ours || outputs.any(|output| pipes.contains(&output))
         })
@@ -878,40 +883,42 @@ impl Warden<'_> {
 
     /// Whether the lease is no longer needed.
     fn is_done(&mut self) -> bool {
-        let is_interrupted = self.note_interrupted_work();
+        let is_interrupted = self.record_interrupted_work();
         match self.command.leftovers {
             // The keeper reports when they have ended.
             Leftovers::End => return false,
             Leftovers::Finish if is_interrupted || self.stopped.is_some() => {
                 // A shell starts background processes with SIGINT ignored, so they need this.
-                self.terminate_leftovers(EVERYTHING, GRACE);
+                self.terminate_leftovers(ALL_DESCENDANTS, GRACE);
                 return false;
             }
             Leftovers::Finish if self.is_group_alive() || self.has_attached_process() => {
                 let waited = BootTime::now().since(*self.finishing.get_or_insert_with(BootTime::now));
                 if waited >= REPORT_WAIT_AFTER && !std::mem::replace(&mut self.wait_is_reported, true) {
-                    tell("the command has ended; waiting for the processes that it left in the background".to_owned());
+                    print_nonblocking(
+                        "the command has ended; waiting for the processes that it left in the background".to_owned(),
+                    );
                 }
                 return false;
             }
             Leftovers::Await if self.is_group_alive() => {
                 if !std::mem::replace(&mut self.wait_is_reported, true) {
-                    tell("the command has ended; the lock is held until the processes it started have ended too (-o does not wait)".to_owned());
+                    print_nonblocking("the command has ended; the lock is held until the processes it started have ended too (-o does not wait)".to_owned());
                 }
                 return false;
             }
             Leftovers::Await | Leftovers::Finish | Leftovers::Leave => {}
         }
-        self.line.order(LET_GO);
+        self.socket.order(DETACH);
         true
     }
 
     /// The keeper was killed, and this process has inherited its children.
-    fn rescue(&mut self) -> Result<(), Failure> {
+    fn kill_orphans(&mut self) -> Result<(), Failure> {
         let signal = self.keeper.wait().ok().and_then(|status| status.signal()).unwrap_or(0);
         if CAUGHT.map(Signal::as_raw).contains(&signal) {
             // The keeper handles these signals from before it starts the command.
-            return Err(Failure::new(code_of(signal), "a signal came before the command was started"));
+            return Err(Failure::new(signal_exit_code(signal), "a signal came before the command was started"));
         }
         if self.status.is_none() || self.finishing.is_some() {
             self.stopped.get_or_insert("its keeper was killed".to_owned());
@@ -920,11 +927,11 @@ impl Warden<'_> {
             let _ = kill_process_group(group, Signal::KILL);
         }
         let began = BootTime::now();
-        while BootTime::now().since(began) < KILL_LIMIT {
+        while BootTime::now().since(began) < KILL_TIMEOUT {
             {
                 let running = locked(&RUNNING);
-                let keepers = running.iter().filter_map(|line| Pid::from_raw(line.keeper.load(Ordering::Relaxed)));
-                let strays = below(getpid(), &keepers.collect::<Vec<_>>());
+                let keepers = running.iter().filter_map(|socket| Pid::from_raw(socket.keeper.load(Ordering::Relaxed)));
+                let strays = descendants(getpid(), &keepers.collect::<Vec<_>>());
                 if strays.is_empty() {
                     return Ok(());
                 }
@@ -935,7 +942,7 @@ impl Warden<'_> {
             }
             thread::sleep(Duration::from_millis(10));
         }
-        tell("warning: a process that the command has started cannot be killed".to_owned());
+        print_nonblocking("warning: a process that the command has started cannot be killed".to_owned());
         Ok(())
     }
 }
@@ -947,11 +954,11 @@ fn cannot_run(words: &[OsString], error: i32) -> Failure {
         code,
         format!("cannot run {}: {error}", words.first().map_or("nothing".into(), |program| program.to_string_lossy())),
     )
-    .hint_if(for_a_shell(words))
+    .hint_if(shell_hint(words))
 }
 
 /// The hint for a whole command line in a single argument, as `flock -c` takes it.
-pub(crate) fn for_a_shell(words: &[OsString]) -> Option<String> {
+pub(crate) fn shell_hint(words: &[OsString]) -> Option<String> {
     let [line] = words else { return None };
     let line = line.to_str().filter(|line| line.contains(' '))?;
     Some(format!("to run a whole line, use a shell: sh -c {}", quoted(line)))
@@ -995,7 +1002,7 @@ impl Pump {
     fn has_more(from: &impl AsFd, ended: &io::PipeReader) -> io::Result<bool> {
         let mut pipes = [PollFd::new(from, PollFlags::IN), PollFd::new(ended, PollFlags::IN)];
         poll(&mut pipes, None)?;
-        let silence = Timespec::try_from(SILENCE).expect("it is short");
+        let silence = Timespec::try_from(OUTPUT_IDLE_TIMEOUT).expect("it is short");
         Ok(poll(&mut pipes[..1], Some(&silence))? > 0)
     }
 
@@ -1012,7 +1019,8 @@ mod tests {
 
     #[test]
     fn exit_codes_are_those_of_a_shell() {
-        let code = |status| Ended { status: ExitStatus::from_raw(status), stopped: None, is_interrupted: false }.code();
+        let code =
+            |status| CommandExit { status: ExitStatus::from_raw(status), stopped: None, is_interrupted: false }.code();
         assert_eq!((code(3 << 8), code(15)), (3, 143));
     }
 
@@ -1020,11 +1028,11 @@ mod tests {
     fn a_command_is_warned_before_its_deadline_and_killed_at_it() {
         const HOUR: Duration = Duration::from_secs(3_600);
         // This line has no keeper, so it collects the orders.
-        let line = Line::open(UnixStream::pair().unwrap().0);
+        let socket = KeeperSocket::open(UnixStream::pair().unwrap().0);
         let mut command = Command {
             words: Vec::new(),
             keeper: std::process::Command::new("true"),
-            standing: Box::new(|| Standing::Free),
+            lease_status: Box::new(|| LeaseStatus::Unlimited),
             grace: None,
             warning: Signal::TERM,
             has_terminal: false,
@@ -1032,12 +1040,12 @@ mod tests {
             input: None,
             taps: [None, None],
         };
-        let mut warden = Warden {
-            line: &line,
+        let mut watchdog = Watchdog {
+            socket: &socket,
             keeper: command.keeper.spawn().unwrap(),
             command,
             grace: HOUR,
-            course: Course::Running,
+            stop_state: StopState::Running,
             stopped: None,
             group: None,
             status: None,
@@ -1045,32 +1053,32 @@ mod tests {
             finishing: None,
             tapped: Vec::new(),
         };
-        warden.keeper.wait().unwrap();
+        watchdog.keeper.wait().unwrap();
         let mut check = |left: Duration| {
             let deadline = BootTime::now().plus(left);
-            warden.command.standing = Box::new(move || Standing::Until(deadline));
-            (warden.check(), locked(&line.early).clone().unwrap())
+            watchdog.command.lease_status = Box::new(move || LeaseStatus::Until(deadline));
+            (watchdog.check(), locked(&socket.early).clone().unwrap())
         };
-        assert_eq!(check(2 * HOUR), (CHECK_EVERY, Vec::new()));
+        assert_eq!(check(2 * HOUR), (CHECK_INTERVAL, Vec::new()));
         let warned = [Signal::TERM, Signal::CONT].map(order);
-        assert_eq!(check(HOUR), (CHECK_EVERY, warned.to_vec()));
-        let (pause, orders) = check(CHECK_EVERY / 2);
-        assert!(pause <= CHECK_EVERY / 2 || orders.contains(&KILL_ALL), "it sleeps past the deadline");
+        assert_eq!(check(HOUR), (CHECK_INTERVAL, warned.to_vec()));
+        let (pause, orders) = check(CHECK_INTERVAL / 2);
+        assert!(pause <= CHECK_INTERVAL / 2 || orders.contains(&KILL_ALL), "it sleeps past the deadline");
         assert_eq!(check(Duration::ZERO).1, [&warned[..], &[KILL_ALL]].concat());
-        line.close();
+        socket.close();
     }
 
     /// A pipe whose reader stalls before each read, like a thread on a busy machine.
-    struct Stalling(io::PipeReader);
+    struct StallingReader(io::PipeReader);
 
-    impl Read for Stalling {
+    impl Read for StallingReader {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-            thread::sleep(SILENCE * 2);
+            thread::sleep(OUTPUT_IDLE_TIMEOUT * 2);
             self.0.read(buffer)
         }
     }
 
-    impl AsFd for Stalling {
+    impl AsFd for StallingReader {
         fn as_fd(&self) -> std::os::fd::BorrowedFd<'_> {
             self.0.as_fd()
         }
@@ -1081,7 +1089,7 @@ mod tests {
         let ((reader, mut writer), (tapped, output)) = (io::pipe().unwrap(), mpsc::channel());
         writer.write_all(b"receipt").unwrap();
         let tap = Box::new(move |bytes: &[u8]| tapped.send(bytes.to_vec()).unwrap());
-        Pump::start(Stalling(reader), io::sink(), tap).unwrap().finish();
+        Pump::start(StallingReader(reader), io::sink(), tap).unwrap().finish();
         assert_eq!(output.try_recv().unwrap(), b"receipt");
     }
 }

@@ -19,9 +19,9 @@ use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
-use tenure_server::{Sites, TourBody};
-use tenure_tour::book::{self, USUAL, addressed};
-use tenure_tour::{GROUPS, Played, Progress, Scene, Story, svg};
+use tenure_server::{OriginCheck, TourBody};
+use tenure_tour::book::{self, DEFAULT_ADDRESS, with_endpoint};
+use tenure_tour::{ActRun, GROUPS, Progress, Scene, Story, svg};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::TcpListener;
 use tokio::process::Command;
@@ -31,15 +31,15 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::print;
-use crate::common::{Done, Failure};
-use crate::signals::end_requested;
+use crate::common::{CommandResult, Failure};
+use crate::signals::wait_for_termination;
 
 /// The longest story takes about ten seconds.
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 /// How long a child may take to clean up before it is killed.
 const GRACE: Duration = Duration::from_secs(10);
 /// One story runs at a time, which limits what the tour can cost a member.
-static TURN: Semaphore = Semaphore::const_new(1);
+static STORY_SLOT: Semaphore = Semaphore::const_new(1);
 
 const TEXT: &str = "text/plain; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
@@ -54,12 +54,12 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// `tenure tour --serve`.
-pub(super) async fn serve(listen: SocketAddr) -> Done {
+pub(super) async fn serve(listen: SocketAddr) -> CommandResult {
     let listener =
         TcpListener::bind(listen).await.map_err(|error| Failure::usage(format!("--listen {listen}: {error}")))?;
     out!("The stories are at http://{}/", listener.local_addr()?);
     err!("Ctrl-C ends them.");
-    let mut ending = std::pin::pin!(end_requested());
+    let mut ending = std::pin::pin!(wait_for_termination());
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -68,8 +68,8 @@ pub(super) async fn serve(listen: SocketAddr) -> Done {
         // A connection that was closed at once must not end the server.
         let Ok((stream, _)) = accepted else { continue };
         let service = hyper::service::service_fn(|request: Request<Incoming>| async move {
-            Ok::<_, Infallible>(match Sites::default().judge(&request) {
-                Ok(()) => answer(request.method(), request.uri().path().trim_start_matches('/'), true),
+            Ok::<_, Infallible>(match OriginCheck::default().check(&request) {
+                Ok(()) => handle(request.method(), request.uri().path().trim_start_matches('/'), true),
                 Err(_) => refuse(StatusCode::FORBIDDEN, "Open the address that `tenure tour --serve` printed."),
             })
         });
@@ -83,12 +83,12 @@ pub(super) async fn serve(listen: SocketAddr) -> Done {
 
 /// Answers a request for a path below the root of the tour. The caller has checked its host and
 /// origin.
-pub(crate) fn answer(method: &Method, path: &str, may_run: bool) -> Response<TourBody> {
+pub(crate) fn handle(method: &Method, path: &str, may_run: bool) -> Response<TourBody> {
     let is_read = matches!(*method, Method::GET | Method::HEAD);
     match (FILES.iter().find(|(name, ..)| *name == path), tenure_tour::find(path)) {
-        (Some((_, kind, text)), _) if is_read => respond(kind, Full::from(*text).boxed_unsync()),
+        (Some((_, kind, text)), _) if is_read => response_with(kind, Full::from(*text).boxed_unsync()),
         _ if is_read && path == "stories.json" => {
-            respond("application/json", Full::from(contents().to_string()).boxed_unsync())
+            response_with("application/json", Full::from(contents().to_string()).boxed_unsync())
         }
         (_, None) => refuse(StatusCode::NOT_FOUND, "Unknown story."),
         _ if method != Method::POST => {
@@ -105,7 +105,7 @@ pub(crate) fn answer(method: &Method, path: &str, may_run: bool) -> Response<Tou
     }
 }
 
-fn respond(kind: &'static str, body: TourBody) -> Response<TourBody> {
+fn response_with(kind: &'static str, body: TourBody) -> Response<TourBody> {
     let mut response = Response::new(body);
     for (name, value) in [
         ("content-type", kind),
@@ -121,15 +121,15 @@ fn respond(kind: &'static str, body: TourBody) -> Response<TourBody> {
     response
 }
 
-fn refuse(status: StatusCode, why: &'static str) -> Response<TourBody> {
-    let mut response = respond(TEXT, Full::from(why).boxed_unsync());
+fn refuse(status: StatusCode, reason: &'static str) -> Response<TourBody> {
+    let mut response = response_with(TEXT, Full::from(reason).boxed_unsync());
     *response.status_mut() = status;
     response
 }
 
 fn contents() -> Value {
     let texts = |story: &&Story| {
-        let commands: Vec<_> = story.commands.iter().map(|command| addressed(command, USUAL)).collect();
+        let commands: Vec<_> = story.commands.iter().map(|command| with_endpoint(command, DEFAULT_ADDRESS)).collect();
         json!({
             "name": story.name, "title": story.title, "intro": story.intro, "rule": story.rule,
             "commands": commands, "code": story.code,
@@ -142,7 +142,7 @@ fn contents() -> Value {
 // ---- The parent ----
 
 fn start(story: &'static Story) -> Response<TourBody> {
-    let Ok(turn) = TURN.try_acquire() else {
+    let Ok(permit) = STORY_SLOT.try_acquire() else {
         return refuse(StatusCode::CONFLICT, "Another story is running. Try again in a few seconds.");
     };
     // A story has a few dozen events.
@@ -153,10 +153,10 @@ fn start(story: &'static Story) -> Response<TourBody> {
         }
         // The turn is free before the response ends, so the caller can start the next story at
         // once.
-        drop(turn);
+        drop(permit);
     });
     let frames = UnboundedReceiverStream::new(receiver).map(|line| Ok(Frame::data(Bytes::from(line + "\n"))));
-    respond("application/x-ndjson", StreamBody::new(frames).boxed_unsync())
+    response_with("application/x-ndjson", StreamBody::new(frames).boxed_unsync())
 }
 
 /// Runs a story in a child, and sends what it prints to `lines`.
@@ -194,15 +194,15 @@ pub(super) async fn print_events(story: &'static Story) {
     std::thread::spawn(|| close.send(std::io::copy(&mut std::io::stdin(), &mut std::io::sink())));
     let on_step = |scene: &Scene| {
         let step = scene.steps.len() - 1;
-        let line = format!("{}: {}", scene.lanes[scene.steps[step].lane], scene.deed(&scene.steps[step]));
+        let line = format!("{}: {}", scene.lanes[scene.steps[step].lane], scene.describe_step(&scene.steps[step]));
         print(json!({ "step": step, "line": line, "picture": svg::draw(scene, "Who does what, from left to right") }));
     };
-    let playing = tenure_tour::tell(story, Arc::new(on_step), |progress| match progress {
+    let playing = tenure_tour::run_story(story, Arc::new(on_step), |progress| match progress {
         Progress::Begins(act) => {
-            print(json!({ "act": { "guarded": act.guarded, "heading": book::heading(act), "says": act.says } }));
+            print(json!({ "act": { "guarded": act.guarded, "heading": book::heading(act), "says": act.description } }));
         }
-        Progress::Ended(Played { ending, .. }) => {
-            print(json!({ "ending": { "damage": ending.damage, "says": ending.says, "numbers": ending.numbers } }));
+        Progress::Ended(ActRun { ending, .. }) => {
+            print(json!({ "ending": { "damage": ending.damage, "says": ending.summary, "numbers": ending.numbers } }));
         }
     });
     tokio::select! {
@@ -220,7 +220,7 @@ mod tests {
 
     #[test]
     fn only_one_story_runs_at_a_time() {
-        let _running = TURN.try_acquire().unwrap();
-        assert_eq!(answer(&Method::POST, "lost-reply", true).status(), StatusCode::CONFLICT);
+        let _running = STORY_SLOT.try_acquire().unwrap();
+        assert_eq!(handle(&Method::POST, "lost-reply", true).status(), StatusCode::CONFLICT);
     }
 }

@@ -17,9 +17,9 @@ use std::path::{Path, PathBuf};
 
 use tenure_server::AsZooKeeper;
 
-use crate::common::{Done, Failure, quoted};
+use crate::common::{CommandResult, Failure, quoted};
 use crate::serve;
-use settings::Settings;
+use settings::ZooCfg;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
@@ -37,7 +37,7 @@ pub(crate) struct ZookeeperArgs {
 }
 
 /// Runs the member if this program has the name of ZooKeeper's script.
-pub(crate) fn run_if_script(all: &[OsString]) -> Option<Done> {
+pub(crate) fn run_if_script(all: &[OsString]) -> Option<CommandResult> {
     let (program, words) = all.split_first()?;
     (Path::new(program).file_name()? == "zkServer.sh").then(|| match words {
         [verb, file, flags @ ..] if verb == "start-foreground" => {
@@ -48,11 +48,11 @@ pub(crate) fn run_if_script(all: &[OsString]) -> Option<Done> {
     })
 }
 
-pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> Done {
+pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult {
     // ZooKeeper's script passes them to Java in this order.
     let jvm_flags = ["SERVER_JVMFLAGS", "JVMFLAGS"].map(|name| std::env::var(name).unwrap_or_default()).join(" ");
     let settings =
-        Settings::read(&file, &jvm_flags).map_err(|why| Failure::usage(format!("{}: {why}", file.display())))?;
+        ZooCfg::read(&file, &jvm_flags).map_err(|reason| Failure::usage(format!("{}: {reason}", file.display())))?;
     let args = serve::with_defaults(&settings.flags, &flags)?;
     serve::prepare_process(&args)?;
     let mut config = serve::config(args.clone())?;
@@ -61,8 +61,9 @@ pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> Done {
     // from the others.
     let is_empty = config.join.is_none() && !config.data_dir.join("identity").exists();
     if let Some(directory) = settings.directories.iter().find(|directory| is_empty && has_zookeeper_data(directory)) {
-        let why = format!("{} contains ZooKeeper's data, and this member would start without it", directory.display());
-        return Err(Failure::usage(why).hint(format!(
+        let reason =
+            format!("{} contains ZooKeeper's data, and this member would start without it", directory.display());
+        return Err(Failure::usage(reason).hint(format!(
             "copy the nodes while the ZooKeeper runs:\n  \
              tenure migrate from-zookeeper HOST:PORT --data-dir {} --name {}\n  \
              In an ensemble, do this for one member. Add the others with `tenure member add`, and start each with \

@@ -51,7 +51,7 @@ const REFUSED: [(&str, &[&str], &str); 10] = [
 const NO_OBSERVERS: &str = "observers are not supported, and this member would vote";
 
 #[derive(Debug, Default)]
-pub(super) struct Settings {
+pub(super) struct ZooCfg {
     /// Flags without their dashes. Switches have an empty value.
     pub(super) flags: Vec<(&'static str, String)>,
     pub(super) plain_clients: bool,
@@ -64,7 +64,7 @@ pub(super) struct Settings {
 
 /// A line `server.ID=HOST:PORT:PORT[:ROLE][;[HOST:]PORT]`. The second port is for ZooKeeper's
 /// elections, and is not used.
-struct Member {
+struct ServerLine {
     id: u64,
     host: String,
     port: u16,
@@ -72,12 +72,12 @@ struct Member {
     client: Option<String>,
 }
 
-impl Settings {
+impl ZooCfg {
     pub(super) fn read(file: &Path, jvm_flags: &str) -> Result<Self, String> {
         let mut keys = read_properties(file)?;
         if let Some(dynamic) = keys.remove("dynamicConfigFile") {
             let more = read_properties(Path::new(&dynamic));
-            keys.extend(more.map_err(|why| format!("dynamicConfigFile {dynamic}: {why}"))?);
+            keys.extend(more.map_err(|reason| format!("dynamicConfigFile {dynamic}: {reason}"))?);
         }
         Self::of(keys, jvm_flags)
     }
@@ -162,11 +162,11 @@ impl Settings {
 
     fn check_refused(&self) -> Result<(), String> {
         for (key, value) in &self.keys {
-            for (keys, harmless, why) in REFUSED {
+            for (keys, harmless, reason) in REFUSED {
                 let is_harmless = harmless.iter().any(|it| value.to_lowercase().ends_with(&it.to_lowercase()));
                 if !is_harmless && keys.split(' ').any(|start| key.starts_with(start)) {
                     // Without the value, which may be a password.
-                    return Err(format!("{key} is refused: {why}"));
+                    return Err(format!("{key} is refused: {reason}"));
                 }
             }
         }
@@ -177,14 +177,15 @@ impl Settings {
     /// member has one.
     fn members(&mut self, data_dir: &Path) -> Result<Option<String>, String> {
         let lines = self.keys.extract_if(.., |key, _| key.starts_with("server."));
-        let parse =
-            |(key, value): (String, String)| Member::parse(&key, &value).map_err(|why| format!("{key}={value}: {why}"));
-        let members: Vec<Member> = lines.map(parse).collect::<Result<_, _>>()?;
+        let parse = |(key, value): (String, String)| {
+            ServerLine::parse(&key, &value).map_err(|reason| format!("{key}={value}: {reason}"))
+        };
+        let members: Vec<ServerLine> = lines.map(parse).collect::<Result<_, _>>()?;
         let own = match &members[..] {
             [] | [_] => members.first(),
             _ => Some(find_own(&members, &data_dir.join("myid"))?),
         };
-        let is_near = |one: &Member, other: &Member| {
+        let is_near = |one: &ServerLine, other: &ServerLine| {
             one.host == other.host || (is_loopback(&one.address()) && is_loopback(&other.address()))
         };
         let shares_machine = own.is_some_and(|own| members.iter().any(|it| it.id != own.id && is_near(own, it)));
@@ -317,7 +318,7 @@ impl Settings {
     }
 }
 
-impl Member {
+impl ServerLine {
     fn parse(key: &str, value: &str) -> Result<Self, &'static str> {
         const FORM: &str = "write server.ID=HOST:PORT:PORT, and optionally ;CLIENT-PORT";
         let id = key.trim_start_matches("server.").parse().map_err(|_| FORM)?;
@@ -341,7 +342,7 @@ impl Member {
     }
 }
 
-fn find_own<'m>(members: &'m [Member], myid: &Path) -> Result<&'m Member, String> {
+fn find_own<'m>(members: &'m [ServerLine], myid: &Path) -> Result<&'m ServerLine, String> {
     let file = myid.display();
     let text = std::fs::read_to_string(myid);
     let text = text.map_err(|error| format!("{file} must contain the ID of this server: {error}"))?;
@@ -360,11 +361,11 @@ mod tests {
     use super::*;
 
     /// The settings of server 2. Spaces separate the lines.
-    fn settings(lines: &str, jvm_flags: &str) -> Result<Settings, String> {
+    fn settings(lines: &str, jvm_flags: &str) -> Result<ZooCfg, String> {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("myid"), "2\n").unwrap();
         let text = format!("dataDir={}\n{}", directory.path().display(), lines.replace(' ', "\n"));
-        Settings::of(properties::parse(&text).unwrap(), jvm_flags)
+        ZooCfg::of(properties::parse(&text).unwrap(), jvm_flags)
     }
 
     /// `-FLAG` is a flag that must not be set.
@@ -435,13 +436,13 @@ mod tests {
             ("minSessionTimeout=70000", "is above maxSessionTimeout (60000 ms)"),
             ("jute.maxbuffer=4M", "a number of bytes"),
         ] {
-            let why = settings(&format!("clientPort=2181 {line}"), "").unwrap_err();
-            assert!(why.contains(expected), "{line}: {why}");
+            let reason = settings(&format!("clientPort=2181 {line}"), "").unwrap_err();
+            assert!(reason.contains(expected), "{line}: {reason}");
         }
     }
 
     #[test]
-    fn flags_for_java_count_as_in_zookeeper() {
+    fn jvm_flags_apply_as_in_zookeeper() {
         let jvm_flags = "-Xmx1g -Djute.maxbuffer=50000000 -Dzookeeper.forceSync=no -Dzookeeper.admin.serverPort=1 \
                          -Dzookeeper.snapCount=5 -Dzookeeper.DigestAuthenticationProvider.superDigest=super:x";
         let found = settings("clientPort=1 admin.serverPort=2 jute.maxbuffer=7 initLimit=5", jvm_flags).unwrap();
@@ -452,7 +453,7 @@ mod tests {
         for note in ["ACLs apply to the super user too", "is lowered to", "no effect: initLimit, snapCount"] {
             assert!(notes.contains(note), "{notes}");
         }
-        let why = settings("clientPort=1", "-Djava.security.auth.login.config=jaas.conf").unwrap_err();
-        assert!(why.contains(NO_SASL), "{why}");
+        let reason = settings("clientPort=1", "-Djava.security.auth.login.config=jaas.conf").unwrap_err();
+        assert!(reason.contains(NO_SASL), "{reason}");
     }
 }

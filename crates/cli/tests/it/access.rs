@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tenure_client::{Client, ClientOptions, Code};
 use tokio::time::timeout;
 
-use crate::common::{COMMAND_TIMEOUT, LIMIT, Said, Server, TENURE, http, isolated, run, wait_for};
+use crate::common::{COMMAND_TIMEOUT, CommandOutput, LIMIT, Server, TENURE, http, isolated, run, wait_for};
 
 /// Passwords are hashed with low priority, which takes long on a busy machine.
 const CHEAP_HASHES: &str = "--bcrypt-cost=4";
@@ -40,11 +40,11 @@ impl<'a> Person<'a> {
         command
     }
 
-    fn run_fed(&self, args: &[&str], input: &str) -> Said {
+    fn run_fed(&self, args: &[&str], input: &str) -> CommandOutput {
         run_command(self.command(TENURE).args(args), input)
     }
 
-    fn run(&self, args: &[&str]) -> Said {
+    fn run(&self, args: &[&str]) -> CommandOutput {
         self.run_fed(args, "")
     }
 
@@ -78,7 +78,7 @@ impl<'a> Person<'a> {
     }
 
     /// Enables access control, and logs this person in as root.
-    fn rule(&self) {
+    fn enable_access_control(&self) {
         self.add_root();
         self.ok(&["access", "enable"]);
         let output = self.run_fed(&["login", "root", "--password-file", "-"], "very secret\n");
@@ -109,44 +109,44 @@ impl<'a> Person<'a> {
     }
 }
 
-fn run_command(command: &mut Command, input: &str) -> Said {
+fn run_command(command: &mut Command, input: &str) -> CommandOutput {
     let output = run(command, input);
     let text = |bytes| String::from_utf8(bytes).unwrap();
-    Said { code: output.status.code().unwrap_or(-1), out: text(output.stdout), err: text(output.stderr) }
+    CommandOutput { code: output.status.code().unwrap_or(-1), out: text(output.stdout), err: text(output.stderr) }
 }
 
 struct Terminal {
     process: Child,
-    shown: Arc<Mutex<String>>,
+    output_text: Arc<Mutex<String>>,
     reader: JoinHandle<()>,
 }
 
 impl Terminal {
     fn run(command: &mut Command) -> Self {
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("`script` is installed");
-        let shown = Arc::new(Mutex::new(String::new()));
-        let (mut out, text) = (process.stdout.take().unwrap(), shown.clone());
+        let output_text = Arc::new(Mutex::new(String::new()));
+        let (mut out, text) = (process.stdout.take().unwrap(), output_text.clone());
         let reader = std::thread::spawn(move || {
             let mut bytes = [0; 1_024];
             while let Ok(count @ 1..) = out.read(&mut bytes) {
                 text.lock().unwrap().push_str(&String::from_utf8_lossy(&bytes[..count]));
             }
         });
-        Self { process, shown, reader }
+        Self { process, output_text, reader }
     }
 
     /// Waits for a question, and types a line.
-    fn answer(&mut self, question: &str, line: &str) {
-        wait_for(question, || self.shown.lock().unwrap().ends_with(question));
+    fn respond(&mut self, question: &str, line: &str) {
+        wait_for(question, || self.output_text.lock().unwrap().ends_with(question));
         self.process.stdin.as_mut().unwrap().write_all(line.as_bytes()).unwrap();
-        let is_read = || !self.shown.lock().unwrap().ends_with(question);
+        let is_read = || !self.output_text.lock().unwrap().ends_with(question);
         wait_for("the response to be read", is_read);
     }
 
     fn end(mut self) -> (i32, String) {
         wait_for("the end of the output", || self.reader.is_finished());
         let code = self.process.wait().unwrap().code().unwrap_or(-1);
-        (code, self.shown.lock().unwrap().clone())
+        (code, self.output_text.lock().unwrap().clone())
     }
 }
 
@@ -159,20 +159,20 @@ impl Drop for Terminal {
 
 #[test]
 #[ignore = "needs script"]
-fn a_person_enables_access_control_and_stays_in() {
+fn enabling_access_control_does_not_lock_the_user_out() {
     let server = Server::start(&[CHEAP_HASHES]);
     let admin = Person::new(&server);
     admin.refused(&["access", "enable"], 10, "hint: `tenure user add root`");
 
     let mut terminal = admin.at_terminal("user add root");
-    terminal.answer("New password of root: ", "very secret\n");
-    terminal.answer("The same again: ", "very secrte\n");
-    terminal.answer("New password of root: ", "very secret\n");
-    terminal.answer("The same again: ", "very secrex\u{7f}t\n");
-    let (code, shown) = terminal.end();
+    terminal.respond("New password of root: ", "very secret\n");
+    terminal.respond("The same again: ", "very secrte\n");
+    terminal.respond("New password of root: ", "very secret\n");
+    terminal.respond("The same again: ", "very secrex\u{7f}t\n");
+    let (code, output_text) = terminal.end();
     assert!(
-        code == 0 && shown.contains("added user `root` with role root") && !shown.contains("secr"),
-        "{code} {shown}"
+        code == 0 && output_text.contains("added user `root` with role root") && !output_text.contains("secr"),
+        "{code} {output_text}"
     );
 
     admin.ok(&["access", "enable", "--observe"]);
@@ -187,9 +187,9 @@ fn a_person_enables_access_control_and_stays_in() {
     fs::File::options().create(true).append(true).open(&contexts).unwrap();
     fs::set_permissions(&contexts, fs::Permissions::from_mode(0o644)).unwrap();
     let mut terminal = admin.at_terminal("login root");
-    terminal.answer("Password of root: ", "very secret\n");
-    let (code, shown) = terminal.end();
-    assert!(code == 0 && !shown.contains("secret"), "{code} {shown}");
+    terminal.respond("Password of root: ", "very secret\n");
+    let (code, output_text) = terminal.end();
+    assert!(code == 0 && !output_text.contains("secret"), "{code} {output_text}");
     assert_eq!(fs::metadata(&contexts).unwrap().permissions().mode() & 0o777, 0o600);
     assert!(!fs::read_to_string(&contexts).unwrap().contains("secret"));
     admin.ok(&["put", "a", "2"]);
@@ -205,10 +205,10 @@ fn a_person_enables_access_control_and_stays_in() {
 }
 
 #[test]
-fn rights_are_sentences_and_refusals_say_which_one_is_missing() {
+fn a_refusal_names_the_missing_permission() {
     let server = Server::start(&[CHEAP_HASHES]);
     let admin = Person::new(&server);
-    admin.rule();
+    admin.enable_access_control();
     admin.ok(&["role", "add", "app"]);
     admin.ok(&["role", "grant", "app", "read", "keys", "--prefix", "config/"]);
     // A grant adds to the existing rights.
@@ -217,8 +217,8 @@ fn rights_are_sentences_and_refusals_say_which_one_is_missing() {
     admin.ok(&["role", "grant", "app", "read,write", "locks", "--name", "nightly"]);
     let file = admin.file("app.password", "app's own\n");
     admin.ok(&["user", "add", "app", "--role", "app", "--password-file", &file]);
-    let shown = admin.ok(&["user", "list", "app"]);
-    assert!(shown.contains("app   app    password"), "{shown}");
+    let output_text = admin.ok(&["user", "list", "app"]);
+    assert!(output_text.contains("app   app    password"), "{output_text}");
 
     let app = Person::new(&server);
     let as_app = |args: &[&str]| app.run(&[&["--user", "app", "--password-file", &file], args].concat());
@@ -244,10 +244,10 @@ fn rights_are_sentences_and_refusals_say_which_one_is_missing() {
 }
 
 #[test]
-fn each_call_of_a_batch_needs_its_right() {
+fn each_call_of_a_batch_needs_its_permission() {
     let server = Server::start(&[CHEAP_HASHES]);
     let root = Person::new(&server);
-    root.rule();
+    root.enable_access_control();
     root.ok(&["role", "add", "reader"]);
     root.ok(&["role", "grant", "reader", "read", "all"]);
     root.ok(&["user", "add", "ann", "--role", "reader", "--password-file", &root.file("ann", "first")]);
@@ -256,9 +256,9 @@ fn each_call_of_a_batch_needs_its_right() {
     let put = json!({ "path": "/v1/kv:put", "body": { "key": "k" } });
     let batch = json!({ "calls": [{ "method": "GET", "path": "/v1/kv/k" }, put] }).to_string();
     let statuses = |headers: &str| {
-        let answer = http(&server.address, "POST", "/v1/batch", headers, batch.as_bytes()).unwrap();
-        let answer: Value = serde_json::from_str(&answer.body).unwrap();
-        [0, 1].map(|call| answer["answers"][call]["status"].as_u64().unwrap())
+        let response = http(&server.address, "POST", "/v1/batch", headers, batch.as_bytes()).unwrap();
+        let response: Value = serde_json::from_str(&response.body).unwrap();
+        [0, 1].map(|call| response["answers"][call]["status"].as_u64().unwrap())
     };
     assert_eq!(statuses(""), [401, 401]);
     assert_eq!(statuses(&format!("authorization: Bearer {}\r\n", login["token"].as_str().unwrap())), [404, 403]);
@@ -295,7 +295,7 @@ fn a_password_needs_a_terminal_or_a_file() {
 fn a_lost_root_password_is_set_anew_on_the_machine_of_a_member() {
     let server = Server::start(&[CHEAP_HASHES]);
     let admin = Person::new(&server);
-    admin.rule();
+    admin.enable_access_control();
     let other = Person::new(&server);
     let data = server.data.display().to_string();
     let output = other.run_fed(&["user", "password", "root", "--data-dir", &data, "--password-file", "-"], "new one");
@@ -318,7 +318,7 @@ fn a_lost_root_password_is_set_anew_on_the_machine_of_a_member() {
 }
 
 #[test]
-fn contexts_give_what_flags_leave_out() {
+fn contexts_supply_defaults_for_flags() {
     let server = Server::start(&[CHEAP_HASHES]);
     let person = Person::new(&server);
     let run = |args: &[&str]| run_command(person.command(TENURE).env_remove("TENURE_ENDPOINTS").args(args), "");
@@ -335,8 +335,8 @@ fn contexts_give_what_flags_leave_out() {
     assert_eq!((output.code, output.out.trim()), (0, "1"), "{}", output.err);
     assert_eq!(run(&["context", "use", "nowhere"]).code, 0);
     assert_eq!(run(&["get", "a"]).code, 69);
-    let shown: Value = serde_json::from_str(&run(&["context", "list", "-o", "json"]).out).unwrap();
-    let current = shown.as_array().unwrap().iter().find(|context| context["current"] == true).unwrap();
+    let output_text: Value = serde_json::from_str(&run(&["context", "list", "-o", "json"]).out).unwrap();
+    let current = output_text.as_array().unwrap().iter().find(|context| context["current"] == true).unwrap();
     assert_eq!((&current["name"], &current["endpoints"]), (&"nowhere".into(), &"127.0.0.1:9".into()));
     for format in ["table", "json", "yaml", "jsonl", "name"] {
         assert_eq!(run(&["context", "list", "-o", format]).code, 0, "{format}");
@@ -356,10 +356,10 @@ fn contexts_give_what_flags_leave_out() {
 fn a_login_is_sent_only_to_the_endpoints_of_its_context() {
     let (server, other) = (Server::start(&[CHEAP_HASHES]), Server::start(&[CHEAP_HASHES]));
     let (admin, stranger) = (Person::new(&server), Person::new(&other));
-    admin.rule();
-    stranger.rule();
+    admin.enable_access_control();
+    stranger.enable_access_control();
     // A server that received the login would answer that it is not valid.
-    let is_withheld = |output: &Said| {
+    let is_withheld = |output: &CommandOutput| {
         let hint = format!("hint: the login of context `default` is sent only to {}.", server.address);
         assert!(output.code == 77 && output.err.contains("requires a login"), "{}", output.err);
         assert!(output.err.contains(&hint) && output.err.contains("--context NAME login root"), "{}", output.err);
@@ -413,8 +413,8 @@ fn a_proposed_login_is_at_the_same_cluster() {
 fn a_password_file_is_for_its_user_and_its_cluster() {
     let (server, other) = (Server::start(&[CHEAP_HASHES]), Server::start(&[CHEAP_HASHES]));
     let (admin, stranger) = (Person::new(&server), Person::new(&other));
-    admin.rule();
-    stranger.rule();
+    admin.enable_access_control();
+    stranger.enable_access_control();
     // Both clusters have a root with this password, so the login would succeed if it were sent.
     let root = admin.file("root", "very secret");
     admin.ok(&["context", "put", "other", "--endpoints", &other.address, "--user", "root"]);
@@ -433,7 +433,7 @@ fn a_password_file_is_for_its_user_and_its_cluster() {
 fn the_password_file_of_a_context_is_not_used_for_another_user() {
     let server = Server::start(&[CHEAP_HASHES]);
     let admin = Person::new(&server);
-    admin.rule();
+    admin.enable_access_control();
     let ann = admin.file("ann", "quite secret");
     admin.ok(&["user", "add", "ann", "--password-file", &ann]);
     admin.ok(&["logout"]);
@@ -441,9 +441,9 @@ fn the_password_file_of_a_context_is_not_used_for_another_user() {
     admin.ok(&["call", "access"]);
     for line in ["--user root put a 2", "login root"] {
         let mut terminal = admin.at_terminal(line);
-        terminal.answer("Password of root: ", "very secret\n");
-        let (code, shown) = terminal.end();
-        assert_eq!(code, 0, "{line}: {shown}");
+        terminal.respond("Password of root: ", "very secret\n");
+        let (code, output_text) = terminal.end();
+        assert_eq!(code, 0, "{line}: {output_text}");
     }
 }
 
@@ -452,8 +452,8 @@ fn the_password_file_of_a_context_is_not_used_for_another_user() {
 fn a_copy_from_an_etcd_with_users_needs_a_user_of_the_etcd() {
     let (server, etcd) = (Server::start(&[CHEAP_HASHES]), Server::start(&[CHEAP_HASHES]));
     let (admin, stranger) = (Person::new(&server), Person::new(&etcd));
-    admin.rule();
-    stranger.rule();
+    admin.enable_access_control();
+    stranger.enable_access_control();
     let copy = ["migrate", "from-etcd", &etcd.address, "--data-dir", "copy", "--name", "m"];
     admin.refused(&copy, 77, "requires a login");
     admin.refused(&copy, 77, "--user root");
@@ -465,11 +465,14 @@ fn a_copy_from_an_etcd_with_users_needs_a_user_of_the_etcd() {
 fn teams_share_a_cluster() {
     let server = Server::start(&[CHEAP_HASHES]);
     let admin = Person::new(&server);
-    admin.rule();
+    admin.enable_access_control();
     let limits = ["--max-memory", "1GiB", "--max-requests", "500", "--max-jobs", "9"];
     admin.ok(&[&["namespace", "create", "team-a"], &limits[..]].concat());
-    let shown = admin.ok(&["namespace", "list", "team-a"]);
-    assert!(shown.contains("of 1.0 GiB") && shown.contains("0 of 9") && shown.contains("at most 500"), "{shown}");
+    let output_text = admin.ok(&["namespace", "list", "team-a"]);
+    assert!(
+        output_text.contains("of 1.0 GiB") && output_text.contains("0 of 9") && output_text.contains("at most 500"),
+        "{output_text}"
+    );
     admin.ok(&["role", "add", "team-a"]);
     admin.ok(&["role", "grant", "team-a", "all", "all", "-n", "team-a"]);
     let file = admin.file("ann", "pass word");
@@ -488,10 +491,10 @@ fn teams_share_a_cluster() {
 
 /// The complete page would show a team the activity of others.
 #[test]
-fn a_team_sees_the_figures_of_its_namespaces_alone() {
+fn a_team_sees_only_the_metrics_of_its_namespaces() {
     let server = Server::start(&[CHEAP_HASHES]);
     let admin = Person::new(&server);
-    admin.rule();
+    admin.enable_access_control();
     let file = admin.file("password", "very secret");
     for team in ["team-a", "team-b"] {
         admin.ok(&["namespace", "create", team]);
@@ -509,7 +512,7 @@ fn a_team_sees_the_figures_of_its_namespaces_alone() {
         http(&server.address, "GET", "/metrics", &format!("authorization: Basic {login}\r\n"), b"").unwrap()
     };
     // Metrics are up to a second old.
-    wait_for("the figures of team-b", || page("prometheus").body.contains("team-b"));
+    wait_for("the metrics of team-b", || page("prometheus").body.contains("team-b"));
     let (own, all) = (page("team-b").body, page("prometheus").body);
     assert!(own.contains("tenure_namespace_memory_bytes{namespace=\"team-b\"}") && !own.contains("team-a"), "{own}");
     assert!(own.lines().all(|line| line.contains("tenure_namespace_")), "{own}");
@@ -523,7 +526,7 @@ fn a_team_sees_the_figures_of_its_namespaces_alone() {
 async fn a_lock_is_kept_over_a_new_login() {
     let server = Server::start(&[CHEAP_HASHES]);
     let admin = Person::new(&server);
-    admin.rule();
+    admin.enable_access_control();
     let (client, file) = admin.worker();
     let ttl = Duration::from_secs(9);
     let session = client.session().ttl(ttl).await.unwrap();
@@ -548,7 +551,7 @@ async fn a_lock_is_kept_over_a_new_login() {
 async fn a_new_password_does_not_end_a_long_wait() {
     let server = Server::start(&["--auth-token-ttl", "8s", CHEAP_HASHES]);
     let admin = Person::new(&server);
-    admin.rule();
+    admin.enable_access_control();
     let (client, file) = admin.worker();
     let [holder, waiter] = [client.session().ttl(HOUR).await.unwrap(), client.session().ttl(HOUR).await.unwrap()];
     let guard = holder.lock("l").await.unwrap();
@@ -571,7 +574,7 @@ async fn a_new_password_does_not_end_a_long_wait() {
 }
 
 #[test]
-fn variables_of_kubernetes_stop_nothing() {
+fn kubernetes_service_variables_are_ignored() {
     let server = Server::start(&[CHEAP_HASHES]);
     let person = Person::new(&server);
     let links = [

@@ -6,7 +6,7 @@ use std::fs;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::common::{Server, ok, refused, wait_for};
+use crate::common::{Server, ok, refused_start, wait_for};
 
 /// Finds the lines of the audit log, and returns the first key of each.
 fn keys(text: &str) -> Vec<String> {
@@ -15,7 +15,7 @@ fn keys(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_signal_makes_the_file_anew_and_ends_nothing() {
+fn a_signal_reopens_the_audit_log_without_stopping_the_server() {
     let directory = tempfile::tempdir().unwrap();
     let (log, old) = (directory.path().join("audit.log"), directory.path().join("old"));
     let mut server = Server::start(&["--audit-log", log.to_str().unwrap()]);
@@ -43,7 +43,7 @@ fn standard_error_has_whole_lines() {
 }
 
 #[test]
-fn wrong_flags_say_what_to_do() {
+fn invalid_flags_are_explained() {
     let directory = tempfile::tempdir().unwrap();
     for (flags, expected) in [
         (&["--audit-required"][..], "need --audit-log FILE"),
@@ -51,7 +51,7 @@ fn wrong_flags_say_what_to_do() {
         (&["--auth-token", "jwt,sign-method=RS256"], "pub-key=FILE"),
         (&["--auth-token", "jwt,sign-method=RS256,pub-key=/nowhere"], "/nowhere: No such file"),
     ] {
-        let (code, text) = refused(&directory.path().join("data"), flags);
+        let (code, text) = refused_start(&directory.path().join("data"), flags);
         assert!(code == 64 && text.contains(expected), "{flags:?}: {code} {text}");
     }
 }

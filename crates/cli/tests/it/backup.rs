@@ -9,7 +9,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
-use crate::common::{COMMAND_TIMEOUT, STABLE_LEADER, Said, Server, isolated, ok, refused, tenure, wait_for};
+use crate::common::{
+    COMMAND_TIMEOUT, CommandOutput, STABLE_LEADER, Server, isolated, ok, refused_start, tenure, wait_for,
+};
 use serde_json::Value;
 
 fn save(server: &Server, file: &Path) -> Value {
@@ -21,7 +23,7 @@ fn number(value: &Value, name: &str) -> u64 {
     value[name].as_str().unwrap().parse().unwrap()
 }
 
-fn restore(file: &Path, directory: &Path, more: &[&str]) -> Said {
+fn restore(file: &Path, directory: &Path, more: &[&str]) -> CommandOutput {
     let (file, directory) = (file.to_str().unwrap(), directory.to_str().unwrap());
     let mut args = vec!["restore", file, "--data-dir", directory, "--name", "r"];
     args.extend(more);
@@ -43,9 +45,9 @@ fn status(server: &Server) -> Value {
 }
 
 fn post(server: &Server, path: &str, body: &str) -> Value {
-    let answer = server.post(path, body);
-    assert_eq!(answer.status, 200, "{path}: {}", answer.body);
-    serde_json::from_str(&answer.body).unwrap()
+    let response = server.post(path, body);
+    assert_eq!(response.status, 200, "{path}: {}", response.body);
+    serde_json::from_str(&response.body).unwrap()
 }
 
 fn acquire(server: &Server, name: &str, session: &str) -> u64 {
@@ -65,7 +67,7 @@ fn saved() -> (Server, PathBuf, String, u64) {
 }
 
 #[test]
-fn one_backup_twice_gives_no_token_twice() {
+fn restoring_a_backup_twice_repeats_no_token() {
     let (mut old, file, session, token) = saved();
     let (issuer, cluster) = (status(&old)["issuer_id"].clone(), status(&old)["cluster_id"].clone());
     let mut given = BTreeSet::from([token]);
@@ -101,7 +103,7 @@ fn one_backup_twice_gives_no_token_twice() {
 }
 
 #[test]
-fn a_backup_under_way_is_one_revision() {
+fn a_backup_during_writes_is_consistent() {
     let server = Server::start(&[]);
     // One transaction writes both keys, so they are equal at every revision.
     let address = server.address.clone();
@@ -112,14 +114,14 @@ fn a_backup_under_way_is_one_revision() {
         let mut i = 0;
         while stopped.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
             i += 1;
-            let answer = crate::common::http(
+            let response = crate::common::http(
                 &address,
                 "POST",
                 "/v1/txn:run",
                 "content-type: application/json\r\n",
                 pair(i).as_bytes(),
             );
-            assert_eq!(answer.as_ref().unwrap().status, 200, "{answer:?}");
+            assert_eq!(response.as_ref().unwrap().status, 200, "{response:?}");
         }
     });
     wait_for("writes", || tenure(&server.address, &["get", "y"]).code == 0);
@@ -151,10 +153,10 @@ fn an_empty_member_is_saved_and_a_file_is_replaced_only_by_a_whole_one() {
     assert_eq!((number(&output, "keys"), number(&output, "revision")), (0, 1));
     let bytes = fs::read(&file).unwrap();
     assert_eq!(number(&output, "bytes"), bytes.len() as u64);
-    let shown = ok("127.0.0.1:1", &["snapshot", "status", file.to_str().unwrap()]);
-    assert!(["revision  1 ", "issuer    ", "n0 ("].iter().all(|part| shown.contains(part)), "{shown}");
-    let shown = ok("127.0.0.1:1", &["snapshot", "status", file.to_str().unwrap(), "-o", "json"]);
-    assert_eq!(serde_json::from_str::<Value>(&shown).unwrap(), output);
+    let printed = ok("127.0.0.1:1", &["snapshot", "status", file.to_str().unwrap()]);
+    assert!(["revision  1 ", "issuer    ", "n0 ("].iter().all(|part| printed.contains(part)), "{printed}");
+    let printed = ok("127.0.0.1:1", &["snapshot", "status", file.to_str().unwrap(), "-o", "json"]);
+    assert_eq!(serde_json::from_str::<Value>(&printed).unwrap(), output);
     let made = restore(&file, &server.directory.path().join("clone"), &["--clone", "-o", "json"]);
     let made: Value = serde_json::from_str(&made.out).unwrap_or_else(|_| panic!("{made:?}"));
     assert_eq!((number(&made, "backup_revision"), made["name"].as_str()), (1, Some("r")));
@@ -207,15 +209,15 @@ fn a_backup_goes_through_pipes_and_replaces_none() {
 }
 
 #[test]
-fn what_must_not_be_restored_is_refused_by_name() {
+fn an_unsafe_restore_is_refused_with_the_reason() {
     let (mut server, file, ..) = saved();
     server.stop();
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data");
-    let refuse = |file: &Path, more: &[&str], code: i32, why: &str| {
+    let refuse = |file: &Path, more: &[&str], code: i32, reason: &str| {
         let output = restore(file, &data, more);
         assert_eq!(output.code, code, "{}", output.err);
-        assert!(output.err.contains(why), "{}", output.err);
+        assert!(output.err.contains(reason), "{}", output.err);
         assert!(!data.join("identity").exists());
     };
     refuse(&file, &[], 64, "--replace|--clone");
@@ -261,7 +263,7 @@ fn a_snapshot_of_a_damaged_directory_is_a_backup() {
     let mut bytes = fs::read(&log).unwrap();
     bytes[4_200] ^= 1;
     fs::write(&log, bytes).unwrap();
-    let (code, output) = refused(&server.data, &[]);
+    let (code, output) = refused_start(&server.data, &[]);
     assert!(
         code == 1 && output.contains("Each file snapshot-* in the damaged directory is also a backup"),
         "{code}: {output}"
@@ -279,7 +281,7 @@ fn a_backup_copied_into_a_directory_does_not_start() {
     server.stop();
     let directory = tempfile::tempdir().unwrap();
     fs::copy(&file, directory.path().join("snapshot-0000000000000009")).unwrap();
-    let (code, output) = refused(directory.path(), &[]);
+    let (code, output) = refused_start(directory.path(), &[]);
     assert_eq!(code, 1, "{output}");
     assert!(output.contains("`tenure restore` creates one from it"), "{output}");
 }

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::common::{LIMIT, Server, TENURE, assert_fast, ended, http, refused, wait_for};
+use crate::common::{LIMIT, Server, TENURE, assert_fast, http, refused_start, run_to_exit, wait_for};
 use base64::Engine as _;
 use bytes::Bytes;
 use tenure_wire::etcd::etcdserverpb as etcd;
@@ -46,8 +46,8 @@ fn etcd_put(key: &[u8], value: impl Into<Vec<u8>>) -> etcd::PutRequest {
 async fn state(kv: &mut EtcdKv) -> (i64, i64) {
     let everything =
         etcd::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), count_only: true, ..Default::default() };
-    let answer = kv.call(everything).await.unwrap().into_inner();
-    (answer.header.unwrap().revision, answer.count)
+    let response = kv.call(everything).await.unwrap().into_inner();
+    (response.header.unwrap().revision, response.count)
 }
 
 fn base64(bytes: impl AsRef<[u8]>) -> String {
@@ -57,7 +57,7 @@ fn base64(bytes: impl AsRef<[u8]>) -> String {
 // ---- Requests ----
 
 #[tokio::test]
-async fn oversize_requests_are_refused_on_every_face() {
+async fn oversize_requests_are_refused_by_every_api() {
     const OVER: usize = 3 << 20;
     let server = Server::start(&[]);
     let mut kv = etcd_kv(&server).await;
@@ -161,9 +161,9 @@ async fn keys_leases_and_sessions_out_of_range() {
         ("/v1/locks:acquire", r#"{"name":"","ttl_ms":"5000"}"#),
         ("/v1/locks:acquire", r#"{"name":"l","ttl_ms":"5000","wait_ms":"86400001"}"#),
     ] {
-        let answer = server.post(path, body);
-        assert_eq!(answer.status, 400, "{path} {body}: {answer:?}");
-        assert!(answer.body.contains(r#""code":"INVALID""#), "{path} {body}: {answer:?}");
+        let response = server.post(path, body);
+        assert_eq!(response.status, 400, "{path} {body}: {response:?}");
+        assert!(response.body.contains(r#""code":"INVALID""#), "{path} {body}: {response:?}");
     }
     let long = server.post("/v1/locks:acquire", format!(r#"{{"name":"{}","ttl_ms":"5000"}}"#, "n".repeat(1025)));
     assert_eq!(long.status, 400, "{long:?}");
@@ -176,9 +176,9 @@ async fn unknown_fields_and_broken_json() {
     let mut kv = etcd_kv(&server).await;
     let before = state(&mut kv).await;
     let refuse = |path: &str, body: &[u8]| {
-        let answer = server.post(path, body);
-        assert_eq!(answer.status, 400, "{path} {}: {answer:?}", body.escape_ascii());
-        answer
+        let response = server.post(path, body);
+        assert_eq!(response.status, 400, "{path} {}: {response:?}", body.escape_ascii());
+        response
     };
     let unknown = refuse("/v1/kv:put", br#"{"key":"k","value":"v","nope":1}"#);
     assert!(unknown.body.contains("nope"), "the field is named: {unknown:?}");
@@ -216,7 +216,7 @@ async fn wrong_protobuf_frames_and_content_types() {
     let put = "/etcdserverpb.KV/Put";
     let native = "/tenure.v1.Kv/Put";
     let good = b"\x0a\x01k\x12\x01v";
-    for (what, path, body) in [
+    for (label, path, body) in [
         ("a number where bytes belong", put, frame(b"\x08\x01")),
         ("bytes where a number belongs", put, frame(b"\x0a\x01k\x1a\x01v")),
         ("a length beyond the end", put, frame(b"\x0a\x10k")),
@@ -234,16 +234,16 @@ async fn wrong_protobuf_frames_and_content_types() {
         ("a method that is not there", "/etcdserverpb.KV/Nope", frame(good)),
         ("a service that is not there", "/nope.Nope/Nope", frame(good)),
     ] {
-        let answer = grpc(&server, path, "application/grpc", &body).await;
-        assert!(answer.grpc_status.is_some_and(|status| status != 0), "{what}: {answer:?}");
-        assert!(!answer.message.is_empty(), "{what}: {answer:?}");
-        assert_eq!(state(&mut kv).await, before, "{what}");
+        let response = grpc(&server, path, "application/grpc", &body).await;
+        assert!(response.grpc_status.is_some_and(|status| status != 0), "{label}: {response:?}");
+        assert!(!response.message.is_empty(), "{label}: {response:?}");
+        assert_eq!(state(&mut kv).await, before, "{label}");
     }
     for content_type in ["application/json", "text/plain", "", "application/grpcx"] {
-        let answer = grpc(&server, put, content_type, &frame(good)).await;
+        let response = grpc(&server, put, content_type, &frame(good)).await;
         assert!(
-            answer.http_status >= 400 || answer.grpc_status.is_some_and(|status| status != 0),
-            "`{content_type}`: {answer:?}"
+            response.http_status >= 400 || response.grpc_status.is_some_and(|status| status != 0),
+            "`{content_type}`: {response:?}"
         );
         assert_eq!(state(&mut kv).await, before, "`{content_type}`");
     }
@@ -266,7 +266,7 @@ fn frame(message: &[u8]) -> Vec<u8> {
 }
 
 #[derive(Debug, Default)]
-struct GrpcAnswer {
+struct GrpcResponse {
     http_status: u16,
     grpc_status: Option<u32>,
     message: String,
@@ -274,7 +274,7 @@ struct GrpcAnswer {
 
 /// Makes one call with any bytes as the body. A reset of the stream is returned as status 13, an
 /// error of the transport.
-async fn grpc(server: &Server, path: &str, content_type: &str, body: &[u8]) -> GrpcAnswer {
+async fn grpc(server: &Server, path: &str, content_type: &str, body: &[u8]) -> GrpcResponse {
     let tcp = tokio::net::TcpStream::connect(&server.address).await.unwrap();
     let (mut client, connection) = h2::client::handshake(tcp).await.unwrap();
     let connection = tokio::spawn(connection);
@@ -284,8 +284,8 @@ async fn grpc(server: &Server, path: &str, content_type: &str, body: &[u8]) -> G
     // A server that refuses after the head may not read the body.
     let _ = send.send_data(Bytes::copy_from_slice(body), true);
     let response = tokio::time::timeout(LIMIT, response).await.expect("a response in time");
-    let answer = match response {
-        Err(error) => GrpcAnswer { http_status: 0, grpc_status: Some(13), message: error.to_string() },
+    let response = match response {
+        Err(error) => GrpcResponse { http_status: 0, grpc_status: Some(13), message: error.to_string() },
         Ok(response) => {
             let http_status = response.status().as_u16();
             let mut fields = response.headers().clone();
@@ -296,23 +296,23 @@ async fn grpc(server: &Server, path: &str, content_type: &str, body: &[u8]) -> G
             }
             let text = |name: &str| fields.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
             let grpc_status = text("grpc-status").and_then(|status| status.parse().ok());
-            GrpcAnswer { http_status, grpc_status, message: text("grpc-message").unwrap_or_default() }
+            GrpcResponse { http_status, grpc_status, message: text("grpc-message").unwrap_or_default() }
         }
     };
     connection.abort();
-    answer
+    response
 }
 
 // ---- Connections ----
 
 /// How long the server keeps a connection open when nothing follows these bytes.
-fn closed_after(address: &str, what: &str, sent: &[u8]) -> Duration {
+fn closed_after(address: &str, label: &str, sent: &[u8]) -> Duration {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.write_all(sent).unwrap();
     stream.set_read_timeout(Some(LIMIT)).unwrap();
     let began = Instant::now();
     if let Err(error) = stream.read_to_end(&mut Vec::new()) {
-        assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "still open after {what}");
+        assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "still open after {label}");
     }
     began.elapsed()
 }
@@ -332,8 +332,8 @@ fn stalled_connections_are_closed_and_delay_no_one() {
             ("half of a body", b"POST /v1/kv:put HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\n{\"key\":", 35),
             ("nonsense", b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", 14),
         ];
-        for (what, sent, seconds) in cases {
-            scope.spawn(move || assert_fast(what, closed_after(address, what, sent), Duration::from_secs(seconds)));
+        for (label, sent, seconds) in cases {
+            scope.spawn(move || assert_fast(label, closed_after(address, label, sent), Duration::from_secs(seconds)));
         }
         let began = Instant::now();
         for i in 0..20 {
@@ -359,14 +359,14 @@ fn pages_of_other_sites_are_refused() {
     assert_eq!(put(&format!("http://{}", server.address)), 200, "its own pages may");
     // Requests for images and frames have no origin.
     for page in ["/v1/watch:poll?key=page&wait_ms=100", "/metrics", "/v1/kv/page"] {
-        let answer = http(&server.address, "GET", page, "sec-fetch-site: cross-site\r\n", b"").unwrap();
-        assert_eq!(answer.status, 403, "{page}");
+        let response = http(&server.address, "GET", page, "sec-fetch-site: cross-site\r\n", b"").unwrap();
+        assert_eq!(response.status, 403, "{page}");
     }
 }
 
 /// DNS rebinding: the browser believes that the member is the site of the page.
 #[test]
-fn pages_whose_name_was_made_to_mean_this_member_are_refused() {
+fn dns_rebinding_is_refused() {
     let server = Server::start(&["--allowed-hosts", "proxy.example.com,.corp.example"]);
     let ask = |verb: &str, path: &str, host: &str, body: &str| {
         let mut stream = TcpStream::connect(&server.address).unwrap();
@@ -377,13 +377,13 @@ fn pages_whose_name_was_made_to_mean_this_member_are_refused() {
             "{verb} {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}"
         )
         .unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        (answer[9..12].parse::<u16>().unwrap(), answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        (response[9..12].parse::<u16>().unwrap(), response)
     };
     let put = r#"{"key":"page","value":"v"}"#;
-    let (status, answer) = ask("POST", "/v1/kv:put", "evil.example:2379", put);
-    assert!(status == 403 && answer.contains("--allowed-hosts evil.example"), "{answer}");
+    let (status, response) = ask("POST", "/v1/kv:put", "evil.example:2379", put);
+    assert!(status == 403 && response.contains("--allowed-hosts evil.example"), "{response}");
     for page in ["/v1/kv/page", "/metrics", "/", "/openapi.json"] {
         assert_eq!(ask("GET", page, "evil.example:2379", "").0, 403, "{page}");
     }
@@ -449,10 +449,10 @@ async fn a_watcher_that_does_not_read_costs_little_and_catches_up() {
     assert!(seen.is_sorted_by(|a, b| a < b) && seen.len() as i64 == EVENTS, "every event once and in order");
 }
 
-type Watching = tonic::Streaming<etcd::WatchResponse>;
+type WatchStream = tonic::Streaming<etcd::WatchResponse>;
 
 /// Watches one key from now on.
-async fn watch(server: &Server, key: &[u8]) -> Watching {
+async fn watch(server: &Server, key: &[u8]) -> WatchStream {
     let create = etcd::WatchCreateRequest { key: key.to_vec().into(), ..Default::default() };
     let request = etcd::WatchRequest { request_union: Some(etcd::watch_request::RequestUnion::CreateRequest(create)) };
     let requests = tokio_stream::once(request).chain(tokio_stream::pending());
@@ -463,7 +463,7 @@ async fn watch(server: &Server, key: &[u8]) -> Watching {
 }
 
 /// Values and revisions of the next events.
-async fn next_events(stream: &mut Watching) -> Vec<(Vec<u8>, i64)> {
+async fn next_events(stream: &mut WatchStream) -> Vec<(Vec<u8>, i64)> {
     loop {
         let message = tokio::time::timeout(LIMIT, stream.message()).await.expect("events in time");
         let response = message.unwrap().expect("the stream is still open");
@@ -493,7 +493,7 @@ fn contents(directory: &Path) -> Vec<(String, Vec<u8>)> {
 /// not change the directory.
 fn check_refused(data: &Path, flags: &[&str], words: &[&str]) {
     let before = contents(data);
-    let (code, text) = refused(data, flags);
+    let (code, text) = refused_start(data, flags);
     assert_eq!(code, 1, "{text}");
     for word in words {
         assert!(text.contains(word), "`{word}` is missing: {text}");
@@ -506,7 +506,7 @@ fn check_refused(data: &Path, flags: &[&str], words: &[&str]) {
 fn directories_of_others_are_refused() {
     let mut server = Server::start(&[]);
     server.post("/v1/kv:put", r#"{"key":"k","value":"v"}"#);
-    let (code, text) = refused(&server.data, &[]);
+    let (code, text) = refused_start(&server.data, &[]);
     assert!(code == 1 && text.contains("in use by another process"), "{code} {text}");
     server.stop();
     let data = server.data.clone();
@@ -546,9 +546,9 @@ fn directories_that_cannot_be_used_are_refused() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("file");
     fs::write(&file, "not a directory").unwrap();
-    let (code, text) = refused(&file, &[]);
+    let (code, text) = refused_start(&file, &[]);
     assert!(code == 1 && text.contains("file") && text.contains("cannot be created"), "{code} {text}");
-    let (code, text) = refused(&file.join("below"), &[]);
+    let (code, text) = refused_start(&file.join("below"), &[]);
     assert!(code == 1 && text.contains("cannot be created"), "{code} {text}");
     assert_eq!(fs::read_to_string(&file).unwrap(), "not a directory");
 
@@ -562,7 +562,7 @@ fn directories_that_cannot_be_used_are_refused() {
 #[ignore = "needs user namespaces"]
 fn a_read_only_file_system_is_refused() {
     let mount = Tmpfs::mount("size=1m,ro");
-    let (code, text) = refused(&mount.path, &[]);
+    let (code, text) = refused_start(&mount.path, &[]);
     assert!(code == 1 && text.contains("Read-only file system"), "{code} {text}");
 }
 
@@ -575,7 +575,7 @@ fn the_directory_of_an_etcd_is_refused() {
     let mut as_etcd = Command::new(TENURE);
     as_etcd.arg("etcd").arg("--data-dir").arg(directory.path());
     as_etcd.args(["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:1"]);
-    for (code, text) in [refused(directory.path(), &[]), ended(&mut as_etcd)] {
+    for (code, text) in [refused_start(directory.path(), &[]), run_to_exit(&mut as_etcd)] {
         assert!(code == 1 && text.contains("contains the data of an etcd"), "{code} {text}");
         assert!(text.contains("`tenure migrate from-etcd`"), "{text}");
     }
@@ -622,7 +622,7 @@ fn a_flipped_byte_of_the_log_is_named_and_never_served() {
     for at in [5_000, 60_000, 150_000] {
         let whole = flip(&segment, at);
         check_refused(&server.data, &[], &["damaged", &name, "at byte"]);
-        let (_, text) = refused(&server.data, &[]);
+        let (_, text) = refused_start(&server.data, &[]);
         let offset = offset_in(&text);
         assert!(offset <= at && at < offset + 11_000, "the flip is at {at}: {text}");
         fs::write(&segment, whole).unwrap();
@@ -644,7 +644,7 @@ fn a_segment_that_was_cut_short_is_refused() {
     let segment = segments(&server.data).remove(0);
     let whole = fs::read(&segment).unwrap();
     fs::write(&segment, &whole[..100_000]).unwrap();
-    let (code, text) = refused(&server.data, &[]);
+    let (code, text) = refused_start(&server.data, &[]);
     assert_eq!(code, 1, "acknowledged writes are gone: {text}");
     fs::write(&segment, &whole).unwrap();
     server.start_again(&[]);
@@ -693,7 +693,7 @@ fn without_a_whole_snapshot_the_damaged_one_is_named() {
         flip(&file, fs::metadata(&file).unwrap().len() / 2);
     }
     check_refused(&server.data, &SNAPSHOT_FLAGS, &["damaged", "snapshot-", "at byte"]);
-    let (_, text) = refused(&server.data, &SNAPSHOT_FLAGS);
+    let (_, text) = refused_start(&server.data, &SNAPSHOT_FLAGS);
     assert!(offset_in(&text) > 0, "the position in it is named: {text}");
 }
 
@@ -831,7 +831,7 @@ fn a_member_whose_directory_was_removed_stops() {
 // ---- Settings ----
 
 #[test]
-fn wrong_settings_are_wrong_use() {
+fn invalid_settings_are_usage_errors() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data");
     for (flags, words) in [
@@ -854,7 +854,7 @@ fn wrong_settings_are_wrong_use() {
         (&["--cluster", "n0=127.0.0.1:1,n1=127.0.0.1:2", "--peer-listen", "0.0.0.0:0"], "--cluster-secret-file"),
         (&["--config", "/nowhere/at/all.toml"], "/nowhere/at/all.toml"),
     ] {
-        let (code, text) = refused(&data, flags);
+        let (code, text) = refused_start(&data, flags);
         assert_eq!(code, 64, "{flags:?}: {text}");
         assert!(text.contains(words) && text.starts_with("error: "), "{flags:?}: {text}");
     }
@@ -868,7 +868,7 @@ fn wrong_settings_are_wrong_use() {
         ("max-txn-ops = -1", "-1"),
     ] {
         fs::write(&file, settings).unwrap();
-        let (code, text) = refused(&data, &["--config", file.to_str().unwrap()]);
+        let (code, text) = refused_start(&data, &["--config", file.to_str().unwrap()]);
         assert_eq!(code, 64, "{settings}: {text}");
         assert!(text.contains(words) && text.starts_with("error: "), "{settings}: {text}");
     }
@@ -879,14 +879,14 @@ fn wrong_settings_are_wrong_use() {
 fn a_port_in_use_is_reported() {
     let server = Server::start(&[]);
     let data = server.directory.path().join("other");
-    let (code, text) = refused(&data, &["--listen", &server.address]);
+    let (code, text) = refused_start(&data, &["--listen", &server.address]);
     assert_eq!(code, 1, "{text}");
     assert!(text.contains(&server.address) && text.contains("in use") && text.contains("--listen"), "{text}");
     assert!(!data.exists(), "nothing was made");
 }
 
 #[test]
-fn flags_go_before_environment_before_file() {
+fn flags_override_environment_and_environment_overrides_file() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("settings.toml");
     fs::write(&file, "name = \"of-file\"\nmax-txn-ops = 0\nlisten = \"127.0.0.1:0\"\n").unwrap();
@@ -899,7 +899,7 @@ fn flags_go_before_environment_before_file() {
         if let Some(value) = environment {
             command.env("TENURE_HEARTBEAT", value);
         }
-        let (code, text) = ended(&mut command);
+        let (code, text) = run_to_exit(&mut command);
         assert_eq!(code, 64, "{text}");
         text
     };

@@ -5,13 +5,13 @@ use serde_json::{Value, json};
 use crate::common::{Server, http, metric, wait_for};
 
 fn batch(server: &Server, calls: Value) -> Vec<Value> {
-    let answer = server.post("/v1/batch", json!({ "calls": calls }).to_string());
-    assert_eq!(answer.status, 200, "{}", answer.body);
-    serde_json::from_value(serde_json::from_str::<Value>(&answer.body).unwrap()["answers"].take()).unwrap()
+    let response = server.post("/v1/batch", json!({ "calls": calls }).to_string());
+    assert_eq!(response.status, 200, "{}", response.body);
+    serde_json::from_value(serde_json::from_str::<Value>(&response.body).unwrap()["answers"].take()).unwrap()
 }
 
-fn statuses(answers: &[Value]) -> Vec<u64> {
-    answers.iter().map(|answer| answer["status"].as_u64().unwrap()).collect()
+fn statuses(responses: &[Value]) -> Vec<u64> {
+    responses.iter().map(|response| response["status"].as_u64().unwrap()).collect()
 }
 
 fn put(key: &str) -> Value {
@@ -33,10 +33,10 @@ fn a_refused_call_does_not_affect_the_others() {
         (json!({ "path": "/v1/batch" }), 404),
         (put("c"), 200),
     ];
-    let answers = batch(&server, calls.iter().map(|(call, _)| call.clone()).collect());
-    assert_eq!(statuses(&answers), calls.map(|(_, status)| status));
-    assert_eq!(answers[1]["body"]["record"]["value"], "1");
-    assert_eq!(answers[2]["body"]["code"], "NOT_FOUND");
+    let responses = batch(&server, calls.iter().map(|(call, _)| call.clone()).collect());
+    assert_eq!(statuses(&responses), calls.map(|(_, status)| status));
+    assert_eq!(responses[1]["body"]["record"]["value"], "1");
+    assert_eq!(responses[2]["body"]["code"], "NOT_FOUND");
     assert_eq!(["a", "b", "c"].map(|key| server.get(&format!("/v1/kv/{key}")).status), [200, 404, 200]);
 }
 
@@ -44,7 +44,7 @@ fn a_refused_call_does_not_affect_the_others() {
 fn calls_that_may_wait_are_refused() {
     let server = Server::start(&[]);
     let acquire = |field: &str, value: Value| json!({ "path": "/v1/locks:acquire", "body": { "name": "l", "ttl_ms": 60_000, field: value } });
-    let answers = batch(
+    let responses = batch(
         &server,
         json!([
             acquire("wait_ms", 60_000.into()),
@@ -55,8 +55,10 @@ fn calls_that_may_wait_are_refused() {
             acquire("wait_ms", 0.into()),
         ]),
     );
-    assert_eq!(statuses(&answers), [400, 400, 400, 400, 400, 200], "{answers:?}");
-    assert!(answers[..5].iter().all(|answer| answer["body"]["detail"].as_str().unwrap().contains("send it alone")));
+    assert_eq!(statuses(&responses), [400, 400, 400, 400, 400, 200], "{responses:?}");
+    assert!(
+        responses[..5].iter().all(|response| response["body"]["detail"].as_str().unwrap().contains("send it alone"))
+    );
 }
 
 #[test]
@@ -64,8 +66,8 @@ fn a_call_is_repeated_under_its_id_in_a_batch_or_alone() {
     let server = Server::start(&[]);
     let (id, body) = ("0b7f3c1e-8a35-4f0e-9a0f-6f0d0a3c1b2d", json!({ "name": "n", "delta": 1 }));
     let add = json!({ "path": "/v1/counters:add", "body": body, "idempotency_key": id });
-    let answers = batch(&server, json!([add, add]));
-    assert!(answers.iter().all(|answer| answer["body"]["counter"]["value"] == "1"), "{answers:?}");
+    let responses = batch(&server, json!([add, add]));
+    assert!(responses.iter().all(|response| response["body"]["counter"]["value"] == "1"), "{responses:?}");
     let header = format!("idempotency-key: {id}\r\n");
     let alone = http(&server.address, "POST", "/v1/counters:add", &header, body.to_string().as_bytes()).unwrap();
     assert!(alone.body.contains(r#""replayed":true"#), "{}", alone.body);
@@ -85,12 +87,12 @@ fn an_invalid_batch_runs_nothing() {
         ("if-none-match: *\r\n", of(vec![put("a")]), 400),
     ] {
         // The server may close the connection before a large body is sent completely.
-        let Ok(answer) = http(&server.address, "POST", "/v1/batch", headers, body.as_bytes()) else {
+        let Ok(response) = http(&server.address, "POST", "/v1/batch", headers, body.as_bytes()) else {
             assert_eq!(status, 413);
             continue;
         };
-        assert_eq!(answer.status, status, "{}", answer.body);
-        assert!(answer.body.contains("not_applied"), "{}", answer.body);
+        assert_eq!(response.status, status, "{}", response.body);
+        assert!(response.body.contains("not_applied"), "{}", response.body);
     }
     assert_eq!(server.get("/v1/kv/a").status, 404);
 }
@@ -115,8 +117,8 @@ fn large_reads_fill_a_batch_only_up_to_a_limit() {
     let server = Server::start(&[]);
     let value = json!({ "key": "large", "value": "x".repeat(1 << 20) });
     assert_eq!(server.post("/v1/kv:put", value.to_string()).status, 200);
-    let answers = batch(&server, vec![json!({ "method": "GET", "path": "/v1/kv/large" }); 24].into());
-    let refused: Vec<_> = answers.iter().filter(|answer| answer["status"] != 200).collect();
+    let responses = batch(&server, vec![json!({ "method": "GET", "path": "/v1/kv/large" }); 24].into());
+    let refused: Vec<_> = responses.iter().filter(|response| response["status"] != 200).collect();
     assert_eq!(refused.len(), 8);
-    assert!(refused.iter().all(|answer| answer["body"]["retryable"] == true), "{refused:?}");
+    assert!(refused.iter().all(|response| response["body"]["retryable"] == true), "{refused:?}");
 }

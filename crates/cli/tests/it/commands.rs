@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::process::{Command, Stdio};
 
-use crate::common::{Server, TENURE, isolated, json, ok, tenure, tenure_fed, wait_for};
+use crate::common::{Server, TENURE, isolated, json, ok, tenure, tenure_with_input, wait_for};
 use serde_json::Value;
 
 /// This happens in a script whose variable is not set.
@@ -24,7 +24,7 @@ fn an_empty_prefix_deletes_nothing_unless_it_is_confirmed() {
 fn keys_are_written_read_and_deleted() {
     let server = Server::start(&[]);
     assert_eq!(tenure(&server.address, &["put", "a/1", "one"]).out, "ok, revision 2\n");
-    assert_eq!(tenure_fed(&server.address, &["put", "a/2", "-"], "two\nlines").out, "ok, revision 3\n");
+    assert_eq!(tenure_with_input(&server.address, &["put", "a/2", "-"], "two\nlines").out, "ok, revision 3\n");
     assert_eq!(tenure(&server.address, &["get", "a/1"]).out, "one");
     assert_eq!(tenure(&server.address, &["get", "a/", "--prefix"]).out, "a/1\none\na/2\ntwo\nlines\n");
     assert_eq!(tenure(&server.address, &["get", "a/", "--prefix", "--keys-only"]).out, "a/1\na/2\n");
@@ -69,8 +69,8 @@ fn keys_and_values_are_bytes() {
     let name = "jobs/\u{202e}x\u{1b}[2J";
     run(&[b"put", name.as_bytes(), b"\xfe"], b"");
     let listed = String::from_utf8(run(&[b"kv", b"list"], b"")).unwrap();
-    for shown in ["hash/\\xff", "jobs/\\u{202e}x\\u{1b}[2J"] {
-        assert!(listed.contains(shown), "{listed}");
+    for expected_name in ["hash/\\xff", "jobs/\\u{202e}x\\u{1b}[2J"] {
+        assert!(listed.contains(expected_name), "{listed}");
     }
     assert_eq!(run(&[b"kv", b"list", b"jobs/", b"-o", b"name"], b""), format!("{name}\n").as_bytes());
     assert_eq!(run(&[b"del", b"hash/\xff", b"-o", b"name"], b""), b"hash/\xff\n");
@@ -103,7 +103,7 @@ fn every_call_of_the_api_can_be_made() {
     assert!(["queues:receive", "locks:get", "users:get", "status"].iter().all(|call| list.contains(call)), "{list}");
     let added = json(at, &["call", "queues:enqueue", r#"{"queue":"q","jobs":[{"payload":"x"}]}"#]);
     // The response is JSON in any case, and `-` reads the request from standard input.
-    let received = tenure_fed(at, &["call", "queues:receive", "-"], r#"{"queues":["q"]}"#);
+    let received = tenure_with_input(at, &["call", "queues:receive", "-"], r#"{"queues":["q"]}"#);
     let received: Value = serde_json::from_str(&received.out).unwrap_or_else(|_| panic!("{received:?}"));
     assert_eq!((&received["jobs"][0]["id"], &received["jobs"][0]["payload"]), (&added["jobs"][0]["id"], &"x".into()));
     // Without a request, all fields have their defaults.
@@ -140,7 +140,7 @@ fn a_wrong_call_is_explained_and_a_refused_one_has_its_exit_code() {
 }
 
 #[test]
-fn a_watch_tells_the_past_and_goes_on_over_a_restart() {
+fn a_watch_replays_history_and_survives_a_restart() {
     let mut server = Server::start(&[]);
     tenure(&server.address, &["put", "w/1", "a"]);
     let service = r#"{"service":"web","instance":"i","address":"10.0.0.1","check":{"ttl_ms":3600000}}"#;
@@ -201,7 +201,7 @@ fn settings_come_from_flag_then_environment_then_file() {
     let server = Server::start(&["--config", config]);
     assert_eq!(json(&server.address, &["status"])[0]["name"].as_str(), Some("from-file"));
     let three = r#"{"then": [{"put": {"key": "a"}}, {"put": {"key": "b"}}, {"put": {"key": "c"}}]}"#;
-    assert_eq!(tenure_fed(&server.address, &["txn"], three).code, 64, "the file's limit holds");
+    assert_eq!(tenure_with_input(&server.address, &["txn"], three).code, 64, "the file's limit holds");
     let server = Server::start(&["--config", config, "--name", "from-flag"]);
     assert_eq!(json(&server.address, &["status"])[0]["name"].as_str(), Some("from-flag"));
 }
@@ -216,7 +216,7 @@ fn closed_pipe() -> Stdio {
 }
 
 #[test]
-fn a_reader_that_has_gone_ends_what_prints_and_nothing_else() {
+fn a_closed_pipe_ends_only_commands_that_just_print() {
     let server = Server::start(&[]);
     let unread = |args: &[&str]| {
         let mut command = Command::new(TENURE);
@@ -245,7 +245,7 @@ fn a_reader_that_has_gone_ends_what_prints_and_nothing_else() {
 }
 
 #[test]
-fn hints_are_about_the_refused_thing() {
+fn hints_refer_to_the_refused_object() {
     let server = Server::start(&[]);
     let at = &server.address;
     let guarded = tenure(at, &["put", "k", "3", "--require-lock", "no-such:7"]);

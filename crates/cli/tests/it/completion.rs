@@ -29,7 +29,7 @@ fn offered(endpoint: &str, command_timeout: &str, line: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_tab_offers_commands_flags_and_names_of_the_server() {
+fn completion_offers_commands_flags_and_names() {
     let server = Server::start(&[]);
     let address = server.address.as_str();
     for queue in ["mails", "maps", "reports", "mad$(touch`x`)"] {
@@ -53,7 +53,7 @@ fn a_tab_offers_commands_flags_and_names_of_the_server() {
 }
 
 #[test]
-fn without_a_server_a_tab_is_quick_and_silent() {
+fn completion_without_a_server_is_quick_and_silent() {
     // This server accepts connections, but never answers.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     for endpoint in ["127.0.0.1:1".to_owned(), silent.local_addr().unwrap().to_string()] {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::{LIMIT, Server, json, ok, tenure, tenure_fed, wait_for};
+use crate::common::{LIMIT, Server, json, ok, tenure, tenure_with_input, wait_for};
 use crate::rust_client::connect;
 use crate::supervise::{Process, tenure_at};
 use serde_json::{Value, json};
@@ -24,7 +24,10 @@ fn versions_are_published_compared_and_rolled_back() {
         ok(at, &["config", "put", "app", "a\nb", "--if-absent", "--by", "ann"]),
         "published (current: version 1)\n"
     );
-    assert_eq!(tenure_fed(at, &["config", "put", "app", "-", "--if-version", "1", "-m", "why"], "a\nc\n").code, 0);
+    assert_eq!(
+        tenure_with_input(at, &["config", "put", "app", "-", "--if-version", "1", "-m", "why"], "a\nc\n").code,
+        0
+    );
     let late = tenure(at, &["config", "put", "app", "x", "--if-version", "1"]);
     assert_eq!(late.code, 10, "{}", late.err);
     assert!(late.err.contains("version 2"), "{}", late.err);
@@ -53,7 +56,7 @@ fn versions_are_published_compared_and_rolled_back() {
 }
 
 #[test]
-fn a_content_that_breaks_its_schema_is_refused_with_the_place() {
+fn a_schema_violation_is_refused_with_its_location() {
     let server = Server::start(&[]);
     let at = server.address.as_str();
     ok(at, &["config", "put", "limits", r#"{"rate": 5}"#]);
@@ -91,11 +94,11 @@ fn a_candidate_goes_to_its_share_of_the_instances_and_then_to_all_or_none() {
         let response = server.get(&format!("/v1/configs/f?instance=web-{number}&labels={label}"));
         serde_json::from_str::<Value>(&response.body).unwrap()["version"]["content"].as_str().unwrap() == "new"
     };
-    let who = |label| (0..30).filter(|number| gets_new(number, label)).collect::<Vec<_>>();
-    let chosen = who("region=eu");
+    let instances_with_candidate = |label| (0..30).filter(|number| gets_new(number, label)).collect::<Vec<_>>();
+    let chosen = instances_with_candidate("region=eu");
     let few = chosen.len();
     assert!(few > 0 && few < 20, "{few} of 30 at 20 %");
-    assert!(who("region=us").is_empty());
+    assert!(instances_with_candidate("region=us").is_empty());
     let first = format!("web-{}", chosen[0]);
     assert_eq!([given(&first, "region=eu"), given(&first, "region=us")], ["new", "old"]);
     assert_eq!(ok(at, &["config", "get", "f"]), "old");
@@ -135,7 +138,7 @@ async fn the_client_runs_on_the_last_known_good() {
     let file = server.directory.path().join("limit.config");
     let read = |content: &[u8]| std::str::from_utf8(content).ok()?.parse::<u32>().ok();
     let open = async |key: &str, patience| {
-        client.follow_config(key).instance("web-1").cache(&file).patience(patience).open(read).await
+        client.follow_config(key).instance("web-1").cache(&file).startup_timeout(patience).open(read).await
     };
     assert!(matches!(open("limit", LIMIT).await, Err(Error::Refused(_))), "there is none, and nothing is stored");
     let publish = async |content: &str, rollout: Option<v1::ConfigRollout>| {
@@ -183,9 +186,14 @@ async fn the_client_runs_on_the_last_known_good() {
 fn bad_input_over_http_changes_nothing() {
     let server = Server::start(&[]);
     let check = |path: &str, body: &str, status: u16, code: &str| {
-        let answer = server.post(path, body);
-        let problem: Value = serde_json::from_str(&answer.body).unwrap();
-        assert_eq!((answer.status, problem["code"].as_str()), (status, Some(code)), "{path} {body}: {}", answer.body);
+        let response = server.post(path, body);
+        let problem: Value = serde_json::from_str(&response.body).unwrap();
+        assert_eq!(
+            (response.status, problem["code"].as_str()),
+            (status, Some(code)),
+            "{path} {body}: {}",
+            response.body
+        );
     };
     assert_eq!(server.post("/v1/configs:publish", r#"{"key": "a/b", "content": "1"}"#).status, 200);
     check("/v1/configs:publish", r#"{"content": "1"}"#, 400, "INVALID");

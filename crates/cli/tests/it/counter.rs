@@ -43,8 +43,8 @@ fn a_sequence_continues_after_a_restart() {
 fn counters_over_http() {
     let server = Server::start(&[]);
     let call = |path: &str, body: &str| {
-        let answer = server.post(path, body);
-        (answer.status, serde_json::from_str::<Value>(&answer.body).unwrap())
+        let response = server.post(path, body);
+        (response.status, serde_json::from_str::<Value>(&response.body).unwrap())
     };
     let (status, added) = call("/v1/counters:add", r#"{"name":"a/b","delta":"-3"}"#);
     assert_eq!((status, added["counter"]["value"].as_str()), (200, Some("-3")), "{added}");

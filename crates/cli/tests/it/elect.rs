@@ -32,8 +32,8 @@ fn a_command_runs_while_elected() {
     assert_eq!(busy.code, 1, "{}", busy.err);
     let mut second = elect(&server, &["e", "--value", "two", "--priority", "3", "--", "true"]);
     wait_for("a waiter", || json(at, &["elect", "e"])["lock"]["waiter_count"] == "1");
-    let shown = ok(at, &["elect", "e"]);
-    assert!(shown.contains("should yield") && shown.contains("value: one"), "{shown}");
+    let printed = ok(at, &["elect", "e"]);
+    assert!(printed.contains("should yield") && printed.contains("value: one"), "{printed}");
     first.signal(Signal::TERM);
     assert_eq!(first.wait(), Some(143), "the command's signal");
     assert_eq!(second.wait(), Some(0), "the next was elected");
@@ -61,8 +61,8 @@ fn watchers_see_each_leader_and_each_value() {
     });
     assert!(lines.next().unwrap().starts_with("SYNCED"));
     let post = |path: &str, body: &str| {
-        let answer = server.post(path, body);
-        (answer.status, serde_json::from_str::<Value>(&answer.body).unwrap())
+        let response = server.post(path, body);
+        (response.status, serde_json::from_str::<Value>(&response.body).unwrap())
     };
     let (_, session) = post("/v1/sessions:create", r#"{"ttl_ms":"3600000"}"#);
     let session = session["id"].as_str().unwrap();

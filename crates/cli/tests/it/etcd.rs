@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use crate::common::{Server, TENURE, ended, free_address, http, isolated, json, ok, run, tenure, wait_for};
+use crate::common::{Server, TENURE, free_address, http, isolated, json, ok, run, run_to_exit, tenure, wait_for};
 
 struct Member {
     name: &'static str,
@@ -46,7 +46,7 @@ impl Member {
 }
 
 #[test]
-fn a_cluster_grows_as_one_of_etcd() {
+fn a_cluster_grows_like_an_etcd_cluster() {
     let mut named: Vec<(&str, String)> = ["infra0", "infra1", "infra2"].map(|name| (name, free_address())).into();
     let cluster = cluster_of(&named);
     let mut members: Vec<Member> =
@@ -77,7 +77,7 @@ fn a_cluster_grows_as_one_of_etcd() {
     fourth.server.begin_as_etcd_again(&flags(fourth.name, &client, &fourth.peer, &cluster, "existing"));
     fourth.server.await_ready();
 
-    public_dashboards_and_alerts_have_their_figures(&members);
+    public_dashboards_and_alerts_have_their_metrics(&members);
 }
 
 /// etcd's check before a member is removed is on by default.
@@ -137,7 +137,7 @@ const DASHBOARDS: &[(&str, &str, &[&str])] = &[
 
 /// They also use `etcd_disk_backend_commit_duration_seconds`, which does not exist here. COMPAT.md
 /// explains it.
-fn public_dashboards_and_alerts_have_their_figures(members: &[Member]) {
+fn public_dashboards_and_alerts_have_their_metrics(members: &[Member]) {
     // Some metrics exist only on the leader, and only after the first response to a heartbeat.
     let all = || members.iter().map(|member| member.server.get("/metrics").body).collect::<String>();
     wait_for("the round-trip time of a heartbeat", || all().contains("etcd_network_peer_round_trip_time"));
@@ -200,7 +200,7 @@ fn several_ports_and_one_for_metrics() {
 }
 
 #[test]
-fn a_quota_raises_the_alarm_until_there_is_room() {
+fn a_full_quota_raises_the_alarm_until_space_is_freed() {
     let client = free_address();
     let flags = [
         format!("--listen-client-urls=http://{client}"),
@@ -214,7 +214,7 @@ fn a_quota_raises_the_alarm_until_there_is_room() {
     let put = || server.post("/v3/kv/put", format!("{{\"key\":\"aw==\",\"value\":\"{}\"}}", "AAAA".repeat(1365)));
     let alarms = || server.post("/v3/maintenance/alarm", "{}").body;
     assert!(!alarms().contains("NOSPACE"));
-    let full = (0..100).map(|_| put()).find(|answer| answer.status != 200).expect("the quota is reached");
+    let full = (0..100).map(|_| put()).find(|response| response.status != 200).expect("the quota is reached");
     assert!(full.body.contains("database space exceeded"), "{full:?}");
     wait_for("the alarm", || {
         put();
@@ -232,7 +232,7 @@ fn unsupported_flags_are_refused_at_once() {
     let directory = tempfile::tempdir().unwrap();
     let refused = |flags: &[&str], variable: (&str, &str)| {
         let mut command = Command::new(TENURE);
-        ended(command.arg("etcd").args(flags).env(variable.0, variable.1).current_dir(directory.path()))
+        run_to_exit(command.arg("etcd").args(flags).env(variable.0, variable.1).current_dir(directory.path()))
     };
     for (flags, expected) in [
         (&["--force-new-cluster"][..], "`tenure snapshot save FILE --stale`"),

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::common::{Said, Server, tenure_fed};
+use crate::common::{CommandOutput, Server, tenure_with_input};
 use serde_json::Value;
 
 const SCRIPT: &str = include_str!("formats.txt");
 
 #[test]
-fn every_answer_comes_in_every_format() {
+fn every_response_is_printed_in_every_format() {
     // Passwords are hashed with low priority, which takes too long on a busy machine.
     let server = Server::start(&["--bcrypt-cost=4"]);
     std::thread::scope(|scope| {
@@ -30,22 +30,22 @@ fn try_all(server: &Server, format: &str) {
             check(&words, format, &output.out);
             continue;
         };
-        let answer: Value = serde_json::from_str(&output.out).unwrap();
+        let response: Value = serde_json::from_str(&output.out).unwrap();
         for (name, pointer) in keeps.split(' ').map(|keep| keep.split_once('=').unwrap()) {
-            let value = answer.pointer(pointer).unwrap_or_else(|| panic!("{words:?} has no {pointer}: {answer}"));
+            let value = response.pointer(pointer).unwrap_or_else(|| panic!("{words:?} has no {pointer}: {response}"));
             kept.insert(name.to_owned(), value.as_str().unwrap().to_owned());
         }
     }
 }
 
-fn run(server: &Server, words: &[String], format: &str) -> Said {
+fn run(server: &Server, words: &[String], format: &str) -> CommandOutput {
     let input = match words.join(" ").as_str() {
         "txn" => r#"{"then": [{"counter_add": {"name": "t", "delta": 1}}]}"#,
         words if words.starts_with("user password") => "secret",
         _ => "",
     };
     let words: Vec<&str> = words.iter().map(String::as_str).chain(["-o", format]).collect();
-    tenure_fed(&server.address, &words, input)
+    tenure_with_input(&server.address, &words, input)
 }
 
 fn filled(word: &str, kept: &BTreeMap<String, String>) -> String {

@@ -3,7 +3,7 @@
 //!
 //! - `h1`: every call refuses unknown fields and parameters, wrong types and unknown namespaces. It
 //!   never answers with an internal error, and bad input changes nothing. The calls come from the
-//!   description, so new ones are tested automatically. `faces.rs` tests the other APIs.
+//!   description, so new ones are tested automatically. `transports.rs` tests the other APIs.
 //! - `h2`: `/openapi.json` is a valid document.
 //! - `h3`: the commands in docs/http.md have the responses that the page shows.
 //! - `h4`: `ETag`, `If-Match` and `If-None-Match`.
@@ -15,7 +15,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::common::{Answer, LIMIT, Server, http, isolated, ok, tenure};
+use crate::common::{HttpResponse, LIMIT, Server, http, isolated, ok, tenure};
 use serde_json::{Value, json};
 
 const JSON: &str = "content-type: application/json\r\n";
@@ -49,7 +49,7 @@ impl Call {
         parameters.is_some_and(|all| all.iter().any(|it| it["name"] == parameter && it["in"] == location))
     }
 
-    fn run(&self, server: &Server, query: &str, body: &str) -> Answer {
+    fn run(&self, server: &Server, query: &str, body: &str) -> HttpResponse {
         // A number is valid for every variable.
         let path = self.path.split('/').map(|part| if part.starts_with('{') { "7" } else { part });
         let path = format!("{}{query}", path.collect::<Vec<_>>().join("/"));
@@ -73,12 +73,12 @@ fn calls(document: &Value) -> Vec<Call> {
 }
 
 fn revision(server: &Server) -> String {
-    let answer: Value = serde_json::from_str(&server.get("/v1/kv?count_only").body).unwrap();
-    answer["header"]["revision"].as_str().unwrap().to_owned()
+    let response: Value = serde_json::from_str(&server.get("/v1/kv?count_only").body).unwrap();
+    response["header"]["revision"].as_str().unwrap().to_owned()
 }
 
-fn code(answer: &Answer) -> String {
-    let body: Value = serde_json::from_str(&answer.body).unwrap_or_default();
+fn code(response: &HttpResponse) -> String {
+    let body: Value = serde_json::from_str(&response.body).unwrap_or_default();
     body["code"].as_str().unwrap_or_default().to_owned()
 }
 
@@ -89,13 +89,13 @@ fn h1_bad_input_is_refused_by_every_call_and_changes_nothing() {
     let before = revision(&server);
     let mut wrong = Vec::new();
     for call in calls(&document) {
-        let mut expect = |what: &str, answer: Answer, status: u16, name: &str| {
-            if (answer.status, code(&answer).as_str()) != (status, name) {
-                wrong.push(format!("{} {}: {what}: {} {}", call.verb, call.path, answer.status, answer.body));
+        let mut expect = |label: &str, response: HttpResponse, status: u16, name: &str| {
+            if (response.status, code(&response).as_str()) != (status, name) {
+                wrong.push(format!("{} {}: {label}: {} {}", call.verb, call.path, response.status, response.body));
             }
-            let refusal: Value = serde_json::from_str(&answer.body).unwrap_or_default();
+            let refusal: Value = serde_json::from_str(&response.body).unwrap_or_default();
             if call.takes("Idempotency-Key", "header") && refusal["outcome"] != "not_applied" {
-                wrong.push(format!("{} {}: {what}: {refusal}", call.verb, call.path));
+                wrong.push(format!("{} {}: {label}: {refusal}", call.verb, call.path));
             }
         };
         if call.has_body() {
@@ -106,14 +106,14 @@ fn h1_bad_input_is_refused_by_every_call_and_changes_nothing() {
             let fields = call.fields(&document).as_object().unwrap();
             for (name, field) in fields.iter().filter(|(_, field)| field["type"] == "string") {
                 let body = json!({ name: { "an": "object" } }).to_string();
-                let why = format!("an object as {name} ({})", field["format"]);
-                expect(&why, call.run(&server, "", &body), 400, "INVALID");
+                let reason = format!("an object as {name} ({})", field["format"]);
+                expect(&reason, call.run(&server, "", &body), 400, "INVALID");
             }
             if fields.contains_key("namespace") {
-                let answer = call.run(&server, "", r#"{"namespace":"elsewhere"}"#);
-                expect("another namespace", answer, 404, "NOT_FOUND");
-                let answer = call.run(&server, "", r#"{"namespace":""}"#);
-                expect("a forgotten variable as namespace", answer, 400, "INVALID");
+                let response = call.run(&server, "", r#"{"namespace":"elsewhere"}"#);
+                expect("another namespace", response, 404, "NOT_FOUND");
+                let response = call.run(&server, "", r#"{"namespace":""}"#);
+                expect("a forgotten variable as namespace", response, 400, "INVALID");
             }
         } else {
             expect("a body", call.run(&server, "", r#"{"no_such_field":1}"#), 400, "INVALID");
@@ -128,9 +128,9 @@ fn h1_bad_input_is_refused_by_every_call_and_changes_nothing() {
 }
 
 #[test]
-fn h1_what_a_change_does_not_read_is_refused() {
+fn h1_misplaced_parameters_are_refused() {
     let server = Server::start(&[]);
-    let whole = |verb: &str, path: &str, headers: &str, body: &str| whole(&server, verb, path, headers, body).0;
+    let whole = |verb: &str, path: &str, headers: &str, body: &str| exchange(&server, verb, path, headers, body).0;
     assert_eq!(whole("PUT", "/v1/kv/d", "", r#"{"key":"d","value":"1"}"#), 200);
     let before = revision(&server);
     // A condition in the wrong place would have no effect, and a name in two places is ambiguous.
@@ -151,14 +151,14 @@ fn h1_what_a_change_does_not_read_is_refused() {
 }
 
 #[test]
-fn h1_nothing_at_all_is_never_a_failure_inside() {
+fn h1_an_empty_request_is_never_an_internal_error() {
     let server = Server::start(&[]);
     let document = document(&server);
     for call in calls(&document).iter().filter(|call| !call.is_stream()) {
-        let answer = call.run(&server, "", "");
-        assert!(answer.status < 500, "{} {}: {} {}", call.verb, call.path, answer.status, answer.body);
-        if answer.status >= 400 {
-            assert!(!code(&answer).is_empty(), "{} {}: {}", call.verb, call.path, answer.body);
+        let response = call.run(&server, "", "");
+        assert!(response.status < 500, "{} {}: {} {}", call.verb, call.path, response.status, response.body);
+        if response.status >= 400 {
+            assert!(!code(&response).is_empty(), "{} {}: {}", call.verb, call.path, response.body);
         }
     }
     let verb = http(&server.address, "PATCH", "/v1/kv:put", JSON, b"{}").unwrap();
@@ -212,7 +212,7 @@ fn h2_a_public_validator_and_a_client_generator_accept_the_description() {
 /// must show their responses. `UPDATE=1` writes the responses into the page.
 #[test]
 #[ignore = "needs curl, jq"]
-fn h3_the_page_shows_the_answers_of_its_commands() {
+fn h3_the_page_shows_the_responses_of_its_commands() {
     let server = Server::start(&[]);
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/http.md");
     let page = fs::read_to_string(&file).unwrap();
@@ -237,20 +237,20 @@ fn h3_the_page_shows_the_answers_of_its_commands() {
         let printed = |kind: &str| fs::read_to_string(directory.join(format!("{n}.{kind}"))).unwrap();
         let (out, err) = (printed("out"), printed("err"));
         assert!(err.is_empty(), "{}\n{err}", example.commands);
-        let answer = formatted(&out, !has_header);
-        has_header |= answer.contains("\"header\"");
-        let is_same = masked(&answer) == masked(example.answer);
+        let response = formatted(&out, !has_header);
+        has_header |= response.contains("\"header\"");
+        let is_same = masked(&response) == masked(example.response);
         if !is_same {
             wrong.push(format!(
-                "{}\nthe page says\n{}\nand the response is\n{answer}",
-                example.commands, example.answer
+                "{}\nthe page says\n{}\nand the response is\n{response}",
+                example.commands, example.response
             ));
         }
         // If only variable values differ, the page keeps its text.
-        let answer = if is_same { example.answer } else { &answer };
+        let response = if is_same { example.response } else { &response };
         fresh.push_str(example.text);
-        if !answer.is_empty() {
-            fresh.push_str(&format!("\n```json\n{answer}\n```\n"));
+        if !response.is_empty() {
+            fresh.push_str(&format!("\n```json\n{response}\n```\n"));
         }
     }
     if std::env::var_os("UPDATE").is_some() {
@@ -264,7 +264,7 @@ fn h3_the_page_shows_the_answers_of_its_commands() {
 struct Example<'p> {
     text: &'p str,
     commands: &'p str,
-    answer: &'p str,
+    response: &'p str,
 }
 
 fn examples(page: &str) -> (Vec<Example<'_>>, &str) {
@@ -272,9 +272,13 @@ fn examples(page: &str) -> (Vec<Example<'_>>, &str) {
     while let Some(begin) = rest.find("```sh\n").map(|at| at + "```sh\n".len()) {
         let end = begin + rest[begin..].find("\n```\n").expect("a block ends");
         let (text, behind) = rest.split_at(end + "\n```\n".len());
-        let answer = behind.strip_prefix("\n```json\n").and_then(|it| it.split_once("\n```\n"));
-        examples.push(Example { text, commands: &rest[begin..end], answer: answer.map_or("", |(answer, _)| answer) });
-        rest = answer.map_or(behind, |(_, rest)| rest);
+        let response = behind.strip_prefix("\n```json\n").and_then(|it| it.split_once("\n```\n"));
+        examples.push(Example {
+            text,
+            commands: &rest[begin..end],
+            response: response.map_or("", |(response, _)| response),
+        });
+        rest = response.map_or(behind, |(_, rest)| rest);
     }
     (examples, rest)
 }
@@ -380,7 +384,7 @@ impl Json {
 }
 
 /// Removes the values that differ in each run: times, durations and random numbers.
-fn masked(answer: &str) -> String {
+fn masked(response: &str) -> String {
     fn mask(name: &str, value: &mut Value) {
         const RANDOM: [&str; 4] = ["cluster_id", "member_id", "raft_term", "resume"];
         // The service may commit something between two calls, so revisions differ too.
@@ -403,7 +407,7 @@ fn masked(answer: &str) -> String {
             _ => {}
         }
     }
-    let values: Result<Vec<Value>, _> = serde_json::Deserializer::from_str(answer).into_iter().collect();
+    let values: Result<Vec<Value>, _> = serde_json::Deserializer::from_str(response).into_iter().collect();
     if let Ok(mut values) = values {
         values.iter_mut().for_each(|value| mask("", value));
         return json!(values).to_string();
@@ -414,13 +418,13 @@ fn masked(answer: &str) -> String {
         Some((name, _)) => format!("{name}:\n"),
         None => format!("{line}\n"),
     };
-    answer.lines().map(line).collect()
+    response.lines().map(line).collect()
 }
 
 /// Checks the claims in `claims.txt`, which explains their format. They must cover every call of
 /// the API.
 #[test]
-fn h5_what_the_api_says_is_so() {
+fn h5_the_documented_claims_hold() {
     let server = Server::start(&[]);
     let mut claims =
         Claims { server: &server, known: BTreeMap::new(), called: BTreeSet::new(), waiting: VecDeque::new() };
@@ -429,8 +433,8 @@ fn h5_what_the_api_says_is_so() {
         include_str!("claims.txt").split("\n\n").filter(|claim| claim.starts_with("# ") && !claim.starts_with("# ----"))
     {
         claims.known.clear();
-        if let Err(why) = claims.try_one(claim) {
-            wrong.push(format!("{claim}\n--> {why}"));
+        if let Err(reason) = claims.try_one(claim) {
+            wrong.push(format!("{claim}\n--> {reason}"));
         }
         claims.waiting.clear();
     }
@@ -459,31 +463,31 @@ struct Claims<'s> {
 impl Claims<'_> {
     fn try_one(&mut self, claim: &str) -> Result<(), String> {
         let mut headers = String::new();
-        let (mut answer, mut last) = ((0, Vec::new()), None);
+        let (mut response, mut last) = ((0, Vec::new()), None);
         let mut lines = claim.lines().filter(|line| !line.starts_with("# ")).peekable();
         while let Some(line) = lines.next() {
             let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
             if let Some(name) = word.strip_suffix(':') {
                 headers.push_str(&format!("{name}: {}\r\n", self.filled(rest)));
             } else if let Ok(status) = word.parse::<u16>() {
-                self.check(line, status, rest, &answer)?;
+                self.check(line, status, rest, &response)?;
             } else if word == "until" {
                 // Repeat the call until the response fits.
                 let (status, rest) = rest.split_once(' ').unwrap_or((rest, ""));
                 let (verb, call) = last.ok_or("nothing was called")?;
                 let until = std::time::Instant::now() + LIMIT;
-                while let Err(why) = self.check(line, status.parse().map_err(|_| "no status")?, rest, &answer) {
+                while let Err(reason) = self.check(line, status.parse().map_err(|_| "no status")?, rest, &response) {
                     if std::time::Instant::now() > until {
-                        return Err(why);
+                        return Err(reason);
                     }
                     std::thread::sleep(Duration::from_millis(10));
-                    answer = self.call(verb, call, String::new())(usize::MAX);
+                    response = self.call(verb, call, String::new())(usize::MAX);
                 }
             } else if word == "answered" {
                 let waiting = self.waiting.pop_front().ok_or("no call is waiting")?;
-                let answer = waiting.join().map_err(|_| "a wait broke off")?;
+                let response = waiting.join().map_err(|_| "a wait broke off")?;
                 let (status, rest) = rest.split_once(' ').unwrap_or((rest, ""));
-                self.check(line, status.parse().map_err(|_| "no status")?, rest, &answer)?;
+                self.check(line, status.parse().map_err(|_| "no status")?, rest, &response)?;
             } else {
                 let (word, rest) = if word == "waiting" { rest.split_once(' ').unwrap() } else { (word, rest) };
                 last = Some((word, rest));
@@ -497,7 +501,7 @@ impl Claims<'_> {
                 if line.starts_with("waiting ") {
                     self.waiting.push_back(std::thread::spawn(move || call(count)));
                 } else {
-                    answer = call(count);
+                    response = call(count);
                 }
             }
         }
@@ -531,16 +535,16 @@ impl Claims<'_> {
         }
     }
 
-    fn check(&mut self, line: &str, status: u16, expected: &str, answer: &(u16, Vec<Value>)) -> Result<(), String> {
-        let all = || answer.1.iter().map(Value::to_string).collect::<Vec<_>>().join("\n");
-        if answer.0 != status {
-            return Err(format!("{line}: {} {}", answer.0, all()));
+    fn check(&mut self, line: &str, status: u16, expected: &str, response: &(u16, Vec<Value>)) -> Result<(), String> {
+        let all = || response.1.iter().map(Value::to_string).collect::<Vec<_>>().join("\n");
+        if response.0 != status {
+            return Err(format!("{line}: {} {}", response.0, all()));
         }
         let expected: Result<Vec<Value>, _> = serde_json::Deserializer::from_str(expected).into_iter().collect();
         let expected = expected.map_err(|error| format!("{line}: {error}"))?;
         for (n, expected) in expected.iter().enumerate() {
-            let got = answer.1.get(n).unwrap_or(&Value::Null);
-            self.fits(expected, got).map_err(|why| format!("{line}: {why}\n{}", all()))?;
+            let got = response.1.get(n).unwrap_or(&Value::Null);
+            self.fits(expected, got).map_err(|reason| format!("{line}: {reason}\n{}", all()))?;
         }
         Ok(())
     }
@@ -548,7 +552,7 @@ impl Claims<'_> {
     fn fits(&mut self, expected: &Value, got: &Value) -> Result<(), String> {
         match (expected, got) {
             (Value::Object(expected), Value::Object(got)) => expected.iter().try_for_each(|(name, expected)| {
-                self.fits(expected, got.get(name).unwrap_or(&Value::Null)).map_err(|why| format!("{name}: {why}"))
+                self.fits(expected, got.get(name).unwrap_or(&Value::Null)).map_err(|reason| format!("{name}: {reason}"))
             }),
             (Value::Array(expected), Value::Array(got)) if expected.len() == got.len() => {
                 expected.iter().zip(got).try_for_each(|(expected, got)| self.fits(expected, got))
@@ -580,7 +584,7 @@ impl Claims<'_> {
 }
 
 /// Sends a request, and returns the status, the ETag and the body.
-fn whole(server: &Server, verb: &str, path: &str, headers: &str, body: &str) -> (u16, String, Value) {
+fn exchange(server: &Server, verb: &str, path: &str, headers: &str, body: &str) -> (u16, String, Value) {
     use std::io::{Read as _, Write as _};
     let mut stream = std::net::TcpStream::connect(&server.address).unwrap();
     let length = body.len();
@@ -598,25 +602,26 @@ fn whole(server: &Server, verb: &str, path: &str, headers: &str, body: &str) -> 
 fn h4_conditions_of_http() {
     let server = Server::start(&[]);
     let put = |headers: &str, value: &str| {
-        whole(&server, "PUT", "/v1/kv/a/b", headers, &json!({ "value": value }).to_string())
+        exchange(&server, "PUT", "/v1/kv/a/b", headers, &json!({ "value": value }).to_string())
     };
     let (status, first, _) = put("if-none-match: *\r\n", "1");
     assert_eq!((status, first.as_str()), (200, "\"2\""));
     let (status, _, refused) = put("if-none-match: *\r\n", "2");
     assert_eq!((status, &refused["code"], &refused["current"]["value"]), (412, &"CONFLICT".into(), &"1".into()));
-    let (status, etag, answer) = whole(&server, "GET", "/v1/kv/a/b", "", "");
-    assert_eq!((status, &etag, &answer["record"]["value"]), (200, &first, &"1".into()));
-    assert_eq!(whole(&server, "HEAD", "/v1/kv/a/b", "", ""), (200, first.clone(), Value::Null));
+    let (status, etag, response) = exchange(&server, "GET", "/v1/kv/a/b", "", "");
+    assert_eq!((status, &etag, &response["record"]["value"]), (200, &first, &"1".into()));
+    assert_eq!(exchange(&server, "HEAD", "/v1/kv/a/b", "", ""), (200, first.clone(), Value::Null));
     // Proxies that compress make tags weak, and a cache may send several tags.
     for known in [first.clone(), format!("W/{first}"), format!("\"1\", {first}"), "*".to_owned()] {
-        let (status, etag, answer) = whole(&server, "GET", "/v1/kv/a/b", &format!("if-none-match: {known}\r\n"), "");
-        assert_eq!((status, &etag, answer), (304, &first, Value::Null), "{known}");
+        let (status, etag, response) =
+            exchange(&server, "GET", "/v1/kv/a/b", &format!("if-none-match: {known}\r\n"), "");
+        assert_eq!((status, &etag, response), (304, &first, Value::Null), "{known}");
     }
     let (status, second, _) = put(&format!("if-match: {first}\r\n"), "2");
     assert_eq!((status, second.as_str()), (200, "\"3\""));
     assert_eq!(put(&format!("if-match: {first}\r\n"), "3").0, 412);
     assert_eq!(put("if-match: *\r\n", "3").0, 200);
-    let by_post = |headers: &str, path: &str, body: &str| whole(&server, "POST", path, headers, body);
+    let by_post = |headers: &str, path: &str, body: &str| exchange(&server, "POST", path, headers, body);
     assert_eq!(by_post("if-match: \"3\"\r\n", "/v1/kv:put", r#"{"key":"a/b","value":"4"}"#).0, 412);
     assert_eq!(by_post("if-match: \"4\"\r\n", "/v1/kv:put", r#"{"key":"a/b","value":"4"}"#).0, 200);
     assert_eq!(by_post("if-match: \"4\"\r\n", "/v1/kv:delete", r#"{"key":"a/b"}"#).0, 412);
@@ -633,12 +638,12 @@ fn h4_conditions_of_http() {
         assert_eq!((status, &refused["code"]), (400, &"INVALID".into()), "{headers}{path} {body}: {refused}");
     }
     assert_eq!(revision(&server), before);
-    assert_eq!(whole(&server, "DELETE", "/v1/kv/a/b", "if-match: \"4\"\r\n", "").0, 412);
+    assert_eq!(exchange(&server, "DELETE", "/v1/kv/a/b", "if-match: \"4\"\r\n", "").0, 412);
     assert_eq!(put("if-match: \"3\", W/\"4\"\r\n", "5").0, 412);
     assert_eq!(put("if-match: \"4\", W/\"5\"\r\n", "5").1, "\"6\"");
-    assert_eq!(whole(&server, "DELETE", "/v1/kv/a/b", "if-match: W/\"6\"\r\n", "").0, 200);
-    assert_eq!(whole(&server, "GET", "/v1/kv/a/b", "if-none-match: \"5\"\r\n", "").0, 404);
-    assert_eq!(whole(&server, "DELETE", "/v1/kv/a/b", "if-match: *\r\n", "").0, 412);
+    assert_eq!(exchange(&server, "DELETE", "/v1/kv/a/b", "if-match: W/\"6\"\r\n", "").0, 200);
+    assert_eq!(exchange(&server, "GET", "/v1/kv/a/b", "if-none-match: \"5\"\r\n", "").0, 404);
+    assert_eq!(exchange(&server, "DELETE", "/v1/kv/a/b", "if-match: *\r\n", "").0, 412);
 }
 
 /// The tag of a configuration is its version, and changes use it as the expected version.
@@ -646,7 +651,7 @@ fn h4_conditions_of_http() {
 fn h4_conditions_of_configuration() {
     let server = Server::start(&[]);
     let change = |headers: &str, verb: &str, body: Value| {
-        whole(&server, "POST", &format!("/v1/configs:{verb}"), headers, &body.to_string())
+        exchange(&server, "POST", &format!("/v1/configs:{verb}"), headers, &body.to_string())
     };
     let publish =
         |headers: &str, content: &str| change(headers, "publish", json!({ "key": "app", "content": content }));
@@ -654,9 +659,9 @@ fn h4_conditions_of_configuration() {
     assert_eq!((status, first.as_str()), (200, "\"1\""));
     let (status, _, refused) = publish("if-none-match: *\r\n", "lost");
     assert_eq!((status, &refused["code"], &refused["facts"]["version"]), (412, &"CONFLICT".into(), &"1".into()));
-    let read = |headers: &str| whole(&server, "GET", "/v1/configs/app", headers, "");
-    let (status, etag, answer) = read("");
-    assert_eq!((status, &etag, &answer["version"]["content"]), (200, &first, &"one".into()));
+    let read = |headers: &str| exchange(&server, "GET", "/v1/configs/app", headers, "");
+    let (status, etag, response) = read("");
+    assert_eq!((status, &etag, &response["version"]["content"]), (200, &first, &"one".into()));
     assert_eq!(read(&format!("if-none-match: {first}\r\n")).0, 304);
     let (status, second, _) = publish(&format!("if-match: {first}\r\n"), "two");
     assert_eq!((status, second.as_str()), (200, "\"2\""));
@@ -664,12 +669,12 @@ fn h4_conditions_of_configuration() {
     assert_eq!((status, &refused["code"], &refused["facts"]["version"]), (412, &"CONFLICT".into(), &"2".into()));
     let (status, etag, _) = read(&format!("if-none-match: {first}\r\n"));
     assert_eq!((status, &etag), (200, &second));
-    assert_eq!(whole(&server, "GET", "/v1/configs/app?version=1", "", "").1, first);
+    assert_eq!(exchange(&server, "GET", "/v1/configs/app?version=1", "", "").1, first);
     // Instances that get the candidate see its tag, but conditions compare the current version.
     let staged = json!({ "key": "app", "content": "three", "rollout": { "share": 10000 } });
     let (status, etag, _) = change(&format!("if-match: {second}\r\n"), "publish", staged);
     assert_eq!((status, &etag), (200, &second));
-    assert_eq!(whole(&server, "GET", "/v1/configs/app?instance=i", "", "").1, "\"3\"");
+    assert_eq!(exchange(&server, "GET", "/v1/configs/app?instance=i", "", "").1, "\"3\"");
     assert_eq!(change("", "promote", json!({ "key": "app", "version": "3" })).1, "\"3\"");
     let back = json!({ "key": "app", "version": "1" });
     assert_eq!(change("if-match: \"2\"\r\n", "rollback", back.clone()).0, 412);
@@ -692,7 +697,7 @@ fn h4_conditions_of_configuration() {
 }
 
 #[test]
-fn the_command_line_watches_things() {
+fn the_command_line_watches_objects() {
     let server = Server::start(&[]);
     let session: Value =
         serde_json::from_str(&server.post("/v1/sessions:create", r#"{"ttl_ms":60000,"name":"worker"}"#).body).unwrap();

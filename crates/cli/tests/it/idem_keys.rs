@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::common::{Answer, LIMIT, Server, http};
+use crate::common::{HttpResponse, LIMIT, Server, http};
 use crate::rust_client::{HOUR, connect, within_limit};
 use axum::extract::Extension;
 use axum::http::request::Parts;
@@ -57,7 +57,13 @@ const STORE_WAIT: Duration = Duration::from_secs(5);
 static HAS_STALLED: AtomicBool = AtomicBool::new(false);
 
 /// Sends a request once. Only after a stall, it repeats it while its key is in flight.
-async fn ask(address: &str, method: &'static str, path: &'static str, headers: &str, body: &str) -> Answer {
+async fn send_retrying(
+    address: &str,
+    method: &'static str,
+    path: &'static str,
+    headers: &str,
+    body: &str,
+) -> HttpResponse {
     let began = Instant::now();
     loop {
         let response = send(address, method, path, headers, body).await;
@@ -69,7 +75,7 @@ async fn ask(address: &str, method: &'static str, path: &'static str, headers: &
     }
 }
 
-async fn send(address: &str, method: &'static str, path: &'static str, headers: &str, body: &str) -> Answer {
+async fn send(address: &str, method: &'static str, path: &'static str, headers: &str, body: &str) -> HttpResponse {
     let (address, headers, body) = (address.to_owned(), format!("x-user: alice\r\n{headers}"), body.to_owned());
     let began = Instant::now();
     let response = tokio::task::spawn_blocking(move || http(&address, method, path, &headers, body.as_bytes())).await;
@@ -85,19 +91,19 @@ async fn raw(address: &str, headers: &str, body: &str) -> String {
         body.len()
     );
     let (address, request) = (address.to_owned(), format!("{head}\r\n{headers}\r\n{body}"));
-    let ask = move || {
+    let send_retrying = move || {
         let mut stream = std::net::TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(LIMIT)).unwrap();
         stream.write_all(request.as_bytes()).unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response
     };
-    tokio::task::spawn_blocking(ask).await.unwrap()
+    tokio::task::spawn_blocking(send_retrying).await.unwrap()
 }
 
-fn kind(answer: &Answer) -> String {
-    let problem: Value = serde_json::from_str(&answer.body).unwrap_or_else(|_| panic!("{}", answer.body));
+fn kind(response: &HttpResponse) -> String {
+    let problem: Value = serde_json::from_str(&response.body).unwrap_or_else(|_| panic!("{}", response.body));
     problem["type"].as_str().unwrap().trim_start_matches(tenure_client::tower::PROBLEM_TYPES).to_owned()
 }
 
@@ -116,16 +122,16 @@ async fn a_service_runs_each_key_once() {
     let address = serve(layer, orders.clone()).await;
 
     // Safe methods pass. A change needs a valid key.
-    assert_eq!(ask(&address, "GET", "/orders", "", "").await.body, "all");
-    let missing = ask(&address, "POST", "/orders", "", "{}").await;
+    assert_eq!(send_retrying(&address, "GET", "/orders", "", "").await.body, "all");
+    let missing = send_retrying(&address, "POST", "/orders", "", "{}").await;
     assert_eq!((missing.status, &*kind(&missing)), (400, "key-missing"));
     for bad in ["idempotency-key: \"open\r\n", "idempotency-key: \r\n", "idempotency-key: a\r\nidempotency-key: b\r\n"]
     {
-        let answer = ask(&address, "POST", "/orders", bad, "{}").await;
-        assert_eq!((answer.status, &*kind(&answer)), (400, "key-malformed"), "{bad}");
+        let response = send_retrying(&address, "POST", "/orders", bad, "{}").await;
+        assert_eq!((response.status, &*kind(&response)), (400, "key-malformed"), "{bad}");
     }
     let long = format!("\"{}\"", "x".repeat(1_000));
-    let large = ask(&address, "POST", "/orders", "idempotency-key: l\r\n", &long).await;
+    let large = send_retrying(&address, "POST", "/orders", "idempotency-key: l\r\n", &long).await;
     assert_eq!((large.status, &*kind(&large)), (413, "request-too-large"));
 
     // Of twenty requests at once, one runs. Retries get its response, with or without quotes around
@@ -145,13 +151,14 @@ async fn a_service_runs_each_key_once() {
     drop(closed);
     let created = within_limit(at_once.join_next()).await.unwrap().unwrap();
     assert_eq!((created.status, orders.count.load(Ordering::SeqCst)), (201, 1));
-    let again = ask(&address, "POST", "/orders", "idempotency-key: \"k-1\"\r\n", r#"{"sent_at": 2, "a": 1}"#).await;
+    let again =
+        send_retrying(&address, "POST", "/orders", "idempotency-key: \"k-1\"\r\n", r#"{"sent_at": 2, "a": 1}"#).await;
     assert_eq!((again.status, &*again.body), (201, "order 1 of 19 bytes"));
     assert_eq!(orders.count.load(Ordering::SeqCst), 1);
     let shipping = serve(IdempotencyLayer::new(&client, user).service("shipping"), orders.clone()).await;
-    let passed_on = ask(&shipping, "POST", "/orders", "idempotency-key: k-1\r\n", r#"{"a":1}"#).await;
+    let passed_on = send_retrying(&shipping, "POST", "/orders", "idempotency-key: k-1\r\n", r#"{"a":1}"#).await;
     assert_eq!(passed_on.body, "order 2 of 7 bytes", "a key belongs to its service");
-    let other = ask(&address, "POST", "/orders", "idempotency-key: k-1\r\n", r#"{"a":2}"#).await;
+    let other = send_retrying(&address, "POST", "/orders", "idempotency-key: k-1\r\n", r#"{"a":2}"#).await;
     assert_eq!((other.status, &*kind(&other)), (422, "mismatch"));
     let bob = {
         let address = address.clone();
@@ -167,31 +174,31 @@ async fn a_service_runs_each_key_once() {
     assert!(!raw.contains("set-cookie") && !raw.contains("traceparent"), "{raw}");
 
     // The status decides whether a response is stored, unless the service sets the outcome.
-    let said = async |key: &str, headers: &str| {
-        ask(&address, "POST", "/status", &format!("idempotency-key: {key}\r\n{headers}"), "").await.status
+    let status_of = async |key: &str, headers: &str| {
+        send_retrying(&address, "POST", "/status", &format!("idempotency-key: {key}\r\n{headers}"), "").await.status
     };
-    assert_eq!(said("s1", "x-status: 404\r\n").await, 404);
-    assert_eq!(said("s1", "x-status: 200\r\n").await, 404, "a refusal is a response");
-    assert_eq!(said("s2", "x-status: 429\r\n").await, 429);
-    assert_eq!(said("s2", "x-status: 200\r\n").await, 200, "a refusal that may be temporary is not stored");
-    assert_eq!(said("s3", "x-status: 500\r\nx-outcome: final\r\n").await, 500);
-    assert_eq!(said("s3", "x-status: 200\r\n").await, 500);
-    assert_eq!(said("s4", "x-status: 500\r\nx-outcome: retryable\r\n").await, 500);
-    assert_eq!(said("s4", "x-status: 200\r\n").await, 200);
+    assert_eq!(status_of("s1", "x-status: 404\r\n").await, 404);
+    assert_eq!(status_of("s1", "x-status: 200\r\n").await, 404, "a refusal is a response");
+    assert_eq!(status_of("s2", "x-status: 429\r\n").await, 429);
+    assert_eq!(status_of("s2", "x-status: 200\r\n").await, 200, "a refusal that may be temporary is not stored");
+    assert_eq!(status_of("s3", "x-status: 500\r\nx-outcome: final\r\n").await, 500);
+    assert_eq!(status_of("s3", "x-status: 200\r\n").await, 500);
+    assert_eq!(status_of("s4", "x-status: 500\r\nx-outcome: retryable\r\n").await, 500);
+    assert_eq!(status_of("s4", "x-status: 200\r\n").await, 200);
     // The outcome is unknown, so the request is not repeated.
-    assert_eq!(said("s5", "x-status: 500\r\n").await, 500);
-    let dead = ask(&address, "POST", "/status", "idempotency-key: s5\r\nx-status: 200\r\n", "").await;
+    assert_eq!(status_of("s5", "x-status: 500\r\n").await, 500);
+    let dead = send_retrying(&address, "POST", "/status", "idempotency-key: s5\r\nx-status: 200\r\n", "").await;
     assert_eq!((dead.status, &*kind(&dead)), (409, "needs-reconcile"));
 
     // A response that is too large to store is sent once. Retries are refused.
-    let first = ask(&address, "POST", "/large", "idempotency-key: big\r\n", "").await;
+    let first = send_retrying(&address, "POST", "/large", "idempotency-key: big\r\n", "").await;
     assert_eq!((first.status, first.body.len()), (200, 300_000));
-    let second = ask(&address, "POST", "/large", "idempotency-key: big\r\n", "").await;
+    let second = send_retrying(&address, "POST", "/large", "idempotency-key: big\r\n", "").await;
     assert_eq!((second.status, &*kind(&second)), (409, "result-not-retained"));
     // The same applies to large headers.
-    let first = ask(&address, "POST", "/linked", "idempotency-key: links\r\n", "").await;
+    let first = send_retrying(&address, "POST", "/linked", "idempotency-key: links\r\n", "").await;
     assert_eq!((first.status, &*first.body), (200, "made"));
-    let second = ask(&address, "POST", "/linked", "idempotency-key: links\r\n", "").await;
+    let second = send_retrying(&address, "POST", "/linked", "idempotency-key: links\r\n", "").await;
     assert_eq!((second.status, &*kind(&second)), (409, "result-not-retained"));
 }
 
@@ -202,10 +209,10 @@ async fn without_the_service_nothing_runs() {
     let client = Client::with_options([unused], options).unwrap();
     let orders = Arc::new(Orders::default());
     let address = serve(IdempotencyLayer::new(&client, |_| Some("alice".to_owned())), orders.clone()).await;
-    let refused = ask(&address, "POST", "/orders", "idempotency-key: k\r\n", "{}").await;
+    let refused = send_retrying(&address, "POST", "/orders", "idempotency-key: k\r\n", "{}").await;
     assert_eq!((refused.status, &*kind(&refused)), (503, "unavailable"));
     assert_eq!(orders.count.load(Ordering::SeqCst), 0);
-    assert_eq!(ask(&address, "GET", "/free", "", "").await.body, "free");
+    assert_eq!(send_retrying(&address, "GET", "/free", "", "").await.body, "free");
 }
 
 /// Otherwise its log lines could not be assigned to a request.
@@ -214,11 +221,11 @@ async fn a_service_runs_in_the_span_of_its_request() {
     let server = Server::start(&[]);
     let client = connect(&server);
     let _logs = tracing::subscriber::set_default(tracing_subscriber::registry());
-    let tell = || async { tracing::Span::current().metadata().map_or("none", tracing::Metadata::name) };
+    let span_name = || async { tracing::Span::current().metadata().map_or("none", tracing::Metadata::name) };
     let layer = IdempotencyLayer::new(&client, |_| Some("alice".to_owned()));
-    let mut app: Router = Router::new().route("/", post(tell)).layer(layer);
+    let mut app: Router = Router::new().route("/", post(span_name)).layer(layer);
     let request =
         axum::http::Request::post("/").header("idempotency-key", "1").body(axum::body::Body::empty()).unwrap();
-    let answer = app.call(request).instrument(tracing::info_span!("request")).await.unwrap();
-    assert_eq!(axum::body::to_bytes(answer.into_body(), 100).await.unwrap(), "request");
+    let response = app.call(request).instrument(tracing::info_span!("request")).await.unwrap();
+    assert_eq!(axum::body::to_bytes(response.into_body(), 100).await.unwrap(), "request");
 }

@@ -13,8 +13,8 @@ mod transactions {
         for first in (0..KEYS).step_by(100) {
             let put = |n: usize| json!({ "put": { "key": format!("k{n:06}"), "value": "v" } });
             let puts: Vec<Value> = (first..first + 100).map(put).collect();
-            let answer = server.post("/v1/txn:run", json!({ "then": puts }).to_string());
-            assert_eq!(answer.status, 200, "{}", answer.body);
+            let response = server.post("/v1/txn:run", json!({ "then": puts }).to_string());
+            assert_eq!(response.status, 200, "{}", response.body);
         }
     }
 
@@ -26,9 +26,9 @@ mod transactions {
     }
 
     fn assert_refused(server: &Server) {
-        let answer = server.post("/v3/kv/txn", bomb());
-        assert_eq!(answer.status, 429, "{}", answer.body);
-        assert!(answer.body.contains("--max-txn-keys"), "{}", answer.body);
+        let response = server.post("/v3/kv/txn", bomb());
+        assert_eq!(response.status, 429, "{}", response.body);
+        assert!(response.body.contains("--max-txn-keys"), "{}", response.body);
     }
 
     /// A refused transaction must not enter the log, because it would run again at the next start.
@@ -40,15 +40,15 @@ mod transactions {
         assert_refused(&server);
         // Transactions that only read never enter the log, and are refused too.
         let range = json!({ "request_range": { "key": "aw==", "range_end": "bA==", "serializable": true } });
-        let answer = server.post("/v3/kv/txn", json!({ "success": vec![range; 128] }).to_string());
-        assert_eq!(answer.status, 429, "{}", answer.body);
+        let response = server.post("/v3/kv/txn", json!({ "success": vec![range; 128] }).to_string());
+        assert_eq!(response.status, 429, "{}", response.body);
         // The native API also returns the facts.
         let range = json!({ "range": { "prefix": true, "key": "k" } });
         let inner = json!({ "txn": { "then": vec![range; 60] } });
-        let answer = server.post("/v1/txn:run", json!({ "then": vec![inner; 60] }).to_string());
-        let refused: Value = serde_json::from_str(&answer.body).unwrap();
-        assert_eq!((answer.status, refused["code"].as_str()), (413, Some("TOO_LARGE")), "{refused}");
-        assert!(answer.body.contains("\"--max-txn-keys\""), "{refused}");
+        let response = server.post("/v1/txn:run", json!({ "then": vec![inner; 60] }).to_string());
+        let refused: Value = serde_json::from_str(&response.body).unwrap();
+        assert_eq!((response.status, refused["code"].as_str()), (413, Some("TOO_LARGE")), "{refused}");
+        assert!(response.body.contains("\"--max-txn-keys\""), "{refused}");
         let grown = server.resident_bytes().saturating_sub(before);
         assert!(grown < 200 << 20, "{grown} bytes more");
         server.kill();
@@ -61,11 +61,11 @@ mod transactions {
         let server = Server::start(&["--max-txn-keys", "200", "--max-txn-answer-bytes", "1KiB"]);
         fill(&server);
         let all = json!({ "key": "aw==", "range_end": "bA==" });
-        let answer = server.post("/v3/kv/txn", json!({ "success": [{ "request_range": all }] }).to_string());
-        assert_eq!(answer.status, 429, "{}", answer.body);
-        let count = |answer: &str, field: &str| {
-            let answer: Value = serde_json::from_str(answer).unwrap();
-            answer[field].as_str().unwrap().to_owned()
+        let response = server.post("/v3/kv/txn", json!({ "success": [{ "request_range": all }] }).to_string());
+        assert_eq!(response.status, 429, "{}", response.body);
+        let count = |response: &str, field: &str| {
+            let response: Value = serde_json::from_str(response).unwrap();
+            response[field].as_str().unwrap().to_owned()
         };
         let range = server.post("/v3/kv/range", all.to_string());
         assert_eq!(count(&range.body, "count"), KEYS.to_string());
@@ -112,14 +112,14 @@ mod arriving {
         let body = format!(r#"{{"key":"k","value":"{value}"}}"#);
         let head = format!("POST /v1/kv:put HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n", body.len());
         stream.write_all((head + &body).as_bytes()).unwrap();
-        let mut answer = Vec::new();
-        while !answer.ends_with(b"}") {
+        let mut response = Vec::new();
+        while !response.ends_with(b"}") {
             let mut piece = [0; 4096];
             let read = stream.read(&mut piece).unwrap();
             assert!(read > 0, "the connection was closed");
-            answer.extend_from_slice(&piece[..read]);
+            response.extend_from_slice(&piece[..read]);
         }
-        assert!(answer.starts_with(b"HTTP/1.1 200 "), "{}", String::from_utf8_lossy(&answer));
+        assert!(response.starts_with(b"HTTP/1.1 200 "), "{}", String::from_utf8_lossy(&response));
     }
 
     /// Clients that only hold connections must not use up the file descriptors for others and for
@@ -169,7 +169,7 @@ mod arriving {
     }
 
     #[test]
-    fn callers_who_never_finish_do_not_hold_up_the_end() {
+    fn unfinished_requests_do_not_delay_shutdown() {
         let mut server = Server::start(&[]);
         let begin = "POST /v1/kv:put HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\n{";
         let watch = "GET /v1/configs:watch?key=a HTTP/1.1\r\nhost: x\r\naccept: text/event-stream\r\n\r\n";
@@ -231,15 +231,15 @@ mod leaving {
         for first in (0..KEYS).step_by(100) {
             let put = |n: usize| json!({ "put": { "key": format!("k{n:06}"), "value": "v".repeat(1_000) } });
             let puts: Vec<Value> = (first..first + 100).map(put).collect();
-            let answer = server.post("/v1/txn:run", json!({ "then": puts }).to_string());
-            assert_eq!(answer.status, 200, "{}", answer.body);
+            let response = server.post("/v1/txn:run", json!({ "then": puts }).to_string());
+            assert_eq!(response.status, 200, "{}", response.body);
         }
     }
 
     /// 20 clients each get 13 MB of JSON. `tests/it/unread.rs` of `tenure-server` does the same
     /// over gRPC.
     #[test]
-    fn unread_answers_cost_little() {
+    fn unread_responses_cost_little() {
         let server = Server::start(&[]);
         fill(&server);
         let before = server.resident_bytes();
@@ -313,7 +313,7 @@ mod watchers {
     struct Call {
         requests: SendStream<Bytes>,
         response: Option<h2::client::ResponseFuture>,
-        answers: Option<RecvStream>,
+        responses: Option<RecvStream>,
         unread: BytesMut,
     }
 
@@ -324,7 +324,7 @@ mod watchers {
                 .header("te", "trailers");
             let mut client = client.clone().ready().await.unwrap();
             let (response, requests) = client.send_request(request.body(()).unwrap(), false).unwrap();
-            Self { requests, response: Some(response), answers: None, unread: BytesMut::new() }
+            Self { requests, response: Some(response), responses: None, unread: BytesMut::new() }
         }
 
         async fn send(&mut self, message: &impl prost::Message) {
@@ -336,8 +336,8 @@ mod watchers {
         async fn send_frames(&mut self, mut frames: Bytes) {
             while !frames.is_empty() {
                 self.requests.reserve_capacity(frames.len());
-                let room = std::future::poll_fn(|cx| self.requests.poll_capacity(cx)).await.unwrap().unwrap();
-                self.requests.send_data(frames.split_to(room.min(frames.len())), false).unwrap();
+                let capacity = std::future::poll_fn(|cx| self.requests.poll_capacity(cx)).await.unwrap().unwrap();
+                self.requests.send_data(frames.split_to(capacity.min(frames.len())), false).unwrap();
             }
         }
 
@@ -348,7 +348,7 @@ mod watchers {
 
         async fn next(&mut self) -> Bytes {
             if let Some(response) = self.response.take() {
-                self.answers = Some(response.await.unwrap().into_body());
+                self.responses = Some(response.await.unwrap().into_body());
             }
             loop {
                 if let Some(head) = self.unread.first_chunk::<FRAME_HEAD>() {
@@ -358,9 +358,9 @@ mod watchers {
                         return self.unread.split_to(len).freeze();
                     }
                 }
-                let answers = self.answers.as_mut().unwrap();
-                let data = answers.data().await.expect("an open stream").unwrap();
-                answers.flow_control().release_capacity(data.len()).unwrap();
+                let responses = self.responses.as_mut().unwrap();
+                let data = responses.data().await.expect("an open stream").unwrap();
+                responses.flow_control().release_capacity(data.len()).unwrap();
                 self.unread.extend_from_slice(&data);
             }
         }
@@ -402,9 +402,9 @@ mod watchers {
 
         let mut received = BTreeMap::new();
         while received.values().sum::<usize>() < 300 {
-            let answer: pb::WatchResponse = watch.read().await;
-            assert!(answer.events.iter().all(|event| event.kv.as_ref().unwrap().value.len() == MIB));
-            *received.entry(answer.watch_id).or_default() += answer.events.len();
+            let response: pb::WatchResponse = watch.read().await;
+            assert!(response.events.iter().all(|event| event.kv.as_ref().unwrap().value.len() == MIB));
+            *received.entry(response.watch_id).or_default() += response.events.len();
         }
         assert!(received.values().all(|&events| events <= 1), "each watcher gets the event once");
     }
@@ -436,8 +436,8 @@ mod watchers {
             assert!(watch.read::<pb::WatchResponse>().await.created);
             let mut revisions = Vec::new();
             while revisions.len() < PUTS as usize {
-                let answer: pb::WatchResponse = watch.read().await;
-                revisions.extend(answer.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision));
+                let response: pb::WatchResponse = watch.read().await;
+                revisions.extend(response.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision));
             }
             assert_eq!(revisions, (3..3 + PUTS).collect::<Vec<_>>());
         }
@@ -472,7 +472,7 @@ mod watchers {
 
     /// The server stops reading requests while their responses are not read.
     #[tokio::test]
-    async fn answers_to_requests_are_bounded() {
+    async fn responses_to_requests_are_bounded() {
         let server = Server::start(&[]);
         let mut watch = Call::open(&connect(&server).await, "/etcdserverpb.Watch/Watch").await;
         watch.send(&create("k", 0)).await;
@@ -538,9 +538,9 @@ mod work {
         std::thread::scope(|scope| {
             let requests: Vec<_> =
                 (0..2).map(|_| scope.spawn(|| server.post("/v1/configs:set-schema", &set))).collect();
-            for answer in requests {
-                let answer = answer.join().unwrap();
-                assert!(answer.status == 400 && answer.body.contains("steps"), "{answer:?}");
+            for response in requests {
+                let response = response.join().unwrap();
+                assert!(response.status == 400 && response.body.contains("steps"), "{response:?}");
             }
         });
         assert_eq!(server.post("/v1/configs:publish", r#"{"key":"a","content":"{}"}"#).status, 200);
@@ -561,7 +561,7 @@ mod memory {
     use serde_json::{Value, json};
 
     /// Creates small things of every kind. Each needs more memory than its contents.
-    fn things(server: &Server, numbers: std::ops::Range<usize>) {
+    fn create_objects(server: &Server, numbers: std::ops::Range<usize>) {
         let sorts: [&dyn Fn(usize) -> Value; 6] = [
             &|n| json!({ "put": { "key": format!("k{n}"), "value": "v" } }),
             &|n| json!({ "session_create": { "id": (n + 1).to_string(), "ttl_ms": "600000" } }),
@@ -573,8 +573,8 @@ mod memory {
         for first in numbers.step_by(100) {
             for sort in sorts {
                 let ops: Vec<Value> = (first..first + 100).map(sort).collect();
-                let answer = server.post("/v1/txn:run", json!({ "then": ops }).to_string());
-                assert_eq!(answer.status, 200, "{}", answer.body);
+                let response = server.post("/v1/txn:run", json!({ "then": ops }).to_string());
+                assert_eq!(response.status, 200, "{}", response.body);
             }
         }
     }
@@ -591,11 +591,11 @@ mod memory {
     }
 
     #[test]
-    fn what_is_counted_is_about_what_is_resident() {
+    fn accounted_memory_approximates_resident_memory() {
         let server = Server::start(&[]);
-        things(&server, 0..2_000);
+        create_objects(&server, 0..2_000);
         let (counted_before, before) = (counted(&server), server.resident_bytes());
-        things(&server, 2_000..12_000);
+        create_objects(&server, 2_000..12_000);
         let (counted, resident) = (counted(&server) - counted_before, server.resident_bytes() - before);
         let share = counted / resident as f64;
         assert!((0.75..1.34).contains(&share), "{counted} bytes are counted, {resident} are resident");

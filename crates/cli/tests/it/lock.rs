@@ -13,7 +13,7 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant, SystemTime};
 
 use crate::common::{COMMAND_TIMEOUT, TENURE, assert_fast, free_address, isolated, run, wait_for};
-use crate::supervise::{DEFAULT_TIMEOUT, Process, SHORT_TTL, lives, tenure_at};
+use crate::supervise::{DEFAULT_TIMEOUT, Process, SHORT_TTL, is_alive, tenure_at};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::Value;
 
@@ -156,9 +156,9 @@ fn a_thawed_supervisor_kills_before_anything_else() {
     // Only the supervisor freezes, so nothing can stop its command at the end of the lease.
     frozen.signal(Signal::STOP);
     wait_for("the end of the lease", || server.info()["holder_count"] == "0");
-    assert!(lives(&child));
+    assert!(is_alive(&child));
     frozen.signal(Signal::CONT);
-    wait_for("the kill", || !lives(&child));
+    wait_for("the kill", || !is_alive(&child));
     assert_eq!(frozen.wait(), Some(76));
 }
 
@@ -168,7 +168,7 @@ fn a_killed_supervisor_takes_its_command_with_it() {
     let supervisor = server.spawn(&["l", "--ttl", "1h"], "echo $$ > pid; exec sleep 600");
     let child = server.await_file("pid");
     supervisor.signal(Signal::KILL);
-    wait_for("the command's end", || !lives(&child));
+    wait_for("the command's end", || !is_alive(&child));
 }
 
 #[test]
@@ -268,7 +268,7 @@ fn without_a_server_the_command_is_warned_and_then_killed_before_the_lease_ends(
     // its end the program also tries to end the session.
     assert_fast("the end", killed_at.elapsed(), Duration::from_millis(7_120 + 300 + 500));
     assert!(job.stderr().contains("was lost while the command ran"));
-    assert!(!lives(&parent) && !lives(&child));
+    assert!(!is_alive(&parent) && !is_alive(&child));
     let (warned, alive) = (last_time(&server.read("warned")), last_time(&server.read("alive")));
     assert!(warned < alive, "the warning comes while there is time left");
     // The margin is for a supervisor that gets no processor. A unit test checks the exact moment.
@@ -347,7 +347,7 @@ fn the_lock_outlives_the_command_while_its_background_processes_run() {
 
     assert_eq!(server.spawn(&["-o", "l"], script).wait(), Some(3));
     let background = server.read("background");
-    assert!(lives(&background), "-o does not wait");
+    assert!(is_alive(&background), "-o does not wait");
     kill_process(pid(&background), Signal::KILL).unwrap();
 }
 
@@ -358,16 +358,16 @@ fn the_demo_shows_the_damage_and_the_guard() {
     // The demo needs its own group, because it stops and continues processes.
     let output =
         run(isolated(&mut Command::new(demo)).env("TENURE", TENURE).envs([COMMAND_TIMEOUT]).process_group(0), "");
-    let shown = format!("{}\n{}", text(&output.stdout), text(&output.stderr));
-    assert_eq!(output.status.code(), Some(0), "{shown}");
-    assert!(shown.contains("worker A: guarded write refused, exit code 12"), "{shown}");
-    assert!(shown.contains("of lock `demo/report` is stale"), "{shown}");
-    assert!(shown.contains("exit code 76"), "{shown}");
-    assert!(shown.contains("careless: written by A\nguarded:  written by B\n"), "{shown}");
+    let printed = format!("{}\n{}", text(&output.stdout), text(&output.stderr));
+    assert_eq!(output.status.code(), Some(0), "{printed}");
+    assert!(printed.contains("worker A: guarded write refused, exit code 12"), "{printed}");
+    assert!(printed.contains("of lock `demo/report` is stale"), "{printed}");
+    assert!(printed.contains("exit code 76"), "{printed}");
+    assert!(printed.contains("careless: written by A\nguarded:  written by B\n"), "{printed}");
 }
 
 #[test]
-fn readers_and_permits_run_beside_one_another_and_are_shown() {
+fn readers_and_permit_holders_run_concurrently_and_are_listed() {
     let server = Server::start();
     // Inside a reader another reader runs, and a writer does not.
     let beside = r#""$TENURE" lock r -s -- true && ! "$TENURE" lock r -n -- true"#;
@@ -380,8 +380,8 @@ fn readers_and_permits_run_beside_one_another_and_are_shown() {
     );
     let out = server.run(&["p", "--permits", "1", "--of", "2"], &script);
     let said = text(&out.stdout);
-    let shown = ["held by 1, 1 of 2 permits free", "granted", "released", "lock `p` has 3 permits, 2 before"];
-    for expected in ["out 0", "in 1", "third 1", "other 15"].into_iter().chain(shown) {
+    let printed = ["held by 1, 1 of 2 permits free", "granted", "released", "lock `p` has 3 permits, 2 before"];
+    for expected in ["out 0", "in 1", "third 1", "other 15"].into_iter().chain(printed) {
         assert!(said.contains(expected), "`{expected}` in {said} {}", text(&out.stderr));
     }
     let usage = |args: &[&str]| server.tenure(args).output().unwrap().status.code();
@@ -402,9 +402,9 @@ fn a_free_lock_can_be_taken_in_any_mode() {
     }
     // While it is in use, the refusal explains the mode, and mentions no earlier request.
     let out = server.run(&permit, r#""$TENURE" lock gpu -n -- true; echo "whole $?""#);
-    let (said, why) = (text(&out.stdout), text(&out.stderr));
-    assert!(said.contains("whole 15") && why.contains("lock `gpu` is in use with 3 permits"), "{said} {why}");
-    assert!(why.contains("hint: --permits 1 --of 3") && !why.contains("request"), "{why}");
+    let (said, reason) = (text(&out.stdout), text(&out.stderr));
+    assert!(said.contains("whole 15") && reason.contains("lock `gpu` is in use with 3 permits"), "{said} {reason}");
+    assert!(reason.contains("hint: --permits 1 --of 3") && !reason.contains("request"), "{reason}");
 }
 
 #[test]
@@ -418,13 +418,13 @@ fn an_operator_takes_a_lock_away_and_the_events_say_why() {
     };
     assert_eq!((take("1"), take(&token)), (Some(12), Some(0)));
     assert_eq!(job.wait(), Some(76), "the lock was lost while the command ran");
-    let shown = server.tenure(&["lock", "l", "--show", "-o", "json"]).output().unwrap();
-    let shown: Value = serde_json::from_slice(&shown.stdout).unwrap();
-    let shown = &shown["lock"];
-    let kinds: Vec<_> = shown["events"].as_array().unwrap().iter().map(|event| event["kind"].clone()).collect();
-    assert_eq!(kinds, ["granted", "force-released"], "{shown}");
-    assert_eq!(shown["events"][1]["detail"], "its machine burns");
-    assert_eq!(shown["holder_count"], "0");
+    let printed = server.tenure(&["lock", "l", "--show", "-o", "json"]).output().unwrap();
+    let printed: Value = serde_json::from_slice(&printed.stdout).unwrap();
+    let printed = &printed["lock"];
+    let kinds: Vec<_> = printed["events"].as_array().unwrap().iter().map(|event| event["kind"].clone()).collect();
+    assert_eq!(kinds, ["granted", "force-released"], "{printed}");
+    assert_eq!(printed["events"][1]["detail"], "its machine burns");
+    assert_eq!(printed["holder_count"], "0");
 }
 
 #[test]
@@ -439,7 +439,7 @@ fn a_command_is_killed_even_if_its_warning_cannot_be_printed() {
     let grandchild = server.await_file("grandchild");
     server.kill();
     assert_eq!(lock.wait(), Some(76));
-    wait_for("the end of what the command started", || !lives(&grandchild));
+    wait_for("the end of what the command started", || !is_alive(&grandchild));
 }
 
 /// A release that gets lost would block the lock for its whole TTL.

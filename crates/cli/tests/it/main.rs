@@ -1,7 +1,7 @@
 //! Tests of the command line and of a running server, with the real binary. They are one program,
 //! because linking a program for each file would take too long.
 
-#![allow(clippy::unwrap_used, reason = "a test may stop where it stands")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 #![cfg(target_os = "linux")]
 
 #[path = "../../../server/tests/it/caller.rs"]
@@ -20,7 +20,6 @@ mod counter;
 mod elect;
 mod etcd;
 mod examples;
-mod faces;
 mod files;
 mod formats;
 mod gate;
@@ -32,7 +31,6 @@ mod lock;
 mod members;
 mod migrate;
 mod nesting;
-mod nodes;
 mod once;
 mod peer_port;
 mod queue;
@@ -51,6 +49,8 @@ mod stuck;
 mod supervise;
 mod tls;
 mod tour;
+mod transports;
 mod txn;
 mod verbs;
+mod znodes;
 mod zoo_cfg;

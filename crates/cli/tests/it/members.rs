@@ -165,12 +165,12 @@ fn leader_first() -> Vec<Member> {
 }
 
 #[test]
-fn a_member_that_has_not_heard_of_access_control_accepts_a_login() {
+fn a_member_that_has_not_applied_access_control_yet_accepts_a_login() {
     let members = leader_first();
     let (leader, late) = (members[0].address(), &members[2]);
     let post = |call: &str, body: Value| {
-        let answer = http(leader, "POST", call, "content-type: application/json\r\n", body.to_string().as_bytes());
-        serde_json::from_str::<Value>(&answer.unwrap().body).unwrap()
+        let response = http(leader, "POST", call, "content-type: application/json\r\n", body.to_string().as_bytes());
+        serde_json::from_str::<Value>(&response.unwrap().body).unwrap()
     };
     post("/v3/auth/user/add", json!({"name": "root", "password": "secret"}));
     post("/v3/auth/user/grant", json!({"user": "root", "role": "root"}));
@@ -184,9 +184,9 @@ fn a_member_that_has_not_heard_of_access_control_accepts_a_login() {
     let head = format!("host: {}\r\nconnection: close\r\nauthorization: Bearer {token}", late.address());
     write!(stream, "GET /v1/kv/k HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
     late.server.thaw();
-    let answer = std::io::read_to_string(stream).unwrap();
+    let response = std::io::read_to_string(stream).unwrap();
     // After a long freeze, it may first have to find the leader again.
-    assert!(answer.starts_with("HTTP/1.1 200") || answer.contains("NO_QUORUM"), "{answer}");
+    assert!(response.starts_with("HTTP/1.1 200") || response.contains("NO_QUORUM"), "{response}");
 }
 
 #[test]
@@ -210,7 +210,7 @@ fn three_start_together_and_say_when_they_have_no_majority() {
     let endpoints: Vec<String> = members.iter().map(|m| m.address().to_owned()).collect();
     ok(&endpoints[0], &["put", "k", "v"]);
     for endpoint in &endpoints {
-        assert_eq!(ok(endpoint, &["get", "k"]), "v", "each member answers");
+        assert_eq!(ok(endpoint, &["get", "k"]), "v", "each member responds");
         wait_for_roles(endpoint, "n0 voter, n1 voter, n2 voter");
     }
     // One endpoint is enough to see all of them.
@@ -246,12 +246,12 @@ fn three_start_together_and_say_when_they_have_no_majority() {
     assert_eq!(ok(&endpoints[0], &["get", "k"]), "v");
     let output = tenure(&endpoints[0], &["status"]);
     assert!(output.out.contains("DEGRADED: n2 is down, and losing ONE MORE voter stops the cluster"), "{}", output.out);
-    let cure = format!("tenure member replace n2 n2b --peer {}", members[2].peer);
-    assert!(output.err.contains(&cure), "{}", output.err);
+    let hint = format!("tenure member replace n2 n2b --peer {}", members[2].peer);
+    assert!(output.err.contains(&hint), "{}", output.err);
     // The printed command has the same endpoints as this one.
     let output = tenure("127.0.0.1:1", &["--endpoints", &endpoints[0], "status"]);
-    let cure = format!("tenure --endpoints={} member replace n2 n2b --peer {}", endpoints[0], members[2].peer);
-    assert!(output.err.contains(&cure), "{}", output.err);
+    let hint = format!("tenure --endpoints={} member replace n2 n2b --peer {}", endpoints[0], members[2].peer);
+    assert!(output.err.contains(&hint), "{}", output.err);
 }
 
 #[test]
@@ -385,24 +385,24 @@ fn a_mistyped_address_costs_no_majority() {
 fn useless_addresses_are_not_published() {
     let mut first = Member::begin("n0", &free_address(), &[]);
     first.server.await_ready();
-    for (address, why) in [
+    for (address, reason) in [
         ("0.0.0.0:2380", "is not an address that the other members can reach"),
         ("[::]:2380", "is not an address that the other members can reach"),
         ("127.0.0.1:0", "is not an address that the other members can reach"),
         ("192.0.2.7:2380", "restart `n0` with --peer-listen"),
     ] {
         let output = tenure(first.address(), &["member", "add", "n1", "--peer", address]);
-        assert!(output.code == 64 && output.err.contains(why), "{address}: {}", output.err);
+        assert!(output.code == 64 && output.err.contains(reason), "{address}: {}", output.err);
     }
     let directory = tempfile::tempdir().unwrap();
-    for (flags, why) in [
+    for (flags, reason) in [
         (["--cluster", "n0=0.0.0.0:1,n1=127.0.0.1:2"], "is not an address where others"),
         (["--cluster", "n0=192.0.2.1:1,n1=192.0.2.2:1"], "give --peer-listen 192.0.2.1:1"),
         (["--peer-advertise", "0.0.0.0:1"], "--peer-advertise"),
         (["--advertise", "[::]:1"], "--advertise"),
     ] {
-        let (code, output) = crate::common::refused(&directory.path().join("x"), &flags);
-        assert!(code == 64 && output.contains(why), "{flags:?}: {output}");
+        let (code, output) = crate::common::refused_start(&directory.path().join("x"), &flags);
+        assert!(code == 64 && output.contains(reason), "{flags:?}: {output}");
     }
     // A member that listens everywhere still publishes a real address.
     let port = free_address().replace("127.0.0.1", "0.0.0.0");
@@ -421,15 +421,15 @@ fn endpoints_of_two_clusters_are_reported() {
 
 /// This happens to two servers on one machine with the default `--peer-listen`.
 #[test]
-fn who_cannot_listen_for_members_adds_none() {
+fn a_member_without_a_peer_port_cannot_add_members() {
     let port = free_address();
     let other = std::net::TcpListener::bind(&port).unwrap();
     let mut first = Member::begin("n0", &port, &[]);
     first.server.await_ready();
     let add = || tenure(first.address(), &["member", "add", "n1", "--peer", &free_address()]);
     let output = add();
-    let cure = "so nothing was changed: restart it with --peer-listen HOST:PORT";
-    assert!(output.code == 64 && output.err.contains(cure), "{}", output.err);
+    let hint = "so nothing was changed: restart it with --peer-listen HOST:PORT";
+    assert!(output.code == 64 && output.err.contains(hint), "{}", output.err);
     assert_eq!(roles(first.address()), "n0 voter");
     // Closing it would not be enough: a process that another test is starting may have a copy.
     rustix::net::shutdown(&other, rustix::net::Shutdown::Both).unwrap();
@@ -526,7 +526,7 @@ fn a_dead_member_is_replaced_by_one_command_and_does_not_come_back() {
     // The token is only valid for this member, and must be complete.
     let directory = tempfile::tempdir().unwrap();
     let refused = |name: &str, token: &str| {
-        crate::common::refused(&directory.path().join("x"), &["--name", name, "--join", token])
+        crate::common::refused_start(&directory.path().join("x"), &["--name", name, "--join", token])
     };
     let (code, said) = refused("n4", &token);
     assert!(code == 64 && said.contains("n3"), "{code}: {said}");
@@ -556,9 +556,9 @@ fn a_dead_member_is_replaced_by_one_command_and_does_not_come_back() {
     std::fs::remove_dir_all(&members[1].server.data).unwrap();
     members[1].begin_again(&["--cluster", &cluster]);
     let (code, log) = members[1].server.await_end();
-    let cure = "the directory was wiped or swapped";
+    let hint = "the directory was wiped or swapped";
     assert!(
-        code == 1 && log.contains(cure) && log.contains("tenure member replace n1 NEW-NAME --peer"),
+        code == 1 && log.contains(hint) && log.contains("tenure member replace n1 NEW-NAME --peer"),
         "{code}: {log}"
     );
     members[0].server.await_ready();
@@ -575,13 +575,13 @@ fn a_stale_read_reports_its_age() {
     let fresh = json(alone.address(), &["get", "k"]);
     assert_eq!(fresh["header"]["stale_ms"], "0", "a normal read has no age: {fresh}");
     let age = || {
-        let answer = json(alone.address(), &["get", "k", "--stale"]);
+        let response = json(alone.address(), &["get", "k", "--stale"]);
         assert_eq!(
-            (answer["records"][0]["value"].as_str(), &answer["header"]["revision"]),
+            (response["records"][0]["value"].as_str(), &response["header"]["revision"]),
             (Some("1"), &fresh["header"]["revision"]),
-            "{answer}"
+            "{response}"
         );
-        answer["header"]["stale_ms"].as_str().unwrap().parse::<u64>().unwrap()
+        response["header"]["stale_ms"].as_str().unwrap().parse::<u64>().unwrap()
     };
     wait_for("a recent message of the leader", || age() < 1_000);
     members.iter_mut().for_each(|member| member.server.kill());
@@ -599,10 +599,10 @@ fn a_stale_read_reports_its_age() {
     assert_eq!((output.code, output.out.as_str()), (0, "1"), "{}", output.err);
     // For people, the age is printed to standard error.
     let revision = fresh["header"]["revision"].as_str().unwrap();
-    let shown =
+    let printed =
         output.err.strip_prefix(&format!("revision {revision}, at most ")).unwrap_or_else(|| panic!("{}", output.err));
-    let shown: u64 = shown.strip_suffix(" ms old\n").unwrap().parse().unwrap();
-    assert!(shown >= second, "{shown}, {second}");
+    let printed: u64 = printed.strip_suffix(" ms old\n").unwrap().parse().unwrap();
+    assert!(printed >= second, "{printed}, {second}");
     // A member that starts alone does not know how old its state is, or whether its newest entry
     // was committed.
     alone.server.kill();
@@ -701,7 +701,7 @@ fn members_that_were_off_for_years_find_each_other() {
 }
 
 #[test]
-fn a_join_token_is_good_once() {
+fn a_join_token_works_once() {
     let mut first = Member::begin("n0", &free_address(), &[]);
     first.server.await_ready();
     let output = ok(first.address(), &["member", "add", "n1", "--peer", &free_address()]);
@@ -719,7 +719,7 @@ fn a_join_token_is_good_once() {
 }
 
 #[test]
-fn members_that_cannot_know_each_other_say_why_and_once() {
+fn a_peer_authentication_failure_is_logged_once() {
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let secrets = directories.each_ref().map(|directory| secret_in(directory.path()));
     // The first two have one secret, and the third none or another.
@@ -745,14 +745,14 @@ fn members_that_cannot_know_each_other_say_why_and_once() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("weak");
     std::fs::write(&file, "hunter2\n").unwrap();
-    for (flags, why) in [
+    for (flags, reason) in [
         (["--cluster-secret-file", file.to_str().unwrap()], "`tenure member secret` makes one"),
         (["--cluster-secret-file", "/nonexistent"], "/nonexistent"),
         (["--cluster", "n0=127.0.0.1:1,n1=127.0.0.1:2"], "--cluster-secret-file FILE"),
     ] {
         let everywhere = ["--peer-listen", &free_address().replace("127.0.0.1", "0.0.0.0")];
-        let (code, output) = crate::common::refused(&directory.path().join("x"), &[flags, everywhere].concat());
-        assert!(code == 64 && output.contains(why), "{flags:?}: {output}");
+        let (code, output) = crate::common::refused_start(&directory.path().join("x"), &[flags, everywhere].concat());
+        assert!(code == 64 && output.contains(reason), "{flags:?}: {output}");
     }
 }
 

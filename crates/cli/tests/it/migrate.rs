@@ -7,17 +7,17 @@ use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::{COMMAND_TIMEOUT, Said, Server, TENURE, ok, tenure, wait_for};
+use crate::common::{COMMAND_TIMEOUT, CommandOutput, Server, TENURE, ok, tenure, wait_for};
 use base64::Engine as _;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 fn etcd(server: &Server, path: &str, body: &Value) -> Value {
-    let answer = server.post(&format!("/v3/{path}"), body.to_string());
-    assert_eq!(answer.status, 200, "{path}: {}", answer.body);
+    let response = server.post(&format!("/v3/{path}"), body.to_string());
+    assert_eq!(response.status, 200, "{path}: {}", response.body);
     // The response of a stream comes in a chunk.
-    let json = answer.body.find('{').unwrap()..=answer.body.rfind('}').unwrap();
-    serde_json::from_str(&answer.body[json]).unwrap()
+    let json = response.body.find('{').unwrap()..=response.body.rfind('}').unwrap();
+    serde_json::from_str(&response.body[json]).unwrap()
 }
 
 fn text(text: &str) -> String {
@@ -35,7 +35,7 @@ fn keys(server: &Server, revision: u64) -> (Value, String) {
     (found["kvs"].clone(), found["header"]["revision"].as_str().unwrap().to_owned())
 }
 
-fn migrate(from: &str, directory: &Path, more: &[&str]) -> Said {
+fn migrate(from: &str, directory: &Path, more: &[&str]) -> CommandOutput {
     let mut args = vec!["migrate", "from-etcd", from, "--data-dir", directory.to_str().unwrap(), "--name", "m"];
     args.extend(more);
     tenure("127.0.0.1:1", &args)
@@ -47,7 +47,7 @@ fn serve(directory: tempfile::TempDir) -> Server {
 }
 
 #[test]
-fn a_missing_file_is_called_one() {
+fn a_missing_file_is_reported_as_a_file() {
     let directory = tempfile::tempdir().unwrap();
     for name in ["nofile", "no/file:1.db"] {
         let output = migrate(name, &directory.path().join("new"), &[]);
@@ -56,7 +56,7 @@ fn a_missing_file_is_called_one() {
 }
 
 #[test]
-fn a_file_and_a_live_server_come_over_with_history_and_leases() {
+fn migration_from_a_file_or_a_live_server_keeps_history_and_leases() {
     let source = Server::start(&[]);
     let lease = etcd(&source, "lease/grant", &json!({ "TTL": "600", "ID": "77" }))["ID"].clone();
     for i in 0..5 {
@@ -129,14 +129,14 @@ fn following_ends_no_lease_and_takes_every_change() {
 
 /// Tries a snapshot that is cut off at nine tenths, and one without its hash.
 #[test]
-fn what_is_not_whole_leaves_nothing() {
+fn an_incomplete_snapshot_leaves_no_directory() {
     let source = Server::start(&[]);
     (0..20).for_each(|i| drop(put(&source, &format!("k{i}"), &"x".repeat(20_000), "0")));
     let directory = tempfile::tempdir().unwrap();
     let (whole, short) = (directory.path().join("whole"), directory.path().join("short"));
     ok(&source.address, &["snapshot", "save", "--format", "etcd", whole.to_str().unwrap()]);
     let bytes = fs::read(&whole).unwrap();
-    let cut = cutting(&source.address, bytes.len() as u64 * 9 / 10);
+    let cut = truncating_proxy(&source.address, bytes.len() as u64 * 9 / 10);
     let output = tenure(&cut, &["snapshot", "save", "--format", "etcd", short.to_str().unwrap()]);
     assert!(output.code != 0, "{}", output.out);
     let output = migrate(&cut, &directory.path().join("data"), &[]);
@@ -152,7 +152,7 @@ fn what_is_not_whole_leaves_nothing() {
 }
 
 /// Forwards connections, and cuts each after this number of bytes. Returns the address.
-fn cutting(to: &str, bytes: u64) -> String {
+fn truncating_proxy(to: &str, bytes: u64) -> String {
     let (listener, to) = (TcpListener::bind("127.0.0.1:0").unwrap(), to.to_owned());
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {

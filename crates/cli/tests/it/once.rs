@@ -5,21 +5,21 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::common::{COMMAND_TIMEOUT, Said, Server, TENURE, isolated, json, metric, ok, tenure, wait_for};
+use crate::common::{COMMAND_TIMEOUT, CommandOutput, Server, TENURE, isolated, json, metric, ok, tenure, wait_for};
 use crate::rust_client::{HOUR, SHORT_LEASE, connect, outlives_its_lease, until, within_limit};
 use crate::supervise::{Process, tenure_at};
 use serde_json::{Value, json};
-use tenure_client::{Attempt, Begun, Code, Failure, Fingerprint, OnDeath, RunError, StoredResult};
+use tenure_client::{Attempt, BeginOutcome, Code, Failure, Fingerprint, OnDeath, RunError, StoredResult};
 use tokio::sync::watch;
 
 /// Runs a shell script under a key.
-fn once(server: &Server, key: &str, flags: &[&str], script: &str) -> Said {
+fn once(server: &Server, key: &str, flags: &[&str], script: &str) -> CommandOutput {
     tenure(&server.address, &[&["once", key], flags, &["--", "sh", "-c", script]].concat())
 }
 
 fn post(server: &Server, verb: &str, body: &Value) -> (u16, Value) {
-    let answer = server.post(&format!("/v1/idempotency:{verb}"), body.to_string());
-    (answer.status, serde_json::from_str(&answer.body).unwrap_or(Value::Null))
+    let response = server.post(&format!("/v1/idempotency:{verb}"), body.to_string());
+    (response.status, serde_json::from_str(&response.body).unwrap_or(Value::Null))
 }
 
 // ---- On the command line ----
@@ -113,15 +113,15 @@ fn a_key_can_be_marked_as_done() {
 
 /// A script has no command if its variable is empty.
 #[test]
-fn without_a_command_the_record_is_shown_and_nothing_is_stored() {
+fn without_a_command_the_record_is_printed_and_nothing_is_stored() {
     let server = Server::start(&[]);
     let at = &server.address;
     let missing = tenure(at, &["once", "order-99"]);
     assert!(missing.code == 19 && missing.err.contains("does not exist"), "{missing:?}");
     assert_eq!(tenure(at, &["once", "order-99", ""]).code, 127);
     assert_eq!(once(&server, "order-99", &[], "echo charged").out, "charged\n");
-    let shown = ok(at, &["once", "order-99"]);
-    assert!(shown.contains("completed") && shown.contains("charged"), "{shown}");
+    let printed = ok(at, &["once", "order-99"]);
+    assert!(printed.contains("completed") && printed.contains("charged"), "{printed}");
     for flags in [&["--quiet"][..], &["--wait", "1h"], &["--retention", "forever"], &["--mark-done", "true"]] {
         let refused = tenure(at, &[&["once", "order-99"], flags].concat());
         assert!(refused.code == 64 && refused.err.contains("--mark-done"), "{flags:?}: {refused:?}");
@@ -185,7 +185,7 @@ fn a_result_that_a_program_stored_is_replayed() {
 }
 
 #[test]
-fn a_list_has_all_scopes_or_says_that_it_has_not() {
+fn a_list_reports_omitted_scopes() {
     let server = Server::start(&[]);
     let at = &server.address;
     ok(at, &["once", "order-1", "--mark-done"]);
@@ -198,7 +198,7 @@ fn a_list_has_all_scopes_or_says_that_it_has_not() {
 }
 
 #[test]
-fn records_are_shown_and_deleted() {
+fn records_are_printed_and_deleted() {
     let server = Server::start(&[]);
     let at = &server.address;
     let run = || once(&server, "order-1", &["--scope", "shop"], "echo $TENURE_KEY");
@@ -273,8 +273,8 @@ fn the_commands_that_decide_work_as_they_are_printed() {
     pasted.args(["-c", &format!("{TENURE} {words}")]);
     let done = isolated(&mut pasted).env("TENURE_ENDPOINTS", at).envs([COMMAND_TIMEOUT]).status().unwrap();
     assert!(done.success(), "{line}");
-    let shown = json(at, &[&["--namespace", "team", "once", "get"], &record[..]].concat());
-    assert_eq!(shown["record"]["state"], "completed", "{shown}");
+    let printed = json(at, &[&["--namespace", "team", "once", "get"], &record[..]].concat());
+    assert_eq!(printed["record"]["state"], "completed", "{printed}");
 }
 
 #[test]
@@ -419,18 +419,20 @@ async fn an_attempt_with_an_unknown_outcome_is_replaced_only_if_both_callers_all
     let client = connect(&server);
     let asks = client.idempotent("orders");
     let repeats = asks.clone().on_death(OnDeath::Retry);
-    let Begun::Granted(old) = repeats.begin("left").await.unwrap() else { panic!("the key is new") };
+    let BeginOutcome::Granted(old) = repeats.begin("left").await.unwrap() else { panic!("the key is new") };
     assert!(old.deadline().is_some() && old.check().is_ok());
     old.abandon().await.unwrap();
-    let Begun::Granted(new) = repeats.begin("left").await.unwrap() else { panic!("both allow it") };
+    let BeginOutcome::Granted(new) = repeats.begin("left").await.unwrap() else { panic!("both allow it") };
     assert!(new.token() > old.token() && new.number() == 2);
     assert_eq!(old.complete(&StoredResult::default()).await.unwrap_err().code(), Some(Code::Fenced));
 
-    let Begun::Granted(sent) = asks.begin("sent").await.unwrap() else { panic!("the key is new") };
+    let BeginOutcome::Granted(sent) = asks.begin("sent").await.unwrap() else { panic!("the key is new") };
     assert!(sent.deadline().is_none(), "no other attempt follows automatically");
     sent.abandon().await.unwrap();
     assert_eq!(repeats.begin("sent").await.unwrap_err().code(), Some(Code::NeedsReconcile));
     // Until another attempt replaces it, the old one can still report its result.
     sent.complete(&StoredResult::new("late")).await.unwrap();
-    assert!(matches!(asks.begin("sent").await.unwrap(), Begun::Replay(replay) if &replay.result.body[..] == b"late"));
+    assert!(
+        matches!(asks.begin("sent").await.unwrap(), BeginOutcome::Replay(replay) if &replay.result.body[..] == b"late")
+    );
 }

@@ -33,7 +33,7 @@ fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
 }
 
 /// Sends a hello and `more` to a member, and returns the kind and the body of its response.
-fn knock(member: &Member, hello: &Hello, more: &[u8]) -> (TcpStream, u8, Vec<u8>) {
+fn send_hello(member: &Member, hello: &Hello, more: &[u8]) -> (TcpStream, u8, Vec<u8>) {
     let bytes = [b"TNRP\x01\0\0\0", &frame(HELLO, &hello.encode())[..], more].concat();
     let first = Instant::now();
     loop {
@@ -86,7 +86,7 @@ fn no_message_ends_a_member() {
         MemberId(number_of(&member["id"]))
     });
     let (cluster, term) = (number_of(&list["cluster_id"]), number_of(&list["raft_term"]));
-    let refusal = PeerRefusal { fatal: true, why: "for a test".to_owned() };
+    let refusal = PeerRefusal { fatal: true, reason: "for a test".to_owned() };
 
     // A stranger knows the cluster's id, and claims to have the newest log.
     let stranger = Hello {
@@ -104,9 +104,9 @@ fn no_message_ends_a_member() {
         ..Hello::default()
     };
     for member in &members {
-        let (mut stream, kind, body) = knock(member, &stranger, &[]);
+        let (mut stream, kind, body) = send_hello(member, &stranger, &[]);
         assert_eq!(kind, REFUSED);
-        assert!(PeerRefusal::decode(&body).unwrap().why.contains("is not a member of this cluster"));
+        assert!(PeerRefusal::decode(&body).unwrap().reason.contains("is not a member of this cluster"));
         // It has hung up, or will.
         let _ = stream.write_all(&frame(REFUSED, &refusal.encode()));
     }
@@ -115,7 +115,7 @@ fn no_message_ends_a_member() {
     let identity = std::fs::read_to_string(members[1].server.data.join("identity")).unwrap();
     let storage = identity.lines().find_map(|line| line.strip_prefix("storage ")).unwrap();
     let storage = u128::from_str_radix(storage, 16).unwrap().to_be_bytes();
-    let liar = Hello { member: ids[1], name: "n1".to_owned(), storage, ..stranger };
+    let impostor = Hello { member: ids[1], name: "n1".to_owned(), storage, ..stranger };
     let lies = |to| {
         [
             // A heartbeat whose commit is beyond the log, and impossibly high terms.
@@ -129,9 +129,9 @@ fn no_message_ends_a_member() {
         ]
     };
     for at in [0, 2] {
-        for lie in lies(ids[at]) {
+        for forged_message in lies(ids[at]) {
             // The lie comes with the hello, because the real member soon takes its connection back.
-            let (mut stream, kind, body) = knock(&members[at], &liar, &lie);
+            let (mut stream, kind, body) = send_hello(&members[at], &impostor, &forged_message);
             assert_eq!(kind, WELCOME, "{:?}", PeerRefusal::decode(&body));
             // The member closes or resets the connection.
             let _ = stream.read(&mut [0; 1]);

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use crate::common::{Server, assert_fast, json, ok, tenure, wait_for};
 use crate::rust_client::{HOUR, SHORT_LEASE, connect, until, within_limit};
-use crate::supervise::{DEFAULT_TIMEOUT, Process, SHORT_TTL, lives, tenure_at};
+use crate::supervise::{DEFAULT_TIMEOUT, Process, SHORT_TTL, is_alive, tenure_at};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tenure_client::{Client, ClientOptions, Failed, WorkDone, v1};
+use tenure_client::{Client, ClientOptions, JobFailure, WorkStats, v1};
 use tokio::sync::{Notify, mpsc};
 
 /// The longest wait of a receive that the server accepts.
@@ -96,8 +96,8 @@ fn receivers(server: &Server) -> u64 {
 }
 
 fn receivers_of(server: &Server, queue: &str) -> u64 {
-    let answer = server.get(&format!("/v1/queues/{queue}"));
-    let body: Value = serde_json::from_str(&answer.body).unwrap_or_default();
+    let response = server.get(&format!("/v1/queues/{queue}"));
+    let body: Value = serde_json::from_str(&response.body).unwrap_or_default();
     body["queue"]["receivers"].as_str().and_then(|n| n.parse().ok()).unwrap_or(0)
 }
 
@@ -147,7 +147,7 @@ fn a_worker_runs_a_command_for_each_job_and_stops_in_order() {
 }
 
 #[test]
-fn a_worker_without_a_server_says_so_once_and_when_it_is_back() {
+fn a_worker_reports_the_start_and_end_of_an_outage_once() {
     let mut server = Server::start(&[]);
     server.kill();
     let began = Instant::now();
@@ -196,7 +196,7 @@ fn a_command_that_cannot_be_started_costs_no_job_an_attempt() {
 }
 
 #[test]
-fn what_no_command_can_be_given_is_refused_when_it_comes() {
+fn a_job_that_cannot_be_passed_to_a_command_is_refused() {
     let server = Server::start(&[]);
     for (job, field) in [
         (r#"{"headers":{"a":"x\u0000"}}"#, "headers"),
@@ -211,16 +211,16 @@ fn what_no_command_can_be_given_is_refused_when_it_comes() {
         let schedule = format!(r#"{{"name":"s","calendar":"@daily","queue":"q","job":{job}}}"#);
         let enqueue = format!(r#"{{"queue":"q","jobs":[{job}]}}"#);
         for (path, body) in [("/v1/queues:enqueue", enqueue), ("/v1/schedules:put", schedule)] {
-            let answer = server.post(path, &body);
-            let problem: Value = serde_json::from_str(&answer.body).unwrap();
+            let response = server.post(path, &body);
+            let problem: Value = serde_json::from_str(&response.body).unwrap();
             let named = problem["facts"]["field"].as_str().unwrap_or_default();
-            assert!(answer.status == 400 && named.ends_with(field), "{path} {body}: {problem}");
+            assert!(response.status == 400 && named.ends_with(field), "{path} {body}: {problem}");
         }
     }
 }
 
 #[test]
-fn a_signal_lets_jobs_finish_and_a_second_one_gives_them_back() {
+fn a_signal_lets_jobs_finish_and_a_second_one_releases_them() {
     let server = Server::start(&[]);
     let at = &server.address;
     let (began, ended) = (server.directory.path().join("began"), server.directory.path().join("ended"));
@@ -249,8 +249,8 @@ fn a_signal_lets_jobs_finish_and_a_second_one_gives_them_back() {
     second.await_stderr("finishing the running jobs");
     second.signal(Signal::INT);
     assert_eq!(second.wait(), Some(0));
-    let answer = server.post("/v1/queues:receive", r#"{"queues":["q"],"wait_ms":20000}"#);
-    let job = &serde_json::from_str::<Value>(&answer.body).unwrap()["jobs"][0];
+    let response = server.post("/v1/queues:receive", r#"{"queues":["q"],"wait_ms":20000}"#);
+    let job = &serde_json::from_str::<Value>(&response.body).unwrap()["jobs"][0];
     assert_eq!((job["attempt"].as_u64(), lines(&ended)), (Some(1), 1), "it was stopped, at no cost: {job}");
 }
 
@@ -264,8 +264,8 @@ fn a_job_that_runs_too_long_is_stopped_and_has_failed() {
     let mut works = worker(at, &["--timeout", SHORT_TTL, "--", "sh", "-c", "echo still here >&2; exec sleep 600"]);
     wait_for("its end", || count(at, "dead") == 1);
     let dead = &json(at, &["queue", "jobs", "q", "--state", "dead"])["jobs"][0];
-    let why = dead["attempts"][0]["error"].as_str().unwrap();
-    assert!(why.contains("--timeout") && why.contains("still here"), "{why}");
+    let reason = dead["attempts"][0]["error"].as_str().unwrap();
+    assert!(reason.contains("--timeout") && reason.contains("still here"), "{reason}");
     works.signal(Signal::TERM);
     assert_eq!(works.wait(), Some(0));
 }
@@ -279,7 +279,7 @@ fn a_command_that_succeeded_is_acknowledged_even_late() {
     // The parent of the command is its keeper, and the keeper's parent is the worker.
     let script = "read -r _ _ _ worker _ < /proc/$PPID/stat; kill -STOP $worker; echo $$";
     let works = worker(at, &["--visibility", SHORT_TTL, "--", "sh", "-c", script]);
-    wait_for("the end of the command", || works.stdout().strip_suffix('\n').is_some_and(|pid| !lives(pid)));
+    wait_for("the end of the command", || works.stdout().strip_suffix('\n').is_some_and(|pid| !is_alive(pid)));
     wait_for("the end of the delivery", || count(at, "dead") == 1);
     works.signal(Signal::CONT);
     wait_for("the ack", || count(at, "done") == 1);
@@ -297,7 +297,7 @@ fn a_killed_worker_takes_its_command_with_it_and_a_killed_server_no_result() {
     let first = worker(&at, &["--visibility", "3s", "--", "sh", "-c", &script]);
     wait_for("the command", || lines(&began) > 0);
     drop(first);
-    wait_for("the end of the command", || !std::fs::read_to_string(&began).unwrap().lines().any(lives));
+    wait_for("the end of the command", || !std::fs::read_to_string(&began).unwrap().lines().any(is_alive));
     let runs = lines(&began);
     let words = ["queue", "work", "q", "--visibility", SHORT_TTL, "--", "sh", "-c", &script];
     let mut second = Process::start(tenure_at(&at).args(words).envs([DEFAULT_TIMEOUT]));
@@ -329,9 +329,9 @@ fn a_worker_that_will_never_be_served_ends() {
 fn jobs_over_http() {
     let mut server = Server::start(&[]);
     let post = |server: &Server, verb: &str, body: &str| {
-        let answer = server.post(&format!("/v1/queues:{verb}"), body);
-        let value: Value = serde_json::from_str(&answer.body).unwrap_or_default();
-        (answer.status, value)
+        let response = server.post(&format!("/v1/queues:{verb}"), body);
+        let value: Value = serde_json::from_str(&response.body).unwrap_or_default();
+        (response.status, value)
     };
     let (status, put) = post(
         &server,
@@ -421,22 +421,22 @@ async fn an_ack_goes_alone_while_its_worker_may_not_receive() {
         async move {
             taking.notify_one();
             going.notified().await;
-            Ok::<(), Failed>(())
+            Ok::<(), JobFailure>(())
         }
     });
     let working = tokio::spawn(work.visibility(HOUR).run_until(async move { stopping.notified().await }));
     within_limit(taken.notified()).await;
     // The largest number of waiting receivers. One connection carries at most 4,000.
     let mut crowd = tokio::task::JoinSet::new();
-    let (opened, was_place_freed) = (Instant::now(), Arc::new(AtomicBool::new(false)));
+    let (opened, was_slot_freed) = (Instant::now(), Arc::new(AtomicBool::new(false)));
     for _ in 0..4 {
         let client = connect(&server);
         for _ in 0..2_500 {
-            let (queue, was_place_freed) = (client.queue("q"), was_place_freed.clone());
+            let (queue, was_slot_freed) = (client.queue("q"), was_slot_freed.clone());
             // On a busy machine, the first waits may end before the last ones have begun.
             crowd.spawn(async move {
                 while queue.receive().wait(WAIT_MAX).await.is_ok() {
-                    was_place_freed.store(true, Ordering::SeqCst);
+                    was_slot_freed.store(true, Ordering::SeqCst);
                 }
             });
         }
@@ -448,10 +448,10 @@ async fn an_ack_goes_alone_while_its_worker_may_not_receive() {
     // An ack that is stuck behind the receive gets through only when a wait of the crowd ends. If
     // the list filled slowly, the first ones are about to end anyway.
     let was_slow = began - opened > WAIT_MAX / 2;
-    assert!(was_slow || !was_place_freed.load(Ordering::SeqCst), "the ack has waited for a place");
+    assert!(was_slow || !was_slot_freed.load(Ordering::SeqCst), "the ack has waited for a slot");
     assert_fast("the ack", began.elapsed(), Duration::from_secs(5));
     stop.notify_one();
-    assert_eq!(within_limit(working).await.unwrap().unwrap(), WorkDone { acked: 1, ..WorkDone::default() });
+    assert_eq!(within_limit(working).await.unwrap().unwrap(), WorkStats { acked: 1, ..WorkStats::default() });
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -470,7 +470,7 @@ async fn a_worker_that_stops_repeats_its_ack_until_its_grace_is_over() {
         async move {
             taking.notify_one();
             going.notified().await;
-            Ok::<(), Failed>(())
+            Ok::<(), JobFailure>(())
         }
     });
     let (stop, stopped) = tokio::sync::watch::channel(None);
@@ -485,7 +485,7 @@ async fn a_worker_that_stops_repeats_its_ack_until_its_grace_is_over() {
     }
     assert!(!working.is_finished(), "it has an hour");
     server.start_again(&[]);
-    assert_eq!(within_limit(working).await.unwrap().unwrap(), WorkDone { acked: 1, ..WorkDone::default() });
+    assert_eq!(within_limit(working).await.unwrap().unwrap(), WorkStats { acked: 1, ..WorkStats::default() });
     assert_eq!(counts(&client).await.done, 1);
 }
 
@@ -498,14 +498,14 @@ async fn a_handler_that_panics_before_its_first_await_has_failed_one_attempt() {
     queue.enqueue("one").await.unwrap();
     let work = queue.work(|job| {
         assert!(job.attempt() > 1, "the first one fails");
-        async { Ok::<(), Failed>(()) }
+        async { Ok::<(), JobFailure>(()) }
     });
     let all_done = until("the job is done", async || counts(&client).await.done > 0);
-    assert_eq!(work.run_until(all_done).await.unwrap(), WorkDone { acked: 1, failed: 1, ..WorkDone::default() });
+    assert_eq!(work.run_until(all_done).await.unwrap(), WorkStats { acked: 1, failed: 1, ..WorkStats::default() });
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_job_is_given_back_when_its_handler_has_ended() {
+async fn a_job_is_released_when_its_handler_has_ended() {
     let server = Server::start(&[]);
     let client = connect(&server);
     let queue = client.queue("q");
@@ -519,7 +519,7 @@ async fn a_job_is_given_back_when_its_handler_has_ended() {
             taking.send(job).unwrap();
             // This blocks only its own thread.
             let _ = tokio::task::block_in_place(|| finished.lock().unwrap().recv());
-            std::future::pending::<Result<(), Failed>>().await
+            std::future::pending::<Result<(), JobFailure>>().await
         }
     });
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
@@ -531,7 +531,7 @@ async fn a_job_is_given_back_when_its_handler_has_ended() {
     assert!(queue.receive().wait(Duration::from_millis(500)).await.unwrap().is_empty(), "two work on one job");
     drop(finish);
     assert_eq!(queue.receive().wait(WAIT_MAX).await.unwrap().len(), 1);
-    assert_eq!(within_limit(working).await.unwrap().unwrap(), WorkDone { released: 1, ..WorkDone::default() });
+    assert_eq!(within_limit(working).await.unwrap().unwrap(), WorkStats { released: 1, ..WorkStats::default() });
 }
 
 #[tokio::test(flavor = "multi_thread")]

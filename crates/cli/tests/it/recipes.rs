@@ -120,7 +120,7 @@ fn a_report_that_fails_leaves_the_last_one_unchanged() {
 }
 
 #[test]
-fn dots_stand_for_any_text() {
+fn dots_match_any_text() {
     assert!(fits("done ... ago, and ...", "done 3s ago, and more"));
     assert!(fits("...", "") && fits("a...", "a") && fits("a ... b", "a x b"));
     assert!(!fits("a ... b", "a x c") && !fits("a", "ab"));
@@ -148,15 +148,19 @@ fn blocks(page: &str) -> impl Iterator<Item = (&str, &str)> {
 /// A block of commands, and the lines of its response.
 struct Step {
     commands: String,
-    answer: Vec<String>,
+    expected_output: Vec<String>,
 }
 
 fn steps(page: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for (language, block) in blocks(page) {
         match language {
-            "sh" => steps.push(Step { commands: block.to_owned(), answer: Vec::new() }),
-            "text" => steps.last_mut().expect("a response has commands").answer.extend(block.lines().map(String::from)),
+            "sh" => steps.push(Step { commands: block.to_owned(), expected_output: Vec::new() }),
+            "text" => steps
+                .last_mut()
+                .expect("a response has commands")
+                .expected_output
+                .extend(block.lines().map(String::from)),
             "crontab" | "python" | "rust" => continue,
             _ => panic!("use `sh` for commands and `text` for answers, not `{language}`:\n{block}"),
         }
@@ -272,8 +276,8 @@ struct Terminal {
 impl Terminal {
     /// Pastes the blocks of a page, and compares the responses.
     fn follow(&mut self, steps: &[Step]) {
-        for Step { commands, answer } in steps {
-            let mut expected = answer.iter().peekable();
+        for Step { commands, expected_output } in steps {
+            let mut expected = expected_output.iter().peekable();
             for line in self.run(commands) {
                 let is_expected = expected.next_if(|expected| fits(expected, &line)).is_some();
                 let errors = ["error", "ERROR", "Traceback", "bash: ", "zsh: ", "psql:"];

@@ -3,11 +3,11 @@
 
 use std::process::{Child, Command, Stdio};
 
-use crate::common::{Said, Server, TENURE, free_address, isolated, ok, tenure, wait_for};
+use crate::common::{CommandOutput, Server, TENURE, free_address, isolated, ok, tenure, wait_for};
 use crate::members::stable_three;
 
 /// Runs a command that would hang if it waited for its timeout.
-fn in_time(endpoints: &str, args: &[&str]) -> Said {
+fn in_time(endpoints: &str, args: &[&str]) -> CommandOutput {
     tenure(endpoints, &[&["--command-timeout", "1h"], args].concat())
 }
 
@@ -64,7 +64,7 @@ fn a_missing_server_is_reported_at_once() {
 }
 
 #[test]
-fn every_endpoint_is_tried_before_that() {
+fn every_endpoint_is_tried_before_failing() {
     let server = Server::start(&[]);
     let endpoints = format!("{},{},{}", free_address(), free_address(), server.address);
     assert_eq!(in_time(&endpoints, &["put", "k", "v"]).code, 0);
@@ -136,7 +136,10 @@ fn a_wait_names_the_holder() {
         let waiter = Background::start(at, &[kind, name, "--wait", "1h", "true"]);
         wait_for("the line of the waiter", || waiter.errors().ends_with('\n'));
         let line = waiter.errors();
-        assert!(line.starts_with("waiting for ") && line.contains(&holder) && line.contains("place 1 of 1"), "{line}");
+        assert!(
+            line.starts_with("waiting for ") && line.contains(&holder) && line.contains("position 1 of 1"),
+            "{line}"
+        );
     }
     // The server's refusal only has a session number, and the command replaces it.
     let stale = tenure(at, &["--command-timeout", "1h", "put", "k", "v", "--require-lock", "l:1"]);
@@ -150,7 +153,7 @@ fn commands(hint: &str) -> Vec<Vec<String>> {
 }
 
 #[test]
-fn commands_in_hints_run_as_they_stand() {
+fn commands_in_hints_run_as_printed() {
     let server = Server::start(&[]);
     let at = &server.address;
     assert_eq!(server.post("/v1/locks:acquire", r#"{"name":"l/1","ttl_ms":600000}"#).status, 200);
@@ -207,7 +210,7 @@ fn wrong_use_is_explained() {
 }
 
 #[test]
-fn the_name_alone_says_what_it_can_do() {
+fn running_without_arguments_prints_an_overview() {
     let output = tenure("127.0.0.1:1", &[]);
     assert_eq!(output.code, 0, "{}", output.err);
     assert!(output.out.contains("\n  Run a command      lock ") && output.out.lines().count() <= 24, "{}", output.out);
@@ -220,7 +223,7 @@ fn the_name_alone_says_what_it_can_do() {
 }
 
 #[test]
-fn flags_behind_a_command_are_its_own() {
+fn flags_after_a_command_belong_to_it() {
     let server = Server::start(&[]);
     let at = &server.address;
     assert_eq!(ok(at, &["lock", "l", "--ttl", "60s", "echo", "-n", "--wait", "x"]), "--wait x");

@@ -1,6 +1,6 @@
 //! Reservations on the command line and over HTTP, against a real server.
 
-use crate::common::{COMMAND_TIMEOUT, Said, Server, TENURE, isolated, json, ok, tenure, wait_for};
+use crate::common::{COMMAND_TIMEOUT, CommandOutput, Server, TENURE, isolated, json, ok, tenure, wait_for};
 use crate::supervise::{Process, SHORT_TTL, tenure_at};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -11,7 +11,7 @@ fn pool(at: &str, name: &str) -> Value {
 }
 
 /// Makes a call about a hold.
-fn about(at: &str, call: &str, pool: &str, hold: &Value) -> Said {
+fn about(at: &str, call: &str, pool: &str, hold: &Value) -> CommandOutput {
     let request = json!({ "pool": pool, "id": hold["id"], "token": hold["token"] });
     tenure(at, &["call", call, &request.to_string()])
 }
@@ -46,7 +46,7 @@ fn the_last_seat_goes_to_one_of_many() {
 
 /// A hold without a command prints the command that confirms it.
 #[test]
-fn a_printed_confirmation_runs_as_it_stands() {
+fn a_printed_confirmation_runs_unchanged() {
     let server = Server::start(&[]);
     let at = server.address.as_str();
     ok(at, &["reserve", "create", "two seats", "2"]);
@@ -114,9 +114,14 @@ fn the_end_of_a_hold_serves_the_next_waiter() {
 fn bad_input_over_http_changes_nothing() {
     let server = Server::start(&[]);
     let check = |path: &str, body: &str, status: u16, code: &str| {
-        let answer = server.post(path, body);
-        let problem: Value = serde_json::from_str(&answer.body).unwrap();
-        assert_eq!((answer.status, problem["code"].as_str()), (status, Some(code)), "{path} {body}: {}", answer.body);
+        let response = server.post(path, body);
+        let problem: Value = serde_json::from_str(&response.body).unwrap();
+        assert_eq!(
+            (response.status, problem["code"].as_str()),
+            (status, Some(code)),
+            "{path} {body}: {}",
+            response.body
+        );
     };
     assert_eq!(server.post("/v1/pools:create", r#"{"name": "a/b", "capacity": "3"}"#).status, 200);
     check("/v1/pools:create", r#"{"name": "a/b", "capacity": "3"}"#, 412, "CONFLICT");
@@ -153,7 +158,7 @@ fn bad_input_over_http_changes_nothing() {
 }
 
 #[test]
-fn a_command_does_not_outlive_a_hold_that_nobody_can_extend() {
+fn a_command_does_not_outlive_a_hold_that_cannot_be_extended() {
     let mut server = Server::start(&[]);
     ok(&server.address, &["reserve", "create", "p", "1"]);
     let started = server.directory.path().join("started");

@@ -6,7 +6,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use crate::common::{LIMIT, Server, metric};
-use tenure_client::{Begun, Client, ClientOptions, Code, Idempotent, NewJob, OnDeath, StoredResult, v1};
+use tenure_client::{BeginOutcome, Client, ClientOptions, Code, Idempotent, NewJob, OnDeath, StoredResult, v1};
 use tokio::sync::{oneshot, watch};
 
 /// For leases and waits that must not end during a test.
@@ -19,10 +19,10 @@ pub(crate) fn connect(server: &Server) -> Client {
     Client::with_options([&server.address], ClientOptions::default().timeout(LIMIT)).unwrap()
 }
 
-pub(crate) async fn until(what: &str, is_so: impl AsyncFn() -> bool) {
+pub(crate) async fn until(description: &str, condition: impl AsyncFn() -> bool) {
     let began = Instant::now();
-    while !is_so().await {
-        assert!(began.elapsed() < LIMIT, "gave up waiting until {what}");
+    while !condition().await {
+        assert!(began.elapsed() < LIMIT, "gave up waiting until {description}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -34,7 +34,7 @@ pub(crate) async fn within_limit<T>(work: impl Future<Output = T>) -> T {
 /// Checks that an attempt stays alive for longer than [`SHORT_LEASE`], by the server's clock.
 pub(crate) async fn outlives_its_lease(records: &Idempotent, key: &str) {
     until("the attempt is older than its lease", async || match records.begin(key).await {
-        Ok(Begun::InFlight(flight)) => flight.running > SHORT_LEASE + Duration::from_millis(200),
+        Ok(BeginOutcome::InFlight(flight)) => flight.running > SHORT_LEASE + Duration::from_millis(200),
         other => panic!("heartbeats must extend the lease: {other:?}"),
     })
     .await;
@@ -98,7 +98,7 @@ async fn waits_sessions_and_the_rest_leave_little_to_remember() {
 
 /// The header of a page has the current revision, but the next page must use the requested one.
 #[tokio::test(flavor = "multi_thread")]
-async fn all_pages_of_the_past_are_of_the_past() {
+async fn all_pages_of_a_historical_read_use_its_revision() {
     let server = Server::start(&[]);
     let client = connect(&server);
     let mut past = 0;
@@ -164,7 +164,7 @@ async fn start<F: Future>(call: F) -> Pin<Box<F>> {
 /// A caller may be dropped after its response has arrived but before it was read, for example in a
 /// `select!` or an aborted task.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_grant_that_nobody_takes_is_given_back() {
+async fn an_unclaimed_grant_is_released() {
     let server = Server::start(&[]);
     let client = connect(&server);
     let session = client.session().ttl(HOUR).await.unwrap();
@@ -193,11 +193,11 @@ async fn a_grant_that_nobody_takes_is_given_back() {
 
 /// Nothing has run, so the key does not change.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_that_comes_after_its_caller_has_left_is_given_free() {
+async fn an_attempt_granted_after_its_caller_has_left_is_released() {
     let server = Server::start(&[]);
     let client = connect(&server);
     let records = client.idempotent("scope").attempt_ttl(HOUR);
-    let Begun::Granted(first) = records.begin("key").await.unwrap() else { panic!("the key is free") };
+    let BeginOutcome::Granted(first) = records.begin("key").await.unwrap() else { panic!("the key is free") };
     let patient = records.clone().wait(HOUR);
     let waiting = start(patient.begin("key")).await;
     until("it waits", async || metric(&server.address, "tenure_lock_waiters ") > 0.0).await;
@@ -208,7 +208,7 @@ async fn a_key_that_comes_after_its_caller_has_left_is_given_free() {
         (record.attempt_no, &*record.state) == (1, "released")
     })
     .await;
-    let Begun::Granted(second) = records.begin("key").await.unwrap() else { panic!("the key is free") };
+    let BeginOutcome::Granted(second) = records.begin("key").await.unwrap() else { panic!("the key is free") };
     assert_eq!(second.number(), 2);
 }
 
@@ -241,7 +241,7 @@ async fn a_leader_whose_work_is_cut_off_releases_its_lock() {
 
 /// Forwards connections to the server, except while the sender's value is `false`. Returns its
 /// address.
-async fn line(server: String) -> (String, watch::Sender<bool>) {
+async fn switchable_proxy(server: String) -> (String, watch::Sender<bool>) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let (is_up, seen) = watch::channel(true);
@@ -266,7 +266,7 @@ async fn line(server: String) -> (String, watch::Sender<bool>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_release_continues_in_the_background() {
     let server = Server::start(&[]);
-    let (address, is_up) = line(server.address.clone()).await;
+    let (address, is_up) = switchable_proxy(server.address.clone()).await;
     // It has the default timeout, which the healthy calls must meet.
     let (client, direct) = (Client::with_options([address], ClientOptions::default()).unwrap(), connect(&server));
     let session = client.session().ttl(HOUR).await.unwrap();
@@ -337,6 +337,6 @@ async fn an_attempt_lives_as_long_as_its_work() {
     });
     let ran = run.await.unwrap();
     assert!(!ran.replayed && ran.result == StoredResult::new("sent"), "{ran:?}");
-    let Begun::Replay(later) = mails.begin("mail=welcome").await.unwrap() else { panic!("the work is done") };
+    let BeginOutcome::Replay(later) = mails.begin("mail=welcome").await.unwrap() else { panic!("the work is done") };
     assert!(!later.unconfirmed && later.result == StoredResult::new("sent"), "{later:?}");
 }

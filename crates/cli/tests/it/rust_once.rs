@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use tenure_client::testing::TestServer;
-use tenure_client::{Attempt, Begun, Code, Error, FOREVER, Failure, OnDeath, RunError, Step, StoredResult};
+use tenure_client::{Attempt, BeginOutcome, Code, Error, FOREVER, Failure, OnDeath, RunError, Step, StoredResult};
 use tokio::io::AsyncReadExt as _;
 
 use crate::rust_client::within_limit;
@@ -31,7 +31,7 @@ async fn a_stored_failure_is_an_error() {
 async fn unconfirmed_work_has_no_result() {
     let server = TestServer::start().await;
     let records = server.client().idempotent("mails").on_death(OnDeath::Skip);
-    assert!(matches!(records.begin("user=7,type=welcome").await, Ok(Begun::Granted(_))));
+    assert!(matches!(records.begin("user=7,type=welcome").await, Ok(BeginOutcome::Granted(_))));
     let key = "type=welcome,user=7";
     server.expire_attempt(key).await;
     assert!(records.run(key, never).await.unwrap().unconfirmed);
@@ -74,7 +74,7 @@ async fn keys_that_were_made_by_mistake_are_refused() {
     assert!(matches!(records.store(&key, StoredResult::default()).await, Err(Error::Invalid(_))));
     let step = Step::once(&records, &key, [Step::put("k", "v")]);
     assert!(matches!(client.transaction().then(step).await, Err(Error::Invalid(_))));
-    assert!(matches!(records.begin(&key).await, Ok(Begun::Granted(_))), "another system may have chosen it");
+    assert!(matches!(records.begin(&key).await, Ok(BeginOutcome::Granted(_))), "another system may have chosen it");
     assert!(!records.store(Ipv4Addr::LOCALHOST, StoredResult::default()).await.unwrap().already_done);
 }
 

@@ -4,10 +4,10 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use tenure_client::testing::TestServer;
-use tenure_client::{Client, Code, Ran, RunError, StoredResult};
+use tenure_client::{Client, Code, RunError, RunOutcome, StoredResult};
 
 /// The code under test: it charges each order once.
-async fn pay(client: &Client, order: u64, charge: impl AsyncFnOnce()) -> Result<Ran, RunError> {
+async fn pay(client: &Client, order: u64, charge: impl AsyncFnOnce()) -> Result<RunOutcome, RunError> {
     let work = async |_| {
         charge().await;
         Ok(StoredResult::new("paid"))

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use tenure_client::testing::TestServer;
-use tenure_client::{Client, ClientOptions, Failed, NewJob, v1};
+use tenure_client::{Client, ClientOptions, JobFailure, NewJob, v1};
 use tokio::sync::mpsc;
 
 use crate::common::{LIMIT, Server};
@@ -70,7 +70,7 @@ async fn the_start_and_the_end_of_an_outage_are_logged_once() {
     server.stop();
     // No call times out during this test.
     let client = Client::with_options([&server.address], ClientOptions::default().timeout(2 * LIMIT)).unwrap();
-    let work = client.queue("q").work(|_| async { Ok::<(), Failed>(()) }).concurrency(3);
+    let work = client.queue("q").work(|_| async { Ok::<(), JobFailure>(()) }).concurrency(3);
     let outage = async {
         until("the outage is logged", async || log.count("cannot reach a server") > 0).await;
         let hasty = Client::with_options([&server.address], ClientOptions::default().fail_fast()).unwrap();
@@ -96,7 +96,7 @@ async fn a_handler_that_succeeds_after_its_deadline_is_acknowledged() {
         async move {
             taking.send(job).unwrap();
             let _ = tokio::task::block_in_place(|| finished.lock().unwrap().recv());
-            Ok::<(), Failed>(())
+            Ok::<(), JobFailure>(())
         }
     });
     let outage = async {

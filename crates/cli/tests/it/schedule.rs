@@ -83,8 +83,8 @@ fn a_killed_server_does_no_tick_again() {
 fn schedules_over_http() {
     let server = Server::start(&[]);
     let call = |path: &str, body: &str| {
-        let answer = server.post(path, body);
-        (answer.status, serde_json::from_str::<Value>(&answer.body).unwrap())
+        let response = server.post(path, body);
+        (response.status, serde_json::from_str::<Value>(&response.body).unwrap())
     };
     let body = r#"{"name":"a/b","calendar":"@hourly","queue":"q","job":{"payload":"x","max_attempts":3}}"#;
     let (status, put) = call("/v1/schedules:put", body);

@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::{
-    COMMAND_TIMEOUT, LIMIT, Server, TENURE, assert_fast, ended, free_address, hearing, http, isolated, json, ok,
-    refused, run, wait_for,
+    COMMAND_TIMEOUT, LIMIT, Server, TENURE, assert_fast, free_address, http, isolated, json, ok, refused_start, run,
+    run_to_exit, tenure_with_default_signals, wait_for,
 };
 use crate::supervise::{Process, tenure_at};
 
 #[test]
-fn the_first_lines_say_what_it_is_and_where() {
+fn the_first_log_lines_name_the_server_and_its_address() {
     let mut server = Server::start(&[]);
     let directory = server.data.display().to_string();
     let log = server.log();
@@ -35,21 +35,21 @@ fn the_first_lines_say_what_it_is_and_where() {
 /// The hint is important: an older copy of the directory or an empty one would lose acknowledged
 /// writes.
 #[test]
-fn a_directory_that_is_refused_comes_with_its_cure() {
+fn a_refused_directory_comes_with_a_hint() {
     let mut server = Server::start(&[]);
     ok(&server.address, &["put", "k", "v"]);
     server.stop();
     for (flags, cure) in
         [(["--name", "n1"], "--name n0 starts it"), (["--cluster-token", "x"], "--cluster-token tenure")]
     {
-        let (code, text) = refused(&server.data, &flags);
+        let (code, text) = refused_start(&server.data, &flags);
         assert!(code == 1 && text.contains(cure), "{code}: {text}");
     }
     let log = server.data.join("log-0000000000000001");
     let mut bytes = fs::read(&log).unwrap();
     bytes[4_200] ^= 1;
     fs::write(&log, bytes).unwrap();
-    let (code, text) = refused(&server.data, &[]);
+    let (code, text) = refused_start(&server.data, &[]);
     assert!(code == 1 && text.contains("tenure member replace") && text.contains("tenure restore"), "{code}: {text}");
     assert!(!text.contains("chooses another directory"), "{text}");
 }
@@ -63,10 +63,10 @@ fn a_directory_that_others_could_read_is_closed() {
     let mut server = Server::start_in(directory, data, &[]);
     // A running server may rename a file while it is listed.
     server.kill();
-    let rights = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
-    assert_eq!(rights(&server.data), 0o700);
+    let mode_of = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    assert_eq!(mode_of(&server.data), 0o700);
     for entry in fs::read_dir(&server.data).unwrap() {
-        assert_eq!(rights(&entry.unwrap().path()), 0o600);
+        assert_eq!(mode_of(&entry.unwrap().path()), 0o600);
     }
     assert!(server.log().contains("others could read the data directory"), "{}", server.log());
 }
@@ -107,7 +107,7 @@ fn the_line_of_member_add_runs_as_printed() {
 /// After a restart all workers connect at the same time. If the accept queue were full, a client
 /// would retry only after a second.
 #[test]
-fn a_thousand_connections_of_one_moment_are_let_in() {
+fn a_thousand_simultaneous_connections_are_accepted() {
     const ALL: usize = 1_000;
     let queue: usize = fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap().trim().parse().unwrap();
     let count = ALL.min(queue * 9 / 10);
@@ -153,7 +153,7 @@ struct DevServer {
 
 impl DevServer {
     fn start(temp: &Path, variables: &[(&str, &str)]) -> Self {
-        let mut command = hearing();
+        let mut command = tenure_with_default_signals();
         command.args(["serve", "--dev", "--listen", "127.0.0.1:0", "--stop-on-eof"]).current_dir(temp);
         command.env("TMPDIR", temp).envs(variables.iter().copied());
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
@@ -230,7 +230,8 @@ fn a_dev_server_never_uses_real_data() {
     ];
     for (variable, flag, value) in settings {
         assert_eq!(DevServer::start(temp.path(), &[(variable, value)]).stop(None), Some(0), "{variable}");
-        let (code, text) = ended(Command::new(TENURE).args(["serve", "--dev", flag, value]).current_dir(temp.path()));
+        let (code, text) =
+            run_to_exit(Command::new(TENURE).args(["serve", "--dev", flag, value]).current_dir(temp.path()));
         assert!(code == 64 && text.contains(&format!("--dev cannot be used with {flag}")), "{code}: {text}");
     }
     assert_eq!(entries(temp.path()), 0);
@@ -241,6 +242,6 @@ fn a_dev_server_that_cannot_start_leaves_nothing_behind() {
     let (temp, taken) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
     let address = taken.local_addr().unwrap().to_string();
     let (code, text) =
-        ended(Command::new(TENURE).args(["serve", "--dev", "--listen", &address]).env("TMPDIR", temp.path()));
+        run_to_exit(Command::new(TENURE).args(["serve", "--dev", "--listen", &address]).env("TMPDIR", temp.path()));
     assert_eq!((code, entries(temp.path())), (1, 0), "{text}");
 }

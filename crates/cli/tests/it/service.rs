@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::{LIMIT, Server, free_address, http, json, metric, ok, tenure, wait_for};
 use crate::rust_client::{self, HOUR, connect, within_limit};
-use crate::supervise::{Process, lives, tenure_at};
+use crate::supervise::{Process, is_alive, tenure_at};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -45,7 +45,7 @@ impl Web {
         wait_for("more probes", || self.requests.load(Ordering::Relaxed) >= wanted);
     }
 
-    fn say(&self, status: u16) {
+    fn set_status(&self, status: u16) {
         self.status.store(status, Ordering::Relaxed);
     }
 
@@ -72,15 +72,15 @@ fn health(endpoint: &str, service: &str, instance: &str) -> String {
 }
 
 fn wait_for_health(endpoint: &str, service: &str, instance: &str, expected: &str) {
-    let what = format!("{service}/{instance} to be {expected}");
-    wait_for(&what, || health(endpoint, service, instance) == expected);
+    let description = format!("{service}/{instance} to be {expected}");
+    wait_for(&description, || health(endpoint, service, instance) == expected);
 }
 
 /// Makes a call of the registry, which must succeed.
 fn post(server: &Server, call: &str, request: &Value) -> Value {
-    let answer = server.post(&format!("/v1/services:{call}"), request.to_string());
-    assert_eq!(answer.status, 200, "{call} {request}: {}", answer.body);
-    serde_json::from_str(&answer.body).unwrap()
+    let response = server.post(&format!("/v1/services:{call}"), request.to_string());
+    assert_eq!(response.status, 200, "{call} {request}: {}", response.body);
+    serde_json::from_str(&response.body).unwrap()
 }
 
 /// A registration with an HTTP probe every second.
@@ -91,7 +91,7 @@ fn probed(service: &str, web: &Web) -> Value {
 }
 
 #[test]
-fn the_command_line_shows_instances_and_why_they_are_ill() {
+fn the_command_line_shows_instances_and_why_they_are_unhealthy() {
     let server = Server::start(&[]);
     let at = server.address.as_str();
     let registered = post(
@@ -160,22 +160,22 @@ fn probes_notice_failures_and_returns_over_http_tcp_and_grpc() {
     });
 
     let revision = || server.get("/v1/services").body;
-    web.say(503);
+    web.set_status(503);
     drop(tcp);
     other.kill();
     for instance in ["http", "tcp", "grpc"] {
         wait_for_health(at, "mix", instance, "critical");
     }
-    let why = instances(at, "mix").into_iter().find(|one| one["instance"] == "http").unwrap()["why"].clone();
-    assert!(why.as_str().unwrap().contains("503"), "{why}");
+    let reason = instances(at, "mix").into_iter().find(|one| one["instance"] == "http").unwrap()["why"].clone();
+    assert!(reason.as_str().unwrap().contains("503"), "{reason}");
     // Probes whose result has not changed write nothing.
     let before = revision();
     web.await_more_probes(3);
     assert_eq!(revision(), before, "no commit per probe");
 
-    web.say(429);
+    web.set_status(429);
     wait_for_health(at, "mix", "http", "warning");
-    web.say(204);
+    web.set_status(204);
     let _tcp = TcpListener::bind(&tcp_address).unwrap();
     other.start_again(&[]);
     for instance in ["http", "tcp", "grpc"] {
@@ -200,7 +200,7 @@ fn a_member_without_active_checks_probes_nothing() {
 
 /// Users who may register an instance must not reach other hosts through the probes of a member.
 #[test]
-fn probes_go_only_where_they_may_and_tell_numbers() {
+fn probes_reach_only_allowed_targets_and_report_only_the_status() {
     let server = Server::start(&["--check-networks", "198.51.100.0/24"]);
     let inside = TcpListener::bind("127.0.0.1:0").unwrap();
     let secret = port(&inside.local_addr().unwrap().to_string()).parse::<u16>().unwrap();
@@ -219,24 +219,24 @@ fn probes_go_only_where_they_may_and_tell_numbers() {
     for (instance, address, port) in
         [("banner", "127.0.0.1", secret), ("own", "localhost", own), ("far", "198.51.100.1", 80)]
     {
-        let answer = server.post("/v1/services:register", register(instance, address, port).to_string());
-        assert_eq!(answer.status, 200, "{address}: {}", answer.body);
+        let response = server.post("/v1/services:register", register(instance, address, port).to_string());
+        assert_eq!(response.status, 200, "{address}: {}", response.body);
     }
     for address in ["192.0.2.1", "169.254.169.254", "::ffff:169.254.169.254", "0.0.0.0", "198.51.101.1"] {
         let body = register("no", address, 80);
-        let answer = server.post("/v1/services:register", body.to_string());
-        assert_eq!(answer.status, 400, "{address}: {}", answer.body);
+        let response = server.post("/v1/services:register", body.to_string());
+        assert_eq!(response.status, 400, "{address}: {}", response.body);
         let within = json!({ "then": [{ "service_register": body }] });
         assert_eq!(server.post("/v1/txn:run", within.to_string()).status, 400, "{address} in a transaction");
     }
-    let why = |instance: &str| {
+    let reason = |instance: &str| {
         let all = instances(&server.address, "x");
         let one = all.into_iter().find(|one| one["instance"] == instance).unwrap();
         one["why"].as_str().unwrap().to_owned()
     };
-    wait_for("both to be probed", || ["banner", "own"].iter().all(|one| why(one) != "not checked yet"));
-    assert_eq!(why("banner"), "HTTP status 500");
-    assert!(why("own").contains("member itself"), "{}", why("own"));
+    wait_for("both to be probed", || ["banner", "own"].iter().all(|one| reason(one) != "not checked yet"));
+    assert_eq!(reason("banner"), "HTTP status 500");
+    assert!(reason("own").contains("member itself"), "{}", reason("own"));
 }
 
 /// Lines of a stream of events, each as JSON.
@@ -270,18 +270,18 @@ fn over_http_with_a_long_poll_and_events() {
         server.post("/v1/services:register", body.to_string())
     };
     let get = |query: &str| -> Value {
-        let answer = server.get(&format!("/v1/services/api{query}"));
-        assert_eq!(answer.status, 200, "{}", answer.body);
-        serde_json::from_str(&answer.body).unwrap()
+        let response = server.get(&format!("/v1/services/api{query}"));
+        assert_eq!(response.status, 200, "{}", response.body);
+        serde_json::from_str(&response.body).unwrap()
     };
     // The stream of an unknown service begins with an empty list.
     let mut events = Events::open(&server.address, "/v1/services:watch?service=api");
     let first = events.next();
     assert_eq!((&first["whole"], &first["instances"]), (&json!(true), &json!([])), "{first}");
 
-    let answer = register("a", json!({ "tags": ["blue"] }));
-    assert_eq!(answer.status, 200, "{}", answer.body);
-    let registered: Value = serde_json::from_str(&answer.body).unwrap();
+    let response = register("a", json!({ "tags": ["blue"] }));
+    assert_eq!(response.status, 200, "{}", response.body);
+    let registered: Value = serde_json::from_str(&response.body).unwrap();
     assert_eq!(registered["health"], "PASSING", "{registered}");
     let came = events.next();
     assert_eq!(came["instances"][0]["instance"], "a", "{came}");
@@ -330,9 +330,9 @@ fn over_http_with_a_long_poll_and_events() {
     assert_eq!(get("?all=true")["instances"].as_array().unwrap().len(), 1);
 
     // Bad input is refused with its code, and changes nothing.
-    let code = |answer: crate::common::Answer| {
-        let problem: Value = serde_json::from_str(&answer.body).unwrap_or_default();
-        (answer.status, problem["code"].as_str().unwrap_or_default().to_owned())
+    let code = |response: crate::common::HttpResponse| {
+        let problem: Value = serde_json::from_str(&response.body).unwrap_or_default();
+        (response.status, problem["code"].as_str().unwrap_or_default().to_owned())
     };
     let before = get("?all=true")["index"].clone();
     let invalid = (400, "INVALID".to_owned());
@@ -438,7 +438,7 @@ fn a_late_registration_is_removed_even_if_its_response_comes_after_the_end() {
     });
     wait_for_health(&server.address, "job", "j", "passing");
     run.signal(Signal::TERM);
-    wait_for("the end of the command", || !lives(run.stdout().trim()));
+    wait_for("the end of the command", || !is_alive(run.stdout().trim()));
     drop(closed);
     assert_eq!(run.wait(), Some(128 + 15));
     assert_eq!(health(&server.address, "job", "j"), "absent");
@@ -454,8 +454,8 @@ fn both_hosts_learn_that_they_have_registered_the_same_id() {
             json!({ "service": "job", "instance": "j", "address": "10.0.0.9", "port": 9, "host": "elsewhere" });
         body.as_object_mut().unwrap().extend([("check".to_owned(), check)]);
         body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-        let answer = server.post("/v1/services:register", body.to_string());
-        (answer.status, serde_json::from_str::<Value>(&answer.body).unwrap())
+        let response = server.post("/v1/services:register", body.to_string());
+        (response.status, serde_json::from_str::<Value>(&response.body).unwrap())
     };
     assert_eq!(elsewhere(json!({})).0, 200);
     let run = ["service", "run", "job", "--port", "7", "--instance", "j", "--", "true"];
@@ -493,9 +493,9 @@ fn another_member_takes_the_probes_over() {
 
     let is_leader = |member: &Server| metric(&member.address, "etcd_server_is_leader ") > 0.0;
     wait_for("a leader to kill", || members.iter_mut().find(|member| is_leader(member)).map(Server::kill).is_some());
-    web.say(500);
+    web.set_status(500);
     wait_for("another member to notice", || shows("CRITICAL"));
-    web.say(200);
+    web.set_status(200);
     wait_for("the recovery", || shows("PASSING"));
 }
 
@@ -521,7 +521,7 @@ async fn until(cache: &mut tenure_client::ServiceCache, expected: &[(&str, u64)]
 /// The client registers an instance again that was removed, or whose session has ended. Its cache
 /// keeps the last known instances while no server answers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_registration_comes_back_and_a_cache_keeps_what_it_knows() {
+async fn a_registration_is_restored_and_a_cache_survives_an_outage() {
     let mut server = Server::start(&[]);
     let client = connect(&server);
     let registry = client.registry();

@@ -10,16 +10,16 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
-use crate::common::{Answer, LIMIT, Server, TENURE, free_address, http, isolated, metric, wait_for};
+use crate::common::{HttpResponse, LIMIT, Server, TENURE, free_address, http, isolated, metric, wait_for};
 
 /// The connections to one member, which can be cut.
-struct Wire {
+struct CuttableProxy {
     address: String,
     is_cut: Arc<AtomicBool>,
     sockets: Arc<Mutex<Vec<TcpStream>>>,
 }
 
-impl Wire {
+impl CuttableProxy {
     fn to(member: String) -> Self {
         let address = free_address();
         let listener = TcpListener::bind(&address).unwrap();
@@ -57,7 +57,7 @@ impl Wire {
 /// Three members. Clients can still reach the first one when the others cannot.
 struct Group {
     servers: Vec<Server>,
-    wire: Wire,
+    wire: CuttableProxy,
 }
 
 impl Group {
@@ -65,7 +65,7 @@ impl Group {
         // It listens on 127.0.0.2, because the others would find it at 127.0.0.1 even if the wire
         // is cut.
         let real = free_address().replace("127.0.0.1", "127.0.0.2");
-        let wire = Wire::to(real.clone());
+        let wire = CuttableProxy::to(real.clone());
         let (second, third) = (free_address(), free_address());
         let cluster = format!("n0={},n1={second},n2={third}", wire.address);
         let begin = |(name, listen): (&str, &String)| {
@@ -87,12 +87,12 @@ impl Group {
         static POSTED: AtomicU32 = AtomicU32::new(0);
         let id = POSTED.fetch_add(1, Ordering::Relaxed);
         let body = format!(r#"{{"request":{{"uuid":"{id:032x}"}},{}"#, &body[1..]);
-        let mut answered = String::new();
+        let mut last_body = String::new();
         wait_for(path, || {
-            let answer = self.servers[1].post(path, &body);
-            answered = answer.body;
-            assert!(matches!(answer.status, 200 | 503), "{path}: {answered}");
-            answer.status == 200
+            let response = self.servers[1].post(path, &body);
+            last_body = response.body;
+            assert!(matches!(response.status, 200 | 503), "{path}: {last_body}");
+            response.status == 200
         });
     }
 
@@ -195,7 +195,7 @@ fn continue_elsewhere(lose: impl FnOnce(&Group)) {
 struct OpenCall {
     /// Verb, path, headers and body.
     request: [&'static str; 4],
-    thread: JoinHandle<Answer>,
+    thread: JoinHandle<HttpResponse>,
 }
 
 impl OpenCall {
@@ -216,13 +216,13 @@ impl OpenCall {
         }
     }
 
-    fn response(self) -> Answer {
+    fn response(self) -> HttpResponse {
         self.thread.join().unwrap()
     }
 }
 
 #[test]
-fn every_door_of_a_cut_off_member_says_so() {
+fn every_api_of_a_cut_off_member_reports_an_error() {
     let mut group = Group::start();
     group.post("/v1/sessions:create", r#"{"id":"7","ttl_ms":"300000"}"#);
     group.post("/v1/locks:acquire", r#"{"name":"l","session":"7"}"#);
@@ -266,13 +266,13 @@ fn every_door_of_a_cut_off_member_says_so() {
     group.servers[1].kill();
     group.servers[2].kill();
     for line in lines {
-        let (request, answer) = (line.request, line.response());
-        assert!(answer.status == 200 && answer.body.contains("NO_QUORUM"), "{request:?}: {answer:?}");
+        let (request, response) = (line.request, line.response());
+        assert!(response.status == 200 && response.body.contains("NO_QUORUM"), "{request:?}: {response:?}");
     }
-    let answer = etcd.response();
-    assert!(answer.body.contains("etcdserver: no leader"), "{answer:?}");
-    for answer in waits.map(OpenCall::response) {
-        assert!(answer.status == 503 && answer.body.contains("NO_QUORUM"), "{answer:?}");
+    let response = etcd.response();
+    assert!(response.body.contains("etcdserver: no leader"), "{response:?}");
+    for response in waits.map(OpenCall::response) {
+        assert!(response.status == 503 && response.body.contains("NO_QUORUM"), "{response:?}");
     }
     // The other streams have ended, but this one is open and has no error.
     patient.set_nonblocking(true).unwrap();

@@ -21,7 +21,7 @@ fn put_poison(server: &Server) {
     assert!(!response.is_ok_and(|response| response.status == 200));
 }
 
-fn log(data: &Path, args: &[&str]) -> crate::common::Said {
+fn log(data: &Path, args: &[&str]) -> crate::common::CommandOutput {
     tenure("127.0.0.1:1", &[&["log"], args, &["--data-dir", data.to_str().unwrap()]].concat())
 }
 
@@ -52,8 +52,8 @@ fn an_entry_that_ends_the_member_is_left_out() {
     server.begin_again(&[]);
     server.await_end();
 
-    let shown = log(&server.data, &["show", &index]);
-    assert!(shown.code == 0 && shown.out.contains(POISON), "{shown:?}");
+    let output = log(&server.data, &["show", &index]);
+    assert!(output.code == 0 && output.out.contains(POISON), "{output:?}");
     let beyond = (index.parse::<u64>().unwrap() + 1_000).to_string();
     assert_eq!(log(&server.data, &["skip", &beyond]).code, 19, "the log ends before this entry");
     assert_eq!(log(&server.data, &["skip", "1"]).code, 10, "this entry has not failed");

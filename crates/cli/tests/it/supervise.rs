@@ -12,7 +12,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::common::{
-    COMMAND_TIMEOUT, Server, TENURE, assert_fast, hearing, isolated, json, metric, ok, tenure, wait_for,
+    COMMAND_TIMEOUT, Server, TENURE, assert_fast, isolated, json, metric, ok, tenure, tenure_with_default_signals,
+    wait_for,
 };
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tempfile::NamedTempFile;
@@ -27,7 +28,7 @@ pub(crate) const DEFAULT_TIMEOUT: (&str, &str) = ("TENURE_COMMAND_TIMEOUT", "5s"
 /// A `tenure` for this server. Its timeout is long enough that a slow server still gets the last
 /// request, such as a release.
 pub(crate) fn tenure_at(address: &str) -> Command {
-    let mut command = hearing();
+    let mut command = tenure_with_default_signals();
     command.env("TENURE_ENDPOINTS", address).env("TENURE_COMMAND_TIMEOUT", "60s").stdin(Stdio::null());
     command
 }
@@ -90,7 +91,7 @@ fn state(pid: &str) -> Option<char> {
     stat.rsplit(')').next()?.trim().chars().next()
 }
 
-pub(crate) fn lives(pid: &str) -> bool {
+pub(crate) fn is_alive(pid: &str) -> bool {
     !matches!(state(pid), None | Some('Z' | 'X'))
 }
 
@@ -185,8 +186,8 @@ impl<'a> Run<'a> {
     }
 }
 
-fn wait_for_end_of(family: &[String], why: &str) {
-    wait_for(why, || !family.iter().any(|pid| lives(pid)));
+fn wait_for_end_of(family: &[String], reason: &str) {
+    wait_for(reason, || !family.iter().any(|pid| is_alive(pid)));
 }
 
 fn with_pool() -> Server {
@@ -230,7 +231,7 @@ fn v1_nothing_outlives_its_supervisor() {
         let runs: Vec<_> = runs.collect();
         for (name, run, mut supervisor) in runs {
             let family = run.family();
-            assert!(family.iter().all(|pid| lives(pid)), "{name}: {family:?}");
+            assert!(family.iter().all(|pid| is_alive(pid)), "{name}: {family:?}");
             supervisor.signal(signal);
             let code = supervisor.wait();
             wait_for_end_of(&family, &format!("the end of what `{name}` ran, after {signal:?}: {code:?}"));
@@ -344,7 +345,7 @@ fn a_command_that_waits_in_the_background_writes_nothing_to_the_terminal() {
     let (mut terminal, mut keys) = type_into(&run, &line, "");
     let shows_the_wait = |text: &str| text.contains("waiting for lock");
     wait_for("the line in the foreground", || {
-        terminal.stdout().split_once("and now").is_some_and(|(_, in_front)| shows_the_wait(in_front))
+        terminal.stdout().split_once("and now").is_some_and(|(_, after_fg)| shows_the_wait(after_fg))
     });
     keys.write_all(b"\x03").unwrap();
     terminal.wait();
@@ -420,7 +421,7 @@ fn sigterm_ends_the_first_process_of_a_container() {
 
 /// A mistyped program name must not use up a key or a reservation.
 #[test]
-fn v4_what_cannot_be_started_gives_back_what_was_taken_for_it() {
+fn v4_a_command_that_cannot_start_releases_its_grant() {
     let server = with_pool();
     let at = &server.address;
     let start = |words: &[&str], command: &[&str]| Process::start(tenure_at(at).args(words).arg("--").args(command));
@@ -461,7 +462,7 @@ fn every_command_finds_its_token_and_who_issued_it() {
 
 /// `flock -c` and crontabs accept a whole line.
 #[test]
-fn a_whole_line_in_place_of_a_program_comes_with_a_hint() {
+fn a_whole_line_instead_of_a_program_comes_with_a_hint() {
     let server = with_pool();
     for words in COMMANDS.iter().chain([&WORKER]) {
         let output = tenure(&server.address, &[*words, &["true && echo x"]].concat());
@@ -525,7 +526,7 @@ fn work_in_the_background_is_finished_before_a_success_is_recorded() {
         wait_for("the record", || is_recorded(&server.address, words));
         assert_eq!(run.read("first"), "x", "{words:?}");
         run.await_file("second");
-        assert!(lives(&run.await_file("outside")), "{words:?}");
+        assert!(is_alive(&run.await_file("outside")), "{words:?}");
     }
     assert_eq!(json(&server.address, &["once", "get", "type=a"])["record"]["result"]["body"], "late\n");
 }
@@ -551,7 +552,7 @@ fn work_in_the_background_that_is_interrupted_is_not_recorded_as_done() {
             supervisor.signal(if words == WORKER { Signal::HUP } else { signal });
             let expected = if words == WORKER { 0 } else { 128 + signal.as_raw() };
             assert_eq!(supervisor.wait(), Some(expected), "{words:?}");
-            assert!(!lives(&run.read("child")) && !is_recorded(&server.address, words), "{words:?}");
+            assert!(!is_alive(&run.read("child")) && !is_recorded(&server.address, words), "{words:?}");
         }
     }
 }
@@ -572,9 +573,9 @@ fn what_a_command_leaves_behind_keeps_nothing_open() {
         assert_fast(words[0], began.elapsed(), Duration::from_secs(4));
         let outside = run.read("outside");
         if words[0] == "lock" {
-            assert!(lives(&outside), "a daemon in a session of its own outlives the lock");
+            assert!(is_alive(&outside), "a daemon in a session of its own outlives the lock");
         } else {
-            assert!(!lives(&outside), "{words:?}");
+            assert!(!is_alive(&outside), "{words:?}");
         }
     }
 }
@@ -680,7 +681,7 @@ fn a_result_waits_for_the_server() {
 
 /// With `--on-death skip` no one repeats the work, so an outage must not stop it.
 #[test]
-fn a_command_that_nobody_repeats_outlives_an_outage() {
+fn a_command_that_is_never_retried_outlives_an_outage() {
     let mut server = Server::start(&[]);
     let run = Run::new(&server);
     let mut supervisor = run.start(&["once", "type=d", "--ttl", "1s", "--on-death", "skip"], UNTIL_GO);

@@ -14,10 +14,10 @@ use rcgen::{
 };
 
 use crate::common::{
-    COMMAND_TIMEOUT, STABLE_LEADER, Server, TENURE, free_address, http, isolated, ok, refused, tenure, wait_for,
+    COMMAND_TIMEOUT, STABLE_LEADER, Server, TENURE, free_address, http, isolated, ok, refused_start, tenure, wait_for,
 };
 use crate::members::stable_three;
-use crate::nodes::ZooKeeperClient;
+use crate::znodes::ZooKeeperClient;
 
 /// The endpoint for commands that need no server.
 const NOWHERE: &str = "127.0.0.1:1";
@@ -34,8 +34,8 @@ fn run(program: &str, args: &[&str], input: &str) -> (bool, String) {
 }
 
 fn openssl(args: &[&str]) {
-    let (is_well, output) = run("openssl", args, "");
-    assert!(is_well, "openssl {args:?}: {output}");
+    let (succeeded, output) = run("openssl", args, "");
+    assert!(succeeded, "openssl {args:?}: {output}");
 }
 
 /// Status and body.
@@ -45,9 +45,9 @@ fn curl(args: &[&str]) -> (u32, String) {
 
 /// The same for a `program` that runs `curl` if its arguments begin with `prefix`.
 fn curl_by(program: &str, prefix: &[&str], args: &[&str]) -> (u32, String) {
-    let (is_well, output) = run(program, &[prefix, &["-q", "-sS", "-w", "\n%{http_code}"], args].concat(), "");
+    let (succeeded, output) = run(program, &[prefix, &["-q", "-sS", "-w", "\n%{http_code}"], args].concat(), "");
     let (body, code) = output.rsplit_once('\n').unwrap_or(("", &output));
-    assert!(is_well, "curl {args:?}: {output}");
+    assert!(succeeded, "curl {args:?}: {output}");
     (code.parse().unwrap(), body.to_owned())
 }
 
@@ -92,8 +92,8 @@ impl Authority {
     }
 
     /// A certificate for a server, like those of public authorities.
-    fn door(&self, serial: u64) -> Pair {
-        self.issue("door", &["localhost", "127.0.0.1"], &[ExtendedKeyUsagePurpose::ServerAuth], serial)
+    fn server_cert(&self, serial: u64) -> Pair {
+        self.issue("server", &["localhost", "127.0.0.1"], &[ExtendedKeyUsagePurpose::ServerAuth], serial)
     }
 
     fn client(&self, name: &str, serial: u64) -> Pair {
@@ -189,7 +189,7 @@ fn curl_accepts_automatic_certificates_and_those_of_an_operator() {
         }
     }
     let authority = Authority::new("public");
-    let server = Server::start(&words(&[&authority.door(1).of_server()]));
+    let server = Server::start(&words(&[&authority.server_cert(1).of_server()]));
     ok(&server.address, &["put", "k", "v"]);
     let (range, url) = (r#"{"key":"aw=="}"#, format!("https://{}/v3/kv/range", server.address));
     let (code, output) = curl(&["--cacert", &text(&authority.ca), "-d", range, &url]);
@@ -218,7 +218,7 @@ fn errors_of_tls_say_what_to_do() {
         &["--cacert", &ca],
         "the server speaks plain text, but this client uses TLS",
     );
-    let elsewhere = other.issue("door", &["db.example"], &[ExtendedKeyUsagePurpose::ServerAuth], 7);
+    let elsewhere = other.issue("server", &["db.example"], &[ExtendedKeyUsagePurpose::ServerAuth], 7);
     let named = Server::start(&words(&[&elsewhere.of_server()]));
     let expected = "the server's certificate is for db.example, not for `127.0.0.1`";
     check(&format!("https://{}", named.address), &["--cacert", &text(&other.ca)], expected);
@@ -239,7 +239,7 @@ fn errors_of_tls_say_what_to_do() {
 
 #[test]
 #[ignore = "needs curl, openssl"]
-fn whoever_has_no_certificate_may_only_ask_for_health() {
+fn a_client_without_a_certificate_may_only_check_health() {
     let peer = free_address();
     let other = free_address();
     let cluster = format!("n0={peer},n1={other}");
@@ -275,15 +275,15 @@ fn whoever_has_no_certificate_may_only_ask_for_health() {
     ok(&there, &[&alice[..], &["--cacert", &file("ca.crt"), "put", "k", "v"]].concat());
 
     // A server certificate does not identify a client.
-    let door = ["--cert", &file("localhost.crt"), "--key", &file("localhost.key")];
-    let output = tenure(&there, &[&door[..], &["--cacert", &file("ca.crt"), "put", "k", "v"]].concat());
+    let server_cert = ["--cert", &file("localhost.crt"), "--key", &file("localhost.key")];
+    let output = tenure(&there, &[&server_cert[..], &["--cacert", &file("ca.crt"), "put", "k", "v"]].concat());
     assert!(output.code != 0 && output.err.contains("certificate"), "{}", output.err);
     // Neither certificate is accepted on the port for members.
-    for who in ["alice", "localhost"] {
-        let (cert, key) = (file(&format!("{who}.crt")), file(&format!("{who}.key")));
+    for subject in ["alice", "localhost"] {
+        let (cert, key) = (file(&format!("{subject}.crt")), file(&format!("{subject}.key")));
         let (_, output) =
             run("openssl", &["s_client", "-ign_eof", "-connect", &peer, "-cert", &cert, "-key", &key], "TNRP\x01");
-        assert!(output.contains("alert unknown ca") || output.contains("alert number 4"), "{who}: {output}");
+        assert!(output.contains("alert unknown ca") || output.contains("alert number 4"), "{subject}: {output}");
     }
     server.await_log("it has another secret");
 }
@@ -301,7 +301,7 @@ fn certificates_follow_their_files() {
         symlink(version, mount.path().join("..new")).unwrap();
         fs::rename(mount.path().join("..new"), mount.path().join("..data")).unwrap();
     };
-    let [first, second] = authorities.each_ref().map(|authority| authority.door(1));
+    let [first, second] = authorities.each_ref().map(|authority| authority.server_cert(1));
     publish("..1", &first.cert, &first.key);
     for name in ["tls.crt", "tls.key"] {
         symlink(format!("..data/{name}"), mount.path().join(name)).unwrap();
@@ -309,17 +309,17 @@ fn certificates_follow_their_files() {
     let file = |name: &str| text(&mount.path().join(name));
     let server = Server::start(&["--cert-file", &file("tls.crt"), "--key-file", &file("tls.key")]);
     let there = format!("https://{}", server.address);
-    let is_shown = |n: usize| tenure(&there, &["--cacert", &text(&authorities[n].ca), "member", "list"]).code == 0;
-    assert!(is_shown(0) && !is_shown(1));
+    let is_served = |n: usize| tenure(&there, &["--cacert", &text(&authorities[n].ca), "member", "list"]).code == 0;
+    assert!(is_served(0) && !is_served(1));
     // The key of another certificate is logged once, and has no effect.
     publish("..x", &second.cert, &first.key);
     server.await_log("is not the key of the certificate");
     // The server notices this in its next check of the files.
     ok(NOWHERE, &["certs", "tls-only", "--data-dir", &text(&server.data)]);
     server.await_log("plain text is no longer accepted");
-    assert!(is_shown(0));
+    assert!(is_served(0));
     publish("..2", &second.cert, &second.key);
-    wait_for("the second", || is_shown(1));
+    wait_for("the second", || is_served(1));
     assert_eq!(server.log().matches("is not the key of the certificate").count(), 1, "{}", server.log());
 }
 
@@ -340,10 +340,11 @@ fn watch(address: &str, flags: &[&str]) -> Child {
 #[ignore = "needs curl, openssl"]
 fn a_revoked_certificate_ends_what_it_has_opened() {
     let authority = Authority::new("ours");
-    let (door, alice, bob) = (authority.door(1), authority.client("alice", 2), authority.client("bob", 3));
+    let (server_cert, alice, bob) =
+        (authority.server_cert(1), authority.client("alice", 2), authority.client("bob", 3));
     let (ca, crl) = (text(&authority.ca), authority.directory.path().join("list.crl"));
     fs::write(&crl, authority.revoke(&[])).unwrap();
-    let flags = [door.of_server().to_vec(), vec!["--trusted-ca-file".into(), ca.clone()]].concat();
+    let flags = [server_cert.of_server().to_vec(), vec!["--trusted-ca-file".into(), ca.clone()]].concat();
     let crl_flag = ["--client-crl-file".to_owned(), text(&crl)];
     let server = Server::start(&words(&[&flags, &crl_flag]));
     let trusts = ["--cacert".to_owned(), ca];
@@ -453,7 +454,7 @@ fn a_new_member_asks_for_certificates_too() {
 
 /// A token would still be valid after the certificate has expired or was revoked.
 #[test]
-fn who_has_a_certificate_gets_no_token() {
+fn a_client_with_a_certificate_gets_no_token() {
     let server = Server::start(&["--auto-tls", "--client-cert-auth", "--bcrypt-cost=4"]);
     let (directory, data) = (tempfile::tempdir().unwrap(), text(&server.data));
     ok(NOWHERE, &["certs", "client", "root", "--data-dir", &data, "--out", &text(directory.path())]);
@@ -471,12 +472,12 @@ fn who_has_a_certificate_gets_no_token() {
 #[test]
 fn an_authority_is_changed_in_steps() {
     let (old, new) = (Authority::new("the old"), Authority::new("the new"));
-    let door = old.door(1);
+    let server_cert = old.server_cert(1);
     let (of_old, of_new) = (old.client("a", 2), new.client("a", 3));
     let trusted = old.directory.path().join("trusted");
     fs::copy(&old.ca, &trusted).unwrap();
     let flags = ["--trusted-ca-file".to_owned(), text(&trusted), "--client-cert-auth".to_owned()];
-    let server = Server::start(&words(&[&door.of_server(), &flags]));
+    let server = Server::start(&words(&[&server_cert.of_server(), &flags]));
     let there = format!("https://{}", server.address);
     let put = |pair: &Pair| {
         let flags = [vec!["--cacert".to_owned(), text(&old.ca)], pair.flags().to_vec()].concat();
@@ -516,20 +517,20 @@ fn keys_in_every_usual_form_are_taken() {
     openssl(&["rsa", "-in", &file("pkcs1"), "-aes256", "-traditional", "-passout", "pass:x", "-out", &file("locked1")]);
     for name in ["locked1", "locked8"] {
         let flags = ["--cert-file", &file("pkcs1.crt"), "--key-file", &file(name)];
-        let (code, output) = refused(&directory.path().join("data"), &flags);
+        let (code, output) = refused_start(&directory.path().join("data"), &flags);
         let cure = format!("`openssl pkey -in {} -out NEW.key`", file(name));
         assert!(code == 64 && output.contains("is encrypted") && output.contains(&cure), "{code}: {output}");
     }
     let flags = ["--cert-file", &file("pkcs1.crt"), "--key-file", &file("sec1")];
-    let (code, output) = refused(&directory.path().join("data"), &flags);
+    let (code, output) = refused_start(&directory.path().join("data"), &flags);
     assert!(code == 64 && output.contains("cannot be used"), "{code}: {output}");
 
     // Servers and clients refuse a key that other users can read, and a certificate of version 1.
-    let both = |cert: &str, key: &str, why: &str| {
-        let (code, output) = refused(&directory.path().join("data"), &["--cert-file", cert, "--key-file", key]);
-        assert!(code == 64 && output.contains(why), "{code}: {output}");
+    let both = |cert: &str, key: &str, reason: &str| {
+        let (code, output) = refused_start(&directory.path().join("data"), &["--cert-file", cert, "--key-file", key]);
+        assert!(code == 64 && output.contains(reason), "{code}: {output}");
         let output = tenure(NOWHERE, &["--cert", cert, "--key", key, "get", "k"]);
-        assert!(output.code == 64 && output.err.contains(why), "{}: {}", output.code, output.err);
+        assert!(output.code == 64 && output.err.contains(reason), "{}: {}", output.code, output.err);
     };
     // This certificate begins with a serial number and has no version.
     fs::write(file("old.crt"), "-----BEGIN CERTIFICATE-----\nMAUwAwIBBw==\n-----END CERTIFICATE-----\n").unwrap();
@@ -539,17 +540,17 @@ fn keys_in_every_usual_form_are_taken() {
 }
 
 #[test]
-fn one_for_servers_only_serves_clients_and_no_members() {
+fn a_server_only_certificate_is_refused_for_peers() {
     let authority = Authority::new("public");
-    let door = authority.door(1);
-    let server = Server::start(&words(&[&door.of_server()]));
+    let server_cert = authority.server_cert(1);
+    let server = Server::start(&words(&[&server_cert.of_server()]));
     let there = format!("https://{}", server.address);
     ok(&there, &["--cacert", &text(&authority.ca), "put", "k", "v"]);
 
     let directory = tempfile::tempdir().unwrap();
-    let (cert, key, ca) = (text(&door.cert), text(&door.key), text(&authority.ca));
+    let (cert, key, ca) = (text(&server_cert.cert), text(&server_cert.key), text(&authority.ca));
     let flags = ["--peer-cert-file", &cert, "--peer-key-file", &key, "--peer-trusted-ca-file", &ca];
-    let (code, output) = refused(&directory.path().join("data"), &flags);
+    let (code, output) = refused_start(&directory.path().join("data"), &flags);
     assert!(code == 64 && output.contains("for both uses, server and client"), "{code}: {output}");
 }
 
@@ -570,15 +571,15 @@ fn versions_and_cipher_suites_are_those_of_the_flags() {
 #[test]
 fn wrong_tls_flags_say_what_to_do() {
     let directory = tempfile::tempdir().unwrap();
-    for (flags, why) in [
+    for (flags, reason) in [
         (vec!["--auto-tls", "--cipher-suites", "RC4"], "`RC4` is not one of TLS_"),
         (vec!["--auto-tls", "--tls-min-version", "TLS1.0"], "older versions are not safe"),
         (vec!["--client-cert-auth"], "--cert-file FILE and --key-file FILE, or --auto-tls"),
         (vec!["--listen", "0.0.0.0:0"], "give --auto-tls"),
         (vec!["--cert", "x", "--key", "y"], "--cert-file"),
     ] {
-        let (code, output) = refused(&directory.path().join("data"), &flags);
-        assert!(code == 64 && output.contains(why), "{flags:?}: {code} {output}");
+        let (code, output) = refused_start(&directory.path().join("data"), &flags);
+        assert!(code == 64 && output.contains(reason), "{flags:?}: {code} {output}");
     }
 }
 
@@ -603,7 +604,7 @@ fn beyond_loopback_only_tls_is_taken() {
 }
 
 /// Sends `srvr` with TLS. Probes may send `ruok` without a certificate.
-fn answers_with_tls(address: &str, flags: &[&str]) -> bool {
+fn responds_with_tls(address: &str, flags: &[&str]) -> bool {
     run("openssl", &[&["s_client", "-quiet", "-connect", address], flags].concat(), "srvr").1.contains("Node count")
 }
 
@@ -612,7 +613,7 @@ fn answers_with_tls(address: &str, flags: &[&str]) -> bool {
 fn the_port_for_zookeeper_refuses_plain_text_even_if_the_other_one_is_local() {
     let mut server = Server::start(&["--auto-tls", "--zookeeper", "0.0.0.0:0"]);
     let address = server.logged_address("clients of ZooKeeper connect to ").replace("0.0.0.0", "127.0.0.1");
-    assert!(answers_with_tls(&address, &[]));
+    assert!(responds_with_tls(&address, &[]));
     assert!(ZooKeeperClient::try_connect(&address).is_none());
 }
 
@@ -620,9 +621,9 @@ fn the_port_for_zookeeper_refuses_plain_text_even_if_the_other_one_is_local() {
 #[ignore = "needs openssl"]
 fn the_secure_port_of_a_zoo_cfg_needs_a_certificate() {
     let (authority, directory, address) = (Authority::new("ca"), tempfile::tempdir().unwrap(), free_address());
-    let (door, client) = (authority.door(1), authority.client("app", 2));
+    let (server_cert, client) = (authority.server_cert(1), authority.client("app", 2));
     let (store, file) = (directory.path().join("store.pem"), directory.path().join("zoo.cfg"));
-    fs::write(&store, [door.key, door.cert].map(|file| fs::read(file).unwrap()).concat()).unwrap();
+    fs::write(&store, [server_cert.key, server_cert.cert].map(|file| fs::read(file).unwrap()).concat()).unwrap();
     fs::set_permissions(&store, fs::Permissions::from_mode(0o600)).unwrap();
     let (data, port, store, ca) =
         (text(directory.path()), address.rsplit(':').next().unwrap(), text(&store), text(&authority.ca));
@@ -633,8 +634,8 @@ fn the_secure_port_of_a_zoo_cfg_needs_a_certificate() {
     fs::write(&file, lines).unwrap();
     let _server = Server::begin_by(Command::new(TENURE).arg("zookeeper").arg(file), directory, "");
     let flags = ["-cert", &text(&client.cert), "-key", &text(&client.key)];
-    wait_for("a response", || answers_with_tls(&address, &flags));
-    assert!(!answers_with_tls(&address, &[]) && ZooKeeperClient::try_connect(&address).is_none());
+    wait_for("a response", || responds_with_tls(&address, &flags));
+    assert!(!responds_with_tls(&address, &[]) && ZooKeeperClient::try_connect(&address).is_none());
 }
 
 #[test]
@@ -693,7 +694,7 @@ fn three_members_move_to_tls_while_clients_write() {
 /// Clients on other machines are served if they log in.
 #[test]
 #[ignore = "needs curl, user namespaces"]
-fn other_machines_are_served_once_rights_are_checked() {
+fn other_machines_are_served_once_access_control_is_on() {
     // In its own network, the server has an address beyond loopback even if the machine has none.
     let script = r#"PATH=$PATH:/usr/sbin:/sbin; ip link set lo up && ip address add 192.0.2.1/32 dev lo && exec "$@""#;
     let mut command = Command::new("unshare");

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde_json::Value;
 
-use crate::common::{Server, TENURE, http, tenure, tenure_fed, wait_for};
+use crate::common::{Server, TENURE, http, tenure, tenure_with_input, wait_for};
 
 /// A cluster that the tour must not contact. It counts its connections.
 fn production() -> (String, Arc<AtomicUsize>) {
@@ -69,7 +69,7 @@ fn a_run_is_written_as_json_and_as_a_page_that_needs_no_script() {
 
 #[test]
 fn the_quiz_lets_people_predict_and_then_runs_the_experiment() {
-    let said = tenure_fed("127.0.0.1:1", &["tour", "--quiz"], "many\n1\n");
+    let said = tenure_with_input("127.0.0.1:1", &["tour", "--quiz"], "many\n1\n");
     assert_eq!(said.code, 0, "{}", said.err);
     for expected in ["Type a number", "✗ It is 4.", "Ada bought once and paid twice.", "0 of 1 were right"] {
         assert!(said.out.contains(expected), "{expected}: {}", said.out);
@@ -109,15 +109,15 @@ fn the_tour_serves_its_page() {
 }
 
 #[test]
-fn a_member_runs_stories_apart_from_its_data_and_not_for_strangers() {
+fn a_member_runs_stories_in_isolation_and_only_for_local_browsers() {
     let server = Server::start(&["--bcrypt-cost", "4"]);
     runs_stories_for_its_own_page(&server.address, "/tour/");
     assert_eq!(server.get("/v1/kv/paid/order-42").status, 404, "the story writes this key");
     assert_eq!(server.get("/tour").status, 307);
 
     let is_refused = |headers| {
-        let answer = http(&server.address, "POST", "/tour/check-first", headers, b"").unwrap();
-        answer.status == 403 && answer.body.contains("`tenure tour --serve`")
+        let response = http(&server.address, "POST", "/tour/check-first", headers, b"").unwrap();
+        response.status == 403 && response.body.contains("`tenure tour --serve`")
     };
     assert!(is_refused("X-Forwarded-For: 10.0.0.1\r\n"));
     assert!(is_refused("Origin: https://tenure.example.com\r\nSec-Fetch-Site: same-origin\r\n"));

@@ -1,19 +1,19 @@
 //! Transactions over several primitives, on the command line, over HTTP and with the Rust client,
 //! against a real server.
 
-use crate::common::{Server, http, ok, tenure_fed};
+use crate::common::{Server, http, ok, tenure_with_input};
 use serde_json::{Value, json};
 use tenure_client::v1::txn_answer::Answer;
-use tenure_client::{Begun, Check, Client, Code, Error, NewJob, Step, StoredResult, v1};
+use tenure_client::{BeginOutcome, Check, Client, Code, Error, NewJob, Step, StoredResult, v1};
 
 fn run(server: &Server, txn: &Value) -> (u16, Value) {
-    let answer = server.post("/v1/txn:run", txn.to_string());
-    (answer.status, serde_json::from_str(&answer.body).unwrap())
+    let response = server.post("/v1/txn:run", txn.to_string());
+    (response.status, serde_json::from_str(&response.body).unwrap())
 }
 
 fn held(server: &Server, name: &str) -> (String, String) {
-    let answer = server.post("/v1/locks:acquire", json!({ "name": name, "ttl_ms": "60000" }).to_string());
-    let grant: Value = serde_json::from_str(&answer.body).unwrap();
+    let response = server.post("/v1/locks:acquire", json!({ "name": name, "ttl_ms": "60000" }).to_string());
+    let grant: Value = serde_json::from_str(&response.body).unwrap();
     (grant["token"].as_str().unwrap().to_owned(), grant["session"].as_str().unwrap().to_owned())
 }
 
@@ -160,13 +160,13 @@ fn configuration_and_services_in_one_commit() {
     assert_eq!(server.get("/v1/kv/lost").status, 404);
     // The same works from a shell.
     let txn = json!({ "compares": [at("0")], "then": [publish("{\"n\": 5}")] }).to_string();
-    assert!(tenure_fed(&server.address, &["txn"], &txn).out.contains("config_publish"));
-    assert_eq!(tenure_fed(&server.address, &["txn"], &txn).code, 10);
+    assert!(tenure_with_input(&server.address, &["txn"], &txn).out.contains("config_publish"));
+    assert_eq!(tenure_with_input(&server.address, &["txn"], &txn).code, 10);
 }
 
 /// A retry gets the original response, even if the change would no longer be allowed.
 #[test]
-fn a_retry_of_a_change_that_was_checked_is_answered_from_memory() {
+fn a_retry_of_a_validated_change_gets_the_remembered_response() {
     let server = Server::start(&[]);
     let id = |last: u8| json!({ "uuid": format!("00112233-4455-6677-8899-aabbccddee{last:02}") });
     let publish = |n: u32| json!({ "key": "flags", "content": json!({ "n": n }).to_string(), "request": id(1) });
@@ -175,8 +175,8 @@ fn a_retry_of_a_change_that_was_checked_is_answered_from_memory() {
         json!({ "key": "flags", "schema": schema, "request": id(last) })
     };
     let post = |path: &str, body: &Value| {
-        let answer = server.post(path, body.to_string());
-        (answer.status, serde_json::from_str::<Value>(&answer.body).unwrap())
+        let response = server.post(path, body.to_string());
+        (response.status, serde_json::from_str::<Value>(&response.body).unwrap())
     };
     let in_txn = |n: u32, last: u8| {
         let op = json!({ "config_publish": { "key": "flags", "content": json!({ "n": n }).to_string() } });
@@ -197,8 +197,8 @@ fn a_retry_of_a_change_that_was_checked_is_answered_from_memory() {
         ("/v1/configs:rollback", back.clone()),
         ("/v1/txn:run", in_txn(1, 5)),
     ] {
-        let (status, answer) = post(path, &body);
-        assert_eq!((status, &answer["header"]["replayed"]), (200, &json!(true)), "{path} {body}: {answer}");
+        let (status, response) = post(path, &body);
+        assert_eq!((status, &response["header"]["replayed"]), (200, &json!(true)), "{path} {body}: {response}");
         // With a new id the change is checked again, and refused.
         if path != "/v1/configs:set-schema" && !body.to_string().contains("n\\\":1") {
             let mut anew = body.clone();
@@ -227,8 +227,8 @@ fn a_wait_must_be_the_only_operation() {
 }
 
 /// The value of a counter after a step.
-fn count(answer: &v1::TxnAnswer) -> i64 {
-    let Some(Answer::CounterAdd(reply)) = &answer.answer else { panic!("{answer:?}") };
+fn count(response: &v1::TxnAnswer) -> i64 {
+    let Some(Answer::CounterAdd(reply)) = &response.answer else { panic!("{response:?}") };
     reply.counter.as_ref().unwrap().value
 }
 
@@ -242,7 +242,9 @@ async fn a_client_settles_a_job_an_attempt_and_a_key_in_one_commit() {
     queue.enqueue(NewJob::new("order 42")).await.unwrap();
     let job = queue.receive().await.unwrap().pop().unwrap();
     let orders = client.idempotent("orders");
-    let Begun::Granted(attempt) = orders.begin("order-42").await.unwrap() else { panic!("no other attempt exists") };
+    let BeginOutcome::Granted(attempt) = orders.begin("order-42").await.unwrap() else {
+        panic!("no other attempt exists")
+    };
     let session = client.session().await.unwrap();
     let leader = session.lock("scheduler").value("42").await.unwrap();
     let settle = |value: &str| {
@@ -268,7 +270,7 @@ async fn a_client_settles_a_job_an_attempt_and_a_key_in_one_commit() {
     assert_eq!((written.value_str(), written.mod_revision), (Some("paid"), revision), "one commit");
     let record = client.read(v1::JobGetRequest { id: job.id().to_owned(), ..Default::default() }).await.unwrap().job;
     assert_eq!(record.unwrap().state, "done");
-    let Begun::Replay(replay) = orders.begin("order-42").await.unwrap() else { panic!("it is completed") };
+    let BeginOutcome::Replay(replay) = orders.begin("order-42").await.unwrap() else { panic!("it is completed") };
     assert_eq!((replay.result.status, &replay.result.body[..], replay.attempt), (201, &b"paid"[..], attempt.token()));
     // The second time nothing happens, and the failed check is named with the current value.
     let lost = settle("twice").await.unwrap();
@@ -284,8 +286,8 @@ async fn a_client_settles_a_job_an_attempt_and_a_key_in_one_commit() {
         (Check::lock_held(("scheduler", 1)), "presented", "1"),
         (v1::check::Fact::ReceiptValid(v1::ReceiptRef { id: job.id().to_owned(), token: 1 }).into(), "presented", "1"),
     ] {
-        let answer = client.transaction().when(check).then(Step::put("lost", "1")).await.unwrap();
-        assert_eq!(answer.failed.as_ref().map(|failed| failed.facts[fact].as_str()), Some(value), "{answer:?}");
+        let response = client.transaction().when(check).then(Step::put("lost", "1")).await.unwrap();
+        assert_eq!(response.failed.as_ref().map(|failed| failed.facts[fact].as_str()), Some(value), "{response:?}");
     }
     let refused =
         client.transaction().then(Step::put("lost", "1")).then(Step::complete(&attempt, &StoredResult::new("no")));
@@ -327,8 +329,8 @@ async fn a_client_reserves_and_confirms_in_one_commit_with_other_steps() {
         v1::txn_op::Op::ConfigPublish(v1::ConfigPublishRequest { key, content, ..Default::default() })
     };
     let sell = |content: &str| client.transaction().then(flags(content)).then(client.reserve("seats", 2));
-    let answers = sell("one").await.unwrap().answers;
-    assert!(matches!(&answers[1].answer, Some(Answer::Reserve(hold)) if hold.quantity == 2), "{answers:?}");
+    let responses = sell("one").await.unwrap().answers;
+    assert!(matches!(&responses[1].answer, Some(Answer::Reserve(hold)) if hold.quantity == 2), "{responses:?}");
     // There are not enough seats, so a second version does not exist.
     let Err(Error::Refused(refused)) = sell("two").await else { panic!("there is one seat") };
     assert_eq!((refused.code, refused.facts["op"].as_str()), (Code::Held, "1"), "{refused:?}");
@@ -375,12 +377,12 @@ fn a_schedule_and_what_belongs_to_it_change_in_one_commit() {
     assert_eq!([server.get("/v1/schedules/nightly").status, server.get("/v1/kv/lost").status], [404, 404]);
     // From a shell.
     let txn = begin("@hourly").to_string();
-    assert!(tenure_fed(&server.address, &["txn"], &txn).out.contains("schedule_put"));
-    assert_eq!(tenure_fed(&server.address, &["txn"], &txn).code, 10);
+    assert!(tenure_with_input(&server.address, &["txn"], &txn).out.contains("schedule_put"));
+    assert_eq!(tenure_with_input(&server.address, &["txn"], &txn).code, 10);
 }
 
 #[test]
-fn a_retry_is_answered_and_not_repeated() {
+fn a_retry_gets_the_first_response_and_is_not_repeated() {
     let server = Server::start(&[]);
     // Random ids in an operation are derived from the request id, so a retry gets the same ones.
     let txn = json!({
@@ -437,21 +439,21 @@ fn transactions_from_a_shell() {
     let txn = r#"{"compares": [{"key": {"key": "seat/12", "version": "0"}}],
                   "then": [{"put": {"key": "seat/12", "value": "ann"}}],
                   "otherwise": [{"range": {"key": "seat/12", "end": "seat/13"}}]}"#;
-    let first = tenure_fed(at, &["txn"], txn);
+    let first = tenure_with_input(at, &["txn"], txn);
     assert_eq!(first.code, 0, "{}", first.err);
     assert!(first.out.starts_with("then ran, revision "), "{}", first.out);
-    let second = tenure_fed(at, &["txn", "-"], txn);
+    let second = tenure_with_input(at, &["txn", "-"], txn);
     assert_eq!(second.code, 10, "{}", second.err);
     assert!(second.out.contains("ann"), "{}", second.out);
     assert!(second.err.starts_with("error: compare 0 does not hold: key `seat/12` is at version 1"), "{}", second.err);
     let file = server.directory.path().join("txn.json");
     std::fs::write(&file, txn).unwrap();
-    let third = tenure_fed(at, &["txn", file.to_str().unwrap(), "-o", "json"], "");
+    let third = tenure_with_input(at, &["txn", file.to_str().unwrap(), "-o", "json"], "");
     let reply: Value = serde_json::from_str(&third.out).unwrap();
     assert_eq!((third.code, &reply["succeeded"]), (10, &json!(false)));
     assert_eq!(reply["failed"]["current"]["value"], "ann");
-    assert_eq!(tenure_fed(at, &["txn"], "{").code, 64);
-    assert_eq!(tenure_fed(at, &["txn"], r#"{"than": []}"#).code, 64);
+    assert_eq!(tenure_with_input(at, &["txn"], "{").code, 64);
+    assert_eq!(tenure_with_input(at, &["txn"], r#"{"than": []}"#).code, 64);
     assert_eq!(ok(at, &["get", "seat/12"]).trim_end(), "ann");
 }
 
@@ -462,8 +464,8 @@ fn a_refused_copy_of_an_acquire_ends_nothing() {
     let id = "0b7f3c1e-8a35-4f0e-9a0f-6f0d0a3c1b2d";
     let acquire = |body: &str| {
         let header = format!("idempotency-key: {id}\r\n");
-        let answer = http(&server.address, "POST", "/v1/locks:acquire", &header, body.as_bytes()).unwrap();
-        serde_json::from_str::<Value>(&answer.body).unwrap()
+        let response = http(&server.address, "POST", "/v1/locks:acquire", &header, body.as_bytes()).unwrap();
+        serde_json::from_str::<Value>(&response.body).unwrap()
     };
     let first = r#"{"name":"mm/a","ttl_ms":"60000"}"#;
     let granted = acquire(first);

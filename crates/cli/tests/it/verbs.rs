@@ -3,9 +3,9 @@
 
 use serde_json::json;
 
-use crate::common::{Said, Server, ok, tenure};
+use crate::common::{CommandOutput, Server, ok, tenure};
 
-fn run(server: &Server, line: &str) -> Said {
+fn run(server: &Server, line: &str) -> CommandOutput {
     tenure(&server.address, &line.split(' ').collect::<Vec<_>>())
 }
 
@@ -210,7 +210,7 @@ fn jobs_are_listed_in_every_state() {
 }
 
 #[test]
-fn a_list_says_what_it_left_out() {
+fn a_list_reports_omitted_items() {
     let server = Server::start(&[]);
     for name in ["a", "b"] {
         post(&server, "kv:put", &json!({ "key": name }));
@@ -239,6 +239,6 @@ fn a_list_says_what_it_left_out() {
 fn a_new_limit_of_a_namespace_keeps_the_others() {
     let server = Server::start(&[]);
     out(&server, "namespace create team --max-jobs 7");
-    let shown = out(&server, "namespace configure team --max-sessions 9");
-    assert!(shown.contains("0 of 7") && shown.contains("0 of 9"), "{shown}");
+    let printed = out(&server, "namespace configure team --max-sessions 9");
+    assert!(printed.contains("0 of 7") && printed.contains("0 of 9"), "{printed}");
 }

@@ -5,8 +5,8 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::{STABLE_LEADER, Server, TENURE, ended, free_address, ok};
-use crate::nodes::ZooKeeperClient;
+use crate::common::{STABLE_LEADER, Server, TENURE, free_address, ok, run_to_exit};
+use crate::znodes::ZooKeeperClient;
 
 fn port(address: &str) -> &str {
     address.rsplit(':').next().unwrap()
@@ -45,8 +45,8 @@ fn the_sample_file_starts_a_member_that_says_what_it_did() {
     server.await_log(&format!("other machines can connect to 0.0.0.0:{} in plain text", port(&clients)));
     server.await_log(&format!("serving on {own} "));
     // Plain text for ZooKeeper's clients does not open Tenure's own port.
-    let (code, why) = ended(self::command(server.directory.path()).args(["--listen", "0.0.0.0:0"]));
-    assert!(code == 64 && why.contains("0.0.0.0:0 can be reached from other machines"), "{why}");
+    let (code, reason) = run_to_exit(self::command(server.directory.path()).args(["--listen", "0.0.0.0:0"]));
+    assert!(code == 64 && reason.contains("0.0.0.0:0 can be reached from other machines"), "{reason}");
 }
 
 /// As the tests of go-zookeeper start them.
@@ -64,8 +64,8 @@ fn three_members_share_a_machine_under_the_name_of_the_script() {
         fs::write(directory.path().join("myid"), format!("{id}\n")).unwrap();
         let script = directory.path().join("zkServer.sh");
         std::os::unix::fs::symlink(TENURE, &script).unwrap();
-        let (code, why) = ended(Command::new(&script).arg("start"));
-        assert!(code == 64 && why.contains("start-foreground FILE"), "{why}");
+        let (code, reason) = run_to_exit(Command::new(&script).arg("start"));
+        assert!(code == 64 && reason.contains("start-foreground FILE"), "{reason}");
         let mut command = Command::new(script);
         command.arg("start-foreground").arg(directory.path().join("zoo.cfg")).arg(STABLE_LEADER).env_clear();
         command.env("SERVER_JVMFLAGS", "-Dzookeeper.DigestAuthenticationProvider.superDigest=super:x");
@@ -92,12 +92,12 @@ fn the_data_of_a_zookeeper_is_not_silently_left_behind() {
     fs::write(path.join("myid"), "7").unwrap();
     fs::create_dir(path.join("version-2")).unwrap();
     fs::write(path.join("version-2/snapshot.0"), "ZKSN").unwrap();
-    let (code, why) = ended(&mut command(path));
+    let (code, reason) = run_to_exit(&mut command(path));
     let hint = format!("tenure migrate from-zookeeper HOST:PORT --data-dir {}/tenure --name n7\n", path.display());
-    assert!(code == 64 && why.contains(&hint) && !path.join("tenure").exists(), "{why}");
+    assert!(code == 64 && reason.contains(&hint) && !path.join("tenure").exists(), "{reason}");
 
     // Another member stands for the ZooKeeper.
-    let (_source, mut client, source) = crate::nodes::start();
+    let (_source, mut client, source) = crate::znodes::start();
     assert_eq!(client.create("/moved", b""), 0);
     let data = path.join("tenure");
     ok(&own, &["migrate", "from-zookeeper", &source, "--data-dir", data.to_str().unwrap(), "--name", "n7"]);
@@ -112,8 +112,8 @@ fn the_data_of_a_zookeeper_is_not_silently_left_behind() {
 }
 
 #[test]
-fn a_key_that_protects_is_never_ignored() {
+fn a_security_setting_is_never_ignored() {
     let directory = directory_with("clientPort=2181\nrequireClientAuthScheme=sasl\n");
-    let (code, why) = ended(&mut command(directory.path()));
-    assert!(code == 64 && why.contains("zoo.cfg: requireClientAuthScheme is refused: SASL"), "{why}");
+    let (code, reason) = run_to_exit(&mut command(directory.path()));
+    assert!(code == 64 && reason.contains("zoo.cfg: requireClientAuthScheme is refused: SASL"), "{reason}");
 }

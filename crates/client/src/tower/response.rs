@@ -24,10 +24,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 use tracing::Instrument as _;
 
-use crate::client::until_answered;
+use crate::client::retry_until_response;
 use crate::error::Code;
 use crate::http::{
-    Judge, Verdict, call_status, leads_to_login, stored_headers, stored_trailers, told_outcome, verdict,
+    StatusPolicy, Verdict, call_status, leads_to_login, stored_headers, stored_trailers, take_outcome_header, verdict,
 };
 use crate::idempotent::{Attempt, BODY_BYTES_MAX, BodySink, BoxError, StoredResult};
 
@@ -96,14 +96,14 @@ impl Drop for ResponseBody {
 
 /// Ends the attempt of one request.
 pub(super) struct Recorder {
-    pub(super) judge: Judge,
+    pub(super) status_policy: StatusPolicy,
     pub(super) not_stored_headers: Vec<HeaderName>,
     pub(super) attempt: Attempt,
     pub(super) has_forgery_token: bool,
 }
 
 /// How an attempt ends.
-enum Ending {
+enum AttemptEnd {
     NothingRan,
     Released,
     Unknown,
@@ -112,7 +112,7 @@ enum Ending {
 
 /// A body that was read to its end.
 #[derive(Default)]
-struct Content {
+struct RecordedBody {
     sink: BodySink,
     trailers: HeaderMap,
     /// The frames by which the client would recognize the end.
@@ -123,7 +123,7 @@ impl Recorder {
     /// Starts to record a response. Returns it, and the sender for [`ResponseBody::new`].
     pub(super) async fn record(self, response: Response<BoxBody>) -> (Response<BoxBody>, Option<oneshot::Sender<()>>) {
         let (mut parts, body) = response.into_parts();
-        let stated = told_outcome(&mut parts.headers);
+        let stated = take_outcome_header(&mut parts.headers);
         let status = call_status(&parts.headers).unwrap_or(parts.status);
         if self.end_unless_stored(stated, status).await {
             return (Response::from_parts(parts, body), None);
@@ -143,8 +143,8 @@ impl Recorder {
         let length = remaining.or_else(|| parts.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok());
         let recording = async move {
             let kept = async {
-                let why = "an outer layer replaced the successful response, perhaps because its commit failed";
-                discarded.await.map_or(Ok(()), |()| Err(BoxError::from(why)))
+                let reason = "an outer layer replaced the successful response, perhaps because its commit failed";
+                discarded.await.map_or(Ok(()), |()| Err(BoxError::from(reason)))
             };
             let read = tokio::select! {
                 read = async { tokio::try_join!(relay(body, length, &to_client), kept) } => read,
@@ -174,7 +174,7 @@ impl Recorder {
     async fn store(
         &self,
         mut head: StoredResult,
-        content: Content,
+        content: RecordedBody,
         stated: Option<Verdict>,
         status: StatusCode,
     ) -> Result<Vec<Frame<Bytes>>, BoxError> {
@@ -184,42 +184,42 @@ impl Recorder {
         }
         head.headers.extend(stored_trailers(&content.trailers));
         let StoredResult { body, not_retained, .. } = content.sink.finish();
-        let is_superseded = self.end(Ending::Stored(StoredResult { body, not_retained, ..head })).await;
+        let is_superseded = self.end(AttemptEnd::Stored(StoredResult { body, not_retained, ..head })).await;
         // After a broken body the client retries, and gets the response that counts.
         if is_superseded { Err(SUPERSEDED.into()) } else { Ok(content.last) }
     }
 
     /// Ends the attempt and returns true, unless a response with this status is to be stored.
     async fn end_unless_stored(&self, stated: Option<Verdict>, status: StatusCode) -> bool {
-        match stated.unwrap_or_else(|| verdict(self.judge, status, self.has_forgery_token)) {
+        match stated.unwrap_or_else(|| verdict(self.status_policy, status, self.has_forgery_token)) {
             Verdict::Store => return false,
             Verdict::Ambiguous => self.unknown(&format!("the status is {status}")).await,
             // If the service itself asked for a release, it may have done a part of the work.
             // Otherwise the status means that nothing was done.
             Verdict::Release => {
-                self.end(if stated.is_some() { Ending::Released } else { Ending::NothingRan }).await;
+                self.end(if stated.is_some() { AttemptEnd::Released } else { AttemptEnd::NothingRan }).await;
             }
         }
         true
     }
 
     /// Ends the attempt with an unknown outcome.
-    pub(super) async fn unknown(&self, why: &str) {
+    pub(super) async fn unknown(&self, reason: &str) {
         let (scope, key) = (self.attempt.scope(), self.attempt.key());
-        tracing::warn!(scope, key, why, "the outcome of a request is unknown");
-        self.end(Ending::Unknown).await;
+        tracing::warn!(scope, key, reason, "the outcome of a request is unknown");
+        self.end(AttemptEnd::Unknown).await;
     }
 
     /// Returns true if another attempt has replaced this one. This retries until the end is stored,
     /// but the client waits only for a short time: an error would make it repeat the request.
-    async fn end(&self, ending: Ending) -> bool {
+    async fn end(&self, ending: AttemptEnd) -> bool {
         let attempt = self.attempt.clone();
         let storing = async move {
             let ended = match ending {
-                Ending::NothingRan => until_answered(|| attempt.nothing_ran()).await,
-                Ending::Released => until_answered(|| attempt.release()).await,
-                Ending::Unknown => until_answered(|| attempt.abandon()).await,
-                Ending::Stored(result) => attempt.deliver(&result, false).await,
+                AttemptEnd::NothingRan => retry_until_response(|| attempt.nothing_ran()).await,
+                AttemptEnd::Released => retry_until_response(|| attempt.release()).await,
+                AttemptEnd::Unknown => retry_until_response(|| attempt.abandon()).await,
+                AttemptEnd::Stored(result) => attempt.deliver(&result, false).await,
             };
             if let Err(error) = &ended {
                 tracing::warn!(%error, key = attempt.key(), "the end of an attempt was not stored");
@@ -238,10 +238,10 @@ async fn relay(
     mut body: BoxBody,
     length: Option<u64>,
     to_client: &mpsc::UnboundedSender<Message>,
-) -> Result<Content, BoxError> {
+) -> Result<RecordedBody, BoxError> {
     // Any body that can be stored fits, so a slow client does not delay the retries.
     let buffer = Arc::new(Semaphore::new(BODY_BYTES_MAX));
-    let (mut content, mut size) = (Content::default(), 0);
+    let (mut content, mut size) = (RecordedBody::default(), 0);
     loop {
         let Ok(frame) = AssertUnwindSafe(body.frame()).catch_unwind().await else {
             return Err("the body of the response panicked".into());
@@ -254,9 +254,9 @@ async fn relay(
         if frame.is_trailers() || length.is_some_and(|length| size >= length) {
             content.last.push(frame);
         } else {
-            let share = buffer.clone().acquire_many_owned(data.len().clamp(1, BODY_BYTES_MAX) as u32).await;
+            let permit = buffer.clone().acquire_many_owned(data.len().clamp(1, BODY_BYTES_MAX) as u32).await;
             // If the client is gone, its retry gets the body.
-            let _ = to_client.send((Some(Ok(frame)), share.ok()));
+            let _ = to_client.send((Some(Ok(frame)), permit.ok()));
         }
     }
 }

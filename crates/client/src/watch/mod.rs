@@ -7,11 +7,11 @@
 //! The watch ends with an error if the history that it needs was compacted ([`Code::Compacted`]),
 //! or if the endpoints now serve another cluster or an older backup.
 
-mod things;
+mod objects;
 
 use bytes::Bytes;
+pub use objects::{Object, ObjectEvent, ObjectWatch, WatchObjects};
 use tenure_wire::tenure::v1;
-pub use things::{Thing, ThingEvent, ThingWatch, WatchingThings};
 use v1::watch_reply::Type;
 
 use crate::client::Client;
@@ -20,7 +20,7 @@ use crate::declare::{awaitable, setters};
 use crate::error::Code;
 use crate::error::Error;
 use crate::record::Record;
-use crate::stream::Stream;
+use crate::stream::ResumableStream;
 
 /// What happened to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,13 +44,13 @@ pub struct WatchEvent {
 
 /// A call that opens a watch; see [`Client::watch`].
 #[derive(Clone, Debug)]
-pub struct Watching<'a> {
+pub struct WatchKeys<'a> {
     client: &'a Client,
     request: v1::WatchRequest,
 }
 
 impl Client {
-    /// Watches one key, or a range with [`Watching::prefix`] or [`Watching::until`].
+    /// Watches one key, or a range with [`WatchKeys::prefix`] or [`WatchKeys::until`].
     ///
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
@@ -64,13 +64,13 @@ impl Client {
     /// # Ok(()) }
     /// ```
     #[must_use = "nothing is watched before .await"]
-    pub fn watch(&self, key: impl Into<Bytes>) -> Watching<'_> {
+    pub fn watch(&self, key: impl Into<Bytes>) -> WatchKeys<'_> {
         let request = v1::WatchRequest { key_bytes: key.into(), ..Default::default() };
-        Watching { client: self, request }
+        WatchKeys { client: self, request }
     }
 }
 
-setters! { impl Watching<'_>;
+setters! { impl WatchKeys<'_>;
     /// Watches all keys that begin with the given one.
     fn prefix(it) { it.request.prefix = true }
 
@@ -85,20 +85,20 @@ setters! { impl Watching<'_>;
     fn prev(it) { it.request.prev = true }
 }
 
-impl Watching<'_> {
+impl WatchKeys<'_> {
     async fn run(self) -> Result<Watch, Error> {
-        let mut stream = Stream::new(self.client, self.request);
-        let event = event_of(stream.begin().await?);
+        let mut stream = ResumableStream::new(self.client, self.request);
+        let event = event_of(stream.start().await?);
         Ok(Watch { stream, event, over: false })
     }
 }
 
-awaitable!(Watching<'a> => Result<Watch, Error>);
+awaitable!(WatchKeys<'a> => Result<Watch, Error>);
 
 /// A stream of changes. Dropping it ends the watch.
 #[derive(Debug)]
 pub struct Watch {
-    stream: Stream<v1::WatchRequest>,
+    stream: ResumableStream<v1::WatchRequest>,
     /// The next event, if it has already arrived.
     event: Option<WatchEvent>,
     over: bool,
@@ -143,13 +143,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn w1_it_goes_on_behind_the_last_answer() {
+    async fn a_watch_resumes_after_the_last_response() {
         let client = Client::with_options(["127.0.0.1:1"], crate::ClientOptions::default()).unwrap();
-        let mut stream = Stream::new(&client, v1::WatchRequest { revision: Some(3), ..Default::default() });
-        stream.note(reply(Type::Bookmark, "2-0f"));
+        let mut stream = ResumableStream::new(&client, v1::WatchRequest { revision: Some(3), ..Default::default() });
+        stream.record_message(reply(Type::Bookmark, "2-0f"));
         assert_eq!((stream.request.revision, stream.request.resume.as_str()), (None, "2-0f"));
-        stream.note(reply(Type::Put, "4.0-0f"));
-        stream.note(reply(Type::Put, "4.1-0f"));
+        stream.record_message(reply(Type::Put, "4.0-0f"));
+        stream.record_message(reply(Type::Put, "4.1-0f"));
         assert_eq!(stream.request.resume, "4.1-0f");
     }
 }

@@ -57,8 +57,8 @@ struct Args {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     match run(Args::parse()).await {
-        Ok(why) => eprintln!("tenure-relay: {why}"),
-        Err(why) => eprintln!("tenure-relay: cannot open the database: {why}"),
+        Ok(reason) => eprintln!("tenure-relay: {reason}"),
+        Err(reason) => eprintln!("tenure-relay: cannot open the database: {reason}"),
     }
     ExitCode::FAILURE
 }

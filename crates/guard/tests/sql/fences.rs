@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use tenure_guard::{Error, Token, Tx};
 use tokio::task::JoinSet;
 
-use crate::servers::{Home, Line, Served, home, pool, statement};
-use crate::worker::{Worker, pauses};
+use crate::servers::{SqlConnection, TestDatabase, TestDialect, home, pool, statement};
+use crate::worker::{Worker, pause_at};
 use crate::{has_time_limits, tests, wait_for};
 
 tests! {
@@ -31,7 +31,7 @@ tests! {
 
 /// The statements that check a fence. Their placeholders are the resource, the token, the operation
 /// and the issuer.
-fn ways<DB: Served>() -> Vec<String> {
+fn fence_statements<DB: TestDialect>() -> Vec<String> {
     let plain = statement(DB::PACK, "fence");
     let call = match DB::KIND {
         "postgres" => Some("select tenure_fence('reports/nightly', 34, null, null)".to_owned()),
@@ -41,13 +41,13 @@ fn ways<DB: Served>() -> Vec<String> {
     [plain].into_iter().chain(call).collect()
 }
 
-fn with(way: &str, resource: &str, values: &str) -> String {
-    way.replace("'reports/nightly', 34, null, null", &format!("'{resource}', {values}"))
+fn with(fence_statement: &str, resource: &str, values: &str) -> String {
+    fence_statement.replace("'reports/nightly', 34, null, null", &format!("'{resource}', {values}"))
 }
 
-async fn the_highest_token_wins<DB: Served>() {
+async fn the_highest_token_wins<DB: TestDialect>() {
     let home = home::<DB>().await;
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     let passes = [
         ("34, null, ''", false), // an unset variable is not an issuer
         ("34, null, null", true),
@@ -66,20 +66,20 @@ async fn the_highest_token_wins<DB: Served>() {
         ("37, null, 'a'", true),
         ("36, null, 'a'", false),
     ];
-    for (number, way) in ways::<DB>().iter().enumerate() {
+    for (number, fence_statement) in fence_statements::<DB>().iter().enumerate() {
         let resource = format!("r{number}");
         for (values, expected) in passes {
-            let done = line.try_run(&with(way, &resource, values)).await;
-            assert_eq!(done.is_ok(), expected, "{values}: {done:?}\n{way}");
+            let done = line.try_run(&with(fence_statement, &resource, values)).await;
+            assert_eq!(done.is_ok(), expected, "{values}: {done:?}\n{fence_statement}");
         }
         let highest = format!("select cast(token as char(2)) from tenure_fence where resource = '{resource}'");
-        assert_eq!(line.see(&highest).await, ["37"]);
+        assert_eq!(line.query_column(&highest).await, ["37"]);
     }
     // A long name in the message is not truncated inside a character.
-    for way in ways::<DB>() {
+    for fence_statement in fence_statements::<DB>() {
         let resource = "ö".repeat(99);
-        line.run(&with(&way, &resource, "34, null, null")).await;
-        let error = line.try_run(&with(&way, &resource, "33, null, null")).await.unwrap_err();
+        line.run(&with(&fence_statement, &resource, "34, null, null")).await;
+        let error = line.try_run(&with(&fence_statement, &resource, "33, null, null")).await.unwrap_err();
         assert!(error.contains("stale") || error.contains("more than 1 row"), "{error}");
     }
     // The same with `Tx`, whose error also says what is wrong.
@@ -101,28 +101,28 @@ async fn the_highest_token_wins<DB: Served>() {
 // ---- Frozen workers ----
 
 /// A worker with a token, which pauses at a given point.
-pub(crate) async fn write<DB: Served>(url: &str, token: &str, pause: &str) {
+pub(crate) async fn write<DB: TestDialect>(url: &str, token: &str, pause: &str) {
     let pool = pool::<DB>(url).await;
     if pause == "before" {
-        pauses("paused");
+        pause_at("paused");
     }
     let fenced = Tx::begin(&pool).await.unwrap().fence("reports/nightly", Token::new(token.parse().unwrap())).await;
     let mut tx = match fenced {
-        Err(Error::Fenced(why)) => return println!("refused: {why}"),
+        Err(Error::Fenced(reason)) => return println!("refused: {reason}"),
         other => other.unwrap(),
     };
     let update = format!("update report set writer = {token}");
     DB::execute(&mut tx, update.leak(), &[]).await.unwrap();
     if pause == "within" {
-        pauses("paused");
+        pause_at("paused");
     }
     tx.commit().await.unwrap();
     println!("written");
 }
 
-async fn report<DB: Served>() -> (Home<DB>, Line<DB>) {
+async fn report<DB: TestDialect>() -> (TestDatabase<DB>, SqlConnection<DB>) {
     let home = home::<DB>().await;
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     line.run("create table report (writer int)").await;
     line.run("insert into report values (0)").await;
     (home, line)
@@ -130,22 +130,22 @@ async fn report<DB: Served>() -> (Home<DB>, Line<DB>) {
 
 const WRITER: &str = "select cast(writer as char(2)) from report";
 
-async fn a_worker_that_is_frozen_before_its_transaction_is_refused<DB: Served>() {
+async fn a_worker_that_is_frozen_before_its_transaction_is_refused<DB: TestDialect>() {
     let (home, mut line) = report::<DB>().await;
     let mut frozen = Worker::start(&["writes", DB::KIND, &home.url, "33", "before"]);
-    frozen.says("paused");
+    frozen.expect_line("paused");
     frozen.freeze();
-    Worker::start(&["writes", DB::KIND, &home.url, "34", "never"]).says("written");
+    Worker::start(&["writes", DB::KIND, &home.url, "34", "never"]).expect_line("written");
     frozen.thaw();
     frozen.resume();
-    frozen.says("refused");
-    assert_eq!(line.see(WRITER).await, ["34"]);
+    frozen.expect_line("refused");
+    assert_eq!(line.query_column(WRITER).await, ["34"]);
 }
 
-async fn a_worker_that_is_frozen_in_its_transaction_is_named<DB: Served>() {
+async fn a_worker_that_is_frozen_in_its_transaction_is_named<DB: TestDialect>() {
     let (home, mut line) = report::<DB>().await;
     let mut frozen = Worker::start(&["writes", DB::KIND, &home.url, "33", "within"]);
-    frozen.says("paused");
+    frozen.expect_line("paused");
     frozen.freeze();
     let session = match DB::KIND {
         "postgres" => {
@@ -159,7 +159,7 @@ async fn a_worker_that_is_frozen_in_its_transaction_is_named<DB: Served>() {
         // SQLite has no sessions.
         _ => "select 'lock'",
     };
-    let sessions = line.see(session).await;
+    let sessions = line.query_column(session).await;
     // This pool has the default timeouts, which must end the wait.
     let pool = sqlx::Pool::<DB>::connect(&home.url).await.unwrap();
     let began = Instant::now();
@@ -176,25 +176,25 @@ async fn a_worker_that_is_frozen_in_its_transaction_is_named<DB: Served>() {
         other => other.map(|()| true).unwrap(),
     })
     .await;
-    assert_eq!(line.see(WRITER).await, ["0"]);
+    assert_eq!(line.query_column(WRITER).await, ["0"]);
 }
 
 // ---- What a refusal leaves behind ----
 
-fn begin<DB: Served>() -> &'static str {
+fn begin<DB: TestDialect>() -> &'static str {
     if DB::KIND == "sqlite" { "begin immediate" } else { "begin" }
 }
 
 /// The function or procedure, if the database has one.
-fn fence<DB: Served>(token: u64) -> String {
-    with(&ways::<DB>().pop().unwrap(), "r", &format!("{token}, null, null"))
+fn fence<DB: TestDialect>(token: u64) -> String {
+    with(&fence_statements::<DB>().pop().unwrap(), "r", &format!("{token}, null, null"))
 }
 
 /// Frameworks use a savepoint for an inner transaction. If a program ignores the error, the
 /// framework rolls back to the savepoint and continues.
-async fn a_refusal_leaves_no_lock_and_no_write<DB: Served>() {
+async fn a_refusal_leaves_no_lock_and_no_write<DB: TestDialect>() {
     let (home, mut right) = report::<DB>().await;
-    let mut stale = home.line().await;
+    let mut stale = home.connect().await;
     right.run(&fence::<DB>(34)).await;
     for sql in [begin::<DB>(), "update report set writer = 32", "savepoint part"] {
         stale.run(sql).await;
@@ -212,14 +212,14 @@ async fn a_refusal_leaves_no_lock_and_no_write<DB: Served>() {
             break;
         }
     }
-    assert_eq!(right.see(WRITER).await, ["34"]);
+    assert_eq!(right.query_column(WRITER).await, ["34"]);
 }
 
 /// A worker logs the error and takes its next job on the same connection.
-async fn a_refusal_is_final_for_its_job_alone<DB: Served>() {
+async fn a_refusal_is_final_for_its_job_alone<DB: TestDialect>() {
     let (home, mut line) = report::<DB>().await;
     line.run(&fence::<DB>(34)).await;
-    let mut worker = home.line().await;
+    let mut worker = home.connect().await;
     for ends_it in [true, false] {
         worker.run(begin::<DB>()).await;
         worker.try_run(&fence::<DB>(33)).await.unwrap_err();
@@ -235,12 +235,12 @@ async fn a_refusal_is_final_for_its_job_alone<DB: Served>() {
         worker.run("update report set writer = writer + 1").await;
         worker.run("commit").await;
     }
-    assert_eq!(line.see(WRITER).await, ["2"]);
+    assert_eq!(line.query_column(WRITER).await, ["2"]);
 }
 
-async fn a_fence_that_waited_in_vain_lets_no_write_land<DB: Served>() {
+async fn a_fence_that_waited_in_vain_lets_no_write_land<DB: TestDialect>() {
     let (home, mut right) = report::<DB>().await;
-    let mut stale = home.line().await;
+    let mut stale = home.connect().await;
     right.run("begin").await;
     right.run(&fence::<DB>(34)).await;
     for sql in ["begin", "savepoint part"] {
@@ -252,14 +252,14 @@ async fn a_fence_that_waited_in_vain_lets_no_write_land<DB: Served>() {
     for sql in ["rollback to savepoint part", "update report set writer = 33", "commit"] {
         let _ = stale.try_run(sql).await;
     }
-    assert_eq!(right.see(WRITER).await, ["0"]);
+    assert_eq!(right.query_column(WRITER).await, ["0"]);
 }
 
-async fn the_example_of_the_guide_waits_for_other_writers<DB: Served>() {
+async fn the_example_of_the_guide_waits_for_other_writers<DB: TestDialect>() {
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guards.md")).unwrap();
     let example = page.split("```").find(|block| block.contains("insert into tenure_fence")).unwrap();
     let home = home::<DB>().await;
-    let (mut mine, mut other) = (home.line().await, home.line().await);
+    let (mut mine, mut other) = (home.connect().await, home.connect().await);
     mine.run("create table report (day text, body text)").await;
     mine.run("insert into report values ('2026-01-31', 'old')").await;
     other.run("begin immediate").await;
@@ -276,14 +276,14 @@ async fn the_example_of_the_guide_waits_for_other_writers<DB: Served>() {
         other.run("commit").await;
     };
     tokio::join!(waits, writes);
-    assert_eq!(other.see("select body from report").await, ["..."]);
+    assert_eq!(other.query_column("select body from report").await, ["..."]);
 }
 
 // ---- Writes that check the fence themselves ----
 
-async fn a_write_outside_of_the_transaction_asks_for_itself<DB: Served>() {
+async fn a_write_outside_of_the_transaction_asks_for_itself<DB: TestDialect>() {
     let home = home::<DB>().await;
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     line.run("create table stock (id int, left_over int)").await;
     line.run("insert into stock values (7, 5)").await;
     let [fence, write] = ["fence", "write"].map(|name| statement(DB::PACK, name));
@@ -291,14 +291,14 @@ async fn a_write_outside_of_the_transaction_asks_for_itself<DB: Served>() {
     line.run(&fence.replace("34", "33")).await;
     line.run(&fence).await;
     line.run(&write.replace("34", "33").replace("= 4", "= 3")).await;
-    assert_eq!(line.see(left).await, ["5"], "the write of 33 came too late");
+    assert_eq!(line.query_column(left).await, ["5"], "the write of 33 came too late");
     line.run(&write).await;
-    assert_eq!(line.see(left).await, ["4"]);
+    assert_eq!(line.query_column(left).await, ["4"]);
 }
 
-async fn rows_have_tokens_and_versions_of_their_own<DB: Served>() {
+async fn rows_have_tokens_and_versions_of_their_own<DB: TestDialect>() {
     let home = home::<DB>().await;
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     line.run("create table page (id int, body varchar(9), version int)").await;
     line.run("insert into page values (1, 'old', 7)").await;
     line.run("alter table page add column fence_token bigint").await;
@@ -324,24 +324,24 @@ async fn rows_have_tokens_and_versions_of_their_own<DB: Served>() {
     }
 }
 
-async fn violations_are_counted_before_they_are_refused<DB: Served>() {
+async fn violations_are_counted_before_they_are_refused<DB: TestDialect>() {
     let home = home::<DB>().await;
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     let fence = async |token| Tx::begin(&home.pool).await?.fence("r", Token::new(token)).await?.commit().await;
     fence(34).await.unwrap();
     line.run("update tenure_fence set observe = (1 = 1) where resource = 'r'").await;
     fence(33).await.unwrap();
     fence(32).await.unwrap();
     fence(34).await.unwrap();
-    let seen = line.see("select cast(violations as char(1)) from tenure_fence where token = 34").await;
+    let seen = line.query_column("select cast(violations as char(1)) from tenure_fence where token = 34").await;
     assert_eq!(seen, ["2"], "and the highest token is the same");
     line.run("update tenure_fence set observe = (1 = 0) where resource = 'r'").await;
     assert!(matches!(fence(33).await, Err(Error::Fenced(_))));
 }
 
-async fn the_highest_token_is_never_lowered_or_deleted<DB: Served>() {
+async fn the_highest_token_is_never_lowered_or_deleted<DB: TestDialect>() {
     let home = home::<DB>().await;
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     line.run(&statement(DB::PACK, "fence")).await;
     for sql in ["delete from tenure_fence", "update tenure_fence set token = 33"] {
         let done = line.try_run(sql).await;
@@ -352,21 +352,28 @@ async fn the_highest_token_is_never_lowered_or_deleted<DB: Served>() {
 
 /// A new holder calls the fence without a transaction, so the row is not locked between two
 /// statements.
-async fn fences_without_a_transaction_never_go_back<DB: Served>() {
+async fn fences_without_a_transaction_never_go_back<DB: TestDialect>() {
     let home = home::<DB>().await;
-    for (number, way) in ways::<DB>().into_iter().enumerate() {
+    for (number, fence_statement) in fence_statements::<DB>().into_iter().enumerate() {
         let next = Arc::new(AtomicU64::new(1));
         let mut holders = JoinSet::new();
         for _ in 0..8 {
-            let (mut line, way, next) = (home.line().await, way.clone(), next.clone());
+            let (mut line, fence_statement, next) = (home.connect().await, fence_statement.clone(), next.clone());
             holders.spawn(async move {
                 for _ in 0..200 {
                     let token = next.fetch_add(1, Ordering::Relaxed);
-                    if line.try_run(&with(&way, &format!("r{number}"), &format!("{token}, null, null"))).await.is_ok() {
+                    if line
+                        .try_run(&with(&fence_statement, &format!("r{number}"), &format!("{token}, null, null")))
+                        .await
+                        .is_ok()
+                    {
                         let highest =
                             format!("select cast(token as char(20)) from tenure_fence where resource = 'r{number}'");
-                        let highest: u64 = line.see(&highest).await[0].parse().unwrap();
-                        assert!(highest >= token, "{token} passed, and then the highest was {highest}\n{way}");
+                        let highest: u64 = line.query_column(&highest).await[0].parse().unwrap();
+                        assert!(
+                            highest >= token,
+                            "{token} passed, and then the highest was {highest}\n{fence_statement}"
+                        );
                     }
                 }
             });
@@ -375,9 +382,9 @@ async fn fences_without_a_transaction_never_go_back<DB: Served>() {
     }
 }
 
-async fn text_is_no_higher_than_a_number<DB: Served>() {
+async fn text_is_no_higher_than_a_number<DB: TestDialect>() {
     let home = home::<DB>().await;
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     let fence = statement(DB::PACK, "fence");
     line.run(&fence.replace("34", "10")).await;
     for text in ["'9'", "'9x'", "'ten'", "9.5", "null", "x'39'"] {
@@ -389,7 +396,7 @@ async fn text_is_no_higher_than_a_number<DB: Served>() {
         let done = line.try_run(&fence.replace(right, wrong)).await;
         assert!(done.is_err(), "{wrong} passed");
     }
-    assert_eq!(line.see("select typeof(token) || token from tenure_fence").await, ["integer10"]);
+    assert_eq!(line.query_column("select typeof(token) || token from tenure_fence").await, ["integer10"]);
     // The same for a token in the row itself.
     line.run("create table page (id int, body text, fence_token bigint)").await;
     line.run("insert into page values (1, 'old', 10)").await;
@@ -397,9 +404,9 @@ async fn text_is_no_higher_than_a_number<DB: Served>() {
     assert!(done.as_ref().is_err_and(|error| error.contains("is stale")), "{done:?}");
 }
 
-async fn a_router_sends_the_guard_to_the_primary<DB: Served>() {
+async fn a_router_sends_the_guard_to_the_primary<DB: TestDialect>() {
     let home = home::<DB>().await;
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     line.run("create table stock (id int, left_over int)").await;
     line.run("insert into stock values (7, 5)").await;
     assert!(statement(DB::PACK, "fence").trim_start().starts_with("insert"));
@@ -408,9 +415,9 @@ async fn a_router_sends_the_guard_to_the_primary<DB: Served>() {
     assert!(line.try_run(&write.replace("34", "33")).await.is_err());
 }
 
-async fn a_check_that_is_switched_off_stops_stale_tokens_all_the_same<DB: Served>() {
+async fn a_check_that_is_switched_off_stops_stale_tokens_all_the_same<DB: TestDialect>() {
     let home = home::<DB>().await;
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     line.run(if DB::KIND == "mysql" {
         "set check_constraint_checks = 0"
     } else {
@@ -421,8 +428,8 @@ async fn a_check_that_is_switched_off_stops_stale_tokens_all_the_same<DB: Served
     if DB::KIND == "mysql" {
         line.run("set sql_mode = ''").await;
     }
-    for way in ways::<DB>() {
-        line.run(&with(&way, "r", "34, null, null")).await;
-        assert!(line.try_run(&with(&way, "r", "33, null, null")).await.is_err(), "{way}");
+    for fence_statement in fence_statements::<DB>() {
+        line.run(&with(&fence_statement, "r", "34, null, null")).await;
+        assert!(line.try_run(&with(&fence_statement, "r", "33, null, null")).await.is_err(), "{fence_statement}");
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tenure_guard::{Error, Token, Tx, install};
 
-use crate::servers::{Home, Served, home, pool, statement};
+use crate::servers::{TestDatabase, TestDialect, home, pool, statement};
 use crate::{LIMIT, tests};
 
 tests! {
@@ -24,7 +24,7 @@ tests! {
 }
 
 /// A command-line program for a database.
-fn on_database<DB: Served>(program: &str, arguments: &[&str], url: &str) -> Command {
+fn on_database<DB: TestDialect>(program: &str, arguments: &[&str], url: &str) -> Command {
     let mut command = Command::new(program);
     command.args(arguments);
     match DB::KIND {
@@ -40,7 +40,7 @@ fn on_database<DB: Served>(program: &str, arguments: &[&str], url: &str) -> Comm
 }
 
 /// The program that installs a pack from its standard input.
-fn client<DB: Served>(url: &str) -> Child {
+fn client<DB: TestDialect>(url: &str) -> Child {
     let mut client = match DB::KIND {
         "postgres" => on_database::<DB>("psql", &["-X", "-v", "ON_ERROR_STOP=1"], url),
         "mysql" => on_database::<DB>("mariadb", &[], url),
@@ -50,7 +50,7 @@ fn client<DB: Served>(url: &str) -> Child {
     client.spawn().unwrap_or_else(|error| panic!("{client:?}: {error}"))
 }
 
-async fn eight_processes_install_at_once<DB: Served>() {
+async fn eight_processes_install_at_once<DB: TestDialect>() {
     let url = DB::address().await;
     let mut clients: Vec<Child> = (0..8).map(|_| client::<DB>(&url)).collect();
     for client in &mut clients {
@@ -68,7 +68,7 @@ async fn eight_processes_install_at_once<DB: Served>() {
     tx.commit().await.unwrap();
 }
 
-async fn programs_go_on_while_the_pack_is_upgraded<DB: Served>() {
+async fn programs_go_on_while_the_pack_is_upgraded<DB: TestDialect>() {
     let home = home::<DB>().await;
     let is_over = AtomicBool::new(false);
     let program = async |name: &str| {
@@ -84,7 +84,7 @@ async fn programs_go_on_while_the_pack_is_upgraded<DB: Served>() {
     };
     // A later version may add tables and columns.
     let upgrade = async {
-        let mut line = home.line().await;
+        let mut line = home.connect().await;
         for table in ["tenure_fence", "tenure_once", "tenure_outbox"] {
             line.run(&format!("alter table {table} add column later int")).await;
         }
@@ -96,17 +96,17 @@ async fn programs_go_on_while_the_pack_is_upgraded<DB: Served>() {
     one.unwrap();
     two.unwrap();
     // If a future version removes something, programs stop with an explanation.
-    home.line().await.run("alter table tenure_once rename to tenure_done").await;
+    home.connect().await.run("alter table tenure_once rename to tenure_done").await;
     let error = Tx::begin(&home.pool).await.unwrap().once("job").await.unwrap_err();
     assert!(matches!(error, Error::Pack(..)) && error.to_string().contains("tenure guard sql"), "{error}");
 }
 
 /// If a table lock waits for a frozen worker, it blocks all later transactions.
-async fn an_upgrade_waits_for_no_transaction<DB: Served>() {
+async fn an_upgrade_waits_for_no_transaction<DB: TestDialect>() {
     let home = home::<DB>().await;
     if DB::KIND == "postgres" {
         // Now there is something to install.
-        home.line().await.run("drop function tenure_once").await;
+        home.connect().await.run("drop function tenure_once").await;
     }
     let frozen = Tx::begin(&home.pool).await.unwrap().fence("r", Token::new(1)).await.unwrap();
     let done = tokio::time::timeout(LIMIT, install(&home.pool)).await;
@@ -114,14 +114,14 @@ async fn an_upgrade_waits_for_no_transaction<DB: Served>() {
     frozen.commit().await.unwrap();
 }
 
-async fn a_dump_of_data_is_loaded_beside_the_guards<DB: Served>() {
+async fn a_dump_of_data_is_loaded_beside_the_guards<DB: TestDialect>() {
     let (old, new) = (home::<DB>().await, home::<DB>().await);
     let mut tx = Tx::begin(&old.pool).await.unwrap().fence("r", Token::new(34)).await.unwrap();
     assert!(tx.once("job").await.unwrap());
     tx.outbox("mail", "to=ada").await.unwrap();
     tx.commit().await.unwrap();
     // A relay stores this row.
-    old.line().await.run("insert into tenure_relay (id, issuer) values (1, 'a')").await;
+    old.connect().await.run("insert into tenure_relay (id, issuer) values (1, 'a')").await;
     let mut dump = match DB::KIND {
         "postgres" => on_database::<DB>("pg_dump", &["--data-only"], &old.url),
         "mysql" => on_database::<DB>("mariadb-dump", &["--no-create-info"], &old.url),
@@ -139,10 +139,10 @@ async fn a_dump_of_data_is_loaded_beside_the_guards<DB: Served>() {
     let fence = Tx::begin(&new.pool).await.unwrap().fence("r", Token::new(33)).await;
     assert!(matches!(fence, Err(Error::Fenced(_))), "{fence:?}");
     assert!(!Tx::begin(&new.pool).await.unwrap().once("job").await.unwrap());
-    assert_eq!(new.line().await.see("select payload from tenure_outbox").await, ["to=ada"]);
+    assert_eq!(new.connect().await.query_column("select payload from tenure_outbox").await, ["to=ada"]);
 }
 
-async fn a_role_without_functions_has_the_tables<DB: Served>() {
+async fn a_role_without_functions_has_the_tables<DB: TestDialect>() {
     let url = DB::address().await;
     let mut admin = pool::<DB>(&url).await.acquire().await.unwrap().detach();
     let name = url.rsplit_once('/').unwrap().1;
@@ -165,7 +165,7 @@ async fn a_role_without_functions_has_the_tables<DB: Served>() {
     client.stdin.take().unwrap().write_all(DB::PACK.plain().as_bytes()).unwrap();
     let done = client.wait_with_output().unwrap();
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
-    let mut role = Home { pool: pool::<DB>(&url).await, url }.line().await;
+    let mut role = TestDatabase { pool: pool::<DB>(&url).await, url }.connect().await;
     let fence = statement(DB::PACK, "fence");
     role.run(&fence).await;
     assert!(role.try_run(&fence.replace("34", "33")).await.is_err());
@@ -173,9 +173,9 @@ async fn a_role_without_functions_has_the_tables<DB: Served>() {
 }
 
 /// With a schema for each customer, all of them may have a resource with the same name.
-async fn each_schema_has_its_own_guards<DB: Served>() {
+async fn each_schema_has_its_own_guards<DB: TestDialect>() {
     let home = home::<DB>().await;
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     for schema in ["one", "two"] {
         line.run(&format!("create schema {schema}; set search_path = {schema}")).await;
         line.run(DB::PACK.sql()).await;
@@ -186,13 +186,13 @@ async fn each_schema_has_its_own_guards<DB: Served>() {
     assert!(stale.is_err(), "a stale token passed by the table of another schema");
     line.run("select two.tenure_fence('r', 33)").await;
     let first = "select cast(one.tenure_once('m') as text) union all select cast(two.tenure_once('m') as text)";
-    assert_eq!(line.see(first).await, ["true", "true"]);
+    assert_eq!(line.query_column(first).await, ["true", "true"]);
 }
 
 /// A dump of the tables has no functions. The functions of a renamed schema use the old name.
-async fn installing_again_repairs_the_functions<DB: Served>() {
+async fn installing_again_repairs_the_functions<DB: TestDialect>() {
     let home = home::<DB>().await;
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     let fence = "select tenure_fence('r', 34)";
     line.run(fence).await;
     let renamed = "alter schema public rename to \"New shop\"; set search_path = \"New shop\"";
@@ -206,44 +206,44 @@ async fn installing_again_repairs_the_functions<DB: Served>() {
 }
 
 /// Programs install their pack when they start.
-async fn a_role_that_may_create_nothing_installs_again<DB: Served>() {
+async fn a_role_that_may_create_nothing_installs_again<DB: TestDialect>() {
     let home = home::<DB>().await;
     let name = home.url.rsplit_once('/').unwrap().1;
     let role = "create role app_NAME login; grant select, insert, update on all tables in schema public to app_NAME";
-    home.line().await.run(&role.replace("NAME", name)).await;
+    home.connect().await.run(&role.replace("NAME", name)).await;
     let pool = pool::<DB>(&home.url.replace("postgres@", &format!("app_{name}@"))).await;
     install(&pool).await.unwrap();
     Tx::begin(&pool).await.unwrap().fence("r", Token::new(1)).await.unwrap().commit().await.unwrap();
 }
 
 /// The second pack would not have the keys of the first, and the card would be charged again.
-async fn a_role_with_a_schema_of_its_own_installs_no_second_pack<DB: Served>() {
+async fn a_role_with_a_schema_of_its_own_installs_no_second_pack<DB: TestDialect>() {
     let home = home::<DB>().await;
     let name = home.url.rsplit_once('/').unwrap().1;
     let role = "create role own_NAME login; create schema authorization own_NAME;
         grant select, insert, update on all tables in schema public to own_NAME";
-    home.line().await.run(&role.replace("NAME", name)).await;
+    home.connect().await.run(&role.replace("NAME", name)).await;
     let url = home.url.replace("postgres@", &format!("own_{name}@"));
-    let mut line = Home { pool: pool::<DB>(&url).await, url }.line().await;
+    let mut line = TestDatabase { pool: pool::<DB>(&url).await, url }.connect().await;
     let charge = "select cast(tenure_once('charge/1') as text)";
-    assert_eq!(line.see(charge).await, ["true"]);
+    assert_eq!(line.query_column(charge).await, ["true"]);
     line.run(DB::PACK.sql()).await;
-    assert_eq!(line.see(charge).await, ["false"]);
+    assert_eq!(line.query_column(charge).await, ["false"]);
     // A second pack is only installed if the search path has just this schema.
     line.run(&format!("set search_path = own_{name}")).await;
     line.run(DB::PACK.sql()).await;
-    assert_eq!(line.see(charge).await, ["true"]);
+    assert_eq!(line.query_column(charge).await, ["true"]);
 }
 
-async fn a_schema_that_does_not_exist_is_named_as_the_fault<DB: Served>() {
+async fn a_schema_that_does_not_exist_is_named_as_the_fault<DB: TestDialect>() {
     let home = home::<DB>().await;
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     line.run("set search_path = shpo").await;
     let error = line.try_run(DB::PACK.sql()).await.unwrap_err();
     assert!(error.contains("no schema has been selected"), "{error}");
 }
 
-async fn the_user_who_installed_the_pack_may_go<DB: Served>() {
+async fn the_user_who_installed_the_pack_may_go<DB: TestDialect>() {
     let url = DB::address().await;
     let mut admin = pool::<DB>(&url).await.acquire().await.unwrap().detach();
     let name = url.rsplit_once('/').unwrap().1;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use tenure_client::{Client, ClientOptions, NewJob, v1};
 use tenure_guard::Tx;
 
-use crate::servers::{Served, home, pool, tenure};
-use crate::worker::{Worker, pauses};
+use crate::servers::{TestDialect, home, pool, tenure};
+use crate::worker::{Worker, pause_at};
 use crate::{LIMIT, tests, wait_for};
 
 tests! {
@@ -17,12 +17,12 @@ tests! {
 const POINTS: [&str; 5] = ["received", "marked", "written", "committed", "acknowledged"];
 
 /// A worker that processes jobs. It pauses at a given point, to be killed there.
-pub(crate) async fn work<DB: Served>(url: &str, endpoint: &str, pause: &str) {
+pub(crate) async fn work<DB: TestDialect>(url: &str, endpoint: &str, pause: &str) {
     let pool = pool::<DB>(url).await;
     let client = Client::with_options([endpoint], ClientOptions::default().timeout(LIMIT)).unwrap();
     let reach = |point| {
         if point == pause {
-            pauses("reached")
+            pause_at("reached")
         }
     };
     // Only a job that will not be acknowledged has to return to the queue soon.
@@ -49,9 +49,9 @@ pub(crate) async fn work<DB: Served>(url: &str, endpoint: &str, pause: &str) {
     }
 }
 
-async fn a_worker_dies_at_each_point_of_a_job<DB: Served>() {
+async fn a_worker_dies_at_each_point_of_a_job<DB: TestDialect>() {
     let home = home::<DB>().await;
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     line.run("create table effect (job varchar(20))").await;
     let tenure = tenure().await;
     let names: Vec<String> = (0..20).map(|number| format!("job {number:02}")).collect();
@@ -59,7 +59,7 @@ async fn a_worker_dies_at_each_point_of_a_job<DB: Served>() {
     let start = |point| Worker::start(&["works", DB::KIND, &home.url, &tenure.endpoint, point]);
     for point in POINTS {
         // Dropping a worker kills it like `kill -9`.
-        start(point).says("reached");
+        start(point).expect_line("reached");
     }
     let _survivor = start("never");
     wait_for("all jobs to be done", async || {
@@ -67,5 +67,5 @@ async fn a_worker_dies_at_each_point_of_a_job<DB: Served>() {
         tenure.client.read(request).await.unwrap().queue.unwrap().done == names.len() as u64
     })
     .await;
-    assert_eq!(line.see("select job from effect order by job").await, names);
+    assert_eq!(line.query_column("select job from effect order by job").await, names);
 }

@@ -1,7 +1,7 @@
 //! Tests the SQL guards with real databases. Each server starts once, in its own directory, and
 //! ends with this program.
 
-#![allow(clippy::unwrap_used, reason = "a test may stop where it stands")]
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
 #![cfg(target_os = "linux")]
 
 mod fences;
@@ -40,10 +40,10 @@ fn run(test: impl Future<Output = ()>) {
     runtime.block_on(test);
 }
 
-async fn wait_for(what: &str, mut ready: impl AsyncFnMut() -> bool) {
+async fn wait_for(description: &str, mut ready: impl AsyncFnMut() -> bool) {
     let until = Instant::now() + LIMIT;
     while !ready().await {
-        assert!(Instant::now() < until, "gave up waiting for {what}");
+        assert!(Instant::now() < until, "gave up waiting for {description}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

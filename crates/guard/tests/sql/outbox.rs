@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use tenure_client::v1;
-use tenure_guard::relay::{Error, Relay, Swept};
+use tenure_guard::relay::{Error, Relay, SweepStats};
 use tenure_guard::{Dialect, Tx};
 
-use crate::servers::{Home, Line, Served, Tenure, home, pool, statement, tenure};
+use crate::servers::{SqlConnection, Tenure, TestDatabase, TestDialect, home, pool, statement, tenure};
 use crate::{LIMIT, has_time_limits, tests, wait_for};
 
 tests! {
@@ -35,33 +35,33 @@ async fn mail(tenure: &Tenure) -> Vec<String> {
     all
 }
 
-fn relay<DB: Dialect>(home: &Home<DB>, tenure: &Tenure) -> Relay<DB> {
+fn relay<DB: Dialect>(home: &TestDatabase<DB>, tenure: &Tenure) -> Relay<DB> {
     Relay::new(home.pool.clone(), tenure.client.clone())
 }
 
-async fn post<DB: Dialect>(home: &Home<DB>, payload: &str) {
+async fn post<DB: Dialect>(home: &TestDatabase<DB>, payload: &str) {
     let mut tx = Tx::begin(&home.pool).await.unwrap();
     tx.outbox("mail", payload).await.unwrap();
     tx.commit().await.unwrap();
 }
 
-async fn a_deleted_row_does_not_hide_the_next<DB: Served>() {
+async fn a_deleted_row_does_not_hide_the_next<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     let relay = relay(&home, &tenure);
     for payload in ["one", "two", "three"] {
         post(&home, payload).await;
-        assert_eq!(relay.sweep().await.unwrap(), Swept { sent: 1, ..Swept::default() });
+        assert_eq!(relay.sweep().await.unwrap(), SweepStats { sent: 1, ..SweepStats::default() });
     }
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     line.run(&statement(DB::PACK, "outbox")).await;
     // A row may be much older than the commit of its transaction, so its age must not matter.
     line.run("update tenure_outbox set created_at = '2001-01-01 00:00:00'").await;
     relay.sweep().await.unwrap();
     assert_eq!(mail(&tenure).await, ["one", "three", "to=ada", "two"]);
-    assert!(line.see("select dedup_key from tenure_outbox").await.is_empty());
+    assert!(line.query_column("select dedup_key from tenure_outbox").await.is_empty());
 }
 
-async fn a_row_that_commits_late_is_sent<DB: Served>() {
+async fn a_row_that_commits_late_is_sent<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     let relay = relay(&home, &tenure);
     let mut late = Tx::begin(&home.pool).await.unwrap();
@@ -74,7 +74,7 @@ async fn a_row_that_commits_late_is_sent<DB: Served>() {
 }
 
 /// A row that committed late, or whose queue was full, is left for the next sweep.
-async fn a_sweep_ends_while_programs_write<DB: Served>() {
+async fn a_sweep_ends_while_programs_write<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     let relay = relay(&home, &tenure);
     let is_over = AtomicBool::new(false);
@@ -97,7 +97,7 @@ async fn a_sweep_ends_while_programs_write<DB: Served>() {
 struct Program(Child);
 
 impl Program {
-    fn start<DB: Dialect>(home: &Home<DB>, tenure: &Tenure) -> Self {
+    fn start<DB: Dialect>(home: &TestDatabase<DB>, tenure: &Tenure) -> Self {
         let program = env!("CARGO_BIN_EXE_tenure-relay");
         let arguments = ["--database", &home.url, "--endpoints", &tenure.endpoint];
         Self(Command::new(program).args(arguments).stderr(Stdio::piped()).spawn().unwrap())
@@ -115,9 +115,9 @@ async fn await_mail(tenure: &Tenure, count: usize) {
     wait_for(&format!("{count} messages"), async || mail(tenure).await.len() >= count).await;
 }
 
-async fn an_open_transaction_of_others_delays_nothing<DB: Served>() {
+async fn an_open_transaction_of_others_delays_nothing<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
-    let mut other = home.line().await;
+    let mut other = home.connect().await;
     other.run("create table other (id int)").await;
     other.run("begin").await;
     other.run("insert into other values (1)").await;
@@ -134,10 +134,10 @@ async fn an_open_transaction_of_others_delays_nothing<DB: Served>() {
     }
 }
 
-async fn one_message_that_cannot_be_sent_stops_no_other<DB: Served>() {
+async fn one_message_that_cannot_be_sent_stops_no_other<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
-    let mut line = home.line().await;
-    let write = async |line: &mut Line<DB>, queue: &str, payload: &str| {
+    let mut line = home.connect().await;
+    let write = async |line: &mut SqlConnection<DB>, queue: &str, payload: &str| {
         line.try_run(&format!("insert into tenure_outbox (queue, payload) values ('{queue}', '{payload}')")).await
     };
     write(&mut line, "mail", &"x".repeat(256 * 1024 + 1)).await.unwrap_err();
@@ -146,9 +146,9 @@ async fn one_message_that_cannot_be_sent_stops_no_other<DB: Served>() {
     write(&mut line, &"q".repeat(300), "never").await.unwrap();
     write(&mut line, "mail", "after").await.unwrap();
     let swept = relay(&home, &tenure).sweep().await.unwrap();
-    assert_eq!(swept, Swept { sent: 2, refused: 1, left: 0 });
+    assert_eq!(swept, SweepStats { sent: 2, refused: 1, remaining: 0 });
     assert_eq!(mail(&tenure).await, ["after", "before"]);
-    let reason = line.see("select refused from tenure_outbox").await;
+    let reason = line.query_column("select refused from tenure_outbox").await;
     assert!(reason.len() == 1 && reason[0].contains("queue"), "{reason:?}");
     // Correct the row by hand.
     line.run("update tenure_outbox set queue = 'mail', refused = null").await;
@@ -156,22 +156,22 @@ async fn one_message_that_cannot_be_sent_stops_no_other<DB: Served>() {
 }
 
 /// Some drivers send every byte string as a BLOB, for example JSON in Go.
-async fn bytes_instead_of_text_stop_no_other<DB: Served>() {
+async fn bytes_instead_of_text_stop_no_other<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     let insert = "insert into tenure_outbox (queue, payload) values ('mail', ";
     line.run(&format!("{insert}x'ff00'), ('mail', x'616461'), ('mail', 'bob')")).await;
     let swept = relay(&home, &tenure).sweep().await.unwrap();
-    assert_eq!(swept, Swept { sent: 2, refused: 1, left: 0 });
+    assert_eq!(swept, SweepStats { sent: 2, refused: 1, remaining: 0 });
     assert_eq!(mail(&tenure).await, ["ada", "bob"]);
-    let why = line.see("select refused from tenure_outbox").await;
-    assert!(why.len() == 1 && why[0].contains("UTF-8"), "{why:?}");
+    let reason = line.query_column("select refused from tenure_outbox").await;
+    assert!(reason.len() == 1 && reason[0].contains("UTF-8"), "{reason:?}");
     // The relay deletes rows by their key as text, so it would not find this one.
     let row = "insert into tenure_outbox (dedup_key, queue, payload) values (x'616461', 'mail', 'eve')";
     line.try_run(row).await.unwrap_err();
 }
 
-async fn a_full_queue_holds_up_no_other<DB: Served>() {
+async fn a_full_queue_holds_up_no_other<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     let allow = async |jobs_max: u64| {
         let settings = Some(v1::QueueSettings { jobs_max: Some(jobs_max), ..Default::default() });
@@ -186,28 +186,28 @@ async fn a_full_queue_holds_up_no_other<DB: Served>() {
     tx.outbox("mail", "after").await.unwrap();
     tx.commit().await.unwrap();
     let swept = relay(&home, &tenure).sweep().await.unwrap();
-    assert_eq!(swept, Swept { sent: 3, refused: 0, left: 248 });
+    assert_eq!(swept, SweepStats { sent: 3, refused: 0, remaining: 248 });
     assert_eq!(mail(&tenure).await, ["after"]);
     allow(0).await;
     assert_eq!(relay(&home, &tenure).sweep().await.unwrap().sent, 248);
 }
 
 /// A wrong setting of the relay must not mark messages as refused.
-async fn a_missing_namespace_refuses_no_message<DB: Served>() {
+async fn a_missing_namespace_refuses_no_message<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     post(&home, "one").await;
     let arguments = ["--database", &home.url, "--endpoints", &tenure.endpoint, "--namespace", "shpo"];
     let program = Command::new(env!("CARGO_BIN_EXE_tenure-relay")).args(arguments).stderr(Stdio::piped()).spawn();
     let mut program = Program(program.unwrap());
-    let mut said = String::new();
-    BufReader::new(program.0.stderr.take().unwrap()).read_line(&mut said).unwrap();
-    assert!(said.contains("1 messages are waiting") && said.contains("unknown namespace `shpo`"), "{said}");
+    let mut stderr = String::new();
+    BufReader::new(program.0.stderr.take().unwrap()).read_line(&mut stderr).unwrap();
+    assert!(stderr.contains("1 messages are waiting") && stderr.contains("unknown namespace `shpo`"), "{stderr}");
     drop(program);
     assert_eq!(relay(&home, &tenure).sweep().await.unwrap().sent, 1);
 }
 
 /// Otherwise its messages would be sent again and again, and become new jobs after 7 days.
-async fn a_relay_that_may_not_delete_sends_nothing<DB: Served>() {
+async fn a_relay_that_may_not_delete_sends_nothing<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     let name = home.url.rsplit_once('/').unwrap().1;
     let roles = if DB::KIND == "postgres" {
@@ -216,7 +216,7 @@ async fn a_relay_that_may_not_delete_sends_nothing<DB: Served>() {
         ["create user keeps_NAME", "grant select, insert, update on NAME.* to keeps_NAME"]
     };
     for sql in roles {
-        home.line().await.run(&sql.replace("NAME", name)).await;
+        home.connect().await.run(&sql.replace("NAME", name)).await;
     }
     post(&home, "one").await;
     let role = format!("keeps_{name}@");
@@ -227,7 +227,7 @@ async fn a_relay_that_may_not_delete_sends_nothing<DB: Served>() {
     assert_eq!(relay(&home, &tenure).sweep().await.unwrap().sent, 1);
 }
 
-async fn a_copy_of_the_database_sends_nothing<DB: Served>() {
+async fn a_copy_of_the_database_sends_nothing<DB: TestDialect>() {
     let (home, production, staging) = (home::<DB>().await, tenure().await, tenure().await);
     post(&home, "one").await;
     relay(&home, &production).sweep().await.unwrap();
@@ -235,8 +235,8 @@ async fn a_copy_of_the_database_sends_nothing<DB: Served>() {
     let Err(Error::OtherIssuer { met, .. }) = relay(&home, &staging).sweep().await else { panic!("it was sent") };
     // The program stops and names the flag that allows it.
     let mut program = Program::start(&home, &staging);
-    let said = std::io::read_to_string(program.0.stderr.take().unwrap()).unwrap();
-    assert!(said.contains(&format!("--allow {met}")), "{said}");
+    let stderr = std::io::read_to_string(program.0.stderr.take().unwrap()).unwrap();
+    assert!(stderr.contains(&format!("--allow {met}")), "{stderr}");
     assert!(mail(&staging).await.is_empty());
     relay(&home, &staging).allow(Some(met)).sweep().await.unwrap();
     assert_eq!(mail(&staging).await, ["two"]);
@@ -245,7 +245,7 @@ async fn a_copy_of_the_database_sends_nothing<DB: Served>() {
     assert!(matches!(relay(&home, &production).sweep().await, Err(Error::OtherIssuer { .. })));
 }
 
-async fn a_relay_trusts_the_authority_of_the_cluster<DB: Served>() {
+async fn a_relay_trusts_the_authority_of_the_cluster<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), tenure.authority()).unwrap();
@@ -257,7 +257,7 @@ async fn a_relay_trusts_the_authority_of_the_cluster<DB: Served>() {
     await_mail(&tenure, 1).await;
 }
 
-async fn a_relay_is_killed_again_and_again<DB: Served>() {
+async fn a_relay_is_killed_again_and_again<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     let writer = async {
         for number in 0..600 {
@@ -275,9 +275,9 @@ async fn a_relay_is_killed_again_and_again<DB: Served>() {
     tokio::join!(writer, killer);
     // From here on, two relays run at once.
     let _relays = [Program::start(&home, &tenure), Program::start(&home, &tenure)];
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     let count = "select cast(count(*) as char(3)) from tenure_outbox";
-    wait_for("the outbox to be empty", async || line.see(count).await == ["0"]).await;
+    wait_for("the outbox to be empty", async || line.query_column(count).await == ["0"]).await;
     let all = mail(&tenure).await;
     assert_eq!(all, (0..600).map(|number| format!("{number:03}")).collect::<Vec<_>>());
 }

@@ -14,7 +14,7 @@ use tenure_guard::{Dialect, Pack, install};
 use crate::{LIMIT, wait_for};
 
 /// A database that tests can start.
-pub(crate) trait Served: Dialect {
+pub(crate) trait TestDialect: Dialect {
     const PACK: Pack;
     /// Its name in the tasks of workers.
     const KIND: &'static str;
@@ -24,16 +24,16 @@ pub(crate) trait Served: Dialect {
 }
 
 /// A new database with the pack.
-pub(crate) struct Home<DB: Dialect> {
+pub(crate) struct TestDatabase<DB: Dialect> {
     pub(crate) pool: Pool<DB>,
     pub(crate) url: String,
 }
 
-pub(crate) async fn home<DB: Served>() -> Home<DB> {
+pub(crate) async fn home<DB: TestDialect>() -> TestDatabase<DB> {
     let url = DB::address().await;
     let pool = pool(&url).await;
     install(&pool).await.unwrap();
-    Home { pool, url }
+    TestDatabase { pool, url }
 }
 
 /// Waits until the server listens.
@@ -42,31 +42,33 @@ pub(crate) async fn pool<DB: Dialect>(url: &str) -> Pool<DB> {
     if url.starts_with("sqlite:") {
         // Installing the pack resets the timeout, so it is set again before each use.
         options = options
-            .after_connect(|connection, _| Box::pin(async { DB::execute(connection, PATIENCE, &[]).await.map(drop) }))
+            .after_connect(|connection, _| {
+                Box::pin(async { DB::execute(connection, SET_BUSY_TIMEOUT, &[]).await.map(drop) })
+            })
             .before_acquire(|connection, _| {
-                Box::pin(async { DB::execute(connection, PATIENCE, &[]).await.map(|_| true) })
+                Box::pin(async { DB::execute(connection, SET_BUSY_TIMEOUT, &[]).await.map(|_| true) })
             });
     }
     options.connect(url).await.unwrap()
 }
 
 /// SQLite's lock is not fair, so under contention a connection may miss the usual 5 seconds.
-const PATIENCE: &str = "pragma busy_timeout = 60000";
+const SET_BUSY_TIMEOUT: &str = "pragma busy_timeout = 60000";
 
-impl<DB: Dialect> Home<DB> {
-    pub(crate) async fn line(&self) -> Line<DB> {
-        let mut line = Line(DB::Connection::connect(&self.url).await.unwrap());
+impl<DB: Dialect> TestDatabase<DB> {
+    pub(crate) async fn connect(&self) -> SqlConnection<DB> {
+        let mut line = SqlConnection(DB::Connection::connect(&self.url).await.unwrap());
         if self.url.starts_with("sqlite:") {
-            line.run(PATIENCE).await;
+            line.run(SET_BUSY_TIMEOUT).await;
         }
         line
     }
 }
 
-impl<DB: Served> Home<DB> {
+impl<DB: TestDialect> TestDatabase<DB> {
     /// Waits until a statement, which the test has started, is blocked by an open transaction.
     pub(crate) async fn await_blocked(&self) {
-        let mut line = self.line().await;
+        let mut line = self.connect().await;
         let blocked = match DB::KIND {
             "postgres" => {
                 "select 'yes' from pg_stat_activity where wait_event_type = 'Lock' and datname = current_database()"
@@ -82,14 +84,14 @@ impl<DB: Served> Home<DB> {
                 return assert!(error.contains("locked"), "{error}");
             }
         };
-        wait_for("a blocked statement", async || !line.see(blocked).await.is_empty()).await;
+        wait_for("a blocked statement", async || !line.query_column(blocked).await.is_empty()).await;
     }
 }
 
 /// A connection for plain SQL statements.
-pub(crate) struct Line<DB: Dialect>(DB::Connection);
+pub(crate) struct SqlConnection<DB: Dialect>(DB::Connection);
 
-impl<DB: Dialect> Line<DB> {
+impl<DB: Dialect> SqlConnection<DB> {
     /// Returns the number of changed rows, or the error.
     pub(crate) async fn try_run(&mut self, sql: &str) -> Result<u64, String> {
         DB::execute(&mut self.0, sql.to_owned().leak(), &[]).await.map_err(|error| error.to_string())
@@ -100,7 +102,7 @@ impl<DB: Dialect> Line<DB> {
     }
 
     /// The first column of a query, which must be text. PostgreSQL fills `char` with spaces.
-    pub(crate) async fn see(&mut self, sql: &str) -> Vec<String> {
+    pub(crate) async fn query_column(&mut self, sql: &str) -> Vec<String> {
         let rows = DB::fetch(&mut self.0, sql.to_owned().leak(), &[]).await.unwrap();
         rows.into_iter().map(|row| row.first().cloned().flatten().unwrap_or_default().trim_end().to_owned()).collect()
     }
@@ -114,7 +116,7 @@ pub(crate) fn statement(pack: Pack, name: &str) -> String {
     lines.join("\n")
 }
 
-impl Served for sqlx::Postgres {
+impl TestDialect for sqlx::Postgres {
     const PACK: Pack = Pack::Postgres;
     const KIND: &'static str = "postgres";
 
@@ -138,7 +140,7 @@ impl Served for sqlx::Postgres {
     }
 }
 
-impl Served for sqlx::MySql {
+impl TestDialect for sqlx::MySql {
     const PACK: Pack = Pack::Mysql;
     const KIND: &'static str = "mysql";
 
@@ -161,7 +163,7 @@ impl Served for sqlx::MySql {
     }
 }
 
-impl Served for sqlx::Sqlite {
+impl TestDialect for sqlx::Sqlite {
     const PACK: Pack = Pack::Sqlite;
     const KIND: &'static str = "sqlite";
 
@@ -181,7 +183,7 @@ impl Served for sqlx::Sqlite {
 async fn new_database<DB: Dialect>(root: &str, existing: &str) -> String {
     let name = new_name();
     let pool = pool::<DB>(&format!("{root}{existing}")).await;
-    Line::<DB>(pool.acquire().await.unwrap().detach()).run(&format!("create database {name}")).await;
+    SqlConnection::<DB>(pool.acquire().await.unwrap().detach()).run(&format!("create database {name}")).await;
     format!("{root}{name}")
 }
 

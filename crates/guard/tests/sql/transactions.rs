@@ -5,7 +5,7 @@ use std::time::Duration;
 use sqlx::Row as _;
 use tenure_guard::{Error, Token, Tx};
 
-use crate::servers::{Home, Served, home, pgbouncer, pool, statement};
+use crate::servers::{TestDatabase, TestDialect, home, pgbouncer, pool, statement};
 use crate::{LIMIT, has_time_limits, tests};
 
 tests! {
@@ -25,9 +25,9 @@ tests! {
 }
 
 /// A table with one number in it.
-async fn stock<DB: Served>() -> Home<DB> {
+async fn stock<DB: TestDialect>() -> TestDatabase<DB> {
     let home = home::<DB>().await;
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     line.run("create table stock (id int primary key, left_over int)").await;
     line.run("insert into stock values (7, 5)").await;
     line.run("insert into stock values (8, 5)").await;
@@ -36,7 +36,7 @@ async fn stock<DB: Served>() -> Home<DB> {
 
 const LEFT: &str = "select cast(left_over as char(1)) from stock where id = 7";
 
-async fn an_ignored_error_makes_the_commit_fail<DB: Served>() {
+async fn an_ignored_error_makes_the_commit_fail<DB: TestDialect>() {
     let home = stock::<DB>().await;
     let mut tx = Tx::begin(&home.pool).await.unwrap();
     assert!(tx.once("job").await.unwrap());
@@ -45,7 +45,7 @@ async fn an_ignored_error_makes_the_commit_fail<DB: Served>() {
     } else {
         // A deadlock ends one of the two transactions. It is this one, because the other has
         // changed more rows.
-        let mut other = home.line().await;
+        let mut other = home.connect().await;
         DB::execute(&mut tx, "update stock set left_over = 4 where id = 7", &[]).await.unwrap();
         other.run("create table many (id int)").await;
         other.run("begin").await;
@@ -65,25 +65,26 @@ async fn an_ignored_error_makes_the_commit_fail<DB: Served>() {
     assert!(again.once("job").await.unwrap(), "the job comes again, and is done then");
 }
 
-async fn a_cancelled_begin_leaves_a_sound_connection<DB: Served>() {
+async fn a_cancelled_begin_leaves_a_sound_connection<DB: TestDialect>() {
     let home = stock::<DB>().await;
     let one = sqlx::pool::PoolOptions::<DB>::new().max_connections(1).connect(&home.url).await.unwrap();
-    let mut witness = home.line().await;
+    let mut witness = home.connect().await;
     for number in 0..40 {
         // Cancel the call at a different point each time.
         let _ = tokio::time::timeout(Duration::from_micros(number * 20), Tx::begin(&one)).await;
         let mut connection = one.acquire().await.unwrap();
         let write = format!("insert into tenure_once (idempotency_key) values ('m{number}')").leak();
         DB::execute(&mut connection, write, &[]).await.unwrap();
-        let seen = witness.see(&format!("select 'yes' from tenure_once where idempotency_key = 'm{number}'")).await;
+        let seen =
+            witness.query_column(&format!("select 'yes' from tenure_once where idempotency_key = 'm{number}'")).await;
         assert_eq!(seen, ["yes"], "write {number} hangs in the transaction of another");
     }
 }
 
-async fn after_a_lock_timeout_the_write_asks_again<DB: Served>() {
+async fn after_a_lock_timeout_the_write_asks_again<DB: TestDialect>() {
     let home = stock::<DB>().await;
     let [fence, write] = ["fence", "write"].map(|name| statement(DB::PACK, name));
-    let (mut old, mut new) = (home.line().await, home.line().await);
+    let (mut old, mut new) = (home.connect().await, home.connect().await);
     old.run(&fence.replace("34", "33")).await;
     old.run(if DB::KIND == "mysql" { "set innodb_lock_wait_timeout = 1" } else { "set lock_timeout = '1s'" }).await;
     new.run("begin").await;
@@ -94,10 +95,10 @@ async fn after_a_lock_timeout_the_write_asks_again<DB: Served>() {
     // PostgreSQL refuses all further statements. MySQL continues with the rest of the transaction.
     let _ = old.try_run(&write.replace("34", "33")).await;
     old.run("commit").await;
-    assert_eq!(new.see(LEFT).await, ["5"]);
+    assert_eq!(new.query_column(LEFT).await, ["5"]);
 }
 
-async fn a_key_that_is_rolled_back_is_free<DB: Served>() {
+async fn a_key_that_is_rolled_back_is_free<DB: TestDialect>() {
     let home = home::<DB>().await;
     for commits in [false, true] {
         let key = format!("job {commits}");
@@ -122,29 +123,29 @@ async fn a_key_that_is_rolled_back_is_free<DB: Served>() {
     }
 }
 
-async fn after_the_fence_reads_see_what_the_last_holder_wrote<DB: Served>() {
+async fn after_the_fence_reads_see_what_the_last_holder_wrote<DB: TestDialect>() {
     let home = stock::<DB>().await;
-    let mut last = home.line().await;
+    let mut last = home.connect().await;
     let fence = |token: u64| match DB::KIND {
         "mysql" => format!("call tenure_fence('r', {token}, null, null)"),
         _ => format!("select tenure_fence('r', {token})"),
     };
     last.run(&fence(33)).await;
     for isolation in ["repeatable read", "read committed"] {
-        let mut next = home.line().await;
+        let mut next = home.connect().await;
         next.run(&if DB::KIND == "mysql" {
             format!("set transaction isolation level {isolation}; begin")
         } else {
             format!("begin isolation level {isolation}")
         })
         .await;
-        let before = next.see(LEFT).await;
+        let before = next.query_column(LEFT).await;
         last.run("begin").await;
         last.run(&fence(33)).await;
         last.run("update stock set left_over = left_over - 1 where id = 7").await;
         last.run("commit").await;
         match next.try_run(&fence(33)).await {
-            Ok(_) => assert_ne!(next.see(LEFT).await, before, "{isolation}: it read old data"),
+            Ok(_) => assert_ne!(next.query_column(LEFT).await, before, "{isolation}: it read old data"),
             Err(error) => {
                 assert_eq!(isolation, "repeatable read", "{error}");
                 // The error must not be TN001, which means a stale token.
@@ -161,7 +162,7 @@ async fn after_the_fence_reads_see_what_the_last_holder_wrote<DB: Served>() {
 }
 
 /// A deadlock aborts one of two transactions. Its token is not stale, so it must start over.
-async fn fences_that_cross_say_to_start_over<DB: Served>() {
+async fn fences_that_cross_say_to_start_over<DB: TestDialect>() {
     let home = home::<DB>().await;
     let fence = async |tx: Tx<DB>, name| tx.fence(name, Token::new(1)).await;
     let one = fence(Tx::begin(&home.pool).await.unwrap(), "a").await.unwrap();
@@ -170,7 +171,7 @@ async fn fences_that_cross_say_to_start_over<DB: Served>() {
     assert!(matches!(both, (Ok(_), Err(Error::Retry(_))) | (Err(Error::Retry(_)), Ok(_))), "{both:?}");
 }
 
-async fn names_that_differ_in_one_byte_are_different<DB: Served>() {
+async fn names_that_differ_in_one_byte_are_different<DB: TestDialect>() {
     let home = home::<DB>().await;
     let mut tx = Tx::begin(&home.pool).await.unwrap();
     let long = "x".repeat(1_023);
@@ -182,7 +183,7 @@ async fn names_that_differ_in_one_byte_are_different<DB: Served>() {
     }
     assert!(matches!(tx.once(&"x".repeat(1_025)).await, Err(Error::Invalid(_))), "a database may cut it off");
     tx.commit().await.unwrap();
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     let once = statement(DB::PACK, "once");
     for name in ["Mail-1", "mail-1", "mail-1 "] {
         assert_eq!(line.run(&once.replace("welcome/42", name)).await, 1);
@@ -214,36 +215,37 @@ async fn names_that_differ_in_one_byte_are_different<DB: Served>() {
     }
 }
 
-async fn a_request_is_answered_once<DB: Served>() {
+async fn a_request_is_answered_once<DB: TestDialect>() {
     let home = home::<DB>().await;
     let ask = async |request: &str| -> Result<Option<String>, Error> {
         let mut tx = Tx::begin(&home.pool).await?;
         let stored = tx.idem("order-17", request).await?;
         if stored.is_none() {
-            tx.answer("order-17", "paid ✓").await?;
+            tx.store_response("order-17", "paid ✓").await?;
         }
         tx.commit().await.map(|()| stored)
     };
     // Concurrent calls: one of them does the work, and the others get its response.
     let (a, b, c, d) = tokio::join!(ask("amount=5"), ask("amount=5"), ask("amount=5"), ask("amount=5"));
-    let mut answers: Vec<_> = [a, b, c, d].into_iter().map(Result::unwrap).collect();
-    answers.sort();
+    let mut responses: Vec<_> = [a, b, c, d].into_iter().map(Result::unwrap).collect();
+    responses.sort();
     let paid = || Some("paid ✓".to_owned());
-    assert_eq!(answers, [None, paid(), paid(), paid()]);
+    assert_eq!(responses, [None, paid(), paid(), paid()]);
     assert!(matches!(ask("amount=6").await, Err(Error::Mismatch(_))));
     // The statements of the pack do the same.
-    let mut line = home.line().await;
-    let [idem, answer, replay] = ["idem", "answer", "replay"].map(|name| statement(DB::PACK, name).replace("17", "18"));
+    let mut line = home.connect().await;
+    let [idem, store_sql, replay] =
+        ["idem", "answer", "replay"].map(|name| statement(DB::PACK, name).replace("17", "18"));
     assert_eq!(line.run(&idem).await, 1);
-    assert_eq!(line.run(&answer).await, 1);
+    assert_eq!(line.run(&store_sql).await, 1);
     assert!(!matches!(line.try_run(&idem).await, Ok(1)));
-    assert_eq!(line.see(&replay).await, ["amount=5"]);
+    assert_eq!(line.query_column(&replay).await, ["amount=5"]);
 }
 
 /// An old key may be deleted at the moment when it is used again.
-async fn a_key_that_is_deleted_meanwhile_is_new<DB: Served>() {
+async fn a_key_that_is_deleted_meanwhile_is_new<DB: TestDialect>() {
     let home = home::<DB>().await;
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     // Delete the key after the insert has found it.
     line.run(
         "create function sweep() returns trigger language plpgsql as
@@ -260,13 +262,13 @@ async fn a_key_that_is_deleted_meanwhile_is_new<DB: Served>() {
             assert_eq!(tx.idem("order-17", "a").await.unwrap(), None);
             tx.commit().await.unwrap();
         } else {
-            assert_eq!(line.see("select tenure_idem('order-17', 'a')").await, [""]);
+            assert_eq!(line.query_column("select tenure_idem('order-17', 'a')").await, [""]);
         }
         assert_eq!(line.run("delete from tenure_idem").await, 1, "two would do the work");
     }
 }
 
-async fn clients_share_one_connection_of_pgbouncer<DB: Served>() {
+async fn clients_share_one_connection_of_pgbouncer<DB: TestDialect>() {
     let home = home::<DB>().await;
     let (_bouncer, url) = pgbouncer(&home.url);
     let options = || url.parse::<sqlx::postgres::PgConnectOptions>().unwrap().extra_float_digits(None);
@@ -287,18 +289,18 @@ async fn clients_share_one_connection_of_pgbouncer<DB: Served>() {
     assert_eq!(row.get::<String, _>(0), "0");
 }
 
-async fn keys_do_not_depend_on_the_system<DB: Served>() {
-    let mut line = home::<DB>().await.line().await;
+async fn keys_do_not_depend_on_the_system<DB: TestDialect>() {
+    let mut line = home::<DB>().await.connect().await;
     // Check all text columns in an index.
     let collations = "select distinct cast(c.collname as text) from pg_index i
         join pg_class t on t.oid = i.indrelid and t.relname like 'tenure%'
         join pg_attribute a on a.attrelid = i.indexrelid join pg_collation c on c.oid = a.attcollation";
-    assert_eq!(line.see(collations).await, ["C"]);
+    assert_eq!(line.query_column(collations).await, ["C"]);
 }
 
-async fn what_was_committed_survives_a_power_cut<DB: Served>() {
+async fn what_was_committed_survives_a_power_cut<DB: TestDialect>() {
     let home = home::<DB>().await;
-    let mut line = home.line().await;
+    let mut line = home.connect().await;
     line.run("pragma journal_mode = wal").await;
     let options = home.url.parse::<sqlx::sqlite::SqliteConnectOptions>().unwrap();
     let options = options.synchronous(sqlx::sqlite::SqliteSynchronous::Normal);
@@ -309,7 +311,7 @@ async fn what_was_committed_survives_a_power_cut<DB: Served>() {
 }
 
 /// Prints how much time the fence adds to a transaction. Only a benchmark run checks it.
-async fn the_cost_of_a_fence<DB: Served>() {
+async fn the_cost_of_a_fence<DB: TestDialect>() {
     let home = stock::<DB>().await;
     let pool = pool::<DB>(&home.url).await;
     let transaction = async |fenced: bool| {
@@ -334,7 +336,7 @@ async fn the_cost_of_a_fence<DB: Served>() {
         times[times.len() / 2]
     });
     println!("{}: a transaction takes {without:?}, with a fence {with:?}", DB::KIND);
-    let left = home.line().await.see("select cast(left_over as char(3)) from stock where id = 7").await;
+    let left = home.connect().await.query_column("select cast(left_over as char(3)) from stock where id = 7").await;
     assert_eq!(left, [(5 + 2 * rounds).to_string()]);
     if has_time_limits() {
         assert!(with < without + Duration::from_millis(50));

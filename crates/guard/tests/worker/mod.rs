@@ -29,12 +29,12 @@ impl Worker {
     }
 
     /// Waits for the next line from the worker that starts with this word.
-    pub(crate) fn says(&mut self, word: &str) -> String {
+    pub(crate) fn expect_line(&mut self, word: &str) -> String {
         let line = self.lines.by_ref().map(Result::unwrap).find(|line| line.starts_with(word));
         line.unwrap_or_else(|| panic!("the worker ended without `{word}`"))
     }
 
-    /// Continues a worker that waits in [`pauses`].
+    /// Continues a worker that waits in [`pause_at`].
     pub(crate) fn resume(&mut self) {
         self.process.stdin.as_mut().unwrap().write_all(b"\n").unwrap();
     }
@@ -72,7 +72,7 @@ pub(crate) fn divert(work: impl FnOnce(&[&str])) {
 }
 
 /// Waits for [`Worker::resume`].
-pub(crate) fn pauses(word: &str) {
+pub(crate) fn pause_at(word: &str) {
     println!("{word}");
     std::io::stdin().read_line(&mut String::new()).unwrap();
 }

@@ -149,15 +149,15 @@ macro_rules! list_of_reads {
 pub(crate) use {list_of_changes, list_of_reads};
 
 /// What all changes share. It is not part of the call in the log.
-pub struct Frame {
+pub struct CallEnvelope {
     pub namespace: String,
     pub request: Option<v1::RequestMeta>,
 }
 
 /// A message that is a call.
-pub trait Framed {
+pub trait CallMessage {
     /// Separates the call from what all calls share.
-    fn framed(self) -> (Call, Frame);
+    fn split_envelope(self) -> (Call, CallEnvelope);
 
     /// The call with an unchanged message.
     fn into_call(self) -> Call;
@@ -172,15 +172,15 @@ macro_rules! declare_changes {
 
         impl Call {
             /// The call that an operation of a transaction stands for, if it is a call.
-            pub fn of_txn(op: v1::txn_op::Op) -> Result<(Self, Frame), Box<v1::txn_op::Op>> {
+            pub fn of_txn(op: v1::txn_op::Op) -> Result<(Self, CallEnvelope), Box<v1::txn_op::Op>> {
                 match op {
-                    $(v1::txn_op::Op::$name(it) => Ok(it.framed()),)*
+                    $(v1::txn_op::Op::$name(it) => Ok(it.split_envelope()),)*
                     other => Err(Box::new(other)),
                 }
             }
         }
 
-        impl Answer {
+        impl CallReply {
             /// The reply in a transaction. `None` if the call cannot be part of one.
             pub fn into_txn(self) -> Option<v1::txn_answer::Answer> {
                 match self {
@@ -197,16 +197,16 @@ macro_rules! declare_changes {
 
         /// The message of the reply, without header.
         #[derive(Clone, Debug, PartialEq)]
-        pub enum Answer { $($name(<v1::$request as Method>::Reply),)* }
+        pub enum CallReply { $($name(<v1::$request as Method>::Reply),)* }
 
         impl Call {
             /// The path of each call, with its number.
             pub const PATHS: &[(&str, u64)] = &[$((<v1::$request as Method>::PATH, $number),)*];
 
             /// Decodes the call with this number from a message.
-            pub fn read(number: u64, message: Bytes) -> Result<(Self, Frame), prost::DecodeError> {
+            pub fn read(number: u64, message: Bytes) -> Result<(Self, CallEnvelope), prost::DecodeError> {
                 match number {
-                    $($number => v1::$request::from_bytes(message).map(Framed::framed),)*
+                    $($number => v1::$request::from_bytes(message).map(CallMessage::split_envelope),)*
                     _ => unreachable!("no call has the number {number}"),
                 }
             }
@@ -216,7 +216,7 @@ macro_rules! declare_changes {
             }
         }
 
-        impl Answer {
+        impl CallReply {
             /// The bytes of the reply.
             pub fn encode(&self, header: &v1::Header) -> Bytes {
                 match self { $(Self::$name(it) => with_header(header, it),)* }
@@ -231,32 +231,32 @@ macro_rules! declare_changes {
             fn read(r: &mut Reader<'_>, _: &'static str) -> Result<Self, DecodeError> {
                 match r.varint("a call")? {
                     $($number => read_message(r, "a call", $number).map(Self::$name),)*
-                    number => Err(DecodeError::UnknownNumber { what: "call", number }),
+                    number => Err(DecodeError::UnknownNumber { subject: "call", number }),
                 }
             }
         }
 
-        impl Coded for Answer {
+        impl Coded for CallReply {
             fn write(&self, b: &mut Vec<u8>) {
                 match self { $(Self::$name(it) => write_message(b, $number, it),)* }
             }
 
             fn read(r: &mut Reader<'_>, _: &'static str) -> Result<Self, DecodeError> {
-                match r.varint("a response")? {
+                match r.varint("a reply")? {
                     $($number => read_message(r, "a call", $number).map(Self::$name),)*
-                    number => Err(DecodeError::UnknownNumber { what: "answer", number }),
+                    number => Err(DecodeError::UnknownNumber { subject: "reply", number }),
                 }
             }
         }
 
-        $(impl Framed for v1::$request {
-            fn framed(mut self) -> (Call, Frame) {
+        $(impl CallMessage for v1::$request {
+            fn split_envelope(mut self) -> (Call, CallEnvelope) {
                 let namespace = tenure_wire::Method::namespace(&self).to_owned();
                 if !namespace.is_empty() {
                     self.set_namespace(String::new());
                 }
-                let frame = Frame { namespace, request: self.request.take() };
-                (Call::$name(self), frame)
+                let envelope = CallEnvelope { namespace, request: self.request.take() };
+                (Call::$name(self), envelope)
             }
 
             fn into_call(self) -> Call {
@@ -271,12 +271,12 @@ list_of_changes!(declare_changes);
 macro_rules! declare_reads {
     ($($name:ident($request:ident): $($right:ident)*;)*) => {
         /// A message that reads the state.
-        pub enum Look { $($name(v1::$request),)* }
+        pub enum Query { $($name(v1::$request),)* }
 
         /// Its reply, without header.
-        pub enum Found { $($name(<v1::$request as Method>::Reply),)* }
+        pub enum QueryReply { $($name(<v1::$request as Method>::Reply),)* }
 
-        impl Look {
+        impl Query {
             pub const PATHS: &[&str] = &[$(<v1::$request as Method>::PATH,)*];
 
             /// Decodes the message of a read by its path; see [`Self::PATHS`].
@@ -297,7 +297,7 @@ macro_rules! declare_reads {
             }
         }
 
-        impl Found {
+        impl QueryReply {
             /// The bytes of the reply.
             pub fn encode(&self, header: &v1::Header) -> Bytes {
                 match self { $(Self::$name(it) => with_header(header, it),)* }
@@ -325,13 +325,13 @@ fn with_header(header: &v1::Header, reply: &impl Plain) -> Bytes {
 #[inline(never)]
 fn write_message(b: &mut Vec<u8>, number: u64, message: &impl Plain) {
     b.varint(number);
-    message.encode_length_delimited(b).expect("a Vec has room");
+    message.encode_length_delimited(b).expect("a Vec grows as needed");
 }
 
-impl Answer {
+impl CallReply {
     /// The session under which the caller now holds something, and the field for its remaining
     /// time, which only the leader knows.
-    pub fn held(self: &mut Arc<Self>) -> Option<(SessionId, &mut u64)> {
+    pub fn held_session(self: &mut Arc<Self>) -> Option<(SessionId, &mut u64)> {
         use v1::lock_cancel_reply::Result::Granted;
         // It may be large, and all who waited for it share it.
         if matches!(**self, Self::IdempotencyBegin(_)) {

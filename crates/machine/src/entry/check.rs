@@ -28,7 +28,7 @@ pub(crate) fn check(txn: &Txn, ops_max: u64) -> Result<(), Rejection> {
     // Overlaps are checked last, so that the cost of finding them is limited.
     for ops in [&txn.then, &txn.otherwise] {
         if may_overlap(ops) {
-            written(ops)?;
+            write_set(ops)?;
         }
     }
     Ok(())
@@ -103,14 +103,14 @@ fn may_overlap(ops: &[Op]) -> bool {
 
 /// The keys that a list of operations may put, and the spans that it may delete.
 #[derive(Default)]
-struct Written<'a> {
+struct WriteSet<'a> {
     puts: BTreeSet<&'a [u8]>,
     deletes: Deletes<'a>,
 }
 
 /// Refuses a list that writes a key twice.
-fn written<'a>(ops: &'a [Op]) -> Result<Written<'a>, Rejection> {
-    let mut all = Written::default();
+fn write_set<'a>(ops: &'a [Op]) -> Result<WriteSet<'a>, Rejection> {
+    let mut all = WriteSet::default();
     for op in ops {
         if let Op::Delete(d) = op {
             all.deletes.add(&d.span);
@@ -118,7 +118,7 @@ fn written<'a>(ops: &'a [Op]) -> Result<Written<'a>, Rejection> {
     }
     for op in ops {
         if let Op::Txn(sub) = op {
-            all.add_nested(written(&sub.then)?, written(&sub.otherwise)?)?;
+            all.add_nested(write_set(&sub.then)?, write_set(&sub.otherwise)?)?;
         }
     }
     for op in ops {
@@ -129,7 +129,7 @@ fn written<'a>(ops: &'a [Op]) -> Result<Written<'a>, Rejection> {
     Ok(all)
 }
 
-impl<'a> Written<'a> {
+impl<'a> WriteSet<'a> {
     fn put(&mut self, key: &'a [u8]) -> Result<(), Rejection> {
         if self.deletes.contains(key) || !self.puts.insert(key) {
             return Err(Rejection::DuplicateKey);
@@ -138,7 +138,7 @@ impl<'a> Written<'a> {
     }
 
     /// Only one of the two lists will run, so both may put the same key.
-    fn add_nested(&mut self, then: Written<'a>, otherwise: Written<'a>) -> Result<(), Rejection> {
+    fn add_nested(&mut self, then: WriteSet<'a>, otherwise: WriteSet<'a>) -> Result<(), Rejection> {
         for key in &then.puts {
             self.put(key)?;
         }

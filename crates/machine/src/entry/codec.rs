@@ -18,34 +18,34 @@ use std::fmt;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DecodeError {
     /// Written by a later release, in a format that this one does not know.
-    UnknownFormat { what: &'static str, format: u8 },
+    UnknownFormat { subject: &'static str, format: u8 },
     /// Written by a later release, with a number that this one does not know.
-    UnknownNumber { what: &'static str, number: u64 },
-    /// The bytes end inside `what`.
-    Truncated { what: &'static str },
-    /// The bytes are not a valid `what`.
-    Malformed { what: &'static str },
+    UnknownNumber { subject: &'static str, number: u64 },
+    /// The bytes end inside `subject`.
+    Truncated { subject: &'static str },
+    /// The bytes are not a valid `subject`.
+    Malformed { subject: &'static str },
     /// The blocks of a snapshot are complete, but do not match its checksum or its totals.
-    ChecksumDiffers { what: &'static str },
+    ChecksumDiffers { subject: &'static str },
 }
 
 impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::UnknownFormat { what, format } => {
-                write!(f, "{what} has format version {format}, which this release does not know")
+            Self::UnknownFormat { subject, format } => {
+                write!(f, "{subject} has format version {format}, which this release does not know")
             }
-            Self::UnknownNumber { what, number } => write!(f, "{what} {number} is not known to this release"),
-            Self::Truncated { what } => write!(f, "the bytes end inside {what}"),
-            Self::Malformed { what } => write!(f, "the bytes are not {what}"),
-            Self::ChecksumDiffers { what } => write!(f, "{what} differs from its checksum"),
+            Self::UnknownNumber { subject, number } => write!(f, "{subject} {number} is not known to this release"),
+            Self::Truncated { subject } => write!(f, "the bytes end inside {subject}"),
+            Self::Malformed { subject } => write!(f, "the bytes are not {subject}"),
+            Self::ChecksumDiffers { subject } => write!(f, "{subject} differs from its checksum"),
         }
     }
 }
 
 impl std::error::Error for DecodeError {}
 
-type Decoded<T> = Result<T, DecodeError>;
+type DecodeResult<T> = Result<T, DecodeError>;
 
 /// Writing: plain functions of a growing buffer.
 pub(crate) trait Write {
@@ -113,119 +113,119 @@ impl<'a> Reader<'a> {
     }
 
     /// Bytes that are still to be read.
-    pub(crate) fn left(&self) -> usize {
+    pub(crate) fn remaining(&self) -> usize {
         self.rest.len()
     }
 
     /// All must have been read.
-    pub(crate) fn finish(&self, what: &'static str) -> Decoded<()> {
-        if self.rest.is_empty() { Ok(()) } else { Err(DecodeError::Malformed { what }) }
+    pub(crate) fn finish(&self, subject: &'static str) -> DecodeResult<()> {
+        if self.rest.is_empty() { Ok(()) } else { Err(DecodeError::Malformed { subject }) }
     }
 
     /// Reads a format version. Any other than this one is refused.
-    pub(crate) fn format(&mut self, known: u8, what: &'static str) -> Decoded<()> {
-        let format = self.byte(what)?;
-        if format == known { Ok(()) } else { Err(DecodeError::UnknownFormat { what, format }) }
+    pub(crate) fn format(&mut self, known: u8, subject: &'static str) -> DecodeResult<()> {
+        let format = self.byte(subject)?;
+        if format == known { Ok(()) } else { Err(DecodeError::UnknownFormat { subject, format }) }
     }
 
-    pub(crate) fn byte(&mut self, what: &'static str) -> Decoded<u8> {
-        let (&byte, rest) = self.rest.split_first().ok_or(DecodeError::Truncated { what })?;
+    pub(crate) fn byte(&mut self, subject: &'static str) -> DecodeResult<u8> {
+        let (&byte, rest) = self.rest.split_first().ok_or(DecodeError::Truncated { subject })?;
         self.rest = rest;
         Ok(byte)
     }
 
-    pub(crate) fn flag(&mut self, what: &'static str) -> Decoded<bool> {
-        match self.byte(what)? {
+    pub(crate) fn flag(&mut self, subject: &'static str) -> DecodeResult<bool> {
+        match self.byte(subject)? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(DecodeError::Malformed { what }),
+            _ => Err(DecodeError::Malformed { subject }),
         }
     }
 
     #[inline]
-    pub(crate) fn varint(&mut self, what: &'static str) -> Decoded<u64> {
-        let first = self.byte(what)?;
+    pub(crate) fn varint(&mut self, subject: &'static str) -> DecodeResult<u64> {
+        let first = self.byte(subject)?;
         if first < 0x80 {
             return Ok(u64::from(first));
         }
         let mut n = u64::from(first & 0x7f);
         for shift in (7..64).step_by(7) {
-            let byte = self.byte(what)?;
+            let byte = self.byte(subject)?;
             // The tenth byte has room for one bit only. A last byte of zero would be a second
             // encoding of the same number.
             if (shift == 63 && byte > 1) || byte == 0 {
-                return Err(DecodeError::Malformed { what });
+                return Err(DecodeError::Malformed { subject });
             }
             n |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
                 return Ok(n);
             }
         }
-        Err(DecodeError::Malformed { what })
+        Err(DecodeError::Malformed { subject })
     }
 
-    pub(crate) fn u32(&mut self, what: &'static str) -> Decoded<u32> {
-        u32::try_from(self.varint(what)?).map_err(|_| DecodeError::Malformed { what })
+    pub(crate) fn u32(&mut self, subject: &'static str) -> DecodeResult<u32> {
+        u32::try_from(self.varint(subject)?).map_err(|_| DecodeError::Malformed { subject })
     }
 
-    pub(crate) fn signed(&mut self, what: &'static str) -> Decoded<i64> {
-        let n = self.varint(what)?;
+    pub(crate) fn signed(&mut self, subject: &'static str) -> DecodeResult<i64> {
+        let n = self.varint(subject)?;
         Ok((n >> 1) as i64 ^ -((n & 1) as i64))
     }
 
-    pub(crate) fn take(&mut self, len: usize, what: &'static str) -> Decoded<&'a [u8]> {
+    pub(crate) fn take(&mut self, len: usize, subject: &'static str) -> DecodeResult<&'a [u8]> {
         if len > self.rest.len() {
-            return Err(DecodeError::Truncated { what });
+            return Err(DecodeError::Truncated { subject });
         }
         let (bytes, rest) = self.rest.split_at(len);
         self.rest = rest;
         Ok(bytes)
     }
 
-    pub(crate) fn array<const N: usize>(&mut self, what: &'static str) -> Decoded<[u8; N]> {
+    pub(crate) fn array<const N: usize>(&mut self, subject: &'static str) -> DecodeResult<[u8; N]> {
         let mut array = [0; N];
-        array.copy_from_slice(self.take(N, what)?);
+        array.copy_from_slice(self.take(N, subject)?);
         Ok(array)
     }
 
-    pub(crate) fn u64_fixed(&mut self, what: &'static str) -> Decoded<u64> {
-        Ok(u64::from_le_bytes(self.array(what)?))
+    pub(crate) fn u64_fixed(&mut self, subject: &'static str) -> DecodeResult<u64> {
+        Ok(u64::from_le_bytes(self.array(subject)?))
     }
 
     #[inline]
-    pub(crate) fn bytes(&mut self, what: &'static str) -> Decoded<&'a [u8]> {
-        let len = self.varint(what)?;
-        let len = usize::try_from(len).map_err(|_| DecodeError::Truncated { what })?;
-        self.take(len, what)
+    pub(crate) fn bytes(&mut self, subject: &'static str) -> DecodeResult<&'a [u8]> {
+        let len = self.varint(subject)?;
+        let len = usize::try_from(len).map_err(|_| DecodeError::Truncated { subject })?;
+        self.take(len, subject)
     }
 
-    pub(crate) fn boxed(&mut self, what: &'static str) -> Decoded<Box<[u8]>> {
-        Ok(self.bytes(what)?.into())
+    pub(crate) fn boxed(&mut self, subject: &'static str) -> DecodeResult<Box<[u8]>> {
+        Ok(self.bytes(subject)?.into())
     }
 
-    pub(crate) fn text(&mut self, what: &'static str) -> Decoded<Box<str>> {
-        let bytes = self.bytes(what)?;
-        Ok(std::str::from_utf8(bytes).map_err(|_| DecodeError::Malformed { what })?.into())
+    pub(crate) fn text(&mut self, subject: &'static str) -> DecodeResult<Box<str>> {
+        let bytes = self.bytes(subject)?;
+        Ok(std::str::from_utf8(bytes).map_err(|_| DecodeError::Malformed { subject })?.into())
     }
 
     pub(crate) fn option<T>(
         &mut self,
-        what: &'static str,
-        read: impl FnOnce(&mut Self) -> Decoded<T>,
-    ) -> Decoded<Option<T>> {
-        Ok(if self.flag(what)? { Some(read(self)?) } else { None })
+        subject: &'static str,
+        read: impl FnOnce(&mut Self) -> DecodeResult<T>,
+    ) -> DecodeResult<Option<T>> {
+        Ok(if self.flag(subject)? { Some(read(self)?) } else { None })
     }
 
     pub(crate) fn list<T>(
         &mut self,
-        what: &'static str,
-        mut read: impl FnMut(&mut Self) -> Decoded<T>,
-    ) -> Decoded<Vec<T>> {
-        let len = self.varint(what)?;
+        subject: &'static str,
+        mut read: impl FnMut(&mut Self) -> DecodeResult<T>,
+    ) -> DecodeResult<Vec<T>> {
+        let len = self.varint(subject)?;
         // Every item takes at least one byte, so a length beyond the rest is wrong. Memory grows
         // with the items that were read, not with the length that was claimed.
         if len > self.rest.len() as u64 {
-            return Err(DecodeError::Truncated { what });
+            return Err(DecodeError::Truncated { subject });
         }
         let mut items = Vec::with_capacity(len.min(16) as usize);
         for _ in 0..len {
@@ -234,9 +234,9 @@ impl<'a> Reader<'a> {
         Ok(items)
     }
 
-    pub(crate) fn deeper<T>(&mut self, read: impl FnOnce(&mut Self) -> Decoded<T>) -> Decoded<T> {
+    pub(crate) fn nested<T>(&mut self, read: impl FnOnce(&mut Self) -> DecodeResult<T>) -> DecodeResult<T> {
         if self.depth >= READ_DEPTH_MAX {
-            return Err(DecodeError::Malformed { what: "a transaction of bearable depth" });
+            return Err(DecodeError::Malformed { subject: "a transaction within the nesting limit" });
         }
         self.depth += 1;
         let value = read(self);

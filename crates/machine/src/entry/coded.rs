@@ -17,12 +17,12 @@ use tenure_wire::tenure::v1;
 /// A type with an encoding.
 pub(crate) trait Coded: Sized {
     fn write(&self, b: &mut Vec<u8>);
-    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Self, DecodeError>;
+    fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError>;
 }
 
 /// A structure that is written as its fields, in order.
 macro_rules! coded_struct {
-    ($(#[$meta:meta])* $vis:vis struct $name:ident as $what:literal { $($(#[$field_meta:meta])* $field_vis:vis $field:ident: $kind:ty,)* }) => {
+    ($(#[$meta:meta])* $vis:vis struct $name:ident as $subject:literal { $($(#[$field_meta:meta])* $field_vis:vis $field:ident: $kind:ty,)* }) => {
         $(#[$meta])*
         #[derive(Clone, Debug, PartialEq)]
         $vis struct $name { $($(#[$field_meta])* $field_vis $field: $kind,)* }
@@ -33,7 +33,7 @@ macro_rules! coded_struct {
             }
 
             fn read(r: &mut $crate::entry::codec::Reader<'_>, _: &'static str) -> Result<Self, $crate::entry::codec::DecodeError> {
-                Ok(Self { $($field: $crate::entry::coded::Coded::read(r, $what)?,)* })
+                Ok(Self { $($field: $crate::entry::coded::Coded::read(r, $subject)?,)* })
             }
         }
     };
@@ -41,7 +41,7 @@ macro_rules! coded_struct {
 
 /// An enum that is written as the number of its variant and what that contains.
 macro_rules! coded_enum {
-    ($(#[$meta:meta])* $vis:vis enum $name:ident as $what:literal {
+    ($(#[$meta:meta])* $vis:vis enum $name:ident as $subject:literal {
         $($(#[$variant_meta:meta])* $variant:ident
             $(($kind:ty))?
             $({ $($(#[$field_meta:meta])* $field:ident: $field_kind:ty),* $(,)? })?
@@ -56,21 +56,21 @@ macro_rules! coded_enum {
         impl $crate::entry::coded::Coded for $name {
             fn write(&self, b: &mut Vec<u8>) {
                 match self {
-                    $(Self::$variant $(($crate::entry::coded::bound!(held, $kind)))? $({ $($field,)* })? => {
+                    $(Self::$variant $(($crate::entry::coded::bound!(value, $kind)))? $({ $($field,)* })? => {
                         b.push($number);
-                        $(<$kind as $crate::entry::coded::Coded>::write(held, b);)?
+                        $(<$kind as $crate::entry::coded::Coded>::write(value, b);)?
                         $($($crate::entry::coded::Coded::write($field, b);)*)?
                     })*
                 }
             }
 
             fn read(r: &mut $crate::entry::codec::Reader<'_>, _: &'static str) -> Result<Self, $crate::entry::codec::DecodeError> {
-                match r.byte($what)? {
+                match r.byte($subject)? {
                     $($number => Ok(Self::$variant
-                        $((<$kind as $crate::entry::coded::Coded>::read(r, $what)?))?
-                        $({ $($field: $crate::entry::coded::Coded::read(r, $what)?,)* })?
+                        $((<$kind as $crate::entry::coded::Coded>::read(r, $subject)?))?
+                        $({ $($field: $crate::entry::coded::Coded::read(r, $subject)?,)* })?
                     ),)*
-                    number => Err($crate::entry::codec::DecodeError::UnknownNumber { what: $what, number: u64::from(number) }),
+                    number => Err($crate::entry::codec::DecodeError::UnknownNumber { subject: $subject, number: u64::from(number) }),
                 }
             }
         }
@@ -88,14 +88,14 @@ pub(crate) use {bound, coded_enum, coded_struct};
 
 /// Types that `codec.rs` itself writes and reads.
 macro_rules! coded_by_codec {
-    ($($kind:ty: |$it:ident, $b:ident| $write:expr, |$r:ident, $what:ident| $read:expr;)*) => {
+    ($($kind:ty: |$it:ident, $b:ident| $write:expr, |$r:ident, $subject:ident| $read:expr;)*) => {
         $(impl Coded for $kind {
             fn write(&self, $b: &mut Vec<u8>) {
                 let $it = self;
                 $write;
             }
 
-            fn read($r: &mut Reader<'_>, $what: &'static str) -> Result<Self, DecodeError> {
+            fn read($r: &mut Reader<'_>, $subject: &'static str) -> Result<Self, DecodeError> {
                 $read
             }
         })*
@@ -103,21 +103,21 @@ macro_rules! coded_by_codec {
 }
 
 coded_by_codec! {
-    bool: |it, b| b.flag(*it), |r, what| r.flag(what);
-    u8: |it, b| b.push(*it), |r, what| r.byte(what);
-    u16: |it, b| b.varint(u64::from(*it)), |r, what| narrow(r.varint(what)?, what);
-    u32: |it, b| b.varint(u64::from(*it)), |r, what| r.u32(what);
-    u64: |it, b| b.varint(*it), |r, what| r.varint(what);
-    i32: |it, b| b.signed(i64::from(*it)), |r, what| narrow(r.signed(what)?, what);
-    i64: |it, b| b.signed(*it), |r, what| r.signed(what);
-    Box<str>: |it, b| b.bytes(it.as_bytes()), |r, what| r.text(what);
-    Arc<str>: |it, b| b.bytes(it.as_bytes()), |r, what| r.text(what).map(Into::into);
-    Box<[u8]>: |it, b| b.bytes(it), |r, what| r.boxed(what);
-    Arc<[u8]>: |it, b| b.bytes(it), |r, what| Ok(r.bytes(what)?.into());
+    bool: |it, b| b.flag(*it), |r, subject| r.flag(subject);
+    u8: |it, b| b.push(*it), |r, subject| r.byte(subject);
+    u16: |it, b| b.varint(u64::from(*it)), |r, subject| narrow(r.varint(subject)?, subject);
+    u32: |it, b| b.varint(u64::from(*it)), |r, subject| r.u32(subject);
+    u64: |it, b| b.varint(*it), |r, subject| r.varint(subject);
+    i32: |it, b| b.signed(i64::from(*it)), |r, subject| narrow(r.signed(subject)?, subject);
+    i64: |it, b| b.signed(*it), |r, subject| r.signed(subject);
+    Box<str>: |it, b| b.bytes(it.as_bytes()), |r, subject| r.text(subject);
+    Arc<str>: |it, b| b.bytes(it.as_bytes()), |r, subject| r.text(subject).map(Into::into);
+    Box<[u8]>: |it, b| b.bytes(it), |r, subject| r.boxed(subject);
+    Arc<[u8]>: |it, b| b.bytes(it), |r, subject| Ok(r.bytes(subject)?.into());
 }
 
-fn narrow<A, B: TryFrom<A>>(number: A, what: &'static str) -> Result<B, DecodeError> {
-    B::try_from(number).map_err(|_| DecodeError::Malformed { what })
+fn narrow<A, B: TryFrom<A>>(number: A, subject: &'static str) -> Result<B, DecodeError> {
+    B::try_from(number).map_err(|_| DecodeError::Malformed { subject })
 }
 
 /// Enums of messages, written as their numbers.
@@ -128,9 +128,9 @@ macro_rules! coded_message_enums {
                 (*self as i32).write(b);
             }
 
-            fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Self, DecodeError> {
-                let number = i32::read(r, what)?;
-                Self::try_from(number).map_err(|_| DecodeError::UnknownNumber { what, number: number as u64 })
+            fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
+                let number = i32::read(r, subject)?;
+                Self::try_from(number).map_err(|_| DecodeError::UnknownNumber { subject, number: number as u64 })
             }
         })*
     };
@@ -147,8 +147,8 @@ macro_rules! coded_messages {
                 self.append_to(b);
             }
 
-            fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Self, DecodeError> {
-                read_message(r, what, 0)
+            fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
+                read_message(r, subject, 0)
             }
         })*
     };
@@ -162,11 +162,11 @@ coded_messages!(
 /// If the decoded message is shorter than the bytes, these have a field of a later release.
 /// `number` is that of the call.
 #[inline(never)]
-pub(crate) fn read_message<M: Plain>(r: &mut Reader<'_>, what: &'static str, number: u64) -> Result<M, DecodeError> {
-    let bytes = r.bytes(what)?;
-    let message = M::from_bytes(Bytes::copy_from_slice(bytes)).map_err(|_| DecodeError::Malformed { what })?;
+pub(crate) fn read_message<M: Plain>(r: &mut Reader<'_>, subject: &'static str, number: u64) -> Result<M, DecodeError> {
+    let bytes = r.bytes(subject)?;
+    let message = M::from_bytes(Bytes::copy_from_slice(bytes)).map_err(|_| DecodeError::Malformed { subject })?;
     if message.encoded_len() != bytes.len() {
-        return Err(DecodeError::UnknownNumber { what: "a field of call", number });
+        return Err(DecodeError::UnknownNumber { subject: "a field of call", number });
     }
     Ok(message)
 }
@@ -176,8 +176,8 @@ impl<const N: usize> Coded for [u8; N] {
         b.extend_from_slice(self);
     }
 
-    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Self, DecodeError> {
-        r.array(what)
+    fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
+        r.array(subject)
     }
 }
 
@@ -186,8 +186,8 @@ impl<T: Coded> Coded for Box<T> {
         (**self).write(b);
     }
 
-    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Self, DecodeError> {
-        r.deeper(|r| T::read(r, what)).map(Self::new)
+    fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
+        r.nested(|r| T::read(r, subject)).map(Self::new)
     }
 }
 
@@ -196,18 +196,18 @@ impl<T: Coded> Coded for Arc<T> {
         (**self).write(b);
     }
 
-    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Self, DecodeError> {
-        T::read(r, what).map(Self::new)
+    fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
+        T::read(r, subject).map(Self::new)
     }
 }
 
 impl<T: Coded> Coded for Option<T> {
     fn write(&self, b: &mut Vec<u8>) {
-        b.option(self.as_ref(), |b, held| held.write(b));
+        b.option(self.as_ref(), |b, value| value.write(b));
     }
 
-    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Self, DecodeError> {
-        r.option(what, |r| T::read(r, what))
+    fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
+        r.option(subject, |r| T::read(r, subject))
     }
 }
 
@@ -216,8 +216,8 @@ impl<T: Coded> Coded for Vec<T> {
         b.list(self, |b, item| item.write(b));
     }
 
-    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Self, DecodeError> {
-        r.deeper(|r| r.list(what, |r| T::read(r, what)))
+    fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
+        r.nested(|r| r.list(subject, |r| T::read(r, subject)))
     }
 }
 
@@ -227,8 +227,8 @@ impl<A: Coded, B: Coded> Coded for (A, B) {
         self.1.write(b);
     }
 
-    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Self, DecodeError> {
-        Ok((A::read(r, what)?, B::read(r, what)?))
+    fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
+        Ok((A::read(r, subject)?, B::read(r, subject)?))
     }
 }
 
@@ -238,17 +238,17 @@ impl<T: Coded> Coded for std::collections::VecDeque<T> {
         self.iter().for_each(|item| item.write(b));
     }
 
-    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Self, DecodeError> {
-        Vec::read(r, what).map(Self::from)
+    fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
+        Vec::read(r, subject).map(Self::from)
     }
 }
 
 /// Reads a value that fills all of the bytes after its format version.
-pub(crate) fn decode_all<T: Coded>(bytes: &[u8], format: u8, what: &'static str) -> Result<T, DecodeError> {
+pub(crate) fn decode_all<T: Coded>(bytes: &[u8], format: u8, subject: &'static str) -> Result<T, DecodeError> {
     let mut r = Reader::new(bytes);
-    r.format(format, what)?;
-    let value = T::read(&mut r, what)?;
-    r.finish(what)?;
+    r.format(format, subject)?;
+    let value = T::read(&mut r, subject)?;
+    r.finish(subject)?;
     Ok(value)
 }
 
@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     coded_struct! {
-        struct Pair as "a pair" {
+        struct Sample as "a pair" {
             number: u64,
             text: Box<str>,
         }
@@ -273,17 +273,17 @@ mod tests {
     coded_enum! {
         enum Choice as "a choice" {
             Nothing = 0,
-            Pair(Pair) = 7,
+            Sample(Sample) = 7,
         }
     }
 
     #[test]
-    fn a_value_comes_back_and_an_unknown_number_is_refused() {
-        let value = vec![Choice::Nothing, Choice::Pair(Pair { number: 300, text: "x".into() })];
+    fn values_round_trip_and_unknown_variants_are_refused() {
+        let value = vec![Choice::Nothing, Choice::Sample(Sample { number: 300, text: "x".into() })];
         let bytes = encoded(&value);
         assert_eq!(bytes, [2, 0, 7, 0xac, 2, 1, b'x']);
         assert_eq!(Vec::<Choice>::read(&mut Reader::new(&bytes), "choices"), Ok(value));
         let unknown = Choice::read(&mut Reader::new(&[9]), "a choice");
-        assert_eq!(unknown, Err(DecodeError::UnknownNumber { what: "a choice", number: 9 }));
+        assert_eq!(unknown, Err(DecodeError::UnknownNumber { subject: "a choice", number: 9 }));
     }
 }

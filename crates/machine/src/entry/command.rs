@@ -3,7 +3,7 @@
 //! Each type is declared with its numbers, which determine its bytes: see `coded.rs`, and
 //! docs/formats.md for examples. The numbers are stored and never change.
 
-use crate::entry::calls::{Call, Framed};
+use crate::entry::calls::{Call, CallMessage};
 use crate::entry::codec::{self, DecodeError, Reader, Write as _};
 use crate::entry::coded::{Coded, coded_enum, coded_struct, decode_all};
 use crate::entry::consul;
@@ -16,7 +16,7 @@ use tenure_wire::tenure::v1::{self, Health};
 /// The principal of members' own work. No user can have this name.
 pub const SYSTEM: &str = "\0";
 /// The time to live of a session that never expires.
-pub const ENDLESS_MS: u64 = 1 << 50;
+pub const NEVER_EXPIRES_MS: u64 = 1 << 50;
 /// The format version of an encoded batch.
 const BATCH_FORMAT: u8 = 1;
 
@@ -33,7 +33,7 @@ coded_struct! {
         pub wall: WallTime,
         /// How long the cluster has been without a leader since its first entry, as far as clocks
         /// can tell. Together with log time this is the age of the store.
-        pub away_ms: u64,
+        pub leaderless_ms: u64,
         /// Where the callers wait.
         pub origin: Origin,
         pub txns: Vec<Txn>,
@@ -86,7 +86,7 @@ coded_struct! {
         /// The user, as the API has identified it. Empty without a login. See `rules/access`.
         pub principal: Box<str>,
         /// `None` if the proof cannot end before the transaction is applied, such as a certificate.
-        pub proof: Option<Proof>,
+        pub proof: Option<LoginProof>,
         pub namespace: NamespaceId,
         /// With an id, a retry by the same user gets the first reply; see `requests.rs`.
         pub request: Option<RequestId>,
@@ -102,7 +102,7 @@ coded_struct! {
     /// How a caller has logged in. The member that accepted the proof may not know yet that it has
     /// ended, so it is checked again where the log is applied.
     #[derive(Copy, Eq)]
-    pub struct Proof as "a proof" {
+    pub struct LoginProof as "a proof" {
         /// The access revision when the login began. If the user's password has changed since, the
         /// proof is invalid.
         pub since: u64,
@@ -138,7 +138,7 @@ impl Txn {
         self.principal.write(&mut b);
         self.namespace.write(&mut b);
         self.requires.write(&mut b);
-        write_asked(&mut b, &self.compares, &self.then, &self.otherwise);
+        write_caller_input(&mut b, &self.compares, &self.then, &self.otherwise);
         codec::digest(&b)
     }
 
@@ -166,17 +166,17 @@ const CALL_MARK: u8 = 255;
 const TXN_MARK: u8 = 254;
 
 /// Writes operations without what the server has added.
-fn write_asked(b: &mut Vec<u8>, compares: &Vec<Compare>, then: &[Op], otherwise: &[Op]) {
+fn write_caller_input(b: &mut Vec<u8>, compares: &Vec<Compare>, then: &[Op], otherwise: &[Op]) {
     compares.write(b);
     for ops in [then, otherwise] {
         b.list(ops, |b, op| match op {
-            Op::Call(asked) => {
+            Op::Call(logged) => {
                 b.push(CALL_MARK);
-                asked.call.write(b);
+                logged.call.write(b);
             }
             Op::Txn(sub) => {
                 b.push(TXN_MARK);
-                write_asked(b, &sub.compares, &sub.then, &sub.otherwise);
+                write_caller_input(b, &sub.compares, &sub.then, &sub.otherwise);
             }
             op => op.write(b),
         });
@@ -375,16 +375,16 @@ coded_enum! {
         } = 20,
         Tree(Box<TreeWrite>) = 21,
         /// A write of Consul's clients. It must be the only operation.
-        Consul(consul::Write) = 22,
+        Consul(consul::ConsulWrite) = 22,
 
         /// Returns the compare that failed. Only as the first operation of a second list.
         Explain = 48,
         /// Refuses the transaction unless the condition holds.
         Require(Box<Condition>) = 52,
         /// A call of the native API, with the caller's own message.
-        Call(Box<Asked>) = 49,
+        Call(Box<LoggedCall>) = 49,
         /// The result of a probe of a service instance, proposed by the leader.
-        Probed(Box<Probed>) = 50,
+        Probed(Box<ProbeResult>) = 50,
         /// A schedule is due, as the leader has found.
         Tick(Box<ScheduleTick>) = 51,
 
@@ -415,8 +415,8 @@ coded_enum! {
             namespace: NamespaceId,
             revision: Revision,
         } = 247,
-        /// Memory is short: frees about this many bytes that are no longer needed. See `room.rs`.
-        MakeRoom {
+        /// Memory is short: frees about this many bytes that are no longer needed. See `quota.rs`.
+        ReclaimMemory {
             bytes: u64,
         } = 246,
         /// A user has logged out. All tokens of that login are invalid.
@@ -494,7 +494,7 @@ impl Op {
         match self {
             Self::Explain | Self::Require(_) => false,
             // The record of a `once` belongs to the operations after it.
-            Self::Call(asked) => !matches!(asked.added, Added::WasDone(_)),
+            Self::Call(logged) => !matches!(logged.server_input, ServerInput::WasDone(_)),
             _ => true,
         }
     }
@@ -502,15 +502,15 @@ impl Op {
 
 /// A call in the log.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Asked {
+pub struct LoggedCall {
     pub call: Call,
     /// A retry may carry something else here, so it is not part of the digest.
-    pub added: Added,
+    pub server_input: ServerInput,
 }
 
 /// What the server adds to a call. No caller can set it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Added {
+pub enum ServerInput {
     Nothing,
     /// The session that the call creates for its caller.
     Session(SessionId),
@@ -524,7 +524,7 @@ pub enum Added {
     WithoutBody,
 }
 
-impl Added {
+impl ServerInput {
     pub fn check(with: u64) -> Self {
         if with == 0 { Self::Nothing } else { Self::CheckedWith(with) }
     }
@@ -541,41 +541,41 @@ impl Added {
 }
 
 /// The log has one number for what was added. The call says what it means.
-impl Coded for Asked {
+impl Coded for LoggedCall {
     fn write(&self, b: &mut Vec<u8>) {
         self.call.write(b);
-        b.varint(match self.added {
-            Added::Nothing => 0,
-            Added::Session(session) => session.0,
-            Added::CheckedWith(number) => number,
-            Added::WasDone(done) => 1 + u64::from(done),
-            Added::WithoutBody => 1,
+        b.varint(match self.server_input {
+            ServerInput::Nothing => 0,
+            ServerInput::Session(session) => session.0,
+            ServerInput::CheckedWith(number) => number,
+            ServerInput::WasDone(done) => 1 + u64::from(done),
+            ServerInput::WithoutBody => 1,
         });
     }
 
-    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Self, DecodeError> {
-        let call = <Call as Coded>::read(r, what)?;
-        let added = match (&call, r.varint(what)?) {
-            (_, 0) => Added::Nothing,
-            (Call::LockAcquire(_) | Call::LockAcquireMany(_), id) => Added::Session(SessionId(id)),
+    fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
+        let call = <Call as Coded>::read(r, subject)?;
+        let server_input = match (&call, r.varint(subject)?) {
+            (_, 0) => ServerInput::Nothing,
+            (Call::LockAcquire(_) | Call::LockAcquireMany(_), id) => ServerInput::Session(SessionId(id)),
             (Call::ConfigPublish(_) | Call::ConfigRollback(_) | Call::ConfigSetSchema(_), number) => {
-                Added::CheckedWith(number)
+                ServerInput::CheckedWith(number)
             }
-            (Call::IdempotencyOnce(_), number @ 1..=2) => Added::WasDone(number == 2),
-            (Call::IdempotencyComplete(_), 1) => Added::WithoutBody,
-            (_, number) => return Err(DecodeError::UnknownNumber { what: "what was added to a call", number }),
+            (Call::IdempotencyOnce(_), number @ 1..=2) => ServerInput::WasDone(number == 2),
+            (Call::IdempotencyComplete(_), 1) => ServerInput::WithoutBody,
+            (_, number) => return Err(DecodeError::UnknownNumber { subject: "server input of a call", number }),
         };
-        Ok(Self { call, added })
+        Ok(Self { call, server_input })
     }
 }
 
 impl From<Call> for Op {
     fn from(call: Call) -> Self {
-        Self::Call(Box::new(Asked { call, added: Added::Nothing }))
+        Self::Call(Box::new(LoggedCall { call, server_input: ServerInput::Nothing }))
     }
 }
 
-impl<M: Framed> From<M> for Op {
+impl<M: CallMessage> From<M> for Op {
     fn from(message: M) -> Self {
         message.into_call().into()
     }
@@ -586,7 +586,7 @@ coded_struct! {
     ///
     /// It has no effect if the term has changed, or if the instance was registered again since the
     /// probe.
-    pub struct Probed as "a probe's result" {
+    pub struct ProbeResult as "a probe's result" {
         pub service: Box<str>,
         pub instance: Box<str>,
         /// The registration that was probed.
@@ -594,7 +594,7 @@ coded_struct! {
         /// The term of the leader that probed.
         pub term: u64,
         pub health: Health,
-        pub why: Box<str>,
+        pub reason: Box<str>,
     }
 }
 
@@ -706,7 +706,7 @@ coded_enum! {
 coded_enum! {
     /// The API that created a session. It determines the token.
     #[derive(Copy, Eq)]
-    pub enum SessionFace as "a session face" {
+    pub enum SessionApi as "a session API" {
         /// An etcd lease. It takes no revision, and its token is the log index.
         Etcd = 1,
         /// A native session. It takes a revision, which is its token.
@@ -729,7 +729,7 @@ coded_struct! {
         /// Drawn by the proposer or chosen by the caller. Refused while a session with this id is
         /// live.
         pub id: SessionId,
-        pub face: SessionFace,
+        pub api: SessionApi,
         /// The granted time. The proposer has already brought it into the allowed range.
         pub ttl_ms: u64,
         pub on_expire: OnExpire,
@@ -772,7 +772,7 @@ pub enum Limit {
     /// Waiters for one lock.
     LockWaiters = 2,
     /// Things that one native session may own.
-    SessionThings = 3,
+    SessionResources = 3,
     /// Open remembered requests of one session, and of one series.
     SessionRequests = 4,
     /// All remembered one-shot requests and series together.
@@ -782,7 +782,7 @@ pub enum Limit {
     /// Keys that one transaction may read: see `budget.rs`.
     TxnKeys = 7,
     /// Bytes of the reply to one transaction.
-    TxnAnswerBytes = 8,
+    TxnReplyBytes = 8,
 }
 
 impl Limit {
@@ -790,12 +790,12 @@ impl Limit {
     pub const ALL: [Self; 8] = [
         Self::TxnOps,
         Self::LockWaiters,
-        Self::SessionThings,
+        Self::SessionResources,
         Self::SessionRequests,
         Self::OneShotRequests,
         Self::RingChanges,
         Self::TxnKeys,
-        Self::TxnAnswerBytes,
+        Self::TxnReplyBytes,
     ];
 
     /// The value until the first `Op::SetLimit`.
@@ -803,12 +803,12 @@ impl Limit {
         match self {
             Self::TxnOps => 128,
             Self::LockWaiters => 10_000,
-            Self::SessionThings => 10_000,
+            Self::SessionResources => 10_000,
             Self::SessionRequests => 1_000,
             Self::OneShotRequests => 500_000,
             Self::RingChanges => 10_000,
             Self::TxnKeys => 100_000,
-            Self::TxnAnswerBytes => 32 << 20,
+            Self::TxnReplyBytes => 32 << 20,
         }
     }
 }
@@ -821,6 +821,6 @@ impl Coded for Limit {
     fn read(r: &mut Reader<'_>, _: &'static str) -> Result<Self, DecodeError> {
         let number = r.byte("a limit")?;
         let found = Self::ALL.into_iter().find(|limit| *limit as u8 == number);
-        found.ok_or(DecodeError::UnknownNumber { what: "limit", number: u64::from(number) })
+        found.ok_or(DecodeError::UnknownNumber { subject: "limit", number: u64::from(number) })
     }
 }

@@ -54,7 +54,7 @@ impl std::fmt::Display for Uuid {
 coded_struct! {
     /// A key with its value.
     #[derive(Default)]
-    pub struct Pair as "a key" {
+    pub struct ConsulKey as "a key" {
         pub key: Box<str>,
         pub value: Arc<[u8]>,
         pub flags: u64,
@@ -79,7 +79,7 @@ coded_struct! {
 
 coded_struct! {
     /// What Consul's sessions have in addition to Tenure's.
-    pub struct NodeSession as "a session" {
+    pub struct ConsulSession as "a session" {
         pub id: Uuid,
         pub name: Box<str>,
         pub node: Box<str>,
@@ -113,7 +113,7 @@ coded_struct! {
         pub session: Uuid,
         pub is_member: bool,
         /// How long the node stays in the catalog after that session has ended.
-        pub leave_after_ms: u64,
+        pub remove_after_ms: u64,
     }
 }
 
@@ -127,7 +127,7 @@ coded_struct! {
         /// Whether the session of its agent lives.
         pub is_attached: bool,
         /// When it is removed.
-        pub leaves: Option<LogTime>,
+        pub remove_at: Option<LogTime>,
         /// The ids of the checks that belong to no service, in order.
         pub checks: Vec<Box<str>>,
         pub created: Revision,
@@ -174,7 +174,7 @@ coded_struct! {
 coded_enum! {
     /// What sets the status of a check.
     #[derive(Copy, Eq, Default)]
-    pub enum Runner as "the runner of a check" {
+    pub enum CheckRunner as "the runner of a check" {
         /// Only a new registration.
         #[default]
         External = 0,
@@ -195,7 +195,7 @@ coded_struct! {
         /// The id of its service. Empty for a check of the node.
         pub service: Box<str>,
         pub notes: Box<str>,
-        pub runner: Runner,
+        pub runner: CheckRunner,
         /// Its service is removed after it was critical for this long. Zero: never.
         pub deregister_after_ms: u64,
         pub details: Box<str>,
@@ -225,9 +225,9 @@ coded_struct! {
         /// The revision of `spec`. Results of probes name it.
         pub token: Revision,
         /// When its last heartbeat ends, and the term in which that came.
-        pub pulse: Option<(LogTime, u64)>,
+        pub heartbeat_deadline: Option<(LogTime, u64)>,
         /// When its service is removed.
-        pub leaves: Option<LogTime>,
+        pub remove_at: Option<LogTime>,
         pub created: Revision,
         pub modified: Revision,
     }
@@ -255,18 +255,18 @@ coded_struct! {
 
 coded_struct! {
     /// A number that concerns a whole table, such as the revision of its last change.
-    pub struct Marker as "a marker" {
+    pub struct TableIndex as "a marker" {
         pub value: u64,
     }
 }
 
-impl Marker {
+impl TableIndex {
     /// The last change of a node, a check, or an instance of the registry.
     pub const CATALOG: &str = "catalog";
     /// The last creation or end of a session.
     pub const SESSIONS: &str = "sessions";
     /// The newest deletion of a key whose tombstone is gone.
-    pub const FORGOTTEN: &str = "forgotten";
+    pub const REAPED_TOMBSTONES: &str = "forgotten";
     /// The newest term that the rules have seen, and the log time at which they did.
     pub const TERM: &str = "term";
     pub const TERM_BEGAN: &str = "term began";
@@ -276,8 +276,8 @@ impl Marker {
 
 coded_struct! {
     /// Operations that are applied together, or not at all.
-    pub struct Write as "a write of Consul" {
-        pub ops: Vec<Op>,
+    pub struct ConsulWrite as "a write of Consul" {
+        pub ops: Vec<ConsulOp>,
         /// A transaction is refused with every operation that failed: each is a fact of the
         /// refusal, named by its index. Otherwise the first failure is the reply.
         pub is_txn: bool,
@@ -285,12 +285,12 @@ coded_struct! {
 }
 
 coded_enum! {
-    pub enum Op as "an operation of Consul" {
+    pub enum ConsulOp as "an operation of Consul" {
         Key(KeyOp) = 1,
-        Node { verb: Verb, spec: NodeSpec } = 2,
-        Service { verb: Verb, node: Box<str>, spec: ServiceSpec } = 3,
-        Check { verb: Verb, node: Box<str>, spec: CheckSpec, result: CheckResult } = 4,
-        SessionCreate(NodeSession) = 5,
+        Node { verb: CatalogVerb, spec: NodeSpec } = 2,
+        Service { verb: CatalogVerb, node: Box<str>, spec: ServiceSpec } = 3,
+        Check { verb: CatalogVerb, node: Box<str>, spec: CheckSpec, result: CheckResult } = 4,
+        SessionCreate(ConsulSession) = 5,
         SessionDestroy(Uuid) = 6,
         /// Ends all sessions of a node that have no TTL.
         SessionsDestroy { node: Box<str> } = 7,
@@ -362,7 +362,7 @@ impl KeyVerb {
 coded_enum! {
     /// What to do with a node, a service or a check. A revision is the expected one.
     #[derive(Copy, Eq)]
-    pub enum Verb as "a verb for the catalog" {
+    pub enum CatalogVerb as "a verb for the catalog" {
         Get = 1,
         Set(Option<Revision>) = 2,
         Delete(Option<Revision>) = 3,
@@ -387,11 +387,13 @@ coded_enum! {
     }
 }
 
-impl Op {
+impl ConsulOp {
     pub fn only_reads(&self) -> bool {
         match self {
             Self::Key(op) => op.verb.only_reads(),
-            Self::Node { verb, .. } | Self::Service { verb, .. } | Self::Check { verb, .. } => *verb == Verb::Get,
+            Self::Node { verb, .. } | Self::Service { verb, .. } | Self::Check { verb, .. } => {
+                *verb == CatalogVerb::Get
+            }
             Self::Invalid(_) => true,
             _ => false,
         }
@@ -404,7 +406,7 @@ impl Op {
             Self::Key(op) if op.verb == KeyVerb::Unlock => op.value.len() > 1 << 10,
             Self::Key(op) => !op.verb.only_reads() && !op.verb.deletes(),
             Self::Node { verb, .. } | Self::Service { verb, .. } | Self::Check { verb, .. } => {
-                matches!(verb, Verb::Set(_) | Verb::Ensure)
+                matches!(verb, CatalogVerb::Set(_) | CatalogVerb::Ensure)
             }
             Self::Agent { request, .. } => matches!(request, AgentOp::AddService { .. } | AgentOp::AddCheck(_)),
             Self::Attach { agent, .. } => !agent.is_member,
@@ -422,15 +424,15 @@ impl Op {
     }
 }
 
-impl Write {
-    pub fn of(op: Op) -> Self {
+impl ConsulWrite {
+    pub fn of(op: ConsulOp) -> Self {
         Self { ops: vec![op], is_txn: false }
     }
 
     /// An estimate of the bytes that it adds to the state.
     pub fn growth(&self) -> u64 {
-        let growth = |op: &Op| match op {
-            Op::Key(key) => 512 + key.key.len() + op.weight(),
+        let growth = |op: &ConsulOp| match op {
+            ConsulOp::Key(key) => 512 + key.key.len() + op.weight(),
             _ => 2_048 + 4 * op.weight(),
         };
         self.ops.iter().filter(|op| op.grows()).map(|op| growth(op) as u64).sum()
@@ -438,22 +440,22 @@ impl Write {
 
     /// Roughly the bytes that it takes in the log.
     pub fn weight(&self) -> usize {
-        self.ops.iter().map(Op::weight).sum()
+        self.ops.iter().map(ConsulOp::weight).sum()
     }
 }
 
 coded_enum! {
-    pub enum Reply as "a response of Consul" {
+    pub enum ConsulReply as "a reply of Consul" {
         /// The results of all operations, in order. An operation has any number of them.
         Done(Vec<Row>) = 1,
         /// A compare failed, or a lock was not free. Nothing was changed.
-        Unmet = 2,
+        PreconditionFailed = 2,
     }
 }
 
 coded_enum! {
     pub enum Row as "a result of Consul" {
-        Pair(Arc<Pair>) = 1,
+        Key(Arc<ConsulKey>) = 1,
         Node(Arc<CatalogNode>) = 2,
         Service(Arc<CatalogService>) = 3,
         Check(Arc<CatalogCheck>) = 4,

@@ -14,7 +14,7 @@ use crate::entry::coded::Coded;
 use crate::types::*;
 use std::sync::Arc;
 
-const WHAT: &str = "a record";
+const SUBJECT: &str = "a record";
 const CHECKED: &str = "records are checked when they are made or loaded";
 
 /// One version of a key. Clones share it.
@@ -71,9 +71,9 @@ impl Record {
         let mut r = Reader::new(rest);
         let mut n = [0; 6];
         for slot in &mut n {
-            *slot = r.varint(WHAT).ok()?;
+            *slot = r.varint(SUBJECT).ok()?;
         }
-        let sound = len >= Key::PREFIX && flags <= 1 && n[1] <= u64::from(u32::MAX) && n[5] <= r.left() as u64;
+        let sound = len >= Key::PREFIX && flags <= 1 && n[1] <= u64::from(u32::MAX) && n[5] <= r.remaining() as u64;
         sound.then(|| Self(Arc::from(bytes)))
     }
 
@@ -96,7 +96,7 @@ impl Record {
     /// The position in the order of all changes: revision, and index within it.
     pub(crate) fn order(&self) -> (Revision, u32) {
         let mut r = Reader::new(&self.0[4 + self.key().len() + 1..]);
-        let mut next = || r.varint(WHAT).expect(CHECKED);
+        let mut next = || r.varint(SUBJECT).expect(CHECKED);
         (Revision(next()), next() as u32)
     }
 
@@ -120,9 +120,9 @@ impl Record {
     pub fn parts(&self) -> (Meta, &[u8], &[u8]) {
         let (flags, rest) = self.0[4 + self.key().len()..].split_first().expect(CHECKED);
         let mut r = Reader::new(rest);
-        let n: [u64; 6] = std::array::from_fn(|_| r.varint(WHAT).expect(CHECKED));
-        let tail = r.take(n[5] as usize, WHAT).expect(CHECKED);
-        let value = r.take(r.left(), WHAT).expect(CHECKED);
+        let n: [u64; 6] = std::array::from_fn(|_| r.varint(SUBJECT).expect(CHECKED));
+        let tail = r.take(n[5] as usize, SUBJECT).expect(CHECKED);
+        let value = r.take(r.remaining(), SUBJECT).expect(CHECKED);
         let meta = Meta {
             tombstone: flags & 1 == 1,
             mod_revision: Revision(n[0]),
@@ -146,7 +146,7 @@ impl Coded for Record {
     }
 
     fn read(r: &mut Reader<'_>, _: &'static str) -> Result<Self, DecodeError> {
-        Self::from_bytes(r.bytes(WHAT)?).ok_or(DecodeError::Malformed { what: WHAT })
+        Self::from_bytes(r.bytes(SUBJECT)?).ok_or(DecodeError::Malformed { subject: SUBJECT })
     }
 }
 

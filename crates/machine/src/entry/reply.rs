@@ -1,13 +1,13 @@
 //! The replies of the state machine. A rejection is also a reply: it is equal on every member, is
 //! remembered, and carries its facts.
 
-use crate::entry::calls::Answer;
+use crate::entry::calls::CallReply;
 use crate::entry::codec::{DecodeError, Reader, Write as _};
 use crate::entry::coded::{Coded, coded_enum, coded_struct, decode_all};
 use crate::entry::command::{MemberRole, Ticket};
 use crate::entry::consul;
 use crate::entry::record::Record;
-use crate::entry::refusal::{Refusal, text};
+use crate::entry::rule_error::{RuleError, text};
 use crate::entry::tree::TreeReply;
 use crate::types::*;
 use std::fmt;
@@ -49,8 +49,8 @@ impl Coded for Result<TxnReply, Rejection> {
         }
     }
 
-    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Self, DecodeError> {
-        Ok(if r.flag(what)? { Ok(TxnReply::read(r, what)?) } else { Err(Rejection::read(r, what)?) })
+    fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
+        Ok(if r.flag(subject)? { Ok(TxnReply::read(r, subject)?) } else { Err(Rejection::read(r, subject)?) })
     }
 }
 
@@ -63,7 +63,7 @@ coded_struct! {
 }
 
 coded_enum! {
-    pub enum OpReply as "answer" {
+    pub enum OpReply as "reply" {
         Put {
             prev: Option<Record>,
         } = 1,
@@ -81,13 +81,13 @@ coded_enum! {
         } = 16,
         SessionEnded = 17,
         Tree(TreeReply) = 18,
-        Consul(consul::Reply) = 19,
+        Consul(consul::ConsulReply) = 19,
         /// The compare that failed.
-        Failed(Box<Failed>) = 48,
+        Failed(Box<FailedCompare>) = 48,
         /// The reply to a call of the native API: the message of its reply.
-        Call(Arc<Answer>) = 49,
+        Call(Arc<CallReply>) = 49,
         /// The result of a tick of a schedule.
-        Ticked(Ticked) = 50,
+        Ticked(TickOutcome) = 50,
         /// The member after the operation.
         Member(Box<MemberRecord>) = 224,
         /// A system operation was done.
@@ -102,24 +102,24 @@ impl OpReply {
     /// again.
     pub(crate) fn repeats_state(&self) -> bool {
         use tenure_wire::tenure::v1::idempotency_begin_reply::Result::Replay;
-        let Self::Call(answer) = self else { return false };
-        matches!(&**answer, Answer::IdempotencyBegin(reply) if matches!(reply.result, Some(Replay(_))))
+        let Self::Call(reply) = self else { return false };
+        matches!(&**reply, CallReply::IdempotencyBegin(reply) if matches!(reply.result, Some(Replay(_))))
     }
 }
 
-impl From<Answer> for OpReply {
-    fn from(answer: Answer) -> Self {
-        Self::Call(Arc::new(answer))
+impl From<CallReply> for OpReply {
+    fn from(reply: CallReply) -> Self {
+        Self::Call(Arc::new(reply))
     }
 }
 
 coded_struct! {
     /// A compare that did not hold.
-    pub struct Failed as "a failed compare" {
+    pub struct FailedCompare as "a failed compare" {
         /// Its index in the list of compares.
         pub index: u32,
         /// A sentence for people.
-        pub why: Box<str>,
+        pub reason: Box<str>,
         pub facts: Vec<(Box<str>, Box<str>)>,
         /// For a compare of keys: the first key for which it did not hold. `None` if that key does
         /// not exist, or if it was another kind of compare.
@@ -130,11 +130,11 @@ coded_struct! {
 coded_enum! {
     /// The result of a proposed tick.
     #[derive(Eq)]
-    pub enum Ticked as "what became of a tick" {
+    pub enum TickOutcome as "what became of a tick" {
         /// It belongs to an earlier plan, or was already done.
         Stale = 1,
         /// It was done, or skipped as proposed.
-        Taken = 2,
+        Accepted = 2,
         /// The queue refused the job. The tick is still due.
         Refused(Box<str>) = 3,
     }
@@ -197,7 +197,7 @@ impl MemberRecord {
     }
 
     /// Whether it has ever started and registered.
-    pub fn has_come(&self) -> bool {
+    pub fn has_registered(&self) -> bool {
         self.storage != [0; 16]
     }
 }
@@ -231,14 +231,14 @@ coded_enum! {
         SessionExpired {
             session: SessionId,
         } = 9,
-        /// A limit of the state was reached; `what` names it.
+        /// A limit of the state was reached; `subject` names it.
         Quota {
-            what: &'static str,
+            subject: &'static str,
             limit: u64,
         } = 10,
         /// The table of remembered requests is full. Nothing was run.
         RateLimited {
-            what: &'static str,
+            subject: &'static str,
             limit: u64,
         } = 11,
         /// The request id was first used for a different request.
@@ -272,19 +272,19 @@ coded_enum! {
             holder: Option<Holder>,
         } = 17,
         NotFound {
-            what: &'static str,
+            subject: &'static str,
             name: Box<[u8]>,
         } = 18,
         Invalid {
-            why: Box<str>,
+            reason: Box<str>,
         } = 19,
         /// Refused by a native primitive, with its own code and facts.
-        Refused(Box<Refusal>) = 25,
-        /// One of several operations was refused. `place` is its index, counted from 0, as a path
-        /// through nested lists. `why` is never another `At`.
+        Refused(Box<RuleError>) = 25,
+        /// One of several operations was refused. `position` is its index, counted from 0, as a path
+        /// through nested lists. `reason` is never another `At`.
         At {
-            place: Box<str>,
-            why: Box<Rejection>,
+            position: Box<str>,
+            reason: Box<Rejection>,
         } = 26,
         /// The key exists, and is not as an operation expects. If `value_size` is set, the value
         /// was left out to save memory.
@@ -293,7 +293,7 @@ coded_enum! {
             value_size: Option<u64>,
         } = 27,
         /// The cluster's behaviour version does not support this yet.
-        NotYet {
+        NotYetSupported {
             behaviour: u16,
         } = 20,
         /// This member has the id, the name or the peer address. The id of a removed member is
@@ -323,19 +323,21 @@ coded_enum! {
 }
 
 impl Rejection {
-    pub(crate) fn invalid(why: impl Into<Box<str>>) -> Self {
-        Self::Invalid { why: why.into() }
+    pub(crate) fn invalid(reason: impl Into<Box<str>>) -> Self {
+        Self::Invalid { reason: reason.into() }
     }
 
     /// The reason, without the position of the operation.
     pub fn cause(&self) -> &Self {
-        if let Self::At { why, .. } = self { why } else { self }
+        if let Self::At { reason, .. } = self { reason } else { self }
     }
 
     /// The rejection without the value of a key. `None` if it has no value.
     pub(crate) fn without_value(&self) -> Option<Self> {
         match self {
-            Self::At { place, why } => Some(Self::At { place: place.clone(), why: Box::new(why.without_value()?) }),
+            Self::At { position, reason } => {
+                Some(Self::At { position: position.clone(), reason: Box::new(reason.without_value()?) })
+            }
             Self::KeyConflict { current, value_size: None } => Some(Self::KeyConflict {
                 current: Record::new(current.key(), current.meta(), current.tail(), b""),
                 value_size: Some(current.value().len() as u64),
@@ -351,8 +353,8 @@ pub(crate) fn describe_key(record: &Record) -> String {
     format!("key `{}` is at version {}, changed at {}", text(record.name()), meta.version, meta.mod_revision)
 }
 
-impl From<Refusal> for Rejection {
-    fn from(refusal: Refusal) -> Self {
+impl From<RuleError> for Rejection {
+    fn from(refusal: RuleError) -> Self {
         Self::Refused(Box::new(refusal))
     }
 }
@@ -361,7 +363,7 @@ impl From<Refusal> for Rejection {
 const NAMES: [&str; 12] = [
     name::OTHER,
     name::WAITERS,
-    name::SESSION_THINGS,
+    name::SESSION_RESOURCES,
     name::SESSION_REQUESTS,
     name::ONE_SHOT_REQUESTS,
     name::SESSION,
@@ -375,9 +377,9 @@ const NAMES: [&str; 12] = [
 
 /// The subject of a refusal, for `Quota`, `RateLimited` and `NotFound`.
 pub(crate) mod name {
-    pub(crate) const OTHER: &str = "things";
+    pub(crate) const OTHER: &str = "objects";
     pub(crate) const WAITERS: &str = "waiters of one lock";
-    pub(crate) const SESSION_THINGS: &str = "keys, locks and waits of one session";
+    pub(crate) const SESSION_RESOURCES: &str = "keys, locks and waits of one session";
     pub(crate) const SESSION_REQUESTS: &str = "open requests of one session";
     pub(crate) const ONE_SHOT_REQUESTS: &str = "remembered requests";
     pub(crate) const SESSION: &str = "session";
@@ -398,7 +400,7 @@ impl Coded for &'static str {
     fn read(r: &mut Reader<'_>, _: &'static str) -> Result<Self, DecodeError> {
         let number = r.byte("a name")?;
         let name = NAMES.get(usize::from(number)).copied();
-        name.ok_or(DecodeError::UnknownNumber { what: "name", number: u64::from(number) })
+        name.ok_or(DecodeError::UnknownNumber { subject: "name", number: u64::from(number) })
     }
 }
 
@@ -416,8 +418,10 @@ impl fmt::Display for Rejection {
             Self::SessionNotFound { session } => write!(f, "session {session} does not exist"),
             Self::SessionExists { session } => write!(f, "session {session} already exists"),
             Self::SessionExpired { session } => write!(f, "session {session} has ended"),
-            Self::Quota { what, limit } => write!(f, "at most {limit} {what} are allowed"),
-            Self::RateLimited { what, limit } => write!(f, "too many {what}: the limit is {limit}; try again later"),
+            Self::Quota { subject, limit } => write!(f, "at most {limit} {subject} are allowed"),
+            Self::RateLimited { subject, limit } => {
+                write!(f, "too many {subject}: the limit is {limit}; try again later")
+            }
             Self::Mismatch => write!(f, "this request id was first used for a different request"),
             Self::Held { name, holder, waiters } => {
                 write!(f, "lock `{}` is held by session {} under token {}", text(name), holder.session, holder.token)?;
@@ -444,12 +448,12 @@ impl fmt::Display for Rejection {
                     None => write!(f, ": the lock is free, its newest token was {newest}"),
                 }
             }
-            Self::NotFound { what, name } => write!(f, "{what} `{}` does not exist", text(name)),
-            Self::Invalid { why } => f.write_str(why),
-            Self::Refused(refusal) => f.write_str(&refusal.why),
-            Self::At { why, .. } => why.fmt(f),
+            Self::NotFound { subject, name } => write!(f, "{subject} `{}` does not exist", text(name)),
+            Self::Invalid { reason } => f.write_str(reason),
+            Self::Refused(refusal) => f.write_str(&refusal.reason),
+            Self::At { reason, .. } => reason.fmt(f),
             Self::KeyConflict { current, .. } => f.write_str(&describe_key(current)),
-            Self::NotYet { behaviour } => {
+            Self::NotYetSupported { behaviour } => {
                 write!(f, "this needs behaviour version {behaviour}, which the cluster has not reached")
             }
             Self::MemberExists { id, name, removed: true, .. } => {
@@ -515,7 +519,7 @@ pub struct Change {
 /// The results of applying an entry, in the order in which they must be sent: changes before
 /// replies.
 #[derive(Debug, Default)]
-pub struct Applied {
+pub struct ApplyOutput {
     /// If set, only callers of this member in this boot get replies. Others are computed only if
     /// they are remembered.
     pub callers: Option<(MemberId, u64)>,
@@ -526,7 +530,7 @@ pub struct Applied {
     pub sessions: Vec<SessionEvent>,
 }
 
-impl Applied {
+impl ApplyOutput {
     /// Whether a caller at this member waits for the reply.
     pub(crate) fn is_awaited(&self, ticket: Ticket) -> bool {
         self.callers.is_none_or(|callers| callers == (ticket.member, ticket.boot))

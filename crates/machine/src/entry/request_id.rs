@@ -3,11 +3,11 @@
 use tenure_wire::tenure::v1;
 
 use crate::entry::coded::coded_enum;
-use crate::entry::refusal::{Refusal, ensure};
+use crate::entry::rule_error::{RuleError, ensure};
 use crate::types::SessionId;
 
 /// The first half of the request ids that the server draws for callers without one.
-const DRAWN: [u8; 8] = *b"unheard.";
+const GENERATED_PREFIX: [u8; 8] = *b"unheard.";
 
 coded_enum! {
     /// The id of a request that changes something, so that a retry is answered and not repeated.
@@ -26,28 +26,28 @@ coded_enum! {
 
 impl RequestId {
     /// An id that no client sends, for a wait whose caller gave none.
-    pub(crate) fn drawn(number: u64) -> Self {
+    pub(crate) fn generated(number: u64) -> Self {
         let mut id = [0; 16];
-        id[..8].copy_from_slice(&DRAWN);
+        id[..8].copy_from_slice(&GENERATED_PREFIX);
         id[8..].copy_from_slice(&number.to_be_bytes());
         Self::Uuid(id)
     }
 
     /// Whether the server has drawn it. No client retries with such an id.
-    pub(crate) fn is_drawn(&self) -> bool {
-        matches!(self, Self::Uuid(id) if id.starts_with(&DRAWN))
+    pub(crate) fn is_generated(&self) -> bool {
+        matches!(self, Self::Uuid(id) if id.starts_with(&GENERATED_PREFIX))
     }
 }
 
 /// The request id in a message.
-pub fn request_id(meta: Option<&v1::RequestMeta>) -> Result<Option<RequestId>, Refusal> {
+pub fn request_id(meta: Option<&v1::RequestMeta>) -> Result<Option<RequestId>, RuleError> {
     use v1::request_meta::Id;
     Ok(Some(match meta.and_then(|meta| meta.id.as_ref()) {
         None => return Ok(None),
         Some(Id::Uuid(text)) => uuid(text)?,
         Some(Id::UuidBytes(bytes)) => {
             let uuid = <[u8; 16]>::try_from(&bytes[..]);
-            RequestId::Uuid(uuid.map_err(|_| Refusal::invalid("request.uuid_bytes", "a uuid must have 16 bytes"))?)
+            RequestId::Uuid(uuid.map_err(|_| RuleError::invalid("request.uuid_bytes", "a uuid must have 16 bytes"))?)
         }
         Some(Id::Session(at)) => {
             let session = session_id("request.session", at.session)?;
@@ -72,8 +72,9 @@ impl From<RequestId> for v1::RequestMeta {
 }
 
 /// Parses a uuid: 32 hexadecimal digits, with hyphens anywhere.
-pub fn uuid(text: &str) -> Result<RequestId, Refusal> {
-    let wrong = || Refusal::invalid("request.uuid", format!("`{text}` is not a uuid: it needs 32 hexadecimal digits"));
+pub fn uuid(text: &str) -> Result<RequestId, RuleError> {
+    let wrong =
+        || RuleError::invalid("request.uuid", format!("`{text}` is not a uuid: it needs 32 hexadecimal digits"));
     let mut uuid = [0u8; 16];
     let mut digits = 0;
     for byte in text.bytes().filter(|&byte| byte != b'-') {
@@ -86,13 +87,13 @@ pub fn uuid(text: &str) -> Result<RequestId, Refusal> {
 }
 
 /// The session id in a field. Zero means none.
-pub fn session_id(field: &str, id: u64) -> Result<SessionId, Refusal> {
+pub fn session_id(field: &str, id: u64) -> Result<SessionId, RuleError> {
     ensure(id >> 63 == 0, field, "a session id must be below 2^63").map(|()| SessionId(id))
 }
 
 /// The id of something that a request creates. It is derived from the request id, so that a retry
 /// gets the same one.
-pub fn id_made_by(request: &RequestId) -> u64 {
+pub fn derive_id(request: &RequestId) -> u64 {
     let parts: [u64; 2] = match request {
         RequestId::Uuid(uuid) => {
             let number = |bytes: &[u8]| bytes.iter().fold(0u64, |n, &byte| n << 8 | u64::from(byte));
@@ -117,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn uuids() {
+    fn parses_uuids() {
         let expected = RequestId::Uuid([
             0, 0x11, 0x22, 0x33, 0x44, 0x55, 0x66, 0x77, 0x88, 0x99, 0xaa, 0xbb, 0xcc, 0xdd, 0xee, 0xff,
         ]);

@@ -35,7 +35,7 @@ impl AclEntry {
 coded_enum! {
     /// What the newest change of a node was.
     #[derive(Copy, Eq)]
-    pub enum Touched as "a change of a node" {
+    pub enum ZnodeChangeKind as "a change of a node" {
         Created = 0,
         Data = 1,
         /// A child was created or deleted.
@@ -45,7 +45,7 @@ coded_enum! {
 }
 
 coded_struct! {
-    pub struct Node as "a node" {
+    pub struct Znode as "a node" {
         /// The revisions that created it, changed its data, and created or deleted a child.
         pub created: Revision,
         pub changed: Revision,
@@ -63,7 +63,7 @@ coded_struct! {
         pub owner: u64,
         /// When it is deleted, if nothing happens until then. Zero: never.
         pub until: LogTime,
-        pub touched: Touched,
+        pub last_change: ZnodeChangeKind,
         /// Empty if all clients may do everything.
         pub acl: Vec<AclEntry>,
         /// `None` is not the same as no bytes.
@@ -71,7 +71,7 @@ coded_struct! {
     }
 }
 
-impl Node {
+impl Znode {
     /// Equal nodes have equal bytes.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
@@ -107,7 +107,7 @@ coded_struct! {
 
 coded_enum! {
     pub enum TreeChange as "a change of the tree" {
-        Create(NewNode) = 1,
+        Create(NewZnode) = 1,
         Delete { path: Box<str>, version: i32 } = 2,
         SetData { path: Box<str>, data: Option<Arc<[u8]>>, version: i32 } = 3,
         SetAcl { path: Box<str>, acl: Vec<AclEntry>, version: i32 } = 4,
@@ -156,12 +156,12 @@ impl TreeWrite {
 }
 
 coded_struct! {
-    pub struct NewNode as "a new node" {
+    pub struct NewZnode as "a new node" {
         pub path: Box<str>,
         /// `None` is not the same as no bytes.
         pub data: Option<Arc<[u8]>>,
         pub acl: Vec<AclEntry>,
-        pub lasts: Lasts,
+        pub lifetime: ZnodeLifetime,
         /// Appends the next number of the parent to the path.
         pub is_sequential: bool,
     }
@@ -170,7 +170,7 @@ coded_struct! {
 coded_enum! {
     /// How long a node lasts.
     #[derive(Copy, Eq)]
-    pub enum Lasts as "a lifetime" {
+    pub enum ZnodeLifetime as "a lifetime" {
         UntilDeleted = 0,
         /// As long as the session that creates it.
         Session = 1,
@@ -188,7 +188,7 @@ const TTL: u64 = 0xff << 56;
 /// The longest time to live, in milliseconds.
 pub(crate) const TTL_MAX_MS: u64 = (1 << 40) - 1;
 
-impl Lasts {
+impl ZnodeLifetime {
     /// The owner of such a node, as ZooKeeper's clients see it.
     pub(crate) fn owner(self, session: SessionId) -> u64 {
         match self {
@@ -212,7 +212,7 @@ impl Lasts {
 coded_enum! {
     /// Why a change was refused. The numbers are those of ZooKeeper's protocol, without their sign.
     #[derive(Copy, Eq)]
-    pub enum NodeError as "an error of the tree" {
+    pub enum ZnodeError as "an error of the tree" {
         Unimplemented = 6,
         BadArguments = 8,
         NoNode = 101,
@@ -227,19 +227,19 @@ coded_enum! {
 
 coded_enum! {
     /// The reply to a [`TreeWrite`].
-    pub enum TreeReply as "a response of the tree" {
+    pub enum TreeReply as "a reply of the tree" {
         /// For each change its result.
         Done(Vec<TreeResult>) = 1,
         /// Nothing was changed, because of this change.
-        Failed { at: u32, why: NodeError } = 2,
+        Failed { at: u32, reason: ZnodeError } = 2,
     }
 }
 
 coded_enum! {
     pub enum TreeResult as "a result of the tree" {
-        Created { path: Box<str>, node: Arc<Node> } = 1,
+        Created { path: Box<str>, node: Arc<Znode> } = 1,
         /// The node after the change.
-        Set(Arc<Node>) = 2,
+        Set(Arc<Znode>) = 2,
         /// A node was deleted or checked.
         Done = 3,
     }

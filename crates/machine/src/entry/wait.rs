@@ -2,7 +2,7 @@
 
 use tenure_wire::tenure::v1;
 
-use crate::entry::refusal::{Refusal, ensure};
+use crate::entry::rule_error::{RuleError, ensure};
 use crate::types::LogTime;
 
 const WAIT_MAX_MS: u64 = 86_400_000;
@@ -42,9 +42,9 @@ pub trait CanWait {
     fn waits(&self) -> Wait;
 
     /// Ends the wait with the deadline of its call.
-    fn wait_at_most(&mut self, left_ms: Option<u64>);
+    fn wait_at_most(&mut self, remaining_ms: Option<u64>);
 
-    fn check_wait(&self) -> Result<(), Refusal> {
+    fn check_wait(&self) -> Result<(), RuleError> {
         let is_too_long = matches!(self.waits(), Wait::Ms(ms) if ms > WAIT_MAX_MS);
         ensure(!is_too_long, "wait_ms", "a wait can last at most 86,400,000 ms")
     }
@@ -54,22 +54,22 @@ macro_rules! can_wait {
     ($($request:ident($module:ident);)*) => {
         $(impl CanWait for v1::$request {
             fn waits(&self) -> Wait {
-                use v1::$module::Wait as Asked;
+                use v1::$module::Wait as WaitField;
                 match self.wait {
-                    None | Some(Asked::WaitMs(0) | Asked::Forever(false)) => Wait::None,
-                    Some(Asked::WaitMs(ms)) => Wait::Ms(ms),
-                    Some(Asked::Forever(true)) => Wait::Forever,
+                    None | Some(WaitField::WaitMs(0) | WaitField::Forever(false)) => Wait::None,
+                    Some(WaitField::WaitMs(ms)) => Wait::Ms(ms),
+                    Some(WaitField::Forever(true)) => Wait::Forever,
                 }
             }
 
-            fn wait_at_most(&mut self, left_ms: Option<u64>) {
+            fn wait_at_most(&mut self, remaining_ms: Option<u64>) {
                 let longest = match self.waits() {
                     Wait::None => return,
                     Wait::Ms(ms) => ms,
                     Wait::Forever => WAIT_MAX_MS,
                 };
-                if let Some(left) = left_ms {
-                    self.wait = Some(v1::$module::Wait::WaitMs(left.clamp(1, longest)));
+                if let Some(remaining) = remaining_ms {
+                    self.wait = Some(v1::$module::Wait::WaitMs(remaining.clamp(1, longest)));
                 }
             }
         })*

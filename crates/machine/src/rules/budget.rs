@@ -17,10 +17,10 @@ use std::collections::BTreeMap;
 
 use crate::entry::check::check_ops;
 use crate::entry::command::{Compare, CompareTarget, Delete, Limit, Op, Range, Txn};
-use crate::entry::refusal::{Refusal, RefusalCode};
 use crate::entry::reply::Rejection;
+use crate::entry::rule_error::{RuleError, RuleErrorCode};
 use crate::state::Machine;
-use crate::tables::keys::{Cost, RECORD_HEAD};
+use crate::tables::keys::{Cost, RECORD_OVERHEAD};
 use crate::types::*;
 
 /// Transactions with no more compares and operations on single keys than this are not counted.
@@ -86,17 +86,17 @@ impl<'a> Budget<'a> {
         self.spent.bytes = self.spent.bytes.saturating_add(bytes);
         let keys_max = self.machine.limit(Limit::TxnKeys);
         if self.spent.keys > keys_max {
-            let why = format!(
+            let reason = format!(
                 "the transaction would read more than {keys_max} keys (--max-txn-keys): narrow its ranges, or split it"
             );
-            return Err(too_large(why, keys_max, "--max-txn-keys"));
+            return Err(too_large(reason, keys_max, "--max-txn-keys"));
         }
-        let bytes_max = self.machine.limit(Limit::TxnAnswerBytes);
+        let bytes_max = self.machine.limit(Limit::TxnReplyBytes);
         if self.spent.bytes > bytes_max {
-            let why = format!(
+            let reason = format!(
                 "the response could have more than {bytes_max} bytes (--max-txn-answer-bytes): split the transaction"
             );
-            return Err(too_large(why, bytes_max, "--max-txn-answer-bytes"));
+            return Err(too_large(reason, bytes_max, "--max-txn-answer-bytes"));
         }
         Ok(())
     }
@@ -110,7 +110,7 @@ impl<'a> Budget<'a> {
     fn compare(&mut self, compare: &Compare, explains: bool) -> Result<(), Rejection> {
         let (count, largest) = match &compare.target {
             CompareTarget::Condition(_) => (1, 0),
-            _ if explains => self.machine.keys.of(&compare.span).largest(&compare.span, self.keys_left()),
+            _ if explains => self.machine.keys.of(&compare.span).largest(&compare.span, self.remaining_keys()),
             _ => (self.machine.keys.of(&compare.span).live_count(&compare.span), 0),
         };
         let each = match &compare.target {
@@ -129,7 +129,7 @@ impl<'a> Budget<'a> {
                 let old = if put.prev || put.keep_value { self.single(key) } else { 0 };
                 let kept = if put.keep_value { old } else { put.value.len() as u64 };
                 let bytes = self.puts.entry(key).or_default();
-                *bytes = (*bytes).max(key.len() as u64 + kept + RECORD_HEAD);
+                *bytes = (*bytes).max(key.len() as u64 + kept + RECORD_OVERHEAD);
                 self.spend(Cost { keys: 1, bytes: if put.prev { old } else { 0 } })
             }
             Op::Delete(delete) if delete.prev => self.range(&Range::of(delete.span.clone())),
@@ -141,13 +141,14 @@ impl<'a> Budget<'a> {
                 Ok(())
             }
             Op::Explain | Op::Require(_) => self.spend(Cost { keys: 10, bytes: 8 << 10 }),
-            Op::Call(asked) => self.spend(asked.call.cost(self.machine, self.namespace)),
+            Op::Call(logged) => self.spend(logged.call.cost(self.machine, self.namespace)),
             _ => self.spend(Cost { keys: 1, bytes: 0 }),
         }
     }
 
     fn range(&mut self, range: &Range) -> Result<(), Rejection> {
-        let mut cost = self.machine.keys.of(&range.span).range_cost(range, self.machine.revision, self.keys_left());
+        let mut cost =
+            self.machine.keys.of(&range.span).range_cost(range, self.machine.revision, self.remaining_keys());
         cost.keys += 1;
         self.spend(cost)?;
         let start = range.span.start.as_bytes();
@@ -163,14 +164,14 @@ impl<'a> Budget<'a> {
     /// The size of one key's record.
     fn single(&self, key: &[u8]) -> u64 {
         let own = self.puts.get(key).copied().unwrap_or(0);
-        own.max(self.machine.keys.get(key).map_or(0, |record| record.as_bytes().len() as u64 + RECORD_HEAD))
+        own.max(self.machine.keys.get(key).map_or(0, |record| record.as_bytes().len() as u64 + RECORD_OVERHEAD))
     }
 
-    fn keys_left(&self) -> u64 {
+    fn remaining_keys(&self) -> u64 {
         self.machine.limit(Limit::TxnKeys).saturating_sub(self.spent.keys)
     }
 }
 
-fn too_large(why: String, limit: u64, flag: &str) -> Rejection {
-    Refusal::new(RefusalCode::TooLarge, why).fact("limit", limit).fact("flag", flag).into()
+fn too_large(reason: String, limit: u64, flag: &str) -> Rejection {
+    RuleError::new(RuleErrorCode::TooLarge, reason).fact("limit", limit).fact("flag", flag).into()
 }

@@ -19,12 +19,12 @@ use tenure_wire::Method;
 use tenure_wire::tenure::v1;
 
 use crate::commit::Commit;
-use crate::entry::calls::{Answer, Call, list_of_changes};
-use crate::entry::command::{Added, Asked, Op, Txn};
-use crate::entry::refusal::Refusal;
+use crate::entry::calls::{Call, CallReply, list_of_changes};
+use crate::entry::command::{LoggedCall, Op, ServerInput, Txn};
 use crate::entry::reply::{OpReply, Rejection};
 use crate::entry::request_id::RequestId;
-use crate::rules::access::checks::{Caller, check_right};
+use crate::entry::rule_error::RuleError;
+use crate::rules::access::checks::{Caller, check_permission};
 use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::waits::Waiter;
@@ -33,7 +33,7 @@ use crate::types::*;
 /// A message that asks for a change, with its rule.
 pub(crate) trait Rule: Method {
     /// It only ends or keeps what exists, so it must work even when there is hardly any room.
-    const SETTLES: bool = false;
+    const ONLY_FINALIZES: bool = false;
 
     /// The behaviour version from which all members know the call.
     const SINCE: u16 = 1;
@@ -41,19 +41,19 @@ pub(crate) trait Rule: Method {
     /// Brings the request into the form that the log carries, before [`Self::check`]. Whatever can
     /// be written in several ways gets one form, so that a retry is the same request. The result
     /// must depend on the message alone.
-    fn normalize(&mut self) -> Result<(), Refusal> {
+    fn normalize(&mut self) -> Result<(), RuleError> {
         Ok(())
     }
 
     /// Refuses what is wrong in any state.
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         Ok(())
     }
 
     /// An upper bound of the bytes that it adds to the state; zero for calls that only free
     /// something.
     fn growth(&self) -> u64 {
-        if Self::SETTLES { 0 } else { 512 + 2 * self.encoded_len() as u64 }
+        if Self::ONLY_FINALIZES { 0 } else { 512 + 2 * self.encoded_len() as u64 }
     }
 
     /// Whether, in the current state, it would only return a stored reply. That takes no room, so
@@ -69,8 +69,8 @@ pub(crate) trait Rule: Method {
 
     /// Adapts a call without a request id, which cannot be retried for its reply. The wait must
     /// then end with the deadline of the call, and needs a name by which it can be cancelled.
-    /// `left_ms` is the time until the deadline.
-    fn without_request_id(&mut self, _left_ms: Option<u64>, _drawn: u64) {}
+    /// `remaining_ms` is the time until the deadline.
+    fn without_request_id(&mut self, _remaining_ms: Option<u64>, _random: u64) {}
 
     /// What to do if the caller disconnects before it is answered.
     fn on_disconnect(&self) -> Option<Call> {
@@ -78,7 +78,7 @@ pub(crate) trait Rule: Method {
     }
 
     /// The reply to a waiter that has timed out. `None`: TIMEOUT_WAITING.
-    fn timeout_answer(&self, _: &Machine, _: &Waiter) -> Option<Result<Self::Reply, Rejection>> {
+    fn timeout_reply(&self, _: &Machine, _: &Waiter) -> Option<Result<Self::Reply, Rejection>> {
         None
     }
 
@@ -95,13 +95,13 @@ pub(crate) trait Rule: Method {
 // function that chooses among them, and takes minutes for it.
 
 #[inline(never)]
-fn prepare<R: Rule>(call: &mut R) -> Result<(), Refusal> {
+fn prepare<R: Rule>(call: &mut R) -> Result<(), RuleError> {
     call.normalize()?;
     call.check()
 }
 
 #[inline(never)]
-fn check<R: Rule>(call: &R) -> Result<(), Refusal> {
+fn check<R: Rule>(call: &R) -> Result<(), RuleError> {
     call.check()
 }
 
@@ -121,26 +121,26 @@ macro_rules! connect_rules {
         impl Call {
             /// Brings the request into the form that the log carries, and refuses what is wrong in
             /// any state.
-            pub fn prepare(&mut self) -> Result<(), Refusal> {
+            pub fn prepare(&mut self) -> Result<(), RuleError> {
                 match self { $(Self::$name(it) => prepare(it),)* }
             }
 
-            fn check(&self) -> Result<(), Refusal> {
+            fn check(&self) -> Result<(), RuleError> {
                 match self { $(Self::$name(it) => check(it),)* }
             }
 
             /// See `Rule::without_request_id`.
-            pub fn without_request_id(&mut self, left_ms: Option<u64>, drawn: u64) {
-                match self { $(Self::$name(it) => it.without_request_id(left_ms, drawn),)* }
+            pub fn without_request_id(&mut self, remaining_ms: Option<u64>, drawn: u64) {
+                match self { $(Self::$name(it) => it.without_request_id(remaining_ms, drawn),)* }
             }
 
             /// Refuses callers who lack the right.
-            pub(crate) fn check_rights(&self, caller: &Caller<'_>) -> Result<(), Refusal> {
-                match self { $(Self::$name(_it) => check_right!(caller, _it, $($right)*),)* }
+            pub(crate) fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
+                match self { $(Self::$name(_it) => check_permission!(caller, _it, $($right)*),)* }
             }
 
-            pub fn only_settles(&self) -> bool {
-                match self { $(Self::$name(_) => <v1::$request as Rule>::SETTLES,)* }
+            pub fn only_finalizes(&self) -> bool {
+                match self { $(Self::$name(_) => <v1::$request as Rule>::ONLY_FINALIZES,)* }
             }
 
             fn since(&self) -> u16 {
@@ -167,16 +167,16 @@ macro_rules! connect_rules {
                 match self { $(Self::$name(it) => it.on_disconnect(),)* }
             }
 
-            pub(crate) fn timeout_answer(&self, machine: &Machine, waiter: &Waiter) -> Option<Result<Answer, Rejection>> {
-                match self { $(Self::$name(it) => it.timeout_answer(machine, waiter).map(|it| it.map(Answer::$name)),)* }
+            pub(crate) fn timeout_reply(&self, machine: &Machine, waiter: &Waiter) -> Option<Result<CallReply, Rejection>> {
+                match self { $(Self::$name(it) => it.timeout_reply(machine, waiter).map(|it| it.map(CallReply::$name)),)* }
             }
 
             pub(crate) fn cost(&self, machine: &Machine, namespace: NamespaceId) -> Cost {
                 match self { $(Self::$name(it) => it.cost(machine, namespace),)* }
             }
 
-            fn run(&self, commit: &mut Commit<'_>) -> Result<Answer, Rejection> {
-                match self { $(Self::$name(it) => run(it, commit).map(Answer::$name),)* }
+            fn run(&self, commit: &mut Commit<'_>) -> Result<CallReply, Rejection> {
+                match self { $(Self::$name(it) => run(it, commit).map(CallReply::$name),)* }
             }
         }
     };
@@ -185,17 +185,19 @@ macro_rules! connect_rules {
 list_of_changes!(connect_rules);
 
 impl Commit<'_> {
-    pub(crate) fn call(&mut self, asked: &Asked) -> Result<OpReply, Rejection> {
-        asked.call.check()?;
-        self.added = asked.added;
-        let answer = asked.call.run(self);
-        answer.map(Into::into).inspect_err(|rejection| self.m.tallies.refused(asked.call.token_of(), rejection))
+    pub(crate) fn call(&mut self, logged: &LoggedCall) -> Result<OpReply, Rejection> {
+        logged.call.check()?;
+        self.server_input = logged.server_input;
+        let reply = logged.call.run(self);
+        reply
+            .map(Into::into)
+            .inspect_err(|rejection| self.m.metrics.record_rejection(logged.call.token_kind(), rejection))
     }
 }
 
 impl Call {
     /// What its tokens belong to, for the metric of stale tokens.
-    fn token_of(&self) -> &'static str {
+    fn token_kind(&self) -> &'static str {
         match self.path().split('/').nth(1) {
             Some("tenure.v1.Locks") => "lock",
             Some("tenure.v1.Queues") => "job",
@@ -208,14 +210,14 @@ impl Call {
 
     /// A request id for a wait whose caller gave none. The session may outlive the caller and have
     /// other waits for the same thing, so this id says which wait to cancel.
-    pub fn drawn_id(&self, drawn: u64) -> Option<RequestId> {
+    pub fn generated_id(&self, random: u64) -> Option<RequestId> {
         let may_outlive = match self {
             Self::LockAcquire(it) => it.session != 0,
             Self::LockAcquireMany(it) => it.session != 0,
             Self::Reserve(_) => true,
             _ => false,
         };
-        may_outlive.then(|| RequestId::drawn(drawn))
+        may_outlive.then(|| RequestId::generated(random))
     }
 }
 
@@ -230,34 +232,34 @@ impl Txn {
     pub fn may_wait(&self) -> bool {
         // An operation that may wait is always the only one.
         match &self.then[..] {
-            [Op::Call(asked)] => asked.call.may_wait(),
+            [Op::Call(logged)] => logged.call.may_wait(),
             _ => false,
         }
     }
 
     /// What to do if the caller disconnects before it is answered. `None`: nothing, because it does
     /// not wait, or because it may retry under its request id.
-    pub fn leave(&self) -> Option<Self> {
-        let [Op::Call(asked)] = &self.then[..] else { return None };
-        let leave = match self.request {
-            None => asked.on_disconnect()?,
-            Some(id) if id.is_drawn() => asked.cancel_wait(id)?,
+    pub fn disconnect_txn(&self) -> Option<Self> {
+        let [Op::Call(logged)] = &self.then[..] else { return None };
+        let op = match self.request {
+            None => logged.on_disconnect()?,
+            Some(id) if id.is_generated() => logged.cancel_wait(id)?,
             Some(_) => return None,
         };
-        Some(Self { namespace: self.namespace, principal: self.principal.clone(), ..Self::of(leave) })
+        Some(Self { namespace: self.namespace, principal: self.principal.clone(), ..Self::of(op) })
     }
 }
 
 fn behaviour_needed(ops: &[Op]) -> u16 {
     let needs = ops.iter().map(|op| match op {
-        Op::Call(asked) => asked.call.since(),
+        Op::Call(logged) => logged.call.since(),
         Op::Txn(sub) => behaviour_needed(&sub.then).max(behaviour_needed(&sub.otherwise)),
         _ => 0,
     });
     needs.max().unwrap_or(0)
 }
 
-impl Asked {
+impl LoggedCall {
     /// The operation that cancels the wait with this request id.
     fn cancel_wait(&self, id: RequestId) -> Option<Op> {
         let id = Some(v1::RequestMeta::from(id));
@@ -281,9 +283,9 @@ impl Asked {
 
     /// What to do if the caller disconnects before it is answered.
     fn on_disconnect(&self) -> Option<Op> {
-        match self.added {
+        match self.server_input {
             // The call would have created this session for itself, and no one else knows it.
-            Added::Session(session) => Some(Op::SessionEnd { session, token: None }),
+            ServerInput::Session(session) => Some(Op::SessionEnd { session, token: None }),
             _ => self.call.on_disconnect().map(Into::into),
         }
     }
@@ -295,15 +297,15 @@ mod tests {
     use crate::entry::request_id::uuid;
 
     #[test]
-    fn a_wait_without_an_id_is_taken_back_alone() {
+    fn disconnect_cancels_only_the_wait_without_a_request_id() {
         let call = Call::LockAcquire(v1::LockAcquireRequest { name: "l".into(), session: 7, ..Default::default() });
-        let request = call.drawn_id(5);
+        let request = call.generated_id(5);
         let acquire = request.map(v1::RequestMeta::from);
         let cancel = v1::LockCancelRequest { name: "l".into(), session: 7, acquire, ..Default::default() };
         let txn = Txn { request, ..Txn::of(call.into()) };
-        assert_eq!(txn.leave().map(|leave| leave.then), Some(vec![cancel.into()]));
+        assert_eq!(txn.disconnect_txn().map(|leave| leave.then), Some(vec![cancel.into()]));
         // With its own request id, the caller may retry to get the reply.
         let own = Txn { request: uuid("00112233445566778899aabbccddeeff").ok(), ..txn };
-        assert_eq!(own.leave(), None);
+        assert_eq!(own.disconnect_txn(), None);
     }
 }

@@ -15,8 +15,8 @@ use crate::commit::{Commit, fenced};
 use crate::entry::check;
 use crate::entry::command::{Compare, CompareTarget, Condition, CounterWithin, Limit, Op, Relation, RequireLock, Txn};
 use crate::entry::record::{Meta, Record};
-use crate::entry::refusal::{Refusal, RefusalCode, text};
-use crate::entry::reply::{Failed, OpReply, Rejection, describe_key};
+use crate::entry::reply::{FailedCompare, OpReply, Rejection, describe_key};
+use crate::entry::rule_error::{RuleError, RuleErrorCode, text};
 use crate::rules::registry::reads::check_registered;
 use crate::rules::{configs, schedules};
 use crate::state::Machine;
@@ -26,7 +26,7 @@ use crate::types::*;
 
 impl Condition {
     /// Refuses what is wrong in any state.
-    pub fn check(&self) -> Result<(), Refusal> {
+    pub fn check(&self) -> Result<(), RuleError> {
         match self {
             Self::Registered(instance) => check_registered(instance),
             Self::ScheduleAt(at) => schedules::check_name("compares.schedule.name", &at.name),
@@ -43,19 +43,21 @@ pub(crate) struct Branch<'t> {
     /// Those of the nested transactions in `ops`, in their order.
     pub(crate) nested: Vec<Branch<'t>>,
     /// The compare that did not hold, if the list explains it.
-    pub(crate) failed: Option<Box<Failed>>,
+    pub(crate) failed: Option<Box<FailedCompare>>,
 }
 
 /// Adds the index of the refused operation. One in a nested list already has an index there.
-pub(crate) fn add_place(rejection: Rejection, ops: &[Op], at: usize) -> Rejection {
+pub(crate) fn add_position(rejection: Rejection, ops: &[Op], at: usize) -> Rejection {
     let is_of_next = matches!(&ops[at], Op::Require(condition) if matches!(**condition, Condition::KeyIs(_)));
     if !ops[at].is_from_caller() && !is_of_next {
         return rejection;
     }
-    let place = ops[..at].iter().filter(|op| op.is_from_caller()).count();
+    let position = ops[..at].iter().filter(|op| op.is_from_caller()).count();
     match rejection {
-        Rejection::At { place: within, why } => Rejection::At { place: format!("{place}.{within}").into(), why },
-        why => Rejection::At { place: place.to_string().into(), why: Box::new(why) },
+        Rejection::At { position: within, reason } => {
+            Rejection::At { position: format!("{position}.{within}").into(), reason }
+        }
+        reason => Rejection::At { position: position.to_string().into(), reason: Box::new(reason) },
     }
 }
 
@@ -63,17 +65,17 @@ impl Commit<'_> {
     /// Returns the compare that failed.
     pub(crate) fn explain(&mut self) -> Result<OpReply, Rejection> {
         let failed = self.failed.take();
-        let why = "the operation that explains a failed compare must be the first one";
-        failed.map(OpReply::Failed).ok_or_else(|| Rejection::invalid(why))
+        let reason = "the operation that explains a failed compare must be the first one";
+        failed.map(OpReply::Failed).ok_or_else(|| Rejection::invalid(reason))
     }
 
     /// Refuses the transaction unless the condition holds.
     pub(crate) fn require(&mut self, condition: &Condition) -> Result<OpReply, Rejection> {
         let checked = self.m.check_condition(self.txn.namespace, condition);
         if let Err(Rejection::Refused(refusal)) = &checked
-            && refusal.code == RefusalCode::Fenced
+            && refusal.code == RuleErrorCode::Fenced
         {
-            self.m.tallies.fenced("requirement");
+            self.m.metrics.record_fenced("requirement");
         }
         checked.map(|_| OpReply::Done)
     }
@@ -104,7 +106,7 @@ impl Machine {
 
     /// Decides the compares of a transaction, and those of the nested transactions that will run,
     /// before the first operation: as in etcd, nested compares do not see its changes.
-    pub(crate) fn decide<'t>(
+    pub(crate) fn select_branch<'t>(
         &self,
         namespace: NamespaceId,
         compares: &[Compare],
@@ -114,7 +116,7 @@ impl Machine {
         let failed = compares.iter().position(|c| !self.compare(namespace, c));
         let ops = if failed.is_none() { then } else { otherwise };
         let nested = ops.iter().filter_map(|op| match op {
-            Op::Txn(sub) => Some(self.decide(namespace, &sub.compares, &sub.then, &sub.otherwise)),
+            Op::Txn(sub) => Some(self.select_branch(namespace, &sub.compares, &sub.then, &sub.otherwise)),
             _ => None,
         });
         let explained = failed.filter(|_| matches!(ops.first(), Some(Op::Explain)));
@@ -169,52 +171,52 @@ impl Machine {
                 if any.iter().any(|expected| self.compare(namespace, expected)) {
                     return Ok(());
                 }
-                let Failed { why, facts, record, .. } = self.explain_keys(0, first);
+                let FailedCompare { reason, facts, record, .. } = self.explain_keys(0, first);
                 Err(match record {
                     Some(current) => Rejection::KeyConflict { current, value_size: None },
-                    None => Refusal { facts, ..Refusal::new(RefusalCode::Conflict, why) }.into(),
+                    None => RuleError { facts, ..RuleError::new(RuleErrorCode::Conflict, reason) }.into(),
                 })
             }
         }
     }
 
     /// Describes a compare that did not hold.
-    pub(crate) fn explain(&self, namespace: NamespaceId, index: usize, compare: &Compare) -> Failed {
+    pub(crate) fn explain(&self, namespace: NamespaceId, index: usize, compare: &Compare) -> FailedCompare {
         let index = index as u32;
         let CompareTarget::Condition(condition) = &compare.target else {
             return self.explain_keys(index, compare);
         };
         match self.check_condition(namespace, condition) {
             Err(rejection) => {
-                let why = rejection.to_string().into();
-                Failed { index, why, facts: facts_of(rejection), record: None }
+                let reason = rejection.to_string().into();
+                FailedCompare { index, reason, facts: facts_of(rejection), record: None }
             }
-            Ok(()) => Failed { index, why: "the condition holds".into(), facts: Vec::new(), record: None },
+            Ok(()) => FailedCompare { index, reason: "the condition holds".into(), facts: Vec::new(), record: None },
         }
     }
 
-    fn explain_keys(&self, index: u32, compare: &Compare) -> Failed {
+    fn explain_keys(&self, index: u32, compare: &Compare) -> FailedCompare {
         let fails = |record: &&Record| {
             let (meta, _, value) = record.parts();
             !satisfies(compare, &meta, Some(value))
         };
         let record = self.keys.of(&compare.span).live(&compare.span).find(fails).cloned();
         let name = text(record.as_ref().map_or(compare.span.start.name(), Record::name));
-        let (why, facts) = match &record {
+        let (reason, facts) = match &record {
             None => (format!("key `{name}` does not exist"), vec![("name", name)]),
             Some(record) => {
                 (describe_key(record), vec![("name", name), ("version", record.meta().version.to_string())])
             }
         };
         let facts = facts.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
-        Failed { index, why: why.into(), facts, record }
+        FailedCompare { index, reason: reason.into(), facts, record }
     }
 }
 
 fn out_of_bounds(bounds: &CounterWithin, value: i64) -> Rejection {
     let name = String::from_utf8_lossy(&bounds.name);
-    let why = format!("counter `{name}` is {value}, not within {} and {}", bounds.min, bounds.max);
-    Refusal::new(RefusalCode::Conflict, why).fact("name", name).fact("value", value).into()
+    let reason = format!("counter `{name}` is {value}, not within {} and {}", bounds.min, bounds.max);
+    RuleError::new(RuleErrorCode::Conflict, reason).fact("name", name).fact("value", value).into()
 }
 
 /// The facts of a refusal, for a failed compare.

@@ -26,11 +26,11 @@ use tenure_wire::tenure::v1;
 
 use crate::commit::Commit;
 use crate::entry::codec;
-use crate::entry::command::Added;
-use crate::entry::refusal::{Refusal, RefusalCode, either, ensure, text, text_or_bytes};
+use crate::entry::command::ServerInput;
 use crate::entry::reply::Rejection;
+use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text, text_or_bytes, text_or_bytes_field};
 use crate::rules::calls::Rule;
-use crate::rules::reads::{Read, View};
+use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
 use crate::tables::schema::{Config, ConfigCandidate, ConfigSchema, ConfigVersion, ObjectKey};
 use crate::types::*;
@@ -52,18 +52,18 @@ const VERSIONS_BYTES_MAX: u64 = 1 << 20;
 /// Separates the key from the number of a version.
 const SEPARATOR: u8 = 0;
 /// What a key or a version takes besides texts and contents.
-const THING_BYTES: u64 = 1_024;
+const OVERHEAD_BYTES: u64 = 1_024;
 
 impl Config {
     /// A key without versions.
     fn new(revision: Revision, gap: u64) -> Self {
-        Self { revision, passed_over: gap, newest_schema: gap, ..Self::default() }
+        Self { revision, skipped_up_to: gap, newest_schema: gap, ..Self::default() }
     }
 
     /// The same key after a gap in the numbers: see `restore.rs`.
     pub(crate) fn after_gap(self, gap: u64) -> Self {
-        let (passed_over, newest_schema) = (self.newest.max(self.passed_over) + gap, self.newest_schema + gap);
-        Self { passed_over, newest_schema, ..self }
+        let (passed_over, newest_schema) = (self.newest.max(self.skipped_up_to) + gap, self.newest_schema + gap);
+        Self { skipped_up_to: passed_over, newest_schema, ..self }
     }
 
     /// The version that an instance gets. Labels are written `name=value`. Without an id and labels
@@ -76,17 +76,17 @@ impl Config {
         let is_known = !instance.is_empty() || !labels.is_empty();
         // Instances without an id look the same, so they all count as the last one: they only get a
         // full share.
-        let place = |number| if instance.is_empty() { ROLLOUT_ALL - 1 } else { bucket(key, number, instance) };
+        let position = |number| if instance.is_empty() { ROLLOUT_ALL - 1 } else { bucket(key, number, instance) };
         let staged = self.candidate.as_ref().filter(|ConfigCandidate { version, rollout }| {
             is_known
                 && rollout.labels.iter().all(|(name, value)| own(name) == Some(value))
-                && place(version.number) < rollout.share
+                && position(version.number) < rollout.share
         });
         staged.map(|candidate| &candidate.version).or(self.current.as_ref())
     }
 
     /// The version that an instance gets, as a message.
-    pub fn given(&self, key: &str, instance: &str, labels: &[String]) -> Option<v1::ConfigVersion> {
+    pub fn message_for_instance(&self, key: &str, instance: &str, labels: &[String]) -> Option<v1::ConfigVersion> {
         self.for_instance(key, instance, labels).map(|version| self.to_message(key, version, true))
     }
 
@@ -135,7 +135,7 @@ fn bucket(key: &str, version: u64, instance: &str) -> u32 {
 // ---- Changes ----
 
 /// Who creates a new version, why, and which version it follows.
-struct Note<'a> {
+struct ChangeInfo<'a> {
     key: &'a str,
     author: &'a str,
     comment: &'a str,
@@ -144,7 +144,7 @@ struct Note<'a> {
 
 macro_rules! notes {
     ($($request:ident)*) => {
-        $(impl<'a> From<&'a v1::$request> for Note<'a> {
+        $(impl<'a> From<&'a v1::$request> for ChangeInfo<'a> {
             fn from(it: &'a v1::$request) -> Self {
                 Self { key: &it.key, author: &it.author, comment: &it.comment, expect: it.expect_version }
             }
@@ -154,8 +154,8 @@ macro_rules! notes {
 
 notes!(ConfigPublishRequest ConfigRollbackRequest ConfigDeleteRequest);
 
-impl Note<'_> {
-    fn check(&self) -> Result<(), Refusal> {
+impl ChangeInfo<'_> {
+    fn check(&self) -> Result<(), RuleError> {
         check_config_key("key", self.key)?;
         let fits = self.author.len() + self.comment.len() <= NOTES_BYTES_MAX;
         ensure(fits, "comment", "author and comment can have at most 4,096 bytes together")
@@ -163,116 +163,117 @@ impl Note<'_> {
 }
 
 impl Rule for v1::ConfigPublishRequest {
-    fn check(&self) -> Result<(), Refusal> {
-        Note::from(self).check()?;
-        check_size("content", either("content", &self.content, &self.content_bytes)?, CONTENT_BYTES_MAX)?;
+    fn check(&self) -> Result<(), RuleError> {
+        ChangeInfo::from(self).check()?;
+        check_size("content", text_or_bytes_field("content", &self.content, &self.content_bytes)?, CONTENT_BYTES_MAX)?;
         ensure(self.media_type.len() <= MEDIA_BYTES_MAX, "media_type", "a media type can have at most 255 bytes")?;
         self.rollout.iter().try_for_each(check_rollout)
     }
 
     fn growth(&self) -> u64 {
-        THING_BYTES + 2 * self.encoded_len() as u64
+        OVERHEAD_BYTES + 2 * self.encoded_len() as u64
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ConfigChangeReply, Rejection> {
-        let (place, config) = commit.config(&self.key);
+        let (object_key, config) = commit.config(&self.key);
         let config = config.unwrap_or_else(|| Config::new(commit.at, commit.m.gap));
         let version = commit.next_version(self.into(), &config)?;
-        check_schema(&self.key, &config, commit.added)?;
-        let content = either("content", &self.content, &self.content_bytes)?;
+        check_schema(&self.key, &config, commit.server_input)?;
+        let content = text_or_bytes_field("content", &self.content, &self.content_bytes)?;
         let version = ConfigVersion {
             media: self.media_type.as_str().into(),
             digest: Sha256::digest(content).into(),
             content: content.into(),
             ..version
         };
-        Ok(commit.add_version(&self.key, &place, config, version, self.rollout.clone())?)
+        Ok(commit.add_version(&self.key, &object_key, config, version, self.rollout.clone())?)
     }
 }
 
 impl Rule for v1::ConfigRollbackRequest {
-    fn check(&self) -> Result<(), Refusal> {
-        Note::from(self).check()?;
+    fn check(&self) -> Result<(), RuleError> {
+        ChangeInfo::from(self).check()?;
         ensure(self.version > 0, "version", "specify which version to copy")
     }
 
     fn growth(&self) -> u64 {
-        THING_BYTES + 2 * (CONTENT_BYTES_MAX + self.encoded_len()) as u64
+        OVERHEAD_BYTES + 2 * (CONTENT_BYTES_MAX + self.encoded_len()) as u64
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ConfigChangeReply, Rejection> {
-        let (place, config) = commit.known_config(&self.key)?;
+        let (object_key, config) = commit.existing_config(&self.key)?;
         let version = commit.next_version(self.into(), &config)?;
         let old = commit.m.config_version(commit.txn.namespace, &self.key, self.version);
         let old = old.filter(|old| !old.deleted).ok_or_else(|| not_kept(&self.key, self.version))?;
-        check_schema(&self.key, &config, commit.added)?;
+        check_schema(&self.key, &config, commit.server_input)?;
         let (media, digest, content) = (old.media.clone(), old.digest, old.content.clone());
         let version = ConfigVersion { media, digest, content, copy_of: self.version, ..version };
-        Ok(commit.add_version(&self.key, &place, config, version, None)?)
+        Ok(commit.add_version(&self.key, &object_key, config, version, None)?)
     }
 }
 
 impl Rule for v1::ConfigDeleteRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
-        Note::from(self).check()?;
+    fn check(&self) -> Result<(), RuleError> {
+        ChangeInfo::from(self).check()?;
         let is_alone = self.expect_version.is_none() && self.author.is_empty() && self.comment.is_empty();
-        let why = "a purge leaves no version, so it cannot have an author, a comment or `expect_version`";
-        ensure(self.purge_version.is_none() || is_alone, "purge_version", why)?;
+        let reason = "a purge leaves no version, so it cannot have an author, a comment or `expect_version`";
+        ensure(self.purge_version.is_none() || is_alone, "purge_version", reason)?;
         ensure(self.purge_version != Some(0), "purge_version", "versions begin with 1")
     }
 
     fn growth(&self) -> u64 {
-        if self.purge_version.is_none() { THING_BYTES + self.encoded_len() as u64 } else { 0 }
+        if self.purge_version.is_none() { OVERHEAD_BYTES + self.encoded_len() as u64 } else { 0 }
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ConfigChangeReply, Rejection> {
-        let (place, config) = commit.known_config(&self.key)?;
+        let (object_key, config) = commit.existing_config(&self.key)?;
         if let Some(newest) = self.purge_version {
-            return Ok(commit.purge(&self.key, newest, &place, &config)?);
+            return Ok(commit.purge(&self.key, newest, &object_key, &config)?);
         }
         let version = commit.next_version(self.into(), &config)?;
         if config.current.is_none() {
             return Err(missing(&self.key).into());
         }
         let version = ConfigVersion { deleted: true, ..version };
-        Ok(commit.add_version(&self.key, &place, config, version, None)?)
+        Ok(commit.add_version(&self.key, &object_key, config, version, None)?)
     }
 }
 
 impl Rule for v1::ConfigSetSchemaRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_config_key("key", &self.key)?;
         check_size("schema", self.schema.as_bytes(), SCHEMA_BYTES_MAX)
     }
 
     fn growth(&self) -> u64 {
-        if self.schema.is_empty() { 0 } else { THING_BYTES + self.encoded_len() as u64 }
+        if self.schema.is_empty() { 0 } else { OVERHEAD_BYTES + self.encoded_len() as u64 }
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ConfigChangeReply, Rejection> {
-        let (place, mut config) = commit.known_config(&self.key)?;
-        check_settled(&self.key, &config)?;
+        let (object_key, mut config) = commit.existing_config(&self.key)?;
+        check_no_rollout(&self.key, &config)?;
         let (in_force, current) = (config.schema_number(), config.current_number());
-        let checked = commit.added.checked_with();
+        let checked = commit.server_input.checked_with();
         if self.expect_schema.is_some_and(|expect| expect != in_force) {
-            let why = format!("`{}` has schema {in_force}", self.key);
-            return Err(conflict(&self.key, why, &config).into());
+            let reason = format!("`{}` has schema {in_force}", self.key);
+            return Err(conflict(&self.key, reason, &config).into());
         }
         if !self.schema.is_empty() && checked != current {
-            let why = format!("`{}` was published while the schema was checked: it is at {}", self.key, config.newest);
-            return Err(conflict(&self.key, why, &config).fact("checked", checked).into());
+            let reason =
+                format!("`{}` was published while the schema was checked: it is at {}", self.key, config.newest);
+            return Err(conflict(&self.key, reason, &config).fact("checked", checked).into());
         }
         config.newest_schema += u64::from(!self.schema.is_empty());
         let (number, text) = (config.newest_schema, self.schema.as_bytes().into());
         config.schema = Some(ConfigSchema { number, revision: commit.at, text }).filter(|_| !self.schema.is_empty());
-        Ok(commit.put_config(&place, current, config))
+        Ok(commit.put_config(&object_key, current, config))
     }
 }
 
 impl Rule for v1::ConfigStageRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_candidate(&self.key, self.version)?;
         ensure(self.rollout.is_some(), "rollout", "specify which instances get the candidate")?;
         self.rollout.iter().try_for_each(check_rollout)
@@ -283,14 +284,14 @@ impl Rule for v1::ConfigStageRequest {
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ConfigChangeReply, Rejection> {
-        let (place, config, version) = commit.staged(&self.key, self.version)?;
+        let (object_key, config, version) = commit.take_candidate(&self.key, self.version)?;
         let candidate = Some(ConfigCandidate { version, rollout: self.rollout.clone().unwrap_or_default() });
-        Ok(commit.put_config(&place, self.version, Config { candidate, ..config }))
+        Ok(commit.put_config(&object_key, self.version, Config { candidate, ..config }))
     }
 }
 
 impl Rule for v1::ConfigPromoteRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_candidate(&self.key, self.version)
     }
 
@@ -299,54 +300,54 @@ impl Rule for v1::ConfigPromoteRequest {
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ConfigChangeReply, Rejection> {
-        let (place, config, version) = commit.staged(&self.key, self.version)?;
-        Ok(commit.put_config(&place, self.version, Config { current: Some(version), ..config }))
+        let (object_key, config, version) = commit.take_candidate(&self.key, self.version)?;
+        Ok(commit.put_config(&object_key, self.version, Config { current: Some(version), ..config }))
     }
 }
 
 impl Rule for v1::ConfigAbortRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_candidate(&self.key, self.version)
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ConfigChangeReply, Rejection> {
-        let (place, config, _) = commit.staged(&self.key, self.version)?;
-        Ok(commit.put_config(&place, self.version, config))
+        let (object_key, config, _) = commit.take_candidate(&self.key, self.version)?;
+        Ok(commit.put_config(&object_key, self.version, config))
     }
 }
 
 impl Commit<'_> {
     fn config(&self, key: &str) -> (ObjectKey, Option<Config>) {
-        let place = self.object_key::<Config>(key.as_bytes());
-        let config = self.object::<Config>(&place).cloned();
-        (place, config)
+        let object_key = self.object_key::<Config>(key.as_bytes());
+        let config = self.object::<Config>(&object_key).cloned();
+        (object_key, config)
     }
 
     /// A key that exists, or is only marked as deleted.
-    fn known_config(&self, key: &str) -> Result<(ObjectKey, Config), Refusal> {
-        let (place, config) = self.config(key);
-        Ok((place, config.ok_or_else(|| missing(key))?))
+    fn existing_config(&self, key: &str) -> Result<(ObjectKey, Config), RuleError> {
+        let (object_key, config) = self.config(key);
+        Ok((object_key, config.ok_or_else(|| missing(key))?))
     }
 
     /// Takes the candidate out of a key. It must have this number.
-    fn staged(&self, key: &str, number: u64) -> Result<(ObjectKey, Config, ConfigVersion), Refusal> {
-        let (place, mut config) = self.known_config(key)?;
+    fn take_candidate(&self, key: &str, number: u64) -> Result<(ObjectKey, Config, ConfigVersion), RuleError> {
+        let (object_key, mut config) = self.existing_config(key)?;
         match config.candidate.take_if(|candidate| candidate.version.number == number) {
-            Some(candidate) => Ok((place, config, candidate.version)),
+            Some(candidate) => Ok((object_key, config, candidate.version)),
             None => {
-                let why = match config.candidate_number() {
+                let reason = match config.candidate_number() {
                     0 => format!("`{key}` has no candidate"),
                     other => format!("the candidate of `{key}` is version {other}"),
                 };
-                Err(conflict(key, why, &config))
+                Err(conflict(key, reason, &config))
             }
         }
     }
 
     /// Stores a key after a change that was about `version`.
-    fn put_config(&mut self, place: &ObjectKey, version: u64, config: Config) -> v1::ConfigChangeReply {
+    fn put_config(&mut self, object_key: &ObjectKey, version: u64, config: Config) -> v1::ConfigChangeReply {
         let reply = v1::ConfigChangeReply {
             version,
             current_version: config.current_number(),
@@ -354,21 +355,21 @@ impl Commit<'_> {
             schema: config.schema_number(),
             ..Default::default()
         };
-        self.put_object(place, Config { revision: self.at, ..config });
+        self.put_object(object_key, Config { revision: self.at, ..config });
         reply
     }
 
     /// The next version, without its content.
-    fn next_version(&self, note: Note<'_>, config: &Config) -> Result<ConfigVersion, Refusal> {
-        if note.expect.is_some_and(|expect| expect != config.current_number()) {
-            return Err(unexpected(note.key, config));
+    fn next_version(&self, info: ChangeInfo<'_>, config: &Config) -> Result<ConfigVersion, RuleError> {
+        if info.expect.is_some_and(|expect| expect != config.current_number()) {
+            return Err(unexpected(info.key, config));
         }
-        check_settled(note.key, config)?;
+        check_no_rollout(info.key, config)?;
         Ok(ConfigVersion {
-            number: config.newest.max(config.passed_over) + 1,
+            number: config.newest.max(config.skipped_up_to) + 1,
             revision: self.at,
-            author: note.author.into(),
-            comment: note.comment.into(),
+            author: info.author.into(),
+            comment: info.comment.into(),
             time_ms: self.m.wall.0,
             schema: config.schema_number(),
             ..ConfigVersion::default()
@@ -380,11 +381,11 @@ impl Commit<'_> {
     fn add_version(
         &mut self,
         key: &str,
-        place: &ObjectKey,
+        object_key: &ObjectKey,
         mut config: Config,
         version: ConfigVersion,
         rollout: Option<v1::ConfigRollout>,
-    ) -> Result<v1::ConfigChangeReply, Refusal> {
+    ) -> Result<v1::ConfigChangeReply, RuleError> {
         let number = version.number;
         assert!(number > config.newest, "version {number} of `{key}` is not newer than {}", config.newest);
         self.put_object(&self.object_key::<ConfigVersion>(&version_name(key, number)), version.clone());
@@ -393,16 +394,16 @@ impl Commit<'_> {
         match rollout {
             Some(rollout) if config.current.is_some() => config.candidate = Some(ConfigCandidate { version, rollout }),
             Some(_) => {
-                let why = "the first version cannot be rolled out in steps, because it has no predecessor";
-                return Err(Refusal::invalid("rollout", why));
+                let reason = "the first version cannot be rolled out in steps, because it has no predecessor";
+                return Err(RuleError::invalid("rollout", reason));
             }
             None => config.current = Some(version).filter(|version| !version.deleted),
         }
-        self.forget_old_versions(key, &mut config);
-        Ok(self.put_config(place, number, config))
+        self.prune_old_versions(key, &mut config);
+        Ok(self.put_config(object_key, number, config))
     }
 
-    fn forget_old_versions(&mut self, key: &str, config: &mut Config) {
+    fn prune_old_versions(&mut self, key: &str, config: &mut Config) {
         let in_use = [config.current_number(), config.newest];
         let mut bytes: u64 = config.kept.iter().map(|(_, size)| size).sum();
         // Old versions make room, so that a new one is not refused.
@@ -420,16 +421,16 @@ impl Commit<'_> {
         &mut self,
         key: &str,
         newest: u64,
-        place: &ObjectKey,
+        object_key: &ObjectKey,
         config: &Config,
-    ) -> Result<v1::ConfigChangeReply, Refusal> {
+    ) -> Result<v1::ConfigChangeReply, RuleError> {
         if config.newest != newest {
             return Err(conflict(key, format!("the newest version of `{key}` is {}", config.newest), config));
         }
         for (number, _) in &config.kept {
             self.remove_object(&self.object_key::<ConfigVersion>(&version_name(key, *number)));
         }
-        self.remove_object(place);
+        self.remove_object(object_key);
         Ok(v1::ConfigChangeReply { version: newest, ..Default::default() })
     }
 }
@@ -447,26 +448,27 @@ impl Machine {
     }
 
     /// Refuses unless this is the current version.
-    pub(crate) fn check_config_at(&self, namespace: NamespaceId, at: &v1::ConfigAt) -> Result<(), Refusal> {
+    pub(crate) fn check_config_at(&self, namespace: NamespaceId, at: &v1::ConfigAt) -> Result<(), RuleError> {
         match self.object::<Config>(namespace, at.key.as_bytes()) {
             config if config.map_or(0, Config::current_number) == at.version => Ok(()),
             Some(config) => Err(unexpected(&at.key, config)),
             None => {
-                Err(Refusal::conflict(&at.key, format!("configuration `{}` does not exist", at.key)).fact("version", 0))
+                Err(RuleError::conflict(&at.key, format!("configuration `{}` does not exist", at.key))
+                    .fact("version", 0))
             }
         }
     }
 }
 
 impl Read for v1::ConfigGetRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::ConfigGetReply, Refusal> {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::ConfigGetReply, RuleError> {
         check_config_key("key", &self.key)?;
         check_instance(&self.instance, &self.labels)?;
         ensure(self.version != Some(0), "version", "versions begin with 1: leave it out for the current one")?;
-        let config = known(view, &self.key, self.version())?;
+        let config = existing_config(view, &self.key, self.version())?;
         let version = match self.version {
             None => {
-                let given = config.given(&self.key, &self.instance, &self.labels);
+                let given = config.message_for_instance(&self.key, &self.instance, &self.labels);
                 given.ok_or_else(|| missing(&self.key).fact("version", config.newest))?
             }
             Some(number) => {
@@ -488,9 +490,9 @@ impl Read for v1::ConfigGetRequest {
 }
 
 impl Read for v1::ConfigHistoryRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::ConfigHistoryReply, Refusal> {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::ConfigHistoryReply, RuleError> {
         check_config_key("key", &self.key)?;
-        let config = known(view, &self.key, 0)?;
+        let config = existing_config(view, &self.key, 0)?;
         let kept = config.kept.iter().rev();
         let kept = kept.filter_map(|(number, _)| view.machine.config_version(view.namespace, &self.key, *number));
         Ok(v1::ConfigHistoryReply {
@@ -503,7 +505,7 @@ impl Read for v1::ConfigHistoryRequest {
 }
 
 impl Read for v1::ConfigListRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::ConfigListReply, Refusal> {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::ConfigListReply, RuleError> {
         let newest = |key: String, config: &Config| {
             let deleted = || view.machine.config_version(view.namespace, &key, config.newest).filter(|_| self.deleted);
             let version = config.current.as_ref().or_else(deleted)?;
@@ -515,27 +517,27 @@ impl Read for v1::ConfigListRequest {
 }
 
 /// A key that exists, or is only marked as deleted. `version` is the requested one.
-fn known<'a>(view: &View<'a>, key: &str, version: u64) -> Result<&'a Config, Refusal> {
+fn existing_config<'a>(view: &QueryContext<'a>, key: &str, version: u64) -> Result<&'a Config, RuleError> {
     let found = view.machine.object::<Config>(view.namespace, key.as_bytes());
     found.ok_or_else(|| missing(key).fact("version", version))
 }
 
 // ---- Checks and refusals ----
 
-pub fn check_config_key(field: &str, key: &str) -> Result<(), Refusal> {
+pub fn check_config_key(field: &str, key: &str) -> Result<(), RuleError> {
     let is_key = (1..=KEY_BYTES_MAX).contains(&key.len()) && !key.as_bytes().contains(&SEPARATOR);
     ensure(is_key, field, "a key must have 1 to 1,024 bytes, none of them zero")
 }
 
 /// Checks the id and the labels of an instance.
-pub fn check_instance(instance: &str, labels: &[String]) -> Result<(), Refusal> {
+pub fn check_instance(instance: &str, labels: &[String]) -> Result<(), RuleError> {
     ensure(instance.len() <= INSTANCE_BYTES_MAX, "instance", "an instance id can have at most 1,024 bytes")?;
     let fits = labels.iter().map(String::len).sum::<usize>() <= LABEL_BYTES_MAX;
     ensure(fits, "labels", "labels can have at most 4,096 bytes together")?;
     ensure(labels.iter().all(|label| label.contains('=')), "labels", "write labels as `name=value`")
 }
 
-fn check_rollout(rollout: &v1::ConfigRollout) -> Result<(), Refusal> {
+fn check_rollout(rollout: &v1::ConfigRollout) -> Result<(), RuleError> {
     let is_share = rollout.share <= ROLLOUT_ALL;
     ensure(is_share, "rollout.share", "a share must be 0 to 10,000, in hundredths of a percent")?;
     let bytes: usize = rollout.labels.iter().map(|(name, value)| name.len() + value.len()).sum();
@@ -543,58 +545,58 @@ fn check_rollout(rollout: &v1::ConfigRollout) -> Result<(), Refusal> {
     ensure(fits, "rollout.labels", "a roll-out can have at most 16 labels, with 4,096 bytes together")
 }
 
-fn check_candidate(key: &str, version: u64) -> Result<(), Refusal> {
+fn check_candidate(key: &str, version: u64) -> Result<(), RuleError> {
     check_config_key("key", key)?;
     ensure(version > 0, "version", "specify the number of the candidate")
 }
 
-fn check_size(field: &str, bytes: &[u8], max: usize) -> Result<(), Refusal> {
+fn check_size(field: &str, bytes: &[u8], max: usize) -> Result<(), RuleError> {
     if bytes.len() <= max {
         return Ok(());
     }
-    let why = format!("`{field}` has {} bytes, and at most {max} are allowed", bytes.len());
-    Err(Refusal::new(RefusalCode::TooLarge, why).fact("field", field).fact("limit", max))
+    let reason = format!("`{field}` has {} bytes, and at most {max} are allowed", bytes.len());
+    Err(RuleError::new(RuleErrorCode::TooLarge, reason).fact("field", field).fact("limit", max))
 }
 
-fn check_settled(key: &str, config: &Config) -> Result<(), Refusal> {
+fn check_no_rollout(key: &str, config: &Config) -> Result<(), RuleError> {
     match config.candidate_number() {
         0 => Ok(()),
         number => {
-            let why = format!("version {number} of `{key}` is being rolled out: promote or abort it first");
-            Err(conflict(key, why, config))
+            let reason = format!("version {number} of `{key}` is being rolled out: promote or abort it first");
+            Err(conflict(key, reason, config))
         }
     }
 }
 
-fn check_schema(key: &str, config: &Config, added: Added) -> Result<(), Refusal> {
-    let checked_by = added.checked_with();
+fn check_schema(key: &str, config: &Config, server_input: ServerInput) -> Result<(), RuleError> {
+    let checked_by = server_input.checked_with();
     if checked_by == config.schema_number() {
         return Ok(());
     }
-    let why = format!("the schema of `{key}` was changed while the content was checked");
-    Err(conflict(key, why, config).fact("checked_by", checked_by))
+    let reason = format!("the schema of `{key}` was changed while the content was checked");
+    Err(conflict(key, reason, config).fact("checked_by", checked_by))
 }
 
-fn missing(key: &str) -> Refusal {
-    Refusal::not_found("configuration", key)
+fn missing(key: &str) -> RuleError {
+    RuleError::not_found("configuration", key)
 }
 
-fn not_kept(key: &str, number: u64) -> Refusal {
-    let why = format!("version {number} of `{key}` is not kept");
-    Refusal::new(RefusalCode::NotFound, why).fact("name", key).fact("version", number)
+fn not_kept(key: &str, number: u64) -> RuleError {
+    let reason = format!("version {number} of `{key}` is not kept");
+    RuleError::new(RuleErrorCode::NotFound, reason).fact("name", key).fact("version", number)
 }
 
 /// Refuses because the caller expects another version than the current one.
-fn unexpected(key: &str, config: &Config) -> Refusal {
-    let why = match config.current_number() {
+fn unexpected(key: &str, config: &Config) -> RuleError {
+    let reason = match config.current_number() {
         0 => format!("configuration `{key}` does not exist"),
         current => format!("`{key}` is at version {current}"),
     };
-    conflict(key, why, config)
+    conflict(key, reason, config)
 }
 
-fn conflict(key: &str, why: String, config: &Config) -> Refusal {
-    let refusal = Refusal::conflict(key, why).fact("version", config.current_number());
+fn conflict(key: &str, reason: String, config: &Config) -> RuleError {
+    let refusal = RuleError::conflict(key, reason).fact("version", config.current_number());
     let refusal = refusal.fact("revision", config.revision).fact("schema", config.schema_number());
     let refusal = match &config.current {
         Some(current) => refusal.fact("author", &current.author),
@@ -611,7 +613,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_share_is_of_instances_with_an_id() {
+    fn partial_rollouts_only_reach_instances_with_an_id() {
         let labels = ["zone=eu".to_owned()];
         let version = |number| ConfigVersion { number, ..ConfigVersion::default() };
         for number in 2..50 {

@@ -17,8 +17,8 @@
 use tenure_wire::tenure::v1::{self, counter_expect::Fact};
 
 use crate::commit::Commit;
-use crate::entry::refusal::{Refusal, check_name, ensure};
 use crate::entry::reply::Rejection;
+use crate::entry::rule_error::{RuleError, check_name, ensure};
 use crate::rules::calls::Rule;
 use crate::rules::reads::reads_by_name;
 use crate::tables::schema::{Counter, ObjectKey, Sequence};
@@ -28,7 +28,7 @@ pub const SEQUENCE_MAX: u64 = i64::MAX as u64;
 const BLOCK_MAX: u64 = 1_000_000_000;
 
 impl Rule for v1::CounterAddRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)?;
         ensure(self.delta.is_some(), "delta", "specify how much to add")?;
         let is_range = self.min.zip(self.max).is_none_or(|(min, max)| min <= max);
@@ -42,18 +42,18 @@ impl Rule for v1::CounterAddRequest {
         let Some(sum) = value.checked_add(delta).filter(|sum| (min..=max).contains(sum)) else {
             let is_above = i128::from(value) + i128::from(delta) > i128::from(max);
             let (side, bound) = if is_above { ("max", max) } else { ("min", min) };
-            let why = format!(
+            let reason = format!(
                 "counter `{}` is at {value}; adding {delta} would take it past its {side} of {bound}",
                 self.name
             );
-            return Err(Refusal::conflict(&self.name, why).fact("value", value).fact(side, bound).into());
+            return Err(RuleError::conflict(&self.name, reason).fact("value", value).fact(side, bound).into());
         };
         Ok(v1::CounterAddReply { counter: Some(store(commit, &self.name, &key, found, sum)), ..Default::default() })
     }
 }
 
 impl Rule for v1::CounterSetRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)?;
         ensure(self.value.is_some(), "value", "specify the new value")?;
         check_expect(self.expect.as_ref())
@@ -67,9 +67,9 @@ impl Rule for v1::CounterSetRequest {
 }
 
 impl Rule for v1::CounterDeleteRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)?;
         check_expect(self.expect.as_ref())
     }
@@ -82,7 +82,7 @@ impl Rule for v1::CounterDeleteRequest {
 }
 
 impl Rule for v1::SequenceNextRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)?;
         let is_block = self.block.is_none_or(|block| (1..=BLOCK_MAX).contains(&block));
         ensure(is_block, "block", "a block must have 1 to 1,000,000,000 numbers")
@@ -94,9 +94,9 @@ impl Rule for v1::SequenceNextRequest {
         let first = next.max(self.at_least);
         let Some(last) = first.checked_add(self.block.unwrap_or(1) - 1).filter(|last| *last <= SEQUENCE_MAX) else {
             let name = &self.name;
-            let why =
+            let reason =
                 format!("sequence `{name}` has too few numbers left: the next is {next}, the last {SEQUENCE_MAX}");
-            return Err(Refusal::conflict(name, why).fact("next", next).fact("max", SEQUENCE_MAX).into());
+            return Err(RuleError::conflict(name, reason).fact("next", next).fact("max", SEQUENCE_MAX).into());
         };
         commit.put_object(&key, Sequence { next: last + 1, changed: commit.at });
         Ok(v1::SequenceNextReply { first, last, ..Default::default() })
@@ -140,7 +140,7 @@ fn store(commit: &mut Commit<'_>, name: &str, key: &ObjectKey, found: Option<Cou
     counter.to_message(name.to_owned())
 }
 
-fn check_expect(expect: Option<&v1::CounterExpect>) -> Result<(), Refusal> {
+fn check_expect(expect: Option<&v1::CounterExpect>) -> Result<(), RuleError> {
     let Some(v1::CounterExpect { fact }) = expect else { return Ok(()) };
     ensure(fact.is_some(), "expect", "specify a value, a revision or `absent`, or leave `expect` out")?;
     let is_absent = *fact != Some(Fact::Absent(false));
@@ -152,7 +152,7 @@ fn expected(
     commit: &Commit<'_>,
     name: &str,
     expect: Option<&v1::CounterExpect>,
-) -> Result<(ObjectKey, Option<Counter>), Refusal> {
+) -> Result<(ObjectKey, Option<Counter>), RuleError> {
     let (key, found) = counter(commit, name);
     let holds = match (expect.and_then(|expect| expect.fact), found) {
         (None, _) | (Some(Fact::Absent(_)), None) => true,
@@ -162,10 +162,10 @@ fn expected(
     };
     match found {
         _ if holds => Ok((key, found)),
-        None => Err(Refusal::conflict(name, format!("counter `{name}` is not as expected: it does not exist"))),
+        None => Err(RuleError::conflict(name, format!("counter `{name}` is not as expected: it does not exist"))),
         Some(Counter { value, changed }) => {
-            let why = format!("counter `{name}` is not as expected: it is at {value} since revision {changed}");
-            Err(Refusal::conflict(name, why).fact("value", value).fact("revision", changed))
+            let reason = format!("counter `{name}` is not as expected: it is at {value} since revision {changed}");
+            Err(RuleError::conflict(name, reason).fact("value", value).fact("revision", changed))
         }
     }
 }

@@ -49,23 +49,23 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 use tenure_wire::tenure::v1::{self, OnDeath};
 use v1::IdempotencyBeginRequest as Begin;
-use v1::idempotency_begin_reply::Result as Begun;
+use v1::idempotency_begin_reply::Result as BeginResult;
 use v1::idempotency_fail_request::How;
 use v1::idempotency_reconcile_request::Decision;
 
 use crate::commit::{Commit, NewWaiter};
-use crate::entry::calls::{Answer, Call};
-use crate::entry::command::{Added, Limit, RecordName};
-use crate::entry::refusal::{Refusal, RefusalCode, check_token, either, ensure, text_or_bytes};
+use crate::entry::calls::{Call, CallReply};
+use crate::entry::command::{Limit, RecordName, ServerInput};
 use crate::entry::reply::{OpReply, Rejection};
+use crate::entry::rule_error::{RuleError, RuleErrorCode, check_token, ensure, text_or_bytes, text_or_bytes_field};
 use crate::rules::calls::Rule;
 use crate::rules::pages::{page, page_limit};
-use crate::rules::reads::{Read, View};
+use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::locks::OwnerKey;
 use crate::tables::schema::{
-    AttemptPhase, Before, Checkpoint, DoneRecord, IdempotencyRecord, ObjectKey, OpenRecord, RecordState,
+    AttemptPhase, Checkpoint, DoneRecord, IdempotencyRecord, ObjectKey, OpenRecord, PreviousAttempt, RecordState,
     SMALL_BODY_BYTES, Stored, Tracked,
 };
 use crate::tables::waits::{Waiter, WaiterNumber};
@@ -96,7 +96,7 @@ const RETRY_MS: (u64, u64) = (100, 5_000);
 const GRANTED_CHECKPOINTS_BYTES: usize = 8 << 10;
 /// This part of a result is accepted even if memory is full. Without the result, the work would run
 /// again.
-const RESULT_ALWAYS_TAKEN: u64 = 16 << 10;
+const RESULT_BYTES_ALWAYS_ACCEPTED: u64 = 16 << 10;
 
 impl RecordName {
     pub fn new(scope: &str, key: &str) -> Self {
@@ -124,12 +124,12 @@ fn object_name(scope: &str, key: &str) -> Vec<u8> {
 // ---- Calls ----
 
 impl Rule for Begin {
-    fn normalize(&mut self) -> Result<(), Refusal> {
+    fn normalize(&mut self) -> Result<(), RuleError> {
         sort_fields(&mut self.key);
         Ok(())
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name(&self.scope, &self.key)?;
         check_lease(self.attempt_ttl_ms)?;
         check_retention(self.retention_ms)?;
@@ -149,7 +149,7 @@ impl Rule for Begin {
         let record = machine.idempotency_record(namespace, &RecordName::new(&self.scope, &self.key));
         record.is_some_and(|record| {
             // Another request may begin a correction.
-            let begins = record.other_request(self).is_some() && record.is_replaceable();
+            let begins = record.fingerprint_mismatch(self).is_some() && record.is_replaceable();
             match record.phase() {
                 None => !begins,
                 Some(AttemptPhase::Running) => self.wait_ms == 0,
@@ -164,11 +164,11 @@ impl Rule for Begin {
         self.wait_ms > 0
     }
 
-    fn without_request_id(&mut self, left_ms: Option<u64>, drawn: u64) {
+    fn without_request_id(&mut self, remaining_ms: Option<u64>, random: u64) {
         if self.wait_ms > 0 {
-            self.wait_ms = left_ms.map_or(self.wait_ms, |left| left.min(self.wait_ms));
+            self.wait_ms = remaining_ms.map_or(self.wait_ms, |left| left.min(self.wait_ms));
             if self.waiter.is_empty() {
-                self.waiter = format!("{drawn:016x}");
+                self.waiter = format!("{random:016x}");
             }
         }
     }
@@ -181,13 +181,13 @@ impl Rule for Begin {
         Some(Call::IdempotencyLeave(v1::IdempotencyLeaveRequest { scope, key, waiter, ..Default::default() }))
     }
 
-    fn timeout_answer(
+    fn timeout_reply(
         &self,
         machine: &Machine,
         waiter: &Waiter,
     ) -> Option<Result<v1::IdempotencyBeginReply, Rejection>> {
-        let record = machine.objects.get::<IdempotencyRecord>(waiter.only()?)?;
-        Some(Ok(begin_reply(self, Begun::InFlight(record.in_flight(machine.stamp)))))
+        let record = machine.objects.get::<IdempotencyRecord>(waiter.single_queue()?)?;
+        Some(Ok(begin_reply(self, BeginResult::InFlight(record.in_flight(machine.stamp)))))
     }
 
     fn cost(&self, machine: &Machine, namespace: NamespaceId) -> Cost {
@@ -202,7 +202,7 @@ impl Rule for Begin {
         let now = commit.m.stamp;
         commit.keeps_changes = commit.extend_retention(&key, self) && commit.alone;
         let record = commit.object::<IdempotencyRecord>(&key);
-        if let Some((record, refusal)) = record.and_then(|record| Some((record, record.other_request(self)?))) {
+        if let Some((record, refusal)) = record.and_then(|record| Some((record, record.fingerprint_mismatch(self)?))) {
             if let Some((first, done)) = record.corrected(self, now) {
                 return Ok(begin_reply(self, replay(&self.key, first, done, now)?));
             }
@@ -210,36 +210,36 @@ impl Rule for Begin {
                 return Err(refusal);
             }
             let first = Arc::new(record.clone());
-            return Ok(begin_reply(self, Begun::Granted(commit.grant_correction(&key, self, first)?)));
+            return Ok(begin_reply(self, BeginResult::Granted(commit.grant_correction(&key, self, first)?)));
         }
         let result = match record.map(|record| (record, &record.state)) {
             Some((record, RecordState::Done(done))) => replay(&self.key, record, done, now)?,
             Some((record, RecordState::Open(open))) => match open.phase {
-                AttemptPhase::Running if self.wait_ms == 0 => Begun::InFlight(record.in_flight(now)),
+                AttemptPhase::Running if self.wait_ms == 0 => BeginResult::InFlight(record.in_flight(now)),
                 AttemptPhase::Running => {
                     commit.wait_for_attempt(&key, self)?;
                     return Ok(v1::IdempotencyBeginReply::default());
                 }
-                AttemptPhase::Released => Begun::Granted(commit.grant_attempt(&key, self)?),
-                AttemptPhase::Abandoned if may_repeat(self) => Begun::Granted(commit.grant_attempt(&key, self)?),
+                AttemptPhase::Released => BeginResult::Granted(commit.grant_attempt(&key, self)?),
+                AttemptPhase::Abandoned if may_repeat(self) => BeginResult::Granted(commit.grant_attempt(&key, self)?),
                 AttemptPhase::Skipped => record.skipped(now),
                 AttemptPhase::Abandoned | AttemptPhase::NeedsReconcile => {
                     return Err(needs_reconcile(&self.key, record, now));
                 }
             },
-            None => Begun::Granted(commit.grant_attempt(&key, self)?),
+            None => BeginResult::Granted(commit.grant_attempt(&key, self)?),
         };
         Ok(begin_reply(self, result))
     }
 }
 
 impl Rule for v1::IdempotencyOnceRequest {
-    fn normalize(&mut self) -> Result<(), Refusal> {
+    fn normalize(&mut self) -> Result<(), RuleError> {
         sort_fields(&mut self.key);
         normalize_result("result", self.result.get_or_insert_default())
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name(&self.scope, &self.key)?;
         check_retention(self.retention_ms)?;
         check_note(&self.note)?;
@@ -249,7 +249,7 @@ impl Rule for v1::IdempotencyOnceRequest {
 
     fn adds_nothing(&self, machine: &Machine, namespace: NamespaceId) -> bool {
         let record = machine.idempotency_record(namespace, &RecordName::new(&self.scope, &self.key));
-        record.is_some_and(|record| record.is_taken(machine.stamp))
+        record.is_some_and(|record| record.is_claimed(machine.stamp))
     }
 
     fn growth(&self) -> u64 {
@@ -261,13 +261,13 @@ impl Rule for v1::IdempotencyOnceRequest {
         let (begin, now) = (begin_of_once(self), commit.m.stamp);
         commit.keeps_changes = commit.extend_retention(&key, &begin) && commit.alone;
         let record = commit.object::<IdempotencyRecord>(&key);
-        let already_done = record.is_some_and(|record| record.is_taken(now));
-        if commit.added == Added::WasDone(!already_done) {
+        let already_done = record.is_some_and(|record| record.is_claimed(now));
+        if commit.server_input == ServerInput::WasDone(!already_done) {
             // An earlier operation of the same transaction has changed the record since the
             // decision.
             return Err(Rejection::invalid(format!("a transaction can use the key `{}` only once", self.key)));
         }
-        if let Some(refusal) = record.and_then(|record| record.other_request(&begin)) {
+        if let Some(refusal) = record.and_then(|record| record.fingerprint_mismatch(&begin)) {
             return Err(refusal);
         }
         let mut unconfirmed = false;
@@ -285,7 +285,7 @@ impl Rule for v1::IdempotencyOnceRequest {
             let record = commit.object::<IdempotencyRecord>(&key).expect("it was just granted").clone();
             let nothing = v1::IdempotencyResult::default();
             let result = self.result.as_ref().unwrap_or(&nothing);
-            let spared = commit.spare_body(result, false);
+            let spared = commit.strip_body_if_full(result, false);
             let result = spared.as_ref().unwrap_or(result).encode_to_vec().into();
             commit.store_attempt_result(&key, record, false, result);
         }
@@ -309,14 +309,14 @@ fn begin_of_once(once: &v1::IdempotencyOnceRequest) -> Begin {
 }
 
 impl Rule for v1::IdempotencyDeleteRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn normalize(&mut self) -> Result<(), Refusal> {
+    fn normalize(&mut self) -> Result<(), RuleError> {
         sort_fields(&mut self.key);
         Ok(())
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name(&self.scope, &self.key)?;
         check_token("attempt", self.attempt)?;
         ensure(self.reason.len() <= REASON_BYTES, "reason", "a reason can have at most 1,024 bytes")
@@ -336,14 +336,14 @@ impl Rule for v1::IdempotencyDeleteRequest {
 }
 
 impl Rule for v1::IdempotencyHeartbeatRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn normalize(&mut self) -> Result<(), Refusal> {
+    fn normalize(&mut self) -> Result<(), RuleError> {
         sort_fields(&mut self.key);
         Ok(())
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name(&self.scope, &self.key)?;
         check_attempt(self.attempt)?;
         check_lease(self.attempt_ttl_ms)?;
@@ -368,17 +368,17 @@ impl Rule for v1::IdempotencyHeartbeatRequest {
 }
 
 impl Rule for v1::IdempotencyCheckpointRequest {
-    fn normalize(&mut self) -> Result<(), Refusal> {
+    fn normalize(&mut self) -> Result<(), RuleError> {
         sort_fields(&mut self.key);
         Ok(())
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name(&self.scope, &self.key)?;
         check_attempt(self.attempt)?;
-        let Some(point) = &self.checkpoint else { return Err(Refusal::invalid("checkpoint", "set a checkpoint")) };
+        let Some(point) = &self.checkpoint else { return Err(RuleError::invalid("checkpoint", "set a checkpoint")) };
         ensure((1..=255).contains(&point.name.len()), "checkpoint", "its name must have 1 to 255 bytes")?;
-        let data = either("checkpoint.data", &point.data, &point.data_bytes)?;
+        let data = text_or_bytes_field("checkpoint.data", &point.data, &point.data_bytes)?;
         ensure(data.len() <= CHECKPOINT_BYTES, "data", "a checkpoint can have at most 16 KiB")
     }
 
@@ -388,10 +388,10 @@ impl Rule for v1::IdempotencyCheckpointRequest {
         let v1::IdempotencyCheckpoint { name, data, data_bytes } = self.checkpoint.as_ref().expect("it is checked");
         open.checkpoints.retain(|kept| *kept.name != **name);
         if open.checkpoints.len() >= CHECKPOINTS {
-            let why = format!("`{}` already has {CHECKPOINTS} checkpoints", self.key);
-            return Err(Refusal::new(RefusalCode::Quota, why).fact("limit", CHECKPOINTS).into());
+            let reason = format!("`{}` already has {CHECKPOINTS} checkpoints", self.key);
+            return Err(RuleError::new(RuleErrorCode::Quota, reason).fact("limit", CHECKPOINTS).into());
         }
-        let data = either("checkpoint.data", data, data_bytes)?.into();
+        let data = text_or_bytes_field("checkpoint.data", data, data_bytes)?.into();
         open.checkpoints.push(Checkpoint { name: name.as_str().into(), data });
         let kept = open.checkpoints.len() as u32;
         commit.put_object(&key, IdempotencyRecord { state: RecordState::Open(Box::new(open)), ..record });
@@ -400,14 +400,14 @@ impl Rule for v1::IdempotencyCheckpointRequest {
 }
 
 impl Rule for v1::IdempotencyCompleteRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn normalize(&mut self) -> Result<(), Refusal> {
+    fn normalize(&mut self) -> Result<(), RuleError> {
         sort_fields(&mut self.key);
         normalize_result("result", self.result.get_or_insert_default())
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name(&self.scope, &self.key)?;
         check_attempt(self.attempt)?;
         self.result.as_ref().map_or(Ok(()), |result| check_result("result", result))
@@ -421,7 +421,7 @@ impl Rule for v1::IdempotencyCompleteRequest {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         let nothing = v1::IdempotencyResult::default();
         let result = self.result.as_ref().unwrap_or(&nothing);
-        let spared = commit.spare_body(result, commit.added == Added::WithoutBody);
+        let spared = commit.strip_body_if_full(result, commit.server_input == ServerInput::WithoutBody);
         let result = spared.as_ref().unwrap_or(result);
         let kept_ms = commit.finish_attempt(&key, &self.key, self.attempt, false, result)?;
         let not_retained = result.not_retained.is_some();
@@ -430,24 +430,24 @@ impl Rule for v1::IdempotencyCompleteRequest {
 }
 
 impl Rule for v1::IdempotencyFailRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn normalize(&mut self) -> Result<(), Refusal> {
+    fn normalize(&mut self) -> Result<(), RuleError> {
         sort_fields(&mut self.key);
         if let Some(How::Final(result)) = &mut self.how { normalize_result("final", result) } else { Ok(()) }
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name(&self.scope, &self.key)?;
         check_attempt(self.attempt)?;
         match &self.how {
             Some(How::Final(result)) => check_result("final", result),
             Some(How::Retryable(true) | How::NothingRan(true) | How::Unknown(true)) => Ok(()),
             Some(How::Retryable(false)) => {
-                Err(Refusal::invalid("retryable", "use `final` for a failure that must not be retried"))
+                Err(RuleError::invalid("retryable", "use `final` for a failure that must not be retried"))
             }
             Some(How::NothingRan(false) | How::Unknown(false)) | None => {
-                Err(Refusal::invalid("how", "set `final`, `retryable`, `nothing_ran` or `unknown`"))
+                Err(RuleError::invalid("how", "set `final`, `retryable`, `nothing_ran` or `unknown`"))
             }
         }
     }
@@ -459,7 +459,7 @@ impl Rule for v1::IdempotencyFailRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyFailReply, Rejection> {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         if let Some(How::Final(result)) = &self.how {
-            let spared = commit.spare_body(result, false);
+            let spared = commit.strip_body_if_full(result, false);
             let result = spared.as_ref().unwrap_or(result);
             let kept_ms = commit.finish_attempt(&key, &self.key, self.attempt, true, result)?;
             let not_retained = result.not_retained.is_some();
@@ -485,14 +485,14 @@ impl Rule for v1::IdempotencyFailRequest {
 }
 
 impl Rule for v1::IdempotencyLeaveRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn normalize(&mut self) -> Result<(), Refusal> {
+    fn normalize(&mut self) -> Result<(), RuleError> {
         sort_fields(&mut self.key);
         Ok(())
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name(&self.scope, &self.key)?;
         ensure((1..=64).contains(&self.waiter.len()), "waiter", "set the `waiter` of the begin (1 to 64 bytes)")
     }
@@ -500,15 +500,15 @@ impl Rule for v1::IdempotencyLeaveRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyLeaveReply, Rejection> {
         // Does not handle an expired lease first: that could grant the next attempt to this caller.
         let key = commit.object_key::<IdempotencyRecord>(&object_name(&self.scope, &self.key));
-        let left = commit.leave_attempt(&key, &self.waiter)?;
+        let left = commit.cancel_waiter(&key, &self.waiter)?;
         Ok(v1::IdempotencyLeaveReply { left, ..Default::default() })
     }
 }
 
 impl Rule for v1::IdempotencyReconcileRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn normalize(&mut self) -> Result<(), Refusal> {
+    fn normalize(&mut self) -> Result<(), RuleError> {
         sort_fields(&mut self.key);
         if let Some(Decision::Complete(result)) = &mut self.decision {
             normalize_result("complete", result)?;
@@ -516,14 +516,14 @@ impl Rule for v1::IdempotencyReconcileRequest {
         Ok(())
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name(&self.scope, &self.key)?;
         check_token("attempt", self.attempt)?;
         match &self.decision {
             Some(Decision::Complete(result)) => check_result("complete", result),
             Some(Decision::Release(true)) => Ok(()),
             Some(Decision::Release(false)) | None => {
-                Err(Refusal::invalid("decision", "set `complete` with a result, or `release`"))
+                Err(RuleError::invalid("decision", "set `complete` with a result, or `release`"))
             }
         }
     }
@@ -532,7 +532,7 @@ impl Rule for v1::IdempotencyReconcileRequest {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         let (name, now) = (&self.key, commit.m.stamp);
         let Some(record) = commit.object::<IdempotencyRecord>(&key).cloned() else {
-            return Err(Refusal::not_found("record", name).into());
+            return Err(RuleError::not_found("record", name).into());
         };
         if let Some(attempt) = self.attempt.filter(|attempt| *attempt != record.attempt.0) {
             return Err(fenced(name, attempt, Some(&record), now));
@@ -546,13 +546,13 @@ impl Rule for v1::IdempotencyReconcileRequest {
                 if let Some(Decision::Release(_)) = self.decision {
                     return Ok(v1::IdempotencyReconcileReply::default());
                 }
-                let why = format!("it was already decided that `{name}` may be tried again");
-                return Err(record.facts(Refusal::new(RefusalCode::Conflict, why), name, now).into());
+                let reason = format!("it was already decided that `{name}` may be tried again");
+                return Err(record.add_details(RuleError::new(RuleErrorCode::Conflict, reason), name, now).into());
             }
             RecordState::Open(open) => (**open).clone(),
             RecordState::Done(_) => {
-                let why = format!("`{name}` already has a result, so there is nothing to decide");
-                return Err(record.facts(Refusal::new(RefusalCode::Conflict, why), name, now).into());
+                let reason = format!("`{name}` already has a result, so there is nothing to decide");
+                return Err(record.add_details(RuleError::new(RuleErrorCode::Conflict, reason), name, now).into());
             }
         };
         let record = IdempotencyRecord { decided_by: Some(commit.txn.principal.clone()), ..record };
@@ -572,10 +572,10 @@ impl Rule for v1::IdempotencyReconcileRequest {
 }
 
 impl Read for v1::IdempotencyGetRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::IdempotencyGetReply, Refusal> {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::IdempotencyGetReply, RuleError> {
         let name = RecordName::sorted(&self.scope, &self.key);
         let record = view.machine.idempotency_record(view.namespace, &name);
-        let record = record.ok_or_else(|| Refusal::not_found("record", &self.key))?;
+        let record = record.ok_or_else(|| RuleError::not_found("record", &self.key))?;
         let key = ObjectKey::of::<IdempotencyRecord>(view.namespace, &name.object_name());
         let mut message = with_age(view.machine.record_message(&key, record), view.idle_ms);
         message.checkpoints = record.checkpoints().iter().map(Checkpoint::to_message).collect();
@@ -587,7 +587,7 @@ impl Read for v1::IdempotencyGetRequest {
 }
 
 impl Read for v1::IdempotencyListRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::IdempotencyListReply, Refusal> {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::IdempotencyListReply, RuleError> {
         let (max, now) = (page_limit(self.limit)?, view.machine.stamp);
         let is_one = !self.all_scopes || (self.prefix.is_empty() && self.scope.is_empty());
         ensure(is_one, "all_scopes", "set `all_scopes`, or one scope and a prefix")?;
@@ -619,15 +619,15 @@ fn page_token(object_name: &[u8]) -> String {
     format!("{}:{scope}{key}", scope.len())
 }
 
-fn read_page_token(token: &str) -> Result<Vec<u8>, Refusal> {
+fn read_page_token(token: &str) -> Result<Vec<u8>, RuleError> {
     let parts = token.split_once(':').and_then(|(len, rest)| rest.split_at_checked(len.parse().ok()?));
-    let (scope, key) = parts.ok_or_else(|| Refusal::invalid("after", "use the `next` of the previous page"))?;
+    let (scope, key) = parts.ok_or_else(|| RuleError::invalid("after", "use the `next` of the previous page"))?;
     Ok(object_name(scope, key))
 }
 
 // ---- Checks ----
 
-fn check_name(scope: &str, key: &str) -> Result<(), Refusal> {
+fn check_name(scope: &str, key: &str) -> Result<(), RuleError> {
     let is_key = (1..=1_024).contains(&key.len()) && !key.chars().any(char::is_control);
     ensure(is_key, "key", "a key must have 1 to 1,024 bytes and no control characters")?;
     let is_scope = scope.len() <= 1_024 && !scope.chars().any(char::is_control);
@@ -643,37 +643,37 @@ fn sort_fields(key: &mut String) {
     }
 }
 
-fn check_retention(ms: Option<u64>) -> Result<(), Refusal> {
+fn check_retention(ms: Option<u64>) -> Result<(), RuleError> {
     let in_range = ms.is_none_or(|ms| RETENTION_MS.contains(&ms));
     ensure(in_range, "retention_ms", "a result can be stored for a minute to 100 years")
 }
 
-fn check_fingerprint(print: &v1::Fingerprint) -> Result<(), Refusal> {
+fn check_fingerprint(print: &v1::Fingerprint) -> Result<(), RuleError> {
     let (algorithm, digest) = (print.algorithm.len(), print.digest.len());
     ensure((1..=64).contains(&algorithm), "fingerprint.algorithm", "an algorithm must have 1 to 64 bytes")?;
     ensure((1..=64).contains(&digest), "fingerprint.digest", "a fingerprint must have 1 to 64 bytes")
 }
 
-fn check_note(note: &str) -> Result<(), Refusal> {
+fn check_note(note: &str) -> Result<(), RuleError> {
     let is_note = note.len() <= NOTE_BYTES && !note.chars().any(char::is_control);
     ensure(is_note, "note", "a note can have at most 256 bytes and no control characters")
 }
 
-fn check_attempt(attempt: u64) -> Result<(), Refusal> {
+fn check_attempt(attempt: u64) -> Result<(), RuleError> {
     ensure(attempt != 0, "attempt", "set the token of the attempt")
 }
 
-fn check_lease(lease_ms: Option<u64>) -> Result<(), Refusal> {
+fn check_lease(lease_ms: Option<u64>) -> Result<(), RuleError> {
     let in_range = lease_ms.is_none_or(|ms| LEASE_MS.contains(&ms));
     ensure(in_range, "attempt_ttl_ms", "the lease of an attempt can last from a second to an hour")
 }
 
-fn check_on_death(on_death: i32) -> Result<(), Refusal> {
+fn check_on_death(on_death: i32) -> Result<(), RuleError> {
     ensure(OnDeath::try_from(on_death).is_ok(), "on_death", "`on_death` must be ASK, RETRY or SKIP")
 }
 
-fn check_result(field: &str, result: &v1::IdempotencyResult) -> Result<(), Refusal> {
-    let refuse = |part, why: &str| Err(Refusal::invalid(&format!("{field}.{part}"), why));
+fn check_result(field: &str, result: &v1::IdempotencyResult) -> Result<(), RuleError> {
+    let refuse = |part, reason: &str| Err(RuleError::invalid(&format!("{field}.{part}"), reason));
     let headers: usize = result.headers.iter().map(|header| header.name.len() + header.value.len()).sum();
     let body = result.body.len() + result.body_bytes.len();
     match &result.not_retained {
@@ -689,10 +689,10 @@ fn check_result(field: &str, result: &v1::IdempotencyResult) -> Result<(), Refus
 
 /// Moves a text to `body`, whichever field it came in. Replaces a body that is too large by its
 /// size and digest.
-fn normalize_result(field: &str, result: &mut v1::IdempotencyResult) -> Result<(), Refusal> {
+fn normalize_result(field: &str, result: &mut v1::IdempotencyResult) -> Result<(), RuleError> {
     if !result.body.is_empty() && !result.body_bytes.is_empty() {
-        let why = "specify `body` or `body_bytes`, not both";
-        return Err(Refusal::invalid(&format!("{field}.body"), why));
+        let reason = "specify `body` or `body_bytes`, not both";
+        return Err(RuleError::invalid(&format!("{field}.body"), reason));
     }
     let body = body_of(result);
     if body.len() > BODY_BYTES && result.not_retained.is_none() {
@@ -727,7 +727,7 @@ fn encoded_without_body(result: &v1::IdempotencyResult) -> Arc<[u8]> {
 }
 
 fn result_growth(result: &v1::IdempotencyResult) -> u64 {
-    (result.encoded_len() as u64).saturating_sub(RESULT_ALWAYS_TAKEN)
+    (result.encoded_len() as u64).saturating_sub(RESULT_BYTES_ALWAYS_ACCEPTED)
 }
 
 fn fingerprints(begin: &Begin) -> impl Iterator<Item = &v1::Fingerprint> {
@@ -767,14 +767,14 @@ impl IdempotencyRecord {
     }
 
     /// Whether the work is done, is running, or may have been done.
-    pub(crate) fn is_taken(&self, now: LogTime) -> bool {
+    pub(crate) fn is_claimed(&self, now: LogTime) -> bool {
         !matches!(self.state_at(now), None | Some("abandoned" | "released"))
     }
 
     /// The reply for work that counts as done because its attempt died.
-    fn skipped(&self, now: LogTime) -> Begun {
+    fn skipped(&self, now: LogTime) -> BeginResult {
         let since = if let RecordState::Open(open) = &self.state { open.began } else { self.first };
-        Begun::Replay(v1::IdempotencyReplay {
+        BeginResult::Replay(v1::IdempotencyReplay {
             result: Some(v1::IdempotencyResult::default()),
             finished_ms: now.0.saturating_sub(since.0),
             unconfirmed: true,
@@ -787,7 +787,7 @@ impl IdempotencyRecord {
             attempt: self.attempt.0,
             attempt_no: self.number,
             first_seen_ms: now.0.saturating_sub(self.first.0),
-            kept_ms: self.left_ms(now),
+            kept_ms: self.remaining_ms(now),
             note: self.note.to_string(),
             ..Default::default()
         }
@@ -805,7 +805,7 @@ impl IdempotencyRecord {
         let key_retention_ms = self.key_retention_ms.max(begin.key_retention_ms);
         let is_longer = (retention_ms, key_retention_ms) != (self.retention_ms, self.key_retention_ms);
         let is_comparable = begin.fingerprint.is_none() || !self.fingerprint.is_empty();
-        if !is_longer || !is_comparable || self.other_request(begin).is_some() {
+        if !is_longer || !is_comparable || self.fingerprint_mismatch(begin).is_some() {
             return None;
         }
         let mut record = Self { retention_ms, key_retention_ms, ..self.clone() };
@@ -825,7 +825,7 @@ impl IdempotencyRecord {
     }
 
     /// The time until the lease ends or the record expires; zero if it stays until someone decides.
-    pub fn left_ms(&self, now: LogTime) -> u64 {
+    pub fn remaining_ms(&self, now: LogTime) -> u64 {
         self.deadline().map_or(0, |deadline| deadline.0.saturating_sub(now.0))
     }
 
@@ -838,24 +838,24 @@ impl IdempotencyRecord {
 
     /// Refuses a caller whose request may be a different one. A caller without a fingerprint is not
     /// checked.
-    fn other_request(&self, begin: &Begin) -> Option<Rejection> {
+    fn fingerprint_mismatch(&self, begin: &Begin) -> Option<Rejection> {
         begin.fingerprint.as_ref()?;
         let stored = self.fingerprint();
-        let (algorithm, why) = match &stored {
+        let (algorithm, reason) = match &stored {
             Some(stored) if fingerprints(begin).any(|print| print == stored) => return None,
             Some(stored) if fingerprints(begin).any(|print| print.algorithm == stored.algorithm) => {
                 (&*stored.algorithm, "for another request".to_owned())
             }
             Some(stored) => {
-                let why = format!("with a `{}` fingerprint, which cannot be compared with yours", stored.algorithm);
-                (&*stored.algorithm, why)
+                let reason = format!("with a `{}` fingerprint, which cannot be compared with yours", stored.algorithm);
+                (&*stored.algorithm, reason)
             }
             // The next attempt sets the fingerprint.
             None if self.phase().is_some() => return None,
             None => ("", "without a fingerprint, so this may be a different request".to_owned()),
         };
-        let why = format!("`{}` was first used {why}", begin.key);
-        let refusal = Refusal::new(RefusalCode::Mismatch, why).fact("name", &begin.key);
+        let reason = format!("`{}` was first used {reason}", begin.key);
+        let refusal = RuleError::new(RuleErrorCode::Mismatch, reason).fact("name", &begin.key);
         Some(refusal.fact("algorithm", algorithm).into())
     }
 
@@ -864,7 +864,7 @@ impl IdempotencyRecord {
         let RecordState::Open(open) = &self.state else { return None };
         let first = open.corrects.as_deref().filter(|first| first.state_at(now).is_some())?;
         match &first.state {
-            RecordState::Done(done) if first.other_request(begin).is_none() => Some((first, done)),
+            RecordState::Done(done) if first.fingerprint_mismatch(begin).is_none() => Some((first, done)),
             _ => None,
         }
     }
@@ -907,7 +907,7 @@ impl IdempotencyRecord {
             attempt_no: self.number,
             first_seen_ms: now.0.saturating_sub(self.first.0),
             since_ms: now.0.saturating_sub(since.0),
-            left_ms: self.left_ms(now),
+            left_ms: self.remaining_ms(now),
             retention_ms: self.retention_ms,
             on_death: on_death.into(),
             fingerprint: self.fingerprint(),
@@ -919,7 +919,7 @@ impl IdempotencyRecord {
     }
 
     /// Adds the facts of the record to a refusal.
-    fn facts(&self, refusal: Refusal, key: &str, now: LogTime) -> Refusal {
+    fn add_details(&self, refusal: RuleError, key: &str, now: LogTime) -> RuleError {
         let refusal = refusal.fact("name", key).fact("state", self.state_at(now).unwrap_or("absent"));
         refusal.fact("attempt", self.attempt).fact("attempt_no", self.number)
     }
@@ -949,7 +949,7 @@ fn begin_of(waiter: &Waiter) -> Option<&Begin> {
 impl Commit<'_> {
     pub(crate) fn idempotency_record_due(&mut self, key: &ObjectKey) {
         // A commit of its own gives each token only once, so this cannot be refused.
-        if self.lapse_attempt(key).is_err() {
+        if self.expire_record(key).is_err() {
             self.remove_object(key);
         }
     }
@@ -967,7 +967,7 @@ impl Commit<'_> {
         let key = self.object_key::<IdempotencyRecord>(&object_name(scope, key));
         let deadline = self.object::<IdempotencyRecord>(&key).and_then(Tracked::deadline);
         if deadline.is_some_and(|deadline| deadline <= self.m.stamp) {
-            self.lapse_attempt(&key)?;
+            self.expire_record(&key)?;
         }
         Ok(key)
     }
@@ -979,7 +979,7 @@ impl Commit<'_> {
         let extended = record.extended(begin).or_else(|| {
             // The caller may repeat the request that this record corrects.
             let RecordState::Open(open) = &record.state else { return None };
-            record.other_request(begin)?;
+            record.fingerprint_mismatch(begin)?;
             let corrects = Some(Arc::new(record.corrected(begin, self.m.stamp)?.0.extended(begin)?));
             let state = RecordState::Open(Box::new(OpenRecord { corrects, ..(**open).clone() }));
             Some(IdempotencyRecord { state, ..record.clone() })
@@ -1002,8 +1002,8 @@ impl Commit<'_> {
         self.check_alone()?;
         let limit = self.m.limit(Limit::LockWaiters);
         if self.m.waits.len(key) >= limit {
-            let why = format!("{limit} callers already wait for `{}`", begin.key);
-            return Err(Refusal::new(RefusalCode::Quota, why).fact("limit", limit).into());
+            let reason = format!("{limit} callers already wait for `{}`", begin.key);
+            return Err(RuleError::new(RuleErrorCode::Quota, reason).fact("limit", limit).into());
         }
         self.wait(NewWaiter {
             on: vec![key.clone()],
@@ -1011,7 +1011,7 @@ impl Commit<'_> {
             session: SessionId(0),
             owner: begin.waiter.as_bytes().into(),
             deadline: Some(self.m.stamp.plus(begin.wait_ms)),
-            wanted: Call::IdempotencyBegin(begin.clone()).into(),
+            target: Call::IdempotencyBegin(begin.clone()).into(),
         });
         Ok(())
     }
@@ -1022,7 +1022,7 @@ impl Commit<'_> {
             Some(RecordState::Open(open)) => open.corrects.clone(),
             _ => None,
         };
-        self.grant_next(key, begin, corrects)
+        self.start_attempt(key, begin, corrects)
     }
 
     /// Starts the first attempt of a request that corrects another one.
@@ -1033,16 +1033,16 @@ impl Commit<'_> {
         first: Arc<IdempotencyRecord>,
     ) -> Result<v1::IdempotencyGranted, Rejection> {
         self.remove_object(key);
-        self.grant_next(key, begin, Some(first))
+        self.start_attempt(key, begin, Some(first))
     }
 
-    fn grant_next(
+    fn start_attempt(
         &mut self,
         key: &ObjectKey,
         begin: &Begin,
         corrects: Option<Arc<IdempotencyRecord>>,
     ) -> Result<v1::IdempotencyGranted, Rejection> {
-        let attempt = self.number_once(key)?;
+        let attempt = self.issue_token(key)?;
         let now = self.m.stamp;
         let before = self.object::<IdempotencyRecord>(key);
         let newest = before.map_or(Revision(0), |record| record.attempt);
@@ -1064,7 +1064,7 @@ impl Commit<'_> {
         };
         let followed = before.and_then(|record| {
             let had_fingerprint = !record.fingerprint.is_empty();
-            Some(Before { attempt: record.attempt, phase: record.phase()?, had_fingerprint })
+            Some(PreviousAttempt { attempt: record.attempt, phase: record.phase()?, had_fingerprint })
         });
         let kept = before.map_or((0, 0), |record| (record.retention_ms, record.key_retention_ms));
         let record = IdempotencyRecord {
@@ -1115,9 +1115,9 @@ impl Commit<'_> {
 
     /// Returns the result without its body, if the body does not fit. Without the result, the work
     /// would run again.
-    fn spare_body(&mut self, result: &v1::IdempotencyResult, is_short: bool) -> Option<v1::IdempotencyResult> {
+    fn strip_body_if_full(&mut self, result: &v1::IdempotencyResult, is_short: bool) -> Option<v1::IdempotencyResult> {
         let body = body_of(result).len();
-        let is_spared = body > SMALL_BODY_BYTES && (is_short || !self.has_room(body as u64));
+        let is_spared = body > SMALL_BODY_BYTES && (is_short || !self.has_quota_for(body as u64));
         is_spared.then(|| without_body(result))
     }
 
@@ -1137,7 +1137,7 @@ impl Commit<'_> {
             && (record.attempt.0, done.failed) == (attempt, failed)
             && [&result, &bare].contains(&&done.result)
         {
-            return Ok(record.left_ms(self.m.stamp));
+            return Ok(record.remaining_ms(self.m.stamp));
         }
         let (record, _) = self.attempt_of(key, name, attempt)?;
         Ok(self.store_attempt_result(key, record, failed, result))
@@ -1155,15 +1155,15 @@ impl Commit<'_> {
         let has_fingerprint = !record.fingerprint.is_empty();
         self.put_object(key, IdempotencyRecord { state: RecordState::Done(done.clone()), ..record });
         if !has_fingerprint {
-            self.refuse_other_requests(key);
+            self.reject_mismatched_waiters(key);
         }
         let waiters = self.waiting_begins(key);
         let record = self.extend_for_waiters(key, &waiters);
         if let Some((_, begin)) = waiters.first() {
             // They share one reply: there may be thousands of them, and the result may be large.
             let replay = replay(&begin.key, &record, &done, now);
-            let answer = replay.map(|it| OpReply::from(Answer::IdempotencyBegin(begin_reply(begin, it))));
-            waiters.iter().for_each(|(number, _)| self.end_wait(*number, answer.clone()));
+            let reply = replay.map(|it| OpReply::from(CallReply::IdempotencyBegin(begin_reply(begin, it))));
+            waiters.iter().for_each(|(number, _)| self.end_wait(*number, reply.clone()));
         }
         record.retention_ms
     }
@@ -1237,7 +1237,7 @@ impl Commit<'_> {
         };
         self.put_object(key, IdempotencyRecord::clone(&first));
         let (own, others): (Vec<_>, Vec<_>) =
-            self.waiting_begins(key).into_iter().partition(|(_, begin)| first.other_request(begin).is_none());
+            self.waiting_begins(key).into_iter().partition(|(_, begin)| first.fingerprint_mismatch(begin).is_none());
         let first = Arc::new(self.extend_for_waiters(key, &own));
         if let RecordState::Done(done) = &first.state {
             for (number, begin) in own {
@@ -1246,8 +1246,8 @@ impl Commit<'_> {
         }
         let Some((number, begin)) = others.into_iter().next() else { return Ok(()) };
         let granted = self.grant_correction(key, &begin, first)?;
-        self.end_begin(number, &begin, Ok(Begun::Granted(granted)));
-        self.refuse_other_requests(key);
+        self.end_begin(number, &begin, Ok(BeginResult::Granted(granted)));
+        self.reject_mismatched_waiters(key);
         Ok(())
     }
 
@@ -1262,7 +1262,7 @@ impl Commit<'_> {
     }
 
     /// Handles the deadline of a record: its lease has expired, or its retention is over.
-    fn lapse_attempt(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
+    fn expire_record(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         let Some(record) = self.object::<IdempotencyRecord>(key).cloned() else { return Ok(()) };
         match &record.state {
             RecordState::Open(open) if open.phase == AttemptPhase::Running => {
@@ -1283,14 +1283,14 @@ impl Commit<'_> {
 
     /// A caller has disconnected before it was answered. Ends its wait, or undoes the attempt that
     /// it was granted meanwhile. Returns whether there was either.
-    fn leave_attempt(&mut self, key: &ObjectKey, waiter: &str) -> Result<bool, Rejection> {
+    fn cancel_waiter(&mut self, key: &ObjectKey, waiter: &str) -> Result<bool, Rejection> {
         // The name of the caller is the owner of its wait, so it is found at once among thousands.
         let of_caller = self.m.waits.of_owner_in(key, &OwnerKey::new(waiter.as_bytes(), SessionId(0)));
         if let Some(number) = of_caller.first().copied()
             && let Some(begin) = self.m.waits.get(number).and_then(begin_of)
         {
-            let why = format!("the wait for `{}` has ended: its caller left", begin.key);
-            let refusal = Refusal::new(RefusalCode::Cancelled, why).fact("name", &begin.key);
+            let reason = format!("the wait for `{}` has ended: its caller left", begin.key);
+            let refusal = RuleError::new(RuleErrorCode::Cancelled, reason).fact("name", &begin.key);
             self.end_wait(number, Err(refusal.into()));
             return Ok(true);
         }
@@ -1311,8 +1311,8 @@ impl Commit<'_> {
         begins.map(|(number, begin)| (number, begin.clone())).collect()
     }
 
-    fn end_begin(&mut self, number: WaiterNumber, begin: &Begin, result: Result<Begun, Rejection>) {
-        self.end_wait(number, result.map(|result| Answer::IdempotencyBegin(begin_reply(begin, result)).into()));
+    fn end_begin(&mut self, number: WaiterNumber, begin: &Begin, result: Result<BeginResult, Rejection>) {
+        self.end_wait(number, result.map(|result| CallReply::IdempotencyBegin(begin_reply(begin, result)).into()));
     }
 
     /// Grants the next attempt to the first waiter that `may` accepts. The others continue to wait.
@@ -1325,34 +1325,34 @@ impl Commit<'_> {
         let Some((number, begin)) = found else { return Ok(false) };
         let had_none = self.object::<IdempotencyRecord>(key).is_none_or(|record| record.fingerprint.is_empty());
         let granted = self.grant_attempt(key, &begin)?;
-        self.end_begin(number, &begin, Ok(Begun::Granted(granted)));
+        self.end_begin(number, &begin, Ok(BeginResult::Granted(granted)));
         if had_none && begin.fingerprint.is_some() {
-            self.refuse_other_requests(key);
+            self.reject_mismatched_waiters(key);
         }
         Ok(true)
     }
 
     /// Ends the waits of callers that may have a different request. This is known when the record
     /// gets a fingerprint, or is finished without one.
-    fn refuse_other_requests(&mut self, key: &ObjectKey) {
+    fn reject_mismatched_waiters(&mut self, key: &ObjectKey) {
         for (number, begin) in self.waiting_begins(key) {
             let record = self.object::<IdempotencyRecord>(key);
-            if let Some(refusal) = record.and_then(|record| record.other_request(&begin)) {
+            if let Some(refusal) = record.and_then(|record| record.fingerprint_mismatch(&begin)) {
                 self.end_begin(number, &begin, Err(refusal));
             }
         }
     }
 }
 
-fn begin_reply(begin: &Begin, result: Begun) -> v1::IdempotencyBeginReply {
+fn begin_reply(begin: &Begin, result: BeginResult) -> v1::IdempotencyBeginReply {
     let warning =
-        if is_regular(&begin.key) { "the key is short or regular: use a random one, such as a uuid" } else { "" };
+        if is_predictable(&begin.key) { "the key is short or regular: use a random one, such as a uuid" } else { "" };
     v1::IdempotencyBeginReply { result: Some(result), warning: warning.to_owned(), ..Default::default() }
 }
 
 /// Whether someone else may use this key by accident. Estimates its randomness from its length and
 /// from the number of different characters in it. Less than 64 bits are too few.
-fn is_regular(key: &str) -> bool {
+fn is_predictable(key: &str) -> bool {
     let mut seen = [false; 256];
     key.bytes().for_each(|b| seen[usize::from(b)] = true);
     let kinds = seen.iter().filter(|seen| **seen).count() as u64;
@@ -1360,16 +1360,16 @@ fn is_regular(key: &str) -> bool {
 }
 
 /// The stored result. If it was not kept, this is a refusal, because the work must not run again.
-fn replay(key: &str, record: &IdempotencyRecord, done: &DoneRecord, now: LogTime) -> Result<Begun, Rejection> {
+fn replay(key: &str, record: &IdempotencyRecord, done: &DoneRecord, now: LogTime) -> Result<BeginResult, Rejection> {
     let result = done.result();
     if let Some(lost) = &result.not_retained {
-        let why = format!("`{key}` has run; its result of {} bytes is not kept", lost.size);
+        let reason = format!("`{key}` has run; its result of {} bytes is not kept", lost.size);
         let sha256: String = lost.sha256.iter().map(|b| format!("{b:02x}")).collect();
-        let refusal = Refusal::new(RefusalCode::ResultNotRetained, why).fact("status", result.status);
+        let refusal = RuleError::new(RuleErrorCode::ResultNotRetained, reason).fact("status", result.status);
         let refusal = refusal.fact("failed", done.failed);
-        return Err(record.facts(refusal, key, now).fact("size", lost.size).fact("sha256", sha256).into());
+        return Err(record.add_details(refusal, key, now).fact("size", lost.size).fact("sha256", sha256).into());
     }
-    Ok(Begun::Replay(v1::IdempotencyReplay {
+    Ok(BeginResult::Replay(v1::IdempotencyReplay {
         result: Some(result),
         failed: done.failed,
         finished_ms: now.0.saturating_sub(done.at.0),
@@ -1378,17 +1378,17 @@ fn replay(key: &str, record: &IdempotencyRecord, done: &DoneRecord, now: LogTime
 }
 
 fn running(key: &str, record: &IdempotencyRecord, now: LogTime) -> Rejection {
-    let why = format!("attempt {} of `{key}` is running", record.number);
-    let refusal = record.facts(Refusal::new(RefusalCode::InFlight, why), key, now);
+    let reason = format!("attempt {} of `{key}` is running", record.number);
+    let refusal = record.add_details(RuleError::new(RuleErrorCode::InFlight, reason), key, now);
     refusal.retry_after(record.in_flight(now).retry_after_ms).into()
 }
 
 fn needs_reconcile(key: &str, record: &IdempotencyRecord, now: LogTime) -> Rejection {
-    let why = format!(
+    let reason = format!(
         "attempt {} of `{key}` died and may have done its work: check whether it did, then decide with reconcile",
         record.number
     );
-    let refusal = record.facts(Refusal::new(RefusalCode::NeedsReconcile, why), key, now);
+    let refusal = record.add_details(RuleError::new(RuleErrorCode::NeedsReconcile, reason), key, now);
     match record.checkpoints().last() {
         Some(checkpoint) => refusal.fact("checkpoint", &checkpoint.name).into(),
         None => refusal.into(),
@@ -1396,17 +1396,17 @@ fn needs_reconcile(key: &str, record: &IdempotencyRecord, now: LogTime) -> Rejec
 }
 
 fn fenced(key: &str, presented: u64, record: Option<&IdempotencyRecord>, now: LogTime) -> Rejection {
-    let refuse = |why| Refusal::new(RefusalCode::Fenced, why).fact("name", key).fact("presented", presented);
+    let refuse = |reason| RuleError::new(RuleErrorCode::Fenced, reason).fact("name", key).fact("presented", presented);
     let Some(record) = record else {
-        let why = format!("attempt {presented} of `{key}` is over: the key has no record");
-        return refuse(why).fact("newest", 0).fact("state", "absent").into();
+        let reason = format!("attempt {presented} of `{key}` is over: the key has no record");
+        return refuse(reason).fact("newest", 0).fact("state", "absent").into();
     };
     let (newest, state) = (record.attempt, record.state_at(now).unwrap_or("absent"));
-    let why = match newest.0 == presented {
+    let reason = match newest.0 == presented {
         true => format!("attempt {presented} of `{key}` is over: it is {state}"),
         false => format!("attempt {presented} of `{key}` was replaced: attempt {newest} is {state}"),
     };
-    refuse(why).fact("newest", newest).fact("attempt_no", record.number).fact("state", state).into()
+    refuse(reason).fact("newest", newest).fact("attempt_no", record.number).fact("state", state).into()
 }
 
 impl Machine {
@@ -1420,9 +1420,9 @@ impl Machine {
     pub(crate) fn check_not_done(&self, ns: NamespaceId, name: &RecordName) -> Result<(), Rejection> {
         let (key, now) = (&name.key, self.stamp);
         match self.idempotency_record(ns, name) {
-            Some(record) if record.is_taken(now) => {
-                let why = format!("`{key}` is {}", record.state_at(now).unwrap_or_default());
-                Err(record.facts(Refusal::new(RefusalCode::Conflict, why), key, now).into())
+            Some(record) if record.is_claimed(now) => {
+                let reason = format!("`{key}` is {}", record.state_at(now).unwrap_or_default());
+                Err(record.add_details(RuleError::new(RuleErrorCode::Conflict, reason), key, now).into())
             }
             _ => Ok(()),
         }
@@ -1462,7 +1462,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_come_back() {
+    fn page_tokens_round_trip() {
         for (scope, key) in [("", "k"), ("alice 12:x", "7:k"), ("ä", "b")] {
             let name = object_name(scope, key);
             assert_eq!(read_page_token(&page_token(&name)).unwrap(), name);
@@ -1488,15 +1488,15 @@ mod tests {
     }
 
     #[test]
-    fn regular_keys_are_told_of() {
+    fn predictable_keys_get_a_warning() {
         for regular in ["1", "order-1", "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"] {
-            assert!(is_regular(regular), "{regular}");
+            assert!(is_predictable(regular), "{regular}");
         }
-        assert!(!is_regular("9b2f1c3a-5d1e-4b6f-8a44-2f3e9c7d0b11"));
+        assert!(!is_predictable("9b2f1c3a-5d1e-4b6f-8a44-2f3e9c7d0b11"));
     }
 
     #[test]
-    fn a_large_body_leaves_its_size_and_digest() {
+    fn a_large_body_is_replaced_by_its_size_and_digest() {
         let body = "x".repeat(BODY_BYTES + 1);
         let mut as_text = v1::IdempotencyResult { body: body.clone(), ..Default::default() };
         let mut as_bytes = v1::IdempotencyResult { body_bytes: body.clone().into(), ..Default::default() };

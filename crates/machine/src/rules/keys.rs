@@ -38,12 +38,12 @@ impl Commit<'_> {
         if !is_native || self.m.keys.get(key).is_some_and(|r| r.meta().owner == owner) {
             return Ok(());
         }
-        self.check_things(owner, 1)
+        self.check_session_limit(owner, 1)
     }
 
     /// Reads a range. If no caller needs the result, only checks that it could be read.
     pub(crate) fn range(&self, range: &Range) -> Result<RangeReply, Rejection> {
-        if self.needs_answer {
+        if self.needs_reply {
             return self.m.range_within(range, self.base, self.now());
         }
         self.m.check_range_within(range, self.base)?;
@@ -55,7 +55,7 @@ impl Commit<'_> {
         for record in &live {
             self.delete_key(record.key());
         }
-        let is_wanted = delete.prev && self.needs_answer;
+        let is_wanted = delete.prev && self.needs_reply;
         OpReply::Delete { deleted: live.len() as u64, prev: if is_wanted { live } else { Vec::new() } }
     }
 
@@ -93,7 +93,7 @@ impl Machine {
         // As in etcd, a negative revision is an old revision here, although outside of transactions
         // it means "now".
         if range.revision < 0 && range.revision < self.compact_floor {
-            return Err(Rejection::Compacted { lowest: self.compacted_beside(&range.span.start) });
+            return Err(Rejection::Compacted { lowest: self.compacted_for_key(&range.span.start) });
         }
         if u64::try_from(range.revision).is_ok_and(|r| r > base.0) {
             return Err(Rejection::FutureRevision { current: base });

@@ -4,13 +4,13 @@
 //! `schema.rs` declares when that is.
 
 use crate::commit::Commit;
-use crate::entry::consul::{CatalogCheck, CatalogNode, LockDelay, NodeSession, Pair};
-use crate::entry::refusal::text;
+use crate::entry::consul::{CatalogCheck, CatalogNode, ConsulKey, ConsulSession, LockDelay};
 use crate::entry::reply::Rejection;
-use crate::entry::tree::Node;
+use crate::entry::rule_error::text;
+use crate::entry::tree::Znode;
 use crate::tables::schema::{
-    Hold, HoldState, IdempotencyRecord, Instance, Job, LOCKS, LockEvents, ObjectKey, Pool, Pulse, Queue, Service,
-    Stored,
+    CheckDeadline, Hold, HoldState, IdempotencyRecord, Instance, Job, LOCKS, LockEvents, ObjectKey, Pool, Queue,
+    Service, Stored,
 };
 
 impl Commit<'_> {
@@ -26,10 +26,10 @@ impl Commit<'_> {
             Job::KIND => self.job_due(key),
             LockDelay::KIND => self.set_object_silently(key, None),
             LockEvents::KIND => self.lock_events_due(key),
-            Node::KIND => self.delete_node(key),
-            Pair::KIND => self.pair_due(key),
-            Pulse::KIND => self.heartbeat_missed(key),
-            Queue::KIND => self.breaker_closes(key),
+            Znode::KIND => self.delete_znode(key),
+            ConsulKey::KIND => self.consul_key_due(key),
+            CheckDeadline::KIND => self.heartbeat_missed(key),
+            Queue::KIND => self.close_breaker(key),
             Service::KIND => self.remove_object(key),
             _ => panic!("{key:?} has a deadline, but no rule for it"),
         }
@@ -39,21 +39,21 @@ impl Commit<'_> {
     /// The session on which an object depends has ended.
     pub(crate) fn session_of_object_ended(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         match key.kind() {
-            CatalogNode::KIND => self.agent_gone(key)?,
-            Hold::KIND => self.give_back(key, HoldState::Cancelled),
+            CatalogNode::KIND => self.agent_session_ended(key)?,
+            Hold::KIND => self.release_hold(key, HoldState::Cancelled),
             Instance::KIND => self.session_of_instance_ended(key),
-            Node::KIND => self.delete_node(key),
-            NodeSession::KIND => self.node_session_ended(key),
-            Pair::KIND => self.holder_of_pair_ended(key),
+            Znode::KIND => self.delete_znode(key),
+            ConsulSession::KIND => self.consul_session_ended(key),
+            ConsulKey::KIND => self.consul_key_holder_ended(key),
             _ => panic!("{key:?} depends on a session, but has no rule for its end"),
         }
         Ok(())
     }
 
     /// A waiter has timed out or lost its session. It may have blocked others, who are served now.
-    pub(crate) fn waiter_gone(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
+    pub(crate) fn waiter_removed(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         match key.kind() {
-            LOCKS => self.serve([key.clone()])?,
+            LOCKS => self.serve_lock_waiters([key.clone()])?,
             Pool::KIND => self.serve_waiters_of_pool(key),
             _ => {}
         }
@@ -66,7 +66,7 @@ impl Commit<'_> {
         match key.kind() {
             IdempotencyRecord::KIND => self.drop_idempotency_result(key),
             LockEvents::KIND => self.drop_lock_events(key),
-            Pair::KIND => self.pair_due(key),
+            ConsulKey::KIND => self.consul_key_due(key),
             _ => self.set_object_silently(key, None),
         }
     }

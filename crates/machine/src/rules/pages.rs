@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use prost::Message;
 
-use crate::entry::refusal::{Refusal, ensure};
+use crate::entry::rule_error::{RuleError, ensure};
 
 /// Entries of a page, unless the caller sets a limit.
 const PAGE_DEFAULT: usize = 100;
@@ -15,19 +15,19 @@ const PAGE_BYTES: usize = 1 << 20;
 const EXAMINED_MAX: usize = 5_000;
 
 /// The number of entries of a page, from the `limit` of a request.
-pub fn page_limit(limit: Option<u32>) -> Result<usize, Refusal> {
+pub fn page_limit(limit: Option<u32>) -> Result<usize, RuleError> {
     limit_of("limit", limit, PAGE_DEFAULT)
 }
 
 /// The same for a field with another name or another default.
-pub(crate) fn limit_of(field: &str, limit: Option<u32>, default: usize) -> Result<usize, Refusal> {
+pub(crate) fn limit_of(field: &str, limit: Option<u32>, default: usize) -> Result<usize, RuleError> {
     let Some(limit) = limit else { return Ok(default) };
     let is_page = (1..=PAGE_MAX).contains(&limit);
     ensure(is_page, field, &format!("`{field}` must be between 1 and {PAGE_MAX}")).map(|()| limit as usize)
 }
 
 /// Where a page begins that comes after this name. Empty for the first page.
-pub(crate) fn behind(name: &[u8]) -> Bound<&[u8]> {
+pub(crate) fn start_after(name: &[u8]) -> Bound<&[u8]> {
     if name.is_empty() { Bound::Unbounded } else { Bound::Excluded(name) }
 }
 
@@ -38,7 +38,7 @@ pub(crate) fn behind(name: &[u8]) -> Bound<&[u8]> {
 /// there are more pages.
 pub(crate) fn page<M: Message, N: Default>(found: impl IntoIterator<Item = (N, Option<M>)>, max: usize) -> (Vec<M>, N) {
     let (mut page, mut bytes, mut last) = (Vec::new(), 0, N::default());
-    for (count, (place, listed)) in found.into_iter().enumerate() {
+    for (count, (cursor, listed)) in found.into_iter().enumerate() {
         let is_full = page.len() == max || bytes >= PAGE_BYTES;
         if count == EXAMINED_MAX || (is_full && listed.is_some()) {
             return (page, last);
@@ -46,7 +46,7 @@ pub(crate) fn page<M: Message, N: Default>(found: impl IntoIterator<Item = (N, O
         if !is_full {
             bytes += listed.as_ref().map_or(0, M::encoded_len);
             page.extend(listed);
-            last = place;
+            last = cursor;
         }
     }
     (page, N::default())
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_has_an_end() {
+    fn page_size_is_limited() {
         let all = |count: u64, name: usize| {
             (1..=count).map(move |id| (id, Some(v1::Session { id, name: "n".repeat(name), ..Default::default() })))
         };
@@ -76,7 +76,7 @@ mod tests {
 
     /// A page only points to a next one if that has an entry, unless finding out would take long.
     #[test]
-    fn a_page_examines_only_so_many_things() {
+    fn a_page_examines_a_limited_number_of_items() {
         let find = |wanted: u64, after: u64| {
             let listed = |id: u64| id.is_multiple_of(wanted).then(|| v1::Session { id, ..Default::default() });
             let (found, next) = page((after + 1..=20_000).map(|id| (id, listed(id))), 2);

@@ -5,27 +5,27 @@ use std::ops::Bound;
 use prost::Message;
 use tenure_wire::Method;
 
-use crate::entry::calls::{Found, Look, list_of_reads};
-use crate::entry::refusal::{Refusal, text};
-use crate::rules::access::checks::{Asker, Caller, check_right};
-use crate::rules::pages::{behind, page, page_limit};
+use crate::entry::calls::{Query, QueryReply, list_of_reads};
+use crate::entry::rule_error::{RuleError, text};
+use crate::rules::access::checks::{Caller, PrincipalRef, check_permission};
+use crate::rules::pages::{page, page_limit, start_after};
 use crate::state::Machine;
 use crate::tables::schema::{Kind, ObjectKey, Stored};
 use crate::types::*;
 
 /// A message that reads the state, with its rule.
 pub(crate) trait Read: Method {
-    fn read(&self, view: &View<'_>) -> Result<Self::Reply, Refusal>;
+    fn read(&self, view: &QueryContext<'_>) -> Result<Self::Reply, RuleError>;
 }
 
 /// A separate function for each read, for the reason in `calls.rs`.
 #[inline(never)]
-fn read<R: Read>(request: &R, view: &View<'_>) -> Result<R::Reply, Refusal> {
+fn read<R: Read>(request: &R, view: &QueryContext<'_>) -> Result<R::Reply, RuleError> {
     request.read(view)
 }
 
 /// What a read has access to.
-pub struct View<'a> {
+pub struct QueryContext<'a> {
     pub machine: &'a Machine,
     pub namespace: NamespaceId,
     /// The time of day.
@@ -34,13 +34,20 @@ pub struct View<'a> {
     pub idle_ms: u64,
     /// The remaining time of a session. Only the leader knows it; it is not in the log.
     pub remaining_ms: &'a dyn Fn(SessionId) -> u64,
-    pub asker: Asker<'a>,
+    pub principal: PrincipalRef<'a>,
 }
 
-impl<'a> View<'a> {
+impl<'a> QueryContext<'a> {
     /// The view of a member that knows neither the time of day nor the remaining time of sessions.
     pub fn new(machine: &'a Machine, namespace: NamespaceId) -> Self {
-        Self { machine, namespace, wall: WallTime(0), idle_ms: 0, remaining_ms: &|_| 0, asker: Asker::Member }
+        Self {
+            machine,
+            namespace,
+            wall: WallTime(0),
+            idle_ms: 0,
+            remaining_ms: &|_| 0,
+            principal: PrincipalRef::Member,
+        }
     }
 
     /// The current log time, for ages: a quiet cluster may have no new entry for minutes. The state
@@ -50,26 +57,26 @@ impl<'a> View<'a> {
     }
 
     pub(crate) fn caller(&self) -> Caller<'a> {
-        self.machine.caller(self.asker, self.namespace)
+        self.machine.caller(self.principal, self.namespace)
     }
 
     /// The name of the caller, unless it is a member.
-    pub(crate) fn who(&self) -> Option<&'a str> {
-        match self.asker {
-            Asker::Member | Asker::Former => None,
-            Asker::User(name) => Some(name),
+    pub(crate) fn user_name(&self) -> Option<&'a str> {
+        match self.principal {
+            PrincipalRef::Member | PrincipalRef::LoggedOut => None,
+            PrincipalRef::User(name) => Some(name),
         }
     }
 
     /// The same view of what belongs to no namespace.
-    pub(crate) fn of_cluster(&self) -> Self {
+    pub(crate) fn cluster_scope(&self) -> Self {
         Self { namespace: NamespaceId::SYSTEM, ..*self }
     }
 
     /// The object of this name, or NOT_FOUND.
-    pub(crate) fn get<T: Stored + 'a>(&self, what: &str, name: &str) -> Result<&'a T, Refusal> {
+    pub(crate) fn get<T: Stored + 'a>(&self, subject: &str, name: &str) -> Result<&'a T, RuleError> {
         let found = self.machine.object::<T>(self.namespace, name.as_bytes());
-        found.ok_or_else(|| Refusal::not_found(what, name))
+        found.ok_or_else(|| RuleError::not_found(subject, name))
     }
 
     /// Objects of one kind that the caller may see, in the order of names.
@@ -84,9 +91,9 @@ impl<'a> View<'a> {
         let (objects, namespace) = (&self.machine.objects, self.namespace);
         let walk = move |from: Bound<&[u8]>| objects.list::<T>(namespace, prefix, from);
         match Kind::of_letter(T::KIND) {
-            Some(kind) => Box::new(self.caller().visible(kind, behind(after), walk, |(key, _)| key.name())),
+            Some(kind) => Box::new(self.caller().visible(kind, start_after(after), walk, |(key, _)| key.name())),
             // Things that belong to no namespace are checked as a whole, before.
-            None => Box::new(walk(behind(after))),
+            None => Box::new(walk(start_after(after))),
         }
     }
 
@@ -97,7 +104,7 @@ impl<'a> View<'a> {
         &self,
         (prefix, after, limit): (&str, &str, Option<u32>),
         to_message: impl Fn(String, &'a T) -> Option<M>,
-    ) -> Result<(Vec<M>, String), Refusal> {
+    ) -> Result<(Vec<M>, String), RuleError> {
         let found = self.visible::<T>(prefix.as_bytes(), after.as_bytes());
         let found = found.map(|(key, it)| (text(key.name()), to_message(text(key.name()), it)));
         Ok(page(found, page_limit(limit)?))
@@ -106,12 +113,12 @@ impl<'a> View<'a> {
 
 macro_rules! connect_reads {
     ($($name:ident($request:ident): $($right:ident)*;)*) => {
-        impl Look {
+        impl Query {
             /// Answers the read, if the caller has the right.
-            pub fn look(&self, view: &View<'_>) -> Result<Found, Refusal> {
+            pub fn run(&self, view: &QueryContext<'_>) -> Result<QueryReply, RuleError> {
                 let caller = &view.caller();
-                match self { $(Self::$name(_it) => check_right!(caller, _it, $($right)*),)* }?;
-                match self { $(Self::$name(it) => read(it, view).map(Found::$name),)* }
+                match self { $(Self::$name(_it) => check_permission!(caller, _it, $($right)*),)* }?;
+                match self { $(Self::$name(it) => read(it, view).map(QueryReply::$name),)* }
             }
         }
     };
@@ -121,14 +128,14 @@ list_of_reads!(connect_reads);
 
 /// `Get` and `List` of a kind whose messages need only the object and its name.
 macro_rules! reads_by_name {
-    ($kind:ident as $what:literal: $get:ident.$one:ident, $list:ident.$many:ident) => {
+    ($kind:ident as $subject:literal: $get:ident.$one:ident, $list:ident.$many:ident) => {
         impl $crate::rules::reads::Read for v1::$get {
             fn read(
                 &self,
-                view: &$crate::rules::reads::View<'_>,
-            ) -> Result<Self::Reply, $crate::entry::refusal::Refusal> {
-                $crate::entry::refusal::check_name("name", &self.name)?;
-                let found = view.get::<$kind>($what, &self.name)?;
+                view: &$crate::rules::reads::QueryContext<'_>,
+            ) -> Result<Self::Reply, $crate::entry::rule_error::RuleError> {
+                $crate::entry::rule_error::check_name("name", &self.name)?;
+                let found = view.get::<$kind>($subject, &self.name)?;
                 Ok(Self::Reply { $one: Some(found.to_message(self.name.clone())), ..Default::default() })
             }
         }
@@ -136,8 +143,8 @@ macro_rules! reads_by_name {
         impl $crate::rules::reads::Read for v1::$list {
             fn read(
                 &self,
-                view: &$crate::rules::reads::View<'_>,
-            ) -> Result<Self::Reply, $crate::entry::refusal::Refusal> {
+                view: &$crate::rules::reads::QueryContext<'_>,
+            ) -> Result<Self::Reply, $crate::entry::rule_error::RuleError> {
                 let asked = (&*self.prefix, &*self.after, self.limit);
                 let ($many, next) = view.list(asked, |name, it: &$kind| Some(it.to_message(name)))?;
                 Ok(Self::Reply { $many, next, ..Default::default() })

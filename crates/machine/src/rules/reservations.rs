@@ -28,15 +28,15 @@ use prost::Message;
 use tenure_wire::tenure::v1;
 
 use crate::commit::{Commit, NewWaiter};
-use crate::entry::calls::{Answer, Call};
+use crate::entry::calls::{Call, CallReply};
 use crate::entry::command::Limit;
-use crate::entry::refusal::{Refusal, RefusalCode, check_name, ensure, text};
 use crate::entry::reply::Rejection;
 use crate::entry::request_id::{RequestId, request_id, session_id};
+use crate::entry::rule_error::{RuleError, RuleErrorCode, check_name, ensure, text};
 use crate::entry::wait::{CanWait, Wait};
 use crate::rules::calls::Rule;
-use crate::rules::pages::{behind, page, page_limit};
-use crate::rules::reads::{Read, View};
+use crate::rules::pages::{page, page_limit, start_after};
+use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
 use crate::tables::schema::{Hold, HoldState, Kind, ObjectKey, Pool, Stored, hold_name, hold_number, pool_of};
 use crate::tables::waits::Waiter;
@@ -77,7 +77,7 @@ impl Pool {
     }
 
     /// The same with the waiters.
-    fn to_message_with_waiters(self, view: &View<'_>, name: &str) -> v1::Pool {
+    fn to_message_with_waiters(self, view: &QueryContext<'_>, name: &str) -> v1::Pool {
         let (waits, key) = (&view.machine.waits, ObjectKey::of::<Self>(view.namespace, name.as_bytes()));
         let waited_ms = waits.since(&key).map_or(0, |since| view.now().0.saturating_sub(since.0));
         v1::Pool { waited_ms, ..self.to_message(name, waits.len(&key)) }
@@ -88,21 +88,21 @@ impl Pool {
     }
 
     /// A refusal with the state of the pool.
-    fn refuse(&self, code: RefusalCode, name: &str, why: String) -> Refusal {
-        let refusal = Refusal::new(code, why).fact("name", name).fact("capacity", self.capacity);
+    fn refuse(&self, code: RuleErrorCode, name: &str, reason: String) -> RuleError {
+        let refusal = RuleError::new(code, reason).fact("name", name).fact("capacity", self.capacity);
         refusal.fact("available", self.available()).fact("held", self.held).fact("confirmed", self.confirmed)
     }
 
-    fn refuse_too_many(&self, name: &str) -> Refusal {
-        let why = format!("`{name}` has a capacity of {}, so this can never be granted", self.capacity);
-        self.refuse(RefusalCode::Conflict, name, why)
+    fn refuse_too_many(&self, name: &str) -> RuleError {
+        let reason = format!("`{name}` has a capacity of {}, so this can never be granted", self.capacity);
+        self.refuse(RuleErrorCode::Conflict, name, reason)
     }
 }
 
 // ---- Pools ----
 
 impl Rule for v1::PoolCreateRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_pool("name", &self.name)?;
         check_capacity("capacity", self.capacity)
     }
@@ -110,10 +110,10 @@ impl Rule for v1::PoolCreateRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::PoolReply, Rejection> {
         let key = commit.object_key::<Pool>(self.name.as_bytes());
         if let Some(pool) = commit.object::<Pool>(&key) {
-            let why = format!("pool `{}` already exists", self.name);
-            return Err(pool.refuse(RefusalCode::Conflict, &self.name, why).into());
+            let reason = format!("pool `{}` already exists", self.name);
+            return Err(pool.refuse(RuleErrorCode::Conflict, &self.name, reason).into());
         }
-        let created = commit.number_once(&key)?;
+        let created = commit.issue_token(&key)?;
         let pool = Pool { capacity: self.capacity, held: 0, confirmed: 0, granted: commit.m.gap, created };
         commit.put_object(&key, pool);
         Ok(pool.reply(&self.name))
@@ -121,9 +121,9 @@ impl Rule for v1::PoolCreateRequest {
 }
 
 impl Rule for v1::PoolResizeRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_pool("name", &self.name)?;
         ensure(self.capacity.is_some(), "capacity", "specify the new capacity")?;
         check_capacity("capacity", self.capacity.unwrap_or_default())
@@ -135,9 +135,9 @@ impl Rule for v1::PoolResizeRequest {
 }
 
 impl Rule for v1::PoolRestockRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_pool("name", &self.name)?;
         check_quantity(self.quantity)
     }
@@ -151,9 +151,9 @@ impl Rule for v1::PoolRestockRequest {
 }
 
 impl Rule for v1::PoolReturnRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_pool("name", &self.name)?;
         check_quantity(self.quantity)
     }
@@ -161,17 +161,17 @@ impl Rule for v1::PoolReturnRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::PoolReply, Rejection> {
         let (key, pool) = commit.pool(&self.name)?;
         let Some(confirmed) = pool.confirmed.checked_sub(self.quantity) else {
-            let why = format!("only {} of `{}` are confirmed", pool.confirmed, self.name);
-            return Err(pool.refuse(RefusalCode::Conflict, &self.name, why).into());
+            let reason = format!("only {} of `{}` are confirmed", pool.confirmed, self.name);
+            return Err(pool.refuse(RuleErrorCode::Conflict, &self.name, reason).into());
         };
         Ok(commit.serve_pool(&key, Pool { confirmed, ..pool }).reply(&self.name))
     }
 }
 
 impl Rule for v1::PoolDeleteRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_pool("name", &self.name)
     }
 
@@ -179,8 +179,8 @@ impl Rule for v1::PoolDeleteRequest {
         let (key, pool) = commit.pool(&self.name)?;
         let waiters = commit.m.waits.len(&key);
         if pool.held > 0 || waiters > 0 {
-            let why = format!("`{}` is in use: {} units are held, and {waiters} callers wait", self.name, pool.held);
-            return Err(pool.refuse(RefusalCode::Held, &self.name, why).fact("waiters", waiters).into());
+            let reason = format!("`{}` is in use: {} units are held, and {waiters} callers wait", self.name, pool.held);
+            return Err(pool.refuse(RuleErrorCode::Held, &self.name, reason).fact("waiters", waiters).into());
         }
         commit.remove_object(&key);
         Ok(pool.reply(&self.name))
@@ -190,7 +190,7 @@ impl Rule for v1::PoolDeleteRequest {
 // ---- Holds ----
 
 impl Rule for v1::ReserveRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_pool("pool", &self.pool)?;
         check_quantity(self.quantity)?;
         check_hold_ms(self.hold_ms)?;
@@ -210,15 +210,15 @@ impl Rule for v1::ReserveRequest {
         self.waits() != Wait::None
     }
 
-    fn without_request_id(&mut self, left_ms: Option<u64>, _: u64) {
-        self.wait_at_most(left_ms);
+    fn without_request_id(&mut self, remaining_ms: Option<u64>, _: u64) {
+        self.wait_at_most(remaining_ms);
     }
 
-    fn timeout_answer(&self, machine: &Machine, waiter: &Waiter) -> Option<Result<Self::Reply, Rejection>> {
+    fn timeout_reply(&self, machine: &Machine, waiter: &Waiter) -> Option<Result<Self::Reply, Rejection>> {
         let pool = machine.objects.get::<Pool>(waiter.on.first()?)?;
         let waited_ms = machine.stamp.0 - waiter.since.0;
-        let why = format!("waited {waited_ms} ms for {} of `{}` in vain", self.quantity, self.pool);
-        let refusal = pool.refuse(RefusalCode::TimeoutWaiting, &self.pool, why);
+        let reason = format!("waited {waited_ms} ms for {} of `{}` in vain", self.quantity, self.pool);
+        let refusal = pool.refuse(RuleErrorCode::TimeoutWaiting, &self.pool, reason);
         Some(Err(refusal.fact("waited_ms", waited_ms).into()))
     }
 
@@ -226,7 +226,7 @@ impl Rule for v1::ReserveRequest {
         let (key, mut pool) = commit.pool(&self.pool)?;
         let session = SessionId(self.session);
         if session != SessionId(0) && commit.live_session(session)?.is_native() {
-            commit.check_things(session, 1)?;
+            commit.check_session_limit(session, 1)?;
         }
         if self.quantity > pool.capacity {
             return Err(pool.refuse_too_many(&self.pool).into());
@@ -239,17 +239,17 @@ impl Rule for v1::ReserveRequest {
         }
         if self.waits() == Wait::None {
             let (left, wanted) = (pool.available(), self.quantity);
-            let why = match waiters {
+            let reason = match waiters {
                 0 => format!("`{}` has {left} units left; you asked for {wanted}", self.pool),
                 _ => format!("`{}` has {left} units left, and {waiters} callers wait before you", self.pool),
             };
-            return Err(pool.refuse(RefusalCode::Held, &self.pool, why).fact("waiters", waiters).into());
+            return Err(pool.refuse(RuleErrorCode::Held, &self.pool, reason).fact("waiters", waiters).into());
         }
         commit.check_alone()?;
         let limit = commit.m.limit(Limit::LockWaiters);
         if waiters >= limit {
-            let refusal = Refusal::new(
-                RefusalCode::Quota,
+            let refusal = RuleError::new(
+                RuleErrorCode::Quota,
                 format!("too many callers wait for `{}`: the limit is {limit}", self.pool),
             );
             return Err(refusal.fact("name", &self.pool).fact("limit", limit).into());
@@ -260,7 +260,7 @@ impl Rule for v1::ReserveRequest {
             session,
             owner: self.owner_id.as_bytes().into(),
             deadline: self.waits().deadline(commit.m.stamp),
-            wanted: Call::Reserve(self.clone()).into(),
+            target: Call::Reserve(self.clone()).into(),
         });
         // The reply comes when the wait ends.
         Ok(v1::ReserveReply::default())
@@ -268,9 +268,9 @@ impl Rule for v1::ReserveRequest {
 }
 
 impl Rule for v1::ReservationConfirmRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         HoldRef::new(&self.pool, self.id, self.token).check()
     }
 
@@ -278,22 +278,22 @@ impl Rule for v1::ReservationConfirmRequest {
         let at = HoldRef::new(&self.pool, self.id, self.token);
         let (key, hold, pool) = commit.find_hold(at)?;
         match hold.state {
-            HoldState::Confirmed => return Ok(commit.settled(at, &hold, pool)),
-            HoldState::Cancelled | HoldState::Expired => return Err(at.refuse_over(&hold)),
+            HoldState::Confirmed => return Ok(commit.hold_reply(at, &hold, pool)),
+            HoldState::Cancelled | HoldState::Expired => return Err(at.refuse_ended(&hold)),
             HoldState::Held => {}
         }
         let pool = Pool { confirmed: pool.confirmed + hold.quantity, ..pool.without_hold(hold.quantity) };
         let hold = Hold { state: HoldState::Confirmed, until: commit.m.stamp.plus(KEPT_MS), ..hold };
         commit.put_object(&key, hold.clone());
         commit.put_object(&pool_of(&key), pool);
-        Ok(commit.settled(at, &hold, pool))
+        Ok(commit.hold_reply(at, &hold, pool))
     }
 }
 
 impl Rule for v1::ReservationCancelRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         HoldRef::new(&self.pool, self.id, self.token).check()
     }
 
@@ -302,27 +302,27 @@ impl Rule for v1::ReservationCancelRequest {
         let (key, hold, pool) = commit.find_hold(at)?;
         match hold.state {
             // It has already given its units back.
-            HoldState::Cancelled | HoldState::Expired => Ok(commit.settled(at, &hold, pool)),
+            HoldState::Cancelled | HoldState::Expired => Ok(commit.hold_reply(at, &hold, pool)),
             HoldState::Confirmed => {
-                let why = format!(
+                let reason = format!(
                     "hold {} of `{}` is already confirmed: return its units to the pool instead",
                     at.id, at.pool
                 );
-                Err(at.refuse(why).fact("state", state_name(hold.state)).into())
+                Err(at.refuse(reason).fact("state", state_name(hold.state)).into())
             }
             HoldState::Held => {
-                commit.give_back(&key, HoldState::Cancelled);
+                commit.release_hold(&key, HoldState::Cancelled);
                 let (_, pool) = commit.pool(at.pool)?;
-                Ok(commit.settled(at, &Hold { state: HoldState::Cancelled, ..hold }, pool))
+                Ok(commit.hold_reply(at, &Hold { state: HoldState::Cancelled, ..hold }, pool))
             }
         }
     }
 }
 
 impl Rule for v1::ReservationExtendRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         HoldRef::new(&self.pool, self.id, self.token).check()?;
         check_hold_ms(self.hold_ms)
     }
@@ -331,32 +331,33 @@ impl Rule for v1::ReservationExtendRequest {
         let at = HoldRef::new(&self.pool, self.id, self.token);
         let (key, mut hold, pool) = commit.find_hold(at)?;
         if hold.state != HoldState::Held {
-            return Err(at.refuse_over(&hold));
+            return Err(at.refuse_ended(&hold));
         }
         let until = commit.m.stamp.plus(self.hold_ms.unwrap_or(HOLD_MS_DEFAULT)).max(hold.until);
         if until != hold.until {
             hold.until = until;
             commit.put_object(&key, hold.clone());
         }
-        Ok(commit.settled(at, &hold, pool))
+        Ok(commit.hold_reply(at, &hold, pool))
     }
 }
 
 impl Rule for v1::ReservationGiveUpRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_pool("pool", &self.pool)?;
-        given_up(self).map(drop)
+        wait_request_id(self).map(drop)
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ReservationGiveUpReply, Rejection> {
         let key = commit.object_key::<Pool>(self.pool.as_bytes());
         let waits = &commit.m.waits;
-        let mut ours = waits.of_request_in(&key, &given_up(self)?);
+        let mut ours = waits.of_request_in(&key, &wait_request_id(self)?);
         ours.retain(|number| waits.get(*number).is_some_and(|waiter| waiter.principal == commit.txn.principal));
         for number in &ours {
-            let refusal = Refusal::new(RefusalCode::Cancelled, format!("the wait for `{}` was cancelled", self.pool));
+            let refusal =
+                RuleError::new(RuleErrorCode::Cancelled, format!("the wait for `{}` was cancelled", self.pool));
             commit.end_wait(*number, Err(refusal.fact("name", &self.pool).into()));
         }
         if !ours.is_empty() {
@@ -367,16 +368,16 @@ impl Rule for v1::ReservationGiveUpRequest {
 }
 
 /// The request id of the wait to end.
-fn given_up(request: &v1::ReservationGiveUpRequest) -> Result<RequestId, Refusal> {
+fn wait_request_id(request: &v1::ReservationGiveUpRequest) -> Result<RequestId, RuleError> {
     let id = request_id(request.reserve.as_ref())?;
-    id.ok_or_else(|| Refusal::invalid("reserve", "specify the request id of the `Reserve` call to cancel"))
+    id.ok_or_else(|| RuleError::invalid("reserve", "specify the request id of the `Reserve` call to cancel"))
 }
 
 impl Commit<'_> {
     /// A hold has expired, or the record of its end is no longer needed.
     pub(crate) fn hold_due(&mut self, key: &ObjectKey) {
         match self.object::<Hold>(key).map(|hold| hold.state) {
-            Some(HoldState::Held) => self.give_back(key, HoldState::Expired),
+            Some(HoldState::Held) => self.release_hold(key, HoldState::Expired),
             _ => self.remove_object(key),
         }
     }
@@ -387,10 +388,10 @@ impl Commit<'_> {
         }
     }
 
-    fn pool(&self, name: &str) -> Result<(ObjectKey, Pool), Refusal> {
+    fn pool(&self, name: &str) -> Result<(ObjectKey, Pool), RuleError> {
         let key = self.object_key::<Pool>(name.as_bytes());
         let pool = self.object::<Pool>(&key).copied();
-        pool.map(|pool| (key, pool)).ok_or_else(|| Refusal::not_found("pool", name))
+        pool.map(|pool| (key, pool)).ok_or_else(|| RuleError::not_found("pool", name))
     }
 
     /// Changes the capacity. Refuses waiters who want more than the new capacity: they could never
@@ -399,8 +400,8 @@ impl Commit<'_> {
         let (key, pool) = self.pool(name)?;
         let taken = pool.held + pool.confirmed;
         if capacity < taken {
-            let why = format!("{taken} of `{name}` are taken, so its capacity cannot become {capacity}");
-            return Err(pool.refuse(RefusalCode::Conflict, name, why).fact("taken", taken).into());
+            let reason = format!("{taken} of `{name}` are taken, so its capacity cannot become {capacity}");
+            return Err(pool.refuse(RuleErrorCode::Conflict, name, reason).fact("taken", taken).into());
         }
         let pool = Pool { capacity, ..pool };
         let is_hopeless = |waiter: &Waiter| reserve_request(waiter).is_some_and(|reserve| reserve.quantity > capacity);
@@ -420,7 +421,7 @@ impl Commit<'_> {
         {
             let waited_ms = self.m.stamp.0 - waiter.since.0;
             let reply = self.grant_hold(key, &mut pool, &reserve, waited_ms);
-            self.end_wait(number, Ok(Answer::Reserve(reply).into()));
+            self.end_wait(number, Ok(CallReply::Reserve(reply).into()));
         }
         if self.object::<Pool>(key) != Some(&pool) {
             self.put_object(key, pool);
@@ -463,16 +464,16 @@ impl Commit<'_> {
     }
 
     /// The hold that the caller names. A wrong token is refused with FENCED.
-    fn find_hold(&self, at: HoldRef<'_>) -> Result<(ObjectKey, Hold, Pool), Refusal> {
+    fn find_hold(&self, at: HoldRef<'_>) -> Result<(ObjectKey, Hold, Pool), RuleError> {
         let (_, pool) = self.pool(at.pool)?;
         let key = self.object_key::<Hold>(&hold_name(at.pool, at.id));
         let Some(hold) = self.object::<Hold>(&key) else {
-            let why = format!("hold {} of `{}` is over or was never granted", at.id, at.pool);
-            return Err(at.refuse(why).fact("newest", 0));
+            let reason = format!("hold {} of `{}` is over or was never granted", at.id, at.pool);
+            return Err(at.refuse(reason).fact("newest", 0));
         };
         if hold.token.0 != at.token {
-            let why = format!("token {} does not belong to hold {} of `{}`", at.token, at.id, at.pool);
-            return Err(at.refuse(why).fact("newest", hold.token));
+            let reason = format!("token {} does not belong to hold {} of `{}`", at.token, at.id, at.pool);
+            return Err(at.refuse(reason).fact("newest", hold.token));
         }
         let mut hold = hold.clone();
         // If very many holds are due at once, some are only ended by a later entry.
@@ -483,7 +484,7 @@ impl Commit<'_> {
     }
 
     /// Ends a hold that is not confirmed, and serves the next waiters with its units.
-    pub(crate) fn give_back(&mut self, key: &ObjectKey, state: HoldState) {
+    pub(crate) fn release_hold(&mut self, key: &ObjectKey, state: HoldState) {
         let Some(hold) = self.object::<Hold>(key).filter(|hold| hold.state == HoldState::Held).cloned() else { return };
         let quantity = hold.quantity;
         self.put_object(key, Hold { state, until: self.m.stamp.plus(KEPT_MS), ..hold });
@@ -492,7 +493,7 @@ impl Commit<'_> {
         self.serve_pool(&pool_key, pool.without_hold(quantity));
     }
 
-    fn settled(&self, at: HoldRef<'_>, hold: &Hold, pool: Pool) -> v1::ReservationReply {
+    fn hold_reply(&self, at: HoldRef<'_>, hold: &Hold, pool: Pool) -> v1::ReservationReply {
         let left_ms = if hold.state == HoldState::Held { hold.until.0.saturating_sub(self.m.stamp.0) } else { 0 };
         let (state, available) = (hold.state.into(), pool.available());
         v1::ReservationReply { header: None, id: at.id, state, quantity: hold.quantity, left_ms, available }
@@ -512,18 +513,18 @@ impl<'a> HoldRef<'a> {
         Self { pool, id, token }
     }
 
-    fn check(self) -> Result<(), Refusal> {
+    fn check(self) -> Result<(), RuleError> {
         ensure(self.id != 0, "id", "specify the id and the token of the hold")?;
         ensure(self.token != 0, "token", "specify the id and the token of the hold")?;
         check_pool("pool", self.pool)
     }
 
-    fn refuse(self, why: String) -> Refusal {
-        let refusal = Refusal::new(RefusalCode::Fenced, why).fact("name", self.pool).fact("hold", self.id);
+    fn refuse(self, reason: String) -> RuleError {
+        let refusal = RuleError::new(RuleErrorCode::Fenced, reason).fact("name", self.pool).fact("hold", self.id);
         refusal.fact("presented", self.token)
     }
 
-    fn refuse_over(self, hold: &Hold) -> Rejection {
+    fn refuse_ended(self, hold: &Hold) -> Rejection {
         let state = state_name(hold.state);
         let refusal = self.refuse(format!("hold {} of `{}` is {state}", self.id, self.pool));
         refusal.fact("newest", hold.token).fact("state", state).into()
@@ -542,20 +543,20 @@ fn reserve_request(waiter: &Waiter) -> Option<&v1::ReserveRequest> {
     }
 }
 
-fn check_pool(field: &str, name: &str) -> Result<(), Refusal> {
+fn check_pool(field: &str, name: &str) -> Result<(), RuleError> {
     check_name(field, name)?;
     ensure(!name.contains('\0'), field, "the name of a pool cannot contain a zero byte")
 }
 
-fn check_quantity(quantity: u64) -> Result<(), Refusal> {
+fn check_quantity(quantity: u64) -> Result<(), RuleError> {
     ensure((1..=CAPACITY_MAX).contains(&quantity), "quantity", "a quantity must be 1 to 1,000,000,000,000,000")
 }
 
-fn check_capacity(field: &str, capacity: u64) -> Result<(), Refusal> {
+fn check_capacity(field: &str, capacity: u64) -> Result<(), RuleError> {
     ensure(capacity <= CAPACITY_MAX, field, "a capacity can be at most 1,000,000,000,000,000")
 }
 
-fn check_hold_ms(ms: Option<u64>) -> Result<(), Refusal> {
+fn check_hold_ms(ms: Option<u64>) -> Result<(), RuleError> {
     let fits = ms.is_none_or(|ms| (HOLD_MS_MIN..=HOLD_MS_MAX).contains(&ms));
     ensure(fits, "hold_ms", "a hold must last 1,000 to 604,800,000 ms")
 }
@@ -563,7 +564,7 @@ fn check_hold_ms(ms: Option<u64>) -> Result<(), Refusal> {
 // ---- Reads ----
 
 impl Read for v1::PoolGetRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::PoolGetReply, Refusal> {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::PoolGetReply, RuleError> {
         check_pool("name", &self.name)?;
         let (machine, ns, max) = (view.machine, view.namespace, page_limit(self.limit)?);
         let pool = view.get::<Pool>("pool", &self.name)?;
@@ -576,10 +577,10 @@ impl Read for v1::PoolGetRequest {
 }
 
 impl Read for v1::PoolListRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::PoolListReply, Refusal> {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::PoolListReply, RuleError> {
         if self.waited {
             let (machine, caller) = (view.machine, view.caller());
-            let (prefix, after) = (self.prefix.as_bytes(), behind(self.after.as_bytes()));
+            let (prefix, after) = (self.prefix.as_bytes(), start_after(self.after.as_bytes()));
             let walk = |from: Bound<&[u8]>| machine.waits.waited_for(view.namespace, Pool::KIND, prefix, from);
             let found = caller.visible(Kind::Pools, after, walk, |key| key.name());
             let pools = found.filter_map(|key| {

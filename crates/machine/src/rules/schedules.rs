@@ -27,13 +27,13 @@ use tenure_wire::tenure::v1::{self, schedule_expect::Fact};
 use crate::commit::Commit;
 use crate::entry::calls::Call;
 use crate::entry::command::{Op, ScheduleTick};
-use crate::entry::refusal::{Refusal, ensure};
-use crate::entry::reply::{Rejection, Ticked};
+use crate::entry::reply::{Rejection, TickOutcome};
+use crate::entry::rule_error::{RuleError, ensure};
 use crate::rules::calls::Rule;
 use crate::rules::queues::job::{check_job, check_queue_name};
-use crate::rules::reads::{Read, View};
+use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
-use crate::tables::schema::{ObjectKey, Schedule, Trouble, plan_bytes};
+use crate::tables::schema::{ObjectKey, Schedule, TickFailure, plan_bytes};
 use crate::types::*;
 
 /// The limit in bytes. The name is part of the key that keeps the jobs of a schedule from
@@ -57,7 +57,7 @@ const TICK_HEADER: &str = "tenure-tick-ms";
 
 impl Rule for v1::SchedulePutRequest {
     /// The server has already parsed the calendar, and refused an invalid one.
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)?;
         for (field, text) in [("calendar", &self.calendar), ("time_zone", &self.time_zone)] {
             ensure(text.len() <= CALENDAR_MAX, field, "it can have at most 255 bytes")?;
@@ -74,22 +74,22 @@ impl Rule for v1::SchedulePutRequest {
         check_queue_name("queue", &self.queue)?;
         let nothing = v1::NewJob::default();
         let job = self.job.as_ref().unwrap_or(&nothing);
-        let why = "the calendar determines when the job runs: use `delay_ms` to add a delay after each tick";
-        ensure(job.run_at_unix_ms == 0, "job.run_at_unix_ms", why)?;
+        let reason = "the calendar determines when the job runs: use `delay_ms` to add a delay after each tick";
+        ensure(job.run_at_unix_ms == 0, "job.run_at_unix_ms", reason)?;
         let returns = job.on_duplicate == v1::OnDuplicate::ReturnExisting as i32;
         ensure(returns, "job.on_duplicate", "a schedule always uses RETURN_EXISTING")?;
         let has_one = !self.no_overlap || job.dedup_key.is_empty();
         ensure(has_one, "job.dedup_key", "it cannot be used with `no_overlap`, which sets a key")?;
         let is_own = [SCHEDULE_HEADER, TICK_HEADER].iter().any(|name| job.headers.contains_key(*name));
         ensure(!is_own, "job.headers", "`tenure-schedule` and `tenure-tick-ms` are set by each tick")?;
-        check_job(&job_of(&planned(self), &self.name, Some(u64::MAX)))?;
+        check_job(&job_of(&plan_from_request(self), &self.name, Some(u64::MAX)))?;
         match self.expect.as_ref().map(|expect| expect.fact) {
-            Some(None) => Err(Refusal::invalid("expect", "specify a revision or `absent`, or leave `expect` out")),
+            Some(None) => Err(RuleError::invalid("expect", "specify a revision or `absent`, or leave `expect` out")),
             Some(Some(Fact::Absent(false))) => {
-                Err(Refusal::invalid("expect.absent", "to expect that it exists, specify its revision"))
+                Err(RuleError::invalid("expect.absent", "to expect that it exists, specify its revision"))
             }
             Some(Some(Fact::Revision(0))) => {
-                Err(Refusal::invalid("expect.revision", "a revision must be greater than zero"))
+                Err(RuleError::invalid("expect.revision", "a revision must be greater than zero"))
             }
             _ => Ok(()),
         }
@@ -103,7 +103,7 @@ impl Rule for v1::SchedulePutRequest {
             Some(Fact::Absent(_)) => check_expected(&self.name, 0, found.as_ref())?,
             None => {}
         }
-        let (plan, created, changed) = (Arc::new(planned(self)), found.is_none(), commit.at);
+        let (plan, created, changed) = (Arc::new(plan_from_request(self)), found.is_none(), commit.at);
         let reply = |revision: Revision| v1::SchedulePutReply { created, revision: revision.0, ..Default::default() };
         let schedule = match found {
             Some(old) if old.plan == plan => return Ok(reply(old.changed)),
@@ -111,11 +111,11 @@ impl Rule for v1::SchedulePutRequest {
                 // The same calendar continues. A different one begins from now.
                 let is_same = old.plan.calendar == plan.calendar && old.plan.time_zone == plan.time_zone;
                 let next = old.next.filter(|_| is_same);
-                Schedule { plan, changed, next, trouble: None, ..old }
+                Schedule { plan, changed, next, tick_failure: None, ..old }
             }
             None => {
                 let job_id = Box::default();
-                Schedule { plan, paused: false, changed, last: 0, next: None, enqueued: 0, job_id, trouble: None }
+                Schedule { plan, paused: false, changed, last: 0, next: None, enqueued: 0, job_id, tick_failure: None }
             }
         };
         commit.put_object(&key, schedule);
@@ -123,14 +123,14 @@ impl Rule for v1::SchedulePutRequest {
     }
 
     fn growth(&self) -> u64 {
-        GROWTH + self.name.len() as u64 + plan_bytes(&planned(self))
+        GROWTH + self.name.len() as u64 + plan_bytes(&plan_from_request(self))
     }
 }
 
 impl Rule for v1::ScheduleDeleteRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)
     }
 
@@ -143,9 +143,9 @@ impl Rule for v1::ScheduleDeleteRequest {
 }
 
 impl Rule for v1::SchedulePauseRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)
     }
 
@@ -156,7 +156,7 @@ impl Rule for v1::SchedulePauseRequest {
 }
 
 impl Rule for v1::ScheduleResumeRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)
     }
 
@@ -167,7 +167,7 @@ impl Rule for v1::ScheduleResumeRequest {
 }
 
 impl Rule for v1::ScheduleRunRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)
     }
 
@@ -180,14 +180,14 @@ impl Rule for v1::ScheduleRunRequest {
 }
 
 impl Commit<'_> {
-    fn schedule(&self, name: &str) -> Result<(ObjectKey, Schedule), Refusal> {
+    fn schedule(&self, name: &str) -> Result<(ObjectKey, Schedule), RuleError> {
         let key = self.object_key::<Schedule>(name.as_bytes());
         let found = self.object::<Schedule>(&key).cloned();
-        Ok((key, found.ok_or_else(|| Refusal::not_found("schedule", name))?))
+        Ok((key, found.ok_or_else(|| RuleError::not_found("schedule", name))?))
     }
 
     /// Pauses or resumes a schedule, and returns the revision of the commit that did it.
-    fn pause_schedule(&mut self, name: &str, paused: bool) -> Result<u64, Refusal> {
+    fn pause_schedule(&mut self, name: &str, paused: bool) -> Result<u64, RuleError> {
         let (key, schedule) = self.schedule(name)?;
         if schedule.paused == paused {
             return Ok(schedule.changed.0);
@@ -196,37 +196,37 @@ impl Commit<'_> {
         Ok(self.at.0)
     }
 
-    pub(crate) fn tick(&mut self, tick: &ScheduleTick) -> Ticked {
-        let Ok((key, schedule)) = self.schedule(&tick.name) else { return Ticked::Stale };
+    pub(crate) fn tick(&mut self, tick: &ScheduleTick) -> TickOutcome {
+        let Ok((key, schedule)) = self.schedule(&tick.name) else { return TickOutcome::Stale };
         // The proposer may have lost the lead, and another leader may have done the tick.
         let is_new = schedule.last == tick.seen && !(tick.run && tick.at == schedule.last);
         if schedule.changed != tick.changed || schedule.paused || !is_new || tick.next <= tick.at {
-            return Ticked::Stale;
+            return TickOutcome::Stale;
         }
         let moved = Schedule { last: tick.at, next: Some(tick.next), ..schedule.clone() };
         let moved = if tick.run {
             let job = job_of(&schedule.plan, &tick.name, Some(tick.at));
             match self.enqueue_job(&schedule.plan.queue, &job) {
-                Ok(job) => Schedule { trouble: None, ..moved.with_job(&job) },
-                Err(Refusal { why, .. }) => {
-                    let trouble = Some(Trouble { at: tick.at, why: why.clone() });
+                Ok(job) => Schedule { tick_failure: None, ..moved.with_job(&job) },
+                Err(RuleError { reason, .. }) => {
+                    let tick_failure = Some(TickFailure { at: tick.at, reason: reason.clone() });
                     // Stored only once, even if the tick is proposed again and again.
-                    if schedule.trouble != trouble {
-                        self.put_object(&key, Schedule { trouble, ..schedule });
+                    if schedule.tick_failure != tick_failure {
+                        self.put_object(&key, Schedule { tick_failure, ..schedule });
                     }
-                    return Ticked::Refused(why);
+                    return TickOutcome::Refused(reason);
                 }
             }
         } else {
             moved
         };
         self.put_object(&key, moved);
-        Ticked::Taken
+        TickOutcome::Accepted
     }
 }
 
 /// The plan in the request, with defaults filled in.
-fn planned(it: &v1::SchedulePutRequest) -> v1::Schedule {
+fn plan_from_request(it: &v1::SchedulePutRequest) -> v1::Schedule {
     v1::Schedule {
         calendar: it.calendar.trim().to_owned(),
         time_zone: it.time_zone.clone(),
@@ -251,28 +251,28 @@ fn job_of(plan: &v1::Schedule, name: &str, tick: Option<u64>) -> v1::NewJob {
     job
 }
 
-pub(crate) fn check_name(field: &str, name: &str) -> Result<(), Refusal> {
+pub(crate) fn check_name(field: &str, name: &str) -> Result<(), RuleError> {
     ensure((1..=NAME_MAX).contains(&name.len()), field, "the name of a schedule must have 1 to 240 bytes")
 }
 
 /// Refuses unless this was the last change. Zero: unless the schedule does not exist.
-fn check_expected(name: &str, expected: u64, found: Option<&Schedule>) -> Result<(), Refusal> {
+fn check_expected(name: &str, expected: u64, found: Option<&Schedule>) -> Result<(), RuleError> {
     let revision = found.map_or(0, |schedule| schedule.changed.0);
     if expected == revision {
         return Ok(());
     }
-    let why = match found {
+    let reason = match found {
         None => format!("schedule `{name}` does not exist"),
         Some(_) => format!("schedule `{name}` was changed at revision {revision}"),
     };
-    Err(Refusal::conflict(name, why).fact("revision", revision))
+    Err(RuleError::conflict(name, reason).fact("revision", revision))
 }
 
 // ---- Reads ----
 
 /// The server adds the future ticks, which it computes from the calendar.
 impl Read for v1::ScheduleGetRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::ScheduleGetReply, Refusal> {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::ScheduleGetReply, RuleError> {
         check_name("name", &self.name)?;
         let schedule =
             view.get::<Schedule>("schedule", &self.name)?.to_message(self.name.clone(), view.wall, usize::MAX);
@@ -281,7 +281,7 @@ impl Read for v1::ScheduleGetRequest {
 }
 
 impl Read for v1::ScheduleListRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::ScheduleListReply, Refusal> {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::ScheduleListReply, RuleError> {
         let to_message = |name, it: &Schedule| Some(it.to_message(name, view.wall, LISTED_PAYLOAD_MAX));
         let (schedules, next) = view.list((&*self.prefix, &*self.after, self.limit), to_message)?;
         Ok(v1::ScheduleListReply { schedules, next, ..Default::default() })
@@ -292,7 +292,7 @@ impl Schedule {
     fn to_message(&self, name: String, now: WallTime, payload_max: usize) -> v1::Schedule {
         let late = self.next.map_or(0, |next| now.0.saturating_sub(next));
         let (last_error, last_error_unix_ms) =
-            self.trouble.as_ref().map_or_else(Default::default, |it| (it.why.to_string(), it.at));
+            self.tick_failure.as_ref().map_or_else(Default::default, |it| (it.reason.to_string(), it.at));
         let mut job = self.plan.job.clone();
         if let Some(job) = job.as_mut().filter(|job| job.payload.len() + job.payload_bytes.len() > payload_max) {
             (job.payload, job.payload_bytes) = Default::default();
@@ -329,18 +329,18 @@ pub struct DueSchedule {
 
 impl Machine {
     /// Refuses unless this was the last change of the schedule.
-    pub(crate) fn check_schedule_at(&self, namespace: NamespaceId, at: &v1::ScheduleAt) -> Result<(), Refusal> {
+    pub(crate) fn check_schedule_at(&self, namespace: NamespaceId, at: &v1::ScheduleAt) -> Result<(), RuleError> {
         check_expected(&at.name, at.revision, self.object(namespace, at.name.as_bytes()))
     }
 
     /// Up to `max` schedules of all namespaces that are due at this instant of the leader's clock,
     /// the longest due first. For the next page, pass the last schedule of this one.
     pub fn due_schedules(&self, now: u64, after: Option<&DueSchedule>, max: usize) -> Vec<DueSchedule> {
-        let place = |last: &DueSchedule| {
+        let cursor = |last: &DueSchedule| {
             let key = ObjectKey::of::<Schedule>(last.namespace, last.name.as_bytes());
             Some((last.schedule.due()?, key))
         };
-        let from = after.and_then(place).map_or(Bound::Unbounded, Bound::Excluded);
+        let from = after.and_then(cursor).map_or(Bound::Unbounded, Bound::Excluded);
         let due = self.objects.indexes.schedules.due.range((from, Bound::Unbounded));
         due.take_while(|(at, _)| *at <= now).filter_map(|(_, key)| self.due_schedule(key)).take(max).collect()
     }
@@ -370,7 +370,7 @@ impl Machine {
     pub(crate) fn scheduled_growth(&self, namespace: NamespaceId, op: &Op) -> u64 {
         let name = match op {
             Op::Tick(tick) if tick.run => &*tick.name,
-            Op::Call(asked) => match &asked.call {
+            Op::Call(logged) => match &logged.call {
                 Call::ScheduleRun(run) => &run.name,
                 _ => return 0,
             },
@@ -386,7 +386,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_overlap_the_key_counts_until_the_job_is_done() {
+    fn no_overlap_deduplicates_until_the_job_is_done() {
         let job = v1::NewJob { dedup_scope: v1::DedupScope::UntilStarted.into(), ..Default::default() };
         let plan = v1::Schedule { job: Some(job), no_overlap: true, ..Default::default() };
         let job = job_of(&plan, "s", None);

@@ -5,12 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::commit::{Commit, tombstone};
-use crate::entry::command::{Limit, OnExpire, SessionCreate, SessionFace};
+use crate::entry::command::{Limit, OnExpire, SessionApi, SessionCreate};
 use crate::entry::consul::Uuid;
-use crate::entry::refusal::{Refusal, ensure};
 use crate::entry::reply::{Change, OpReply, Rejection, SessionEvent, name};
+use crate::entry::rule_error::{RuleError, ensure};
 use crate::tables::schema::LOCKS;
-use crate::tables::sessions::{Session, SessionFacts};
+use crate::tables::sessions::{Session, SessionAttrs};
 use crate::types::*;
 
 /// The limits of the name and of all metadata: sessions are kept in memory, and every list returns
@@ -19,7 +19,7 @@ const NAME_BYTES_MAX: usize = 1 << 10;
 const METADATA_BYTES_MAX: usize = 16 << 10;
 
 /// Checks the name and the metadata of a native session.
-pub(crate) fn check_description(name: &str, metadata: &BTreeMap<String, String>) -> Result<(), Refusal> {
+pub(crate) fn check_description(name: &str, metadata: &BTreeMap<String, String>) -> Result<(), RuleError> {
     let bytes: usize = metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
     ensure(name.len() <= 255, "name", "the name of a session can have at most 255 bytes")?;
     let fits = metadata.len() <= 16 && bytes <= 4 << 10;
@@ -36,7 +36,7 @@ impl Commit<'_> {
     fn check_create(&self, create: &SessionCreate) -> Result<(), Rejection> {
         let metadata: usize = create.metadata.iter().map(|(k, v)| k.len() + v.len()).sum();
         // etcd's leases have signed ids, and clients may choose negative ones.
-        if create.id.0 == 0 || (create.face == SessionFace::Native && create.id.0 >> 63 != 0) {
+        if create.id.0 == 0 || (create.api == SessionApi::Native && create.id.0 >> 63 != 0) {
             return Err(Rejection::invalid("a session id must be greater than zero, with the top bit clear"));
         }
         if create.ttl_ms == 0 {
@@ -55,10 +55,10 @@ impl Commit<'_> {
     }
 
     fn create(&mut self, create: &SessionCreate) -> SessionToken {
-        let native = create.face == SessionFace::Native;
+        let native = create.api == SessionApi::Native;
         let (token, index) = if native { (self.at.0, self.next_index()) } else { (self.m.position.index.0, 0) };
         assert!(self.m.sessions.get(create.id).is_none(), "session {} would lose what it owns", create.id);
-        let session = Session::new(SessionFacts {
+        let session = Session::new(SessionAttrs {
             create: create.clone(),
             token,
             index,
@@ -76,7 +76,7 @@ impl Commit<'_> {
     }
 
     pub(crate) fn session_end(&mut self, id: SessionId, token: Option<SessionToken>) -> Result<OpReply, Rejection> {
-        match (self.session(id).map(|session| session.facts.token), token) {
+        match (self.session(id).map(|session| session.attrs.token), token) {
             (None, None) => Err(Rejection::SessionNotFound { session: id }),
             (live, Some(token)) if live != Some(token) => Err(Rejection::SessionExpired { session: id }),
             _ => {
@@ -106,7 +106,7 @@ impl Commit<'_> {
         token: SessionToken,
         remaining_ms: Option<u64>,
     ) -> OpReply {
-        if let Some(session) = self.m.sessions.get(id).filter(|s| s.facts.token == token).cloned() {
+        if let Some(session) = self.m.sessions.get(id).filter(|s| s.attrs.token == token).cloned() {
             self.set_session(id, Some(Session { remaining_ms, ..session }));
             self.out.sessions.push(SessionEvent::Checkpoint { id, token, remaining_ms });
         }
@@ -124,20 +124,20 @@ impl Commit<'_> {
         }
         let keys: Vec<Key> = self.m.sessions.keys(id).cloned().collect();
         for key in keys {
-            match session.facts.create.on_expire {
+            match session.attrs.create.on_expire {
                 OnExpire::Delete => drop(self.delete_key(key.as_bytes())),
-                OnExpire::Release => self.disown(key.as_bytes()),
+                OnExpire::Release => self.detach_key(key.as_bytes()),
             }
         }
         let dropped = self.drop_holds_of(id)?;
         // Its waits may have blocked others, who are served now.
         let (locks, others): (Vec<_>, Vec<_>) = left.into_iter().partition(|key| key.kind() == LOCKS);
-        self.serve(dropped.into_iter().chain(locks))?;
+        self.serve_lock_waiters(dropped.into_iter().chain(locks))?;
         for object in self.m.objects.of_session(id) {
             self.session_of_object_ended(&object)?;
         }
         for key in others {
-            self.waiter_gone(&key)?;
+            self.waiter_removed(&key)?;
         }
         if session.is_native() {
             let index = self.next_index();
@@ -146,27 +146,27 @@ impl Commit<'_> {
         }
         let m = &self.m;
         let left = m.sessions.key_count(id) + m.locks.lock_count(id) + m.waits.count(id) + m.objects.session_count(id);
-        assert!(left == 0, "{left} things outlive session {id}");
+        assert!(left == 0, "{left} resources outlive session {id}");
         self.set_session(id, None);
         self.ended.push(id);
-        self.out.sessions.push(SessionEvent::Ended { id, token: session.facts.token });
+        self.out.sessions.push(SessionEvent::Ended { id, token: session.attrs.token });
         Ok(())
     }
 
     /// Writes a key again, without its owner.
-    fn disown(&mut self, key: &[u8]) {
+    fn detach_key(&mut self, key: &[u8]) {
         let Some(record) = self.m.keys.get(key).cloned() else { return };
         let (_, tail, value) = record.parts();
         self.put_key(key, value, tail, SessionId(0));
     }
 
     /// Checks that a session may own `more` things.
-    pub(crate) fn check_things(&self, owner: SessionId, more: u64) -> Result<(), Rejection> {
-        let limit = self.m.limit(Limit::SessionThings);
+    pub(crate) fn check_session_limit(&self, owner: SessionId, more: u64) -> Result<(), Rejection> {
+        let limit = self.m.limit(Limit::SessionResources);
         let m = &self.m;
         let keys_and_locks = m.sessions.key_count(owner) + m.locks.lock_count(owner);
         if keys_and_locks + m.waits.count(owner) + m.objects.session_count(owner) + more > limit {
-            return Err(Rejection::Quota { what: name::SESSION_THINGS, limit });
+            return Err(Rejection::Quota { subject: name::SESSION_RESOURCES, limit });
         }
         Ok(())
     }
@@ -181,11 +181,11 @@ impl Commit<'_> {
         let Some(create) = create else {
             let session = self.live_session(id)?;
             // Many of these can end in one commit, which can grant a lock only once.
-            if session.facts.create.alias.is_some_and(|bytes| Uuid { bytes }.session() == id) {
+            if session.attrs.create.alias.is_some_and(|bytes| Uuid { bytes }.session() == id) {
                 return Err(Rejection::invalid("a session of Consul's API can only lock keys of that API"));
             }
             if session.is_native() {
-                self.check_things(id, locks)?;
+                self.check_session_limit(id, locks)?;
             }
             return Ok(id);
         };

@@ -11,11 +11,11 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use crate::commit::Commit;
-use crate::entry::refusal::{Refusal, RefusalCode};
 use crate::entry::reply::{Change, OpReply, Rejection};
+use crate::entry::rule_error::{RuleError, RuleErrorCode};
 use crate::entry::tree::{
-    AclEntry, Identity, Lasts, NewNode, Node, NodeError, TTL_MAX_MS, Touched, TreeChange, TreeReply, TreeResult,
-    TreeWrite, perms,
+    AclEntry, Identity, NewZnode, TTL_MAX_MS, TreeChange, TreeReply, TreeResult, TreeWrite, Znode, ZnodeChangeKind,
+    ZnodeError, ZnodeLifetime, perms,
 };
 use crate::state::Machine;
 use crate::tables::schema::{Object, ObjectKey, Stored as _};
@@ -25,7 +25,7 @@ use crate::types::*;
 /// A container goes this long after its last child.
 const CONTAINER_MS: u64 = 60_000;
 /// The nodes that always exist, with the number of their children.
-pub(crate) const FIXED: [(&str, u32); 4] = [("/", 1), ("/zookeeper", 2), (CONFIG, 0), (QUOTAS, 0)];
+pub(crate) const BUILTIN_ZNODES: [(&str, u32); 4] = [("/", 1), ("/zookeeper", 2), (CONFIG, 0), (QUOTAS, 0)];
 /// Curator switches to the addresses in this node, so it stays empty.
 const CONFIG: &str = "/zookeeper/config";
 /// ZooKeeper's tools put quotas below this node.
@@ -35,12 +35,12 @@ const ACL_BYTES_MAX: usize = 16 << 10;
 
 impl Commit<'_> {
     /// Creates the nodes that always exist.
-    fn plant(&mut self) {
-        if self.m.object::<Node>(self.txn.namespace, b"/").is_some() {
+    fn create_builtin_znodes(&mut self) {
+        if self.m.object::<Znode>(self.txn.namespace, b"/").is_some() {
             return;
         }
-        for (path, node) in fixed_nodes() {
-            self.put_object(&self.object_key::<Node>(path.as_bytes()), node);
+        for (path, node) in builtin_znodes() {
+            self.put_object(&self.object_key::<Znode>(path.as_bytes()), node);
         }
     }
 
@@ -52,10 +52,10 @@ impl Commit<'_> {
         seen: Revision,
     ) -> Result<OpReply, Rejection> {
         let session = self.live_session(id)?;
-        if session.facts.create.secret != Some(secret) {
+        if session.attrs.create.secret != Some(secret) {
             return Err(Rejection::SessionExpired { session: id });
         }
-        let ttl_ms = session.facts.create.ttl_ms;
+        let ttl_ms = session.attrs.create.ttl_ms;
         if seen != Revision(0) && seen < session.connection.0 {
             return Ok(OpReply::SessionCreated { id, token: 0, ttl_ms });
         }
@@ -64,26 +64,26 @@ impl Commit<'_> {
         let index = self.next_index();
         self.push_change(Change { record: moved.record_at(self.at, index), before: None });
         self.set_session(id, Some(moved));
-        self.plant();
+        self.create_builtin_znodes();
         Ok(OpReply::SessionCreated { id, token: self.at.0, ttl_ms })
     }
 
     pub(crate) fn tree_write(&mut self, write: &TreeWrite) -> Result<OpReply, Rejection> {
         let session = self.live_session(write.session)?;
         if session.connection != (write.connection, write.number) {
-            let why = "the session has a newer connection, or an earlier write of this connection was lost";
-            return Err(Refusal::new(RefusalCode::Fenced, why).fact("session", write.session).into());
+            let reason = "the session has a newer connection, or an earlier write of this connection was lost";
+            return Err(RuleError::new(RuleErrorCode::Fenced, reason).fact("session", write.session).into());
         }
         let next = Session { connection: (write.connection, write.number + 1), ..session.clone() };
         self.set_session(write.session, Some(next));
-        let before = self.mark();
+        let before = self.savepoint();
         let mut results = Vec::with_capacity(write.changes.len());
         for (at, change) in write.changes.iter().enumerate() {
             match self.tree_change(write, change)? {
                 Ok(result) => results.push(result),
-                Err(why) => {
+                Err(reason) => {
                     self.undo_objects(&before);
-                    return Ok(OpReply::Tree(TreeReply::Failed { at: at as u32, why }));
+                    return Ok(OpReply::Tree(TreeReply::Failed { at: at as u32, reason }));
                 }
             }
         }
@@ -95,46 +95,46 @@ impl Commit<'_> {
         &mut self,
         write: &TreeWrite,
         change: &TreeChange,
-    ) -> Result<Result<TreeResult, NodeError>, Rejection> {
+    ) -> Result<Result<TreeResult, ZnodeError>, Rejection> {
         let identities = &write.identities;
         Ok(match change {
-            TreeChange::Create(new) => match self.new_node(write, new) {
+            TreeChange::Create(new) => match self.new_znode(write, new) {
                 Ok((path, parent, node)) => {
                     if let Some(owner) = node.session() {
-                        self.check_things(owner, 1)?;
+                        self.check_session_limit(owner, 1)?;
                     }
                     let node = Arc::new(node);
-                    self.put_node(&path, node.clone());
-                    self.child_came_or_went(&parent, true);
+                    self.put_znode(&path, node.clone());
+                    self.record_child_change(&parent, true);
                     Ok(TreeResult::Created { path, node })
                 }
-                Err(why) => Err(why),
+                Err(reason) => Err(reason),
             },
             TreeChange::Delete { path, version } => self.deletable(identities, path, *version).map(|()| {
-                self.delete_node(&self.object_key::<Node>(path.as_bytes()));
+                self.delete_znode(&self.object_key::<Znode>(path.as_bytes()));
                 TreeResult::Done
             }),
             TreeChange::SetData { path, data, version } => {
                 let changed = self.changeable(identities, path, perms::WRITE).and_then(|node| {
-                    Ok(Node {
+                    Ok(Znode {
                         version: next_version(node.version, *version)?,
                         changed: self.at,
                         changed_at: self.m.wall,
-                        until: end_of(self.m.stamp, node, node.children),
-                        touched: Touched::Data,
+                        until: expiry_of(self.m.stamp, node, node.children),
+                        last_change: ZnodeChangeKind::Data,
                         data: data.clone(),
                         ..node.clone()
                     })
                 });
-                changed.map(|node| TreeResult::Set(self.put_node(path, Arc::new(node))))
+                changed.map(|node| TreeResult::Set(self.put_znode(path, Arc::new(node))))
             }
             TreeChange::SetAcl { path, acl, version } => {
                 let changed = acl_of(acl, identities).and_then(|acl| {
                     let node = self.changeable(identities, path, perms::ADMIN)?;
                     let acl_version = next_version(node.acl_version, *version)?;
-                    Ok(Node { acl_version, touched: Touched::Acl, acl, ..node.clone() })
+                    Ok(Znode { acl_version, last_change: ZnodeChangeKind::Acl, acl, ..node.clone() })
                 });
-                changed.map(|node| TreeResult::Set(self.put_node(path, Arc::new(node))))
+                changed.map(|node| TreeResult::Set(self.put_znode(path, Arc::new(node))))
             }
             TreeChange::Check { path, version } => self
                 .changeable(identities, path, perms::READ)
@@ -145,34 +145,34 @@ impl Commit<'_> {
 
     /// Checks a creation, in the order in which ZooKeeper does. Returns the path of the new node,
     /// and that of its parent.
-    fn new_node(&self, write: &TreeWrite, new: &NewNode) -> Result<(Box<str>, Box<str>, Node), NodeError> {
-        if matches!(new.lasts, Lasts::Unused(ms) if !(1..=TTL_MAX_MS).contains(&ms)) {
-            return Err(NodeError::BadArguments);
+    fn new_znode(&self, write: &TreeWrite, new: &NewZnode) -> Result<(Box<str>, Box<str>, Znode), ZnodeError> {
+        if matches!(new.lifetime, ZnodeLifetime::Unused(ms) if !(1..=TTL_MAX_MS).contains(&ms)) {
+            return Err(ZnodeError::BadArguments);
         }
         let parent_path = parent_of(&new.path)?;
         // A quota that limits nothing would be worse than none.
         if parent_path.starts_with(QUOTAS) {
-            return Err(NodeError::Unimplemented);
+            return Err(ZnodeError::Unimplemented);
         }
         let acl = acl_of(&new.acl, &write.identities)?;
-        let parent = self.node(parent_path)?;
+        let parent = self.znode(parent_path)?;
         check_acl(parent, &write.identities, perms::CREATE)?;
         let path: Box<str> = match new.is_sequential {
             true => format!("{}{:010}", new.path, parent.creations).into(),
             false => new.path.clone(),
         };
         check_path(&path)?;
-        if self.node(&path).is_ok() {
-            return Err(NodeError::NodeExists);
+        if self.znode(&path).is_ok() {
+            return Err(ZnodeError::NodeExists);
         }
         if parent.session().is_some() {
-            return Err(NodeError::NoChildrenForEphemerals);
+            return Err(ZnodeError::NoChildrenForEphemerals);
         }
-        let until = match new.lasts {
-            Lasts::Unused(ms) => self.m.stamp.plus(ms),
+        let until = match new.lifetime {
+            ZnodeLifetime::Unused(ms) => self.m.stamp.plus(ms),
             _ => LogTime(0),
         };
-        let node = Node {
+        let node = Znode {
             created: self.at,
             changed: self.at,
             children_changed: self.at,
@@ -182,71 +182,71 @@ impl Commit<'_> {
             acl_version: 0,
             creations: 0,
             children: 0,
-            owner: new.lasts.owner(write.session),
+            owner: new.lifetime.owner(write.session),
             until,
-            touched: Touched::Created,
+            last_change: ZnodeChangeKind::Created,
             acl,
             data: new.data.clone(),
         };
         Ok((path, parent_path.into(), node))
     }
 
-    fn deletable(&self, identities: &[Identity], path: &str, version: i32) -> Result<(), NodeError> {
-        if FIXED.iter().any(|(fixed, _)| *fixed == path) {
-            return Err(NodeError::BadArguments);
+    fn deletable(&self, identities: &[Identity], path: &str, version: i32) -> Result<(), ZnodeError> {
+        if BUILTIN_ZNODES.iter().any(|(fixed, _)| *fixed == path) {
+            return Err(ZnodeError::BadArguments);
         }
-        let parent = self.node(parent_of(path)?)?;
+        let parent = self.znode(parent_of(path)?)?;
         check_acl(parent, identities, perms::DELETE)?;
-        let node = self.node(path)?;
+        let node = self.znode(path)?;
         next_version(node.version, version)?;
-        if node.children > 0 { Err(NodeError::NotEmpty) } else { Ok(()) }
+        if node.children > 0 { Err(ZnodeError::NotEmpty) } else { Ok(()) }
     }
 
-    fn changeable(&self, identities: &[Identity], path: &str, permission: u32) -> Result<&Node, NodeError> {
+    fn changeable(&self, identities: &[Identity], path: &str, permission: u32) -> Result<&Znode, ZnodeError> {
         check_path(path)?;
-        let node = self.node(path)?;
+        let node = self.znode(path)?;
         check_acl(node, identities, permission)?;
         Ok(node)
     }
 
-    fn node(&self, path: &str) -> Result<&Node, NodeError> {
-        self.m.object::<Node>(self.txn.namespace, path.as_bytes()).ok_or(NodeError::NoNode)
+    fn znode(&self, path: &str) -> Result<&Znode, ZnodeError> {
+        self.m.object::<Znode>(self.txn.namespace, path.as_bytes()).ok_or(ZnodeError::NoNode)
     }
 
-    fn put_node(&mut self, path: &str, node: Arc<Node>) -> Arc<Node> {
-        self.set_object(&self.object_key::<Node>(path.as_bytes()), Some(Object::Node(node.clone())));
+    fn put_znode(&mut self, path: &str, node: Arc<Znode>) -> Arc<Znode> {
+        self.set_object(&self.object_key::<Znode>(path.as_bytes()), Some(Object::Znode(node.clone())));
         node
     }
 
     /// Deletes a node without children: at a request, at the end of its session, or when its time
     /// has come.
-    pub(crate) fn delete_node(&mut self, key: &ObjectKey) {
+    pub(crate) fn delete_znode(&mut self, key: &ObjectKey) {
         self.remove_object(key);
         let path = String::from_utf8_lossy(key.name()).into_owned();
         if let Ok(parent) = parent_of(&path) {
-            self.child_came_or_went(parent, false);
+            self.record_child_change(parent, false);
         }
     }
 
-    fn child_came_or_went(&mut self, parent: &str, came: bool) {
-        let Ok(node) = self.node(parent) else { return };
-        let children = if came { node.children + 1 } else { node.children.saturating_sub(1) };
-        let node = Node {
+    fn record_child_change(&mut self, parent: &str, is_added: bool) {
+        let Ok(node) = self.znode(parent) else { return };
+        let children = if is_added { node.children + 1 } else { node.children.saturating_sub(1) };
+        let node = Znode {
             children,
-            creations: node.creations.wrapping_add(i32::from(came)),
+            creations: node.creations.wrapping_add(i32::from(is_added)),
             children_changed: self.at,
-            until: end_of(self.m.stamp, node, children),
-            touched: Touched::Children,
+            until: expiry_of(self.m.stamp, node, children),
+            last_change: ZnodeChangeKind::Children,
             ..node.clone()
         };
-        self.put_node(parent, Arc::new(node));
+        self.put_znode(parent, Arc::new(node));
     }
 }
 
 /// The nodes that always exist, with their paths.
-pub(crate) fn fixed_nodes() -> impl Iterator<Item = (&'static str, Node)> {
-    FIXED.into_iter().map(|(path, children)| {
-        let node = Node {
+pub(crate) fn builtin_znodes() -> impl Iterator<Item = (&'static str, Znode)> {
+    BUILTIN_ZNODES.into_iter().map(|(path, children)| {
+        let node = Znode {
             created: Revision(0),
             changed: Revision(0),
             children_changed: Revision(0),
@@ -258,7 +258,7 @@ pub(crate) fn fixed_nodes() -> impl Iterator<Item = (&'static str, Node)> {
             children,
             owner: 0,
             until: LogTime(0),
-            touched: Touched::Created,
+            last_change: ZnodeChangeKind::Created,
             acl: Vec::from_iter((path == CONFIG).then(|| AclEntry::anyone(perms::READ))),
             data: Some(Arc::default()),
         };
@@ -267,45 +267,45 @@ pub(crate) fn fixed_nodes() -> impl Iterator<Item = (&'static str, Node)> {
 }
 
 /// When a node is deleted, if nothing happens until then.
-pub(crate) fn end_of(now: LogTime, node: &Node, children: u32) -> LogTime {
-    match Lasts::of_owner(node.owner) {
-        Lasts::Unused(ms) if children == 0 => now.plus(ms),
-        Lasts::Children if children == 0 && node.creations > 0 => now.plus(CONTAINER_MS),
+pub(crate) fn expiry_of(now: LogTime, node: &Znode, children: u32) -> LogTime {
+    match ZnodeLifetime::of_owner(node.owner) {
+        ZnodeLifetime::Unused(ms) if children == 0 => now.plus(ms),
+        ZnodeLifetime::Children if children == 0 && node.creations > 0 => now.plus(CONTAINER_MS),
         _ => LogTime(0),
     }
 }
 
 /// The next version, if the current one is as expected. -1 expects nothing, so no node has it.
-fn next_version(version: i32, expected: i32) -> Result<i32, NodeError> {
+fn next_version(version: i32, expected: i32) -> Result<i32, ZnodeError> {
     if expected != -1 && expected != version {
-        return Err(NodeError::BadVersion);
+        return Err(ZnodeError::BadVersion);
     }
     Ok(if version == -2 { 0 } else { version.wrapping_add(1) })
 }
 
-pub(crate) fn parent_of(path: &str) -> Result<&str, NodeError> {
+pub(crate) fn parent_of(path: &str) -> Result<&str, ZnodeError> {
     match path.rsplit_once('/') {
-        None => Err(NodeError::BadArguments),
+        None => Err(ZnodeError::BadArguments),
         Some(("", _)) => Ok("/"),
         Some((parent, _)) => Ok(parent),
     }
 }
 
 /// Refuses what is not the path of a node.
-pub(crate) fn check_path(path: &str) -> Result<(), NodeError> {
+pub(crate) fn check_path(path: &str) -> Result<(), ZnodeError> {
     let is_name = |name: &str| !matches!(name, "" | "." | "..");
     let is_allowed = |letter: char| !matches!(letter, '\0'..='\u{1f}' | '\u{7f}'..='\u{9f}' | '\u{e000}'..='\u{f8ff}' | '\u{fff0}'..='\u{ffff}');
-    let names = path.strip_prefix('/').ok_or(NodeError::BadArguments)?;
+    let names = path.strip_prefix('/').ok_or(ZnodeError::BadArguments)?;
     match (path == "/" || names.split('/').all(is_name)) && path.chars().all(is_allowed) {
         true => Ok(()),
-        false => Err(NodeError::BadArguments),
+        false => Err(ZnodeError::BadArguments),
     }
 }
 
 /// The ACL that a node gets. `auth` stands for the identities that the client has proved.
-fn acl_of(asked: &[AclEntry], identities: &[Identity]) -> Result<Vec<AclEntry>, NodeError> {
+fn acl_of(requested: &[AclEntry], identities: &[Identity]) -> Result<Vec<AclEntry>, ZnodeError> {
     let (mut acl, mut known, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
-    for AclEntry { perms, scheme, id } in asked {
+    for AclEntry { perms, scheme, id } in requested {
         let own = [(&**scheme, &**id)];
         let proved = identities.iter().map(|(scheme, id)| (&**scheme, &**id)).filter(|(scheme, _)| *scheme != "ip");
         let named: Vec<_> = match own[0] {
@@ -316,18 +316,18 @@ fn acl_of(asked: &[AclEntry], identities: &[Identity]) -> Result<Vec<AclEntry>, 
             _ => Vec::new(),
         };
         if named.is_empty() {
-            return Err(NodeError::InvalidAcl);
+            return Err(ZnodeError::InvalidAcl);
         }
         for (scheme, id) in named.into_iter().filter(|named| known.insert((*perms, *named))) {
             bytes += 16 + scheme.len() + id.len();
             acl.push(AclEntry { perms: *perms, scheme: scheme.into(), id: id.into() });
         }
         if bytes > ACL_BYTES_MAX {
-            return Err(NodeError::InvalidAcl);
+            return Err(ZnodeError::InvalidAcl);
         }
     }
     match &acl[..] {
-        [] => Err(NodeError::InvalidAcl),
+        [] => Err(ZnodeError::InvalidAcl),
         [all] if all.perms == perms::ALL && &*all.scheme == "world" => Ok(Vec::new()),
         _ => Ok(acl),
     }
@@ -363,16 +363,16 @@ pub fn acl_allows(acl: &[AclEntry], identities: &[Identity], permissions: u32) -
 }
 
 /// Refuses clients whose identities have none of these permissions.
-fn check_acl(node: &Node, identities: &[Identity], permissions: u32) -> Result<(), NodeError> {
-    if acl_allows(&node.acl, identities, permissions) { Ok(()) } else { Err(NodeError::NoAuth) }
+fn check_acl(node: &Znode, identities: &[Identity], permissions: u32) -> Result<(), ZnodeError> {
+    if acl_allows(&node.acl, identities, permissions) { Ok(()) } else { Err(ZnodeError::NoAuth) }
 }
 
 /// What ZooKeeper's clients read. No call here needs an entry of the log.
 impl Machine {
     /// A node that a client with these identities may use.
-    pub fn node(&self, path: &str, identities: &[Identity], permissions: u32) -> Result<&Arc<Node>, NodeError> {
-        let key = ObjectKey::of::<Node>(NamespaceId::DEFAULT, path.as_bytes());
-        let Some(Object::Node(node)) = self.objects.any(&key) else { return Err(NodeError::NoNode) };
+    pub fn znode(&self, path: &str, identities: &[Identity], permissions: u32) -> Result<&Arc<Znode>, ZnodeError> {
+        let key = ObjectKey::of::<Znode>(NamespaceId::DEFAULT, path.as_bytes());
+        let Some(Object::Znode(node)) = self.objects.any(&key) else { return Err(ZnodeError::NoNode) };
         if permissions != 0 {
             check_acl(node, identities, permissions)?;
         }
@@ -380,18 +380,18 @@ impl Machine {
     }
 
     /// The number of nodes, including the root and ZooKeeper's own. Zero until the tree is used.
-    pub fn node_count(&self) -> u64 {
-        self.objects.indexes.nodes
+    pub fn znode_count(&self) -> u64 {
+        self.objects.indexes.znodes
     }
 
     /// The names of the children of a node, in order.
-    pub fn node_children(&self, path: &str) -> Vec<&str> {
+    pub fn znode_children(&self, path: &str) -> Vec<&str> {
         let prefix = if path == "/" { "/".to_owned() } else { format!("{path}/") };
         let mut names = Vec::new();
         let mut from = Bound::Excluded(prefix.clone().into_bytes());
         'seek: loop {
             let list =
-                self.objects.list::<Node>(NamespaceId::DEFAULT, prefix.as_bytes(), from.as_ref().map(Vec::as_slice));
+                self.objects.list::<Znode>(NamespaceId::DEFAULT, prefix.as_bytes(), from.as_ref().map(Vec::as_slice));
             for (key, _) in list {
                 let name = &key.name()[prefix.len()..];
                 match name.iter().position(|byte| *byte == b'/') {
@@ -408,16 +408,16 @@ impl Machine {
     }
 
     /// The paths of the nodes below a path, each with its node.
-    pub fn nodes_below<'a>(&'a self, path: &str) -> impl Iterator<Item = (&'a str, &'a Node)> {
+    pub fn znodes_below<'a>(&'a self, path: &str) -> impl Iterator<Item = (&'a str, &'a Znode)> {
         let prefix = if path == "/" { "/".to_owned() } else { format!("{path}/") };
-        let list = self.objects.list::<Node>(NamespaceId::DEFAULT, b"/", Bound::Excluded(prefix.as_bytes()));
+        let list = self.objects.list::<Znode>(NamespaceId::DEFAULT, b"/", Bound::Excluded(prefix.as_bytes()));
         let path = |key: &'a ObjectKey| std::str::from_utf8(key.name()).unwrap_or_default();
         list.map(move |(key, node)| (path(key), node)).take_while(move |(path, _)| path.starts_with(&prefix))
     }
 
     /// The paths of the nodes that depend on a session.
-    pub fn nodes_of(&self, session: SessionId) -> Vec<String> {
-        let keys = self.objects.of_session(session).into_iter().filter(|key| key.kind() == Node::KIND);
+    pub fn ephemeral_znodes(&self, session: SessionId) -> Vec<String> {
+        let keys = self.objects.of_session(session).into_iter().filter(|key| key.kind() == Znode::KIND);
         keys.map(|key| String::from_utf8_lossy(key.name()).into_owned()).collect()
     }
 }
@@ -427,17 +427,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths() {
+    fn validates_paths() {
         for path in ["/", "/a", "/a/b-c", "/a b/.c", "/\u{e9}"] {
             assert_eq!(check_path(path), Ok(()), "{path}");
         }
         for path in ["", "a", "/a/", "//", "/a//b", "/.", "/a/..", "/a\0", "/\u{1f}", "/\u{f8ff}"] {
-            assert_eq!(check_path(path), Err(NodeError::BadArguments), "{path:?}");
+            assert_eq!(check_path(path), Err(ZnodeError::BadArguments), "{path:?}");
         }
     }
 
     #[test]
-    fn networks() {
+    fn matches_ip_networks() {
         for (address, of) in
             [("10.1.2.3", "10.1.2.3"), ("10.1.2.3", "10.0.0.0/8"), ("10.1.2.3", "0.0.0.0/0"), ("::1", "::/64")]
         {

@@ -6,20 +6,20 @@
 
 use crate::entry::record::Record;
 use crate::entry::reply::Change;
-use crate::tables::keys::{Keys, SnapshotMark};
+use crate::tables::keys::{KeyStore, SnapshotCursor};
 use crate::tables::memory::KeysMemory;
 use crate::tables::steps::{Map, Set};
 use crate::types::*;
 
 #[derive(Default)]
 pub(crate) struct AllKeys {
-    by_namespace: Map<NamespaceId, Keys>,
+    by_namespace: Map<NamespaceId, KeyStore>,
     /// Stands for every namespace that has neither keys nor history.
-    empty: Keys,
+    empty: KeyStore,
     /// The newest revision that changed keys, and the namespaces where it did, for a rollback.
     newest: (Revision, Vec<NamespaceId>),
     /// Namespaces where compaction has not freed everything yet.
-    giving_back: Set<NamespaceId>,
+    reclaiming: Set<NamespaceId>,
     /// The newest revision of any cut or compaction.
     newest_cut: Revision,
     sum: KeysMemory,
@@ -28,19 +28,19 @@ pub(crate) struct AllKeys {
 
 impl AllKeys {
     /// The keys of the namespace that this key belongs to.
-    pub(crate) fn beside(&self, key: &[u8]) -> &Keys {
+    pub(crate) fn for_key(&self, key: &[u8]) -> &KeyStore {
         self.by_namespace.get(&Key::namespace_of(key)).unwrap_or(&self.empty)
     }
 
     /// The keys of the namespace that this span belongs to.
-    pub(crate) fn of(&self, span: &Span) -> &Keys {
-        self.beside(span.start.as_bytes())
+    pub(crate) fn of(&self, span: &Span) -> &KeyStore {
+        self.for_key(span.start.as_bytes())
     }
 
     /// Changes the keys of a namespace, and updates the sums.
-    fn change<T>(&mut self, namespace: NamespaceId, change: impl FnOnce(&mut Keys) -> T) -> T {
+    fn change<T>(&mut self, namespace: NamespaceId, change: impl FnOnce(&mut KeyStore) -> T) -> T {
         let compacted = self.empty.compacted();
-        let keys = self.by_namespace.entry(namespace).or_insert_with(|| Keys::since(compacted));
+        let keys = self.by_namespace.entry(namespace).or_insert_with(|| KeyStore::since(compacted));
         let (before, dropped) = (keys.memory(), keys.dropped_bytes());
         let changed = change(keys);
         let after = keys.memory();
@@ -54,7 +54,7 @@ impl AllKeys {
         changed
     }
 
-    fn note_newest(&mut self, at: Revision, namespace: NamespaceId) {
+    fn record_newest(&mut self, at: Revision, namespace: NamespaceId) {
         if self.newest.0 != at {
             self.newest.0 = at;
             self.newest.1.clear();
@@ -77,14 +77,14 @@ impl AllKeys {
         index: u32,
     ) -> Change {
         let namespace = Key::namespace_of(key);
-        self.note_newest(at, namespace);
+        self.record_newest(at, namespace);
         self.change(namespace, |keys| keys.put(key, value, tail, owner, at, index))
     }
 
     pub(crate) fn delete(&mut self, key: &[u8], at: Revision, index: u32) -> Option<Change> {
         self.get(key)?;
         let namespace = Key::namespace_of(key);
-        self.note_newest(at, namespace);
+        self.record_newest(at, namespace);
         self.change(namespace, |keys| keys.delete(key, at, index))
     }
 
@@ -97,12 +97,12 @@ impl AllKeys {
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Record> {
-        self.beside(key).get(key)
+        self.for_key(key).get(key)
     }
 
     /// The live keys of all namespaces, in key order.
     pub(crate) fn all_live(&self) -> impl Iterator<Item = &Record> {
-        self.by_namespace.values().flat_map(Keys::all_live)
+        self.by_namespace.values().flat_map(KeyStore::all_live)
     }
 }
 
@@ -114,8 +114,8 @@ impl AllKeys {
         self.newest_cut = self.newest_cut.max(to);
         for (namespace, keys) in self.by_namespace.iter_mut() {
             keys.compact(to);
-            if keys.gives_back() {
-                self.giving_back.insert(*namespace);
+            if keys.has_reclaimable() {
+                self.reclaiming.insert(*namespace);
             }
         }
     }
@@ -125,9 +125,9 @@ impl AllKeys {
         self.newest_cut = self.newest_cut.max(to);
         if self.change(namespace, |keys| {
             keys.compact(to);
-            keys.gives_back()
+            keys.has_reclaimable()
         }) {
-            self.giving_back.insert(namespace);
+            self.reclaiming.insert(namespace);
         }
     }
 
@@ -165,8 +165,8 @@ impl AllKeys {
     }
 
     /// Whether compaction has more to free.
-    pub(crate) fn gives_back(&self) -> bool {
-        !self.giving_back.is_empty()
+    pub(crate) fn has_reclaimable(&self) -> bool {
+        !self.reclaiming.is_empty()
     }
 
     pub(crate) fn dropped_bytes(&self) -> u64 {
@@ -176,16 +176,16 @@ impl AllKeys {
     /// Frees the memory of up to `budget` compacted changes. Returns true while there is more to do
     /// now.
     pub(crate) fn maintain(&mut self, budget: usize) -> bool {
-        while let Some(&namespace) = self.giving_back.first() {
+        while let Some(&namespace) = self.reclaiming.first() {
             if self.change(namespace, |keys| keys.maintain(budget)) {
                 return true;
             }
             let keys = self.by_namespace.get(&namespace);
-            if keys.is_some_and(Keys::gives_back) {
+            if keys.is_some_and(KeyStore::has_reclaimable) {
                 // A snapshot still needs it.
                 return false;
             }
-            self.giving_back.remove(&namespace);
+            self.reclaiming.remove(&namespace);
             if keys.is_some_and(|keys| keys.is_empty() && keys.compacted() == self.compacted()) {
                 self.by_namespace.remove(&namespace);
             }
@@ -201,22 +201,22 @@ impl AllKeys {
     }
 
     pub(crate) fn unpin(&mut self) {
-        self.by_namespace.values_mut().for_each(Keys::unpin);
+        self.by_namespace.values_mut().for_each(KeyStore::unpin);
     }
 
     /// See `Keys::snapshot_slice`. The namespaces follow one another, which is the order of keys.
     pub(crate) fn snapshot_slice(
         &self,
-        cursor: &mut Option<SnapshotMark>,
+        cursor: &mut Option<SnapshotCursor>,
         at: Revision,
         max_bytes: usize,
         out: &mut Vec<u8>,
     ) -> bool {
         let full = out.len().saturating_add(max_bytes);
-        let first = cursor.as_ref().map_or(NamespaceId::DEFAULT, SnapshotMark::namespace);
+        let first = cursor.as_ref().map_or(NamespaceId::DEFAULT, SnapshotCursor::namespace);
         for (namespace, keys) in self.by_namespace.range(first..) {
             if *namespace != first {
-                *cursor = Some(SnapshotMark::before(*namespace));
+                *cursor = Some(SnapshotCursor::before(*namespace));
                 if out.len() >= full {
                     return true;
                 }
@@ -243,12 +243,12 @@ impl AllKeys {
                 return None;
             }
             last = Some(namespace);
-            let compacted = all.beside(records[0].key()).compacted();
-            let loaded = Keys::load(records.iter().cloned(), compacted)?;
-            let gives_back = loaded.gives_back();
+            let compacted = all.for_key(records[0].key()).compacted();
+            let loaded = KeyStore::load(records.iter().cloned(), compacted)?;
+            let has_reclaimable = loaded.has_reclaimable();
             all.change(namespace, |keys| *keys = loaded);
-            if gives_back {
-                all.giving_back.insert(namespace);
+            if has_reclaimable {
+                all.reclaiming.insert(namespace);
             }
         }
         Some(all)
@@ -259,7 +259,7 @@ impl AllKeys {
 impl AllKeys {
     /// Bytes of the live keys of a namespace.
     pub(crate) fn bytes_in(&self, namespace: NamespaceId) -> u64 {
-        self.by_namespace.get(&namespace).map_or(0, Keys::live_bytes)
+        self.by_namespace.get(&namespace).map_or(0, KeyStore::live_bytes)
     }
 
     pub(crate) fn memory(&self) -> KeysMemory {
@@ -280,15 +280,16 @@ mod tests {
 
     /// Compares the sums with a recount.
     fn check(all: &AllKeys) {
-        let each: Vec<KeysMemory> = all.by_namespace.values().map(Keys::memory).collect();
+        let each: Vec<KeysMemory> = all.by_namespace.values().map(KeyStore::memory).collect();
         let sum = |of: fn(&KeysMemory) -> u64| each.iter().map(of).sum::<u64>();
         let got = all.memory();
         let counted = [sum(|m| m.live), sum(|m| m.versions), sum(|m| m.changes), sum(|m| m.bytes), sum(|m| m.history)];
         assert_eq!([got.live, got.versions, got.changes, got.bytes, got.history], counted);
         let live: u64 = (0..3).map(|n| all.bytes_in(NamespaceId(n))).sum();
         assert_eq!(live, got.bytes - got.history);
-        let behind = all.by_namespace.iter().filter(|(_, keys)| keys.gives_back()).map(|(namespace, _)| *namespace);
-        assert!(behind.eq(all.giving_back.iter().copied()));
+        let behind =
+            all.by_namespace.iter().filter(|(_, keys)| keys.has_reclaimable()).map(|(namespace, _)| *namespace);
+        assert!(behind.eq(all.reclaiming.iter().copied()));
     }
 
     fn load(all: &mut AllKeys, at: Revision, slice: usize) -> AllKeys {
@@ -310,10 +311,10 @@ mod tests {
         #[test]
         fn sums_follow_every_change(steps in prop::collection::vec((0u8..12, any::<u8>(), 0usize..90), 1..120)) {
             let (mut all, mut now) = (AllKeys::default(), 1);
-            for (what, n, size) in steps {
+            for (action, n, size) in steps {
                 let (key, at) = (key(n % 24), Revision(now + 1));
                 let old = Revision(1 + (now - 1) * u64::from(n) / 255);
-                match what {
+                match action {
                     0..=4 => drop(all.put(key.as_bytes(), &vec![7; size], b"", SessionId(0), at, 0)),
                     5 | 6 => drop(all.delete(key.as_bytes(), at, 0)),
                     7 => {
@@ -339,7 +340,7 @@ mod tests {
                         assert_eq!(loaded.cuts(), all.cuts());
                     }
                 }
-                now += u64::from(what <= 6);
+                now += u64::from(action <= 6);
                 check(&all);
             }
         }

@@ -2,7 +2,7 @@
 
 use crate::entry::codec::{DecodeError, Reader};
 use crate::entry::reply::Change;
-use crate::tables::keys::SnapshotMark;
+use crate::tables::keys::SnapshotCursor;
 use crate::types::*;
 
 /// The format version of a block.
@@ -55,15 +55,15 @@ impl Section {
         r.format(BLOCK_FORMAT, "a block")?;
         let number = r.byte("a section")?;
         let found = Self::ALL.into_iter().find(|s| *s as u8 == number);
-        found.ok_or(DecodeError::UnknownNumber { what: "section", number: u64::from(number) })
+        found.ok_or(DecodeError::UnknownNumber { subject: "section", number: u64::from(number) })
     }
 
-    pub(crate) fn place(self) -> usize {
+    pub(crate) fn index(self) -> usize {
         Self::ALL.iter().position(|s| *s == self).unwrap_or(Self::ALL.len())
     }
 
     pub(crate) fn next(self) -> Self {
-        Self::ALL.get(self.place() + 1).copied().unwrap_or(Self::End)
+        Self::ALL.get(self.index() + 1).copied().unwrap_or(Self::End)
     }
 
     /// Whether the section is always a single block.
@@ -76,7 +76,7 @@ impl Section {
 pub(crate) struct RunningSnapshot {
     pub(crate) section: Section,
     pub(crate) at: Revision,
-    pub(crate) cursor: Option<SnapshotMark>,
+    pub(crate) cursor: Option<SnapshotCursor>,
     pub(crate) header: Vec<u8>,
     pub(crate) ring: Vec<Change>,
     pub(crate) ring_done: usize,

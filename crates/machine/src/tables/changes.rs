@@ -11,15 +11,15 @@ use std::collections::VecDeque;
 const CHUNK: usize = 1024;
 
 #[derive(Default)]
-pub(crate) struct Log {
-    // All chunks are full, except the first, which has lost `taken` changes from its front, and the
+pub(crate) struct ChangeLog {
+    // All chunks are full, except the first, which has lost `popped` changes from its front, and the
     // last. No chunk is empty.
     chunks: VecDeque<VecDeque<Record>>,
-    taken: usize,
+    popped: usize,
     len: usize,
 }
 
-impl Log {
+impl ChangeLog {
     pub(crate) fn len(&self) -> usize {
         self.len
     }
@@ -33,7 +33,7 @@ impl Log {
     }
 
     pub(crate) fn get(&self, at: usize) -> Option<&Record> {
-        let slot = self.taken + at;
+        let slot = self.popped + at;
         let chunk = self.chunks.get(slot / CHUNK)?;
         chunk.get(if slot < CHUNK { at } else { slot % CHUNK })
     }
@@ -51,14 +51,14 @@ impl Log {
 
     /// The changes from a position on.
     pub(crate) fn iter(&self, from: usize) -> impl Iterator<Item = &Record> {
-        let first = (self.taken + from) / CHUNK;
-        let skipped = if first == 0 { from } else { (self.taken + from) % CHUNK };
+        let first = (self.popped + from) / CHUNK;
+        let skipped = if first == 0 { from } else { (self.popped + from) % CHUNK };
         self.chunks.range(first.min(self.chunks.len())..).flatten().skip(skipped).inspect(|_| steps::count(1))
     }
 
     pub(crate) fn push(&mut self, record: Record) {
         debug_assert!(self.last().is_none_or(|last| last.order() < record.order()), "changes come in order");
-        if (self.taken + self.len).is_multiple_of(CHUNK) {
+        if (self.popped + self.len).is_multiple_of(CHUNK) {
             self.chunks.push_back(VecDeque::with_capacity(CHUNK));
         }
         if let Some(chunk) = self.chunks.back_mut() {
@@ -71,11 +71,11 @@ impl Log {
         steps::count(1);
         let chunk = self.chunks.front_mut()?;
         let record = chunk.pop_front()?;
-        self.taken += 1;
+        self.popped += 1;
         self.len -= 1;
         if chunk.is_empty() {
             self.chunks.pop_front();
-            self.taken = 0;
+            self.popped = 0;
         }
         Some(record)
     }
@@ -87,7 +87,7 @@ impl Log {
         if chunk.is_empty() {
             self.chunks.pop_back();
             if self.len == 0 {
-                self.taken = 0;
+                self.popped = 0;
             }
         }
         Some(record)
@@ -106,10 +106,10 @@ mod tests {
 
         #[test]
         fn is_a_queue_with_positions(steps in prop::collection::vec((0u8..4, 1usize..1500), 1..40)) {
-            let (mut log, mut model, mut next) = (Log::default(), VecDeque::new(), 1u64);
-            for (what, many) in steps {
+            let (mut log, mut model, mut next) = (ChangeLog::default(), VecDeque::new(), 1u64);
+            for (action, many) in steps {
                 for _ in 0..many {
-                    match what {
+                    match action {
                         0 | 1 => {
                             let meta = Meta { mod_revision: Revision(next), ..Meta::default() };
                             log.push(Record::new(b"\x01\0\0\0\0k", meta, b"", b""));

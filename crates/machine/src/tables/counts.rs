@@ -9,7 +9,7 @@ use crate::types::NamespaceId;
 /// Takes from a count what was added to it before. A count that wrapped around would be part of the
 /// state of every member.
 #[track_caller]
-pub(crate) fn take_from(count: &mut u64, less: u64) {
+pub(crate) fn subtract(count: &mut u64, less: u64) {
     *count = count.checked_sub(less).expect("no more is taken from a count than was added");
 }
 
@@ -38,7 +38,7 @@ impl<K: Ord> CountBy<K> {
             return;
         }
         let count = self.0.get_mut(key).expect("only what was added is removed");
-        take_from(count, less);
+        subtract(count, less);
         if *count == 0 {
             self.0.remove(key);
         }
@@ -75,7 +75,7 @@ impl ByNamespace {
     }
 
     pub(crate) fn remove(&mut self, namespace: NamespaceId, less: u64) {
-        take_from(&mut self.total, less);
+        subtract(&mut self.total, less);
         self.sums.remove(&namespace, less);
     }
 

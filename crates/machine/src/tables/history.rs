@@ -8,13 +8,13 @@
 
 use crate::entry::codec::{self, Write};
 use crate::entry::reply::{Change, Rejection};
-use crate::tables::counts::take_from;
+use crate::tables::counts::subtract;
 use crate::tables::keys::ChangeSlice;
 use crate::types::*;
 use std::collections::VecDeque;
 
 /// The newest changes of the native space.
-pub(crate) struct Ring {
+pub(crate) struct ChangeRing {
     changes: VecDeque<Change>,
     /// Watches can start at this revision or later.
     floor: Revision,
@@ -30,7 +30,7 @@ const RING_BYTES_MAX: u64 = 64 << 20;
 /// The limit for busy kinds, whose records are small. This ring is too small to be accounted.
 const BUSY_BYTES_MAX: u64 = 8 << 20;
 
-impl Ring {
+impl ChangeRing {
     pub(crate) fn new() -> Self {
         Self::load(Vec::new(), Revision(0))
     }
@@ -54,17 +54,17 @@ impl Ring {
     /// longer be watched.
     pub(crate) fn shrink(&mut self, max: u64) {
         while self.changes.len() as u64 > max || self.bytes > self.bytes_max {
-            let Some(gone) = self.changes.pop_front() else { return };
-            take_from(&mut self.bytes, change_bytes(&gone));
-            self.floor = gone.record.meta().mod_revision.next();
+            let Some(removed) = self.changes.pop_front() else { return };
+            subtract(&mut self.bytes, change_bytes(&removed));
+            self.floor = removed.record.meta().mod_revision.next();
         }
     }
 
     /// Drops the changes before a revision.
     pub(crate) fn compact(&mut self, to: Revision) {
         while self.changes.front().is_some_and(|change| change.record.mod_revision() < to) {
-            let Some(gone) = self.changes.pop_front() else { break };
-            take_from(&mut self.bytes, change_bytes(&gone));
+            let Some(removed) = self.changes.pop_front() else { break };
+            subtract(&mut self.bytes, change_bytes(&removed));
         }
         self.floor = self.floor.max(to);
     }
@@ -119,7 +119,7 @@ fn change_bytes(change: &Change) -> u64 {
 
 /// Which revision was the newest at which log time.
 #[derive(Default)]
-pub(crate) struct Marks {
+pub(crate) struct CompactionMarks {
     marks: VecDeque<(LogTime, Revision)>,
 }
 
@@ -128,9 +128,9 @@ const MARK_EVERY_REVISIONS: u64 = 1_000;
 /// At this number every second mark is dropped. Compaction then takes larger steps.
 const MARKS_MAX: usize = 8_192;
 
-impl Marks {
+impl CompactionMarks {
     /// Called after every entry.
-    pub(crate) fn note(&mut self, stamp: LogTime, revision: Revision) {
+    pub(crate) fn record(&mut self, stamp: LogTime, revision: Revision) {
         if let Some(&(at, newest)) = self.marks.back() {
             assert!(at <= stamp && newest <= revision, "{stamp} and {revision} come after {at} and {newest}");
             let later = stamp.0.saturating_sub(at.0) >= MARK_EVERY_MS;
@@ -151,8 +151,8 @@ impl Marks {
 
     /// Drops the marks that are useless once everything below `compacted` is gone.
     pub(crate) fn compact(&mut self, compacted: Revision) {
-        let gone = self.marks.partition_point(|(_, revision)| *revision <= compacted);
-        self.marks.drain(..gone);
+        let removed = self.marks.partition_point(|(_, revision)| *revision <= compacted);
+        self.marks.drain(..removed);
     }
 
     /// The newest marked revision at or below `revision` that was marked at or before `stamp`.
@@ -174,7 +174,7 @@ impl Marks {
 ///
 /// It is in no snapshot: a member only knows the times of what it has applied since it started.
 #[derive(Default)]
-pub(crate) struct Times {
+pub(crate) struct RevisionTimes {
     /// The first revision with each time.
     times: VecDeque<(Revision, WallTime)>,
 }
@@ -183,9 +183,9 @@ pub(crate) struct Times {
 const TIME_STEP_MS: u64 = 500;
 const TIMES_MAX: usize = 16_384;
 
-impl Times {
+impl RevisionTimes {
     /// Called after every entry that made revisions; `first` is the first of them.
-    pub(crate) fn note(&mut self, first: Revision, wall: WallTime) {
+    pub(crate) fn record(&mut self, first: Revision, wall: WallTime) {
         // The clock can go back when another member takes the lead.
         if self.times.back().is_some_and(|(_, at)| at.0.abs_diff(wall.0) < TIME_STEP_MS) {
             return;
@@ -211,7 +211,7 @@ impl Times {
 ///
 /// A comparison shows that members differ, not which one is wrong. If it is the leader, the others
 /// stop. That is better than to continue with different states.
-pub(crate) struct Sums {
+pub(crate) struct Checksums {
     now: u64,
     /// (index, checksum after it), for the entries that changed it.
     recent: VecDeque<(Index, u64)>,
@@ -227,7 +227,7 @@ const SUMS_KEPT: usize = 4_096;
 const COMPARE_EVERY_ENTRIES: u64 = 1_000;
 const COMPARE_EVERY_MS: u64 = 60_000;
 
-impl Sums {
+impl Checksums {
     pub(crate) fn new(at: Index, now: u64) -> Self {
         Self { now, recent: VecDeque::from([(at, now)]), compared: (at, LogTime(0), now) }
     }
@@ -250,7 +250,7 @@ impl Sums {
     }
 
     /// Called after every entry.
-    pub(crate) fn note(&mut self, at: Index) {
+    pub(crate) fn record(&mut self, at: Index) {
         assert!(self.recent.back().is_none_or(|(last, _)| *last <= at), "entry {at} comes after a later one");
         if self.recent.back().is_none_or(|(_, sum)| *sum != self.now) {
             if self.recent.len() == SUMS_KEPT {
@@ -267,7 +267,7 @@ impl Sums {
     }
 
     /// Notes a comparison that was applied at this entry.
-    pub(crate) fn note_compared(&mut self, index: Index, stamp: LogTime) {
+    pub(crate) fn record_comparison(&mut self, index: Index, stamp: LogTime) {
         self.compared = (index, stamp, self.now);
     }
 
@@ -292,8 +292,8 @@ mod tests {
     }
 
     #[test]
-    fn h3_the_ring_is_bounded_by_changes_and_by_bytes() {
-        let mut ring = Ring::new();
+    fn the_ring_is_bounded_by_changes_and_by_bytes() {
+        let mut ring = ChangeRing::new();
         for revision in 1..=200 {
             ring.push(change(revision, 1 << 20), 10_000);
         }
@@ -303,8 +303,8 @@ mod tests {
         let slice = ring.changes(&span, ring.floor(), usize::MAX, Revision(200)).unwrap();
         assert_eq!(slice.changes.first().unwrap().record.mod_revision(), ring.floor());
         assert_eq!((slice.changes.len() as u64, slice.next), (201 - ring.floor().0, Revision(201)));
-        let gone = ring.changes(&span, Revision(ring.floor().0 - 1), usize::MAX, Revision(200));
-        assert_eq!(gone.unwrap_err(), Rejection::Compacted { lowest: ring.floor() });
+        let removed = ring.changes(&span, Revision(ring.floor().0 - 1), usize::MAX, Revision(200));
+        assert_eq!(removed.unwrap_err(), Rejection::Compacted { lowest: ring.floor() });
         for revision in 201..=230 {
             ring.push(change(revision, 10), 20);
         }
@@ -313,9 +313,9 @@ mod tests {
 
     #[test]
     fn the_time_of_a_revision_is_that_of_its_entry() {
-        let mut times = Times::default();
+        let mut times = RevisionTimes::default();
         for (first, at) in [(3, 10_000), (4, 10_499), (6, 10_500), (9, 70_000), (10, 60_000)] {
-            times.note(Revision(first), WallTime(at));
+            times.record(Revision(first), WallTime(at));
         }
         let found = [2, 3, 5, 6, 8, 9, 10, 99].map(|revision| times.of(Revision(revision)).map_or(0, |at| at.0));
         assert_eq!(found, [0, 10_000, 10_000, 10_500, 10_500, 70_000, 60_000, 60_000]);
@@ -323,7 +323,7 @@ mod tests {
 
     #[test]
     fn a_change_larger_than_the_ring_leaves_it_empty() {
-        let mut ring = Ring::new();
+        let mut ring = ChangeRing::new();
         ring.push(change(5, 65 << 20), 10_000);
         assert_eq!((ring.floor(), ring.memory(), ring.all().len()), (Revision(6), 0, 0));
     }

@@ -2,12 +2,12 @@
 //! table of objects, which reports every change and also its undoing.
 
 use crate::entry::codec;
-use crate::entry::consul::{CatalogCheck, NodeSession};
-use crate::entry::tree::Node;
-use crate::tables::counts::{ByNamespace, CountBy, take_from};
+use crate::entry::consul::{CatalogCheck, ConsulSession};
+use crate::entry::tree::Znode;
+use crate::tables::counts::{ByNamespace, CountBy, subtract};
 use crate::tables::jobs::JobIndex;
-use crate::tables::queue_settings::first_settings;
-use crate::tables::rights::AccessIndex;
+use crate::tables::permissions::AccessIndex;
+use crate::tables::queue_settings::default_settings;
 use crate::tables::schema::*;
 use crate::tables::steps::{Map, Set};
 use crate::types::*;
@@ -21,43 +21,43 @@ pub(crate) struct Indexes {
     pub(crate) lock_events: LockEventIndex,
     pub(crate) schedules: ScheduleIndex,
     /// The number of nodes in the tree.
-    pub(crate) nodes: u64,
+    pub(crate) znodes: u64,
 }
 
 impl Indexes {
     /// Updates the indexes after a change of an object.
-    pub(crate) fn note(&mut self, key: &ObjectKey, old: Option<&Object>, new: Option<&Object>) {
+    pub(crate) fn update(&mut self, key: &ObjectKey, old: Option<&Object>, new: Option<&Object>) {
         fn both<'a, T: Stored>(old: Option<&'a Object>, new: Option<&'a Object>) -> (Option<&'a T>, Option<&'a T>) {
             (old.and_then(T::of), new.and_then(T::of))
         }
         match key.kind() {
-            Access::KIND => self.access.note_settings(new.and_then(Access::of)),
-            User::KIND => self.access.note_user(key, new.and_then(User::of)),
-            Role::KIND => self.access.note_role(key, new.and_then(Role::of)),
-            Logouts::KIND => self.access.note_logouts(key, both(old, new)),
-            Namespace::KIND => self.access.note_namespace(key, both(old, new)),
-            Instance::KIND => self.instances.note(key, both(old, new)),
-            Job::KIND => self.jobs.note_job(key, both(old, new)),
+            Access::KIND => self.access.update_settings(new.and_then(Access::of)),
+            User::KIND => self.access.update_user(key, new.and_then(User::of)),
+            Role::KIND => self.access.update_role(key, new.and_then(Role::of)),
+            Logouts::KIND => self.access.update_logouts(key, both(old, new)),
+            Namespace::KIND => self.access.update_namespace(key, both(old, new)),
+            Instance::KIND => self.instances.update(key, both(old, new)),
+            Job::KIND => self.jobs.update_job(key, both(old, new)),
             Queue::KIND => match both::<Queue>(old, new) {
                 (_, Some(new)) => {
-                    let (cap, is_plain) = (new.settings.tenant_in_flight(), new.settings == first_settings());
-                    self.jobs.note_queue(new.number, Some(key), cap, is_plain);
+                    let (cap, is_plain) = (new.settings.tenant_in_flight(), new.settings == default_settings());
+                    self.jobs.update_queue(new.number, Some(key), cap, is_plain);
                 }
-                (Some(old), None) => self.jobs.note_queue(old.number, None, 0, false),
+                (Some(old), None) => self.jobs.update_queue(old.number, None, 0, false),
                 (None, None) => {}
             },
-            LockEvents::KIND => self.lock_events.note(key, both(old, new)),
-            Node::KIND => {
-                self.nodes += u64::from(new.is_some());
-                take_from(&mut self.nodes, u64::from(old.is_some()));
+            LockEvents::KIND => self.lock_events.update(key, both(old, new)),
+            Znode::KIND => {
+                self.znodes += u64::from(new.is_some());
+                subtract(&mut self.znodes, u64::from(old.is_some()));
             }
             CatalogCheck::KIND => {
                 self.catalog.checks += u64::from(new.is_some());
-                take_from(&mut self.catalog.checks, u64::from(old.is_some()));
+                subtract(&mut self.catalog.checks, u64::from(old.is_some()));
             }
-            NodeSession::KIND => self.catalog.note_session(both(old, new)),
-            Service::KIND => self.instances.note_service(key, new.is_some()),
-            Schedule::KIND => self.schedules.note(key, both(old, new)),
+            ConsulSession::KIND => self.catalog.update_session(both(old, new)),
+            Service::KIND => self.instances.update_service(key, new.is_some()),
+            Schedule::KIND => self.schedules.update(key, both(old, new)),
             _ => {}
         }
     }
@@ -70,32 +70,32 @@ pub(crate) struct CatalogIndex {
     /// By the name of the node, in lower case.
     pub(crate) sessions: Map<Box<str>, NodeSessions>,
     /// The nodes that have sessions without a TTL, by the number of those.
-    pub(crate) by_endless: Set<(u64, Box<str>)>,
+    pub(crate) by_sessions_without_ttl: Set<(u64, Box<str>)>,
 }
 
 #[derive(Default)]
 pub(crate) struct NodeSessions {
     pub(crate) ids: Set<SessionId>,
     /// How many of them have no TTL.
-    endless: u64,
+    without_ttl: u64,
 }
 
 impl CatalogIndex {
     /// A session never changes: it only comes and goes.
-    fn note_session(&mut self, (old, new): (Option<&NodeSession>, Option<&NodeSession>)) {
+    fn update_session(&mut self, (old, new): (Option<&ConsulSession>, Option<&ConsulSession>)) {
         let Some(session) = new.or(old) else { return };
         let node: Box<str> = session.node.to_ascii_lowercase().into();
-        let (known, endless) = (self.sessions.entry(node.clone()).or_default(), u64::from(session.ttl_ms == 0));
-        self.by_endless.remove(&(known.endless, node.clone()));
+        let (known, without_ttl) = (self.sessions.entry(node.clone()).or_default(), u64::from(session.ttl_ms == 0));
+        self.by_sessions_without_ttl.remove(&(known.without_ttl, node.clone()));
         if new.is_some() {
             known.ids.insert(session.id.session());
-            known.endless += endless;
+            known.without_ttl += without_ttl;
         } else {
             known.ids.remove(&session.id.session());
-            take_from(&mut known.endless, endless);
+            subtract(&mut known.without_ttl, without_ttl);
         }
-        if known.endless > 0 {
-            self.by_endless.insert((known.endless, node.clone()));
+        if known.without_ttl > 0 {
+            self.by_sessions_without_ttl.insert((known.without_ttl, node.clone()));
         }
         if known.ids.is_empty() {
             self.sessions.remove(&node);
@@ -111,13 +111,13 @@ pub(crate) struct LockEventIndex {
 }
 
 impl LockEventIndex {
-    fn note(&mut self, key: &ObjectKey, (old, new): (Option<&LockEvents>, Option<&LockEvents>)) {
+    fn update(&mut self, key: &ObjectKey, (old, new): (Option<&LockEvents>, Option<&LockEvents>)) {
         self.account(key.namespace(), new.map_or(0, Tracked::bytes), old.map_or(0, Tracked::bytes));
         if let Some(old) = old {
-            self.by_age.remove(&(key.namespace(), old.look_at, key.clone()));
+            self.by_age.remove(&(key.namespace(), old.check_at, key.clone()));
         }
         if let Some(new) = new {
-            self.by_age.insert((key.namespace(), new.look_at, key.clone()));
+            self.by_age.insert((key.namespace(), new.check_at, key.clone()));
         }
     }
 
@@ -167,11 +167,11 @@ struct ServiceInstances {
 }
 
 impl InstanceIndex {
-    fn note(&mut self, key: &ObjectKey, (old, new): (Option<&Instance>, Option<&Instance>)) {
+    fn update(&mut self, key: &ObjectKey, (old, new): (Option<&Instance>, Option<&Instance>)) {
         let service = service_key(key);
         let known = self.services.entry(service.clone()).or_default();
         if let Some(old) = old {
-            take_from(&mut known.counts[old.health() as usize], 1);
+            subtract(&mut known.counts[old.health() as usize], 1);
             old.failed_at().iter().for_each(|at| known.failures.remove(at, 1));
         }
         if let Some(new) = new {
@@ -198,7 +198,7 @@ impl InstanceIndex {
         }
     }
 
-    fn note_service(&mut self, key: &ObjectKey, exists: bool) {
+    fn update_service(&mut self, key: &ObjectKey, exists: bool) {
         if key.namespace() != NamespaceId::DEFAULT || !key.name().iter().any(u8::is_ascii_uppercase) {
             return;
         }
@@ -240,7 +240,7 @@ pub(crate) struct ScheduleIndex {
 }
 
 impl ScheduleIndex {
-    fn note(&mut self, key: &ObjectKey, (old, new): (Option<&Schedule>, Option<&Schedule>)) {
+    fn update(&mut self, key: &ObjectKey, (old, new): (Option<&Schedule>, Option<&Schedule>)) {
         let times = |schedule: Option<&Schedule>| schedule.and_then(|schedule| Some((schedule.due()?, schedule.last)));
         let (old, new) = (times(old), times(new));
         if old == new {

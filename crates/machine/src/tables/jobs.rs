@@ -8,7 +8,7 @@
 //! does not depend on the order in which they are loaded.
 
 use crate::entry::command::JobId;
-use crate::tables::counts::{ByNamespace, CountBy, take_from};
+use crate::tables::counts::{ByNamespace, CountBy, subtract};
 use crate::tables::schema::{DONE, Job, JobState, LEASED, ObjectKey, READY};
 use crate::tables::steps::{Map, Set};
 use crate::types::{LogTime, NamespaceId};
@@ -40,7 +40,7 @@ pub(crate) struct JobIndex {
 }
 
 /// The size of an order of a tenant or a group.
-const ORDER_BYTES: u64 = 440;
+const SUBQUEUE_BYTES: u64 = 440;
 
 /// The jobs of one queue.
 #[derive(Default)]
@@ -58,7 +58,7 @@ pub(crate) struct QueueJobs {
     leased: CountBy<Arc<str>>,
     cap: u64,
     /// Whether the queue has default settings.
-    is_plain: bool,
+    has_default_settings: bool,
     /// Jobs that are not ready, by the position of their state.
     others: Set<(u8, JobId)>,
     /// Done jobs by the time when they ended. A job may have taken longer than thousands after it.
@@ -71,7 +71,7 @@ type Head = (u8, u64, JobId, Tenant);
 /// First jobs of tenants.
 #[derive(Default)]
 struct Heads {
-    by_turn: Set<Head>,
+    by_sequence: Set<Head>,
     /// By rank and id. Jobs without a tenant are left out, so that most queues do not pay for this.
     by_age: Set<(u8, JobId)>,
 }
@@ -82,13 +82,13 @@ impl Heads {
         if tenant.is_some() {
             self.by_age.insert((*rank, *id));
         }
-        self.by_turn.insert(head);
+        self.by_sequence.insert(head);
     }
 
     fn remove(&mut self, head: &Head) {
         let (rank, _, id, _) = head;
         self.by_age.remove(&(*rank, *id));
-        self.by_turn.remove(head);
+        self.by_sequence.remove(head);
     }
 
     /// The oldest job of a rank that has a tenant.
@@ -108,7 +108,7 @@ const DONE_KEPT: u8 = 8;
 #[derive(Default)]
 pub(crate) struct Group {
     /// Jobs to be delivered, in their order.
-    line: Set<(JobId, JobId)>,
+    pending: Set<(JobId, JobId)>,
     pub(crate) leased: u64,
     pub(crate) dead: u64,
 }
@@ -116,33 +116,33 @@ pub(crate) struct Group {
 impl Group {
     /// The position and the id of the first job to be delivered.
     pub(crate) fn first(&self) -> Option<(JobId, JobId)> {
-        self.line.first().copied()
+        self.pending.first().copied()
     }
 
     fn is_empty(&self) -> bool {
-        self.line.is_empty() && self.leased == 0 && self.dead == 0
+        self.pending.is_empty() && self.leased == 0 && self.dead == 0
     }
 }
 
 /// Which order a job is in: its turn among the ready jobs, or the number of another order.
 #[derive(PartialEq)]
-enum Slot {
+enum JobSlot {
     Ready(u64),
     Other(u8),
 }
 
-fn slot(job: &Job) -> Slot {
+fn slot(job: &Job) -> JobSlot {
     match &job.state {
-        JobState::Ready(turn) => Slot::Ready(*turn),
-        JobState::Done(_) if job.window_end().is_some() => Slot::Other(DONE_KEPT),
-        state => Slot::Other(state.place() as u8),
+        JobState::Ready(sequence) => JobSlot::Ready(*sequence),
+        JobState::Done(_) if job.window_end().is_some() => JobSlot::Other(DONE_KEPT),
+        state => JobSlot::Other(state.index() as u8),
     }
 }
 
 /// The position of a done job among all done jobs.
 fn ended(id: JobId, job: &Job) -> Option<(u8, LogTime, JobId)> {
     match (&job.state, slot(job)) {
-        (JobState::Done(end), Slot::Other(tag)) => Some((tag, end.at, id)),
+        (JobState::Done(end), JobSlot::Other(tag)) => Some((tag, end.at, id)),
         _ => None,
     }
 }
@@ -169,13 +169,13 @@ impl JobIndex {
 
     /// Updates whether a queue is idle, after it was added or removed, or got its first job, or
     /// lost its last one.
-    fn note_idle(&mut self, number: u64) {
+    fn update_idle(&mut self, number: u64) {
         let Some(key) = self.names.get(&number) else { return };
-        let place = (key.namespace(), number);
-        if self.queues.get(&number).is_some_and(|queued| queued.is_plain && queued.is_empty()) {
-            self.idle.insert(place);
+        let entry = (key.namespace(), number);
+        if self.queues.get(&number).is_some_and(|queued| queued.has_default_settings && queued.is_empty()) {
+            self.idle.insert(entry);
         } else {
-            self.idle.remove(&place);
+            self.idle.remove(&entry);
         }
     }
 
@@ -184,7 +184,7 @@ impl JobIndex {
     }
 
     fn count_open(&mut self, namespace: NamespaceId, old: Option<&Job>, new: Option<&Job>) {
-        let is_open = |job: Option<&Job>| job.is_some_and(|job| job.state.place() <= LEASED);
+        let is_open = |job: Option<&Job>| job.is_some_and(|job| job.state.index() <= LEASED);
         self.open.add(namespace, u64::from(is_open(new)));
         self.open.remove(namespace, u64::from(is_open(old)));
     }
@@ -206,8 +206,8 @@ impl JobIndex {
         self.unique.range((queue, key.clone(), first)..=(queue, key.clone(), last)).rev().map(|(_, _, id)| *id)
     }
 
-    /// `is_plain`: the queue has default settings.
-    pub(crate) fn note_queue(&mut self, number: u64, key: Option<&ObjectKey>, cap: u64, is_plain: bool) {
+    /// `has_default_settings`: the queue has default settings.
+    pub(crate) fn update_queue(&mut self, number: u64, key: Option<&ObjectKey>, cap: u64, has_default_settings: bool) {
         match key {
             Some(key) => drop(self.names.insert(number, key.clone())),
             None => {
@@ -218,14 +218,14 @@ impl JobIndex {
         }
         let queued = self.queues.entry(number).or_default();
         queued.set_cap(cap);
-        queued.is_plain = is_plain;
+        queued.has_default_settings = has_default_settings;
         if key.is_none() && queued.is_empty() {
             self.queues.remove(&number);
         }
-        self.note_idle(number);
+        self.update_idle(number);
     }
 
-    pub(crate) fn note_job(&mut self, key: &ObjectKey, (old, new): (Option<&Job>, Option<&Job>)) {
+    pub(crate) fn update_job(&mut self, key: &ObjectKey, (old, new): (Option<&Job>, Option<&Job>)) {
         let id = JobId::of_key(key);
         self.count_open(key.namespace(), old, new);
         if let Some(old) = old {
@@ -234,14 +234,14 @@ impl JobIndex {
             {
                 self.unique.remove(&(old.queue, dedup.key.clone(), id));
             }
-            take_from(&mut self.counts[old.state.place()], 1);
+            subtract(&mut self.counts[old.state.index()], 1);
             if let Some(queued) = self.queues.get_mut(&old.queue) {
                 let before = queued.bytes();
                 queued.take(id, old, new, &mut self.heads);
                 self.bytes.add(key.namespace(), queued.bytes());
                 self.bytes.remove(key.namespace(), before);
                 if queued.is_empty() && new.is_none_or(|new| new.queue != old.queue) {
-                    self.note_idle(old.queue);
+                    self.update_idle(old.queue);
                 }
             }
         }
@@ -251,7 +251,7 @@ impl JobIndex {
             {
                 self.unique.insert((new.queue, dedup.key.clone(), id));
             }
-            self.counts[new.state.place()] += 1;
+            self.counts[new.state.index()] += 1;
             let queued = self.queues.entry(new.queue).or_default();
             let is_first = queued.is_empty() && old.is_none_or(|old| old.queue != new.queue);
             let before = queued.bytes();
@@ -259,7 +259,7 @@ impl JobIndex {
             self.bytes.add(key.namespace(), queued.bytes());
             self.bytes.remove(key.namespace(), before);
             if is_first {
-                self.note_idle(new.queue);
+                self.update_idle(new.queue);
             }
         } else if let Some(old) = old
             && !self.names.contains_key(&old.queue)
@@ -282,26 +282,26 @@ impl QueueJobs {
 
     /// The size of the orders of tenants and groups, without the jobs.
     fn bytes(&self) -> u64 {
-        ORDER_BYTES * (self.ready.len() + self.groups.len()) as u64
+        SUBQUEUE_BYTES * (self.ready.len() + self.groups.len()) as u64
     }
 
     /// The next job to be delivered.
     pub(crate) fn next(&self) -> Option<JobId> {
-        self.heads.by_turn.first().map(|(_, _, id, _)| *id)
+        self.heads.by_sequence.first().map(|(_, _, id, _)| *id)
     }
 
     /// The rank of the next job.
     pub(crate) fn first_rank(&self) -> Option<u8> {
-        self.heads.by_turn.first().map(|(rank, ..)| *rank)
+        self.heads.by_sequence.first().map(|(rank, ..)| *rank)
     }
 
     /// The rank of the lowest priority that may be delivered.
     pub(crate) fn last_rank(&self) -> Option<u8> {
-        self.heads.by_turn.last().map(|(rank, ..)| *rank)
+        self.heads.by_sequence.last().map(|(rank, ..)| *rank)
     }
 
     /// The oldest of the jobs that higher priorities are delivered before.
-    pub(crate) fn longest_passed_over(&self) -> Option<JobId> {
+    pub(crate) fn oldest_lower_priority(&self) -> Option<JobId> {
         let first = self.first_rank()?;
         (first + 1..=LAST_RANK)
             .flat_map(|rank| [self.first_without_tenant(rank), self.heads.oldest(rank)])
@@ -322,32 +322,32 @@ impl QueueJobs {
     }
 
     /// The earliest turn among the ready jobs of a rank.
-    pub(crate) fn first_turn(&self, rank: u8) -> Option<u64> {
+    pub(crate) fn first_sequence(&self, rank: u8) -> Option<u64> {
         first_head(&self.heads, rank).into_iter().chain(first_head(&self.capped, rank)).min()
     }
 
     /// The turn of the next delivery of a rank. Jobs that a cap holds back have old turns, so they
     /// only count if there are no others.
-    pub(crate) fn turn_under_way(&self, rank: u8) -> Option<u64> {
+    pub(crate) fn current_sequence(&self, rank: u8) -> Option<u64> {
         first_head(&self.heads, rank).or_else(|| first_head(&self.capped, rank))
     }
 
     /// The latest turn among a tenant's ready jobs of a rank.
-    pub(crate) fn last_turn(&self, rank: u8, tenant: &Tenant) -> Option<u64> {
-        self.ready.get(&(rank, tenant.clone()))?.last().map(|(turn, _)| *turn)
+    pub(crate) fn last_sequence(&self, rank: u8, tenant: &Tenant) -> Option<u64> {
+        self.ready.get(&(rank, tenant.clone()))?.last().map(|(sequence, _)| *sequence)
     }
 
     /// Jobs of one state after `after`. Ready ones come by rank and turn, others by id.
-    pub(crate) fn of_state(&self, place: usize, after: Option<JobId>) -> Box<dyn Iterator<Item = JobId> + '_> {
+    pub(crate) fn of_state(&self, state: usize, after: Option<JobId>) -> Box<dyn Iterator<Item = JobId> + '_> {
         let from = after.unwrap_or(JobId { revision: 0, index: 0 });
         let of = move |tag: u8| {
             let range = self.others.range((tag, from)..);
             range.take_while(move |(t, _)| *t == tag).map(|(_, id)| *id).filter(move |id| Some(*id) != after)
         };
-        match place {
+        match state {
             READY => Box::new(self.ready.values().flatten().map(|(_, id)| *id)),
             DONE => Box::new(of(DONE_FREE).chain(of(DONE_KEPT))),
-            place => Box::new(of(place as u8)),
+            state => Box::new(of(state as u8)),
         }
     }
 
@@ -377,22 +377,22 @@ impl QueueJobs {
         }
         let ready = |name: &Arc<str>| -> u64 {
             let queued = (0..=LAST_RANK).filter_map(|rank| self.ready.get(&(rank, Some(name.clone()))));
-            queued.map(|line| line.len() as u64).sum()
+            queued.map(|pending| pending.len() as u64).sum()
         };
         let leased = |name: &Arc<str>| self.leased.get(name);
         names.into_iter().take(max).map(|name| (name.clone(), ready(name), leased(name))).collect()
     }
 
     fn take(&mut self, id: JobId, old: &Job, new: Option<&Job>, all: &mut Set<(JobId, u64)>) {
-        take_from(&mut self.counts[old.state.place()], 1);
-        take_from(&mut self.done_free, u64::from(slot(old) == Slot::Other(DONE_FREE)));
-        if let Some(place) = ended(id, old) {
-            self.ended.remove(&place);
+        subtract(&mut self.counts[old.state.index()], 1);
+        subtract(&mut self.done_free, u64::from(slot(old) == JobSlot::Other(DONE_FREE)));
+        if let Some(entry) = ended(id, old) {
+            self.ended.remove(&entry);
         }
         if !same_slot(old, new) {
             match slot(old) {
-                Slot::Ready(turn) => self.take_ready(id, old, turn, all),
-                Slot::Other(tag) => assert!(self.others.remove(&(tag, id)), "job {id} is in no order of its queue"),
+                JobSlot::Ready(sequence) => self.take_ready(id, old, sequence, all),
+                JobSlot::Other(tag) => assert!(self.others.remove(&(tag, id)), "job {id} is in no order of its queue"),
             }
         }
         let leased = matches!(old.state, JobState::Leased(_));
@@ -403,9 +403,9 @@ impl QueueJobs {
             && let Some(group) = self.groups.get_mut(name)
         {
             match &old.state {
-                JobState::Leased(_) => take_from(&mut group.leased, 1),
-                JobState::Dead(_) => take_from(&mut group.dead, 1),
-                state if state.is_pending() => drop(group.line.remove(&(old.place_in_group(id), id))),
+                JobState::Leased(_) => subtract(&mut group.leased, 1),
+                JobState::Dead(_) => subtract(&mut group.dead, 1),
+                state if state.is_pending() => drop(group.pending.remove(&(old.position_in_group(id), id))),
                 _ => {}
             }
             if group.is_empty() {
@@ -415,13 +415,13 @@ impl QueueJobs {
     }
 
     fn put(&mut self, id: JobId, new: &Job, old: Option<&Job>, all: &mut Set<(JobId, u64)>) {
-        self.counts[new.state.place()] += 1;
-        self.done_free += u64::from(slot(new) == Slot::Other(DONE_FREE));
+        self.counts[new.state.index()] += 1;
+        self.done_free += u64::from(slot(new) == JobSlot::Other(DONE_FREE));
         self.ended.extend(ended(id, new));
         if !same_slot(new, old) {
             match slot(new) {
-                Slot::Ready(turn) => self.put_ready(id, new, turn, all),
-                Slot::Other(tag) => drop(self.others.insert((tag, id))),
+                JobSlot::Ready(sequence) => self.put_ready(id, new, sequence, all),
+                JobSlot::Other(tag) => drop(self.others.insert((tag, id))),
             }
         }
         let leased = matches!(new.state, JobState::Leased(_));
@@ -434,28 +434,28 @@ impl QueueJobs {
             match &new.state {
                 JobState::Leased(_) => group.leased += 1,
                 JobState::Dead(_) => group.dead += 1,
-                _ => drop(group.line.insert((new.place_in_group(id), id))),
+                _ => drop(group.pending.insert((new.position_in_group(id), id))),
             }
         }
     }
 
-    fn put_ready(&mut self, id: JobId, job: &Job, turn: u64, all: &mut Set<(JobId, u64)>) {
+    fn put_ready(&mut self, id: JobId, job: &Job, sequence: u64, all: &mut Set<(JobId, u64)>) {
         let tenant = job.tenant().cloned();
-        let line = self.ready.entry((job.rank, tenant.clone())).or_default();
-        let before = line.first().copied();
-        line.insert((turn, id));
-        let after = line.first().copied();
+        let pending = self.ready.entry((job.rank, tenant.clone())).or_default();
+        let before = pending.first().copied();
+        pending.insert((sequence, id));
+        let after = pending.first().copied();
         move_in_all(all, job.queue, before, after);
         self.move_head(job.rank, tenant, before, after);
     }
 
-    fn take_ready(&mut self, id: JobId, job: &Job, turn: u64, all: &mut Set<(JobId, u64)>) {
+    fn take_ready(&mut self, id: JobId, job: &Job, sequence: u64, all: &mut Set<(JobId, u64)>) {
         let key = (job.rank, job.tenant().cloned());
-        let line = self.ready.get_mut(&key).expect("every ready job is in a line");
-        let before = line.first().copied();
-        assert!(line.remove(&(turn, id)), "job {id} is not in its line");
-        let after = line.first().copied();
-        if line.is_empty() {
+        let pending = self.ready.get_mut(&key).expect("every ready job is in a ready set");
+        let before = pending.first().copied();
+        assert!(pending.remove(&(sequence, id)), "job {id} is not in its ready set");
+        let after = pending.first().copied();
+        if pending.is_empty() {
             self.ready.remove(&key);
         }
         move_in_all(all, job.queue, before, after);
@@ -467,11 +467,11 @@ impl QueueJobs {
             return;
         }
         let heads = if self.is_capped(tenant.as_ref()) { &mut self.capped } else { &mut self.heads };
-        if let Some((turn, id)) = before {
-            heads.remove(&(rank, turn, id, tenant.clone()));
+        if let Some((sequence, id)) = before {
+            heads.remove(&(rank, sequence, id, tenant.clone()));
         }
-        if let Some((turn, id)) = after {
-            heads.insert((rank, turn, id, tenant));
+        if let Some((sequence, id)) = after {
+            heads.insert((rank, sequence, id, tenant));
         }
     }
 
@@ -499,10 +499,11 @@ impl QueueJobs {
             false => (&mut self.heads, &mut self.capped),
         };
         for rank in 0..=LAST_RANK {
-            let Some((turn, id)) = self.ready.get(&(rank, tenant.clone())).and_then(|line| line.first()) else {
+            let Some((sequence, id)) = self.ready.get(&(rank, tenant.clone())).and_then(|pending| pending.first())
+            else {
                 continue;
             };
-            let head = (rank, *turn, *id, tenant.clone());
+            let head = (rank, *sequence, *id, tenant.clone());
             from.remove(&head);
             to.insert(head);
         }
@@ -514,7 +515,7 @@ impl QueueJobs {
         }
         self.cap = cap;
         let (heads, capped) = (std::mem::take(&mut self.heads), std::mem::take(&mut self.capped));
-        for head in heads.by_turn.iter().chain(&capped.by_turn).cloned() {
+        for head in heads.by_sequence.iter().chain(&capped.by_sequence).cloned() {
             let heads = if self.is_capped(head.3.as_ref()) { &mut self.capped } else { &mut self.heads };
             heads.insert(head);
         }
@@ -533,6 +534,6 @@ fn move_in_all(all: &mut Set<(JobId, u64)>, queue: u64, before: Option<(u64, Job
 
 fn first_head(heads: &Heads, rank: u8) -> Option<u64> {
     let zero = JobId { revision: 0, index: 0 };
-    let (found, turn, ..) = heads.by_turn.range((rank, 0, zero, None)..).next()?;
-    (*found == rank).then_some(*turn)
+    let (found, sequence, ..) = heads.by_sequence.range((rank, 0, zero, None)..).next()?;
+    (*found == rank).then_some(*sequence)
 }

@@ -22,10 +22,10 @@ use crate::entry::codec::Write as _;
 use crate::entry::command::{Order, Range, SortBy};
 use crate::entry::record::{Meta, Record};
 use crate::entry::reply::{Change, RangeReply, Rejection};
-use crate::tables::changes::Log;
-use crate::tables::counts::take_from;
+use crate::tables::changes::ChangeLog;
+use crate::tables::counts::subtract;
 use crate::tables::memory::{self, KeysMemory};
-use crate::tables::ordered::{ItemPosition, Ordered};
+use crate::tables::ordered::{ChunkedList, ItemPosition};
 use crate::types::*;
 use std::cmp::Ordering;
 
@@ -47,7 +47,7 @@ const SORTED_BYTES: u64 = 64;
 const SCRATCH_KEPT_MAX: usize = 64 << 10;
 
 /// Bytes of a reply for each record, besides the record itself.
-pub(crate) const RECORD_HEAD: u64 = 32;
+pub(crate) const RECORD_OVERHEAD: u64 = 32;
 
 /// An upper bound of the cost of a transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -70,16 +70,16 @@ pub struct ChangeSlice {
 
 /// The progress of a snapshot: the last version that was written.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SnapshotMark {
+pub(crate) struct SnapshotCursor {
     key: Key,
     order: (Revision, u32),
 }
 
 #[derive(Default)]
-pub(crate) struct Keys {
-    current: Ordered<Record>,
-    past: Ordered<Record>,
-    log: Log,
+pub(crate) struct KeyStore {
+    current: ChunkedList<Record>,
+    past: ChunkedList<Record>,
+    log: ChangeLog,
     /// How many changes at the front of the log, all of the compacted revision itself, no longer
     /// have the versions that they superseded.
     swept: usize,
@@ -92,13 +92,13 @@ pub(crate) struct Keys {
     /// Bytes of all past versions that compaction has dropped so far.
     dropped_bytes: u64,
     scratch: Vec<u8>,
-    trail: Option<Trail>,
+    delete_hint: Option<DeleteHint>,
 }
 
 /// Where the last deletion was. The deletions of a revision usually follow one another, and then
 /// need no search.
 #[derive(Clone, Copy)]
-struct Trail {
+struct DeleteHint {
     at: Revision,
     live: ItemPosition,
     past: ItemPosition,
@@ -112,7 +112,7 @@ struct Pin {
 }
 
 /// Writing.
-impl Keys {
+impl KeyStore {
     /// A store without keys, and without history before this revision.
     pub(crate) fn since(compacted: Revision) -> Self {
         Self { compacted, ..Self::default() }
@@ -163,17 +163,17 @@ impl Keys {
 
     /// Deletes a key. Returns `None` if it does not exist.
     pub(crate) fn delete(&mut self, key: &[u8], at: Revision, index: u32) -> Option<Change> {
-        let trail = self.trail.filter(|trail| trail.at == at);
-        let next = trail.map(|trail| trail.live).filter(|next| self.live_at(*next, key).is_some());
+        let delete_hint = self.delete_hint.filter(|delete_hint| delete_hint.at == at);
+        let next = delete_hint.map(|delete_hint| delete_hint.live).filter(|next| self.live_at(*next, key).is_some());
         let position = next.unwrap_or_else(|| self.position(key));
         self.live_at(position, key)?;
         let (before, live) = self.current.remove(position);
         self.remove_live(&before);
-        let past = self.add_past_near(before.clone(), trail.map(|trail| trail.past));
+        let past = self.add_past_near(before.clone(), delete_hint.map(|delete_hint| delete_hint.past));
         let meta = Meta { tombstone: true, mod_revision: at, index, ..Meta::default() };
         let record = self.build(key, meta, b"", b"");
         let past = self.add_past_near(record.clone(), Some(past));
-        self.trail = Some(Trail { at, live, past });
+        self.delete_hint = Some(DeleteHint { at, live, past });
         self.log.push(record.clone());
         Some(Change { record, before: Some(before) })
     }
@@ -254,13 +254,13 @@ impl Keys {
 
     fn remove_past(&mut self, position: ItemPosition) -> (Record, ItemPosition) {
         let (record, next) = self.past.remove(position);
-        take_from(&mut self.past_bytes, held_bytes(&record));
+        subtract(&mut self.past_bytes, held_bytes(&record));
         (record, next)
     }
 }
 
 /// Reading.
-impl Keys {
+impl KeyStore {
     /// The live version of a key.
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Record> {
         self.live_at(self.position(key), key)
@@ -390,7 +390,7 @@ impl Keys {
         self.past.seek(|r| r.key().cmp(key).then_with(|| r.order().cmp(&order)).is_lt())
     }
 
-    fn bounds(&self, list: &Ordered<Record>, span: &Span) -> (ItemPosition, ItemPosition) {
+    fn bounds(&self, list: &ChunkedList<Record>, span: &Span) -> (ItemPosition, ItemPosition) {
         let start = span.start.as_bytes();
         let from = list.seek(|r| r.key() < start);
         let has_start = |position| list.at(position).is_some_and(|r| r.key() == start);
@@ -406,7 +406,7 @@ impl Keys {
     }
 
     fn versions_at(&self, span: &Span, at: Revision, after: Option<&[u8]>) -> VersionsAt<'_> {
-        let start = |list: &Ordered<Record>, from: ItemPosition| match after {
+        let start = |list: &ChunkedList<Record>, from: ItemPosition| match after {
             Some(key) => list.seek(|r| r.key() <= key).max(from),
             None => from,
         };
@@ -424,7 +424,7 @@ impl Keys {
 }
 
 /// Estimates of what a read costs, made before it.
-impl Keys {
+impl KeyStore {
     /// The number of live keys in a span.
     pub(crate) fn live_count(&self, span: &Span) -> u64 {
         let (from, to) = self.bounds(&self.current, span);
@@ -447,7 +447,7 @@ impl Keys {
         let (from, to) = self.bounds(&self.current, &range.span);
         let (live, fetched, last) = (self.current.between(from, to) as u64, range.fetch_max(), range.last_max());
         let is_old = range.revision > 0;
-        let looked_at = if is_old && range.span.end.is_some() {
+        let examined = if is_old && range.span.end.is_some() {
             // The read may have to pass every key that existed since the last compaction. The
             // number of stored versions cannot be used here, because it differs between members.
             live + (self.log.len() - self.log.seek(|r| r.mod_revision() <= self.compacted)) as u64
@@ -456,13 +456,13 @@ impl Keys {
         } else {
             live.min(last.unwrap_or(fetched) as u64)
         };
-        let keys = looked_at + live / COUNTED_AT_ONCE;
+        let keys = examined + live / COUNTED_AT_ONCE;
         if range.count_only || keys > keys_max {
             return Cost { keys, bytes: 0 };
         }
         let (mut all, mut largest) = (0, 0);
         let mut add = |r: &Record| {
-            let bytes = if range.keys_only { r.key().len() } else { r.as_bytes().len() } as u64 + RECORD_HEAD;
+            let bytes = if range.keys_only { r.key().len() } else { r.as_bytes().len() } as u64 + RECORD_OVERHEAD;
             all += bytes;
             largest = bytes.max(largest);
         };
@@ -479,7 +479,7 @@ impl Keys {
 
 /// The version of each key that was live at a revision, in key order.
 struct VersionsAt<'a> {
-    keys: &'a Keys,
+    keys: &'a KeyStore,
     at: Revision,
     past: ItemPosition,
     past_end: ItemPosition,
@@ -613,7 +613,7 @@ fn sort(records: &mut [Record], range: &Range) {
 }
 
 /// Compaction.
-impl Keys {
+impl KeyStore {
     /// Makes revisions below `to` unreadable at once. Has no effect if `to` is already compacted.
     pub(crate) fn compact(&mut self, to: Revision) {
         self.compacted = self.compacted.max(to);
@@ -640,7 +640,7 @@ impl Keys {
     }
 
     /// Whether compaction has more to free.
-    pub(crate) fn gives_back(&self) -> bool {
+    pub(crate) fn has_reclaimable(&self) -> bool {
         self.log.first().is_some_and(|r| r.mod_revision() < self.compacted)
             || self.log.get(self.swept).is_some_and(|r| r.mod_revision() <= self.compacted)
     }
@@ -653,7 +653,7 @@ impl Keys {
                 return false;
             }
         }
-        self.pinned.is_none() && self.gives_back()
+        self.pinned.is_none() && self.has_reclaimable()
     }
 
     /// Handles the oldest change that compaction covers. A change below the compacted revision
@@ -692,7 +692,7 @@ impl Keys {
 }
 
 /// Changes for watches.
-impl Keys {
+impl KeyStore {
     /// The changes of a span from a revision on, in whole revisions. Stops after about `max_bytes`,
     /// but returns at least one revision.
     ///
@@ -708,7 +708,7 @@ impl Keys {
         if from < self.compacted {
             return Err(Rejection::Compacted { lowest: self.compacted });
         }
-        let mut slice = Gathered { changes: Vec::new(), bytes: 0, max_bytes };
+        let mut slice = SliceBuilder { changes: Vec::new(), bytes: 0, max_bytes };
         let stopped = match span.end {
             None => self.changes_of_key(span.start.as_bytes(), from, &mut slice),
             Some(_) => self.changes_of_log(span, from, &mut slice),
@@ -718,7 +718,7 @@ impl Keys {
 
     /// Finds the versions of one key without the log. Returns the revision before which it stopped
     /// early.
-    fn changes_of_key(&self, key: &[u8], from: Revision, slice: &mut Gathered) -> Option<Revision> {
+    fn changes_of_key(&self, key: &[u8], from: Revision, slice: &mut SliceBuilder) -> Option<Revision> {
         let first = self.past_position(key, (from, 0));
         let end = self.past.seek(|r| r.key() <= key);
         let live = self.get(key).filter(|r| r.mod_revision() >= from);
@@ -731,7 +731,7 @@ impl Keys {
         None
     }
 
-    fn changes_of_log(&self, span: &Span, from: Revision, slice: &mut Gathered) -> Option<Revision> {
+    fn changes_of_log(&self, span: &Span, from: Revision, slice: &mut SliceBuilder) -> Option<Revision> {
         let first = self.log.seek(|r| r.mod_revision() < from);
         let mut revision = from;
         for (scanned, record) in self.log.iter(first).enumerate() {
@@ -758,13 +758,13 @@ impl Keys {
 }
 
 /// A slice of changes while it is collected.
-struct Gathered {
+struct SliceBuilder {
     changes: Vec<Change>,
     bytes: usize,
     max_bytes: usize,
 }
 
-impl Gathered {
+impl SliceBuilder {
     fn add(&mut self, change: Change) {
         self.bytes += change.record.as_bytes().len() + change.before.as_ref().map_or(0, |r| r.as_bytes().len());
         self.changes.push(change);
@@ -778,7 +778,7 @@ impl Gathered {
 }
 
 /// Snapshots.
-impl Keys {
+impl KeyStore {
     /// Keeps the versions that a snapshot of `at`, the newest revision, needs until `unpin`.
     pub(crate) fn pin(&mut self, at: Revision) {
         assert!(self.pinned.is_none(), "one snapshot at a time");
@@ -795,7 +795,7 @@ impl Keys {
     /// yet, so members with equal states write equal bytes.
     pub(crate) fn snapshot_slice(
         &self,
-        cursor: &mut Option<SnapshotMark>,
+        cursor: &mut Option<SnapshotCursor>,
         at: Revision,
         max_bytes: usize,
         out: &mut Vec<u8>,
@@ -812,7 +812,7 @@ impl Keys {
                 out.bytes(record.as_bytes());
             }
             if (out.len() >= full || examined >= VERSIONS_EXAMINED_MAX) && versions.peek().is_some() {
-                *cursor = Some(SnapshotMark::of(record));
+                *cursor = Some(SnapshotCursor::of(record));
                 return true;
             }
         }
@@ -820,8 +820,8 @@ impl Keys {
     }
 
     /// Every version after a mark, in (key, revision) order.
-    fn versions_after<'a>(&'a self, mark: Option<&SnapshotMark>) -> impl Iterator<Item = &'a Record> + use<'a> {
-        let start = |list: &Ordered<Record>| match mark {
+    fn versions_after<'a>(&'a self, mark: Option<&SnapshotCursor>) -> impl Iterator<Item = &'a Record> + use<'a> {
+        let start = |list: &ChunkedList<Record>| match mark {
             None => list.first(),
             Some(m) => list.seek(|r| r.key().cmp(m.key.as_bytes()).then_with(|| r.order().cmp(&m.order)).is_le()),
         };
@@ -866,7 +866,7 @@ impl Keys {
     }
 }
 
-impl SnapshotMark {
+impl SnapshotCursor {
     /// Before the first key of a namespace.
     pub(crate) fn before(namespace: NamespaceId) -> Self {
         Self { key: Key::new(Space::Keys, namespace, b""), order: (Revision(0), 0) }
@@ -892,13 +892,13 @@ impl Pin {
 }
 
 /// Accounting.
-impl Keys {
+impl KeyStore {
     fn add_live(&mut self, record: &Record) {
         self.live_bytes += held_bytes(record);
     }
 
     fn remove_live(&mut self, record: &Record) {
-        take_from(&mut self.live_bytes, held_bytes(record));
+        subtract(&mut self.live_bytes, held_bytes(record));
     }
 
     /// Bytes of the live version of a key.
@@ -1061,15 +1061,15 @@ mod tests {
     }
 
     #[derive(Clone, Debug)]
-    enum Write {
+    enum KeyWrite {
         Put { key: u8, value: u8, tail: bool, owner: u64 },
         Delete { key: u8 },
     }
 
     #[derive(Clone, Debug)]
     enum Step {
-        Commit(Vec<Write>),
-        Undo(Vec<Write>),
+        Commit(Vec<KeyWrite>),
+        Undo(Vec<KeyWrite>),
         Compact(u8),
         Maintain(usize),
         Begin,
@@ -1080,13 +1080,13 @@ mod tests {
         Changes(Span, u8, usize),
     }
 
-    fn write() -> impl Strategy<Value = Write> {
+    fn write() -> impl Strategy<Value = KeyWrite> {
         // Some keys are written again and again.
         let key = || prop_oneof![0u8..3, 0u8..48];
         prop_oneof![
             3 => (key(), any::<u8>(), any::<bool>(), 0u64..4)
-                .prop_map(|(key, value, tail, owner)| Write::Put { key, value, tail, owner }),
-            2 => key().prop_map(|key| Write::Delete { key }),
+                .prop_map(|(key, value, tail, owner)| KeyWrite::Put { key, value, tail, owner }),
+            2 => key().prop_map(|key| KeyWrite::Delete { key }),
         ]
     }
 
@@ -1147,21 +1147,21 @@ mod tests {
     }
 
     /// The store beside the model, and a snapshot that may be running.
-    struct Pair {
-        keys: Keys,
+    struct Harness {
+        keys: KeyStore,
         model: Model,
-        snapshot: Option<Running>,
+        snapshot: Option<SnapshotInProgress>,
     }
 
-    struct Running {
+    struct SnapshotInProgress {
         model: Model,
-        cursor: Option<SnapshotMark>,
+        cursor: Option<SnapshotCursor>,
         out: Vec<u8>,
     }
 
-    impl Pair {
+    impl Harness {
         fn new() -> Self {
-            Self { keys: Keys::default(), model: Model { now: 1, ..Model::default() }, snapshot: None }
+            Self { keys: KeyStore::default(), model: Model { now: 1, ..Model::default() }, snapshot: None }
         }
 
         /// A revision between the compacted one and the newest.
@@ -1170,12 +1170,12 @@ mod tests {
             low + (self.model.now - low) * u64::from(of) / 255
         }
 
-        fn write(&mut self, writes: &[Write]) -> usize {
+        fn write(&mut self, writes: &[KeyWrite]) -> usize {
             let at = self.model.now + 1;
             let mut index = 0;
             for write in writes {
                 let change = match write {
-                    Write::Put { key: k, value, tail, owner } => {
+                    KeyWrite::Put { key: k, value, tail, owner } => {
                         let (key, value) = (key(*k), vec![*value; usize::from(*value % 40)]);
                         let tail: &[u8] = if *tail { b"tail" } else { b"" };
                         let before = self.model.live(key.as_bytes()).cloned();
@@ -1185,7 +1185,7 @@ mod tests {
                         assert_eq!(change.before.as_ref().map(parts_of), before);
                         Some(change)
                     }
-                    Write::Delete { key: k } => {
+                    KeyWrite::Delete { key: k } => {
                         let key = key(*k);
                         let before = self.model.live(key.as_bytes()).cloned();
                         let change = self.keys.delete(key.as_bytes(), Revision(at), index);
@@ -1227,7 +1227,8 @@ mod tests {
                 }
                 Step::Begin if self.snapshot.is_none() => {
                     self.keys.pin(Revision(self.model.now));
-                    self.snapshot = Some(Running { model: self.model.clone(), cursor: None, out: Vec::new() });
+                    self.snapshot =
+                        Some(SnapshotInProgress { model: self.model.clone(), cursor: None, out: Vec::new() });
                 }
                 Step::Begin => {}
                 Step::Slice(max) => self.slice(*max),
@@ -1278,7 +1279,7 @@ mod tests {
         }
     }
 
-    fn check_range(keys: &Keys, model: &Model, range: &Range) {
+    fn check_range(keys: &KeyStore, model: &Model, range: &Range) {
         let got = keys.range(range, Revision(model.now));
         let got = got.map(|r| {
             assert_eq!(r.keys_only, range.keys_only);
@@ -1288,7 +1289,7 @@ mod tests {
     }
 
     /// Slices of any size add up to all changes, and no slice ends within a revision.
-    fn check_changes(keys: &Keys, model: &Model, span: &Span, from: u64, max: usize) {
+    fn check_changes(keys: &KeyStore, model: &Model, span: &Span, from: u64, max: usize) {
         let (mut all, mut next) = (Vec::new(), Revision(from));
         while next.0 <= model.now {
             let slice = keys.changes(span, next, max, Revision(model.now)).unwrap();
@@ -1307,8 +1308,8 @@ mod tests {
         }
     }
 
-    fn check_memory(keys: &Keys) {
-        let held = |list: &Ordered<Record>| list.iter(list.first(), list.end()).map(held_bytes).sum::<u64>();
+    fn check_memory(keys: &KeyStore) {
+        let held = |list: &ChunkedList<Record>| list.iter(list.first(), list.end()).map(held_bytes).sum::<u64>();
         let slots = keys.log.iter(0).count() as u64 * memory::LOG_SLOT;
         let got = keys.memory();
         assert_eq!(got.history, held(&keys.past) + slots);
@@ -1324,7 +1325,7 @@ mod tests {
         records
     }
 
-    fn whole_snapshot(keys: &mut Keys, now: u64) -> Vec<u8> {
+    fn whole_snapshot(keys: &mut KeyStore, now: u64) -> Vec<u8> {
         let (mut cursor, mut out) = (None, Vec::new());
         keys.pin(Revision(now));
         while keys.snapshot_slice(&mut cursor, Revision(now), 1 << 20, &mut out) {}
@@ -1335,7 +1336,7 @@ mod tests {
     /// The bytes load into a store that gives the same replies as the model did when the snapshot
     /// began, and writes the same bytes again.
     fn check_snapshot(bytes: &[u8], model: &Model) {
-        let mut keys = Keys::load(decode(bytes).into_iter(), Revision(model.compacted)).unwrap();
+        let mut keys = KeyStore::load(decode(bytes).into_iter(), Revision(model.compacted)).unwrap();
         check_memory(&keys);
         for at in model.compacted.max(1)..=model.now {
             check_range(&keys, model, &Range { revision: at as i64, ..Range::of(everything()) });
@@ -1354,16 +1355,16 @@ mod tests {
         /// maintenance and snapshot slices.
         #[test]
         fn agrees_with_the_naive_store(steps in prop::collection::vec(step(), 1..160)) {
-            let mut pair = Pair::new();
+            let mut pair = Harness::new();
             for step in &steps {
                 pair.run(step);
             }
-            let Pair { mut keys, mut model, .. } = pair;
+            let Harness { mut keys, mut model, .. } = pair;
             keys.unpin();
             while keys.maintain(2) {}
             // After all maintenance, memory is the same as in a member that loads the snapshot.
             let records = decode(&whole_snapshot(&mut keys, model.now));
-            let loaded = Keys::load(records.into_iter(), Revision(model.compacted)).unwrap();
+            let loaded = KeyStore::load(records.into_iter(), Revision(model.compacted)).unwrap();
             assert_eq!(loaded.memory(), keys.memory());
             // After everything is deleted and compacted, nothing is left.
             model.now += 1;
@@ -1380,21 +1381,21 @@ mod tests {
 
     #[test]
     fn a_snapshot_out_of_order_is_refused() {
-        let mut keys = Keys::default();
+        let mut keys = KeyStore::default();
         for n in 0..3 {
             keys.put(key(n).as_bytes(), b"v", b"", SessionId(0), Revision(2), u32::from(n));
         }
         let mut records = decode(&whole_snapshot(&mut keys, 2));
-        assert!(Keys::load(records.clone().into_iter(), Revision(0)).is_some());
+        assert!(KeyStore::load(records.clone().into_iter(), Revision(0)).is_some());
         records.push(records[2].clone());
-        assert!(Keys::load(records.clone().into_iter(), Revision(0)).is_none());
+        assert!(KeyStore::load(records.clone().into_iter(), Revision(0)).is_none());
         records.truncate(3);
         records.swap(0, 1);
-        assert!(Keys::load(records.into_iter(), Revision(0)).is_none());
+        assert!(KeyStore::load(records.into_iter(), Revision(0)).is_none());
     }
 
     #[test]
-    fn unsound_record_bytes_are_refused() {
+    fn malformed_record_bytes_are_refused() {
         let meta = Meta { mod_revision: Revision(300), version: 1, ..Meta::default() };
         let record = Record::new(key(1).as_bytes(), meta, b"tail", b"");
         let bytes = record.as_bytes();
@@ -1413,7 +1414,7 @@ mod tests {
     /// The quirk that `Keys::range` describes, as clients of etcd see it.
     #[test]
     fn without_an_order_the_limit_cuts_before_the_sort() {
-        let mut keys = Keys::default();
+        let mut keys = KeyStore::default();
         for (revision, n) in [(2, 4), (3, 2), (4, 0)] {
             keys.put(key(n).as_bytes(), b"v", b"", SessionId(0), Revision(revision), 0);
         }

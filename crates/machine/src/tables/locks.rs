@@ -17,7 +17,7 @@ use crate::entry::coded::Coded;
 use crate::entry::coded::{coded_enum, coded_struct};
 use crate::entry::record::{Meta, Record};
 use crate::entry::reply::Holder;
-use crate::tables::counts::{ByNamespace, CountBy, take_from};
+use crate::tables::counts::{ByNamespace, CountBy, subtract};
 use crate::tables::schema::{LOCKS, ObjectKey};
 use crate::tables::snapmap::SnapMap;
 use crate::tables::steps::{Map, Set};
@@ -81,9 +81,9 @@ pub struct HoldInfo {
     pub delay_ms: u64,
     pub min_hold_ms: u64,
     /// The hold has ended, but a delay keeps the lock back until this time.
-    pub kept_until: Option<LogTime>,
+    pub delay_until: Option<LogTime>,
     pub priority: i64,
-    pub published: Option<Published>,
+    pub published: Option<PublishedValue>,
 }
 
 /// One waiter in the queue of a lock.
@@ -110,10 +110,10 @@ pub(crate) fn write_key(b: &mut Vec<u8>, key: &ObjectKey) {
 }
 
 pub(crate) fn read_key(r: &mut Reader<'_>) -> Result<ObjectKey, DecodeError> {
-    const WHAT: &str = "a lock name";
-    match r.bytes(WHAT)?.split_first_chunk() {
+    const SUBJECT: &str = "a lock name";
+    match r.bytes(SUBJECT)?.split_first_chunk() {
         Some((namespace, name)) if !name.is_empty() => Ok(lock_key(NamespaceId(u32::from_be_bytes(*namespace)), name)),
-        _ => Err(DecodeError::Malformed { what: WHAT }),
+        _ => Err(DecodeError::Malformed { subject: SUBJECT }),
     }
 }
 
@@ -153,12 +153,12 @@ pub(crate) fn owner_digest(namespace: NamespaceId, owner: &[u8], session: Sessio
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Lock {
     /// One exclusive holder without options.
-    Plain(Plain),
-    Wide(Box<Wide>),
+    Plain(PlainLock),
+    Wide(Box<WideLock>),
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Plain {
+pub(crate) struct PlainLock {
     pub(crate) holder: Holder,
     /// The index of the grant among the changes of its revision.
     pub(crate) index: u32,
@@ -166,8 +166,8 @@ pub(crate) struct Plain {
 
 /// A lock with several holders, permits, delays or other options.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Wide {
-    pub(crate) shape: Shape,
+pub(crate) struct WideLock {
+    pub(crate) shape: LockShape,
     pub(crate) holds: Map<HoldKey, LockHold>,
     // Derived from `holds`, so that one of thousands can be changed without looking at the others:
     /// The free slots below the highest one in use.
@@ -186,7 +186,7 @@ pub(crate) struct Wide {
 
 coded_struct! {
     #[derive(Copy, Default)]
-    pub(crate) struct Shape as "a lock" {
+    pub(crate) struct LockShape as "a lock" {
         /// Zero for a lock without permits.
         pub(crate) permits: u32,
     }
@@ -211,17 +211,17 @@ coded_struct! {
         /// earlier.
         pub(crate) min_hold_ms: u64,
         /// The hold has ended, and only keeps others away.
-        pub(crate) kept: Option<Kept>,
+        pub(crate) delay: Option<HoldDelay>,
         /// As of a waiter. The holder should yield to a waiter with a lower rank.
         pub(crate) rank: i64,
-        pub(crate) published: Option<Published>,
+        pub(crate) published: Option<PublishedValue>,
     }
 }
 
 coded_struct! {
     /// What the exclusive holder of a lock publishes, such as the address of a leader.
     #[derive(Eq)]
-    pub struct Published as "a published value" {
+    pub struct PublishedValue as "a published value" {
         pub value: Arc<[u8]>,
         /// The commit that published it.
         pub at: Revision,
@@ -230,16 +230,16 @@ coded_struct! {
 
 coded_struct! {
     #[derive(Copy)]
-    pub(crate) struct Kept as "a delay" {
+    pub(crate) struct HoldDelay as "a delay" {
         pub(crate) until: LogTime,
         /// The owner can return at once.
-        pub(crate) may_return: bool,
+        pub(crate) may_reacquire: bool,
     }
 }
 
 impl LockHold {
     pub(crate) fn is_live(&self) -> bool {
-        self.kept.is_none()
+        self.delay.is_none()
     }
 
     pub(crate) fn owner_key(&self) -> OwnerKey {
@@ -247,19 +247,19 @@ impl LockHold {
     }
 
     /// The end of `min_hold_ms`. Until then no one else gets the lock.
-    pub(crate) fn least_until(&self) -> LogTime {
+    pub(crate) fn min_hold_until(&self) -> LogTime {
         self.holder.since.plus(self.min_hold_ms)
     }
 
     /// When a delay changes next: first its owner can return, then it ends.
     fn due_at(&self) -> Option<LogTime> {
-        let kept = self.kept?;
-        Some(if kept.may_return { kept.until } else { kept.until.min(self.least_until()) })
+        let delay = self.delay?;
+        Some(if delay.may_reacquire { delay.until } else { delay.until.min(self.min_hold_until()) })
     }
 
     /// Whether the hold has ended and its owner, which must be this one, can return to it.
-    pub(crate) fn yields_to(&self, owner: &OwnerKey) -> bool {
-        self.kept.is_some_and(|kept| kept.may_return) && owner.is(&self.holder)
+    pub(crate) fn is_reacquirable_by(&self, owner: &OwnerKey) -> bool {
+        self.delay.is_some_and(|delay| delay.may_reacquire) && owner.is(&self.holder)
     }
 
     pub(crate) fn info(&self) -> HoldInfo {
@@ -270,7 +270,7 @@ impl LockHold {
             depth: self.depth,
             delay_ms: self.delay_ms,
             min_hold_ms: self.min_hold_ms,
-            kept_until: self.kept.map(|kept| kept.until),
+            delay_until: self.delay.map(|delay| delay.until),
             priority: self.rank.saturating_neg(),
             published: self.published.clone(),
         }
@@ -282,7 +282,7 @@ impl LockHold {
     }
 }
 
-impl Plain {
+impl PlainLock {
     /// The same as a hold of a wide lock.
     pub(crate) fn hold(&self) -> LockHold {
         LockHold {
@@ -292,7 +292,7 @@ impl Plain {
             depth: 1,
             delay_ms: 0,
             min_hold_ms: 0,
-            kept: None,
+            delay: None,
             rank: 0,
             published: None,
         }
@@ -314,18 +314,18 @@ impl Plain {
     }
 }
 
-impl Wide {
+impl WideLock {
     /// The record for watchers of the native space after a change. An exclusive holder looks like
     /// that of a plain lock. Otherwise the record contains the number of permits, the number of
     /// holds including delays, and the newest holder.
     pub(crate) fn record(&self, key: &ObjectKey, at: Revision, index: u32) -> Record {
         let mut meta = Meta { mod_revision: at, index, create_revision: at, version: 1, ..Meta::default() };
         let mut value = Vec::new();
-        if let Some(alone) = self.alone() {
-            meta.owner = alone.holder.session;
-            let published = alone.published.as_ref();
+        if let Some(exclusive_hold) = self.exclusive_hold() {
+            meta.owner = exclusive_hold.holder.session;
+            let published = exclusive_hold.published.as_ref();
             value.push(if published.is_some() { PUBLISHED_FORMAT } else { PLAIN_FORMAT });
-            alone.holder.write(&mut value);
+            exclusive_hold.holder.write(&mut value);
             if let Some(published) = published {
                 published.write(&mut value);
             }
@@ -340,7 +340,7 @@ impl Wide {
     }
 
     /// The exclusive holder.
-    pub(crate) fn alone(&self) -> Option<&LockHold> {
+    pub(crate) fn exclusive_hold(&self) -> Option<&LockHold> {
         self.first_live().filter(|hold| hold.mode == HoldMode::Exclusive)
     }
 
@@ -376,8 +376,8 @@ impl Wide {
     }
 
     /// The delay that ends last.
-    pub(crate) fn kept_longest(&self) -> Option<Kept> {
-        self.found(self.ends.iter().rev().map(|(_, at)| *at)).next().and_then(|(_, hold)| hold.kept)
+    pub(crate) fn longest_delay(&self) -> Option<HoldDelay> {
+        self.found(self.ends.iter().rev().map(|(_, at)| *at)).next().and_then(|(_, hold)| hold.delay)
     }
 
     fn found(&self, keys: impl Iterator<Item = HoldKey>) -> impl Iterator<Item = (HoldKey, &LockHold)> {
@@ -385,14 +385,14 @@ impl Wide {
     }
 
     /// The free slots in ascending order. After the lock was made smaller, there may be some
-    /// although no permit can be granted: see [`Self::left`].
+    /// although no permit can be granted: see [`Self::available_permits`].
     pub(crate) fn free(&self) -> impl Iterator<Item = u32> {
         let permits = self.shape.permits;
         self.free.iter().copied().take_while(move |slot| *slot < permits).chain(self.fresh..permits)
     }
 
     /// The number of permits that can be granted.
-    pub(crate) fn left(&self) -> u64 {
+    pub(crate) fn available_permits(&self) -> u64 {
         u64::from(self.shape.permits).saturating_sub(self.taken)
     }
 
@@ -406,7 +406,7 @@ impl Wide {
             if let Some(time) = old.due_at() {
                 self.ends.remove(&(time, at));
             }
-            take_from(&mut self.taken, old.slots.len() as u64);
+            subtract(&mut self.taken, old.slots.len() as u64);
             old.slots.iter().for_each(|slot| self.vacate(*slot));
         }
         if let Some(new) = hold {
@@ -482,18 +482,18 @@ impl Lock {
     }
 
     /// The hold with this token and session, and with this owner if one is given.
-    pub(crate) fn find(&self, token: Revision, session: SessionId, owner: Option<&[u8]>) -> Option<HoldAt> {
+    pub(crate) fn find(&self, token: Revision, session: SessionId, owner: Option<&[u8]>) -> Option<HoldLocation> {
         let is_owner = |holder: &Holder| owner.is_none_or(|owner| *holder.owner == *owner);
         match self {
             Self::Plain(plain) => {
                 let holder = &plain.holder;
                 let same = holder.token == token && holder.session == session && is_owner(holder);
-                same.then_some(HoldAt::Plain)
+                same.then_some(HoldLocation::Plain)
             }
             Self::Wide(wide) => {
                 let all = wide.holds.range((token, session, 0)..=(token, session, u32::MAX));
                 let mut live = all.filter(|(_, hold)| hold.is_live() && is_owner(&hold.holder));
-                live.next().map(|(at, _)| HoldAt::Wide(*at))
+                live.next().map(|(at, _)| HoldLocation::Wide(*at))
             }
         }
     }
@@ -531,7 +531,7 @@ impl Lock {
 
 /// Where a hold is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HoldAt {
+pub(crate) enum HoldLocation {
     Plain,
     Wide(HoldKey),
 }
@@ -551,12 +551,12 @@ pub(crate) const PUBLISHED_FORMAT: u8 = 3;
 #[derive(Default)]
 pub(crate) struct Locks {
     pub(crate) held: SnapMap<ObjectKey, Lock>,
-    index: Index,
+    index: LockIndex,
 }
 
 /// Derived from the table.
 #[derive(Default)]
-struct Index {
+struct LockIndex {
     /// The number of holds that a session has of a lock.
     by_holder: CountBy<(SessionId, ObjectKey)>,
     counts: CountBy<SessionId>,
@@ -566,57 +566,57 @@ struct Index {
     /// When delays change or end.
     deadlines: Set<(LogTime, ObjectKey, HoldKey)>,
     /// How many holds have a priority below the normal one.
-    low: u64,
+    low_priority: u64,
     bytes: ByNamespace,
 }
 
-impl Index {
-    fn note(&mut self, key: &ObjectKey, holder: &Holder) {
+impl LockIndex {
+    fn add_holder(&mut self, key: &ObjectKey, holder: &Holder) {
         self.by_holder.add((holder.session, key.clone()), 1);
         self.counts.add(holder.session, 1);
         self.owners.add((owner_digest(key.namespace(), &holder.owner, holder.session), key.clone()), 1);
     }
 
-    fn forget(&mut self, key: &ObjectKey, holder: &Holder) {
+    fn remove_holder(&mut self, key: &ObjectKey, holder: &Holder) {
         self.by_holder.remove(&(holder.session, key.clone()), 1);
         self.counts.remove(&holder.session, 1);
         self.owners.remove(&(owner_digest(key.namespace(), &holder.owner, holder.session), key.clone()), 1);
     }
 
-    fn note_hold(&mut self, key: &ObjectKey, at: HoldKey, hold: &LockHold) {
-        self.low += u64::from(hold.rank > 0);
+    fn add_hold(&mut self, key: &ObjectKey, at: HoldKey, hold: &LockHold) {
+        self.low_priority += u64::from(hold.rank > 0);
         match hold.due_at() {
-            None => self.note(key, &hold.holder),
+            None => self.add_holder(key, &hold.holder),
             Some(time) => drop(self.deadlines.insert((time, key.clone(), at))),
         }
     }
 
-    fn forget_hold(&mut self, key: &ObjectKey, at: HoldKey, hold: &LockHold) {
-        take_from(&mut self.low, u64::from(hold.rank > 0));
+    fn remove_hold(&mut self, key: &ObjectKey, at: HoldKey, hold: &LockHold) {
+        subtract(&mut self.low_priority, u64::from(hold.rank > 0));
         match hold.due_at() {
-            None => self.forget(key, &hold.holder),
+            None => self.remove_holder(key, &hold.holder),
             Some(time) => {
                 assert!(self.deadlines.remove(&(time, key.clone(), at)), "a delay of {key:?} has no deadline");
             }
         }
     }
 
-    fn note_lock(&mut self, key: &ObjectKey, lock: &Lock) {
+    fn add_lock(&mut self, key: &ObjectKey, lock: &Lock) {
         self.bytes.add(key.namespace(), lock.bytes(key));
         match lock {
-            Lock::Plain(plain) => self.note(key, &plain.holder),
+            Lock::Plain(plain) => self.add_holder(key, &plain.holder),
             Lock::Wide(wide) => {
-                wide.holds.iter().for_each(|(at, hold)| self.note_hold(key, *at, hold));
+                wide.holds.iter().for_each(|(at, hold)| self.add_hold(key, *at, hold));
             }
         }
     }
 
-    fn forget_lock(&mut self, key: &ObjectKey, lock: &Lock) {
+    fn remove_lock(&mut self, key: &ObjectKey, lock: &Lock) {
         self.bytes.remove(key.namespace(), lock.bytes(key));
         match lock {
-            Lock::Plain(plain) => self.forget(key, &plain.holder),
+            Lock::Plain(plain) => self.remove_holder(key, &plain.holder),
             Lock::Wide(wide) => {
-                wide.holds.iter().for_each(|(at, hold)| self.forget_hold(key, *at, hold));
+                wide.holds.iter().for_each(|(at, hold)| self.remove_hold(key, *at, hold));
             }
         }
     }
@@ -627,7 +627,7 @@ impl Locks {
         self.held.get(key)
     }
 
-    pub(crate) fn wide(&self, key: &ObjectKey) -> Option<&Wide> {
+    pub(crate) fn wide(&self, key: &ObjectKey) -> Option<&WideLock> {
         match self.held.get(key)? {
             Lock::Wide(wide) => Some(wide),
             Lock::Plain(_) => None,
@@ -642,17 +642,17 @@ impl Locks {
     /// Puts, replaces or removes a lock. Returns the old one; putting it back undoes the change.
     pub(crate) fn set_lock(&mut self, key: &ObjectKey, lock: Option<Lock>) -> Option<Lock> {
         if let Some(old) = self.held.get(key) {
-            self.index.forget_lock(key, old);
+            self.index.remove_lock(key, old);
         }
         if let Some(lock) = &lock {
-            self.index.note_lock(key, lock);
+            self.index.add_lock(key, lock);
         }
         self.held.set(key.clone(), lock)
     }
 
     /// Changes the shape of a wide lock, or removes the lock if `shape` is `None`; it must have no
     /// holds then. Returns the old shape.
-    pub(crate) fn set_shape(&mut self, key: &ObjectKey, shape: Option<Shape>) -> Option<Shape> {
+    pub(crate) fn set_shape(&mut self, key: &ObjectKey, shape: Option<LockShape>) -> Option<LockShape> {
         let Some(shape) = shape else {
             let old = self.set_lock(key, None)?;
             let Lock::Wide(wide) = old else { panic!("{key:?} is held, and would be lost") };
@@ -660,7 +660,7 @@ impl Locks {
             return Some(wide.shape);
         };
         let Some(lock) = self.held.get_mut(key) else {
-            self.set_lock(key, Some(Lock::Wide(Box::new(Wide { shape, ..Wide::default() }))));
+            self.set_lock(key, Some(Lock::Wide(Box::new(WideLock { shape, ..WideLock::default() }))));
             return None;
         };
         let Lock::Wide(wide) = lock else { panic!("{key:?} is held, and would be lost") };
@@ -674,15 +674,15 @@ impl Locks {
     /// Puts, replaces or removes a hold of a wide lock. Returns the old one; putting it back undoes
     /// the change.
     pub(crate) fn set_hold(&mut self, key: &ObjectKey, at: HoldKey, hold: Option<LockHold>) -> Option<LockHold> {
-        let Some(Lock::Wide(wide)) = self.held.get_mut(key) else { panic!("{key:?} has no room for a hold") };
+        let Some(Lock::Wide(wide)) = self.held.get_mut(key) else { panic!("{key:?} is not a wide lock") };
         let index = &mut self.index;
         if let Some(old) = wide.holds.get(&at) {
             index.bytes.remove(key.namespace(), old.bytes());
-            index.forget_hold(key, at, old);
+            index.remove_hold(key, at, old);
         }
         if let Some(new) = &hold {
             index.bytes.add(key.namespace(), new.bytes());
-            index.note_hold(key, at, new);
+            index.add_hold(key, at, new);
         }
         wide.set(at, hold)
     }
@@ -701,8 +701,8 @@ impl Locks {
     }
 
     /// Whether any holder has a priority below the normal one.
-    pub(crate) fn any_low(&self) -> bool {
-        self.index.low > 0
+    pub(crate) fn any_low_priority(&self) -> bool {
+        self.index.low_priority > 0
     }
 
     /// Whether an owner may hold a lock. `false` is certain; `true` may be another owner with the
@@ -768,26 +768,26 @@ pub(crate) fn write(b: &mut Vec<u8>, key: &ObjectKey, lock: &Lock) {
 }
 
 pub(crate) fn read(r: &mut Reader<'_>) -> Result<(ObjectKey, Lock), DecodeError> {
-    const WHAT: &str = "a lock";
-    let format = r.byte(WHAT)?;
+    const SUBJECT: &str = "a lock";
+    let format = r.byte(SUBJECT)?;
     if !matches!(format, PLAIN_FORMAT | WIDE_FORMAT) {
-        return Err(DecodeError::UnknownFormat { what: WHAT, format });
+        return Err(DecodeError::UnknownFormat { subject: SUBJECT, format });
     }
     let key = read_key(r)?;
     if format == PLAIN_FORMAT {
-        let holder = Holder::read(r, WHAT)?;
-        return Ok((key, Lock::Plain(Plain { holder, index: r.u32(WHAT)? })));
+        let holder = Holder::read(r, SUBJECT)?;
+        return Ok((key, Lock::Plain(PlainLock { holder, index: r.u32(SUBJECT)? })));
     }
-    let shape = Shape::read(r, WHAT)?;
+    let shape = LockShape::read(r, SUBJECT)?;
     if shape.permits > PERMITS_MAX {
-        return Err(DecodeError::Malformed { what: WHAT });
+        return Err(DecodeError::Malformed { subject: SUBJECT });
     }
-    let mut wide = Wide { shape, ..Wide::default() };
-    for _ in 0..r.varint(WHAT)? {
-        let nth = r.u32(WHAT)?;
-        let hold = LockHold::read(r, WHAT)?;
+    let mut wide = WideLock { shape, ..WideLock::default() };
+    for _ in 0..r.varint(SUBJECT)? {
+        let nth = r.u32(SUBJECT)?;
+        let hold = LockHold::read(r, SUBJECT)?;
         if hold.slots.iter().any(|slot| *slot >= PERMITS_MAX) {
-            return Err(DecodeError::Malformed { what: WHAT });
+            return Err(DecodeError::Malformed { subject: SUBJECT });
         }
         wide.set((hold.holder.token, hold.holder.session, nth), Some(hold));
     }

@@ -2,7 +2,7 @@
 //! each one had when it last started.
 //!
 //! Operators change this table. The leader then changes the configuration of the consensus to
-//! match, one step at a time; `Machine::member_wanted` returns what each member should be. Until
+//! match, one step at a time; `Machine::desired_role` returns what each member should be. Until
 //! then a voter of this table may not vote yet.
 //!
 //! These rules hold for every change:
@@ -31,7 +31,7 @@ use crate::entry::codec::{DecodeError, Reader, Write};
 use crate::entry::coded::Coded;
 use crate::entry::command::{MemberRole, Op};
 use crate::entry::reply::{MemberRecord, Rejection, name};
-use crate::tables::counts::take_from;
+use crate::tables::counts::subtract;
 use crate::types::*;
 use std::collections::BTreeMap;
 
@@ -99,14 +99,14 @@ impl Members {
             Op::MemberRemove { id } => self.removed(*id)?,
             Op::MemberUpdate { id, peer } => self.updated(*id, peer)?,
             Op::MemberInvite { id, join } => self.invited(*id, *join)?,
-            Op::MemberRegister { id, storage, boots, peer, clients, behaviour: able, release } => {
+            Op::MemberRegister { id, storage, boots, peer, clients, behaviour: supported, release } => {
                 let before = self.live(*id)?;
                 let new = MemberRecord {
                     storage: *storage,
                     boots: *boots,
                     peer: if peer.is_empty() { before.peer.clone() } else { peer.clone() },
                     clients: clients.clone(),
-                    behaviour: *able,
+                    behaviour: *supported,
                     release: release.clone(),
                     ..before.clone()
                 };
@@ -135,28 +135,32 @@ impl Members {
         }
         check_text("the name of a member", &new.name, 1)?;
         check_text("the peer address of a member", &new.peer, 1)?;
-        if let Some(there) = self.get(new.id) {
-            return Err(exists(there));
+        if let Some(existing) = self.get(new.id) {
+            return Err(exists(existing));
         }
-        self.check_unlike(&new)?;
+        self.check_unique(&new)?;
         if let Some(old) = new.replaces {
             self.check_replace(&new, old)?;
         }
         if self.all().filter(|m| m.is_live()).count() as u64 >= MEMBERS_MAX {
-            return Err(Rejection::Quota { what: name::MEMBERS, limit: MEMBERS_MAX });
+            return Err(Rejection::Quota { subject: name::MEMBERS, limit: MEMBERS_MAX });
         }
         Ok(new)
     }
 
     fn check_replace(&self, new: &MemberRecord, old: MemberId) -> Result<(), Rejection> {
-        let gone = self.live(old)?;
+        let replaced = self.live(old)?;
         if new.role != MemberRole::Voter {
             return Err(Rejection::invalid("only a new voter can replace a member"));
         }
         if let Some(other) = self.all().find(|m| m.is_live() && m.replaces == Some(old)) {
-            return Err(Rejection::invalid(format!("member {} is being replaced by {}", label(gone), label(other))));
+            return Err(Rejection::invalid(format!(
+                "member {} is being replaced by {}",
+                label(replaced),
+                label(other)
+            )));
         }
-        self.check_not_last(gone, "replaced")
+        self.check_not_last(replaced, "replaced")
     }
 
     fn promoted(&self, id: MemberId) -> Result<MemberRecord, Rejection> {
@@ -180,13 +184,13 @@ impl Members {
     fn updated(&self, id: MemberId, peer: &str) -> Result<MemberRecord, Rejection> {
         let record = MemberRecord { peer: peer.into(), ..self.live(id)?.clone() };
         check_text("the peer address of a member", peer, 1)?;
-        self.check_unlike(&record)?;
+        self.check_unique(&record)?;
         Ok(record)
     }
 
     fn invited(&self, id: MemberId, join: [u8; 32]) -> Result<MemberRecord, Rejection> {
         let record = self.live(id)?;
-        if record.has_come() {
+        if record.has_registered() {
             return Err(Rejection::invalid(format!("member {} has already started: it needs no token", label(record))));
         }
         Ok(MemberRecord { join, ..record.clone() })
@@ -199,10 +203,10 @@ impl Members {
         if new.clients.len() > CLIENTS_MAX {
             return Err(Rejection::invalid(format!("a member can have at most {CLIENTS_MAX} client URLs")));
         }
-        if !new.has_come() {
+        if !new.has_registered() {
             return Err(Rejection::invalid("the data directory of the member has no storage id"));
         }
-        if before.has_come() && before.storage != new.storage {
+        if before.has_registered() && before.storage != new.storage {
             return Err(Rejection::OtherStorage { id: new.id });
         }
         if new.boots < before.boots {
@@ -224,16 +228,16 @@ impl Members {
     /// alive, so it does not count if `record` has started.
     fn check_not_last(&self, record: &MemberRecord, how: &str) -> Result<(), Rejection> {
         let others = || self.all().filter(|m| m.role == MemberRole::Voter && m.id != record.id);
-        if record.role != MemberRole::Voter || others().any(|m| m.has_come() || !record.has_come()) {
+        if record.role != MemberRole::Voter || others().any(|m| m.has_registered() || !record.has_registered()) {
             return Ok(());
         }
-        let why = if others().next().is_none() { "the only voter" } else { "the only voter that has started" };
-        Err(Rejection::invalid(format!("member {} is {why}, so it cannot be {how}: add another first", label(record))))
+        let role = if others().next().is_none() { "the only voter" } else { "the only voter that has started" };
+        Err(Rejection::invalid(format!("member {} is {role}, so it cannot be {how}: add another first", label(record))))
     }
 
     /// Why the behaviour version cannot be raised to `to` yet.
     pub(crate) fn check_behaviour(&self, to: u16) -> Result<(), Rejection> {
-        let unable = self.all().find(|m| m.is_live() && m.has_come() && m.behaviour < to);
+        let unable = self.all().find(|m| m.is_live() && m.has_registered() && m.behaviour < to);
         let Some(member) = unable else { return Ok(()) };
         Err(Rejection::invalid(format!(
             "member {} supports behaviour versions only up to {}, so the cluster cannot be raised to {to}",
@@ -253,7 +257,7 @@ impl Members {
         match self.get(id) {
             None => {
                 let name = format!("{:016x}", id.0).into_bytes().into();
-                Err(Rejection::NotFound { what: name::MEMBER, name })
+                Err(Rejection::NotFound { subject: name::MEMBER, name })
             }
             Some(record) if !record.is_live() => Err(Rejection::MemberRemoved { id }),
             Some(record) => Ok(record),
@@ -262,19 +266,19 @@ impl Members {
 
     /// Refuses a name or a peer address that another live member has. A member and its replacement
     /// may share the address: a dead machine is often replaced by one at the same address.
-    fn check_unlike(&self, record: &MemberRecord) -> Result<(), Rejection> {
-        let in_the_way = self.all().filter(|m| m.is_live() && m.id != record.id).find(|m| {
+    fn check_unique(&self, record: &MemberRecord) -> Result<(), Rejection> {
+        let conflicting = self.all().filter(|m| m.is_live() && m.id != record.id).find(|m| {
             let related = m.replaces == Some(record.id) || record.replaces == Some(m.id);
             m.name == record.name || (m.peer == record.peer && !related)
         });
-        in_the_way.map_or(Ok(()), |there| Err(exists(there)))
+        conflicting.map_or(Ok(()), |existing| Err(exists(existing)))
     }
 
     fn set(&mut self, record: MemberRecord) {
         self.bytes += bytes_of(&record);
         let (id, seen) = (record.id, record.seen);
         let before = self.records.insert(id, record);
-        take_from(&mut self.bytes, before.as_ref().map_or(0, bytes_of));
+        subtract(&mut self.bytes, before.as_ref().map_or(0, bytes_of));
         let same = before.is_some_and(|before| self.records.get(&id) == Some(&MemberRecord { seen, ..before }));
         self.version += u64::from(!same);
     }
@@ -293,18 +297,18 @@ impl Members {
     }
 
     pub(crate) fn load(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        const WHAT: &str = "the members";
-        r.format(SECTION_FORMAT, WHAT)?;
+        const SUBJECT: &str = "the members";
+        r.format(SECTION_FORMAT, SUBJECT)?;
         let mut members = Self::default();
         // A table that was never changed is not written.
-        let version = r.varint(WHAT)?;
+        let version = r.varint(SUBJECT)?;
         if version == 0 {
-            return Err(DecodeError::Malformed { what: WHAT });
+            return Err(DecodeError::Malformed { subject: SUBJECT });
         }
-        for record in r.list(WHAT, read)? {
+        for record in r.list(SUBJECT, read)? {
             // In order, and each once.
             if members.records.last_key_value().is_some_and(|(last, _)| *last >= record.id) {
-                return Err(DecodeError::Malformed { what: WHAT });
+                return Err(DecodeError::Malformed { subject: SUBJECT });
             }
             members.set(record);
         }
@@ -318,16 +322,16 @@ fn label(record: &MemberRecord) -> String {
     format!("`{}` ({:016x})", record.name, record.id.0)
 }
 
-fn exists(there: &MemberRecord) -> Rejection {
-    let (name, peer) = (there.name.clone(), there.peer.clone());
-    Rejection::MemberExists { id: there.id, name, peer, removed: !there.is_live() }
+fn exists(existing: &MemberRecord) -> Rejection {
+    let (name, peer) = (existing.name.clone(), existing.peer.clone());
+    Rejection::MemberExists { id: existing.id, name, peer, removed: !existing.is_live() }
 }
 
-fn check_text(what: &str, text: &str, min: usize) -> Result<(), Rejection> {
+fn check_text(subject: &str, text: &str, min: usize) -> Result<(), Rejection> {
     if (min..=TEXT_BYTES_MAX).contains(&text.len()) {
         return Ok(());
     }
-    Err(Rejection::invalid(format!("{what} has {min} to {TEXT_BYTES_MAX} bytes")))
+    Err(Rejection::invalid(format!("{subject} has {min} to {TEXT_BYTES_MAX} bytes")))
 }
 
 /// Appends one record, as snapshots store it.
@@ -337,7 +341,7 @@ pub(crate) fn write(b: &mut Vec<u8>, record: &MemberRecord) {
 }
 
 pub(crate) fn read(r: &mut Reader<'_>) -> Result<MemberRecord, DecodeError> {
-    const WHAT: &str = "a member";
-    r.format(RECORD_FORMAT, WHAT)?;
-    MemberRecord::read(r, WHAT)
+    const SUBJECT: &str = "a member";
+    r.format(RECORD_FORMAT, SUBJECT)?;
+    MemberRecord::read(r, SUBJECT)
 }

@@ -36,7 +36,7 @@ pub(crate) fn record(key: &ObjectKey, object: Option<&Object>, at: Revision, ind
     let mut value = Vec::new();
     if let Some(object) = object.filter(|_| !is_signal(key.kind())) {
         value.push(OBJECT_FORMAT);
-        object.seen().write(&mut value);
+        object.for_watchers().write(&mut value);
     }
     Record::new(key.as_bytes(), meta, b"", &value)
 }
@@ -92,7 +92,7 @@ impl Objects {
             forget(&mut self.droppable, key, drop_order(old), new.and_then(drop_order));
         }
         self.index_session(key, old.as_ref(), new.as_ref());
-        self.indexes.note(key, old.as_ref(), new.as_ref());
+        self.indexes.update(key, old.as_ref(), new.as_ref());
         old
     }
 
@@ -104,15 +104,15 @@ impl Objects {
         event: LockEvent,
     ) -> Result<Option<LockEvent>, LockEvent> {
         let Some(events) = self.table.get_mut(key).and_then(lock_events_mut) else { return Err(event) };
-        let (gone, more, less) = events.push(event);
+        let (removed, more, less) = events.push(event);
         self.account_lock_events(key, more, less);
-        Ok(gone)
+        Ok(removed)
     }
 
     /// Undoes `push_lock_event`.
-    pub(crate) fn pop_lock_event(&mut self, key: &ObjectKey, gone: Option<LockEvent>) {
+    pub(crate) fn pop_lock_event(&mut self, key: &ObjectKey, removed: Option<LockEvent>) {
         let Some(events) = self.table.get_mut(key).and_then(lock_events_mut) else { return };
-        let (more, less) = events.pop(gone);
+        let (more, less) = events.pop(removed);
         self.account_lock_events(key, more, less);
     }
 
@@ -149,8 +149,8 @@ impl Objects {
     }
 
     /// The log time at which the next object is due, if a leader is present all the time.
-    pub(crate) fn next_deadline(&self, away_ms: u64) -> Option<LogTime> {
-        let ripe = self.ages.first().map(|(age, _)| LogTime(age.0.saturating_sub(away_ms)));
+    pub(crate) fn next_deadline(&self, leaderless_ms: u64) -> Option<LogTime> {
+        let ripe = self.ages.first().map(|(age, _)| LogTime(age.0.saturating_sub(leaderless_ms)));
         self.deadlines.first().map(|(deadline, _)| *deadline).into_iter().chain(ripe).min()
     }
 
@@ -219,7 +219,7 @@ fn bytes(key: &ObjectKey, object: &Object) -> u64 {
 }
 
 /// What the checksum takes in for a changed object.
-pub(crate) fn sum_parts(key: &ObjectKey, object: Option<&Object>) -> [u64; 2] {
+pub(crate) fn checksum_parts(key: &ObjectKey, object: Option<&Object>) -> [u64; 2] {
     let digest = |object: &Object| {
         // Without the number of the kind, which is in the key.
         let digest = object.tracked().digest().unwrap_or_else(|| codec::fold(0, &encoded(object)[1..]));
@@ -236,12 +236,12 @@ pub(crate) fn write(b: &mut Vec<u8>, key: &ObjectKey, object: &Object) {
 }
 
 pub(crate) fn read(r: &mut Reader<'_>) -> Result<(ObjectKey, Object), DecodeError> {
-    const WHAT: &str = "an object";
-    r.format(OBJECT_FORMAT, WHAT)?;
-    let key = ObjectKey::read(r, WHAT)?;
-    let object = Object::read(r, WHAT)?;
+    const SUBJECT: &str = "an object";
+    r.format(OBJECT_FORMAT, SUBJECT)?;
+    let key = ObjectKey::read(r, SUBJECT)?;
+    let object = Object::read(r, SUBJECT)?;
     if key.kind() != object.kind() {
-        return Err(DecodeError::Malformed { what: WHAT });
+        return Err(DecodeError::Malformed { subject: SUBJECT });
     }
     Ok((key, object))
 }

@@ -14,7 +14,7 @@ use crate::tables::steps;
 /// million keys have about ten thousand chunks.
 const CHUNK: usize = 128;
 
-pub(crate) struct Ordered<T> {
+pub(crate) struct ChunkedList<T> {
     // No chunk is ever empty.
     chunks: Vec<Vec<T>>,
     len: usize,
@@ -28,13 +28,13 @@ pub(crate) struct ItemPosition {
     slot: usize,
 }
 
-impl<T> Default for Ordered<T> {
+impl<T> Default for ChunkedList<T> {
     fn default() -> Self {
         Self { chunks: Vec::new(), len: 0 }
     }
 }
 
-impl<T> Ordered<T> {
+impl<T> ChunkedList<T> {
     pub(crate) fn len(&self) -> usize {
         self.len
     }
@@ -152,24 +152,24 @@ impl<T> Ordered<T> {
     pub(crate) fn remove(&mut self, position: ItemPosition) -> (T, ItemPosition) {
         self.len -= 1;
         let item = self.chunks[position.chunk].remove(position.slot);
-        let ItemPosition { chunk, slot } = self.tidy(position);
+        let ItemPosition { chunk, slot } = self.rebalance(position);
         let at_end = self.chunks.get(chunk).is_some_and(|c| slot == c.len());
         (item, if at_end { ItemPosition { chunk: chunk + 1, slot: 0 } } else { ItemPosition { chunk, slot } })
     }
 
     /// Drops an empty chunk, or joins a sparse one with a neighbour, so that deletions free memory.
     /// Returns the new position of `position`.
-    fn tidy(&mut self, position: ItemPosition) -> ItemPosition {
+    fn rebalance(&mut self, position: ItemPosition) -> ItemPosition {
         let len = |list: &Self, chunk: usize| list.chunks.get(chunk).map_or(CHUNK, Vec::len);
         let here = len(self, position.chunk);
-        let room = CHUNK * 3 / 4;
+        let merged_max = CHUNK * 3 / 4;
         if here == 0 {
             self.chunks.remove(position.chunk);
-        } else if here <= CHUNK / 4 && here + len(self, position.chunk + 1) <= room {
+        } else if here <= CHUNK / 4 && here + len(self, position.chunk + 1) <= merged_max {
             self.join(position.chunk);
         } else if here <= CHUNK / 4
             && let Some(chunk) = position.chunk.checked_sub(1)
-            && here + len(self, chunk) <= room
+            && here + len(self, chunk) <= merged_max
         {
             let slot = len(self, chunk) + position.slot;
             self.join(chunk);
@@ -219,7 +219,7 @@ mod tests {
         /// set.
         #[test]
         fn is_a_sorted_set(steps in prop::collection::vec((any::<bool>(), 0u16..2000, 1u16..400), 1..60)) {
-            let (mut list, mut model) = (Ordered::default(), BTreeSet::new());
+            let (mut list, mut model) = (ChunkedList::default(), BTreeSet::new());
             for (add, start, many) in steps {
                 for i in 0..many {
                     let n = start.wrapping_add(i.wrapping_mul(if many % 2 == 0 { 1 } else { 37 })) % 3000;

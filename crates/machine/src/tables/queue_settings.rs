@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use tenure_wire::tenure::v1;
 
-use crate::entry::refusal::{Refusal, ensure};
+use crate::entry::rule_error::{RuleError, ensure};
 
 /// The limit in bytes for a deduplication key, a group and a tenant.
 pub(crate) const KEY_MAX: usize = 512;
@@ -17,7 +17,7 @@ const DAY_MS: u64 = 86_400_000;
 macro_rules! numbers {
     ($($name:ident = $first:expr, $bounds:expr;)*) => {
         /// The settings of a queue that was never configured.
-        pub(crate) fn first_settings() -> v1::QueueSettings {
+        pub(crate) fn default_settings() -> v1::QueueSettings {
             v1::QueueSettings {
                 $($name: Some($first),)*
                 jitter: Some(true),
@@ -27,7 +27,7 @@ macro_rules! numbers {
             }
         }
 
-        fn check_numbers(settings: &v1::QueueSettings) -> Result<(), Refusal> {
+        fn check_numbers(settings: &v1::QueueSettings) -> Result<(), RuleError> {
             $(within(stringify!($name), settings.$name(), $bounds)?;)*
             Ok(())
         }
@@ -48,12 +48,12 @@ numbers! {
     in_flight = 0, 0..=u64::MAX;
 }
 
-fn within(field: &str, value: impl Into<u64>, bounds: RangeInclusive<u64>) -> Result<(), Refusal> {
-    let why = || format!("`{field}` must be between {} and {}", bounds.start(), bounds.end());
-    if bounds.contains(&value.into()) { Ok(()) } else { Err(Refusal::invalid(field, why())) }
+fn within(field: &str, value: impl Into<u64>, bounds: RangeInclusive<u64>) -> Result<(), RuleError> {
+    let reason = || format!("`{field}` must be between {} and {}", bounds.start(), bounds.end());
+    if bounds.contains(&value.into()) { Ok(()) } else { Err(RuleError::invalid(field, reason())) }
 }
 
-pub(crate) fn check_settings(settings: &v1::QueueSettings) -> Result<(), Refusal> {
+pub(crate) fn check_settings(settings: &v1::QueueSettings) -> Result<(), RuleError> {
     check_numbers(settings)?;
     within("backoff_first_ms", settings.backoff_first_ms(), 0..=settings.backoff_max_ms())?;
     ensure(settings.weights.len() <= WEIGHTS_MAX, "weights", "a queue can have weights for at most 1,000 tenants")?;

@@ -26,19 +26,19 @@
 use crate::entry::codec::{DecodeError, Reader};
 use crate::entry::coded::{Coded, coded_enum, coded_struct};
 use crate::entry::record::Record;
-use crate::entry::refusal::{Refusal, RefusalCode};
 use crate::entry::reply::{OpReply, Rejection, Reply, TxnReply, name};
 use crate::entry::request_id::RequestId;
+use crate::entry::rule_error::{RuleError, RuleErrorCode};
 use crate::tables::counts::{ByNamespace, CountBy};
 use crate::tables::snapmap::SnapMap;
-use crate::tables::steps::{Counted, Set};
+use crate::tables::steps::{Set, StepCounter};
 use crate::tables::waits::WaiterNumber;
 use crate::types::*;
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
 /// The fact that marks a refusal which leaves open whether the request was done.
-const ANSWER: &str = "answer";
+const REPLY_FACT: &str = "answer";
 const FORGOTTEN: &str = "forgotten";
 
 /// How long the reply to a one-shot request is kept, in log time. Clients stop retrying after half
@@ -53,9 +53,9 @@ const BODY_BYTES_MIN: usize = 512;
 const DROPPED_PER_ENTRY: usize = 256;
 
 /// A one-shot id, with the user that made it.
-pub(crate) type OneShot = (Box<str>, [u8; 16]);
+pub(crate) type OneShotId = (Box<str>, [u8; 16]);
 /// A number under a session.
-pub(crate) type Numbered = (SessionId, u64);
+pub(crate) type SessionRequestId = (SessionId, u64);
 /// A series, with the user that made it.
 pub(crate) type SeriesId = (u64, Box<str>);
 
@@ -74,23 +74,23 @@ coded_struct! {
 }
 
 /// A request of a series: the number of the series, and its own.
-pub(crate) type InSeries = (u64, u64);
+pub(crate) type SeriesRequestId = (u64, u64);
 
 coded_struct! {
     /// What is known of one request.
-    pub(crate) struct Remembered as "a remembered request" {
+    pub(crate) struct RememberedRequest as "a remembered request" {
         /// The namespace of the request. Its memory counts there.
         namespace: NamespaceId,
         digest: [u8; 16],
-        state: State,
+        state: RequestState,
     }
 }
 
 coded_enum! {
-    enum State as "a remembered request" {
+    enum RequestState as "a remembered request" {
         /// It waits, for a lock for example; the reply comes later.
         Waiting(WaiterNumber) = 0,
-        Answered {
+        Replied {
             at: LogTime,
             /// The position in the order of answers, in which one-shot requests are dropped.
             order: u64,
@@ -102,9 +102,9 @@ coded_enum! {
 /// The key of a request, in one of the three tables.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RequestKey {
-    OneShot(OneShot),
-    Numbered(Numbered),
-    InSeries(InSeries),
+    OneShot(OneShotId),
+    Numbered(SessionRequestId),
+    InSeries(SeriesRequestId),
 }
 
 impl RequestKey {
@@ -123,7 +123,7 @@ pub(crate) enum Lookup {
     /// Unknown: it may run.
     New,
     /// It has run, with this reply.
-    Answered(Reply),
+    Replied(Reply),
     /// It waits, as this waiter.
     Waiting(WaiterNumber),
     /// It must not run.
@@ -133,7 +133,7 @@ pub(crate) enum Lookup {
 /// A remembered request with its slots, without principal and reply.
 pub(crate) const REMEMBERED_BYTES: usize = 168;
 /// The entry of a body in the order in which bodies are dropped.
-const BODY_PLACE_BYTES: usize = 96;
+const BODY_INDEX_BYTES: usize = 96;
 /// A series without its requests, in its table and in the order of use.
 pub(crate) const SERIES_BYTES: u64 = 200;
 /// The time of last use is only updated at this interval.
@@ -143,16 +143,16 @@ const REMEMBERED_FORMAT: u8 = 1;
 
 #[derive(Default)]
 pub(crate) struct Requests {
-    pub(crate) one_shot: SnapMap<OneShot, Remembered>,
-    pub(crate) numbered: SnapMap<Numbered, Remembered>,
+    pub(crate) one_shot: SnapMap<OneShotId, RememberedRequest>,
+    pub(crate) numbered: SnapMap<SessionRequestId, RememberedRequest>,
     /// Per session, the number below which requests are acknowledged.
     pub(crate) acked: SnapMap<SessionId, u64>,
     pub(crate) next_order: u64,
     /// One-shot requests in the order of their replies. An entry whose request has gone, or was
     /// answered again, is skipped.
-    drop_order: Counted<VecDeque<(u64, OneShot)>>,
+    drop_order: StepCounter<VecDeque<(u64, OneShotId)>>,
     pub(crate) series: SnapMap<SeriesId, Series>,
-    pub(crate) in_series: SnapMap<InSeries, Remembered>,
+    pub(crate) in_series: SnapMap<SeriesRequestId, RememberedRequest>,
     /// All series by the time of their last use.
     by_use: Set<(LogTime, SeriesId)>,
     /// How many one-shot requests and series each user has.
@@ -174,7 +174,7 @@ impl Requests {
         (self.one_shot.len() + self.numbered.len() + self.in_series.len()) as u64
     }
 
-    fn get(&self, key: &RequestKey) -> Option<&Remembered> {
+    fn get(&self, key: &RequestKey) -> Option<&RememberedRequest> {
         match key {
             RequestKey::OneShot(id) => self.one_shot.get(id),
             RequestKey::Numbered(id) => self.numbered.get(id),
@@ -183,14 +183,14 @@ impl Requests {
     }
 
     /// Replaces what is known of a request. After `None` a retry runs again.
-    pub(crate) fn set(&mut self, key: RequestKey, new: Option<Remembered>) {
+    pub(crate) fn set(&mut self, key: RequestKey, new: Option<RememberedRequest>) {
         if let Some(new) = &new {
             self.bytes.add(new.namespace, key.bytes() + new.bytes());
             self.bodies.extend(new.body().map(|order| (new.namespace, order, key.clone())));
             match &key {
                 RequestKey::OneShot(id) => {
                     self.count_of_user(&id.0, true);
-                    self.drop_order.extend(new.answered().map(|(_, order)| (order, id.clone())));
+                    self.drop_order.extend(new.replied_at().map(|(_, order)| (order, id.clone())));
                 }
                 RequestKey::Numbered((session, _)) => self.by_session.add(*session, 1),
                 RequestKey::InSeries((series, _)) => self.by_series.add(*series, 1),
@@ -223,7 +223,7 @@ impl Requests {
         self.forget_numbered((session, 0)..=(session, u64::MAX));
     }
 
-    fn forget_numbered(&mut self, range: RangeInclusive<Numbered>) {
+    fn forget_numbered(&mut self, range: RangeInclusive<SessionRequestId>) {
         let old = self.numbered.range(range).map(|(id, _)| RequestKey::Numbered(*id)).collect();
         self.forget(old);
     }
@@ -234,27 +234,27 @@ impl Requests {
     }
 
     fn first_body(&self, namespace: NamespaceId) -> Option<&(NamespaceId, u64, RequestKey)> {
-        let first = self.bodies.range((namespace, 0, RequestKey::OneShot(OneShot::default()))..).next();
+        let first = self.bodies.range((namespace, 0, RequestKey::OneShot(OneShotId::default()))..).next();
         first.filter(|(of, ..)| *of == namespace)
     }
 
     /// Reduces the oldest reply of the namespace that has a body to its outcome, so that a retry
     /// still does not run. Returns the bytes that this frees, or `None` if no reply has a body.
     pub(crate) fn drop_body(&mut self, namespace: NamespaceId) -> Option<u64> {
-        let place = self.first_body(namespace).cloned()?;
-        let known = match &place.2 {
+        let entry = self.first_body(namespace).cloned()?;
+        let known = match &entry.2 {
             RequestKey::OneShot(id) => self.one_shot.get_mut(id),
             RequestKey::Numbered(id) => self.numbered.get_mut(id),
             RequestKey::InSeries(at) => self.in_series.get_mut(at),
         };
-        let known = known.expect("every body is that of a remembered response");
+        let known = known.expect("every body is that of a remembered reply");
         let before = known.bytes();
-        if let State::Answered { reply, .. } = &mut known.state {
+        if let RequestState::Replied { reply, .. } = &mut known.state {
             *reply = outcome(&decoded(reply));
         }
         let freed = before - known.bytes();
         self.bytes.remove(namespace, freed);
-        self.bodies.remove(&place);
+        self.bodies.remove(&entry);
         Some(freed)
     }
 
@@ -305,9 +305,9 @@ impl Requests {
 
     /// The oldest reply. Entries whose request has already gone are skipped without counting: a
     /// table loaded from a snapshot has none, and must drop the same replies at the same entry.
-    fn oldest(&mut self) -> Option<(&OneShot, LogTime)> {
+    fn oldest(&mut self) -> Option<(&OneShotId, LogTime)> {
         while let Some((order, id)) = self.drop_order.front() {
-            match self.one_shot.get(id).and_then(Remembered::answered) {
+            match self.one_shot.get(id).and_then(RememberedRequest::replied_at) {
                 Some((at, kept)) if kept == *order => return self.drop_order.front().map(|(_, id)| (id, at)),
                 _ => drop(self.drop_order.pop_front()),
             }
@@ -318,7 +318,7 @@ impl Requests {
     /// Looks up a request before it runs, and forgets the replies that the client has acknowledged.
     /// The session of a numbered request must be alive. `max_open` is the limit for each session
     /// and each series, `max_kept` that for one-shot requests and series in all.
-    pub(crate) fn look_up(
+    pub(crate) fn lookup(
         &mut self,
         principal: &str,
         request: &RequestId,
@@ -331,12 +331,12 @@ impl Requests {
             RequestId::Uuid(uuid) => {
                 let key = RequestKey::OneShot((principal.into(), uuid));
                 match self.get(&key) {
-                    Some(r) if !r.is_over(now) => return r.lookup(digest),
+                    Some(r) if !r.is_expired(now) => return r.lookup(digest),
                     // It has expired but was not dropped yet: treat it as gone.
                     Some(_) => self.set(key, None),
                     None => {}
                 }
-                return self.make_room(principal, now, max_kept).map_or_else(Lookup::Refused, |()| Lookup::New);
+                return self.reserve_slot(principal, now, max_kept).map_or_else(Lookup::Refused, |()| Lookup::New);
             }
             RequestId::Session { session, seq, acked_below } => {
                 let before = self.acked.get(&session).copied().unwrap_or(0);
@@ -350,7 +350,7 @@ impl Requests {
             RequestId::Series { series, seq, acked_below } => {
                 let id: SeriesId = (series, principal.into());
                 let Some(known) = self.series.get_mut(&id) else {
-                    return match self.make_room(principal, now, max_kept) {
+                    return match self.reserve_slot(principal, now, max_kept) {
                         Err(full) => Lookup::Refused(full),
                         Ok(()) if seq < acked_below => Lookup::Refused(acknowledged(request)),
                         Ok(()) => Lookup::New,
@@ -372,7 +372,7 @@ impl Requests {
             // second time.
             None if is_acked => Lookup::Refused(acknowledged(request)),
             None if open >= max_open => {
-                Lookup::Refused(Rejection::RateLimited { what: name::SESSION_REQUESTS, limit: max_open })
+                Lookup::Refused(Rejection::RateLimited { subject: name::SESSION_REQUESTS, limit: max_open })
             }
             None => Lookup::New,
         }
@@ -388,10 +388,10 @@ impl Requests {
     }
 
     /// Makes a place for another one-shot request or series, dropping expired ones if necessary.
-    fn make_room(&mut self, principal: &str, now: LogTime, max: u64) -> Result<(), Rejection> {
-        while let Some((what, limit)) = self.full(principal, max) {
+    fn reserve_slot(&mut self, principal: &str, now: LogTime, max: u64) -> Result<(), Rejection> {
+        while let Some((subject, limit)) = self.full(principal, max) {
             if !self.drop_oldest(now) && self.drop_unused(now).is_none() {
-                return Err(Rejection::RateLimited { what, limit });
+                return Err(Rejection::RateLimited { subject, limit });
             }
         }
         Ok(())
@@ -432,7 +432,7 @@ impl Requests {
     }
 
     /// Creates the series of a request that is to be remembered, if this is its first one.
-    pub(crate) fn begin_series(&mut self, principal: &str, request: &RequestId, namespace: NamespaceId, now: LogTime) {
+    pub(crate) fn ensure_series(&mut self, principal: &str, request: &RequestId, namespace: NamespaceId, now: LogTime) {
         let RequestId::Series { series, acked_below, .. } = *request else { return };
         let id: SeriesId = (series, principal.into());
         if self.series.get(&id).is_none() {
@@ -449,7 +449,7 @@ impl Requests {
         self.series.insert(id, series);
     }
 
-    fn forget_in_series(&mut self, range: RangeInclusive<InSeries>) {
+    fn forget_in_series(&mut self, range: RangeInclusive<SeriesRequestId>) {
         let old = self.in_series.range(range).map(|(id, _)| RequestKey::InSeries(*id)).collect();
         self.forget(old);
     }
@@ -458,11 +458,11 @@ impl Requests {
     /// request is unknown.
     pub(crate) fn find(&self, principal: &str, request: &RequestId, digest: [u8; 16], now: LogTime) -> Option<Lookup> {
         let is_one_shot = matches!(request, RequestId::Uuid(_));
-        self.known(principal, request).filter(|r| !is_one_shot || !r.is_over(now)).map(|r| r.lookup(digest))
+        self.known(principal, request).filter(|r| !is_one_shot || !r.is_expired(now)).map(|r| r.lookup(digest))
     }
 
     /// What is known of a request, even if it has expired.
-    fn known(&self, principal: &str, request: &RequestId) -> Option<&Remembered> {
+    fn known(&self, principal: &str, request: &RequestId) -> Option<&RememberedRequest> {
         self.get(&self.key_of(principal, request)?)
     }
 
@@ -477,14 +477,14 @@ impl Requests {
         })
     }
 
-    fn replace(&mut self, principal: &str, request: &RequestId, new: Option<Remembered>) {
+    fn replace(&mut self, principal: &str, request: &RequestId, new: Option<RememberedRequest>) {
         if let Some(key) = self.key_of(principal, request) {
             self.set(key, new);
         }
     }
 
     /// Remembers the reply to a request.
-    pub(crate) fn answer(
+    pub(crate) fn remember_reply(
         &mut self,
         principal: &str,
         request: &RequestId,
@@ -495,8 +495,8 @@ impl Requests {
         let Some(reply) = retained(reply) else { return self.replace(principal, request, None) };
         let order = self.next_order;
         self.next_order += 1;
-        let state = State::Answered { at: now, order, reply };
-        self.replace(principal, request, Some(Remembered { namespace, digest, state }));
+        let state = RequestState::Replied { at: now, order, reply };
+        self.replace(principal, request, Some(RememberedRequest { namespace, digest, state }));
         if let RequestId::Series { series, .. } = *request {
             self.use_series(&(series, principal.into()), now);
         }
@@ -510,13 +510,17 @@ impl Requests {
         (namespace, digest): (NamespaceId, [u8; 16]),
         waiter: WaiterNumber,
     ) {
-        self.replace(principal, request, Some(Remembered { namespace, digest, state: State::Waiting(waiter) }));
+        self.replace(
+            principal,
+            request,
+            Some(RememberedRequest { namespace, digest, state: RequestState::Waiting(waiter) }),
+        );
     }
 
     /// Remembers the reply that a waiter got, unless the client has acknowledged it or the session
     /// is gone. If the client only has to log in again, the request is forgotten, so that it can
     /// wait again under the same id.
-    pub(crate) fn answer_waiter(
+    pub(crate) fn remember_waiter_reply(
         &mut self,
         principal: &str,
         request: &RequestId,
@@ -527,10 +531,10 @@ impl Requests {
         if let Some(r) = self.known(principal, request).filter(|r| r.waiter() == Some(waiter)) {
             let known = (r.namespace, r.digest);
             match &reply.result {
-                Err(Rejection::Refused(why)) if why.code == RefusalCode::Unauthenticated => {
+                Err(Rejection::Refused(error)) if error.code == RuleErrorCode::Unauthenticated => {
                     self.replace(principal, request, None);
                 }
-                _ => self.answer(principal, request, known, reply, now),
+                _ => self.remember_reply(principal, request, known, reply, now),
             }
         }
     }
@@ -542,66 +546,68 @@ fn acknowledged(request: &RequestId) -> Rejection {
         RequestId::Series { series, seq, .. } => (seq, format!("series {series:x}")),
         RequestId::Uuid(_) => unreachable!("a one-shot request is not acknowledged"),
     };
-    let why = format!("request {seq} of {of} was already acknowledged, so its response is forgotten");
-    forgotten(RefusalCode::Invalid, why).into()
+    let reason = format!("request {seq} of {of} was already acknowledged, so its response is forgotten");
+    forgotten(RuleErrorCode::Invalid, reason).into()
 }
 
 /// Refuses a request that may have been done, but whose reply is lost.
-fn forgotten(code: RefusalCode, why: String) -> Refusal {
-    Refusal::new(code, why).fact(ANSWER, FORGOTTEN)
+fn forgotten(code: RuleErrorCode, reason: String) -> RuleError {
+    RuleError::new(code, reason).fact(REPLY_FACT, FORGOTTEN)
 }
 
 /// Refuses a request under a session that has ended.
-pub fn forgotten_with(session: SessionId) -> Rejection {
-    let why = format!("session {session} has ended, so the responses to its requests are forgotten");
-    forgotten(RefusalCode::SessionExpired, why).fact("session", session).into()
+pub fn forgotten_with_session(session: SessionId) -> Rejection {
+    let reason = format!("session {session} has ended, so the responses to its requests are forgotten");
+    forgotten(RuleErrorCode::SessionExpired, reason).fact("session", session).into()
 }
 
 impl Rejection {
     /// Whether the request may have been done before its reply was forgotten. After any other
     /// refusal it was not done.
-    pub fn leaves_open(&self) -> bool {
+    pub fn is_outcome_unknown(&self) -> bool {
         let Self::Refused(refusal) = self.cause() else { return false };
-        refusal.facts.iter().any(|(name, value)| (&**name, &**value) == (ANSWER, FORGOTTEN))
+        refusal.facts.iter().any(|(name, value)| (&**name, &**value) == (REPLY_FACT, FORGOTTEN))
     }
 }
 
 /// The reply to the oldest caller when too many callers wait under one request id.
-pub fn crowded() -> Rejection {
-    let why = "too many retries of this request are waiting; retry to get the response";
-    forgotten(RefusalCode::InFlight, why.to_owned()).into()
+pub fn too_many_retries() -> Rejection {
+    let reason = "too many retries of this request are waiting; retry to get the response";
+    forgotten(RuleErrorCode::InFlight, reason.to_owned()).into()
 }
 
 fn series_bytes(id: &SeriesId) -> u64 {
     SERIES_BYTES + 2 * id.1.len() as u64
 }
 
-impl Remembered {
+impl RememberedRequest {
     fn bytes(&self) -> u64 {
         let reply = match &self.state {
-            State::Waiting(_) => 0,
-            State::Answered { reply, .. } => reply.len(),
+            RequestState::Waiting(_) => 0,
+            RequestState::Replied { reply, .. } => reply.len(),
         };
-        (REMEMBERED_BYTES + reply + if self.body().is_some() { BODY_PLACE_BYTES } else { 0 }) as u64
+        (REMEMBERED_BYTES + reply + if self.body().is_some() { BODY_INDEX_BYTES } else { 0 }) as u64
     }
 
     /// The position in the order of answers, if the body can be dropped.
     fn body(&self) -> Option<u64> {
         match &self.state {
-            State::Answered { order, reply, .. } if reply.len() > BODY_BYTES_MIN && has_body(reply) => Some(*order),
+            RequestState::Replied { order, reply, .. } if reply.len() > BODY_BYTES_MIN && has_body(reply) => {
+                Some(*order)
+            }
             _ => None,
         }
     }
 
-    fn is_over(&self, now: LogTime) -> bool {
-        self.answered().is_some_and(|(at, _)| at.plus(KEPT_MS) <= now)
+    fn is_expired(&self, now: LogTime) -> bool {
+        self.replied_at().is_some_and(|(at, _)| at.plus(KEPT_MS) <= now)
     }
 
     /// When it was answered, and its position in the order of answers.
-    fn answered(&self) -> Option<(LogTime, u64)> {
+    fn replied_at(&self) -> Option<(LogTime, u64)> {
         match self.state {
-            State::Answered { at, order, .. } => Some((at, order)),
-            State::Waiting(_) => None,
+            RequestState::Replied { at, order, .. } => Some((at, order)),
+            RequestState::Waiting(_) => None,
         }
     }
 
@@ -610,16 +616,16 @@ impl Remembered {
             return Lookup::Refused(Rejection::Mismatch);
         }
         match &self.state {
-            State::Waiting(number) => Lookup::Waiting(*number),
-            State::Answered { reply, .. } => Lookup::Answered(Reply { replayed: true, ..decoded(reply) }),
+            RequestState::Waiting(number) => Lookup::Waiting(*number),
+            RequestState::Replied { reply, .. } => Lookup::Replied(Reply { replayed: true, ..decoded(reply) }),
         }
     }
 
     /// The number of the waiter, if the request waits.
     pub(crate) fn waiter(&self) -> Option<WaiterNumber> {
         match self.state {
-            State::Waiting(number) => Some(number),
-            State::Answered { .. } => None,
+            RequestState::Waiting(number) => Some(number),
+            RequestState::Replied { .. } => None,
         }
     }
 }
@@ -667,10 +673,10 @@ fn has_body(reply: &[u8]) -> bool {
 
 /// Whether a remembered reply is a success: the flag behind format, revision and `replayed`.
 fn is_done(reply: &[u8]) -> bool {
-    const WHAT: &str = "a reply";
+    const SUBJECT: &str = "a reply";
     let mut r = Reader::new(reply);
-    let head = r.byte(WHAT).and_then(|_| r.varint(WHAT)).and_then(|_| r.flag(WHAT));
-    head.is_ok() && r.flag(WHAT).unwrap_or(false)
+    let head = r.byte(SUBJECT).and_then(|_| r.varint(SUBJECT)).and_then(|_| r.flag(SUBJECT));
+    head.is_ok() && r.flag(SUBJECT).unwrap_or(false)
 }
 
 /// The bytes of all records in a reply.
@@ -686,18 +692,18 @@ fn record_bytes(results: &[OpReply]) -> usize {
 }
 
 /// Appends a remembered request in the format of snapshots.
-pub(crate) fn write(b: &mut Vec<u8>, key: &impl Coded, remembered: &Remembered) {
+pub(crate) fn write(b: &mut Vec<u8>, key: &impl Coded, remembered: &RememberedRequest) {
     key.write(b);
     b.push(REMEMBERED_FORMAT);
     remembered.write(b);
 }
 
-pub(crate) fn read<K: Coded>(r: &mut Reader<'_>) -> Result<(K, Remembered), DecodeError> {
-    const WHAT: &str = "a remembered request";
-    let key = K::read(r, WHAT)?;
-    r.format(REMEMBERED_FORMAT, WHAT)?;
-    let remembered = Remembered::read(r, WHAT)?;
-    if let State::Answered { reply, .. } = &remembered.state {
+pub(crate) fn read<K: Coded>(r: &mut Reader<'_>) -> Result<(K, RememberedRequest), DecodeError> {
+    const SUBJECT: &str = "a remembered request";
+    let key = K::read(r, SUBJECT)?;
+    r.format(REMEMBERED_FORMAT, SUBJECT)?;
+    let remembered = RememberedRequest::read(r, SUBJECT)?;
+    if let RequestState::Replied { reply, .. } = &remembered.state {
         Reply::decode(reply)?;
     }
     Ok((key, remembered))

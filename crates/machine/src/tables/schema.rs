@@ -21,9 +21,11 @@ use crate::entry::codec::Write as _;
 use crate::entry::codec::{self, DecodeError, Reader};
 use crate::entry::coded::{Coded, coded_enum, coded_struct, encoded};
 use crate::entry::command::JobId;
-use crate::entry::consul::{CatalogCheck, CatalogNode, CatalogService, Event, LockDelay, Marker, NodeSession, Pair};
+use crate::entry::consul::{
+    CatalogCheck, CatalogNode, CatalogService, ConsulKey, ConsulSession, Event, LockDelay, TableIndex,
+};
 use crate::entry::reply::Holder;
-use crate::entry::tree::{AclEntry, Node};
+use crate::entry::tree::{AclEntry, Znode};
 use crate::types::*;
 pub use v1::hold::State as HoldState;
 
@@ -33,7 +35,7 @@ pub const LOCKS: u8 = b'l';
 
 /// Whether watchers of the native space see the changes of a kind.
 #[derive(PartialEq)]
-enum Watched {
+enum WatchMode {
     /// It is large or very numerous.
     No,
     Yes,
@@ -46,7 +48,7 @@ enum Watched {
 
 /// Declares the kinds: the letter in keys, the number in encodings, and whether it is watched.
 macro_rules! kinds {
-    ($($kind:ident = $letter:literal, $number:literal, $watched:ident;)*) => {
+    ($($kind:ident = $letter:literal, $number:literal, $watch_mode:ident;)*) => {
         /// One object. It takes the memory of its own kind only, and clones share it.
         #[derive(Clone, Debug, PartialEq)]
         pub enum Object { $($kind(Arc<$kind>),)* }
@@ -71,10 +73,10 @@ macro_rules! kinds {
                 match self { $(Self::$kind(it) => { b.push($number); it.write(b); })* }
             }
 
-            fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Self, DecodeError> {
-                match r.byte(what)? {
-                    $($number => $kind::read(r, what).map(Stored::into_object),)*
-                    number => Err(DecodeError::UnknownNumber { what, number: u64::from(number) }),
+            fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
+                match r.byte(subject)? {
+                    $($number => $kind::read(r, subject).map(Stored::into_object),)*
+                    number => Err(DecodeError::UnknownNumber { subject, number: u64::from(number) }),
                 }
             }
         }
@@ -85,9 +87,9 @@ macro_rules! kinds {
             }
 
             /// What watchers see: a node can have a megabyte of data, and changes with each child.
-            pub(crate) fn seen(&self) -> Self {
+            pub(crate) fn for_watchers(&self) -> Self {
                 match self {
-                    Self::Node(node) => Node { data: None, ..(**node).clone() }.into_object(),
+                    Self::Znode(node) => Znode { data: None, ..(**node).clone() }.into_object(),
                     other => other.clone(),
                 }
             }
@@ -97,10 +99,10 @@ macro_rules! kinds {
             }
         }
 
-        fn watched(kind: u8) -> Watched {
+        fn watch_mode(kind: u8) -> WatchMode {
             match kind {
-                $($letter => Watched::$watched,)*
-                _ => Watched::Yes,
+                $($letter => WatchMode::$watch_mode,)*
+                _ => WatchMode::Yes,
             }
         }
     };
@@ -120,41 +122,41 @@ kinds! {
     LockEvents = b'v', 12, No;
     Sequence = b'n', 13, Busy;
     Service = b'g', 14, Yes;
-    Pulse = b'b', 15, No;
+    CheckDeadline = b'b', 15, No;
     ConfigVersion = b'x', 20, No;
     Access = b'A', 21, No;
     User = b'U', 22, No;
     Role = b'R', 23, No;
     Namespace = b'N', 24, No;
     Logouts = b'O', 25, No;
-    Node = b'z', 26, Busy;
-    Pair = b'K', 27, Signal;
+    Znode = b'z', 26, Busy;
+    ConsulKey = b'K', 27, Signal;
     LockDelay = b'D', 28, No;
-    NodeSession = b'S', 29, No;
+    ConsulSession = b'S', 29, No;
     CatalogNode = b'H', 30, No;
     CatalogService = b'I', 31, No;
     CatalogCheck = b'C', 32, Signal;
     Event = b'E', 33, Signal;
-    Marker = b'M', 34, Signal;
+    TableIndex = b'M', 34, Signal;
 }
 
 pub(crate) fn is_watched(kind: u8) -> bool {
-    watched(kind) != Watched::No
+    watch_mode(kind) != WatchMode::No
 }
 
 /// Whether the changes of a kind stay out of the common ring, and out of watches of all kinds.
 pub fn is_busy(kind: u8) -> bool {
-    matches!(watched(kind), Watched::Busy | Watched::Signal)
+    matches!(watch_mode(kind), WatchMode::Busy | WatchMode::Signal)
 }
 
 /// Whether the changes of a kind carry no object.
 pub(crate) fn is_signal(kind: u8) -> bool {
-    watched(kind) == Watched::Signal
+    watch_mode(kind) == WatchMode::Signal
 }
 
 /// Whether the changes of a kind are kept. Clients of the tree never ask for history.
 pub(crate) fn has_history(kind: u8) -> bool {
-    kind != Node::KIND && !is_signal(kind)
+    kind != Znode::KIND && !is_signal(kind)
 }
 
 /// The kind letter of a key of the native space.
@@ -222,7 +224,7 @@ pub(crate) enum DropRank {
     /// A record of something that is over.
     Record,
     /// A reply that a client may still retry for.
-    Answer,
+    Reply,
 }
 
 /// Kind, namespace and name. The same bytes are the key under which watchers of the native space
@@ -316,10 +318,10 @@ impl Coded for ObjectKey {
         b.bytes(&self.0);
     }
 
-    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Self, DecodeError> {
-        let bytes = r.bytes(what)?;
+    fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
+        let bytes = r.bytes(subject)?;
         if bytes.len() < Self::PREFIX || bytes[0] != Space::Native as u8 {
-            return Err(DecodeError::Malformed { what });
+            return Err(DecodeError::Malformed { subject });
         }
         Ok(Self(bytes.into()))
     }
@@ -468,7 +470,7 @@ coded_struct! {
         pub newest: u64,
         /// New versions also get numbers above this one, because the numbers up to it may have been
         /// used before a restore.
-        pub passed_over: u64,
+        pub skipped_up_to: u64,
         /// `None` if the key is deleted.
         pub current: Option<ConfigVersion>,
         pub candidate: Option<ConfigCandidate>,
@@ -561,7 +563,7 @@ coded_struct! {
         /// if it has a request id.
         pub(crate) waiter: Box<str>,
         /// The state before this attempt. `None`: there was no record.
-        pub(crate) before: Option<Before>,
+        pub(crate) before: Option<PreviousAttempt>,
         /// The result of another request, which this one corrects.
         pub(crate) corrects: Option<Arc<IdempotencyRecord>>,
     }
@@ -579,7 +581,7 @@ coded_struct! {
 coded_struct! {
     /// The state to restore if the newest attempt did nothing.
     #[derive(Copy, Eq)]
-    pub(crate) struct Before as "an earlier state of a record" {
+    pub(crate) struct PreviousAttempt as "an earlier state of a record" {
         pub(crate) attempt: Revision,
         pub(crate) phase: AttemptPhase,
         pub(crate) had_fingerprint: bool,
@@ -635,7 +637,7 @@ impl Tracked for IdempotencyRecord {
     /// A large body can be dropped. The record stays, so that the work does not run again.
     fn droppable(&self) -> Option<(DropRank, LogTime)> {
         match &self.state {
-            RecordState::Done(done) if done.result.len() > SMALL_BODY_BYTES => Some((DropRank::Answer, done.at)),
+            RecordState::Done(done) if done.result.len() > SMALL_BODY_BYTES => Some((DropRank::Reply, done.at)),
             _ => None,
         }
     }
@@ -679,14 +681,14 @@ coded_struct! {
         /// Its health by its check, without draining.
         pub checked: Health,
         /// Why it has this health.
-        pub why: Box<str>,
+        pub reason: Box<str>,
         /// Since when it has this health.
         pub since: LogTime,
         /// Whether it was up before it became critical. Otherwise it does not count as a failure.
-        pub fell: bool,
+        pub was_up: bool,
         pub draining: bool,
         /// When it will be deregistered.
-        pub leaves: Option<LogTime>,
+        pub deregister_at: Option<LogTime>,
     }
 }
 
@@ -702,7 +704,7 @@ coded_struct! {
         /// began.
         pub guarded: Option<(LogTime, LogTime)>,
         /// When a service without instances is forgotten.
-        pub forgotten: Option<LogTime>,
+        pub remove_at: Option<LogTime>,
         /// Instances that were drained when their session or their time ended, oldest first, each
         /// with the time when that is forgotten. If they register again, they are still drained.
         pub drained: Vec<(Box<str>, LogTime)>,
@@ -712,7 +714,7 @@ coded_struct! {
 coded_struct! {
     /// How long the last heartbeat of an instance is valid. A separate object, so that watchers of
     /// instances do not see heartbeats.
-    pub struct Pulse as "a pulse" {
+    pub struct CheckDeadline as "a check deadline" {
         pub until: LogTime,
     }
 }
@@ -741,7 +743,7 @@ impl Instance {
     /// Whether it is the copy of a service in Consul's catalog. Every other instance has a session,
     /// a check, or a time at which it leaves.
     pub fn is_mirrored(&self) -> bool {
-        self.spec.session == 0 && self.spec.check.is_none() && self.leaves.is_none()
+        self.spec.session == 0 && self.spec.check.is_none() && self.deregister_at.is_none()
     }
 
     /// The name of its node for Consul's clients.
@@ -751,7 +753,7 @@ impl Instance {
 
     /// When it became critical, if it was up before.
     pub(crate) fn failed_at(&self) -> Option<LogTime> {
-        (self.checked == Health::Critical && self.fell).then_some(self.since)
+        (self.checked == Health::Critical && self.was_up).then_some(self.since)
     }
 }
 
@@ -759,11 +761,11 @@ impl Tracked for Instance {
     fn bytes(&self) -> u64 {
         let spec = &self.spec;
         let parts = 32 * (spec.tags.len() + spec.meta.len());
-        (256 + size_of::<v1::ServiceInstance>() + spec.encoded_len() + parts + self.why.len()) as u64
+        (256 + size_of::<v1::ServiceInstance>() + spec.encoded_len() + parts + self.reason.len()) as u64
     }
 
     fn deadline(&self) -> Option<LogTime> {
-        self.leaves
+        self.deregister_at
     }
 
     fn session(&self) -> Option<SessionId> {
@@ -777,11 +779,11 @@ impl Tracked for Service {
     }
 
     fn deadline(&self) -> Option<LogTime> {
-        self.forgotten
+        self.remove_at
     }
 }
 
-impl Tracked for Pulse {
+impl Tracked for CheckDeadline {
     fn deadline(&self) -> Option<LogTime> {
         Some(self.until)
     }
@@ -820,16 +822,16 @@ coded_struct! {
         /// The id of the newest of them.
         pub job_id: Box<str>,
         /// The newest tick that the queue refused, until it accepts one.
-        pub trouble: Option<Trouble>,
+        pub tick_failure: Option<TickFailure>,
     }
 }
 
 coded_struct! {
     #[derive(Eq)]
-    pub struct Trouble as "a refused tick" {
+    pub struct TickFailure as "a refused tick" {
         /// The tick.
         pub at: u64,
-        pub why: Box<str>,
+        pub reason: Box<str>,
     }
 }
 
@@ -843,7 +845,7 @@ impl Schedule {
 
 impl Tracked for Schedule {
     fn bytes(&self) -> u64 {
-        plan_bytes(&self.plan) + self.trouble.as_ref().map_or(0, |trouble| trouble.why.len() as u64)
+        plan_bytes(&self.plan) + self.tick_failure.as_ref().map_or(0, |tick_failure| tick_failure.reason.len() as u64)
     }
 }
 
@@ -858,7 +860,7 @@ pub(crate) fn plan_bytes(plan: &v1::Schedule) -> u64 {
 coded_struct! {
     /// What a breaker has counted in its current window.
     #[derive(Default)]
-    pub struct Tally as "a tally" {
+    pub struct BreakerStats as "breaker stats" {
         pub since: LogTime,
         pub ended: u64,
         pub failed: u64,
@@ -866,7 +868,7 @@ coded_struct! {
 }
 
 /// The size of a queue's orders once it has a job: each begins with a node for eleven entries.
-const LINES_BYTES: u64 = 1_500;
+const QUEUE_INDEX_BYTES: u64 = 1_500;
 
 coded_struct! {
     /// A queue, under its name. Its jobs are separate objects.
@@ -874,18 +876,18 @@ coded_struct! {
         /// The number by which jobs refer to it. It is not used again while they exist.
         pub number: u64,
         pub settings: v1::QueueSettings,
-        pub tally: Tally,
+        pub breaker_stats: BreakerStats,
         /// While its breaker is open: when it closes again.
         pub tripped: Option<LogTime>,
         /// How many deliveries in a row have passed over a job of a lower priority.
-        pub passed_over: u32,
+        pub lower_priority_skips: u32,
     }
 }
 
 impl Tracked for Queue {
     fn bytes(&self) -> u64 {
         let weights: usize = self.settings.weights.keys().map(|tenant| tenant.len() + 40).sum();
-        512 + LINES_BYTES + weights as u64
+        512 + QUEUE_INDEX_BYTES + weights as u64
     }
 
     fn deadline(&self) -> Option<LogTime> {
@@ -919,7 +921,7 @@ coded_struct! {
 coded_struct! {
     /// The optional settings of a job. Zero and empty mean the setting of the queue.
     #[derive(Default)]
-    pub struct JobTerms as "terms of a job" {
+    pub struct JobOptions as "terms of a job" {
         /// Tenants take turns.
         pub tenant: Option<Arc<str>>,
         /// Jobs of a group run in the order in which they were enqueued.
@@ -961,9 +963,9 @@ coded_struct! {
     pub struct JobEnd as "a finished job" {
         pub at: LogTime,
         /// When its record is removed.
-        pub gone: LogTime,
+        pub remove_at: LogTime,
         /// The reason, if it is dead or cancelled.
-        pub why: Box<str>,
+        pub reason: Box<str>,
         /// The result, if it is done.
         pub result: Box<[u8]>,
     }
@@ -972,7 +974,7 @@ coded_struct! {
 coded_enum! {
     /// When a delayed job is to be delivered.
     #[derive(Copy, Eq)]
-    pub enum Due as "a time for a job" {
+    pub enum DueTime as "a time for a job" {
         After(Age) = 1,
         At(WallTime) = 2,
     }
@@ -982,7 +984,7 @@ coded_enum! {
     /// The states of a job, in the order of its life. The numbers never change.
     pub enum JobState as "a state of a job" {
         /// Enqueued for later.
-        Scheduled(Due) = 1,
+        Scheduled(DueTime) = 1,
         /// It was given back or has failed, and waits until it is delivered again.
         Backoff(Age) = 2,
         /// Others of its group come first.
@@ -1007,7 +1009,7 @@ pub(crate) const CANCELLED: usize = 7;
 
 impl JobState {
     /// Its number minus one: the position of its name in `JOB_STATES`.
-    pub fn place(&self) -> usize {
+    pub fn index(&self) -> usize {
         match self {
             Self::Scheduled(_) => 0,
             Self::Backoff(_) => 1,
@@ -1021,12 +1023,12 @@ impl JobState {
     }
 
     pub fn name(&self) -> &'static str {
-        JOB_STATES[self.place()]
+        JOB_STATES[self.index()]
     }
 
     /// Whether it waits for its first or for another delivery.
     pub fn is_pending(&self) -> bool {
-        self.place() <= READY
+        self.index() <= READY
     }
 
     pub fn finished(&self) -> Option<&JobEnd> {
@@ -1040,7 +1042,7 @@ impl JobState {
 coded_enum! {
     /// How a delivery ended, if the job did not end with it.
     #[derive(Copy, Eq)]
-    pub enum HowEnded as "an end of a delivery" {
+    pub enum DeliveryOutcome as "an end of a delivery" {
         /// Its visibility ended.
         Expired = 1,
         /// The worker reported a failure.
@@ -1050,7 +1052,7 @@ coded_enum! {
     }
 }
 
-impl HowEnded {
+impl DeliveryOutcome {
     pub fn name(self) -> &'static str {
         match self {
             Self::Expired => "expired",
@@ -1068,7 +1070,7 @@ coded_struct! {
         pub worker: Box<str>,
         pub since: LogTime,
         pub ended: LogTime,
-        pub how: HowEnded,
+        pub outcome: DeliveryOutcome,
         pub error: Box<str>,
     }
 }
@@ -1104,11 +1106,11 @@ coded_struct! {
         pub token: Revision,
         pub enqueued: LogTime,
         /// The age of the store when it was enqueued.
-        pub born: Age,
+        pub enqueued_age: Age,
         /// How many times in a row workers have given it back.
-        pub returned: u8,
+        pub release_count: u8,
         pub state: JobState,
-        pub terms: Option<Arc<JobTerms>>,
+        pub options: Option<Arc<JobOptions>>,
         /// Past deliveries, the newest last. The number is limited.
         pub past: Option<Arc<Vec<PastDelivery>>>,
         /// Its position in the order of its group, if that is not its id because it was redriven.
@@ -1122,15 +1124,15 @@ impl Job {
     }
 
     pub(crate) fn tenant(&self) -> Option<&Arc<str>> {
-        self.terms.as_ref()?.tenant.as_ref()
+        self.options.as_ref()?.tenant.as_ref()
     }
 
     pub(crate) fn group(&self) -> Option<&Arc<str>> {
-        self.terms.as_ref()?.group.as_ref()
+        self.options.as_ref()?.group.as_ref()
     }
 
     pub(crate) fn dedup(&self) -> Option<&Dedup> {
-        self.terms.as_ref()?.dedup.as_ref()
+        self.options.as_ref()?.dedup.as_ref()
     }
 
     /// When its key stops keeping out others, if that depends on time.
@@ -1153,13 +1155,13 @@ impl Job {
 
     /// When it becomes a dead letter, unless it is delivered before.
     pub(crate) fn expires(&self) -> Option<Age> {
-        let ttl_ms = self.terms.as_ref().map_or(0, |terms| terms.ttl_ms);
+        let ttl_ms = self.options.as_ref().map_or(0, |options| options.ttl_ms);
         let waits = self.state.is_pending() && self.token.0 == 0;
-        (ttl_ms > 0 && waits).then(|| self.born.plus(ttl_ms))
+        (ttl_ms > 0 && waits).then(|| self.enqueued_age.plus(ttl_ms))
     }
 
     /// Its position in the order of its group: its id, unless it was redriven.
-    pub(crate) fn place_in_group(&self, id: JobId) -> JobId {
+    pub(crate) fn position_in_group(&self, id: JobId) -> JobId {
         self.order.as_deref().copied().unwrap_or(id)
     }
 
@@ -1179,45 +1181,45 @@ impl Job {
 }
 
 /// The size of terms without their texts.
-const TERMS_BYTES: usize = 224;
+const OPTIONS_BYTES: usize = 224;
 const PAST_BYTES: usize = 96;
 /// An entry in the order of the queue.
-const PLACE_BYTES: usize = 40;
+const INDEX_ENTRY_BYTES: usize = 40;
 /// The allocation of a payload, and the entries of the job in the orders of its queue.
 const PAYLOAD_BYTES: usize = 112;
 
-impl JobTerms {
+impl JobOptions {
     fn bytes(&self) -> usize {
-        let one = |name: &Option<Arc<str>>| name.as_ref().map_or(0, |name| name.len() + PLACE_BYTES);
-        let dedup = self.dedup.as_ref().map_or(0, |dedup| 2 * (dedup.key.len() + PLACE_BYTES));
-        let headers: usize = self.headers.iter().map(|(k, v)| k.len() + v.len() + PLACE_BYTES).sum();
+        let one = |name: &Option<Arc<str>>| name.as_ref().map_or(0, |name| name.len() + INDEX_ENTRY_BYTES);
+        let dedup = self.dedup.as_ref().map_or(0, |dedup| 2 * (dedup.key.len() + INDEX_ENTRY_BYTES));
+        let headers: usize = self.headers.iter().map(|(k, v)| k.len() + v.len() + INDEX_ENTRY_BYTES).sum();
         let trace = self.traceparent.len() + self.tracestate.len();
-        TERMS_BYTES + one(&self.tenant) + one(&self.group) + dedup + headers + trace
+        OPTIONS_BYTES + one(&self.tenant) + one(&self.group) + dedup + headers + trace
     }
 }
 
 impl Tracked for Job {
     fn bytes(&self) -> u64 {
-        let terms = self.terms.as_ref().map_or(0, |terms| terms.bytes());
+        let options = self.options.as_ref().map_or(0, |options| options.bytes());
         let past: usize =
             self.past.iter().flat_map(|past| past.iter()).map(|it| PAST_BYTES + it.worker.len() + it.error.len()).sum();
         let state = match &self.state {
             JobState::Leased(lease) => 96 + lease.worker.len() + lease.progress.len(),
-            state => state.finished().map_or(0, |end| 64 + end.why.len() + end.result.len()),
+            state => state.finished().map_or(0, |end| 64 + end.reason.len() + end.result.len()),
         };
-        (PLACE_BYTES + PAYLOAD_BYTES + self.payload.len() + terms + past + state) as u64
+        (INDEX_ENTRY_BYTES + PAYLOAD_BYTES + self.payload.len() + options + past + state) as u64
     }
 
     fn deadline(&self) -> Option<LogTime> {
         match &self.state {
             JobState::Leased(lease) => Some(lease.until),
-            state => state.finished().map(|end| end.gone),
+            state => state.finished().map(|end| end.remove_at),
         }
     }
 
     fn due_age(&self) -> Option<Age> {
         let later = match &self.state {
-            JobState::Scheduled(Due::After(age)) | JobState::Backoff(age) => Some(*age),
+            JobState::Scheduled(DueTime::After(age)) | JobState::Backoff(age) => Some(*age),
             _ => None,
         };
         later.into_iter().chain(self.expires()).min()
@@ -1225,7 +1227,7 @@ impl Tracked for Job {
 
     fn due_time(&self) -> Option<WallTime> {
         match &self.state {
-            JobState::Scheduled(Due::At(moment)) => Some(*moment),
+            JobState::Scheduled(DueTime::At(moment)) => Some(*moment),
             _ => None,
         }
     }
@@ -1239,14 +1241,16 @@ impl Tracked for Job {
     /// Covers the numbers that later decisions depend on. The rest came with the entry.
     fn digest(&self) -> Option<u64> {
         let state = match &self.state {
-            JobState::Scheduled(Due::After(Age(at)) | Due::At(WallTime(at))) | JobState::Backoff(Age(at)) => *at,
+            JobState::Scheduled(DueTime::After(Age(at)) | DueTime::At(WallTime(at))) | JobState::Backoff(Age(at)) => {
+                *at
+            }
             JobState::Held => 0,
-            JobState::Ready(turn) => *turn,
+            JobState::Ready(sequence) => *sequence,
             JobState::Leased(lease) => lease.until.0 << 1 | u64::from(lease.cancel),
-            JobState::Done(end) | JobState::Dead(end) | JobState::Cancelled(end) => end.gone.0,
+            JobState::Done(end) | JobState::Dead(end) | JobState::Cancelled(end) => end.remove_at.0,
         };
-        let number = self.state.place() as u64 + 1;
-        let counts = u64::from(self.attempt) << 8 | u64::from(self.returned);
+        let number = self.state.index() as u64 + 1;
+        let counts = u64::from(self.attempt) << 8 | u64::from(self.release_count);
         let words = [self.queue, counts, self.token.0, self.payload.len() as u64, state];
         Some(words.into_iter().fold(number << 8 | u64::from(self.rank), codec::mix))
     }
@@ -1254,7 +1258,7 @@ impl Tracked for Job {
 
 /// An upper bound of the bytes that a new job adds to the state.
 pub(crate) fn job_growth(new: &v1::NewJob) -> u64 {
-    (1024 + prost::Message::encoded_len(new) + new.dedup_key.len() + PLACE_BYTES * new.headers.len()) as u64
+    (1024 + prost::Message::encoded_len(new) + new.dedup_key.len() + INDEX_ENTRY_BYTES * new.headers.len()) as u64
 }
 
 // ---- The events of locks ----
@@ -1325,7 +1329,7 @@ coded_struct! {
     /// The newest events of one lock.
     pub struct LockEvents as "lock events" {
         /// When to check whether the events have expired.
-        pub(crate) look_at: LogTime,
+        pub(crate) check_at: LogTime,
         /// Oldest first.
         pub(crate) events: VecDeque<LockEvent>,
     }
@@ -1356,24 +1360,24 @@ impl LockEvents {
     }
 
     /// The same events, to be checked at another time.
-    pub(crate) fn look_again(&self, look_at: LogTime) -> Self {
-        Self { look_at, events: self.events.clone() }
+    pub(crate) fn with_check_at(&self, check_at: LogTime) -> Self {
+        Self { check_at, events: self.events.clone() }
     }
 
     /// Adds an event. Returns the event that it replaced, and the bytes added and removed.
     pub(crate) fn push(&mut self, event: LockEvent) -> (Option<LockEvent>, u64, u64) {
-        let gone = if self.events.len() < LOCK_EVENTS_MAX { None } else { self.events.pop_front() };
-        let bytes = (event.bytes(), gone.as_ref().map_or(0, LockEvent::bytes));
+        let removed = if self.events.len() < LOCK_EVENTS_MAX { None } else { self.events.pop_front() };
+        let bytes = (event.bytes(), removed.as_ref().map_or(0, LockEvent::bytes));
         self.events.push_back(event);
-        (gone, bytes.0, bytes.1)
+        (removed, bytes.0, bytes.1)
     }
 
     /// Undoes [`Self::push`]. Returns the bytes added and removed.
-    pub(crate) fn pop(&mut self, gone: Option<LockEvent>) -> (u64, u64) {
-        let bytes = (gone.as_ref().map_or(0, LockEvent::bytes), self.events.back().map_or(0, LockEvent::bytes));
+    pub(crate) fn pop(&mut self, removed: Option<LockEvent>) -> (u64, u64) {
+        let bytes = (removed.as_ref().map_or(0, LockEvent::bytes), self.events.back().map_or(0, LockEvent::bytes));
         self.events.pop_back();
-        if let Some(gone) = gone {
-            self.events.push_front(gone);
+        if let Some(removed) = removed {
+            self.events.push_front(removed);
         }
         bytes
     }
@@ -1385,21 +1389,21 @@ impl Tracked for LockEvents {
     }
 
     fn deadline(&self) -> Option<LogTime> {
-        Some(self.look_at)
+        Some(self.check_at)
     }
 
     fn droppable(&self) -> Option<(DropRank, LogTime)> {
-        Some((DropRank::Record, LogTime(self.look_at.0.saturating_sub(LOCK_EVENTS_KEPT_MS))))
+        Some((DropRank::Record, LogTime(self.check_at.0.saturating_sub(LOCK_EVENTS_KEPT_MS))))
     }
 
     fn digest(&self) -> Option<u64> {
-        Some(codec::mix(self.look_at.0, self.events.len() as u64))
+        Some(codec::mix(self.check_at.0, self.events.len() as u64))
     }
 }
 
 // ---- The tree of ZooKeeper's clients ----
 
-impl Tracked for Node {
+impl Tracked for Znode {
     fn bytes(&self) -> u64 {
         let acl: usize = self.acl.iter().map(|it| size_of::<AclEntry>() + it.scheme.len() + it.id.len()).sum();
         (size_of::<Self>() + acl + self.data.as_ref().map_or(0, |data| 16 + data.len())) as u64
@@ -1430,7 +1434,7 @@ fn bytes_of_texts<T: Coded>(object: &T) -> u64 {
     (size_of::<T>() + 2 * encoded(object).len()) as u64
 }
 
-impl Tracked for Pair {
+impl Tracked for ConsulKey {
     fn bytes(&self) -> u64 {
         (size_of::<Self>() + 16 + self.key.len() + self.value.len()) as u64
     }
@@ -1461,7 +1465,7 @@ impl Tracked for LockDelay {
     }
 }
 
-impl Tracked for NodeSession {
+impl Tracked for ConsulSession {
     fn bytes(&self) -> u64 {
         bytes_of_texts(self)
     }
@@ -1477,7 +1481,7 @@ impl Tracked for CatalogNode {
     }
 
     fn deadline(&self) -> Option<LogTime> {
-        self.leaves
+        self.remove_at
     }
 
     fn session(&self) -> Option<SessionId> {
@@ -1497,7 +1501,7 @@ impl Tracked for CatalogCheck {
     }
 
     fn deadline(&self) -> Option<LogTime> {
-        self.pulse.map(|(until, _)| until).into_iter().chain(self.leaves).min()
+        self.heartbeat_deadline.map(|(until, _)| until).into_iter().chain(self.remove_at).min()
     }
 }
 
@@ -1507,7 +1511,7 @@ impl Tracked for Event {
     }
 }
 
-impl Tracked for Marker {}
+impl Tracked for TableIndex {}
 
 // ---- Access control ----
 
@@ -1564,7 +1568,7 @@ coded_struct! {
 coded_enum! {
     /// The kind of things that a right is for. The numbers are stored and never change.
     #[derive(Copy, Eq, PartialOrd, Ord, Hash)]
-    pub enum Kind as "a kind of things" {
+    pub enum Kind as "a resource kind" {
         Keys = 1,
         Locks = 2,
         /// Sequences too.
@@ -1580,7 +1584,7 @@ coded_enum! {
         /// Sessions of other users. Every user has its own without a right.
         Sessions = 12,
         /// The nodes that ZooKeeper's clients share.
-        Nodes = 13,
+        Znodes = 13,
         // These belong to the whole cluster and have no names.
         Members = 32,
         Backups = 33,
@@ -1600,7 +1604,7 @@ pub(crate) const KINDS: [(Kind, &str); 14] = [
     (Kind::Configs, "configs"),
     (Kind::Services, "services"),
     (Kind::Sessions, "sessions"),
-    (Kind::Nodes, "nodes"),
+    (Kind::Znodes, "nodes"),
     (Kind::Members, "members"),
     (Kind::Backups, "backups"),
     (Kind::History, "history"),
@@ -1611,7 +1615,7 @@ impl Kind {
         KINDS.iter().find(|(kind, _)| *kind == self).map_or("", |(_, name)| name)
     }
 
-    pub(crate) fn is_of_cluster(self) -> bool {
+    pub(crate) fn is_cluster_wide(self) -> bool {
         self >= Self::Members
     }
 
@@ -1627,7 +1631,7 @@ impl Kind {
             b'i' => Self::Idempotency,
             b'q' | b'j' => Self::Queues,
             b't' => Self::Schedules,
-            b'z' => Self::Nodes,
+            b'z' => Self::Znodes,
             _ => return None,
         })
     }
@@ -1637,17 +1641,17 @@ coded_struct! {
     /// A right for a range of names, written as in etcd: an empty end means one name, and an end of
     /// one zero byte means all names from the first on.
     #[derive(Eq, PartialOrd, Ord)]
-    pub struct Right as "a right" {
+    pub struct Permission as "a permission" {
         pub namespace: NamespaceId,
         pub kind: Kind,
         pub key: Box<[u8]>,
         pub range_end: Box<[u8]>,
         /// The numbers of its verbs, combined.
-        pub may: u8,
+        pub verbs: u8,
     }
 }
 
-impl Right {
+impl Permission {
     fn bytes(&self) -> u64 {
         64 + (self.key.len() + self.range_end.len()) as u64
     }
@@ -1656,7 +1660,7 @@ impl Right {
 coded_struct! {
     #[derive(Default)]
     pub struct Role as "a role" {
-        pub rights: Vec<Right>,
+        pub permissions: Vec<Permission>,
     }
 }
 
@@ -1690,7 +1694,7 @@ impl Tracked for Logouts {
 
 impl Tracked for Role {
     fn bytes(&self) -> u64 {
-        self.rights.iter().map(|right| 2 * right.bytes()).sum()
+        self.permissions.iter().map(|permission| 2 * permission.bytes()).sum()
     }
 }
 

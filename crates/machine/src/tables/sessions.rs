@@ -17,7 +17,7 @@ use std::sync::Arc;
 use crate::entry::codec::Write as _;
 use crate::entry::codec::{DecodeError, Reader};
 use crate::entry::coded::{Coded, coded_struct};
-use crate::entry::command::{OnExpire, SessionCreate, SessionFace};
+use crate::entry::command::{OnExpire, SessionApi, SessionCreate};
 use crate::entry::record::{Meta, Record};
 use crate::tables::counts::{ByNamespace, CountBy};
 use crate::tables::locks::{read_key, write_key};
@@ -35,7 +35,7 @@ pub struct SessionInfo {
     pub id: SessionId,
     pub token: SessionToken,
     pub namespace: NamespaceId,
-    pub face: SessionFace,
+    pub api: SessionApi,
     pub ttl_ms: u64,
     pub on_expire: OnExpire,
     pub name: Box<str>,
@@ -54,8 +54,8 @@ pub struct SessionInfo {
 
 /// Something other than a key that a session owns. It is released, or ends, with the session.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SessionThing {
-    pub kind: ThingKind,
+pub struct SessionResource {
+    pub kind: ResourceKind,
     /// The key that access rights are checked for.
     pub key: Key,
     pub name: Vec<u8>,
@@ -64,7 +64,7 @@ pub struct SessionThing {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ThingKind {
+pub enum ResourceKind {
     Lock,
     /// A hold that is not confirmed, named `pool/id`.
     Reservation,
@@ -73,13 +73,13 @@ pub enum ThingKind {
     LockWait,
     ReservationWait,
     /// An ephemeral node, named by its path.
-    Node,
+    Znode,
 }
 
 /// A live session. Cloning is cheap, because what never changes is shared.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Session {
-    pub(crate) facts: Arc<SessionFacts>,
+    pub(crate) attrs: Arc<SessionAttrs>,
     pub(crate) remaining_ms: Option<u64>,
     /// The newest releases, oldest first, so that a repeated one gets the first reply.
     pub(crate) released: Vec<(ObjectKey, Revision)>,
@@ -89,7 +89,7 @@ pub(crate) struct Session {
 
 coded_struct! {
     /// What never changes during the life of a session.
-    pub(crate) struct SessionFacts as "a session" {
+    pub(crate) struct SessionAttrs as "a session" {
         pub(crate) create: SessionCreate,
         pub(crate) token: SessionToken,
         /// The index of its creation among the changes of that revision.
@@ -102,13 +102,13 @@ coded_struct! {
 }
 
 impl Session {
-    pub(crate) fn new(facts: SessionFacts) -> Self {
-        let connection = first_connection(&facts);
-        Self { facts: Arc::new(facts), remaining_ms: None, released: Vec::new(), connection }
+    pub(crate) fn new(attrs: SessionAttrs) -> Self {
+        let connection = first_connection(&attrs);
+        Self { attrs: Arc::new(attrs), remaining_ms: None, released: Vec::new(), connection }
     }
 
     pub(crate) fn is_native(&self) -> bool {
-        self.facts.create.face == SessionFace::Native
+        self.attrs.create.api == SessionApi::Native
     }
 
     pub(crate) fn has_released(&self, lock: &ObjectKey, token: Revision) -> bool {
@@ -124,17 +124,17 @@ impl Session {
 
     /// The record that watchers of the native space see while the session lives.
     pub(crate) fn record(&self) -> Record {
-        self.record_at(Revision(self.facts.token), self.facts.index)
+        self.record_at(Revision(self.attrs.token), self.attrs.index)
     }
 
     /// The same after a later change.
     pub(crate) fn record_at(&self, at: Revision, index: u32) -> Record {
-        let create = &self.facts.create;
+        let create = &self.attrs.create;
         let meta = Meta {
             tombstone: false,
             mod_revision: at,
             index,
-            create_revision: Revision(self.facts.token),
+            create_revision: Revision(self.attrs.token),
             version: 1,
             owner: create.id,
         };
@@ -146,15 +146,15 @@ impl Session {
     /// The key under which watchers of the namespace see it: `s` and its id.
     pub(crate) fn native_key(&self) -> Key {
         let mut name = *b"s\0\0\0\0\0\0\0\0";
-        name[1..].copy_from_slice(&self.facts.create.id.0.to_be_bytes());
-        Key::new(Space::Native, self.facts.namespace, &name)
+        name[1..].copy_from_slice(&self.attrs.create.id.0.to_be_bytes());
+        Key::new(Space::Native, self.attrs.namespace, &name)
     }
 
     fn bytes(&self) -> u64 {
-        let create = &self.facts.create;
+        let create = &self.attrs.create;
         let metadata: usize = create.metadata.iter().map(|(k, v)| k.len() + v.len() + 64).sum();
         let released: usize = self.released.iter().map(|(lock, _)| lock.as_bytes().len() + 46).sum();
-        (SESSION_BYTES + create.name.len() + self.facts.principal.len() + metadata + released) as u64
+        (SESSION_BYTES + create.name.len() + self.attrs.principal.len() + metadata + released) as u64
     }
 }
 
@@ -202,16 +202,16 @@ impl Sessions {
     /// Puts, replaces or removes a session. Returns the old one; putting it back undoes the change.
     pub(crate) fn set(&mut self, id: SessionId, session: Option<Session>) -> Option<Session> {
         if let Some(session) = &session {
-            self.bytes.add(session.facts.namespace, session.bytes());
+            self.bytes.add(session.attrs.namespace, session.bytes());
         }
-        let new = session.as_ref().map(|session| session.facts.clone());
+        let new = session.as_ref().map(|session| session.attrs.clone());
         let old = self.table.set(id, session);
         if let Some(old) = &old {
-            self.bytes.remove(old.facts.namespace, old.bytes());
+            self.bytes.remove(old.attrs.namespace, old.bytes());
         }
-        let facts = old.as_ref().map(|old| &old.facts);
-        if !matches!((facts, &new), (Some(old), Some(new)) if Arc::ptr_eq(old, new)) {
-            if let Some(old) = facts {
+        let attrs = old.as_ref().map(|old| &old.attrs);
+        if !matches!((attrs, &new), (Some(old), Some(new)) if Arc::ptr_eq(old, new)) {
+            if let Some(old) = attrs {
                 self.counts.remove(old.namespace, 1);
                 self.by_user.remove(&(old.namespace, old.principal.clone(), id));
                 assert!(self.by_namespace.remove(&(old.namespace, id)), "session {id} had no namespace");
@@ -239,12 +239,12 @@ impl Sessions {
 
     /// Returns true if the key was attached.
     pub(crate) fn detach(&mut self, id: SessionId, key: &[u8]) -> bool {
-        let there = self.attached.remove(&(id, Key::from_bytes(key)));
-        if there {
+        let was_attached = self.attached.remove(&(id, Key::from_bytes(key)));
+        if was_attached {
             self.attached_counts.remove(&id, 1);
             self.bytes.remove(Key::namespace_of(key), (ATTACHED_BYTES + key.len()) as u64);
         }
-        there
+        was_attached
     }
 
     pub(crate) fn key_count(&self, id: SessionId) -> u64 {
@@ -283,34 +283,34 @@ impl Sessions {
 }
 
 /// The token of the session is that of its first connection.
-fn first_connection(facts: &SessionFacts) -> (Revision, u64) {
-    (Revision(facts.token), 0)
+fn first_connection(attrs: &SessionAttrs) -> (Revision, u64) {
+    (Revision(attrs.token), 0)
 }
 
 /// Appends a session in the format of snapshots.
 pub(crate) fn write(b: &mut Vec<u8>, session: &Session) {
-    let is_of_tree = session.connection != first_connection(&session.facts);
-    b.push(if is_of_tree { TREE_FORMAT } else { SESSION_FORMAT });
-    session.facts.write(b);
+    let has_connection = session.connection != first_connection(&session.attrs);
+    b.push(if has_connection { TREE_FORMAT } else { SESSION_FORMAT });
+    session.attrs.write(b);
     session.remaining_ms.write(b);
     b.list(&session.released, |b, (lock, token)| {
         write_key(b, lock);
         token.write(b);
     });
-    if is_of_tree {
+    if has_connection {
         session.connection.write(b);
     }
 }
 
 pub(crate) fn read(r: &mut Reader<'_>) -> Result<Session, DecodeError> {
-    const WHAT: &str = "a session";
-    let format = r.byte(WHAT)?;
+    const SUBJECT: &str = "a session";
+    let format = r.byte(SUBJECT)?;
     if ![SESSION_FORMAT, TREE_FORMAT].contains(&format) {
-        return Err(DecodeError::UnknownFormat { what: WHAT, format });
+        return Err(DecodeError::UnknownFormat { subject: SUBJECT, format });
     }
-    let facts = Arc::<SessionFacts>::read(r, WHAT)?;
-    let remaining_ms = Coded::read(r, WHAT)?;
-    let released = r.list(WHAT, |r| Ok((read_key(r)?, Revision::read(r, WHAT)?)))?;
-    let connection = if format == TREE_FORMAT { Coded::read(r, WHAT)? } else { first_connection(&facts) };
-    Ok(Session { facts, remaining_ms, released, connection })
+    let attrs = Arc::<SessionAttrs>::read(r, SUBJECT)?;
+    let remaining_ms = Coded::read(r, SUBJECT)?;
+    let released = r.list(SUBJECT, |r| Ok((read_key(r)?, Revision::read(r, SUBJECT)?)))?;
+    let connection = if format == TREE_FORMAT { Coded::read(r, SUBJECT)? } else { first_connection(&attrs) };
+    Ok(Session { attrs, remaining_ms, released, connection })
 }

@@ -23,7 +23,7 @@ struct Snapshot<K, V> {
     written: Option<K>,
     /// The old values of entries that changed before they were written. `None`: the entry did not
     /// exist.
-    aside: Map<K, Option<V>>,
+    old_values: Map<K, Option<V>>,
 }
 
 impl<K, V> Default for SnapMap<K, V> {
@@ -44,17 +44,17 @@ impl<K: Ord + Clone, V: Clone> SnapMap<K, V> {
 
     /// Counts as a change, even if the caller does not change the value.
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        self.keep_aside(key);
+        self.save_old_value(key);
         self.map.get_mut(key)
     }
 
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
-        self.keep_aside(&key);
+        self.save_old_value(&key);
         self.map.insert(key, value)
     }
 
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
-        self.keep_aside(key);
+        self.save_old_value(key);
         self.map.remove(key)
     }
 
@@ -107,8 +107,8 @@ impl<K: Ord + Clone, V: Clone> SnapMap<K, V> {
         while slice.len() < max {
             let from = snapshot.written.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
             let now = self.map.range((from, Bound::Unbounded)).next();
-            // Everything that was written has left `aside`.
-            let old = snapshot.aside.first_key_value();
+            // Everything that was written has left `old_values`.
+            let old = snapshot.old_values.first_key_value();
             let (key, value) = match (now, old) {
                 (None, None) => {
                     self.snapshot = None;
@@ -118,19 +118,19 @@ impl<K: Ord + Clone, V: Clone> SnapMap<K, V> {
                 (_, Some((o, v))) => (o.clone(), v.clone()),
                 (Some((n, v)), None) => (n.clone(), Some(v.clone())),
             };
-            snapshot.aside.remove(&key);
+            snapshot.old_values.remove(&key);
             snapshot.written = Some(key.clone());
             slice.extend(value.map(|v| (key, v)));
         }
         slice
     }
 
-    fn keep_aside(&mut self, key: &K) {
+    fn save_old_value(&mut self, key: &K) {
         steps::count(1);
         let Some(snapshot) = &mut self.snapshot else { return };
         let unwritten = snapshot.written.as_ref().is_none_or(|w| w < key);
-        if unwritten && !snapshot.aside.contains_key(key) {
-            snapshot.aside.insert(key.clone(), self.map.get(key).cloned());
+        if unwritten && !snapshot.old_values.contains_key(key) {
+            snapshot.old_values.insert(key.clone(), self.map.get(key).cloned());
         }
     }
 }
@@ -145,7 +145,7 @@ pub(crate) trait SnapTable {
 impl<K, V> SnapTable for SnapMap<K, V> {
     fn begin(&mut self) {
         assert!(self.snapshot.is_none(), "one snapshot at a time");
-        self.snapshot = Some(Snapshot { written: None, aside: Map::default() });
+        self.snapshot = Some(Snapshot { written: None, old_values: Map::default() });
     }
 
     fn abort(&mut self) {
@@ -166,7 +166,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[derive(Clone, Debug)]
-    enum Step {
+    enum MapAction {
         Insert(u8, u32),
         Remove(u8),
         Change(u8, u32),
@@ -175,14 +175,14 @@ mod tests {
         Abort,
     }
 
-    fn step() -> impl Strategy<Value = Step> {
+    fn step() -> impl Strategy<Value = MapAction> {
         prop_oneof![
-            4 => (0u8..40, any::<u32>()).prop_map(|(k, v)| Step::Insert(k, v)),
-            3 => (0u8..40).prop_map(Step::Remove),
-            3 => (0u8..40, any::<u32>()).prop_map(|(k, v)| Step::Change(k, v)),
-            2 => Just(Step::Begin),
-            3 => (1usize..9).prop_map(Step::Slice),
-            1 => Just(Step::Abort),
+            4 => (0u8..40, any::<u32>()).prop_map(|(k, v)| MapAction::Insert(k, v)),
+            3 => (0u8..40).prop_map(MapAction::Remove),
+            3 => (0u8..40, any::<u32>()).prop_map(|(k, v)| MapAction::Change(k, v)),
+            2 => Just(MapAction::Begin),
+            3 => (1usize..9).prop_map(MapAction::Slice),
+            1 => Just(MapAction::Abort),
         ]
     }
 
@@ -197,9 +197,9 @@ mod tests {
             let mut running: Option<(BTreeMap<u8, u32>, BTreeMap<u8, u32>)> = None;
             for step in steps {
                 match step {
-                    Step::Insert(k, v) => assert_eq!(map.insert(k, v), model.insert(k, v)),
-                    Step::Remove(k) => assert_eq!(map.remove(&k), model.remove(&k)),
-                    Step::Change(k, v) => {
+                    MapAction::Insert(k, v) => assert_eq!(map.insert(k, v), model.insert(k, v)),
+                    MapAction::Remove(k) => assert_eq!(map.remove(&k), model.remove(&k)),
+                    MapAction::Change(k, v) => {
                         if let Some(slot) = map.get_mut(&k) {
                             *slot = v;
                         }
@@ -207,11 +207,11 @@ mod tests {
                             *slot = v;
                         }
                     }
-                    Step::Begin if running.is_none() => {
+                    MapAction::Begin if running.is_none() => {
                         map.begin();
                         running = Some((model.clone(), BTreeMap::new()));
                     }
-                    Step::Slice(max) => {
+                    MapAction::Slice(max) => {
                         let slice = map.next_slice(max);
                         match &mut running {
                             None => assert!(slice.is_empty()),
@@ -228,11 +228,11 @@ mod tests {
                             }
                         }
                     }
-                    Step::Abort => {
+                    MapAction::Abort => {
                         map.abort();
                         running = None;
                     }
-                    Step::Begin => {}
+                    MapAction::Begin => {}
                 }
                 assert!(map.iter().eq(model.iter()));
                 assert_eq!(map.len(), model.len());

@@ -29,40 +29,40 @@ pub(crate) fn count(_steps: usize) {
     STEPS.set(STEPS.get().wrapping_add(_steps));
 }
 
-pub(crate) type Map<K, V> = Counted<BTreeMap<K, V>>;
-pub(crate) type Set<T> = Counted<BTreeSet<T>>;
+pub(crate) type Map<K, V> = StepCounter<BTreeMap<K, V>>;
+pub(crate) type Set<T> = StepCounter<BTreeSet<T>>;
 
 /// A collection whose scans count. Its methods hide those of the same name in the collection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Counted<C>(C);
+pub(crate) struct StepCounter<C>(C);
 
 #[allow(dead_code, reason = "a new scan must count, whichever method it uses")]
 impl<K: Ord, V> Map<K, V> {
-    pub(crate) fn iter(&self) -> Walk<btree_map::Iter<'_, K, V>> {
-        Walk(self.0.iter())
+    pub(crate) fn iter(&self) -> CountingIter<btree_map::Iter<'_, K, V>> {
+        CountingIter(self.0.iter())
     }
 
-    pub(crate) fn iter_mut(&mut self) -> Walk<btree_map::IterMut<'_, K, V>> {
-        Walk(self.0.iter_mut())
+    pub(crate) fn iter_mut(&mut self) -> CountingIter<btree_map::IterMut<'_, K, V>> {
+        CountingIter(self.0.iter_mut())
     }
 
-    pub(crate) fn keys(&self) -> Walk<btree_map::Keys<'_, K, V>> {
-        Walk(self.0.keys())
+    pub(crate) fn keys(&self) -> CountingIter<btree_map::Keys<'_, K, V>> {
+        CountingIter(self.0.keys())
     }
 
-    pub(crate) fn values(&self) -> Walk<btree_map::Values<'_, K, V>> {
-        Walk(self.0.values())
+    pub(crate) fn values(&self) -> CountingIter<btree_map::Values<'_, K, V>> {
+        CountingIter(self.0.values())
     }
 
-    pub(crate) fn values_mut(&mut self) -> Walk<btree_map::ValuesMut<'_, K, V>> {
-        Walk(self.0.values_mut())
+    pub(crate) fn values_mut(&mut self) -> CountingIter<btree_map::ValuesMut<'_, K, V>> {
+        CountingIter(self.0.values_mut())
     }
 
-    pub(crate) fn range<Q: Ord + ?Sized>(&self, range: impl RangeBounds<Q>) -> Walk<btree_map::Range<'_, K, V>>
+    pub(crate) fn range<Q: Ord + ?Sized>(&self, range: impl RangeBounds<Q>) -> CountingIter<btree_map::Range<'_, K, V>>
     where
         K: Borrow<Q>,
     {
-        Walk(self.0.range(range))
+        CountingIter(self.0.range(range))
     }
 
     pub(crate) fn retain(&mut self, keep: impl FnMut(&K, &mut V) -> bool) {
@@ -73,12 +73,12 @@ impl<K: Ord, V> Map<K, V> {
 
 #[allow(dead_code, reason = "a new scan must count, whichever method it uses")]
 impl<T: Ord> Set<T> {
-    pub(crate) fn iter(&self) -> Walk<btree_set::Iter<'_, T>> {
-        Walk(self.0.iter())
+    pub(crate) fn iter(&self) -> CountingIter<btree_set::Iter<'_, T>> {
+        CountingIter(self.0.iter())
     }
 
-    pub(crate) fn range(&self, range: impl RangeBounds<T>) -> Walk<btree_set::Range<'_, T>> {
-        Walk(self.0.range(range))
+    pub(crate) fn range(&self, range: impl RangeBounds<T>) -> CountingIter<btree_set::Range<'_, T>> {
+        CountingIter(self.0.range(range))
     }
 
     pub(crate) fn retain(&mut self, keep: impl FnMut(&T) -> bool) {
@@ -88,9 +88,9 @@ impl<T: Ord> Set<T> {
 }
 
 #[allow(dead_code, reason = "a new scan must count, whichever method it uses")]
-impl<T> Counted<VecDeque<T>> {
-    pub(crate) fn iter(&self) -> Walk<vec_deque::Iter<'_, T>> {
-        Walk(self.0.iter())
+impl<T> StepCounter<VecDeque<T>> {
+    pub(crate) fn iter(&self) -> CountingIter<vec_deque::Iter<'_, T>> {
+        CountingIter(self.0.iter())
     }
 
     pub(crate) fn retain(&mut self, keep: impl FnMut(&T) -> bool) {
@@ -99,7 +99,7 @@ impl<T> Counted<VecDeque<T>> {
     }
 }
 
-impl<C> Deref for Counted<C> {
+impl<C> Deref for StepCounter<C> {
     type Target = C;
 
     fn deref(&self) -> &C {
@@ -107,13 +107,13 @@ impl<C> Deref for Counted<C> {
     }
 }
 
-impl<C> DerefMut for Counted<C> {
+impl<C> DerefMut for StepCounter<C> {
     fn deref_mut(&mut self) -> &mut C {
         &mut self.0
     }
 }
 
-impl<T, C: FromIterator<T>> FromIterator<T> for Counted<C> {
+impl<T, C: FromIterator<T>> FromIterator<T> for StepCounter<C> {
     fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Self {
         Self(items.into_iter().collect())
     }
@@ -121,18 +121,18 @@ impl<T, C: FromIterator<T>> FromIterator<T> for Counted<C> {
 
 impl<'a, T> IntoIterator for &'a Set<T> {
     type Item = &'a T;
-    type IntoIter = Walk<btree_set::Iter<'a, T>>;
+    type IntoIter = CountingIter<btree_set::Iter<'a, T>>;
 
     fn into_iter(self) -> Self::IntoIter {
-        Walk(self.0.iter())
+        CountingIter(self.0.iter())
     }
 }
 
 /// An iterator that counts a step for each item.
 #[derive(Clone)]
-pub(crate) struct Walk<I>(I);
+pub(crate) struct CountingIter<I>(I);
 
-impl<I: Iterator> Iterator for Walk<I> {
+impl<I: Iterator> Iterator for CountingIter<I> {
     type Item = I::Item;
 
     fn next(&mut self) -> Option<I::Item> {
@@ -144,10 +144,10 @@ impl<I: Iterator> Iterator for Walk<I> {
     }
 }
 
-impl<I: DoubleEndedIterator> DoubleEndedIterator for Walk<I> {
+impl<I: DoubleEndedIterator> DoubleEndedIterator for CountingIter<I> {
     fn next_back(&mut self) -> Option<I::Item> {
         self.0.next_back().inspect(|_| count(1))
     }
 }
 
-impl<I: ExactSizeIterator> ExactSizeIterator for Walk<I> {}
+impl<I: ExactSizeIterator> ExactSizeIterator for CountingIter<I> {}

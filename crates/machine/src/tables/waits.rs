@@ -11,14 +11,14 @@ use std::sync::Arc;
 use prost::Message;
 use tenure_wire::tenure::v1;
 
-use crate::entry::calls::{Answer, Call};
+use crate::entry::calls::{Call, CallReply};
 use crate::entry::codec::{self, DecodeError, Reader};
 use crate::entry::coded::Coded;
 use crate::entry::coded::{coded_enum, coded_struct};
-use crate::entry::command::{Added, Asked, Proof, Ticket};
+use crate::entry::command::{LoggedCall, LoginProof, ServerInput, Ticket};
 use crate::entry::reply::OpReply;
 use crate::entry::request_id::RequestId;
-use crate::tables::counts::{ByNamespace, CountBy, take_from};
+use crate::tables::counts::{ByNamespace, CountBy, subtract};
 use crate::tables::locks::{HoldMode, OwnerKey, owner_digest};
 use crate::tables::schema::{self, LOCKS, ObjectKey};
 use crate::tables::snapmap::SnapMap;
@@ -44,21 +44,21 @@ coded_struct! {
         /// Every caller that sent this request, the newest last. All of them get the reply.
         pub(crate) callers: Vec<Ticket>,
         pub(crate) principal: Box<str>,
-        pub(crate) proof: Option<Proof>,
+        pub(crate) proof: Option<LoginProof>,
         pub(crate) request: Option<RequestId>,
         /// Which list of the transaction the operation was in.
         pub(crate) succeeded: bool,
-        pub(crate) wanted: Wanted,
+        pub(crate) target: WaitTarget,
     }
 }
 
 coded_enum! {
     /// What a waiter asks for.
-    pub(crate) enum Wanted as "a wait" {
+    pub(crate) enum WaitTarget as "a wait" {
         /// Locks. Their names are the queues.
         Lock(Box<AcquireOptions>) = 1,
         /// A call, in the namespace of its transaction.
-        Call(Box<Asked>) = 2,
+        Call(Box<LoggedCall>) = 2,
         /// A job.
         Receive(Arc<WaitingReceive>) = 3,
     }
@@ -128,7 +128,7 @@ coded_struct! {
     pub(crate) struct WaitingReceive as "a waiting receive" {
         pub(crate) receive: v1::ReceiveRequest,
         /// The reply so far. An ack that also receives has already settled its receipts.
-        pub(crate) answer: Answer,
+        pub(crate) reply: CallReply,
     }
 }
 
@@ -138,33 +138,33 @@ impl WaitingReceive {
         self.receive.encoded_len() + 32 * (self.receive.queues.len() + self.receive.groups.len())
     }
 
-    pub(crate) fn answer(&self, jobs: Vec<v1::DeliveredJob>, waited_ms: u64) -> OpReply {
-        let mut answer = self.answer.clone();
-        if let Answer::JobReceive(reply) | Answer::JobAck(reply) = &mut answer {
+    pub(crate) fn reply_with(&self, jobs: Vec<v1::DeliveredJob>, waited_ms: u64) -> OpReply {
+        let mut call_reply = self.reply.clone();
+        if let CallReply::JobReceive(reply) | CallReply::JobAck(reply) = &mut call_reply {
             (reply.jobs, reply.waited_ms) = (jobs, waited_ms);
         }
-        answer.into()
+        call_reply.into()
     }
 }
 
-impl From<Call> for Wanted {
+impl From<Call> for WaitTarget {
     fn from(call: Call) -> Self {
-        Self::Call(Box::new(Asked { call, added: Added::Nothing }))
+        Self::Call(Box::new(LoggedCall { call, server_input: ServerInput::Nothing }))
     }
 }
 
 impl Waiter {
     /// The call that waits, if it is a call.
     pub(crate) fn call(&self) -> Option<&Call> {
-        match &self.wanted {
-            Wanted::Call(asked) => Some(&asked.call),
+        match &self.target {
+            WaitTarget::Call(logged) => Some(&logged.call),
             _ => None,
         }
     }
 
     /// The acquire that waits, if it is one.
     pub(crate) fn acquire(&self) -> Option<Acquire> {
-        let Wanted::Lock(options) = &self.wanted else { return None };
+        let WaitTarget::Lock(options) = &self.target else { return None };
         Some(Acquire {
             items: self.lock_items(),
             session: self.session,
@@ -176,18 +176,18 @@ impl Waiter {
 
     /// The locks that it waits for, with their modes. Empty if it waits for something else.
     pub(crate) fn lock_items(&self) -> Vec<(ObjectKey, HoldMode)> {
-        let Wanted::Lock(options) = &self.wanted else { return Vec::new() };
+        let WaitTarget::Lock(options) = &self.target else { return Vec::new() };
         self.on.iter().cloned().zip(options.modes.iter().copied()).collect()
     }
 
     /// The mode in which it wants this lock.
     pub(crate) fn mode_of(&self, lock: &ObjectKey) -> Option<HoldMode> {
-        let Wanted::Lock(options) = &self.wanted else { return None };
+        let WaitTarget::Lock(options) = &self.target else { return None };
         self.on.iter().position(|on| on == lock).map(|at| options.modes[at])
     }
 
     /// The queue, if there is only one.
-    pub(crate) fn only(&self) -> Option<&ObjectKey> {
+    pub(crate) fn single_queue(&self) -> Option<&ObjectKey> {
         match &self.on[..] {
             [one] => Some(one),
             _ => None,
@@ -205,15 +205,15 @@ impl Waiter {
 
     fn bytes(&self) -> u64 {
         let on: usize = self.on.iter().map(|key| key.as_bytes().len() + 64).sum();
-        let wanted = match &self.wanted {
-            Wanted::Lock(options) => 64 + 12 * options.modes.len(),
-            Wanted::Receive(waiting) => waiting.bytes(),
-            Wanted::Call(asked) => {
-                let fixed = if matches!(asked.call, Call::Reserve(_)) { 1_024 } else { 512 };
-                fixed + 2 * asked.call.encoded_len()
+        let target = match &self.target {
+            WaitTarget::Lock(options) => 64 + 12 * options.modes.len(),
+            WaitTarget::Receive(waiting) => waiting.bytes(),
+            WaitTarget::Call(logged) => {
+                let fixed = if matches!(logged.call, Call::Reserve(_)) { 1_024 } else { 512 };
+                fixed + 2 * logged.call.encoded_len()
             }
         };
-        (WAITER_BYTES + on + wanted + 2 * self.owner.len() + self.principal.len()) as u64
+        (WAITER_BYTES + on + target + 2 * self.owner.len() + self.principal.len()) as u64
     }
 }
 
@@ -229,7 +229,7 @@ const WAITER_FORMAT: u8 = 1;
 pub(crate) type WaiterPosition = (i64, WaiterNumber);
 
 #[derive(Default)]
-struct Queue {
+struct WaitQueue {
     order: Set<WaiterPosition>,
     owners: Set<(OwnerKey, WaiterNumber)>,
     sessions: Set<(SessionId, WaiterNumber)>,
@@ -240,7 +240,7 @@ struct Queue {
 }
 
 /// A request without its acknowledgement, which is not part of its identity.
-fn bare(request: RequestId) -> RequestId {
+fn without_ack(request: RequestId) -> RequestId {
     match request {
         RequestId::Session { session, seq, .. } => RequestId::Session { session, seq, acked_below: 0 },
         RequestId::Series { series, seq, .. } => RequestId::Series { series, seq, acked_below: 0 },
@@ -253,7 +253,7 @@ const BUSY: u32 = u32::MAX;
 
 /// The group of a waiter whose owner waits for nothing else.
 fn group_of(waiter: &Waiter) -> u32 {
-    match waiter.only().and_then(|on| waiter.mode_of(on)) {
+    match waiter.single_queue().and_then(|on| waiter.mode_of(on)) {
         Some(HoldMode::Exclusive) => 0,
         Some(HoldMode::Shared) => 1,
         Some(HoldMode::Permits(permits)) => permits.count.saturating_add(1).min(BUSY - 1),
@@ -266,23 +266,23 @@ fn user_digest(user: &str) -> Option<u64> {
 }
 
 /// The queue of jobs, if this is where receivers wait for one of its groups.
-fn queue_of_group(place: &ObjectKey) -> Option<ObjectKey> {
-    if place.kind() != <schema::Queue as schema::Stored>::KIND {
+fn queue_of_group(key: &ObjectKey) -> Option<ObjectKey> {
+    if key.kind() != <schema::Queue as schema::Stored>::KIND {
         return None;
     }
-    let end = place.name().iter().position(|byte| *byte == 0)?;
-    Some(ObjectKey::new(place.kind(), place.namespace(), &place.name()[..end]))
+    let end = key.name().iter().position(|byte| *byte == 0)?;
+    Some(ObjectKey::new(key.kind(), key.namespace(), &key.name()[..end]))
 }
 
-impl Queue {
-    fn join_group(&mut self, group: u32, turn: WaiterPosition) {
-        self.groups.entry(group).or_default().insert(turn);
+impl WaitQueue {
+    fn join_group(&mut self, group: u32, position: WaiterPosition) {
+        self.groups.entry(group).or_default().insert(position);
     }
 
-    fn leave_group(&mut self, group: u32, turn: WaiterPosition) {
-        let turns = self.groups.get_mut(&group).expect("a waiter for a lock is in one group");
-        assert!(turns.remove(&turn), "{turn:?} is in another group than {group}");
-        if turns.is_empty() {
+    fn leave_group(&mut self, group: u32, position: WaiterPosition) {
+        let positions = self.groups.get_mut(&group).expect("a waiter for a lock is in one group");
+        assert!(positions.remove(&position), "{position:?} is in another group than {group}");
+        if positions.is_empty() {
             self.groups.remove(&group);
         }
     }
@@ -298,15 +298,15 @@ pub(crate) struct Waits {
     by_owner: Set<(u64, OwnerKey, WaiterNumber)>,
     /// By the digest of the user. Callers without a user are left out.
     by_user: Set<(u64, WaiterNumber)>,
-    queues: Map<ObjectKey, Queue>,
+    queues: Map<ObjectKey, WaitQueue>,
     /// How many receivers wait for groups, by their queue of jobs.
     of_groups: CountBy<ObjectKey>,
     deadlines: Set<(LogTime, WaiterNumber)>,
     counts: CountBy<SessionId>,
     /// How many waiters wait for several things at once.
-    of_several: u64,
+    multi_queue_waiters: u64,
     /// How many waiters have a priority above the normal one.
-    preferred: u64,
+    high_priority: u64,
     pub(crate) bytes: ByNamespace,
 }
 
@@ -323,10 +323,10 @@ impl Waits {
     pub(crate) fn set(&mut self, number: WaiterNumber, waiter: Option<Waiter>) -> Option<Waiter> {
         let old = self.table.remove(&number);
         if let Some(old) = &old {
-            self.forget(number, old);
+            self.remove_from_indexes(number, old);
         }
         if let Some(new) = waiter {
-            self.note(number, &new);
+            self.add_to_indexes(number, &new);
             self.table.insert(number, new);
         }
         old
@@ -340,12 +340,12 @@ impl Waits {
         (callers.len() > CALLERS_MAX).then(|| callers.remove(0))
     }
 
-    fn forget(&mut self, number: WaiterNumber, old: &Waiter) {
+    fn remove_from_indexes(&mut self, number: WaiterNumber, old: &Waiter) {
         let owner = old.owner_key();
         let is_lone = old.on.len() == 1 && !self.waits_elsewhere(&owner, number);
         self.bytes.remove(old.namespace(), old.bytes());
-        take_from(&mut self.of_several, u64::from(old.on.len() > 1));
-        take_from(&mut self.preferred, u64::from(old.rank < 0));
+        subtract(&mut self.multi_queue_waiters, u64::from(old.on.len() > 1));
+        subtract(&mut self.high_priority, u64::from(old.rank < 0));
         self.by_session.remove(&(old.session, number));
         self.by_owner.remove(&(owner.digest(), owner.clone(), number));
         if let Some(user) = user_digest(&old.principal) {
@@ -357,11 +357,11 @@ impl Waits {
         }
         for key in &old.on {
             let queue = self.queues.get_mut(key).expect("a waiter is in all its queues");
-            assert!(queue.order.remove(&(old.rank, number)), "waiter {number} has no place in the queue of {key:?}");
+            assert!(queue.order.remove(&(old.rank, number)), "waiter {number} is not in the queue of {key:?}");
             queue.owners.remove(&(owner.clone(), number));
             queue.sessions.remove(&(old.session, number));
             if let Some(request) = old.request {
-                queue.requests.remove(&(bare(request), number));
+                queue.requests.remove(&(without_ack(request), number));
             }
             if key.kind() == LOCKS {
                 queue.leave_group(if is_lone { group_of(old) } else { BUSY }, (old.rank, number));
@@ -376,15 +376,15 @@ impl Waits {
         self.counts.remove(&old.session, old.on.len() as u64);
     }
 
-    fn note(&mut self, number: WaiterNumber, new: &Waiter) {
+    fn add_to_indexes(&mut self, number: WaiterNumber, new: &Waiter) {
         let owner = new.owner_key();
         let is_lone = new.on.len() == 1 && !self.waits_elsewhere(&owner, number);
         if !is_lone {
             self.regroup_last_wait(&owner, true);
         }
         self.bytes.add(new.namespace(), new.bytes());
-        self.of_several += u64::from(new.on.len() > 1);
-        self.preferred += u64::from(new.rank < 0);
+        self.multi_queue_waiters += u64::from(new.on.len() > 1);
+        self.high_priority += u64::from(new.rank < 0);
         self.by_session.insert((new.session, number));
         self.by_owner.insert((owner.digest(), owner.clone(), number));
         self.by_user.extend(user_digest(&new.principal).map(|user| (user, number)));
@@ -397,7 +397,7 @@ impl Waits {
             queue.order.insert((new.rank, number));
             queue.owners.insert((owner.clone(), number));
             queue.sessions.insert((new.session, number));
-            queue.requests.extend(new.request.map(|request| (bare(request), number)));
+            queue.requests.extend(new.request.map(|request| (without_ack(request), number)));
             if key.kind() == LOCKS {
                 queue.join_group(if is_lone { group_of(new) } else { BUSY }, (new.rank, number));
             }
@@ -430,13 +430,13 @@ impl Waits {
         let [Some(number), None] = numbers else { return };
         let Some(waiter) = self.table.get(&number) else { return };
         let [key] = &waiter.on[..] else { return };
-        let (turn, group) = ((waiter.rank, number), group_of(waiter));
+        let (position, group) = ((waiter.rank, number), group_of(waiter));
         let (from, to) = if busy { (group, BUSY) } else { (BUSY, group) };
         if key.kind() == LOCKS
             && let Some(queue) = self.queues.get_mut(key)
         {
-            queue.leave_group(from, turn);
-            queue.join_group(to, turn);
+            queue.leave_group(from, position);
+            queue.join_group(to, position);
         }
     }
 
@@ -475,14 +475,14 @@ impl Waits {
     /// The queues whose names begin with this name and a zero byte, in the order in which their
     /// first waiters are served.
     pub(crate) fn queues_below(&self, key: &ObjectKey) -> Vec<ObjectKey> {
-        let mut queues: Vec<_> = self.below(key).map(|(place, queue)| (queue.order.first(), place)).collect();
+        let mut queues: Vec<_> = self.below(key).map(|(key, queue)| (queue.order.first(), key)).collect();
         queues.sort_unstable();
-        queues.into_iter().map(|(_, place)| place.clone()).collect()
+        queues.into_iter().map(|(_, key)| key.clone()).collect()
     }
 
-    fn below(&self, key: &ObjectKey) -> impl Iterator<Item = (&ObjectKey, &Queue)> {
+    fn below(&self, key: &ObjectKey) -> impl Iterator<Item = (&ObjectKey, &WaitQueue)> {
         let from = ObjectKey::new(key.kind(), key.namespace(), &[key.name(), b"\0"].concat());
-        self.queues.range(from.clone()..).take_while(move |(place, _)| place.as_bytes().starts_with(from.as_bytes()))
+        self.queues.range(from.clone()..).take_while(move |(key, _)| key.as_bytes().starts_with(from.as_bytes()))
     }
 
     /// The next waiter to be served.
@@ -500,12 +500,12 @@ impl Waits {
     }
 
     /// Whether a new waiter with this rank would have others ahead of it.
-    pub(crate) fn is_someone_ahead(&self, key: &ObjectKey, rank: i64) -> bool {
+    pub(crate) fn has_waiter_ahead(&self, key: &ObjectKey, rank: i64) -> bool {
         self.queues.get(key).and_then(|q| q.order.first()).is_some_and(|(first, _)| *first <= rank)
     }
 
     /// Whether a new waiter with this rank would be served before others.
-    pub(crate) fn is_someone_behind(&self, key: &ObjectKey, rank: i64) -> bool {
+    pub(crate) fn has_waiter_behind(&self, key: &ObjectKey, rank: i64) -> bool {
         self.queues.get(key).and_then(|q| q.order.last()).is_some_and(|(last, _)| *last > rank)
     }
 
@@ -521,17 +521,17 @@ impl Waits {
         max: usize,
     ) -> Vec<(WaiterNumber, &Waiter)> {
         let Some(queue) = self.queues.get(key).filter(|_| from < to) else { return Vec::new() };
-        let mut turns: Vec<WaiterPosition> = Vec::new();
+        let mut positions: Vec<WaiterPosition> = Vec::new();
         for (group, all) in queue.groups.iter() {
             // Two, because one may belong to the target itself.
-            turns.extend(all.range(from..to).take(if *group == BUSY { max } else { 2 }));
+            positions.extend(all.range(from..to).take(if *group == BUSY { max } else { 2 }));
         }
         let own = queue.owners.range((target.clone(), 0)..).take_while(|(owner, _)| owner == target);
         let own = own.take(max).filter_map(|(_, number)| Some((self.table.get(number)?.rank, *number)));
-        turns.extend(own.filter(|turn| (from..to).contains(turn)));
-        turns.sort_unstable();
-        turns.dedup();
-        turns.into_iter().filter_map(|(_, number)| Some((number, self.table.get(&number)?))).collect()
+        positions.extend(own.filter(|position| (from..to).contains(position)));
+        positions.sort_unstable();
+        positions.dedup();
+        positions.into_iter().filter_map(|(_, number)| Some((number, self.table.get(&number)?))).collect()
     }
 
     /// Whether an owner may be waiting for something. `false` is certain; `true` may be another
@@ -544,13 +544,13 @@ impl Waits {
 
     /// Whether any waiter waits for several things at once. Then a queue can have waiters although
     /// nothing holds what it is for.
-    pub(crate) fn any_of_several(&self) -> bool {
-        self.of_several > 0
+    pub(crate) fn any_multi_queue_waiter(&self) -> bool {
+        self.multi_queue_waiters > 0
     }
 
     /// Whether any waiter has a priority above the normal one.
-    pub(crate) fn any_preferred(&self) -> bool {
-        self.preferred > 0
+    pub(crate) fn any_high_priority(&self) -> bool {
+        self.high_priority > 0
     }
 
     /// Whether the owner waits in the queue.
@@ -569,7 +569,7 @@ impl Waits {
     /// request, so that it is no longer remembered.
     pub(crate) fn of_request_in(&self, key: &ObjectKey, request: &RequestId) -> Vec<WaiterNumber> {
         let Some(queue) = self.queues.get(key) else { return Vec::new() };
-        let request = bare(*request);
+        let request = without_ack(*request);
         queue.requests.range((request, 0)..=(request, WaiterNumber::MAX)).map(|(_, number)| *number).collect()
     }
 
@@ -618,15 +618,15 @@ pub(crate) fn write(b: &mut Vec<u8>, number: &WaiterNumber, waiter: &Waiter) {
 }
 
 pub(crate) fn read(r: &mut Reader<'_>) -> Result<(WaiterNumber, Waiter), DecodeError> {
-    const WHAT: &str = "a waiter";
-    r.format(WAITER_FORMAT, WHAT)?;
-    let number = r.varint(WHAT)?;
-    let waiter = Waiter::read(r, WHAT)?;
+    const SUBJECT: &str = "a waiter";
+    r.format(WAITER_FORMAT, SUBJECT)?;
+    let number = r.varint(SUBJECT)?;
+    let waiter = Waiter::read(r, SUBJECT)?;
     let has_modes = |options: &AcquireOptions| options.modes.len() == waiter.on.len();
-    let is_sound = !matches!(&waiter.wanted, Wanted::Lock(options) if !has_modes(options));
+    let is_valid = !matches!(&waiter.target, WaitTarget::Lock(options) if !has_modes(options));
     // Each queue once, in order.
-    if waiter.on.is_empty() || !waiter.on.is_sorted_by(|a, b| a < b) || !is_sound {
-        return Err(DecodeError::Malformed { what: WHAT });
+    if waiter.on.is_empty() || !waiter.on.is_sorted_by(|a, b| a < b) || !is_valid {
+        return Err(DecodeError::Malformed { subject: SUBJECT });
     }
     Ok((number, waiter))
 }

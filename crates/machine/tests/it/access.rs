@@ -17,22 +17,22 @@ impl Log {
         log
     }
 
-    fn apply(&mut self, who: &str, txn: Txn) -> Result<TxnReply, Rejection> {
-        self.all(who, vec![txn]).pop().unwrap().1.result
+    fn apply(&mut self, user: &str, txn: Txn) -> Result<TxnReply, Rejection> {
+        self.all(user, vec![txn]).pop().unwrap().1.result
     }
 
-    fn all(&mut self, who: &str, txns: Vec<Txn>) -> Vec<(Ticket, Reply)> {
+    fn all(&mut self, user: &str, txns: Vec<Txn>) -> Vec<(Ticket, Reply)> {
         self.index += 1;
-        let txns = txns.into_iter().map(|txn| Txn { principal: who.into(), ..txn }).collect();
+        let txns = txns.into_iter().map(|txn| Txn { principal: user.into(), ..txn }).collect();
         let origin = Origin { first: self.index * 100, ..Origin::default() };
         let batch = Batch { behaviour: BEHAVIOUR, stamp: LogTime(self.index), txns, origin, ..Batch::default() };
-        let mut out = Applied::default();
+        let mut out = ApplyOutput::default();
         self.machine.apply(Position { index: Index(self.index), term: Term(1) }, batch, &mut out).unwrap();
         out.replies
     }
 
-    fn call(&mut self, who: &str, call: impl Into<Op>) -> Result<TxnReply, Rejection> {
-        self.apply(who, Txn::of(call.into()))
+    fn call(&mut self, user: &str, call: impl Into<Op>) -> Result<TxnReply, Rejection> {
+        self.apply(user, Txn::of(call.into()))
     }
 
     fn add_user(&mut self, name: &str, role: &str) {
@@ -43,7 +43,7 @@ impl Log {
 
     /// Acquires a lock under the session of the namespace, which is 7 in `default`. While it waits,
     /// the list is empty.
-    fn lock(&mut self, who: &str, namespace: NamespaceId, name: &str, owner: &str) -> Vec<(Ticket, Reply)> {
+    fn lock(&mut self, user: &str, namespace: NamespaceId, name: &str, owner: &str) -> Vec<(Ticket, Reply)> {
         let ask = v1::LockAcquireRequest {
             name: name.into(),
             session: 7 + u64::from(namespace.0),
@@ -51,7 +51,7 @@ impl Log {
             wait: Wait::Forever.into(),
             ..Default::default()
         };
-        self.all(who, vec![Txn { namespace, ..Txn::of(ask.into()) }])
+        self.all(user, vec![Txn { namespace, ..Txn::of(ask.into()) }])
     }
 
     fn add_role(&mut self, name: &str, permissions: Vec<v1::Permission>) {
@@ -63,7 +63,7 @@ impl Log {
 fn session() -> Op {
     Op::SessionCreate(SessionCreate {
         id: SessionId(7),
-        face: SessionFace::Native,
+        api: SessionApi::Native,
         ttl_ms: 5_000,
         on_expire: OnExpire::Delete,
         name: "build-host".into(),
@@ -91,7 +91,7 @@ fn range(start: &str, end: &str) -> Op {
     Op::Range(Range::of(Span::etcd(Space::Keys, NamespaceId::DEFAULT, start.as_bytes(), end.as_bytes())))
 }
 
-fn code(result: Result<TxnReply, Rejection>) -> Option<RefusalCode> {
+fn code(result: Result<TxnReply, Rejection>) -> Option<RuleErrorCode> {
     match result.err()?.cause() {
         Rejection::Refused(refusal) => Some(refusal.code),
         _ => None,
@@ -99,12 +99,12 @@ fn code(result: Result<TxnReply, Rejection>) -> Option<RefusalCode> {
 }
 
 fn is_denied(result: Result<TxnReply, Rejection>) -> bool {
-    matches!(code(result), Some(RefusalCode::Denied | RefusalCode::Unauthenticated))
+    matches!(code(result), Some(RuleErrorCode::Denied | RuleErrorCode::Unauthenticated))
 }
 
 /// Tries every call of the list, also without a login. Calls that are added later are tried too.
 #[test]
-fn whoever_has_no_right_may_call_nothing() {
+fn a_user_without_permissions_can_call_nothing() {
     let mut log = Log::with_users();
     log.add_user("eve", "");
     // These calls name nothing here, so there is nothing to check. See below for calls with names.
@@ -143,7 +143,7 @@ fn whoever_has_no_right_may_call_nothing() {
 
 /// etcd's rules for keys: each operation needs its right, whichever list runs.
 #[test]
-fn each_operation_needs_its_right() {
+fn each_operation_needs_its_permission() {
     let mut log = Log::with_users();
     log.add_role(
         "app",
@@ -184,7 +184,7 @@ fn each_operation_needs_its_right() {
 
 /// A repeated request gets its stored reply even when memory is full.
 #[test]
-fn a_stored_answer_needs_no_room() {
+fn a_stored_reply_needs_no_free_memory() {
     let mut log = Log { machine: Machine::new(), index: 0 };
     let job = v1::NewJob { dedup_key: "k".into(), ..Default::default() };
     let asked: [Op; 3] = [
@@ -194,16 +194,16 @@ fn a_stored_answer_needs_no_room() {
     ];
     for op in asked {
         let txn = Txn::of(op);
-        assert!(!log.machine.only_tells(&txn), "{txn:?}");
+        assert!(!log.machine.adds_no_state(&txn), "{txn:?}");
         log.apply("", txn.clone()).unwrap();
-        assert!(log.machine.only_tells(&txn), "{txn:?}");
+        assert!(log.machine.adds_no_state(&txn), "{txn:?}");
     }
-    assert!(!log.machine.only_tells(&Txn::of(Op::Put(put("a")))));
+    assert!(!log.machine.adds_no_state(&Txn::of(Op::Put(put("a")))));
 }
 
 /// A put on another user's lease would let that user delete the key, and the other way round.
 #[test]
-fn a_lease_is_whose_keys_may_all_be_written() {
+fn using_a_lease_needs_write_permission_on_all_its_keys() {
     let mut log = Log::with_users();
     log.add_role("a", vec![may("keys", "a/", "write")]);
     log.add_role("b", vec![may("keys", "b/", "write")]);
@@ -213,21 +213,31 @@ fn a_lease_is_whose_keys_may_all_be_written() {
         let (name, ttl_ms) = (Box::default(), 5_000);
         let (metadata, alias, secret) = (Vec::new(), None, None);
         let on_expire = OnExpire::Delete;
-        Op::SessionCreate(SessionCreate { id: SessionId(id), face, ttl_ms, on_expire, name, metadata, alias, secret })
+        Op::SessionCreate(SessionCreate {
+            id: SessionId(id),
+            api: face,
+            ttl_ms,
+            on_expire,
+            name,
+            metadata,
+            alias,
+            secret,
+        })
     };
     let on = |name: &str, id| Op::Put(Put { session: SessionId(id), ..put(name) });
     let end = |id| Op::SessionEnd { session: SessionId(id), token: None };
-    log.call("ann", create(7, SessionFace::Etcd)).unwrap();
+    log.call("ann", create(7, SessionApi::Etcd)).unwrap();
     log.call("ann", on("a/1", 7)).unwrap();
     assert!(is_denied(log.call("bob", on("b/1", 7))));
     assert!(is_denied(log.call("bob", end(7))));
     // A native session belongs to its creator, whatever is attached to it.
-    log.call("ann", create(8, SessionFace::Native)).unwrap();
+    log.call("ann", create(8, SessionApi::Native)).unwrap();
     assert!(is_denied(log.call("bob", on("b/1", 8))));
     let acquire = v1::LockAcquireRequest { name: "l".into(), session: 8, ..Default::default() };
     assert!(is_denied(log.call("bob", acquire)));
     assert!(is_denied(log.call("bob", end(8))));
-    let may_use = |log: &Log, who, id| log.machine.may_use(Asker::User(who), NamespaceId::DEFAULT, SessionId(id));
+    let may_use =
+        |log: &Log, user, id| log.machine.may_use(PrincipalRef::User(user), NamespaceId::DEFAULT, SessionId(id));
     assert!(may_use(&log, "bob", 8).is_err());
     // A lease belongs to the users who may write its keys.
     assert!(may_use(&log, "bob", 7).is_err());
@@ -237,11 +247,11 @@ fn a_lease_is_whose_keys_may_all_be_written() {
 
 /// The member that received the request may not know yet of a logout or a new password.
 #[test]
-fn an_ended_login_changes_nothing_whoever_was_asked() {
+fn an_ended_login_is_refused_when_the_log_is_applied() {
     let mut log = Log::with_users();
     log.add_role("app", vec![may("keys", "", "read write"), may("locks", "", "read write")]);
     log.add_user("ann", "app");
-    let login = |log: &Log, login| Proof { since: log.machine.access_revision(), login };
+    let login = |log: &Log, login| LoginProof { since: log.machine.access_revision(), login };
     let with = |proof, op: Op| Txn { proof: Some(proof), ..Txn::of(op) };
     let (first, second, password) = (login(&log, Some(1)), login(&log, Some(2)), login(&log, None));
     for proof in [first, second, password] {
@@ -281,19 +291,19 @@ fn an_ended_login_changes_nothing_whoever_was_asked() {
 
 /// The server's own work needs no user.
 #[test]
-fn a_lease_that_nobody_renews_ends() {
+fn a_lease_expires_without_a_user() {
     let mut log = Log::with_users();
     let expire = Op::SessionExpire { session: SessionId(7), token: 1, term: Term(1) };
     assert!(is_denied(log.apply("root2", Txn::of(expire.clone()))));
     let mut txn = Txn::of_member(expire);
-    let who = std::mem::take(&mut txn.principal);
-    assert!(log.apply(&who, txn).is_ok());
+    let user = std::mem::take(&mut txn.principal);
+    assert!(log.apply(&user, txn).is_ok());
 }
 
 /// A waiter is refused in the commit that takes its right away. A waiter that still has the right
 /// gets the lock under its own name, however old its token is by then.
 #[test]
-fn a_wait_ends_with_its_right() {
+fn a_wait_ends_when_its_permission_is_revoked() {
     let mut log = Log::with_users();
     log.add_role("locks", vec![may("locks", "", "write")]);
     log.add_user("ann", "locks");
@@ -306,8 +316,8 @@ fn a_wait_ends_with_its_right() {
         ..Default::default()
     };
     let asked = |id| {
-        let added = Added::Session(SessionId(id));
-        Op::Call(Box::new(Asked { call: Call::LockAcquire(acquire(0)), added }))
+        let added = ServerInput::Session(SessionId(id));
+        Op::Call(Box::new(LoggedCall { call: Call::LockAcquire(acquire(0)), server_input: added }))
     };
     log.call("ann", asked(21)).unwrap();
     assert!(log.all("bob", vec![Txn::of(asked(22))]).is_empty(), "it waits");
@@ -320,7 +330,7 @@ fn a_wait_ends_with_its_right() {
 /// While a caller waits for two locks, others do not get the free one. When the wait ends, they get
 /// that lock.
 #[test]
-fn a_wait_that_ends_with_its_right_lets_others_pass() {
+fn a_revoked_wait_unblocks_later_waiters() {
     let mut log = Log::with_users();
     log.add_role("locks", vec![may("locks", "", "write")]);
     log.add_user("ann", "locks");
@@ -333,7 +343,10 @@ fn a_wait_that_ends_with_its_right_lets_others_pass() {
         wait: Some(v1::lock_acquire_many_request::Wait::Forever(true)),
         ..Default::default()
     };
-    let both = Op::Call(Box::new(Asked { call: Call::LockAcquireMany(both), added: Added::Session(SessionId(8)) }));
+    let both = Op::Call(Box::new(LoggedCall {
+        call: Call::LockAcquireMany(both),
+        server_input: ServerInput::Session(SessionId(8)),
+    }));
     assert!(log.all("bob", vec![Txn::of(both)]).is_empty(), "`a` is held");
     assert!(log.lock("ann", NamespaceId::DEFAULT, "b", "two").is_empty(), "bob is first");
     let revoke = v1::UserRevokeRequest { name: "bob".into(), role: "locks".into(), ..Default::default() };
@@ -344,7 +357,7 @@ fn a_wait_that_ends_with_its_right_lets_others_pass() {
 /// A denial is not remembered: once the right is granted, the same request runs. A request that has
 /// run gets its reply again, even if its caller has lost the right since.
 #[test]
-fn a_denied_request_may_come_again() {
+fn a_denied_request_can_be_retried() {
     let mut log = Log::with_users();
     log.add_role("app", vec![may("keys", "app/", "write")]);
     log.add_user("bob", "");
@@ -371,8 +384,8 @@ fn requests_are_numbered_under_the_own_session_only() {
         request: Some(RequestId::Session { session: SessionId(7), seq, acked_below }),
         ..Txn::of(Op::Put(put("app/a")))
     };
-    for who in ["", "eve"] {
-        assert!(is_denied(log.apply(who, numbered(9, 9))), "{who}");
+    for user in ["", "eve"] {
+        assert!(is_denied(log.apply(user, numbered(9, 9))), "{user}");
     }
     log.apply("ann", numbered(1, 0)).unwrap();
     let memory = log.machine.memory().used;
@@ -384,14 +397,14 @@ fn requests_are_numbered_under_the_own_session_only() {
 /// The server draws ids for waits whose callers gave none. If each were remembered for ten minutes,
 /// they would soon fill the table.
 #[test]
-fn a_drawn_request_id_takes_no_place() {
+fn a_generated_request_id_is_not_remembered() {
     let mut log = Log::with_users();
     log.call("root", Op::SetLimit { limit: Limit::OneShotRequests, value: 1 }).unwrap();
     log.call("root", session()).unwrap();
     for n in 0..3 {
         let name = format!("l{n}");
         let call = Call::LockAcquire(v1::LockAcquireRequest { name, session: 7, ..Default::default() });
-        let request = call.drawn_id(n);
+        let request = call.generated_id(n);
         assert!(request.is_some());
         log.apply("root", Txn { request, ..Txn::of(call.into()) }).unwrap();
     }
@@ -399,13 +412,13 @@ fn a_drawn_request_id_takes_no_place() {
 
 /// Everyone who may read a thing sees its token. That is not enough to take the thing.
 #[test]
-fn a_token_takes_nothing_from_another_user() {
+fn a_token_cannot_release_another_users_hold() {
     let mut log = Log::with_users();
     let kinds = ["locks", "pools"];
     log.add_role("app", kinds.map(|kind| may(kind, "", "read write")).into());
     log.add_role("ops", kinds.map(|kind| may(kind, "", "write manage")).into());
-    for (who, role) in [("ann", "app"), ("bob", "app"), ("joe", "ops")] {
-        log.add_user(who, role);
+    for (user, role) in [("ann", "app"), ("bob", "app"), ("joe", "ops")] {
+        log.add_user(user, role);
     }
     log.call("ann", session()).unwrap();
     log.call("ann", v1::LockAcquireRequest { name: "l".into(), session: 7, ..Default::default() }).unwrap();
@@ -431,7 +444,7 @@ fn a_token_takes_nothing_from_another_user() {
 }
 
 #[test]
-fn what_is_observed_is_only_counted() {
+fn observe_mode_only_counts_denials() {
     let mut log = Log::with_users();
     log.add_user("bob", "");
     log.call("root", v1::AccessEnableRequest { observe: true, ..Default::default() }).unwrap();
@@ -464,7 +477,8 @@ fn a_grant_takes_nothing_away() {
             },
         )
     };
-    let verbs = |log: &Log| log.machine.role("app").unwrap().rights.iter().map(|right| right.may).collect::<Vec<_>>();
+    let verbs =
+        |log: &Log| log.machine.role("app").unwrap().permissions.iter().map(|right| right.verbs).collect::<Vec<_>>();
     change(&mut log, may("keys", "a/", "read"), false).unwrap();
     change(&mut log, may("keys", "a/", "manage"), false).unwrap();
     assert_eq!(verbs(&log), [5]);
@@ -473,14 +487,14 @@ fn a_grant_takes_nothing_away() {
     assert_eq!(verbs(&log), [6]);
     change(&mut log, of_etcd("read write"), true).unwrap();
     assert_eq!(verbs(&log), [4]);
-    assert_eq!(code(change(&mut log, of_etcd("read write"), true)), Some(RefusalCode::Conflict));
+    assert_eq!(code(change(&mut log, of_etcd("read write"), true)), Some(RuleErrorCode::Conflict));
     change(&mut log, may("keys", "a/", ""), true).unwrap();
     assert!(verbs(&log).is_empty());
 }
 
 /// Otherwise no one could log in as an administrator again.
 #[test]
-fn root_stays_while_rights_are_checked() {
+fn root_cannot_be_removed_while_access_control_is_on() {
     let mut log = Log::with_users();
     let root = || "root".to_owned();
     let refused: [Op; 3] = [
@@ -489,16 +503,16 @@ fn root_stays_while_rights_are_checked() {
         v1::RoleDeleteRequest { name: root(), ..Default::default() }.into(),
     ];
     for op in refused {
-        assert_eq!(code(log.call("root", op)), Some(RefusalCode::Conflict));
+        assert_eq!(code(log.call("root", op)), Some(RuleErrorCode::Conflict));
     }
     log.call("root", v1::AccessDisableRequest::default()).unwrap();
     log.call("", v1::UserDeleteRequest { name: root(), ..Default::default() }).unwrap();
-    assert_eq!(code(log.call("", v1::AccessEnableRequest::default())), Some(RefusalCode::Conflict));
+    assert_eq!(code(log.call("", v1::AccessEnableRequest::default())), Some(RuleErrorCode::Conflict));
 }
 
 /// Rights belong to a namespace, and things in one cannot be reached from another.
 #[test]
-fn namespaces_have_rights_of_their_own() {
+fn permissions_are_per_namespace() {
     let mut log = Log::with_users();
     let create = |name: &str| v1::NamespaceCreateRequest { name: name.into(), ..Default::default() };
     log.call("root", create("a")).unwrap();
@@ -512,9 +526,12 @@ fn namespaces_have_rights_of_their_own() {
         let txn = Txn { namespace, ..Txn::of(add().into()) };
         assert_eq!(!is_denied(log.apply("ann", txn)), expected, "{namespace:?}");
     }
-    let list = |log: &Log, who: &str| {
-        let seen = Looking { asker: Asker::User(who), ..Looking::new(&log.machine, NamespaceId::DEFAULT) };
-        let Found::NamespaceList(found) = Look::NamespaceList(Default::default()).look(&seen).unwrap() else {
+    let list = |log: &Log, user: &str| {
+        let context = QueryContext {
+            principal: PrincipalRef::User(user),
+            ..QueryContext::new(&log.machine, NamespaceId::DEFAULT)
+        };
+        let QueryReply::NamespaceList(found) = Query::NamespaceList(Default::default()).run(&context).unwrap() else {
             panic!()
         };
         found.namespaces.into_iter().map(|it| it.name).collect::<Vec<_>>()
@@ -523,7 +540,7 @@ fn namespaces_have_rights_of_their_own() {
     assert_eq!(list(&log, "root"), ["a", "b", "default"]);
     // A namespace that is not empty stays. The number of a deleted one is not used again.
     let delete = |name: &str| v1::NamespaceDeleteRequest { name: name.into(), ..Default::default() };
-    assert_eq!(code(log.call("root", delete("a"))), Some(RefusalCode::Conflict));
+    assert_eq!(code(log.call("root", delete("a"))), Some(RuleErrorCode::Conflict));
     log.call("root", delete("b")).unwrap();
     log.call("root", create("b")).unwrap();
     assert_ne!(log.machine.namespace("b").unwrap(), b);
@@ -544,8 +561,8 @@ fn sessions_of_another_namespace_are_not_reached() {
     log.apply("ann", Txn { namespace: a, ..Txn::of(session()) }).unwrap();
     let end = Op::SessionEnd { session: SessionId(7), token: None };
     // The reply does not reveal that the session exists.
-    for who in ["bob", "root"] {
-        let ended = log.apply(who, Txn { namespace: b, ..Txn::of(end.clone()) });
+    for user in ["bob", "root"] {
+        let ended = log.apply(user, Txn { namespace: b, ..Txn::of(end.clone()) });
         assert_eq!(ended.unwrap_err(), Rejection::SessionNotFound { session: SessionId(7) });
     }
     log.apply("ann", Txn { namespace: a, ..Txn::of(end) }).unwrap();
@@ -581,8 +598,8 @@ fn a_deadlock_names_no_lock_that_may_not_be_read() {
     log.add_user("bob", "few");
     log.call("root", session()).unwrap();
     let here = NamespaceId::DEFAULT;
-    for (who, name, owner) in [("bob", "both/s", "bob"), ("root", "both/t", "joe"), ("root", "hidden", "ann")] {
-        assert_eq!(log.lock(who, here, name, owner).len(), 1);
+    for (user, name, owner) in [("bob", "both/s", "bob"), ("root", "both/t", "joe"), ("root", "hidden", "ann")] {
+        assert_eq!(log.lock(user, here, name, owner).len(), 1);
     }
     assert!(log.lock("root", here, "both/s", "ann").is_empty());
     assert!(log.lock("root", here, "hidden", "joe").is_empty());
@@ -609,11 +626,11 @@ fn enqueue(queue: &str, jobs: usize) -> Op {
 }
 
 #[test]
-fn a_namespace_has_its_bounds() {
+fn a_namespace_enforces_its_quota() {
     let mut log = Log::with_users();
     let namespace = team(&mut log, v1::NamespaceQuota { bytes: 20_000, sessions: 1, jobs: 2, ..Default::default() });
     let in_a = |op: Op| Txn { namespace, ..Txn::of(op) };
-    let is_over = |result| code(result) == Some(RefusalCode::Quota);
+    let is_over = |result| code(result) == Some(RuleErrorCode::Quota);
     assert!(is_over(log.apply("root", put_in(namespace, "k", 30_000))));
     log.apply("root", put_in(namespace, "k", 12_000)).unwrap();
     assert!(is_over(log.apply("root", put_in(namespace, "other", 12_000))));
@@ -624,7 +641,10 @@ fn a_namespace_has_its_bounds() {
     log.apply("root", in_a(enqueue("q", 2))).unwrap();
     log.apply("root", in_a(session())).unwrap();
     let other = v1::LockAcquireRequest { name: "l".into(), ttl_ms: 5_000, ..Default::default() };
-    let other = Op::Call(Box::new(Asked { call: Call::LockAcquire(other), added: Added::Session(SessionId(8)) }));
+    let other = Op::Call(Box::new(LoggedCall {
+        call: Call::LockAcquire(other),
+        server_input: ServerInput::Session(SessionId(8)),
+    }));
     assert!(is_over(log.apply("root", in_a(other))));
     // Ending and deleting always work.
     let quota = v1::NamespaceQuota { bytes: 1, sessions: 1, jobs: 1, ..Default::default() };
@@ -658,7 +678,7 @@ fn workers_wait_in_a_full_namespace() {
 
 /// Old versions of a configuration are kept for a rollback while there is room.
 #[test]
-fn a_configuration_is_published_in_place_of_its_old_versions() {
+fn publishing_at_the_quota_evicts_old_versions() {
     let mut log = Log::with_users();
     let namespace = team(&mut log, v1::NamespaceQuota { bytes: 100_000, ..Default::default() });
     for n in 0..20 {
@@ -672,7 +692,7 @@ fn a_configuration_is_published_in_place_of_its_old_versions() {
 
 /// Each was admitted when there was room for one.
 #[test]
-fn jobs_that_come_together_keep_the_bound_of_their_namespace() {
+fn jobs_in_one_entry_respect_the_namespace_quota() {
     let mut log = Log::with_users();
     let namespace = team(&mut log, v1::NamespaceQuota { jobs: 1, ..Default::default() });
     let one = Txn { namespace, ..Txn::of(enqueue("q", 1)) };
@@ -684,7 +704,7 @@ fn jobs_that_come_together_keep_the_bound_of_their_namespace() {
 
 /// Everything that users leave behind in a namespace is counted there.
 #[test]
-fn everything_left_behind_counts_for_its_namespace() {
+fn all_stored_data_counts_towards_its_namespace() {
     let mut log = Log::with_users();
     let namespace = team(&mut log, v1::NamespaceQuota::default());
     // `u32::MAX` has the users and roles.
@@ -718,20 +738,20 @@ fn everything_left_behind_counts_for_its_namespace() {
         ("a request of a series", enqueue("z", 1)),
     ];
     let mut before = log.machine.usage(namespace).bytes;
-    for (number, (what, op)) in (1..).zip(steps) {
-        let request = match what {
+    for (number, (label, op)) in (1..).zip(steps) {
+        let request = match label {
             "a remembered response" => Some(RequestId::Uuid([number; 16])),
             "a request of a series" => Some(RequestId::Series { series: 3, seq: 1, acked_below: 0 }),
             _ => None,
         };
         let replies = log.all("root", vec![Txn { namespace, request, ..Txn::of(op) }]);
-        assert!(replies.iter().all(|(_, reply)| reply.result.is_ok()), "{what}: {replies:?}");
+        assert!(replies.iter().all(|(_, reply)| reply.result.is_ok()), "{label}: {replies:?}");
         let now = log.machine.usage(namespace).bytes;
-        assert_ne!(now, before, "{what}");
+        assert_ne!(now, before, "{label}");
         before = now;
-        assert_eq!(others.map(|id| log.machine.usage(id).bytes), used, "{what}");
+        assert_eq!(others.map(|id| log.machine.usage(id).bytes), used, "{label}");
         let memory = log.machine.memory();
-        assert_eq!(memory.used - memory.history, now + used[0] + used[1], "{what} is counted nowhere");
+        assert_eq!(memory.used - memory.history, now + used[0] + used[1], "{label} is counted nowhere");
     }
 }
 
@@ -748,7 +768,7 @@ fn the_value_in_a_conflict_is_protected_and_not_remembered() {
     let txn = Txn { namespace, request: Some(RequestId::Uuid([1; 16])), ..Txn::of(require) };
     log.add_user("bob", "");
     let denied = log.apply("bob", txn.clone()).unwrap_err();
-    assert!(matches!(&denied, Rejection::Refused(why) if why.code == RefusalCode::Denied), "{denied}");
+    assert!(matches!(&denied, Rejection::Refused(error) if error.code == RuleErrorCode::Denied), "{denied}");
     let before = log.machine.usage(namespace).bytes;
     for expected in [(100_000, None), (0, Some(100_000))] {
         let Err(Rejection::KeyConflict { current, value_size }) = log.apply("root", txn.clone()) else { panic!() };
@@ -760,7 +780,7 @@ fn the_value_in_a_conflict_is_protected_and_not_remembered() {
 /// Remembered replies stay within the quota of their namespace, and nothing runs twice because of
 /// that.
 #[test]
-fn answers_of_a_team_stay_within_its_quota() {
+fn remembered_replies_stay_within_the_namespace_quota() {
     let mut log = Log::with_users();
     let namespace = team(&mut log, v1::NamespaceQuota { bytes: 100_000, ..Default::default() });
     log.apply("root", put_in(namespace, "k", 10_000)).unwrap();
@@ -784,7 +804,7 @@ fn answers_of_a_team_stay_within_its_quota() {
 
 /// Old versions of a namespace take no more than its quota, and other namespaces keep theirs.
 #[test]
-fn a_team_that_changes_much_loses_its_own_history() {
+fn a_busy_namespace_loses_only_its_own_history() {
     let mut log = Log::with_users();
     let namespace = team(&mut log, v1::NamespaceQuota { bytes: 10_000, ..Default::default() });
     log.call("root", Op::Put(put("mine"))).unwrap();
@@ -802,11 +822,11 @@ fn a_team_that_changes_much_loses_its_own_history() {
         ..Range::of(Span::one(Key::new(Space::Keys, namespace, name)))
     };
     assert_eq!(log.machine.range(&at(NamespaceId::DEFAULT, b"mine")).unwrap().count, 1);
-    let lowest = log.machine.compacted_beside(&Key::new(Space::Keys, namespace, b""));
+    let lowest = log.machine.compacted_for_key(&Key::new(Space::Keys, namespace, b""));
     assert_eq!(log.machine.range(&at(namespace, b"k")), Err(Rejection::Compacted { lowest }));
     // A snapshot contains the cut.
     log.machine.snapshot_begin();
-    let mut loader = Loader::new();
+    let mut loader = SnapshotLoader::new();
     while let Some(block) = log.machine.snapshot_next(64) {
         loader.push(&block).unwrap();
     }
@@ -824,20 +844,20 @@ fn a_receiver_outlives_an_empty_queue() {
         |wait_ms| v1::ReceiveRequest { queues: vec!["q".into()], receiver: "r".into(), wait_ms, ..Default::default() };
     log.call("root", enqueue("q", 1)).unwrap();
     let reply = log.call("root", receive(0)).unwrap();
-    let OpReply::Call(answer) = &reply.results[0] else { panic!("{reply:?}") };
-    let Answer::JobReceive(received) = &**answer else { panic!("{answer:?}") };
+    let OpReply::Call(call_reply) = &reply.results[0] else { panic!("{reply:?}") };
+    let CallReply::JobReceive(received) = &**call_reply else { panic!("{call_reply:?}") };
     let receipt =
         v1::JobReceipt { id: received.jobs[0].id.clone(), token: received.jobs[0].token, ..Default::default() };
     log.call("root", v1::AckRequest { receipts: vec![receipt], ..Default::default() }).unwrap();
     assert!(log.all("root", vec![Txn::of(receive(5_000).into())]).is_empty());
-    log.apply(SYSTEM, Txn::of(Op::MakeRoom { bytes: 1 << 20 })).unwrap();
+    log.apply(SYSTEM, Txn::of(Op::ReclaimMemory { bytes: 1 << 20 })).unwrap();
     assert!(log.machine.object::<Queue>(NamespaceId::DEFAULT, b"q").is_none());
     assert_eq!(log.all("root", vec![Txn::of(enqueue("q", 1))]).len(), 2, "the receiver is answered, too");
 }
 
 /// Users cannot leave anything behind in a namespace where they have no right.
 #[test]
-fn sessions_and_series_need_a_right_in_their_namespace() {
+fn sessions_and_series_need_a_permission_in_their_namespace() {
     let mut log = Log::with_users();
     let namespace = team(&mut log, v1::NamespaceQuota::default());
     log.add_role("team-a", vec![v1::Permission { namespace: "a".into(), ..may("all", "", "read write") }]);
@@ -853,14 +873,14 @@ fn sessions_and_series_need_a_right_in_their_namespace() {
     // As in etcd, users without any rights may create leases.
     log.add_user("eve", "");
     let Op::SessionCreate(session) = session() else { unreachable!() };
-    let lease = Op::SessionCreate(SessionCreate { id: SessionId(8), face: SessionFace::Etcd, ..session });
+    let lease = Op::SessionCreate(SessionCreate { id: SessionId(8), api: SessionApi::Etcd, ..session });
     assert!(is_denied(log.call("ann", lease.clone())));
     log.call("eve", lease).unwrap();
 }
 
 /// A request that was refused for lack of room can succeed later, under the same id.
 #[test]
-fn a_request_without_room_may_come_again() {
+fn a_request_over_quota_can_be_retried() {
     let mut log = Log::with_users();
     let settings = v1::QueueSettings { jobs_max: Some(1), ..Default::default() };
     let configure = v1::QueueConfigureRequest { queue: "q".into(), settings: Some(settings), ..Default::default() };
@@ -870,7 +890,7 @@ fn a_request_without_room_may_come_again() {
     log.call("root", enqueue.clone()).unwrap();
     let again = Txn { request: Some(RequestId::Uuid([7; 16])), ..Txn::of(enqueue.into()) };
     let refused = log.apply("root", again.clone()).unwrap_err();
-    assert!(matches!(refused, Rejection::Refused(why) if why.code == RefusalCode::Quota));
+    assert!(matches!(refused, Rejection::Refused(error) if error.code == RuleErrorCode::Quota));
     log.call("root", v1::PurgeRequest { queue: "q".into(), confirm: "q".into(), ..Default::default() }).unwrap();
     let added = log.apply("root", again.clone()).unwrap();
     // Once the request was done, it is not done again.
@@ -881,7 +901,7 @@ fn a_request_without_room_may_come_again() {
 /// Records of released locks and deleted keys cannot be deleted, so they do not prevent the
 /// deletion of a namespace.
 #[test]
-fn a_namespace_goes_with_what_is_remembered_there() {
+fn history_does_not_prevent_deleting_a_namespace() {
     let mut log = Log::with_users();
     log.call("root", v1::NamespaceCreateRequest { name: "a".into(), ..Default::default() }).unwrap();
     let namespace = log.machine.namespace("a").unwrap();
@@ -896,7 +916,7 @@ fn a_namespace_goes_with_what_is_remembered_there() {
         log.apply("root", Txn { namespace, ..Txn::of(op) }).unwrap();
     }
     assert_eq!(log.machine.lock_events(namespace, b"l").len(), 2);
-    assert_eq!(code(log.call("root", delete())), Some(RefusalCode::Conflict));
+    assert_eq!(code(log.call("root", delete())), Some(RuleErrorCode::Conflict));
     let forget = v1::IdempotencyDeleteRequest { key: "effect=1".into(), ..Default::default() };
     log.apply("root", Txn { namespace, ..Txn::of(forget.into()) }).unwrap();
     log.call("root", delete()).unwrap();
@@ -905,7 +925,7 @@ fn a_namespace_goes_with_what_is_remembered_there() {
 /// Lists contain exactly what the caller may see. Thousands of things that it may not see do not
 /// cost extra pages.
 #[test]
-fn lists_show_what_may_be_seen() {
+fn lists_contain_only_readable_objects() {
     let mut log = Log::with_users();
     log.add_role("app", vec![may("counters", "app/", "read"), may("counters", "shared/", "read")]);
     log.add_user("bob", "app");
@@ -915,14 +935,17 @@ fn lists_show_what_may_be_seen() {
     for name in ["app/a", "app/b", "other", "z"] {
         log.call("root", v1::CounterAddRequest { name: name.into(), delta: Some(1), ..Default::default() }).unwrap();
     }
-    let list = |who, limit| {
-        let seen = Looking { asker: Asker::User(who), ..Looking::new(&log.machine, NamespaceId::DEFAULT) };
-        let Found::CounterList(found) =
-            Look::CounterList(v1::CounterListRequest { limit, ..Default::default() }).look(&seen)?
+    let list = |user, limit| {
+        let context = QueryContext {
+            principal: PrincipalRef::User(user),
+            ..QueryContext::new(&log.machine, NamespaceId::DEFAULT)
+        };
+        let QueryReply::CounterList(found) =
+            Query::CounterList(v1::CounterListRequest { limit, ..Default::default() }).run(&context)?
         else {
             panic!()
         };
-        Ok::<_, Refusal>((found.counters.into_iter().map(|it| it.name).collect::<Vec<_>>(), found.next))
+        Ok::<_, RuleError>((found.counters.into_iter().map(|it| it.name).collect::<Vec<_>>(), found.next))
     };
     let seen = ["app/a", "app/b", "shared/c"].map(str::to_owned);
     assert_eq!(list("bob", None).unwrap(), (seen.to_vec(), String::new()));
@@ -932,16 +955,17 @@ fn lists_show_what_may_be_seen() {
     // All users see their own sessions.
     log.add_user("eve", "");
     log.call("bob", session()).unwrap();
-    for (who, seen) in [("bob", vec![7]), ("eve", vec![]), ("root", vec![7])] {
-        let shown = |info: &SessionInfo| v1::Session { id: info.id.0, ..Default::default() };
-        let (found, next) = log.machine.sessions_of(Asker::User(who), NamespaceId::DEFAULT, SessionId(0), 10, shown);
-        assert_eq!((found.iter().map(|it| it.id).collect::<Vec<_>>(), next), (seen, 0), "{who}");
+    for (user, seen) in [("bob", vec![7]), ("eve", vec![]), ("root", vec![7])] {
+        let to_message = |info: &SessionInfo| v1::Session { id: info.id.0, ..Default::default() };
+        let (found, next) =
+            log.machine.visible_sessions(PrincipalRef::User(user), NamespaceId::DEFAULT, SessionId(0), 10, to_message);
+        assert_eq!((found.iter().map(|it| it.id).collect::<Vec<_>>(), next), (seen, 0), "{user}");
     }
 }
 
 /// The position where a list continues contains a name.
 #[test]
-fn the_next_place_names_nothing_unseen() {
+fn the_page_cursor_reveals_no_hidden_name() {
     let mut log = Log::with_users();
     // The second right begins among the records of a scope that it does not cover.
     log.add_role("app", vec![may("idempotency", "app", "read"), may("idempotency", "a\0b", "read")]);
@@ -950,11 +974,16 @@ fn the_next_place_names_nothing_unseen() {
         let begin = v1::IdempotencyBeginRequest { scope: scope.into(), key: "order-1".into(), ..Default::default() };
         log.call("root", begin).unwrap();
     }
-    let next = |who| {
-        let seen = Looking { asker: Asker::User(who), ..Looking::new(&log.machine, NamespaceId::DEFAULT) };
-        let after = if who == "root" { "1:aorder-1".to_owned() } else { String::new() };
+    let next = |user| {
+        let context = QueryContext {
+            principal: PrincipalRef::User(user),
+            ..QueryContext::new(&log.machine, NamespaceId::DEFAULT)
+        };
+        let after = if user == "root" { "1:aorder-1".to_owned() } else { String::new() };
         let request = v1::IdempotencyListRequest { all_scopes: true, limit: Some(1), after, ..Default::default() };
-        let Found::IdempotencyList(found) = Look::IdempotencyList(request).look(&seen).unwrap() else { panic!() };
+        let QueryReply::IdempotencyList(found) = Query::IdempotencyList(request).run(&context).unwrap() else {
+            panic!()
+        };
         assert_eq!(found.records[0].scope, "app");
         found.next
     };
@@ -971,7 +1000,7 @@ fn ended_logins_are_forgotten_in_time() {
         let end = Op::EndLogin { user: "bob".into(), login, for_ms };
         log.apply(SYSTEM, Txn::of(end)).unwrap();
         let ended = log.machine.ended_logins().iter().copied().collect::<Vec<u64>>();
-        (log.machine.known_users()["bob"].since, ended)
+        (log.machine.user_auth()["bob"].since, ended)
     };
     let (since, ended) = end(&mut log, 1, 2);
     assert_eq!(ended, [1]);
@@ -991,7 +1020,7 @@ fn users_survive_a_snapshot() {
     log.add_role("app", vec![may("keys", "app/", "write")]);
     log.add_user("bob", "app");
     log.machine.snapshot_begin();
-    let mut loader = Loader::new();
+    let mut loader = SnapshotLoader::new();
     while let Some(block) = log.machine.snapshot_next(64) {
         loader.push(&block).unwrap();
     }

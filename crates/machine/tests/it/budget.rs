@@ -61,12 +61,12 @@ impl Log {
     }
 
     fn apply(&mut self, txn: &Txn) -> Reply {
-        let mut out = Applied::default();
+        let mut out = ApplyOutput::default();
         self.apply_for(txn, &mut out);
         out.replies.pop().unwrap().1
     }
 
-    fn apply_for(&mut self, txn: &Txn, out: &mut Applied) {
+    fn apply_for(&mut self, txn: &Txn, out: &mut ApplyOutput) {
         self.index += 1;
         let txns = vec![txn.clone()];
         let batch = Batch { behaviour: BEHAVIOUR, stamp: LogTime(self.index), txns, ..Batch::default() };
@@ -78,7 +78,7 @@ impl Log {
 fn flag(reply: Result<impl std::fmt::Debug, Rejection>) -> String {
     match reply.unwrap_err() {
         Rejection::Refused(refusal) => {
-            assert_eq!(refusal.code, RefusalCode::TooLarge);
+            assert_eq!(refusal.code, RuleErrorCode::TooLarge);
             refusal.facts.iter().find(|(name, _)| &**name == "flag").unwrap().1.to_string()
         }
         Rejection::TooManyOps { .. } => "--max-txn-ops".to_owned(),
@@ -126,18 +126,18 @@ fn ranges_over_own_puts_count() {
 
 /// If no caller waits for the reply, nothing is read. The state is the same.
 #[test]
-fn no_answer_is_made_for_nobody() {
-    let (mut answered, mut silent) = (Log::filled(100, 10), Log::filled(100, 10));
+fn no_reply_is_built_without_a_waiting_caller() {
+    let (mut replying, mut silent) = (Log::filled(100, 10), Log::filled(100, 10));
     let range = Op::Range(Range::of(all()));
     let delete = Op::Delete(Delete { span: span("k00005", "k00006"), prev: true });
     let work = txn(vec![range, delete, put("done", 1)]);
-    assert_eq!(answered.apply(&work).result.unwrap().results.len(), 3);
-    let mut out = Applied { callers: Some((MemberId(7), 1)), ..Applied::default() };
+    assert_eq!(replying.apply(&work).result.unwrap().results.len(), 3);
+    let mut out = ApplyOutput { callers: Some((MemberId(7), 1)), ..ApplyOutput::default() };
     silent.apply_for(&work, &mut out);
     assert!(out.replies.is_empty());
     assert_eq!(
         (silent.machine.checksum(), silent.machine.counts()),
-        (answered.machine.checksum(), answered.machine.counts())
+        (replying.machine.checksum(), replying.machine.counts())
     );
 }
 
@@ -215,7 +215,7 @@ proptest! {
     /// No reply is larger than its estimate, and members that have done different maintenance
     /// estimate the same.
     #[test]
-    fn an_answer_is_never_more_than_was_counted(txns in prop::collection::vec(prop::collection::vec(some_op(), 9..20), 1..6)) {
+    fn a_reply_never_exceeds_its_estimate(txns in prop::collection::vec(prop::collection::vec(some_op(), 9..20), 1..6)) {
         let (mut log, mut other) = (Log::filled(40, 50), Log::filled(40, 50));
         for (n, ops) in txns.into_iter().enumerate() {
             let txn = txn(ops);
@@ -239,7 +239,7 @@ proptest! {
 // ---- The most expensive transactions ----
 
 /// Operations that are small in a request but expensive.
-fn dear_ops() -> Vec<Op> {
+fn expensive_ops() -> Vec<Op> {
     let by_value = Range { sort_by: SortBy::Value, order: Order::Descending, ..Range::of(all()) };
     let compares = |target: CompareTarget| vec![Compare { span: all(), relation: Relation::NotEqual, target }];
     let compared = |compares: Vec<Compare>| {
@@ -284,17 +284,17 @@ fn grown(op: Op, widths: &[usize]) -> Txn {
 fn no_request_takes_long() {
     const LONG: Duration = Duration::from_millis(if cfg!(debug_assertions) { 3_000 } else { 300 });
     let mut log = Log::filled(50_000, 100);
-    for op in dear_ops() {
+    for op in expensive_ops() {
         let shapes: [&[usize]; 6] = [&[128], &[64, 64], &[45, 45, 38], &[16; 8], &[2; 20], &[100_000]];
         for widths in shapes {
             let txn = grown(op.clone(), widths);
             let begun = Instant::now();
-            let judged = log.machine.cost(&txn).is_ok();
+            let is_admitted = log.machine.cost(&txn).is_ok();
             let reply = log.apply(&txn);
             let took = begun.elapsed();
-            assert!(judged || reply.result.is_err());
+            assert!(is_admitted || reply.result.is_err());
             let (_, bytes) = reply.result.map_or((0, 0), |reply| size(&reply.results));
-            assert!(bytes <= Limit::TxnAnswerBytes.default_value(), "{bytes} bytes");
+            assert!(bytes <= Limit::TxnReplyBytes.default_value(), "{bytes} bytes");
             if checks_time_limits() {
                 assert!(took < LONG, "{op:?}, {widths:?}: {took:?}");
             }

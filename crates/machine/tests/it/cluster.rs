@@ -23,7 +23,7 @@ impl Log {
         self.stamp += 1;
         let Position { index, term } = self.machine.position();
         let batch = Batch { behaviour, stamp: LogTime(self.stamp), txns, ..Batch::default() };
-        let mut out = Applied::default();
+        let mut out = ApplyOutput::default();
         self.machine.apply(Position { index: Index(index.0 + 1), term }, batch, &mut out)?;
         Ok(out.replies)
     }
@@ -62,7 +62,10 @@ fn put(value: usize) -> Op {
 
 fn acquire(name: &str, session: u64) -> Op {
     let ask = v1::LockAcquireRequest { name: name.into(), ttl_ms: 1000, ..Default::default() };
-    Op::Call(Box::new(Asked { call: Call::LockAcquire(ask), added: Added::Session(SessionId(session)) }))
+    Op::Call(Box::new(LoggedCall {
+        call: Call::LockAcquire(ask),
+        server_input: ServerInput::Session(SessionId(session)),
+    }))
 }
 
 /// The number of live members is limited, and that of removed ones is not. All of them are
@@ -76,7 +79,7 @@ fn live_members_are_limited() {
         log.apply(add(id, MemberRole::Learner));
     }
     let refused = log.try_apply(add(100, MemberRole::Learner)).unwrap();
-    assert_eq!(refused, Err(Rejection::Quota { what: "members", limit: MEMBERS_MAX }));
+    assert_eq!(refused, Err(Rejection::Quota { subject: "members", limit: MEMBERS_MAX }));
     for id in 100..200 {
         log.apply(Op::MemberRemove { id: MemberId(if id == 100 { 2 } else { id - 1 }) });
         log.apply(add(id, MemberRole::Learner));
@@ -89,7 +92,7 @@ fn live_members_are_limited() {
 /// What each member should be, given who votes: a replaced member goes once its replacement votes,
 /// not before.
 #[test]
-fn the_replaced_one_is_wanted_until_the_other_votes() {
+fn a_replaced_member_stays_until_its_replacement_votes() {
     let mut log = Log::new();
     log.apply(add(1, MemberRole::Voter));
     log.apply(add(2, MemberRole::Voter));
@@ -99,7 +102,7 @@ fn the_replaced_one_is_wanted_until_the_other_votes() {
     log.apply(Op::MemberAdd { id: MemberId(4), name, peer, role, replaces, join: [0; 32] });
     let check = |log: &Log, voters: &[u64], expected: [MemberRole; 5]| {
         let votes = |id: MemberId| voters.contains(&id.0);
-        assert_eq!([1, 2, 3, 4, 5].map(|id| log.machine.member_wanted(MemberId(id), votes)), expected);
+        assert_eq!([1, 2, 3, 4, 5].map(|id| log.machine.desired_role(MemberId(id), votes)), expected);
     };
     use MemberRole::*;
     check(&log, &[1, 2], [Voter, Voter, Learner, Voter, Removed]);
@@ -119,7 +122,7 @@ fn an_older_release_is_waited_for() {
         members.into_iter().chain([Op::RaiseBehaviour { to: 2 }])
     };
     let (mut new, mut old) = (Log::new(), Log::new());
-    new.machine.know(2);
+    new.machine.set_supported_behaviour(2);
     for op in ops() {
         assert_eq!(new.try_apply(op.clone()), old.try_apply(op));
     }
@@ -133,7 +136,7 @@ fn an_older_release_is_waited_for() {
     assert!(matches!(fault, Fault::UnknownBehaviour { behaviour: 2, known: 1, .. }), "{fault}");
     // It does not continue from a state with the new rules either, whatever the proposer knew of
     // it.
-    new.machine.know(1);
+    new.machine.set_supported_behaviour(1);
     let fault = new.entry(1, vec![Txn::of(put(1))]).unwrap_err();
     assert!(matches!(fault, Fault::UnknownBehaviour { behaviour: 2, known: 1, .. }), "{fault}");
 }
@@ -199,14 +202,14 @@ fn one_backup_restored_twice_gives_no_token_twice() {
         assert!(log.machine.lock(NamespaceId::DEFAULT, b"before").is_some());
         for n in 0..200u64 {
             let reply = log.apply(acquire(&format!("l{n}"), 1_000 + n));
-            let [OpReply::Call(answer)] = &reply.results[..] else { panic!("{reply:?}") };
-            let Answer::LockAcquire(grant) = &**answer else { panic!("{answer:?}") };
+            let [OpReply::Call(call_reply)] = &reply.results[..] else { panic!("{reply:?}") };
+            let CallReply::LockAcquire(grant) = &**call_reply else { panic!("{call_reply:?}") };
             // The lock and the session that the same commit created share its revision.
             assert_eq!(grant.session_token, grant.token);
             assert!(tokens.insert(grant.token), "token {} was given before", grant.token);
             let create = SessionCreate {
                 id: SessionId(5_000 + n),
-                face: SessionFace::Etcd,
+                api: SessionApi::Etcd,
                 ttl_ms: 1000,
                 on_expire: OnExpire::Delete,
                 name: "".into(),
@@ -228,7 +231,7 @@ fn one_backup_restored_twice_gives_no_token_twice() {
 
 /// An expired answer is not returned, even if it was not dropped yet.
 #[test]
-fn an_answer_that_is_over_is_not_told() {
+fn an_expired_reply_is_not_returned() {
     let mut log = Log::new();
     let txn = |n: u16| {
         let mut id = [0; 16];
@@ -238,7 +241,7 @@ fn an_answer_that_is_over_is_not_told() {
     let remembered = |log: &Log| {
         let remembered = (0..600).filter(|n| {
             let txn = txn(*n);
-            log.machine.remembered(&txn.principal, &txn.request.unwrap(), txn.digest()).is_some()
+            log.machine.remembered_reply(&txn.principal, &txn.request.unwrap(), txn.digest()).is_some()
         });
         remembered.count()
     };

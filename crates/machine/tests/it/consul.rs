@@ -4,8 +4,8 @@
 use crate::script::{load, snapshot};
 use tenure_machine::consul::{self, *};
 use tenure_machine::{
-    Applied, BEHAVIOUR, Batch, Health, Index, LogTime, Machine, NamespaceId, OpReply, Position, Rejection, Revision,
-    Term, Txn, v1,
+    ApplyOutput, BEHAVIOUR, Batch, Health, Index, LogTime, Machine, NamespaceId, OpReply, Position, Rejection,
+    Revision, Term, Txn, v1,
 };
 
 const MINUTE: u64 = 60_000;
@@ -25,15 +25,15 @@ impl Store {
         let at = Position { index: Index(self.machine.position().index.0 + 1), term: Term(self.term) };
         let txns = op.into_iter().map(Txn::of).collect();
         let batch = Batch { behaviour: BEHAVIOUR, stamp: LogTime(self.stamp), txns, ..Batch::default() };
-        let mut applied = Applied::default();
+        let mut applied = ApplyOutput::default();
         self.machine.apply(at, batch, &mut applied).unwrap();
         applied.replies.pop().map(|(_, reply)| reply.result.map(|mut txn| txn.results.remove(0)))
     }
 
     /// Returns whether its condition was met.
-    fn write(&mut self, op: Op) -> bool {
-        self.apply(Some(tenure_machine::Op::Consul(Write::of(op)))).unwrap().unwrap()
-            != OpReply::Consul(consul::Reply::Unmet)
+    fn write(&mut self, op: ConsulOp) -> bool {
+        self.apply(Some(tenure_machine::Op::Consul(ConsulWrite::of(op)))).unwrap().unwrap()
+            != OpReply::Consul(consul::ConsulReply::PreconditionFailed)
     }
 
     fn pass(&mut self, ms: u64) {
@@ -57,12 +57,12 @@ fn id(number: u8) -> Uuid {
     Uuid { bytes: [number; 16] }
 }
 
-fn key(verb: KeyVerb, name: &str, session: u8) -> Op {
-    Op::Key(KeyOp { value: [7].into(), flags: 3, session: Some(id(session)), ..KeyOp::new(verb, name) })
+fn key(verb: KeyVerb, name: &str, session: u8) -> ConsulOp {
+    ConsulOp::Key(KeyOp { value: [7].into(), flags: 3, session: Some(id(session)), ..KeyOp::new(verb, name) })
 }
 
-fn session(number: u8, checks: &[&str]) -> Op {
-    Op::SessionCreate(NodeSession {
+fn session(number: u8, checks: &[&str]) -> ConsulOp {
+    ConsulOp::SessionCreate(ConsulSession {
         id: id(number),
         name: "s".into(),
         node: "n".into(),
@@ -75,27 +75,27 @@ fn session(number: u8, checks: &[&str]) -> Op {
     })
 }
 
-fn agent(request: AgentOp) -> Op {
-    Op::Agent { node: "n".into(), request }
+fn agent(request: AgentOp) -> ConsulOp {
+    ConsulOp::Agent { node: "n".into(), request }
 }
 
 fn result(status: Health, output: &str) -> CheckResult {
     CheckResult { status, output: output.into() }
 }
 
-fn beat(output: &str) -> Op {
+fn beat(output: &str) -> ConsulOp {
     agent(AgentOp::Heartbeat { check: "c".into(), result: result(Health::Passing, output) })
 }
 
-fn attach() -> Op {
+fn attach() -> ConsulOp {
     let spec = NodeSpec { name: "n".into(), address: "10.0.0.1".into(), ..NodeSpec::default() };
-    Op::Attach { spec, agent: Agent { session: id(9), is_member: false, leave_after_ms: 60 * MINUTE }, port: 0 }
+    ConsulOp::Attach { spec, agent: Agent { session: id(9), is_member: false, remove_after_ms: 60 * MINUTE }, port: 0 }
 }
 
 /// Session 1 holds `held` and depends on the check `c`. Session 2 has just lost `delayed`.
-pub(crate) fn ops() -> Vec<Op> {
+pub(crate) fn ops() -> Vec<ConsulOp> {
     let spec = ServiceSpec { id: "w".into(), name: "Web".into(), port: 80, weights: (1, 1), ..ServiceSpec::default() };
-    let (runner, deregister_after_ms) = (Runner::Ttl(10 * MINUTE), 5 * MINUTE);
+    let (runner, deregister_after_ms) = (CheckRunner::Ttl(10 * MINUTE), 5 * MINUTE);
     let check = CheckSpec { id: "c".into(), service: "w".into(), runner, deregister_after_ms, ..CheckSpec::default() };
     let none = Box::<str>::default;
     let (name, payload, fired) = ("e".into(), [1].into(), Revision(0));
@@ -108,10 +108,10 @@ pub(crate) fn ops() -> Vec<Op> {
         session(3, &[]),
         key(KeyVerb::Lock, "held", 1),
         key(KeyVerb::Lock, "delayed", 2),
-        Op::SessionDestroy(id(2)),
+        ConsulOp::SessionDestroy(id(2)),
         key(KeyVerb::Set, "gone", 0),
         key(KeyVerb::Delete, "gone", 0),
-        Op::Fire(Event {
+        ConsulOp::Fire(Event {
             id: id(5),
             name,
             payload,
@@ -128,25 +128,25 @@ fn a_lock_delay_survives_a_snapshot_and_ends_in_log_time() {
     let mut store = Store::populated();
     let loaded = load(&snapshot(&mut store.machine, 10));
     assert_eq!(
-        (loaded.memory().used, loaded.spellings("wEB")),
-        (store.machine.memory().used, store.machine.spellings("web"))
+        (loaded.memory().used, loaded.services_ignoring_case("wEB")),
+        (store.machine.memory().used, store.machine.services_ignoring_case("web"))
     );
     store.machine = loaded;
     store.pass(14_999);
     assert!(!store.write(key(KeyVerb::Lock, "delayed", 3)));
     store.pass(1);
     assert!(store.write(key(KeyVerb::Lock, "delayed", 3)));
-    assert_eq!(store.machine.pair("delayed").unwrap().lock_index, 2);
+    assert_eq!(store.machine.consul_key("delayed").unwrap().lock_index, 2);
 }
 
 #[test]
 fn a_missed_heartbeat_ends_sessions_and_later_the_service() {
     let mut store = Store::populated();
     store.pass(10 * MINUTE);
-    assert_eq!((store.status(), store.machine.pair("held").unwrap().holder), (Some(Health::Critical), None));
-    assert!(store.machine.node_session(id(1)).is_none() && store.machine.node_session(id(3)).is_some());
+    assert_eq!((store.status(), store.machine.consul_key("held").unwrap().holder), (Some(Health::Critical), None));
+    assert!(store.machine.consul_session(id(1)).is_none() && store.machine.consul_session(id(3)).is_some());
     store.pass(5 * MINUTE);
-    assert_eq!((store.status(), store.machine.listed("Web").count()), (None, 0));
+    assert_eq!((store.status(), store.machine.service_entries("Web").count()), (None, 0));
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn a_new_leader_grants_the_whole_ttl_once() {
 }
 
 #[test]
-fn a_new_text_alone_takes_a_revision_every_five_minutes() {
+fn an_output_change_alone_takes_a_revision_every_five_minutes() {
     let mut store = Store::populated();
     let before = store.machine.revision();
     store.pass(5 * MINUTE - 1);
@@ -178,29 +178,33 @@ fn a_node_whose_agent_is_gone_fails_at_once_and_leaves_later() {
     let mut store = Store::populated();
     store.apply(Some(tenure_machine::Op::SessionEnd { session: id(9).session(), token: None }));
     assert_eq!(store.machine.instance(NamespaceId::DEFAULT, "Web", "w").unwrap().health(), Health::Critical);
-    assert!(store.machine.node_session(id(1)).is_none() && store.machine.node_session(id(3)).is_some());
+    assert!(store.machine.consul_session(id(1)).is_none() && store.machine.consul_session(id(3)).is_some());
     store.pass(60 * MINUTE);
-    assert!(store.machine.populated(None).is_empty() && store.machine.node_session(id(3)).is_none());
+    assert!(store.machine.node_entries(None).is_empty() && store.machine.consul_session(id(3)).is_none());
 }
 
 #[test]
-fn a_forgotten_deletion_is_noted_and_takes_no_revision() {
+fn an_expired_tombstone_is_recorded_without_a_revision() {
     let mut store = Store::new();
     store.write(key(KeyVerb::Set, "k", 0));
     store.write(key(KeyVerb::Delete, "k", 0));
     let deleted = store.machine.revision();
     store.pass(61 * MINUTE);
-    assert!(store.machine.pair("k").is_none());
-    assert_eq!((store.machine.marker(Marker::FORGOTTEN), store.machine.revision()), (deleted.0, deleted));
+    assert!(store.machine.consul_key("k").is_none());
+    assert_eq!(
+        (store.machine.table_index(TableIndex::REAPED_TOMBSTONES), store.machine.revision()),
+        (deleted.0, deleted)
+    );
 }
 
 #[test]
-fn a_refused_transaction_brings_back_the_sessions_that_it_has_ended() {
+fn a_refused_transaction_restores_the_sessions_that_it_ended() {
     let mut store = Store::populated();
     let before = (store.machine.revision(), store.machine.memory().used, store.machine.checksum());
-    let remove = Op::Node { verb: Verb::Delete(None), spec: NodeSpec { name: "N".into(), ..NodeSpec::default() } };
+    let remove =
+        ConsulOp::Node { verb: CatalogVerb::Delete(None), spec: NodeSpec { name: "N".into(), ..NodeSpec::default() } };
     let ops = vec![remove, key(KeyVerb::Get, "gone", 0), key(KeyVerb::CheckSession, "held", 1)];
-    let refused = store.apply(Some(tenure_machine::Op::Consul(Write { ops, is_txn: true }))).unwrap();
+    let refused = store.apply(Some(tenure_machine::Op::Consul(ConsulWrite { ops, is_txn: true }))).unwrap();
     let Err(Rejection::Refused(refusal)) = refused else { panic!("{refused:?}") };
     assert_eq!(refusal.facts.iter().map(|(index, _)| &**index).collect::<Vec<_>>(), ["1", "2"]);
     assert_eq!((store.machine.revision(), store.machine.memory().used, store.machine.checksum()), before);
@@ -212,5 +216,5 @@ fn the_registry_cannot_change_its_copy_of_a_service() {
     let mut store = Store::populated();
     let deregister = v1::ServiceDeregisterRequest { service: "Web".into(), instance: "w".into(), ..Default::default() };
     assert!(store.apply(Some(deregister.into())).unwrap().unwrap_err().to_string().contains("Consul's API"));
-    assert_eq!(store.machine.listed("Web").count(), 1);
+    assert_eq!(store.machine.service_entries("Web").count(), 1);
 }

@@ -23,11 +23,11 @@ impl World {
     fn new(seed: u64) -> Self {
         let mut world = Self { machine: Machine::new(), random: seed, index: 0 };
         world.run(Op::RaiseBehaviour { to: BEHAVIOUR });
-        let (face, on_expire) = (SessionFace::Native, OnExpire::Delete);
+        let (face, on_expire) = (SessionApi::Native, OnExpire::Delete);
         let (name, metadata, alias, secret) = ("".into(), Vec::new(), None, None);
         world.run(Op::SessionCreate(SessionCreate {
             id: SESSION,
-            face,
+            api: face,
             ttl_ms: 10_000,
             on_expire,
             name,
@@ -49,7 +49,7 @@ impl World {
         let origin = Origin { member: MemberId(1), boot: 1, first: self.index };
         let batch =
             Batch { behaviour: self.machine.behaviour(), origin, txns: vec![Txn::of(op.into())], ..Batch::default() };
-        let mut out = Applied::default();
+        let mut out = ApplyOutput::default();
         self.machine.apply(Position { index: Index(self.index), term: Term(1) }, batch, &mut out).unwrap();
         let own = out.replies.into_iter().find(|(ticket, _)| ticket.number == self.index);
         own.map(|(_, reply)| reply.result)
@@ -63,8 +63,8 @@ impl World {
     fn graph(&self) -> Graph {
         let mut graph = Graph::new();
         for lock in self.locks() {
-            for (place, waiter) in lock.waiters.iter().enumerate() {
-                let blockers = blockers(&lock, place, &waiter.owner, waiter.mode);
+            for (position, waiter) in lock.waiters.iter().enumerate() {
+                let blockers = blockers(&lock, position, &waiter.owner, waiter.mode);
                 graph.entry(waiter.owner.to_vec()).or_default().extend(blockers);
             }
         }
@@ -99,7 +99,7 @@ impl World {
         };
         match self.run(ask) {
             None => assert!(!closes, "a circle stands: {graph:?}"),
-            Some(Err(why)) if why.to_string().contains("would never end") => assert!(closes, "{why}: {graph:?}"),
+            Some(Err(error)) if error.to_string().contains("would never end") => assert!(closes, "{error}: {graph:?}"),
             Some(_) => {}
         }
     }
@@ -107,8 +107,8 @@ impl World {
 
 /// The owners that a waiter at this position waits for: those ahead of it, and those whose hold is
 /// in its way.
-fn blockers(lock: &LockInfo, place: usize, owner: &[u8], mode: HoldMode) -> BTreeSet<Vec<u8>> {
-    let ahead = lock.waiters[..place].iter().map(|waiter| waiter.owner.to_vec());
+fn blockers(lock: &LockInfo, position: usize, owner: &[u8], mode: HoldMode) -> BTreeSet<Vec<u8>> {
+    let ahead = lock.waiters[..position].iter().map(|waiter| waiter.owner.to_vec());
     let in_the_way = |hold: &&HoldInfo| (hold.mode, mode) != (HoldMode::Shared, HoldMode::Shared);
     let holders = lock.holds.iter().filter(in_the_way).map(|hold| hold.holder.owner.to_vec());
     ahead.chain(holders).filter(|other| other != owner).collect()
@@ -130,7 +130,7 @@ fn reaches(graph: &Graph, from: &[u8], to: &[u8]) -> bool {
 }
 
 #[test]
-fn every_circle_is_found_and_nothing_else() {
+fn every_cycle_is_found_and_nothing_else() {
     let mut refused = 0;
     for seed in 1..=40 {
         let mut world = World::new(seed);

@@ -12,12 +12,12 @@ fn key(name: &str) -> Key {
     Key::new(Space::Keys, NamespaceId::DEFAULT, name.as_bytes())
 }
 
-fn session(face: SessionFace) -> SessionCreate {
+fn session(face: SessionApi) -> SessionCreate {
     SessionCreate {
         id: SessionId(300),
-        face,
+        api: face,
         ttl_ms: 15_000,
-        on_expire: if face == SessionFace::Etcd { OnExpire::Delete } else { OnExpire::Release },
+        on_expire: if face == SessionApi::Etcd { OnExpire::Delete } else { OnExpire::Release },
         name: "w".into(),
         metadata: vec![("host".into(), "h1".into())],
         alias: Some([1; 16]),
@@ -60,7 +60,7 @@ fn ops() -> Vec<(&'static str, Op)> {
         otherwise: vec![Op::Put(put(""))],
     };
     let (service, instance, token) = ("web".into(), "a".into(), Revision(7));
-    let probed = Probed { service, instance, token, term: 3, health: Health::Critical, why: "x".into() };
+    let probed = ProbeResult { service, instance, token, term: 3, health: Health::Critical, reason: "x".into() };
     let tick = ScheduleTick { name: "s".into(), changed: Revision(7), seen: 1, at: 2, run: true, next: 3 };
     let acquire = v1::LockAcquireRequest { name: "l".into(), session: 7, owner_id: "o".into(), ..Default::default() };
     let with_session = v1::LockAcquireRequest { session: 0, ttl_ms: 9, wait: Wait::Ms(500).into(), ..acquire.clone() };
@@ -70,20 +70,23 @@ fn ops() -> Vec<(&'static str, Op)> {
         ("range", Op::Range(range)),
         ("txn", Op::Txn(Box::new(nested))),
         ("compact", Op::Compact { revision: 5 }),
-        ("session create, etcd", Op::SessionCreate(session(SessionFace::Etcd))),
-        ("session create, native", Op::SessionCreate(session(SessionFace::Native))),
+        ("session create, etcd", Op::SessionCreate(session(SessionApi::Etcd))),
+        ("session create, native", Op::SessionCreate(session(SessionApi::Native))),
         ("session end", Op::SessionEnd { session: SessionId(7), token: Some(4) }),
         ("session expire", Op::SessionExpire { session: SessionId(7), token: 4, term: Term(3) }),
         ("session checkpoint", Op::SessionCheckpoint { session: SessionId(7), token: 4, remaining_ms: Some(200) }),
         ("tree connect", Op::TreeConnect { session: SessionId(7), secret: [6; 16], seen: Revision(9) }),
         ("tree", tree()),
-        ("consul", Op::Consul(consul::Write { ops: crate::consul::ops(), is_txn: true })),
+        ("consul", Op::Consul(consul::ConsulWrite { ops: crate::consul::ops(), is_txn: true })),
         ("probed", Op::Probed(Box::new(probed))),
         ("tick", Op::Tick(Box::new(tick))),
         ("lock acquire", acquire.into()),
         (
             "lock acquire, with session",
-            Op::Call(Box::new(Asked { call: Call::LockAcquire(with_session), added: Added::Session(SessionId(9)) })),
+            Op::Call(Box::new(LoggedCall {
+                call: Call::LockAcquire(with_session),
+                server_input: ServerInput::Session(SessionId(9)),
+            })),
         ),
         (
             "lock release",
@@ -93,14 +96,14 @@ fn ops() -> Vec<(&'static str, Op)> {
         ("raise behaviour", Op::RaiseBehaviour { to: 1 }),
         ("set limit txn ops", Op::SetLimit { limit: Limit::TxnOps, value: 1 }),
         ("set limit lock waiters", Op::SetLimit { limit: Limit::LockWaiters, value: 1 }),
-        ("set limit session things", Op::SetLimit { limit: Limit::SessionThings, value: 1 }),
+        ("set limit session things", Op::SetLimit { limit: Limit::SessionResources, value: 1 }),
         ("set limit session requests", Op::SetLimit { limit: Limit::SessionRequests, value: 1 }),
         ("set limit one-shot requests", Op::SetLimit { limit: Limit::OneShotRequests, value: 1 }),
         ("set limit ring changes", Op::SetLimit { limit: Limit::RingChanges, value: 1 }),
         ("set limit txn keys", Op::SetLimit { limit: Limit::TxnKeys, value: 1 }),
-        ("set limit txn answer bytes", Op::SetLimit { limit: Limit::TxnAnswerBytes, value: 1 }),
+        ("set limit txn answer bytes", Op::SetLimit { limit: Limit::TxnReplyBytes, value: 1 }),
         ("cut history", Op::CutHistory { namespace: NamespaceId(300), revision: Revision(301) }),
-        ("make room", Op::MakeRoom { bytes: 300 }),
+        ("make room", Op::ReclaimMemory { bytes: 300 }),
         ("checksum", Op::Checksum { at: Index(9), sum: 0x0102_0304_0506_0708 }),
         ("member add, learner", member_add(2, MemberRole::Learner, None)),
         ("member add, voter that replaces", member_add(3, MemberRole::Voter, Some(MemberId(2)))),
@@ -116,11 +119,12 @@ fn ops() -> Vec<(&'static str, Op)> {
 fn tree() -> Op {
     let acl = || vec![AclEntry { perms: perms::ALL, scheme: "world".into(), id: "anyone".into() }];
     let (path, data, version) = (|| "/a".into(), || Some([1, 2][..].into()), -1);
-    let new =
-        |lasts| TreeChange::Create(NewNode { path: path(), data: data(), acl: acl(), lasts, is_sequential: true });
+    let new = |lasts| {
+        TreeChange::Create(NewZnode { path: path(), data: data(), acl: acl(), lifetime: lasts, is_sequential: true })
+    };
     let changes = vec![
-        new(Lasts::Session),
-        new(Lasts::Unused(300)),
+        new(ZnodeLifetime::Session),
+        new(ZnodeLifetime::Unused(300)),
         TreeChange::Delete { path: path(), version },
         TreeChange::SetData { path: path(), data: None, version },
         TreeChange::SetAcl { path: path(), acl: acl(), version },
@@ -194,9 +198,9 @@ fn replies() -> Vec<(&'static str, Reply)> {
         ("range", ok(vec![OpReply::Range(range)])),
         ("txn", ok(vec![OpReply::Txn(TxnReply { succeeded: false, results: vec![OpReply::Compacted] })])),
         ("session", ok(vec![OpReply::SessionCreated { id: SessionId(7), token: 2, ttl_ms: 9 }, OpReply::SessionEnded])),
-        ("lock", ok(vec![Answer::LockAcquire(grant).into()])),
-        ("tree", ok(vec![OpReply::Tree(TreeReply::Failed { at: 1, why: NodeError::NoNode })])),
-        ("consul", ok(vec![OpReply::Consul(consul::Reply::Done(vec![consul::Row::Count(300)]))])),
+        ("lock", ok(vec![CallReply::LockAcquire(grant).into()])),
+        ("tree", ok(vec![OpReply::Tree(TreeReply::Failed { at: 1, reason: ZnodeError::NoNode })])),
+        ("consul", ok(vec![OpReply::Consul(consul::ConsulReply::Done(vec![consul::Row::Count(300)]))])),
         ("done", ok(vec![OpReply::Done, OpReply::ResultNotRetained])),
         ("empty key", Err(Rejection::EmptyKey)),
         ("duplicate key", Err(Rejection::DuplicateKey)),
@@ -207,10 +211,10 @@ fn replies() -> Vec<(&'static str, Reply)> {
         ("session not found", Err(Rejection::SessionNotFound { session: SessionId(7) })),
         ("session exists", Err(Rejection::SessionExists { session: SessionId(7) })),
         ("session expired", Err(Rejection::SessionExpired { session: SessionId(7) })),
-        ("quota, waiters", Err(Rejection::Quota { what: "waiters of one lock", limit: 9 })),
-        ("quota, things", Err(Rejection::Quota { what: "keys, locks and waits of one session", limit: 9 })),
-        ("rate limited, session", Err(Rejection::RateLimited { what: "open requests of one session", limit: 9 })),
-        ("rate limited, one-shot", Err(Rejection::RateLimited { what: "remembered requests", limit: 9 })),
+        ("quota, waiters", Err(Rejection::Quota { subject: "waiters of one lock", limit: 9 })),
+        ("quota, things", Err(Rejection::Quota { subject: "keys, locks and waits of one session", limit: 9 })),
+        ("rate limited, session", Err(Rejection::RateLimited { subject: "open requests of one session", limit: 9 })),
+        ("rate limited, one-shot", Err(Rejection::RateLimited { subject: "remembered requests", limit: 9 })),
         ("mismatch", Err(Rejection::Mismatch)),
         ("held", Err(Rejection::Held { name: name(), holder: holder.clone(), waiters: 1 })),
         ("timeout waiting", Err(Rejection::TimeoutWaiting { name: name(), waited_ms: 5, holder: held() })),
@@ -220,16 +224,16 @@ fn replies() -> Vec<(&'static str, Reply)> {
             "fenced",
             Err(Rejection::Fenced { name: name(), presented: Revision(3), newest: Revision(4), holder: held() }),
         ),
-        ("not found, session", Err(Rejection::NotFound { what: "session", name: name() })),
-        ("not found, lock", Err(Rejection::NotFound { what: "lock", name: name() })),
-        ("not found, key", Err(Rejection::NotFound { what: "key", name: name() })),
-        ("not found, namespace", Err(Rejection::NotFound { what: "namespace", name: name() })),
-        ("not found, other", Err(Rejection::NotFound { what: "things", name: name() })),
-        ("invalid", Err(Rejection::Invalid { why: "so".into() })),
-        ("not yet", Err(Rejection::NotYet { behaviour: 2 })),
+        ("not found, session", Err(Rejection::NotFound { subject: "session", name: name() })),
+        ("not found, lock", Err(Rejection::NotFound { subject: "lock", name: name() })),
+        ("not found, key", Err(Rejection::NotFound { subject: "key", name: name() })),
+        ("not found, namespace", Err(Rejection::NotFound { subject: "namespace", name: name() })),
+        ("not found, other", Err(Rejection::NotFound { subject: "objects", name: name() })),
+        ("invalid", Err(Rejection::Invalid { reason: "so".into() })),
+        ("not yet", Err(Rejection::NotYetSupported { behaviour: 2 })),
         ("member", ok(vec![OpReply::Member(Box::new(member()))])),
-        ("not found, member", Err(Rejection::NotFound { what: "member", name: name() })),
-        ("quota, members", Err(Rejection::Quota { what: "members", limit: 9 })),
+        ("not found, member", Err(Rejection::NotFound { subject: "member", name: name() })),
+        ("quota, members", Err(Rejection::Quota { subject: "members", limit: 9 })),
         (
             "member exists",
             Err(Rejection::MemberExists { id: MemberId(300), name: "n".into(), peer: "h:1".into(), removed: true }),
@@ -237,12 +241,12 @@ fn replies() -> Vec<(&'static str, Reply)> {
         ("member removed", Err(Rejection::MemberRemoved { id: MemberId(300) })),
         ("other storage", Err(Rejection::OtherStorage { id: MemberId(300) })),
         ("rolled back", Err(Rejection::RolledBack { id: MemberId(300), boots: 2, recorded: 3 })),
-        ("at its place", Err(Rejection::At { place: "1.0".into(), why: Box::new(Rejection::Mismatch) })),
+        ("at its place", Err(Rejection::At { position: "1.0".into(), reason: Box::new(Rejection::Mismatch) })),
         ("key conflict", Err(Rejection::KeyConflict { current: record(), value_size: Some(300) })),
     ];
     results
         .into_iter()
-        .map(|(what, result)| (what, Reply { revision: Revision(300), replayed: true, result }))
+        .map(|(label, result)| (label, Reply { revision: Revision(300), replayed: true, result }))
         .collect()
 }
 
@@ -250,7 +254,7 @@ fn txns() -> Vec<(&'static str, Txn)> {
     let requires = vec![RequireLock { name: Box::from(*b"l"), token: Revision(4), session: SessionId(7) }];
     let whole = Txn {
         principal: "alice".into(),
-        proof: Some(Proof { since: 5, login: Some(300) }),
+        proof: Some(LoginProof { since: 5, login: Some(300) }),
         namespace: NamespaceId(3),
         request: Some(RequestId::Uuid([9; 16])),
         requires,
@@ -273,7 +277,7 @@ fn everything() -> Machine {
     let mut machine = Machine::new();
     let mut steps: Vec<Txn> = vec![
         Txn::of(Op::Genesis { cluster: 42, issuer: [3; 16], behaviour: 1 }),
-        Txn::of(Op::SessionCreate(session(SessionFace::Native))),
+        Txn::of(Op::SessionCreate(session(SessionApi::Native))),
     ];
     let of = |op, request| Txn { principal: "alice".into(), request, ..Txn::of(op) };
     let acquire = |name: &str, owner: &str, wait: Wait| {
@@ -294,7 +298,7 @@ fn everything() -> Machine {
     steps.push(of(Op::Compact { revision: 4 }, None));
     steps.push(of(Op::Delete(Delete { span: Span::one(key("k")), prev: false }), None));
     let at = Position { index: Index(1), term: Term(1) };
-    let mut out = Applied::default();
+    let mut out = ApplyOutput::default();
     machine.apply(at, batch(steps), &mut out).unwrap();
     let refused: Vec<_> = out.replies.iter().filter(|(_, reply)| reply.result.is_err()).collect();
     assert!(refused.is_empty(), "{refused:?}");
@@ -313,7 +317,7 @@ fn with_members() -> Machine {
         Op::MemberRemove { id: MemberId(2) },
     ];
     let at = Position { index: Index(2), term: Term(1) };
-    let mut out = Applied::default();
+    let mut out = ApplyOutput::default();
     machine.apply(at, batch(ops.into_iter().map(Txn::of).collect()), &mut out).unwrap();
     let refused: Vec<_> = out.replies.iter().filter(|(_, reply)| reply.result.is_err()).collect();
     assert!(refused.is_empty(), "{refused:?}");
@@ -326,7 +330,7 @@ fn with_series() -> Machine {
     let in_series = |seq| Some(RequestId::Series { series: 9, seq, acked_below: 2 });
     let txn = |seq| Txn { request: in_series(seq), ..Txn::of(Op::Put(put("v3"))) };
     let at = Position { index: Index(2), term: Term(1) };
-    machine.apply(at, batch(vec![txn(2), txn(3)]), &mut Applied::default()).unwrap();
+    machine.apply(at, batch(vec![txn(2), txn(3)]), &mut ApplyOutput::default()).unwrap();
     machine
 }
 
@@ -337,23 +341,23 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 #[test]
 fn golden_bytes() {
     let mut lines: Vec<(String, String)> = Vec::new();
-    for (what, op) in ops() {
+    for (label, op) in ops() {
         let batch = batch(vec![Txn::of(op)]);
         let bytes = batch.encode();
         assert_eq!(Batch::decode(&bytes).unwrap(), batch);
-        lines.push((format!("batch of {what}"), hex(&bytes)));
+        lines.push((format!("batch of {label}"), hex(&bytes)));
     }
-    for (what, txn) in txns() {
+    for (label, txn) in txns() {
         let mut bytes = Vec::new();
         txn.encode(&mut bytes);
-        lines.push((format!("transaction, {what}"), hex(&bytes)));
-        lines.push((format!("digest, {what}"), hex(&txn.digest())));
+        lines.push((format!("transaction, {label}"), hex(&bytes)));
+        lines.push((format!("digest, {label}"), hex(&txn.digest())));
     }
-    for (what, reply) in replies() {
+    for (label, reply) in replies() {
         let mut bytes = Vec::new();
         reply.encode(&mut bytes);
         assert_eq!(Reply::decode(&bytes).unwrap(), reply);
-        lines.push((format!("reply, {what}"), hex(&bytes)));
+        lines.push((format!("reply, {label}"), hex(&bytes)));
     }
     let mut machine = everything();
     lines.push(("checksum".into(), hex(&machine.checksum().to_le_bytes())));
@@ -378,17 +382,17 @@ pub(crate) fn compare_with_file(name: &str, lines: &[(String, String)]) {
     let mut text = std::fs::read_to_string(&file).unwrap_or_default();
     let known: BTreeMap<String, String> =
         text.lines().filter_map(|l| l.split_once(": ")).map(|(a, b)| (a.to_string(), b.to_string())).collect();
-    for (what, bytes) in lines {
-        match known.get(what) {
+    for (label, bytes) in lines {
+        match known.get(label) {
             Some(before) => {
-                assert_eq!(bytes, before, "the stored bytes of `{what}` have changed: old logs cannot be read")
+                assert_eq!(bytes, before, "the stored bytes of `{label}` have changed: old logs cannot be read")
             }
-            None if std::env::var_os("UPDATE").is_some() => text += &format!("{what}: {bytes}\n"),
-            None => panic!("`{what}` has no golden bytes yet: {bytes}"),
+            None if std::env::var_os("UPDATE").is_some() => text += &format!("{label}: {bytes}\n"),
+            None => panic!("`{label}` has no golden bytes yet: {bytes}"),
         }
     }
     assert_eq!(
-        known.keys().filter(|k| lines.iter().all(|(what, _)| what != *k)).count(),
+        known.keys().filter(|k| lines.iter().all(|(label, _)| label != *k)).count(),
         0,
         "nothing stored is forgotten"
     );
@@ -434,14 +438,14 @@ fn unknown_numbers_are_named() {
     let check = |entry: &[u8], expected: &str| {
         let mut machine = Machine::new();
         let at = Position { index: Index(8), term: Term(1) };
-        let fault = machine.apply_encoded(at, entry, &mut Applied::default()).unwrap_err();
+        let fault = machine.apply_encoded(at, entry, &mut ApplyOutput::default()).unwrap_err();
         assert_eq!(fault.to_string(), expected);
         assert_eq!(machine.position(), Position::default(), "nothing was applied");
     };
     let mut bytes = batch(vec![Txn::of(Op::Compact { revision: 5 })]).encode();
-    let place = bytes.len() - 3;
-    assert_eq!(bytes[place], 5, "the number of the operation");
-    bytes[place] = 99;
+    let offset = bytes.len() - 3;
+    assert_eq!(bytes[offset], 5, "the number of the operation");
+    bytes[offset] = 99;
     check(&bytes, "entry 8 has operation 99, which this release does not know: run a newer release");
     bytes[0] = 2;
     check(&bytes, "entry 8 has a batch 2, which this release does not know: run a newer release");
@@ -469,11 +473,11 @@ fn deep_nesting_is_refused_before_it_is_proposed() {
 }
 
 #[test]
-fn a_lying_length_takes_no_memory() {
+fn a_false_length_allocates_no_memory() {
     let mut bytes = batch(Vec::new()).encode();
     let end = bytes.len() - 1;
     bytes.splice(end.., [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f]);
-    assert_eq!(Batch::decode(&bytes), Err(DecodeError::Truncated { what: "a batch" }));
+    assert_eq!(Batch::decode(&bytes), Err(DecodeError::Truncated { subject: "a batch" }));
 }
 
 fn samples() -> Vec<Vec<u8>> {
@@ -501,7 +505,7 @@ fn read_as_everything(bytes: &[u8]) -> Result<(), TestCaseError> {
         prop_assert_eq!(again.len(), bytes.len());
         prop_assert_eq!(Reply::decode(&again), Ok(reply));
     }
-    let mut loader = Loader::new();
+    let mut loader = SnapshotLoader::new();
     if loader.push(bytes).is_ok() {
         drop(loader.finish());
     }
@@ -524,9 +528,9 @@ proptest! {
     ) {
         let samples = samples();
         let mut bytes = samples[sample.index(samples.len())].clone();
-        for (place, to) in changes {
-            let place = place.index(bytes.len());
-            bytes[place] = to;
+        for (offset, to) in changes {
+            let offset = offset.index(bytes.len());
+            bytes[offset] = to;
         }
         read_as_everything(&bytes)?;
         read_as_everything(&bytes[..cut.index(bytes.len())])?;
@@ -537,11 +541,11 @@ proptest! {
         // Each block is also checked by itself, whatever the checksum of the file.
         let mut blocks = snapshot(&mut with_members(), 60);
         let block = block.index(blocks.len());
-        for (place, to) in changes {
-            let place = place.index(blocks[block].len());
-            blocks[block][place] = to;
+        for (offset, to) in changes {
+            let offset = offset.index(blocks[block].len());
+            blocks[block][offset] = to;
         }
-        let mut loader = Loader::new();
+        let mut loader = SnapshotLoader::new();
         for block in &blocks {
             if loader.push(block).is_err() {
                 return Ok(());

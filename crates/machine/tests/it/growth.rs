@@ -40,7 +40,7 @@ impl World {
         self.ticket += txns.len() as u64;
         let stamp = LogTime(self.clock);
         let batch = Batch { behaviour: self.machine.behaviour(), stamp, origin, txns, ..Batch::default() };
-        let mut out = Applied::default();
+        let mut out = ApplyOutput::default();
         self.machine.apply(Position { index: Index(self.index), term: Term(1) }, batch, &mut out).unwrap();
         out.replies
     }
@@ -50,15 +50,15 @@ impl World {
     }
 
     /// Runs an operation as the request with this number.
-    fn ask(&mut self, number: u64, op: impl Into<Op>) {
+    fn run_as_request(&mut self, number: u64, op: impl Into<Op>) {
         self.entry(vec![Txn { request: Some(request(number)), ..Txn::of(op.into()) }]);
     }
 
     fn session(&mut self, id: u64) {
-        let (face, on_expire) = (SessionFace::Native, OnExpire::Delete);
+        let (face, on_expire) = (SessionApi::Native, OnExpire::Delete);
         let create = SessionCreate {
             id: SessionId(id),
-            face,
+            api: face,
             ttl_ms: 10_000,
             on_expire,
             name: "".into(),
@@ -122,14 +122,14 @@ fn cpu() -> u64 {
 
 /// Runs a load in both sizes. `factor` is how much more of the measured part the large load has.
 /// `load` prepares a world and returns the part to measure.
-fn check(what: &str, factor: u64, load: impl Fn(&mut World, u64) -> Box<dyn FnOnce(&mut World)>) {
-    check_except(what, factor, |_| 0, load);
+fn check(label: &str, factor: u64, load: impl Fn(&mut World, u64) -> Box<dyn FnOnce(&mut World)>) {
+    check_except(label, factor, |_| 0, load);
 }
 
 /// Like [`check`], for a load in which `known(size)` of the steps may grow faster.
 #[cfg_attr(not(debug_assertions), allow(unused_variables))]
 fn check_except(
-    what: &str,
+    label: &str,
     factor: u64,
     known: fn(u64) -> u64,
     load: impl Fn(&mut World, u64) -> Box<dyn FnOnce(&mut World)>,
@@ -144,14 +144,14 @@ fn check_except(
     #[cfg(debug_assertions)]
     {
         let [small, large] = [SMALL, LARGE].map(|size| cost(size, || steps_taken() as u64).saturating_sub(known(size)));
-        assert!(large <= small * factor * 2, "{what}: {SMALL} took {small} steps, {LARGE} took {large}");
+        assert!(large <= small * factor * 2, "{label}: {SMALL} took {small} steps, {LARGE} took {large}");
     }
     // Only builds with debug assertions count steps.
     if checks_time_limits() || !cfg!(debug_assertions) {
         let [small, large] = [SMALL, LARGE].map(|size| (0..3).map(|_| cost(size, cpu)).min().unwrap());
         // Below a tenth of a millisecond, this would measure the clock.
         let small = small.max(100_000);
-        assert!(large <= small * factor * ALLOWANCE, "{what}: {SMALL} cost {small} ns, {LARGE} cost {large} ns");
+        assert!(large <= small * factor * ALLOWANCE, "{label}: {SMALL} cost {small} ns, {LARGE} cost {large} ns");
     }
 }
 
@@ -170,7 +170,7 @@ fn workers_with_locks_of_their_own_want_the_same_one() {
 }
 
 #[test]
-fn a_search_for_deadlocks_passes_over_those_who_wait_for_nothing_else() {
+fn deadlock_search_skips_owners_with_a_single_wait() {
     check("searches", 1, |world, n| {
         world.run(acquire("same", "boss", Wait::None));
         world.run(acquire("x", "t", Wait::None));
@@ -192,11 +192,11 @@ fn a_search_for_deadlocks_passes_over_those_who_wait_for_nothing_else() {
 }
 
 #[test]
-fn waits_are_taken_back_one_by_one_or_end_with_their_session() {
+fn waits_are_cancelled_one_by_one_or_end_with_their_session() {
     let wait = |world: &mut World, n| {
         world.session(8);
         world.run(acquire("same", "boss", Wait::None));
-        (0..n).for_each(|i| world.ask(i, acquire("same", &format!("w{i}"), Wait::Forever)));
+        (0..n).for_each(|i| world.run_as_request(i, acquire("same", &format!("w{i}"), Wait::Forever)));
         assert_eq!(world.waiters(), n);
     };
     check("cancelled waits", 10, |world, n| {
@@ -222,10 +222,10 @@ fn waits_are_taken_back_one_by_one_or_end_with_their_session() {
 fn a_wait_is_found_by_a_request_that_was_acknowledged() {
     let mut world = World::new();
     let numbered = |seq, acked_below| RequestId::Session { session: SESSION, seq, acked_below };
-    let ask = |request, op| vec![Txn { request: Some(request), ..Txn::of(op) }];
+    let run_as_request = |request, op| vec![Txn { request: Some(request), ..Txn::of(op) }];
     world.run(acquire("same", "boss", Wait::None));
-    world.entry(ask(numbered(1, 0), acquire("same", "w", Wait::Forever)));
-    world.entry(ask(numbered(2, 2), acquire("other", "w", Wait::None)));
+    world.entry(run_as_request(numbered(1, 0), acquire("same", "w", Wait::Forever)));
+    world.entry(run_as_request(numbered(2, 2), acquire("other", "w", Wait::None)));
     assert_eq!(world.waiters(), 1);
     world.run(cancel("same", numbered(1, 0)));
     assert_eq!(world.waiters(), 0);
@@ -250,7 +250,7 @@ fn readers_come_and_go() {
 }
 
 #[test]
-fn permits_are_kept_for_a_while_and_given_on() {
+fn permits_are_delayed_and_then_regranted() {
     check("permits", 10, |_, n| {
         Box::new(move |world| {
             let mode = HoldMode::Permits(Permits { count: 1, of: n as u32 });
@@ -326,7 +326,7 @@ fn callers_of_an_attempt_and_of_a_pool_give_up() {
         for i in 0..=n {
             let wait = Some(v1::reserve_request::Wait::WaitMs(60_000));
             let reserve = v1::ReserveRequest { pool: "p".into(), quantity: 1, wait, ..Default::default() };
-            world.ask(i, reserve);
+            world.run_as_request(i, reserve);
         }
         assert_eq!(world.waiters(), n);
         Box::new(move |world| {

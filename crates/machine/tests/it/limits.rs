@@ -30,7 +30,7 @@ impl Log {
     fn apply_txn(&mut self, txn: Txn) -> Reply {
         self.index += 1;
         let batch = Batch { behaviour: 1, stamp: LogTime(self.index), txns: vec![txn], ..Batch::default() };
-        let mut out = Applied::default();
+        let mut out = ApplyOutput::default();
         let at = Position { index: Index(self.index), term: Term(1) };
         self.machine.apply(at, batch, &mut out).unwrap();
         out.replies.pop().unwrap().1
@@ -40,14 +40,14 @@ impl Log {
 /// Above the hard limit nothing may grow. Whatever frees memory is admitted, and apply itself never
 /// refuses.
 #[test]
-fn a_full_member_admits_what_frees_memory() {
+fn a_full_member_admits_operations_that_free_memory() {
     let mut log = Log::new();
     log.machine.set_memory_limits(MemoryLimits { soft: 50_000, hard: 100_000 });
     let big = Txn::of(put("a", 60_000));
     log.machine.admit(&big).unwrap();
     log.apply(put("a", 60_000)).result.unwrap();
     let refused = log.machine.admit(&big).unwrap_err();
-    assert_eq!((refused.what, refused.limit), ("bytes of memory", 100_000));
+    assert_eq!((refused.subject, refused.limit), ("bytes of memory", 100_000));
     log.apply(put("b", 60_000)).result.unwrap();
     assert!(log.machine.memory().used > 100_000);
     let span = Span::one(Key::new(Space::Keys, NamespaceId::DEFAULT, b"a"));
@@ -72,7 +72,7 @@ fn a_full_member_admits_what_frees_memory() {
 
 /// A value can be replaced even if another one would not fit.
 #[test]
-fn a_full_member_takes_what_replaces_something() {
+fn a_full_member_admits_replacements() {
     let mut log = Log::new();
     log.machine.set_memory_limits(MemoryLimits { soft: 75_000, hard: 100_000 });
     let value = |n: usize| put(&format!("k{n}"), 2_000);
@@ -135,7 +135,7 @@ fn a_full_member_takes_large_writes_again_after_everything_is_deleted() {
 
 /// The reply to a request with an id is kept for retries. Reads without an id take no memory.
 #[test]
-fn remembered_answers_count() {
+fn remembered_replies_count_as_memory() {
     let mut log = Log::new();
     log.machine.set_memory_limits(MemoryLimits { soft: 50_000, hard: 50_000 });
     log.apply(put("a", 15_000)).result.unwrap();
@@ -156,7 +156,7 @@ fn remembered_answers_count() {
 /// Finished work is dropped before a write is refused: records of finished jobs, their queues,
 /// events of free locks, and answers that are kept for retries.
 #[test]
-fn what_is_over_gives_way_when_memory_is_short() {
+fn finished_work_is_dropped_when_memory_is_short() {
     let job = || v1::NewJob { payload: "x".repeat(2_000), ..Default::default() };
     let name = |n: u64| format!("{n:0>200}");
     let enqueue = |n| v1::EnqueueRequest { queue: name(n), jobs: vec![job()], ..Default::default() }.into();
@@ -165,9 +165,12 @@ fn what_is_over_gives_way_when_memory_is_short() {
     let acquire = |n| v1::LockAcquireRequest { name: name(n), session: 9, ..Default::default() }.into();
     let release = |n, token| v1::LockReleaseRequest { name: name(n), session: 9, token, ..Default::default() }.into();
     let mut log = Log::new();
-    log.apply(Op::Call(Box::new(Asked { call: Call::LockAcquire(session), added: Added::Session(SessionId(9)) })))
-        .result
-        .unwrap();
+    log.apply(Op::Call(Box::new(LoggedCall {
+        call: Call::LockAcquire(session),
+        server_input: ServerInput::Session(SessionId(9)),
+    })))
+    .result
+    .unwrap();
     log.apply(put("v", 5_000)).result.unwrap();
     let read = Op::Range(Range::of(Span::one(Key::new(Space::Keys, NamespaceId::DEFAULT, b"v"))));
     log.machine.set_memory_limits(MemoryLimits { soft: 300_000, hard: 400_000 });
@@ -178,15 +181,15 @@ fn what_is_over_gives_way_when_memory_is_short() {
             log.apply(compact).result.unwrap();
             while log.machine.maintain(10) {}
         }
-        if let Some(room) = log.machine.room_due() {
-            log.apply(room).result.unwrap();
+        if let Some(reclaim) = log.machine.reclaim_due() {
+            log.apply(reclaim).result.unwrap();
         }
         reply.result
     };
     for n in 1..1_000 {
         let [enqueue, receive, acquire]: [Op; 3] = [enqueue(n), receive(n), acquire(n)];
         ask(Txn::of(enqueue)).unwrap();
-        let Answer::JobReceive(received) = answer(&ask(Txn::of(receive))) else { panic!("no job") };
+        let CallReply::JobReceive(received) = call_reply(&ask(Txn::of(receive))) else { panic!("no job") };
         let receipts = received.jobs.iter().map(|job| v1::JobReceipt {
             id: job.id.clone(),
             token: job.token,
@@ -194,7 +197,7 @@ fn what_is_over_gives_way_when_memory_is_short() {
             ..Default::default()
         });
         ask(Txn::of(v1::AckRequest { receipts: receipts.collect(), ..Default::default() }.into())).unwrap();
-        let Answer::LockAcquire(held) = answer(&ask(Txn::of(acquire))) else { panic!("no lock") };
+        let CallReply::LockAcquire(held) = call_reply(&ask(Txn::of(acquire))) else { panic!("no lock") };
         ask(Txn::of(release(n, held.token))).unwrap();
         // The outcomes of requests and of finished work must stay, or the work would be done again.
         if n > 200 {
@@ -203,7 +206,7 @@ fn what_is_over_gives_way_when_memory_is_short() {
         let request = Some(RequestId::Uuid([n as u8; 16]));
         ask(Txn { request, ..Txn::of(read.clone()) }).unwrap();
         let begin = v1::IdempotencyBeginRequest { key: name(n), ..Default::default() };
-        let Answer::IdempotencyBegin(begun) = answer(&ask(Txn::of(begin.into()))) else { panic!("not begun") };
+        let CallReply::IdempotencyBegin(begun) = call_reply(&ask(Txn::of(begin.into()))) else { panic!("not begun") };
         let Some(v1::idempotency_begin_reply::Result::Granted(granted)) = begun.result else { panic!("not granted") };
         let (key, attempt) = (name(n), granted.attempt);
         let result = Some(v1::IdempotencyResult { body: "a".repeat(5_000), ..Default::default() });
@@ -219,7 +222,7 @@ fn the_checksum_sees_every_change() {
     let lease = |id| {
         Op::SessionCreate(SessionCreate {
             id: SessionId(id),
-            face: SessionFace::Etcd,
+            api: SessionApi::Etcd,
             ttl_ms: 2000,
             on_expire: OnExpire::Delete,
             name: "".into(),
@@ -244,7 +247,7 @@ fn marks_are_bounded() {
         let batch =
             Batch { behaviour: 1, stamp: LogTime(n * 60_000), txns: vec![Txn::of(put("a", 0))], ..Batch::default() };
         let at = Position { index: Index(n), term: Term(1) };
-        log.machine.apply(at, batch, &mut Applied::default()).unwrap();
+        log.machine.apply(at, batch, &mut ApplyOutput::default()).unwrap();
     }
     let minutes_kept = |minutes: u64| match log.machine.autocompact(minutes * 60_000, 0, 100) {
         Some(Op::Compact { revision }) => revision as u64,
@@ -264,7 +267,7 @@ fn native_changes_come_in_slices() {
     for id in 1..=50 {
         log.apply(Op::SessionCreate(SessionCreate {
             id: SessionId(id),
-            face: SessionFace::Native,
+            api: SessionApi::Native,
             ttl_ms: 2000,
             on_expire: OnExpire::Delete,
             name: "".into(),
@@ -290,24 +293,24 @@ fn native_changes_come_in_slices() {
 /// Calls that end or keep something work even when there is hardly any room. Otherwise an instance
 /// that cannot send its heartbeat would be deregistered.
 #[test]
-fn instances_are_kept_when_there_is_hardly_room() {
-    assert!(Call::ServiceHeartbeat(Default::default()).only_settles());
-    assert!(Call::ServiceDrain(Default::default()).only_settles());
-    assert!(Call::ServiceDeregister(Default::default()).only_settles());
-    assert!(!Call::ServiceGuard(Default::default()).only_settles());
-    assert!(Call::ConfigAbort(Default::default()).only_settles());
-    assert!(!Call::ConfigPromote(Default::default()).only_settles());
+fn heartbeats_are_admitted_when_memory_is_nearly_full() {
+    assert!(Call::ServiceHeartbeat(Default::default()).only_finalizes());
+    assert!(Call::ServiceDrain(Default::default()).only_finalizes());
+    assert!(Call::ServiceDeregister(Default::default()).only_finalizes());
+    assert!(!Call::ServiceGuard(Default::default()).only_finalizes());
+    assert!(Call::ConfigAbort(Default::default()).only_finalizes());
+    assert!(!Call::ConfigPromote(Default::default()).only_finalizes());
 }
 
 /// Whatever is admitted fits: a session with a lot of metadata does not count as a small one.
 #[test]
-fn what_is_admitted_fits() {
-    for face in [SessionFace::Etcd, SessionFace::Native] {
+fn admitted_transactions_fit_in_memory() {
+    for face in [SessionApi::Etcd, SessionApi::Native] {
         let pairs = |n: usize| (0..n).map(|i| (format!("{i:04}").into(), "v".into())).collect::<Vec<_>>();
         for metadata in [Vec::new(), pairs(3_000), vec![("k".into(), "v".repeat(16_000).into())]] {
             let create = SessionCreate {
                 id: SessionId(1),
-                face,
+                api: face,
                 ttl_ms: 2000,
                 on_expire: OnExpire::Delete,
                 name: "n".repeat(1_000).into(),
@@ -347,11 +350,11 @@ fn what_is_admitted_fits() {
 #[test]
 fn leases_are_in_no_page_of_the_native_space() {
     let mut log = Log::new();
-    let faces = [SessionFace::Etcd, SessionFace::Native, SessionFace::Etcd];
+    let faces = [SessionApi::Etcd, SessionApi::Native, SessionApi::Etcd];
     for (id, face) in (1..).zip(faces) {
         log.apply(Op::SessionCreate(SessionCreate {
             id: SessionId(id),
-            face,
+            api: face,
             ttl_ms: 2000,
             on_expire: OnExpire::Delete,
             name: "".into(),
@@ -378,21 +381,21 @@ fn leases_are_in_no_page_of_the_native_space() {
 }
 
 /// The reply to the only call of a transaction.
-fn answer(result: &Result<TxnReply, Rejection>) -> Answer {
-    let OpReply::Call(answer) = result.clone().unwrap().results.remove(0) else { panic!("no response to a call") };
-    Answer::clone(&answer)
+fn call_reply(result: &Result<TxnReply, Rejection>) -> CallReply {
+    let OpReply::Call(reply) = result.clone().unwrap().results.remove(0) else { panic!("no reply to a call") };
+    CallReply::clone(&reply)
 }
 
 /// More deliveries end at once than one entry handles. The others are over all the same.
 #[test]
-fn a_visibility_is_over_before_its_turn_to_be_told_of() {
+fn an_expired_delivery_is_stale_before_it_is_handled() {
     const LONG_MS: u64 = 12 * 3_600_000;
     let mut machine = Machine::new();
     let mut index = 0;
     let mut apply = |stamp: u64, txns: Vec<Txn>| {
         index += 1;
         let batch = Batch { behaviour: machine.behaviour(), stamp: LogTime(stamp), txns, ..Batch::default() };
-        let mut out = Applied::default();
+        let mut out = ApplyOutput::default();
         machine.apply(Position { index: Index(index), term: Term(1) }, batch, &mut out).unwrap();
         out.replies.into_iter().map(|(_, reply)| reply.result).collect::<Vec<_>>()
     };
@@ -404,13 +407,15 @@ fn a_visibility_is_over_before_its_turn_to_be_told_of() {
     let mut last = None;
     for _ in 0..11 {
         let replies = apply(0, vec![Txn::of(enqueue.clone().into()), Txn::of(receive.clone().into())]);
-        let Answer::JobReceive(received) = answer(&replies[1]) else { panic!("no jobs") };
+        let CallReply::JobReceive(received) = call_reply(&replies[1]) else { panic!("no jobs") };
         last = received.jobs.last().map(|job| (job.id.clone(), job.token));
     }
     let (id, token) = last.unwrap();
     let beat = v1::JobHeartbeatRequest { id: id.clone(), token, extend_ms: Some(LONG_MS), ..Default::default() };
     let beat = Txn::of(beat.into());
-    let Answer::JobHeartbeat(extended) = answer(&apply(LONG_MS - 1, vec![beat.clone()])[0]) else { panic!("no beat") };
+    let CallReply::JobHeartbeat(extended) = call_reply(&apply(LONG_MS - 1, vec![beat.clone()])[0]) else {
+        panic!("no beat")
+    };
     assert_eq!(extended.remaining_ms, 1);
     let receipt = Receipt { id: JobId::parse(&id).unwrap(), token: Revision(token) };
     let required = Txn::of(Op::Require(Box::new(Condition::ReceiptValid(receipt))));

@@ -10,17 +10,17 @@ mod reservations;
 mod schedules;
 mod txns;
 
-use tenure_machine::{Answer, Machine, NamespaceId, Op};
+use tenure_machine::{CallReply, Machine, NamespaceId, Op};
 
 pub(crate) use txns::condition;
 
 /// A parsed line: a verb, plain words, and options `name=value`.
-pub(crate) struct Said<'a> {
+pub(crate) struct ScriptLine<'a> {
     pub(crate) verb: &'a str,
     pub(crate) words: &'a [&'a str],
 }
 
-impl<'a> Said<'a> {
+impl<'a> ScriptLine<'a> {
     pub(crate) fn new(words: &'a [&'a str]) -> Self {
         Self { verb: words[0], words: &words[1..] }
     }
@@ -44,12 +44,12 @@ impl<'a> Said<'a> {
     }
 
     /// A number, or `None` if the option is missing.
-    pub(crate) fn given<N: std::str::FromStr<Err: std::fmt::Debug>>(&self, name: &str) -> Option<N> {
+    pub(crate) fn optional<N: std::str::FromStr<Err: std::fmt::Debug>>(&self, name: &str) -> Option<N> {
         self.option(name).map(|n| n.parse().unwrap())
     }
 
     /// A time, or `None` if the option is missing.
-    pub(crate) fn given_ms(&self, name: &str) -> Option<u64> {
+    pub(crate) fn optional_ms(&self, name: &str) -> Option<u64> {
         self.option(name).map(crate::script::millis)
     }
 
@@ -59,31 +59,31 @@ impl<'a> Said<'a> {
     }
 }
 
-pub(crate) fn op(said: &Said<'_>) -> Option<Op> {
-    None.or_else(|| configs::op(said))
-        .or_else(|| counters::op(said))
-        .or_else(|| idempotency::op(said))
-        .or_else(|| locks::op(said))
-        .or_else(|| queues::op(said))
-        .or_else(|| registry::op(said))
-        .or_else(|| reservations::op(said))
-        .or_else(|| schedules::op(said))
-        .or_else(|| txns::op(said))
+pub(crate) fn op(line: &ScriptLine<'_>) -> Option<Op> {
+    None.or_else(|| configs::op(line))
+        .or_else(|| counters::op(line))
+        .or_else(|| idempotency::op(line))
+        .or_else(|| locks::op(line))
+        .or_else(|| queues::op(line))
+        .or_else(|| registry::op(line))
+        .or_else(|| reservations::op(line))
+        .or_else(|| schedules::op(line))
+        .or_else(|| txns::op(line))
 }
 
 /// The reply to a call, without fields that are not set.
-pub(crate) fn answered(answer: &Answer) -> String {
-    let said = queues::said(answer).or_else(|| locks::said(answer));
-    said.unwrap_or_else(|| format!("{answer:?}").replace("header: None, ", ""))
+pub(crate) fn format_reply(reply: &CallReply) -> String {
+    let text = queues::format_reply(reply).or_else(|| locks::format_reply(reply));
+    text.unwrap_or_else(|| format!("{reply:?}").replace("header: None, ", ""))
 }
 
-pub(crate) fn show(machine: &Machine, namespace: NamespaceId, what: &str, rest: &[&str]) -> Option<String> {
-    None.or_else(|| configs::show(machine, namespace, what, rest))
-        .or_else(|| counters::show(machine, namespace, what, rest))
-        .or_else(|| idempotency::show(machine, namespace, what, rest))
-        .or_else(|| locks::show(machine, namespace, what, rest))
-        .or_else(|| queues::show(machine, namespace, what, rest))
-        .or_else(|| registry::show(machine, namespace, what, rest))
-        .or_else(|| reservations::show(machine, namespace, what, rest))
-        .or_else(|| schedules::show(machine, namespace, what, rest))
+pub(crate) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest: &[&str]) -> Option<String> {
+    None.or_else(|| configs::show(machine, namespace, topic, rest))
+        .or_else(|| counters::show(machine, namespace, topic, rest))
+        .or_else(|| idempotency::show(machine, namespace, topic, rest))
+        .or_else(|| locks::show(machine, namespace, topic, rest))
+        .or_else(|| queues::show(machine, namespace, topic, rest))
+        .or_else(|| registry::show(machine, namespace, topic, rest))
+        .or_else(|| reservations::show(machine, namespace, topic, rest))
+        .or_else(|| schedules::show(machine, namespace, topic, rest))
 }

@@ -106,8 +106,8 @@ impl Script {
             ["away", ms] => (self.away, self.wall) = (self.away + millis(ms), self.wall + millis(ms)),
             ["wall", at] => self.wall = millis(at),
             ["term", term] => self.term = term.parse().unwrap(),
-            ["know", version] => self.machine.know(version.parse().unwrap()),
-            ["as", who] => self.principal = who.to_string(),
+            ["know", version] => self.machine.set_supported_behaviour(version.parse().unwrap()),
+            ["as", user] => self.principal = user.to_string(),
             ["in", ns] => self.namespace = ns.parse().unwrap(),
             ["batch"] => self.batch = Some(Vec::new()),
             ["."] => {
@@ -117,13 +117,13 @@ impl Script {
             ["restore", revision, rest @ ..] => self.restore(revision, rest.first().copied()),
             ["remembered", ..] => {
                 let txn = self.txn(line.strip_prefix("remembered").unwrap());
-                let reply = self.machine.remembered(&txn.principal, &txn.request.unwrap(), txn.digest());
+                let reply = self.machine.remembered_reply(&txn.principal, &txn.request.unwrap(), txn.digest());
                 writeln!(self.out, "remembered: {}", reply.map_or("nothing".into(), |r| show_reply(&r))).unwrap();
             }
             ["tick"] => self.apply(Vec::new()),
             ["reload"] => self.reload(),
             ["maintain"] => while self.machine.maintain(1) {},
-            ["show", what, rest @ ..] => self.show(what, rest),
+            ["show", topic, rest @ ..] => self.show(topic, rest),
             ["read", ..] => self.read(line.strip_prefix("read").unwrap()),
             _ => {
                 let txn = self.txn(line);
@@ -143,12 +143,12 @@ impl Script {
             behaviour: self.machine.behaviour(),
             stamp: LogTime(self.clock),
             wall: WallTime(self.wall),
-            away_ms: self.away,
+            leaderless_ms: self.away,
             origin: Origin { member: MemberId(1), boot: 1, first },
             txns,
         };
         let at = Position { index: Index(self.index), term: Term(self.term) };
-        let mut out = Applied::default();
+        let mut out = ApplyOutput::default();
         if let Err(fault) = self.machine.apply_encoded(at, &batch.encode(), &mut out) {
             writeln!(self.out, "FAULT {fault}").unwrap();
             return;
@@ -214,14 +214,14 @@ impl Script {
         self.machine = loaded;
     }
 
-    fn show(&mut self, what: &str, rest: &[&str]) {
+    fn show(&mut self, topic: &str, rest: &[&str]) {
         let m = &self.machine;
-        let said = match (what, rest) {
+        let said = match (topic, rest) {
             ("session", [id]) => match m.session(SessionId(id.parse().unwrap())) {
                 None => format!("no session {id}"),
                 Some(s) => format!(
                     "session {} token={} {:?} ttl={}ms {:?} `{}` created={} remaining={:?} keys={} locks={}",
-                    s.id, s.token, s.face, s.ttl_ms, s.on_expire, s.name, s.created, s.remaining_ms, s.keys, s.locks
+                    s.id, s.token, s.api, s.ttl_ms, s.on_expire, s.name, s.created, s.remaining_ms, s.keys, s.locks
                 ),
             },
             ("keys", [id]) => {
@@ -251,7 +251,7 @@ impl Script {
             ("cluster", []) => format!("cluster {} issuer {}...", m.cluster(), m.issuer()[0]),
             ("granted", [name, session]) => {
                 let grant = m.lock_held_by(NamespaceId(self.namespace), name, id(session), "");
-                let grant = grant.map(|grant| show_op(&Answer::LockAcquire(grant).into()));
+                let grant = grant.map(|grant| show_op(&CallReply::LockAcquire(grant).into()));
                 format!("granted: {}", grant.unwrap_or("nothing".into()))
             }
             ("waiting", []) => format!("waiting {:?}", m.waiting_tickets().map(|t| t.number).collect::<Vec<_>>()),
@@ -278,8 +278,8 @@ impl Script {
                 };
                 format!("autocompact {to:?}")
             }
-            _ => native::show(m, NamespaceId(self.namespace), what, rest)
-                .unwrap_or_else(|| panic!("show {what} {rest:?}")),
+            _ => native::show(m, NamespaceId(self.namespace), topic, rest)
+                .unwrap_or_else(|| panic!("show {topic} {rest:?}")),
         };
         writeln!(self.out, "{said}").unwrap();
     }
@@ -430,8 +430,8 @@ impl Script {
                     .into(),
                     ..Default::default()
                 };
-                let added = create.map_or(Added::Nothing, |create| Added::Session(create.id));
-                Op::Call(Box::new(Asked { call: Call::LockAcquire(ask), added }))
+                let added = create.map_or(ServerInput::Nothing, |create| ServerInput::Session(create.id));
+                Op::Call(Box::new(LoggedCall { call: Call::LockAcquire(ask), server_input: added }))
             }
             "release" => {
                 let (session, token) = (session.0, number("token"));
@@ -482,7 +482,7 @@ impl Script {
                     },
                 }
             }
-            _ => native::op(&native::Said::new(words))
+            _ => native::op(&native::ScriptLine::new(words))
                 .unwrap_or_else(|| panic!("unknown operation `{}`", words.join(" "))),
         }
     }
@@ -497,7 +497,7 @@ fn id(word: &str) -> SessionId {
 fn create<'a>(word: &str, option: &impl Fn(&str) -> Option<&'a str>, plain: &[&str]) -> SessionCreate {
     SessionCreate {
         id: id(word),
-        face: if plain.contains(&"etcd") { SessionFace::Etcd } else { SessionFace::Native },
+        api: if plain.contains(&"etcd") { SessionApi::Etcd } else { SessionApi::Native },
         ttl_ms: option("ttl").map_or(15_000, millis),
         on_expire: if plain.contains(&"keep-keys") { OnExpire::Release } else { OnExpire::Delete },
         name: option("name").unwrap_or_default().into(),
@@ -542,12 +542,12 @@ fn limit(name: &str) -> Limit {
     match name {
         "txn-ops" => Limit::TxnOps,
         "lock-waiters" => Limit::LockWaiters,
-        "session-things" => Limit::SessionThings,
+        "session-things" => Limit::SessionResources,
         "session-requests" => Limit::SessionRequests,
         "one-shot-requests" => Limit::OneShotRequests,
         "ring-changes" => Limit::RingChanges,
         "txn-keys" => Limit::TxnKeys,
-        "txn-answer-bytes" => Limit::TxnAnswerBytes,
+        "txn-answer-bytes" => Limit::TxnReplyBytes,
         _ => panic!("unknown limit {name}"),
     }
 }
@@ -613,12 +613,12 @@ fn show_record(record: &Record) -> String {
 fn show_change(change: &Change) -> String {
     let meta = change.record.meta();
     let space = if change.record.key()[0] == Space::Native as u8 { "native " } else { "" };
-    let place = format!("{}.{}", meta.mod_revision, meta.index);
+    let position = format!("{}.{}", meta.mod_revision, meta.index);
     let before = change.before.as_ref().map_or(String::new(), |b| format!(" (was mod={})", b.meta().mod_revision));
     if meta.tombstone {
-        return format!("{place} {space}{} deleted{before}", change.record.name().escape_ascii());
+        return format!("{position} {space}{} deleted{before}", change.record.name().escape_ascii());
     }
-    format!("{place} {space}{}{before}", show_record(&change.record))
+    format!("{position} {space}{}{before}", show_record(&change.record))
 }
 
 pub(crate) fn show_reply(reply: &Reply) -> String {
@@ -637,7 +637,7 @@ fn show_txn(txn: &TxnReply) -> String {
 fn show_op(reply: &OpReply) -> String {
     match reply {
         OpReply::Failed(failed) => format!("{failed:?}"),
-        OpReply::Call(answer) => native::answered(answer),
+        OpReply::Call(reply) => native::format_reply(reply),
         OpReply::Ticked(ticked) => format!("{ticked:?}"),
         OpReply::Tree(reply) => format!("{reply:?}"),
         OpReply::Consul(reply) => format!("{reply:?}"),
@@ -700,7 +700,7 @@ pub(crate) fn snapshot(machine: &mut Machine, max_bytes: usize) -> Vec<Vec<u8>> 
 }
 
 pub(crate) fn load(blocks: &[Vec<u8>]) -> Machine {
-    let mut loader = Loader::new();
+    let mut loader = SnapshotLoader::new();
     for block in blocks {
         loader.push(block).unwrap();
     }

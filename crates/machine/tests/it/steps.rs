@@ -18,7 +18,7 @@ use tenure_wire::Method;
 use crate::script::meta;
 
 /// How many things of each kind the state has by default.
-const THINGS: u64 = 15_000;
+const OBJECTS: u64 = 15_000;
 /// The limit for the holders and the waiters of one lock, and for the instances of one service.
 const CROWD_MAX: u64 = 10_000;
 
@@ -27,7 +27,7 @@ const FEW: usize = 60;
 /// For a page of 100 things.
 const PAGE: usize = 500;
 /// For a call that moves or returns up to 1,000 things.
-const PIECE: usize = 4_000;
+const BATCH: usize = 4_000;
 /// For a list with a filter: it ends after examining 5,000 things.
 const EXAMINED: usize = 5_000 + FEW;
 /// For a redrive, which examines 10,000 dead jobs, and for all instances of a service.
@@ -57,12 +57,12 @@ macro_rules! m {
 }
 
 #[test]
-fn no_call_takes_more_steps_because_more_things_exist() {
+fn no_call_takes_more_steps_because_more_objects_exist() {
     #[allow(clippy::disallowed_methods, reason = "this is the test, not the machine")]
-    let things = std::env::var("TENURE_THINGS").map_or(THINGS, |things| things.parse().unwrap());
-    let w = &mut World::new(things);
+    let objects = std::env::var("TENURE_THINGS").map_or(OBJECTS, |objects| objects.parse().unwrap());
+    let w = &mut World::new(objects);
     reads(w);
-    figures(w);
+    status_and_metrics(w);
     keys_and_sessions(w);
     counters_and_pools(w);
     idempotency(w);
@@ -74,9 +74,9 @@ fn no_call_takes_more_steps_because_more_things_exist() {
     consul(w);
     access(w);
 
-    let calls = Call::PATHS.iter().map(|(path, _)| path).chain(Look::PATHS);
+    let calls = Call::PATHS.iter().map(|(path, _)| path).chain(Query::PATHS);
     w.failures.extend(calls.filter(|path| !w.covered.contains(*path)).map(|path| format!("{path} has no case")));
-    assert!(w.failures.is_empty(), "with {things} things of each kind:\n{}", w.failures.join("\n"));
+    assert!(w.failures.is_empty(), "with {objects} things of each kind:\n{}", w.failures.join("\n"));
 }
 
 struct World {
@@ -91,7 +91,7 @@ struct World {
 }
 
 impl World {
-    fn new(things: u64) -> Self {
+    fn new(objects: u64) -> Self {
         let (machine, connection) = (Machine::new(), (Revision(0), 0));
         let mut w = Self { machine, user: WORKER, connection, covered: BTreeSet::new(), failures: Vec::new() };
         w.run(Op::RaiseBehaviour { to: BEHAVIOUR });
@@ -108,21 +108,21 @@ impl World {
         w.connection.0 = w.machine.revision();
         let parent = w.tree_write(create("/many"));
         w.run(parent);
-        w.run(m!(PoolCreateRequest, name: "stock", capacity: 2 * things));
+        w.run(m!(PoolCreateRequest, name: "stock", capacity: 2 * objects));
         w.run(m!(QueueConfigureRequest, queue: "idle"));
         w.run(acquire("wanted", "boss", OWN));
-        (0..things).for_each(|i| w.add_things(i));
+        (0..objects).for_each(|i| w.add_objects(i));
         w.run(m!(AccessEnableRequest));
 
         let Counts { keys, sessions, locks_held, waiters, requests, .. } = w.machine.counts();
         let jobs = w.machine.job_counts().states;
-        let counts = [keys, sessions, locks_held, waiters, requests, w.machine.node_count(), jobs[3], jobs[6]];
-        assert!(counts.iter().all(|count| *count >= things), "{counts:?}");
+        let counts = [keys, sessions, locks_held, waiters, requests, w.machine.znode_count(), jobs[3], jobs[6]];
+        assert!(counts.iter().all(|count| *count >= objects), "{counts:?}");
         w
     }
 
     /// Adds one thing of every kind, and one to each thing that contains many.
-    fn add_things(&mut self, i: u64) {
+    fn add_objects(&mut self, i: u64) {
         let (name, id) = (&*nth(i), session_of(i));
         self.run(session(id));
         self.apply(Txn { request: Some(self.request()), ..Txn::of(put(name, id)) }).unwrap().unwrap();
@@ -158,7 +158,7 @@ impl World {
         let node = self.tree_write(create(&format!("/many/{name}")));
         self.run(node);
         self.run(of_consul(consul_key(consul::KeyVerb::Set, name)));
-        self.run(of_consul(consul_node(consul::Verb::Set(None), name)));
+        self.run(of_consul(consul_node(consul::CatalogVerb::Set(None), name)));
         self.run(of_consul(consul_session(id << 32, name)));
     }
 
@@ -168,7 +168,7 @@ impl World {
         let origin = Origin { member: MemberId(1), boot: 1, first: index };
         let txns = vec![Txn { principal: self.user.into(), ..txn }];
         let batch = Batch { behaviour: self.machine.behaviour(), origin, txns, ..Batch::default() };
-        let mut out = Applied::default();
+        let mut out = ApplyOutput::default();
         self.machine.apply(Position { index: Index(index), term: Term(1) }, batch, &mut out).unwrap();
         let (_, reply) = out.replies.into_iter().find(|(ticket, _)| ticket.number == index)?;
         Some(reply.result.map(|mut txn| txn.results.remove(0)))
@@ -187,8 +187,8 @@ impl World {
 
     /// Receives a job, and returns its id and token.
     fn deliver(&mut self, queue: &str) -> (String, u64) {
-        let Some(OpReply::Call(answer)) = self.run(m!(ReceiveRequest, queues: [queue.to_owned()])) else { panic!() };
-        let Answer::JobReceive(received) = &*answer else { panic!("{answer:?}") };
+        let Some(OpReply::Call(reply)) = self.run(m!(ReceiveRequest, queues: [queue.to_owned()])) else { panic!() };
+        let CallReply::JobReceive(received) = &*reply else { panic!("{reply:?}") };
         (received.jobs[0].id.clone(), received.jobs[0].token)
     }
 
@@ -206,11 +206,11 @@ impl World {
 
     /// Counts the steps of `work`.
     #[track_caller]
-    fn count<T>(&mut self, bound: usize, what: &str, work: impl FnOnce(&mut Self) -> T) -> T {
+    fn count<T>(&mut self, bound: usize, label: &str, work: impl FnOnce(&mut Self) -> T) -> T {
         let before = steps_taken();
         let result = work(self);
         let (steps, line) = (steps_taken() - before, std::panic::Location::caller().line());
-        let report = format!("{steps} steps of {bound} in line {line}: {what}");
+        let report = format!("{steps} steps of {bound} in line {line}: {label}");
         println!("{report}");
         self.failures.extend((steps > bound).then_some(report));
         result
@@ -218,33 +218,34 @@ impl World {
 
     /// Counts a read that is not a call of the list.
     #[track_caller]
-    fn query<T>(&mut self, bound: usize, what: &str, read: impl FnOnce(&Machine) -> T) {
-        self.count(bound, what, |w| read(&w.machine));
+    fn query<T>(&mut self, bound: usize, label: &str, read: impl FnOnce(&Machine) -> T) {
+        self.count(bound, label, |w| read(&w.machine));
     }
 
     /// Counts a change with the checks before the log. It must succeed, because a refusal is cheap.
     #[track_caller]
-    fn change(&mut self, bound: usize, what: &str, op: Op) -> Option<OpReply> {
+    fn change(&mut self, bound: usize, label: &str, op: Op) -> Option<OpReply> {
         let txn = Txn { principal: self.user.into(), request: Some(self.request()), ..Txn::of(op) };
-        let result = self.count(bound, what, |w| {
+        let result = self.count(bound, label, |w| {
             let machine = &w.machine;
-            let _ = (machine.may_change(&txn), machine.cost(&txn), machine.admit(&txn), machine.only_tells(&txn));
+            let _ = (machine.may_change(&txn), machine.cost(&txn), machine.admit(&txn), machine.adds_no_state(&txn));
             w.apply(txn)
         })?;
         let has_failed = matches!(
             result,
-            Err(_) | Ok(OpReply::Tree(TreeReply::Failed { .. }) | OpReply::Consul(consul::Reply::Unmet))
+            Err(_)
+                | Ok(OpReply::Tree(TreeReply::Failed { .. }) | OpReply::Consul(consul::ConsulReply::PreconditionFailed))
         );
-        self.failures.extend(has_failed.then(|| format!("{what} has failed: {result:?}")));
+        self.failures.extend(has_failed.then(|| format!("{label} has failed: {result:?}")));
         result.ok()
     }
 
     /// Counts a call of the list of changes.
     #[track_caller]
-    fn call<M: Method + Framed>(&mut self, bound: usize, message: M) -> Option<Arc<Answer>> {
+    fn call<M: Method + CallMessage>(&mut self, bound: usize, message: M) -> Option<Arc<CallReply>> {
         self.covered.insert(M::PATH);
-        let OpReply::Call(answer) = self.change(bound, M::PATH, message.into())? else { return None };
-        Some(answer)
+        let OpReply::Call(reply) = self.change(bound, M::PATH, message.into())? else { return None };
+        Some(reply)
     }
 
     /// Counts a call of the list of reads: for a caller with all rights, for one with almost none,
@@ -252,11 +253,16 @@ impl World {
     #[track_caller]
     fn read<M: Method + prost::Message + Debug>(&mut self, bound: usize, message: M) {
         self.covered.insert(M::PATH);
-        let look = Look::read(M::PATH, message.encode_to_vec().into()).unwrap();
+        let query = Query::read(M::PATH, message.encode_to_vec().into()).unwrap();
         for (user, namespace, bound) in [(ROOT, DEFAULT, bound), (GUEST, DEFAULT, bound), (ROOT, TEAM, FEW)] {
-            let what = format!("{} as {user} in namespace {}", M::PATH, namespace.0);
-            let refusal = self.count(bound, &what, |w| {
-                look.look(&Looking { asker: Asker::User(user), ..Looking::new(&w.machine, namespace) }).err()
+            let label = format!("{} as {user} in namespace {}", M::PATH, namespace.0);
+            let refusal = self.count(bound, &label, |w| {
+                query
+                    .run(&QueryContext {
+                        principal: PrincipalRef::User(user),
+                        ..QueryContext::new(&w.machine, namespace)
+                    })
+                    .err()
             });
             let refusal = refusal.filter(|_| (user, namespace) == (ROOT, DEFAULT));
             self.failures.extend(refusal.map(|refusal| format!("{message:?} has failed: {refusal:?}")));
@@ -309,7 +315,7 @@ fn reads(w: &mut World) {
     w.read(FEW, m!(ConfigHistoryRequest, key: name));
     w.read(FEW, m!(LockGetRequest, name: name));
     w.read(PAGE, m!(LockGetRequest, name: "wanted"));
-    w.read(PIECE, m!(LockGetRequest, name: "shared"));
+    w.read(BATCH, m!(LockGetRequest, name: "shared"));
     w.read(FEW, m!(NodeGetRequest, path: "/many"));
     w.read(FEW, m!(AccessStatusRequest));
     w.read(FEW, m!(UserGetRequest, name: GUEST));
@@ -318,15 +324,15 @@ fn reads(w: &mut World) {
 }
 
 /// What the server asks for regularly, and for its status and metrics.
-fn figures(w: &mut World) {
-    w.query(FEW, "counts", |m| (m.counts(), m.job_counts(), m.lock_counts(), m.node_count(), m.checksum()));
+fn status_and_metrics(w: &mut World) {
+    w.query(FEW, "counts", |m| (m.counts(), m.job_counts(), m.lock_counts(), m.znode_count(), m.checksum()));
     w.query(FEW, "memory", |m| (m.memory(), m.usage(DEFAULT), m.open_jobs(DEFAULT), m.dropped_bytes()));
-    w.query(FEW, "endless sessions", |m| m.most_endless_sessions().is_some());
-    w.query(FEW, "deadlines", |m| (m.next_deadline(0), m.next_moment(), m.next_schedule(0), m.checksum_due()));
+    w.query(FEW, "endless sessions", |m| m.most_sessions_without_ttl().is_some());
+    w.query(FEW, "deadlines", |m| (m.next_deadline(0), m.next_wall_deadline(), m.next_schedule(0), m.checksum_due()));
     w.query(PAGE, "schedules", |m| (m.due_schedules(u64::MAX, None, 100), m.schedules_ahead(0, 100)));
     w.query(PAGE, "probes", |m| m.probed_instances(None, 100));
     w.machine.set_memory_limits(MemoryLimits { soft: 1, hard: 1 });
-    w.query(FEW, "short of memory", |m| (m.is_short_of_room(), m.room_due(), m.autocompact(0, 0, 10)));
+    w.query(FEW, "short of memory", |m| (m.is_low_on_memory(), m.reclaim_due(), m.autocompact(0, 0, 10)));
     w.machine.set_memory_limits(MemoryLimits::default());
     for kind in [Counter::KIND, LOCKS, SESSIONS] {
         let span = Span::etcd(Space::Native, DEFAULT, &[kind], &[kind + 1]);
@@ -346,19 +352,20 @@ fn keys_and_sessions(w: &mut World) {
         w.query(FEW, "get", |m| m.range(&range(&one)).unwrap());
         w.query(FEW, "an empty range", |m| m.range(&range(&none)).unwrap());
         // As in etcd, the reply has the number of all keys. That takes a step per 128 keys.
-        w.query(PIECE, "a page of keys", |m| m.range(&range(&all)).unwrap());
+        w.query(BATCH, "a page of keys", |m| m.range(&range(&all)).unwrap());
     }
     w.change(FEW, "get in a transaction", Op::Range(Range::of(one.clone())));
     w.query(PAGE, "keys for a watch", |m| m.range_slice(&all, before, None, 100));
     w.query(FEW, "changes for a watch", |m| m.changes(&one, before, 1 << 20).unwrap());
 
     for (user, namespace, bound) in [(WORKER, DEFAULT, PAGE), (GUEST, DEFAULT, EXAMINED), (ROOT, TEAM, FEW)] {
-        let list = |m: &Machine| m.sessions_of(Asker::User(user), namespace, SessionId(0), 100, |_| m!(Session));
+        let list =
+            |m: &Machine| m.visible_sessions(PrincipalRef::User(user), namespace, SessionId(0), 100, |_| m!(Session));
         w.query(bound, "a page of sessions", list);
     }
     let id = SessionId(session_of(20));
     let token = w.machine.session(id).unwrap().token;
-    w.query(FEW, "a session", |m| (m.session(id), m.session_keys(id), m.session_things(id), m.locks_to_yield(id)));
+    w.query(FEW, "a session", |m| (m.session(id), m.session_keys(id), m.session_resources(id), m.locks_to_yield(id)));
     w.change(FEW, "create a session", session(3));
     w.change(FEW, "end a session", Op::SessionEnd { session: SessionId(session_of(21)), token: None });
     w.user = SYSTEM;
@@ -366,7 +373,7 @@ fn keys_and_sessions(w: &mut World) {
     w.change(FEW, "expire a session", Op::SessionExpire { session: id, token, term: Term(1) });
     w.change(FEW, "compact", Op::Compact { revision: before.0 as i64 });
     w.count(PAGE, "free history", |w| w.machine.maintain(100));
-    w.change(FEW, "make room", Op::MakeRoom { bytes: 1 });
+    w.change(FEW, "reclaim memory", Op::ReclaimMemory { bytes: 1 });
     w.user = WORKER;
 }
 
@@ -382,7 +389,7 @@ fn counters_and_pools(w: &mut World) {
     w.call(FEW, m!(PoolResizeRequest, name: "stock", capacity: 1u64 << 40));
     w.call(FEW, m!(PoolRestockRequest, name: "stock", quantity: 1u64));
     let [(id, token), other] = [(); 2].map(|()| match w.call(FEW, reserve("stock")).as_deref() {
-        Some(Answer::Reserve(hold)) => (hold.id, hold.token),
+        Some(CallReply::Reserve(hold)) => (hold.id, hold.token),
         other => panic!("{other:?}"),
     });
     w.call(FEW, m!(ReservationCancelRequest, pool: "stock", id: other.0, token: other.1));
@@ -444,8 +451,8 @@ fn queues(w: &mut World) {
         w.call(FEW, m!(QueueConfigureRequest, queue: queue, settings: m!(QueueSettings, paused: paused)));
     }
     w.call(CROWD, m!(RedriveRequest, queue: "failing", contains: "nothing"));
-    w.call(PIECE, m!(RedriveRequest, queue: "failing"));
-    w.call(PIECE, m!(PurgeRequest, queue: queue, confirm: queue));
+    w.call(BATCH, m!(RedriveRequest, queue: "failing"));
+    w.call(BATCH, m!(PurgeRequest, queue: queue, confirm: queue));
 }
 
 fn services_and_schedules(w: &mut World) {
@@ -480,7 +487,7 @@ fn configs(w: &mut World) {
     // The server has checked version 1 against the schema.
     let call = m!(ConfigSetSchemaRequest, key: nth(8), schema: "{}").into_call();
     w.covered.insert(v1::ConfigSetSchemaRequest::PATH);
-    w.change(FEW, "set a schema", Op::Call(Box::new(Asked { call, added: Added::check(1) })));
+    w.change(FEW, "set a schema", Op::Call(Box::new(LoggedCall { call, server_input: ServerInput::check(1) })));
 }
 
 fn locks(w: &mut World) {
@@ -492,7 +499,7 @@ fn locks(w: &mut World) {
     w.call(FEW, acquire("wanted", "me", OWN));
     w.call(FEW, m!(LockCancelRequest, name: "wanted", session: OWN, acquire: request));
     w.call(FEW, m!(LockReleaseRequest, name: "new", session: OWN, token: token, owner_id: "me"));
-    let token = w.machine.lock_with(DEFAULT, b"wanted", 0).unwrap().newest.0;
+    let token = w.machine.lock_with_max_waiters(DEFAULT, b"wanted", 0).unwrap().newest.0;
     w.call(FEW, m!(LockForceReleaseRequest, name: "wanted", expected_token: token, reason: "test"));
 
     let items = [m!(LockItem, name: "new"), m!(LockItem, name: "shared", mode: v1::LockMode::Shared)];
@@ -515,27 +522,29 @@ fn tree(w: &mut World) {
         w.change(FEW, "a write to the tree", write);
     }
     w.change(FEW, "connect to the tree", connect());
-    w.query(FEW, "the children of the root", |m| (m.node_children("/").len(), m.nodes_of(OF_TREE)));
-    w.call(PIECE, m!(NodeDeleteRequest, path: "/many", recursive: true));
+    w.query(FEW, "the children of the root", |m| (m.znode_children("/").len(), m.ephemeral_znodes(OF_TREE)));
+    w.call(BATCH, m!(NodeDeleteRequest, path: "/many", recursive: true));
 }
 
 fn consul(w: &mut World) {
-    use consul::{KeyVerb, Verb};
+    use consul::{CatalogVerb, KeyVerb};
     let name = &*nth(7);
-    w.query(FEW, "keys of Consul", |m| (m.pair(name).is_some(), m.pairs(name).count(), m.pairs("nothing").count()));
-    w.query(FEW, "a service of Consul", |m| (m.spellings(name), m.listed(name).count()));
-    w.query(FEW, "a node of Consul", |m| (m.populated(Some(name)), m.sessions_of_node(name).count()));
+    w.query(FEW, "keys of Consul", |m| {
+        (m.consul_key(name).is_some(), m.consul_keys(name).count(), m.consul_keys("nothing").count())
+    });
+    w.query(FEW, "a service of Consul", |m| (m.services_ignoring_case(name), m.service_entries(name).count()));
+    w.query(FEW, "a node of Consul", |m| (m.node_entries(Some(name)), m.sessions_of_node(name).count()));
     let spec = consul::ServiceSpec { id: "new".into(), name: "web".into(), weights: (1, 1), ..Default::default() };
-    let service = consul::Op::Service { verb: Verb::Set(None), node: name.into(), spec };
+    let service = consul::ConsulOp::Service { verb: CatalogVerb::Set(None), node: name.into(), spec };
     let lock = consul::KeyOp { session: Some(consul_id(4)), ..consul::KeyOp::new(KeyVerb::Lock, name) };
     for op in [
         consul_key(KeyVerb::Set, "new"),
         consul_key(KeyVerb::DeleteTree, "new"),
         consul_session(4, name),
-        consul::Op::Key(lock),
-        consul::Op::SessionDestroy(consul_id(4)),
+        consul::ConsulOp::Key(lock),
+        consul::ConsulOp::SessionDestroy(consul_id(4)),
         service,
-        consul_node(Verb::Delete(None), name),
+        consul_node(CatalogVerb::Delete(None), name),
     ] {
         w.change(FEW, "a write of Consul", of_consul(op));
     }
@@ -577,7 +586,7 @@ fn session_of(i: u64) -> u64 {
 fn session(id: u64) -> Op {
     Op::SessionCreate(SessionCreate {
         id: SessionId(id),
-        face: SessionFace::Native,
+        api: SessionApi::Native,
         ttl_ms: 10_000,
         on_expire: OnExpire::Delete,
         name: "".into(),
@@ -619,29 +628,29 @@ fn connect() -> Op {
 }
 
 fn create(path: &str) -> TreeChange {
-    let (acl, lasts) = (vec![AclEntry::anyone(perms::ALL)], Lasts::UntilDeleted);
-    TreeChange::Create(NewNode { path: path.into(), data: None, acl, lasts, is_sequential: false })
+    let (acl, lasts) = (vec![AclEntry::anyone(perms::ALL)], ZnodeLifetime::UntilDeleted);
+    TreeChange::Create(NewZnode { path: path.into(), data: None, acl, lifetime: lasts, is_sequential: false })
 }
 
-fn of_consul(op: consul::Op) -> Op {
-    Op::Consul(consul::Write::of(op))
+fn of_consul(op: consul::ConsulOp) -> Op {
+    Op::Consul(consul::ConsulWrite::of(op))
 }
 
-fn consul_key(verb: consul::KeyVerb, key: &str) -> consul::Op {
-    consul::Op::Key(consul::KeyOp::new(verb, key))
+fn consul_key(verb: consul::KeyVerb, key: &str) -> consul::ConsulOp {
+    consul::ConsulOp::Key(consul::KeyOp::new(verb, key))
 }
 
-fn consul_node(verb: consul::Verb, name: &str) -> consul::Op {
+fn consul_node(verb: consul::CatalogVerb, name: &str) -> consul::ConsulOp {
     let spec = consul::NodeSpec { name: name.into(), address: "10.0.0.1".into(), ..Default::default() };
-    consul::Op::Node { verb, spec }
+    consul::ConsulOp::Node { verb, spec }
 }
 
 fn consul_id(session: u64) -> consul::Uuid {
     consul::Uuid { bytes: (u128::from(session) << 65).to_be_bytes() }
 }
 
-fn consul_session(session: u64, node: &str) -> consul::Op {
-    consul::Op::SessionCreate(consul::NodeSession {
+fn consul_session(session: u64, node: &str) -> consul::ConsulOp {
+    consul::ConsulOp::SessionCreate(consul::ConsulSession {
         id: consul_id(session),
         name: "".into(),
         node: node.into(),

@@ -7,17 +7,17 @@ struct Tree {
     machine: Machine,
     index: u64,
     stamp: u64,
-    applied: Applied,
+    applied: ApplyOutput,
 }
 
-fn create(path: &str, lasts: Lasts) -> TreeChange {
+fn create(path: &str, lasts: ZnodeLifetime) -> TreeChange {
     let acl = vec![AclEntry::anyone(perms::ALL)];
-    TreeChange::Create(NewNode { path: path.into(), data: None, acl, lasts, is_sequential: false })
+    TreeChange::Create(NewZnode { path: path.into(), data: None, acl, lifetime: lasts, is_sequential: false })
 }
 
 impl Tree {
     fn new() -> Self {
-        Self { machine: Machine::new(), index: 0, stamp: 0, applied: Applied::default() }
+        Self { machine: Machine::new(), index: 0, stamp: 0, applied: ApplyOutput::default() }
     }
 
     fn apply(&mut self, txns: Vec<Txn>) -> Vec<Result<OpReply, Rejection>> {
@@ -35,7 +35,7 @@ impl Tree {
         let secret = [7; 16];
         let new = SessionCreate {
             id: SessionId(session),
-            face: SessionFace::Native,
+            api: SessionApi::Native,
             ttl_ms: 10_000,
             on_expire: OnExpire::Delete,
             name: "".into(),
@@ -57,7 +57,7 @@ impl Tree {
     }
 
     fn has(&self, path: &str) -> bool {
-        self.machine.node(path, &[], 0).is_ok()
+        self.machine.znode(path, &[], 0).is_ok()
     }
 }
 
@@ -67,7 +67,7 @@ impl Tree {
 fn writes_of_a_connection_keep_their_order() {
     let mut tree = Tree::new();
     let first = tree.connect(5, true);
-    let node = |path| vec![create(path, Lasts::UntilDeleted)];
+    let node = |path| vec![create(path, ZnodeLifetime::UntilDeleted)];
     let done = tree.apply(vec![
         Tree::write(5, first, 0, node("/a")),
         // A write that fails has had its turn.
@@ -76,7 +76,7 @@ fn writes_of_a_connection_keep_their_order() {
         Tree::write(5, first, 3, node("/b")),
         Tree::write(5, first, 2, node("/c")),
     ]);
-    let failed = OpReply::Tree(TreeReply::Failed { at: 0, why: NodeError::NodeExists });
+    let failed = OpReply::Tree(TreeReply::Failed { at: 0, reason: ZnodeError::NodeExists });
     assert!(done[0].is_ok() && done[1] == Ok(failed) && done[2].is_err() && done[3].is_ok(), "{done:?}");
     let second = tree.connect(5, false);
     let done = tree.apply(vec![Tree::write(5, first, 3, node("/d")), Tree::write(5, second, 0, node("/e"))]);
@@ -98,7 +98,7 @@ fn a_late_connect_does_not_take_the_session_back() {
     };
     let (second, late) = (connect(first), connect(first));
     assert!(second > first && late == Revision(0), "{second} {late}");
-    assert!(tree.apply(vec![Tree::write(5, second, 0, vec![create("/a", Lasts::Session)])])[0].is_ok());
+    assert!(tree.apply(vec![Tree::write(5, second, 0, vec![create("/a", ZnodeLifetime::Session)])])[0].is_ok());
 }
 
 #[test]
@@ -112,71 +112,74 @@ fn the_configuration_cannot_be_written_and_an_acl_has_a_limit() {
     };
     let writes = [vec![set], acl(60_000), acl(200)].into_iter().zip(0..);
     let done = tree.apply(writes.map(|(changes, number)| Tree::write(5, connection, number, changes)).collect());
-    let failed = |why| Ok(OpReply::Tree(TreeReply::Failed { at: 0, why }));
-    assert_eq!(done[..2], [failed(NodeError::NoAuth), failed(NodeError::InvalidAcl)]);
-    assert_eq!(tree.machine.node("/", &[], 0).unwrap().acl.len(), 200);
+    let failed = |reason| Ok(OpReply::Tree(TreeReply::Failed { at: 0, reason }));
+    assert_eq!(done[..2], [failed(ZnodeError::NoAuth), failed(ZnodeError::InvalidAcl)]);
+    assert_eq!(tree.machine.znode("/", &[], 0).unwrap().acl.len(), 200);
 }
 
 #[test]
 fn a_failed_write_changes_nothing() {
     let mut tree = Tree::new();
     let connection = tree.connect(5, true);
-    let before = (tree.machine.revision(), (**tree.machine.node("/", &[], 0).unwrap()).clone());
+    let before = (tree.machine.revision(), (**tree.machine.znode("/", &[], 0).unwrap()).clone());
     let missing = TreeChange::Check { path: "/missing".into(), version: -1 };
-    let changes = vec![create("/a", Lasts::Session), create("/b", Lasts::UntilDeleted), missing];
+    let changes = vec![create("/a", ZnodeLifetime::Session), create("/b", ZnodeLifetime::UntilDeleted), missing];
     let done = tree.apply(vec![Tree::write(5, connection, 0, changes)]);
-    assert_eq!(done, [Ok(OpReply::Tree(TreeReply::Failed { at: 2, why: NodeError::NoNode }))]);
-    assert_eq!((tree.machine.revision(), (**tree.machine.node("/", &[], 0).unwrap()).clone()), before);
-    assert_eq!(tree.machine.node_count(), 4);
-    assert!(tree.applied.changes.is_empty() && tree.machine.nodes_of(SessionId(5)).is_empty());
+    assert_eq!(done, [Ok(OpReply::Tree(TreeReply::Failed { at: 2, reason: ZnodeError::NoNode }))]);
+    assert_eq!((tree.machine.revision(), (**tree.machine.znode("/", &[], 0).unwrap()).clone()), before);
+    assert_eq!(tree.machine.znode_count(), 4);
+    assert!(tree.applied.changes.is_empty() && tree.machine.ephemeral_znodes(SessionId(5)).is_empty());
 }
 
 #[test]
 fn quotas_are_refused() {
     let mut tree = Tree::new();
     let connection = tree.connect(1, true);
-    let quota = create("/zookeeper/quota/app", Lasts::UntilDeleted);
+    let quota = create("/zookeeper/quota/app", ZnodeLifetime::UntilDeleted);
     let done = tree.apply(vec![Tree::write(1, connection, 0, vec![quota])]);
-    assert_eq!(done, [Ok(OpReply::Tree(TreeReply::Failed { at: 0, why: NodeError::Unimplemented }))]);
+    assert_eq!(done, [Ok(OpReply::Tree(TreeReply::Failed { at: 0, reason: ZnodeError::Unimplemented }))]);
 }
 
 #[test]
-fn nodes_end_with_their_session_in_one_commit() {
+fn ephemeral_znodes_end_with_their_session_in_one_commit() {
     let mut tree = Tree::new();
     let (one, other) = (tree.connect(5, true), tree.connect(6, true));
-    let own = (0..50).map(|n| create(&format!("/own-{n}"), Lasts::Session)).collect();
-    tree.apply(vec![Tree::write(5, one, 0, own), Tree::write(6, other, 0, vec![create("/other", Lasts::Session)])]);
+    let own = (0..50).map(|n| create(&format!("/own-{n}"), ZnodeLifetime::Session)).collect();
+    tree.apply(vec![
+        Tree::write(5, one, 0, own),
+        Tree::write(6, other, 0, vec![create("/other", ZnodeLifetime::Session)]),
+    ]);
     let before = tree.machine.revision();
     tree.apply(vec![Txn::of(Op::SessionEnd { session: SessionId(5), token: None })]);
     assert_eq!(tree.machine.revision(), before.next());
-    let root = tree.machine.node("/", &[], 0).unwrap();
-    assert_eq!((tree.machine.node_children("/"), root.children, root.creations), (vec!["other", "zookeeper"], 2, 51));
+    let root = tree.machine.znode("/", &[], 0).unwrap();
+    assert_eq!((tree.machine.znode_children("/"), root.children, root.creations), (vec!["other", "zookeeper"], 2, 51));
 }
 
 #[test]
-fn unused_nodes_and_empty_containers_go() {
+fn unused_ttl_znodes_and_empty_containers_expire() {
     let mut tree = Tree::new();
     let connection = tree.connect(5, true);
     let changes = vec![
-        create("/box", Lasts::Children),
-        create("/box/a", Lasts::UntilDeleted),
-        create("/never-used", Lasts::Children),
-        create("/ttl", Lasts::Unused(1_000)),
-        create("/ttl/a", Lasts::UntilDeleted),
-        create("/short", Lasts::Unused(1_000)),
+        create("/box", ZnodeLifetime::Children),
+        create("/box/a", ZnodeLifetime::UntilDeleted),
+        create("/never-used", ZnodeLifetime::Children),
+        create("/ttl", ZnodeLifetime::Unused(1_000)),
+        create("/ttl/a", ZnodeLifetime::UntilDeleted),
+        create("/short", ZnodeLifetime::Unused(1_000)),
     ];
     tree.apply(vec![Tree::write(5, connection, 0, changes)]);
     tree.stamp += 100_000;
     tree.apply(Vec::new());
-    assert_eq!(tree.machine.node_children("/"), ["box", "never-used", "ttl", "zookeeper"]);
+    assert_eq!(tree.machine.znode_children("/"), ["box", "never-used", "ttl", "zookeeper"]);
     let delete = |path: &str| TreeChange::Delete { path: path.into(), version: -1 };
     tree.apply(vec![Tree::write(5, connection, 1, vec![delete("/box/a"), delete("/ttl/a")])]);
     tree.stamp += 1_000;
     tree.apply(Vec::new());
-    assert_eq!(tree.machine.node_children("/"), ["box", "never-used", "zookeeper"]);
+    assert_eq!(tree.machine.znode_children("/"), ["box", "never-used", "zookeeper"]);
     tree.stamp += 60_000;
     tree.apply(Vec::new());
-    assert_eq!(tree.machine.node_children("/"), ["never-used", "zookeeper"]);
+    assert_eq!(tree.machine.znode_children("/"), ["never-used", "zookeeper"]);
 }
 
 /// The names of children come in order, however many nodes are below them.
@@ -185,27 +188,32 @@ fn children_are_found_among_their_own_children() {
     let mut tree = Tree::new();
     let connection = tree.connect(5, true);
     let paths = ["/a", "/a/b", "/a/b/c", "/a/b/d", "/a/b-c", "/a/b0", "/a/z", "/a/z/z", "/b"];
-    let changes = paths.map(|path| create(path, Lasts::UntilDeleted)).into();
+    let changes = paths.map(|path| create(path, ZnodeLifetime::UntilDeleted)).into();
     tree.apply(vec![Tree::write(5, connection, 0, changes)]);
-    assert_eq!(tree.machine.node_children("/a"), ["b", "b-c", "b0", "z"]);
-    assert_eq!(tree.machine.node_children("/a/b"), ["c", "d"]);
-    assert_eq!(tree.machine.nodes_below("/a").count(), 7);
+    assert_eq!(tree.machine.znode_children("/a"), ["b", "b-c", "b0", "z"]);
+    assert_eq!(tree.machine.znode_children("/a/b"), ["c", "d"]);
+    assert_eq!(tree.machine.znodes_below("/a").count(), 7);
 }
 
 #[test]
 fn the_tree_is_in_snapshots() {
     let mut tree = Tree::new();
     let connection = tree.connect(5, true);
-    tree.apply(vec![Tree::write(5, connection, 0, vec![create("/a", Lasts::Session), create("/b", Lasts::Children)])]);
+    tree.apply(vec![Tree::write(
+        5,
+        connection,
+        0,
+        vec![create("/a", ZnodeLifetime::Session), create("/b", ZnodeLifetime::Children)],
+    )]);
     tree.machine.snapshot_begin();
-    let mut loader = Loader::new();
+    let mut loader = SnapshotLoader::new();
     while let Some(block) = tree.machine.snapshot_next(100) {
         loader.push(&block).unwrap();
     }
-    let (checksum, wanted) = (tree.machine.checksum(), tree.machine.node("/a", &[], 0).cloned());
+    let (checksum, wanted) = (tree.machine.checksum(), tree.machine.znode("/a", &[], 0).cloned());
     tree.machine = loader.finish().unwrap();
-    assert_eq!((tree.machine.checksum(), tree.machine.node("/a", &[], 0).cloned()), (checksum, wanted));
+    assert_eq!((tree.machine.checksum(), tree.machine.znode("/a", &[], 0).cloned()), (checksum, wanted));
     // The next write of the same connection is still the next one.
-    assert!(tree.apply(vec![Tree::write(5, connection, 1, vec![create("/c", Lasts::Session)])])[0].is_ok());
-    assert_eq!(tree.machine.nodes_of(SessionId(5)), ["/a", "/c"]);
+    assert!(tree.apply(vec![Tree::write(5, connection, 1, vec![create("/c", ZnodeLifetime::Session)])])[0].is_ok());
+    assert_eq!(tree.machine.ephemeral_znodes(SessionId(5)), ["/a", "/c"]);
 }

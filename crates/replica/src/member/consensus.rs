@@ -49,7 +49,8 @@ impl Consensus {
             ..raft::Config::default()
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let node = RawNode::new(&options, store, &logger).map_err(|e| OpenError::Consensus { why: e.to_string() })?;
+        let node =
+            RawNode::new(&options, store, &logger).map_err(|e| OpenError::Consensus { reason: e.to_string() })?;
         let (own, seed, election_ticks) = (config.member, config.seed, config.election_ticks);
         let mut consensus = Self { node, own, seed, election_ticks };
         // The library has already drawn one in its constructor.
@@ -110,12 +111,12 @@ impl Consensus {
 
     /// Whether everything that the library has accepted is on disk. Only then may a member stand
     /// for election.
-    pub(super) fn is_written(&self) -> bool {
+    pub(super) fn is_persisted(&self) -> bool {
         let log = &self.node.raft.raft_log;
         log.unstable_entries().is_empty() && log.unstable_snapshot().is_none()
     }
 
-    pub(super) fn is_handing_over(&self) -> bool {
+    pub(super) fn is_transferring_leadership(&self) -> bool {
         self.node.raft.lead_transferee.is_some()
     }
 
@@ -175,7 +176,8 @@ impl Consensus {
     /// Applies a committed change of the configuration. `None`: it is impossible. Then it changes
     /// nothing at any member, because all have the same configuration before it.
     pub(super) fn apply_change(&mut self, entry: &Entry) -> Result<Option<ConfState>, Fault> {
-        let unreadable = |_| Fault::Consensus { why: format!("entry {} is not a change of the members", entry.index) };
+        let unreadable =
+            |_| Fault::Consensus { reason: format!("entry {} is not a change of the members", entry.index) };
         let change = if entry.entry_type == EntryType::EntryConfChange {
             let mut change = ConfChange::default();
             change.merge_from_bytes(&entry.data).map_err(unreadable)?;
@@ -221,7 +223,7 @@ impl Consensus {
 
     /// Handles an acknowledgement up to `index` that does not count. The next message begins after
     /// it, so that the member receives the entry that registers it.
-    pub(super) fn skip_entries(&mut self, from: MemberId, index: u64) {
+    pub(super) fn advance_probe(&mut self, from: MemberId, index: u64) {
         if let Some(progress) = self.node.raft.mut_prs().get_mut(from.0)
             && progress.state == ProgressState::Probe
             && progress.next_idx <= index
@@ -239,7 +241,7 @@ impl Consensus {
 }
 
 fn fault(error: raft::Error) -> Fault {
-    Fault::Consensus { why: error.to_string() }
+    Fault::Consensus { reason: error.to_string() }
 }
 
 /// How many ticks beyond its timeout a member waits before it asks for votes.
@@ -252,8 +254,8 @@ fn jitter(seed: u64, own: u64, voters: &[u64], term: u64, ticks: u64) -> usize {
     let early = 2.min(ticks - 1);
     let (range, count) = (ticks - early, voters.len().max(1) as u64);
     let rank = voters.iter().filter(|id| **id < own).count() as u64;
-    let place = rank.wrapping_add(term) % count;
-    let (from, to) = (place * range / count, (place + 1) * range / count);
+    let slot = rank.wrapping_add(term) % count;
+    let (from, to) = (slot * range / count, (slot + 1) * range / count);
     let mixed = mix(seed ^ mix(own) ^ term.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     // The last tick of a part stays free, to separate neighbours.
     (early + from + mixed % (to - from).saturating_sub(1).max(1)) as usize
@@ -264,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_voters_ask_at_once() {
+    fn no_two_voters_campaign_at_once() {
         for voters in [&[1, 2][..], &[3, 70, 200], &[1, 2, 3, 4, 5], &[7]] {
             for term in 0..100 {
                 let mut draws: Vec<_> = voters.iter().map(|own| jitter(9, *own, voters, term, 10)).collect();

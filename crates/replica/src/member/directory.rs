@@ -13,35 +13,35 @@
 
 use super::snapshots::Snapshots;
 use crate::config::Config;
-use crate::disk::{Disk, remove_if_there, rename_synced};
+use crate::disk::{Disk, remove_if_exists, rename_synced};
 use crate::effects::Alarm;
-use crate::fault::{During, OpenError};
+use crate::fault::{IoContext, OpenError};
 use crate::identity::{self, Identity};
 use crate::job::PREPARE_TEMPORARY;
-use crate::left_out::{ApplyWatch, LeftOut};
-use crate::log::{self, Log, Recovered, Sizes, log_bytes};
+use crate::log::{self, Log, RecoveredLog, SegmentSizes, log_bytes};
+use crate::skipped_entries::{ApplyObserver, SkippedEntries};
 use crate::snapshot::{self, INCOMING, LoadError, fetched_file, fetched_index};
-use crate::store::Offer;
+use crate::store::SnapshotOffer;
 use raft::eraftpb::{ConfState, EntryType};
-use tenure_machine::{Applied, Index, Machine, MemberId, Position, Term};
+use tenure_machine::{ApplyOutput, Index, Machine, MemberId, Position, Term};
 
 /// The contents of a directory.
-pub(super) struct Directory {
+pub(super) struct DataDirectory {
     pub(super) identity: Identity,
-    pub(super) left_out: LeftOut,
+    pub(super) skipped_entries: SkippedEntries,
     pub(super) log: Log,
-    pub(super) recovered: Recovered,
+    pub(super) recovered: RecoveredLog,
     pub(super) machine: Machine,
     pub(super) snapshots: Snapshots,
     /// The snapshot that other members may fetch.
-    pub(super) newest: Option<Offer>,
+    pub(super) newest: Option<SnapshotOffer>,
     pub(super) alarms: Vec<Alarm>,
 }
 
-impl Directory {
+impl DataDirectory {
     /// Opens the directory, or creates it.
     pub(super) fn open<D: Disk>(disk: &mut D, config: &Config) -> Result<Self, OpenError> {
-        let sizes = Sizes { first_segment: config.first_segment_bytes, segment: config.segment_bytes };
+        let sizes = SegmentSizes { first_segment: config.first_segment_bytes, segment: config.segment_bytes };
         let names = disk.list().during("list", ".")?;
         let is_new = !names.iter().any(|n| n == identity::FILE);
         if is_new { make_directory(disk, config, sizes, &names) } else { read_directory(disk, config, sizes, &names) }
@@ -50,12 +50,12 @@ impl Directory {
     /// Applies what is known to be committed, up to a change of members that the configuration in
     /// the log does not contain yet: the library must process that one itself. Returns the index of
     /// the last applied entry.
-    pub(super) fn replay(&mut self, watch: &dyn ApplyWatch) -> Result<u64, OpenError> {
-        let Self { machine, recovered, left_out, .. } = self;
+    pub(super) fn replay(&mut self, observer: &dyn ApplyObserver) -> Result<u64, OpenError> {
+        let Self { machine, recovered, skipped_entries, .. } = self;
         let commit = recovered.hard_state.commit.max(machine.position().index.0).max(recovered.conf.0);
         recovered.hard_state.commit = commit;
         // The callers of entries in the log no longer wait.
-        let mut applied = Applied { callers: Some((MemberId(0), 0)), ..Applied::default() };
+        let mut applied = ApplyOutput { callers: Some((MemberId(0), 0)), ..ApplyOutput::default() };
         for entry in recovered.entries.iter().take_while(|e| e.index <= commit) {
             if entry.index <= machine.position().index.0 {
                 continue;
@@ -63,13 +63,15 @@ impl Directory {
             let at = Position { index: Index(entry.index), term: Term(entry.term) };
             match entry.entry_type {
                 EntryType::EntryNormal if entry.data.is_empty() => machine.skip(at),
-                EntryType::EntryNormal if left_out.has(entry.index, entry.term) => machine.leave_out(at),
+                EntryType::EntryNormal if skipped_entries.contains(entry.index, entry.term) => {
+                    machine.skip_by_operator(at)
+                }
                 EntryType::EntryNormal => {
-                    watch.begins(entry.index, true, &entry.data);
+                    observer.on_start(entry.index, true, &entry.data);
                     let result = machine.apply_encoded(at, &entry.data, &mut applied);
-                    watch.ends(entry.index);
+                    observer.on_finish(entry.index);
                     if let Err(fault) = result {
-                        watch.rests();
+                        observer.on_idle();
                         return Err(OpenError::Machine(fault));
                     }
                 }
@@ -77,7 +79,7 @@ impl Directory {
                 _ => machine.skip(at),
             }
         }
-        watch.rests();
+        observer.on_idle();
         Ok(machine.position().index.0)
     }
 }
@@ -85,12 +87,12 @@ impl Directory {
 fn read_directory<D: Disk>(
     disk: &mut D,
     config: &Config,
-    sizes: Sizes,
+    sizes: SegmentSizes,
     names: &[String],
-) -> Result<Directory, OpenError> {
+) -> Result<DataDirectory, OpenError> {
     let bytes = disk.read(identity::FILE, 0, 1 << 16).during("read", identity::FILE)?;
     let identity = Identity::check(&bytes, &config.cluster_token, config.member.0, &config.name)?;
-    let fetched = name_fetched(disk, &identity, names)?;
+    let fetched = finish_fetched_rename(disk, &identity, names)?;
     let mut indexes: Vec<u64> = names.iter().filter_map(|n| snapshot::index_of(n)).chain(fetched).collect();
     indexes.sort_unstable();
     let (mut snapshots, mut damaged, mut alarms) = (Vec::new(), Vec::new(), Vec::new());
@@ -102,7 +104,7 @@ fn read_directory<D: Disk>(
             match snapshot::load(disk, &name) {
                 Ok((meta, loaded)) => {
                     machine = Some(loaded);
-                    newest = Some(Offer { meta, bytes });
+                    newest = Some(SnapshotOffer { meta, bytes });
                 }
                 Err(error) => {
                     alarms.push(damaged_snapshot(&name, error)?);
@@ -122,13 +124,17 @@ fn read_directory<D: Disk>(
     remove_temporary(disk, names)?;
     let since_snapshot = recovered.entries.iter().filter(|entry| entry.index > covered);
     let snapshots = Snapshots::new(snapshots, damaged, since_snapshot.map(log_bytes).sum());
-    let left_out = LeftOut::read(disk)?;
-    Ok(Directory { identity, left_out, log, recovered, machine, snapshots, newest, alarms })
+    let skipped_entries = SkippedEntries::read(disk)?;
+    Ok(DataDirectory { identity, skipped_entries, log, recovered, machine, snapshots, newest, alarms })
 }
 
 /// The log may continue from a snapshot that was fetched, although a crash prevented the file from
 /// getting its final name. Then it gets that now. Returns its index.
-fn name_fetched<D: Disk>(disk: &mut D, identity: &Identity, names: &[String]) -> Result<Option<u64>, OpenError> {
+fn finish_fetched_rename<D: Disk>(
+    disk: &mut D,
+    identity: &Identity,
+    names: &[String],
+) -> Result<Option<u64>, OpenError> {
     if !names.iter().any(|n| fetched_index(n).is_some()) {
         return Ok(None);
     }
@@ -148,9 +154,12 @@ fn name_fetched<D: Disk>(disk: &mut D, identity: &Identity, names: &[String]) ->
 /// snapshot.
 fn blame_snapshot(alarms: &[Alarm], error: OpenError) -> OpenError {
     match (alarms.first(), error) {
-        (Some(Alarm::SnapshotDamaged { file, offset, why }), OpenError::Damaged { file: log, why: log_why, .. }) => {
-            let why = format!("{why}; no older snapshot is whole, and {log} cannot replace it ({log_why})");
-            OpenError::Damaged { file: file.clone(), offset: *offset, why }
+        (
+            Some(Alarm::SnapshotDamaged { file, offset, reason }),
+            OpenError::Damaged { file: log, reason: log_why, .. },
+        ) => {
+            let reason = format!("{reason}; no older snapshot is whole, and {log} cannot replace it ({log_why})");
+            OpenError::Damaged { file: file.clone(), offset: *offset, reason }
         }
         (_, error) => error,
     }
@@ -161,9 +170,9 @@ fn blame_snapshot(alarms: &[Alarm], error: OpenError) -> OpenError {
 fn damaged_snapshot(name: &str, error: LoadError) -> Result<Alarm, OpenError> {
     let file = name.to_owned();
     match error {
-        LoadError::Io(error) => Err(OpenError::Io { doing: "read", file, error }),
-        LoadError::Format(_) => Err(OpenError::OtherFormat { file, why: error.to_string() }),
-        LoadError::Damaged { offset, why } => Ok(Alarm::SnapshotDamaged { file, offset, why }),
+        LoadError::Io(error) => Err(OpenError::Io { operation: "read", file, error }),
+        LoadError::Format(_) => Err(OpenError::OtherFormat { file, reason: error.to_string() }),
+        LoadError::Damaged { offset, reason } => Ok(Alarm::SnapshotDamaged { file, offset, reason }),
     }
 }
 
@@ -172,14 +181,14 @@ fn damaged_snapshot(name: &str, error: LoadError) -> Result<Alarm, OpenError> {
 fn make_directory<D: Disk>(
     disk: &mut D,
     config: &Config,
-    sizes: Sizes,
+    sizes: SegmentSizes,
     names: &[String],
-) -> Result<Directory, OpenError> {
+) -> Result<DataDirectory, OpenError> {
     for name in names {
         check_leftover(disk, name)?;
     }
     remove_temporary(disk, names)?;
-    for name in names.iter().filter(|n| log::is_ours(n)) {
+    for name in names.iter().filter(|n| log::is_log_file(n)) {
         disk.remove(name).during("remove", name)?;
     }
     let identity = Identity {
@@ -191,9 +200,9 @@ fn make_directory<D: Disk>(
     let conf = ConfState::from((config.voters(), Vec::new()));
     let (log, recovered) = Log::create(disk, &identity, sizes, conf, (0, 0))?;
     identity.store(disk)?;
-    Ok(Directory {
+    Ok(DataDirectory {
         identity,
-        left_out: LeftOut::default(),
+        skipped_entries: SkippedEntries::default(),
         log,
         recovered,
         machine: Machine::new(),
@@ -206,10 +215,10 @@ fn make_directory<D: Disk>(
 /// Without an identity the directory may only contain remains of an interrupted first start.
 /// Nothing is ever deleted that contained an entry.
 fn check_leftover<D: Disk>(disk: &mut D, name: &str) -> Result<(), OpenError> {
-    let foreign = |why: &str| Err(OpenError::OtherFormat { file: name.to_owned(), why: why.to_owned() });
+    let foreign = |reason: &str| Err(OpenError::OtherFormat { file: name.to_owned(), reason: reason.to_owned() });
     // The lock and the admin token of the directory hold nothing that could be lost.
-    let is_aside = ["lock", "admin.token", "lost+found"].contains(&name);
-    if is_temporary(name) || is_aside || name.starts_with('.') {
+    let is_harmless = ["lock", "admin.token", "lost+found"].contains(&name);
+    if is_temporary(name) || is_harmless || name.starts_with('.') {
         return Ok(());
     }
     if snapshot::index_of(name).is_some() {
@@ -217,7 +226,7 @@ fn check_leftover<D: Disk>(disk: &mut D, name: &str) -> Result<(), OpenError> {
             "a snapshot alone is not a data directory; `tenure restore` creates one from it, in another directory",
         );
     }
-    if !log::is_ours(name) {
+    if !log::is_log_file(name) {
         return foreign("the identity file is missing; choose an empty directory");
     }
     match log::holds_records(disk, name)? {
@@ -234,7 +243,7 @@ fn is_temporary(name: &str) -> bool {
 fn remove_temporary<D: Disk>(disk: &mut D, names: &[String]) -> Result<(), OpenError> {
     for name in names.iter().filter(|n| is_temporary(n)) {
         // The log creates its files under one of these names, so this one may be gone by now.
-        remove_if_there(disk, name).during("remove", name)?;
+        remove_if_exists(disk, name).during("remove", name)?;
     }
     Ok(())
 }

@@ -18,16 +18,16 @@ const STEP_MS: u64 = 25;
 const VOTE_AGAIN_MS: u64 = 100;
 const VOTES_MAX: u32 = 4;
 /// After this many election timeouts without a leader, an unknown member may be the leader.
-const LOST: u64 = 2;
+const LEADER_LOST_TIMEOUTS: u64 = 2;
 
 #[derive(Default)]
-pub(super) struct Following {
+pub(super) struct LeaderTracker {
     /// The leader and term that requests are sent to.
     followed: (Option<MemberId>, u64),
     pub(super) changes: u64,
     /// Since when this member knows of no leader.
     leaderless_since: Option<u64>,
-    pub(super) heard_at: u64,
+    pub(super) last_message_at: u64,
     /// When the leader last said that it cannot answer: it has lost its majority.
     pub(super) leader_refused_at: Option<u64>,
     /// The last entry that the newest leader is known to have on disk.
@@ -37,7 +37,7 @@ pub(super) struct Following {
     pub(super) contact: Option<(Millis, u64)>,
 }
 
-impl Following {
+impl LeaderTracker {
     pub(super) fn new() -> Self {
         Self { leaderless_since: Some(0), ..Self::default() }
     }
@@ -55,7 +55,7 @@ impl Following {
         self.followed = (leader, term);
         // Losing a leader is not a contact with it.
         if leader.is_some() {
-            self.heard_at = now;
+            self.last_message_at = now;
         }
         self.leader_refused_at = None;
         true
@@ -67,19 +67,19 @@ impl Following {
     }
 
     /// Whether the leader was heard just now, and can answer.
-    pub(super) fn in_touch(&self, now: u64, timeout: u64) -> bool {
-        now < self.heard_at + timeout && self.leader_refused_at.is_none_or(|at| now >= at + timeout)
+    pub(super) fn has_contact(&self, now: u64, timeout: u64) -> bool {
+        now < self.last_message_at + timeout && self.leader_refused_at.is_none_or(|at| now >= at + timeout)
     }
 
-    /// Whether the last contact with a leader is [`LOST`] timeouts ago. Then an unknown member may
+    /// Whether the last contact with a leader is [`LEADER_LOST_TIMEOUTS`] timeouts ago. Then an unknown member may
     /// lead.
     pub(super) fn has_lost_leader(&self, now: u64, timeout: u64) -> bool {
-        now >= self.heard_at.saturating_add(LOST * timeout)
+        now >= self.last_message_at.saturating_add(LEADER_LOST_TIMEOUTS * timeout)
     }
 
     /// Records how much is on the leader's disk. Entries that it sends may not be there yet, but
     /// what it says is committed is.
-    pub(super) fn note_leader_end(&mut self, leader: MemberId, commit: u64) {
+    pub(super) fn record_leader_end(&mut self, leader: MemberId, commit: u64) {
         let known = if self.leader_end.0 == leader { self.leader_end.1 } else { 0 };
         self.leader_end = (leader, commit.max(known));
     }
@@ -88,7 +88,7 @@ impl Following {
 
     /// Records the moment itself, not its distance in counted time, which leaves out how long the
     /// process stood still.
-    pub(super) fn note_contact(&mut self, at: u64, clock: &Clock) {
+    pub(super) fn record_contact(&mut self, at: u64, clock: &Clock) {
         if self.contact.is_none_or(|(_, before)| at > before) {
             let ago = clock.elapsed.saturating_sub(at);
             self.contact = Some((Millis(clock.last.0.saturating_sub(ago)), at));
@@ -106,19 +106,19 @@ pub(super) struct EarlyVote {
 
 impl EarlyVote {
     /// The connection to the leader is closed. `before` is the number of members that ask first.
-    pub(super) fn begin(&mut self, now: u64, before: usize) {
+    pub(super) fn start(&mut self, now: u64, before: usize) {
         self.step = STEP_MS * before as u64;
         self.tries = VOTES_MAX;
         self.at = Some(now + self.step);
     }
 
-    /// Whether this member should ask for votes now. `is_gone`: the leader is still gone.
-    pub(super) fn is_due(&mut self, now: u64, is_gone: impl FnOnce() -> bool) -> bool {
+    /// Whether this member should ask for votes now. `is_leader_gone`: the leader is still gone.
+    pub(super) fn is_due(&mut self, now: u64, is_leader_gone: impl FnOnce() -> bool) -> bool {
         if self.at.is_none_or(|at| now < at) {
             return false;
         }
         self.at = None;
-        let votes = self.tries > 0 && is_gone();
+        let votes = self.tries > 0 && is_leader_gone();
         if votes {
             // Two members may ask at the same time and neither win. So they ask again, one after
             // the other, before the long timeout is over.

@@ -28,11 +28,11 @@ struct Group {
     nodes: Vec<Node>,
     cut: BTreeSet<u64>,
     /// Which member can send to which.
-    ways: BTreeSet<(MemberId, MemberId)>,
+    routes: BTreeSet<(MemberId, MemberId)>,
     now: u64,
     boot: u64,
     refusals: Vec<(MemberId, PeerRefusal)>,
-    answers: BTreeMap<Ticket, Answer>,
+    completions: BTreeMap<Ticket, Completion>,
 }
 
 impl Group {
@@ -45,11 +45,11 @@ impl Group {
         let mut group = Self {
             nodes: Vec::new(),
             cut: BTreeSet::new(),
-            ways: BTreeSet::new(),
+            routes: BTreeSet::new(),
             now: 0,
             boot: 100,
             refusals: Vec::new(),
-            answers: BTreeMap::new(),
+            completions: BTreeMap::new(),
         };
         for i in 1..=size {
             let mut config = Config {
@@ -107,7 +107,7 @@ impl Group {
     fn closed(&mut self, id: u64, boot: u64) {
         for node in &mut self.nodes {
             if let Some(member) = &mut node.member {
-                member.hung_up(MemberId(id), boot);
+                member.handle_disconnect(MemberId(id), boot);
             }
         }
     }
@@ -119,7 +119,7 @@ impl Group {
 
     /// Each member dials those whose right address it knows, and can only talk to them.
     fn connect(&mut self) {
-        self.ways.clear();
+        self.routes.clear();
         for a in 0..self.nodes.len() {
             for b in 0..self.nodes.len() {
                 let (from, to) = (self.nodes[a].id, self.nodes[b].id);
@@ -131,7 +131,7 @@ impl Group {
                 if !dialler.peers().iter().any(|(id, _, addresses)| *id == to && addresses.contains(at)) {
                     continue;
                 }
-                self.ways.insert((from, to));
+                self.routes.insert((from, to));
                 let known = self.nodes[b].member.as_ref().is_some_and(|m| {
                     m.links
                         .connected
@@ -142,13 +142,13 @@ impl Group {
                     continue;
                 }
                 let hello = Hello { found_at: at.clone(), ..dialler.hello(0) };
-                match self.nodes[b].member.as_mut().unwrap().greet(&hello, 0) {
+                match self.nodes[b].member.as_mut().unwrap().handle_hello(&hello, 0) {
                     Ok(()) => {
                         let back = self.nodes[b].member.as_ref().unwrap().hello(0);
-                        let _ = self.nodes[a].member.as_mut().unwrap().greet(&back, 0);
+                        let _ = self.nodes[a].member.as_mut().unwrap().handle_hello(&back, 0);
                     }
                     Err(refusal) => {
-                        self.nodes[a].member.as_mut().unwrap().turned_away(to, &refusal);
+                        self.nodes[a].member.as_mut().unwrap().handle_refusal(to, &refusal);
                         self.refusals.push((from, refusal));
                     }
                 }
@@ -172,7 +172,7 @@ impl Group {
                     node.member = None;
                     continue;
                 }
-                self.answers.extend(out.answers);
+                self.completions.extend(out.completions);
                 node.restored += u32::from(out.restored);
                 node.jobs.extend(out.jobs);
                 while let Some(job) = node.jobs.pop_front() {
@@ -181,7 +181,8 @@ impl Group {
                 }
             }
             for (from, to, bytes) in mail {
-                let is_cut = self.cut.contains(&from.0) || self.cut.contains(&to.0) || !self.ways.contains(&(from, to));
+                let is_cut =
+                    self.cut.contains(&from.0) || self.cut.contains(&to.0) || !self.routes.contains(&(from, to));
                 let Some(node) = self.nodes.iter_mut().find(|n| n.id == to).filter(|_| !is_cut) else { continue };
                 if let Some(member) = &mut node.member {
                     member.receive(from, &bytes);
@@ -196,7 +197,7 @@ impl Group {
         }
     }
 
-    fn until(&mut self, what: &str, mut done: impl FnMut(&mut Self) -> bool) {
+    fn until(&mut self, condition: &str, mut done: impl FnMut(&mut Self) -> bool) {
         for _ in 0..2_000 {
             if done(self) {
                 return;
@@ -207,7 +208,7 @@ impl Group {
             let said = node.member.as_ref().map(|m| (m.status(), m.raft.conf().clone()));
             eprintln!("{} {:?} {said:?}", node.id, node.fault);
         }
-        panic!("never: {what}");
+        panic!("never: {condition}");
     }
 
     fn leader(&mut self) -> u64 {
@@ -226,31 +227,31 @@ impl Group {
         self.nodes.iter().map(|n| n.id.0).filter(|other| *other != id).collect()
     }
 
-    fn answer(&mut self, ticket: Ticket) -> Answer {
+    fn wait_for_completion(&mut self, ticket: Ticket) -> Completion {
         for _ in 0..1_000 {
-            if let Some(answer) = self.answers.remove(&ticket) {
-                return answer;
+            if let Some(reply) = self.completions.remove(&ticket) {
+                return reply;
             }
             self.step();
         }
         panic!("no response")
     }
 
-    fn run(&mut self, at: u64, txn: Txn) -> Answer {
+    fn run(&mut self, at: u64, txn: Txn) -> Completion {
         let ticket = self.member(at).submit(txn).unwrap();
-        self.answer(ticket)
+        self.wait_for_completion(ticket)
     }
 
     fn done(&mut self, at: u64, txn: Txn) -> Reply {
         match self.run(at, txn) {
-            Answer::Done(reply) => reply,
+            Completion::Done(reply) => reply,
             other => panic!("{other:?}"),
         }
     }
 
     fn value(&mut self, at: u64, name: &str) -> bool {
         let ticket = self.member(at).read().unwrap();
-        assert_eq!(self.answer(ticket), Answer::ReadReady);
+        assert_eq!(self.wait_for_completion(ticket), Completion::ReadReady);
         self.member(at).machine().get(&key(name)).is_some()
     }
 
@@ -268,7 +269,7 @@ impl Group {
 
     fn is_registered(&mut self, size: usize) -> bool {
         let leader = self.leader();
-        self.member(leader).machine().members().filter(|r| r.has_come()).count() == size
+        self.member(leader).machine().members().filter(|r| r.has_registered()).count() == size
     }
 }
 
@@ -317,32 +318,32 @@ fn any_member_takes_requests() {
     let token = token_of(&reply.results[0]).expect("it is granted");
     let waits = group.member(follower).submit(acquire(2, Wait::Forever)).unwrap();
     group.pass(8_000);
-    assert!(!group.answers.contains_key(&waits), "a wait that is in the log is never given up");
+    assert!(!group.completions.contains_key(&waits), "a wait that is in the log is never given up");
     let release = v1::LockReleaseRequest { name: "l".into(), session: 1, token, ..Default::default() }.into();
     group.done(first, Txn::of(release));
-    assert!(matches!(group.answer(waits), Answer::Done(Reply { result: Ok(_), .. })));
+    assert!(matches!(group.wait_for_completion(waits), Completion::Done(Reply { result: Ok(_), .. })));
     // Renewals at a follower keep a session alive.
     group.done(first, Txn::of(Op::SessionCreate(session(9, 2_000))));
     for _ in 0..10 {
         let ticket = group.member(follower).renew(SessionId(9), 0);
-        assert!(matches!(group.answer(ticket), Answer::Renewed(Ok(_))));
+        assert!(matches!(group.wait_for_completion(ticket), Completion::Renewed(Ok(_))));
         group.pass(500);
     }
     // Only asking for the remaining time does not: the leader alone knows that.
     for _ in 0..2 {
-        let ticket = group.member(follower).renew(SessionId(9), ONLY_ASKS);
-        let Answer::Renewed(Ok(renewal)) = group.answer(ticket) else { panic!("it lives") };
+        let ticket = group.member(follower).renew(SessionId(9), TTL_QUERY);
+        let Completion::Renewed(Ok(renewal)) = group.wait_for_completion(ticket) else { panic!("it lives") };
         assert!((500..1_600).contains(&renewal.ttl_ms), "{renewal:?}");
         group.pass(300);
     }
     group.pass(2_400);
     let ticket = group.member(follower).renew(SessionId(9), 0);
-    assert!(matches!(group.answer(ticket), Answer::Renewed(Err(Rejection::SessionExpired { .. }))));
+    assert!(matches!(group.wait_for_completion(ticket), Completion::Renewed(Err(Rejection::SessionExpired { .. }))));
     group.agree();
 }
 
 #[test]
-fn without_a_majority_answers_come_within_an_election_timeout() {
+fn without_a_majority_requests_fail_within_an_election_timeout() {
     let mut group = Group::new(3);
     let first = group.leader();
     group.until("three are registered", |g| g.is_registered(3));
@@ -358,13 +359,17 @@ fn without_a_majority_answers_come_within_an_election_timeout() {
     }
     group.pass(1_110);
     for (at, write, read, renewal) in asked {
-        assert_eq!(group.answers.remove(&write), Some(Answer::Unknown), "it was in progress at {at}");
-        assert_eq!(group.answers.remove(&read), Some(Answer::Refused(Refusal::NoQuorum)));
-        assert_eq!(group.answers.remove(&renewal), Some(Answer::Refused(Refusal::NoQuorum)));
+        assert_eq!(group.completions.remove(&write), Some(Completion::Unknown), "it was in progress at {at}");
+        assert_eq!(group.completions.remove(&read), Some(Completion::Refused(AdmissionError::NoQuorum)));
+        assert_eq!(group.completions.remove(&renewal), Some(Completion::Refused(AdmissionError::NoQuorum)));
     }
     group.pass(2_500);
     for at in [first, follower] {
-        assert_eq!(group.member(at).submit(put("no", b"v")), Err(Refusal::NoQuorum), "later ones are refused at once");
+        assert_eq!(
+            group.member(at).submit(put("no", b"v")),
+            Err(AdmissionError::NoQuorum),
+            "later ones are refused at once"
+        );
         assert!(group.member(at).read().is_err());
     }
     group.cut.clear();
@@ -375,7 +380,7 @@ fn without_a_majority_answers_come_within_an_election_timeout() {
 }
 
 #[test]
-fn what_was_forwarded_counts_against_the_limits_until_it_is_applied() {
+fn forwarded_requests_count_against_the_limits_until_applied() {
     let mut group = Group::with(3, |c| c.max_queued_bytes = 1_000_000);
     let leader = group.leader();
     group.until("three are registered", |g| g.is_registered(3));
@@ -389,13 +394,13 @@ fn what_was_forwarded_counts_against_the_limits_until_it_is_applied() {
     }
     assert_eq!(taken, 9);
     group.cut.clear();
-    group.until("they are answered", |g| g.member(follower).status().waiting == 0);
+    group.until("they have completed", |g| g.member(follower).status().waiting == 0);
     assert_eq!((group.member(follower).requests.sent_bytes, group.member(follower).requests.queue_bytes), (0, 0));
 }
 
 /// Entries from its previous lead have higher positions in its log than its new proposals.
 #[test]
-fn a_leader_that_comes_back_does_not_mistake_its_new_proposals_for_old_ones() {
+fn a_reelected_leader_does_not_mistake_new_proposals_for_old_ones() {
     let mut group = Group::new(3);
     let first = group.leader();
     group.until("three are registered", |g| g.is_registered(3));
@@ -412,18 +417,18 @@ fn a_leader_that_comes_back_does_not_mistake_its_new_proposals_for_old_ones() {
     let second = group.leader();
     group.cut.clear();
     group.agree();
-    group.member(second).hand_over(Some(MemberId(first))).unwrap();
+    group.member(second).transfer_leadership(Some(MemberId(first))).unwrap();
     group.until("it leads again", |g| g.member(first).is_leader());
     let waits = group.member(first).submit(acquire(2, Wait::Forever)).unwrap();
     for i in 0..40 {
         group.done(first, put(&format!("k{i}"), b"v"));
     }
-    assert_eq!(group.answers.get(&waits), None, "it waits in the state");
+    assert_eq!(group.completions.get(&waits), None, "it waits in the state");
 }
 
 /// The leader has lost its majority, and sends heartbeats until it notices that.
 #[test]
-fn a_follower_of_a_leader_without_a_majority_is_answered_in_time() {
+fn a_follower_of_a_leader_without_a_majority_replies_in_time() {
     let mut group = Group::new(5);
     let first = group.leader();
     group.until("five are registered", |g| g.is_registered(5));
@@ -433,12 +438,12 @@ fn a_follower_of_a_leader_without_a_majority_is_answered_in_time() {
     let read = group.member(follower).read().unwrap();
     let renewal = group.member(follower).renew(SessionId(1), 0);
     group.pass(1_300);
-    assert_eq!(group.answers.remove(&read), Some(Answer::Refused(Refusal::NoQuorum)));
-    assert_eq!(group.answers.remove(&renewal), Some(Answer::Refused(Refusal::NoQuorum)));
+    assert_eq!(group.completions.remove(&read), Some(Completion::Refused(AdmissionError::NoQuorum)));
+    assert_eq!(group.completions.remove(&renewal), Some(Completion::Refused(AdmissionError::NoQuorum)));
 }
 
 #[test]
-fn a_killed_leader_is_replaced_at_once_and_a_flapping_link_replaces_nobody() {
+fn a_killed_leader_is_replaced_at_once_but_a_flapping_link_changes_nothing() {
     let mut group = Group::new(3);
     let first = group.leader();
     group.until("three are registered", |g| g.is_registered(3));
@@ -446,7 +451,7 @@ fn a_killed_leader_is_replaced_at_once_and_a_flapping_link_replaces_nobody() {
     let follower = group.others(first)[0];
     for _ in 0..20 {
         let boot = group.nodes[group.at(first)].config.boot;
-        group.member(follower).hung_up(MemberId(first), boot);
+        group.member(follower).handle_disconnect(MemberId(first), boot);
         group.pass(50);
     }
     assert_eq!((group.leader(), group.member(first).status().term), (first, term));
@@ -462,25 +467,25 @@ fn a_killed_leader_is_replaced_at_once_and_a_flapping_link_replaces_nobody() {
 }
 
 #[test]
-fn a_hand_over_loses_nothing() {
+fn a_leadership_transfer_loses_nothing() {
     let mut group = Group::new(3);
     let first = group.leader();
     group.until("three are registered", |g| g.is_registered(3));
     let mut tickets = Vec::new();
-    let to = group.member(first).hand_over(None).unwrap();
+    let to = group.member(first).transfer_leadership(None).unwrap();
     for (i, at) in [1, 2, 3, 1, 2, 3].into_iter().enumerate() {
         tickets.push(group.member(at).submit(put(&format!("k{i}"), b"v")).unwrap());
     }
     let began = group.now;
     for ticket in tickets {
-        assert!(matches!(group.answer(ticket), Answer::Done(_)));
+        assert!(matches!(group.wait_for_completion(ticket), Completion::Done(_)));
     }
     assert!(group.now - began <= 60, "{} ms", group.now - began);
     assert_eq!(group.leader(), to.0);
 }
 
 #[test]
-fn one_grows_to_three_and_a_dead_one_is_replaced() {
+fn a_cluster_grows_to_three_and_replaces_a_dead_member() {
     let mut group = Group::new(1);
     group.leader();
     for i in 0..50 {
@@ -554,7 +559,7 @@ fn a_mistyped_address_costs_nothing_and_is_corrected() {
 }
 
 #[test]
-fn one_that_cannot_be_reached_never_votes() {
+fn an_unreachable_learner_is_never_promoted() {
     let mut group = Group::new(1);
     group.leader();
     group.done(1, member_add(2, 2, None));
@@ -591,9 +596,9 @@ fn members_that_moved_are_followed() {
     // Two machines restart and have swapped their addresses.
     for (id, at) in [(2, 3), (3, 2)] {
         group.crash(id);
-        let place = group.at(id);
-        group.nodes[place].at = format!("host{at}:1");
-        for (of, _, address) in &mut group.nodes[place].config.peers {
+        let index = group.at(id);
+        group.nodes[index].at = format!("host{at}:1");
+        for (of, _, address) in &mut group.nodes[index].config.peers {
             if of.0 == id {
                 *address = format!("host{at}:1");
             }
@@ -607,7 +612,7 @@ fn members_that_moved_are_followed() {
 }
 
 #[test]
-fn two_of_three_begin_with_the_newest_rules() {
+fn two_of_three_members_start_at_the_newest_behaviour_version() {
     let mut group = Group::new(3);
     group.crash(3);
     let leader = group.leader();
@@ -619,7 +624,7 @@ fn two_of_three_begin_with_the_newest_rules() {
 }
 
 #[test]
-fn a_full_follower_stops_nobody() {
+fn a_follower_with_a_full_disk_does_not_stop_the_cluster() {
     let mut group = Group::with(3, |c| {
         small_files(c);
         c.disk_reserve_bytes = 1 << 20;
@@ -633,7 +638,7 @@ fn a_full_follower_stops_nobody() {
     group.pass(2 * REFRESH_MS);
     assert_eq!(
         group.member(full).submit(put("k", b"v")),
-        Err(Refusal::NoQuorum),
+        Err(AdmissionError::NoQuorum),
         "its clients should ask another member"
     );
     for i in 0..20 {
@@ -656,7 +661,7 @@ fn full_disks_let_members_change() {
     // The leader may have handed over to another member, before that was known to be full too.
     group.pass(5 * REFRESH_MS);
     let leader = group.leader();
-    assert_eq!(group.member(leader).submit(put("k", b"v")), Err(Refusal::DiskFull));
+    assert_eq!(group.member(leader).submit(put("k", b"v")), Err(AdmissionError::DiskFull));
     let dead = group.others(leader)[0];
     group.crash(dead);
     group.done(leader, member_add(4, 4, Some(dead)));
@@ -670,7 +675,7 @@ fn full_disks_let_members_change() {
 }
 
 #[test]
-fn a_new_leader_with_a_full_disk_refuses_what_it_queued_as_a_follower() {
+fn a_new_leader_with_a_full_disk_refuses_requests_it_queued_as_a_follower() {
     let mut group = Group::with(3, |c| c.disk_reserve_bytes = 64 << 20);
     group.leader();
     group.until("three are registered", |g| g.is_registered(3));
@@ -680,14 +685,14 @@ fn a_new_leader_with_a_full_disk_refuses_what_it_queued_as_a_follower() {
     group.crash(dead);
     let others = group.others(dead);
     let tickets: Vec<_> = others.iter().map(|id| group.member(*id).submit(put("k", b"v")).unwrap()).collect();
-    group.until("both are answered", |g| tickets.iter().all(|ticket| g.answers.contains_key(ticket)));
+    group.until("both have completed", |g| tickets.iter().all(|ticket| g.completions.contains_key(ticket)));
     for ticket in &tickets {
-        assert!(matches!(group.answers[ticket], Answer::Refused(_)), "{:?}", group.answers[ticket]);
+        assert!(matches!(group.completions[ticket], Completion::Refused(_)), "{:?}", group.completions[ticket]);
     }
 }
 
 #[test]
-fn a_new_leader_with_a_full_disk_refuses_what_the_old_one_returns() {
+fn a_new_leader_with_a_full_disk_refuses_requests_the_old_leader_returns() {
     let mut group = Group::with(3, |c| c.disk_reserve_bytes = 64 << 20);
     group.leader();
     group.until("three are registered", |g| g.is_registered(3));
@@ -697,15 +702,15 @@ fn a_new_leader_with_a_full_disk_refuses_what_the_old_one_returns() {
     let (new, now, mut late) = (group.others(old)[0], Millis(group.now), Vec::new());
     let ticket = group.member(new).submit(put("k", b"v")).unwrap();
     group.member(new).poll(now, &mut Effects::default(), &mut |_, _, bytes| late.push(bytes)).unwrap();
-    group.member(old).hand_over(Some(MemberId(new))).unwrap();
+    group.member(old).transfer_leadership(Some(MemberId(new))).unwrap();
     group.until("the other leads", |g| g.member(new).is_leader());
     late.iter().for_each(|bytes| group.member(old).receive(MemberId(new), bytes));
-    group.until("it is answered", |g| g.answers.contains_key(&ticket));
-    assert_eq!(group.answers[&ticket], Answer::Refused(Refusal::DiskFull));
+    group.until("it has completed", |g| g.completions.contains_key(&ticket));
+    assert_eq!(group.completions[&ticket], Completion::Refused(AdmissionError::DiskFull));
 }
 
 #[test]
-fn a_lagging_member_gets_a_snapshot_while_writes_go_on() {
+fn a_lagging_member_gets_a_snapshot_while_writes_continue() {
     let mut group = Group::with(3, small_files);
     let leader = group.leader();
     group.until("three are registered", |g| g.is_registered(3));
@@ -768,7 +773,7 @@ fn a_crash_at_every_step_of_taking_a_snapshot_leaves_a_member_that_starts() {
 /// A crash came between the log and the name of the file. There is also an unused snapshot of
 /// another leader.
 #[test]
-fn the_snapshot_from_which_the_log_goes_on_is_found_among_others() {
+fn the_snapshot_that_the_log_continues_from_is_found_among_others() {
     let (mut group, late) = one_far_behind();
     group.start(late);
     let at = group.at(late);
@@ -826,16 +831,16 @@ fn a_deposed_leader_neither_renews_nor_expires() {
     group.cut.insert(first);
     let at_deposed = group.member(first).renew(SessionId(5), 0);
     group.pass(3_000);
-    assert_eq!(group.answers.remove(&at_deposed), Some(Answer::Refused(Refusal::NoQuorum)));
+    assert_eq!(group.completions.remove(&at_deposed), Some(Completion::Refused(AdmissionError::NoQuorum)));
     let second = group.leader();
     for _ in 0..8 {
         let ticket = group.member(second).renew(SessionId(5), 0);
-        assert!(matches!(group.answer(ticket), Answer::Renewed(Ok(_))));
+        assert!(matches!(group.wait_for_completion(ticket), Completion::Renewed(Ok(_))));
         group.pass(1_000);
     }
     group.cut.clear();
     let ticket = group.member(second).renew(SessionId(5), 0);
-    assert!(matches!(group.answer(ticket), Answer::Renewed(Ok(_))));
+    assert!(matches!(group.wait_for_completion(ticket), Completion::Renewed(Ok(_))));
     group.agree();
     assert!(
         group.member(first).machine().session(SessionId(5)).is_some(),
@@ -844,7 +849,7 @@ fn a_deposed_leader_neither_renews_nor_expires() {
 }
 
 #[test]
-fn the_oldest_release_decides_what_is_followed() {
+fn the_oldest_release_decides_the_behaviour_version() {
     let mut group = Group::with(3, |c| c.behaviour = if c.member.0 == 3 { 0 } else { tenure_machine::BEHAVIOUR });
     let leader = group.leader();
     group.until("three are registered", |g| g.is_registered(3));
@@ -854,7 +859,7 @@ fn the_oldest_release_decides_what_is_followed() {
     // at the entry.
     let add = v1::CounterAddRequest { name: "c".into(), delta: Some(1), ..Default::default() };
     let native = Txn::of(add.into());
-    assert_eq!(group.member(leader).submit(native), Err(Refusal::NotYet { behaviour: 1 }));
+    assert_eq!(group.member(leader).submit(native), Err(AdmissionError::NotYet { behaviour: 1 }));
     group.crash(3);
     let at = group.at(3);
     group.nodes[at].config.behaviour = tenure_machine::BEHAVIOUR;
@@ -882,7 +887,7 @@ fn a_slow_member_is_caught_up_from_the_files() {
 }
 
 #[test]
-fn a_member_whose_word_is_needed_to_register_it_is_counted() {
+fn a_member_needed_for_its_own_registration_is_counted() {
     let mut group = Group::new(3);
     group.crash(3);
     group.until("two are registered", |g| g.is_registered(2));
@@ -897,13 +902,13 @@ fn a_member_whose_word_is_needed_to_register_it_is_counted() {
 }
 
 #[test]
-fn a_leader_that_was_added_meanwhile_is_let_in() {
+fn a_leader_that_was_added_meanwhile_is_accepted() {
     // Without TLS, the others must have named it.
     [true, false].into_iter().for_each(added_meanwhile);
 }
 
-fn added_meanwhile(is_proven: bool) {
-    let mut group = Group::with(3, |c| c.is_proven = is_proven);
+fn added_meanwhile(peers_authenticated: bool) {
+    let mut group = Group::with(3, |c| c.peers_authenticated = peers_authenticated);
     let first = group.leader();
     group.until("three are registered", |g| g.is_registered(3));
     let late = group.others(first)[0];
@@ -911,7 +916,7 @@ fn added_meanwhile(is_proven: bool) {
     group.done(first, member_add(4, 4, None));
     group.add(join(4, 4, &[1, 2, 3]));
     group.until("it votes", |g| g.member(first).status().voters.contains(&MemberId(4)));
-    assert_eq!(group.member(first).hand_over(Some(MemberId(4))), Ok(MemberId(4)));
+    assert_eq!(group.member(first).transfer_leadership(Some(MemberId(4))), Ok(MemberId(4)));
     group.until("it leads", |g| g.member(4).is_leader());
     group.start(late);
     group.agree();
@@ -951,16 +956,16 @@ fn a_refused_copy_is_no_alarm_while_the_member_is_connected() {
         let alarms = group.member(leader).status().alarms;
         alarms.iter().any(|alarm| alarm.to_string().contains("a copy was put back"))
     };
-    assert!(group.member(leader).greet(&copy, 0).is_err());
+    assert!(group.member(leader).handle_hello(&copy, 0).is_err());
     assert!(!has_alarm(&mut group));
     group.crash(copied);
     assert!(!has_alarm(&mut group));
-    assert!(group.member(leader).greet(&copy, 0).is_err());
+    assert!(group.member(leader).handle_hello(&copy, 0).is_err());
     assert!(has_alarm(&mut group));
 }
 
 #[test]
-fn a_directory_put_back_by_one_start_is_refused() {
+fn a_directory_rolled_back_by_one_start_is_refused() {
     let mut group = Group::new(3);
     group.leader();
     group.until("three are registered", |g| g.is_registered(3));
@@ -991,7 +996,7 @@ fn a_directory_put_back_by_one_start_is_refused() {
 }
 
 #[test]
-fn what_was_committed_when_an_entry_came_is_on_disk_with_it() {
+fn the_commit_index_is_written_with_each_entry() {
     let mut group = Group::new(3);
     let leader = group.leader();
     group.until("three are registered", |g| g.is_registered(3));
@@ -1015,7 +1020,7 @@ fn what_was_committed_when_an_entry_came_is_on_disk_with_it() {
 }
 
 #[test]
-fn a_stale_read_is_never_older_than_it_says() {
+fn a_stale_read_is_never_older_than_reported() {
     for leads in [false, true] {
         let mut group = Group::new(3);
         let first = group.leader();
@@ -1074,7 +1079,7 @@ fn message(kind: MessageType, term: u64) -> Message {
 
 /// Each of these once crashed a member, or left it in a state without a way out.
 #[test]
-fn no_message_ends_a_member() {
+fn no_message_crashes_a_member() {
     use MessageType::*;
     let mut group = Group::new(3);
     let leader = group.leader();
@@ -1142,7 +1147,7 @@ fn no_message_ends_a_member() {
         let after = group.member(follower).status();
         assert_eq!(after.refused_messages, before.refused_messages + 1, "{text}");
         assert_eq!((after.term, after.last_index, after.committed), (term, last, committed), "{text}");
-        assert_eq!(group.member(follower).take_impossible().into_keys().collect::<Vec<_>>(), [MemberId(from)]);
+        assert_eq!(group.member(follower).take_invalid_senders().into_keys().collect::<Vec<_>>(), [MemberId(from)]);
     }
     let to_leader: Vec<Message> = vec![
         with(MsgAppendResponse, &|m| m.index = last + 1),
@@ -1180,7 +1185,7 @@ fn no_message_ends_a_member() {
 }
 
 #[test]
-fn what_only_a_leader_decides_is_not_taken_from_others() {
+fn leader_only_operations_are_not_accepted_from_peers() {
     let mut group = Group::new(3);
     let leader = group.leader();
     group.until("three are registered", |g| g.is_registered(3));
@@ -1210,15 +1215,15 @@ fn what_only_a_leader_decides_is_not_taken_from_others() {
 }
 
 #[test]
-fn a_refusal_ends_nobody_who_is_led() {
+fn a_refusal_does_not_stop_a_member_that_has_a_leader() {
     let mut group = Group::new(3);
     let leader = group.leader();
     group.until("three are registered", |g| g.is_registered(3));
     group.agree();
-    let refusal = PeerRefusal { fatal: true, why: "refused by the test".to_owned() };
+    let refusal = PeerRefusal { fatal: true, reason: "refused by the test".to_owned() };
     for to in [1, 2, 3] {
         for by in [1, 2, 3, 666] {
-            group.member(to).turned_away(MemberId(by), &refusal);
+            group.member(to).handle_refusal(MemberId(by), &refusal);
         }
     }
     group.pass(1_000);
@@ -1231,18 +1236,18 @@ fn a_refusal_ends_nobody_who_is_led() {
     group.cut.insert(alone);
     group.pass(3_000);
     for by in [others[0], 666, 667] {
-        group.member(alone).turned_away(MemberId(by), &refusal);
+        group.member(alone).handle_refusal(MemberId(by), &refusal);
     }
     group.pass(500);
     assert_eq!(group.nodes[group.at(alone)].fault, None);
-    group.member(alone).turned_away(MemberId(others[1]), &refusal);
+    group.member(alone).handle_refusal(MemberId(others[1]), &refusal);
     group.pass(100);
     let fault = group.nodes[group.at(alone)].fault.clone().unwrap();
     assert!(fault.contains("refused by the test"), "{fault}");
 }
 
 #[test]
-fn a_stranger_is_let_in_only_where_nobody_is_known_to_lead() {
+fn an_unknown_peer_is_accepted_only_while_no_leader_is_known() {
     let mut group = Group::new(3);
     let leader = group.leader();
     group.until("three are registered", |g| g.is_registered(3));
@@ -1251,7 +1256,7 @@ fn a_stranger_is_let_in_only_where_nobody_is_known_to_lead() {
         |id| Hello { member: MemberId(id), boot: 1, last_index: u64::MAX, last_term: u64::MAX, ..own.clone() };
     for id in [0, 666] {
         for to in [1, 2, 3] {
-            assert!(group.member(to).greet(&stranger(id), 0).is_err(), "{id} at {to}");
+            assert!(group.member(to).handle_hello(&stranger(id), 0).is_err(), "{id} at {to}");
         }
     }
     // A member that was away may find that all members it knew are gone. So it lets in a few
@@ -1259,12 +1264,12 @@ fn a_stranger_is_let_in_only_where_nobody_is_known_to_lead() {
     let alone = group.others(leader)[0];
     group.others(alone).into_iter().for_each(|id| group.crash(id));
     group.pass(4_000);
-    assert!(group.member(alone).greet(&stranger(0), 0).is_err());
-    group.member(alone).config.is_proven = false;
-    assert!(group.member(alone).greet(&stranger(600), 0).is_err(), "without TLS, any process could claim that");
-    group.member(alone).config.is_proven = true;
-    let taken = (600..700).filter(|id| group.member(alone).greet(&stranger(*id), 0).is_ok()).count();
-    assert_eq!(taken, hello::UNKNOWN_MAX);
+    assert!(group.member(alone).handle_hello(&stranger(0), 0).is_err());
+    group.member(alone).config.peers_authenticated = false;
+    assert!(group.member(alone).handle_hello(&stranger(600), 0).is_err(), "without TLS, any process could claim that");
+    group.member(alone).config.peers_authenticated = true;
+    let taken = (600..700).filter(|id| group.member(alone).handle_hello(&stranger(*id), 0).is_ok()).count();
+    assert_eq!(taken, handshake::UNKNOWN_MAX);
     let before = group.member(alone).outbox.messages.len();
     group.member(alone).receive(MemberId(600), &PeerMessage::GetPiece { index: 1, offset: 0, len: 9 }.encode());
     assert_eq!(group.member(alone).outbox.messages.len(), before, "only members may fetch the state");

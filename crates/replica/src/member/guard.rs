@@ -46,14 +46,14 @@
 //! - `prepare_send_snapshot`: a member requests a snapshot that does not exist. No member requests
 //!   one, so it is refused.
 //! - `restore`, "unable to restore config" and "invalid restore": a configuration has no voters, or
-//!   a member in two roles. See `is_configuration`.
+//!   a member in two roles. See `is_valid_configuration`.
 //! - `restore`, then `Member::install`: a snapshot of another history ends at the commit. Its term
 //!   must be that of the committed entry.
 //!
 //! Votes:
 //!
 //! - `become_leader`, `last_index == persisted`: votes come together with entries and with the
-//!   order to stand, before this member has asked for any. See `Consensus::is_written`.
+//!   order to stand, before this member has asked for any. See `Consensus::is_persisted`.
 //!
 //! Nothing from outside reaches the panics of `advance` ("cannot find correspond read state"),
 //! `Inflights::add` and `update_state`.
@@ -72,7 +72,7 @@
 
 use super::READ_NUMBERS;
 use super::consensus::Consensus;
-use crate::left_out::LeftOut;
+use crate::skipped_entries::SkippedEntries;
 use protobuf::Message as _;
 use raft::StateRole;
 use raft::eraftpb::{ConfChange, ConfChangeV2, ConfState, Entry, EntryType, Message, MessageType};
@@ -96,17 +96,17 @@ const INBOX_BYTES_MAX: usize = 128 << 20;
 
 /// Why a message is discarded.
 #[derive(Debug, PartialEq)]
-pub(super) enum Discard {
+pub(super) enum DiscardReason {
     /// It may have been valid when it was sent. Ignore it.
     Stale,
     /// No correct member sends it.
     Invalid(&'static str),
 }
 
-type Checked<T = ()> = Result<T, Discard>;
+type CheckResult<T = ()> = Result<T, DiscardReason>;
 
-fn invalid<T>(why: &'static str) -> Checked<T> {
-    Err(Discard::Invalid(why))
+fn invalid<T>(reason: &'static str) -> CheckResult<T> {
+    Err(DiscardReason::Invalid(reason))
 }
 
 /// Messages of the consensus library that wait for the next poll.
@@ -137,9 +137,9 @@ impl Inbox {
     }
 
     /// Counts a message that no correct member sends.
-    pub(super) fn refuse(&mut self, from: MemberId, why: &'static str) {
+    pub(super) fn refuse(&mut self, from: MemberId, reason: &'static str) {
         self.invalid += 1;
-        self.reports.entry(from).or_insert(why);
+        self.reports.entry(from).or_insert(reason);
     }
 
     pub(super) fn take_reports(&mut self) -> BTreeMap<MemberId, &'static str> {
@@ -148,13 +148,13 @@ impl Inbox {
 }
 
 /// Checks messages against the state of the library and the time of day.
-pub(super) struct Checker<'a> {
+pub(super) struct MessageChecker<'a> {
     raft: &'a Consensus,
     /// The latest time that it can be now, in milliseconds since 1970.
     latest_ms: u64,
 }
 
-impl<'a> Checker<'a> {
+impl<'a> MessageChecker<'a> {
     pub(super) fn new(raft: &'a Consensus, wall: WallTime) -> Self {
         Self { raft, latest_ms: wall.0.max(CLOCK_MIN_MS) }
     }
@@ -170,7 +170,7 @@ impl<'a> Checker<'a> {
     }
 
     /// Whether the library may receive this message of a connected member.
-    pub(super) fn message(&self, m: &Message) -> Checked {
+    pub(super) fn message(&self, m: &Message) -> CheckResult {
         let raft = self.raft.raft();
         let last = raft.raft_log.last_index();
         if m.term == 0 || !self.is_possible_term(m.term) || m.log_term > m.term {
@@ -202,10 +202,12 @@ impl<'a> Checker<'a> {
                 invalid("it names entries that were not sent to it")
             }
             // A member asks for votes only when everything that it has is on disk.
-            MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse if !self.raft.is_written() => {
-                Err(Discard::Stale)
+            MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse
+                if !self.raft.is_persisted() =>
+            {
+                Err(DiscardReason::Stale)
             }
-            MessageType::MsgTimeoutNow if !of_this_term || raft.leader_id != m.from => Err(Discard::Stale),
+            MessageType::MsgTimeoutNow if !of_this_term || raft.leader_id != m.from => Err(DiscardReason::Stale),
             MessageType::MsgHeartbeat
             | MessageType::MsgHeartbeatResponse
             | MessageType::MsgAppendResponse
@@ -218,7 +220,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn append(&self, m: &Message) -> Checked {
+    fn append(&self, m: &Message) -> CheckResult {
         if (m.index == 0) != (m.log_term == 0) {
             return invalid("it names an entry without a term");
         }
@@ -237,14 +239,14 @@ impl<'a> Checker<'a> {
         Ok(())
     }
 
-    fn snapshot(&self, m: &Message) -> Checked {
+    fn snapshot(&self, m: &Message) -> CheckResult {
         let snapshot = m.get_snapshot();
         let meta = snapshot.get_metadata();
         if meta.index == 0 || meta.index > INDEX_MAX || meta.term == 0 || meta.term > m.term || snapshot.data.len() != 8
         {
             return invalid("its snapshot is not valid");
         }
-        if !is_configuration(meta.get_conf_state()) {
+        if !is_valid_configuration(meta.get_conf_state()) {
             return invalid("the members in its snapshot are not valid");
         }
         let log = &self.raft.raft().raft_log;
@@ -255,9 +257,9 @@ impl<'a> Checker<'a> {
     }
 
     /// Whether an entry can be applied. Returns its batch, if it has one.
-    fn entry(&self, entry: &Entry, left_out: &LeftOut, behaviour: u16) -> Checked<Option<Batch>> {
+    fn entry(&self, entry: &Entry, skipped_entries: &SkippedEntries, behaviour: u16) -> CheckResult<Option<Batch>> {
         let is_change = match entry.entry_type {
-            EntryType::EntryNormal if entry.data.is_empty() || left_out.has(entry.index, entry.term) => {
+            EntryType::EntryNormal if entry.data.is_empty() || skipped_entries.contains(entry.index, entry.term) => {
                 return Ok(None);
             }
             EntryType::EntryNormal => {
@@ -267,7 +269,7 @@ impl<'a> Checker<'a> {
                 }
                 let is_possible = self.is_possible_time(batch.stamp.0)
                     && batch.wall.0 <= WALL_MAX_MS
-                    && batch.away_ms <= WALL_MAX_MS
+                    && batch.leaderless_ms <= WALL_MAX_MS
                     && batch.origin.first < READ_NUMBERS;
                 return if is_possible { Ok(Some(batch)) } else { invalid("the time of its entries is not possible") };
             }
@@ -295,15 +297,15 @@ impl DecodedEntries {
     pub(super) fn read(
         &self,
         m: &Message,
-        checker: &Checker<'_>,
+        checker: &MessageChecker<'_>,
         machine: &Machine,
-        left_out: &LeftOut,
+        skipped_entries: &SkippedEntries,
         behaviour: u16,
-    ) -> Checked<Vec<DecodedEntry>> {
+    ) -> CheckResult<Vec<DecodedEntry>> {
         let raft = checker.raft.raft();
-        let is_heard = m.term > raft.term || (m.term == raft.term && raft.state != StateRole::Leader);
+        let accepts_appends = m.term > raft.term || (m.term == raft.term && raft.state != StateRole::Leader);
         let log = &raft.raft_log;
-        if !is_heard || m.index < log.committed || !log.match_term(m.index, m.log_term) {
+        if !accepts_appends || m.index < log.committed || !log.match_term(m.index, m.log_term) {
             return Ok(Vec::new());
         }
         let is_known = |entry: &&Entry| log.match_term(entry.index, entry.term);
@@ -314,7 +316,7 @@ impl DecodedEntries {
         let mut stamp = before.map_or(LogTime(0), |read| read.batch.stamp).max(machine.stamp());
         let mut entries = Vec::with_capacity(new.len());
         for entry in new {
-            let Some(batch) = checker.entry(entry, left_out, behaviour)? else { continue };
+            let Some(batch) = checker.entry(entry, skipped_entries, behaviour)? else { continue };
             if batch.stamp < stamp {
                 return invalid("its time goes back");
             }
@@ -352,7 +354,7 @@ impl DecodedEntries {
 
 /// Whether the library can use this configuration: it must have voters, and each member must have
 /// one role.
-fn is_configuration(conf: &ConfState) -> bool {
+fn is_valid_configuration(conf: &ConfState) -> bool {
     let ConfState { voters, learners, voters_outgoing: outgoing, learners_next, auto_leave } = conf;
     let are_distinct = |ids: &[&Vec<u64>]| {
         let count: usize = ids.iter().map(|ids| ids.len()).sum();
@@ -369,13 +371,13 @@ fn is_configuration(conf: &ConfState) -> bool {
 
 /// Whether only a leader may propose this, or a member only about itself. Sent by another member it
 /// could stop all members.
-pub(super) fn is_for_leaders(from: MemberId, txn: &Txn) -> bool {
+pub(super) fn is_leader_only(from: MemberId, txn: &Txn) -> bool {
     txn.then.iter().chain(&txn.otherwise).any(|op| match op {
         Op::Genesis { .. }
         | Op::RaiseBehaviour { .. }
         | Op::Checksum { .. }
         | Op::CutHistory { .. }
-        | Op::MakeRoom { .. }
+        | Op::ReclaimMemory { .. }
         | Op::SessionExpire { .. }
         | Op::SessionCheckpoint { .. }
         | Op::MemberSeen { .. } => true,

@@ -23,8 +23,8 @@
 //! Nothing in the state machine happens by itself. The leader proposes that a session has ended,
 //! that history is compacted, that the members compare their states, or only the current time.
 
-use super::chores::Chore;
 use super::requests::{Requester, weight};
+use super::timers::Timer;
 use super::{DUE_MAX, Member, mix};
 use crate::clock::Clock;
 use crate::disk::Disk;
@@ -38,7 +38,7 @@ const STAMP_NEAR_MS: u64 = 5_000;
 const STAMP_FAR_MS: u64 = 300_000;
 const NEAR_MS: u64 = 3_600_000;
 
-pub(super) struct Lead {
+pub(super) struct LeaderState {
     pub(super) term: u64,
     /// Log time at promotion, and the member's own time then.
     base: LogTime,
@@ -57,7 +57,7 @@ pub(super) struct Lead {
     registered: BTreeMap<MemberId, [u8; 16]>,
 }
 
-impl Lead {
+impl LeaderState {
     pub(super) fn new(term: u64, base: LogTime, away_ms: u64, clock: &Clock) -> Self {
         Self {
             term,
@@ -101,7 +101,7 @@ impl Lead {
     }
 
     /// Records the data directories that an entry of the log registers.
-    pub(super) fn note_registrations(&mut self, batch: &Batch) {
+    pub(super) fn record_registrations(&mut self, batch: &Batch) {
         for op in batch.txns.iter().flat_map(|t| &t.then) {
             if let Op::MemberRegister { id, storage, .. } = op {
                 self.registered.entry(*id).or_insert(*storage);
@@ -112,7 +112,7 @@ impl Lead {
     /// The data directory of a member: from the state, or else from a registration that is not
     /// applied yet.
     pub(super) fn registered(&self, machine: &Machine, id: MemberId) -> Option<[u8; 16]> {
-        let applied = machine.member(id).filter(|r| r.has_come()).map(|r| r.storage);
+        let applied = machine.member(id).filter(|r| r.has_registered()).map(|r| r.storage);
         applied.or_else(|| self.registered.get(&id).copied())
     }
 }
@@ -121,41 +121,41 @@ impl<D: Disk> Member<D> {
     // Taking over, and stepping down.
 
     /// Adapts to the role that the consensus library has given to this member.
-    pub(super) fn follow_role(&mut self) -> Result<(), Fault> {
+    pub(super) fn sync_role(&mut self) -> Result<(), Fault> {
         let (leads, term, now) = (self.raft.leads(), self.raft.term(), self.clock.elapsed);
         if self.lead.as_ref().is_some_and(|lead| !leads || lead.term != term) {
             self.step_down();
         }
         if leads && self.lead.is_none() {
-            self.step_up(term)?;
+            self.become_leader(term)?;
         }
-        if self.following.follow(self.raft.leader(), term, now) {
+        if self.leader_tracker.follow(self.raft.leader(), term, now) {
             self.reads.retry_all(self.lead.is_some(), &mut self.outbox);
-            self.chores.make_urgent(Chore::Register);
+            self.timers.make_urgent(Timer::Register);
         }
         Ok(())
     }
 
-    fn step_up(&mut self, term: u64) -> Result<(), Fault> {
+    fn become_leader(&mut self, term: u64) -> Result<(), Fault> {
         let applied = self.machine.position().index.0;
         let batches = self.unapplied_batches().collect::<Result<Vec<_>, _>>()?;
         // Time must not go back when these entries are applied.
         let stamp = batches.iter().map(|batch| batch.stamp).fold(self.machine.stamp(), LogTime::max);
-        let (wall, mut away_ms) = batches.last().map_or(self.machine.wall(), |batch| (batch.wall, batch.away_ms));
+        let (wall, mut away_ms) = batches.last().map_or(self.machine.wall(), |batch| (batch.wall, batch.leaderless_ms));
         // The time without a leader is measured by the time of day. If that has gone back, it
         // counts as zero.
         if wall.0 > 0 {
             away_ms = away_ms.saturating_add(self.clock.wall.0.saturating_sub(wall.0));
         }
-        let mut lead = Lead::new(term, stamp, away_ms, &self.clock);
-        batches.iter().for_each(|batch| lead.note_registrations(batch));
+        let mut lead = LeaderState::new(term, stamp, away_ms, &self.clock);
+        batches.iter().for_each(|batch| lead.record_registrations(batch));
         self.lead = Some(lead);
         if self.disk_full() {
             self.requests.refuse_growth(&mut self.outbox);
         }
         // The previous leader had this much, and all of it will be committed. If its directory
         // returns with less, it is not the same.
-        let (old, index) = self.following.leader_end;
+        let (old, index) = self.leader_tracker.leader_end;
         let last = self.raft.store().last_index();
         if index <= last && self.machine.member(old).is_some_and(|r| r.is_live() && r.seen.0 < index) {
             self.propose_soon(Op::MemberSeen { id: old, index: Index(index) });
@@ -166,7 +166,9 @@ impl<D: Disk> Member<D> {
     /// The entries in the log that are not applied yet.
     pub(super) fn unapplied_batches(&self) -> impl Iterator<Item = Result<Batch, Fault>> {
         let is_applicable = |e: &&Entry| {
-            e.entry_type == EntryType::EntryNormal && !e.data.is_empty() && !self.left_out.has(e.index, e.term)
+            e.entry_type == EntryType::EntryNormal
+                && !e.data.is_empty()
+                && !self.skipped_entries.contains(e.index, e.term)
         };
         self.raft.store().after(self.machine.position().index.0).filter(is_applicable).map(|e| {
             Batch::decode(&e.data)
@@ -178,7 +180,7 @@ impl<D: Disk> Member<D> {
         self.lead = None;
         self.requests.step_down(&mut self.outbox);
         for (ticket, session, reply) in self.deadlines.clear() {
-            self.outbox.answer_renewal(ticket, session, reply);
+            self.outbox.complete_renewal(ticket, session, reply);
         }
     }
 
@@ -199,7 +201,7 @@ impl<D: Disk> Member<D> {
     }
 
     /// An entry of this term is applied.
-    pub(super) fn begin_to_serve(&mut self) {
+    pub(super) fn start_serving(&mut self) {
         let now = self.clock.elapsed;
         for (id, token, ttl_ms, checkpoint) in self.machine.session_times() {
             self.deadlines.start(now, id, token, ttl_ms, checkpoint);
@@ -225,7 +227,7 @@ impl<D: Disk> Member<D> {
             }
             return Ok(());
         };
-        if self.raft.is_handing_over() {
+        if self.raft.is_transferring_leadership() {
             return Ok(());
         }
         if lead.serving && !lead.genesis && self.machine.cluster() == 0 {
@@ -241,7 +243,7 @@ impl<D: Disk> Member<D> {
         while let Some((origin, arrived, txns)) = self.requests.next_batch(max_bytes) {
             let count = txns.len() as u64;
             if !self.propose_batch(origin, txns, arrived)? {
-                self.requests.not_proposed(origin, count, &mut self.outbox);
+                self.requests.refuse_batch(origin, count, &mut self.outbox);
             }
         }
         Ok(())
@@ -252,11 +254,11 @@ impl<D: Disk> Member<D> {
         let Some(lead) = &mut self.lead else { return Ok(false) };
         let (stamp, away_ms) = (lead.stamp(&self.clock), lead.away_ms(&self.clock));
         let (behaviour, wall) = (self.machine.behaviour(), self.clock.wall);
-        let batch = Batch { behaviour, stamp, wall, away_ms, origin, txns };
-        let Some(place) = self.raft.propose(batch.encode())? else { return Ok(false) };
-        assert_eq!(place.1, lead.term, "an entry was proposed in a term that this member does not lead");
-        lead.note_registrations(&batch);
-        self.requests.note_proposed(place, arrived, batch);
+        let batch = Batch { behaviour, stamp, wall, leaderless_ms: away_ms, origin, txns };
+        let Some(position) = self.raft.propose(batch.encode())? else { return Ok(false) };
+        assert_eq!(position.1, lead.term, "an entry was proposed in a term that this member does not lead");
+        lead.record_registrations(&batch);
+        self.requests.record_proposed(position, arrived, batch);
         Ok(true)
     }
 
@@ -269,9 +271,9 @@ impl<D: Disk> Member<D> {
         let is_idle = self.requests.proposed.is_empty();
         let stamp = lead.next_stamp_at(&self.clock, &self.machine, is_idle);
         // An entry in progress may already have that time of day.
-        let moment = self.machine.next_moment().filter(|_| is_idle);
-        let moment = moment.map(|at| self.clock.elapsed + at.0.saturating_sub(self.clock.wall.0));
-        Some(moment.map_or(stamp, |at| at.min(stamp)))
+        let wall_deadline = self.machine.next_wall_deadline().filter(|_| is_idle);
+        let wall_deadline = wall_deadline.map(|at| self.clock.elapsed + at.0.saturating_sub(self.clock.wall.0));
+        Some(wall_deadline.map_or(stamp, |at| at.min(stamp)))
     }
 
     fn stamp_is_due(&self) -> bool {
@@ -283,7 +285,7 @@ impl<D: Disk> Member<D> {
     /// When a leader that serves must do something by itself.
     pub(super) fn next_due_at(&self) -> Option<u64> {
         let stamp = self.next_stamp_at()?;
-        if self.chores.is_urgent(Chore::Reconcile) {
+        if self.timers.is_urgent(Timer::Reconcile) {
             return Some(self.clock.elapsed);
         }
         Some(self.deadlines.next().map_or(stamp, |at| at.min(stamp)))
@@ -296,21 +298,21 @@ impl<D: Disk> Member<D> {
         }
         let now = self.clock.elapsed;
         let mut due = self.deadlines.due(now, Term(self.raft.term()), DUE_MAX);
-        let is_short = self.machine.is_short_of_room() && self.chores.is_due(Chore::MakeRoom, now);
-        if is_short || self.chores.is_due(Chore::CompactHistory, now) {
-            self.chores.done(Chore::CompactHistory, now);
-            self.chores.done(Chore::MakeRoom, now);
+        let is_short = self.machine.is_low_on_memory() && self.timers.is_due(Timer::ReclaimMemory, now);
+        if is_short || self.timers.is_due(Timer::CompactHistory, now) {
+            self.timers.reset(Timer::CompactHistory, now);
+            self.timers.reset(Timer::ReclaimMemory, now);
             due.extend(self.config.autocompact.and_then(|keep| {
                 self.machine.autocompact(keep.keep_ms, keep.keep_revisions, keep.history_share_percent)
             }));
-            due.extend(self.machine.room_due());
+            due.extend(self.machine.reclaim_due());
         }
         // Makes the members compare their states. A member whose state differs stops.
-        if self.chores.is_due(Chore::CompareStates, now)
+        if self.timers.is_due(Timer::CompareStates, now)
             && let Some(op) = self.machine.checksum_due()
         {
             // The state reports it as due until one is applied, but one in progress is enough.
-            self.chores.done(Chore::CompareStates, now);
+            self.timers.reset(Timer::CompareStates, now);
             due.push(op);
         }
         due.into_iter().for_each(|op| self.propose_soon(op));

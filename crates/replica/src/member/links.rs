@@ -16,7 +16,7 @@
 //! Any process can connect and be refused. So the memory for strangers is limited, and they cannot
 //! push out members.
 
-use crate::peer::{Hello, PeerFacts};
+use crate::peer::{Hello, PeerStats};
 use raft::eraftpb::ConfState;
 use std::collections::BTreeMap;
 use tenure_machine::MemberId;
@@ -39,10 +39,10 @@ pub(super) struct Link {
     pub(super) behaviour: u16,
     /// The address at which it found this member; empty if it did not open the connection.
     pub(super) found_at: String,
-    pub(super) heard_at: u64,
+    pub(super) last_message_at: u64,
     /// When it last answered something that this member had sent it.
-    pub(super) answered_at: Option<u64>,
-    pub(super) facts: Option<PeerFacts>,
+    pub(super) last_response_at: Option<u64>,
+    pub(super) stats: Option<PeerStats>,
     pub(super) skew_ms: i64,
 }
 
@@ -77,9 +77,9 @@ impl Links {
             storage: hello.storage,
             behaviour: hello.behaviour,
             found_at: hello.found_at.clone(),
-            heard_at: now,
-            answered_at: None,
-            facts: None,
+            last_message_at: now,
+            last_response_at: None,
+            stats: None,
             skew_ms,
         };
         self.connected.insert(hello.member, link);
@@ -87,13 +87,14 @@ impl Links {
 
     /// When the slowest member of the fastest majority was last heard. During a joint
     /// configuration, both majorities count.
-    pub(super) fn majority_heard_at(&self, conf: &ConfState, own: MemberId, now: u64) -> Option<u64> {
-        let heard =
-            |id: &u64| if *id == own.0 { now } else { self.connected.get(&MemberId(*id)).map_or(0, |l| l.heard_at) };
+    pub(super) fn quorum_contact_at(&self, conf: &ConfState, own: MemberId, now: u64) -> Option<u64> {
+        let last_message = |id: &u64| {
+            if *id == own.0 { now } else { self.connected.get(&MemberId(*id)).map_or(0, |l| l.last_message_at) }
+        };
         // Called for each request: comparing a handful of voters in place is cheapest.
         let of = |voters: &[u64]| {
-            let by_majority = |at: &u64| voters.iter().filter(|id| heard(id) >= *at).count() > voters.len() / 2;
-            voters.iter().map(heard).filter(by_majority).max()
+            let by_majority = |at: &u64| voters.iter().filter(|id| last_message(id) >= *at).count() > voters.len() / 2;
+            voters.iter().map(last_message).filter(by_majority).max()
         };
         let incoming = of(&conf.voters);
         if conf.voters_outgoing.is_empty() { incoming } else { incoming.min(of(&conf.voters_outgoing)) }
@@ -106,17 +107,17 @@ impl Links {
         self.reported_addresses.len() >= REPORTS_MAX
     }
 
-    /// Remembers the addresses that a peer reports for itself, to connect to it there. `stranger`
+    /// Remembers the addresses that a peer reports for itself, to connect to it there. `unknown_peer`
     /// may be forgotten to make room.
-    pub(super) fn remember_addresses(&mut self, hello: &Hello, stranger: Option<MemberId>) {
+    pub(super) fn remember_addresses(&mut self, hello: &Hello, unknown_peer: Option<MemberId>) {
         let reported = (hello.name.clone(), hello.addresses.iter().take(ADDRESSES_MAX).cloned().collect::<Vec<_>>());
         let known = self.reported_addresses.get(&hello.member);
         if reported.1.is_empty() || known == Some(&reported) {
             return;
         }
         if known.is_none() && self.is_full() {
-            let Some(stranger) = stranger else { return };
-            self.reported_addresses.remove(&stranger);
+            let Some(unknown_peer) = unknown_peer else { return };
+            self.reported_addresses.remove(&unknown_peer);
         }
         self.reported_addresses.insert(hello.member, reported);
         self.version += 1;
@@ -124,13 +125,13 @@ impl Links {
 
     // Problems.
 
-    pub(super) fn note_problem(&mut self, peer: MemberId, what: String, is_known: bool) {
+    pub(super) fn record_problem(&mut self, peer: MemberId, problem: String, is_known: bool) {
         let max = if is_known { PROBLEMS_MAX } else { PROBLEMS_MAX / 4 };
-        let is_there = self.problems.contains_key(&peer);
+        let is_present = self.problems.contains_key(&peer);
         // Later messages about a stranger are ignored.
-        let is_noted = if is_there { is_known } else { self.problems.len() < max };
-        if is_noted {
-            self.problems.insert(peer, what);
+        let should_record = if is_present { is_known } else { self.problems.len() < max };
+        if should_record {
+            self.problems.insert(peer, problem);
         }
     }
 }

@@ -20,14 +20,14 @@
 //! directories are registered, others count too, because the entry that registers them needs a
 //! majority.
 
-use super::chores::Chore;
 use super::links::Link;
 use super::requests::Requester;
+use super::timers::Timer;
 use super::{Member, removed};
 use crate::address::is_loopback;
 use crate::config::Sabotage;
 use crate::disk::Disk;
-use crate::effects::Refusal;
+use crate::effects::AdmissionError;
 use crate::fault::Fault;
 use crate::peer::{Lane, PeerMessage};
 use crate::store::all_members;
@@ -38,7 +38,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::{MemberId, MemberRecord, MemberRole, Op, Txn};
 
 /// A learner that lacks no more entries than this has caught up.
-const CLOSE_ENTRIES: u64 = 256;
+const CAUGHT_UP_LAG_MAX: u64 = 256;
 
 impl<D: Disk> Member<D> {
     // Addresses of members.
@@ -64,8 +64,8 @@ impl<D: Disk> Member<D> {
         founders.chain(joined).for_each(|(id, name, address)| add(*id, name, address));
         // A member that is to be removed stays connected until the configuration no longer contains
         // it, so that it receives the change.
-        let is_gone = |id: MemberId| self.is_removed(id) && !self.raft.is_configured(id);
-        peers.retain(|id, _| *id != self.config.member && !is_gone(*id));
+        let has_left = |id: MemberId| self.is_removed(id) && !self.raft.is_configured(id);
+        peers.retain(|id, _| *id != self.config.member && !has_left(*id));
         peers.into_iter().map(|(id, (name, addresses))| (id, name, addresses)).collect()
     }
 
@@ -84,12 +84,12 @@ impl<D: Disk> Member<D> {
     fn corrected_address(&mut self, record: &MemberRecord) -> Option<Box<str>> {
         let configured = self.config.address();
         if !self.machine.members().any(|other| other.is_live() && other.id != record.id) {
-            let is_news = record.boots != self.standing.boots;
-            return configured.filter(|configured| is_news && **configured != *record.peer).map(Into::into);
+            let is_new_start = record.boots != self.registration.boots;
+            return configured.filter(|configured| is_new_start && **configured != *record.peer).map(Into::into);
         }
         let members = self.links.connected.iter().filter(|(id, _)| self.raft.is_configured(**id));
         let found: BTreeSet<&str> = members.map(|(_, link)| &*link.found_at).filter(|at| !at.is_empty()).collect();
-        self.standing.corrected_address(&record.peer, configured, &found, self.clock.elapsed)
+        self.registration.corrected_address(&record.peer, configured, &found, self.clock.elapsed)
     }
 
     /// The URLs for this member's clients. A loopback address is useless on another machine, so it
@@ -108,11 +108,11 @@ impl<D: Disk> Member<D> {
             Some(lead) => lead.serving,
             None => self.raft.leader().is_some(),
         };
-        if !self.chores.is_due(Chore::Register, now) || self.stopping || !can_propose {
+        if !self.timers.is_due(Timer::Register, now) || self.stopping || !can_propose {
             return;
         }
         let Some(record) = self.machine.member(self.config.member).filter(|r| r.is_live()).cloned() else { return };
-        let (boots, clients) = (self.standing.boots, self.client_urls());
+        let (boots, clients) = (self.registration.boots, self.client_urls());
         let peer = self.corrected_address(&record);
         let same = record.storage == self.identity.storage
             && record.boots == boots
@@ -120,7 +120,7 @@ impl<D: Disk> Member<D> {
             && record.clients == clients
             && record.behaviour == self.config.behaviour
             && *record.release == *self.config.release;
-        self.chores.done(Chore::Register, now);
+        self.timers.reset(Timer::Register, now);
         if same {
             return;
         }
@@ -134,20 +134,20 @@ impl<D: Disk> Member<D> {
             release: self.config.release.as_str().into(),
         };
         let number = self.requests.push(Txn::of_member(op), 256, now, Requester::Member);
-        self.standing.registering = Some(number);
+        self.registration.registering = Some(number);
     }
 
     /// Stops this member if others refuse its directory and it has no contact with the group.
     pub(super) fn stop_if_refused(&mut self) {
-        let Some(why) = self.standing.refusal(self.clock.elapsed) else { return };
-        if self.raft.is_alone() || self.in_touch() {
+        let Some(reason) = self.registration.refusal(self.clock.elapsed) else { return };
+        if self.raft.is_alone() || self.has_quorum_contact() {
             return;
         }
         let others: BTreeSet<u64> = all_members(self.raft.conf()).filter(|id| *id != self.config.member.0).collect();
         let is_other = |id: &&MemberId| others.is_empty() || others.contains(&id.0);
-        let is_majority = 2 * self.standing.refusals.keys().filter(is_other).count() > others.len();
-        if is_majority || self.following.contact.is_none() {
-            self.standing.expelled = Some(why);
+        let is_majority = 2 * self.registration.refusals.keys().filter(is_other).count() > others.len();
+        if is_majority || self.leader_tracker.contact.is_none() {
+            self.registration.expelled = Some(reason);
         }
     }
 
@@ -156,9 +156,9 @@ impl<D: Disk> Member<D> {
         let (own, conf) = (self.config.member, self.raft.conf());
         if !self.raft.is_configured(own)
             && let Some(record) = self.machine.member(own)
-            && self.machine.member_wanted(own, |id| conf.voters.contains(&id.0)) == MemberRole::Removed
+            && self.machine.desired_role(own, |id| conf.voters.contains(&id.0)) == MemberRole::Removed
         {
-            self.standing.expelled = Some(removed(&record.name));
+            self.registration.expelled = Some(removed(&record.name));
         }
     }
 
@@ -169,13 +169,13 @@ impl<D: Disk> Member<D> {
         if !self.is_leader() || self.stopping || self.machine.cluster() == 0 {
             return Ok(());
         }
-        if !self.chores.begin_if_due(Chore::Reconcile, self.clock.elapsed) {
+        if !self.timers.fire_if_due(Timer::Reconcile, self.clock.elapsed) {
             return Ok(());
         }
         self.add_founders();
         self.raise_behaviour();
         let applied = self.machine.position().index.0;
-        if self.raft.raft().pending_conf_index > applied || self.raft.is_handing_over() {
+        if self.raft.raft().pending_conf_index > applied || self.raft.is_transferring_leadership() {
             return Ok(());
         }
         match self.next_change() {
@@ -191,7 +191,7 @@ impl<D: Disk> Member<D> {
             .filter(|id| self.machine.member(*id).is_none())
             .filter_map(|id| self.config.peers.iter().find(|(peer, ..)| *peer == id).cloned())
             .collect();
-        if !missing.is_empty() && self.chores.begin_if_due(Chore::AddFounders, self.clock.elapsed) {
+        if !missing.is_empty() && self.timers.fire_if_due(Timer::AddFounders, self.clock.elapsed) {
             for (id, name, address) in missing {
                 self.propose_soon(Op::MemberAdd {
                     id,
@@ -208,12 +208,12 @@ impl<D: Disk> Member<D> {
     /// Raises the behaviour version to what the oldest release among the members knows. A member
     /// that has never connected does not count: it has no state yet.
     fn raise_behaviour(&mut self) {
-        let able = all_members(self.raft.conf()).map(MemberId).filter_map(|id| {
-            let registered = self.machine.member(id).filter(|r| r.has_come()).map(|r| r.behaviour);
+        let eligible = all_members(self.raft.conf()).map(MemberId).filter_map(|id| {
+            let registered = self.machine.member(id).filter(|r| r.has_registered()).map(|r| r.behaviour);
             registered.or_else(|| self.links.connected.get(&id).map(|link| link.behaviour))
         });
-        let to = able.fold(self.config.behaviour, u16::min);
-        if to > self.machine.behaviour() && self.chores.begin_if_due(Chore::RaiseBehaviour, self.clock.elapsed) {
+        let to = eligible.fold(self.config.behaviour, u16::min);
+        if to > self.machine.behaviour() && self.timers.fire_if_due(Timer::RaiseBehaviour, self.clock.elapsed) {
             self.propose_soon(Op::RaiseBehaviour { to });
         }
     }
@@ -225,14 +225,14 @@ impl<D: Disk> Member<D> {
             return Some(ConfChangeV2::default());
         }
         let mut changes = Vec::new();
-        let mut goes = false;
+        let mut is_leaving = false;
         for record in self.machine.members() {
             let (id, is_voter, is_learner) =
                 (record.id, conf.voters.contains(&record.id.0), conf.learners.contains(&record.id.0));
-            match self.machine.member_wanted(id, |id| conf.voters.contains(&id.0)) {
+            match self.machine.desired_role(id, |id| conf.voters.contains(&id.0)) {
                 MemberRole::Removed if is_voter || is_learner => {
                     if id == self.config.member {
-                        goes = true;
+                        is_leaving = true;
                         continue;
                     }
                     changes.push(new_conf_change_single(id.0, ConfChangeType::RemoveNode));
@@ -263,9 +263,9 @@ impl<D: Disk> Member<D> {
         if let Some(old) = replaced {
             self.propose_soon(Op::MemberRemove { id: old });
         }
-        if changes.is_empty() && goes {
+        if changes.is_empty() && is_leaving {
             // Another member must lead before this one is removed.
-            let _ = self.hand_over(None);
+            let _ = self.transfer_leadership(None);
         }
         (!changes.is_empty()).then(|| ConfChangeV2 { changes, ..ConfChangeV2::default() })
     }
@@ -273,20 +273,20 @@ impl<D: Disk> Member<D> {
     /// Whether it may vote. It must have answered just now: a member that can reach this one but
     /// cannot be reached would cost the majority.
     fn has_caught_up(&self, id: MemberId) -> bool {
-        let registered = self.machine.member(id).is_some_and(MemberRecord::has_come);
-        let answered_at = self.links.connected.get(&id).and_then(|link| link.answered_at);
+        let registered = self.machine.member(id).is_some_and(MemberRecord::has_registered);
+        let last_response_at = self.links.connected.get(&id).and_then(|link| link.last_response_at);
         registered
-            && answered_at.is_some_and(|at| self.clock.elapsed < at + self.config.election_ms())
+            && last_response_at.is_some_and(|at| self.clock.elapsed < at + self.config.election_ms())
             && self.raft.progress(id).is_some_and(|p| {
                 p.state == ProgressState::Replicate
-                    && p.matched + CLOSE_ENTRIES >= self.raft.committed()
+                    && p.matched + CAUGHT_UP_LAG_MAX >= self.raft.committed()
                     && p.matched > 0
             })
     }
 
     /// Whether an acknowledgement may count. It must come from the registered directory; while too
     /// few directories are registered, others count too.
-    pub(super) fn may_count(&self, from: MemberId) -> bool {
+    pub(super) fn counts_toward_quorum(&self, from: MemberId) -> bool {
         let (Some(link), Some(lead)) = (self.links.connected.get(&from), &self.lead) else { return false };
         if self.config.sabotage == Some(Sabotage::ForgetStorage) {
             return true;
@@ -305,9 +305,9 @@ impl<D: Disk> Member<D> {
     // Who leads next.
 
     /// Hands leadership to `to`, or to the voter with the longest log. Returns the chosen member.
-    pub fn hand_over(&mut self, to: Option<MemberId>) -> Result<MemberId, Refusal> {
+    pub fn transfer_leadership(&mut self, to: Option<MemberId>) -> Result<MemberId, AdmissionError> {
         if self.lead.is_none() {
-            return Err(Refusal::NoQuorum);
+            return Err(AdmissionError::NoQuorum);
         }
         let voters = self.raft.conf().voters.iter().map(|id| MemberId(*id));
         let best = voters
@@ -315,39 +315,39 @@ impl<D: Disk> Member<D> {
             .filter(|id| self.links.connected.contains_key(id))
             .filter_map(|id| self.raft.progress(id).map(|p| (p.matched, id)))
             .max();
-        let Some((_, id)) = best else { return Err(Refusal::NoQuorum) };
+        let Some((_, id)) = best else { return Err(AdmissionError::NoQuorum) };
         self.raft.transfer_to(id);
         Ok(id)
     }
 
-    /// Like [`Self::hand_over`], at any member: a follower sends the request to the leader. If no
+    /// Like [`Self::transfer_leadership`], at any member: a follower sends the request to the leader. If no
     /// member is named, a follower that votes proposes itself.
-    pub fn request_hand_over(&mut self, to: Option<MemberId>) -> Result<MemberId, Refusal> {
+    pub fn request_leadership_transfer(&mut self, to: Option<MemberId>) -> Result<MemberId, AdmissionError> {
         let own = self.config.member;
-        let Some((leader, _)) = self.connected_leader() else { return self.hand_over(to) };
+        let Some((leader, _)) = self.connected_leader() else { return self.transfer_leadership(to) };
         let voters = self.raft.conf().voters.iter().map(|id| MemberId(*id));
-        let able = voters.filter(|id| *id != leader && (*id == own || self.links.connected.contains_key(id)));
-        let chosen = able.filter(|id| to.is_none_or(|to| to == *id)).max_by_key(|id| *id == own);
-        let to = chosen.ok_or(Refusal::NoQuorum)?;
-        self.outbox.post(leader, Lane::Messages, &PeerMessage::HandOver { term: self.raft.term(), to });
+        let eligible = voters.filter(|id| *id != leader && (*id == own || self.links.connected.contains_key(id)));
+        let chosen = eligible.filter(|id| to.is_none_or(|to| to == *id)).max_by_key(|id| *id == own);
+        let to = chosen.ok_or(AdmissionError::NoQuorum)?;
+        self.outbox.enqueue(leader, Lane::Messages, &PeerMessage::TransferLeadership { term: self.raft.term(), to });
         Ok(to)
     }
 
-    pub fn is_handing_over(&self) -> bool {
-        self.lead.is_some() && self.raft.is_handing_over()
+    pub fn is_transferring_leadership(&self) -> bool {
+        self.lead.is_some() && self.raft.is_transferring_leadership()
     }
 
     /// A leader with a full disk hands over to a member with space.
-    pub(super) fn hand_over_if_disk_full(&mut self) {
+    pub(super) fn transfer_leadership_if_disk_full(&mut self) {
         if self.lead.is_none() || !self.disk_full() || self.raft.is_alone() {
             return;
         }
         let voters = &self.raft.conf().voters;
-        let has_room = |link: &Link| link.facts.as_ref().is_some_and(|f| !f.disk_full);
-        let roomy = self.links.connected.iter().find(|(id, link)| voters.contains(&id.0) && has_room(link));
-        let roomy = roomy.map(|(id, _)| *id);
-        if roomy.is_some() && self.chores.begin_if_due(Chore::HandOverFullDisk, self.clock.elapsed) {
-            let _ = self.hand_over(roomy);
+        let has_space = |link: &Link| link.stats.as_ref().is_some_and(|f| !f.disk_full);
+        let target = self.links.connected.iter().find(|(id, link)| voters.contains(&id.0) && has_space(link));
+        let target = target.map(|(id, _)| *id);
+        if target.is_some() && self.timers.fire_if_due(Timer::TransferOnFullDisk, self.clock.elapsed) {
+            let _ = self.transfer_leadership(target);
         }
     }
 }

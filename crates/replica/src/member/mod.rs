@@ -5,9 +5,9 @@
 //! The driver hands in what has arrived: transactions, reads, renewals, messages of other members
 //! and finished jobs. Then it polls. One poll does everything that can be done now, in two halves:
 //!
-//! 1. `hear` processes the messages, and answers what needs no new entry. So reads and renewals do
+//! 1. `handle_messages` processes the messages, and answers what needs no new entry. So reads and renewals do
 //!    not wait for the sync of changes that arrived with them.
-//! 2. `work` puts all waiting transactions into entries, writes and syncs them once, applies what
+//! 2. `propose_and_apply` puts all waiting transactions into entries, writes and syncs them once, applies what
 //!    is committed, and returns the replies.
 //!
 //! A lone member completes a write in one poll.
@@ -38,72 +38,72 @@
 //! | `requests`, `reads` | the callers that wait, and what they asked for |
 //! | `inbox` and `decoded` (`guard.rs`), `outbox` | messages |
 //! | `raft` (`consensus.rs`), `lead`, `following`, `early_vote` | who leads |
-//! | `links`, `standing` | the other members, and whether they accept this one |
+//! | `links`, `registration` | the other members, and whether they accept this one |
 //! | `snapshots`, `sender`, `fetch` | snapshots: writing, sending and fetching them |
-//! | `chores`, `alarms` | periodic work, and problems to report |
+//! | `timers`, `alarms` | periodic work, and problems to report |
 //!
-//! `directory.rs` opens the data directory. `leading.rs` is what a leader does, `hello.rs` decides
+//! `directory.rs` opens the data directory. `leading.rs` is what a leader does, `handshake.rs` decides
 //! who may connect, and `membership.rs` who is a member.
 
 use crate::clock::{Clock, Millis};
 use crate::config::{Config, Sabotage};
 use crate::disk::{Disk, rename_synced};
-use crate::effects::{Alarm, Answer, Effects, Heard, Refusal};
-use crate::fault::{During, Fault, OpenError};
+use crate::effects::{AdmissionError, Alarm, Completion, Effects, PollToken};
+use crate::fault::{Fault, IoContext, OpenError};
 use crate::free_space::FreeSpace;
 use crate::identity::{self, Identity};
-use crate::job::{Job, JobDone, Output};
-use crate::left_out::LeftOut;
+use crate::job::{Job, JobOutput, JobResult};
 use crate::log::{Log, log_bytes};
-use crate::peer::{Lane, NotTaken, PeerMessage, RenewalReply};
-use crate::sessions::Deadlines;
+use crate::peer::{ForwardRefusal, Lane, PeerMessage, RenewalReply};
+use crate::sessions::SessionDeadlines;
+use crate::skipped_entries::SkippedEntries;
 use crate::snapshot;
-use crate::store::{Offer, Store};
-use chores::{Chore, Chores};
+use crate::store::{SnapshotOffer, Store};
 use consensus::Consensus;
-use directory::Directory;
-use following::{EarlyVote, Following};
-use guard::{Checker, DecodedEntries, Discard, Inbox};
-use leading::Lead;
+use directory::DataDirectory;
+use following::{EarlyVote, LeaderTracker};
+use guard::{DecodedEntries, DiscardReason, Inbox, MessageChecker};
+use leading::LeaderState;
 use links::Links;
 use outbox::Outbox;
 use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType, SnapshotMetadata};
 use reads::Reads;
-use requests::{Requests, passes_full_disk, weight};
+use registration::Registration;
+use requests::{Requests, allowed_on_full_disk, weight};
 use sha2::Digest as _;
 use snapshot_fetch::SnapshotFetch;
 use snapshot_sender::SnapshotSender;
 use snapshots::Snapshots;
-use standing::Standing;
 use tenure_machine::{
-    Applied, Batch, Index, Machine, MemberId, Origin, Position, Rejection, SessionId, SessionToken, Term, Ticket, Txn,
-    WallTime,
+    ApplyOutput, Batch, Index, Machine, MemberId, Origin, Position, Rejection, SessionId, SessionToken, Term, Ticket,
+    Txn, WallTime,
 };
+use timers::{Timer, Timers};
 
-mod chores;
 mod consensus;
 mod directory;
 mod following;
 mod guard;
-mod hello;
+mod handshake;
 mod leading;
 mod links;
 mod membership;
 mod outbox;
 mod reads;
+mod registration;
 mod requests;
 mod snapshot_fetch;
 mod snapshot_sender;
 mod snapshots;
-mod standing;
 mod status;
+mod timers;
 
 /// The numbers of reads and renewals start here, so that those of transactions have no gaps.
 const READ_NUMBERS: u64 = 1 << 63;
 /// A renewal with this in place of the token only asks how long the session still has. The reply
 /// has the remaining time in place of the time to live. A leader of an older release answers that
 /// the session does not exist.
-pub const ONLY_ASKS: SessionToken = SessionToken::MAX;
+pub const TTL_QUERY: SessionToken = SessionToken::MAX;
 /// How many expiries and checkpoints one poll may propose. Requests that arrive meanwhile wait for
 /// all of them.
 const DUE_MAX: usize = 64;
@@ -117,19 +117,19 @@ const MESSAGE_BYTES: u64 = 1 << 20;
 /// A log of more files than this is due for a snapshot, however short it is.
 const SEGMENTS_MAX: usize = 24;
 /// A request that a slow but reachable leader has is given up after this many election timeouts.
-const PATIENCE: u64 = 5;
+const SLOW_LEADER_TIMEOUTS: u64 = 5;
 const SNAPSHOT_JOB: &str = "writing a snapshot";
 const FETCH_JOB: &str = "taking a snapshot";
 
 /// Sends a message: the receiver, the lane, and the bytes.
-type Mailer<'a> = dyn FnMut(MemberId, Lane, Vec<u8>) + 'a;
+type SendFn<'a> = dyn FnMut(MemberId, Lane, Vec<u8>) + 'a;
 
 pub struct Member<D: Disk> {
     disk: D,
     config: Config,
     identity: Identity,
     /// Entries that are skipped at the request of an operator.
-    left_out: LeftOut,
+    skipped_entries: SkippedEntries,
     /// Where the log ended at this start. Entries up to here may have been tried before.
     log_end_at_start: u64,
     log: Log,
@@ -139,14 +139,14 @@ pub struct Member<D: Disk> {
     /// When the state last changed, in counted time (`Clock::elapsed`).
     applied_at: u64,
     /// The result of an entry. Kept so that its memory is used again.
-    applied: Applied,
+    applied: ApplyOutput,
     clock: Clock,
 
     raft: Consensus,
-    lead: Option<Lead>,
+    lead: Option<LeaderState>,
     /// Deadlines of sessions, while this member leads.
-    deadlines: Deadlines,
-    following: Following,
+    deadlines: SessionDeadlines,
+    leader_tracker: LeaderTracker,
     early_vote: EarlyVote,
 
     requests: Requests,
@@ -156,14 +156,14 @@ pub struct Member<D: Disk> {
     outbox: Outbox,
 
     links: Links,
-    standing: Standing,
+    registration: Registration,
 
     snapshots: Snapshots,
     sender: SnapshotSender,
     fetch: SnapshotFetch,
 
     space: FreeSpace,
-    chores: Chores,
+    timers: Timers,
     /// Problems of this member's own work.
     alarms: Vec<Alarm>,
     stopping: bool,
@@ -174,11 +174,12 @@ impl<D: Disk> Member<D> {
     /// Opens the data directory, or creates it, and applies everything that the log says is
     /// committed.
     pub fn open(mut disk: D, config: Config, now: Millis) -> Result<Self, OpenError> {
-        config.check().map_err(|why| OpenError::Config { why })?;
-        let mut directory = Directory::open(&mut disk, &config)?;
+        config.check().map_err(|reason| OpenError::Config { reason })?;
+        let mut directory = DataDirectory::open(&mut disk, &config)?;
         let log_end_at_start = directory.recovered.last().0;
-        let applied = directory.replay(&*config.watch)?;
-        let Directory { identity, left_out, log, recovered, mut machine, snapshots, newest, alarms } = directory;
+        let applied = directory.replay(&*config.apply_observer)?;
+        let DataDirectory { identity, skipped_entries, log, recovered, mut machine, snapshots, newest, alarms } =
+            directory;
         machine.set_memory_limits(config.memory);
         let mut store = Store::new(recovered, newest);
         // Recovered entries share the large pieces in which the log was read.
@@ -188,8 +189,8 @@ impl<D: Disk> Member<D> {
         Ok(Self {
             raft: Consensus::new(&config, store, applied)?,
             clock: Clock::new(now, config.tick_ms, config.election_ms()),
-            standing: Standing::new(log.life, config.boot, identity::refused_start(&mut disk)?),
-            applied: Applied { callers: Some((config.member, config.boot)), ..Applied::default() },
+            registration: Registration::new(log.life, config.boot, identity::refused_start(&mut disk)?),
+            applied: ApplyOutput { callers: Some((config.member, config.boot)), ..ApplyOutput::default() },
             requests: Requests::new(config.member, config.boot),
             outbox: Outbox::new(config.member, config.boot),
             reads: Reads::new(config.max_queued),
@@ -197,15 +198,15 @@ impl<D: Disk> Member<D> {
             disk,
             config,
             identity,
-            left_out,
+            skipped_entries,
             log_end_at_start,
             log,
             wrote_at: 0,
             machine,
             applied_at: 0,
             lead: None,
-            deadlines: Deadlines::default(),
-            following: Following::new(),
+            deadlines: SessionDeadlines::default(),
+            leader_tracker: LeaderTracker::new(),
             early_vote: EarlyVote::default(),
             inbox: Inbox::default(),
             decoded: DecodedEntries::default(),
@@ -213,7 +214,7 @@ impl<D: Disk> Member<D> {
             snapshots,
             sender: SnapshotSender::default(),
             fetch: SnapshotFetch::default(),
-            chores: Chores::new(),
+            timers: Timers::new(),
             alarms,
             stopping: false,
             faulty: false,
@@ -230,11 +231,11 @@ impl<D: Disk> Member<D> {
 
     /// Accepts a transaction for the next poll. The reply carries the returned ticket; for a wait
     /// it may come much later.
-    pub fn submit(&mut self, txn: Txn) -> Result<Ticket, Refusal> {
+    pub fn submit(&mut self, txn: Txn) -> Result<Ticket, AdmissionError> {
         let size = weight(&txn);
         match self.check_request(&txn, size) {
-            Err(full @ (Refusal::Memory(_) | Refusal::Costly(_) | Refusal::DiskFull)) => {
-                return self.answer_known(&txn).ok_or(full);
+            Err(full @ (AdmissionError::Memory(_) | AdmissionError::TooExpensive(_) | AdmissionError::DiskFull)) => {
+                return self.reply_if_remembered(&txn).ok_or(full);
             }
             taken => taken?,
         }
@@ -245,74 +246,74 @@ impl<D: Disk> Member<D> {
 
     /// A retry of a completed request gets the first reply, even if memory or the disk is full
     /// now.
-    fn answer_known(&mut self, txn: &Txn) -> Option<Ticket> {
-        let reply = self.machine.remembered(&txn.principal, txn.request.as_ref()?, txn.digest())?;
+    fn reply_if_remembered(&mut self, txn: &Txn) -> Option<Ticket> {
+        let reply = self.machine.remembered_reply(&txn.principal, txn.request.as_ref()?, txn.digest())?;
         let number = self.requests.next_number();
-        self.outbox.answer(number, Answer::Done(reply));
+        self.outbox.complete(number, Completion::Done(reply));
         Some(self.outbox.ticket(number))
     }
 
-    fn check_request(&self, txn: &Txn, size: usize) -> Result<(), Refusal> {
+    fn check_request(&self, txn: &Txn, size: usize) -> Result<(), AdmissionError> {
         self.check_available()?;
         if size > self.config.max_request_bytes {
-            return Err(Refusal::TooLarge { bytes: size, max: self.config.max_request_bytes });
+            return Err(AdmissionError::TooLarge { bytes: size, max: self.config.max_request_bytes });
         }
         let behaviour = txn.behaviour_needed();
         if behaviour > self.machine.behaviour() {
             // The first entry of a cluster sets its behaviour version. A request that arrives
             // earlier only has to be retried.
-            let begins = self.machine.cluster() == 0;
-            return Err(if begins { Refusal::NoQuorum } else { Refusal::NotYet { behaviour } });
+            let is_bootstrapping = self.machine.cluster() == 0;
+            return Err(if is_bootstrapping { AdmissionError::NoQuorum } else { AdmissionError::NotYet { behaviour } });
         }
         // What was sent to a leader counts until it is applied.
         let Requests { queue, sent, queue_bytes, sent_bytes, .. } = &self.requests;
         let is_overloaded = queue.len() + sent.len() >= self.config.max_queued
             || queue_bytes + sent_bytes + size > self.config.max_queued_bytes;
         if is_overloaded {
-            return Err(Refusal::Overloaded);
+            return Err(AdmissionError::Overloaded);
         }
         if let Err(full) = self.machine.admit(txn)
-            && !self.machine.only_tells(txn)
+            && !self.machine.adds_no_state(txn)
         {
-            return Err(Refusal::Memory(full));
+            return Err(AdmissionError::Memory(full));
         }
-        self.machine.cost(txn).map_err(costly)?;
+        self.machine.cost(txn).map_err(too_expensive)?;
         // A follower forwards the request, and the leader judges by its own disk. The entries are
         // written here in any case.
         let decides = self.lead.is_some() || self.raft.is_alone();
         let queued = self.requests.queue_bytes as u64;
-        if decides && self.disk_full() && !(passes_full_disk(txn) && self.has_room_for(2 * queued)) {
-            return Err(Refusal::DiskFull);
+        if decides && self.disk_full() && !(allowed_on_full_disk(txn) && self.has_space_for(2 * queued)) {
+            return Err(AdmissionError::DiskFull);
         }
         Ok(())
     }
 
-    fn check_available(&self) -> Result<(), Refusal> {
+    fn check_available(&self) -> Result<(), AdmissionError> {
         if self.stopping || self.faulty {
-            return Err(Refusal::Stopping);
+            return Err(AdmissionError::Stopping);
         }
         let (now, timeout) = (self.clock.elapsed, self.config.election_ms());
         let can_decide = match self.lead {
             _ if self.raft.is_alone() => self.lead.is_some(),
-            Some(_) => self.majority_heard_at().is_none_or(|at| now < at + timeout),
+            Some(_) => self.quorum_contact_at().is_none_or(|at| now < at + timeout),
             // A follower that cannot store one more entry would never learn the outcome of a
             // request. The caller should ask another member.
-            None => self.has_room_for(0) && !self.following.is_leaderless(now, timeout),
+            None => self.has_space_for(0) && !self.leader_tracker.is_leaderless(now, timeout),
         };
-        if can_decide { Ok(()) } else { Err(Refusal::NoQuorum) }
+        if can_decide { Ok(()) } else { Err(AdmissionError::NoQuorum) }
     }
 
     /// Begins a linearizable read. Query `machine` when the reply `ReadReady` arrives.
-    pub fn read(&mut self) -> Result<Ticket, Refusal> {
+    pub fn read(&mut self) -> Result<Ticket, AdmissionError> {
         self.check_available()?;
         let ticket = self.outbox.ticket(self.reads.next_number());
-        let has_room = self.reads.read(self.clock.elapsed, ticket, true);
-        if has_room { Ok(ticket) } else { Err(Refusal::Overloaded) }
+        let is_queued = self.reads.read(self.clock.elapsed, ticket, true);
+        if is_queued { Ok(ticket) } else { Err(AdmissionError::Overloaded) }
     }
 
     /// Whether `machine` can be queried right now with the guarantee of `read`: a sole voter that
     /// leads decides alone, and has applied everything that it answered.
-    pub fn reads_now(&self) -> bool {
+    pub fn can_read_now(&self) -> bool {
         !self.faulty && self.raft.is_alone() && self.is_leader()
     }
 
@@ -324,7 +325,7 @@ impl<D: Disk> Member<D> {
         match self.check_available() {
             Err(refusal) => self.outbox.refuse(number, refusal),
             Ok(()) if self.reads.renew(self.clock.elapsed, session, token, ticket) => {}
-            Ok(()) => self.outbox.refuse(number, Refusal::Overloaded),
+            Ok(()) => self.outbox.refuse(number, AdmissionError::Overloaded),
         }
         ticket
     }
@@ -337,20 +338,22 @@ impl<D: Disk> Member<D> {
         let (own, now) = (self.config.boot, self.clock.elapsed);
         let Some(link) = self.links.connected.get_mut(&from).filter(|_| !self.faulty) else { return };
         let Some(message) = PeerMessage::decode(message) else { return };
-        link.heard_at = now;
+        link.last_message_at = now;
         let boot = link.boot;
         let is_leader = self.raft.leader() == Some(from);
         if is_leader {
-            self.following.heard_at = now;
+            self.leader_tracker.last_message_at = now;
         }
         match message {
             PeerMessage::Raft { bytes } => self.inbox.put(from, self.config.member, bytes),
-            PeerMessage::Forward { to_boot, batch } => self.forwarded(from, to_boot, batch),
-            PeerMessage::NotTaken { to_boot, number, why } if to_boot == own => self.not_taken(from, number, why),
+            PeerMessage::Forward { to_boot, batch } => self.handle_forwarded(from, to_boot, batch),
+            PeerMessage::ForwardRefusal { to_boot, number, reason } if to_boot == own => {
+                self.handle_forward_refused(from, number, reason)
+            }
             PeerMessage::GetReadIndex { to_boot, number } if to_boot == own => {
                 let ticket = Ticket { member: from, boot, number };
                 if !self.can_confirm() || !self.reads.read(now, ticket, false) {
-                    self.outbox.answer_read(ticket, None);
+                    self.outbox.complete_read(ticket, None);
                 }
             }
             PeerMessage::ReadIndex { to_boot, number, index } if to_boot == own && is_leader => {
@@ -361,7 +364,7 @@ impl<D: Disk> Member<D> {
                 for (number, session, token) in renewals {
                     let ticket = Ticket { member: from, boot, number };
                     if !can_confirm || !self.reads.renew(now, session, token, ticket) {
-                        self.outbox.answer_renewal(ticket, session, RenewalReply::Refused);
+                        self.outbox.complete_renewal(ticket, session, RenewalReply::Refused);
                     }
                 }
             }
@@ -372,12 +375,14 @@ impl<D: Disk> Member<D> {
             PeerMessage::Piece { index, offset, bytes } => self.fetch.piece(from, index, offset, bytes, now),
             PeerMessage::NoPiece { index } => self.fetch.no_piece(from, index, &mut self.outbox),
             PeerMessage::CannotFetch { .. } => self.raft.report_snapshot(from, raft::SnapshotStatus::Failure),
-            PeerMessage::Facts { facts } => link.facts = Some(facts),
+            PeerMessage::Stats { stats: facts } => link.stats = Some(facts),
             // If it fails, the sender sees that the leader stays the same.
-            PeerMessage::HandOver { term, to } if term == self.raft.term() => drop(self.hand_over(Some(to))),
+            PeerMessage::TransferLeadership { term, to } if term == self.raft.term() => {
+                drop(self.transfer_leadership(Some(to)))
+            }
             // Sent to an earlier life or term of this member, or by a member that no longer leads.
-            PeerMessage::HandOver { .. }
-            | PeerMessage::NotTaken { .. }
+            PeerMessage::TransferLeadership { .. }
+            | PeerMessage::ForwardRefusal { .. }
             | PeerMessage::GetReadIndex { .. }
             | PeerMessage::ReadIndex { .. }
             | PeerMessage::Renew { .. }
@@ -386,7 +391,7 @@ impl<D: Disk> Member<D> {
     }
 
     /// Another member forwards the requests of its callers.
-    fn forwarded(&mut self, from: MemberId, to_boot: u64, batch: &[u8]) {
+    fn handle_forwarded(&mut self, from: MemberId, to_boot: u64, batch: &[u8]) {
         let Ok(batch) = Batch::decode(batch) else {
             return self.inbox.refuse(from, "what it forwards cannot be read");
         };
@@ -394,7 +399,7 @@ impl<D: Disk> Member<D> {
         if to_boot != self.config.boot || !self.is_known(from) {
             return;
         }
-        if member != from || first >= READ_NUMBERS || batch.txns.iter().any(|txn| guard::is_for_leaders(from, txn)) {
+        if member != from || first >= READ_NUMBERS || batch.txns.iter().any(|txn| guard::is_leader_only(from, txn)) {
             return self.inbox.refuse(from, "it forwards what only a leader may propose");
         }
         for (number, txn) in (first..).zip(batch.txns) {
@@ -402,40 +407,46 @@ impl<D: Disk> Member<D> {
                 continue;
             }
             let size = weight(&txn);
-            let why = match self.check_request(&txn, size) {
+            let reason = match self.check_request(&txn, size) {
                 Ok(()) if self.lead.is_some() => {
                     let ticket = Ticket { member: from, boot, number };
                     self.requests.push_forwarded(ticket, txn, size, self.clock.elapsed);
                     continue;
                 }
-                Ok(()) => NotTaken::Elsewhere,
-                Err(Refusal::Memory(_)) => NotTaken::Memory,
-                Err(Refusal::Costly(_)) => NotTaken::Costly,
-                Err(Refusal::DiskFull) => NotTaken::DiskFull,
-                Err(Refusal::Stopping) => NotTaken::Stopping,
+                Ok(()) => ForwardRefusal::NotLeader,
+                Err(AdmissionError::Memory(_)) => ForwardRefusal::Memory,
+                Err(AdmissionError::TooExpensive(_)) => ForwardRefusal::TooExpensive,
+                Err(AdmissionError::DiskFull) => ForwardRefusal::DiskFull,
+                Err(AdmissionError::Stopping) => ForwardRefusal::Stopping,
                 // This leader has applied less than the member that forwards. That will soon
                 // change.
-                Err(Refusal::NoQuorum | Refusal::NotYet { .. }) => NotTaken::Elsewhere,
-                Err(Refusal::Overloaded | Refusal::TooLarge { .. }) => NotTaken::Overloaded,
+                Err(AdmissionError::NoQuorum | AdmissionError::NotYet { .. }) => ForwardRefusal::NotLeader,
+                Err(AdmissionError::Overloaded | AdmissionError::TooLarge { .. }) => ForwardRefusal::Overloaded,
             };
-            self.outbox.send_not_taken(from, boot, number, why);
+            self.outbox.refuse_forwarded(from, boot, number, reason);
         }
     }
 
     /// A leader did not accept what was forwarded to it.
-    fn not_taken(&mut self, from: MemberId, number: u64, why: NotTaken) {
+    fn handle_forward_refused(&mut self, from: MemberId, number: u64, reason: ForwardRefusal) {
         let machine = &self.machine;
         // This member may have become the leader meanwhile. Then no other leader checks the disk.
         let is_full = self.lead.is_some() && self.disk_full();
-        let refusal = |txn: &Txn| match why {
-            NotTaken::Elsewhere | NotTaken::Stopping if is_full && !passes_full_disk(txn) => Some(Refusal::DiskFull),
-            NotTaken::Elsewhere | NotTaken::Stopping => None,
-            NotTaken::Memory => Some(machine.admit(txn).map_or_else(Refusal::Memory, |()| Refusal::Overloaded)),
-            NotTaken::Costly => Some(machine.cost(txn).map_or_else(costly, |_| Refusal::Overloaded)),
-            NotTaken::DiskFull => Some(Refusal::DiskFull),
-            NotTaken::Overloaded => Some(Refusal::Overloaded),
+        let refusal = |txn: &Txn| match reason {
+            ForwardRefusal::NotLeader | ForwardRefusal::Stopping if is_full && !allowed_on_full_disk(txn) => {
+                Some(AdmissionError::DiskFull)
+            }
+            ForwardRefusal::NotLeader | ForwardRefusal::Stopping => None,
+            ForwardRefusal::Memory => {
+                Some(machine.admit(txn).map_or_else(AdmissionError::Memory, |()| AdmissionError::Overloaded))
+            }
+            ForwardRefusal::TooExpensive => {
+                Some(machine.cost(txn).map_or_else(too_expensive, |_| AdmissionError::Overloaded))
+            }
+            ForwardRefusal::DiskFull => Some(AdmissionError::DiskFull),
+            ForwardRefusal::Overloaded => Some(AdmissionError::Overloaded),
         };
-        self.requests.not_taken(from, number, refusal, &mut self.outbox);
+        self.requests.handle_forward_refused(from, number, refusal, &mut self.outbox);
     }
 
     /// Whether this member can ask a majority to confirm that it leads.
@@ -449,25 +460,25 @@ impl<D: Disk> Member<D> {
             return;
         }
         if self.snapshots.files.iter().any(|(kept, _)| *kept == index) {
-            self.sender.pulled(from, index, offset, len, self.clock.elapsed);
+            self.sender.request_piece(from, index, offset, len, self.clock.elapsed);
         } else {
-            self.outbox.post(from, Lane::Bulk, &PeerMessage::NoPiece { index });
+            self.outbox.enqueue(from, Lane::Bulk, &PeerMessage::NoPiece { index });
         }
     }
 
     // Finished jobs.
 
-    pub fn job_done(&mut self, JobDone { job, result }: JobDone) {
-        self.space.job_ends(&job);
+    pub fn job_done(&mut self, JobResult { job, result }: JobResult) {
+        self.space.job_finished(&job);
         let (is_done, failure) = (result.is_ok(), result.as_ref().err().cloned());
-        let what = match job {
+        let job_name = match job {
             Job::PrepareSegment { id, bytes, .. } => {
                 self.log.prepared(id, bytes, is_done);
                 "preparing the next segment of the log"
             }
-            Job::Retire { spare, .. } => {
+            Job::RecycleSegment { spare, .. } => {
                 if is_done {
-                    self.log.retired(spare);
+                    self.log.add_spare(spare);
                 }
                 "putting away an old segment of the log"
             }
@@ -489,35 +500,35 @@ impl<D: Disk> Member<D> {
                 SNAPSHOT_JOB
             }
             Job::LoadSnapshot { number, .. } => {
-                let loaded = if let Ok(Output::Loaded(loaded)) = result { Some(loaded) } else { None };
+                let loaded = if let Ok(JobOutput::Loaded(loaded)) = result { Some(loaded) } else { None };
                 self.fetch.loaded(number, loaded, self.machine.cluster(), &mut self.outbox);
                 FETCH_JOB
             }
             Job::ReadSnapshot { to, index, offset, .. } => {
                 let message = match &result {
-                    Ok(Output::Piece(bytes)) => PeerMessage::Piece { index, offset, bytes },
+                    Ok(JobOutput::Piece(bytes)) => PeerMessage::Piece { index, offset, bytes },
                     _ => PeerMessage::NoPiece { index },
                 };
-                self.outbox.post(to, Lane::Bulk, &message);
+                self.outbox.enqueue(to, Lane::Bulk, &message);
                 "reading a snapshot for another member"
             }
             Job::Remove { .. } => "removing an old file",
         };
-        self.note_job(what, failure);
+        self.record_job_result(job_name, failure);
     }
 
     /// Replaces the alarm about an earlier failure of the same kind of job.
-    fn note_job(&mut self, what: &'static str, failure: Option<String>) {
-        self.alarms.retain(|alarm| !matches!(alarm, Alarm::JobFailed { what: failed, .. } if *failed == what));
-        if let Some(why) = failure {
-            self.chores.done(Chore::RetryJobs, self.clock.elapsed);
-            self.alarms.push(Alarm::JobFailed { what, why });
+    fn record_job_result(&mut self, job_name: &'static str, failure: Option<String>) {
+        self.alarms.retain(|alarm| !matches!(alarm, Alarm::JobFailed { job: failed, .. } if *failed == job_name));
+        if let Some(reason) = failure {
+            self.timers.reset(Timer::RetryJobs, self.clock.elapsed);
+            self.alarms.push(Alarm::JobFailed { job: job_name, reason });
         }
     }
 
     /// Has a snapshot written soon. Returns the lowest index that the newest snapshot will then
     /// have.
-    pub fn want_snapshot(&mut self) -> u64 {
+    pub fn request_snapshot(&mut self) -> u64 {
         let applied = self.machine.position().index.0;
         if self.snapshots.newest().0 < applied {
             self.snapshots.wanted = true;
@@ -527,86 +538,106 @@ impl<D: Disk> Member<D> {
 
     // One round.
 
-    /// Does everything that can be done now: `hear`, then `work`.
-    pub fn poll(&mut self, now: Millis, out: &mut Effects, send: &mut Mailer<'_>) -> Result<(), Fault> {
-        let heard = self.hear(now, out, send)?;
-        self.work(heard, out, send)
+    /// Does everything that can be done now: `handle_messages`, then `propose_and_apply`.
+    pub fn poll(&mut self, now: Millis, out: &mut Effects, send: &mut SendFn<'_>) -> Result<(), Fault> {
+        let token = self.handle_messages(now, out, send)?;
+        self.propose_and_apply(token, out, send)
     }
 
     /// The first half of a round: processes messages, and answers what needs no new entry. Messages
     /// leave through `send` as soon as they may. After an error the member must not be used again,
     /// and the process should stop.
-    pub fn hear(&mut self, now: Millis, out: &mut Effects, send: &mut Mailer<'_>) -> Result<Heard, Fault> {
+    pub fn handle_messages(
+        &mut self,
+        now: Millis,
+        out: &mut Effects,
+        send: &mut SendFn<'_>,
+    ) -> Result<PollToken, Fault> {
         if self.faulty {
             return Err(Fault::Stopped);
         }
-        let result = self.hear_round(now, out, send);
+        let result = self.try_handle_messages(now, out, send);
         self.faulty = result.is_err();
         result
     }
 
     /// The second half: proposes, writes and applies the requests.
-    pub fn work(&mut self, heard: Heard, out: &mut Effects, send: &mut Mailer<'_>) -> Result<(), Fault> {
-        let result = self.work_round(heard, out, send);
+    pub fn propose_and_apply(
+        &mut self,
+        token: PollToken,
+        out: &mut Effects,
+        send: &mut SendFn<'_>,
+    ) -> Result<(), Fault> {
+        let result = self.try_propose_and_apply(token, out, send);
         self.faulty = result.is_err();
         result
     }
 
     /// Accepts no more requests, finishes what it can in a last poll, and marks the log as synced,
     /// so that the next start knows that it is complete.
-    pub fn stop(&mut self, now: Millis, out: &mut Effects, send: &mut Mailer<'_>) -> Result<(), Fault> {
+    pub fn stop(&mut self, now: Millis, out: &mut Effects, send: &mut SendFn<'_>) -> Result<(), Fault> {
         self.stopping = true;
         self.poll(now, out, send)?;
         self.mark_synced()
     }
 
-    fn hear_round(&mut self, now: Millis, out: &mut Effects, send: &mut Mailer<'_>) -> Result<Heard, Fault> {
+    fn try_handle_messages(
+        &mut self,
+        now: Millis,
+        out: &mut Effects,
+        send: &mut SendFn<'_>,
+    ) -> Result<PollToken, Fault> {
         let ticks = self.clock.advance(now);
         if self.reads.is_paused {
-            self.following.leader_refused_at = Some(self.clock.elapsed);
+            self.leader_tracker.leader_refused_at = Some(self.clock.elapsed);
         }
         self.stop_if_refused();
-        if let Some(why) = self.standing.must_stop(&mut self.disk) {
-            return Err(Fault::Expelled { why });
+        if let Some(reason) = self.registration.must_stop(&mut self.disk) {
+            return Err(Fault::Expelled { reason });
         }
         (0..ticks).for_each(|_| self.raft.tick());
         self.deliver_messages();
-        self.hand_snapshot();
-        self.stand_for_election()?;
+        self.deliver_snapshot();
+        self.maybe_campaign()?;
         self.run_consensus(out, send)?;
-        self.begin_reads();
+        self.start_reads();
         self.run_consensus(out, send)?;
-        self.note_contact();
-        self.answer_reads();
-        self.outbox.take_answers(out);
+        self.record_contact();
+        self.complete_reads();
+        self.outbox.drain_completions(out);
         self.outbox.send(send);
-        Ok(Heard { at: now, ticks })
+        Ok(PollToken { at: now, ticks })
     }
 
-    fn work_round(&mut self, heard: Heard, out: &mut Effects, send: &mut Mailer<'_>) -> Result<(), Fault> {
+    fn try_propose_and_apply(
+        &mut self,
+        token: PollToken,
+        out: &mut Effects,
+        send: &mut SendFn<'_>,
+    ) -> Result<(), Fault> {
         self.refresh_free_space();
         self.propose_due();
         self.reconcile()?;
         self.register();
         self.propose()?;
         self.run_consensus(out, send)?;
-        self.answer_reads();
-        if heard.ticks > 0 {
-            self.answer_overdue();
+        self.complete_reads();
+        if token.ticks > 0 {
+            self.fail_overdue();
             if let Some(leader) = self.connected_leader() {
-                self.reads.ask_late(leader, self.clock.elapsed, &mut self.outbox);
+                self.reads.resend_overdue(leader, self.clock.elapsed, &mut self.outbox);
             }
-            self.hand_over_if_disk_full();
-            self.watch_offers();
-            self.send_facts();
+            self.transfer_leadership_if_disk_full();
+            self.report_snapshot_offers();
+            self.send_stats();
         }
         let more = self.housekeeping(out)?;
-        self.outbox.take_answers(out);
+        self.outbox.drain_completions(out);
         self.outbox.send(send);
         // Much may have been written. The next requests are judged by what is free now.
         self.refresh_free_space();
         self.reads.is_paused = false;
-        out.wake_at = Some(if more { heard.at } else { self.wake_at() });
+        out.wake_at = Some(if more { token.at } else { self.wake_at() });
         Ok(())
     }
 
@@ -616,25 +647,25 @@ impl<D: Disk> Member<D> {
         for (from, message) in self.inbox.take() {
             match self.check_message(&message) {
                 Ok(entries) => self.deliver(from, message, entries),
-                Err(Discard::Stale) => {}
-                Err(Discard::Invalid(why)) => self.inbox.refuse(from, why),
+                Err(DiscardReason::Stale) => {}
+                Err(DiscardReason::Invalid(reason)) => self.inbox.refuse(from, reason),
             }
         }
     }
 
     /// Whether the library may receive this message of a connected member. Returns its entries,
     /// decoded.
-    fn check_message(&self, message: &Message) -> Result<Vec<guard::DecodedEntry>, Discard> {
+    fn check_message(&self, message: &Message) -> Result<Vec<guard::DecodedEntry>, DiscardReason> {
         let from = MemberId(message.from);
         if !self.is_known(from) && Some(from) != self.raft.leader() && !self.may_not_know_leader() {
-            return Err(Discard::Stale);
+            return Err(DiscardReason::Stale);
         }
-        let checker = Checker::new(&self.raft, self.clock.wall);
+        let checker = MessageChecker::new(&self.raft, self.clock.wall);
         checker.message(message)?;
         if message.get_msg_type() != MessageType::MsgAppend {
             return Ok(Vec::new());
         }
-        self.decoded.read(message, &checker, &self.machine, &self.left_out, self.config.behaviour)
+        self.decoded.read(message, &checker, &self.machine, &self.skipped_entries, self.config.behaviour)
     }
 
     fn deliver(&mut self, from: MemberId, mut message: Message, entries: Vec<guard::DecodedEntry>) {
@@ -643,13 +674,13 @@ impl<D: Disk> Member<D> {
         if matches!(kind, MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse)
             && let Some(link) = self.links.connected.get_mut(&from)
         {
-            link.answered_at = Some(now);
+            link.last_response_at = Some(now);
         }
         match kind {
             MessageType::MsgAppendResponse => {
-                let is_of_now = message.term == self.raft.term() && self.lead.is_some();
-                if !message.reject && is_of_now && !self.may_count(from) {
-                    return self.raft.skip_entries(from, message.index);
+                let is_current_term = message.term == self.raft.term() && self.lead.is_some();
+                if !message.reject && is_current_term && !self.counts_toward_quorum(from) {
+                    return self.raft.advance_probe(from, message.index);
                 }
                 let store = self.raft.store();
                 if message.reject && message.log_term > 0 && message.reject_hint <= store.last_index() {
@@ -657,19 +688,19 @@ impl<D: Disk> Member<D> {
                 }
             }
             MessageType::MsgAppend => {
-                self.following.note_leader_end(from, message.commit);
+                self.leader_tracker.record_leader_end(from, message.commit);
                 // Without room the message counts as lost, and the leader sends it again. A failed
                 // write would stop this member, which can still vote, read and forward requests.
                 let bytes = message.entries.iter().map(log_bytes).sum();
-                if bytes > 0 && !self.has_room_for(bytes) {
+                if bytes > 0 && !self.has_space_for(bytes) {
                     return;
                 }
             }
             MessageType::MsgSnapshot => {
-                let is_news = message.get_snapshot().get_metadata().index > self.raft.committed();
-                if is_news && message.term >= self.raft.term() {
+                let is_newer = message.get_snapshot().get_metadata().index > self.raft.committed();
+                if is_newer && message.term >= self.raft.term() {
                     // The library receives it when the state has been fetched.
-                    return self.fetch.offered(from, message, now);
+                    return self.fetch.handle_offer(from, message, now);
                 }
             }
             _ => {}
@@ -679,7 +710,7 @@ impl<D: Disk> Member<D> {
     }
 
     /// Gives the library the offer of a snapshot, which was held back until the state was fetched.
-    fn hand_snapshot(&mut self) {
+    fn deliver_snapshot(&mut self) {
         let Some((from, mut message)) = self.fetch.offer() else { return };
         // The leader may have been elected again meanwhile. What was committed stays committed in
         // later terms.
@@ -692,20 +723,21 @@ impl<D: Disk> Member<D> {
         }
         // The log of this member was faster, or another leader has taken over.
         if self.raft.node.snap().is_none() {
-            self.fetch.ignored();
+            self.fetch.discard();
         }
     }
 
     /// A sole voter need not wait for an election, and a member that has lost the connection to its
     /// leader asks for votes early.
-    fn stand_for_election(&mut self) -> Result<(), Fault> {
+    fn maybe_campaign(&mut self) -> Result<(), Fault> {
         let leads = self.lead.is_some() || self.raft.leads();
-        if !leads && !self.stopping && self.raft.is_sole_voter() && self.raft.is_written() {
+        if !leads && !self.stopping && self.raft.is_sole_voter() && self.raft.is_persisted() {
             self.raft.campaign()?;
         }
         let (raft, links) = (&self.raft, &self.links);
-        let is_gone = || !raft.leads() && raft.leader().is_none_or(|leader| !links.connected.contains_key(&leader));
-        if self.early_vote.is_due(self.clock.elapsed, is_gone) {
+        let is_leader_gone =
+            || !raft.leads() && raft.leader().is_none_or(|leader| !links.connected.contains_key(&leader));
+        if self.early_vote.is_due(self.clock.elapsed, is_leader_gone) {
             self.raft.campaign()?;
         }
         Ok(())
@@ -713,9 +745,9 @@ impl<D: Disk> Member<D> {
 
     // Work for the consensus library.
 
-    fn run_consensus(&mut self, out: &mut Effects, send: &mut Mailer<'_>) -> Result<(), Fault> {
+    fn run_consensus(&mut self, out: &mut Effects, send: &mut SendFn<'_>) -> Result<(), Fault> {
         loop {
-            self.follow_role()?;
+            self.sync_role()?;
             self.fetch_wanted()?;
             if !self.raft.node.has_ready() {
                 return Ok(());
@@ -725,7 +757,7 @@ impl<D: Disk> Member<D> {
     }
 
     /// Does what the library asks, in the order that makes it safe: write, sync, send, apply.
-    fn handle_ready(&mut self, out: &mut Effects, send: &mut Mailer<'_>) -> Result<(), Fault> {
+    fn handle_ready(&mut self, out: &mut Effects, send: &mut SendFn<'_>) -> Result<(), Fault> {
         let mut ready = self.raft.node.ready();
         let installed = match ready.snapshot() {
             snapshot if snapshot.is_empty() => None,
@@ -746,19 +778,19 @@ impl<D: Disk> Member<D> {
         let mut messages = ready.take_messages();
         let sabotaged = self.config.sabotage == Some(Sabotage::SendBeforeSync);
         if !is_vote || sabotaged {
-            self.outbox.post_raft(std::mem::take(&mut messages))?;
+            self.outbox.enqueue_raft(std::mem::take(&mut messages))?;
             if self.config.sabotage == Some(Sabotage::AckBeforeSync) || sabotaged {
-                self.outbox.post_raft(ready.take_persisted_messages())?;
+                self.outbox.enqueue_raft(ready.take_persisted_messages())?;
             }
             self.outbox.send(send);
         }
         if ready.must_sync() {
             self.flush()?;
         }
-        self.outbox.post_raft(messages)?;
+        self.outbox.enqueue_raft(messages)?;
         self.acknowledge(ready.take_persisted_messages())?;
         if let Some(offer) = installed {
-            self.installed(offer, out)?;
+            self.finish_install(offer, out)?;
         }
         self.apply(ready.take_committed_entries(), out)?;
         let mut light = self.raft.node.advance_append(ready);
@@ -766,7 +798,7 @@ impl<D: Disk> Member<D> {
             self.raft.mut_store().hard_state.commit = commit;
             self.log.commit(commit);
         }
-        self.outbox.post_raft(light.take_messages())?;
+        self.outbox.enqueue_raft(light.take_messages())?;
         self.apply(light.take_committed_entries(), out)?;
         let applied = self.machine.position().index.0;
         let (committed, last) = (self.raft.committed(), self.raft.store().last_index());
@@ -824,7 +856,7 @@ impl<D: Disk> Member<D> {
         for m in messages.iter().filter(|m| accepts(m)) {
             assert!(m.index <= synced, "entry {} would be acknowledged, the log is synced to {synced}", m.index);
         }
-        self.outbox.post_raft(messages)
+        self.outbox.enqueue_raft(messages)
     }
 
     fn flush(&mut self) -> Result<(), Fault> {
@@ -840,8 +872,8 @@ impl<D: Disk> Member<D> {
 
     /// Writes a record that confirms the last sync, if there is none yet.
     fn mark_synced(&mut self) -> Result<(), Fault> {
-        if self.log.wants_mark() {
-            self.log.synced_mark();
+        if self.log.needs_sync_marker() {
+            self.log.append_sync_marker();
             self.flush()?;
         }
         Ok(())
@@ -854,8 +886,8 @@ impl<D: Disk> Member<D> {
             let max = MESSAGE_BYTES as usize;
             let entries = self.log.read(&mut self.disk, wanted.low, wanted.high, max, |i| store.term_of(i))?;
             if entries.is_empty() {
-                let why = format!("entry {} cannot be read back", wanted.low);
-                return Err(Fault::Damaged { file: "the log".to_owned(), offset: 0, why });
+                let reason = format!("entry {} cannot be read back", wanted.low);
+                return Err(Fault::Damaged { file: "the log".to_owned(), offset: 0, reason });
             }
             self.raft.mut_store().put_fetched(entries);
             self.raft.node.on_entries_fetched(wanted.context);
@@ -864,8 +896,8 @@ impl<D: Disk> Member<D> {
     }
 
     /// The library continues from a snapshot that was fetched: so must the log and the state.
-    fn install(&mut self, metadata: &SnapshotMetadata) -> Result<Offer, Fault> {
-        let broken = |why: &str| Fault::Consensus { why: why.to_owned() };
+    fn install(&mut self, metadata: &SnapshotMetadata) -> Result<SnapshotOffer, Fault> {
+        let broken = |reason: &str| Fault::Consensus { reason: reason.to_owned() };
         let Some((loaded, bytes)) = self.fetch.take() else {
             return Err(broken("the library installs a snapshot that was not fetched"));
         };
@@ -875,7 +907,7 @@ impl<D: Disk> Member<D> {
         }
         let applied = self.machine.position().index.0;
         assert!(meta.index > applied, "a snapshot of entry {} would undo entry {applied}", meta.index);
-        self.snapshots.give_up(&mut self.machine);
+        self.snapshots.abort(&mut self.machine);
         self.decoded.clear();
         let conf = metadata.get_conf_state().clone();
         self.log.reset(meta.index, meta.term, &conf);
@@ -884,11 +916,11 @@ impl<D: Disk> Member<D> {
         self.machine = machine;
         self.applied_at = self.clock.elapsed;
         self.machine.set_memory_limits(self.config.memory);
-        Ok(Offer { meta, bytes })
+        Ok(SnapshotOffer { meta, bytes })
     }
 
     /// The log is synced, so the file can get its final name.
-    fn installed(&mut self, offer: Offer, out: &mut Effects) -> Result<(), Fault> {
+    fn finish_install(&mut self, offer: SnapshotOffer, out: &mut Effects) -> Result<(), Fault> {
         let index = offer.meta.index;
         let file = snapshot::fetched_file(index);
         rename_synced(&mut self.disk, &file, &snapshot::file(index)).during("rename", &file)?;
@@ -902,18 +934,18 @@ impl<D: Disk> Member<D> {
     // Applying.
 
     fn apply(&mut self, entries: Vec<Entry>, out: &mut Effects) -> Result<(), Fault> {
-        let watch = self.config.watch.clone();
+        let observer = self.config.apply_observer.clone();
         let tried_before = entries.first().is_some_and(|entry| entry.index <= self.log_end_at_start);
         let result = entries.iter().try_for_each(|entry| {
             // An entry that is left out is not tried.
-            let data = if self.left_out.has(entry.index, entry.term) { &[][..] } else { &entry.data[..] };
-            watch.begins(entry.index, entry.index <= self.log_end_at_start && !data.is_empty(), data);
+            let data = if self.skipped_entries.contains(entry.index, entry.term) { &[][..] } else { &entry.data[..] };
+            observer.on_start(entry.index, entry.index <= self.log_end_at_start && !data.is_empty(), data);
             let result = self.apply_entry(entry, out);
-            watch.ends(entry.index);
+            observer.on_finish(entry.index);
             result
         });
         if tried_before {
-            watch.rests();
+            observer.on_idle();
         }
         result
     }
@@ -927,9 +959,9 @@ impl<D: Disk> Member<D> {
         );
         match entry.entry_type {
             EntryType::EntryNormal if entry.data.is_empty() => self.machine.skip(at),
-            EntryType::EntryNormal if self.left_out.has(entry.index, entry.term) => {
+            EntryType::EntryNormal if self.skipped_entries.contains(entry.index, entry.term) => {
                 drop((self.requests.take_proposed(at, &mut self.outbox), self.decoded.take(at)));
-                self.machine.leave_out(at);
+                self.machine.skip_by_operator(at);
             }
             EntryType::EntryNormal => self.apply_batch(at, entry, out)?,
             EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
@@ -939,7 +971,7 @@ impl<D: Disk> Member<D> {
         }
         if let Some(lead) = self.lead.as_mut().filter(|l| !l.serving && l.term == entry.term) {
             lead.serving = true;
-            self.begin_to_serve();
+            self.start_serving();
         }
         Ok(())
     }
@@ -964,25 +996,25 @@ impl<D: Disk> Member<D> {
         self.applied_at = self.clock.elapsed;
         if self.machine.members_version() != members {
             // The configuration changes at once, so a new cluster is complete within a few commits.
-            self.chores.make_urgent(Chore::Reconcile);
+            self.timers.make_urgent(Timer::Reconcile);
         }
         if (origin.member, origin.boot) == (self.config.member, self.config.boot) {
-            self.requests.note_applied(origin.first, count);
+            self.requests.record_applied(origin.first, count);
         }
         out.changes.append(&mut applied.changes);
         let (leads, now) = (self.is_leader(), self.clock.elapsed);
         let events = applied.sessions.drain(..).filter(|_| leads);
-        for (ticket, session, reply) in events.flat_map(|event| self.deadlines.event(now, &event)) {
-            self.outbox.answer_renewal(ticket, session, reply);
+        for (ticket, session, reply) in events.flat_map(|event| self.deadlines.handle_event(now, &event)) {
+            self.outbox.complete_renewal(ticket, session, reply);
         }
         for (ticket, reply) in applied.replies.drain(..) {
             // Tickets of another member, or of an earlier life of this one, have no caller here.
             if !self.outbox.is_own(ticket) {
                 continue;
             }
-            self.standing.applied(ticket.number, &reply.result, &mut self.disk);
+            self.registration.applied(ticket.number, &reply.result, &mut self.disk);
             if self.requests.take_caller(ticket.number) {
-                self.outbox.answer(ticket.number, Answer::Done(reply));
+                self.outbox.complete(ticket.number, Completion::Done(reply));
             }
         }
         self.applied = applied;
@@ -1004,25 +1036,25 @@ impl<D: Disk> Member<D> {
         self.log.conf_state(entry.index, &conf);
         self.raft.mut_store().conf = (entry.index, conf);
         self.links.version += 1;
-        self.chores.make_urgent(Chore::Reconcile);
+        self.timers.make_urgent(Timer::Reconcile);
         self.stop_if_removed();
         Ok(())
     }
 
     // Reads and renewals.
 
-    fn begin_reads(&mut self) {
+    fn start_reads(&mut self) {
         if !self.reads.has_pending() {
             return;
         }
         match &self.lead {
             None => {
                 if let Some(leader) = self.connected_leader() {
-                    self.reads.ask_leader(leader, self.clock.elapsed, &mut self.outbox);
+                    self.reads.send_to_leader(leader, self.clock.elapsed, &mut self.outbox);
                 }
             }
             Some(lead) if lead.serving => {
-                let number = self.reads.begin_round();
+                let number = self.reads.start_round();
                 if self.config.sabotage == Some(Sabotage::SkipReadIndex) {
                     self.reads.confirm(self.raft.committed(), number);
                 } else {
@@ -1033,12 +1065,12 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    fn answer_reads(&mut self) {
+    fn complete_reads(&mut self) {
         for (index, round) in self.reads.take_confirmed(self.machine.position().index.0) {
-            round.reads.into_iter().for_each(|ticket| self.outbox.answer_read(ticket, Some(index)));
+            round.reads.into_iter().for_each(|ticket| self.outbox.complete_read(ticket, Some(index)));
             for (session, token, ticket) in round.renewals {
                 if let Some(reply) = self.renew_confirmed(session, token, ticket) {
-                    self.outbox.answer_renewal(ticket, session, reply);
+                    self.outbox.complete_renewal(ticket, session, reply);
                 }
             }
         }
@@ -1047,9 +1079,9 @@ impl<D: Disk> Member<D> {
     /// `None`: the reply follows with an event of the log.
     fn renew_confirmed(&mut self, session: SessionId, token: SessionToken, ticket: Ticket) -> Option<RenewalReply> {
         let now = self.clock.elapsed;
-        if token == ONLY_ASKS {
-            let left_ms = self.deadlines.remaining_ms(now, session);
-            return Some(left_ms.map_or(RenewalReply::Ended, |ttl_ms| RenewalReply::Renewed { token, ttl_ms }));
+        if token == TTL_QUERY {
+            let remaining_ms = self.deadlines.remaining_ms(now, session);
+            return Some(remaining_ms.map_or(RenewalReply::Ended, |ttl_ms| RenewalReply::Renewed { token, ttl_ms }));
         }
         // The owner of a session that has ended must not keep a new one of the same id alive.
         let lives = self.machine.session(session).is_some_and(|live| token == 0 || live.token == token);
@@ -1064,45 +1096,45 @@ impl<D: Disk> Member<D> {
         self.links.connected.get(&leader).map(|link| (leader, link.boot))
     }
 
-    fn majority_heard_at(&self) -> Option<u64> {
-        self.links.majority_heard_at(self.raft.conf(), self.config.member, self.clock.elapsed)
+    fn quorum_contact_at(&self) -> Option<u64> {
+        self.links.quorum_contact_at(self.raft.conf(), self.config.member, self.clock.elapsed)
     }
 
     /// Whether this member was in contact within an election timeout: with a majority if it leads,
     /// else with its leader.
-    fn in_touch(&self) -> bool {
+    fn has_quorum_contact(&self) -> bool {
         let (now, timeout) = (self.clock.elapsed, self.config.election_ms());
         match self.lead {
-            Some(_) => self.majority_heard_at().is_some_and(|at| now < at + timeout),
-            None => self.raft.leader().is_some() && self.following.in_touch(now, timeout),
+            Some(_) => self.quorum_contact_at().is_some_and(|at| now < at + timeout),
+            None => self.raft.leader().is_some() && self.leader_tracker.has_contact(now, timeout),
         }
     }
 
-    fn note_contact(&mut self) {
-        let heard_at = match self.lead {
-            Some(_) => self.majority_heard_at(),
-            None => self.raft.leader().map(|_| self.following.heard_at),
+    fn record_contact(&mut self) {
+        let contact_at = match self.lead {
+            Some(_) => self.quorum_contact_at(),
+            None => self.raft.leader().map(|_| self.leader_tracker.last_message_at),
         };
-        if let Some(at) = heard_at {
-            self.following.note_contact(at, &self.clock);
+        if let Some(at) = contact_at {
+            self.leader_tracker.record_contact(at, &self.clock);
         }
     }
 
     /// Answers requests that have waited longer than an election timeout without a majority to
     /// decide them.
-    fn answer_overdue(&mut self) {
+    fn fail_overdue(&mut self) {
         if self.raft.is_alone() {
             return;
         }
         let (now, timeout) = (self.clock.elapsed, self.config.election_ms());
-        let in_touch = self.in_touch();
+        let has_quorum_contact = self.has_quorum_contact();
         let late = |arrived: u64, is_with_leader: bool| {
-            let patience = if in_touch && is_with_leader { PATIENCE } else { 1 };
-            now >= arrived + patience * timeout
+            let timeouts = if has_quorum_contact && is_with_leader { SLOW_LEADER_TIMEOUTS } else { 1 };
+            now >= arrived + timeouts * timeout
         };
-        let (leads, is_handing_over) = (self.lead.is_some(), self.is_handing_over());
+        let (leads, is_transferring) = (self.lead.is_some(), self.is_transferring_leadership());
         let followed = (self.raft.leader(), self.raft.term());
-        self.requests.answer_overdue(late, leads, is_handing_over, followed, &mut self.outbox);
+        self.requests.fail_overdue(late, leads, is_transferring, followed, &mut self.outbox);
         self.reads.refuse_overdue(|since| late(since, true), &mut self.outbox);
     }
 
@@ -1113,12 +1145,12 @@ impl<D: Disk> Member<D> {
         let now = self.clock.elapsed;
         let compacting = self.machine.maintain(MAINTAIN_BUDGET);
         let jobs_before = out.jobs.len();
-        if self.chores.is_due(Chore::RetryJobs, now) {
+        if self.timers.is_due(Timer::RetryJobs, now) {
             out.jobs.extend(self.log.prepare());
-            self.begin_snapshot();
+            self.start_snapshot();
         }
-        if let Err(why) = self.snapshots.write(&mut self.machine, &mut out.jobs) {
-            self.note_job(SNAPSHOT_JOB, Some(why));
+        if let Err(reason) = self.snapshots.write(&mut self.machine, &mut out.jobs) {
+            self.record_job_result(SNAPSHOT_JOB, Some(reason));
         }
         self.remove_old(out);
         let space = (self.space.free(), self.config.disk_reserve_bytes);
@@ -1127,23 +1159,23 @@ impl<D: Disk> Member<D> {
         out.jobs.append(&mut self.fetch.writes);
         self.fetch.advance(now, space, &mut self.outbox, &mut out.jobs);
         self.sender.send(now, &mut out.jobs);
-        out.jobs.iter().skip(jobs_before).for_each(|job| self.space.job_begins(job));
+        out.jobs.iter().skip(jobs_before).for_each(|job| self.space.job_started(job));
         if now >= self.wrote_at + QUIET_MS {
             self.mark_synced()?;
         }
         let deadlines_are_due = self.is_leader() && self.deadlines.next().is_some_and(|at| at <= now);
         // Without a leader, or while this one hands over, another poll would not empty the queue.
-        let can_propose = self.lead.is_some() && !self.raft.is_handing_over();
+        let can_propose = self.lead.is_some() && !self.raft.is_transferring_leadership();
         Ok(compacting || (can_propose && !self.requests.queue.is_empty()) || deadlines_are_due)
     }
 
-    fn begin_snapshot(&mut self) {
+    fn start_snapshot(&mut self) {
         // Another member needs a newer one.
         if self.raft.store().wants_snapshot.take() {
             self.snapshots.wanted = true;
         }
         let (is_due, free) = (self.log.segments() > SEGMENTS_MAX, self.space.free());
-        self.snapshots.begin(&mut self.machine, self.raft.conf(), is_due, self.config.snapshot_log_bytes, free);
+        self.snapshots.start_if_due(&mut self.machine, self.raft.conf(), is_due, self.config.snapshot_log_bytes, free);
     }
 
     /// Removes snapshots and log that are no longer needed.
@@ -1165,16 +1197,16 @@ impl<D: Disk> Member<D> {
     }
 
     /// Reports to the library what became of the snapshots that it has offered.
-    fn watch_offers(&mut self) {
+    fn report_snapshot_offers(&mut self) {
         if self.lead.is_none() {
             return;
         }
         let offered = self.raft.offered_snapshots();
         let links = &self.links;
         let has = |peer: MemberId, index: u64| {
-            links.connected.get(&peer).and_then(|l| l.facts.as_ref()).is_some_and(|f| f.last_index >= index)
+            links.connected.get(&peer).and_then(|l| l.stats.as_ref()).is_some_and(|f| f.last_index >= index)
         };
-        for (peer, status) in self.sender.watch(&offered, self.clock.elapsed, has) {
+        for (peer, status) in self.sender.check_offers(&offered, self.clock.elapsed, has) {
             self.raft.report_snapshot(peer, status);
         }
     }
@@ -1184,15 +1216,15 @@ impl<D: Disk> Member<D> {
         // A lone member sends no heartbeats, but the time between polls must stay well below what
         // counts as a gap.
         let tick = if self.raft.is_alone() { (self.config.election_ms() / 2).min(500) } else { self.config.tick_ms };
-        let moments = [
+        let deadlines = [
             Some(now + tick.max(1)),
             self.next_due_at(),
-            self.log.wants_mark().then_some(self.wrote_at + QUIET_MS),
+            self.log.needs_sync_marker().then_some(self.wrote_at + QUIET_MS),
             self.requests.held_back_until(),
             self.early_vote.at,
             (!self.sender.queue.is_empty()).then_some(now + 1),
         ];
-        self.clock.moment(moments.into_iter().flatten().min().unwrap_or(now).max(now + 1))
+        self.clock.driver_time_at(deadlines.into_iter().flatten().min().unwrap_or(now).max(now + 1))
     }
 
     fn refresh_free_space(&mut self) {
@@ -1201,17 +1233,17 @@ impl<D: Disk> Member<D> {
     }
 
     fn disk_full(&self) -> bool {
-        self.space.is_full(self.requests.queue_bytes, self.log.room())
+        self.space.is_full(self.requests.queue_bytes, self.log.spare_capacity())
     }
 
     /// Whether this many bytes fit on the disk, even if they use up the reserve.
-    fn has_room_for(&self, bytes: u64) -> bool {
-        self.space.has_room_for(bytes, self.log.room())
+    fn has_space_for(&self, bytes: u64) -> bool {
+        self.space.has_space_for(bytes, self.log.spare_capacity())
     }
 }
 
-fn costly(rejection: Rejection) -> Refusal {
-    Refusal::Costly(Box::new(rejection))
+fn too_expensive(rejection: Rejection) -> AdmissionError {
+    AdmissionError::TooExpensive(Box::new(rejection))
 }
 
 /// The digest of a join secret. Only this is stored.

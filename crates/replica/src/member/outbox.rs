@@ -6,10 +6,10 @@
 //! A ticket says where its caller waits. Only callers of this life of this member are answered
 //! here. A reply for any other caller is sent to the member where it waits.
 
-use super::Mailer;
-use crate::effects::{Answer, Effects, Refusal, Renewal};
+use super::SendFn;
+use crate::effects::{AdmissionError, Completion, Effects, Renewal};
 use crate::fault::Fault;
-use crate::peer::{Lane, NotTaken, PeerMessage, RENEWALS_MAX, RenewalReply};
+use crate::peer::{ForwardRefusal, Lane, PeerMessage, RENEWALS_MAX, RenewalReply};
 use protobuf::Message as _;
 use raft::eraftpb::Message;
 use std::collections::BTreeMap;
@@ -21,12 +21,12 @@ pub(super) struct Outbox {
     pub(super) messages: Vec<(MemberId, Lane, Vec<u8>)>,
     /// Answers to renewals of the callers of other members. Those of one life leave together.
     renewals: BTreeMap<(MemberId, u64), Vec<(u64, RenewalReply)>>,
-    answers: Vec<(Ticket, Answer)>,
+    completions: Vec<(Ticket, Completion)>,
 }
 
 impl Outbox {
     pub(super) fn new(member: MemberId, boot: u64) -> Self {
-        Self { own: (member, boot), messages: Vec::new(), renewals: BTreeMap::new(), answers: Vec::new() }
+        Self { own: (member, boot), messages: Vec::new(), renewals: BTreeMap::new(), completions: Vec::new() }
     }
 
     pub(super) fn ticket(&self, number: u64) -> Ticket {
@@ -39,31 +39,31 @@ impl Outbox {
 
     // To other members.
 
-    pub(super) fn post(&mut self, to: MemberId, lane: Lane, message: &PeerMessage<'_>) {
+    pub(super) fn enqueue(&mut self, to: MemberId, lane: Lane, message: &PeerMessage<'_>) {
         assert!(to != self.own.0, "member {to} writes to itself");
         self.messages.push((to, lane, message.encode()));
     }
 
     /// Messages of the consensus library.
-    pub(super) fn post_raft(&mut self, messages: Vec<Message>) -> Result<(), Fault> {
+    pub(super) fn enqueue_raft(&mut self, messages: Vec<Message>) -> Result<(), Fault> {
         for message in messages {
-            let bytes = message.write_to_bytes().map_err(|e| Fault::Consensus { why: e.to_string() })?;
-            self.post(MemberId(message.to), Lane::Messages, &PeerMessage::Raft { bytes: &bytes });
+            let bytes = message.write_to_bytes().map_err(|e| Fault::Consensus { reason: e.to_string() })?;
+            self.enqueue(MemberId(message.to), Lane::Messages, &PeerMessage::Raft { bytes: &bytes });
         }
         Ok(())
     }
 
     /// Nothing of a request of another member's caller was or will be done here.
-    pub(super) fn send_not_taken(&mut self, member: MemberId, to_boot: u64, number: u64, why: NotTaken) {
-        self.post(member, Lane::Messages, &PeerMessage::NotTaken { to_boot, number, why });
+    pub(super) fn refuse_forwarded(&mut self, member: MemberId, to_boot: u64, number: u64, reason: ForwardRefusal) {
+        self.enqueue(member, Lane::Messages, &PeerMessage::ForwardRefusal { to_boot, number, reason });
     }
 
     /// Sends everything that waits. Call it only when all that the messages claim is on disk.
-    pub(super) fn send(&mut self, send: &mut Mailer<'_>) {
+    pub(super) fn send(&mut self, send: &mut SendFn<'_>) {
         for ((member, to_boot), replies) in std::mem::take(&mut self.renewals) {
             for replies in replies.chunks(RENEWALS_MAX) {
                 let replies = replies.to_vec();
-                self.post(member, Lane::Messages, &PeerMessage::Renewed { to_boot, replies });
+                self.enqueue(member, Lane::Messages, &PeerMessage::Renewed { to_boot, replies });
             }
         }
         for (to, lane, bytes) in self.messages.drain(..) {
@@ -73,37 +73,38 @@ impl Outbox {
 
     // To callers.
 
-    pub(super) fn answer(&mut self, number: u64, answer: Answer) {
-        self.answers.push((self.ticket(number), answer));
+    pub(super) fn complete(&mut self, number: u64, complete: Completion) {
+        self.completions.push((self.ticket(number), complete));
     }
 
-    pub(super) fn refuse(&mut self, number: u64, refusal: Refusal) {
-        self.answer(number, Answer::Refused(refusal));
+    pub(super) fn refuse(&mut self, number: u64, refusal: AdmissionError) {
+        self.complete(number, Completion::Refused(refusal));
     }
 
     /// Answers a read: when `index` is applied, it is current. `None`: this member cannot say.
-    pub(super) fn answer_read(&mut self, ticket: Ticket, index: Option<u64>) {
+    pub(super) fn complete_read(&mut self, ticket: Ticket, index: Option<u64>) {
         if !self.is_own(ticket) {
             let Ticket { member, boot: to_boot, number } = ticket;
-            return self.post(member, Lane::Messages, &PeerMessage::ReadIndex { to_boot, number, index });
+            return self.enqueue(member, Lane::Messages, &PeerMessage::ReadIndex { to_boot, number, index });
         }
-        let answer = if index.is_some() { Answer::ReadReady } else { Answer::Refused(Refusal::NoQuorum) };
-        self.answers.push((ticket, answer));
+        let completion =
+            if index.is_some() { Completion::ReadReady } else { Completion::Refused(AdmissionError::NoQuorum) };
+        self.completions.push((ticket, completion));
     }
 
-    pub(super) fn answer_renewal(&mut self, ticket: Ticket, session: SessionId, reply: RenewalReply) {
+    pub(super) fn complete_renewal(&mut self, ticket: Ticket, session: SessionId, reply: RenewalReply) {
         if !self.is_own(ticket) {
             return self.renewals.entry((ticket.member, ticket.boot)).or_default().push((ticket.number, reply));
         }
-        let answer = match reply {
-            RenewalReply::Renewed { token, ttl_ms } => Answer::Renewed(Ok(Renewal { session, token, ttl_ms })),
-            RenewalReply::Ended => Answer::Renewed(Err(Rejection::SessionExpired { session })),
-            RenewalReply::Refused => Answer::Refused(Refusal::NoQuorum),
+        let completion = match reply {
+            RenewalReply::Renewed { token, ttl_ms } => Completion::Renewed(Ok(Renewal { session, token, ttl_ms })),
+            RenewalReply::Ended => Completion::Renewed(Err(Rejection::SessionExpired { session })),
+            RenewalReply::Refused => Completion::Refused(AdmissionError::NoQuorum),
         };
-        self.answers.push((ticket, answer));
+        self.completions.push((ticket, completion));
     }
 
-    pub(super) fn take_answers(&mut self, out: &mut Effects) {
-        out.answers.append(&mut self.answers);
+    pub(super) fn drain_completions(&mut self, out: &mut Effects) {
+        out.completions.append(&mut self.completions);
     }
 }

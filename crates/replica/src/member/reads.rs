@@ -20,48 +20,48 @@
 
 use super::READ_NUMBERS;
 use super::outbox::Outbox;
-use crate::effects::Refusal;
+use crate::effects::AdmissionError;
 use crate::peer::{Lane, PeerMessage, RENEWALS_MAX, RenewalReply};
 use std::collections::BTreeMap;
 use tenure_machine::{MemberId, SessionId, SessionToken, Ticket};
 
 /// A follower repeats an unanswered request for a read index after this time.
-const ASK_AGAIN_MS: u64 = 300;
+const RETRY_MS: u64 = 300;
 /// The limit of waiting renewals, as a multiple of that of reads.
 const RENEWALS_PER_READ: usize = 8;
 
 /// Calls that share one round.
 #[derive(Default)]
-pub(super) struct Round {
+pub(super) struct ReadRound {
     /// Reads of callers here, and requests of other members for a read index.
     pub(super) reads: Vec<Ticket>,
     pub(super) renewals: Vec<(SessionId, SessionToken, Ticket)>,
     /// When the first of them arrived, and when the leader was last asked.
     since: u64,
-    asked_at: u64,
+    requested_at: u64,
 }
 
-impl Round {
+impl ReadRound {
     fn is_empty(&self) -> bool {
         self.reads.is_empty() && self.renewals.is_empty()
     }
 
     /// Call it before adding something that arrived at `since`.
-    fn begin(&mut self, since: u64) {
+    fn record_arrival(&mut self, since: u64) {
         self.since = if self.is_empty() { since } else { self.since.min(since) };
     }
 
-    fn absorb(&mut self, mut other: Self) {
-        self.begin(other.since);
+    fn merge(&mut self, mut other: Self) {
+        self.record_arrival(other.since);
         self.reads.append(&mut other.reads);
         self.renewals.append(&mut other.renewals);
     }
 
     /// This member cannot answer.
     fn refuse(self, outbox: &mut Outbox) {
-        self.reads.into_iter().for_each(|ticket| outbox.answer_read(ticket, None));
+        self.reads.into_iter().for_each(|ticket| outbox.complete_read(ticket, None));
         for (session, _, ticket) in self.renewals {
-            outbox.answer_renewal(ticket, session, RenewalReply::Refused);
+            outbox.complete_renewal(ticket, session, RenewalReply::Refused);
         }
     }
 }
@@ -77,11 +77,11 @@ pub(super) struct Reads {
     /// How many reads may wait.
     max: usize,
     next_number: u64,
-    pending: Round,
+    pending: ReadRound,
     /// Rounds in progress.
-    rounds: BTreeMap<u64, Round>,
+    rounds: BTreeMap<u64, ReadRound>,
     /// Rounds that are confirmed up to an index, and wait until it is applied.
-    confirmed: Vec<(u64, Round)>,
+    confirmed: Vec<(u64, ReadRound)>,
     sent_renewals: BTreeMap<u64, SentRenewal>,
     /// The leader could not answer. The next poll asks whichever member leads then.
     pub(super) is_paused: bool,
@@ -92,7 +92,7 @@ impl Reads {
         Self {
             max,
             next_number: READ_NUMBERS,
-            pending: Round::default(),
+            pending: ReadRound::default(),
             rounds: BTreeMap::new(),
             confirmed: Vec::new(),
             sent_renewals: BTreeMap::new(),
@@ -113,22 +113,22 @@ impl Reads {
     /// are refused, they believe that this leader has lost its majority.
     pub(super) fn read(&mut self, now: u64, ticket: Ticket, is_own: bool) -> bool {
         let max = if is_own { self.max } else { 2 * self.max };
-        let has_room = self.pending.reads.len() < max;
-        if has_room {
-            self.pending.begin(now);
+        let has_capacity = self.pending.reads.len() < max;
+        if has_capacity {
+            self.pending.record_arrival(now);
             self.pending.reads.push(ticket);
         }
-        has_room
+        has_capacity
     }
 
     /// Returns whether there was room for the renewal.
     pub(super) fn renew(&mut self, now: u64, session: SessionId, token: SessionToken, ticket: Ticket) -> bool {
-        let has_room = self.pending.renewals.len() < RENEWALS_PER_READ * self.max;
-        if has_room {
-            self.pending.begin(now);
+        let has_capacity = self.pending.renewals.len() < RENEWALS_PER_READ * self.max;
+        if has_capacity {
+            self.pending.record_arrival(now);
             self.pending.renewals.push((session, token, ticket));
         }
-        has_room
+        has_capacity
     }
 
     // At a leader.
@@ -138,10 +138,10 @@ impl Reads {
     }
 
     /// Begins a round for everything that arrived since the last one. Returns its number.
-    pub(super) fn begin_round(&mut self) -> u64 {
+    pub(super) fn start_round(&mut self) -> u64 {
         let number = self.next_number();
         // This member leads, so no other is asked.
-        let round = Round { asked_at: u64::MAX / 2, ..std::mem::take(&mut self.pending) };
+        let round = ReadRound { requested_at: u64::MAX / 2, ..std::mem::take(&mut self.pending) };
         self.rounds.insert(number, round);
         number
     }
@@ -154,7 +154,7 @@ impl Reads {
     }
 
     /// Takes the rounds that may be answered now, with their indexes.
-    pub(super) fn take_confirmed(&mut self, applied: u64) -> Vec<(u64, Round)> {
+    pub(super) fn take_confirmed(&mut self, applied: u64) -> Vec<(u64, ReadRound)> {
         if self.confirmed.iter().all(|(index, _)| *index > applied) {
             return Vec::new();
         }
@@ -166,13 +166,14 @@ impl Reads {
     // At a follower.
 
     /// Sends the pending calls to the leader, in that life of it.
-    pub(super) fn ask_leader(&mut self, (to, to_boot): (MemberId, u64), now: u64, outbox: &mut Outbox) {
+    pub(super) fn send_to_leader(&mut self, (to, to_boot): (MemberId, u64), now: u64, outbox: &mut Outbox) {
         let pending = std::mem::take(&mut self.pending);
         assert!(pending.reads.iter().all(|ticket| outbox.is_own(*ticket)), "other members ask the leader themselves");
         if !pending.reads.is_empty() {
             let number = self.next_number();
-            outbox.post(to, Lane::Messages, &PeerMessage::GetReadIndex { to_boot, number });
-            let round = Round { reads: pending.reads, since: pending.since, asked_at: now, ..Round::default() };
+            outbox.enqueue(to, Lane::Messages, &PeerMessage::GetReadIndex { to_boot, number });
+            let round =
+                ReadRound { reads: pending.reads, since: pending.since, requested_at: now, ..ReadRound::default() };
             self.rounds.insert(number, round);
         }
         for renewals in pending.renewals.chunks(RENEWALS_MAX) {
@@ -180,15 +181,15 @@ impl Reads {
                 self.sent_renewals.insert(ticket.number, SentRenewal { session, token, at: pending.since });
                 (ticket.number, session, token)
             });
-            outbox.post(to, Lane::Messages, &PeerMessage::Renew { to_boot, renewals: renewals.collect() });
+            outbox.enqueue(to, Lane::Messages, &PeerMessage::Renew { to_boot, renewals: renewals.collect() });
         }
     }
 
     /// Repeats unanswered requests for read indexes.
-    pub(super) fn ask_late(&mut self, (to, to_boot): (MemberId, u64), now: u64, outbox: &mut Outbox) {
-        for (&number, round) in self.rounds.iter_mut().filter(|(_, round)| now >= round.asked_at + ASK_AGAIN_MS) {
-            round.asked_at = now;
-            outbox.post(to, Lane::Messages, &PeerMessage::GetReadIndex { to_boot, number });
+    pub(super) fn resend_overdue(&mut self, (to, to_boot): (MemberId, u64), now: u64, outbox: &mut Outbox) {
+        for (&number, round) in self.rounds.iter_mut().filter(|(_, round)| now >= round.requested_at + RETRY_MS) {
+            round.requested_at = now;
+            outbox.enqueue(to, Lane::Messages, &PeerMessage::GetReadIndex { to_boot, number });
         }
     }
 
@@ -197,7 +198,7 @@ impl Reads {
         if let Some(index) = index {
             self.confirm(index, number);
         } else if let Some(round) = self.rounds.remove(&number) {
-            self.pending.absorb(round);
+            self.pending.merge(round);
             self.is_paused = true;
         }
     }
@@ -208,11 +209,11 @@ impl Reads {
             let Some(SentRenewal { session, token, at }) = self.sent_renewals.remove(&number) else { continue };
             let ticket = outbox.ticket(number);
             if reply == RenewalReply::Refused {
-                self.pending.begin(at);
+                self.pending.record_arrival(at);
                 self.pending.renewals.push((session, token, ticket));
                 self.is_paused = true;
             } else {
-                outbox.answer_renewal(ticket, session, reply);
+                outbox.complete_renewal(ticket, session, reply);
             }
         }
     }
@@ -224,16 +225,16 @@ impl Reads {
         let mut again = std::mem::take(&mut self.pending);
         let rounds = std::mem::take(&mut self.rounds).into_values();
         let confirmed = std::mem::take(&mut self.confirmed).into_iter().map(|(_, round)| round);
-        rounds.chain(confirmed).for_each(|round| again.absorb(round));
+        rounds.chain(confirmed).for_each(|round| again.merge(round));
         for (number, SentRenewal { session, token, at }) in std::mem::take(&mut self.sent_renewals) {
-            again.begin(at);
+            again.record_arrival(at);
             again.renewals.push((session, token, outbox.ticket(number)));
         }
         if !leads {
             // Other members ask the next leader themselves.
             let (own_reads, reads) = again.reads.into_iter().partition(|ticket| outbox.is_own(*ticket));
             let (own, renewals) = again.renewals.into_iter().partition(|(.., ticket)| outbox.is_own(*ticket));
-            Round { reads, renewals, ..Round::default() }.refuse(outbox);
+            ReadRound { reads, renewals, ..ReadRound::default() }.refuse(outbox);
             (again.reads, again.renewals) = (own_reads, own);
         }
         self.pending = again;
@@ -249,7 +250,7 @@ impl Reads {
         overdue.extend(self.confirmed.extract_if(.., |(_, round)| late(round.since)).map(|(_, round)| round));
         overdue.into_iter().for_each(|round| round.refuse(outbox));
         for (number, _) in self.sent_renewals.extract_if(.., |_, renewal| late(renewal.at)) {
-            outbox.refuse(number, Refusal::NoQuorum);
+            outbox.refuse(number, AdmissionError::NoQuorum);
         }
     }
 }

@@ -27,8 +27,8 @@
 
 use super::READ_NUMBERS;
 use super::outbox::Outbox;
-use crate::effects::{Answer, Refusal};
-use crate::peer::{Lane, NotTaken, PeerMessage};
+use crate::effects::{AdmissionError, Completion};
+use crate::peer::{ForwardRefusal, Lane, PeerMessage};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tenure_machine::{
     Batch, Call, Machine, MemberId, NamespaceId, Op, Origin, Position, Reply, RequestId, SessionId, Ticket, Txn,
@@ -52,7 +52,7 @@ pub(super) enum Requester {
 }
 
 /// A transaction that waits for the next entry or for a leader.
-pub(super) struct Queued {
+pub(super) struct QueuedTxn {
     number: u64,
     txn: Txn,
     size: usize,
@@ -63,14 +63,14 @@ pub(super) struct Queued {
 }
 
 /// A transaction that was sent to a leader and is not applied here yet.
-pub(super) struct Sent {
-    queued: Queued,
+pub(super) struct ForwardedTxn {
+    queued: QueuedTxn,
     to: MemberId,
     term: u64,
 }
 
 /// An entry that this member proposed and that is not applied yet.
-pub(super) struct Proposed {
+pub(super) struct ProposedEntry {
     index: u64,
     term: u64,
     arrived: u64,
@@ -78,7 +78,7 @@ pub(super) struct Proposed {
     batch: Batch,
 }
 
-impl Proposed {
+impl ProposedEntry {
     fn numbers(&self) -> std::ops::Range<u64> {
         let first = self.batch.origin.first;
         first..first + self.batch.txns.len() as u64
@@ -89,17 +89,17 @@ pub(super) struct Requests {
     /// This member, and this life of it.
     own: (MemberId, u64),
     next_number: u64,
-    pub(super) queue: VecDeque<Queued>,
+    pub(super) queue: VecDeque<QueuedTxn>,
     pub(super) queue_bytes: usize,
     /// Since when the queue holds only acquires that will wait.
     held_back_since: Option<u64>,
-    pub(super) sent: BTreeMap<u64, Sent>,
+    pub(super) sent: BTreeMap<u64, ForwardedTxn>,
     pub(super) sent_bytes: usize,
     /// In the order of the log.
-    pub(super) proposed: VecDeque<Proposed>,
+    pub(super) proposed: VecDeque<ProposedEntry>,
     /// Callers that have no reply yet, with what they asked for, in case a snapshot skips the
     /// reply.
-    pub(super) waiting: BTreeMap<u64, Option<Box<Remembered>>>,
+    pub(super) waiting: BTreeMap<u64, Option<Box<ReplyLookup>>>,
     /// The highest number that was accepted from each other member, and in which life of it.
     accepted_numbers: BTreeMap<MemberId, (u64, u64)>,
 }
@@ -136,14 +136,14 @@ impl Requests {
 
     pub(super) fn push(&mut self, txn: Txn, size: usize, now: u64, requester: Requester) -> u64 {
         let number = self.next_number();
-        self.put(Queued { number, txn, size, arrived: now, requester, tried: Vec::new() });
+        self.put(QueuedTxn { number, txn, size, arrived: now, requester, tried: Vec::new() });
         number
     }
 
     /// The same for a caller of this member, who gets the reply. `may_skip`: a snapshot may
     /// replace the entry.
     pub(super) fn push_caller(&mut self, txn: Txn, size: usize, now: u64, may_skip: bool) -> u64 {
-        let remembered = may_skip.then(|| Remembered::of(&txn)).flatten();
+        let remembered = may_skip.then(|| ReplyLookup::of(&txn)).flatten();
         let number = self.push(txn, size, now, Requester::Caller);
         self.waiting.insert(number, remembered.map(Box::new));
         number
@@ -152,10 +152,10 @@ impl Requests {
     /// The same for a caller of another member, under the number that it has there.
     pub(super) fn push_forwarded(&mut self, ticket: Ticket, txn: Txn, size: usize, now: u64) {
         let requester = Requester::Peer(ticket.member, ticket.boot);
-        self.put(Queued { number: ticket.number, txn, size, arrived: now, requester, tried: Vec::new() });
+        self.put(QueuedTxn { number: ticket.number, txn, size, arrived: now, requester, tried: Vec::new() });
     }
 
-    fn put(&mut self, queued: Queued) {
+    fn put(&mut self, queued: QueuedTxn) {
         self.queue_bytes += queued.size;
         self.queue.push_back(queued);
     }
@@ -184,7 +184,7 @@ impl Requests {
         let may_wait = !self.queue.is_empty()
             && !is_stopping
             && now < since + HOLD_BACK_MS
-            && self.queue.iter().all(|q| only_joins(&q.txn, machine));
+            && self.queue.iter().all(|q| only_enqueues_waiter(&q.txn, machine));
         self.held_back_since = may_wait.then_some(since);
         may_wait
     }
@@ -204,23 +204,23 @@ impl Requests {
 
     /// Records a proposed entry by its position in the log. Entries from an earlier time as the
     /// leader may have higher positions, and are not decided yet.
-    pub(super) fn note_proposed(&mut self, (index, term): (u64, u64), arrived: u64, batch: Batch) {
-        let place = self.proposed.partition_point(|p| p.index <= index);
-        let before = place.checked_sub(1).and_then(|before| self.proposed.get(before));
+    pub(super) fn record_proposed(&mut self, (index, term): (u64, u64), arrived: u64, batch: Batch) {
+        let position = self.proposed.partition_point(|p| p.index <= index);
+        let before = position.checked_sub(1).and_then(|before| self.proposed.get(before));
         assert!(
             before.is_none_or(|p| p.term < term || p.index < index),
             "two entries were proposed at {index} in term {term}"
         );
-        self.proposed.insert(place, Proposed { index, term, arrived, batch });
+        self.proposed.insert(position, ProposedEntry { index, term, arrived, batch });
     }
 
     /// Nothing of a batch was or will be done.
-    pub(super) fn not_proposed(&mut self, origin: Origin, count: u64, outbox: &mut Outbox) {
+    pub(super) fn refuse_batch(&mut self, origin: Origin, count: u64, outbox: &mut Outbox) {
         for number in origin.first..origin.first + count {
             if origin.member == self.own.0 {
-                self.refuse(number, Refusal::Overloaded, outbox);
+                self.refuse(number, AdmissionError::Overloaded, outbox);
             } else {
-                outbox.send_not_taken(origin.member, origin.boot, number, NotTaken::Overloaded);
+                outbox.refuse_forwarded(origin.member, origin.boot, number, ForwardRefusal::Overloaded);
             }
         }
     }
@@ -236,39 +236,39 @@ impl Requests {
         (behaviour, max_bytes): (u16, usize),
         outbox: &mut Outbox,
     ) {
-        let mut goes = self.take_queued(|q| !q.tried.contains(&to));
+        let mut selected = self.take_queued(|q| !q.tried.contains(&to));
         // The leader accepts only rising numbers. A request that another leader has refused is
         // queued after newer ones.
-        goes.sort_unstable_by_key(|q| q.number);
-        let mut goes = VecDeque::from(goes);
-        while let Some((origin, batch)) = take_batch(&mut goes, self.own, max_bytes) {
+        selected.sort_unstable_by_key(|q| q.number);
+        let mut selected = VecDeque::from(selected);
+        while let Some((origin, batch)) = take_batch(&mut selected, self.own, max_bytes) {
             let txns = batch.iter().map(|q| q.txn.clone()).collect();
             // The leader sets its own times.
             let encoded = Batch { behaviour, origin, txns, ..Batch::default() }.encode();
-            outbox.post(to, Lane::Messages, &PeerMessage::Forward { to_boot, batch: &encoded });
+            outbox.enqueue(to, Lane::Messages, &PeerMessage::Forward { to_boot, batch: &encoded });
             for queued in batch {
                 let is_own = matches!(queued.requester, Requester::Caller | Requester::Member);
                 assert!(is_own, "only a leader may propose request {} that was forwarded", queued.number);
                 self.sent_bytes += queued.size;
-                self.sent.insert(queued.number, Sent { queued, to, term });
+                self.sent.insert(queued.number, ForwardedTxn { queued, to, term });
             }
         }
     }
 
-    /// A leader refused what was sent to it. If `why` returns a refusal, the caller gets it.
+    /// A leader refused what was sent to it. If `to_refusal` returns a refusal, the caller gets it.
     /// Otherwise the transaction waits for another leader.
-    pub(super) fn not_taken(
+    pub(super) fn handle_forward_refused(
         &mut self,
         from: MemberId,
         number: u64,
-        why: impl FnOnce(&Txn) -> Option<Refusal>,
+        to_refusal: impl FnOnce(&Txn) -> Option<AdmissionError>,
         outbox: &mut Outbox,
     ) {
         if self.sent.get(&number).is_none_or(|sent| sent.to != from) {
             return;
         }
         let Some(mut queued) = self.take_sent(number) else { return };
-        match why(&queued.txn) {
+        match to_refusal(&queued.txn) {
             Some(refusal) => self.refuse(number, refusal, outbox),
             None => {
                 queued.tried.push(from);
@@ -277,7 +277,7 @@ impl Requests {
         }
     }
 
-    fn take_sent(&mut self, number: u64) -> Option<Queued> {
+    fn take_sent(&mut self, number: u64) -> Option<QueuedTxn> {
         let sent = self.sent.remove(&number)?;
         self.sent_bytes -= sent.queued.size;
         Some(sent.queued)
@@ -295,14 +295,14 @@ impl Requests {
             } else if p.batch.origin.member == self.own.0 {
                 // Another leader's entry has this position for good, so this one was not and will
                 // not be applied.
-                p.numbers().for_each(|number| self.refuse(number, Refusal::NoQuorum, outbox));
+                p.numbers().for_each(|number| self.refuse(number, AdmissionError::NoQuorum, outbox));
             }
         }
         found
     }
 
     /// An entry with these numbers is applied, so they are no longer on their way to a leader.
-    pub(super) fn note_applied(&mut self, first: u64, count: u64) {
+    pub(super) fn record_applied(&mut self, first: u64, count: u64) {
         if !self.sent.is_empty() {
             (first..first + count).for_each(|number| drop(self.take_sent(number)));
         }
@@ -313,7 +313,7 @@ impl Requests {
         self.waiting.remove(&number).is_some()
     }
 
-    fn refuse(&mut self, number: u64, refusal: Refusal, outbox: &mut Outbox) {
+    fn refuse(&mut self, number: u64, refusal: AdmissionError, outbox: &mut Outbox) {
         if self.take_caller(number) {
             outbox.refuse(number, refusal);
         }
@@ -322,12 +322,12 @@ impl Requests {
     // Answers that do not arrive.
 
     /// Requests of this member's callers wait for the next leader, or are answered in time by
-    /// `answer_overdue`. Everything else that this member queued as the leader is dropped.
+    /// `fail_overdue`. Everything else that this member queued as the leader is dropped.
     pub(super) fn step_down(&mut self, outbox: &mut Outbox) {
         self.held_back_since = None;
         for q in self.take_queued(|q| !matches!(q.requester, Requester::Caller | Requester::Member)) {
             if let Requester::Peer(member, boot) = q.requester {
-                outbox.send_not_taken(member, boot, q.number, NotTaken::Elsewhere);
+                outbox.refuse_forwarded(member, boot, q.number, ForwardRefusal::NotLeader);
             }
         }
     }
@@ -335,46 +335,48 @@ impl Requests {
     /// For a new leader with a full disk. As a follower, it accepted requests without checking its
     /// disk. Their callers try again, and then get the reply of a leader.
     pub(super) fn refuse_growth(&mut self, outbox: &mut Outbox) {
-        for q in self.take_queued(|q| q.requester == Requester::Caller && !passes_full_disk(&q.txn)) {
-            self.refuse(q.number, Refusal::NoQuorum, outbox);
+        for q in self.take_queued(|q| q.requester == Requester::Caller && !allowed_on_full_disk(&q.txn)) {
+            self.refuse(q.number, AdmissionError::NoQuorum, outbox);
         }
     }
 
-    fn take_queued(&mut self, goes: impl Fn(&Queued) -> bool) -> Vec<Queued> {
-        if !self.queue.iter().any(&goes) {
+    fn take_queued(&mut self, selected: impl Fn(&QueuedTxn) -> bool) -> Vec<QueuedTxn> {
+        if !self.queue.iter().any(&selected) {
             return Vec::new();
         }
-        let (gone, stays): (Vec<_>, Vec<_>) = std::mem::take(&mut self.queue).into_iter().partition(goes);
+        let (removed, stays): (Vec<_>, Vec<_>) = std::mem::take(&mut self.queue).into_iter().partition(selected);
         self.queue = stays.into();
-        self.queue_bytes -= gone.iter().map(|q| q.size).sum::<usize>();
-        gone
+        self.queue_bytes -= removed.iter().map(|q| q.size).sum::<usize>();
+        removed
     }
 
     /// Answers what has waited too long. `late` gets when it arrived, and whether it is with a
     /// leader that can still decide it.
-    pub(super) fn answer_overdue(
+    pub(super) fn fail_overdue(
         &mut self,
         late: impl Fn(u64, bool) -> bool,
         leads: bool,
-        is_handing_over: bool,
+        is_transferring: bool,
         followed: (Option<MemberId>, u64),
         outbox: &mut Outbox,
     ) {
-        for q in self.take_queued(|q| late(q.arrived, is_handing_over)) {
+        for q in self.take_queued(|q| late(q.arrived, is_transferring)) {
             match q.requester {
-                Requester::Caller => self.refuse(q.number, Refusal::NoQuorum, outbox),
-                Requester::Peer(member, boot) => outbox.send_not_taken(member, boot, q.number, NotTaken::Elsewhere),
+                Requester::Caller => self.refuse(q.number, AdmissionError::NoQuorum, outbox),
+                Requester::Peer(member, boot) => {
+                    outbox.refuse_forwarded(member, boot, q.number, ForwardRefusal::NotLeader)
+                }
                 Requester::Leader | Requester::Member => {}
             }
         }
-        let is_late = |sent: &Sent| late(sent.queued.arrived, (Some(sent.to), sent.term) == followed);
+        let is_late = |sent: &ForwardedTxn| late(sent.queued.arrived, (Some(sent.to), sent.term) == followed);
         let sent = self.sent.iter().filter(|(_, sent)| is_late(sent)).map(|(number, _)| *number);
         let proposed = self.proposed.iter().filter(|p| p.batch.origin.member == self.own.0 && late(p.arrived, leads));
-        let proposed = proposed.flat_map(Proposed::numbers).filter(|number| self.waiting.contains_key(number));
+        let proposed = proposed.flat_map(ProposedEntry::numbers).filter(|number| self.waiting.contains_key(number));
         for number in sent.chain(proposed).collect::<Vec<_>>() {
             self.take_sent(number);
             if self.take_caller(number) {
-                outbox.answer(number, Answer::Unknown);
+                outbox.complete(number, Completion::Unknown);
             }
         }
     }
@@ -394,15 +396,19 @@ impl Requests {
         let skipped: Vec<_> = self.waiting.extract_if(.., |number, _| is_skipped(number)).collect();
         for (number, remembered) in skipped {
             let reply = remembered.and_then(|remembered| remembered.reply(machine));
-            outbox.answer(number, reply.map_or(Answer::Unknown, Answer::Done));
+            outbox.complete(number, reply.map_or(Completion::Unknown, Completion::Done));
         }
     }
 }
 
 /// Takes the transactions at the head of a queue whose callers wait at the same member, under
 /// numbers without a gap.
-fn take_batch(queue: &mut VecDeque<Queued>, own: (MemberId, u64), max_bytes: usize) -> Option<(Origin, Vec<Queued>)> {
-    let origin_of = |q: &Queued| {
+fn take_batch(
+    queue: &mut VecDeque<QueuedTxn>,
+    own: (MemberId, u64),
+    max_bytes: usize,
+) -> Option<(Origin, Vec<QueuedTxn>)> {
+    let origin_of = |q: &QueuedTxn| {
         let (member, boot) = if let Requester::Peer(member, boot) = q.requester { (member, boot) } else { own };
         Origin { member, boot, first: q.number }
     };
@@ -420,17 +426,17 @@ fn take_batch(queue: &mut VecDeque<Queued>, own: (MemberId, u64), max_bytes: usi
 }
 
 /// What a caller asked for, if the reply may be found in the state.
-pub(super) struct Remembered {
+pub(super) struct ReplyLookup {
     principal: Box<str>,
     request: Option<(RequestId, [u8; 16])>,
     acquire: Option<(NamespaceId, v1::LockAcquireRequest)>,
 }
 
-impl Remembered {
+impl ReplyLookup {
     fn of(txn: &Txn) -> Option<Self> {
         let acquire = match txn.then.as_slice() {
             // Without an owner of its own, a grant of the session could belong to another call.
-            [Op::Call(asked)] => match &asked.call {
+            [Op::Call(logged)] => match &logged.call {
                 Call::LockAcquire(it) if it.session != 0 && !it.owner_id.is_empty() && is_granted_once(it) => {
                     Some((txn.namespace, it.clone()))
                 }
@@ -447,14 +453,14 @@ impl Remembered {
 
     fn reply(&self, machine: &Machine) -> Option<Reply> {
         if let Some((request, digest)) = &self.request
-            && let Some(reply) = machine.remembered(&self.principal, request, *digest)
+            && let Some(reply) = machine.remembered_reply(&self.principal, request, *digest)
         {
             return Some(reply);
         }
         let (namespace, acquire) = self.acquire.as_ref()?;
         let session = SessionId(acquire.session);
         let grant = machine.lock_held_by(*namespace, &acquire.name, session, &acquire.owner_id)?;
-        let result = TxnReply { succeeded: true, results: vec![tenure_machine::Answer::LockAcquire(grant).into()] };
+        let result = TxnReply { succeeded: true, results: vec![tenure_machine::CallReply::LockAcquire(grant).into()] };
         Some(Reply { revision: machine.revision(), replayed: true, result: Ok(result) })
     }
 }
@@ -465,9 +471,9 @@ fn is_granted_once(acquire: &v1::LockAcquireRequest) -> bool {
     acquire.mode == i32::from(v1::LockMode::Exclusive) && !acquire.reentrant
 }
 
-fn only_joins(txn: &Txn, machine: &Machine) -> bool {
+fn only_enqueues_waiter(txn: &Txn, machine: &Machine) -> bool {
     match txn.then.as_slice() {
-        [Op::Call(asked)] => match &asked.call {
+        [Op::Call(logged)] => match &logged.call {
             Call::LockAcquire(it) => {
                 let is_held = || machine.is_held(txn.namespace, it.name.as_bytes());
                 txn.may_wait() && it.session != 0 && is_granted_once(it) && is_held()
@@ -492,7 +498,7 @@ fn ops_weight(ops: &[Op]) -> usize {
             Op::Range(range) => range.span.start.as_bytes().len(),
             Op::Txn(sub) => 64 * sub.compares.len() + ops_weight(&sub.then) + ops_weight(&sub.otherwise),
             Op::SessionCreate(create) => create.metadata.iter().map(|(k, v)| k.len() + v.len()).sum(),
-            Op::Call(asked) => asked.call.encoded_len(),
+            Op::Call(logged) => logged.call.encoded_len(),
             Op::Tree(write) => write.weight(),
             Op::Consul(write) => write.weight(),
             _ => 0,
@@ -503,13 +509,13 @@ fn ops_weight(ops: &[Op]) -> usize {
 
 /// Whether a transaction is accepted while the disk is nearly full: if it begins nothing new, or if
 /// it changes the members, which may help.
-pub(super) fn passes_full_disk(txn: &Txn) -> bool {
+pub(super) fn allowed_on_full_disk(txn: &Txn) -> bool {
     txn.then.iter().chain(&txn.otherwise).all(|op| match op {
         Op::Delete(_)
         | Op::Range(_)
         | Op::Compact { .. }
         | Op::CutHistory { .. }
-        | Op::MakeRoom { .. }
+        | Op::ReclaimMemory { .. }
         | Op::SessionEnd { .. }
         | Op::EndLogin { .. }
         | Op::Probed(_)
@@ -522,7 +528,7 @@ pub(super) fn passes_full_disk(txn: &Txn) -> bool {
         Op::Explain | Op::Require(_) | Op::TreeConnect { .. } => true,
         Op::Tree(write) => write.growth() == 0,
         Op::Consul(write) => write.growth() == 0,
-        Op::Call(asked) => asked.call.only_settles(),
+        Op::Call(logged) => logged.call.only_finalizes(),
         _ => false,
     })
 }
@@ -533,11 +539,11 @@ mod tests {
 
     /// After a snapshot, an acquire must not be answered with a grant that may be an earlier one.
     #[test]
-    fn only_a_grant_that_is_its_own_is_found_in_the_state() {
+    fn only_the_callers_own_grant_is_found_in_the_state() {
         let plain = v1::LockAcquireRequest { name: "l".into(), session: 7, owner_id: "o".into(), ..Default::default() };
         let permits = v1::LockAcquireRequest { mode: v1::LockMode::Permits.into(), permits: 1, of: 2, ..plain.clone() };
         let again = v1::LockAcquireRequest { reentrant: true, ..plain.clone() };
-        let is_found = |acquire: v1::LockAcquireRequest| Remembered::of(&Txn::of(acquire.into())).is_some();
+        let is_found = |acquire: v1::LockAcquireRequest| ReplyLookup::of(&Txn::of(acquire.into())).is_some();
         assert_eq!([plain, permits, again].map(is_found), [true, false, false]);
     }
 
@@ -549,7 +555,7 @@ mod tests {
         let refused = requests.push_caller(txn(), 64, 0, false);
         requests.forward((MemberId(2), 1), 1, (1, 1 << 20), &mut outbox);
         requests.push_caller(txn(), 64, 0, false);
-        requests.not_taken(MemberId(2), refused, |_| None, &mut outbox);
+        requests.handle_forward_refused(MemberId(2), refused, |_| None, &mut outbox);
         outbox.messages.clear();
         requests.forward((MemberId(3), 1), 2, (1, 1 << 20), &mut outbox);
         let [(_, _, message)] = &outbox.messages[..] else { panic!("their numbers have no gap: one batch") };

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use tenure_machine::{Op, Wait};
 
-struct Story {
+struct ScriptRunner {
     rig: Rig,
     boot: u64,
     /// The command of each open ticket.
@@ -19,14 +19,14 @@ struct Story {
     output: String,
 }
 
-impl Story {
+impl ScriptRunner {
     fn run(script: &str) -> String {
         let rig = Rig::new(config(1));
-        let mut story = Self { rig, boot: 1, commands: BTreeMap::new(), output: String::new() };
+        let mut runner = Self { rig, boot: 1, commands: BTreeMap::new(), output: String::new() };
         for line in script.lines().filter(|l| !l.starts_with('#') && !l.is_empty()) {
-            story.line(line);
+            runner.line(line);
         }
-        story.output
+        runner.output
     }
 
     fn line(&mut self, line: &str) {
@@ -51,8 +51,8 @@ impl Story {
             }
             "freeze" => self.rig.now += number(1),
             "pass" => {
-                let answers = self.rig.pass(number(1));
-                self.answers(answers);
+                let replies = self.rig.pass(number(1));
+                self.print_completions(replies);
             }
             "crash" => {
                 self.boot += 1;
@@ -74,26 +74,26 @@ impl Story {
         match self.rig.member.submit(txn) {
             Ok(ticket) => {
                 self.commands.insert(ticket, line.to_owned());
-                let answers = self.rig.poll();
-                self.answers(answers);
+                let replies = self.rig.poll();
+                self.print_completions(replies);
             }
             Err(refusal) => self.print(&format!("{line}: refused, {refusal}")),
         }
     }
 
-    fn answers(&mut self, answers: Vec<(Ticket, Answer)>) {
-        for (ticket, answer) in answers {
+    fn print_completions(&mut self, print_completions: Vec<(Ticket, Completion)>) {
+        for (ticket, reply) in print_completions {
             let command = self.commands.remove(&ticket).unwrap_or_else(|| "?".to_owned());
-            let text = match answer {
-                Answer::Done(reply) => match reply.result {
+            let text = match reply {
+                Completion::Done(reply) => match reply.result {
                     Err(rejection) => format!("rejected, {rejection}"),
                     Ok(done) => match token_of(&done.results[0]) {
                         Some(token) => format!("token {token}"),
                         None => format!("ok, revision {}", reply.revision),
                     },
                 },
-                Answer::Renewed(Ok(renewal)) => format!("renewed for {} ms", renewal.ttl_ms),
-                Answer::Renewed(Err(rejection)) => format!("rejected, {rejection}"),
+                Completion::Renewed(Ok(renewal)) => format!("renewed for {} ms", renewal.ttl_ms),
+                Completion::Renewed(Err(rejection)) => format!("rejected, {rejection}"),
                 other => format!("{other:?}"),
             };
             self.print(&format!("{command}: {text}"));
@@ -114,7 +114,7 @@ fn scripts() {
     for path in names {
         let text = std::fs::read_to_string(&path).unwrap();
         let (script, expected) = text.split_once("---\n").unwrap_or((&text, ""));
-        let output = Story::run(script);
+        let output = ScriptRunner::run(script);
         if std::env::var_os("UPDATE").is_some() {
             std::fs::write(&path, format!("{script}---\n{output}")).unwrap();
         } else {

@@ -18,7 +18,7 @@ use super::outbox::Outbox;
 use super::snapshot_sender::{PIECE_BYTES, PIECES_AHEAD};
 use crate::job::Job;
 use crate::peer::{Lane, PeerMessage};
-use crate::snapshot::{INCOMING, Loaded, Meta, fetched_file};
+use crate::snapshot::{INCOMING, LoadedSnapshot, SnapshotMeta, fetched_file};
 use raft::eraftpb::Message;
 use tenure_machine::MemberId;
 
@@ -30,7 +30,7 @@ const WRITES_MAX: usize = 16;
 const GIVE_UP_MS: u64 = 60_000;
 
 /// The snapshot that is being fetched.
-pub(super) struct Incoming {
+pub(super) struct IncomingSnapshot {
     from: MemberId,
     /// Held back until the file is complete.
     message: Message,
@@ -38,37 +38,37 @@ pub(super) struct Incoming {
     bytes: u64,
     /// How much of the file has arrived, and how much was requested.
     received: u64,
-    asked: u64,
+    requested: u64,
     /// Pieces that are being written.
     jobs: usize,
-    asked_at: u64,
+    requested_at: u64,
     /// When the last piece arrived, or the fetch began.
     last_piece_at: u64,
     /// Distinguishes its jobs from those of an earlier fetch.
     number: u64,
-    state: State,
+    state: FetchState,
 }
 
-enum State {
+enum FetchState {
     Fetching,
     Loading,
-    Loaded(Loaded),
+    Loaded(LoadedSnapshot),
 }
 
-impl Incoming {
+impl IncomingSnapshot {
     fn is_fetching(&self) -> bool {
-        matches!(self.state, State::Fetching)
+        matches!(self.state, FetchState::Fetching)
     }
 
     /// Whether to ignore a newer offer: entries can continue from this snapshot too.
     fn is_progressing(&self, now: u64) -> bool {
-        !self.is_fetching() || (self.received > 0 && now < self.asked_at + 3 * PIECE_MS)
+        !self.is_fetching() || (self.received > 0 && now < self.requested_at + 3 * PIECE_MS)
     }
 }
 
 #[derive(Default)]
 pub(super) struct SnapshotFetch {
-    pub(super) incoming: Option<Incoming>,
+    pub(super) incoming: Option<IncomingSnapshot>,
     number: u64,
     /// Pieces that arrived since the last poll.
     pub(super) writes: Vec<Job>,
@@ -81,7 +81,7 @@ impl SnapshotFetch {
     }
 
     /// The leader offers a snapshot, because its log does not go back far enough.
-    pub(super) fn offered(&mut self, from: MemberId, message: Message, now: u64) {
+    pub(super) fn handle_offer(&mut self, from: MemberId, message: Message, now: u64) {
         let meta = message.get_snapshot().get_metadata();
         let (index, term) = (meta.index, meta.term);
         let Ok(bytes) = message.get_snapshot().data.as_ref().try_into().map(u64::from_le_bytes) else { return };
@@ -97,18 +97,18 @@ impl SnapshotFetch {
             return;
         }
         self.number += 1;
-        self.incoming = Some(Incoming {
+        self.incoming = Some(IncomingSnapshot {
             from,
             message,
             index,
             bytes,
             received: 0,
-            asked: 0,
+            requested: 0,
             jobs: 0,
-            asked_at: 0,
+            requested_at: 0,
             last_piece_at: now,
             number: self.number,
-            state: State::Fetching,
+            state: FetchState::Fetching,
         });
     }
 
@@ -122,11 +122,11 @@ impl SnapshotFetch {
             }
             self.incoming = None;
         } else if i.received == i.bytes && i.jobs == 0 {
-            i.state = State::Loading;
+            i.state = FetchState::Loading;
             jobs.push(Job::LoadSnapshot { number: i.number, index: i.index });
         } else if i.jobs < WRITES_MAX {
-            let has_room = free >= reserve.saturating_add(i.bytes - i.received);
-            i.ask(now, has_room, outbox);
+            let has_space = free >= reserve.saturating_add(i.bytes - i.received);
+            i.request_pieces(now, has_space, outbox);
         }
     }
 
@@ -139,8 +139,8 @@ impl SnapshotFetch {
             return;
         }
         i.received += bytes.len() as u64;
-        i.asked = i.asked.max(i.received);
-        i.asked_at = now;
+        i.requested = i.requested.max(i.received);
+        i.requested_at = now;
         i.last_piece_at = now;
         i.jobs += 1;
         self.writes.push(Job::WritePiece { number: i.number, file: INCOMING, offset, bytes: bytes.to_vec() });
@@ -149,7 +149,7 @@ impl SnapshotFetch {
     /// The sender no longer has the snapshot.
     pub(super) fn no_piece(&mut self, from: MemberId, index: u64, outbox: &mut Outbox) {
         if self.incoming.as_ref().is_some_and(|i| i.from == from && i.index == index && i.is_fetching()) {
-            self.give_up(outbox);
+            self.abort(outbox);
         }
     }
 
@@ -158,78 +158,78 @@ impl SnapshotFetch {
         assert!(i.jobs > 0, "a piece of snapshot {} was written that never came", i.index);
         i.jobs -= 1;
         if !done {
-            self.give_up(outbox);
+            self.abort(outbox);
         }
     }
 
     /// The file was checked and loaded, or that failed. The state must be of this `cluster`; zero
     /// accepts any.
-    pub(super) fn loaded(&mut self, number: u64, loaded: Option<Loaded>, cluster: u64, outbox: &mut Outbox) {
+    pub(super) fn loaded(&mut self, number: u64, loaded: Option<LoadedSnapshot>, cluster: u64, outbox: &mut Outbox) {
         let Some(i) = self.incoming.as_mut().filter(|i| i.number == number) else {
             // Another leader has offered another snapshot meanwhile.
-            let left = loaded.map(|loaded| Job::Remove { name: fetched_file(loaded.0.index) });
-            return self.writes.extend(left);
+            let cleanup = loaded.map(|loaded| Job::Remove { name: fetched_file(loaded.0.index) });
+            return self.writes.extend(cleanup);
         };
         let wanted = i.message.get_snapshot().get_metadata();
-        let is_wanted = |meta: &Meta| {
+        let is_wanted = |meta: &SnapshotMeta| {
             (meta.index, meta.term) == (wanted.index, wanted.term)
                 && raft_proto::conf_state_eq(&meta.conf.1, &wanted.conf_state)
                 && (cluster == 0 || meta.cluster == cluster)
         };
         match loaded.filter(|loaded| is_wanted(&loaded.0)) {
-            Some(loaded) => i.state = State::Loaded(loaded),
-            None => self.give_up(outbox),
+            Some(loaded) => i.state = FetchState::Loaded(loaded),
+            None => self.abort(outbox),
         }
     }
 
-    fn give_up(&mut self, outbox: &mut Outbox) {
-        if let Some(Incoming { from, index, .. }) = self.incoming.take() {
-            outbox.post(from, Lane::Messages, &PeerMessage::CannotFetch { index });
+    fn abort(&mut self, outbox: &mut Outbox) {
+        if let Some(IncomingSnapshot { from, index, .. }) = self.incoming.take() {
+            outbox.enqueue(from, Lane::Messages, &PeerMessage::CannotFetch { index });
         }
     }
 
     // To the library.
 
     /// The library ignored the snapshot that it was given.
-    pub(super) fn ignored(&mut self) {
-        let left = self.incoming.take().map(|i| Job::Remove { name: fetched_file(i.index) });
-        self.writes.extend(left);
+    pub(super) fn discard(&mut self) {
+        let cleanup = self.incoming.take().map(|i| Job::Remove { name: fetched_file(i.index) });
+        self.writes.extend(cleanup);
     }
 
     /// When the state is loaded, returns the message that was held back, and its sender.
     pub(super) fn offer(&self) -> Option<(MemberId, Message)> {
-        let incoming = self.incoming.as_ref().filter(|i| matches!(i.state, State::Loaded(_)))?;
+        let incoming = self.incoming.as_ref().filter(|i| matches!(i.state, FetchState::Loaded(_)))?;
         Some((incoming.from, incoming.message.clone()))
     }
 
     /// The state from which the library continues, and the length of its file.
-    pub(super) fn take(&mut self) -> Option<(Loaded, u64)> {
+    pub(super) fn take(&mut self) -> Option<(LoadedSnapshot, u64)> {
         match self.incoming.take()? {
-            Incoming { state: State::Loaded(loaded), bytes, .. } => Some((loaded, bytes)),
+            IncomingSnapshot { state: FetchState::Loaded(loaded), bytes, .. } => Some((loaded, bytes)),
             _ => None,
         }
     }
 }
 
-impl Incoming {
-    fn ask(&mut self, now: u64, has_room: bool, outbox: &mut Outbox) {
+impl IncomingSnapshot {
+    fn request_pieces(&mut self, now: u64, has_space: bool, outbox: &mut Outbox) {
         let index = self.index;
-        if self.asked > self.received && now >= self.asked_at + PIECE_MS {
-            self.asked = self.received;
+        if self.requested > self.received && now >= self.requested_at + PIECE_MS {
+            self.requested = self.received;
         }
-        if self.asked == self.received && !has_room {
-            if now >= self.asked_at + PIECE_MS {
-                self.asked_at = now;
-                outbox.post(self.from, Lane::Messages, &PeerMessage::CannotFetch { index });
+        if self.requested == self.received && !has_space {
+            if now >= self.requested_at + PIECE_MS {
+                self.requested_at = now;
+                outbox.enqueue(self.from, Lane::Messages, &PeerMessage::CannotFetch { index });
             }
             return;
         }
         let to = (self.received + PIECES_AHEAD * PIECE_BYTES).min(self.bytes);
-        while self.asked < to {
-            let (offset, len) = (self.asked, PIECE_BYTES.min(self.bytes - self.asked));
-            outbox.post(self.from, Lane::Messages, &PeerMessage::GetPiece { index, offset, len });
-            self.asked += len;
-            self.asked_at = now;
+        while self.requested < to {
+            let (offset, len) = (self.requested, PIECE_BYTES.min(self.bytes - self.requested));
+            outbox.enqueue(self.from, Lane::Messages, &PeerMessage::GetPiece { index, offset, len });
+            self.requested += len;
+            self.requested_at = now;
         }
     }
 }

@@ -29,7 +29,7 @@ const QUEUE_MAX_EACH: usize = 2 * PIECES_AHEAD as usize;
 const FETCH_STALLS_MS: u64 = 5_000;
 
 /// A piece that waits for its turn.
-pub(super) struct Piece {
+pub(super) struct PieceRequest {
     to: MemberId,
     index: u64,
     offset: u64,
@@ -40,7 +40,7 @@ pub(super) struct Piece {
 pub(super) struct SnapshotSender {
     /// When a piece of each snapshot, by its index, was last requested.
     fetched: BTreeMap<u64, u64>,
-    pub(super) queue: VecDeque<Piece>,
+    pub(super) queue: VecDeque<PieceRequest>,
     allowance: u64,
     filled_at: u64,
     /// When each peer last requested a piece of the snapshot that it was offered.
@@ -53,13 +53,13 @@ impl SnapshotSender {
     }
 
     /// A member requests a piece of a snapshot that is here.
-    pub(super) fn pulled(&mut self, to: MemberId, index: u64, offset: u64, len: u64, now: u64) {
+    pub(super) fn request_piece(&mut self, to: MemberId, index: u64, offset: u64, len: u64, now: u64) {
         self.fetched.retain(|_, at| now < *at + FETCH_MS);
         self.fetched.insert(index, now);
         self.offers.insert(to, now);
-        let for_it = self.queue.iter().filter(|piece| piece.to == to).count();
-        if self.queue.len() < QUEUE_MAX && for_it < QUEUE_MAX_EACH {
-            self.queue.push_back(Piece { to, index, offset, len: len.min(PIECE_BYTES) });
+        let queued_for_peer = self.queue.iter().filter(|piece| piece.to == to).count();
+        if self.queue.len() < QUEUE_MAX && queued_for_peer < QUEUE_MAX_EACH {
+            self.queue.push_back(PieceRequest { to, index, offset, len: len.min(PIECE_BYTES) });
         }
     }
 
@@ -68,7 +68,8 @@ impl SnapshotSender {
         let earned = now.saturating_sub(self.filled_at).saturating_mul(BYTES_PER_MS);
         self.allowance = self.allowance.saturating_add(earned).min(BURST_BYTES);
         self.filled_at = now;
-        while let Some(Piece { to, index, offset, len }) = self.queue.pop_front_if(|piece| piece.len <= self.allowance)
+        while let Some(PieceRequest { to, index, offset, len }) =
+            self.queue.pop_front_if(|piece| piece.len <= self.allowance)
         {
             self.allowance -= len;
             jobs.push(Job::ReadSnapshot { to, index, offset, len });
@@ -77,23 +78,23 @@ impl SnapshotSender {
 
     /// Returns the results to report to the library. `has`: whether a member has reached an entry
     /// by now.
-    pub(super) fn watch(
+    pub(super) fn check_offers(
         &mut self,
         offered: &[(MemberId, u64)],
         now: u64,
         has: impl Fn(MemberId, u64) -> bool,
     ) -> Vec<(MemberId, SnapshotStatus)> {
         self.offers.retain(|id, _| offered.iter().any(|(peer, _)| peer == id));
-        let mut news = Vec::new();
+        let mut outcomes = Vec::new();
         for &(peer, index) in offered {
             let since = *self.offers.entry(peer).or_insert(now);
             if has(peer, index) {
-                news.push((peer, SnapshotStatus::Finish));
+                outcomes.push((peer, SnapshotStatus::Finish));
             } else if now >= since + FETCH_STALLS_MS {
                 self.offers.remove(&peer);
-                news.push((peer, SnapshotStatus::Failure));
+                outcomes.push((peer, SnapshotStatus::Failure));
             }
         }
-        news
+        outcomes
     }
 }

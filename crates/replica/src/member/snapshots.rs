@@ -17,7 +17,7 @@
 
 use crate::job::Job;
 use crate::snapshot;
-use crate::store::Offer;
+use crate::store::SnapshotOffer;
 use raft::eraftpb::ConfState;
 use tenure_machine::Machine;
 
@@ -33,7 +33,7 @@ pub(super) struct Snapshots {
     pub(super) files: Vec<(u64, u64)>,
     /// Files that could not be loaded.
     damaged: Vec<String>,
-    pub(super) writing: Option<Writing>,
+    pub(super) writing: Option<SnapshotWrite>,
     /// Write one soon, however short the log is.
     pub(super) wanted: bool,
     number: u64,
@@ -41,7 +41,7 @@ pub(super) struct Snapshots {
     pub(super) log_bytes: u64,
 }
 
-pub(super) struct Writing {
+pub(super) struct SnapshotWrite {
     /// Distinguishes its jobs from those of an attempt that was given up.
     number: u64,
     writer: snapshot::Writer,
@@ -63,7 +63,7 @@ impl Snapshots {
 
     /// Begins a snapshot if one is due: because one is wanted, because `is_due` is set, or because
     /// the log is longer than `log_bytes_max`.
-    pub(super) fn begin(
+    pub(super) fn start_if_due(
         &mut self,
         machine: &mut Machine,
         conf: &ConfState,
@@ -81,9 +81,9 @@ impl Snapshots {
         self.wanted = false;
         let position = machine.snapshot_begin();
         let (index, term) = (position.index.0, position.term.0);
-        let meta = snapshot::Meta { cluster: machine.cluster(), index, term, conf: (index, conf.clone()) };
+        let meta = snapshot::SnapshotMeta { cluster: machine.cluster(), index, term, conf: (index, conf.clone()) };
         self.number += 1;
-        self.writing = Some(Writing {
+        self.writing = Some(SnapshotWrite {
             number: self.number,
             writer: snapshot::Writer::new(meta),
             jobs: 0,
@@ -106,7 +106,7 @@ impl Snapshots {
             let (offset, bytes) = match writing.writer.block(&block) {
                 Ok(piece) => piece,
                 Err(len) => {
-                    self.give_up(machine);
+                    self.abort(machine);
                     return Err(format!("the state has a part of {len} bytes, more than a snapshot holds"));
                 }
             };
@@ -123,7 +123,7 @@ impl Snapshots {
         Ok(())
     }
 
-    pub(super) fn give_up(&mut self, machine: &mut Machine) {
+    pub(super) fn abort(&mut self, machine: &mut Machine) {
         if let Some(writing) = self.writing.take() {
             machine.snapshot_abort();
             self.log_bytes += writing.log_bytes;
@@ -136,22 +136,28 @@ impl Snapshots {
         assert!(writing.jobs > 0, "a piece of snapshot {number} was written that was not requested");
         writing.jobs -= 1;
         if !done {
-            self.give_up(machine);
+            self.abort(machine);
         }
     }
 
     /// The last piece is written, and the file has its name. Returns the snapshot that other
     /// members may fetch from now on.
-    pub(super) fn finished(&mut self, number: u64, bytes: u64, done: bool, machine: &mut Machine) -> Option<Offer> {
+    pub(super) fn finished(
+        &mut self,
+        number: u64,
+        bytes: u64,
+        done: bool,
+        machine: &mut Machine,
+    ) -> Option<SnapshotOffer> {
         self.writing.as_ref().filter(|w| w.number == number)?;
         if !done {
-            self.give_up(machine);
+            self.abort(machine);
             return None;
         }
         let meta = self.writing.take()?.writer.meta;
         self.damaged.retain(|damaged| *damaged != snapshot::file(meta.index));
         self.push(meta.index, bytes);
-        Some(Offer { meta, bytes })
+        Some(SnapshotOffer { meta, bytes })
     }
 
     /// The snapshot of another member has become this member's state.

@@ -1,12 +1,12 @@
 //! The status of a member, for its callers, for operators and for the other members.
 
 use super::Member;
-use super::chores::Chore;
 use super::links::{SILENT_MS, SKEW_MS};
+use super::timers::Timer;
 use crate::clock::Millis;
 use crate::disk::Disk;
 use crate::effects::{Alarm, PeerStatus, Role, Status};
-use crate::peer::{Lane, MEMBERS_MAX, PeerFacts, PeerMessage};
+use crate::peer::{Lane, MEMBERS_MAX, PeerMessage, PeerStats};
 use crate::store::all_members;
 use raft::StateRole;
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,11 +46,15 @@ impl<D: Disk> Member<D> {
     /// majority. `None` if that never happened since it was opened. A sole voter is always in
     /// contact, and returns the maximum.
     pub fn contact_at(&self) -> Option<Millis> {
-        if self.raft.is_alone() { Some(Millis(u64::MAX)) } else { self.following.contact.map(|(moment, _)| moment) }
+        if self.raft.is_alone() {
+            Some(Millis(u64::MAX))
+        } else {
+            self.leader_tracker.contact.map(|(moment, _)| moment)
+        }
     }
 
     /// Members that have sent invalid messages since the last call, with the reason.
-    pub fn take_impossible(&mut self) -> BTreeMap<MemberId, &'static str> {
+    pub fn take_invalid_senders(&mut self) -> BTreeMap<MemberId, &'static str> {
         self.inbox.take_reports()
     }
 
@@ -88,9 +92,9 @@ impl<D: Disk> Member<D> {
             voters: ids(&conf.voters),
             learners: ids(&conf.learners),
             members: self.peer_statuses(),
-            in_touch: self.raft.is_alone() || self.in_touch(),
-            handing_over: self.is_handing_over(),
-            fetching: self.fetch.progress(),
+            has_quorum_contact: self.raft.is_alone() || self.has_quorum_contact(),
+            transferring_leadership: self.is_transferring_leadership(),
+            snapshot_progress: self.fetch.progress(),
             disk_free: self.space.free(),
             log_file_bytes: self.log.file_bytes(),
             log_segments: self.log.segments(),
@@ -100,19 +104,19 @@ impl<D: Disk> Member<D> {
             queued: self.requests.queue.len(),
             proposed: self.requests.proposed.len(),
             waiting: self.requests.waiting.len(),
-            leader_changes: self.following.changes,
+            leader_changes: self.leader_tracker.changes,
             refused_messages: self.inbox.invalid,
             alarms,
         }
     }
 
-    pub(super) fn send_facts(&mut self) {
-        if !self.chores.begin_if_due(Chore::SendFacts, self.clock.elapsed) {
+    pub(super) fn send_stats(&mut self) {
+        if !self.timers.fire_if_due(Timer::SendStats, self.clock.elapsed) {
             return;
         }
         let live = self.machine.members().filter(|r| r.is_live()).map(|r| r.id.0);
         let members: BTreeSet<u64> = all_members(self.raft.conf()).chain(live).collect();
-        let facts = PeerFacts {
+        let stats = PeerStats {
             members: members.into_iter().take(MEMBERS_MAX).collect(),
             applied: self.machine.position().index.0,
             last_index: self.raft.store().last_index(),
@@ -123,7 +127,7 @@ impl<D: Disk> Member<D> {
             alarms: self.own_alarms().iter().map(|a| a.to_string().chars().take(200).collect()).take(8).collect(),
         };
         for peer in self.links.connected.keys() {
-            self.outbox.post(*peer, Lane::Messages, &PeerMessage::Facts { facts: facts.clone() });
+            self.outbox.enqueue(*peer, Lane::Messages, &PeerMessage::Stats { stats: stats.clone() });
         }
     }
 
@@ -136,7 +140,7 @@ impl<D: Disk> Member<D> {
         let skewed = self.links.connected.iter().filter(|(_, link)| link.skew_ms.unsigned_abs() > SKEW_MS);
         let skewed = skewed.map(|(id, link)| Alarm::ClockSkew { member: name(*id), ms: link.skew_ms });
         let problems = self.links.problems.iter().filter(|(id, _)| !self.is_removed(**id));
-        skewed.chain(problems.map(|(id, why)| Alarm::Peer { member: name(*id), why: why.clone() })).collect()
+        skewed.chain(problems.map(|(id, reason)| Alarm::Peer { member: name(*id), reason: reason.clone() })).collect()
     }
 
     /// The status of every member in the table, as this member sees it.
@@ -148,13 +152,13 @@ impl<D: Disk> Member<D> {
             .filter(|r| r.is_live() || conf.voters.contains(&r.id.0) || conf.learners.contains(&r.id.0))
             .map(|r| {
                 let link = self.links.connected.get(&r.id);
-                let heard_ms = link.map(|l| now.saturating_sub(l.heard_at));
+                let last_contact_ms = link.map(|l| now.saturating_sub(l.last_message_at));
                 PeerStatus {
                     record: r.clone(),
-                    is_connected: r.id == self.config.member || heard_ms.is_some_and(|ms| ms < SILENT_MS),
-                    heard_ms,
+                    is_connected: r.id == self.config.member || last_contact_ms.is_some_and(|ms| ms < SILENT_MS),
+                    last_contact_ms,
                     matched: self.lead.as_ref().and_then(|_| self.raft.progress(r.id)).map(|p| p.matched),
-                    facts: link.and_then(|l| l.facts.clone()),
+                    stats: link.and_then(|l| l.stats.clone()),
                     skew_ms: link.map_or(0, |l| l.skew_ms),
                 }
             })

@@ -6,7 +6,7 @@ use crate::free_space::REFRESH_MS;
 use crate::job::{Job, run_job};
 use std::collections::VecDeque;
 use tenure_machine::{
-    Key, LogTime, NamespaceId, OnExpire, Op, OpReply, Put, Reply, RequestId, SessionCreate, SessionFace, SessionId,
+    Key, LogTime, NamespaceId, OnExpire, Op, OpReply, Put, Reply, RequestId, SessionApi, SessionCreate, SessionId,
     Space, Span, Wait, v1,
 };
 
@@ -48,7 +48,7 @@ pub(super) fn put(name: &str, value: &[u8]) -> Txn {
 pub(super) fn session(id: u64, ttl_ms: u64) -> SessionCreate {
     SessionCreate {
         id: SessionId(id),
-        face: SessionFace::Etcd,
+        api: SessionApi::Etcd,
         ttl_ms,
         on_expire: OnExpire::Delete,
         name: "".into(),
@@ -65,8 +65,8 @@ pub(super) fn acquire(session: u64, wait: Wait) -> Txn {
 /// The token of a lock that was granted.
 pub(crate) fn token_of(reply: &OpReply) -> Option<u64> {
     match reply {
-        OpReply::Call(answer) => match &**answer {
-            tenure_machine::Answer::LockAcquire(grant) => Some(grant.token),
+        OpReply::Call(reply) => match &**reply {
+            tenure_machine::CallReply::LockAcquire(grant) => Some(grant.token),
             _ => None,
         },
         _ => None,
@@ -98,19 +98,19 @@ impl Rig {
         rig
     }
 
-    pub(super) fn poll(&mut self) -> Vec<(Ticket, Answer)> {
+    pub(super) fn poll(&mut self) -> Vec<(Ticket, Completion)> {
         self.member.poll(Millis(self.now), &mut self.out, &mut no_messages).unwrap();
         self.jobs.extend(self.out.jobs.drain(..));
         self.out.changes.clear();
-        std::mem::take(&mut self.out.answers)
+        std::mem::take(&mut self.out.completions)
     }
 
     /// Lets time pass, and polls at each `wake_at` like the driver.
-    pub(super) fn pass(&mut self, ms: u64) -> Vec<(Ticket, Answer)> {
+    pub(super) fn pass(&mut self, ms: u64) -> Vec<(Ticket, Completion)> {
         let end = self.now + ms;
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         loop {
-            answers.extend(self.poll());
+            replies.extend(self.poll());
             let wake = self.out.wake_at.unwrap().0.max(self.now + 1);
             if wake > end {
                 break;
@@ -118,11 +118,11 @@ impl Rig {
             self.now = wake;
         }
         self.now = end;
-        answers.extend(self.poll());
-        answers
+        replies.extend(self.poll());
+        replies
     }
 
-    fn work(&mut self) {
+    fn run_jobs(&mut self) {
         while let Some(job) = self.jobs.pop_front() {
             let done = run_job(&mut self.disk, job);
             self.member.job_done(done);
@@ -132,9 +132,9 @@ impl Rig {
 
     fn run(&mut self, txn: Txn) -> Reply {
         let ticket = self.member.submit(txn).unwrap();
-        for (t, answer) in self.poll() {
+        for (t, reply) in self.poll() {
             if t == ticket {
-                let Answer::Done(reply) = answer else { panic!("{answer:?}") };
+                let Completion::Done(reply) = reply else { panic!("{reply:?}") };
                 return reply;
             }
         }
@@ -162,7 +162,7 @@ impl Rig {
 }
 
 #[test]
-fn a_lone_member_does_all_of_a_write_in_one_poll_with_one_write_and_one_sync() {
+fn a_single_member_completes_a_write_with_one_poll_write_and_sync() {
     let mut rig = Rig::new(config(1));
     assert_ne!(rig.member.machine().cluster(), 0);
     assert_eq!(rig.member.machine().issuer(), [9; 16]);
@@ -170,8 +170,8 @@ fn a_lone_member_does_all_of_a_write_in_one_poll_with_one_write_and_one_sync() {
     let tickets: Vec<Ticket> = (0..64).map(|i| rig.member.submit(put(&format!("k{i}"), b"v")).unwrap()).collect();
     rig.member.poll(Millis(0), &mut rig.out, &mut no_messages).unwrap();
     assert_eq!(rig.out.changes.len(), 64);
-    let answered: Vec<Ticket> = rig.out.answers.drain(..).map(|(t, _)| t).collect();
-    assert_eq!(answered, tickets);
+    let completed: Vec<Ticket> = rig.out.completions.drain(..).map(|(t, _)| t).collect();
+    assert_eq!(completed, tickets);
     assert_eq!(rig.disk.counts(), (before.0 + 1, before.1 + 1));
     let applied = rig.member.status().applied;
     assert_eq!(applied, 3, "the election's entry, the genesis, one batch");
@@ -190,7 +190,7 @@ fn the_start_of_a_cluster_is_one_sync() {
 }
 
 #[test]
-fn what_was_answered_is_there_after_a_crash_and_again_after_another() {
+fn acknowledged_writes_survive_repeated_crashes() {
     let mut rig = Rig::new(config(1));
     for i in 0..20 {
         rig.ok(put(&format!("k{i}"), format!("v{i}").as_bytes()));
@@ -212,9 +212,9 @@ fn reads_need_no_sync_and_wait_for_nothing() {
     let mut rig = Rig::new(config(1));
     let before = rig.disk.counts();
     let (a, b) = (rig.member.read().unwrap(), rig.member.read().unwrap());
-    assert_eq!(rig.poll(), [(a, Answer::ReadReady), (b, Answer::ReadReady)]);
+    assert_eq!(rig.poll(), [(a, Completion::ReadReady), (b, Completion::ReadReady)]);
     assert_eq!(rig.disk.counts(), before);
-    assert!(rig.member.reads_now());
+    assert!(rig.member.can_read_now());
 }
 
 #[test]
@@ -224,12 +224,15 @@ fn reads_and_renewals_do_not_wait_for_the_changes_that_come_with_them() {
     let synced = rig.disk.counts();
     let change = rig.member.submit(put("k", b"v")).unwrap();
     let (renewal, read) = (rig.member.renew(SessionId(5), 0), rig.member.read().unwrap());
-    let heard = rig.member.hear(Millis(rig.now), &mut rig.out, &mut no_messages).unwrap();
-    let answers = std::mem::take(&mut rig.out.answers);
-    assert!(answers.contains(&(read, Answer::ReadReady)) && renewed(&answers, renewal) == Some(true), "{answers:?}");
+    let token = rig.member.handle_messages(Millis(rig.now), &mut rig.out, &mut no_messages).unwrap();
+    let replies = std::mem::take(&mut rig.out.completions);
+    assert!(
+        replies.contains(&(read, Completion::ReadReady)) && renewed(&replies, renewal) == Some(true),
+        "{replies:?}"
+    );
     assert_eq!(rig.disk.counts(), synced, "nothing has been written yet");
-    rig.member.work(heard, &mut rig.out, &mut no_messages).unwrap();
-    assert!(matches!(&rig.out.answers[..], [(a, Answer::Done(_))] if *a == change));
+    rig.member.propose_and_apply(token, &mut rig.out, &mut no_messages).unwrap();
+    assert!(matches!(&rig.out.completions[..], [(a, Completion::Done(_))] if *a == change));
 }
 
 // Damage and torn writes.
@@ -277,7 +280,7 @@ fn a_last_batch_torn_anywhere_is_whole_or_absent() {
 }
 
 #[test]
-fn a_flip_in_what_is_known_to_be_synced_is_damage_with_its_place() {
+fn a_flip_in_synced_data_is_reported_with_its_offset() {
     let (disk, name, start, _) = log_with_a_last_batch();
     for byte in crate::record::HEADER_BYTES..start {
         for bit in [byte % 8, (byte + 3) % 8] {
@@ -329,7 +332,7 @@ fn once_the_log_was_quiet_a_flip_in_the_last_batch_is_damage_too() {
 }
 
 #[test]
-fn what_stands_behind_a_cut_does_not_come_back() {
+fn records_after_a_torn_write_never_reappear() {
     let (disk, name, start, end) = log_with_a_last_batch();
     // Two batches: the first is torn, the second is intact. Neither was answered, because neither
     // was synced.
@@ -380,11 +383,11 @@ fn a_crash_at_any_moment_of_the_recovery_loses_nothing() {
 }
 
 #[test]
-fn segments_turn_over_are_recycled_and_read_back_whole() {
+fn segments_rotate_are_recycled_and_read_back_whole() {
     let mut rig = Rig::new(small(1));
     for i in 0..400u32 {
         rig.ok(put(&format!("k{}", i % 50), &i.to_le_bytes().repeat(256)));
-        rig.work();
+        rig.run_jobs();
         if i % 97 == 0 {
             rig = Rig::on(rig.crash(), small(u64::from(i) + 2));
         }
@@ -401,11 +404,11 @@ fn segments_turn_over_are_recycled_and_read_back_whole() {
 }
 
 #[test]
-fn a_damaged_snapshot_is_told_and_the_older_one_serves() {
+fn a_damaged_snapshot_is_reported_and_the_older_one_is_used() {
     let mut rig = Rig::new(small(1));
     for i in 0..300u32 {
         rig.ok(put(&format!("k{}", i % 50), &i.to_le_bytes().repeat(256)));
-        rig.work();
+        rig.run_jobs();
     }
     let newest = rig.disk.names().into_iter().rfind(|n| n.starts_with("snapshot-")).unwrap();
     rig.disk.edit(&newest, |d| d[200] ^= 1);
@@ -452,7 +455,7 @@ fn a_missing_segment_is_damage() {
     let mut rig = Rig::new(Config { snapshot_log_bytes: 1 << 40, ..small(1) });
     for i in 0..300u32 {
         rig.ok(put(&format!("k{i}"), &[1; 1000]));
-        rig.work();
+        rig.run_jobs();
     }
     let logs: Vec<String> = rig.disk.names().into_iter().filter(|n| n.starts_with("log-")).collect();
     assert!(logs.len() > 3);
@@ -500,7 +503,7 @@ fn directories_of_others_are_refused_by_name() {
 }
 
 #[test]
-fn an_interrupted_first_start_is_begun_anew() {
+fn an_interrupted_first_start_is_redone() {
     let disk = MemoryDisk::new();
     Member::open(disk.clone(), config(1), Millis(0)).unwrap();
     let mut torn = disk.copy();
@@ -512,19 +515,19 @@ fn an_interrupted_first_start_is_begun_anew() {
 // Faults of the disk.
 
 #[test]
-fn a_failed_sync_is_the_end_of_the_member() {
+fn a_failed_sync_stops_the_member() {
     let mut rig = Rig::new(config(1));
     rig.member.submit(put("k", b"v")).unwrap();
     rig.disk.fail_syncs(true);
     let fault = rig.member.poll(Millis(1), &mut rig.out, &mut no_messages).unwrap_err();
-    assert!(matches!(fault, Fault::Disk { doing: "sync", .. }), "{fault}");
-    assert!(rig.out.answers.is_empty(), "there are no responses");
+    assert!(matches!(fault, Fault::Disk { operation: "sync", .. }), "{fault}");
+    assert!(rig.out.completions.is_empty(), "there are no responses");
     rig.disk.fail_syncs(false);
     assert!(
         matches!(rig.member.poll(Millis(2), &mut rig.out, &mut no_messages), Err(Fault::Stopped)),
         "it does not retry"
     );
-    assert_eq!(rig.member.submit(put("k", b"v")), Err(Refusal::Stopping));
+    assert_eq!(rig.member.submit(put("k", b"v")), Err(AdmissionError::Stopping));
 }
 
 #[test]
@@ -534,14 +537,14 @@ fn a_full_disk_refuses_growth_before_the_log_fails_and_recovers_by_itself() {
     rig.ok(done.clone());
     rig.disk.set_capacity(3 << 18);
     rig.pass(REFRESH_MS);
-    assert_eq!(rig.member.submit(put("l", b"v")), Err(Refusal::DiskFull));
+    assert_eq!(rig.member.submit(put("l", b"v")), Err(AdmissionError::DiskFull));
     assert!(rig.run(done).replayed, "a completed request gets its first response");
     // Work in progress can be completed.
     let release = v1::LockReleaseRequest { name: "l".into(), session: 1, token: 1, ..Default::default() };
-    assert!(passes_full_disk(&Txn::of(v1::JobReleaseRequest::default().into())));
-    assert!(passes_full_disk(&Txn::of(release.into())));
+    assert!(allowed_on_full_disk(&Txn::of(v1::JobReleaseRequest::default().into())));
+    assert!(allowed_on_full_disk(&Txn::of(release.into())));
     let add = v1::CounterAddRequest { name: "c".into(), delta: Some(1), ..Default::default() };
-    assert!(!passes_full_disk(&Txn::of(add.into())));
+    assert!(!allowed_on_full_disk(&Txn::of(add.into())));
     assert!(rig.member.status().alarms.iter().any(|a| matches!(a, Alarm::DiskFull { .. })));
     rig.disk.set_capacity(1 << 30);
     rig.pass(REFRESH_MS);
@@ -556,10 +559,10 @@ fn overrun(rig: &mut Rig, at_once: usize) -> usize {
     for i in 0.. {
         let tickets: Vec<_> =
             (0..at_once).map(|j| rig.member.submit(put(&format!("k{i}-{j}"), &[1; 256 << 10]))).collect();
-        let answers = rig.poll();
-        acknowledged += answers.iter().filter(|(_, a)| matches!(a, Answer::Done(_))).count();
+        let replies = rig.poll();
+        acknowledged += replies.iter().filter(|(_, a)| matches!(a, Completion::Done(_))).count();
         if let Some(refusal) = tickets.into_iter().find_map(Result::err) {
-            assert_eq!(refusal, Refusal::DiskFull);
+            assert_eq!(refusal, AdmissionError::DiskFull);
             return acknowledged;
         }
     }
@@ -567,7 +570,7 @@ fn overrun(rig: &mut Rig, at_once: usize) -> usize {
 }
 
 #[test]
-fn a_disk_faster_than_the_looks_at_it_is_not_overrun() {
+fn a_fast_disk_does_not_fill_up_between_free_space_queries() {
     for at_once in [1, 100] {
         for with_jobs in [false, true] {
             let mut rig = Rig::new(Config { disk_reserve_bytes: 1 << 20, snapshot_log_bytes: 1 << 20, ..small(1) });
@@ -578,7 +581,7 @@ fn a_disk_faster_than_the_looks_at_it_is_not_overrun() {
             for _ in 0..5 {
                 acknowledged += overrun(&mut rig, at_once);
                 if with_jobs {
-                    rig.work();
+                    rig.run_jobs();
                 }
             }
             // The state is in the log, and with jobs up to one and a half more times in snapshots.
@@ -597,38 +600,38 @@ fn a_disk_faster_than_the_looks_at_it_is_not_overrun() {
 }
 
 #[test]
-fn a_full_disk_still_takes_what_frees() {
+fn a_full_disk_still_accepts_requests_that_free_space() {
     let mut rig = Rig::new(Config { disk_reserve_bytes: 64 << 20, ..config(1) });
     rig.ok(put("k", b"v"));
     rig.disk.set_capacity(32 << 20);
     rig.pass(REFRESH_MS);
-    assert_eq!(rig.member.submit(put("l", b"v")), Err(Refusal::DiskFull));
+    assert_eq!(rig.member.submit(put("l", b"v")), Err(AdmissionError::DiskFull));
     rig.ok(Txn::of(Op::Delete(tenure_machine::Delete { span: Span::one(key("k")), prev: false })));
     assert_eq!(rig.value("k"), None);
 }
 
 #[test]
-fn a_failed_snapshot_is_told_tried_again_and_never_half_used() {
+fn a_failed_snapshot_is_reported_retried_and_never_used() {
     let mut rig = Rig::new(small(1));
     for i in 0..100u32 {
         rig.ok(put(&format!("k{i}"), &[1; 1000]));
     }
     assert!(rig.member.status().snapshot_running);
     rig.disk.set_capacity(1);
-    rig.work();
+    rig.run_jobs();
     assert!(rig.member.status().alarms.iter().any(|a| matches!(a, Alarm::JobFailed { .. })));
     assert!(!rig.disk.names().iter().any(|n| n.starts_with("snapshot-")));
     rig.disk.set_capacity(u64::MAX);
-    rig.pass(Chore::RetryJobs.every_ms() + 1);
-    rig.work();
+    rig.pass(Timer::RetryJobs.interval_ms() + 1);
+    rig.run_jobs();
     rig.pass(1);
-    rig.work();
+    rig.run_jobs();
     assert!(rig.disk.names().iter().any(|n| n.starts_with("snapshot-")));
     assert_eq!(rig.member.status().alarms, []);
 }
 
 #[test]
-fn a_snapshot_holds_what_the_largest_request_makes() {
+fn a_snapshot_holds_the_largest_possible_record() {
     let large = |boot| Config { max_request_bytes: 64 << 20, ..config(boot) };
     let mut rig = Rig::new(large(1));
     // Small records first, so that the largest begins in a block that is nearly full.
@@ -639,7 +642,7 @@ fn a_snapshot_holds_what_the_largest_request_makes() {
     rig.ok(put("b", &value));
     rig.pass(1_000);
     while !rig.jobs.is_empty() {
-        rig.work();
+        rig.run_jobs();
         rig.pass(1);
     }
     let status = rig.member.status();
@@ -651,9 +654,9 @@ fn a_snapshot_holds_what_the_largest_request_makes() {
 
 // Sessions.
 
-fn renewed(answers: &[(Ticket, Answer)], ticket: Ticket) -> Option<bool> {
-    answers.iter().find(|(t, _)| *t == ticket).map(|(_, a)| match a {
-        Answer::Renewed(result) => result.is_ok(),
+fn renewed(replies: &[(Ticket, Completion)], ticket: Ticket) -> Option<bool> {
+    replies.iter().find(|(t, _)| *t == ticket).map(|(_, a)| match a {
+        Completion::Renewed(result) => result.is_ok(),
         other => panic!("{other:?}"),
     })
 }
@@ -665,8 +668,8 @@ fn a_session_lives_while_it_is_renewed_and_ends_by_an_entry() {
     for _ in 0..5 {
         rig.pass(1_500);
         let ticket = rig.member.renew(SessionId(5), 0);
-        let answers = rig.poll();
-        assert_eq!(renewed(&answers, ticket), Some(true));
+        let replies = rig.poll();
+        assert_eq!(renewed(&replies, ticket), Some(true));
     }
     rig.pass(1_999);
     assert!(rig.member.machine().session(SessionId(5)).is_some());
@@ -674,8 +677,8 @@ fn a_session_lives_while_it_is_renewed_and_ends_by_an_entry() {
     rig.pass(1);
     assert!(rig.member.machine().session(SessionId(5)).is_none());
     let ticket = rig.member.renew(SessionId(5), 0);
-    let answers = rig.poll();
-    assert_eq!(renewed(&answers, ticket), Some(false));
+    let replies = rig.poll();
+    assert_eq!(renewed(&replies, ticket), Some(false));
 }
 
 #[test]
@@ -685,13 +688,13 @@ fn a_renewal_that_arrives_before_the_deadline_is_seen_wins() {
     rig.pass(1_900);
     let ticket = rig.member.renew(SessionId(5), 0);
     rig.now += 400;
-    let answers = rig.poll();
-    assert_eq!(renewed(&answers, ticket), Some(true));
+    let replies = rig.poll();
+    assert_eq!(renewed(&replies, ticket), Some(true));
     assert!(rig.member.machine().session(SessionId(5)).is_some());
 }
 
 #[test]
-fn a_suspended_server_expires_nobody_early() {
+fn a_suspended_server_expires_no_session_early() {
     let mut rig = Rig::new(config(1));
     rig.ok(Txn::of(Op::SessionCreate(session(5, 2_000))));
     let stamp = rig.member.machine().stamp();
@@ -708,7 +711,7 @@ fn a_suspended_server_expires_nobody_early() {
 }
 
 #[test]
-fn a_new_leader_gives_the_whole_time_or_what_a_checkpoint_left() {
+fn a_new_leader_grants_the_full_ttl_or_the_checkpointed_time() {
     let mut rig = Rig::new(config(1));
     rig.ok(Txn::of(Op::SessionCreate(session(5, 700_000))));
     rig.ok(Txn::of(Op::SessionCreate(session(6, 2_000))));
@@ -721,8 +724,8 @@ fn a_new_leader_gives_the_whole_time_or_what_a_checkpoint_left() {
     assert_eq!(rig.member.remaining_ms(SessionId(5), Millis(0)), Some(400_000), "from the checkpoint");
     let mut rig = rig;
     let ticket = rig.member.renew(SessionId(5), 0);
-    let answers = rig.pass(1);
-    assert_eq!(renewed(&answers, ticket), Some(true));
+    let replies = rig.pass(1);
+    assert_eq!(renewed(&replies, ticket), Some(true));
     let rig = Rig::on(rig.crash(), config(4));
     assert_eq!(
         rig.member.remaining_ms(SessionId(5), Millis(0)),
@@ -754,7 +757,7 @@ fn expiries_share_polls_with_other_work() {
 // Log time and waits.
 
 #[test]
-fn a_wait_ends_by_an_entry_that_only_stamps() {
+fn a_wait_expires_through_a_timestamp_entry() {
     let mut rig = Rig::new(config(1));
     for id in [5, 6] {
         rig.ok(Txn::of(Op::SessionCreate(session(id, 60_000))));
@@ -766,14 +769,14 @@ fn a_wait_ends_by_an_entry_that_only_stamps() {
     let index = rig.member.status().applied;
     assert_eq!(rig.pass(6_999), []);
     assert_eq!(rig.member.status().applied, index + 1, "stamped once in between, after five seconds");
-    let answers = rig.pass(1);
-    let [(ticket, Answer::Done(reply))] = &answers[..] else { panic!("{answers:?}") };
+    let replies = rig.pass(1);
+    let [(ticket, Completion::Done(reply))] = &replies[..] else { panic!("{replies:?}") };
     assert_eq!(*ticket, waiting);
     assert!(matches!(reply.result, Err(Rejection::TimeoutWaiting { waited_ms: 7_000, .. })), "{reply:?}");
 }
 
 #[test]
-fn a_quiet_cluster_knows_how_old_its_newest_entry_is() {
+fn an_idle_cluster_reports_the_age_of_its_newest_entry() {
     let mut rig = Rig::new(config(1));
     rig.ok(put("a", b"1"));
     let stamp = rig.member.machine().stamp();
@@ -783,7 +786,7 @@ fn a_quiet_cluster_knows_how_old_its_newest_entry_is() {
 }
 
 #[test]
-fn log_time_goes_on_from_where_the_log_ends() {
+fn log_time_continues_from_the_end_of_the_log() {
     let mut rig = Rig::new(config(1));
     rig.pass(400);
     rig.ok(put("a", b"1"));
@@ -809,7 +812,7 @@ fn pass_at(rig: &mut Rig, wall: &mut u64, ms: u64) {
 }
 
 #[test]
-fn an_outage_counts_for_delays_and_moments() {
+fn an_outage_counts_towards_delays_and_dates() {
     let raise = Txn::of(Op::RaiseBehaviour { to: tenure_machine::BEHAVIOUR });
     let job = |delay_ms, run_at_unix_ms| {
         let jobs = vec![v1::NewJob { delay_ms, run_at_unix_ms, ..Default::default() }];
@@ -868,7 +871,7 @@ fn history_is_compacted_by_age() {
 // Tickets and limits.
 
 #[test]
-fn two_lives_never_answer_each_others_tickets() {
+fn tickets_from_before_a_restart_never_reach_new_callers() {
     let mut rig = Rig::new(config(1));
     for id in [5, 6] {
         rig.ok(Txn::of(Op::SessionCreate(session(id, 60_000))));
@@ -885,18 +888,18 @@ fn two_lives_never_answer_each_others_tickets() {
     assert!(other.iter().any(|t| t.number == waiting.number));
     assert_eq!(rig.poll().len(), 8);
     let end = rig.member.submit(Txn::of(Op::SessionEnd { session: SessionId(5), token: None })).unwrap();
-    let answers = rig.poll();
-    assert_eq!(answers.iter().map(|(t, _)| *t).collect::<Vec<_>>(), [end], "no caller gets the grant");
+    let replies = rig.poll();
+    assert_eq!(replies.iter().map(|(t, _)| *t).collect::<Vec<_>>(), [end], "no caller gets the grant");
 }
 
 #[test]
 fn limits_refuse_and_large_batches_are_cut_in_one_sync() {
     let mut rig = Rig::new(Config { max_queued: 100, max_batch_bytes: 10_000, ..config(1) });
-    assert!(matches!(rig.member.submit(put("k", &vec![0; 2 << 20])), Err(Refusal::TooLarge { .. })));
+    assert!(matches!(rig.member.submit(put("k", &vec![0; 2 << 20])), Err(AdmissionError::TooLarge { .. })));
     for i in 0..100 {
         rig.member.submit(put(&format!("k{i}"), &[1; 1000])).unwrap();
     }
-    assert_eq!(rig.member.submit(put("k", b"v")), Err(Refusal::Overloaded));
+    assert_eq!(rig.member.submit(put("k", b"v")), Err(AdmissionError::Overloaded));
     let (applied, syncs) = (rig.member.status().applied, rig.disk.counts().1);
     assert_eq!(rig.poll().len(), 100);
     assert!(rig.member.status().applied > applied + 5);
@@ -908,9 +911,9 @@ fn a_stopped_member_refuses_and_leaves_a_marked_log() {
     let mut rig = Rig::new(config(1));
     let ticket = rig.member.submit(put("k", b"v")).unwrap();
     rig.member.stop(Millis(1), &mut rig.out, &mut no_messages).unwrap();
-    assert_eq!(rig.out.answers[0].0, ticket);
-    assert_eq!(rig.member.submit(put("k", b"v")), Err(Refusal::Stopping));
-    assert!(matches!(rig.member.read(), Err(Refusal::Stopping)));
+    assert_eq!(rig.out.completions[0].0, ticket);
+    assert_eq!(rig.member.submit(put("k", b"v")), Err(AdmissionError::Stopping));
+    assert!(matches!(rig.member.read(), Err(AdmissionError::Stopping)));
     let at = end_of_log(&rig) - 8;
     rig.disk.edit(&rig.newest_segment(), |d| d[at - 64] ^= 1);
     assert!(matches!(Member::open(rig.disk.copy(), config(2), Millis(0)), Err(OpenError::Damaged { .. })));
@@ -925,7 +928,7 @@ fn a_member_can_move_to_the_thread_that_owns_it() {
 /// Each change of the holder of a contended lock costs one sync: an acquire that only joins the
 /// queue does not delay the next release by a sync of its own.
 #[test]
-fn an_acquire_that_must_wait_rides_along() {
+fn an_acquire_that_must_wait_shares_the_next_sync() {
     let mut rig = Rig::new(config(1));
     for id in [1, 2, 3] {
         rig.member.submit(Txn::of(Op::SessionCreate(session(id, 60_000)))).unwrap();
@@ -938,7 +941,7 @@ fn an_acquire_that_must_wait_rides_along() {
     assert!(rig.poll().is_empty());
     assert_eq!(index(&rig), before, "alone, it waits for other requests");
     rig.member.submit(put("k", b"v")).unwrap();
-    assert_eq!(rig.poll().len(), 1, "the put is answered at once");
+    assert_eq!(rig.poll().len(), 1, "the put completes at once");
     assert_eq!(index(&rig), before + 1, "both are in one entry");
 
     let alone = rig.member.submit(acquire(3, Wait::Ms(50))).unwrap();
@@ -947,10 +950,10 @@ fn an_acquire_that_must_wait_rides_along() {
     assert!(wake <= rig.now + HOLD_BACK_MS, "the driver is asked to poll again");
     rig.pass(HOLD_BACK_MS);
     assert_eq!(index(&rig), before + 2, "without other requests it gets its own entry");
-    let answers = rig.pass(200);
-    let timed_out = answers.iter().find(|(ticket, _)| *ticket == alone).map(|(_, answer)| answer);
+    let replies = rig.pass(200);
+    let timed_out = replies.iter().find(|(ticket, _)| *ticket == alone).map(|(_, reply)| reply);
     assert!(
-        matches!(timed_out, Some(Answer::Done(Reply { result: Err(Rejection::TimeoutWaiting { .. }), .. }))),
+        matches!(timed_out, Some(Completion::Done(Reply { result: Err(Rejection::TimeoutWaiting { .. }), .. }))),
         "its deadline is kept: {timed_out:?}"
     );
 }

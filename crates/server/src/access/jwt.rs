@@ -29,10 +29,10 @@ use tokio_rustls::rustls::pki_types::pem::{PemObject as _, SectionKind};
 use tokio_rustls::rustls::pki_types::{AlgorithmIdentifier, CertificateDer, alg_id};
 use tokio_rustls::rustls::sign::Signer;
 
-use super::tokens::Token;
+use super::tokens::LoginToken;
 use crate::certs::{self, der};
 use crate::clock::unix_ms;
-use crate::core::caller::Login;
+use crate::core::principal::Login;
 use crate::lock;
 
 /// The same default as in etcd.
@@ -40,7 +40,7 @@ const TTL: Duration = Duration::from_secs(300);
 /// The claim with the id of the login.
 const LOGIN: &str = "tenure_login";
 /// How often files are checked for changes, when tokens arrive.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// The clock of the signer may be ahead by this many seconds.
 const LEEWAY: f64 = 5.0;
 /// Tokens whose signature was checked, so that it is not checked for each call.
@@ -48,7 +48,7 @@ const CHECKED_MAX: usize = 10_000;
 
 /// How tokens are signed.
 #[derive(Clone, Copy)]
-enum Method {
+enum SignMethod {
     KeyPair { scheme: SignatureScheme, verification: &'static dyn sig::VerificationAlgorithm, kind: KeyKind },
     Hmac(hmac::Algorithm),
 }
@@ -61,7 +61,7 @@ const P256: KeyKind = (alg_id::ECDSA_P256, "an EC key of the curve P-256");
 const P384: KeyKind = (alg_id::ECDSA_P384, "an EC key of the curve P-384");
 const ED25519: KeyKind = (alg_id::ED25519, "an Ed25519 key");
 
-impl Method {
+impl SignMethod {
     fn of(name: &str) -> Result<Self, String> {
         use SignatureScheme as Scheme;
         let pair = |scheme, verification, kind| Self::KeyPair { scheme, verification, kind };
@@ -88,12 +88,12 @@ impl Method {
     }
 }
 
-struct Keys {
-    key: Key,
+struct JwtKeys {
+    key: JwtKey,
     checked: Mutex<HashMap<Box<str>, Claims>>,
 }
 
-enum Key {
+enum JwtKey {
     Pair {
         verification: &'static dyn sig::VerificationAlgorithm,
         public: Vec<u8>,
@@ -103,35 +103,35 @@ enum Key {
     Secret(hmac::Key),
 }
 
-impl Key {
-    fn sign(&self, said: &[u8]) -> Option<Vec<u8>> {
+impl JwtKey {
+    fn sign(&self, payload: &[u8]) -> Option<Vec<u8>> {
         match self {
-            Self::Secret(key) => Some(hmac::sign(key, said).as_ref().to_vec()),
+            Self::Secret(key) => Some(hmac::sign(key, payload).as_ref().to_vec()),
             Self::Pair { signer, .. } => {
                 let signer = signer.as_ref()?;
-                let mark = signer.sign(said).ok()?;
+                let signature = signer.sign(payload).ok()?;
                 match signer.scheme() {
-                    SignatureScheme::ECDSA_NISTP256_SHA256 => side_by_side(&mark, 32),
-                    SignatureScheme::ECDSA_NISTP384_SHA384 => side_by_side(&mark, 48),
-                    _ => Some(mark),
+                    SignatureScheme::ECDSA_NISTP256_SHA256 => der_to_fixed(&signature, 32),
+                    SignatureScheme::ECDSA_NISTP384_SHA384 => der_to_fixed(&signature, 48),
+                    _ => Some(signature),
                 }
             }
         }
     }
 
-    fn verifies(&self, said: &[u8], mark: &[u8]) -> bool {
+    fn verifies(&self, payload: &[u8], signature: &[u8]) -> bool {
         match self {
-            Self::Secret(key) => hmac::verify(key, said, mark).is_ok(),
+            Self::Secret(key) => hmac::verify(key, payload, signature).is_ok(),
             Self::Pair { verification, public, .. } => {
-                UnparsedPublicKey::new(*verification, public).verify(said, mark).is_ok()
+                UnparsedPublicKey::new(*verification, public).verify(payload, signature).is_ok()
             }
         }
     }
 }
 
 /// The two numbers of an ECDSA signature as JWT has them. TLS puts them into DER.
-fn side_by_side(signature: &[u8], len: usize) -> Option<Vec<u8>> {
-    let mut numbers = der::Reader(signature).inside(der::SEQUENCE)?;
+fn der_to_fixed(signature: &[u8], len: usize) -> Option<Vec<u8>> {
+    let mut numbers = der::DerReader(signature).nested(der::SEQUENCE)?;
     let mut both = vec![0; 2 * len];
     for half in both.chunks_exact_mut(len) {
         let number = numbers.value(der::INTEGER)?;
@@ -147,26 +147,26 @@ struct Claims {
     user: String,
     revision: u64,
     /// In seconds since 1970.
-    ends: f64,
+    expires_at: f64,
     login: u64,
 }
 
 /// Changes when the file does.
-type Stamp = Option<(i64, i64, u64, u64)>;
+type FileStamp = Option<(i64, i64, u64, u64)>;
 
-struct Loaded {
-    keys: Arc<Keys>,
-    stamps: [Stamp; 2],
-    looked: Instant,
+struct LoadedKeys {
+    keys: Arc<JwtKeys>,
+    stamps: [FileStamp; 2],
+    checked_at: Instant,
 }
 
 pub(crate) struct Jwt {
     name: String,
-    method: Method,
+    method: SignMethod,
     pub(super) ttl: Duration,
     public: Option<PathBuf>,
     private: Option<PathBuf>,
-    loaded: Mutex<Loaded>,
+    loaded: Mutex<LoadedKeys>,
 }
 
 impl std::fmt::Debug for Jwt {
@@ -188,19 +188,19 @@ impl Jwt {
         for part in parts {
             let (option, value) =
                 part.split_once('=').ok_or_else(|| format!("`{part}` has no value: use {part}=..."))?;
-            let place = match option {
+            let slot = match option {
                 "sign-method" => &mut name,
                 "ttl" => &mut ttl,
                 "pub-key" => &mut public,
                 "priv-key" => &mut private,
                 _ => return Err(format!("unknown option `{option}`: use pub-key, priv-key, sign-method or ttl")),
             };
-            if place.replace(value.to_owned()).is_some() {
+            if slot.replace(value.to_owned()).is_some() {
                 return Err(format!("{option} is given twice"));
             }
         }
         let name = name.unwrap_or_default();
-        let method = Method::of(&name)?;
+        let method = SignMethod::of(&name)?;
         let ttl = ttl.map_or(Ok(TTL), |ttl| {
             let read = ttl.parse::<jiff::SignedDuration>().ok().and_then(|ttl| Duration::try_from(ttl).ok());
             read.filter(|ttl| ttl.as_secs() > 0)
@@ -209,14 +209,14 @@ impl Jwt {
         let (public, private) = (public.map(PathBuf::from), private.map(PathBuf::from));
         let stamps = [stamp(public.as_deref()), stamp(private.as_deref())];
         let keys = Arc::new(read_keys(method, public.as_deref(), private.as_deref())?);
-        let loaded = Mutex::new(Loaded { keys, stamps, looked: Instant::now() });
+        let loaded = Mutex::new(LoadedKeys { keys, stamps, checked_at: Instant::now() });
         Ok(Some(Self { name, method, ttl, public, private, loaded }))
     }
 
-    fn keys(&self) -> Arc<Keys> {
+    fn keys(&self) -> Arc<JwtKeys> {
         let mut loaded = lock(&self.loaded);
-        if loaded.looked.elapsed() > LOOK_AGAIN {
-            loaded.looked = Instant::now();
+        if loaded.checked_at.elapsed() > RELOAD_INTERVAL {
+            loaded.checked_at = Instant::now();
             let stamps = [stamp(self.public.as_deref()), stamp(self.private.as_deref())];
             if stamps != loaded.stamps {
                 loaded.stamps = stamps;
@@ -225,7 +225,7 @@ impl Jwt {
                         tracing::info!("--auth-token: the keys have changed");
                         loaded.keys = Arc::new(keys);
                     }
-                    Err(why) => tracing::warn!("--auth-token: {why}; the old keys stay in use"),
+                    Err(reason) => tracing::warn!("--auth-token: {reason}; the old keys stay in use"),
                 }
             }
         }
@@ -233,17 +233,17 @@ impl Jwt {
     }
 
     /// A token for a user. `None` if there is only a public key.
-    pub(super) fn give(&self, user: &str, revision: u64, login: u64, ttl: Duration) -> Option<String> {
+    pub(super) fn issue(&self, user: &str, revision: u64, login: u64, ttl: Duration) -> Option<String> {
         let keys = self.keys();
-        let ends = unix_ms() / 1000 + ttl.as_secs().max(1);
+        let expires_at = unix_ms() / 1000 + ttl.as_secs().max(1);
         let header = json!({ "alg": self.name, "typ": "JWT" }).to_string();
-        let claims = json!({ "username": user, "revision": revision, "exp": ends, LOGIN: login }).to_string();
-        let said = format!("{}.{}", BASE64.encode(header), BASE64.encode(claims));
-        let mark = keys.key.sign(said.as_bytes())?;
-        Some(format!("{said}.{}", BASE64.encode(mark)))
+        let claims = json!({ "username": user, "revision": revision, "exp": expires_at, LOGIN: login }).to_string();
+        let payload = format!("{}.{}", BASE64.encode(header), BASE64.encode(claims));
+        let signature = keys.key.sign(payload.as_bytes())?;
+        Some(format!("{payload}.{}", BASE64.encode(signature)))
     }
 
-    pub(super) fn read(&self, token: &str) -> Option<Token> {
+    pub(super) fn read(&self, token: &str) -> Option<LoginToken> {
         let keys = self.keys();
         let known = lock(&keys.checked).get(token).cloned();
         let claims = match known {
@@ -258,22 +258,22 @@ impl Jwt {
                 claims
             }
         };
-        let left_ms = ((claims.ends - now()) * 1000.0) as u64;
+        let left_ms = ((claims.expires_at - now()) * 1000.0) as u64;
         let login = Login::new(claims.login, left_ms);
-        (left_ms > 0).then_some(Token { name: claims.user, since: claims.revision, login })
+        (left_ms > 0).then_some(LoginToken { name: claims.user, since: claims.revision, login })
     }
 
     /// The claims of a token, if its signature is right.
-    fn check(&self, token: &str, keys: &Keys) -> Option<Claims> {
-        let (said, mark) = token.rsplit_once('.')?;
-        let (header, claims) = said.split_once('.')?;
+    fn check(&self, token: &str, keys: &JwtKeys) -> Option<Claims> {
+        let (payload, signature) = token.rsplit_once('.')?;
+        let (header, claims) = payload.split_once('.')?;
         let object = |text: &str| serde_json::from_slice::<Value>(&BASE64.decode(text).ok()?).ok();
         let header = object(header)?;
         // The token must not choose how it is checked.
         if header.get("alg")?.as_str()? != self.name || header.get("crit").is_some() {
             return None;
         }
-        if !keys.key.verifies(said.as_bytes(), &BASE64.decode(mark).ok()?) {
+        if !keys.key.verifies(payload.as_bytes(), &BASE64.decode(signature).ok()?) {
             return None;
         }
         let claims = object(claims)?;
@@ -283,11 +283,11 @@ impl Jwt {
         // A token from another system is a login of its own. Its id comes from the signed part,
         // because one signature may have several forms.
         let login = claims.get(LOGIN).and_then(Value::as_u64).unwrap_or_else(|| {
-            let digest = Sha256::digest(said);
+            let digest = Sha256::digest(payload);
             digest.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
         });
-        let (revision, ends) = (claims.get("revision")?.as_f64()? as u64, claims.get("exp")?.as_f64()?);
-        Some(Claims { user: claims.get("username")?.as_str()?.to_owned(), revision, ends, login })
+        let (revision, expires_at) = (claims.get("revision")?.as_f64()? as u64, claims.get("exp")?.as_f64()?);
+        Some(Claims { user: claims.get("username")?.as_str()?.to_owned(), revision, expires_at, login })
     }
 }
 
@@ -295,30 +295,30 @@ fn now() -> f64 {
     unix_ms() as f64 / 1000.0
 }
 
-fn stamp(path: Option<&Path>) -> Stamp {
+fn stamp(path: Option<&Path>) -> FileStamp {
     let found = std::fs::metadata(path?).ok()?;
     Some((found.mtime(), found.mtime_nsec(), found.ino(), found.len()))
 }
 
-fn read_keys(method: Method, public: Option<&Path>, private: Option<&Path>) -> Result<Keys, String> {
+fn read_keys(method: SignMethod, public: Option<&Path>, private: Option<&Path>) -> Result<JwtKeys, String> {
     let key = match method {
-        Method::Hmac(algorithm) => {
+        SignMethod::Hmac(algorithm) => {
             let path = private.ok_or("HS methods need priv-key=FILE with the secret")?;
             certs::check_private(path)?;
-            Key::Secret(hmac::Key::new(algorithm, &read(path)?))
+            JwtKey::Secret(hmac::Key::new(algorithm, &read(path)?))
         }
-        Method::KeyPair { scheme, verification, kind } => {
+        SignMethod::KeyPair { scheme, verification, kind } => {
             let signer = private.map(|path| read_private(scheme, kind, path)).transpose()?;
             let (own, signer) = signer.unzip();
             let from_file = public.map(|path| read_public(kind, path)).transpose()?;
             if from_file.as_ref().zip(own.as_ref()).is_some_and(|(from_file, own)| from_file != own) {
                 return Err("pub-key and priv-key do not belong together: use the files of one pair".to_owned());
             }
-            let why = "a key is missing: use pub-key=FILE to check tokens, or priv-key=FILE to issue them";
-            Key::Pair { verification, public: from_file.or(own).ok_or(why)?, signer }
+            let reason = "a key is missing: use pub-key=FILE to check tokens, or priv-key=FILE to issue them";
+            JwtKey::Pair { verification, public: from_file.or(own).ok_or(reason)?, signer }
         }
     };
-    Ok(Keys { key, checked: Mutex::default() })
+    Ok(JwtKeys { key, checked: Mutex::default() })
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, String> {
@@ -338,27 +338,27 @@ fn read_public(kind: KeyKind, path: &Path) -> Result<Vec<u8>, String> {
         }
         _ => None,
     });
-    let shown = path.display();
+    let file = path.display();
     let found = found.ok_or_else(|| {
-        format!("{shown} has no public key in PEM: `openssl pkey -in PRIVATE -pubout -out {shown}` writes one")
+        format!("{file} has no public key in PEM: `openssl pkey -in PRIVATE -pubout -out {file}` writes one")
     })?;
-    public_key(&found, kind).ok_or_else(|| unfit(path, kind))
+    public_key(&found, kind).ok_or_else(|| wrong_key_type(path, kind))
 }
 
 /// The public half of a private key, and the key itself.
 fn read_private(scheme: SignatureScheme, kind: KeyKind, path: &Path) -> Result<(Vec<u8>, Box<dyn Signer>), String> {
-    let key = any_supported_type(&certs::key(path, &read(path)?)?).map_err(|_| unfit(path, kind))?;
+    let key = any_supported_type(&certs::key(path, &read(path)?)?).map_err(|_| wrong_key_type(path, kind))?;
     let public = key.public_key().and_then(|info| public_key(&info, kind));
-    public.zip(key.choose_scheme(&[scheme])).ok_or_else(|| unfit(path, kind))
+    public.zip(key.choose_scheme(&[scheme])).ok_or_else(|| wrong_key_type(path, kind))
 }
 
-fn unfit(path: &Path, (_, kind): KeyKind) -> String {
+fn wrong_key_type(path: &Path, (_, kind): KeyKind) -> String {
     format!("{} is not for this sign-method, which needs {kind}", path.display())
 }
 
 /// The key in a `SubjectPublicKeyInfo`, if it is of this kind.
 fn public_key(info: &[u8], (algorithm, _): KeyKind) -> Option<Vec<u8>> {
-    let mut parts = der::Reader(info).inside(der::SEQUENCE)?;
+    let mut parts = der::DerReader(info).nested(der::SEQUENCE)?;
     if parts.value(der::SEQUENCE)? != algorithm.as_ref() {
         return None;
     }
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn each_way_to_sign() {
+    fn every_sign_method_works() {
         let rsa = "pub-key=@rsa-public.pem,priv-key=@rsa.pem";
         for (methods, keys) in [
             ("RS256 RS384 RS512 PS256 PS384 PS512", rsa),
@@ -397,13 +397,18 @@ mod tests {
         ] {
             for method in methods.split(' ') {
                 let jwt = jwt(&format!("{keys},sign-method={method}")).unwrap();
-                let token = jwt.give("bob", 7, 5, TTL).unwrap();
+                let token = jwt.issue("bob", 7, 5, TTL).unwrap();
                 let read = jwt.read(&token).unwrap();
                 assert_eq!((read.name.as_str(), read.since, read.login.id), ("bob", 7, 5), "{method}");
-                let (said, mark) = token.rsplit_once('.').unwrap();
-                for wrong in
-                    [said, "", "..", &format!("{said}."), &format!("{said}A.{mark}"), &format!("{said}.A{mark}")]
-                {
+                let (payload, mark) = token.rsplit_once('.').unwrap();
+                for wrong in [
+                    payload,
+                    "",
+                    "..",
+                    &format!("{payload}."),
+                    &format!("{payload}A.{mark}"),
+                    &format!("{payload}.A{mark}"),
+                ] {
                     assert!(jwt.read(wrong).is_none(), "{method}: {wrong}");
                 }
             }
@@ -411,45 +416,45 @@ mod tests {
         let checks = jwt("pub-key=@rsa-public.pem,sign-method=RS256").unwrap();
         let signs = jwt("priv-key=@rsa.pem,sign-method=RS256,ttl=1m30s").unwrap();
         assert_eq!(signs.ttl, Duration::from_secs(90));
-        assert!(checks.read(&signs.give("bob", 1, 5, TTL).unwrap()).is_some());
-        assert!(checks.give("bob", 1, 5, TTL).is_none());
+        assert!(checks.read(&signs.issue("bob", 1, 5, TTL).unwrap()).is_some());
+        assert!(checks.issue("bob", 1, 5, TTL).is_none());
     }
 
     #[test]
-    fn what_a_token_may_not_say() {
+    fn invalid_tokens_are_refused() {
         let jwt = jwt("priv-key=@ed.pem,sign-method=EdDSA").unwrap();
         let keys = jwt.keys();
         let token = |header: &str, claims: &str| {
-            let said = format!("{}.{}", BASE64.encode(header), BASE64.encode(claims));
-            let mark = keys.key.sign(said.as_bytes()).unwrap();
-            format!("{said}.{}", BASE64.encode(mark))
+            let payload = format!("{}.{}", BASE64.encode(header), BASE64.encode(claims));
+            let mark = keys.key.sign(payload.as_bytes()).unwrap();
+            format!("{payload}.{}", BASE64.encode(mark))
         };
         let (header, later) = (r#"{"alg":"EdDSA"}"#, unix_ms() / 1000 + 100);
         let claims = |more: &str| format!(r#"{{"username":"bob","revision":3{more}}}"#);
-        let ends = format!(r#","exp":{later}"#);
-        assert!(jwt.read(&token(header, &claims(&ends))).is_some());
+        let expires_at = format!(r#","exp":{later}"#);
+        assert!(jwt.read(&token(header, &claims(&expires_at))).is_some());
         let soon = unix_ms() / 1000 + 3;
-        let of_a_fast_clock = format!(r#"{ends},"iat":{soon},"nbf":{soon}"#);
+        let of_a_fast_clock = format!(r#"{expires_at},"iat":{soon},"nbf":{soon}"#);
         assert!(jwt.read(&token(header, &claims(&of_a_fast_clock))).is_some());
         for (header, more) in [
-            (r#"{"alg":"none"}"#, ends.clone()),
-            (r#"{"alg":"HS256"}"#, ends.clone()),
-            (r#"{"alg":"EdDSA","crit":["x"]}"#, ends.clone()),
+            (r#"{"alg":"none"}"#, expires_at.clone()),
+            (r#"{"alg":"HS256"}"#, expires_at.clone()),
+            (r#"{"alg":"EdDSA","crit":["x"]}"#, expires_at.clone()),
             (header, String::new()),
             (header, r#","exp":1"#.to_owned()),
-            (header, format!(r#"{ends},"nbf":{later}"#)),
+            (header, format!(r#"{expires_at},"nbf":{later}"#)),
         ] {
             assert!(jwt.read(&token(header, &claims(&more))).is_none(), "{header} {more}");
         }
         // The public key is not a secret, so it must not work as one.
-        let said = format!("{}.{}", BASE64.encode(r#"{"alg":"HS256"}"#), BASE64.encode(claims(&ends)));
-        let Key::Pair { public, .. } = &keys.key else { panic!("a key pair") };
-        let mark = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, public), said.as_bytes());
-        assert!(jwt.read(&format!("{said}.{}", BASE64.encode(mark))).is_none());
+        let payload = format!("{}.{}", BASE64.encode(r#"{"alg":"HS256"}"#), BASE64.encode(claims(&expires_at)));
+        let JwtKey::Pair { public, .. } = &keys.key else { panic!("a key pair") };
+        let mark = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, public), payload.as_bytes());
+        assert!(jwt.read(&format!("{payload}.{}", BASE64.encode(mark))).is_none());
     }
 
     #[test]
-    fn wrong_options_say_what_to_do() {
+    fn invalid_options_get_a_helpful_error() {
         for (flag, expected) in [
             ("sign-method=RS256", "pub-key=FILE"),
             ("pub-key=@rsa-public.pem", "sign-method is missing"),
@@ -464,36 +469,36 @@ mod tests {
             ("pub-key=@rsa-public.pem,sign-method=RS256,tll=5m", "unknown option `tll`"),
             ("pub-key=@rsa-public.pem,sign-method=RS256,sign-method=PS256", "given twice"),
         ] {
-            let why = jwt(flag).unwrap_err();
-            assert!(why.contains(expected), "{flag}: {why}");
+            let reason = jwt(flag).unwrap_err();
+            assert!(reason.contains(expected), "{flag}: {reason}");
         }
         assert!(Jwt::of("simple").unwrap().is_none());
         assert!(Jwt::of("simpel").unwrap_err().contains("`simple`"));
     }
 
     #[test]
-    fn changed_keys_are_taken_and_wrong_ones_are_not() {
+    fn changed_keys_are_reloaded_unless_invalid() {
         let directory = tempfile::tempdir().unwrap();
         let key = directory.path().join("key.pem");
         let put = |name: &str| std::fs::write(&key, std::fs::read(format!("{KEYS}/{name}")).unwrap()).unwrap();
         put("ed-public.pem");
         let checks = jwt(&format!("pub-key={},sign-method=EdDSA", key.display())).unwrap();
-        let token = jwt("priv-key=@ed.pem,sign-method=EdDSA").unwrap().give("bob", 1, 5, TTL).unwrap();
+        let token = jwt("priv-key=@ed.pem,sign-method=EdDSA").unwrap().issue("bob", 1, 5, TTL).unwrap();
         let mut modified = std::time::UNIX_EPOCH;
-        let mut look = || {
+        let mut accepts_token = || {
             // Two quick writes may leave the same time on the file.
             modified += Duration::from_secs(1);
             std::fs::File::options().write(true).open(&key).unwrap().set_modified(modified).unwrap();
-            checks.loaded.lock().unwrap().looked = Instant::now().checked_sub(2 * LOOK_AGAIN).unwrap();
+            checks.loaded.lock().unwrap().checked_at = Instant::now().checked_sub(2 * RELOAD_INTERVAL).unwrap();
             checks.read(&token).is_some()
         };
-        assert!(look());
+        assert!(accepts_token());
         put("rsa-public.pem");
-        assert!(look(), "the old key stays in use");
+        assert!(accepts_token(), "the old key stays in use");
         let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
         std::fs::write(&key, other.public_key_pem()).unwrap();
-        assert!(!look());
+        assert!(!accepts_token());
         put("ed-public.pem");
-        assert!(look());
+        assert!(accepts_token());
     }
 }

@@ -27,28 +27,28 @@ use ring::hmac;
 use tenure_machine::User;
 use tokio::sync::oneshot;
 
-use super::Unknown;
-use crate::limits::line::Line;
+use super::AuthError;
+use crate::limits::fair_queue::FairQueue;
 use crate::limits::network;
 use crate::lock;
 
 /// Checks that may wait: about ten seconds of work.
 const WAITING_MAX: usize = 200;
-const KNOWN_MAX: usize = 10_000;
+const VERIFIED_MAX: usize = 10_000;
 /// The priority of the thread: beside a busy one it gets a quarter of a processor. With the lowest
 /// priority, no login would work while the machine is busy.
 const NICE: i32 = 5;
 /// After this many wrong passwords, all counts are halved.
-const WRONG_KEPT: u32 = 4_096;
+const DECAY_AFTER_FAILURES: u32 = 4_096;
 
 /// Stands for all names without a user.
 const NO_USER: &str = "\0";
 
-type Work = Box<dyn FnOnce() + Send>;
+type HashJob = Box<dyn FnOnce() + Send>;
 
 /// The sender of a password: its connection, and the user that it claims to be.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Claim<'a> {
+pub(crate) struct LoginAttempt<'a> {
     pub(crate) peer: Option<SocketAddr>,
     pub(crate) name: &'a str,
 }
@@ -58,11 +58,11 @@ pub(crate) struct Passwords {
     cost: u32,
     /// Wakes the thread for each check. The thread starts with the first password.
     thread: OnceLock<mpsc::Sender<()>>,
-    waiting: Arc<Mutex<Waiting>>,
+    waiting: Arc<Mutex<PasswordQueue>>,
     /// How long the last check took, in microseconds.
     took: AtomicU64,
     /// Digests of users with their right passwords, and the revision that set each password.
-    known: Mutex<HashMap<Vec<u8>, u64>>,
+    verified: Mutex<HashMap<Vec<u8>, u64>>,
     key: hmac::Key,
 }
 
@@ -76,7 +76,7 @@ impl Passwords {
             thread: OnceLock::new(),
             waiting: Arc::default(),
             took: AtomicU64::new(0),
-            known: Mutex::default(),
+            verified: Mutex::default(),
             key: hmac::Key::new(hmac::HMAC_SHA256, &key),
         }
     }
@@ -86,68 +86,73 @@ impl Passwords {
     }
 
     /// The revision that set this password, if it was right before.
-    pub(crate) fn known(&self, name: &str, password: &str) -> Option<u64> {
+    pub(crate) fn verified(&self, name: &str, password: &str) -> Option<u64> {
         let digest = self.digest(name, password);
-        lock(&self.known).get(&digest).copied()
+        lock(&self.verified).get(&digest).copied()
     }
 
     /// Checks a password, and returns the revision that set it.
-    pub(crate) async fn check(&self, claim: Claim<'_>, user: Option<User>, password: &str) -> Result<u64, Unknown> {
-        let name = claim.name;
+    pub(crate) async fn check(
+        &self,
+        attempt: LoginAttempt<'_>,
+        user: Option<User>,
+        password: &str,
+    ) -> Result<u64, AuthError> {
+        let name = attempt.name;
         let since = user.as_ref().map_or(0, |user| user.since);
-        if user.is_some() && self.known(name, password) == Some(since) {
+        if user.is_some() && self.verified(name, password) == Some(since) {
             return Ok(since);
         }
         let is_user = user.is_some();
-        let claim = if is_user { claim } else { Claim { name: NO_USER, ..claim } };
+        let attempt = if is_user { attempt } else { LoginAttempt { name: NO_USER, ..attempt } };
         let hash = user.filter(|user| !user.no_password).map(|user| user.password);
         let (password, cost) = (password.to_owned(), self.cost);
         let digest = self.digest(name, &password);
-        let checked = self.run(claim, move || {
-            let begun = Instant::now();
+        let checked = self.run(attempt, move || {
+            let started = Instant::now();
             let is_right = match hash {
                 Some(hash) => bcrypt::verify(&password, &hash).unwrap_or(false),
                 // This takes as long as for an existing user.
                 None => bcrypt::hash_with_salt(&password, cost, [0; 16]).is_err(),
             };
-            (is_right, begun.elapsed())
+            (is_right, started.elapsed())
         });
         let (is_right, took) = match checked.await {
             // Names without a user are the first to be removed, which would reveal that they have
             // none.
-            Err(Unknown::Busy) if !is_user => {
+            Err(AuthError::Busy) if !is_user => {
                 tokio::time::sleep(Duration::from_micros(self.took.load(Ordering::Relaxed))).await;
-                return Err(Unknown::Password);
+                return Err(AuthError::Password);
             }
             checked => checked?,
         };
         self.took.store(took.as_micros() as u64, Ordering::Relaxed);
         if !is_right {
-            lock(&self.waiting).note_wrong(claim);
-            return Err(Unknown::Password);
+            lock(&self.waiting).record_failure(attempt);
+            return Err(AuthError::Password);
         }
-        let mut known = lock(&self.known);
-        if known.len() >= KNOWN_MAX {
-            known.clear();
+        let mut verified = lock(&self.verified);
+        if verified.len() >= VERIFIED_MAX {
+            verified.clear();
         }
-        known.insert(digest, since);
+        verified.insert(digest, since);
         Ok(since)
     }
 
     /// The hash of a password, as etcd stores it. The same `seed` gives the same hash, so that a
     /// retry is the same request.
-    pub(crate) async fn hash(&self, password: String, seed: [u8; 16]) -> Result<String, Unknown> {
+    pub(crate) async fn hash(&self, password: String, seed: [u8; 16]) -> Result<String, AuthError> {
         let cost = self.cost;
-        let hashed = self.run(Claim::default(), move || bcrypt::hash_with_salt(&password, cost, seed)).await?;
-        hashed.map(|parts| parts.format_for_version(bcrypt::Version::TwoA)).map_err(|_| Unknown::Password)
+        let hashed = self.run(LoginAttempt::default(), move || bcrypt::hash_with_salt(&password, cost, seed)).await?;
+        hashed.map(|parts| parts.format_for_version(bcrypt::Version::TwoA)).map_err(|_| AuthError::Password)
     }
 
     /// Runs `work` when its turn comes.
     async fn run<T: Send + 'static>(
         &self,
-        claim: Claim<'_>,
+        attempt: LoginAttempt<'_>,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Unknown> {
+    ) -> Result<T, AuthError> {
         let (done, is_done) = oneshot::channel();
         let work = move || {
             // If the caller has gone, skip the work.
@@ -155,22 +160,22 @@ impl Passwords {
                 drop(done.send(work()));
             }
         };
-        lock(&self.waiting).add(claim, Box::new(work));
-        self.thread.get_or_init(|| start(self.waiting.clone())).send(()).map_err(|_| Unknown::Busy)?;
+        lock(&self.waiting).add(attempt, Box::new(work));
+        self.thread.get_or_init(|| start(self.waiting.clone())).send(()).map_err(|_| AuthError::Busy)?;
         // If the work was removed from the queue, the sender is dropped.
-        is_done.await.map_err(|_| Unknown::Busy)
+        is_done.await.map_err(|_| AuthError::Busy)
     }
 }
 
 /// Without this thread, every login fails with `Busy`.
-fn start(waiting: Arc<Mutex<Waiting>>) -> mpsc::Sender<()> {
+fn start(waiting: Arc<Mutex<PasswordQueue>>) -> mpsc::Sender<()> {
     let (sender, wakes) = mpsc::channel();
     let run = move || {
         // On Linux a thread has a priority of its own. If this fails, logins are faster, at the
         // expense of others.
         let _ = rustix::process::setpriority_process(None, NICE);
         for () in wakes {
-            let next = lock(&waiting).line.next();
+            let next = lock(&waiting).queue.next();
             if let Some(work) = next {
                 work();
             }
@@ -184,42 +189,42 @@ fn start(waiting: Arc<Mutex<Waiting>>) -> mpsc::Sender<()> {
 
 /// Waiting checks. Connections take turns.
 #[derive(Default)]
-struct Waiting {
-    line: Line<Option<SocketAddr>, Work>,
+struct PasswordQueue {
+    queue: FairQueue<Option<SocketAddr>, HashJob>,
     /// Wrong passwords by the hash of the network, and by that of the name.
-    wrong: HashMap<u64, u32>,
-    wrong_in_all: u32,
+    failures: HashMap<u64, u32>,
+    total_failures: u32,
     hasher: RandomState,
 }
 
-impl std::fmt::Debug for Waiting {
+impl std::fmt::Debug for PasswordQueue {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Waiting")
+        f.write_str("PasswordQueue")
     }
 }
 
-impl Waiting {
+impl PasswordQueue {
     /// Adds work to the queue. If there is too much, the last work in the queue is removed.
-    fn add(&mut self, claim: Claim<'_>, work: Work) {
+    fn add(&mut self, attempt: LoginAttempt<'_>, work: HashJob) {
         // In powers of two: otherwise each wrong password would put new callers behind all waiting
         // ones.
-        let rank = |of: u64| self.wrong.get(&of).map_or(0, |count| 1 + count.ilog2());
-        let [network, name] = self.counted_under(claim).map(rank);
-        self.line.add(claim.peer, 32 * name + network, work, WAITING_MAX);
+        let rank = |of: u64| self.failures.get(&of).map_or(0, |count| 1 + count.ilog2());
+        let [network, name] = self.failure_keys(attempt).map(rank);
+        self.queue.add(attempt.peer, 32 * name + network, work, WAITING_MAX);
     }
 
-    fn counted_under(&self, claim: Claim<'_>) -> [u64; 2] {
-        [self.hasher.hash_one(claim.peer.map(|peer| network(peer.ip()))), self.hasher.hash_one(claim.name)]
+    fn failure_keys(&self, attempt: LoginAttempt<'_>) -> [u64; 2] {
+        [self.hasher.hash_one(attempt.peer.map(|peer| network(peer.ip()))), self.hasher.hash_one(attempt.name)]
     }
 
-    fn note_wrong(&mut self, claim: Claim<'_>) {
-        for of in self.counted_under(claim) {
-            *self.wrong.entry(of).or_default() += 1;
+    fn record_failure(&mut self, attempt: LoginAttempt<'_>) {
+        for of in self.failure_keys(attempt) {
+            *self.failures.entry(of).or_default() += 1;
         }
-        self.wrong_in_all += 1;
-        if self.wrong_in_all == WRONG_KEPT {
-            self.wrong_in_all = 0;
-            self.wrong.retain(|_, count| {
+        self.total_failures += 1;
+        if self.total_failures == DECAY_AFTER_FAILURES {
+            self.total_failures = 0;
+            self.failures.retain(|_, count| {
                 *count /= 2;
                 *count > 0
             });
@@ -239,47 +244,47 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wrong_passwords_keep_no_right_one_out() {
-        let claim = |port: u16, name| Claim { peer: Some(SocketAddr::from(([10, 0, 0, 1], port))), name };
+    fn wrong_passwords_do_not_block_valid_logins() {
+        let attempt = |port: u16, name| LoginAttempt { peer: Some(SocketAddr::from(([10, 0, 0, 1], port))), name };
         let served = Arc::new(Mutex::new(Vec::new()));
-        let mut waiting = Waiting::default();
-        let ask = |waiting: &mut Waiting, claim: Claim<'_>| {
-            let (served, name) = (served.clone(), claim.name.to_owned());
-            waiting.add(claim, Box::new(move || served.lock().unwrap().push(name)));
+        let mut waiting = PasswordQueue::default();
+        let enqueue = |waiting: &mut PasswordQueue, attempt: LoginAttempt<'_>| {
+            let (served, name) = (served.clone(), attempt.name.to_owned());
+            waiting.add(attempt, Box::new(move || served.lock().unwrap().push(name)));
         };
         // A single connection takes all places.
         for _ in 0..2 * WAITING_MAX {
-            ask(&mut waiting, claim(1, "eve"));
+            enqueue(&mut waiting, attempt(1, "eve"));
         }
-        waiting.line.next().unwrap()();
-        ask(&mut waiting, claim(2, "bob"));
-        waiting.line.next().unwrap()();
+        waiting.queue.next().unwrap()();
+        enqueue(&mut waiting, attempt(2, "bob"));
+        waiting.queue.next().unwrap()();
         // The attacker uses a new connection for each password.
-        waiting.note_wrong(claim(1, "eve"));
+        waiting.record_failure(attempt(1, "eve"));
         for port in 0..2 * WAITING_MAX {
-            ask(&mut waiting, claim(100 + port as u16, "eve"));
+            enqueue(&mut waiting, attempt(100 + port as u16, "eve"));
         }
-        ask(&mut waiting, claim(3, "bob"));
-        waiting.line.next().unwrap()();
+        enqueue(&mut waiting, attempt(3, "bob"));
+        waiting.queue.next().unwrap()();
         assert_eq!(*served.lock().unwrap(), ["eve", "bob", "bob"]);
     }
 
     #[tokio::test]
-    async fn a_right_password_is_known_until_it_changes() {
+    async fn a_verified_password_is_cached_until_it_changes() {
         let passwords = Passwords::new(4);
-        let bob = Claim { peer: None, name: "bob" };
+        let bob = LoginAttempt { peer: None, name: "bob" };
         let hash = passwords.hash("secret".to_owned(), [7; 16]).await.unwrap();
         assert!(hash.starts_with("$2a$04$") && hash.len() == 60, "{hash}");
         assert_eq!(passwords.hash("secret".to_owned(), [7; 16]).await.unwrap(), hash);
         let user = |since| Some(User { password: hash.as_str().into(), no_password: false, roles: Vec::new(), since });
-        assert!(matches!(passwords.check(bob, user(3), "wrong").await, Err(Unknown::Password)));
-        assert_eq!(passwords.known("bob", "secret"), None);
+        assert!(matches!(passwords.check(bob, user(3), "wrong").await, Err(AuthError::Password)));
+        assert_eq!(passwords.verified("bob", "secret"), None);
         assert_eq!(passwords.check(bob, user(3), "secret").await.unwrap(), 3);
-        assert_eq!(passwords.known("bob", "secret"), Some(3));
-        assert!(passwords.known("bobs", "ecret").is_none());
+        assert_eq!(passwords.verified("bob", "secret"), Some(3));
+        assert!(passwords.verified("bobs", "ecret").is_none());
         assert!(matches!(
-            passwords.check(Claim { peer: None, name: "eve" }, None, "secret").await,
-            Err(Unknown::Password)
+            passwords.check(LoginAttempt { peer: None, name: "eve" }, None, "secret").await,
+            Err(AuthError::Password)
         ));
         assert_eq!(read_basic("Ym9iOnM6ZWNyZXQ="), Some(("bob".to_owned(), "s:ecret".to_owned())));
         assert_eq!(read_basic("Ym9i"), None);

@@ -18,11 +18,11 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
 use ring::hmac;
-use tenure_machine::Proof;
+use tenure_machine::LoginProof;
 
 use super::jwt::Jwt;
 use crate::clock::unix_ms;
-use crate::core::caller::Login;
+use crate::core::principal::Login;
 use crate::lock;
 use crate::peers::PeerTls;
 
@@ -34,39 +34,39 @@ const USES_MAX: usize = 100_000;
 
 /// The last use of a token, and what the token says.
 #[derive(Debug)]
-struct Use {
+struct TokenUse {
     at: Instant,
-    given: u64,
+    issued_at: u64,
     ttl: Duration,
 }
 
-impl Use {
+impl TokenUse {
     /// True if the token is valid only because of this use. A new token is valid anyway, so a
     /// caller that requests very many tokens does not make the member forget others.
-    fn matters(&self) -> bool {
-        self.at.elapsed() < self.ttl && !is_new(self.given, self.ttl)
+    fn is_needed(&self) -> bool {
+        self.at.elapsed() < self.ttl && !is_new(self.issued_at, self.ttl)
     }
 }
 
 /// True if a token is valid even without a known use. A token from the future was issued with a
 /// wrong clock, and would never expire, so it does not count.
-fn is_new(given: u64, ttl: Duration) -> bool {
-    u128::from(unix_ms().abs_diff(given)) < ttl.as_millis()
+fn is_new(issued_at: u64, ttl: Duration) -> bool {
+    u128::from(unix_ms().abs_diff(issued_at)) < ttl.as_millis()
 }
 
 /// The keys of tokens: the first signs new ones, and those of all are accepted.
 ///
-/// `drawn` is part of the state, and so of every backup. The cluster secrets are in no backup, so
-/// the keys depend on them as well. If members have no common secret, `drawn` is the key.
-pub(super) fn keys(drawn: &[u8], tls: Option<&PeerTls>) -> Vec<hmac::Key> {
-    if drawn.is_empty() {
+/// `state_key` is part of the state, and so of every backup. The cluster secrets are in no backup, so
+/// the keys depend on them as well. If members have no common secret, `state_key` is the key.
+pub(super) fn keys(state_key: &[u8], tls: Option<&PeerTls>) -> Vec<hmac::Key> {
+    if state_key.is_empty() {
         return Vec::new();
     }
     let key = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
-    let Some((tls, secrets)) = tls.and_then(|tls| Some((tls, tls.secrets()?))) else { return vec![key(drawn)] };
+    let Some((tls, secrets)) = tls.and_then(|tls| Some((tls, tls.secrets()?))) else { return vec![key(state_key)] };
     // While a cluster switches to TLS, some members have no secret yet.
-    let shared = tls.takes_plain_text().then(|| key(drawn));
-    let own = secrets.all().map(|secret| key(&secret.derive(&[&b"tenure logins\0"[..], drawn].concat())));
+    let shared = tls.accepts_plain_text().then(|| key(state_key));
+    let own = secrets.all().map(|secret| key(&secret.derive(&[&b"tenure logins\0"[..], state_key].concat())));
     shared.into_iter().chain(own).collect()
 }
 
@@ -77,19 +77,19 @@ pub(crate) struct Tokens {
     /// members can be switched one after another.
     jwt: Option<Jwt>,
     /// By the signatures of the tokens.
-    uses: Mutex<HashMap<Vec<u8>, Use>>,
+    uses: Mutex<HashMap<Vec<u8>, TokenUse>>,
 }
 
-pub(crate) struct Token {
+pub(crate) struct LoginToken {
     pub(crate) name: String,
     /// The revision of access control when it was issued.
     pub(crate) since: u64,
     pub(crate) login: Login,
 }
 
-impl Token {
-    pub(super) fn proof(&self) -> Proof {
-        Proof { since: self.since, login: Some(self.login.id) }
+impl LoginToken {
+    pub(super) fn proof(&self) -> LoginProof {
+        LoginProof { since: self.since, login: Some(self.login.id) }
     }
 }
 
@@ -102,59 +102,64 @@ impl Tokens {
         self.jwt.as_ref()
     }
 
-    /// The time to live of a token, for a caller that requests `asked_ms`.
-    pub(crate) fn ttl(&self, asked_ms: Option<u64>) -> Duration {
-        asked_ms.map_or(self.ttl, |ms| Duration::from_millis(ms).min(TTL_MAX))
+    /// The time to live of a token, for a caller that requests `requested_ms`.
+    pub(crate) fn ttl(&self, requested_ms: Option<u64>) -> Duration {
+        requested_ms.map_or(self.ttl, |ms| Duration::from_millis(ms).min(TTL_MAX))
     }
 
     /// How long an ended login must be remembered: as long as one of its tokens could be used, and
     /// a day more, in which a member that was cut off may have accepted one.
-    pub(crate) fn kept_ms(&self, login: Login) -> u64 {
+    pub(crate) fn revocation_retention_ms(&self, login: Login) -> u64 {
         let longest = self.ttl.max(TTL_MAX).as_millis() as u64;
-        login.left_ms.max(longest).saturating_add(TTL_MAX.as_millis() as u64)
+        login.remaining_ms.max(longest).saturating_add(TTL_MAX.as_millis() as u64)
     }
 
-    pub(crate) fn give(&self, name: &str, since: u64, login: u64, ttl: Duration, key: &hmac::Key) -> String {
-        let said = format!("{}.{since:x}.{:x}.{:x}.{login:x}", BASE64.encode(name), unix_ms(), ttl.as_millis());
-        let mark = hmac::sign(key, said.as_bytes());
-        format!("{said}.{}", BASE64.encode(mark))
+    pub(crate) fn issue(&self, name: &str, since: u64, login: u64, ttl: Duration, key: &hmac::Key) -> String {
+        let payload = format!("{}.{since:x}.{:x}.{:x}.{login:x}", BASE64.encode(name), unix_ms(), ttl.as_millis());
+        let signature = hmac::sign(key, payload.as_bytes());
+        format!("{payload}.{}", BASE64.encode(signature))
     }
 
-    /// Reads a token if it is valid, has not expired and `is_taken` accepts it. A refused token
+    /// Reads a token if it is valid, has not expired and `is_accepted` accepts it. A refused token
     /// does not count as used.
-    pub(crate) fn read(&self, token: &str, keys: &[hmac::Key], is_taken: impl FnOnce(&Token) -> bool) -> Option<Token> {
+    pub(crate) fn read(
+        &self,
+        token: &str,
+        keys: &[hmac::Key],
+        is_accepted: impl FnOnce(&LoginToken) -> bool,
+    ) -> Option<LoginToken> {
         if let Some(found) = self.jwt.as_ref().and_then(|jwt| jwt.read(token)) {
-            return Some(found).filter(is_taken);
+            return Some(found).filter(is_accepted);
         }
-        let (said, mark) = token.rsplit_once('.')?;
-        let mark = BASE64.decode(mark).ok()?;
-        if !keys.iter().any(|key| hmac::verify(key, said.as_bytes(), &mark).is_ok()) {
+        let (payload, signature) = token.rsplit_once('.')?;
+        let signature = BASE64.decode(signature).ok()?;
+        if !keys.iter().any(|key| hmac::verify(key, payload.as_bytes(), &signature).is_ok()) {
             return None;
         }
-        let mut parts = said.split('.');
+        let mut parts = payload.split('.');
         let name = String::from_utf8(BASE64.decode(parts.next()?).ok()?).ok()?;
         let mut number = || u64::from_str_radix(parts.next()?, 16).ok();
-        let (since, given, ttl_ms, login) = (number()?, number()?, number()?, number()?);
+        let (since, issued_at, ttl_ms, login) = (number()?, number()?, number()?, number()?);
         let ttl = Duration::from_millis(ttl_ms);
-        let used = lock(&self.uses).get(&mark).map(|last| last.at);
-        let lives = used.map_or_else(|| is_new(given, ttl), |at| at.elapsed() < ttl);
-        let token = Token { name, since, login: Login::new(login, ttl_ms) };
-        let is_good = lives && is_taken(&token);
+        let used = lock(&self.uses).get(&signature).map(|last| last.at);
+        let lives = used.map_or_else(|| is_new(issued_at, ttl), |at| at.elapsed() < ttl);
+        let token = LoginToken { name, since, login: Login::new(login, ttl_ms) };
+        let is_good = lives && is_accepted(&token);
         is_good.then(|| {
-            self.note(mark, Use { at: Instant::now(), given, ttl });
+            self.record_use(signature, TokenUse { at: Instant::now(), issued_at, ttl });
             token
         })
     }
 
-    fn note(&self, mark: Vec<u8>, last: Use) {
+    fn record_use(&self, signature: Vec<u8>, last: TokenUse) {
         let mut uses = lock(&self.uses);
         if uses.len() >= USES_MAX {
-            uses.retain(|_, last| last.matters());
+            uses.retain(|_, last| last.is_needed());
             if uses.len() >= USES_MAX {
                 uses.clear();
             }
         }
-        uses.insert(mark, last);
+        uses.insert(signature, last);
     }
 }
 
@@ -164,7 +169,7 @@ mod tests {
 
     use super::*;
     use crate::certs::authority::ClusterSecret;
-    use crate::peers::LIFE;
+    use crate::peers::CERT_LIFETIME;
 
     #[test]
     fn a_backup_is_not_enough_to_make_a_token() {
@@ -173,14 +178,14 @@ mod tests {
         let [old, new] = [7, 8].map(|byte| ClusterSecret::for_tests([byte; 32]).to_text());
         let tls_with = |secrets: &str| {
             std::fs::write(&file, secrets).unwrap();
-            PeerTls::of_secret(file.clone(), MemberId(1), LIFE).unwrap()
+            PeerTls::of_secret(file.clone(), MemberId(1), CERT_LIFETIME).unwrap()
         };
         let tokens = Tokens::new(Duration::from_secs(3600), None);
-        let give = |tls: Option<&PeerTls>| tokens.give("root", 7, 5, tokens.ttl(None), &keys(b"drawn", tls)[0]);
+        let issue = |tls: Option<&PeerTls>| tokens.issue("root", 7, 5, tokens.ttl(None), &keys(b"drawn", tls)[0]);
         let read = |token: &str, tls: &PeerTls| tokens.read(token, &keys(b"drawn", Some(tls)), |_| true).is_some();
         let tls = tls_with(&old);
-        assert!(!read(&give(None), &tls));
-        let token = give(Some(&tls));
+        assert!(!read(&issue(None), &tls));
+        let token = issue(Some(&tls));
         assert!(read(&token, &tls));
         // Logins survive while the secret is being changed.
         assert!(read(&token, &tls_with(&format!("{new}\n{old}"))));
@@ -188,39 +193,39 @@ mod tests {
     }
 
     #[test]
-    fn who_gets_very_many_tokens_has_nobody_logged_out() {
+    fn issuing_many_tokens_logs_out_no_other_user() {
         let tokens = Tokens::new(Duration::from_secs(3600), None);
-        let used = |given| Use { at: Instant::now(), given, ttl: tokens.ttl };
-        tokens.note(b"old".to_vec(), used(0));
+        let used = |issued_at| TokenUse { at: Instant::now(), issued_at, ttl: tokens.ttl };
+        tokens.record_use(b"old".to_vec(), used(0));
         for number in 0..=USES_MAX {
-            tokens.note(number.to_le_bytes().to_vec(), used(unix_ms()));
+            tokens.record_use(number.to_le_bytes().to_vec(), used(unix_ms()));
         }
         assert!(tokens.uses.lock().unwrap().contains_key(&b"old"[..]));
     }
 
     #[test]
-    fn a_token_is_its_users_for_as_long_as_it_is_used() {
+    fn a_token_stays_valid_while_it_is_used() {
         let tokens = Tokens::new(Duration::from_secs(1000), None);
         let [key, other] = [b"key", b"not"].map(|key| hmac::Key::new(hmac::HMAC_SHA256, key));
-        let token = tokens.give("bob", 7, 5, tokens.ttl(None), &key);
-        let read = |token: &str, keys: &[hmac::Key], is_taken: bool| {
-            let read = tokens.read(token, keys, |_| is_taken);
+        let token = tokens.issue("bob", 7, 5, tokens.ttl(None), &key);
+        let read = |token: &str, keys: &[hmac::Key], is_accepted: bool| {
+            let read = tokens.read(token, keys, |_| is_accepted);
             read.map(|token| (token.name, token.since, token.login.id))
         };
         let keys = [other, key];
         assert_eq!(read(&token, &keys, true), Some(("bob".to_owned(), 7, 5)));
         assert_eq!(read(&token, &keys[..1], true), None);
         assert_eq!(read(&token, &[], true), None);
-        let (said, mark) = token.rsplit_once('.').unwrap();
-        for wrong in ["", ".", "x.y", &format!("{said}0.{mark}"), said, &token[..token.len() - 1]] {
+        let (payload, signature) = token.rsplit_once('.').unwrap();
+        for wrong in ["", ".", "x.y", &format!("{payload}0.{signature}"), payload, &token[..token.len() - 1]] {
             assert_eq!(read(wrong, &keys, true), None, "{wrong}");
         }
         // The same token as if it had been issued in 1970, and used ever since.
-        let said = format!("{}.7.0.{:x}.5", BASE64.encode("bob"), tokens.ttl.as_millis());
-        let mark = hmac::sign(&keys[1], said.as_bytes());
-        let token = format!("{said}.{}", BASE64.encode(mark));
+        let payload = format!("{}.7.0.{:x}.5", BASE64.encode("bob"), tokens.ttl.as_millis());
+        let signature = hmac::sign(&keys[1], payload.as_bytes());
+        let token = format!("{payload}.{}", BASE64.encode(signature));
         assert_eq!(read(&token, &keys, true), None, "no use is known yet");
-        tokens.note(mark.as_ref().to_vec(), Use { at: Instant::now(), given: 0, ttl: tokens.ttl });
+        tokens.record_use(signature.as_ref().to_vec(), TokenUse { at: Instant::now(), issued_at: 0, ttl: tokens.ttl });
         let pass_time = || lock(&tokens.uses).values_mut().for_each(|last| last.at -= Duration::from_secs(400));
         for _ in 0..4 {
             pass_time();

@@ -29,7 +29,7 @@ const SECRETS_MAX: usize = 4;
 /// The host name in the certificates of all members. No machine has this name.
 pub(crate) const MEMBER_NAME: &str = "member.tenure.internal";
 /// Certificates cannot contain a time after the year 9999.
-const LATEST: Duration = Duration::from_secs(250_000_000_000);
+const TIME_MAX: Duration = Duration::from_secs(250_000_000_000);
 
 /// The secret that only the members of a cluster know.
 #[derive(Clone, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl std::fmt::Debug for ClusterSecret {
 }
 
 impl ClusterSecret {
-    pub fn draw() -> Result<Self, getrandom::Error> {
+    pub fn generate() -> Result<Self, getrandom::Error> {
         let mut secret = [0; 32];
         getrandom::fill(&mut secret)?;
         Ok(Self(secret))
@@ -104,8 +104,8 @@ impl Secrets {
         }
     }
 
-    pub(crate) fn draw() -> Result<Self, getrandom::Error> {
-        Ok(Self(vec![ClusterSecret::draw()?]))
+    pub(crate) fn generate() -> Result<Self, getrandom::Error> {
+        Ok(Self(vec![ClusterSecret::generate()?]))
     }
 
     pub(crate) fn to_text(&self) -> String {
@@ -146,32 +146,32 @@ impl Authority {
         let key =
             AuthorityKey::try_from(pair.public_key_raw()).map_err(|_| "the key has the wrong length".to_owned())?;
         let mut params = CertificateParams::default();
-        params.distinguished_name = named(name(&key));
+        params.distinguished_name = distinguished_name(name(&key));
         Ok(Self { issuer: Issuer::new(params, pair), key })
     }
 
     /// The number that identifies the cluster in certificates.
-    pub(crate) fn mark(&self) -> u64 {
-        mark(&self.key)
+    pub(crate) fn fingerprint(&self) -> u64 {
+        fingerprint(&self.key)
     }
 
-    /// A new key with a certificate for a member. Clocks differ, so it is valid for `life` before
+    /// A new key with a certificate for a member. Clocks differ, so it is valid for `lifetime` before
     /// and after `now`, which counts from 1970.
     pub(crate) fn certificate(
         &self,
         member: MemberId,
         now: Duration,
-        life: Duration,
+        lifetime: Duration,
     ) -> Result<(CertificateDer<'static>, PrivateKeyDer<'static>), rcgen::Error> {
         let key = KeyPair::generate_for(&PKCS_ED25519)?;
         let mut params = CertificateParams::default();
-        params.distinguished_name = named(format!("Tenure member {:016x}", member.0));
-        let uri = format!("tenure://{:016x}/member/{:016x}", mark(&self.key), member.0);
+        params.distinguished_name = distinguished_name(format!("Tenure member {:016x}", member.0));
+        let uri = format!("tenure://{:016x}/member/{:016x}", fingerprint(&self.key), member.0);
         params.subject_alt_names = vec![SanType::DnsName(MEMBER_NAME.try_into()?), SanType::URI(uri.try_into()?)];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let (epoch, now) = (rcgen::date_time_ymd(1970, 1, 1), now.min(LATEST));
-        params.not_before = epoch + now.saturating_sub(life);
-        params.not_after = epoch + (now + life);
+        let (epoch, now) = (rcgen::date_time_ymd(1970, 1, 1), now.min(TIME_MAX));
+        params.not_before = epoch + now.saturating_sub(lifetime);
+        params.not_after = epoch + (now + lifetime);
         let certificate = params.signed_by(&key, &self.issuer)?;
         Ok((certificate.der().clone(), PrivatePkcs8KeyDer::from(key.serialize_der()).into()))
     }
@@ -179,13 +179,13 @@ impl Authority {
 
 /// The id and the PEM of a root that belongs to the cluster, and whose key never signs another
 /// certificate.
-pub(crate) fn idle_root(secret: &ClusterSecret) -> Result<(String, String), String> {
+pub(crate) fn unused_root(secret: &ClusterSecret) -> Result<(String, String), String> {
     let authority = Authority::of(&ClusterSecret(secret.derive(b"tenure idle root")))?;
     let mut params = CertificateParams::default();
-    params.distinguished_name = named(name(&authority.key));
+    params.distinguished_name = distinguished_name(name(&authority.key));
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Constrained(0));
     let certificate = params.self_signed(authority.issuer.key()).map_err(|error| error.to_string())?;
-    Ok((format!("{:016x}", authority.mark()), certificate.pem()))
+    Ok((format!("{:016x}", authority.fingerprint()), certificate.pem()))
 }
 
 /// The member that a certificate was made for; `None` if it is for something else.
@@ -213,14 +213,14 @@ fn anchor(key: &AuthorityKey) -> TrustAnchor<'static> {
 
 /// Each authority has its own name, so that a certificate of another cluster is recognized.
 fn name(key: &AuthorityKey) -> String {
-    format!("Tenure cluster {:016x}", mark(key))
+    format!("Tenure cluster {:016x}", fingerprint(key))
 }
 
-fn mark(key: &AuthorityKey) -> u64 {
-    key[..8].iter().fold(0, |mark, byte| mark << 8 | u64::from(*byte))
+fn fingerprint(key: &AuthorityKey) -> u64 {
+    key[..8].iter().fold(0, |fingerprint, byte| fingerprint << 8 | u64::from(*byte))
 }
 
-fn named(name: String) -> DistinguishedName {
+fn distinguished_name(name: String) -> DistinguishedName {
     let mut all = DistinguishedName::new();
     all.push(DnType::CommonName, name);
     all

@@ -13,9 +13,9 @@ pub(crate) const SET: u8 = 0x31;
 
 /// Values, one after the other.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
+pub(crate) struct DerReader<'a>(pub(crate) &'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> DerReader<'a> {
     /// Returns the next value if it has this tag. Otherwise it is not read.
     pub(crate) fn value(&mut self, tag: u8) -> Option<&'a [u8]> {
         let mut ahead = *self;
@@ -25,13 +25,13 @@ impl<'a> Reader<'a> {
     }
 
     /// The same, for a value that contains others.
-    pub(crate) fn inside(&mut self, tag: u8) -> Option<Self> {
+    pub(crate) fn nested(&mut self, tag: u8) -> Option<Self> {
         self.value(tag).map(Self)
     }
 }
 
 /// Ends at the first unreadable value.
-impl<'a> Iterator for Reader<'a> {
+impl<'a> Iterator for DerReader<'a> {
     type Item = (u8, &'a [u8]);
 
     fn next(&mut self) -> Option<Self::Item> {

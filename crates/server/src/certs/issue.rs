@@ -23,11 +23,11 @@ use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
 use super::authority::{Authority, ClusterSecret, Secrets};
-use super::{Parts, Revoked, chain, hex, read};
+use super::{CertFields, RevocationList, chain, hex, read};
 use crate::clock::unix_ms;
 
 /// Clocks may be behind by this much.
-const BEHIND: Duration = Duration::from_secs(24 * 3600);
+const CLOCK_SKEW: Duration = Duration::from_secs(24 * 3600);
 /// All characters of a name that a URI has as `%XX`.
 const IN_URI: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'@');
 /// The limit of names in a certificate.
@@ -37,17 +37,17 @@ const NAMES_MAX: usize = 128;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     Client,
-    Door,
+    Server,
     Member,
 }
 
 impl Role {
     /// The role in one of the names of a certificate.
-    pub(super) fn of_mark(name: &str) -> Option<Self> {
+    pub(super) fn of_uri(name: &str) -> Option<Self> {
         let (_, role) = name.strip_prefix("tenure://")?.split_once('/')?;
         match role.split('/').next()? {
             "client" => Some(Self::Client),
-            "door" => Some(Self::Door),
+            "door" => Some(Self::Server),
             "member" => Some(Self::Member),
             _ => None,
         }
@@ -58,7 +58,7 @@ impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Client => "a client",
-            Self::Door => "the client port of members",
+            Self::Server => "the client port of members",
             Self::Member => "connections between members",
         })
     }
@@ -70,28 +70,28 @@ impl fmt::Display for Role {
 pub struct CertsError(String);
 
 /// The authority for callers and doors.
-pub(crate) struct DoorAuthority {
+pub(crate) struct ClientPortAuthority {
     issuer: Issuer<'static, KeyPair>,
     /// The same for all who have the secret, except for its signature.
     root: CertificateDer<'static>,
     root_pem: String,
-    mark: u64,
+    fingerprint: u64,
 }
 
-impl DoorAuthority {
+impl ClientPortAuthority {
     pub(crate) fn of(secret: &ClusterSecret) -> Result<Self, String> {
         let unusable = |error: rcgen::Error| format!("cannot derive a key from the secret: {error}");
-        let mark = Authority::of(secret)?.mark();
+        let fingerprint = Authority::of(secret)?.fingerprint();
         let key = key_pair(secret).ok_or("cannot derive a key from the secret")?;
         let mut params = CertificateParams::default();
-        params.distinguished_name = named(&format!("Tenure cluster {mark:016x}, clients"));
+        params.distinguished_name = distinguished_name(&format!("Tenure cluster {fingerprint:016x}, clients"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.serial_number = Some(SerialNumber::from(1_u64));
         (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2120, 1, 1));
         let root = params.self_signed(&key).map_err(unusable)?;
         let (root, root_pem) = (root.der().clone(), root.pem());
-        Ok(Self { issuer: Issuer::new(params, key), root, root_pem, mark })
+        Ok(Self { issuer: Issuer::new(params, key), root, root_pem, fingerprint })
     }
 
     /// Accepts all certificates that are made here, whatever their role is.
@@ -100,35 +100,35 @@ impl DoorAuthority {
     }
 
     /// A new key with a certificate for a door with these names and addresses.
-    pub(crate) fn door(
+    pub(crate) fn server_certificate(
         &self,
         hosts: &[String],
         now: Duration,
-        life: Duration,
+        lifetime: Duration,
     ) -> Result<(CertificateDer<'static>, PrivateKeyDer<'static>), String> {
-        let (certificate, key) = self.make(Role::Door, "Tenure", hosts, now, life)?;
+        let (certificate, key) = self.issue(Role::Server, "Tenure", hosts, now, lifetime)?;
         Ok((certificate.der().clone(), PrivatePkcs8KeyDer::from(key.serialize_der()).into()))
     }
 
-    fn make(
+    fn issue(
         &self,
         role: Role,
         name: &str,
         hosts: &[String],
         now: Duration,
-        life: Duration,
+        lifetime: Duration,
     ) -> Result<(rcgen::Certificate, KeyPair), String> {
         let failed = |error: rcgen::Error| format!("no certificate can be made: {error}");
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let mut params = CertificateParams::default();
-        params.distinguished_name = named(name);
-        let (mark, usage) = match role {
+        params.distinguished_name = distinguished_name(name);
+        let (uri_path, usage) = match role {
             Role::Client => {
                 (format!("client/{}", utf8_percent_encode(name, IN_URI)), ExtendedKeyUsagePurpose::ClientAuth)
             }
             _ => ("door".to_owned(), ExtendedKeyUsagePurpose::ServerAuth),
         };
-        let uri = format!("tenure://{:016x}/{mark}", self.mark);
+        let uri = format!("tenure://{:016x}/{uri_path}", self.fingerprint);
         for host in hosts {
             let wrong = |_| format!("`{host}` is neither a name nor an address that a certificate can have");
             params.subject_alt_names.push(match host.parse::<IpAddr>() {
@@ -141,8 +141,8 @@ impl DoorAuthority {
         params.extended_key_usages = vec![usage];
         params.use_authority_key_identifier_extension = true;
         let epoch = date_time_ymd(1970, 1, 1);
-        params.not_before = epoch + now.saturating_sub(BEHIND);
-        params.not_after = epoch + (now + life);
+        params.not_before = epoch + now.saturating_sub(CLOCK_SKEW);
+        params.not_after = epoch + (now + lifetime);
         let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?;
         Ok((certificate, key))
     }
@@ -164,7 +164,7 @@ fn key_pair(secret: &ClusterSecret) -> Option<KeyPair> {
     KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(der), &PKCS_ECDSA_P256_SHA256).ok()
 }
 
-fn named(name: &str) -> DistinguishedName {
+fn distinguished_name(name: &str) -> DistinguishedName {
     let mut all = DistinguishedName::new();
     all.push(DnType::CommonName, name);
     all
@@ -181,14 +181,14 @@ pub struct CertFiles {
 /// Makes and revokes certificates for people, with the secrets of a cluster.
 pub struct Certs {
     /// The first makes certificates. Those of all are accepted.
-    authorities: Vec<DoorAuthority>,
+    authorities: Vec<ClientPortAuthority>,
 }
 
 impl Certs {
     /// `secrets` is the content of the file `cluster-secret`.
     pub fn new(secrets: &str) -> Result<Self, CertsError> {
         let secrets = Secrets::parse(secrets).map_err(CertsError)?;
-        let authorities = secrets.all().map(DoorAuthority::of).collect::<Result<_, _>>().map_err(CertsError)?;
+        let authorities = secrets.all().map(ClientPortAuthority::of).collect::<Result<_, _>>().map_err(CertsError)?;
         Ok(Self { authorities })
     }
 
@@ -198,38 +198,38 @@ impl Certs {
     }
 
     /// A certificate for the client with this name.
-    pub fn client(&self, name: &str, life: Duration) -> Result<CertFiles, CertsError> {
+    pub fn client(&self, name: &str, lifetime: Duration) -> Result<CertFiles, CertsError> {
         if name.is_empty() || name.len() > 64 || name.chars().any(char::is_control) {
             return Err(CertsError("the name of a client must have 1 to 64 characters".to_owned()));
         }
-        self.make(Role::Client, name, &[], life)
+        self.issue(Role::Client, name, &[], lifetime)
     }
 
     /// A certificate for a server that clients reach by these names and addresses.
-    pub fn door(&self, hosts: &[String], life: Duration) -> Result<CertFiles, CertsError> {
+    pub fn server(&self, hosts: &[String], lifetime: Duration) -> Result<CertFiles, CertsError> {
         match hosts {
             [] => Err(CertsError("name at least one host by which clients reach the server".to_owned())),
-            [first, ..] if hosts.len() <= NAMES_MAX => self.make(Role::Door, first, hosts, life),
+            [first, ..] if hosts.len() <= NAMES_MAX => self.issue(Role::Server, first, hosts, lifetime),
             _ => Err(CertsError(format!("a certificate has at most {NAMES_MAX} names"))),
         }
     }
 
-    fn make(&self, role: Role, name: &str, hosts: &[String], life: Duration) -> Result<CertFiles, CertsError> {
-        let (cert, key) = self.authorities[0].make(role, name, hosts, now(), life).map_err(CertsError)?;
+    fn issue(&self, role: Role, name: &str, hosts: &[String], lifetime: Duration) -> Result<CertFiles, CertsError> {
+        let (cert, key) = self.authorities[0].issue(role, name, hosts, now(), lifetime).map_err(CertsError)?;
         Ok(CertFiles { cert: cert.pem(), key: key.serialize_pem(), ca: self.ca() })
     }
 
     /// Adds the certificates of a file to a revocation list, which may not exist yet. Returns the
     /// new list, and the owner and serial number of each certificate.
     pub fn revoke(&self, list: &Path, certificates: &Path) -> Result<(String, Vec<String>), CertsError> {
-        let mut revoked = Revoked::default();
+        let mut revoked = RevocationList::default();
         if list.exists() {
             revoked.add(list, &read(list).map_err(CertsError)?).map_err(CertsError)?;
         }
         let pem = read(certificates).map_err(CertsError)?;
         let (mut added, file) = (Vec::new(), certificates.display());
         for certificate in chain(certificates, &pem).map_err(CertsError)? {
-            let parts = Parts::of(&certificate).ok_or_else(|| CertsError(format!("{file} cannot be read")))?;
+            let parts = CertFields::of(&certificate).ok_or_else(|| CertsError(format!("{file} cannot be read")))?;
             if !self.authorities.iter().any(|authority| authority.subject() == Some(parts.issuer)) {
                 return Err(CertsError(format!(
                     "{file} was not made by this cluster's own authority: get a revocation list from its issuer, and use that with --client-crl-file"
@@ -237,8 +237,8 @@ impl Certs {
             }
             // Its file is next to the others, and matches `*.crt` too.
             if parts.subject == parts.issuer {
-                let why = "is the authority itself, and without it no client could connect: do not revoke it";
-                return Err(CertsError(format!("{file} {why}")));
+                let reason = "is the authority itself, and without it no client could connect: do not revoke it";
+                return Err(CertsError(format!("{file} {reason}")));
             }
             let owner = super::common_name(parts.subject).unwrap_or_default();
             added.push(format!("{owner} ({})", hex(parts.serial)));
@@ -249,13 +249,13 @@ impl Certs {
     }
 }
 
-impl DoorAuthority {
+impl ClientPortAuthority {
     /// Its name, as in the certificates that it has made.
     fn subject(&self) -> Option<&[u8]> {
-        Some(Parts::of(&self.root)?.subject)
+        Some(CertFields::of(&self.root)?.subject)
     }
 
-    fn revocation_list(&self, revoked: &Revoked) -> Result<String, String> {
+    fn revocation_list(&self, revoked: &RevocationList) -> Result<String, String> {
         let failed = |error: rcgen::Error| format!("no revocation list can be made: {error}");
         let now = date_time_ymd(1970, 1, 1) + now();
         let one = |serial: &[u8]| RevokedCertParams {
@@ -285,7 +285,7 @@ fn now() -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::certs::Facts;
+    use crate::certs::CertInfo;
 
     /// Clients keep the authority in files for years, so the key that is derived from a secret must
     /// not change.
@@ -298,25 +298,25 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_says_whose_it_is_and_what_for() {
+    fn a_certificate_states_its_owner_and_role() {
         let certs = Certs::new(&ClusterSecret::for_tests([7; 32]).to_text()).unwrap();
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("cert");
         let read = |files: CertFiles| {
             std::fs::write(&file, files.cert).unwrap();
-            Facts::read(&file).unwrap().remove(0)
+            CertInfo::read(&file).unwrap().remove(0)
         };
         let hour = Duration::from_secs(3600);
         let facts = read(certs.client("j\u{f6}rg/ops", hour).unwrap());
         assert_eq!((&*facts.owner, facts.role), ("j\u{f6}rg/ops", Some(Role::Client)));
         assert!(facts.names[0].ends_with("/client/j%C3%B6rg%2Fops"), "{:?}", facts.names);
         assert_eq!(facts.not_after - facts.not_before, 25 * 3600);
-        let facts = read(certs.door(&["a.example".to_owned(), "::1".to_owned()], hour).unwrap());
+        let facts = read(certs.server(&["a.example".to_owned(), "::1".to_owned()], hour).unwrap());
         assert_eq!(
             (&facts.names[..2], facts.role),
-            (&["a.example".to_owned(), "::1".to_owned()][..], Some(Role::Door))
+            (&["a.example".to_owned(), "::1".to_owned()][..], Some(Role::Server))
         );
-        assert!(certs.client("", hour).is_err() && certs.door(&[], hour).is_err());
+        assert!(certs.client("", hour).is_err() && certs.server(&[], hour).is_err());
     }
 
     /// An authority of another system may sign any name.
@@ -324,14 +324,14 @@ mod tests {
     fn no_certificate_has_the_name_of_members() {
         let certs = Certs::new(&ClusterSecret::for_tests([7; 32]).to_text()).unwrap();
         for (name, owner) in [("ann", Some("ann")), (tenure_machine::SYSTEM, None)] {
-            let files = certs.make(Role::Client, name, &[], Duration::from_secs(60)).unwrap();
+            let files = certs.issue(Role::Client, name, &[], Duration::from_secs(60)).unwrap();
             let all = chain(Path::new("cert"), files.cert.as_bytes()).unwrap();
             assert_eq!(crate::certs::owner(&all[0]).as_deref(), owner);
         }
     }
 
     #[test]
-    fn a_revocation_list_grows_and_knows_its_issuer() {
+    fn a_revocation_list_grows_and_checks_the_issuer() {
         let certs = Certs::new(&ClusterSecret::for_tests([7; 32]).to_text()).unwrap();
         let directory = tempfile::tempdir().unwrap();
         let (list, cert) = (directory.path().join("list"), directory.path().join("cert"));
@@ -343,7 +343,7 @@ mod tests {
                 std::fs::write(&list, certs.revoke(&list, &cert).unwrap().0).unwrap();
             }
         }
-        let mut revoked = Revoked::default();
+        let mut revoked = RevocationList::default();
         revoked.add(&list, &std::fs::read(&list).unwrap()).unwrap();
         assert_eq!(all.iter().map(|one| revoked.has(one)).collect::<Vec<_>>(), [true, true, false]);
         let other = Certs::new(&ClusterSecret::for_tests([8; 32]).to_text()).unwrap();

@@ -8,7 +8,7 @@
 
 pub(crate) mod authority;
 pub(crate) mod der;
-pub(crate) mod ends;
+pub(crate) mod expiry;
 mod issue;
 
 use std::collections::HashSet;
@@ -26,8 +26,8 @@ use tokio_rustls::rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme, client,
 };
 
-use self::der::Reader;
-pub(crate) use self::issue::DoorAuthority;
+use self::der::DerReader;
+pub(crate) use self::issue::ClientPortAuthority;
 pub use self::issue::{CertFiles, Certs, CertsError, Role};
 
 /// Object identifiers in DER.
@@ -36,7 +36,7 @@ const ALTERNATIVE_NAMES: &[u8] = &[0x55, 0x1d, 0x11];
 
 /// Certificates in the order of the file.
 pub(crate) fn chain(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let wrong = |why: &dyn fmt::Display| format!("{} holds no certificate in PEM: {why}", file.display());
+    let wrong = |reason: &dyn fmt::Display| format!("{} holds no certificate in PEM: {reason}", file.display());
     let found: Vec<_> = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().map_err(|error| wrong(&error))?;
     if found.is_empty() { Err(wrong(&"the file has none")) } else { Ok(found) }
 }
@@ -55,18 +55,18 @@ pub(crate) fn own_chain(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'s
 
 /// The version of X.509. Unreadable certificates are refused elsewhere.
 fn version(certificate: &[u8]) -> u8 {
-    let body = Reader(certificate).inside(der::SEQUENCE).and_then(|mut whole| whole.inside(der::SEQUENCE));
+    let body = DerReader(certificate).nested(der::SEQUENCE).and_then(|mut whole| whole.nested(der::SEQUENCE));
     let Some(mut body) = body else { return 3 };
     // The first version is left out, and the others count from zero.
-    let number = body.inside(0xa0).and_then(|mut version| version.value(der::INTEGER));
+    let number = body.nested(0xa0).and_then(|mut version| version.value(der::INTEGER));
     number.and_then(<[u8]>::last).map_or(1, |number| number.saturating_add(1))
 }
 
 /// Refuses a file with a private key that every user of this machine can read.
 pub(crate) fn check_private(file: &Path) -> Result<(), String> {
-    let everybody_reads = |found: Metadata| found.is_file() && found.mode() & 0o004 != 0;
+    let is_world_readable = |found: Metadata| found.is_file() && found.mode() & 0o004 != 0;
     // A missing file is refused when it is read.
-    if !std::fs::metadata(file).is_ok_and(everybody_reads) {
+    if !std::fs::metadata(file).is_ok_and(is_world_readable) {
         return Ok(());
     }
     let file = file.display();
@@ -102,16 +102,16 @@ pub(crate) fn roots(file: &Path, pem: &[u8]) -> Result<RootCertStore, String> {
 }
 
 /// Issuer and serial number.
-type Certificate = (Box<[u8]>, Box<[u8]>);
+type CertId = (Box<[u8]>, Box<[u8]>);
 
 /// Certificates that were revoked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Revoked(HashSet<Certificate>);
+pub(crate) struct RevocationList(HashSet<CertId>);
 
-impl Revoked {
+impl RevocationList {
     /// Adds the lists in a file: several in PEM, or one in DER.
     pub(crate) fn add(&mut self, file: &Path, bytes: &[u8]) -> Result<(), String> {
-        let wrong = |why: &dyn fmt::Display| format!("{} holds no revocation list: {why}", file.display());
+        let wrong = |reason: &dyn fmt::Display| format!("{} holds no revocation list: {reason}", file.display());
         let is_pem = bytes.windows(11).any(|word| word == b"-----BEGIN ");
         let lists: Vec<CertificateRevocationListDer<'_>> = match is_pem {
             true => CertificateRevocationListDer::pem_slice_iter(bytes)
@@ -129,7 +129,7 @@ impl Revoked {
     }
 
     fn add_one(&mut self, list: &[u8]) -> Option<()> {
-        let mut list = Reader(list).inside(der::SEQUENCE)?.inside(der::SEQUENCE)?;
+        let mut list = DerReader(list).nested(der::SEQUENCE)?.nested(der::SEQUENCE)?;
         // The version, which the first version leaves out.
         list.value(der::INTEGER);
         list.value(der::SEQUENCE)?;
@@ -138,8 +138,8 @@ impl Revoked {
         list.next()?;
         let _ = list.value(der::UTC_TIME).or_else(|| list.value(der::GENERALIZED_TIME));
         // This part is missing if nothing was revoked.
-        for (tag, entry) in list.inside(der::SEQUENCE).unwrap_or(Reader(&[])) {
-            let serial = (tag == der::SEQUENCE).then(|| Reader(entry).value(der::INTEGER)).flatten()?;
+        for (tag, entry) in list.nested(der::SEQUENCE).unwrap_or(DerReader(&[])) {
+            let serial = (tag == der::SEQUENCE).then(|| DerReader(entry).value(der::INTEGER)).flatten()?;
             self.0.insert((issuer.into(), serial.into()));
         }
         Some(())
@@ -150,7 +150,7 @@ impl Revoked {
             return false;
         }
         // Unreadable certificates are refused elsewhere.
-        let Some(parts) = Parts::of(certificate) else { return false };
+        let Some(parts) = CertFields::of(certificate) else { return false };
         self.0.contains(&(Box::from(parts.issuer), Box::from(parts.serial)))
     }
 
@@ -162,12 +162,12 @@ impl Revoked {
 
 /// Checks the certificates of callers: their authority, and whether they were revoked.
 #[derive(Debug)]
-pub(crate) struct Callers {
+pub(crate) struct ClientVerifier {
     pub(crate) inner: Arc<dyn ClientCertVerifier>,
-    pub(crate) revoked: Revoked,
+    pub(crate) revoked: RevocationList,
 }
 
-impl ClientCertVerifier for Callers {
+impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
         self.inner.client_auth_mandatory()
     }
@@ -213,42 +213,42 @@ impl ClientCertVerifier for Callers {
 }
 
 /// The fields of a certificate, without their DER headers.
-struct Parts<'a> {
+struct CertFields<'a> {
     serial: &'a [u8],
     issuer: &'a [u8],
-    validity: Reader<'a>,
+    validity: DerReader<'a>,
     subject: &'a [u8],
-    rest: Reader<'a>,
+    rest: DerReader<'a>,
 }
 
-impl<'a> Parts<'a> {
+impl<'a> CertFields<'a> {
     fn of(certificate: &'a [u8]) -> Option<Self> {
-        let mut body = Reader(certificate).inside(der::SEQUENCE)?.inside(der::SEQUENCE)?;
+        let mut body = DerReader(certificate).nested(der::SEQUENCE)?.nested(der::SEQUENCE)?;
         // The version, which the first version leaves out.
         body.value(0xa0);
         let serial = body.value(der::INTEGER)?;
         body.value(der::SEQUENCE)?;
         let issuer = body.value(der::SEQUENCE)?;
-        let validity = body.inside(der::SEQUENCE)?;
+        let validity = body.nested(der::SEQUENCE)?;
         let subject = body.value(der::SEQUENCE)?;
         Some(Self { serial, issuer, validity, subject, rest: body })
     }
 
     /// The names and addresses for which it is valid.
     fn names(&self) -> Vec<String> {
-        let mut extensions = Reader(&[]);
+        let mut extensions = DerReader(&[]);
         for (tag, content) in self.rest {
             if tag == 0xa3 {
-                extensions = Reader(content).inside(der::SEQUENCE).unwrap_or(extensions);
+                extensions = DerReader(content).nested(der::SEQUENCE).unwrap_or(extensions);
             }
         }
         let names = extensions.find_map(|(_, extension)| {
-            let mut extension = Reader(extension);
+            let mut extension = DerReader(extension);
             let is_names = extension.value(der::OID)? == ALTERNATIVE_NAMES;
             let octets = extension.find(|(tag, _)| *tag == der::OCTETS).filter(|_| is_names)?.1;
-            Reader(octets).inside(der::SEQUENCE)
+            DerReader(octets).nested(der::SEQUENCE)
         });
-        names.unwrap_or(Reader(&[])).filter_map(|(tag, name)| general_name(tag, name)).collect()
+        names.unwrap_or(DerReader(&[])).filter_map(|(tag, name)| general_name(tag, name)).collect()
     }
 }
 
@@ -270,9 +270,9 @@ fn general_name(tag: u8, name: &[u8]) -> Option<String> {
 /// The common name of a subject. If there are several, the last one.
 fn common_name(subject: &[u8]) -> Option<String> {
     const WIDE: u8 = 0x1e;
-    let names = Reader(subject).filter(|(tag, _)| *tag == der::SET).flat_map(|(_, set)| Reader(set));
+    let names = DerReader(subject).filter(|(tag, _)| *tag == der::SET).flat_map(|(_, set)| DerReader(set));
     let common = names.filter_map(|(_, pair)| {
-        let mut pair = Reader(pair);
+        let mut pair = DerReader(pair);
         (pair.value(der::OID)? == COMMON_NAME).then(|| pair.next()).flatten()
     });
     let (kind, text) = common.last()?;
@@ -286,19 +286,19 @@ fn common_name(subject: &[u8]) -> Option<String> {
 /// The user that a certificate names, as in etcd. The name of members is excluded, because members
 /// may do everything.
 pub(crate) fn owner(certificate: &CertificateDer<'_>) -> Option<Arc<str>> {
-    let name = common_name(Parts::of(certificate)?.subject)?;
+    let name = common_name(CertFields::of(certificate)?.subject)?;
     (!name.is_empty() && name != tenure_machine::SYSTEM).then(|| name.into())
 }
 
 /// True if TLS failed because the certificate of the other side has an old version.
-pub(crate) fn is_of_old_version(error: &CertificateError) -> bool {
+pub(crate) fn is_unsupported_version(error: &CertificateError) -> bool {
     // `rustls` has no name for this error of `webpki`.
-    matches!(error, CertificateError::Other(why) if why.to_string().contains("UnsupportedCertVersion"))
+    matches!(error, CertificateError::Other(reason) if reason.to_string().contains("UnsupportedCertVersion"))
 }
 
 /// The contents of a certificate, for people.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Facts {
+pub struct CertInfo {
     pub owner: String,
     pub issuer: String,
     /// In hexadecimal digits, like openssl.
@@ -311,7 +311,7 @@ pub struct Facts {
     pub role: Option<Role>,
 }
 
-impl Facts {
+impl CertInfo {
     /// The contents of each certificate in a file.
     pub fn read(file: &Path) -> Result<Vec<Self>, String> {
         let pem = read(file)?;
@@ -320,14 +320,14 @@ impl Facts {
     }
 
     fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
-        let mut parts = Parts::of(certificate)?;
+        let mut parts = CertFields::of(certificate)?;
         let [not_before, not_after] = [parts.validity.next(), parts.validity.next()].map(|time| seconds(time?));
         let names = parts.names();
         Some(Self {
             owner: common_name(parts.subject).unwrap_or_default(),
             issuer: common_name(parts.issuer).unwrap_or_default(),
             serial: hex(parts.serial),
-            role: names.iter().find_map(|name| Role::of_mark(name)),
+            role: names.iter().find_map(|name| Role::of_uri(name)),
             names,
             not_before: not_before?,
             not_after: not_after?,

@@ -7,7 +7,7 @@
 //!   stops, because everything that it acknowledges would be lost. Files are opened relative to the
 //!   open directory and not by path, so another directory is never touched.
 //! - If others fill the disk, a member that was started before can still start, read and delete.
-//!   The file `room` reserves space for that.
+//!   The file `reserve` reserves space for that.
 //! - Clones share their open files. So when the worker renames or removes a file, the driver does
 //!   not write to the old one through a stale handle.
 //!
@@ -33,14 +33,14 @@ const SYNC_BOUNDS: &[f64] =
     &[0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192];
 
 /// Reserves space on the disk for this member.
-const ROOM_FILE: &str = "room";
+const RESERVE_FILE: &str = "room";
 /// Files of the code around the member, which the member itself does not know: those of
-/// `applying.rs`, `trust.rs` and this module.
-const SHELL_FILES: [&str; 3] = [ROOM_FILE, "applying", "cluster-secret"];
+/// `crash_loop.rs`, `trust.rs` and this module.
+const SERVER_FILES: [&str; 3] = [RESERVE_FILE, "applying", "cluster-secret"];
 /// Enough for the log files of many starts, and for the work that then frees space.
-const ROOM_BYTES: u64 = 16 << 20;
+const RESERVE_BYTES: u64 = 16 << 20;
 /// The least that is released at a time.
-const ROOM_STEP_BYTES: u64 = 1 << 20;
+const RESERVE_STEP_BYTES: u64 = 1 << 20;
 /// Writes are split into steps of this size. Linux keeps a large write in one large folio of the
 /// page cache, and every later small write into it checks all of its blocks: after steps of 256 KiB
 /// or more, a write of 400 bytes with its sync took 15 to 30 us longer (Linux 6.18, ext4).
@@ -52,7 +52,7 @@ pub enum DirectoryError {
     #[error("the data directory {} is in use by another process", .0.display())]
     Locked(PathBuf),
     #[error("the data directory {} cannot be created: {}", .0.display(), .1)]
-    Make(PathBuf, io::Error),
+    Create(PathBuf, io::Error),
     #[error("the data directory {} cannot be read and written: {}", .0.display(), .1)]
     Access(PathBuf, io::Error),
     #[error("the data directory {} contains the data of an etcd server", .0.display())]
@@ -62,13 +62,13 @@ pub enum DirectoryError {
 /// The locked directory. Clones share it, and the lock is released with the last one.
 #[derive(Clone, Debug)]
 pub(crate) struct FsDisk {
-    shared: Arc<Shared>,
+    shared: Arc<DiskShared>,
     /// Whether its writes may use the reserved space.
-    uses_room: bool,
+    uses_reserve: bool,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct DiskShared {
     path: PathBuf,
     /// Also holds the lock.
     directory: File,
@@ -76,9 +76,9 @@ struct Shared {
     files: Mutex<BTreeMap<String, Arc<File>>>,
     syncs: Arc<DurationHistogram>,
     /// The path now leads to another directory, or to none.
-    is_gone: AtomicBool,
-    /// The size of the file `room`.
-    room: Mutex<u64>,
+    is_replaced: AtomicBool,
+    /// The size of the file `reserve`.
+    reserve: Mutex<u64>,
 }
 
 impl FsDisk {
@@ -88,7 +88,7 @@ impl FsDisk {
             .recursive(true)
             .mode(0o700)
             .create(path)
-            .map_err(|error| DirectoryError::Make(path.to_owned(), error))?;
+            .map_err(|error| DirectoryError::Create(path.to_owned(), error))?;
         let access = |error| DirectoryError::Access(path.to_owned(), error);
         let directory = File::open(path).map_err(access)?;
         match rustix::fs::flock(&directory, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
@@ -96,18 +96,18 @@ impl FsDisk {
             Err(rustix::io::Errno::WOULDBLOCK) => return Err(DirectoryError::Locked(path.to_owned())),
             Err(error) => return Err(access(error.into())),
         }
-        let rights = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
-        rustix::fs::accessat(&directory, ".", rights, AtFlags::empty()).map_err(|error| access(error.into()))?;
+        let permissions = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
+        rustix::fs::accessat(&directory, ".", permissions, AtFlags::empty()).map_err(|error| access(error.into()))?;
         let mut disk = Self {
-            uses_room: true,
-            shared: Arc::new(Shared {
+            uses_reserve: true,
+            shared: Arc::new(DiskShared {
                 path: path.to_owned(),
                 directory,
                 fsync,
                 files: Mutex::default(),
                 syncs: Arc::new(DurationHistogram::new(SYNC_BOUNDS)),
-                is_gone: AtomicBool::new(false),
-                room: Mutex::new(0),
+                is_replaced: AtomicBool::new(false),
+                reserve: Mutex::new(0),
             }),
         };
         // A new member would start empty here, and clients of the etcd server would believe it.
@@ -115,16 +115,16 @@ impl FsDisk {
             return Err(DirectoryError::OfEtcd(path.to_owned()));
         }
         // A new directory does not have the file.
-        let room = disk.open_file(ROOM_FILE, OFlags::RDWR).and_then(|file| file.metadata());
-        *disk.room() = room.map_or(0, |room| room.len());
+        let reserve = disk.open_file(RESERVE_FILE, OFlags::RDWR).and_then(|file| file.metadata());
+        *disk.reserve() = reserve.map_or(0, |reserve| reserve.len());
         Ok(disk)
     }
 
     /// Takes the rights of other users away from an existing directory and the member's files in
     /// it: they contain every value that clients store. Call this once the directory is known to
     /// belong to a member.
-    pub(crate) fn keep_private(&self) {
-        self.keep_room(OFlags::CREATE);
+    pub(crate) fn make_private(&self) {
+        self.fill_reserve(OFlags::CREATE);
         let path = self.shared.path.display();
         let tightened = self.tighten();
         match tightened {
@@ -132,8 +132,8 @@ impl FsDisk {
             Ok(Some(mode)) => {
                 tracing::warn!("others could read the data directory {path} (mode {mode:o}); now only its owner can");
             }
-            Err(why) => tracing::warn!(
-                "other users may be able to read the data directory {path}: {why}; use a directory that only this user can read (chmod 700)"
+            Err(reason) => tracing::warn!(
+                "other users may be able to read the data directory {path}: {reason}; use a directory that only this user can read (chmod 700)"
             ),
         }
     }
@@ -146,15 +146,15 @@ impl FsDisk {
         let is_file = |entry: &std::fs::DirEntry| entry.file_type().is_ok_and(|kind| kind.is_file());
         if let Some(other) = entries.iter().find(|entry| !is_file(entry) && entry.file_name() != "lost+found") {
             // This may be a directory of the system, named by mistake. It must stay open to all.
-            let why = format!("it contains `{}`, which does not belong to the member", other.file_name().display());
-            return Err(io::Error::other(why));
+            let reason = format!("it contains `{}`, which does not belong to the member", other.file_name().display());
+            return Err(io::Error::other(reason));
         }
         let mut had = None;
         let files = entries.iter().filter(|entry| is_file(entry)).map(|entry| (entry.path(), 0o600));
-        for (path, rights) in files.chain([(directory.clone(), 0o700)]) {
+        for (path, permissions) in files.chain([(directory.clone(), 0o700)]) {
             let mode = std::fs::metadata(&path)?.permissions().mode();
             if mode & OTHERS != 0 {
-                std::fs::set_permissions(path, Permissions::from_mode(mode & rights))?;
+                std::fs::set_permissions(path, Permissions::from_mode(mode & permissions))?;
                 had = Some(mode & 0o777);
             }
         }
@@ -163,7 +163,7 @@ impl FsDisk {
 
     /// For work that can wait until the disk has room again.
     pub(crate) fn for_jobs(self) -> Self {
-        Self { uses_room: false, ..self }
+        Self { uses_reserve: false, ..self }
     }
 
     /// How long syncs took.
@@ -177,7 +177,7 @@ impl FsDisk {
     }
 
     /// Opens a small file that the member itself does not know. Creates it if necessary.
-    pub(crate) fn note_file(&self, name: &str) -> io::Result<File> {
+    pub(crate) fn open_server_file(&self, name: &str) -> io::Result<File> {
         self.open_file(name, OFlags::RDWR | OFlags::CREATE)
     }
 
@@ -188,7 +188,7 @@ impl FsDisk {
 
     /// Fails once the directory was removed or replaced.
     fn check_directory(&self) -> io::Result<()> {
-        if self.shared.is_gone.load(Ordering::Relaxed) {
+        if self.shared.is_replaced.load(Ordering::Relaxed) {
             let path = self.shared.path.display();
             return Err(io::Error::new(
                 io::ErrorKind::NotFound,
@@ -206,46 +206,49 @@ impl FsDisk {
             _ => false,
         };
         if is_other(std::fs::metadata(&self.shared.path)) {
-            self.shared.is_gone.store(true, Ordering::Relaxed);
+            self.shared.is_replaced.store(true, Ordering::Relaxed);
         }
     }
 
-    fn room(&self) -> MutexGuard<'_, u64> {
+    fn reserve(&self) -> MutexGuard<'_, u64> {
         // A number is consistent even after a panic.
-        lock(&self.shared.room)
+        lock(&self.shared.reserve)
     }
 
     /// Reserves space for later, if there is plenty now. The blocks are allocated, but not written.
-    fn keep_room(&self, make: OFlags) {
-        let mut room = self.room();
-        if *room >= ROOM_BYTES || free_bytes(&self.shared.directory).is_ok_and(|free| free < 2 * ROOM_BYTES) {
+    fn fill_reserve(&self, make: OFlags) {
+        let mut reserve = self.reserve();
+        if *reserve >= RESERVE_BYTES || free_bytes(&self.shared.directory).is_ok_and(|free| free < 2 * RESERVE_BYTES) {
             return;
         }
         let kept = self
-            .open_file(ROOM_FILE, OFlags::RDWR | make)
-            .and_then(|file| Ok(rustix::fs::fallocate(file, FallocateFlags::empty(), 0, ROOM_BYTES)?));
+            .open_file(RESERVE_FILE, OFlags::RDWR | make)
+            .and_then(|file| Ok(rustix::fs::fallocate(file, FallocateFlags::empty(), 0, RESERVE_BYTES)?));
         // Some file systems cannot do this. Then this member has no reserved space.
         if kept.is_ok() {
-            *room = ROOM_BYTES;
+            *reserve = RESERVE_BYTES;
         }
     }
 
     /// Releases some of the reserved space. Returns false if there is none left.
-    fn give_room(&self, bytes: u64) -> bool {
-        let mut room = self.room();
-        let left = room.saturating_sub(bytes.max(ROOM_STEP_BYTES));
-        let given = *room > 0 && self.open_file(ROOM_FILE, OFlags::RDWR).and_then(|file| file.set_len(left)).is_ok();
-        *room = if given { left } else { 0 };
-        given
+    fn release_reserve(&self, bytes: u64) -> bool {
+        let mut reserve = self.reserve();
+        let left = reserve.saturating_sub(bytes.max(RESERVE_STEP_BYTES));
+        let released =
+            *reserve > 0 && self.open_file(RESERVE_FILE, OFlags::RDWR).and_then(|file| file.set_len(left)).is_ok();
+        *reserve = if released { left } else { 0 };
+        released
     }
 
     /// Does work that needs disk space. If the disk is full, releases reserved space and starts the
     /// work again from the beginning.
-    fn with_room<T>(&self, bytes: u64, mut work: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    fn with_reserve<T>(&self, bytes: u64, mut work: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         loop {
             match work() {
-                Err(error) if error.kind() == io::ErrorKind::StorageFull && self.uses_room && self.give_room(bytes) => {
-                }
+                Err(error)
+                    if error.kind() == io::ErrorKind::StorageFull
+                        && self.uses_reserve
+                        && self.release_reserve(bytes) => {}
                 ended => return ended,
             }
         }
@@ -254,7 +257,7 @@ impl FsDisk {
     fn write_in_steps(&self, file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
         for (step, piece) in (0_u64..).zip(data.chunks(STEP_BYTES)) {
             let at = offset + step * STEP_BYTES as u64;
-            self.with_room(piece.len() as u64, || file.write_all_at(piece, at))?;
+            self.with_reserve(piece.len() as u64, || file.write_all_at(piece, at))?;
         }
         Ok(())
     }
@@ -283,7 +286,7 @@ impl Disk for FsDisk {
                 }
                 kind => kind,
             };
-            if kind == FileType::RegularFile && !SHELL_FILES.contains(&name) {
+            if kind == FileType::RegularFile && !SERVER_FILES.contains(&name) {
                 names.push(name.to_owned());
             }
         }
@@ -303,7 +306,7 @@ impl Disk for FsDisk {
     fn create(&mut self, name: &str, zeros: u64) -> io::Result<()> {
         self.check_directory()?;
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
-        let file = self.with_room(0, || self.open_file(name, flags))?;
+        let file = self.with_reserve(0, || self.open_file(name, flags))?;
         // Write the zeros instead of allocating blocks: those would cost a journal commit at their
         // first sync.
         for at in (0..zeros).step_by(STEP_BYTES) {
@@ -323,16 +326,16 @@ impl Disk for FsDisk {
         if !self.shared.fsync {
             return Ok(());
         }
-        let begun = std::time::Instant::now();
+        let started = std::time::Instant::now();
         let synced = self.file(name)?.sync_data();
-        self.shared.syncs.record(begun.elapsed());
+        self.shared.syncs.record(started.elapsed());
         synced
     }
 
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
         let mut files = self.files();
         let directory = &self.shared.directory;
-        self.with_room(0, || Ok(rustix::fs::renameat(directory, from, directory, to)?))?;
+        self.with_reserve(0, || Ok(rustix::fs::renameat(directory, from, directory, to)?))?;
         files.remove(to);
         if let Some(file) = files.remove(from) {
             files.insert(to.to_owned(), file);
@@ -354,12 +357,12 @@ impl Disk for FsDisk {
     fn free_bytes(&mut self) -> io::Result<u64> {
         self.check_path();
         // Do not create the file here: the directory may turn out to belong to another program.
-        self.keep_room(OFlags::empty());
+        self.fill_reserve(OFlags::empty());
         free_bytes(&self.shared.directory)
     }
 
-    fn kept_bytes(&mut self) -> u64 {
-        *self.room()
+    fn reserved_bytes(&mut self) -> u64 {
+        *self.reserve()
     }
 }
 
@@ -410,27 +413,27 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_its_owners_alone() {
+    fn only_the_owner_can_access_the_directory() {
         let directory = tempfile::tempdir().unwrap();
-        let rights = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
+        let permissions = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
         let set = |path: &Path, mode| std::fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
         let path = directory.path().join("new/data");
         let mut disk = FsDisk::open(&path, true).unwrap();
         disk.create("a", 8).unwrap();
-        assert_eq!((rights(&path), rights(&path.join("a"))), (0o700, 0o600));
+        assert_eq!((permissions(&path), permissions(&path.join("a"))), (0o700, 0o600));
         set(&path, 0o755);
         set(&path.join("a"), 0o644);
-        disk.keep_private();
-        assert_eq!((rights(&path), rights(&path.join("a"))), (0o700, 0o600));
+        disk.make_private();
+        assert_eq!((permissions(&path), permissions(&path.join("a"))), (0o700, 0o600));
         // A directory of the system, named by mistake.
         std::fs::create_dir(path.join("lib")).unwrap();
         set(&path, 0o755);
-        disk.keep_private();
-        assert_eq!(rights(&path), 0o755);
+        disk.make_private();
+        assert_eq!(permissions(&path), 0o755);
     }
 
     #[test]
-    fn a_directory_is_used_once() {
+    fn a_directory_cannot_be_opened_twice() {
         let directory = tempfile::tempdir().unwrap();
         let first = FsDisk::open(directory.path(), true).unwrap();
         for file in std::fs::read_dir(directory.path()).unwrap() {
@@ -460,25 +463,25 @@ mod tests {
 
     /// A full disk is simulated here.
     #[test]
-    fn kept_room_is_given_in_steps() {
+    fn reserved_space_is_released_in_steps() {
         let directory = tempfile::tempdir().unwrap();
         let mut disk = FsDisk::open(directory.path(), true).unwrap();
-        disk.keep_private();
-        assert_eq!(*disk.room(), ROOM_BYTES, "set TMPDIR to a file system with free space and fallocate");
+        disk.make_private();
+        assert_eq!(*disk.reserve(), RESERVE_BYTES, "set TMPDIR to a file system with free space and fallocate");
         assert_eq!(disk.list().unwrap(), [""; 0], "the member does not know the file");
         let full = || io::Error::from(io::ErrorKind::StorageFull);
         let mut tries = 0;
-        let ended = disk.with_room(3 << 20, || {
+        let ended = disk.with_reserve(3 << 20, || {
             tries += 1;
             if tries < 3 { Err(full()) } else { Ok(()) }
         });
         ended.unwrap();
-        assert_eq!((tries, *disk.room()), (3, ROOM_BYTES - (6 << 20)));
-        assert!(disk.with_room(0, || Err::<(), _>(full())).is_err());
-        assert_eq!(*disk.room(), 0);
+        assert_eq!((tries, *disk.reserve()), (3, RESERVE_BYTES - (6 << 20)));
+        assert!(disk.with_reserve(0, || Err::<(), _>(full())).is_err());
+        assert_eq!(*disk.reserve(), 0);
         drop(disk);
         let disk = FsDisk::open(directory.path(), true).unwrap();
-        disk.keep_room(OFlags::empty());
-        assert_eq!(*disk.room(), ROOM_BYTES);
+        disk.fill_reserve(OFlags::empty());
+        assert_eq!(*disk.reserve(), RESERVE_BYTES);
     }
 }

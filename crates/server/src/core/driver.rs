@@ -3,11 +3,11 @@
 //! A round takes all waiting events, puts the waiting writes into one log entry and syncs it once.
 //! Watchers receive the changes before the callers get their replies. The replies of a round are
 //! sent together, so that the driver wakes one task and not one for each caller. Rounds run on the
-//! driver's own thread, or on the thread of a lone caller (`turns.rs`).
+//! driver's own thread, or on the thread of a lone caller (`executor.rs`).
 //!
-//! - When the queue is full, a request fails with `Failure::Overloaded`; the queue never grows.
+//! - When the queue is full, a request fails with `RequestError::Overloaded`; the queue never grows.
 //! - Long reads and watchers that fell behind are served in slices between rounds. A round also
-//!   serves only a few of the requests that look at many keys (`heavy.rs`). So small requests do
+//!   serves only a few of the requests that look at many keys (`expensive_requests.rs`). So small requests do
 //!   not wait for large ones.
 //! - After a fault the member stops serving at once. No open request is answered as if it had been
 //!   applied.
@@ -25,80 +25,80 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use tenure_machine::{AccessMode, MemberId, OpReply, Rejection, Revision, Ticket, Txn};
-use tenure_replica::{Alarm, Answer as Decided, Effects, Job, JobDone, Lane, Member, Millis, ONLY_ASKS, run_job};
+use tenure_replica::{Alarm, Completion, Effects, Job, JobResult, Lane, Member, Millis, TTL_QUERY, run_job};
 use tokio::sync::oneshot;
 
 use crate::clock::{WallClock, now, unix_ms};
-use crate::core::caller::{AccessView, Who};
 use crate::core::disk_fs::FsDisk;
-use crate::core::dispatcher::{Dispatcher, Watch};
+use crate::core::dispatcher::{Dispatcher, WatchRequest};
+use crate::core::executor::{self, EventLoop, EventQueue, IterationResult, LoopSender, NextIteration};
+use crate::core::expensive_requests::{EXPENSIVE_KEYS_MIN, ExpensiveWrites};
 use crate::core::handle::{
-    Answer, DriverShared, Failure, Figures, Handle, Query, RenewReply, Renewals, Renewed, Request, SessionRef,
-    SliceRequest, View, Written,
+    DriverReply, DriverShared, Handle, MemberStats, QueryFn, RenewReply, Renewals, RenewedSession, Request,
+    RequestError, SessionRef, SliceRequest, View, WriteResult,
 };
-use crate::core::heavy::{HeavyWrites, LIGHT_KEYS};
 use crate::core::identity::Identity;
-use crate::core::line::{Caller, Line, Mail, Tag};
-use crate::core::reads::{Reader, Reads, State};
+use crate::core::peer_rtt::PeerRtt;
+use crate::core::principal::{AccessView, Principal};
+use crate::core::reads::{ReadContext, ReadScheduler, ReadTask};
+use crate::core::response_queue::{ReplyTo, ResponseBatch, ResponseQueue, Tag};
 use crate::core::span_index::WatcherId;
-use crate::core::trips::Trips;
-use crate::core::turns::{self, Core, Events, Next, Queue, Turn};
 use crate::lock;
 use crate::peers::{PeerEvent, Peers, invite};
 
-/// The length of the driver's queue. When it is full, requests fail with `Failure::Overloaded`.
+/// The length of the driver's queue. When it is full, requests fail with `RequestError::Overloaded`.
 const QUEUE_MAX: usize = 16_384;
 /// How long a stopping leader waits for another member to lead.
-const HAND_OVER_MS: u64 = 1_500;
+const LEADERSHIP_TRANSFER_MS: u64 = 1_500;
 /// The thread wakes up at least this often, for progress reports and to notice closed streams.
 const IDLE_MS: u64 = 500;
 
-pub(crate) enum Event {
+pub(crate) enum DriverEvent {
     Request {
         request: Request,
-        who: Who,
-        caller: Caller,
+        principal: Principal,
+        caller: ReplyTo,
     },
     /// Requests of a stream that arrived together.
     Requests {
-        line: Arc<Line>,
-        who: Who,
+        response_queue: Arc<ResponseQueue>,
+        principal: Principal,
         requests: Vec<(Tag, Request)>,
     },
     Query {
-        query: Query,
-        is_heavy: bool,
+        query: QueryFn,
+        is_expensive: bool,
         serializable: bool,
-        who: Who,
+        principal: Principal,
     },
     Slices {
         request: SliceRequest,
         serializable: bool,
-        who: Who,
+        principal: Principal,
     },
-    Watch(Vec<Watch>),
+    Watch(Vec<WatchRequest>),
     Unwatch {
-        line: Arc<Line>,
+        response_queue: Arc<ResponseQueue>,
         tag: Tag,
         at: WatcherId,
     },
-    JobDone(JobDone),
+    JobDone(JobResult),
     Peer(PeerEvent),
-    HandOver {
+    TransferLeadership {
         to: Option<MemberId>,
-        reply: oneshot::Sender<Result<MemberId, Failure>>,
+        reply: oneshot::Sender<Result<MemberId, RequestError>>,
     },
     WantSnapshot {
         reply: oneshot::Sender<u64>,
     },
     /// The reader of a long read may have room again.
-    Nudge,
+    Wake,
     /// The majority is lost: answer all open changes with an unknown outcome.
-    GiveUpWaits,
+    FailPendingWrites,
     Stop,
 }
 
-impl Event {
+impl DriverEvent {
     /// The number of callers that wait for this event.
     fn requests(&self) -> usize {
         match self {
@@ -110,41 +110,41 @@ impl Event {
 }
 
 /// Where the reply to a ticket goes.
-enum Waiter {
-    Write(Caller),
+enum TicketWaiter {
+    Write(ReplyTo),
     Renew {
         batch: u64,
-        place: usize,
+        index: usize,
     },
-    Barrier(Vec<(Waiting, Who)>),
+    Barrier(Vec<(PendingRead, Principal)>),
     /// Signals that this member answers reads.
     Ready(oneshot::Sender<()>),
 }
 
 /// What waits until the state is new enough.
-enum Waiting {
-    Read(Reader),
-    /// Renewals of sessions that this member does not know yet: see `Loop::renew`.
-    Renew(Renewals, Caller),
+enum PendingRead {
+    Read(ReadTask),
+    /// Renewals of sessions that this member does not know yet: see `DriverLoop::renew`.
+    Renew(Renewals, ReplyTo),
 }
 
-impl Waiting {
-    fn fail(self, failure: &Failure, mail: &mut Mail) {
+impl PendingRead {
+    fn fail(self, failure: &RequestError, responses: &mut ResponseBatch) {
         match self {
-            Self::Read(reader) => reader.fail(failure, mail),
-            Self::Renew(_, caller) => mail.answer(caller, Err(failure.clone())),
+            Self::Read(reader) => reader.fail(failure, responses),
+            Self::Renew(_, caller) => responses.reply(caller, Err(failure.clone())),
         }
     }
 }
 
 /// The renewals of one request. They are answered together.
 struct RenewBatch {
-    answers: Vec<Option<RenewReply>>,
+    replies: Vec<Option<RenewReply>>,
     left: usize,
-    failed: Option<Failure>,
+    failed: Option<RequestError>,
     /// The newest revision when they arrived.
     revision: Revision,
-    caller: Caller,
+    caller: ReplyTo,
 }
 
 /// Tickets are numbered consecutively, so a multiplication spreads them well enough.
@@ -167,11 +167,11 @@ impl Hasher for TicketHasher {
     }
 }
 
-type Numbered<T> = HashMap<u64, T, BuildHasherDefault<TicketHasher>>;
+type TicketMap<T> = HashMap<u64, T, BuildHasherDefault<TicketHasher>>;
 
 /// Why the driver ended.
 #[derive(Clone, Debug)]
-pub enum Ending {
+pub enum DriverExit {
     /// It was asked to stop.
     Stopped,
     /// It cannot continue. The text says what failed, and where.
@@ -183,28 +183,28 @@ pub(crate) struct Driver {
     pub(crate) handle: Handle,
     /// The driver thread and the worker thread. Both keep the data directory open.
     threads: Mutex<Vec<JoinHandle<()>>>,
-    ending: tokio::sync::watch::Receiver<Option<Ending>>,
+    ending: tokio::sync::watch::Receiver<Option<DriverExit>>,
 }
 
 /// The connections to other members, once there are any, and the list of members to connect to.
-pub(crate) struct PeerDoor {
+pub(crate) struct PeerTransport {
     pub(crate) peers: Arc<OnceLock<Peers>>,
-    pub(crate) trips: Arc<Trips>,
+    pub(crate) peer_rtt: Arc<PeerRtt>,
     pub(crate) wanted: tokio::sync::watch::Sender<Vec<(MemberId, String, Vec<String>)>>,
 }
 
-impl PeerDoor {
+impl PeerTransport {
     /// Without connections the message is dropped: consensus tolerates lost messages.
     fn send(&self, to: MemberId, lane: Lane, message: Vec<u8>) {
         if let Some(peers) = self.peers.get() {
-            self.trips.sends(to, &message);
+            self.peer_rtt.on_send(to, &message);
             peers.send(to, lane, message);
         }
     }
 
-    fn cut_off(&self, member: MemberId, why: &str) {
+    fn disconnect(&self, member: MemberId, reason: &str) {
         if let Some(peers) = self.peers.get() {
-            peers.cut_off(member, why);
+            peers.disconnect(member, reason);
         }
     }
 }
@@ -215,37 +215,38 @@ impl Driver {
         member: Member<FsDisk>,
         disk: FsDisk,
         clock: fn() -> u64,
-        door: PeerDoor,
+        transport: PeerTransport,
         ready: oneshot::Sender<()>,
     ) -> std::io::Result<Self> {
-        let (events, queue) = turns::turns(QUEUE_MAX);
+        let (events, queue) = executor::event_queue(QUEUE_MAX);
         let handle = Handle::new(DriverShared {
             events: events.clone(),
             access: Arc::new(tokio::sync::watch::Sender::new(Arc::new(AccessView::of(member.machine())))),
             identity: Arc::new(Identity::new(member.status().member.0)),
-            facts: Arc::default(),
+            metrics: Arc::default(),
             published: Arc::default(),
             service: Arc::default(),
             syncs: disk.syncs(),
-            trips: door.trips.clone(),
-            figures: Arc::default(),
+            peer_rtt: transport.peer_rtt.clone(),
+            stats: Arc::default(),
             stopping: Arc::default(),
         });
         let (jobs, job_queue) = std::sync::mpsc::channel::<Job>();
         let worker_events = events;
         let worker = std::thread::Builder::new()
             .name("worker".to_owned())
-            .spawn(move || work(disk.for_jobs(), &job_queue, &worker_events))?;
-        let (mailbox, mail) = tokio::sync::mpsc::unbounded_channel();
-        tokio::spawn(deliver_mail(mail));
+            .spawn(move || run_worker(disk.for_jobs(), &job_queue, &worker_events))?;
+        let (batch_sender, responses) = tokio::sync::mpsc::unbounded_channel();
+        tokio::spawn(deliver_responses(responses));
         let (ending_to, ending) = tokio::sync::watch::channel(None);
         let own = handle.clone();
         let thread = std::thread::Builder::new().name("driver".to_owned()).spawn(move || {
             let ending = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-                let (ended, queue) = queue.run(Loop::new(member, clock, &own, jobs, mailbox, door, ready));
+                let (ended, queue) =
+                    queue.run(DriverLoop::new(member, clock, &own, jobs, batch_sender, transport, ready));
                 ended.end(&queue)
             }))
-            .unwrap_or_else(|_| Ending::Fault("the driver panicked; see the message above".to_owned()));
+            .unwrap_or_else(|_| DriverExit::Fault("the driver panicked; see the message above".to_owned()));
             own.stopping.store(true, Ordering::Release);
             // Nothing comes through the lines any more.
             own.end_streams();
@@ -255,20 +256,20 @@ impl Driver {
     }
 
     /// Waits until the driver has ended.
-    pub(crate) async fn ended(&self) -> Ending {
+    pub(crate) async fn ended(&self) -> DriverExit {
         let mut ending = self.ending.clone();
         match ending.wait_for(Option::is_some).await {
-            Ok(ending) => ending.clone().unwrap_or(Ending::Stopped),
-            Err(_) => Ending::Fault("the driver ended unexpectedly".to_owned()),
+            Ok(ending) => ending.clone().unwrap_or(DriverExit::Stopped),
+            Err(_) => DriverExit::Fault("the driver ended unexpectedly".to_owned()),
         }
     }
 
     /// If this member leads, makes another member lead and waits for that. Requests are still
     /// served.
     pub(crate) async fn begin_stop(&self) {
-        let limit = tokio::time::Instant::now() + Duration::from_millis(HAND_OVER_MS);
+        let limit = tokio::time::Instant::now() + Duration::from_millis(LEADERSHIP_TRANSFER_MS);
         let leads = |view: &View<'_>| view.member.is_leader();
-        if self.handle.query(true, leads).await != Ok(true) || self.handle.hand_over(None).await.is_err() {
+        if self.handle.query(true, leads).await != Ok(true) || self.handle.transfer_leadership(None).await.is_err() {
             return;
         }
         while tokio::time::Instant::now() < limit && self.handle.query(true, leads).await == Ok(true) {
@@ -277,9 +278,9 @@ impl Driver {
     }
 
     /// Stops the driver, and waits for its threads to end: then the data directory is free.
-    pub(crate) async fn stop(&self) -> Ending {
+    pub(crate) async fn stop(&self) -> DriverExit {
         self.handle.stopping.store(true, Ordering::Release);
-        let _ = self.handle.send_patiently(Event::Stop).await;
+        let _ = self.handle.send_waiting(DriverEvent::Stop).await;
         let ending = self.ended().await;
         let threads = std::mem::take(&mut *lock(&self.threads));
         for thread in threads {
@@ -290,18 +291,18 @@ impl Driver {
 }
 
 /// Runs the jobs that would block the driver on the disk.
-fn work(mut disk: FsDisk, jobs: &Receiver<Job>, events: &Events<Loop>) {
+fn run_worker(mut disk: FsDisk, jobs: &Receiver<Job>, events: &LoopSender<DriverLoop>) {
     for job in jobs {
         let done = run_job(&mut disk, job);
-        if events.send(Event::JobDone(done)).is_err() {
+        if events.send(DriverEvent::JobDone(done)).is_err() {
             return;
         }
     }
 }
 
-async fn deliver_mail(mut mail: tokio::sync::mpsc::UnboundedReceiver<Mail>) {
-    while let Some(mail) = mail.recv().await {
-        mail.hand_out();
+async fn deliver_responses(mut responses: tokio::sync::mpsc::UnboundedReceiver<ResponseBatch>) {
+    while let Some(responses) = responses.recv().await {
+        responses.deliver();
     }
 }
 
@@ -314,70 +315,70 @@ fn is_same(one: &Alarm, other: &Alarm) -> bool {
     }
 }
 
-pub(crate) struct Loop {
+pub(crate) struct DriverLoop {
     member: Member<FsDisk>,
     wall: WallClock,
-    door: PeerDoor,
+    transport: PeerTransport,
     /// The version of the peer list that the door has.
     peers_version: Option<u64>,
     /// The lines have the changes up to this revision.
     published: Revision,
     /// The leader and the term that were logged last.
-    followed: (Option<MemberId>, u64),
+    logged_leader: (Option<MemberId>, u64),
     dispatcher: Dispatcher,
-    waiters: Numbered<Waiter>,
-    renewals: Numbered<RenewBatch>,
+    waiters: TicketMap<TicketWaiter>,
+    renewals: TicketMap<RenewBatch>,
     next_renewal: u64,
     /// Reads of this round. They share one barrier.
-    waiting: Vec<(Waiting, Who)>,
-    reads: Reads,
-    heavy: HeavyWrites<(Txn, Caller)>,
+    waiting: Vec<(PendingRead, Principal)>,
+    reads: ReadScheduler,
+    expensive: ExpensiveWrites<(Txn, ReplyTo)>,
     handle: Handle,
     jobs: std::sync::mpsc::Sender<Job>,
-    mailbox: tokio::sync::mpsc::UnboundedSender<Mail>,
-    mail: Mail,
+    batch_sender: tokio::sync::mpsc::UnboundedSender<ResponseBatch>,
+    responses: ResponseBatch,
     effects: Effects,
     /// Signals that this member answers reads. Empty while the first read is under way, and after
     /// it.
     ready: Option<oneshot::Sender<()>>,
-    figures_at: u64,
+    stats_due_at: u64,
     /// Alarms that were already logged.
-    logged: Vec<Alarm>,
+    logged_alarms: Vec<Alarm>,
     stopping: bool,
     fault: Option<String>,
 }
 
-impl Core for Loop {
-    type Event = Event;
+impl EventLoop for DriverLoop {
+    type Event = DriverEvent;
 
-    fn turn(&mut self, events: impl Iterator<Item = Event>) -> Turn {
+    fn iterate(&mut self, events: impl Iterator<Item = DriverEvent>) -> IterationResult {
         let mut requests = 0;
         for event in events {
             requests += event.requests();
-            self.take(event);
+            self.handle_event(event);
         }
-        let next = match self.round() {
-            Ok(_) if self.stopping => Next::End,
-            Ok(wait) => Next::Within(wait),
+        let next = match self.iterate() {
+            Ok(_) if self.stopping => NextIteration::End,
+            Ok(wait) => NextIteration::Within(wait),
             Err(fault) => {
                 self.fault = Some(fault);
-                Next::End
+                NextIteration::End
             }
         };
         // Messages to other members are sent by the threads that callers use, so those must not be
         // blocked by a sync. A member without others can lend its turns.
-        Turn { requests, lends: self.member.reads_now(), next }
+        IterationResult { requests, allows_inline: self.member.can_read_now(), next }
     }
 }
 
-impl Loop {
+impl DriverLoop {
     fn new(
         member: Member<FsDisk>,
         clock: fn() -> u64,
         handle: &Handle,
         jobs: std::sync::mpsc::Sender<Job>,
-        mailbox: tokio::sync::mpsc::UnboundedSender<Mail>,
-        door: PeerDoor,
+        batch_sender: tokio::sync::mpsc::UnboundedSender<ResponseBatch>,
+        transport: PeerTransport,
         ready: oneshot::Sender<()>,
     ) -> Self {
         let published = member.machine().revision();
@@ -385,61 +386,63 @@ impl Loop {
         Self {
             member,
             wall: WallClock::new(clock),
-            door,
+            transport,
             peers_version: None,
             published,
-            followed: (None, 0),
+            logged_leader: (None, 0),
             dispatcher: Dispatcher::new(published),
-            waiters: Numbered::default(),
-            renewals: Numbered::default(),
+            waiters: TicketMap::default(),
+            renewals: TicketMap::default(),
             next_renewal: 0,
             waiting: Vec::new(),
-            reads: Reads::default(),
-            heavy: HeavyWrites::default(),
+            reads: ReadScheduler::default(),
+            expensive: ExpensiveWrites::default(),
             handle: handle.clone(),
             jobs,
-            mailbox,
-            mail: Mail::default(),
+            batch_sender,
+            responses: ResponseBatch::default(),
             effects: Effects::default(),
             ready: Some(ready),
-            figures_at: 0,
-            logged: Vec::new(),
+            stats_due_at: 0,
+            logged_alarms: Vec::new(),
             stopping: false,
             fault: None,
         }
     }
 
     /// Runs after the last turn.
-    fn end(mut self, queue: &Queue<Self>) -> Ending {
+    fn end(mut self, queue: &EventQueue<Self>) -> DriverExit {
         if let Some(fault) = self.fault.take() {
             tracing::error!(%fault, "the member stops");
-            self.give_up();
-            return Ending::Fault(fault);
+            self.fail_all_pending();
+            return DriverExit::Fault(fault);
         }
         self.refuse_queue(queue);
         self.stop()
     }
 
     /// One round: propose, persist, apply, answer. Returns how long the driver may sleep.
-    fn round(&mut self) -> Result<Duration, String> {
-        self.ask_ready();
+    fn iterate(&mut self) -> Result<Duration, String> {
+        self.check_readiness();
         self.barrier();
         let time = now();
-        self.heavy_writes(time);
+        self.submit_expensive_writes(time);
         self.member.set_wall(self.wall.read(time));
         let mut effects = std::mem::take(&mut self.effects);
         // Messages are sent while the member works: a leader's entries leave before its own sync.
-        let Self { member, door, .. } = self;
-        let heard = member.hear(time, &mut effects, &mut |to, lane, bytes| door.send(to, lane, bytes));
-        let heard = heard.map_err(|fault| fault.to_string())?;
-        self.publish_and_answer(&mut effects);
-        let Self { member, door, .. } = self;
-        let done = member.work(heard, &mut effects, &mut |to, lane, bytes| door.send(to, lane, bytes));
+        let Self { member, transport, .. } = self;
+        let handled =
+            member.handle_messages(time, &mut effects, &mut |to, lane, bytes| transport.send(to, lane, bytes));
+        let handled = handled.map_err(|fault| fault.to_string())?;
+        self.publish_and_reply(&mut effects);
+        let Self { member, transport, .. } = self;
+        let done =
+            member.propose_and_apply(handled, &mut effects, &mut |to, lane, bytes| transport.send(to, lane, bytes));
         done.map_err(|fault| fault.to_string())?;
-        self.publish_and_answer(&mut effects);
+        self.publish_and_reply(&mut effects);
         self.update_peer_list();
-        for (member, why) in self.member.take_impossible() {
-            self.door.cut_off(member, why);
+        for (member, reason) in self.member.take_invalid_senders() {
+            self.transport.disconnect(member, reason);
         }
         self.log_leader();
         for job in effects.jobs.drain(..) {
@@ -449,7 +452,7 @@ impl Loop {
         let wake_at = effects.wake_at;
         self.effects = effects;
         let busy = self.slices(time);
-        self.hand_over();
+        self.flush_responses();
         // A new leader makes its first read at once, not at the next timer.
         let may_be_ready = self.ready.is_some() && self.member.is_leader();
         if busy || may_be_ready {
@@ -459,13 +462,13 @@ impl Loop {
         Ok(Duration::from_millis(until))
     }
 
-    fn publish_and_answer(&mut self, effects: &mut Effects) {
-        self.learn_identity();
-        self.learn_access();
+    fn publish_and_reply(&mut self, effects: &mut Effects) {
+        self.update_identity();
+        self.update_access();
         // Watchers get the changes before callers get their replies.
         self.publish(effects);
-        for (ticket, answer) in effects.answers.drain(..) {
-            self.answer(ticket, answer);
+        for (ticket, completion) in effects.completions.drain(..) {
+            self.handle_completion(ticket, completion);
         }
     }
 
@@ -476,24 +479,24 @@ impl Loop {
             let last = effects.changes.last().map_or(self.published, |change| change.record.mod_revision());
             replaced = Some(self.published.max(last));
         }
-        self.dispatcher.publish(&effects.changes, replaced, self.member.machine(), &mut self.mail);
+        self.dispatcher.publish(&effects.changes, replaced, self.member.machine(), &mut self.responses);
         self.published = self.member.machine().revision();
         effects.changes.clear();
     }
 
     fn log_leader(&mut self) {
         let now = self.member.leader();
-        if now == self.followed {
+        if now == self.logged_leader {
             return;
         }
-        self.followed = now;
+        self.logged_leader = now;
         match now {
             (Some(leader), term) => {
-                let said = match self.member.peers().into_iter().find(|(id, ..)| *id == leader) {
+                let message = match self.member.peers().into_iter().find(|(id, ..)| *id == leader) {
                     Some((_, name, _)) => format!("member {name} leads"),
                     None => "this member leads".to_owned(),
                 };
-                tracing::info!(term, "{said}");
+                tracing::info!(term, "{message}");
             }
             (None, term) => tracing::info!(term, "no member leads"),
         }
@@ -504,7 +507,7 @@ impl Loop {
         let version = self.member.peers_version();
         if self.peers_version != Some(version) {
             self.peers_version = Some(version);
-            self.door.wanted.send_replace(self.member.peers());
+            self.transport.wanted.send_replace(self.member.peers());
         }
     }
 
@@ -516,23 +519,23 @@ impl Loop {
             PeerEvent::Greeting { hello, lane, reply } => {
                 let wall = unix_ms();
                 tracing::debug!(member = hello.name, ?lane, "a member says hello");
-                let judged = self.member.greet(&hello, wall).map(|()| self.member.hello(wall));
-                if let Err(refusal) = &judged {
+                let checked = self.member.handle_hello(&hello, wall).map(|()| self.member.hello(wall));
+                if let Err(refusal) = &checked {
                     // An alarm reports this once. The peer retries all the time, so a warning would
                     // flood the log.
                     tracing::debug!(member = hello.name, "a member was refused: {refusal}");
                 }
-                let _ = reply.send(judged);
+                let _ = reply.send(checked);
             }
             PeerEvent::Closed { member, boot, left } => {
                 tracing::debug!(%member, left, "a connection with a member has closed");
                 if left == 0 {
-                    self.member.hung_up(member, boot);
+                    self.member.handle_disconnect(member, boot);
                 }
             }
             PeerEvent::Refused { by, refusal } => {
                 tracing::debug!(%by, "refused by a member: {refusal}");
-                self.member.turned_away(by, &refusal);
+                self.member.handle_refusal(by, &refusal);
             }
             PeerEvent::Joining { member, reply } => {
                 let _ = reply.send(self.member.machine().member(member).cloned());
@@ -543,7 +546,7 @@ impl Loop {
             PeerEvent::Frames { from, boot, lane, frames, credit } => {
                 tracing::trace!(%from, boot, ?lane, count = frames.len(), "messages");
                 for frame in &frames {
-                    self.door.trips.receives(from, frame);
+                    self.transport.peer_rtt.on_receive(from, frame);
                     self.member.receive(from, frame);
                 }
                 drop(credit);
@@ -553,16 +556,16 @@ impl Loop {
 
     /// The server is ready after its first linearizable read: then an entry of the current term is
     /// applied.
-    fn ask_ready(&mut self) {
+    fn check_readiness(&mut self) {
         let Some(reply) = self.ready.take() else { return };
         match self.member.read() {
-            Ok(ticket) => drop(self.waiters.insert(ticket.number, Waiter::Ready(reply))),
+            Ok(ticket) => drop(self.waiters.insert(ticket.number, TicketWaiter::Ready(reply))),
             Err(_) => self.ready = Some(reply),
         }
     }
 
     /// Updates what response headers contain. The term is that of the newest applied entry.
-    fn learn_identity(&mut self) {
+    fn update_identity(&mut self) {
         let machine = self.member.machine();
         self.handle.identity.advance(
             machine.cluster(),
@@ -576,191 +579,197 @@ impl Loop {
 
     /// Publishes users and namespaces before any reply of this round, and ends the watches of
     /// callers who have lost the permission.
-    fn learn_access(&mut self) {
+    fn update_access(&mut self) {
         let machine = self.member.machine();
-        if self.handle.access.borrow().is_of(machine) {
+        if self.handle.access.borrow().matches_state(machine) {
             return;
         }
         self.handle.access.send_replace(Arc::new(AccessView::of(machine)));
-        self.dispatcher.recheck_access(machine, &mut self.mail);
+        self.dispatcher.recheck_access(machine, &mut self.responses);
     }
 
     /// Does the work that is split into slices. Returns true if there is more to do at once.
     fn slices(&mut self, time: Millis) -> bool {
-        self.dispatcher.tick(time.0, self.published, &mut self.mail);
-        let mut is_busy = self.dispatcher.slices(self.member.machine(), &mut self.mail);
-        let Self { member, handle, mail, reads, dispatcher, .. } = self;
-        is_busy |= reads.slices(&mut State { member, identity: &handle.identity, mail, dispatcher });
-        if time.0 >= self.figures_at {
-            self.figures_at = time.0 + 1000;
-            self.publish_figures();
+        self.dispatcher.tick(time.0, self.published, &mut self.responses);
+        let mut is_busy = self.dispatcher.slices(self.member.machine(), &mut self.responses);
+        let Self { member, handle, responses, reads, dispatcher, .. } = self;
+        is_busy |= reads.slices(&mut ReadContext { member, identity: &handle.identity, responses, dispatcher });
+        if time.0 >= self.stats_due_at {
+            self.stats_due_at = time.0 + 1000;
+            self.publish_stats();
         }
-        is_busy || self.heavy.is_ready()
+        is_busy || self.expensive.is_ready()
     }
 
     /// Logs each alarm once when it begins, and once when it ends.
     fn log_alarms(&mut self, alarms: &[Alarm]) {
-        for alarm in alarms.iter().filter(|alarm| !self.logged.iter().any(|known| is_same(known, alarm))) {
+        for alarm in alarms.iter().filter(|alarm| !self.logged_alarms.iter().any(|known| is_same(known, alarm))) {
             tracing::warn!("{alarm}");
         }
-        for known in self.logged.iter().filter(|known| !alarms.iter().any(|alarm| is_same(known, alarm))) {
+        for known in self.logged_alarms.iter().filter(|known| !alarms.iter().any(|alarm| is_same(known, alarm))) {
             tracing::info!("resolved: {known}");
         }
-        self.logged = alarms.to_vec();
+        self.logged_alarms = alarms.to_vec();
     }
 
-    fn publish_figures(&mut self) {
+    fn publish_stats(&mut self) {
         let status = self.member.status();
         self.log_alarms(&status.alarms);
         let machine = self.member.machine();
         let namespaces = machine.namespaces().iter();
         let namespaces = namespaces.map(|(id, (name, _))| (name.clone(), machine.usage(*id), machine.open_jobs(*id)));
-        let figures = Figures {
+        let stats = MemberStats {
             status: Some(status),
             counts: machine.counts(),
             lock_counts: machine.lock_counts(),
             jobs: machine.job_counts(),
-            tallies: machine.tallies().clone(),
+            counters: machine.metrics().clone(),
             memory: machine.memory(),
-            nodes: machine.node_count(),
-            node_watches: self.dispatcher.node_watch_count(),
+            znodes: machine.znode_count(),
+            znode_watches: self.dispatcher.znode_watch_count(),
             namespaces: namespaces.collect(),
             revision: machine.revision().0,
             compacted: machine.compacted().0,
-            failed: self.handle.facts.failed.load(Ordering::Relaxed),
+            failed: self.handle.metrics.failed.load(Ordering::Relaxed),
         };
-        *lock(&self.handle.figures) = figures;
+        *lock(&self.handle.stats) = stats;
     }
 
-    fn take(&mut self, event: Event) {
+    fn handle_event(&mut self, event: DriverEvent) {
         match event {
-            Event::Request { request, who, caller } => self.request(request, &who, caller),
-            Event::Requests { line, who, requests } => {
+            DriverEvent::Request { request, principal, caller } => self.request(request, &principal, caller),
+            DriverEvent::Requests { response_queue, principal, requests } => {
                 for (tag, request) in requests {
-                    self.request(request, &who, Caller::Stream(line.clone(), tag));
+                    self.request(request, &principal, ReplyTo::Stream(response_queue.clone(), tag));
                 }
             }
-            Event::Query { query, is_heavy, serializable, who } => {
-                let reader = if is_heavy { Reader::HeavyQuery(query) } else { Reader::Query(query) };
-                self.read(reader, serializable, who);
+            DriverEvent::Query { query, is_expensive, serializable, principal } => {
+                let reader = if is_expensive { ReadTask::ExpensiveQuery(query) } else { ReadTask::Query(query) };
+                self.read(reader, serializable, principal);
             }
-            Event::Slices { request, serializable, who } => self.read(Reader::Slices(request), serializable, who),
-            Event::Watch(watches) => {
+            DriverEvent::Slices { request, serializable, principal } => {
+                self.read(ReadTask::Slices(request), serializable, principal)
+            }
+            DriverEvent::Watch(watches) => {
                 for watch in watches {
-                    self.dispatcher.watch(watch, self.member.machine(), &mut self.mail);
+                    self.dispatcher.watch(watch, self.member.machine(), &mut self.responses);
                 }
             }
-            Event::Unwatch { line, tag, at } => self.dispatcher.unwatch(&line, tag, at),
-            Event::JobDone(done) => self.member.job_done(done),
-            Event::Peer(event) => self.peer_event(event),
-            Event::HandOver { to, reply } => {
-                let _ = reply.send(self.member.request_hand_over(to).map_err(Failure::Refused));
+            DriverEvent::Unwatch { response_queue, tag, at } => self.dispatcher.unwatch(&response_queue, tag, at),
+            DriverEvent::JobDone(done) => self.member.job_done(done),
+            DriverEvent::Peer(event) => self.peer_event(event),
+            DriverEvent::TransferLeadership { to, reply } => {
+                let _ = reply.send(self.member.request_leadership_transfer(to).map_err(RequestError::Refused));
             }
-            Event::WantSnapshot { reply } => {
-                let _ = reply.send(self.member.want_snapshot());
+            DriverEvent::WantSnapshot { reply } => {
+                let _ = reply.send(self.member.request_snapshot());
             }
-            Event::Nudge => {}
-            Event::GiveUpWaits => self.give_up_waits(),
-            Event::Stop => self.stopping = true,
+            DriverEvent::Wake => {}
+            DriverEvent::FailPendingWrites => self.fail_pending_writes(),
+            DriverEvent::Stop => self.stopping = true,
         }
     }
 
-    fn request(&mut self, request: Request, who: &Who, caller: Caller) {
+    fn request(&mut self, request: Request, principal: &Principal, caller: ReplyTo) {
         match request {
             Request::Write(txn) => self.write(txn, caller),
-            Request::Read(read, stale) => self.read(Reader::Read(read, caller), stale, who.clone()),
-            Request::Renew(renewals) => self.renew(renewals, who, caller),
+            Request::Read(read, stale) => self.read(ReadTask::Read(read, caller), stale, principal.clone()),
+            Request::Renew(renewals) => self.renew(renewals, principal, caller),
         }
     }
 
     /// Serves a read at once if it may see an old state. The others wait for the barrier.
-    fn read(&mut self, reader: Reader, stale: bool, who: Who) {
-        if stale { self.serve(Waiting::Read(reader), who) } else { self.waiting.push((Waiting::Read(reader), who)) }
+    fn read(&mut self, reader: ReadTask, stale: bool, principal: Principal) {
+        if stale {
+            self.serve(PendingRead::Read(reader), principal)
+        } else {
+            self.waiting.push((PendingRead::Read(reader), principal))
+        }
     }
 
-    fn write(&mut self, txn: Txn, caller: Caller) {
+    fn write(&mut self, txn: Txn, caller: ReplyTo) {
         // If it costs too much, the member refuses it.
         let keys = self.member.machine().cost(&txn).map_or(0, |cost| cost.keys);
-        if keys < LIGHT_KEYS {
-            self.begin_write(txn, caller);
+        if keys < EXPENSIVE_KEYS_MIN {
+            self.submit_write(txn, caller);
             return;
         }
         let user = txn.principal.clone();
-        if let Err((_, caller)) = self.heavy.add(&user, (txn, caller), keys) {
-            self.mail.answer(caller, Err(Failure::Overloaded));
+        if let Err((_, caller)) = self.expensive.add(&user, (txn, caller), keys) {
+            self.responses.reply(caller, Err(RequestError::Overloaded));
         }
     }
 
-    fn begin_write(&mut self, txn: Txn, caller: Caller) -> Option<Ticket> {
+    fn submit_write(&mut self, txn: Txn, caller: ReplyTo) -> Option<Ticket> {
         if let [tenure_machine::Op::Compact { .. }] = txn.then[..] {
-            self.dispatcher.remind(self.published, &mut self.mail);
+            self.dispatcher.report_progress(self.published, &mut self.responses);
         }
         match self.member.submit(txn) {
             Ok(ticket) => {
-                self.waiters.insert(ticket.number, Waiter::Write(caller));
+                self.waiters.insert(ticket.number, TicketWaiter::Write(caller));
                 Some(ticket)
             }
             Err(refusal) => {
-                self.handle.facts.failed.fetch_add(1, Ordering::Relaxed);
-                self.mail.answer(caller, Err(Failure::Refused(refusal)));
+                self.handle.metrics.failed.fetch_add(1, Ordering::Relaxed);
+                self.responses.reply(caller, Err(RequestError::Refused(refusal)));
                 None
             }
         }
     }
 
-    fn heavy_writes(&mut self, time: Millis) {
-        while let Some(((txn, caller), keys)) = self.heavy.next(time.0) {
-            if let Some(ticket) = self.begin_write(txn, caller) {
-                self.heavy.begun(ticket.number, keys, time.0);
+    fn submit_expensive_writes(&mut self, time: Millis) {
+        while let Some(((txn, caller), keys)) = self.expensive.next(time.0) {
+            if let Some(ticket) = self.submit_write(txn, caller) {
+                self.expensive.started(ticket.number, keys, time.0);
             }
         }
     }
 
     /// This member may not know yet of a new session, or of the end of a login. Where that matters,
     /// the renewals wait until it has caught up.
-    fn renew(&mut self, renewals: Renewals, who: &Who, caller: Caller) {
+    fn renew(&mut self, renewals: Renewals, principal: &Principal, caller: ReplyTo) {
         let machine = self.member.machine();
-        let is_known = |(session, _): &SessionRef| machine.knows_session(renewals.namespace, *session);
-        let may_judge = machine.access_mode() == AccessMode::Off || self.member.is_leader();
-        if may_judge && renewals.sessions.iter().all(is_known) {
-            self.renew_now(&renewals, who, caller);
+        let is_known = |(session, _): &SessionRef| machine.session_exists(renewals.namespace, *session);
+        let can_authorize = machine.access_mode() == AccessMode::Off || self.member.is_leader();
+        if can_authorize && renewals.sessions.iter().all(is_known) {
+            self.renew_now(&renewals, principal, caller);
         } else {
-            self.waiting.push((Waiting::Renew(renewals, caller), who.clone()));
+            self.waiting.push((PendingRead::Renew(renewals, caller), principal.clone()));
         }
     }
 
-    fn renew_now(&mut self, Renewals { namespace, sessions }: &Renewals, who: &Who, caller: Caller) {
+    fn renew_now(&mut self, Renewals { namespace, sessions }: &Renewals, principal: &Principal, caller: ReplyTo) {
         self.next_renewal += 1;
         let number = self.next_renewal;
         let (left, revision) = (sessions.len(), self.member.machine().revision());
-        let batch = RenewBatch { answers: vec![None; left], left, failed: None, revision, caller };
+        let batch = RenewBatch { replies: vec![None; left], left, failed: None, revision, caller };
         if batch.left == 0 {
             return self.finish_renewals(batch);
         }
         self.renewals.insert(number, batch);
-        for (place, &(session, token)) in sessions.iter().enumerate() {
+        for (index, &(session, token)) in sessions.iter().enumerate() {
             let machine = self.member.machine();
-            let judged = match token {
+            let checked = match token {
                 // The remaining time of a session is not protected by its rights.
-                ONLY_ASKS => Ok(()),
-                _ if !machine.knows_session(*namespace, session) => Err(Rejection::SessionExpired { session }),
-                _ => machine.may_use(who.asker_in(machine), *namespace, session).map_err(Rejection::from),
+                TTL_QUERY => Ok(()),
+                _ if !machine.session_exists(*namespace, session) => Err(Rejection::SessionExpired { session }),
+                _ => machine.may_use(principal.principal_ref_in(machine), *namespace, session).map_err(Rejection::from),
             };
-            if let Err(refusal) = judged {
-                self.renewed(number, place, Decided::Renewed(Err(refusal)));
+            if let Err(refusal) = checked {
+                self.complete_renewal(number, index, Completion::Renewed(Err(refusal)));
                 continue;
             }
             let ticket = self.member.renew(session, token);
-            self.waiters.insert(ticket.number, Waiter::Renew { batch: number, place });
+            self.waiters.insert(ticket.number, TicketWaiter::Renew { batch: number, index });
         }
     }
 
     fn finish_renewals(&mut self, batch: RenewBatch) {
         let outcome = match batch.failed {
             Some(failure) => Err(failure),
-            None => Ok(Answer::Renewed(batch.answers.into_iter().flatten().collect(), batch.revision)),
+            None => Ok(DriverReply::Renewed(batch.replies.into_iter().flatten().collect(), batch.revision)),
         };
-        self.mail.answer(batch.caller, outcome);
+        self.responses.reply(batch.caller, outcome);
     }
 
     /// Starts the reads of this round behind one shared barrier.
@@ -769,56 +778,60 @@ impl Loop {
             return;
         }
         let waiting = std::mem::take(&mut self.waiting);
-        if self.member.reads_now() {
+        if self.member.can_read_now() {
             // A single member needs no proof that it leads, so its reads do not wait for the writes
             // beside them.
-            return waiting.into_iter().for_each(|(read, who)| self.serve(read, who));
+            return waiting.into_iter().for_each(|(read, principal)| self.serve(read, principal));
         }
         match self.member.read() {
-            Ok(ticket) => drop(self.waiters.insert(ticket.number, Waiter::Barrier(waiting))),
-            Err(refusal) => self.fail(waiting, &Failure::Refused(refusal)),
+            Ok(ticket) => drop(self.waiters.insert(ticket.number, TicketWaiter::Barrier(waiting))),
+            Err(refusal) => self.fail(waiting, &RequestError::Refused(refusal)),
         }
     }
 
-    fn fail(&mut self, waiting: Vec<(Waiting, Who)>, failure: &Failure) {
-        waiting.into_iter().for_each(|(read, _)| read.fail(failure, &mut self.mail));
+    fn fail(&mut self, waiting: Vec<(PendingRead, Principal)>, failure: &RequestError) {
+        waiting.into_iter().for_each(|(read, _)| read.fail(failure, &mut self.responses));
     }
 
-    fn serve(&mut self, read: Waiting, who: Who) {
+    fn serve(&mut self, read: PendingRead, principal: Principal) {
         match read {
-            Waiting::Renew(renewals, caller) => self.renew_now(&renewals, &who, caller),
-            Waiting::Read(reader) => {
-                let Self { member, handle, mail, reads, dispatcher, .. } = self;
-                reads.serve(reader, who, &mut State { member, identity: &handle.identity, mail, dispatcher });
+            PendingRead::Renew(renewals, caller) => self.renew_now(&renewals, &principal, caller),
+            PendingRead::Read(reader) => {
+                let Self { member, handle, responses, reads, dispatcher, .. } = self;
+                reads.serve(
+                    reader,
+                    principal,
+                    &mut ReadContext { member, identity: &handle.identity, responses, dispatcher },
+                );
             }
         }
     }
 
-    fn answer(&mut self, ticket: Ticket, answer: Decided) {
-        self.heavy.answered(ticket.number);
+    fn handle_completion(&mut self, ticket: Ticket, completion: Completion) {
+        self.expensive.completed(ticket.number);
         let Some(waiter) = self.waiters.remove(&ticket.number) else { return };
         match waiter {
-            Waiter::Write(caller) => {
-                let outcome = self.written(answer).map(Answer::Written);
-                self.mail.answer(caller, outcome);
+            TicketWaiter::Write(caller) => {
+                let outcome = self.write_result(completion).map(DriverReply::Write);
+                self.responses.reply(caller, outcome);
             }
-            Waiter::Renew { batch, place } => self.renewed(batch, place, answer),
-            Waiter::Barrier(waiting) => match answer {
-                Decided::ReadReady => waiting.into_iter().for_each(|(read, who)| self.serve(read, who)),
-                Decided::Refused(refusal) => self.fail(waiting, &Failure::Refused(refusal)),
-                _ => self.fail(waiting, &Failure::Unknown),
+            TicketWaiter::Renew { batch, index } => self.complete_renewal(batch, index, completion),
+            TicketWaiter::Barrier(waiting) => match completion {
+                Completion::ReadReady => waiting.into_iter().for_each(|(read, principal)| self.serve(read, principal)),
+                Completion::Refused(refusal) => self.fail(waiting, &RequestError::Refused(refusal)),
+                _ => self.fail(waiting, &RequestError::Unknown),
             },
-            Waiter::Ready(reply) => match answer {
-                Decided::ReadReady => drop(reply.send(())),
+            TicketWaiter::Ready(reply) => match completion {
+                Completion::ReadReady => drop(reply.send(())),
                 // The cluster has no leader yet, so ask again.
                 _ => self.ready = Some(reply),
             },
         }
     }
 
-    fn written(&self, answer: Decided) -> Result<Written, Failure> {
-        match answer {
-            Decided::Done(mut reply) => {
+    fn write_result(&self, completion: Completion) -> Result<WriteResult, RequestError> {
+        match completion {
+            Completion::Done(mut reply) => {
                 if let Ok(result) = &mut reply.result {
                     self.fill_in_times(&mut result.results);
                 }
@@ -827,11 +840,11 @@ impl Loop {
                     _ => None,
                 });
                 let remaining_ms = held.and_then(|session| self.member.remaining_ms(session, now())).unwrap_or(0);
-                Ok(Written { reply, remaining_ms })
+                Ok(WriteResult { reply, remaining_ms })
             }
-            Decided::Refused(refusal) => Err(Failure::Refused(refusal)),
+            Completion::Refused(refusal) => Err(RequestError::Refused(refusal)),
             // No other reply belongs to a write.
-            _ => Err(Failure::Unknown),
+            _ => Err(RequestError::Unknown),
         }
     }
 
@@ -839,8 +852,8 @@ impl Loop {
     fn fill_in_times(&self, results: &mut [OpReply]) {
         for result in results {
             match result {
-                OpReply::Call(answer) => {
-                    if let Some((session, remaining_ms)) = answer.held() {
+                OpReply::Call(reply) => {
+                    if let Some((session, remaining_ms)) = reply.held_session() {
                         *remaining_ms = self.member.remaining_ms(session, now()).unwrap_or(0);
                     }
                 }
@@ -850,17 +863,17 @@ impl Loop {
         }
     }
 
-    fn renewed(&mut self, number: u64, place: usize, answer: Decided) {
+    fn complete_renewal(&mut self, number: u64, index: usize, completion: Completion) {
         let Some(batch) = self.renewals.get_mut(&number) else { return };
-        match answer {
-            Decided::Renewed(renewal) => {
+        match completion {
+            Completion::Renewed(renewal) => {
                 let machine = self.member.machine();
                 let yields = |session| machine.locks_to_yield(session);
-                let renewed = renewal.map(|renewal| Renewed { yields: yields(renewal.session), renewal });
-                batch.answers[place] = Some(renewed);
+                let renewed = renewal.map(|renewal| RenewedSession { yields: yields(renewal.session), renewal });
+                batch.replies[index] = Some(renewed);
             }
-            Decided::Refused(refusal) => batch.failed = Some(Failure::Refused(refusal)),
-            _ => batch.failed = Some(Failure::Unknown),
+            Completion::Refused(refusal) => batch.failed = Some(RequestError::Refused(refusal)),
+            _ => batch.failed = Some(RequestError::Unknown),
         }
         batch.left -= 1;
         if batch.left == 0
@@ -871,76 +884,76 @@ impl Loop {
     }
 
     /// Delivers the results of the round, and lets one task wake all callers.
-    fn hand_over(&mut self) {
-        self.mail.complete();
+    fn flush_responses(&mut self) {
+        self.responses.complete();
         self.handle.published.store(self.published.0, Ordering::Release);
-        if self.mail.is_empty() {
+        if self.responses.is_empty() {
             return;
         }
-        let mail = std::mem::take(&mut self.mail);
-        if mail.is_single() {
-            mail.hand_out();
+        let responses = std::mem::take(&mut self.responses);
+        if responses.is_single() {
+            responses.deliver();
         } else {
-            let _ = self.mailbox.send(mail);
+            let _ = self.batch_sender.send(responses);
         }
     }
 
     /// Stops in an orderly way. Callers whose proposals are still open get an unknown outcome.
-    fn stop(mut self) -> Ending {
+    fn stop(mut self) -> DriverExit {
         let mut effects = std::mem::take(&mut self.effects);
-        let door = &self.door;
-        let stopped = self.member.stop(now(), &mut effects, &mut |to, lane, bytes| door.send(to, lane, bytes));
+        let transport = &self.transport;
+        let stopped = self.member.stop(now(), &mut effects, &mut |to, lane, bytes| transport.send(to, lane, bytes));
         self.publish(&mut effects);
-        for (ticket, answer) in effects.answers {
-            self.answer(ticket, answer);
+        for (ticket, completion) in effects.completions {
+            self.handle_completion(ticket, completion);
         }
-        self.give_up();
+        self.fail_all_pending();
         match stopped {
-            Ok(()) => Ending::Stopped,
-            Err(fault) => Ending::Fault(fault.to_string()),
+            Ok(()) => DriverExit::Stopped,
+            Err(fault) => DriverExit::Fault(fault.to_string()),
         }
     }
 
     /// Without a majority, open changes stay in the log and wait for other members. This member
     /// does not learn their outcome.
-    fn give_up_waits(&mut self) {
-        let is_change = |_: &u64, waiter: &mut Waiter| matches!(waiter, Waiter::Write(_));
+    fn fail_pending_writes(&mut self) {
+        let is_change = |_: &u64, waiter: &mut TicketWaiter| matches!(waiter, TicketWaiter::Write(_));
         for (_, waiter) in self.waiters.extract_if(is_change) {
-            if let Waiter::Write(caller) = waiter {
-                self.mail.answer(caller, Err(Failure::Unknown));
+            if let TicketWaiter::Write(caller) = waiter {
+                self.responses.reply(caller, Err(RequestError::Unknown));
             }
         }
     }
 
     /// Answers everything that is still open: there will be no result.
-    fn give_up(&mut self) {
+    fn fail_all_pending(&mut self) {
         for waiter in std::mem::take(&mut self.waiters).into_values() {
             match waiter {
-                Waiter::Write(caller) => self.mail.answer(caller, Err(Failure::Unknown)),
-                Waiter::Renew { batch, place } => self.renewed(batch, place, Decided::Unknown),
-                Waiter::Barrier(waiting) => self.fail(waiting, &Failure::Stopping),
+                TicketWaiter::Write(caller) => self.responses.reply(caller, Err(RequestError::Unknown)),
+                TicketWaiter::Renew { batch, index } => self.complete_renewal(batch, index, Completion::Unknown),
+                TicketWaiter::Barrier(waiting) => self.fail(waiting, &RequestError::Stopping),
                 // The receiver notices that the sender is gone.
-                Waiter::Ready(_) => {}
+                TicketWaiter::Ready(_) => {}
             }
         }
         let waiting = std::mem::take(&mut self.waiting);
-        self.fail(waiting, &Failure::Stopping);
-        self.reads.end(&mut self.mail);
-        self.heavy.take_all().for_each(|(_, caller)| self.mail.answer(caller, Err(Failure::Stopping)));
-        self.hand_over();
+        self.fail(waiting, &RequestError::Stopping);
+        self.reads.end(&mut self.responses);
+        self.expensive.take_all().for_each(|(_, caller)| self.responses.reply(caller, Err(RequestError::Stopping)));
+        self.flush_responses();
     }
 
     /// Refuses requests that arrived after the last turn.
-    fn refuse_queue(&mut self, queue: &Queue<Self>) {
+    fn refuse_queue(&mut self, queue: &EventQueue<Self>) {
         for event in queue.ready() {
             match event {
-                Event::Request { caller, .. } => self.mail.answer(caller, Err(Failure::Stopping)),
-                Event::Requests { line, requests, .. } => {
+                DriverEvent::Request { caller, .. } => self.responses.reply(caller, Err(RequestError::Stopping)),
+                DriverEvent::Requests { response_queue, requests, .. } => {
                     for (tag, _) in requests {
-                        self.mail.answer(Caller::Stream(line.clone(), tag), Err(Failure::Stopping));
+                        self.responses.reply(ReplyTo::Stream(response_queue.clone(), tag), Err(RequestError::Stopping));
                     }
                 }
-                Event::Query { query, .. } => query(Err(Failure::Stopping)),
+                DriverEvent::Query { query, .. } => query(Err(RequestError::Stopping)),
                 _ => {}
             }
         }
@@ -953,41 +966,41 @@ mod tests {
 
     /// The read that proves readiness is refused without a leader. Then the driver must try again.
     #[test]
-    fn a_member_gets_ready_after_a_refusal() {
+    fn a_member_becomes_ready_after_a_refused_read() {
         let directory = tempfile::tempdir().unwrap();
         let config = crate::Config { data_dir: directory.path().to_owned(), ..crate::Config::default() };
         let mut disk = FsDisk::open(&config.data_dir, config.fsync).unwrap();
         let own = crate::startup::member_config(&config, &mut disk, ([127, 0, 0, 1], 1).into()).unwrap();
         let member = Member::open(disk.clone(), own, now()).unwrap();
-        let (handle, _) = Handle::unserved(8);
+        let (handle, _) = Handle::without_driver(8);
         let (jobs, job_queue) = std::sync::mpsc::channel();
-        let (mailbox, _) = tokio::sync::mpsc::unbounded_channel();
+        let (batch_sender, _) = tokio::sync::mpsc::unbounded_channel();
         let (ready, mut is_ready) = oneshot::channel();
-        let door = PeerDoor {
+        let transport = PeerTransport {
             peers: Arc::default(),
-            trips: Arc::default(),
+            peer_rtt: Arc::default(),
             wanted: tokio::sync::watch::Sender::new(Vec::new()),
         };
-        let mut driver = Loop::new(member, unix_ms, &handle, jobs, mailbox, door, ready);
+        let mut driver = DriverLoop::new(member, unix_ms, &handle, jobs, batch_sender, transport, ready);
         let until = now().0 + 10_000;
-        let mut round = |driver: &mut Loop| {
+        let mut iterate = |driver: &mut DriverLoop| {
             assert!(now().0 < until, "the member did not become ready");
-            driver.round().unwrap();
+            driver.iterate().unwrap();
             while let Ok(job) = job_queue.try_recv() {
-                driver.take(Event::JobDone(run_job(&mut disk, job)));
+                driver.handle_event(DriverEvent::JobDone(run_job(&mut disk, job)));
             }
         };
-        driver.ask_ready();
+        driver.check_readiness();
         while driver.waiters.is_empty() {
-            round(&mut driver);
-            driver.ask_ready();
+            iterate(&mut driver);
+            driver.check_readiness();
         }
         let number = *driver.waiters.keys().next().unwrap();
         let ticket = Ticket { number, member: driver.member.status().member, boot: 0 };
-        driver.answer(ticket, Decided::Refused(tenure_replica::Refusal::NoQuorum));
+        driver.handle_completion(ticket, Completion::Refused(tenure_replica::AdmissionError::NoQuorum));
         while let Err(error) = is_ready.try_recv() {
             assert_eq!(error, oneshot::error::TryRecvError::Empty, "the sender was dropped");
-            round(&mut driver);
+            iterate(&mut driver);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Requests to the driver, their replies, and the handle that sends them.
 //!
-//! A protocol makes a [`Request`] and gets an [`Answer`] back. Everything else that it needs to
+//! A protocol makes a [`Request`] and gets an [`DriverReply`] back. Everything else that it needs to
 //! know about the member, it reads with a query: a function that runs on the driver's thread.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,44 +8,44 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tenure_machine::{
-    Asker, Counts, JobCounts, Key, LockCounts, Machine, MemberId, Memory, NamespaceId, Range, RangeReply, Record,
-    Rejection, Reply, Revision, SessionId, SessionToken, Span, Tallies, Txn, TxnReply, Usage,
+    Counts, JobCounts, Key, LockCounts, Machine, MachineMetrics, MemberId, Memory, NamespaceId, PrincipalRef, Range,
+    RangeReply, Record, Rejection, Reply, Revision, SessionId, SessionToken, Span, Txn, TxnReply, Usage,
 };
-use tenure_replica::{Member, Millis, Refusal, Renewal, Status};
+use tenure_replica::{AdmissionError, Member, Millis, Renewal, Status};
 use tokio::sync::oneshot;
 
-use crate::core::caller::{AccessView, Who};
 use crate::core::disk_fs::FsDisk;
-use crate::core::dispatcher::Watch;
-use crate::core::driver::{Event, Loop};
-use crate::core::identity::Identity;
-use crate::core::line::{Caller, Line, Outcome, Tag};
-use crate::core::majority::Service;
-use crate::core::node_watches::NodeWatcher;
-use crate::core::span_index::WatcherId;
-use crate::core::trips::Trips;
+use crate::core::dispatcher::WatchRequest;
+use crate::core::driver::{DriverEvent, DriverLoop};
 #[cfg(test)]
-use crate::core::turns::{self, Queue};
-use crate::core::turns::{Events, SendError};
-use crate::limits::account;
-use crate::limits::apart::in_turn;
+use crate::core::executor::{self, EventQueue};
+use crate::core::executor::{EnqueueError, LoopSender};
+use crate::core::identity::Identity;
+use crate::core::peer_rtt::PeerRtt;
+use crate::core::principal::{AccessView, Principal};
+use crate::core::quorum_loss::ServiceState;
+use crate::core::response_queue::{Outcome, ReplyTo, ResponseQueue, Tag};
+use crate::core::span_index::WatcherId;
+use crate::core::znode_watches::ZnodeWatcher;
+use crate::limits::memory_budget;
+use crate::limits::offload::offload;
 use crate::lock;
-use crate::metrics::{DurationHistogram, ScheduleFacts};
+use crate::metrics::{DurationHistogram, ScheduleMetrics};
 use crate::peers::PeerEvent;
 
 /// Why a request got no reply from the state machine.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Failure {
+pub(crate) enum RequestError {
     /// The queue to the driver is full; nothing was run.
     Overloaded,
     /// The member refused it; nothing was run.
-    Refused(Refusal),
+    Refused(AdmissionError),
     /// It was proposed, but this member does not know the outcome.
     Unknown,
     /// The server is stopping; nothing was run.
     Stopping,
     /// The caller has no right to see this.
-    Denied(Box<tenure_machine::Refusal>),
+    Denied(Box<tenure_machine::RuleError>),
 }
 
 /// What a protocol wants from the state.
@@ -58,9 +58,9 @@ pub(crate) enum Request {
 
 impl Request {
     /// Adds the caller to the request.
-    fn signed(mut self, who: &Who) -> Self {
+    fn with_principal(mut self, principal: &Principal) -> Self {
         if let Self::Write(txn) | Self::Read(Read::Txn(txn), _) = &mut self {
-            who.sign(txn);
+            principal.attach_to(txn);
         }
         self
     }
@@ -94,36 +94,36 @@ impl Read {
     }
 }
 
-pub(crate) enum Answer {
-    Written(Written),
+pub(crate) enum DriverReply {
+    Write(WriteResult),
     /// What a read has found, and the newest revision that it saw.
-    Found(Result<Found, Rejection>, Revision),
+    Read(Result<ReadResult, Rejection>, Revision),
     /// In the order of the request, with the newest revision when it arrived. A renewed session may
     /// have ended since, but it was alive at that revision.
     Renewed(Vec<RenewReply>, Revision),
 }
 
 /// The reply to a write, and the remaining time of the session that it created.
-pub(crate) struct Written {
+pub(crate) struct WriteResult {
     pub(crate) reply: Reply,
     pub(crate) remaining_ms: u64,
 }
 
-pub(crate) enum Found {
+pub(crate) enum ReadResult {
     Record(Option<Record>),
-    Range(Ranged),
+    Range(RangeResult),
     Txn(TxnReply),
     Custom(Box<dyn CustomRead>),
 }
 
 /// The result of a range read.
-pub(crate) struct Ranged {
+pub(crate) struct RangeResult {
     pub(crate) reply: RangeReply,
     /// The range, if its records still have to be sorted or filtered.
     pub(crate) unfinished: Option<Box<Range>>,
 }
 
-impl Ranged {
+impl RangeResult {
     pub(crate) fn finish(self) -> RangeReply {
         match self.unfinished {
             Some(range) => range.finish(self.reply.records, self.reply.count),
@@ -133,13 +133,13 @@ impl Ranged {
 }
 
 /// The reply to a read: what it found, and the newest revision it saw.
-pub(crate) type ReadReply<T> = Result<(Result<T, Rejection>, Revision), Failure>;
+pub(crate) type ReadReply<T> = Result<(Result<T, Rejection>, Revision), RequestError>;
 
-pub(crate) type RenewReply = Result<Renewed, Rejection>;
+pub(crate) type RenewReply = Result<RenewedSession, Rejection>;
 
 /// A renewed session, with what its owner should know.
 #[derive(Clone)]
-pub(crate) struct Renewed {
+pub(crate) struct RenewedSession {
     pub(crate) renewal: Renewal,
     /// The locks that the session should release to a waiter.
     pub(crate) yields: Vec<Box<[u8]>>,
@@ -168,15 +168,15 @@ pub(crate) struct View<'a> {
     pub(crate) identity: &'a Identity,
     pub(crate) now: Millis,
     /// The caller. A query that returns names must ask the machine whether the caller may see them.
-    pub(crate) asker: Asker<'a>,
+    pub(crate) asker: PrincipalRef<'a>,
 }
 
-pub(crate) type Query = Box<dyn FnOnce(Result<&View<'_>, Failure>) + Send>;
+pub(crate) type QueryFn = Box<dyn FnOnce(Result<&View<'_>, RequestError>) + Send>;
 
 /// A read that a protocol carries out itself, including the check of the caller's rights.
 pub(crate) trait CustomRead: std::any::Any + Send + Sync {
     /// Runs on the driver's thread, so nothing changes between reading a node and watching it.
-    fn run(&mut self, view: &View<'_>, watcher: NodeWatcher<'_>);
+    fn run(&mut self, view: &View<'_>, watcher: ZnodeWatcher<'_>);
 }
 
 /// A long read at one revision, delivered in pieces.
@@ -198,7 +198,7 @@ pub(crate) struct Slice {
 /// Receives the pieces of a long read.
 pub(crate) struct Slices {
     receiver: tokio::sync::mpsc::Receiver<Result<Slice, Rejection>>,
-    events: Events<Loop>,
+    events: LoopSender<DriverLoop>,
 }
 
 impl Slices {
@@ -207,31 +207,31 @@ impl Slices {
         let piece = self.receiver.recv().await;
         // The driver may be asleep because the channel was full. If its queue is full, it is awake
         // anyway.
-        let _ = self.events.try_send(Event::Nudge);
+        let _ = self.events.try_send(DriverEvent::Wake);
         piece
     }
 }
 
 /// The driver's counters, for metrics.
 #[derive(Debug, Default)]
-pub(crate) struct DriverFacts {
+pub(crate) struct DriverMetrics {
     pub(crate) requests: AtomicU64,
     pub(crate) overloaded: AtomicU64,
     pub(crate) failed: AtomicU64,
-    pub(crate) schedules: ScheduleFacts,
+    pub(crate) schedules: ScheduleMetrics,
 }
 
 /// Figures about the member, updated about once a second.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Figures {
+pub(crate) struct MemberStats {
     pub(crate) status: Option<Status>,
     pub(crate) counts: Counts,
     pub(crate) lock_counts: LockCounts,
     pub(crate) jobs: JobCounts,
-    pub(crate) tallies: Tallies,
+    pub(crate) counters: MachineMetrics,
     pub(crate) memory: Memory,
-    pub(crate) nodes: u64,
-    pub(crate) node_watches: u64,
+    pub(crate) znodes: u64,
+    pub(crate) znode_watches: u64,
     /// Name, usage and open jobs of each namespace except `default`.
     pub(crate) namespaces: Vec<(Box<str>, Usage, u64)>,
     pub(crate) revision: u64,
@@ -244,7 +244,7 @@ pub(crate) struct Figures {
 pub(crate) struct Handle {
     shared: Arc<DriverShared>,
     /// The caller for whom requests are sent.
-    pub(crate) who: Who,
+    pub(crate) principal: Principal,
 }
 
 impl std::ops::Deref for Handle {
@@ -257,36 +257,36 @@ impl std::ops::Deref for Handle {
 
 /// What all handles share with the driver. Each call clones a handle, so this is behind one `Arc`.
 pub(crate) struct DriverShared {
-    pub(crate) events: Events<Loop>,
+    pub(crate) events: LoopSender<DriverLoop>,
     /// Users and namespaces, as this member knows them.
     pub(crate) access: Arc<tokio::sync::watch::Sender<Arc<AccessView>>>,
     pub(crate) identity: Arc<Identity>,
-    pub(crate) facts: Arc<DriverFacts>,
+    pub(crate) metrics: Arc<DriverMetrics>,
     /// All lines have the changes up to this revision.
     pub(crate) published: Arc<AtomicU64>,
-    /// Whether this member can serve streams: see `majority.rs`.
-    pub(crate) service: Arc<tokio::sync::watch::Sender<Service>>,
+    /// Whether this member can serve streams: see `quorum_loss.rs`.
+    pub(crate) service: Arc<tokio::sync::watch::Sender<ServiceState>>,
     pub(crate) syncs: Arc<DurationHistogram>,
-    pub(crate) trips: Arc<Trips>,
-    pub(crate) figures: Arc<Mutex<Figures>>,
+    pub(crate) peer_rtt: Arc<PeerRtt>,
+    pub(crate) stats: Arc<Mutex<MemberStats>>,
     pub(crate) stopping: Arc<AtomicBool>,
 }
 
 #[cfg(test)]
 impl Handle {
     /// A handle without a driver: the test takes the events from the queue.
-    pub(crate) fn unserved(queue_max: usize) -> (Self, Queue<Loop>) {
-        let (events, queue) = turns::turns(queue_max);
+    pub(crate) fn without_driver(queue_max: usize) -> (Self, EventQueue<DriverLoop>) {
+        let (events, queue) = executor::event_queue(queue_max);
         let handle = Self::new(DriverShared {
             events,
             access: Arc::default(),
             identity: Arc::default(),
-            facts: Arc::default(),
+            metrics: Arc::default(),
             published: Arc::default(),
             service: Arc::default(),
             syncs: Arc::new(DurationHistogram::new(&[1.0])),
-            trips: Arc::default(),
-            figures: Arc::default(),
+            peer_rtt: Arc::default(),
+            stats: Arc::default(),
             stopping: Arc::default(),
         });
         (handle, queue)
@@ -295,67 +295,71 @@ impl Handle {
 
 impl Handle {
     pub(crate) fn new(shared: DriverShared) -> Self {
-        Self { shared: Arc::new(shared), who: Who::default() }
+        Self { shared: Arc::new(shared), principal: Principal::default() }
     }
 
-    fn send(&self, event: Event) -> Result<(), Failure> {
+    fn send(&self, event: DriverEvent) -> Result<(), RequestError> {
         self.count(self.events.request(event))
     }
 
-    fn count<T>(&self, sent: Result<T, SendError<Event>>) -> Result<T, Failure> {
-        self.facts.requests.fetch_add(1, Ordering::Relaxed);
+    fn count<T>(&self, sent: Result<T, EnqueueError<DriverEvent>>) -> Result<T, RequestError> {
+        self.metrics.requests.fetch_add(1, Ordering::Relaxed);
         match sent {
             Ok(sent) => Ok(sent),
-            Err(SendError::Full(_)) => {
-                self.facts.overloaded.fetch_add(1, Ordering::Relaxed);
-                Err(Failure::Overloaded)
+            Err(EnqueueError::Full(_)) => {
+                self.metrics.overloaded.fetch_add(1, Ordering::Relaxed);
+                Err(RequestError::Overloaded)
             }
-            Err(SendError::Disconnected) => Err(Failure::Stopping),
+            Err(EnqueueError::Disconnected) => Err(RequestError::Stopping),
         }
     }
 
     /// For streams, which cannot be refused and retried: leaves half of the queue to other callers.
-    async fn send_modestly(&self, event: Event) -> Result<(), Failure> {
+    async fn send_low_priority(&self, event: DriverEvent) -> Result<(), RequestError> {
         while self.events.is_half_full() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        self.send_patiently(event).await
+        self.send_waiting(event).await
     }
 
     /// For events that must reach the driver: waits for room in the queue.
-    pub(crate) async fn send_patiently(&self, mut event: Event) -> Result<(), Failure> {
+    pub(crate) async fn send_waiting(&self, mut event: DriverEvent) -> Result<(), RequestError> {
         loop {
             match self.events.request(event) {
                 Ok(()) => return Ok(()),
-                Err(SendError::Disconnected) => return Err(Failure::Stopping),
-                Err(SendError::Full(back)) => event = *back,
+                Err(EnqueueError::Disconnected) => return Err(RequestError::Stopping),
+                Err(EnqueueError::Full(back)) => event = *back,
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
 
     /// Sends one request and waits for its reply.
-    pub(crate) async fn ask(&self, request: Request) -> Outcome {
+    pub(crate) async fn request(&self, request: Request) -> Outcome {
         // The driver answers every caller before it ends, unless it panicked. Then a change may
         // have happened.
-        let lost = if matches!(request, Request::Write(_)) { Failure::Unknown } else { Failure::Stopping };
-        let (reply, answer) = oneshot::channel();
-        let caller = Caller::Call { answer: reply, _held: account::of_call() };
-        let event = Event::Request { request: request.signed(&self.who), who: self.who.clone(), caller };
-        let turn = self.count(self.events.gather(event))?;
-        turn.await;
-        answer.await.unwrap_or(Err(lost))
+        let lost = if matches!(request, Request::Write(_)) { RequestError::Unknown } else { RequestError::Stopping };
+        let (reply, receiver) = oneshot::channel();
+        let caller = ReplyTo::Call { sender: reply, _memory: memory_budget::call_permit() };
+        let event = DriverEvent::Request {
+            request: request.with_principal(&self.principal),
+            principal: self.principal.clone(),
+            caller,
+        };
+        let iteration = self.count(self.events.gather(event))?;
+        iteration.await;
+        receiver.await.unwrap_or(Err(lost))
     }
 
-    pub(crate) async fn write(&self, txn: Txn) -> Result<Reply, Failure> {
-        Ok(self.write_held(txn).await?.reply)
+    pub(crate) async fn write(&self, txn: Txn) -> Result<Reply, RequestError> {
+        Ok(self.write_with_ttl(txn).await?.reply)
     }
 
     /// Like `write`, but also returns the remaining time of a session that it creates.
-    pub(crate) async fn write_held(&self, txn: Txn) -> Result<Written, Failure> {
-        match self.ask(Request::Write(txn)).await? {
-            Answer::Written(written) => Ok(written),
-            _ => Err(Failure::Unknown),
+    pub(crate) async fn write_with_ttl(&self, txn: Txn) -> Result<WriteResult, RequestError> {
+        match self.request(Request::Write(txn)).await? {
+            DriverReply::Write(written) => Ok(written),
+            _ => Err(RequestError::Unknown),
         }
     }
 
@@ -363,63 +367,78 @@ impl Handle {
     pub(crate) fn write_detached(&self, txn: Txn) {
         let handle = self.clone();
         tokio::spawn(async move {
-            let request = Request::Write(txn).signed(&handle.who);
-            let caller = Caller::Call { answer: oneshot::channel().0, _held: None };
-            handle.send_patiently(Event::Request { request, who: handle.who.clone(), caller }).await
+            let request = Request::Write(txn).with_principal(&handle.principal);
+            let caller = ReplyTo::Call { sender: oneshot::channel().0, _memory: None };
+            handle.send_waiting(DriverEvent::Request { request, principal: handle.principal.clone(), caller }).await
         });
     }
 
-    pub(crate) async fn read(&self, read: Read, stale: bool) -> ReadReply<Found> {
-        match self.ask(Request::Read(read, stale)).await? {
-            Answer::Found(found, revision) => Ok((found, revision)),
-            _ => Err(Failure::Unknown),
+    pub(crate) async fn read(&self, read: Read, stale: bool) -> ReadReply<ReadResult> {
+        match self.request(Request::Read(read, stale)).await? {
+            DriverReply::Read(found, revision) => Ok((found, revision)),
+            _ => Err(RequestError::Unknown),
         }
     }
 
     pub(crate) async fn range(&self, range: Range, serializable: bool) -> ReadReply<RangeReply> {
         match self.read(Read::Range(Box::new(range)), serializable).await? {
-            (Ok(Found::Range(Ranged { reply, unfinished: None })), revision) => Ok((Ok(reply), revision)),
-            (Ok(Found::Range(ranged)), revision) => {
+            (Ok(ReadResult::Range(RangeResult { reply, unfinished: None })), revision) => Ok((Ok(reply), revision)),
+            (Ok(ReadResult::Range(ranged)), revision) => {
                 // Sorting very many records would block this thread for its other callers.
-                let reply = in_turn(move || ranged.finish()).await.ok_or(Failure::Stopping)?;
+                let reply = offload(move || ranged.finish()).await.ok_or(RequestError::Stopping)?;
                 Ok((Ok(reply), revision))
             }
-            (Ok(_), _) => Err(Failure::Unknown),
+            (Ok(_), _) => Err(RequestError::Unknown),
             (Err(rejection), revision) => Ok((Err(rejection), revision)),
         }
     }
 
     pub(crate) async fn read_txn(&self, txn: Txn, serializable: bool) -> ReadReply<TxnReply> {
         match self.read(Read::Txn(txn), serializable).await? {
-            (Ok(Found::Txn(reply)), revision) => Ok((Ok(reply), revision)),
-            (Ok(_), _) => Err(Failure::Unknown),
+            (Ok(ReadResult::Txn(reply)), revision) => Ok((Ok(reply), revision)),
+            (Ok(_), _) => Err(RequestError::Unknown),
             (Err(rejection), revision) => Ok((Err(rejection), revision)),
         }
     }
 
     /// The replies in the order of the sessions, and the newest revision when the request arrived.
-    pub(crate) async fn renew(&self, renewals: Renewals) -> Result<(Vec<RenewReply>, Revision), Failure> {
-        match self.ask(Request::Renew(renewals)).await? {
-            Answer::Renewed(replies, revision) => Ok((replies, revision)),
-            _ => Err(Failure::Unknown),
+    pub(crate) async fn renew(&self, renewals: Renewals) -> Result<(Vec<RenewReply>, Revision), RequestError> {
+        match self.request(Request::Renew(renewals)).await? {
+            DriverReply::Renewed(replies, revision) => Ok((replies, revision)),
+            _ => Err(RequestError::Unknown),
         }
     }
 
     /// Sends requests of a stream. The replies come through its line.
-    pub(crate) async fn ask_all(&self, line: &Arc<Line>, requests: Vec<(Tag, Request)>) -> Result<(), Failure> {
-        let requests: Vec<_> = requests.into_iter().map(|(tag, request)| (tag, request.signed(&self.who))).collect();
-        self.facts.requests.fetch_add(requests.len() as u64, Ordering::Relaxed);
-        self.send_modestly(Event::Requests { line: line.clone(), who: self.who.clone(), requests }).await
+    pub(crate) async fn request_all(
+        &self,
+        queue: &Arc<ResponseQueue>,
+        requests: Vec<(Tag, Request)>,
+    ) -> Result<(), RequestError> {
+        let requests: Vec<_> =
+            requests.into_iter().map(|(tag, request)| (tag, request.with_principal(&self.principal))).collect();
+        self.metrics.requests.fetch_add(requests.len() as u64, Ordering::Relaxed);
+        self.send_low_priority(DriverEvent::Requests {
+            response_queue: queue.clone(),
+            principal: self.principal.clone(),
+            requests,
+        })
+        .await
     }
 
     /// Begins watches, or asks for their next slices of history.
-    pub(crate) async fn watch(&self, watches: Vec<Watch>) -> Result<(), Failure> {
-        self.send_modestly(Event::Watch(watches)).await
+    pub(crate) async fn watch(&self, watches: Vec<WatchRequest>) -> Result<(), RequestError> {
+        self.send_low_priority(DriverEvent::Watch(watches)).await
     }
 
     /// Ends a live watch. Its line continues.
-    pub(crate) async fn unwatch(&self, line: &Arc<Line>, tag: Tag, at: WatcherId) -> Result<(), Failure> {
-        self.send_modestly(Event::Unwatch { line: line.clone(), tag, at }).await
+    pub(crate) async fn unwatch(
+        &self,
+        queue: &Arc<ResponseQueue>,
+        tag: Tag,
+        at: WatcherId,
+    ) -> Result<(), RequestError> {
+        self.send_low_priority(DriverEvent::Unwatch { response_queue: queue.clone(), tag, at }).await
     }
 
     /// Runs `query` on the driver's thread, after a read barrier unless `serializable`.
@@ -427,59 +446,59 @@ impl Handle {
         &self,
         serializable: bool,
         query: impl FnOnce(&View<'_>) -> T + Send + 'static,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, RequestError> {
         self.run(query, false, serializable).await
     }
 
     /// Like `query`, but for queries whose cost depends on the request. They take turns with other
     /// heavy reads.
-    pub(crate) async fn heavy_query<T: Send + 'static>(
+    pub(crate) async fn expensive_query<T: Send + 'static>(
         &self,
         serializable: bool,
         query: impl FnOnce(&View<'_>) -> T + Send + 'static,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, RequestError> {
         self.run(query, true, serializable).await
     }
 
     async fn run<T: Send + 'static>(
         &self,
         query: impl FnOnce(&View<'_>) -> T + Send + 'static,
-        is_heavy: bool,
+        is_expensive: bool,
         serializable: bool,
-    ) -> Result<T, Failure> {
-        let (reply, answer) = oneshot::channel();
-        let query: Query = Box::new(move |view| {
+    ) -> Result<T, RequestError> {
+        let (reply, receiver) = oneshot::channel();
+        let query: QueryFn = Box::new(move |view| {
             // The query may be expensive, so skip it if the caller has gone.
             if !reply.is_closed() {
                 let _ = reply.send(view.map(query));
             }
         });
-        self.send(Event::Query { query, is_heavy, serializable, who: self.who.clone() })?;
-        answer.await.unwrap_or(Err(Failure::Stopping))
+        self.send(DriverEvent::Query { query, is_expensive, serializable, principal: self.principal.clone() })?;
+        receiver.await.unwrap_or(Err(RequestError::Stopping))
     }
 
     /// Begins a long read; its pieces come through the channel.
-    pub(crate) fn slices(&self, span: Span, revision: i64, serializable: bool) -> Result<Slices, Failure> {
+    pub(crate) fn slices(&self, span: Span, revision: i64, serializable: bool) -> Result<Slices, RequestError> {
         let (pieces, receiver) = tokio::sync::mpsc::channel(4);
         let request = SliceRequest { span, revision, pieces };
-        self.send(Event::Slices { request, serializable, who: self.who.clone() })?;
+        self.send(DriverEvent::Slices { request, serializable, principal: self.principal.clone() })?;
         Ok(Slices { receiver, events: self.events.clone() })
     }
 
     /// Asks the member to hand leadership over, and returns the chosen member. Poll `status` for
     /// the end of the transfer.
-    pub(crate) async fn hand_over(&self, to: Option<MemberId>) -> Result<MemberId, Failure> {
-        let (reply, answer) = oneshot::channel();
-        self.send(Event::HandOver { to, reply })?;
-        answer.await.unwrap_or(Err(Failure::Stopping))
+    pub(crate) async fn transfer_leadership(&self, to: Option<MemberId>) -> Result<MemberId, RequestError> {
+        let (reply, receiver) = oneshot::channel();
+        self.send(DriverEvent::TransferLeadership { to, reply })?;
+        receiver.await.unwrap_or(Err(RequestError::Stopping))
     }
 
     /// Requests a snapshot, and returns the lowest index that it can have. Poll `status` for its
     /// completion.
-    pub(crate) async fn want_snapshot(&self) -> Result<u64, Failure> {
-        let (reply, answer) = oneshot::channel();
-        self.send(Event::WantSnapshot { reply })?;
-        answer.await.map_err(|_| Failure::Stopping)
+    pub(crate) async fn request_snapshot(&self) -> Result<u64, RequestError> {
+        let (reply, receiver) = oneshot::channel();
+        self.send(DriverEvent::WantSnapshot { reply })?;
+        receiver.await.map_err(|_| RequestError::Stopping)
     }
 
     /// Returns a function that passes events of the peer connections to the driver.
@@ -487,24 +506,24 @@ impl Handle {
         let events = self.events.clone();
         move |event| {
             // After the driver has ended, such events have no effect.
-            let _ = events.send(Event::Peer(event));
+            let _ = events.send(DriverEvent::Peer(event));
         }
     }
 
     /// Answers all open changes with an unknown outcome, because this member can no longer learn
     /// it.
-    pub(crate) async fn give_up_waits(&self) {
-        let _ = self.send_patiently(Event::GiveUpWaits).await;
+    pub(crate) async fn fail_pending_writes(&self) {
+        let _ = self.send_waiting(DriverEvent::FailPendingWrites).await;
     }
 
     /// Updated about once a second.
-    pub(crate) fn figures(&self) -> Figures {
-        lock(&self.figures).clone()
+    pub(crate) fn stats(&self) -> MemberStats {
+        lock(&self.stats).clone()
     }
 
     /// Ends watches and pipelines, so that a graceful stop does not wait for them.
     pub(crate) fn end_streams(&self) {
-        self.service.send_replace(Service::Ending);
+        self.service.send_replace(ServiceState::Ending);
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
@@ -517,26 +536,26 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_full_queue_is_an_answer() {
-        let (handle, queue) = Handle::unserved(1);
-        assert_eq!(handle.send(Event::Nudge), Ok(()));
-        assert_eq!(handle.write(Txn::default()).await.err(), Some(Failure::Overloaded));
-        assert_eq!(handle.query(true, |_| ()).await, Err(Failure::Overloaded));
-        assert_eq!(handle.facts.overloaded.load(Ordering::Relaxed), 2);
+    async fn a_full_queue_fails_the_request() {
+        let (handle, queue) = Handle::without_driver(1);
+        assert_eq!(handle.send(DriverEvent::Wake), Ok(()));
+        assert_eq!(handle.write(Txn::default()).await.err(), Some(RequestError::Overloaded));
+        assert_eq!(handle.query(true, |_| ()).await, Err(RequestError::Overloaded));
+        assert_eq!(handle.metrics.overloaded.load(Ordering::Relaxed), 2);
         drop(queue);
-        assert_eq!(handle.write(Txn::default()).await.err(), Some(Failure::Stopping));
+        assert_eq!(handle.write(Txn::default()).await.err(), Some(RequestError::Stopping));
     }
 
     /// If a request was taken and then lost with the driver, its caller must not assume that
     /// nothing happened.
     #[tokio::test]
-    async fn a_lost_answer_is_unknown() {
-        let (handle, queue) = Handle::unserved(8);
+    async fn a_lost_reply_is_an_unknown_outcome() {
+        let (handle, queue) = Handle::without_driver(8);
         let caller = tokio::spawn(async move { handle.write(Txn::default()).await.err() });
         while queue.ready().next().is_none() {
             tokio::task::yield_now().await;
         }
         drop(queue);
-        assert_eq!(caller.await.unwrap(), Some(Failure::Unknown));
+        assert_eq!(caller.await.unwrap(), Some(RequestError::Unknown));
     }
 }

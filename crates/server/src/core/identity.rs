@@ -9,9 +9,9 @@ use crate::clock::now;
 
 /// When the member last had contact with the cluster. Zero if it never had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Contact(u64);
+pub(crate) struct LastContact(u64);
 
-impl Contact {
+impl LastContact {
     /// The maximum age of the data in a stale read. It is computed when the reply is made, because
     /// the driver may have been delayed.
     pub(crate) fn age_ms(self) -> u64 {
@@ -27,7 +27,7 @@ pub(crate) struct Identity {
     term: AtomicU64,
     /// The newest log time, for computing ages.
     stamp: AtomicU64,
-    /// See `Contact`.
+    /// See `LastContact`.
     contact_at: AtomicU64,
     /// See `Machine::dropped_bytes`.
     dropped: AtomicU64,
@@ -66,8 +66,8 @@ impl Identity {
     }
 
     /// Call this before reading the state, to know how old the data is.
-    pub(crate) fn contact(&self) -> Contact {
-        Contact(self.contact_at.load(Ordering::Relaxed))
+    pub(crate) fn contact(&self) -> LastContact {
+        LastContact(self.contact_at.load(Ordering::Relaxed))
     }
 
     pub(crate) fn stamp(&self) -> LogTime {

@@ -1,20 +1,20 @@
 //! The running member: the driver loop, the threads that run it, its disk and clock, and the
 //! streams that receive changes.
 
-pub(crate) mod absence;
-pub(crate) mod applying;
-pub(crate) mod caller;
+pub(crate) mod crash_loop;
 pub(crate) mod disk_fs;
 pub(crate) mod dispatcher;
 pub(crate) mod driver;
+pub(crate) mod executor;
+pub(crate) mod expensive_requests;
 pub(crate) mod handle;
-pub(crate) mod heavy;
 pub(crate) mod identity;
-pub(crate) mod line;
-pub(crate) mod majority;
-pub(crate) mod node_watches;
+pub(crate) mod missing_peers;
+pub(crate) mod peer_rtt;
+pub(crate) mod principal;
+pub(crate) mod quorum_loss;
 pub(crate) mod reads;
+pub(crate) mod response_queue;
 pub(crate) mod span_index;
 pub(crate) mod subscription;
-pub(crate) mod trips;
-pub(crate) mod turns;
+pub(crate) mod znode_watches;

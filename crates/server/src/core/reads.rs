@@ -1,7 +1,7 @@
 //! Serves reads on the driver's thread, so that a large one delays no other caller for long.
 //!
 //! A read that looks at few keys is served at once. A read of many keys waits for its turn
-//! (`heavy.rs`). A range with very many records, and a long read that is sent in pieces, are read
+//! (`expensive_requests.rs`). A range with very many records, and a long read that is sent in pieces, are read
 //! in slices between the rounds of the driver, all at one revision.
 
 use std::collections::VecDeque;
@@ -11,14 +11,16 @@ use tenure_replica::Member;
 use tokio::sync::mpsc::error::TrySendError;
 
 use crate::clock::now;
-use crate::core::caller::Who;
 use crate::core::disk_fs::FsDisk;
 use crate::core::dispatcher::Dispatcher;
-use crate::core::handle::{Answer, Failure, Found, Query, Ranged, Read, Slice, SliceRequest, View};
-use crate::core::heavy::{HeavyReads, LIGHT_KEYS};
+use crate::core::expensive_requests::{EXPENSIVE_KEYS_MIN, ExpensiveReads};
+use crate::core::handle::{
+    DriverReply, QueryFn, RangeResult, Read, ReadResult, RequestError, Slice, SliceRequest, View,
+};
 use crate::core::identity::Identity;
-use crate::core::line::{Caller, Mail};
-use crate::limits::apart::throw_away;
+use crate::core::principal::Principal;
+use crate::core::response_queue::{ReplyTo, ResponseBatch};
+use crate::limits::offload::drop_in_background;
 
 /// Records gathered in one slice of a long read.
 const SLICE_RECORDS: usize = 1_000;
@@ -28,24 +30,24 @@ const LONG_RANGES_MAX: usize = 8;
 const RESTARTS_MAX: u32 = 3;
 
 /// Something that reads the state.
-pub(crate) enum Reader {
-    Read(Read, Caller),
-    Query(Query),
+pub(crate) enum ReadTask {
+    Read(Read, ReplyTo),
+    Query(QueryFn),
     /// A query whose cost depends on the request.
-    HeavyQuery(Query),
+    ExpensiveQuery(QueryFn),
     Slices(SliceRequest),
 }
 
-impl Reader {
+impl ReadTask {
     /// True if the caller has stopped waiting. Queries check this themselves.
-    fn has_left(&self) -> bool {
-        matches!(self, Self::Read(_, caller) if caller.has_left())
+    fn is_abandoned(&self) -> bool {
+        matches!(self, Self::Read(_, caller) if caller.is_closed())
     }
 
-    pub(crate) fn fail(self, failure: &Failure, mail: &mut Mail) {
+    pub(crate) fn fail(self, failure: &RequestError, responses: &mut ResponseBatch) {
         match self {
-            Self::Read(_, caller) => mail.answer(caller, Err(failure.clone())),
-            Self::Query(query) | Self::HeavyQuery(query) => query(Err(failure.clone())),
+            Self::Read(_, caller) => responses.reply(caller, Err(failure.clone())),
+            Self::Query(query) | Self::ExpensiveQuery(query) => query(Err(failure.clone())),
             // The channel closes without a last piece, so the reader knows that the server is
             // stopping.
             Self::Slices(_) => {}
@@ -75,7 +77,7 @@ struct LongRead {
 /// A range over many records. It is gathered in slices and answered in one piece.
 struct LongRange {
     range: Box<Range>,
-    caller: Caller,
+    caller: ReplyTo,
     at: Revision,
     current: Revision,
     after: Option<Key>,
@@ -85,93 +87,95 @@ struct LongRange {
 }
 
 /// What reads can see while they are served.
-pub(crate) struct State<'a> {
+pub(crate) struct ReadContext<'a> {
     pub(crate) member: &'a Member<FsDisk>,
     pub(crate) identity: &'a Identity,
-    pub(crate) mail: &'a mut Mail,
+    pub(crate) responses: &'a mut ResponseBatch,
     pub(crate) dispatcher: &'a mut Dispatcher,
 }
 
 #[derive(Default)]
-pub(crate) struct Reads {
-    heavy: HeavyReads<(Reader, Who)>,
+pub(crate) struct ReadScheduler {
+    expensive: ExpensiveReads<(ReadTask, Principal)>,
     long_reads: VecDeque<LongRead>,
     long_ranges: VecDeque<LongRange>,
     /// Long ranges that wait because too many are being gathered.
     next_ranges: VecDeque<LongRange>,
 }
 
-impl Reads {
+impl ReadScheduler {
     /// Serves a read. If it looks at many keys, it may have to wait for a later round.
-    pub(crate) fn serve(&mut self, reader: Reader, who: Who, state: &mut State<'_>) {
-        let keys = reader.keys(state.member.machine());
-        if keys < LIGHT_KEYS && !matches!(reader, Reader::HeavyQuery(_) | Reader::Read(Read::Custom(_), _)) {
-            return self.serve_now(reader, &who, state);
+    pub(crate) fn serve(&mut self, task: ReadTask, principal: Principal, state: &mut ReadContext<'_>) {
+        let keys = task.keys(state.member.machine());
+        if keys < EXPENSIVE_KEYS_MIN
+            && !matches!(task, ReadTask::ExpensiveQuery(_) | ReadTask::Read(Read::Custom(_), _))
+        {
+            return self.serve_now(task, &principal, state);
         }
-        let name = who.clone();
-        if let Some((reader, who)) = self.heavy.add(name.name(), (reader, who), keys) {
-            self.serve_now(reader, &who, state);
+        let owner = principal.clone();
+        if let Some((task, principal)) = self.expensive.add(owner.name(), (task, principal), keys) {
+            self.serve_now(task, &principal, state);
         }
     }
 
     /// Does the work that is split into slices. Returns true if there is more to do at once.
-    pub(crate) fn slices(&mut self, state: &mut State<'_>) -> bool {
+    pub(crate) fn slices(&mut self, state: &mut ReadContext<'_>) -> bool {
         let mut is_busy = self.long_range_slice(state);
         is_busy |= self.long_read_slice(state.member.machine());
-        self.heavy.next_round();
-        while let Some((reader, who)) = self.heavy.next() {
+        self.expensive.next_iteration();
+        while let Some((task, principal)) = self.expensive.next() {
             // A caller that gave up has often sent its request again. Serving both might never end.
-            if !reader.has_left() {
-                self.serve_now(reader, &who, state);
+            if !task.is_abandoned() {
+                self.serve_now(task, &principal, state);
             }
         }
-        is_busy || !self.heavy.is_empty()
+        is_busy || !self.expensive.is_empty()
     }
 
     /// Answers everything that waits, because the driver ends.
-    pub(crate) fn end(&mut self, mail: &mut Mail) {
-        self.heavy.take_all().for_each(|(reader, _)| reader.fail(&Failure::Stopping, mail));
+    pub(crate) fn end(&mut self, responses: &mut ResponseBatch) {
+        self.expensive.take_all().for_each(|(task, _)| task.fail(&RequestError::Stopping, responses));
         for long in self.long_ranges.drain(..).chain(self.next_ranges.drain(..)) {
-            mail.answer(long.caller, Err(Failure::Stopping));
+            responses.reply(long.caller, Err(RequestError::Stopping));
         }
     }
 
     /// Serves a read from the current state, which has everything that was committed when its
     /// barrier began.
-    fn serve_now(&mut self, reader: Reader, who: &Who, state: &mut State<'_>) {
+    fn serve_now(&mut self, task: ReadTask, principal: &Principal, state: &mut ReadContext<'_>) {
         let (member, identity) = (state.member, state.identity);
         let machine = member.machine();
-        let (revision, asker) = (machine.revision(), who.asker_in(machine));
-        let may = |span: &Span| machine.may_read_span(asker, span).map_err(Rejection::from);
-        let view = || View { machine, member, identity, now: now(), asker };
-        match reader {
-            Reader::Read(read, caller) => {
-                if let Some(Err(denied)) = read.span().map(|span| may(&span)) {
-                    return state.mail.answer(caller, Ok(Answer::Found(Err(denied), revision)));
+        let (revision, principal_ref) = (machine.revision(), principal.principal_ref_in(machine));
+        let authorize = |span: &Span| machine.may_read_span(principal_ref, span).map_err(Rejection::from);
+        let view = || View { machine, member, identity, now: now(), asker: principal_ref };
+        match task {
+            ReadTask::Read(read, caller) => {
+                if let Some(Err(denied)) = read.span().map(|span| authorize(&span)) {
+                    return state.responses.reply(caller, Ok(DriverReply::Read(Err(denied), revision)));
                 }
                 let found = match read {
-                    Read::Range(range) if is_long(&range) => return self.begin_long_range(range, caller, state),
-                    Read::Range(range) => machine.range(&range).map(whole),
-                    Read::Get(key) => Ok(Found::Record(machine.get(&key).cloned())),
-                    Read::Txn(txn) => machine.read_txn(&txn).map(Found::Txn),
+                    Read::Range(range) if is_long(&range) => return self.start_long_range(range, caller, state),
+                    Read::Range(range) => machine.range(&range).map(finished_range),
+                    Read::Get(key) => Ok(ReadResult::Record(machine.get(&key).cloned())),
+                    Read::Txn(txn) => machine.read_txn(&txn).map(ReadResult::Txn),
                     Read::Custom(mut read) => {
-                        let Caller::Stream(line, _) = &caller else { panic!("a custom read needs a line") };
-                        let begun = std::time::Instant::now();
-                        read.run(&view(), state.dispatcher.node_watcher(line, who));
-                        self.heavy.took(begun.elapsed());
-                        Ok(Found::Custom(read))
+                        let ReplyTo::Stream(queue, _) = &caller else { panic!("a custom read needs a response queue") };
+                        let started = std::time::Instant::now();
+                        read.run(&view(), state.dispatcher.znode_watcher(queue, principal));
+                        self.expensive.charge_time(started.elapsed());
+                        Ok(ReadResult::Custom(read))
                     }
                 };
-                state.mail.answer(caller, Ok(Answer::Found(found, revision)));
+                state.responses.reply(caller, Ok(DriverReply::Read(found, revision)));
             }
-            Reader::Query(query) => query(Ok(&view())),
-            Reader::HeavyQuery(query) => {
-                let begun = std::time::Instant::now();
+            ReadTask::Query(query) => query(Ok(&view())),
+            ReadTask::ExpensiveQuery(query) => {
+                let started = std::time::Instant::now();
                 query(Ok(&view()));
-                self.heavy.took(begun.elapsed());
+                self.expensive.charge_time(started.elapsed());
             }
-            Reader::Slices(request) => match may(&request.span) {
-                Ok(()) => self.begin_long_read(request, machine),
+            ReadTask::Slices(request) => match authorize(&request.span) {
+                Ok(()) => self.start_long_read(request, machine),
                 // The channel is new, so it has room.
                 Err(denied) => drop(request.pieces.try_send(Err(denied))),
             },
@@ -179,7 +183,7 @@ impl Reads {
     }
 
     /// Starts a range that may return very many records: it is gathered in slices at one revision.
-    fn begin_long_range(&mut self, range: Box<Range>, caller: Caller, state: &mut State<'_>) {
+    fn start_long_range(&mut self, range: Box<Range>, caller: ReplyTo, state: &mut ReadContext<'_>) {
         let machine = state.member.machine();
         let current = machine.revision();
         match pin(machine, &range.span, range.revision) {
@@ -188,12 +192,12 @@ impl Reads {
                 // Most are short, so the first slice is read at once.
                 self.gather(LongRange { range, caller, at, current, after, records, restarts: 0 }, state);
             }
-            Err(rejection) => state.mail.answer(caller, Ok(Answer::Found(Err(rejection), current))),
+            Err(rejection) => state.responses.reply(caller, Ok(DriverReply::Read(Err(rejection), current))),
         }
     }
 
     /// Reads a slice of one long range. Returns true if there are more to read.
-    fn long_range_slice(&mut self, state: &mut State<'_>) -> bool {
+    fn long_range_slice(&mut self, state: &mut ReadContext<'_>) -> bool {
         if let Some(long) = self.long_ranges.pop_front() {
             self.gather(long, state);
         }
@@ -210,17 +214,17 @@ impl Reads {
     }
 
     /// Reads the next slice of a long range, and answers the range after the last slice.
-    fn gather(&mut self, mut long: LongRange, state: &mut State<'_>) {
-        if long.caller.has_left() {
-            return throw_away(long.records);
+    fn gather(&mut self, mut long: LongRange, state: &mut ReadContext<'_>) {
+        if long.caller.is_closed() {
+            return drop_in_background(long.records);
         }
         let machine = state.member.machine();
-        if long.at < machine.compacted_beside(&long.range.span.start) {
+        if long.at < machine.compacted_for_key(&long.range.span.start) {
             if long.range.revision > 0 || long.restarts == RESTARTS_MAX {
                 // If a fixed revision was requested, this reports that it is gone. Otherwise it
                 // reads the newest revision in one go, before that can be compacted too.
-                let answer = Answer::Found(machine.range(&long.range).map(whole), machine.revision());
-                return state.mail.answer(long.caller, Ok(answer));
+                let reply = DriverReply::Read(machine.range(&long.range).map(finished_range), machine.revision());
+                return state.responses.reply(long.caller, Ok(reply));
             }
             (long.at, long.current) = (machine.revision(), machine.revision());
             (long.after, long.restarts) = (None, long.restarts + 1);
@@ -256,14 +260,14 @@ impl Reads {
         let found = count.map(|count| match long.range.sorts_or_filters() {
             true => {
                 let reply = RangeReply { records: long.records, count, ..RangeReply::default() };
-                Found::Range(Ranged { reply, unfinished: Some(long.range) })
+                ReadResult::Range(RangeResult { reply, unfinished: Some(long.range) })
             }
-            false => whole(long.range.finish(long.records, count)),
+            false => finished_range(long.range.finish(long.records, count)),
         });
-        state.mail.answer(long.caller, Ok(Answer::Found(found, long.current)));
+        state.responses.reply(long.caller, Ok(DriverReply::Read(found, long.current)));
     }
 
-    fn begin_long_read(&mut self, request: SliceRequest, machine: &Machine) {
+    fn start_long_read(&mut self, request: SliceRequest, machine: &Machine) {
         let current = machine.revision();
         match pin(machine, &request.span, request.revision) {
             Ok(at) => self.long_reads.push_back(LongRead { request, at, current, after: None, waiting: None }),
@@ -279,7 +283,7 @@ impl Reads {
         // Skip readers without room: each wakes the driver when it has taken a piece.
         for _ in 0..self.long_reads.len() {
             if let Some(long) = self.long_reads.pop_front()
-                && self.hand_piece(long, machine)
+                && self.send_piece(long, machine)
             {
                 return !self.long_reads.is_empty();
             }
@@ -288,8 +292,8 @@ impl Reads {
     }
 
     /// Sends a reader its next piece. Returns false if the reader has no room for it.
-    fn hand_piece(&mut self, mut long: LongRead, machine: &Machine) -> bool {
-        let lowest = machine.compacted_beside(&long.request.span.start);
+    fn send_piece(&mut self, mut long: LongRead, machine: &Machine) -> bool {
+        let lowest = machine.compacted_for_key(&long.request.span.start);
         let piece = match long.waiting.take() {
             Some(piece) => piece,
             None if long.at < lowest => Err(Rejection::Compacted { lowest }),
@@ -317,8 +321,8 @@ impl Reads {
     }
 }
 
-fn whole(reply: RangeReply) -> Found {
-    Found::Range(Ranged { reply, unfinished: None })
+fn finished_range(reply: RangeReply) -> ReadResult {
+    ReadResult::Range(RangeResult { reply, unfinished: None })
 }
 
 /// True if the range may have to look at more records than a slice has.
@@ -337,7 +341,7 @@ fn pin(machine: &Machine, span: &Span, revision: i64) -> Result<Revision, Reject
     if at > current {
         return Err(Rejection::FutureRevision { current });
     }
-    let lowest = machine.compacted_beside(&span.start);
+    let lowest = machine.compacted_for_key(&span.start);
     if at < lowest { Err(Rejection::Compacted { lowest }) } else { Ok(at) }
 }
 
@@ -354,16 +358,16 @@ mod tests {
 
     /// Readers that take nothing neither keep the driver awake nor delay other readers.
     #[test]
-    fn long_reads_without_room_are_passed_over() {
-        let (mut reads, machine) = (Reads::default(), Machine::new());
+    fn long_reads_with_a_full_channel_are_skipped() {
+        let (mut reads, machine) = (ReadScheduler::default(), Machine::new());
         let mut readers = Vec::new();
         for _ in 0..3 {
-            let (pieces, reader) = mpsc::channel(1);
+            let (pieces, task) = mpsc::channel(1);
             let first = Slice { records: Vec::new(), current: Revision(1), is_last: false };
             assert!(pieces.try_send(Ok(first)).is_ok());
             let span = Span { start: key(b"a"), end: Some(key(b"z")) };
-            reads.begin_long_read(SliceRequest { span, revision: 0, pieces }, &machine);
-            readers.push(reader);
+            reads.start_long_read(SliceRequest { span, revision: 0, pieces }, &machine);
+            readers.push(task);
         }
         assert!(!reads.long_read_slice(&machine), "no reader has room");
         assert!(readers[2].try_recv().is_ok());
@@ -373,16 +377,16 @@ mod tests {
     }
 
     #[test]
-    fn reads_whose_callers_have_gone_are_noticed() {
-        let (answer, caller) = oneshot::channel();
-        let reader = Reader::Read(Read::Get(key(b"k")), Caller::Call { answer, _held: None });
-        assert!(!reader.has_left());
+    fn abandoned_reads_are_detected() {
+        let (sender, caller) = oneshot::channel();
+        let task = ReadTask::Read(Read::Get(key(b"k")), ReplyTo::Call { sender, _memory: None });
+        assert!(!task.is_abandoned());
         drop(caller);
-        assert!(reader.has_left());
+        assert!(task.is_abandoned());
     }
 
     #[test]
-    fn ranges_that_look_at_many_records_are_sliced() {
+    fn ranges_that_scan_many_records_are_sliced() {
         let all = Range::of(Span { start: key(b""), end: Some(key(b"z")) });
         assert!(is_long(&all));
         assert!(is_long(&Range { limit: 5_000, ..all.clone() }));

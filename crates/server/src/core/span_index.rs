@@ -39,16 +39,16 @@ impl SpanIndex {
         group.len() - 1
     }
 
-    /// Removes the watcher at `place` of its group. If another watcher moves to this place, returns
+    /// Removes the watcher at `position` of its group. If another watcher moves to this place, returns
     /// it.
-    pub(crate) fn remove(&mut self, span: &Span, place: usize) -> Option<WatcherId> {
+    pub(crate) fn remove(&mut self, span: &Span, position: usize) -> Option<WatcherId> {
         self.len -= 1;
         match &span.end {
             None => {
                 let group =
                     self.exact.get_mut(span.start.as_bytes()).expect("a watcher is removed from where it was inserted");
-                group.swap_remove(place);
-                let moved = group.get(place).copied();
+                group.swap_remove(position);
+                let moved = group.get(position).copied();
                 if group.is_empty() {
                     self.exact.remove(span.start.as_bytes());
                 }
@@ -57,8 +57,8 @@ impl SpanIndex {
             Some(end) => {
                 let (start, end) = (span.start.as_bytes(), end.as_bytes());
                 let group = self.ranges.group(start, end);
-                group.swap_remove(place);
-                let moved = group.get(place).copied();
+                group.swap_remove(position);
+                let moved = group.get(position).copied();
                 if group.is_empty() {
                     self.ranges.remove(start, end);
                 }
@@ -78,14 +78,14 @@ impl SpanIndex {
 
 /// A treap of ranges ordered by (start, end), where each node knows the furthest end below it.
 struct RangeTree {
-    nodes: Vec<Node>,
+    nodes: Vec<TreapNode>,
     free: Vec<u32>,
     root: u32,
     /// Drives the balance; not secret and not random across runs.
     seed: u32,
 }
 
-struct Node {
+struct TreapNode {
     start: Box<[u8]>,
     end: Box<[u8]>,
     group: Vec<WatcherId>,
@@ -103,11 +103,11 @@ impl Default for RangeTree {
 }
 
 impl RangeTree {
-    fn node(&self, at: u32) -> &Node {
+    fn node(&self, at: u32) -> &TreapNode {
         &self.nodes[at as usize]
     }
 
-    fn node_mut(&mut self, at: u32) -> &mut Node {
+    fn node_mut(&mut self, at: u32) -> &mut TreapNode {
         &mut self.nodes[at as usize]
     }
 
@@ -138,7 +138,7 @@ impl RangeTree {
         self.seed ^= self.seed << 13;
         self.seed ^= self.seed >> 17;
         self.seed ^= self.seed << 5;
-        let node = Node {
+        let node = TreapNode {
             start: start.into(),
             end: end.into(),
             group: Vec::new(),
@@ -274,14 +274,14 @@ mod tests {
     #[test]
     fn agrees_with_a_list() {
         let mut index = SpanIndex::default();
-        let mut places: Vec<Option<(Span, usize)>> = Vec::new();
+        let mut positions: Vec<Option<(Span, usize)>> = Vec::new();
         let mut seed = 7u64;
         let mut draw = |below: u64| {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             (seed >> 33) % below
         };
         for step in 0..4000 {
-            if draw(3) < 2 || places.iter().all(Option::is_none) {
+            if draw(3) < 2 || positions.iter().all(Option::is_none) {
                 let start = format!("k{:02}", draw(40));
                 let end = match draw(4) {
                     0 => String::new(),
@@ -289,14 +289,14 @@ mod tests {
                     _ => format!("k{:02}", draw(60)),
                 };
                 let span = span(&start, &end);
-                let place = index.insert(&span, places.len() as u32);
-                places.push(Some((span, place)));
+                let position = index.insert(&span, positions.len() as u32);
+                positions.push(Some((span, position)));
             } else {
-                let live: Vec<usize> = (0..places.len()).filter(|&at| places[at].is_some()).collect();
+                let live: Vec<usize> = (0..positions.len()).filter(|&at| positions[at].is_some()).collect();
                 let at = live[draw(live.len() as u64) as usize];
-                let (span, place) = places[at].take().unwrap();
-                if let Some(moved) = index.remove(&span, place) {
-                    places[moved as usize].as_mut().unwrap().1 = place;
+                let (span, position) = positions[at].take().unwrap();
+                if let Some(moved) = index.remove(&span, position) {
+                    positions[moved as usize].as_mut().unwrap().1 = position;
                 }
             }
             if step % 7 == 0 {
@@ -305,8 +305,10 @@ mod tests {
                 let mut found = Vec::new();
                 index.find(key.as_bytes(), &mut found);
                 found.sort_unstable();
-                let expected: Vec<u32> = (0..places.len() as u32)
-                    .filter(|&at| places[at as usize].as_ref().is_some_and(|(span, _)| span.contains(key.as_bytes())))
+                let expected: Vec<u32> = (0..positions.len() as u32)
+                    .filter(|&at| {
+                        positions[at as usize].as_ref().is_some_and(|(span, _)| span.contains(key.as_bytes()))
+                    })
                     .collect();
                 assert_eq!(found, expected, "{key:?}");
             }
@@ -314,11 +316,11 @@ mod tests {
     }
 
     #[test]
-    fn empties() {
+    fn removing_every_watcher_empties_the_index() {
         let mut index = SpanIndex::default();
         let one = span("a", "c");
-        let place = index.insert(&one, 3);
-        assert_eq!(index.remove(&one, place), None);
+        let position = index.insert(&one, 3);
+        assert_eq!(index.remove(&one, position), None);
         assert!(index.is_empty());
         let mut found = Vec::new();
         index.find(one.start.as_bytes(), &mut found);

@@ -6,36 +6,36 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use tenure_wire::tenure::v1;
 
-use crate::audit::{Audit, Entry};
-use crate::call::{Answer, Call, Code, Method, Router, Status};
+use crate::audit::{Audit, AuditEntry};
+use crate::call::{Code, Method, RequestMetadata, Router, Status, UnaryResponse};
 use crate::doors::refusals;
 use crate::lock;
 
 /// Records every call from now on.
-pub(crate) fn watch(audit: &Arc<Audit>, router: &mut Router) {
+pub(crate) fn wrap_router(audit: &Arc<Audit>, router: &mut Router) {
     router.wrap(|path, method| {
         let audit = audit.clone();
         match method {
-            Method::Unary(method) => Method::Unary(Arc::new(move |mut call: Call, message: Bytes| {
-                let mut line = Line::new(audit.begin(path, call.peer, Some(message.clone())));
-                call.audited = Some(line.entry.clone());
+            Method::Unary(method) => Method::Unary(Arc::new(move |mut call: RequestMetadata, message: Bytes| {
+                let mut record = OpenRecord::new(audit.new_entry(path, call.peer, Some(message.clone())));
+                call.audit_entry = Some(record.entry.clone());
                 let method = method.clone();
                 Box::pin(async move {
-                    let answer = match line.entry.must_be_refused() {
-                        true => Err(refused(path, &line.entry)),
+                    let response = match record.entry.must_be_refused() {
+                        true => Err(unaudited_status(path, &record.entry)),
                         false => method(call, message).await,
                     };
-                    line.end(answer.as_ref().map(Answer::head).as_deref().map_err(|status| *status));
-                    answer
+                    record.end(response.as_ref().map(UnaryResponse::head).as_deref().map_err(|status| *status));
+                    response
                 })
             })),
-            Method::Stream(method) => Method::Stream(Arc::new(move |mut call: Call, incoming, outgoing| {
-                let mut line = Line::new(audit.begin(path, call.peer, None));
-                call.audited = Some(line.entry.clone());
+            Method::Stream(method) => Method::Stream(Arc::new(move |mut call: RequestMetadata, incoming, outgoing| {
+                let mut record = OpenRecord::new(audit.new_entry(path, call.peer, None));
+                call.audit_entry = Some(record.entry.clone());
                 let service = method(call, incoming, outgoing);
                 Box::pin(async move {
                     let ended = service.await;
-                    line.end(ended.as_ref().map(|()| &[][..]));
+                    record.end(ended.as_ref().map(|()| &[][..]));
                     ended
                 })
             })),
@@ -44,7 +44,7 @@ pub(crate) fn watch(audit: &Arc<Audit>, router: &mut Router) {
 }
 
 /// The error for a change that could not be recorded, in the format of its API.
-fn refused(path: &str, entry: &Entry) -> Status {
+fn unaudited_status(path: &str, entry: &AuditEntry) -> Status {
     let error = refusals::unaudited(&entry.file().to_string());
     match path.starts_with("/tenure.") {
         true => refusals::native_status(error),
@@ -54,26 +54,26 @@ fn refused(path: &str, entry: &Entry) -> Status {
 
 /// The line of an open call. If it is dropped without an end, the caller has gone.
 #[derive(Debug)]
-struct Line {
-    entry: Arc<Entry>,
+struct OpenRecord {
+    entry: Arc<AuditEntry>,
     is_open: bool,
 }
 
-impl Line {
-    fn new(entry: Entry) -> Self {
+impl OpenRecord {
+    fn new(entry: AuditEntry) -> Self {
         Self { entry: Arc::new(entry), is_open: true }
     }
 
-    fn end(&mut self, answer: Result<&[u8], &Status>) {
+    fn end(&mut self, response: Result<&[u8], &Status>) {
         self.is_open = false;
-        match answer {
-            Ok(answer) => self.entry.end(Code::Ok.name(), false, answer),
-            Err(status) => self.entry.end(status.code.name(), is_refusal(status, self.entry.is_identified()), &[]),
+        match response {
+            Ok(response) => self.entry.end(Code::Ok.name(), false, response),
+            Err(status) => self.entry.end(status.code.name(), is_auth_failure(status, self.entry.is_identified()), &[]),
         }
     }
 }
 
-impl Drop for Line {
+impl Drop for OpenRecord {
     fn drop(&mut self) {
         if self.is_open {
             self.end(Err(&Status::new(Code::Cancelled, "")));
@@ -82,45 +82,45 @@ impl Drop for Line {
 }
 
 /// True if a caller was refused because of its identity or its rights.
-fn is_refusal(status: &Status, is_identified: bool) -> bool {
-    let says = |error: refusals::EtcdError| status.message == error.1;
+fn is_auth_failure(status: &Status, is_identified: bool) -> bool {
+    let has_message = |error: refusals::EtcdError| status.message == error.1;
     matches!(status.code, Code::PermissionDenied | Code::Unauthenticated)
-        || says(refusals::AUTH_FAILED)
+        || has_message(refusals::AUTH_FAILED)
         // etcd returns the same error for a new user without a name.
-        || (says(refusals::USER_EMPTY) && !is_identified)
+        || (has_message(refusals::USER_EMPTY) && !is_identified)
 }
 
 /// The requests of one pipeline that have no response yet, by their ids. Several may have the same.
 #[derive(Debug)]
-pub(crate) struct Piped {
-    stream: Arc<Entry>,
-    open: Mutex<HashMap<u64, Vec<Line>>>,
+pub(crate) struct PipelineAudit {
+    stream: Arc<AuditEntry>,
+    open: Mutex<HashMap<u64, Vec<OpenRecord>>>,
 }
 
-impl Piped {
-    pub(crate) fn new(stream: Arc<Entry>) -> Self {
+impl PipelineAudit {
+    pub(crate) fn new(stream: Arc<AuditEntry>) -> Self {
         Self { stream, open: Mutex::default() }
     }
 
     /// `path` and `body` are those of the same request without a pipeline.
     pub(crate) fn begin(&self, id: u64, path: &'static str, body: Bytes) -> Result<(), Box<v1::Error>> {
-        let line = Line::new(self.stream.for_request(path, body));
-        let refused = line.entry.must_be_refused();
-        lock(&self.open).entry(id).or_default().push(line);
+        let record = OpenRecord::new(self.stream.for_request(path, body));
+        let refused = record.entry.must_be_refused();
+        lock(&self.open).entry(id).or_default().push(record);
         if refused { Err(Box::new(refusals::unaudited(&self.stream.file().to_string()))) } else { Ok(()) }
     }
 
-    /// `answer` is that of the same request without a pipeline.
-    pub(crate) fn end(&self, id: u64, answer: Result<Bytes, Box<v1::Error>>) {
+    /// `response` is that of the same request without a pipeline.
+    pub(crate) fn end(&self, id: u64, response: Result<Bytes, Box<v1::Error>>) {
         let mut open = lock(&self.open);
-        let hash_map::Entry::Occupied(mut lines) = open.entry(id) else { return };
-        let line = lines.get_mut().pop();
-        if lines.get().is_empty() {
-            lines.remove();
+        let hash_map::Entry::Occupied(mut records) = open.entry(id) else { return };
+        let record = records.get_mut().pop();
+        if records.get().is_empty() {
+            records.remove();
         }
         drop(open);
-        if let Some(mut line) = line {
-            line.end(answer.map_err(|error| refusals::native_status(*error)).as_deref());
+        if let Some(mut record) = record {
+            record.end(response.map_err(|error| refusals::native_status(*error)).as_deref());
         }
     }
 }

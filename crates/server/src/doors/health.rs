@@ -9,19 +9,19 @@ use std::time::Duration;
 use tenure_machine::{AccessMode, BEGIN_OUTCOMES, FENCED_KINDS, JOB_STATES, MemberId, Usage, WAIT_BOUNDS_MS};
 
 use crate::Context;
-use crate::call::Call;
-use crate::core::handle::Figures;
+use crate::call::RequestMetadata;
+use crate::core::handle::MemberStats;
 use crate::doors::etcd::maintenance::is_out_of_space;
 use crate::doors::native::refusal;
 use crate::doors::pages::{CheckFuture, Health, MetricsFuture};
-use crate::doors::refusals::{etcd_failure, native_unknown};
-use crate::metrics::{Exposition, HistogramFigures, ZooKeeperFacts};
-use crate::peers::{LaneFacts, PeersFacts};
+use crate::doors::refusals::{etcd_failure, native_auth_error};
+use crate::metrics::{Exposition, HistogramSnapshot, ZooKeeperMetrics};
+use crate::peers::{LaneStats, PeerStats};
 
-const CHECK_LIMIT: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 async fn read(context: &Context, serializable: bool) -> Result<(), String> {
-    match tokio::time::timeout(CHECK_LIMIT, context.query(serializable, |_| ())).await {
+    match tokio::time::timeout(CHECK_TIMEOUT, context.query(serializable, |_| ())).await {
         Ok(read) => read.map_err(|failure| etcd_failure(&failure).message),
         Err(_) => Err("the member did not answer in time".to_owned()),
     }
@@ -56,7 +56,7 @@ impl Health for Context {
                     behaviour(self).await
                 }
                 "non_learner" => {
-                    let is_learner = self.figures().status.is_some_and(|s| s.learners.contains(&s.member));
+                    let is_learner = self.stats().status.is_some_and(|s| s.learners.contains(&s.member));
                     if is_learner { Err("this member is a learner: it has no vote yet".to_owned()) } else { Ok(()) }
                 }
                 // `data_corruption`: a member with damaged data does not run.
@@ -71,39 +71,39 @@ impl Health for Context {
             if self.is_stopping() {
                 return Err("RAFT NO LEADER".to_owned());
             }
-            let figures = self.figures();
-            let alarms = figures.status.map(|status| status.alarms).unwrap_or_default();
-            if counts_space && is_out_of_space(&alarms, &figures.memory, self.settings.max_request_bytes) {
+            let stats = self.stats();
+            let alarms = stats.status.map(|status| status.alarms).unwrap_or_default();
+            if counts_space && is_out_of_space(&alarms, &stats.memory, self.settings.max_request_bytes) {
                 return Err("ALARM NOSPACE".to_owned());
             }
-            read(self, serializable).await.map_err(|why| format!("RANGE ERROR:{why}"))
+            read(self, serializable).await.map_err(|reason| format!("RANGE ERROR:{reason}"))
         })
     }
 
-    fn metrics_for<'a>(&'a self, caller: &'a Call) -> MetricsFuture<'a> {
+    fn metrics_for<'a>(&'a self, caller: &'a RequestMetadata) -> MetricsFuture<'a> {
         Box::pin(async move {
-            let seen = self.seen_namespaces(caller).await;
-            let seen = seen.map_err(|unknown| refusal(Box::new(native_unknown(unknown))))?;
-            Ok(seen.map(|seen| {
+            let visible = self.visible_namespaces(caller).await;
+            let visible = visible.map_err(|unknown| refusal(Box::new(native_auth_error(unknown))))?;
+            Ok(visible.map(|visible| {
                 let mut out = Exposition::new();
-                namespaces(&mut out, &self.figures(), |name| seen.iter().any(|known| **known == *name));
+                namespaces(&mut out, &self.stats(), |name| visible.iter().any(|known| **known == *name));
                 out.into_text()
             }))
         })
     }
 
     fn metrics(&self, out: &mut Exposition) {
-        let figures = self.figures();
-        namespaces(out, &figures, |_| true);
-        consensus(out, &figures);
-        storage(out, &figures);
-        primitives(out, &figures);
+        let stats = self.stats();
+        namespaces(out, &stats, |_| true);
+        consensus(out, &stats);
+        storage(out, &stats);
+        primitives(out, &stats);
         if let Some(peers) = self.peers.get() {
-            connections(out, &peers.facts());
+            connections(out, &peers.stats());
         }
-        zookeeper(out, &self.settings.zookeeper, &figures);
+        zookeeper(out, &self.settings.zookeeper, &stats);
         let handle = &self.handle;
-        for (member, times) in handle.trips.figures() {
+        for (member, times) in handle.peer_rtt.histograms() {
             let help = "Round-Trip-Time histogram between peers.";
             let to = format!("{:x}", member.0);
             out.histogram("etcd_network_peer_round_trip_time_seconds", help, &[("To", &to)], &times);
@@ -122,18 +122,18 @@ impl Health for Context {
         if let Some(audit) = &self.settings.audit {
             audit.metrics(out);
         }
-        let facts = &handle.facts;
-        out.counter("tenure_requests_total", "Requests handed to the driver.", &[], load(&facts.requests));
+        let metrics = &handle.metrics;
+        out.counter("tenure_requests_total", "Requests handed to the driver.", &[], load(&metrics.requests));
         let help = "Requests refused because the queue was full.";
-        out.counter("tenure_requests_overloaded_total", help, &[], load(&facts.overloaded));
-        let ticks = &facts.schedules;
-        for (result, count) in [("done", &ticks.done), ("left_out", &ticks.left_out), ("refused", &ticks.refused)] {
+        out.counter("tenure_requests_overloaded_total", help, &[], load(&metrics.overloaded));
+        let ticks = &metrics.schedules;
+        for (result, count) in [("done", &ticks.done), ("left_out", &ticks.skipped), ("refused", &ticks.refused)] {
             let help = "Ticks of schedules that this member proposed as a leader, by result.";
             out.counter("tenure_schedule_ticks_total", help, &[("result", result)], load(count));
         }
         let help = "The latency distributions of fsync called by WAL.";
-        out.histogram("etcd_disk_wal_fsync_duration_seconds", help, &[], &self.syncs.figures());
-        let applying = &self.settings.applying;
+        out.histogram("etcd_disk_wal_fsync_duration_seconds", help, &[], &self.syncs.snapshot());
+        let applying = &self.settings.crash_loop;
         let help = "How long each log entry blocked all others while it was applied.";
         out.histogram("tenure_apply_duration_seconds", help, &[], &applying.times());
         let help = "The longest time for which a log entry has blocked all others since the start.";
@@ -146,38 +146,38 @@ impl Health for Context {
 }
 
 /// The usage of each namespace.
-fn namespaces(out: &mut Exposition, figures: &Figures, is_shown: impl Fn(&str) -> bool) {
-    type NamespaceFigure = (&'static str, &'static str, fn(&(Box<str>, Usage, u64)) -> u64);
-    let all: [NamespaceFigure; 3] = [
+fn namespaces(out: &mut Exposition, stats: &MemberStats, is_visible: impl Fn(&str) -> bool) {
+    type NamespaceMetric = (&'static str, &'static str, fn(&(Box<str>, Usage, u64)) -> u64);
+    let all: [NamespaceMetric; 3] = [
         ("tenure_namespace_memory_bytes", "Bytes of state of a namespace as accounted.", |it| it.1.bytes),
         ("tenure_namespace_sessions", "Live sessions and leases of a namespace.", |it| it.1.sessions),
         ("tenure_namespace_jobs", "Jobs of a namespace that are not finished.", |it| it.2),
     ];
-    for (name, help, figure) in all {
-        for it in figures.namespaces.iter().filter(|it| is_shown(&it.0)) {
-            out.gauge(name, help, &[("namespace", &it.0)], figure(it) as f64);
+    for (name, help, value_of) in all {
+        for it in stats.namespaces.iter().filter(|it| is_visible(&it.0)) {
+            out.gauge(name, help, &[("namespace", &it.0)], value_of(it) as f64);
         }
     }
 }
 
 /// The port for ZooKeeper's clients, if there is one.
-fn zookeeper(out: &mut Exposition, facts: &ZooKeeperFacts, figures: &Figures) {
-    if facts.address.get().is_none() {
+fn zookeeper(out: &mut Exposition, metrics: &ZooKeeperMetrics, stats: &MemberStats) {
+    if metrics.address.get().is_none() {
         return;
     }
     let help = "Clients of ZooKeeper with a session at this member.";
-    out.gauge("tenure_zookeeper_connections", help, &[], facts.connections.get() as f64);
+    out.gauge("tenure_zookeeper_connections", help, &[], metrics.connections.get() as f64);
     let help = "Connections that were refused because their address has too many.";
-    out.counter("tenure_zookeeper_connections_refused_total", help, &[], facts.refused_connections.get() as f64);
-    out.gauge("tenure_zookeeper_nodes", "Nodes in the tree.", &[], figures.nodes as f64);
-    out.gauge("tenure_zookeeper_watches", "Watches of nodes at this member.", &[], figures.node_watches as f64);
-    out.counter("tenure_zookeeper_requests_total", "Requests, including pings.", &[], facts.received.get() as f64);
+    out.counter("tenure_zookeeper_connections_refused_total", help, &[], metrics.refused_connections.get() as f64);
+    out.gauge("tenure_zookeeper_nodes", "Znodes in the tree.", &[], stats.znodes as f64);
+    out.gauge("tenure_zookeeper_watches", "Watches of nodes at this member.", &[], stats.znode_watches as f64);
+    out.counter("tenure_zookeeper_requests_total", "Requests, including pings.", &[], metrics.received.get() as f64);
     let help = "Total time from requests to their responses.";
-    out.counter("tenure_zookeeper_request_seconds_total", help, &[], facts.latency.get() as f64 / 1e6);
+    out.counter("tenure_zookeeper_request_seconds_total", help, &[], metrics.latency.get() as f64 / 1e6);
 }
 
-fn consensus(out: &mut Exposition, figures: &Figures) {
-    let Some(status) = &figures.status else { return };
+fn consensus(out: &mut Exposition, stats: &MemberStats) {
+    let Some(status) = &stats.status else { return };
     let flag = |set: bool| if set { 1.0 } else { 0.0 };
     let is_leader = status.leader == Some(status.member);
     let help = "Whether or not a leader exists. 1 is existence, 0 is not.";
@@ -196,17 +196,17 @@ fn consensus(out: &mut Exposition, figures: &Figures) {
     let help = "The current number of pending proposals to commit.";
     out.gauge("etcd_server_proposals_pending", help, &[], (status.queued + status.proposed) as f64);
     let help = "The total number of failed proposals seen.";
-    out.counter("etcd_server_proposals_failed_total", help, &[], figures.failed as f64);
+    out.counter("etcd_server_proposals_failed_total", help, &[], stats.failed as f64);
     let help = "Messages from other members that a correct member never sends.";
     out.counter("tenure_peer_messages_impossible_total", help, &[], status.refused_messages as f64);
     out.gauge("tenure_alarms", "Active alarms, which an operator should check.", &[], status.alarms.len() as f64);
 }
 
 /// A metric for each peer: its name, its help text, its label, and its value in one lane.
-type PeerFigure = (&'static str, &'static str, &'static str, fn(&LaneFacts) -> u64);
+type PeerMetric = (&'static str, &'static str, &'static str, fn(&LaneStats) -> u64);
 
-fn connections(out: &mut Exposition, facts: &PeersFacts) {
-    let figures: [PeerFigure; 8] = [
+fn connections(out: &mut Exposition, metrics: &PeerStats) {
+    let stats: [PeerMetric; 8] = [
         ("etcd_network_peer_sent_failures_total", "The total number of send failures from peers.", "To", |it| {
             it.dropped_full + it.dropped_down
         }),
@@ -225,55 +225,55 @@ fn connections(out: &mut Exposition, facts: &PeersFacts) {
         ("tenure_peer_connects_total", "Connections made to a member.", "to", |it| it.connects),
         ("tenure_peer_queued_bytes", "Bytes that wait to be sent to a member.", "to", |it| it.queued_bytes as u64),
     ];
-    for (name, help, label, figure) in figures {
+    for (name, help, label, value_of) in stats {
         let add = if name.ends_with("_total") { Exposition::counter } else { Exposition::gauge };
-        for link in &facts.links {
+        for link in &metrics.links {
             let id = format!("{:x}", link.member.0);
             // etcd labels a peer only with its id.
             let labels = [(label, id.as_str()), ("name", link.name.as_str())];
             let labels = if name.starts_with("etcd_") { &labels[..1] } else { &labels[..] };
-            add(out, name, help, labels, (figure(&link.messages) + figure(&link.bulk)) as f64);
+            add(out, name, help, labels, (value_of(&link.messages) + value_of(&link.bulk)) as f64);
         }
     }
-    for link in &facts.links {
+    for link in &metrics.links {
         let labels = [("name", link.name.as_str()), ("address", link.address.as_str())];
         let help = "Whether there is a connection for messages to a member.";
         out.gauge("tenure_peer_connected", help, &labels, if link.is_connected { 1.0 } else { 0.0 });
     }
     let help = "Connections from other members.";
-    out.gauge("tenure_peer_connections_inbound", help, &[], facts.inbound as f64);
+    out.gauge("tenure_peer_connections_inbound", help, &[], metrics.inbound as f64);
     let help = "Connections from strangers that were closed to make room, and messages for unknown members.";
     let refused = [("what", "inbound"), ("what", "unknown")];
-    out.counter("tenure_peer_refused_total", help, &refused[..1], facts.inbound_excess as f64);
-    out.counter("tenure_peer_refused_total", help, &refused[1..], facts.dropped_unknown as f64);
+    out.counter("tenure_peer_refused_total", help, &refused[..1], metrics.inbound_excess as f64);
+    out.counter("tenure_peer_refused_total", help, &refused[1..], metrics.dropped_unknown as f64);
 }
 
 /// The metrics of the native primitives. The counters show what this member has applied since it
 /// started. All members apply the same, so do not add them up.
-fn primitives(out: &mut Exposition, figures: &Figures) {
-    let (jobs, tallies) = (&figures.jobs, &figures.tallies);
+fn primitives(out: &mut Exposition, stats: &MemberStats) {
+    let (jobs, counters) = (&stats.jobs, &stats.counters);
     for (state, count) in JOB_STATES.iter().zip(jobs.states) {
         out.gauge("tenure_jobs", "Jobs of all queues by state.", &[("state", state)], count as f64);
     }
     let help = "Age of the oldest ready job in all queues.";
     out.gauge("tenure_job_oldest_ready_seconds", help, &[], seconds(jobs.oldest_ready_ms));
     let help = "Jobs delivered to workers.";
-    out.counter("tenure_job_deliveries_total", help, &[], tallies.deliveries as f64);
+    out.counter("tenure_job_deliveries_total", help, &[], counters.deliveries as f64);
     let help = "Jobs delivered to workers again.";
-    out.counter("tenure_job_redeliveries_total", help, &[], tallies.redeliveries as f64);
-    for (outcome, count) in BEGIN_OUTCOMES.iter().zip(tallies.begins) {
+    out.counter("tenure_job_redeliveries_total", help, &[], counters.redeliveries as f64);
+    for (outcome, count) in BEGIN_OUTCOMES.iter().zip(counters.begins) {
         let help = "Attempts to begin under an idempotency key, by result.";
         out.counter("tenure_idempotency_begins_total", help, &[("outcome", outcome)], count as f64);
     }
     for kind in FENCED_KINDS {
-        let count = tallies.fenced.get(kind).copied().unwrap_or(0);
+        let count = counters.fenced.get(kind).copied().unwrap_or(0);
         let help = "Requests refused because of a stale token, by the kind of object.";
         out.counter("tenure_fenced_total", help, &[("kind", kind)], count as f64);
     }
-    let waits = HistogramFigures {
+    let waits = HistogramSnapshot {
         bounds: WAIT_BOUNDS_MS.map(seconds).into(),
-        counts: tallies.lock_waits.counts.into(),
-        sum: seconds(tallies.lock_waits.sum_ms),
+        counts: counters.lock_waits.counts.into(),
+        sum: seconds(counters.lock_waits.sum_ms),
     };
     out.histogram("tenure_lock_wait_seconds", "How long callers waited for the locks that they got.", &[], &waits);
 }
@@ -282,9 +282,9 @@ fn seconds(ms: u64) -> f64 {
     ms as f64 / 1000.0
 }
 
-fn storage(out: &mut Exposition, figures: &Figures) {
-    let Some(status) = &figures.status else { return };
-    let (memory, counts) = (&figures.memory, &figures.counts);
+fn storage(out: &mut Exposition, stats: &MemberStats) {
+    let Some(status) = &stats.status else { return };
+    let (memory, counts) = (&stats.memory, &stats.counts);
     // Both metrics show what counts towards the quota. The log on disk does not, and its size
     // changes with every snapshot. Alerts would mistake that for a database that needs
     // defragmentation.
@@ -296,15 +296,15 @@ fn storage(out: &mut Exposition, figures: &Figures) {
     out.gauge("etcd_server_quota_backend_bytes", help, &[], memory.hard as f64);
     out.gauge("etcd_debugging_mvcc_keys_total", "Total number of keys.", &[], counts.keys as f64);
     let help = "The current revision of store.";
-    out.gauge("etcd_debugging_mvcc_current_revision", help, &[], figures.revision as f64);
+    out.gauge("etcd_debugging_mvcc_current_revision", help, &[], stats.revision as f64);
     let help = "The revision of the last compaction in store.";
-    out.gauge("etcd_debugging_mvcc_compact_revision", help, &[], figures.compacted as f64);
+    out.gauge("etcd_debugging_mvcc_compact_revision", help, &[], stats.compacted as f64);
     out.gauge("tenure_memory_used_bytes", "Bytes of state as accounted.", &[], memory.used as f64);
     out.gauge("tenure_memory_history_bytes", "Bytes that compaction could free.", &[], memory.history as f64);
     out.gauge("tenure_sessions", "Live sessions and leases.", &[], counts.sessions as f64);
     out.gauge("tenure_locks_held", "Held locks.", &[], counts.locks_held as f64);
     out.gauge("tenure_lock_waiters", "Waiters of all locks.", &[], counts.waiters as f64);
-    let locks = &figures.lock_counts;
+    let locks = &stats.lock_counts;
     let help = "Waits for locks that were refused because of a deadlock.";
     out.counter("tenure_lock_deadlocks_total", help, &[], locks.deadlocks as f64);
     let help = "Searches for deadlocks that gave up because there was too much to check.";

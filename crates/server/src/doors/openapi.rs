@@ -13,11 +13,12 @@ use prost_reflect::{EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
 use crate::doors::json;
-use crate::doors::transcode::{Rule, Transcoder, batch};
+use crate::doors::transcode::{HttpRule, Transcoder, batch};
 
 pub(crate) fn document(transcoder: &Transcoder) -> String {
-    let prose: Prose = tenure_wire::DESCRIPTIONS.lines().filter_map(|line| line.split_once('\t')).collect();
-    let mut schemas = Schemas::new(&prose, transcoder);
+    let descriptions: Descriptions =
+        tenure_wire::DESCRIPTIONS.lines().filter_map(|line| line.split_once('\t')).collect();
+    let mut schemas = Schemas::new(&descriptions, transcoder);
     let mut paths: BTreeMap<String, Map<String, Value>> = BTreeMap::new();
     let mut services = BTreeSet::new();
     let mut ids = BTreeSet::new();
@@ -32,7 +33,7 @@ pub(crate) fn document(transcoder: &Transcoder) -> String {
         .iter()
         .map(|service| {
             let name = service.rsplit('.').next().unwrap_or_default();
-            with_prose(json!({ "name": name }), prose.get(service.as_str()))
+            with_description(json!({ "name": name }), descriptions.get(service.as_str()))
         })
         .collect();
     let schemas = schemas.finish();
@@ -51,22 +52,22 @@ pub(crate) fn document(transcoder: &Transcoder) -> String {
     .to_string()
 }
 
-fn native(transcoder: &Transcoder) -> impl Iterator<Item = &Rule> {
+fn native(transcoder: &Transcoder) -> impl Iterator<Item = &HttpRule> {
     transcoder.rules().iter().filter(|rule| rule.template.text.starts_with("/v1/"))
 }
 
 /// The descriptions in the proto files, by name.
-type Prose = BTreeMap<&'static str, &'static str>;
+type Descriptions = BTreeMap<&'static str, &'static str>;
 
-fn with_prose(mut value: Value, prose: Option<&&str>) -> Value {
-    if let Some(prose) = prose {
-        value["description"] = (*prose).into();
+fn with_description(mut value: Value, descriptions: Option<&&str>) -> Value {
+    if let Some(descriptions) = descriptions {
+        value["description"] = (*descriptions).into();
     }
     value
 }
 
 /// The first binding of a method gets its name as id. For further ones the verb is added.
-fn id(rule: &Rule, ids: &mut BTreeSet<String>) -> String {
+fn id(rule: &HttpRule, ids: &mut BTreeSet<String>) -> String {
     let name = format!("{}_{}", rule.method.parent_service().name(), rule.method.name());
     let by_verb = format!("{name}_{}", rule.verb.as_str().to_ascii_lowercase());
     let more = (2..).map(|number| format!("{by_verb}_{number}"));
@@ -75,14 +76,14 @@ fn id(rule: &Rule, ids: &mut BTreeSet<String>) -> String {
     free
 }
 
-fn operation(rule: &Rule, variables: &[&str], id: String, schemas: &mut Schemas<'_>) -> Value {
+fn operation(rule: &HttpRule, variables: &[&str], id: String, schemas: &mut Schemas<'_>) -> Value {
     let service = rule.method.parent_service();
     let mut operation = json!({
         "operationId": id,
         "tags": [service.name()],
         "responses": {
-            "200": answer(rule, schemas),
-            "default": failure(),
+            "200": success_response(rule, schemas),
+            "default": error_response(),
         },
     });
     let parameters = parameters(rule, variables, schemas);
@@ -90,15 +91,15 @@ fn operation(rule: &Rule, variables: &[&str], id: String, schemas: &mut Schemas<
         operation["parameters"] = parameters.into();
     }
     if rule.has_body {
-        let schema = schemas.message(&rule.method.input(), Way::Request);
+        let schema = schemas.message(&rule.method.input(), Direction::Request);
         let content = json!({ "application/json": { "schema": schema } });
         operation["requestBody"] = json!({ "required": true, "content": content });
     }
-    if is_tagged(rule) && rule.verb == http::Method::GET {
+    if has_etag(rule) && rule.verb == http::Method::GET {
         let description = "Nothing has changed since the tag in If-None-Match.";
         operation["responses"]["304"] = json!({ "description": description });
     }
-    with_prose(operation, schemas.prose.get(rule.method.full_name()))
+    with_description(operation, schemas.descriptions.get(rule.method.full_name()))
 }
 
 /// A batch is not a method of the protocol.
@@ -110,19 +111,19 @@ fn batch_operation() -> Value {
     };
     let (text, object) = (json!({ "type": "string" }), json!({ "type": "object" }));
     let calls = json!({ "method": text, "path": text, "body": object, "idempotency_key": text });
-    let answers = json!({ "status": { "type": "integer" }, "body": object });
+    let responses = json!({ "status": { "type": "integer" }, "body": object });
     json!({
         "operationId": "Batch",
         "description": "Makes several independent calls at once. Streams and calls that may wait are refused.",
         "requestBody": { "required": true, "content": list("calls", &["path"], calls) },
         "responses": {
-            "200": { "description": "A response for each call, in order.", "content": list("answers", &["status", "body"], answers) },
-            "default": failure(),
+            "200": { "description": "A response for each call, in order.", "content": list("answers", &["status", "body"], responses) },
+            "default": error_response(),
         },
     })
 }
 
-fn failure() -> Value {
+fn error_response() -> Value {
     json!({
         "description": "The call failed. `code` and `facts` explain why.",
         "content": { "application/problem+json": { "schema": reference("Problem") } },
@@ -130,15 +131,15 @@ fn failure() -> Value {
 }
 
 /// The response: one message, or a stream with a line or a server-sent event for each message.
-fn answer(rule: &Rule, schemas: &mut Schemas<'_>) -> Value {
-    let message = schemas.message(&rule.method.output(), Way::Answer);
+fn success_response(rule: &HttpRule, schemas: &mut Schemas<'_>) -> Value {
+    let message = schemas.message(&rule.method.output(), Direction::Response);
     if !rule.method.is_server_streaming() {
-        let mut answer = json!({ "description": "Done.", "content": { "application/json": { "schema": message } } });
-        if is_tagged(rule) {
+        let mut response = json!({ "description": "Done.", "content": { "application/json": { "schema": message } } });
+        if has_etag(rule) {
             let description = "The `mod_revision` of the key, or the version of the configuration.";
-            answer["headers"] = json!({ "ETag": { "description": description, "schema": { "type": "string" } } });
+            response["headers"] = json!({ "ETag": { "description": description, "schema": { "type": "string" } } });
         }
-        return answer;
+        return response;
     }
     let line = json!({ "type": "object", "required": ["result"], "properties": { "result": message } });
     json!({
@@ -152,7 +153,7 @@ fn answer(rule: &Rule, schemas: &mut Schemas<'_>) -> Value {
 }
 
 /// True if the response has an `ETag`.
-fn is_tagged(rule: &Rule) -> bool {
+fn has_etag(rule: &HttpRule) -> bool {
     matches!(rule.method.output().name(), "GetReply" | "PutReply" | "ConfigGetReply" | "ConfigChangeReply")
 }
 
@@ -160,7 +161,7 @@ fn header(name: &str, description: &str) -> Value {
     json!({ "name": name, "in": "header", "required": false, "description": description, "schema": { "type": "string" } })
 }
 
-fn parameters(rule: &Rule, variables: &[&str], schemas: &mut Schemas<'_>) -> Vec<Value> {
+fn parameters(rule: &HttpRule, variables: &[&str], schemas: &mut Schemas<'_>) -> Vec<Value> {
     let mut parameters = Vec::new();
     for field in rule.method.input().fields() {
         let in_path = variables.contains(&field.name());
@@ -170,9 +171,9 @@ fn parameters(rule: &Rule, variables: &[&str], schemas: &mut Schemas<'_>) -> Vec
                 "name": field.name(),
                 "in": if in_path { "path" } else { "query" },
                 "required": in_path,
-                "schema": schemas.field(&field, Way::Request),
+                "schema": schemas.field(&field, Direction::Request),
             });
-            parameters.push(with_prose(parameter, schemas.prose.get(field.full_name())));
+            parameters.push(with_description(parameter, schemas.descriptions.get(field.full_name())));
         }
     }
     if rule.method.input().get_field_by_name("request").is_some() {
@@ -185,7 +186,7 @@ fn parameters(rule: &Rule, variables: &[&str], schemas: &mut Schemas<'_>) -> Vec
         ));
     }
     let kind = rule.method.input();
-    if is_tagged(rule) && rule.verb == http::Method::GET {
+    if has_etag(rule) && rule.verb == http::Method::GET {
         parameters.push(header(
             "If-None-Match",
             "The tag that you already have. The response is 304 if nothing has changed.",
@@ -205,87 +206,88 @@ fn parameters(rule: &Rule, variables: &[&str], schemas: &mut Schemas<'_>) -> Vec
 
 /// How a message is used.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Way {
+enum Direction {
     Request,
-    Answer,
+    Response,
 }
 
 /// Collects schemas, together with all schemas that they refer to.
 struct Schemas<'p> {
-    prose: &'p Prose,
+    descriptions: &'p Descriptions,
     /// Messages that are used in requests and in answers.
     both: BTreeSet<String>,
     done: BTreeMap<String, Value>,
-    asked: BTreeSet<String>,
-    open: Vec<(String, MessageDescriptor, Way)>,
+    referenced: BTreeSet<String>,
+    pending: Vec<(String, MessageDescriptor, Direction)>,
 }
 
 impl<'p> Schemas<'p> {
-    fn new(prose: &'p Prose, transcoder: &Transcoder) -> Self {
-        let mut ways = [BTreeSet::new(), BTreeSet::new()];
+    fn new(descriptions: &'p Descriptions, transcoder: &Transcoder) -> Self {
+        let mut directions = [BTreeSet::new(), BTreeSet::new()];
         for rule in native(transcoder) {
-            reach(&rule.method.input(), &mut ways[0]);
-            reach(&rule.method.output(), &mut ways[1]);
+            collect_reachable(&rule.method.input(), &mut directions[0]);
+            collect_reachable(&rule.method.output(), &mut directions[1]);
         }
-        let both = ways[0].intersection(&ways[1]).cloned().collect();
-        Self { prose, both, done: BTreeMap::new(), asked: BTreeSet::new(), open: Vec::new() }
+        let both = directions[0].intersection(&directions[1]).cloned().collect();
+        Self { descriptions, both, done: BTreeMap::new(), referenced: BTreeSet::new(), pending: Vec::new() }
     }
 
-    fn message(&mut self, kind: &MessageDescriptor, way: Way) -> Value {
+    fn message(&mut self, kind: &MessageDescriptor, direction: Direction) -> Value {
         if kind.full_name() == json::ERROR {
             return reference("Problem");
         }
-        let mut name = short(kind.full_name());
-        if way == Way::Answer && self.both.contains(kind.full_name()) {
+        let mut name = schema_name(kind.full_name());
+        if direction == Direction::Response && self.both.contains(kind.full_name()) {
             name.push_str("Output");
         }
-        if self.asked.insert(name.clone()) {
-            self.open.push((name.clone(), kind.clone(), way));
+        if self.referenced.insert(name.clone()) {
+            self.pending.push((name.clone(), kind.clone(), direction));
         }
         reference(&name)
     }
 
     fn finish(mut self) -> BTreeMap<String, Value> {
-        while let Some((name, kind, way)) = self.open.pop() {
-            let schema = self.object(&kind, way);
+        while let Some((name, kind, direction)) = self.pending.pop() {
+            let schema = self.object(&kind, direction);
             self.done.insert(name, schema);
         }
         self.done.insert("Problem".to_owned(), problem());
         self.done
     }
 
-    fn object(&mut self, kind: &MessageDescriptor, way: Way) -> Value {
+    fn object(&mut self, kind: &MessageDescriptor, direction: Direction) -> Value {
         let mut properties = Map::new();
         for field in kind.fields() {
-            let schema = self.field(&field, way);
-            properties.insert(field.name().to_owned(), with_prose(schema, self.prose.get(field.full_name())));
+            let schema = self.field(&field, direction);
+            properties
+                .insert(field.name().to_owned(), with_description(schema, self.descriptions.get(field.full_name())));
         }
         let mut schema = json!({ "type": "object", "properties": properties });
-        match way {
+        match direction {
             // Unknown fields in requests are refused. Answers may get new fields.
-            Way::Request => schema["additionalProperties"] = false.into(),
-            Way::Answer => {
+            Direction::Request => schema["additionalProperties"] = false.into(),
+            Direction::Response => {
                 let always = kind.fields().filter(json::is_always_written).map(|field| field.name().to_owned());
                 schema["required"] = always.collect();
             }
         }
-        with_prose(schema, self.prose.get(kind.full_name()))
+        with_description(schema, self.descriptions.get(kind.full_name()))
     }
 
-    fn field(&mut self, field: &FieldDescriptor, way: Way) -> Value {
+    fn field(&mut self, field: &FieldDescriptor, direction: Direction) -> Value {
         if field.is_map()
             && let Kind::Message(entry) = field.kind()
         {
-            let value = self.kind(&entry.map_entry_value_field().kind(), way);
+            let value = self.kind(&entry.map_entry_value_field().kind(), direction);
             return json!({ "type": "object", "additionalProperties": value });
         }
-        let item = self.kind(&field.kind(), way);
+        let item = self.kind(&field.kind(), direction);
         if field.is_list() { json!({ "type": "array", "items": item }) } else { item }
     }
 
-    fn kind(&mut self, kind: &Kind, way: Way) -> Value {
+    fn kind(&mut self, kind: &Kind, direction: Direction) -> Value {
         match kind {
-            Kind::Message(kind) => self.message(kind, way),
+            Kind::Message(kind) => self.message(kind, direction),
             Kind::Enum(kind) => self.enumeration(kind),
             Kind::Bool => json!({ "type": "boolean" }),
             Kind::String => json!({ "type": "string" }),
@@ -301,11 +303,11 @@ impl<'p> Schemas<'p> {
     }
 
     fn enumeration(&mut self, kind: &EnumDescriptor) -> Value {
-        let name = short(kind.full_name());
-        if self.asked.insert(name.clone()) {
+        let name = schema_name(kind.full_name());
+        if self.referenced.insert(name.clone()) {
             let values: Vec<_> = kind.values().map(|value| value.name().to_owned()).collect();
             let schema = json!({ "type": "string", "enum": values });
-            self.done.insert(name.clone(), with_prose(schema, self.prose.get(kind.full_name())));
+            self.done.insert(name.clone(), with_description(schema, self.descriptions.get(kind.full_name())));
         }
         reference(&name)
     }
@@ -316,16 +318,16 @@ fn reference(name: &str) -> Value {
 }
 
 /// The name of a schema: `tenure.v1.Hold.State` becomes `HoldState`.
-fn short(name: &str) -> String {
+fn schema_name(name: &str) -> String {
     name.trim_start_matches("tenure.v1.").replace('.', "")
 }
 
 /// Adds the names of a message and of all messages inside it.
-fn reach(kind: &MessageDescriptor, reached: &mut BTreeSet<String>) {
+fn collect_reachable(kind: &MessageDescriptor, reached: &mut BTreeSet<String>) {
     if reached.insert(kind.full_name().to_owned()) {
         for field in kind.fields() {
             if let Kind::Message(kind) = field.kind() {
-                reach(&kind, reached);
+                collect_reachable(&kind, reached);
             }
         }
     }

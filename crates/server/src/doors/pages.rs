@@ -19,12 +19,12 @@ use http::request::Parts;
 use http::{Method, Response, StatusCode};
 use http_body_util::BodyExt as _;
 
-use crate::call::{Call, Face, Status};
-use crate::doors::http::App;
+use crate::call::{Encoding, RequestMetadata, Status};
+use crate::doors::http::ServerState;
 use crate::doors::http::body::{Body, full, plain};
-use crate::front::Peer;
+use crate::front::ClientInfo;
 use crate::metrics::Exposition;
-use crate::sites::{is_for_people, is_from_this_machine};
+use crate::origin_check::{is_from_this_machine, is_web_ui_path};
 
 /// The etcd release that the etcd API follows, for `/version` and `Maintenance.Status`.
 pub const ETCD_VERSION: &str = "3.7.3";
@@ -63,7 +63,7 @@ pub trait Health: Send + Sync + 'static {
     fn health(&self, serializable: bool, excluded: &[String]) -> CheckFuture<'_>;
 
     /// The metrics for a caller that may not see all of them. `None` if it may.
-    fn metrics_for<'a>(&'a self, _caller: &'a Call) -> MetricsFuture<'a> {
+    fn metrics_for<'a>(&'a self, _caller: &'a RequestMetadata) -> MetricsFuture<'a> {
         Box::pin(std::future::ready(Ok(None)))
     }
 
@@ -71,7 +71,7 @@ pub trait Health: Send + Sync + 'static {
     fn metrics(&self, out: &mut Exposition);
 }
 
-pub(crate) async fn serve(app: &App, head: Parts, peer: Peer) -> Response<Body> {
+pub(crate) async fn serve(app: &ServerState, head: Parts, peer: ClientInfo) -> Response<Body> {
     let (verb, uri) = (&head.method, &head.uri);
     let path = uri.path();
     if path.starts_with("//") {
@@ -96,14 +96,14 @@ pub(crate) async fn serve(app: &App, head: Parts, peer: Peer) -> Response<Body> 
             return tour(verb, below, may_run).map(|body| body.map_err(Into::into).boxed_unsync());
         }
     }
-    let is_for_people = is_for_people(path);
+    let is_web_page = is_web_ui_path(path);
     let known =
-        is_for_people || matches!(path, "/version" | "/health" | "/livez" | "/readyz" | "/metrics" | "/openapi.json");
+        is_web_page || matches!(path, "/version" | "/health" | "/livez" | "/readyz" | "/metrics" | "/openapi.json");
     let subpath = path.strip_prefix("/livez/").or_else(|| path.strip_prefix("/readyz/"));
     if !known && subpath.is_none() {
         return plain(StatusCode::NOT_FOUND, "404 page not found\n");
     }
-    if is_for_people && *verb != Method::GET {
+    if is_web_page && *verb != Method::GET {
         // Like etcd, which has no page there.
         return plain(StatusCode::NOT_FOUND, "404 page not found\n");
     }
@@ -114,33 +114,39 @@ pub(crate) async fn serve(app: &App, head: Parts, peer: Peer) -> Response<Body> 
     }
     let query = uri.query().unwrap_or_default();
     match path {
-        path if is_for_people => crate::doors::web::serve(path),
-        "/version" => typed("application/json", version()),
+        path if is_web_page => crate::doors::web::serve(path),
+        "/version" => with_content_type("application/json", version()),
         "/health" => health(app, query).await,
         "/metrics" => metrics(app, head.headers, peer).await,
-        "/openapi.json" => typed("application/json", openapi(app)),
+        "/openapi.json" => with_content_type("application/json", openapi(app)),
         _ => checks(app, path.starts_with("/livez"), subpath, query).await,
     }
 }
 
-fn typed(kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {
+fn with_content_type(kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(full(body));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     response
 }
 
-async fn metrics(app: &App, metadata: http::HeaderMap, peer: Peer) -> Response<Body> {
-    let caller =
-        Call { metadata, peer: Some(peer.address), certified: peer.certified, ..Call::local(Face::NativeJson) };
+async fn metrics(app: &ServerState, metadata: http::HeaderMap, peer: ClientInfo) -> Response<Body> {
+    let caller = RequestMetadata {
+        metadata,
+        peer: Some(peer.address),
+        client_cn: peer.certified,
+        ..RequestMetadata::local(Encoding::NativeJson)
+    };
     // A port that only serves pages is for the operators, who may see everything.
     let limited = if app.is_for_pages() { Ok(None) } else { app.health.metrics_for(&caller).await };
     match limited {
-        Ok(text) => typed("text/plain; version=0.0.4; charset=utf-8", text.unwrap_or_else(|| app.metrics())),
+        Ok(text) => {
+            with_content_type("text/plain; version=0.0.4; charset=utf-8", text.unwrap_or_else(|| app.metrics()))
+        }
         Err(status) => plain(status.code.http(), status.message + "\n"),
     }
 }
 
-fn openapi(app: &App) -> Bytes {
+fn openapi(app: &ServerState) -> Bytes {
     app.openapi.get_or_init(|| crate::doors::openapi::document(app.transcoder()).into()).clone()
 }
 
@@ -149,10 +155,10 @@ fn version() -> String {
     format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{cluster}"}}"#)
 }
 
-async fn health(app: &App, query: &str) -> Response<Body> {
+async fn health(app: &ServerState, query: &str) -> Response<Body> {
     let serializable = parameter(query, "serializable").next().is_some_and(|value| value == "true");
     let excluded: Vec<String> = parameter(query, "exclude").map(Cow::into_owned).collect();
-    match limited(app.health.health(serializable, &excluded)).await {
+    match with_timeout(app.health.health(serializable, &excluded)).await {
         Ok(()) => plain(StatusCode::OK, r#"{"health":"true","reason":""}"#),
         Err(reason) => {
             let reason = serde_json::Value::String(reason);
@@ -163,7 +169,7 @@ async fn health(app: &App, query: &str) -> Response<Body> {
 }
 
 /// `/livez` and `/readyz`, and their single checks such as `/readyz/non_learner`.
-async fn checks(app: &App, live: bool, only: Option<&str>, query: &str) -> Response<Body> {
+async fn checks(app: &ServerState, live: bool, only: Option<&str>, query: &str) -> Response<Body> {
     let mut wanted = CHECKS.to_vec();
     wanted.retain(|name| !live || *name == LIVE_CHECK);
     match only {
@@ -174,18 +180,18 @@ async fn checks(app: &App, live: bool, only: Option<&str>, query: &str) -> Respo
         return plain(StatusCode::NOT_FOUND, "404 page not found\n");
     }
     let mut report = String::new();
-    let mut is_well = true;
+    let mut is_healthy = true;
     for name in wanted {
         // Writing to a `String` cannot fail.
-        let _ = match limited(app.health.run(name)).await {
+        let _ = match with_timeout(app.health.run(name)).await {
             Ok(()) => writeln!(report, "[+]{name} ok"),
             Err(reason) => {
-                is_well = false;
+                is_healthy = false;
                 writeln!(report, "[-]{name} failed: {reason}")
             }
         };
     }
-    if !is_well {
+    if !is_healthy {
         return plain(StatusCode::SERVICE_UNAVAILABLE, report + "\n");
     }
     if parameter(query, "verbose").next().is_none() {
@@ -194,7 +200,7 @@ async fn checks(app: &App, live: bool, only: Option<&str>, query: &str) -> Respo
     plain(StatusCode::OK, report + "ok\n")
 }
 
-async fn limited(check: CheckFuture<'_>) -> Result<(), String> {
+async fn with_timeout(check: CheckFuture<'_>) -> Result<(), String> {
     tokio::time::timeout(CHECK_TIMEOUT, check).await.unwrap_or_else(|_| Err("context deadline exceeded".into()))
 }
 

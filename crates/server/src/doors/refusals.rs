@@ -8,19 +8,19 @@ use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
-use tenure_machine::{Holder, LogTime, RefusalCode, Rejection};
-use tenure_replica::Refusal;
+use tenure_machine::{Holder, LogTime, Rejection, RuleErrorCode};
+use tenure_replica::AdmissionError;
 use tenure_wire::tenure::v1;
 
-use crate::access::Unknown;
+use crate::access::AuthError;
 use crate::call::{Code, Status};
-use crate::context::NoPlace;
-use crate::core::handle::Failure;
+use crate::context::StreamPermitError;
+use crate::core::handle::RequestError;
 use crate::doors::etcd::encode;
-use crate::doors::native::kv::leave_value_out;
+use crate::doors::native::kv::omit_value;
 use crate::doors::native::{record, text};
-use crate::limits::account::Spent;
-use crate::limits::places::Full;
+use crate::limits::memory_budget::BudgetExceeded;
+use crate::limits::watch_slots::WatchLimitExceeded;
 
 /// The maximum size of a native error in the headers of a response, which have it twice and
 /// encoded. Some clients refuse headers above 8 KiB, and then see neither the code nor the facts.
@@ -100,24 +100,24 @@ pub(crate) fn etcd_rejection(rejection: &Rejection) -> Status {
         Rejection::FutureRevision { .. } => FUTURE_REVISION,
         Rejection::SessionNotFound { .. } | Rejection::SessionExpired { .. } => LEASE_NOT_FOUND,
         Rejection::SessionExists { .. } => LEASE_EXISTS,
-        Rejection::NotFound { what: "member", .. } | Rejection::MemberRemoved { .. } => MEMBER_NOT_FOUND,
+        Rejection::NotFound { subject: "member", .. } | Rejection::MemberRemoved { .. } => MEMBER_NOT_FOUND,
         Rejection::Refused(refusal) if is_denial(refusal) => return etcd_denied(refusal),
-        Rejection::Refused(refusal) if refusal.code == RefusalCode::Quota => NO_SPACE,
+        Rejection::Refused(refusal) if refusal.code == RuleErrorCode::Quota => NO_SPACE,
         // The transaction costs too much. etcd has no text for this, but its clients know the code.
-        Rejection::Refused(refusal) if refusal.code == RefusalCode::TooLarge => {
-            return Status::new(Code::ResourceExhausted, format!("etcdserver: {}", refusal.why));
+        Rejection::Refused(refusal) if refusal.code == RuleErrorCode::TooLarge => {
+            return Status::new(Code::ResourceExhausted, format!("etcdserver: {}", refusal.reason));
         }
         other => return Status::new(native_code(code_of(other)), format!("etcdserver: {other}")),
     };
     error.into()
 }
 
-fn is_denial(refusal: &tenure_machine::Refusal) -> bool {
-    matches!(refusal.code, RefusalCode::Denied | RefusalCode::Unauthenticated)
+fn is_denial(refusal: &tenure_machine::RuleError) -> bool {
+    matches!(refusal.code, RuleErrorCode::Denied | RuleErrorCode::Unauthenticated)
 }
 
 /// The etcd error for a caller without the right to do something.
-pub(crate) fn etcd_denied(refusal: &tenure_machine::Refusal) -> Status {
+pub(crate) fn etcd_denied(refusal: &tenure_machine::RuleError) -> Status {
     let has = |fact: &str| refusal.facts.iter().any(|(name, _)| **name == *fact);
     if has("login") {
         // Its clients log in again.
@@ -128,60 +128,60 @@ pub(crate) fn etcd_denied(refusal: &tenure_machine::Refusal) -> Status {
 
 /// The same error as the reason for the end of a watch. etcd sends the text that Go prints for an
 /// error, and its clients compare all of it.
-pub(crate) fn etcd_watch_denied(refusal: &tenure_machine::Refusal) -> String {
+pub(crate) fn etcd_watch_denied(refusal: &tenure_machine::RuleError) -> String {
     let status = etcd_denied(refusal);
     format!("rpc error: code = {:?} desc = {}", status.code, status.message)
 }
 
 /// The etcd error for a caller that was not admitted.
-pub(crate) fn etcd_unknown(unknown: Unknown) -> Status {
-    match unknown {
-        Unknown::Stranger => Status::new(Code::Unauthenticated, unknown.why()),
-        Unknown::Token => INVALID_AUTH_TOKEN.into(),
-        Unknown::Password => AUTH_FAILED.into(),
-        Unknown::Busy => TOO_MANY_REQUESTS.into(),
+pub(crate) fn etcd_auth_error(auth_error: AuthError) -> Status {
+    match auth_error {
+        AuthError::RemoteCaller => Status::new(Code::Unauthenticated, auth_error.message()),
+        AuthError::Token => INVALID_AUTH_TOKEN.into(),
+        AuthError::Password => AUTH_FAILED.into(),
+        AuthError::Busy => TOO_MANY_REQUESTS.into(),
         // etcd returns this one as a plain error, without a gRPC code.
-        Unknown::NoSigner => Status::new(Code::Unknown, "auth: token signing attempted with verify-only key"),
-        Unknown::Refused(refusal) => etcd_denied(&refusal),
-        Unknown::Failed(failure) => etcd_failure(&failure),
+        AuthError::NoSigner => Status::new(Code::Unknown, "auth: token signing attempted with verify-only key"),
+        AuthError::Refused(refusal) => etcd_denied(&refusal),
+        AuthError::Failed(failure) => etcd_failure(&failure),
     }
 }
 
 /// The native error for a caller that was not admitted.
-pub(crate) fn native_unknown(unknown: Unknown) -> v1::Error {
-    let with_code = |code| error(code, unknown.why().to_owned(), Kind::Change);
-    match unknown {
-        Unknown::Stranger | Unknown::Token | Unknown::Password => with_code("UNAUTHENTICATED"),
-        Unknown::Busy => v1::Error { retry_after_ms: 2_000, ..with_code("RATE_LIMITED") },
-        Unknown::NoSigner => with_code("CONFLICT"),
+pub(crate) fn native_auth_error(auth_error: AuthError) -> v1::Error {
+    let with_code = |code| error(code, auth_error.message().to_owned(), CallKind::Change);
+    match auth_error {
+        AuthError::RemoteCaller | AuthError::Token | AuthError::Password => with_code("UNAUTHENTICATED"),
+        AuthError::Busy => v1::Error { retry_after_ms: 2_000, ..with_code("RATE_LIMITED") },
+        AuthError::NoSigner => with_code("CONFLICT"),
         // Its facts have no ages.
-        Unknown::Refused(refusal) => native_rejection(&refusal.into(), Kind::Change, LogTime(0)),
-        Unknown::Failed(failure) => native_failure(&failure, Kind::Read),
+        AuthError::Refused(refusal) => native_rejection(&refusal.into(), CallKind::Change, LogTime(0)),
+        AuthError::Failed(failure) => native_failure(&failure, CallKind::Read),
     }
 }
 
 /// The error for a login while access control is off.
 pub(crate) fn no_users() -> v1::Error {
-    let why = "access control is off, so no login is needed: `tenure access enable` turns it on";
-    error("CONFLICT", why.to_owned(), Kind::Change)
+    let reason = "access control is off, so no login is needed: `tenure access enable` turns it on";
+    error("CONFLICT", reason.to_owned(), CallKind::Change)
 }
 
 /// The etcd error for a failure.
-pub(crate) fn etcd_failure(failure: &Failure) -> Status {
+pub(crate) fn etcd_failure(failure: &RequestError) -> Status {
     let error = match failure {
-        Failure::Overloaded => TOO_MANY_REQUESTS,
-        Failure::Unknown => TIMEOUT,
-        Failure::Stopping => STOPPED,
-        Failure::Denied(refusal) => return etcd_denied(refusal),
-        Failure::Refused(refusal) => match refusal {
-            Refusal::Overloaded => TOO_MANY_REQUESTS,
-            Refusal::NoQuorum => NO_LEADER,
-            Refusal::Memory(_) | Refusal::DiskFull => NO_SPACE,
-            Refusal::Costly(rejection) => return etcd_rejection(rejection),
-            Refusal::TooLarge { .. } => REQUEST_TOO_LARGE,
+        RequestError::Overloaded => TOO_MANY_REQUESTS,
+        RequestError::Unknown => TIMEOUT,
+        RequestError::Stopping => STOPPED,
+        RequestError::Denied(refusal) => return etcd_denied(refusal),
+        RequestError::Refused(refusal) => match refusal {
+            AdmissionError::Overloaded => TOO_MANY_REQUESTS,
+            AdmissionError::NoQuorum => NO_LEADER,
+            AdmissionError::Memory(_) | AdmissionError::DiskFull => NO_SPACE,
+            AdmissionError::TooExpensive(rejection) => return etcd_rejection(rejection),
+            AdmissionError::TooLarge { .. } => REQUEST_TOO_LARGE,
             // The first behaviour version has all calls of etcd, so this does not happen.
-            Refusal::NotYet { .. } => UNKNOWN_METHOD,
-            Refusal::Stopping => STOPPED,
+            AdmissionError::NotYet { .. } => UNKNOWN_METHOD,
+            AdmissionError::Stopping => STOPPED,
         },
     };
     error.into()
@@ -189,17 +189,17 @@ pub(crate) fn etcd_failure(failure: &Failure) -> Status {
 
 /// Marks the error of a change as "not applied", unless it has an outcome. The error may come from
 /// a read that the change needed first.
-pub(crate) fn of_change(mut error: v1::Error) -> v1::Error {
+pub(crate) fn with_change_outcome(mut error: v1::Error) -> v1::Error {
     if error.outcome() == v1::Outcome::None {
         error.outcome = v1::Outcome::NotApplied.into();
     }
     error
 }
 
-/// [`of_change`] for a status.
+/// [`with_change_outcome`] for a status.
 pub(crate) fn change_status(status: Status) -> Status {
     match status.problem {
-        Some(problem) if problem.outcome() == v1::Outcome::None => native_status(of_change(*problem)),
+        Some(problem) if problem.outcome() == v1::Outcome::None => native_status(with_change_outcome(*problem)),
         _ => status,
     }
 }
@@ -213,7 +213,7 @@ pub(crate) fn after_change(mut error: v1::Error) -> v1::Error {
 
 /// The kind of a call. The error of a change also states its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum CallKind {
     Read,
     Change,
 }
@@ -227,7 +227,7 @@ fn code_of(rejection: &Rejection) -> &'static str {
         | Rejection::FutureRevision { .. }
         | Rejection::SessionExists { .. }
         | Rejection::Invalid { .. }
-        | Rejection::NotYet { .. } => "INVALID",
+        | Rejection::NotYetSupported { .. } => "INVALID",
         Rejection::KeyNotFound | Rejection::NotFound { .. } => "NOT_FOUND",
         Rejection::Compacted { .. } => "COMPACTED",
         Rejection::SessionNotFound { .. } | Rejection::SessionExpired { .. } => "SESSION_EXPIRED",
@@ -243,32 +243,32 @@ fn code_of(rejection: &Rejection) -> &'static str {
         Rejection::KeyConflict { .. } => "CONFLICT",
         Rejection::MemberRemoved { .. } => "NOT_FOUND",
         Rejection::Refused(refusal) => code_of_refusal(refusal.code),
-        Rejection::At { why, .. } => code_of(why),
+        Rejection::At { reason, .. } => code_of(reason),
     }
 }
 
-fn code_of_refusal(code: RefusalCode) -> &'static str {
+fn code_of_refusal(code: RuleErrorCode) -> &'static str {
     match code {
-        RefusalCode::Conflict => "CONFLICT",
-        RefusalCode::Held => "HELD",
-        RefusalCode::TimeoutWaiting => "TIMEOUT_WAITING",
-        RefusalCode::Cancelled => "CANCELLED",
-        RefusalCode::Deadlock => "DEADLOCK",
-        RefusalCode::Fenced => "FENCED",
-        RefusalCode::SessionExpired => "SESSION_EXPIRED",
-        RefusalCode::InFlight => "IN_FLIGHT",
-        RefusalCode::Mismatch => "MISMATCH",
-        RefusalCode::NeedsReconcile => "NEEDS_RECONCILE",
-        RefusalCode::Compacted => "COMPACTED",
-        RefusalCode::TooLarge => "TOO_LARGE",
-        RefusalCode::ResultNotRetained => "RESULT_NOT_RETAINED",
-        RefusalCode::Quota => "QUOTA",
-        RefusalCode::RateLimited => "RATE_LIMITED",
-        RefusalCode::NotFound => "NOT_FOUND",
-        RefusalCode::Invalid => "INVALID",
-        RefusalCode::Duplicate => "DUPLICATE",
-        RefusalCode::Denied => "DENIED",
-        RefusalCode::Unauthenticated => "UNAUTHENTICATED",
+        RuleErrorCode::Conflict => "CONFLICT",
+        RuleErrorCode::Held => "HELD",
+        RuleErrorCode::TimeoutWaiting => "TIMEOUT_WAITING",
+        RuleErrorCode::Cancelled => "CANCELLED",
+        RuleErrorCode::Deadlock => "DEADLOCK",
+        RuleErrorCode::Fenced => "FENCED",
+        RuleErrorCode::SessionExpired => "SESSION_EXPIRED",
+        RuleErrorCode::InFlight => "IN_FLIGHT",
+        RuleErrorCode::Mismatch => "MISMATCH",
+        RuleErrorCode::NeedsReconcile => "NEEDS_RECONCILE",
+        RuleErrorCode::Compacted => "COMPACTED",
+        RuleErrorCode::TooLarge => "TOO_LARGE",
+        RuleErrorCode::ResultNotRetained => "RESULT_NOT_RETAINED",
+        RuleErrorCode::Quota => "QUOTA",
+        RuleErrorCode::RateLimited => "RATE_LIMITED",
+        RuleErrorCode::NotFound => "NOT_FOUND",
+        RuleErrorCode::Invalid => "INVALID",
+        RuleErrorCode::Duplicate => "DUPLICATE",
+        RuleErrorCode::Denied => "DENIED",
+        RuleErrorCode::Unauthenticated => "UNAUTHENTICATED",
     }
 }
 
@@ -300,9 +300,9 @@ fn retry(code: &str) -> (bool, u64) {
     }
 }
 
-fn error(code: &'static str, message: String, kind: Kind) -> v1::Error {
+fn error(code: &'static str, message: String, kind: CallKind) -> v1::Error {
     let (retryable, retry_after_ms) = retry(code);
-    let outcome = if kind == Kind::Change { v1::Outcome::NotApplied } else { v1::Outcome::None };
+    let outcome = if kind == CallKind::Change { v1::Outcome::NotApplied } else { v1::Outcome::None };
     v1::Error {
         code: code.to_owned(),
         message,
@@ -314,42 +314,42 @@ fn error(code: &'static str, message: String, kind: Kind) -> v1::Error {
     }
 }
 
-fn fact(error: &mut v1::Error, name: &str, value: impl ToString) {
+fn add_fact(error: &mut v1::Error, name: &str, value: impl ToString) {
     error.facts.insert(name.to_owned(), value.to_string());
 }
 
 /// The audit log cannot be written, and it is required for changes.
 pub(crate) fn unaudited(log: &str) -> v1::Error {
-    let why = format!(
+    let reason = format!(
         "the audit log {log} of this member cannot be written, so it accepts no changes: free space on its disk, or use another member"
     );
-    let mut e = error("QUOTA", why, Kind::Change);
-    fact(&mut e, "flag", "--audit-required");
+    let mut e = error("QUOTA", reason, CallKind::Change);
+    add_fact(&mut e, "flag", "--audit-required");
     e
 }
 
 /// The namespace has reached its rate limit.
-pub(crate) fn too_fast((rate, early): (u64, std::time::Duration), kind: Kind) -> v1::Error {
-    let why =
+pub(crate) fn rate_limited((rate, early): (u64, std::time::Duration), kind: CallKind) -> v1::Error {
+    let reason =
         format!("this namespace may send {rate} requests a second to each member: `tenure namespace` can change this");
     let retry_after_ms = early.as_millis() as u64 + 1;
-    let mut e = v1::Error { retry_after_ms, ..error("RATE_LIMITED", why, kind) };
-    fact(&mut e, "limit", rate);
+    let mut e = v1::Error { retry_after_ms, ..error("RATE_LIMITED", reason, kind) };
+    add_fact(&mut e, "limit", rate);
     e
 }
 
-impl From<NoPlace> for Box<v1::Error> {
-    fn from(refused: NoPlace) -> Self {
+impl From<StreamPermitError> for Box<v1::Error> {
+    fn from(refused: StreamPermitError) -> Self {
         Self::new(match refused {
-            NoPlace::Memory(spent) => self::spent(&spent, Kind::Read),
-            NoPlace::Streams(full) => too_many_streams(full),
+            StreamPermitError::Memory(spent) => self::budget_exceeded(&spent, CallKind::Read),
+            StreamPermitError::Streams(full) => too_many_streams(full),
         })
     }
 }
 
 /// The caller has too many open watches, streams and long polls.
-fn too_many_streams(Full { limit, own }: Full) -> v1::Error {
-    let why = match own {
+fn too_many_streams(WatchLimitExceeded { limit, own }: WatchLimitExceeded) -> v1::Error {
+    let reason = match own {
         0 => {
             format!("this member has {limit} open watches, streams and long polls: --max-watch-streams allows no more")
         }
@@ -358,188 +358,189 @@ fn too_many_streams(Full { limit, own }: Full) -> v1::Error {
              no client may have more than are free: close some"
         ),
     };
-    let mut e = error("RATE_LIMITED", why, Kind::Read);
-    fact(&mut e, "limit", limit);
-    fact(&mut e, "flag", "--max-watch-streams");
+    let mut e = error("RATE_LIMITED", reason, CallKind::Read);
+    add_fact(&mut e, "limit", limit);
+    add_fact(&mut e, "flag", "--max-watch-streams");
     e
 }
 
 /// The member already holds too much memory for the connection.
-pub(crate) fn spent(spent: &Spent, kind: Kind) -> v1::Error {
-    let mut e = error("RATE_LIMITED", spent.to_string(), kind);
-    fact(&mut e, "limit", spent.limit);
-    fact(&mut e, "flag", "--memory-buffer-limit");
+pub(crate) fn budget_exceeded(budget_exceeded: &BudgetExceeded, kind: CallKind) -> v1::Error {
+    let mut e = error("RATE_LIMITED", budget_exceeded.to_string(), kind);
+    add_fact(&mut e, "limit", budget_exceeded.limit);
+    add_fact(&mut e, "flag", "--memory-buffer-limit");
     e
 }
 
 /// The native error for a rejection. `stamp` is the current log time, for the ages in its facts.
-pub(crate) fn native_rejection(rejection: &Rejection, kind: Kind, stamp: LogTime) -> v1::Error {
+pub(crate) fn native_rejection(rejection: &Rejection, kind: CallKind, stamp: LogTime) -> v1::Error {
     let mut e = error(code_of(rejection), rejection.to_string(), kind);
     match rejection {
-        Rejection::At { place, why } => {
-            e = native_rejection(why, kind, stamp);
-            fact(&mut e, "op", place);
+        Rejection::At { position, reason } => {
+            e = native_rejection(reason, kind, stamp);
+            add_fact(&mut e, "op", position);
         }
         Rejection::KeyConflict { current, value_size } => {
-            fact(&mut e, "name", text(current.name()));
-            fact(&mut e, "version", current.meta().version);
+            add_fact(&mut e, "name", text(current.name()));
+            add_fact(&mut e, "version", current.meta().version);
             e.current = Some(v1::Record { size: *value_size, ..record(current) });
         }
-        Rejection::EmptyKey => fact(&mut e, "field", "key"),
+        Rejection::EmptyKey => add_fact(&mut e, "field", "key"),
         Rejection::TooManyOps { max, .. } => {
-            fact(&mut e, "limit", max);
-            fact(&mut e, "flag", "--max-txn-ops");
+            add_fact(&mut e, "limit", max);
+            add_fact(&mut e, "flag", "--max-txn-ops");
         }
-        Rejection::Compacted { lowest } => fact(&mut e, "compact_revision", lowest),
-        Rejection::FutureRevision { current } => fact(&mut e, "revision", current),
+        Rejection::Compacted { lowest } => add_fact(&mut e, "compact_revision", lowest),
+        Rejection::FutureRevision { current } => add_fact(&mut e, "revision", current),
         Rejection::SessionNotFound { session }
         | Rejection::SessionExists { session }
-        | Rejection::SessionExpired { session } => fact(&mut e, "session", session),
-        Rejection::Quota { limit, .. } | Rejection::RateLimited { limit, .. } => fact(&mut e, "limit", limit),
+        | Rejection::SessionExpired { session } => add_fact(&mut e, "session", session),
+        Rejection::Quota { limit, .. } | Rejection::RateLimited { limit, .. } => add_fact(&mut e, "limit", limit),
         Rejection::Held { name, holder, waiters } => {
-            fact(&mut e, "name", text(name));
-            fact(&mut e, "waiters", waiters);
-            holder_facts(&mut e, holder, stamp);
+            add_fact(&mut e, "name", text(name));
+            add_fact(&mut e, "waiters", waiters);
+            describe_holder(&mut e, holder, stamp);
         }
         Rejection::TimeoutWaiting { name, waited_ms, holder } => {
-            fact(&mut e, "name", text(name));
-            fact(&mut e, "waited_ms", waited_ms);
-            holder.iter().for_each(|holder| holder_facts(&mut e, holder, stamp));
+            add_fact(&mut e, "name", text(name));
+            add_fact(&mut e, "waited_ms", waited_ms);
+            holder.iter().for_each(|holder| describe_holder(&mut e, holder, stamp));
         }
-        Rejection::Cancelled { name } => fact(&mut e, "name", text(name)),
+        Rejection::Cancelled { name } => add_fact(&mut e, "name", text(name)),
         Rejection::Deadlock { name, holder } => {
-            fact(&mut e, "name", text(name));
-            holder_facts(&mut e, holder, stamp);
+            add_fact(&mut e, "name", text(name));
+            describe_holder(&mut e, holder, stamp);
         }
         Rejection::Fenced { name, presented, newest, holder } => {
-            fact(&mut e, "name", text(name));
-            fact(&mut e, "presented", presented);
-            fact(&mut e, "newest", newest);
-            holder.iter().for_each(|holder| holder_facts(&mut e, holder, stamp));
+            add_fact(&mut e, "name", text(name));
+            add_fact(&mut e, "presented", presented);
+            add_fact(&mut e, "newest", newest);
+            holder.iter().for_each(|holder| describe_holder(&mut e, holder, stamp));
         }
-        Rejection::NotFound { name, .. } => fact(&mut e, "name", text(name)),
+        Rejection::NotFound { name, .. } => add_fact(&mut e, "name", text(name)),
         Rejection::MemberExists { id, name, peer, .. } => {
-            fact(&mut e, "member", format!("{:016x}", id.0));
-            fact(&mut e, "name", name);
-            fact(&mut e, "peer", peer);
+            add_fact(&mut e, "member", format!("{:016x}", id.0));
+            add_fact(&mut e, "name", name);
+            add_fact(&mut e, "peer", peer);
         }
         Rejection::MemberRemoved { id } | Rejection::OtherStorage { id } => {
-            fact(&mut e, "member", format!("{:016x}", id.0));
+            add_fact(&mut e, "member", format!("{:016x}", id.0));
         }
         Rejection::RolledBack { id, boots, recorded } => {
-            fact(&mut e, "member", format!("{:016x}", id.0));
-            fact(&mut e, "boots", boots);
-            fact(&mut e, "recorded", recorded);
+            add_fact(&mut e, "member", format!("{:016x}", id.0));
+            add_fact(&mut e, "boots", boots);
+            add_fact(&mut e, "recorded", recorded);
         }
         Rejection::Refused(refusal) => {
-            refusal.facts.iter().for_each(|(name, value)| fact(&mut e, name, value));
+            refusal.facts.iter().for_each(|(name, value)| add_fact(&mut e, name, value));
             if refusal.retry_after_ms > 0 {
                 e.retry_after_ms = refusal.retry_after_ms;
             }
-            if rejection.leaves_open() && kind == Kind::Change {
+            if rejection.is_outcome_unknown() && kind == CallKind::Change {
                 e.outcome = v1::Outcome::Unknown.into();
             }
-            if refusal.code == RefusalCode::ResultNotRetained {
+            if refusal.code == RuleErrorCode::ResultNotRetained {
                 e.outcome = v1::Outcome::Applied.into();
-                fact(&mut e, "result_not_retained", true);
+                add_fact(&mut e, "result_not_retained", true);
             }
         }
         Rejection::DuplicateKey
         | Rejection::KeyNotFound
         | Rejection::Mismatch
         | Rejection::Invalid { .. }
-        | Rejection::NotYet { .. } => {}
+        | Rejection::NotYetSupported { .. } => {}
     }
     e
 }
 
-fn holder_facts(e: &mut v1::Error, holder: &Holder, stamp: LogTime) {
-    fact(e, "token", holder.token);
-    fact(e, "holder_session", holder.session);
+fn describe_holder(e: &mut v1::Error, holder: &Holder, stamp: LogTime) {
+    add_fact(e, "token", holder.token);
+    add_fact(e, "holder_session", holder.session);
     let owner = if holder.owner.is_empty() { holder.session.to_string() } else { text(&holder.owner) };
-    fact(e, "holder", owner);
-    fact(e, "since_ms", stamp.0.saturating_sub(holder.since.0));
+    add_fact(e, "holder", owner);
+    add_fact(e, "since_ms", stamp.0.saturating_sub(holder.since.0));
 }
 
 /// The native error for a failure. The outcome of a change is only unknown if its response was
 /// lost.
-pub(crate) fn native_failure(failure: &Failure, kind: Kind) -> v1::Error {
+pub(crate) fn native_failure(failure: &RequestError, kind: CallKind) -> v1::Error {
     match failure {
-        Failure::Overloaded | Failure::Refused(Refusal::Overloaded) => {
+        RequestError::Overloaded | RequestError::Refused(AdmissionError::Overloaded) => {
             error("RATE_LIMITED", "this member has too many waiting requests: try again later".to_owned(), kind)
         }
-        Failure::Stopping | Failure::Refused(Refusal::Stopping) => {
+        RequestError::Stopping | RequestError::Refused(AdmissionError::Stopping) => {
             error("NO_QUORUM", "this member is stopping".to_owned(), kind)
         }
-        Failure::Unknown => {
+        RequestError::Unknown => {
             let mut e =
                 error("NO_QUORUM", "the response was lost: the call may or may not have taken effect".to_owned(), kind);
-            if kind == Kind::Change {
+            if kind == CallKind::Change {
                 e.outcome = v1::Outcome::Unknown.into();
             }
             e
         }
-        Failure::Refused(Refusal::NoQuorum) => {
+        RequestError::Refused(AdmissionError::NoQuorum) => {
             error("NO_QUORUM", "this member knows no leader with a majority".to_owned(), kind)
         }
-        Failure::Refused(Refusal::Memory(overload)) => {
-            let why = format!("the state is full ({overload}, --memory-hard-limit); deleting and releasing still work");
-            let mut e = error("QUOTA", why, kind);
-            fact(&mut e, "limit", overload.limit);
-            fact(&mut e, "flag", "--memory-hard-limit");
+        RequestError::Refused(AdmissionError::Memory(overload)) => {
+            let reason =
+                format!("the state is full ({overload}, --memory-hard-limit); deleting and releasing still work");
+            let mut e = error("QUOTA", reason, kind);
+            add_fact(&mut e, "limit", overload.limit);
+            add_fact(&mut e, "flag", "--memory-hard-limit");
             e
         }
-        Failure::Denied(refusal) => native_rejection(&(**refusal).clone().into(), kind, LogTime(0)),
+        RequestError::Denied(refusal) => native_rejection(&(**refusal).clone().into(), kind, LogTime(0)),
         // Its facts have no ages.
-        Failure::Refused(Refusal::Costly(rejection)) => native_rejection(rejection, kind, LogTime(0)),
-        Failure::Refused(Refusal::DiskFull) => {
+        RequestError::Refused(AdmissionError::TooExpensive(rejection)) => native_rejection(rejection, kind, LogTime(0)),
+        RequestError::Refused(AdmissionError::DiskFull) => {
             let mut e =
                 error("QUOTA", "the disk of this member is full; deleting and releasing still work".to_owned(), kind);
-            fact(&mut e, "flag", "--disk-reserve");
+            add_fact(&mut e, "flag", "--disk-reserve");
             e
         }
-        Failure::Refused(refusal @ Refusal::NotYet { .. }) => error("INVALID", refusal.to_string(), kind),
-        Failure::Refused(refusal @ Refusal::TooLarge { .. }) => {
+        RequestError::Refused(refusal @ AdmissionError::NotYet { .. }) => error("INVALID", refusal.to_string(), kind),
+        RequestError::Refused(refusal @ AdmissionError::TooLarge { .. }) => {
             let mut e = error("TOO_LARGE", refusal.to_string(), kind);
-            fact(&mut e, "flag", "--max-request-bytes");
+            add_fact(&mut e, "flag", "--max-request-bytes");
             e
         }
     }
 }
 
 /// A field of the request is invalid.
-pub(crate) fn invalid(field: &str, why: impl Into<String>) -> v1::Error {
-    let mut e = error("INVALID", why.into(), Kind::Change);
-    fact(&mut e, "field", field);
+pub(crate) fn invalid(field: &str, reason: impl Into<String>) -> v1::Error {
+    let mut e = error("INVALID", reason.into(), CallKind::Change);
+    add_fact(&mut e, "field", field);
     e
 }
 
 /// The request is too large.
 pub(crate) fn too_large(len: usize, max: usize) -> v1::Error {
-    let mut e = error("TOO_LARGE", format!("the request has {len} bytes, at most {max} are allowed"), Kind::Change);
-    fact(&mut e, "limit", max);
-    fact(&mut e, "flag", "--max-request-bytes");
+    let mut e = error("TOO_LARGE", format!("the request has {len} bytes, at most {max} are allowed"), CallKind::Change);
+    add_fact(&mut e, "limit", max);
+    add_fact(&mut e, "flag", "--max-request-bytes");
     e
 }
 
 /// The response would be too large.
-pub(crate) fn too_many(why: String, limit: usize) -> v1::Error {
-    let mut e = error("TOO_LARGE", why, Kind::Read);
-    fact(&mut e, "limit", limit);
+pub(crate) fn too_many(reason: String, limit: usize) -> v1::Error {
+    let mut e = error("TOO_LARGE", reason, CallKind::Read);
+    add_fact(&mut e, "limit", limit);
     e
 }
 
-/// `what` is the message, and `facts` say what was looked for and where.
-pub(crate) fn not_found(what: &str, facts: &[(&str, String)]) -> v1::Error {
-    let mut e = error("NOT_FOUND", what.to_owned(), Kind::Read);
-    facts.iter().for_each(|(name, value)| fact(&mut e, name, value));
+/// `subject` is the message, and `facts` say what was looked for and where.
+pub(crate) fn not_found(message: &str, facts: &[(&str, String)]) -> v1::Error {
+    let mut e = error("NOT_FOUND", message.to_owned(), CallKind::Read);
+    facts.iter().for_each(|(name, value)| add_fact(&mut e, name, value));
     e
 }
 
 /// The session has ended. A newer session may have its id.
 pub(crate) fn session_expired(session: u64) -> v1::Error {
-    let mut e = error("SESSION_EXPIRED", format!("session {session} has ended"), Kind::Change);
-    fact(&mut e, "session", session);
+    let mut e = error("SESSION_EXPIRED", format!("session {session} has ended"), CallKind::Change);
+    add_fact(&mut e, "session", session);
     e
 }
 
@@ -552,27 +553,28 @@ pub(crate) fn conflict(current: Option<v1::Record>) -> v1::Error {
         ),
         None => "the key is not as expected: it does not exist".to_owned(),
     };
-    v1::Error { current, ..error("CONFLICT", message, Kind::Change) }
+    v1::Error { current, ..error("CONFLICT", message, CallKind::Change) }
 }
 
 /// The call had a conflict earlier, but the key that it found was not kept.
 pub(crate) fn conflict_not_retained() -> v1::Error {
-    let why = "the key was not as expected when this request was first sent: read it again";
-    error("CONFLICT", why.to_owned(), Kind::Change)
+    let reason = "the key was not as expected when this request was first sent: read it again";
+    error("CONFLICT", reason.to_owned(), CallKind::Change)
 }
 
 /// The call was carried out earlier, but its response was not kept.
 pub(crate) fn not_retained() -> v1::Error {
-    let why = "this call was carried out before, but its response was not kept: it was too large, or memory was short";
-    let mut e = error("TOO_LARGE", why.to_owned(), Kind::Change);
+    let reason =
+        "this call was carried out before, but its response was not kept: it was too large, or memory was short";
+    let mut e = error("TOO_LARGE", reason.to_owned(), CallKind::Change);
     e.outcome = v1::Outcome::Applied.into();
-    fact(&mut e, "result_not_retained", true);
+    add_fact(&mut e, "result_not_retained", true);
     e
 }
 
 /// The call was carried out, but too many large responses are being made to make this one too.
-pub(crate) fn answer_not_made() -> v1::Error {
-    let mut e = error("RATE_LIMITED", crate::call::unanswered().message, Kind::Change);
+pub(crate) fn response_not_built() -> v1::Error {
+    let mut e = error("RATE_LIMITED", crate::call::response_not_sent().message, CallKind::Change);
     e.outcome = v1::Outcome::Applied.into();
     e.retryable = false;
     e
@@ -594,7 +596,7 @@ fn shortened(mut error: v1::Error) -> v1::Error {
         error.message = format!("{}...{}", &text[..begin], &text[end..]);
     }
     if error.encoded_len() > ERROR_BYTES_MAX {
-        error.current.iter_mut().filter(|current| current.size.is_none()).for_each(leave_value_out);
+        error.current.iter_mut().filter(|current| current.size.is_none()).for_each(omit_value);
     }
     error
 }
@@ -634,11 +636,11 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_explains() {
+    fn a_refusal_explains_its_cause() {
         let holder =
             Holder { token: Revision(12), session: SessionId(5), owner: b"me".as_slice().into(), since: LogTime(100) };
         let held = Rejection::Held { name: "büro's".as_bytes().into(), holder, waiters: 2 };
-        let error = native_rejection(&held, Kind::Change, LogTime(350));
+        let error = native_rejection(&held, CallKind::Change, LogTime(350));
         assert_eq!(error.code, "HELD");
         assert!(error.message.starts_with("lock `büro's` is held"), "{}", error.message);
         assert!(error.retryable);
@@ -662,40 +664,40 @@ mod tests {
     }
 
     #[test]
-    fn every_code_has_its_grpc_code_and_says_whether_to_try_again() {
+    fn every_code_has_its_grpc_code_and_retry_hint() {
         let table = include_str!("../../../../tests/errors.txt");
         let rows = table.lines().filter(|line| !line.starts_with('#')).map(|line| line.split_whitespace().collect());
         let mut codes = Vec::new();
         for row in rows {
             let row: Vec<&'static str> = row;
             let [code, grpc, _, later, _, _, retryable] = row[..] else { panic!("a row of the table: {row:?}") };
-            let error = error(code, String::new(), Kind::Change);
+            let error = error(code, String::new(), CallKind::Change);
             assert_eq!(native_code(code).name(), grpc, "{code}");
             assert_eq!((error.retryable, error.retry_after_ms > 0), (retryable == "yes", later == "yes"), "{code}");
             codes.push(code);
         }
         // All codes of the state machine are in the table.
         let refusals = [
-            RefusalCode::Conflict,
-            RefusalCode::Held,
-            RefusalCode::TimeoutWaiting,
-            RefusalCode::Cancelled,
-            RefusalCode::Deadlock,
-            RefusalCode::Fenced,
-            RefusalCode::SessionExpired,
-            RefusalCode::InFlight,
-            RefusalCode::Mismatch,
-            RefusalCode::NeedsReconcile,
-            RefusalCode::Compacted,
-            RefusalCode::TooLarge,
-            RefusalCode::Quota,
-            RefusalCode::RateLimited,
-            RefusalCode::NotFound,
-            RefusalCode::Invalid,
-            RefusalCode::Duplicate,
-            RefusalCode::ResultNotRetained,
-            RefusalCode::Denied,
-            RefusalCode::Unauthenticated,
+            RuleErrorCode::Conflict,
+            RuleErrorCode::Held,
+            RuleErrorCode::TimeoutWaiting,
+            RuleErrorCode::Cancelled,
+            RuleErrorCode::Deadlock,
+            RuleErrorCode::Fenced,
+            RuleErrorCode::SessionExpired,
+            RuleErrorCode::InFlight,
+            RuleErrorCode::Mismatch,
+            RuleErrorCode::NeedsReconcile,
+            RuleErrorCode::Compacted,
+            RuleErrorCode::TooLarge,
+            RuleErrorCode::Quota,
+            RuleErrorCode::RateLimited,
+            RuleErrorCode::NotFound,
+            RuleErrorCode::Invalid,
+            RuleErrorCode::Duplicate,
+            RuleErrorCode::ResultNotRetained,
+            RuleErrorCode::Denied,
+            RuleErrorCode::Unauthenticated,
         ];
         for refusal in refusals {
             assert!(codes.contains(&code_of_refusal(refusal)), "{refusal:?}");
@@ -704,9 +706,12 @@ mod tests {
     }
 
     #[test]
-    fn only_a_lost_answer_is_unknown() {
-        assert_eq!(native_failure(&Failure::Unknown, Kind::Change).outcome, i32::from(v1::Outcome::Unknown));
-        assert_eq!(native_failure(&Failure::Overloaded, Kind::Change).outcome, i32::from(v1::Outcome::NotApplied));
-        assert_eq!(native_failure(&Failure::Unknown, Kind::Read).outcome, i32::from(v1::Outcome::None));
+    fn only_a_lost_response_has_an_unknown_outcome() {
+        assert_eq!(native_failure(&RequestError::Unknown, CallKind::Change).outcome, i32::from(v1::Outcome::Unknown));
+        assert_eq!(
+            native_failure(&RequestError::Overloaded, CallKind::Change).outcome,
+            i32::from(v1::Outcome::NotApplied)
+        );
+        assert_eq!(native_failure(&RequestError::Unknown, CallKind::Read).outcome, i32::from(v1::Outcome::None));
     }
 }

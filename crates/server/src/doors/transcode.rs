@@ -23,21 +23,24 @@ use prost_reflect::{DynamicMessage, MethodDescriptor, ReflectMessage, Value};
 
 use self::batch::BatchCall;
 use self::problem::{invalid_body, problem_response, problem_response_as};
-use self::stream::{Requests, stream_response};
-use crate::call::{Answer, Call, Code, Face, Method, Status, UnaryFn, hold_arriving, too_slow, unanswered};
-use crate::doors::http::App;
+use self::stream::{StreamRequests, stream_response};
+use crate::call::{
+    Code, Encoding, Method, RequestMetadata, Status, UnaryFn, UnaryResponse, reserve_for_request, response_not_sent,
+    too_slow,
+};
+use crate::doors::http::ServerState;
 use crate::doors::http::body::{Body, full, percent_decode, read_whole};
-use crate::doors::json::{self, Shape};
-use crate::front::Peer;
-use crate::limits::account::{self, Held, Share};
-use crate::limits::apart::{LARGE_BYTES, apart};
+use crate::doors::json::{self, MessageLayout};
+use crate::front::ClientInfo;
+use crate::limits::memory_budget::{self, ConnectionBudget, MemoryPermit};
+use crate::limits::offload::{LARGE_BYTES, try_offload};
 use crate::limits::reading::{self, LARGE};
 
 pub(crate) mod batch;
+mod chunked;
 mod conditions;
 mod etcd_json;
 mod fields;
-mod long;
 pub(crate) mod problem;
 mod stream;
 
@@ -48,7 +51,7 @@ const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-repl
 static FIELD_HEADERS: [HeaderName; 4] = [IDEMPOTENCY_KEY, LAST_EVENT_ID, header::IF_MATCH, header::IF_NONE_MATCH];
 
 /// Calls that assign a piece of work to one of several callers, and the field with its name.
-const GIVE_WORK: &[(&str, &str)] =
+const WORK_ASSIGNING_CALLS: &[(&str, &str)] =
     &[("tenure.v1.IdempotencyBeginRequest", "key"), ("tenure.v1.IdempotencyOnceRequest", "key")];
 
 /// An older prefix for `/v3` that etcd still accepts.
@@ -61,7 +64,7 @@ const JSON_FACTOR: usize = 3;
 /// The HTTP bindings of all methods.
 #[derive(Default)]
 pub(crate) struct Transcoder {
-    rules: Vec<Rule>,
+    rules: Vec<HttpRule>,
     /// Rules without variables, by path.
     literal: HashMap<String, Vec<usize>>,
     /// Rules with variables, in the order of the files.
@@ -69,31 +72,31 @@ pub(crate) struct Transcoder {
 }
 
 /// One HTTP binding of one method.
-pub(crate) struct Rule {
+pub(crate) struct HttpRule {
     pub(crate) verb: Verb,
-    pub(crate) template: Template,
+    pub(crate) template: PathTemplate,
     /// True if the body is the request message. Otherwise its fields are in the query.
     pub(crate) has_body: bool,
     pub(crate) method: MethodDescriptor,
-    input: &'static Shape,
-    output: &'static Shape,
+    input: &'static MessageLayout,
+    output: &'static MessageLayout,
     /// The path of the method in the router.
     pub(crate) grpc_path: String,
-    face: Face,
+    encoding: Encoding,
 }
 
-impl Rule {
+impl HttpRule {
     /// Every change of the native API has a request id.
     fn is_read(&self) -> bool {
         !self.input.has("request")
     }
 }
 
-enum Found<'t> {
-    Rule(&'t Rule, Vec<(String, String)>),
+enum RouteMatch<'t> {
+    HttpRule(&'t HttpRule, Vec<(String, String)>),
     /// The path exists, but only with these verbs.
     OtherVerbs(Vec<&'t Verb>),
-    Nothing,
+    NoMatch,
 }
 
 impl Transcoder {
@@ -129,30 +132,30 @@ impl Transcoder {
         else {
             return;
         };
-        let template = Template::parse(&template);
+        let template = PathTemplate::parse(&template);
         let index = self.rules.len();
         match template.as_literal() {
             Some(path) => self.literal.entry(path).or_default().push(index),
             None => self.variable.push(index),
         }
-        let face = if template.text.starts_with("/v3/") { Face::EtcdJson } else { Face::NativeJson };
-        self.rules.push(Rule {
+        let encoding = if template.text.starts_with("/v3/") { Encoding::EtcdJson } else { Encoding::NativeJson };
+        self.rules.push(HttpRule {
             verb,
             template,
             has_body: text("body") == "*",
             method: method.clone(),
-            input: Shape::named(method.input().full_name()),
-            output: Shape::named(method.output().full_name()),
+            input: MessageLayout::named(method.input().full_name()),
+            output: MessageLayout::named(method.output().full_name()),
             grpc_path: path.to_owned(),
-            face,
+            encoding,
         });
     }
 
-    pub(crate) fn rules(&self) -> &[Rule] {
+    pub(crate) fn rules(&self) -> &[HttpRule] {
         &self.rules
     }
 
-    fn find(&self, verb: &Verb, path: &str) -> Found<'_> {
+    fn find(&self, verb: &Verb, path: &str) -> RouteMatch<'_> {
         let literal = self.literal.get(path).into_iter().flatten().map(|index| (&self.rules[*index], Vec::new()));
         let variable = self.variable.iter().filter_map(|index| {
             let rule = &self.rules[*index];
@@ -161,23 +164,23 @@ impl Transcoder {
         let mut others = Vec::new();
         for (rule, variables) in literal.chain(variable) {
             if rule.verb == *verb {
-                return Found::Rule(rule, variables);
+                return RouteMatch::HttpRule(rule, variables);
             }
             others.push(&rule.verb);
         }
-        if others.is_empty() { Found::Nothing } else { Found::OtherVerbs(others) }
+        if others.is_empty() { RouteMatch::NoMatch } else { RouteMatch::OtherVerbs(others) }
     }
 }
 
 /// True if the path is one of a JSON call.
-pub(crate) fn owns(path: &str) -> bool {
+pub(crate) fn is_json_path(path: &str) -> bool {
     path.starts_with("/v1/") || path == "/v3" || path.starts_with("/v3/") || path.starts_with(BETA)
 }
 
 /// A path with variables, such as `/v1/locks/{name=**}`. A variable matches one segment, or with
 /// `**` the rest of the path.
 #[derive(Debug)]
-pub(crate) struct Template {
+pub(crate) struct PathTemplate {
     pub(crate) text: String,
     segments: Vec<Segment>,
 }
@@ -189,7 +192,7 @@ enum Segment {
     Rest(String),
 }
 
-impl Template {
+impl PathTemplate {
     fn parse(text: &str) -> Self {
         let segment = |part: &str| match part.strip_prefix('{').and_then(|part| part.strip_suffix('}')) {
             None => Segment::Literal(part.to_owned()),
@@ -248,23 +251,23 @@ impl Template {
     }
 }
 
-fn face_of(path: &str) -> Face {
-    if path.starts_with("/v3") { Face::EtcdJson } else { Face::NativeJson }
+fn encoding_of(path: &str) -> Encoding {
+    if path.starts_with("/v3") { Encoding::EtcdJson } else { Encoding::NativeJson }
 }
 
 /// The response to a request that the front refuses.
 pub(crate) fn refuse(path: &str, status: &Status) -> Response<Body> {
-    error_response(face_of(path), status)
+    error_response(encoding_of(path), status)
 }
 
-pub(crate) async fn serve(app: &Arc<App>, request: Request<Body>, peer: Peer) -> Response<Body> {
+pub(crate) async fn serve(app: &Arc<ServerState>, request: Request<Body>, peer: ClientInfo) -> Response<Body> {
     let path = match request.uri().path().strip_prefix(BETA) {
         Some(rest) => Cow::Owned(format!("/v3/{rest}")),
         None => Cow::Borrowed(request.uri().path()),
     };
-    let face = face_of(&path);
+    let encoding = encoding_of(&path);
     let verb = request.method().clone();
-    if face == Face::NativeJson && !may_be_json(request.headers()) {
+    if encoding == Encoding::NativeJson && !may_be_json(request.headers()) {
         return wrong_type();
     }
     if path == batch::PATH {
@@ -273,16 +276,16 @@ pub(crate) async fn serve(app: &Arc<App>, request: Request<Body>, peer: Peer) ->
         return served.unwrap_or_else(|status| problem_response(&status, app.health.cluster()));
     }
     match app.transcoder().find(&verb, &path) {
-        Found::Rule(rule, variables) => match run(app, rule, variables, request, peer).await {
+        RouteMatch::HttpRule(rule, variables) => match run(app, rule, variables, request, peer).await {
             Ok(response) => response,
-            Err(status) if face == Face::NativeJson => problem_response(&status, app.health.cluster()),
-            Err(status) => error_response(face, &status),
+            Err(status) if encoding == Encoding::NativeJson => problem_response(&status, app.health.cluster()),
+            Err(status) => error_response(encoding, &status),
         },
-        Found::Nothing => error_response(face, &Status::not_found("Not Found")),
-        Found::OtherVerbs(_) if face == Face::EtcdJson => {
-            error_response(face, &Status::unimplemented("Method Not Allowed"))
+        RouteMatch::NoMatch => error_response(encoding, &Status::not_found("Not Found")),
+        RouteMatch::OtherVerbs(_) if encoding == Encoding::EtcdJson => {
+            error_response(encoding, &Status::unimplemented("Method Not Allowed"))
         }
-        Found::OtherVerbs(verbs) => wrong_verb(&verbs),
+        RouteMatch::OtherVerbs(verbs) => wrong_verb(&verbs),
     }
 }
 
@@ -317,11 +320,11 @@ fn wrong_verb(verbs: &[&Verb]) -> Response<Body> {
 }
 
 async fn run(
-    app: &Arc<App>,
-    rule: &Rule,
+    app: &Arc<ServerState>,
+    rule: &HttpRule,
     variables: Vec<(String, String)>,
     request: Request<Body>,
-    peer: Peer,
+    peer: ClientInfo,
 ) -> Result<Response<Body>, Status> {
     let Some(method) = app.router.find(&rule.grpc_path) else { return Err(app.router.unknown(&rule.grpc_path)) };
     let (head, body) = request.into_parts();
@@ -329,36 +332,38 @@ async fn run(
         .headers
         .get(header::ACCEPT)
         .is_some_and(|accept| accept.to_str().is_ok_and(|accept| accept.contains("text/event-stream")));
-    let call = call_of(rule.face, head.headers, peer)?;
+    let call = request_metadata(rule.encoding, head.headers, peer)?;
     if let Method::Stream(method) = method
-        && rule.face == Face::EtcdJson
+        && rule.encoding == Encoding::EtcdJson
     {
-        let requests = Requests::of_body(app, rule, body, &call.share);
+        let requests = StreamRequests::of_body(app, rule, body, &call.budget);
         return Ok(stream_response(app, rule, method, call, requests, wants_events).await);
     }
     let max = app.config.message_bytes_max_of(&rule.grpc_path);
-    let mut held = None;
-    let Some(body) = read_body(app, body, max * JSON_FACTOR, &call.share, &mut held).await? else {
-        return Ok(incomplete(app, rule.face));
+    let mut permit = None;
+    let Some(body) = read_body(app, body, max * JSON_FACTOR, &call.budget, &mut permit).await? else {
+        return Ok(request_timeout(app, rule.encoding));
     };
     let read = || request_message(rule, &variables, head.uri.query(), &call.metadata, &body);
-    let message = if body.len() > LARGE { reading::in_turn(read).await? } else { read()? };
+    let message = if body.len() > LARGE { reading::run_blocking_exclusive(read).await? } else { read()? };
     drop(body);
     check_size(message.len(), max)?;
     // From here on, only the message is in memory, not the text.
-    hold_arriving(&mut held, &call.share, message.len())?;
+    reserve_for_request(&mut permit, &call.budget, message.len())?;
     match method {
         Method::Stream(method) => {
-            Ok(stream_response(app, rule, method, call, Requests::one(message), wants_events).await)
+            Ok(stream_response(app, rule, method, call, StreamRequests::one(message), wants_events).await)
         }
-        Method::Unary(method) => match held {
-            Some(held) => Box::pin(account::with_call(held, unary(app, rule, method, call, message))).await,
+        Method::Unary(method) => match permit {
+            Some(permit) => {
+                Box::pin(memory_budget::with_call_permit(permit, unary(app, rule, method, call, message))).await
+            }
             None => unary(app, rule, method, call, message).await,
         },
     }
 }
 
-async fn run_batch(app: &Arc<App>, request: Request<Body>, peer: Peer) -> Result<Response<Body>, Status> {
+async fn run_batch(app: &Arc<ServerState>, request: Request<Body>, peer: ClientInfo) -> Result<Response<Body>, Status> {
     let (head, body) = request.into_parts();
     if head.method != Verb::POST {
         return Ok(wrong_verb(&[&Verb::POST]));
@@ -368,30 +373,34 @@ async fn run_batch(app: &Arc<App>, request: Request<Body>, peer: Peer) -> Result
     if let Some(name) = for_one_call.iter().find(|name| head.headers.contains_key(*name)) {
         return Err(Status::invalid_argument(format!("a batch cannot have `{name}`: set it in the body of each call")));
     }
-    let call = call_of(Face::NativeJson, head.headers, peer)?;
-    let mut held = None;
-    let Some(text) = read_body(app, body, batch::BODY_BYTES_MAX, &call.share, &mut held).await? else {
-        return Ok(incomplete(app, Face::NativeJson));
+    let call = request_metadata(Encoding::NativeJson, head.headers, peer)?;
+    let mut permit = None;
+    let Some(text) = read_body(app, body, batch::BODY_BYTES_MAX, &call.budget, &mut permit).await? else {
+        return Ok(request_timeout(app, Encoding::NativeJson));
     };
-    hold_arriving(&mut held, &call.share, text.len())?;
+    reserve_for_request(&mut permit, &call.budget, text.len())?;
     let parse = || batch::parse(&text);
-    let calls = if text.len() > LARGE { reading::in_turn(parse).await? } else { parse()? };
+    let calls = if text.len() > LARGE { reading::run_blocking_exclusive(parse).await? } else { parse()? };
     let calls = calls.into_iter().map(|one| run_in_batch(app, one, call.clone())).collect();
-    let answers = reading::run(Box::pin(batch::answer_all(calls, &call.share, app.health.cluster())), text.len());
-    Ok(json_response(match held {
-        Some(held) => account::with_call(held, answers).await,
-        None => answers.await,
+    let responding = reading::run(Box::pin(batch::run_all(calls, &call.budget, app.health.cluster())), text.len());
+    Ok(json_response(match permit {
+        Some(permit) => memory_budget::with_call_permit(permit, responding).await,
+        None => responding.await,
     }))
 }
 
 /// The response to a call of a batch, and whether the call only reads.
-async fn run_in_batch(app: &Arc<App>, one: BatchCall<'_>, mut call: Call) -> Result<(Response<Body>, bool), Status> {
+async fn run_in_batch(
+    app: &Arc<ServerState>,
+    one: BatchCall<'_>,
+    mut call: RequestMetadata,
+) -> Result<(Response<Body>, bool), Status> {
     let verb = one.method.as_deref().map_or(Ok(Verb::POST), str::parse);
     let verb = verb.map_err(|_| Status::invalid_argument("`method` must be GET, POST, PUT or DELETE"))?;
     let (path, query) = one.path.split_once('?').map_or((&*one.path, None), |(path, query)| (path, Some(query)));
     let (rule, variables) = match app.transcoder().find(&verb, path) {
-        Found::Rule(rule, variables) if rule.face == Face::NativeJson => (rule, variables),
-        Found::OtherVerbs(verbs) => return Ok((wrong_verb(&verbs), false)),
+        RouteMatch::HttpRule(rule, variables) if rule.encoding == Encoding::NativeJson => (rule, variables),
+        RouteMatch::OtherVerbs(verbs) => return Ok((wrong_verb(&verbs), false)),
         _ => return Err(Status::not_found("Not Found")),
     };
     if let Some(key) = &one.idempotency_key {
@@ -408,32 +417,40 @@ async fn run_in_batch(app: &Arc<App>, one: BatchCall<'_>, mut call: Call) -> Res
     Ok((unary(app, rule, method, call, message).await?, rule.is_read()))
 }
 
-fn call_of(face: Face, metadata: HeaderMap, peer: Peer) -> Result<Call, Status> {
+fn request_metadata(encoding: Encoding, metadata: HeaderMap, peer: ClientInfo) -> Result<RequestMetadata, Status> {
     let deadline = crate::doors::http::deadline(&metadata)?;
-    let Peer { address, certified, share, .. } = peer;
-    Ok(Call { face, metadata, peer: Some(address), certified, share, audited: None, deadline })
+    let ClientInfo { address, certified, budget, .. } = peer;
+    Ok(RequestMetadata {
+        encoding,
+        metadata,
+        peer: Some(address),
+        client_cn: certified,
+        budget,
+        audit_entry: None,
+        deadline,
+    })
 }
 
 /// `None` if the body did not arrive in time.
 async fn read_body(
-    app: &App,
+    app: &ServerState,
     body: Body,
     max: usize,
-    share: &Arc<Share>,
-    held: &mut Option<Held>,
+    budget: &Arc<ConnectionBudget>,
+    permit: &mut Option<MemoryPermit>,
 ) -> Result<Option<Bytes>, Status> {
-    match tokio::time::timeout(app.config.request_timeout, read_whole(body, max, share, held)).await {
+    match tokio::time::timeout(app.config.request_timeout, read_whole(body, max, budget, permit)).await {
         Ok(body) => body?.map(Some).map_err(|len| too_large(len, max)),
         Err(_) => Ok(None),
     }
 }
 
 /// The response to a request that did not arrive in time.
-fn incomplete(app: &App, face: Face) -> Response<Body> {
+fn request_timeout(app: &ServerState, encoding: Encoding) -> Response<Body> {
     let timeout = app.config.request_timeout;
-    let mut response = match face {
-        Face::NativeJson => problem_response_as(&too_slow(timeout), 0, Some(StatusCode::REQUEST_TIMEOUT)),
-        _ => error_response(face, &too_slow(timeout)),
+    let mut response = match encoding {
+        Encoding::NativeJson => problem_response_as(&too_slow(timeout), 0, Some(StatusCode::REQUEST_TIMEOUT)),
+        _ => error_response(encoding, &too_slow(timeout)),
     };
     *response.status_mut() = StatusCode::REQUEST_TIMEOUT;
     response
@@ -449,20 +466,20 @@ fn too_large(len: usize, max: usize) -> Status {
 
 /// The encoded request, from the body or from path and query.
 fn request_message(
-    rule: &Rule,
+    rule: &HttpRule,
     variables: &[(String, String)],
     query: Option<&str>,
     headers: &HeaderMap,
     body: &[u8],
 ) -> Result<Bytes, Status> {
-    match rule.face {
-        Face::EtcdJson => Ok(etcd_json::whole_message(&rule.method.input(), body)?.encode_to_vec().into()),
+    match rule.encoding {
+        Encoding::EtcdJson => Ok(etcd_json::whole_message(&rule.method.input(), body)?.encode_to_vec().into()),
         _ => native_request(rule, variables, query, headers, body),
     }
 }
 
 fn native_request(
-    rule: &Rule,
+    rule: &HttpRule,
     variables: &[(String, String)],
     query: Option<&str>,
     headers: &HeaderMap,
@@ -498,7 +515,7 @@ fn idempotency_key(message: &mut DynamicMessage, headers: &HeaderMap) -> Result<
     let Some(key) = headers.get(IDEMPOTENCY_KEY) else { return Ok(()) };
     let Some(field) = message.descriptor().get_field_by_name("request") else { return Ok(()) };
     let key = unquoted(key.to_str().map_err(|_| Status::invalid_argument("Idempotency-Key is not text"))?);
-    if is_name_of_work(message, key) {
+    if is_work_key(message, key) {
         return Err(Status::invalid_argument(
             "Idempotency-Key must identify this call, not the work: two callers with the same key would both do the \
              work. Send a new UUID with each call, or leave it out",
@@ -523,9 +540,9 @@ fn idempotency_key(message: &mut DynamicMessage, headers: &HeaderMap) -> Result<
 
 /// True if the caller uses the key of the work as the id of the call. A second caller with this id
 /// would get the first response again, which assigns the work to it too.
-fn is_name_of_work(message: &DynamicMessage, key: &str) -> bool {
+fn is_work_key(message: &DynamicMessage, key: &str) -> bool {
     let kind = message.descriptor();
-    let named = GIVE_WORK.iter().find(|(name, _)| *name == kind.full_name());
+    let named = WORK_ASSIGNING_CALLS.iter().find(|(name, _)| *name == kind.full_name());
     let work = named.and_then(|(_, field)| message.get_field_by_name(field));
     // A short key may be part of a name by chance.
     let is_in = |work: &str| work == key || (key.len() >= 8 && work.contains(key));
@@ -553,42 +570,42 @@ fn last_event_id(message: &mut DynamicMessage, headers: &HeaderMap) -> Result<()
 }
 
 async fn unary(
-    app: &Arc<App>,
-    rule: &Rule,
+    app: &Arc<ServerState>,
+    rule: &HttpRule,
     method: &UnaryFn,
-    call: Call,
+    call: RequestMetadata,
     message: Bytes,
 ) -> Result<Response<Body>, Status> {
-    let figures = app.calls.get(rule.grpc_path.as_str()).map(|figures| (figures, figures.start()));
+    let metrics = app.calls.get(rule.grpc_path.as_str()).map(|metrics| (metrics, metrics.start()));
     let conditional = call.metadata.contains_key(header::IF_NONE_MATCH).then(|| call.metadata.clone());
     let bytes = message.len();
-    let answer = within(call.deadline, reading::run(method(call, message), bytes)).await;
-    if let Some((figures, began)) = figures {
-        figures.end(began, answer.as_ref().map_or_else(|status| status.code, |_| Code::Ok));
+    let result = with_deadline(call.deadline, reading::run(method(call, message), bytes)).await;
+    if let Some((metrics, started_at)) = metrics {
+        metrics.end(started_at, result.as_ref().map_or_else(|status| status.code, |_| Code::Ok));
     }
-    let answer = match answer? {
-        Answer::Whole(message) => message,
-        Answer::Long(answer) => return long::response(rule, answer),
+    let encoded = match result? {
+        UnaryResponse::Whole(message) => message,
+        UnaryResponse::Chunked(chunked) => return chunked::response(rule, chunked),
     };
-    let text = if answer.len() < LARGE_BYTES {
-        to_json(rule.output, &answer)?
+    let text = if encoded.len() < LARGE_BYTES {
+        to_json(rule.output, &encoded)?
     } else {
-        let (shape, answer) = (rule.output, answer.clone());
-        Box::pin(apart(move || to_json(shape, &answer))).await.ok_or_else(unanswered)??
+        let (layout, encoded) = (rule.output, encoded.clone());
+        Box::pin(try_offload(move || to_json(layout, &encoded))).await.ok_or_else(response_not_sent)??
     };
-    let etag = if rule.face == Face::NativeJson { conditions::etag(rule, &answer) } else { None };
+    let etag = if rule.encoding == Encoding::NativeJson { conditions::etag(rule, &encoded) } else { None };
     if let Some(etag) = etag
         && rule.verb == Verb::GET
-        && conditional.is_some_and(|headers| conditions::is_known(etag, &headers))
+        && conditional.is_some_and(|headers| conditions::matches_if_none_match(etag, &headers))
     {
         return Ok(conditions::not_modified(etag));
     }
     let mut response = json_response(text);
     let headers = response.headers_mut();
     if let Some(etag) = etag {
-        headers.insert(header::ETAG, conditions::written(etag));
+        headers.insert(header::ETAG, conditions::header_value(etag));
     }
-    if rule.face == Face::NativeJson && rule.output.number(&answer, "header.replayed") == Some(1) {
+    if rule.encoding == Encoding::NativeJson && rule.output.number(&encoded, "header.replayed") == Some(1) {
         headers.insert(IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"));
     }
     Ok(response)
@@ -600,7 +617,7 @@ fn json_response(text: impl Into<Bytes>) -> Response<Body> {
     response
 }
 
-async fn within<T>(
+async fn with_deadline<T>(
     deadline: Option<tokio::time::Instant>,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
@@ -612,12 +629,12 @@ async fn within<T>(
     }
 }
 
-fn to_json(shape: &Shape, answer: &[u8]) -> Result<Vec<u8>, Status> {
-    json::write(shape, answer).ok_or_else(|| Status::internal("the response cannot be written as JSON"))
+fn to_json(layout: &MessageLayout, encoded: &[u8]) -> Result<Vec<u8>, Status> {
+    json::write(layout, encoded).ok_or_else(|| Status::internal("the response cannot be written as JSON"))
 }
 
-fn error_response(face: Face, status: &Status) -> Response<Body> {
-    if face == Face::NativeJson {
+fn error_response(encoding: Encoding, status: &Status) -> Response<Body> {
+    if encoding == Encoding::NativeJson {
         return problem_response(status, 0);
     }
     let mut response = json_response(etcd_error(status).to_string());
@@ -637,7 +654,7 @@ mod tests {
     #[test]
     fn templates_match_whole_paths() {
         let check = |template: &str, path: &str, expected: Option<&[(&str, &str)]>| {
-            let found = Template::parse(template).matches(path);
+            let found = PathTemplate::parse(template).matches(path);
             let expected = expected.map(|pairs| pairs.iter().map(|(a, b)| ((*a).into(), (*b).into())).collect());
             assert_eq!(found, expected, "{template} against {path}");
         };

@@ -73,11 +73,11 @@ fn without_comments(text: &str) -> String {
 pub(crate) fn serve(path: &str) -> Response<Body> {
     let site = site();
     let Some(path) = path.strip_prefix("/ui/") else {
-        return answer("text/html; charset=utf-8", site.index.as_bytes().to_vec(), "no-cache");
+        return file_response("text/html; charset=utf-8", site.index.as_bytes().to_vec(), "no-cache");
     };
     let file = path.strip_prefix(site.build.as_str()).and_then(|rest| rest.strip_prefix('/'));
     match FILES.iter().zip(&site.texts).find(|((name, _), _)| Some(*name) == file) {
-        Some(((name, _), text)) => answer(kind_of(name), text.clone(), "max-age=31536000, immutable"),
+        Some(((name, _), text)) => file_response(kind_of(name), text.clone(), "max-age=31536000, immutable"),
         None => plain(StatusCode::NOT_FOUND, "this member has another build of the page: reload it\n"),
     }
 }
@@ -90,7 +90,7 @@ fn kind_of(name: &str) -> &'static str {
     }
 }
 
-fn answer(kind: &'static str, body: impl Into<Bytes>, cache: &'static str) -> Response<Body> {
+fn file_response(kind: &'static str, body: impl Into<Bytes>, cache: &'static str) -> Response<Body> {
     let mut response = Response::new(full(body));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));

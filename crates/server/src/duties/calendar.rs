@@ -35,7 +35,7 @@ const DAY_MINUTES: i64 = 24 * 60;
 const CORRECTION: i64 = 3 * HOUR as i64;
 /// The time between jobs that a change of the clock has skipped and that run after it, if they fit
 /// into one minute.
-const APART: i64 = 10 * SECOND as i64;
+const CATCH_UP_SPACING: i64 = 10 * SECOND as i64;
 
 const NAMES: [(&str, &str); 7] = [
     ("@hourly", "0 * * * *"),
@@ -49,7 +49,7 @@ const NAMES: [(&str, &str); 7] = [
 
 /// One of the five fields: its name, its limits, and the names of its values, beginning with the
 /// first.
-struct Field {
+struct CronField {
     name: &'static str,
     min: u32,
     max: u32,
@@ -74,22 +74,22 @@ const MONTHS: [&str; 12] = [
 ];
 const WEEKDAYS: [&str; 7] = ["SUNDAY", "MONDAY", "TUESDAY", "WEDNESDAY", "THURSDAY", "FRIDAY", "SATURDAY"];
 
-const MINUTE_FIELD: Field = Field { name: "minute", min: 0, max: 59, cycle: 60, names: &[] };
-const HOUR_FIELD: Field = Field { name: "hour", min: 0, max: 23, cycle: 24, names: &[] };
-const DAY_FIELD: Field = Field { name: "day of the month", min: 1, max: 31, cycle: 31, names: &[] };
-const MONTH_FIELD: Field = Field { name: "month", min: 1, max: 12, cycle: 12, names: &MONTHS };
-const WEEKDAY_FIELD: Field = Field { name: "day of the week", min: 0, max: 7, cycle: 7, names: &WEEKDAYS };
-const FIELDS: [Field; 5] = [MINUTE_FIELD, HOUR_FIELD, DAY_FIELD, MONTH_FIELD, WEEKDAY_FIELD];
+const MINUTE_FIELD: CronField = CronField { name: "minute", min: 0, max: 59, cycle: 60, names: &[] };
+const HOUR_FIELD: CronField = CronField { name: "hour", min: 0, max: 23, cycle: 24, names: &[] };
+const DAY_FIELD: CronField = CronField { name: "day of the month", min: 1, max: 31, cycle: 31, names: &[] };
+const MONTH_FIELD: CronField = CronField { name: "month", min: 1, max: 12, cycle: 12, names: &MONTHS };
+const WEEKDAY_FIELD: CronField = CronField { name: "day of the week", min: 0, max: 7, cycle: 7, names: &WEEKDAYS };
+const FIELDS: [CronField; 5] = [MINUTE_FIELD, HOUR_FIELD, DAY_FIELD, MONTH_FIELD, WEEKDAY_FIELD];
 
 /// A calendar in its time zone.
 #[derive(Debug)]
 pub(crate) struct Calendar {
-    rule: Rule,
+    rule: CalendarRule,
     zone: TimeZone,
 }
 
 #[derive(Debug)]
-enum Rule {
+enum CalendarRule {
     Every(u64),
     Cron(Cron),
 }
@@ -130,53 +130,53 @@ enum DayRule {
 
 /// Why a calendar cannot be read: the field of the request, and the reason.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Wrong {
+pub(crate) struct CalendarError {
     pub(crate) field: &'static str,
-    pub(crate) why: String,
+    pub(crate) reason: String,
 }
 
 impl Calendar {
     /// Reads a calendar; an empty zone is UTC.
-    pub(crate) fn read(text: &str, zone: &str) -> Result<Self, Wrong> {
+    pub(crate) fn read(text: &str, zone: &str) -> Result<Self, CalendarError> {
         let zone = read_zone(zone)?;
-        let rule = read_rule(text).map_err(|why| Wrong { field: "calendar", why })?;
+        let rule = read_rule(text).map_err(|reason| CalendarError { field: "calendar", reason })?;
         Ok(Self { rule, zone })
     }
 
     /// The first tick after an instant. `None` if there is none for a century.
     pub(crate) fn next_after(&self, at: u64) -> Option<u64> {
         let cron = match &self.rule {
-            Rule::Every(length) => return at.checked_add(*length),
-            Rule::Cron(cron) => cron,
+            CalendarRule::Every(length) => return at.checked_add(*length),
+            CalendarRule::Cron(cron) => cron,
         };
         let at = i64::try_from(at).ok()?;
         let until = at.checked_add(CENTURY)?;
-        let mut stretch = Stretch::of(&self.zone, at)?;
+        let mut period = OffsetPeriod::of(&self.zone, at)?;
         loop {
-            if let Some(tick) = cron.first_in(&stretch, at, until) {
+            if let Some(tick) = cron.first_in(&period, at, until) {
                 return u64::try_from(tick).ok();
             }
-            if stretch.ends >= until {
+            if period.ends >= until {
                 return None;
             }
-            stretch = Stretch::of(&self.zone, stretch.ends)?;
+            period = OffsetPeriod::of(&self.zone, period.ends)?;
         }
     }
 
     /// How far the last tick may be ahead of the clock before the clock must have been wrong. The
     /// clocks of members differ a little, and cron(8) repeats no job at fixed hours when the clock
     /// is set back by less than three hours.
-    pub(crate) fn may_be_ahead_ms(&self) -> u64 {
+    pub(crate) fn max_clock_skew_ms(&self) -> u64 {
         match &self.rule {
-            Rule::Every(_) => SECOND,
-            Rule::Cron(cron) if cron.follows_clock => MINUTE,
-            Rule::Cron(_) => CORRECTION as u64,
+            CalendarRule::Every(_) => SECOND,
+            CalendarRule::Cron(cron) if cron.follows_clock => MINUTE,
+            CalendarRule::Cron(_) => CORRECTION as u64,
         }
     }
 
     /// The last tick up to `now`. `from` is a tick, and the result is not before it.
     pub(crate) fn last_until(&self, from: u64, now: u64) -> u64 {
-        if let Rule::Every(length) = self.rule {
+        if let CalendarRule::Every(length) = self.rule {
             return from + now.saturating_sub(from) / length * length;
         }
         // After a long outage of a frequent calendar, this skips nearly all ticks at once.
@@ -197,7 +197,7 @@ impl Calendar {
 
 /// A period in which the offset of a zone from UTC does not change.
 #[derive(Debug)]
-struct Stretch {
+struct OffsetPeriod {
     begins: i64,
     /// The first instant after it.
     ends: i64,
@@ -207,7 +207,7 @@ struct Stretch {
     before: i64,
 }
 
-impl Stretch {
+impl OffsetPeriod {
     /// The period that contains this instant.
     fn of(zone: &TimeZone, at: i64) -> Option<Self> {
         let time = |ms: i64| Timestamp::from_millisecond(ms).ok();
@@ -228,33 +228,33 @@ impl Stretch {
 
 impl Cron {
     /// The first tick after `at` and before `until`, if it is in this period.
-    fn first_in(&self, stretch: &Stretch, at: i64, until: i64) -> Option<i64> {
-        let mut from = stretch.begins.max(at + 1);
-        if !self.follows_clock && stretch.step() > 0 {
+    fn first_in(&self, period: &OffsetPeriod, at: i64, until: i64) -> Option<i64> {
+        let mut from = period.begins.max(at + 1);
+        if !self.follows_clock && period.step() > 0 {
             // First come the ticks that the change has skipped, together with the ticks in the
             // minute of the change.
             let (first, behind) =
-                (minute_up(stretch.begins + stretch.before), minute_up(stretch.begins + stretch.offset) + 1);
+                (minute_up(period.begins + period.before), minute_up(period.begins + period.offset) + 1);
             let skipped =
                 std::iter::successors(self.next_minute(first, behind), |last| self.next_minute(last + 1, behind));
             let count = skipped.clone().count() as i64;
-            let apart = APART.min(MINUTE as i64 / count.max(1));
-            if let Some(tick) = (0..count).map(|n| stretch.begins + n * apart).find(|tick| *tick > at) {
+            let spacing = CATCH_UP_SPACING.min(MINUTE as i64 / count.max(1));
+            if let Some(tick) = (0..count).map(|n| period.begins + n * spacing).find(|tick| *tick > at) {
                 return Some(tick);
             }
-            from = from.max(behind * MINUTE as i64 - stretch.offset);
+            from = from.max(behind * MINUTE as i64 - period.offset);
         }
-        if !self.follows_clock && stretch.step() < 0 {
+        if !self.follows_clock && period.step() < 0 {
             // These times of day have already come once before the change.
-            from = from.max(stretch.begins - stretch.step());
+            from = from.max(period.begins - period.step());
         }
-        let ends = stretch.ends.min(until);
+        let ends = period.ends.min(until);
         if from >= ends {
             return None;
         }
         let minute =
-            self.next_minute(minute_up(from + stretch.offset), minute_up(ends.saturating_add(stretch.offset)))?;
-        Some(minute * MINUTE as i64 - stretch.offset)
+            self.next_minute(minute_up(from + period.offset), minute_up(ends.saturating_add(period.offset)))?;
+        Some(minute * MINUTE as i64 - period.offset)
     }
 
     /// The first matching minute from `from` on and before `until`. Minutes count from 1970 in
@@ -330,19 +330,19 @@ fn minute_up(ms: i64) -> i64 {
     ms.div_euclid(MINUTE as i64) + i64::from(ms.rem_euclid(MINUTE as i64) > 0)
 }
 
-fn read_zone(name: &str) -> Result<TimeZone, Wrong> {
+fn read_zone(name: &str) -> Result<TimeZone, CalendarError> {
     if name.is_empty() {
         return Ok(TimeZone::UTC);
     }
-    let why = || format!("`{name}` is not the name of a time zone, such as `Europe/Berlin`");
-    jiff::tz::db().get(name).map_err(|_| Wrong { field: "time_zone", why: why() })
+    let reason = || format!("`{name}` is not the name of a time zone, such as `Europe/Berlin`");
+    jiff::tz::db().get(name).map_err(|_| CalendarError { field: "time_zone", reason: reason() })
 }
 
-fn read_rule(text: &str) -> Result<Rule, String> {
+fn read_rule(text: &str) -> Result<CalendarRule, String> {
     let text = text.trim();
     let (name, length) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
     if name.eq_ignore_ascii_case("@every") {
-        return read_every(length.trim()).map(Rule::Every);
+        return read_every(length.trim()).map(CalendarRule::Every);
     }
     let fields = match NAMES.iter().find(|(name, _)| name.eq_ignore_ascii_case(text)) {
         Some((_, fields)) => fields,
@@ -357,7 +357,7 @@ fn read_rule(text: &str) -> Result<Rule, String> {
     };
     let cron = read_fields(fields)?;
     match cron.next_minute(0, CENTURY / MINUTE as i64) {
-        Some(_) => Ok(Rule::Cron(cron)),
+        Some(_) => Ok(CalendarRule::Cron(cron)),
         None => Err(format!("`{text}` never comes: no month has such a day")),
     }
 }
@@ -397,8 +397,8 @@ fn read_fields(text: &str) -> Result<Cron, String> {
         return Err(format!("`{text}` has {} fields where there are 5: {names}{more}", texts.len()));
     };
     let in_field = |index: usize| {
-        let (Field { name, min, max, .. }, text) = (&FIELDS[index], texts[index]);
-        move |why: String| format!("field {}, the {name} ({min} to {max}), is `{text}`: {why}", index + 1)
+        let (CronField { name, min, max, .. }, text) = (&FIELDS[index], texts[index]);
+        move |reason: String| format!("field {}, the {name} ({min} to {max}), is `{text}`: {reason}", index + 1)
     };
     let has_star = |field: &str| field.starts_with(['*', '?']);
     let weekdays = weekday.strip_prefix('+').unwrap_or(weekday);
@@ -452,7 +452,7 @@ fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-impl Field {
+impl CronField {
     /// A list of values, ranges and steps.
     fn read(&self, text: &str) -> Result<u64, String> {
         text.split(',').try_fold(0, |set, item| Ok(set | self.read_item(item)?))
@@ -656,7 +656,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_of_several() {
+    fn the_last_of_several_due_ticks_is_found() {
         let last = |calendar: &str, zone: &str, from: &str, now: &str, expected: &str| {
             let read = Calendar::read(calendar, zone).unwrap();
             let found = Timestamp::from_millisecond(read.last_until(ms(from), ms(now)) as i64).unwrap();
@@ -673,10 +673,10 @@ mod tests {
     }
 
     #[test]
-    fn l1_what_is_wrong_is_told_with_its_place() {
+    fn l1_errors_name_the_field_and_the_reason() {
         let check = |calendar: &str, expected: &str| {
             let wrong = Calendar::read(calendar, "").expect_err(calendar);
-            assert_eq!((wrong.field, wrong.why.as_str()), ("calendar", expected), "{calendar}");
+            assert_eq!((wrong.field, wrong.reason.as_str()), ("calendar", expected), "{calendar}");
         };
         let names = "minute, hour, day of the month, month, day of the week";
         check("* * * *", &format!("`* * * *` has 4 fields where there are 5: {names}"));
@@ -705,14 +705,14 @@ mod tests {
             "field 1, the minute (0 to 59), is `H/5`: random values are not supported: choose a number",
         );
         check("0 L * * *", "field 2, the hour (0 to 23), is `L`: `L` is not a number");
-        for (day, why) in [
+        for (day, reason) in [
             ("L-31", "write `L` for the last day, or `L-1` to `L-30` for a day before it"),
             ("L3", "write `L` for the last day, or `L-1` to `L-30` for a day before it"),
             ("1-5W", "`W` needs a single day: write `15W` or `LW`"),
             ("W", "`W` needs a single day: write `15W` or `LW`"),
             ("32W", "32 is not between 1 and 31"),
         ] {
-            check(&format!("0 0 {day} * *"), &format!("field 3, the day of the month (1 to 31), is `{day}`: {why}"));
+            check(&format!("0 0 {day} * *"), &format!("field 3, the day of the month (1 to 31), is `{day}`: {reason}"));
         }
         check(
             "0 0 * * 1#6",
@@ -738,29 +738,29 @@ mod tests {
         check(huge, "`@every 99999999999999999d` needs a length of whole numbers, such as 90s, 15m or 1h30m");
         let zone = Calendar::read("@daily", "Mars/Olympus").unwrap_err();
         assert_eq!(zone.field, "time_zone");
-        assert_eq!(zone.why, "`Mars/Olympus` is not the name of a time zone, such as `Europe/Berlin`");
+        assert_eq!(zone.reason, "`Mars/Olympus` is not the name of a time zone, such as `Europe/Berlin`");
     }
 
     /// The minutes in which cronie starts a job, computed like cronie does it: it wakes every
     /// minute, compares the local time with the last minute that it has handled, and uses the
     /// difference to decide which jobs may run.
     fn cronie(cron: &Cron, zone: &TimeZone, from: i64, until: i64) -> Vec<i64> {
-        let shown = |minute: i64| {
+        let local_minute = |minute: i64| {
             let time = Timestamp::from_second(minute * 60).unwrap();
             minute + i64::from(zone.to_offset(time).seconds()) / 60
         };
-        let fits = |shown: i64| cron.next_minute(shown, shown + 1).is_some();
-        let (mut ran, mut come) = (Vec::new(), shown(from));
+        let fits = |local_minute: i64| cron.next_minute(local_minute, local_minute + 1).is_some();
+        let (mut ran, mut handled) = (Vec::new(), local_minute(from));
         for minute in from + 1..=until {
-            let now = shown(minute);
-            let runs = match now - come {
+            let now = local_minute(minute);
+            let runs = match now - handled {
                 1..=180 if cron.follows_clock => usize::from(fits(now)),
-                1..=180 => (come + 1..=now).filter(|shown| fits(*shown)).count(),
+                1..=180 => (handled + 1..=now).filter(|local_minute| fits(*local_minute)).count(),
                 -180..=0 => usize::from(cron.follows_clock && fits(now)),
                 _ => usize::from(fits(now)),
             };
-            if !(-180..=0).contains(&(now - come)) {
-                come = now;
+            if !(-180..=0).contains(&(now - handled)) {
+                handled = now;
             }
             ran.extend(std::iter::repeat_n(minute, runs));
         }
@@ -804,7 +804,7 @@ mod tests {
                 let (from, until) = (change - DAY_MINUTES, change + DAY_MINUTES);
                 for calendar in calendars {
                     let read = Calendar { rule: read_rule(calendar).unwrap(), zone: zone.clone() };
-                    let Rule::Cron(cron) = &read.rule else { unreachable!() };
+                    let CalendarRule::Cron(cron) = &read.rule else { unreachable!() };
                     let (after, last) = ((from as u64 + 1) * MINUTE - 1, (until as u64 + 1) * MINUTE);
                     let ticks = std::iter::successors(read.next_after(after), |tick| read.next_after(*tick));
                     let ours: Vec<i64> =

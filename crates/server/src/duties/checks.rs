@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
-use tenure_machine::{Health, Machine, NamespaceId, Op, Probed, ProbedInstance, Revision, Txn};
+use tenure_machine::{Health, Machine, NamespaceId, Op, ProbeResult, ProbedInstance, Revision, Txn};
 use tenure_replica::is_loopback;
 use tenure_wire::tenure::v1::{self, service_check::Kind};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -34,7 +34,7 @@ use tonic_health::pb;
 use crate::Context;
 use crate::call::{FRAME_HEAD, frame_message};
 use crate::core::handle::View;
-use crate::limits::probe_targets::Targets;
+use crate::limits::probe_targets::ProbePolicy;
 
 pub(super) const CHECK_EVERY: Duration = Duration::from_millis(200);
 pub(super) const PROBES_MAX: usize = 256;
@@ -44,69 +44,70 @@ const PAGE: usize = 1_000;
 const HEAD_BYTES_MAX: usize = 4 << 10;
 /// The most that is read of a gRPC answer: its headers or trailers, and its message.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
-const ANSWER_BYTES_MAX: usize = 4 << 10;
+const RESPONSE_BYTES_MAX: usize = 4 << 10;
 const HEALTH_PATH: &str = "http://health/grpc.health.v1.Health/Check";
 
 /// Namespace, service, instance.
-type Name = (NamespaceId, Box<str>, Box<str>);
+type InstanceKey = (NamespaceId, Box<str>, Box<str>);
 
 /// The health of an instance in the state, and the reason.
-type Known = (Health, Box<str>);
+type StoredHealth = (Health, Box<str>);
 
 /// The result of a probe: passing or warning, or why it failed.
-pub(super) type Found = Result<Health, String>;
+pub(super) type ProbeOutcome = Result<Health, String>;
 
 /// A connection, with or without TLS.
-pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+pub(super) trait ProbeStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> ProbeStream for T {}
 
 /// Whether the members are on several machines, so that loopback means another one to each.
-pub(crate) fn is_spread(machine: &Machine) -> bool {
+pub(crate) fn is_multi_host(machine: &Machine) -> bool {
     let members = || machine.members().filter(|member| member.is_live());
     members().count() > 1 && members().any(|member| !is_loopback(&member.peer))
 }
 
 /// Probes while this member leads, until the server ends.
 pub(crate) async fn run(context: Context) {
-    let places = Arc::new(Semaphore::new(PROBES_MAX));
-    let mut runner = Runner { context, places, is_spread: Arc::default(), probed: HashMap::new(), led: None };
+    let permits = Arc::new(Semaphore::new(PROBES_MAX));
+    let mut runner =
+        HealthChecker { context, permits, is_multi_host: Arc::default(), probed: HashMap::new(), leadership: None };
     while !runner.context.is_stopping() {
         runner.refresh().await;
         tokio::time::sleep(CHECK_EVERY).await;
     }
 }
 
-struct Runner {
+struct HealthChecker {
     context: Context,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// Members are on several machines.
-    is_spread: Arc<AtomicBool>,
+    is_multi_host: Arc<AtomicBool>,
     /// The instances that have a task. A task ends when its sender is dropped.
-    probed: HashMap<Name, (Revision, watch::Sender<Known>)>,
+    probed: HashMap<InstanceKey, (Revision, watch::Sender<StoredHealth>)>,
     /// The term under which this member leads, and the version of the instances that it has read.
-    led: Option<(u64, u64)>,
+    leadership: Option<(u64, u64)>,
 }
 
-impl Runner {
+impl HealthChecker {
     /// Checks whether this member leads, and which instances it has to probe. If a query is
     /// refused, nothing changes: results are checked by their term in any case.
     async fn refresh(&mut self) {
-        let look = |view: &View<'_>| {
-            let led = view.member.is_leader().then(|| (view.member.leader().1, view.machine.probes_version()));
-            (led, is_spread(view.machine))
+        let query = |view: &View<'_>| {
+            let leadership = view.member.is_leader().then(|| (view.member.leader().1, view.machine.probes_version()));
+            (leadership, is_multi_host(view.machine))
         };
-        let Ok((led, is_spread)) = self.context.query(true, look).await else { return };
-        self.is_spread.store(is_spread, Ordering::Relaxed);
-        if led.map(|(term, _)| term) != self.led.map(|(term, _)| term) {
+        let Ok((leadership, is_multi_host)) = self.context.query(true, query).await else { return };
+        self.is_multi_host.store(is_multi_host, Ordering::Relaxed);
+        if leadership.map(|(term, _)| term) != self.leadership.map(|(term, _)| term) {
             self.probed.clear();
         }
-        let is_read = match led {
-            Some((term, _)) if led != self.led => self.read(term).await,
+        let is_read = match leadership {
+            Some((term, _)) if leadership != self.leadership => self.read(term).await,
             _ => true,
         };
         if is_read {
-            self.led = led;
+            self.leadership = leadership;
         }
     }
 
@@ -116,14 +117,14 @@ impl Runner {
         let mut last: Option<ProbedInstance> = None;
         loop {
             let after = last.take();
-            let look = move |view: &View<'_>| view.machine.probed_instances(after.as_ref(), PAGE);
-            let Ok(page) = self.context.query(true, look).await else { return false };
+            let query = move |view: &View<'_>| view.machine.probed_instances(after.as_ref(), PAGE);
+            let Ok(page) = self.context.query(true, query).await else { return false };
             let is_last = page.len() < PAGE;
             last = page.last().cloned();
             for one in page {
                 let name = (one.namespace, one.service.clone(), one.id.clone());
                 present.insert(name.clone());
-                self.learn(term, name, one);
+                self.sync_instance(term, name, one);
             }
             if is_last {
                 break;
@@ -134,19 +135,20 @@ impl Runner {
     }
 
     /// Starts the task of an instance, or informs it about the state.
-    fn learn(&mut self, term: u64, name: Name, one: ProbedInstance) {
+    fn sync_instance(&mut self, term: u64, name: InstanceKey, one: ProbedInstance) {
         let (token, spec) = (one.instance.token, &one.instance.spec);
         let Some(check) = spec.check.clone() else { return };
-        let known = (one.instance.checked, one.instance.why);
+        let stored = (one.instance.checked, one.instance.reason);
         if let Some((_, task)) = self.probed.get(&name).filter(|(started, _)| *started == token) {
-            task.send_replace(known);
+            task.send_replace(stored);
             return;
         }
         let port = u16::try_from(check.port.unwrap_or(spec.port)).unwrap_or(0);
-        let target = Target { token, term, address: spec.address.clone(), port, check, failures: 0, successes: 0 };
-        let (sender, receiver) = watch::channel(known);
-        let (context, places, is_spread) = (self.context.clone(), self.places.clone(), self.is_spread.clone());
-        tokio::spawn(probe_regularly(context, places, is_spread, name.clone(), target, receiver));
+        let target = ProbeTarget { token, term, address: spec.address.clone(), port, check, failures: 0, successes: 0 };
+        let (sender, receiver) = watch::channel(stored);
+        let (context, permits, is_multi_host) =
+            (self.context.clone(), self.permits.clone(), self.is_multi_host.clone());
+        tokio::spawn(probe_regularly(context, permits, is_multi_host, name.clone(), target, receiver));
         self.probed.insert(name, (token, sender));
     }
 }
@@ -154,39 +156,39 @@ impl Runner {
 /// The task of an instance: probes it, and proposes a new health if necessary.
 async fn probe_regularly(
     context: Context,
-    places: Arc<Semaphore>,
-    is_spread: Arc<AtomicBool>,
-    name: Name,
-    mut target: Target,
-    mut known: watch::Receiver<Known>,
+    permits: Arc<Semaphore>,
+    is_multi_host: Arc<AtomicBool>,
+    name: InstanceKey,
+    mut target: ProbeTarget,
+    mut stored: watch::Receiver<StoredHealth>,
 ) {
     let interval = target.check.interval_ms();
     // An instance that is down is probed soon, so that it comes up soon. For others there is time.
-    let spread = if known.borrow().0 == Health::Critical { interval.min(500) } else { interval };
+    let spread = if stored.borrow().0 == Health::Critical { interval.min(500) } else { interval };
     let mut pause = jitter(&name, target.token.0) % spread.max(1);
     loop {
-        let ended = async { while known.changed().await.is_ok() {} };
+        let ended = async { while stored.changed().await.is_ok() {} };
         if timeout(Duration::from_millis(pause), ended).await.is_ok() {
             return;
         }
-        let found = {
+        let outcome = {
             // The semaphore is never closed.
-            let _place = places.acquire().await;
-            target.probe(&context.settings.probe_targets, is_spread.load(Ordering::Relaxed)).await
+            let _permit = permits.acquire().await;
+            target.probe(&context.settings.probe_targets, is_multi_host.load(Ordering::Relaxed)).await
         };
         let less = jitter(&name, u64::from(target.failures + target.successes) ^ target.token.0);
         pause = interval - less % (interval / 10).max(1);
-        let Some((health, why)) = target.judge(found, &known.borrow()) else { continue };
-        let ((namespace, service, instance), Target { token, term, .. }) = (name.clone(), &target);
-        tracing::debug!(%service, %instance, ?health, why, "a probe changes a health");
-        let probed = Probed { service, instance, token: *token, term: *term, health, why: why.into() };
+        let Some((health, reason)) = target.evaluate(outcome, &stored.borrow()) else { continue };
+        let ((namespace, service, instance), ProbeTarget { token, term, .. }) = (name.clone(), &target);
+        tracing::debug!(%service, %instance, ?health, reason, "a probe changes a health");
+        let probed = ProbeResult { service, instance, token: *token, term: *term, health, reason: reason.into() };
         // If this fails, the next probe proposes it again.
         let _ = context.write(Txn { namespace, ..Txn::of(Op::Probed(Box::new(probed))) }).await;
     }
 }
 
 /// An instance that this member probes in a term.
-struct Target {
+struct ProbeTarget {
     token: Revision,
     term: u64,
     address: String,
@@ -196,41 +198,42 @@ struct Target {
     successes: u32,
 }
 
-impl Target {
+impl ProbeTarget {
     /// The health to propose, and why.
-    fn judge(&mut self, found: Found, known: &Known) -> Option<(Health, String)> {
-        let (known, known_why) = known;
-        let (health, why) = match found {
+    fn evaluate(&mut self, outcome: ProbeOutcome, stored: &StoredHealth) -> Option<(Health, String)> {
+        let (stored, stored_reason) = stored;
+        let (health, reason) = match outcome {
             Ok(health) => {
                 self.failures = 0;
                 self.successes = self.successes.saturating_add(1);
-                if *known == Health::Critical && self.successes < self.check.success_before_passing() {
+                if *stored == Health::Critical && self.successes < self.check.success_before_passing() {
                     return None;
                 }
-                let why = if health == Health::Warning { "it reports too many requests" } else { "" };
-                (health, why.to_owned())
+                let reason = if health == Health::Warning { "it reports too many requests" } else { "" };
+                (health, reason.to_owned())
             }
-            Err(why) => {
+            Err(reason) => {
                 self.successes = 0;
                 self.failures = self.failures.saturating_add(1);
                 if self.failures < self.check.failures_before_critical() {
                     return None;
                 }
-                (Health::Critical, why)
+                (Health::Critical, reason)
             }
         };
         // The first reason why an instance is critical stays, unless the instance was never probed
         // before.
-        let is_new = *known == Health::Critical && &**known_why == tenure_machine::NOT_CHECKED;
-        (*known != health || is_new).then_some((health, why))
+        let is_new = *stored == Health::Critical && &**stored_reason == tenure_machine::NOT_CHECKED;
+        (*stored != health || is_new).then_some((health, reason))
     }
 
     /// Runs one probe, within its timeout.
-    async fn probe(&self, targets: &Targets, is_spread: bool) -> Found {
+    async fn probe(&self, targets: &ProbePolicy, is_multi_host: bool) -> ProbeOutcome {
         let Self { address, port, check, .. } = self;
         let probing = async {
-            let target = targets.find(address, *port, is_spread).await?;
-            let stream = TcpStream::connect(target).await.map_err(|error| format!("TCP: {}", word_of(&error)))?;
+            let target = targets.find(address, *port, is_multi_host).await?;
+            let stream =
+                TcpStream::connect(target).await.map_err(|error| format!("TCP: {}", describe_error(&error)))?;
             match &check.kind {
                 Some(Kind::Http(it)) => http(Box::new(stream), &request(address, *port, &it.path)).await,
                 Some(Kind::Grpc(it)) => grpc(Box::new(stream), &it.service).await,
@@ -245,7 +248,7 @@ impl Target {
 
 /// A number that differs between instances and, with `salt`, between rounds, so that probes do not
 /// all run at the same time.
-fn jitter((namespace, service, id): &Name, salt: u64) -> u64 {
+fn jitter((namespace, service, id): &InstanceKey, salt: u64) -> u64 {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64 ^ salt.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     for byte in namespace.0.to_le_bytes().into_iter().chain(service.bytes()).chain([0]).chain(id.bytes()) {
         hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
@@ -254,7 +257,7 @@ fn jitter((namespace, service, id): &Name, salt: u64) -> u64 {
 }
 
 /// Describes the error of a connection.
-pub(super) fn word_of(error: &std::io::Error) -> &'static str {
+pub(super) fn describe_error(error: &std::io::Error) -> &'static str {
     use std::io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
     match error.kind() {
         ConnectionRefused => "refused",
@@ -272,8 +275,8 @@ fn request(address: &str, port: u16, path: &str) -> String {
     )
 }
 
-pub(super) async fn http(mut stream: Box<dyn Stream>, request: &str) -> Found {
-    let failed = |error: std::io::Error| format!("HTTP: {}", word_of(&error));
+pub(super) async fn http(mut stream: Box<dyn ProbeStream>, request: &str) -> ProbeOutcome {
+    let failed = |error: std::io::Error| format!("HTTP: {}", describe_error(&error));
     stream.write_all(request.as_bytes()).await.map_err(failed)?;
     stream.flush().await.map_err(failed)?;
     let mut head = BytesMut::with_capacity(512);
@@ -286,7 +289,7 @@ pub(super) async fn http(mut stream: Box<dyn Stream>, request: &str) -> Found {
 }
 
 /// The health for a status line. `None` if it is not a status line.
-fn status_health(head: &[u8]) -> Option<Found> {
+fn status_health(head: &[u8]) -> Option<ProbeOutcome> {
     let line = std::str::from_utf8(head.split(|byte| *byte == b'\n').next()?).ok()?;
     let (version, rest) = line.trim_end().split_once(' ')?;
     let status: u16 = rest.get(..3)?.parse().ok()?;
@@ -305,11 +308,11 @@ fn failed(_: h2::Error) -> String {
     "gRPC: no response over HTTP/2".to_owned()
 }
 
-pub(super) async fn grpc(stream: Box<dyn Stream>, service: &str) -> Found {
+pub(super) async fn grpc(stream: Box<dyn ProbeStream>, service: &str) -> ProbeOutcome {
     let mut settings = h2::client::Builder::new();
     settings.enable_push(false).max_header_list_size(HEADER_BYTES_MAX);
     let (client, connection) = settings.handshake(stream).await.map_err(failed)?;
-    let asking = async {
+    let call = async {
         let mut client = client.ready().await.map_err(failed)?;
         let request = http::Request::post(HEALTH_PATH)
             .header("content-type", "application/grpc")
@@ -320,17 +323,17 @@ pub(super) async fn grpc(stream: Box<dyn Stream>, service: &str) -> Found {
         let mut message = BytesMut::new();
         frame_message(&pb::HealthCheckRequest { service: service.to_owned() }, &mut message);
         body.send_data(message.freeze(), true).map_err(failed)?;
-        answer(response.await.map_err(failed)?).await
+        read_response(response.await.map_err(failed)?).await
     };
     // The connection only works while it is polled. Its end is not a response.
     tokio::select! {
         biased;
-        found = asking => found,
+        outcome = call => outcome,
         ended = connection => Err(ended.map_or_else(failed, |()| "gRPC: the connection was closed".to_owned())),
     }
 }
 
-async fn answer(response: http::Response<h2::RecvStream>) -> Found {
+async fn read_response(response: http::Response<h2::RecvStream>) -> ProbeOutcome {
     if !response.status().is_success() {
         return Err(format!("gRPC: HTTP status {}", response.status().as_u16()));
     }
@@ -339,14 +342,14 @@ async fn answer(response: http::Response<h2::RecvStream>) -> Found {
     while let Some(data) = body.data().await {
         let data = data.map_err(failed)?;
         let _ = body.flow_control().release_capacity(data.len());
-        if bytes.len() + data.len() > ANSWER_BYTES_MAX {
+        if bytes.len() + data.len() > RESPONSE_BYTES_MAX {
             return Err("gRPC: the response is too long".to_owned());
         }
         bytes.put_slice(&data);
     }
     let trailers = body.trailers().await.map_err(failed)?.unwrap_or_default();
-    let said = |name| trailers.get(name).or_else(|| head.headers.get(name)).and_then(|value| value.to_str().ok());
-    match said("grpc-status") {
+    let header = |name| trailers.get(name).or_else(|| head.headers.get(name)).and_then(|value| value.to_str().ok());
+    match header("grpc-status") {
         Some("0") => serving(&bytes.freeze()),
         Some("5") => Err("gRPC: unknown service".to_owned()),
         Some("12") => Err("gRPC: grpc.health.v1 is not served".to_owned()),
@@ -357,14 +360,15 @@ async fn answer(response: http::Response<h2::RecvStream>) -> Found {
     }
 }
 
-fn serving(framed: &Bytes) -> Found {
+fn serving(framed: &Bytes) -> ProbeOutcome {
     use pb::health_check_response::ServingStatus;
     let message = framed.get(FRAME_HEAD..).unwrap_or_default();
-    let answer = pb::HealthCheckResponse::decode(message).map_err(|_| "gRPC: the response is not a health response")?;
-    match ServingStatus::try_from(answer.status) {
+    let response =
+        pb::HealthCheckResponse::decode(message).map_err(|_| "gRPC: the response is not a health response")?;
+    match ServingStatus::try_from(response.status) {
         Ok(ServingStatus::Serving) => Ok(Health::Passing),
         Ok(status) => Err(format!("gRPC: {}", status.as_str_name())),
-        Err(_) => Err(format!("gRPC: health {}", answer.status)),
+        Err(_) => Err(format!("gRPC: health {}", response.status)),
     }
 }
 
@@ -372,8 +376,8 @@ fn serving(framed: &Bytes) -> Found {
 mod tests {
     use super::*;
 
-    fn target() -> Target {
-        Target {
+    fn target() -> ProbeTarget {
+        ProbeTarget {
             token: Revision(2),
             term: 1,
             address: "127.0.0.1".into(),
@@ -395,31 +399,31 @@ mod tests {
     fn k2_only_transitions_are_proposed() {
         let (mut up, passing) = (target(), (Health::Passing, "".into()));
         let failed = || Err("refused".to_owned());
-        assert_eq!(up.judge(Ok(Health::Passing), &passing), None);
-        assert_eq!(up.judge(failed(), &passing), None);
-        assert_eq!(up.judge(failed(), &passing), None);
+        assert_eq!(up.evaluate(Ok(Health::Passing), &passing), None);
+        assert_eq!(up.evaluate(failed(), &passing), None);
+        assert_eq!(up.evaluate(failed(), &passing), None);
         // A success in between starts the count again.
-        assert_eq!(up.judge(Ok(Health::Passing), &passing), None);
-        assert_eq!((up.judge(failed(), &passing), up.judge(failed(), &passing)), (None, None));
-        assert_eq!(up.judge(failed(), &passing), Some((Health::Critical, "refused".to_owned())));
+        assert_eq!(up.evaluate(Ok(Health::Passing), &passing), None);
+        assert_eq!((up.evaluate(failed(), &passing), up.evaluate(failed(), &passing)), (None, None));
+        assert_eq!(up.evaluate(failed(), &passing), Some((Health::Critical, "refused".to_owned())));
         let (mut down, critical) = (target(), (Health::Critical, "refused".into()));
-        assert_eq!(down.judge(Ok(Health::Passing), &critical), None);
-        assert_eq!(down.judge(Ok(Health::Passing), &critical), Some((Health::Passing, String::new())));
-        assert!(matches!(down.judge(Ok(Health::Warning), &passing), Some((Health::Warning, _))));
+        assert_eq!(down.evaluate(Ok(Health::Passing), &critical), None);
+        assert_eq!(down.evaluate(Ok(Health::Passing), &critical), Some((Health::Passing, String::new())));
+        assert!(matches!(down.evaluate(Ok(Health::Warning), &passing), Some((Health::Warning, _))));
     }
 
     #[test]
-    fn an_instance_that_never_was_up_is_told_why_once() {
+    fn an_instance_that_was_never_up_gets_its_reason_once() {
         let (mut new, unchecked) = (target(), (Health::Critical, tenure_machine::NOT_CHECKED.into()));
         let failed = || Err("refused".to_owned());
-        assert_eq!((new.judge(failed(), &unchecked), new.judge(failed(), &unchecked)), (None, None));
-        assert_eq!(new.judge(failed(), &unchecked), Some((Health::Critical, "refused".to_owned())));
-        assert_eq!(new.judge(Err("no route".to_owned()), &(Health::Critical, "refused".into())), None);
+        assert_eq!((new.evaluate(failed(), &unchecked), new.evaluate(failed(), &unchecked)), (None, None));
+        assert_eq!(new.evaluate(failed(), &unchecked), Some((Health::Critical, "refused".to_owned())));
+        assert_eq!(new.evaluate(Err("no route".to_owned()), &(Health::Critical, "refused".into())), None);
     }
 
     /// Otherwise each probe could use megabytes for headers.
     #[tokio::test]
-    async fn headers_of_an_answer_are_bounded() {
+    async fn response_headers_are_bounded() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let asked = async |header_bytes: usize| {
@@ -433,7 +437,7 @@ mod tests {
                 std::future::pending::<()>().await;
             };
             tokio::select! {
-                found = async { grpc(Box::new(TcpStream::connect(address).await.unwrap()), "").await } => found.unwrap_err(),
+                outcome = async { grpc(Box::new(TcpStream::connect(address).await.unwrap()), "").await } => outcome.unwrap_err(),
                 () = serve => unreachable!(),
             }
         };
@@ -444,7 +448,7 @@ mod tests {
     #[test]
     fn status_lines() {
         let check =
-            |line: &str, expected: Option<Found>| assert_eq!(status_health(line.as_bytes()), expected, "{line}");
+            |line: &str, expected: Option<ProbeOutcome>| assert_eq!(status_health(line.as_bytes()), expected, "{line}");
         check("HTTP/1.1 200 OK\r\n", Some(Ok(Health::Passing)));
         check("HTTP/1.0 204\r\n", Some(Ok(Health::Passing)));
         check("HTTP/1.1 429 Too Many Requests\r\n", Some(Ok(Health::Warning)));

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
-use tenure_machine::consul::{AgentOp, CatalogCheck, CheckResult, Marker, Op, Runner, Write};
+use tenure_machine::consul::{AgentOp, CatalogCheck, CheckResult, CheckRunner, ConsulOp, ConsulWrite, TableIndex};
 use tenure_machine::{Health, Revision, Txn};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, watch};
@@ -23,12 +23,12 @@ use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
-use super::checks::{CHECK_EVERY, Found, PROBES_MAX, Stream, grpc, http, word_of};
+use super::checks::{CHECK_EVERY, PROBES_MAX, ProbeOutcome, ProbeStream, describe_error, grpc, http};
 use crate::Context;
 use crate::core::handle::View;
-use crate::limits::probe_targets::Targets;
+use crate::limits::probe_targets::ProbePolicy;
 
-pub(crate) enum Protocol {
+pub(crate) enum ProbeProtocol {
     /// The whole request.
     Http(String),
     Tcp,
@@ -36,7 +36,7 @@ pub(crate) enum Protocol {
     Grpc(String),
 }
 
-impl Protocol {
+impl ProbeProtocol {
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Http(_) => "http",
@@ -48,7 +48,7 @@ impl Protocol {
 
 /// How a check is run. It is stored as the field `Probe` in the details of the check.
 pub(crate) struct Probe {
-    pub(crate) protocol: Protocol,
+    pub(crate) protocol: ProbeProtocol,
     pub(crate) host: String,
     pub(crate) port: u16,
     pub(crate) uses_tls: bool,
@@ -67,7 +67,9 @@ pub(crate) struct Probe {
 
 impl Probe {
     pub(crate) fn to_json(&self) -> Value {
-        let (Protocol::Http(request) | Protocol::Grpc(request)) = &self.protocol else { return self.with_request("") };
+        let (ProbeProtocol::Http(request) | ProbeProtocol::Grpc(request)) = &self.protocol else {
+            return self.with_request("");
+        };
         self.with_request(request)
     }
 
@@ -87,9 +89,9 @@ impl Probe {
         let duration = |name: &str| it[name].as_u64().map(Duration::from_millis);
         Some(Self {
             protocol: match it["protocol"].as_str()? {
-                "http" => Protocol::Http(text("request")?),
-                "grpc" => Protocol::Grpc(text("request")?),
-                _ => Protocol::Tcp,
+                "http" => ProbeProtocol::Http(text("request")?),
+                "grpc" => ProbeProtocol::Grpc(text("request")?),
+                _ => ProbeProtocol::Tcp,
             },
             host: text("host")?,
             port: number("port")?,
@@ -105,40 +107,42 @@ impl Probe {
     }
 
     /// Tries each address of the host, because `localhost` may have two.
-    async fn run(&self, targets: &Targets) -> Found {
+    async fn run(&self, targets: &ProbePolicy) -> ProbeOutcome {
         let addresses = targets.find_for(&self.host, self.port, self.caller).await?;
-        let stream = TcpStream::connect(&addresses[..]).await.map_err(|error| format!("TCP: {}", word_of(&error)))?;
-        let stream: Box<dyn Stream> = if self.uses_tls {
+        let stream =
+            TcpStream::connect(&addresses[..]).await.map_err(|error| format!("TCP: {}", describe_error(&error)))?;
+        let stream: Box<dyn ProbeStream> = if self.uses_tls {
             let name = if self.server_name.is_empty() { &self.host } else { &self.server_name };
             let name = ServerName::try_from(name.clone()).map_err(|_| "TLS: the server name is not valid")?;
-            let secured =
-                connector(self.skips_verify, matches!(self.protocol, Protocol::Grpc(_))).connect(name, stream).await;
+            let secured = connector(self.skips_verify, matches!(self.protocol, ProbeProtocol::Grpc(_)))
+                .connect(name, stream)
+                .await;
             Box::new(secured.map_err(|_| "TLS: the handshake failed, or the certificate is not trusted")?)
         } else {
             Box::new(stream)
         };
         match &self.protocol {
-            Protocol::Http(request) => http(stream, request).await,
-            Protocol::Tcp => Ok(Health::Passing),
-            Protocol::Grpc(service) => grpc(stream, service).await,
+            ProbeProtocol::Http(request) => http(stream, request).await,
+            ProbeProtocol::Tcp => Ok(Health::Passing),
+            ProbeProtocol::Grpc(service) => grpc(stream, service).await,
         }
     }
 
     /// The result after a probe, if enough in a row agree. `streak` counts successes upwards and
     /// failures downwards.
-    fn judge(&self, found: Found, streak: &mut i32) -> Option<CheckResult> {
-        *streak = if found.is_ok() { (*streak).max(0).saturating_add(1) } else { (*streak).min(0).saturating_sub(1) };
+    fn evaluate(&self, outcome: ProbeOutcome, streak: &mut i32) -> Option<CheckResult> {
+        *streak = if outcome.is_ok() { (*streak).max(0).saturating_add(1) } else { (*streak).min(0).saturating_sub(1) };
         let reached = |needed: u16| streak.unsigned_abs() >= u32::from(needed);
-        let (status, what) = match found {
+        let (status, detail) = match outcome {
             Ok(Health::Warning) if reached(self.successes) => (Health::Warning, "HTTP status 429".to_owned()),
             Ok(status) if reached(self.successes) => (status, "success".to_owned()),
-            Err(why) if reached(self.failures.1) => (Health::Critical, why),
-            Err(why) if reached(self.failures.0) => (Health::Warning, why),
+            Err(reason) if reached(self.failures.1) => (Health::Critical, reason),
+            Err(reason) if reached(self.failures.0) => (Health::Warning, reason),
             _ => return None,
         };
         Some(CheckResult {
             status,
-            output: format!("{} {}:{}: {what}", self.protocol.name(), self.host, self.port).into(),
+            output: format!("{} {}:{}: {detail}", self.protocol.name(), self.host, self.port).into(),
         })
     }
 }
@@ -157,26 +161,26 @@ pub struct ProbedCheck {
 pub type Reporter = Arc<dyn Fn(ProbedCheck) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// Runs probes, each check in a task of its own.
-pub struct Probes {
-    targets: Arc<Targets>,
+pub struct ProbeRunner {
+    targets: Arc<ProbePolicy>,
     report: Reporter,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// A task ends when its sender is dropped.
     running: HashMap<(Box<str>, Box<str>, u64), watch::Sender<CheckResult>>,
 }
 
-impl Probes {
+impl ProbeRunner {
     /// For an agent: only programs on its own machine can register checks, and may name any target.
     pub fn of_agent(report: Reporter) -> Self {
         let everywhere = ["0.0.0.0/0".to_owned(), "::/0".to_owned()];
-        Self::new(Targets::new(&everywhere, [0; 2]).expect("these are networks"), report)
+        Self::new(ProbePolicy::new(&everywhere, [0; 2]).expect("these are networks"), report)
     }
 
-    fn new(targets: Targets, report: Reporter) -> Self {
+    fn new(targets: ProbePolicy, report: Reporter) -> Self {
         Self {
             targets: Arc::new(targets),
             report,
-            places: Arc::new(Semaphore::new(PROBES_MAX)),
+            permits: Arc::new(Semaphore::new(PROBES_MAX)),
             running: HashMap::new(),
         }
     }
@@ -187,12 +191,12 @@ impl Probes {
         for check in checks {
             let name = (check.node.clone(), check.id.clone(), check.token);
             let task = before.remove(&name).unwrap_or_else(|| {
-                let (sender, known) = watch::channel(check.result.clone());
-                tokio::spawn(repeat(
+                let (sender, stored) = watch::channel(check.result.clone());
+                tokio::spawn(probe_regularly(
                     check.clone(),
-                    known,
+                    stored,
                     self.targets.clone(),
-                    self.places.clone(),
+                    self.permits.clone(),
                     self.report.clone(),
                 ));
                 sender
@@ -203,11 +207,11 @@ impl Probes {
     }
 }
 
-async fn repeat(
+async fn probe_regularly(
     check: ProbedCheck,
-    mut known: watch::Receiver<CheckResult>,
-    targets: Arc<Targets>,
-    places: Arc<Semaphore>,
+    mut stored: watch::Receiver<CheckResult>,
+    targets: Arc<ProbePolicy>,
+    permits: Arc<Semaphore>,
     report: Reporter,
 ) {
     let Some(probe) = Probe::of_details(&check.details) else { return };
@@ -215,19 +219,19 @@ async fn repeat(
     let is_critical = check.result.status == Health::Critical;
     let spread = if is_critical { probe.interval.min(Duration::from_millis(500)) } else { probe.interval };
     let (mut pause, mut streak) = (spread / 256 * (getrandom::u32().unwrap_or(0) % 256), 0);
-    while timeout(pause, async { while known.changed().await.is_ok() {} }).await.is_err() {
-        let found = {
+    while timeout(pause, async { while stored.changed().await.is_ok() {} }).await.is_err() {
+        let outcome = {
             // The semaphore is never closed.
-            let _place = places.acquire().await;
+            let _permit = permits.acquire().await;
             let late = |_| Err(format!("no response within {} ms", probe.timeout.as_millis()));
             timeout(probe.timeout, probe.run(&targets)).await.unwrap_or_else(late)
         };
         pause = probe.interval;
-        let is_news = |result: &CheckResult| {
-            let known = known.borrow();
-            result.status != known.status || known.output.is_empty()
+        let has_changed = |result: &CheckResult| {
+            let stored = stored.borrow();
+            result.status != stored.status || stored.output.is_empty()
         };
-        if let Some(result) = probe.judge(found, &mut streak).filter(is_news) {
+        if let Some(result) = probe.evaluate(outcome, &mut streak).filter(has_changed) {
             report(ProbedCheck { result, ..check.clone() }).await;
         }
     }
@@ -238,22 +242,23 @@ pub(crate) async fn run(context: Context) {
     let writer = context.clone();
     let report: Reporter = Arc::new(move |ProbedCheck { node, id, token, result, .. }| {
         let request = AgentOp::Probed { check: id, token: Revision(token), result };
-        let (writer, op) = (writer.clone(), tenure_machine::Op::Consul(Write::of(Op::Agent { node, request })));
+        let (writer, op) =
+            (writer.clone(), tenure_machine::Op::Consul(ConsulWrite::of(ConsulOp::Agent { node, request })));
         async move { drop(writer.write(Txn::of(op)).await) }.boxed()
     });
-    let (mut probes, mut seen) = (Probes::new(context.settings.probe_targets.clone(), report), (false, 0));
+    let (mut probes, mut seen) = (ProbeRunner::new(context.settings.probe_targets.clone(), report), (false, 0));
     while !context.is_stopping() {
         let settings = context.settings.clone();
-        let look = move |View { machine, member, .. }: &View<'_>| {
-            let now = (member.is_leader(), machine.marker(Marker::CATALOG));
+        let query = move |View { machine, member, .. }: &View<'_>| {
+            let now = (member.is_leader(), machine.table_index(TableIndex::CATALOG));
             let is_ours = |check: &&Arc<CatalogCheck>| match check.spec.runner {
-                Runner::Leader => now.0,
-                Runner::Agent => check.node.eq_ignore_ascii_case(&settings.name),
-                Runner::External | Runner::Ttl(_) => false,
+                CheckRunner::Leader => now.0,
+                CheckRunner::Agent => check.node.eq_ignore_ascii_case(&settings.name),
+                CheckRunner::External | CheckRunner::Ttl(_) => false,
             };
             (now != seen).then(|| (now, machine.consul_objects().filter(is_ours).cloned().collect::<Vec<_>>()))
         };
-        if let Ok(Some((now, checks))) = context.heavy_query(true, look).await {
+        if let Ok(Some((now, checks))) = context.expensive_query(true, query).await {
             seen = now;
             let probed = |it: &Arc<CatalogCheck>| {
                 let (id, details) = (it.spec.id.clone(), it.spec.details.clone());
@@ -277,18 +282,18 @@ fn connector(skips_verify: bool, is_http2: bool) -> TlsConnector {
         builder.expect("ring has these versions").with_root_certificates(roots.clone()).with_no_client_auth();
     config.alpn_protocols.extend(is_http2.then(|| b"h2".to_vec()));
     if skips_verify {
-        config.dangerous().set_certificate_verifier(Arc::new(AnyServer));
+        config.dangerous().set_certificate_verifier(Arc::new(NoServerVerification));
     }
     Arc::new(config).into()
 }
 
 /// Accepts every server, for checks with `TLSSkipVerify`.
 #[derive(Debug)]
-struct AnyServer;
+struct NoServerVerification;
 
-type Signed = Result<HandshakeSignatureValid, rustls::Error>;
+type SignatureResult = Result<HandshakeSignatureValid, rustls::Error>;
 
-impl ServerCertVerifier for AnyServer {
+impl ServerCertVerifier for NoServerVerification {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -300,11 +305,11 @@ impl ServerCertVerifier for AnyServer {
         Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(&self, _: &[u8], _: &CertificateDer<'_>, _: &DigitallySignedStruct) -> Signed {
+    fn verify_tls12_signature(&self, _: &[u8], _: &CertificateDer<'_>, _: &DigitallySignedStruct) -> SignatureResult {
         Ok(HandshakeSignatureValid::assertion())
     }
 
-    fn verify_tls13_signature(&self, _: &[u8], _: &CertificateDer<'_>, _: &DigitallySignedStruct) -> Signed {
+    fn verify_tls13_signature(&self, _: &[u8], _: &CertificateDer<'_>, _: &DigitallySignedStruct) -> SignatureResult {
         Ok(HandshakeSignatureValid::assertion())
     }
 

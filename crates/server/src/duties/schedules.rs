@@ -6,7 +6,7 @@
 //!   grace of its schedule, it is skipped, unless the schedule asks for missed ticks.
 //! - A refused tick is tried again at growing intervals, and is logged and counted.
 //! - If a wrong clock has moved a schedule into the future, it continues by the right clock within
-//!   `CHECK_AHEAD_EVERY`: see [`Calendar::may_be_ahead_ms`].
+//!   `CHECK_AHEAD_EVERY`: see [`Calendar::max_clock_skew_ms`].
 //!
 //! Ticks that came too early because of a wrong clock are not undone.
 
@@ -15,12 +15,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tenure_machine::{DueSchedule, NamespaceId, Op, OpReply, Revision, Schedule, ScheduleTick, Ticked, Txn};
+use tenure_machine::{DueSchedule, NamespaceId, Op, OpReply, Revision, Schedule, ScheduleTick, TickOutcome, Txn};
 use tenure_wire::tenure::v1::MissedTicks;
 use tokio::time::Instant;
 
 use crate::Context;
-use crate::core::handle::{Failure, View};
+use crate::core::handle::{RequestError, View};
 use crate::duties::calendar::Calendar;
 
 const CHECK_EVERY: Duration = Duration::from_millis(200);
@@ -30,54 +30,54 @@ const CHECK_AHEAD_EVERY: Duration = Duration::from_secs(1);
 const CHECK_PAUSE: Duration = Duration::from_millis(5);
 /// Schedules whose ticks are proposed together.
 const PAGE: usize = 256;
-const AGAIN_MIN: Duration = Duration::from_secs(1);
-const AGAIN_MAX: Duration = Duration::from_secs(30);
+const RETRY_MIN: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(30);
 
-type Name = (NamespaceId, Box<str>);
+type ScheduleKey = (NamespaceId, Box<str>);
 
 /// A schedule whose tick was refused.
-struct Waiting {
+struct TickBackoff {
     changed: Revision,
-    again: Instant,
+    retry_at: Instant,
     pause: Duration,
 }
 
 /// Proposes ticks while this member leads, until the server ends.
 pub(crate) async fn run(context: Context) {
-    let mut runner = Runner { context, waiting: HashMap::new(), check_ahead_at: Instant::now() };
+    let mut runner = Scheduler { context, backoff: HashMap::new(), check_ahead_at: Instant::now() };
     while !runner.context.is_stopping() {
         let next = runner.propose_due().await;
         tokio::time::sleep(next.clamp(CHECK_PAUSE, CHECK_EVERY)).await;
     }
 }
 
-struct Runner {
+struct Scheduler {
     context: Context,
-    waiting: HashMap<Name, Waiting>,
+    backoff: HashMap<ScheduleKey, TickBackoff>,
     check_ahead_at: Instant,
 }
 
-impl Runner {
+impl Scheduler {
     /// Proposes everything that is due, and returns the time until the next tick. If a query is
     /// refused, it is repeated.
     async fn propose_due(&mut self) -> Duration {
         let mut last: Option<DueSchedule> = None;
         loop {
             let after = last.take();
-            let began = Instant::now();
-            let checks_ahead = began >= self.check_ahead_at;
-            let look = move |view: &View<'_>| {
+            let started = Instant::now();
+            let checks_ahead = started >= self.check_ahead_at;
+            let query = move |view: &View<'_>| {
                 let (machine, now) = (view.machine, view.member.wall().0);
                 let ahead = if checks_ahead { machine.schedules_ahead(now, PAGE) } else { Vec::new() };
                 let due = || machine.due_schedules(now, after.as_ref(), PAGE);
                 view.member.is_leader().then(|| (due(), machine.next_schedule(now), ahead, now))
             };
-            let Ok(Some((page, next, ahead, now))) = self.context.query(true, look).await else {
-                self.waiting.clear();
+            let Ok(Some((page, next, ahead, now))) = self.context.query(true, query).await else {
+                self.backoff.clear();
                 return CHECK_EVERY;
             };
             if checks_ahead {
-                self.check_ahead_at = began + CHECK_AHEAD_EVERY;
+                self.check_ahead_at = started + CHECK_AHEAD_EVERY;
                 let is_too_far = |due: &DueSchedule| {
                     let Schedule { plan, last, .. } = &due.schedule;
                     Calendar::read(&plan.calendar, &plan.time_zone)
@@ -90,7 +90,7 @@ impl Runner {
             self.propose(page, now).await;
             if is_last {
                 let left = next.map(|next| Duration::from_millis(next.saturating_sub(now)));
-                return left.map_or(CHECK_EVERY, |left| left.saturating_sub(began.elapsed()));
+                return left.map_or(CHECK_EVERY, |left| left.saturating_sub(started.elapsed()));
             }
         }
     }
@@ -98,19 +98,19 @@ impl Runner {
     async fn propose(&mut self, page: Vec<DueSchedule>, now: u64) {
         let at = Instant::now();
         // Forget schedules that were deleted or paused meanwhile.
-        self.waiting.retain(|_, waiting| waiting.again + AGAIN_MAX > at);
+        self.backoff.retain(|_, waiting| waiting.retry_at + RETRY_MAX > at);
         let this = &*self;
-        let may = |due: &DueSchedule| {
-            let waiting = this.waiting.get(&(due.namespace, due.name.clone()));
-            waiting.is_none_or(|waiting| waiting.again <= at || waiting.changed != due.schedule.changed)
+        let is_ready = |due: &DueSchedule| {
+            let waiting = this.backoff.get(&(due.namespace, due.name.clone()));
+            waiting.is_none_or(|waiting| waiting.retry_at <= at || waiting.changed != due.schedule.changed)
         };
-        let ticks = page.into_iter().filter(may).map(|due| async move {
-            let found = this.tick(&due, now).await;
-            (due, found)
+        let ticks = page.into_iter().filter(is_ready).map(|due| async move {
+            let outcome = this.tick(&due, now).await;
+            (due, outcome)
         });
         let ticks = join_all(ticks).await;
-        for (due, found) in ticks {
-            self.note(due, found);
+        for (due, outcome) in ticks {
+            self.record_outcome(due, outcome);
         }
     }
 
@@ -120,40 +120,40 @@ impl Runner {
         let txn = Txn { namespace: due.namespace, ..Txn::of(Op::Tick(Box::new(tick.clone()))) };
         let written = self.context.write(txn).await;
         let reply = written.map_err(|failure| match failure {
-            Failure::Refused(refusal) => refusal.to_string(),
+            RequestError::Refused(refusal) => refusal.to_string(),
             other => format!("{other:?}"),
         })?;
-        let done = reply.result.map_err(|why| why.to_string())?;
+        let done = reply.result.map_err(|reason| reason.to_string())?;
         match done.results.into_iter().next() {
-            Some(OpReply::Ticked(Ticked::Taken)) => Ok(Some(tick)),
-            Some(OpReply::Ticked(Ticked::Refused(why))) => Err(why.into()),
+            Some(OpReply::Ticked(TickOutcome::Accepted)) => Ok(Some(tick)),
+            Some(OpReply::Ticked(TickOutcome::Refused(reason))) => Err(reason.into()),
             _ => Ok(None),
         }
     }
 
-    fn note(&mut self, due: DueSchedule, found: Result<Option<ScheduleTick>, String>) {
-        let facts = &self.context.facts.schedules;
+    fn record_outcome(&mut self, due: DueSchedule, outcome: Result<Option<ScheduleTick>, String>) {
+        let metrics = &self.context.metrics.schedules;
         let (key, schedule) = ((due.namespace, due.name), due.schedule);
-        match found {
+        match outcome {
             Ok(tick) => {
-                self.waiting.remove(&key);
+                self.backoff.remove(&key);
                 let Some(tick) = tick else { return };
                 if tick.at < schedule.last {
                     tracing::warn!(schedule = %key.1, last_ms = schedule.last, "the clock was ahead: the schedule continues from now");
                 } else if tick.run {
-                    facts.done.fetch_add(1, Ordering::Relaxed);
+                    metrics.done.fetch_add(1, Ordering::Relaxed);
                 } else if schedule.next.is_some() {
-                    facts.left_out.fetch_add(1, Ordering::Relaxed);
+                    metrics.skipped.fetch_add(1, Ordering::Relaxed);
                     tracing::warn!(schedule = %key.1, tick_ms = tick.at, "missed ticks are skipped");
                 }
             }
-            Err(why) => {
-                facts.refused.fetch_add(1, Ordering::Relaxed);
-                tracing::warn!(schedule = %key.1, tick_ms = schedule.next, why, "a tick was refused, and will be tried again");
-                let before = self.waiting.get(&key).filter(|waiting| waiting.changed == schedule.changed);
-                let pause = before.map_or(AGAIN_MIN, |waiting| (waiting.pause * 2).min(AGAIN_MAX));
-                let waiting = Waiting { changed: schedule.changed, again: Instant::now() + pause, pause };
-                self.waiting.insert(key, waiting);
+            Err(reason) => {
+                metrics.refused.fetch_add(1, Ordering::Relaxed);
+                tracing::warn!(schedule = %key.1, tick_ms = schedule.next, reason, "a tick was refused, and will be tried again");
+                let before = self.backoff.get(&key).filter(|waiting| waiting.changed == schedule.changed);
+                let pause = before.map_or(RETRY_MIN, |waiting| (waiting.pause * 2).min(RETRY_MAX));
+                let waiting = TickBackoff { changed: schedule.changed, retry_at: Instant::now() + pause, pause };
+                self.backoff.insert(key, waiting);
             }
         }
     }
@@ -162,7 +162,7 @@ impl Runner {
 /// The tick to propose for a schedule that is due, or why its calendar cannot be read here.
 fn tick_of(due: &DueSchedule, now: u64) -> Result<ScheduleTick, String> {
     let Schedule { plan, changed, last, next, .. } = &due.schedule;
-    let calendar = Calendar::read(&plan.calendar, &plan.time_zone).map_err(|wrong| wrong.why)?;
+    let calendar = Calendar::read(&plan.calendar, &plan.time_zone).map_err(|wrong| wrong.reason)?;
     let (at, run) = match next {
         // The calendar counts from now. It does not go back before the last tick, unless that came
         // from a wrong clock.
@@ -179,7 +179,7 @@ fn tick_of(due: &DueSchedule, now: u64) -> Result<ScheduleTick, String> {
 
 /// True if the last tick is so far ahead of the clock that it must come from a wrong clock.
 fn is_ahead(calendar: &Calendar, last: u64, now: u64) -> bool {
-    last.saturating_sub(now) > calendar.may_be_ahead_ms()
+    last.saturating_sub(now) > calendar.max_clock_skew_ms()
 }
 
 #[cfg(test)]
@@ -201,13 +201,13 @@ mod tests {
             next,
             enqueued: 0,
             job_id: "".into(),
-            trouble: None,
+            tick_failure: None,
         };
         DueSchedule { namespace: NamespaceId::DEFAULT, name: "s".into(), schedule }
     }
 
     #[test]
-    fn t2_only_the_last_and_only_in_time() {
+    fn t2_only_the_last_tick_runs_and_only_within_its_grace() {
         let check = |due: &DueSchedule, now: u64, expected: (u64, bool, u64)| {
             let tick = tick_of(due, now).unwrap();
             assert_eq!((tick.at, tick.run, tick.next), expected, "{due:?} at {now}");

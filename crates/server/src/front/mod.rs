@@ -1,16 +1,16 @@
 //! Listens for clients, and gives their connections to a protocol.
 //!
 //! - The number of connections is limited. When all places are taken, a new connection gets the
-//!   place of an idle one, or waits (`places.rs`).
+//!   place of an idle one, or waits (`connection_limit.rs`).
 //! - The port accepts TLS and plain text, and distinguishes them by the first byte (`tls.rs`).
 //!   Without certificates, this costs nothing.
-//! - The memory of all callers is counted in one account (`limits/account.rs`).
+//! - The memory of all callers is counted in one account (`limits/memory_budget.rs`).
 //! - When the server stops, open calls may finish within the grace period. Then everything else is
 //!   closed.
 //!
 //! What the bytes of a connection mean is the business of its [`Protocol`]: see `doors/http`.
 
-mod places;
+mod connection_limit;
 mod tls;
 
 use std::io;
@@ -27,62 +27,66 @@ use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
-use self::places::{AllPlaces, Places};
-pub(crate) use self::places::{OpenCall, Usage};
-pub(crate) use self::tls::DoorTls;
-pub(crate) use self::tls::{Barred, Opened};
-use crate::config::FrontConfig;
-use crate::limits::account::{Account, Share};
+use self::connection_limit::{ConnectionSlots, SharedSlots};
+pub(crate) use self::connection_limit::{ConnectionUsage, OpenCall};
+pub(crate) use self::tls::ListenerTls;
+pub(crate) use self::tls::{MaybeTlsStream, TlsRejection};
+use crate::config::HttpConfig;
+use crate::limits::memory_budget::{ConnectionBudget, MemoryBudget};
 use crate::metrics::Counter;
 
 /// While a connection waits for a place, the front looks for idle ones this often.
-const CHECK_AGAIN: Duration = Duration::from_millis(250);
+const EVICT_INTERVAL: Duration = Duration::from_millis(250);
 /// How long connections without a call may take to close when the server stops.
-const GOODBYE: Duration = Duration::from_millis(500);
+const IDLE_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause after the system has refused to accept a connection.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(500);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The client at the other end of a connection.
 #[derive(Clone, Debug)]
-pub(crate) struct Peer {
+pub(crate) struct ClientInfo {
     pub(crate) address: SocketAddr,
     /// The common name of its certificate, if it has shown one.
     pub(crate) certified: Option<Arc<str>>,
     /// Why its calls are refused, if they are.
-    pub(crate) barred: Option<Barred>,
+    pub(crate) rejection: Option<TlsRejection>,
     /// Its part of the account.
-    pub(crate) share: Arc<Share>,
+    pub(crate) budget: Arc<ConnectionBudget>,
 }
 
 /// What the protocols of one port have in common.
 pub(crate) struct Port {
-    pub(crate) config: FrontConfig,
+    pub(crate) config: HttpConfig,
     /// `None`: only plain text is accepted.
-    pub(crate) tls: Option<Arc<DoorTls>>,
-    pub(crate) account: Arc<Account>,
+    pub(crate) tls: Option<Arc<ListenerTls>>,
+    pub(crate) memory_budget: Arc<MemoryBudget>,
     pub(crate) connections: Counter,
-    pub(crate) stop: Stop,
-    places: Arc<AllPlaces>,
+    pub(crate) stop: Shutdown,
+    slots: Arc<SharedSlots>,
 }
 
 impl Port {
-    pub(crate) fn new(config: FrontConfig, tls: Option<Arc<DoorTls>>) -> Self {
-        let (account, places) = (Account::new(config.buffer_bytes_max), Arc::default());
-        Self { config, tls, account, connections: Counter::default(), stop: Stop::default(), places }
+    pub(crate) fn new(config: HttpConfig, tls: Option<Arc<ListenerTls>>) -> Self {
+        let (memory_budget, slots) = (MemoryBudget::new(config.buffer_bytes_max), Arc::default());
+        Self { config, tls, memory_budget, connections: Counter::default(), stop: Shutdown::default(), slots }
     }
 
     /// Another port, which shares the limits, the places and the account of this one.
-    pub(crate) fn sibling(&self, tls: Option<Arc<DoorTls>>) -> Self {
-        Self { account: self.account.clone(), places: self.places.clone(), ..Self::new(self.config.clone(), tls) }
+    pub(crate) fn sibling(&self, tls: Option<Arc<ListenerTls>>) -> Self {
+        Self {
+            memory_budget: self.memory_budget.clone(),
+            slots: self.slots.clone(),
+            ..Self::new(self.config.clone(), tls)
+        }
     }
 }
 
 /// An open connection.
-pub(crate) struct Connection {
-    pub(crate) stream: Opened,
-    pub(crate) peer: Peer,
+pub(crate) struct AcceptedConnection {
+    pub(crate) stream: MaybeTlsStream,
+    pub(crate) peer: ClientInfo,
     /// The protocol counts its calls here. A connection without an open call may be closed.
-    pub(crate) usage: Arc<Usage>,
+    pub(crate) usage: Arc<ConnectionUsage>,
     /// The first request must arrive until then.
     pub(crate) deadline: Instant,
 }
@@ -93,7 +97,7 @@ pub(crate) trait Protocol: Send + Sync + 'static {
 
     /// Serves one connection until it ends, or until `port().stop` begins and its calls are
     /// answered.
-    fn serve(self: Arc<Self>, connection: Connection) -> impl Future<Output = ()> + Send;
+    fn serve(self: Arc<Self>, connection: AcceptedConnection) -> impl Future<Output = ()> + Send;
 }
 
 /// Serves connections until `stop` is ready, then lets calls finish for the grace and returns.
@@ -103,7 +107,7 @@ pub(crate) async fn serve<P: Protocol>(
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let port = protocol.port();
-    let mut places = Places::new(port.config.connections_max, port.places.clone());
+    let mut slots = ConnectionSlots::new(port.config.connections_max, port.slots.clone());
     // A connection that has no place yet. While it waits, others wait in the backlog of the
     // kernel.
     let mut waiting = None;
@@ -112,27 +116,27 @@ pub(crate) async fn serve<P: Protocol>(
     let mut stop = std::pin::pin!(stop);
     let tls = port.tls.clone();
     let mut changes = tls.as_ref().map(|tls| tls.changes());
-    let following = tls.clone().map(|tls| AbortOnDrop(tokio::spawn(tls.follow()).abort_handle()));
+    let reloading = tls.clone().map(|tls| AbortOnDrop(tokio::spawn(tls.reload_periodically()).abort_handle()));
     loop {
-        if !places.is_full()
+        if !slots.is_full()
             && let Some((stream, address)) = waiting.take()
         {
-            let usage = Arc::new(Usage::default());
+            let usage = Arc::new(ConnectionUsage::default());
             let task = connections.spawn(connection(protocol.clone(), stream, address, usage.clone()));
-            places.take(usage, task);
+            slots.acquire(usage, task);
         }
         if waiting.is_some() {
-            places.make_room();
+            slots.evict_idle();
         }
         tokio::select! {
             biased;
             () = &mut stop => break,
             Some(ended) = connections.join_next_with_id() => {
-                places.give_back(ended.map_or_else(|error| error.id(), |(id, ())| id));
+                slots.release(ended.map_or_else(|error| error.id(), |(id, ())| id));
             }
             accepted = listener.accept(), if waiting.is_none() => match accepted {
                 Ok(accepted) => waiting = Some(accepted),
-                Err(error) if is_of_one_connection(&error) => {}
+                Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
                     // Out of file descriptors or memory. Open connections continue, and make
                     // room when they close.
@@ -140,27 +144,27 @@ pub(crate) async fn serve<P: Protocol>(
                     if failures.is_power_of_two() {
                         tracing::warn!(%error, "accepting a connection failed ({failures} times so far)");
                     }
-                    places.make_room();
-                    tokio::time::sleep(ACCEPT_AGAIN).await;
+                    slots.evict_idle();
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },
-            () = tokio::time::sleep(CHECK_AGAIN), if waiting.is_some() => {}
+            () = tokio::time::sleep(EVICT_INTERVAL), if waiting.is_some() => {}
             () = changed(changes.as_mut()) => {
                 if let Some(tls) = &tls {
-                    places.close_barred(tls);
+                    slots.close_rejected(tls);
                 }
             }
         }
     }
-    drop(following);
+    drop(reloading);
     drop(waiting);
     drop(listener);
     port.stop.begin();
     // Connections without a call are asked to close. Some clients never do, and some have never
     // sent a request.
     let all = Instant::now() + port.config.stop_grace;
-    let _ = tokio::time::timeout_at(all.min(Instant::now() + GOODBYE), drain(&mut connections)).await;
-    places.close_idle();
+    let _ = tokio::time::timeout_at(all.min(Instant::now() + IDLE_CLOSE_TIMEOUT), drain(&mut connections)).await;
+    slots.close_idle();
     if tokio::time::timeout_at(all, drain(&mut connections)).await.is_err() {
         tracing::info!(connections = connections.len(), "closing connections that are still in use");
     }
@@ -193,25 +197,31 @@ async fn drain(connections: &mut JoinSet<()>) {
 }
 
 /// True for errors of a single connection, which died in the backlog before it was accepted.
-fn is_of_one_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
     matches!(error.kind(), ConnectionAborted | ConnectionReset | ConnectionRefused | Interrupted)
 }
 
-async fn connection<P: Protocol>(protocol: Arc<P>, stream: TcpStream, address: SocketAddr, usage: Arc<Usage>) {
+async fn connection<P: Protocol>(
+    protocol: Arc<P>,
+    stream: TcpStream,
+    address: SocketAddr,
+    usage: Arc<ConnectionUsage>,
+) {
     let port = protocol.port();
-    let mut peer = Peer { address, certified: None, barred: None, share: port.account.share() };
-    prepare(&stream, port.config.unread_timeout);
+    let mut peer =
+        ClientInfo { address, certified: None, rejection: None, budget: port.memory_budget.connection_budget() };
+    configure_socket(&stream, port.config.unread_timeout);
     port.connections.add(1);
     let _open = OpenConnection(&port.connections);
     let deadline = Instant::now() + port.config.header_timeout;
     let stream = match &port.tls {
-        None => Opened::Plain(stream),
+        None => MaybeTlsStream::Plain(stream),
         Some(tls) => {
             // Boxed, so that the task of a connection stays small.
             match tokio::time::timeout_at(deadline, Box::pin(tls.open(stream, address))).await {
                 Ok(Ok((opened, identity))) => {
-                    (peer.certified, peer.barred) = (identity.owner(), tls.judge(&identity));
+                    (peer.certified, peer.rejection) = (identity.owner(), tls.check_client(&identity));
                     // Nothing else sets it.
                     let _ = usage.identity.set(identity);
                     opened
@@ -221,17 +231,18 @@ async fn connection<P: Protocol>(protocol: Arc<P>, stream: TcpStream, address: S
             }
         }
     };
-    protocol.clone().serve(Connection { stream, peer, usage, deadline }).await;
+    protocol.clone().serve(AcceptedConnection { stream, peer, usage, deadline }).await;
 }
 
 /// Makes the socket send answers at once, and detect clients that have vanished or take nothing.
 /// HTTP/1.1 has no ping of its own, and only the kernel knows how much was really sent.
-fn prepare(stream: &TcpStream, unread_timeout: Duration) {
+fn configure_socket(stream: &TcpStream, unread_timeout: Duration) {
     /// The kernel closes a silent connection at the first probe after `unread_timeout`: three
     /// probes come before.
-    const SILENCE: Duration = Duration::from_secs(15);
+    const KEEPALIVE_IDLE: Duration = Duration::from_secs(15);
     const PROBES: u32 = 3;
-    let keepalive = socket2::TcpKeepalive::new().with_time(SILENCE).with_interval(SILENCE / 3).with_retries(PROBES);
+    let keepalive =
+        socket2::TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_IDLE / 3).with_retries(PROBES);
     let socket = socket2::SockRef::from(stream);
     // These calls fail only if the socket is closed already.
     let _ = stream.set_nodelay(true);
@@ -250,33 +261,33 @@ impl Drop for OpenConnection<'_> {
 
 /// Records whether the front is stopping, and wakes tasks when the stop begins.
 #[derive(Default)]
-pub(crate) struct Stop {
+pub(crate) struct Shutdown {
     begun: AtomicBool,
     notify: Arc<Notify>,
 }
 
-impl Stop {
+impl Shutdown {
     fn begin(&self) {
         self.begun.store(true, Ordering::SeqCst);
         self.notify.notify_waiters();
     }
 
-    pub(crate) fn bell(&self) -> Bell {
-        Bell { notified: Box::pin(self.notify.clone().notified_owned()), is_armed: false }
+    pub(crate) fn signal(&self) -> ShutdownSignal {
+        ShutdownSignal { notified: Box::pin(self.notify.clone().notified_owned()), is_armed: false }
     }
 }
 
 /// Wakes its task when the stop begins. It is created before the flag is read, so that a stop in
 /// between is not missed.
-pub(crate) struct Bell {
+pub(crate) struct ShutdownSignal {
     notified: Pin<Box<OwnedNotified>>,
     is_armed: bool,
 }
 
-impl Bell {
+impl ShutdownSignal {
     /// Returns true if the stop has begun. The first call registers the waker of the task, which
     /// must not change. Further calls only read a flag.
-    pub(crate) fn has_rung(&mut self, stop: &Stop, cx: &mut Context<'_>) -> bool {
+    pub(crate) fn is_triggered(&mut self, stop: &Shutdown, cx: &mut Context<'_>) -> bool {
         if !self.is_armed {
             self.is_armed = true;
             // The result is the same as the flag, which is read below.
@@ -285,8 +296,8 @@ impl Bell {
         stop.begun.load(Ordering::SeqCst)
     }
 
-    /// Waits until the stop has begun, in the task that also calls [`Self::has_rung`].
-    pub(crate) async fn wait(&mut self, stop: &Stop) {
-        std::future::poll_fn(|cx| if self.has_rung(stop, cx) { Poll::Ready(()) } else { Poll::Pending }).await;
+    /// Waits until the stop has begun, in the task that also calls [`Self::is_triggered`].
+    pub(crate) async fn wait(&mut self, stop: &Shutdown) {
+        std::future::poll_fn(|cx| if self.is_triggered(stop, cx) { Poll::Ready(()) } else { Poll::Pending }).await;
     }
 }

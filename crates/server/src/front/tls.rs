@@ -37,10 +37,10 @@ use tokio_rustls::server::TlsStream;
 
 use crate::call::{Code, Status};
 use crate::certs::authority::Secrets;
-use crate::certs::{self, Callers, DoorAuthority, Revoked};
+use crate::certs::{self, ClientPortAuthority, ClientVerifier, RevocationList};
 use crate::config::{TlsSettings, TlsVersion};
 use crate::lock;
-use crate::peers::LIFE;
+use crate::peers::CERT_LIFETIME;
 
 /// How often the files are checked.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
@@ -49,7 +49,7 @@ const TLS_FIRST: u8 = 0x16;
 /// How long a refused client may take to close the connection, too.
 const LINGER: Duration = Duration::from_secs(1);
 /// The same problem of the same client is logged once in this time, and only this many of them.
-const QUIET: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 const LOGGED_MAX: usize = 256;
 
 impl TlsSettings {
@@ -78,57 +78,57 @@ impl TlsSettings {
     }
 }
 
-type GiveSecrets = Box<dyn Fn() -> Option<Secrets> + Send + Sync>;
+type SecretsFn = Box<dyn Fn() -> Option<Secrets> + Send + Sync>;
 
 /// TLS of the client port. Certificates are reloaded when their files change.
-pub(crate) struct DoorTls {
+pub(crate) struct ListenerTls {
     settings: TlsSettings,
     /// Returns the secrets of the cluster's own authority, if there is one.
-    secrets: GiveSecrets,
+    secrets: SecretsFn,
     /// The host names in a certificate that the cluster's own authority makes.
     hosts: Vec<String>,
-    current: Mutex<Current>,
+    current: Mutex<TlsState>,
     /// Counts changes that may end open connections.
     changes: watch::Sender<u64>,
     logged: Mutex<HashMap<(IpAddr, String), Instant>>,
 }
 
-impl fmt::Debug for DoorTls {
+impl fmt::Debug for ListenerTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DoorTls").field("settings", &self.settings).finish_non_exhaustive()
+        f.debug_struct("ListenerTls").field("settings", &self.settings).finish_non_exhaustive()
     }
 }
 
-struct Current {
+struct TlsState {
     /// The content of the files at the last check, even if it cannot be used.
-    found: Found,
+    inputs: TlsInputs,
     /// `None` until a joining member has received the cluster secret.
-    used: Option<Used>,
-    takes_plain_text: bool,
+    active: Option<ActiveTls>,
+    accepts_plain_text: bool,
 }
 
 #[derive(Clone)]
-struct Used {
+struct ActiveTls {
     config: Arc<ServerConfig>,
     /// `None` if callers are not asked for a certificate.
-    callers: Option<Arc<Callers>>,
+    verifier: Option<Arc<ClientVerifier>>,
     /// When this member made its certificate, since 1970.
-    made: Duration,
+    issued_at: Duration,
 }
 
 /// The content of the files. They are short, so comparing them whole is the best way to detect
 /// changes.
 #[derive(Default, PartialEq, Eq)]
-struct Found {
+struct TlsInputs {
     files: BTreeMap<PathBuf, Result<Vec<u8>, String>>,
     secrets: Option<Secrets>,
 }
 
-impl Found {
+impl TlsInputs {
     fn file<'a>(&'a self, path: &Path) -> Result<&'a [u8], String> {
         match self.files.get(path) {
             Some(Ok(bytes)) => Ok(bytes),
-            Some(Err(why)) => Err(why.clone()),
+            Some(Err(reason)) => Err(reason.clone()),
             None => Err(format!("{} was not read", path.display())),
         }
     }
@@ -144,14 +144,14 @@ pub(super) enum ClientIdentity {
 
 /// Why the calls of a connection are refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Barred {
+pub(crate) enum TlsRejection {
     /// Only TLS is accepted.
     PlainText,
     /// It has shown no certificate, but needs one.
     NoCertificate,
 }
 
-impl Barred {
+impl TlsRejection {
     pub(crate) fn status(self) -> Status {
         match self {
             Self::PlainText => Status::new(
@@ -167,12 +167,12 @@ impl Barred {
 }
 
 /// A connection whose first byte was checked.
-pub(crate) enum Opened {
+pub(crate) enum MaybeTlsStream {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-impl AsyncRead for Opened {
+impl AsyncRead for MaybeTlsStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
@@ -181,7 +181,7 @@ impl AsyncRead for Opened {
     }
 }
 
-impl AsyncWrite for Opened {
+impl AsyncWrite for MaybeTlsStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(buf)])
     }
@@ -216,30 +216,30 @@ impl AsyncWrite for Opened {
     }
 }
 
-impl DoorTls {
+impl ListenerTls {
     /// `hosts` are the names by which clients reach this member. If `is_joining`, the secrets come
     /// later.
     pub(crate) fn new(
         settings: TlsSettings,
         hosts: Vec<String>,
-        secrets: GiveSecrets,
+        secrets: SecretsFn,
         is_joining: bool,
     ) -> Result<Arc<Self>, String> {
-        let current = Current { found: Found::default(), used: None, takes_plain_text: false };
+        let current = TlsState { inputs: TlsInputs::default(), active: None, accepts_plain_text: false };
         let (changes, _) = watch::channel(0);
         let tls = Self { settings, secrets, hosts, current: Mutex::new(current), changes, logged: Mutex::default() };
-        let found = tls.find();
-        let used = match tls.make(&found) {
-            Ok(used) => Some(used),
-            Err(_) if is_joining && found.secrets.is_none() => None,
-            Err(why) => return Err(why),
+        let inputs = tls.read_inputs();
+        let active = match tls.build(&inputs) {
+            Ok(active) => Some(active),
+            Err(_) if is_joining && inputs.secrets.is_none() => None,
+            Err(reason) => return Err(reason),
         };
-        *lock(&tls.current) = Current { found, used, takes_plain_text: tls.takes_plain_text() };
+        *lock(&tls.current) = TlsState { inputs, active, accepts_plain_text: tls.accepts_plain_text() };
         Ok(Arc::new(tls))
     }
 
     /// Checks the files regularly, until the task is aborted.
-    pub(super) async fn follow(self: Arc<Self>) {
+    pub(super) async fn reload_periodically(self: Arc<Self>) {
         loop {
             tokio::time::sleep(CHECK_EVERY).await;
             let tls = self.clone();
@@ -251,34 +251,34 @@ impl DoorTls {
     }
 
     fn reload(&self) {
-        let found = self.find();
-        let takes_plain_text = self.takes_plain_text();
+        let inputs = self.read_inputs();
+        let accepts_plain_text = self.accepts_plain_text();
         let (has_changed, is_old, ends_plain_text) = {
             let current = lock(&self.current);
-            let is_old = current.used.as_ref().is_none_or(|used| {
+            let is_old = current.active.as_ref().is_none_or(|active| {
                 // A clock that was corrected also makes the certificate too old.
-                self.settings.pair.is_none() && since_1970().abs_diff(used.made) >= LIFE / 3
+                self.settings.pair.is_none() && since_1970().abs_diff(active.issued_at) >= CERT_LIFETIME / 3
             });
-            (found != current.found, is_old, current.takes_plain_text && !takes_plain_text)
+            (inputs != current.inputs, is_old, current.accepts_plain_text && !accepts_plain_text)
         };
-        let made = (has_changed || is_old).then(|| self.make(&found));
+        let built = (has_changed || is_old).then(|| self.build(&inputs));
         let mut current = lock(&self.current);
-        current.takes_plain_text = takes_plain_text;
+        current.accepts_plain_text = accepts_plain_text;
         if ends_plain_text {
             tracing::info!("plain text is no longer accepted at the client port");
         }
-        current.found = found;
-        match made {
-            Some(Ok(used)) => {
-                current.used = Some(used);
+        current.inputs = inputs;
+        match built {
+            Some(Ok(active)) => {
+                current.active = Some(active);
                 if has_changed {
                     tracing::info!("the certificates of the client port have changed and are in use");
                 }
             }
             // They are tried again after their next change.
-            Some(Err(why)) if has_changed => {
+            Some(Err(reason)) if has_changed => {
                 tracing::error!(
-                    why,
+                    reason,
                     "the changed files for TLS at the client port cannot be used, and the old ones stay in use"
                 );
             }
@@ -294,11 +294,11 @@ impl DoorTls {
         self.changes.subscribe()
     }
 
-    fn takes_plain_text(&self) -> bool {
+    fn accepts_plain_text(&self) -> bool {
         self.settings.plain_text && !self.settings.tls_only.exists()
     }
 
-    fn find(&self) -> Found {
+    fn read_inputs(&self) -> TlsInputs {
         let settings = &self.settings;
         let pair = settings.pair.iter().flat_map(|(cert, key)| [cert, key]);
         let mut files: BTreeMap<_, _> = pair
@@ -309,18 +309,20 @@ impl DoorTls {
         if settings.own_crl.exists() {
             files.insert(settings.own_crl.clone(), certs::read(&settings.own_crl));
         }
-        Found { files, secrets: (self.secrets)() }
+        TlsInputs { files, secrets: (self.secrets)() }
     }
 
-    fn make(&self, found: &Found) -> Result<Used, String> {
+    fn build(&self, inputs: &TlsInputs) -> Result<ActiveTls, String> {
         let settings = &self.settings;
         let now = since_1970();
-        let authorities = found.secrets.iter().flat_map(Secrets::all).map(DoorAuthority::of);
-        let authorities: Vec<DoorAuthority> = authorities.collect::<Result<_, _>>()?;
+        let authorities = inputs.secrets.iter().flat_map(Secrets::all).map(ClientPortAuthority::of);
+        let authorities: Vec<ClientPortAuthority> = authorities.collect::<Result<_, _>>()?;
         let (chain, key) = match (&settings.pair, authorities.first()) {
-            (Some((cert, key)), _) => (certs::own_chain(cert, found.file(cert)?)?, certs::key(key, found.file(key)?)?),
+            (Some((cert, key)), _) => {
+                (certs::own_chain(cert, inputs.file(cert)?)?, certs::key(key, inputs.file(key)?)?)
+            }
             (None, Some(authority)) => {
-                let (certificate, key) = authority.door(&self.hosts, now, LIFE)?;
+                let (certificate, key) = authority.server_certificate(&self.hosts, now, CERT_LIFETIME)?;
                 (vec![certificate], key)
             }
             (None, None) => {
@@ -328,20 +330,20 @@ impl DoorTls {
             }
         };
         let mut roots = match &settings.trusted_ca {
-            Some(file) => certs::roots(file, found.file(file)?)?,
+            Some(file) => certs::roots(file, inputs.file(file)?)?,
             None => RootCertStore::empty(),
         };
         // If both authorities and a certificate were given, no others are trusted.
         if settings.trusted_ca.is_none() || settings.pair.is_none() {
             authorities.iter().try_for_each(|authority| authority.add_to(&mut roots))?;
         }
-        let mut revoked = Revoked::default();
-        let own = Some(&settings.own_crl).filter(|file| found.files.contains_key(*file));
+        let mut revoked = RevocationList::default();
+        let own = Some(&settings.own_crl).filter(|file| inputs.files.contains_key(*file));
         for file in settings.crl.iter().chain(own) {
-            revoked.add(file, found.file(file)?)?;
+            revoked.add(file, inputs.file(file)?)?;
         }
-        let (config, callers) = self.config(chain, key, roots, revoked)?;
-        Ok(Used { config: Arc::new(config), callers, made: now })
+        let (config, verifier) = self.config(chain, key, roots, revoked)?;
+        Ok(ActiveTls { config: Arc::new(config), verifier, issued_at: now })
     }
 
     fn config(
@@ -349,11 +351,11 @@ impl DoorTls {
         chain: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,
         roots: RootCertStore,
-        revoked: Revoked,
-    ) -> Result<(ServerConfig, Option<Arc<Callers>>), String> {
+        revoked: RevocationList,
+    ) -> Result<(ServerConfig, Option<Arc<ClientVerifier>>), String> {
         let unusable = |error: &dyn fmt::Display| format!("TLS cannot be set up: {error}");
         let provider = Arc::new(self.settings.provider()?);
-        let callers = match roots.is_empty() {
+        let verifier = match roots.is_empty() {
             true if self.settings.needs_certificate() => {
                 return Err("--client-cert-auth needs an authority whose certificates are accepted: use --trusted-ca-file FILE, or give the members a secret (--cluster-secret-file), which creates one".to_owned());
             }
@@ -365,14 +367,14 @@ impl DoorTls {
                     .allow_unauthenticated()
                     .build()
                     .map_err(|error| unusable(&error))?;
-                Some(Arc::new(Callers { inner, revoked }))
+                Some(Arc::new(ClientVerifier { inner, revoked }))
             }
         };
         let builder = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&self.settings.versions()?)
             .map_err(|error| format!("{error}: --cipher-suites has no suite for the allowed versions of TLS"))?;
-        let builder = match &callers {
-            Some(callers) => builder.with_client_cert_verifier(callers.clone()),
+        let builder = match &verifier {
+            Some(verifier) => builder.with_client_cert_verifier(verifier.clone()),
             None => builder.with_no_client_auth(),
         };
         let mut config = builder.with_single_cert(chain, key).map_err(|error| {
@@ -388,30 +390,34 @@ impl DoorTls {
         // A resumed session would not show the certificate again.
         config.send_tls13_tickets = 0;
         config.session_storage = Arc::new(NoServerSessionStorage {});
-        Ok((config, callers))
+        Ok((config, verifier))
     }
 
     /// Detects whether a connection speaks TLS, and does the handshake if it does.
-    pub(super) async fn open(&self, stream: TcpStream, from: SocketAddr) -> io::Result<(Opened, ClientIdentity)> {
+    pub(super) async fn open(
+        &self,
+        stream: TcpStream,
+        from: SocketAddr,
+    ) -> io::Result<(MaybeTlsStream, ClientIdentity)> {
         let mut first = [0; 1];
         if stream.peek(&mut first).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         if first[0] != TLS_FIRST {
-            return Ok((Opened::Plain(stream), ClientIdentity::PlainText));
+            return Ok((MaybeTlsStream::Plain(stream), ClientIdentity::PlainText));
         }
-        let used = lock(&self.current).used.clone();
-        let Some(used) = used else {
+        let active = lock(&self.current).active.clone();
+        let Some(active) = active else {
             self.log(from, "this member has no certificate until it has joined the cluster".to_owned());
             return Err(io::ErrorKind::NotConnected.into());
         };
-        let stream = match TlsAcceptor::from(used.config).accept(stream).into_fallible().await {
+        let stream = match TlsAcceptor::from(active.config).accept(stream).into_fallible().await {
             Ok(stream) => stream,
             Err((error, stream)) => {
-                if let Some(why) = in_words(&error) {
-                    self.log(from, why);
+                if let Some(reason) = describe_error(&error) {
+                    self.log(from, reason);
                 }
-                hang_up(stream).await;
+                close_gracefully(stream).await;
                 return Err(error);
             }
         };
@@ -419,29 +425,29 @@ impl DoorTls {
             Some(chain) => ClientIdentity::Certificate { chain: chain.to_vec(), when: UnixTime::now() },
             None => ClientIdentity::NoCertificate,
         };
-        Ok((Opened::Tls(Box::new(stream)), identity))
+        Ok((MaybeTlsStream::Tls(Box::new(stream)), identity))
     }
 
     /// Why the calls of a connection are refused, if they are.
-    pub(super) fn judge(&self, identity: &ClientIdentity) -> Option<Barred> {
+    pub(super) fn check_client(&self, identity: &ClientIdentity) -> Option<TlsRejection> {
         match identity {
-            ClientIdentity::PlainText if !lock(&self.current).takes_plain_text => Some(Barred::PlainText),
+            ClientIdentity::PlainText if !lock(&self.current).accepts_plain_text => Some(TlsRejection::PlainText),
             ClientIdentity::PlainText | ClientIdentity::NoCertificate => {
-                self.settings.needs_certificate().then_some(Barred::NoCertificate)
+                self.settings.needs_certificate().then_some(TlsRejection::NoCertificate)
             }
             ClientIdentity::Certificate { .. } => None,
         }
     }
 
     /// True if an open connection must end after a change.
-    pub(super) fn is_over(&self, identity: &ClientIdentity) -> bool {
+    pub(super) fn must_close(&self, identity: &ClientIdentity) -> bool {
         match identity {
-            ClientIdentity::PlainText => self.judge(identity) == Some(Barred::PlainText),
+            ClientIdentity::PlainText => self.check_client(identity) == Some(TlsRejection::PlainText),
             ClientIdentity::NoCertificate => false,
             ClientIdentity::Certificate { chain, when } => {
                 let Some((own, others)) = chain.split_first() else { return false };
-                let callers = lock(&self.current).used.as_ref().and_then(|used| used.callers.clone());
-                let is_good = callers.is_some_and(|callers| callers.verify_client_cert(own, others, *when).is_ok());
+                let verifier = lock(&self.current).active.as_ref().and_then(|active| active.verifier.clone());
+                let is_good = verifier.is_some_and(|verifier| verifier.verify_client_cert(own, others, *when).is_ok());
                 if !is_good {
                     let owner = certs::owner(own).unwrap_or_default();
                     tracing::warn!(%owner, "a connection is closed: its certificate is no longer accepted");
@@ -451,12 +457,12 @@ impl DoorTls {
         }
     }
 
-    fn log(&self, from: SocketAddr, why: String) {
+    fn log(&self, from: SocketAddr, reason: String) {
         let mut logged = lock(&self.logged);
-        logged.retain(|_, when| when.elapsed() < QUIET);
-        let key = (from.ip(), why);
+        logged.retain(|_, when| when.elapsed() < LOG_INTERVAL);
+        let key = (from.ip(), reason);
         if logged.len() < LOGGED_MAX && !logged.contains_key(&key) {
-            tracing::warn!(%from, why = key.1, "a client could not connect with TLS");
+            tracing::warn!(%from, reason = key.1, "a client could not connect with TLS");
             logged.insert(key, Instant::now());
         }
     }
@@ -474,7 +480,7 @@ impl ClientIdentity {
 
 /// Closes a connection without a reset, which could arrive before the alert that explains the
 /// error. So this first reads what the client has sent meanwhile.
-async fn hang_up(mut stream: TcpStream) {
+async fn close_gracefully(mut stream: TcpStream) {
     let _ = stream.shutdown().await;
     let mut unread = [0; 1024];
     let to_its_end = async { while stream.read(&mut unread).await.is_ok_and(|n| n > 0) {} };
@@ -482,7 +488,7 @@ async fn hang_up(mut stream: TcpStream) {
 }
 
 /// Explains a failed handshake in plain words. `None` if the client has just disconnected.
-fn in_words(error: &io::Error) -> Option<String> {
+fn describe_error(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref::<Error>()?;
     Some(match error {
         Error::AlertReceived(Alert::UnknownCA | Alert::BadCertificate | Alert::CertificateUnknown) => {
@@ -495,7 +501,7 @@ fn in_words(error: &io::Error) -> Option<String> {
             "its certificate is of an authority that is not trusted here (--trusted-ca-file)".to_owned()
         }
         Error::InvalidCertificate(CertificateError::Revoked) => "its certificate was revoked".to_owned(),
-        Error::InvalidCertificate(why) if certs::is_of_old_version(why) => {
+        Error::InvalidCertificate(reason) if certs::is_unsupported_version(reason) => {
             "its certificate is not of X.509 version 3, which TLS needs".to_owned()
         }
         Error::InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }) => {

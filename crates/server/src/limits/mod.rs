@@ -1,15 +1,15 @@
 //! What keeps one caller from taking the member from all others: its memory, its threads.
 
-pub(crate) mod account;
-pub(crate) mod apart;
-pub(crate) mod line;
-pub(crate) mod places;
+pub(crate) mod fair_queue;
+pub(crate) mod memory_budget;
+pub(crate) mod offload;
 pub(crate) mod probe_targets;
 pub(crate) mod rates;
 pub(crate) mod reading;
+pub(crate) mod recv_backlog;
+pub(crate) mod send_backlog;
 pub(crate) mod shared;
-pub(crate) mod unread;
-pub(crate) mod untaken;
+pub(crate) mod watch_slots;
 
 use std::net::{IpAddr, Ipv6Addr};
 

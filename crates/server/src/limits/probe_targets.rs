@@ -18,7 +18,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 
 use tokio::sync::Semaphore;
 
-use crate::reach::source_for;
+use crate::advertise::source_for;
 
 /// Host names that are resolved at the same time. The system may need half a minute for one, and
 /// this cannot be cancelled.
@@ -34,7 +34,7 @@ const METADATA: [IpAddr; 3] = [
 
 /// What the operator allows, and the ports of this member.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Targets {
+pub(crate) struct ProbePolicy {
     networks: Vec<Network>,
     /// The ports of this member for clients and for members.
     own_ports: [u16; 2],
@@ -47,7 +47,7 @@ struct Network {
     bits: u32,
 }
 
-impl Targets {
+impl ProbePolicy {
     pub(crate) fn new(networks: &[String], own_ports: [u16; 2]) -> Result<Self, String> {
         let networks = networks.iter().map(|text| {
             Network::read(text).ok_or_else(|| {
@@ -80,18 +80,18 @@ impl Targets {
         ))
     }
 
-    /// The address to connect to. `is_spread` means that members are on several machines, and
+    /// The address to connect to. `is_multi_host` means that members are on several machines, and
     /// loopback is a different machine for each.
-    pub(crate) async fn find(&self, address: &str, port: u16, is_spread: bool) -> Result<SocketAddr, String> {
+    pub(crate) async fn find(&self, address: &str, port: u16, is_multi_host: bool) -> Result<SocketAddr, String> {
         let found = match literal(address) {
-            Some(target) if target.is_loopback() && is_spread && !self.allows(target) => {
+            Some(target) if target.is_loopback() && is_multi_host && !self.allows(target) => {
                 return Err(
                     "each member has a loopback of its own: register an address that all members can reach".to_owned()
                 );
             }
             Some(target) => target,
             None => {
-                let found = look_up(address.to_owned()).await.map_err(|_| "unknown host name".to_owned())?;
+                let found = lookup_host(address.to_owned()).await.map_err(|_| "unknown host name".to_owned())?;
                 let allowed = found.into_iter().find(|target| self.allows(*target) && !is_never_probed(*target));
                 allowed.ok_or("the name has no address in --check-networks")?
             }
@@ -114,7 +114,7 @@ impl Targets {
     ) -> Result<Vec<SocketAddr>, String> {
         let mut found = match host.parse::<IpAddr>() {
             Ok(address) => vec![address.to_canonical()],
-            Err(_) => look_up(host.to_owned()).await.map_err(|_| "unknown host name".to_owned())?,
+            Err(_) => lookup_host(host.to_owned()).await.map_err(|_| "unknown host name".to_owned())?,
         };
         let is_member = |target: IpAddr| self.own_ports.contains(&port) && is_local(target);
         found.retain(|target| !is_never_probed(*target) && self.permits(*target, caller) && !is_member(*target));
@@ -184,28 +184,28 @@ fn is_local(address: IpAddr) -> bool {
     address.is_loopback() || source_for(address).is_ok_and(|own| own == address)
 }
 
-async fn look_up(name: String) -> io::Result<Vec<IpAddr>> {
-    let place = LOOKUPS.acquire().await.map_err(io::Error::other)?;
-    let looking = tokio::task::spawn_blocking(move || {
+async fn lookup_host(name: String) -> io::Result<Vec<IpAddr>> {
+    let permit = LOOKUPS.acquire().await.map_err(io::Error::other)?;
+    let lookup = tokio::task::spawn_blocking(move || {
         let found = (name.as_str(), 0).to_socket_addrs().map(|all| all.map(|one| one.ip().to_canonical()).collect());
         // Not earlier: the caller may have given up long ago.
-        drop(place);
+        drop(permit);
         found
     });
-    looking.await.map_err(io::Error::other)?
+    lookup.await.map_err(io::Error::other)?
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn targets(networks: &[&str]) -> Targets {
+    fn targets(networks: &[&str]) -> ProbePolicy {
         let networks: Vec<String> = networks.iter().map(|text| (*text).to_owned()).collect();
-        Targets::new(&networks, [2379, 2380]).unwrap()
+        ProbePolicy::new(&networks, [2379, 2380]).unwrap()
     }
 
     #[test]
-    fn callers_are_probed_where_they_are() {
+    fn callers_may_register_their_own_address() {
         let check = |networks: &[&str], address: &str, caller: &str, expected: bool| {
             let admitted = targets(networks).admit(address, caller.parse().ok());
             assert_eq!(admitted.is_ok(), expected, "{address} by {caller} in {networks:?}: {admitted:?}");
@@ -231,12 +231,12 @@ mod tests {
             check(&["0.0.0.0/0", "::/0"], never, never, false);
         }
         for wrong in ["10.0.0.0/33", "web", "10.0.0.0/x", ""] {
-            assert!(Targets::new(&[wrong.to_owned()], [1, 2]).is_err(), "{wrong}");
+            assert!(ProbePolicy::new(&[wrong.to_owned()], [1, 2]).is_err(), "{wrong}");
         }
     }
 
     #[tokio::test]
-    async fn a_probe_goes_where_it_may() {
+    async fn probes_only_connect_to_allowed_addresses() {
         let all = targets(&["0.0.0.0/0"]);
         assert!(targets(&[]).find("127.0.0.1", 80, false).await.is_ok());
         assert!(targets(&[]).find("127.0.0.1", 80, true).await.is_err(), "loopback is different for each member");

@@ -13,16 +13,16 @@ use crate::lock;
 
 const BURST: Duration = Duration::from_secs(1);
 /// Above this number, idle namespaces are forgotten.
-const KNOWN_MAX: usize = 1_000;
+const TRACKED_MAX: usize = 1_000;
 
 #[derive(Debug, Default)]
-pub(crate) struct Rates(Mutex<HashMap<NamespaceId, Instant>>);
+pub(crate) struct RateLimiter(Mutex<HashMap<NamespaceId, Instant>>);
 
-impl Rates {
+impl RateLimiter {
     /// Counts a request. If it is one too many, the error says how long to wait.
     pub(crate) fn take(&self, namespace: NamespaceId, per_second: u64, now: Instant) -> Result<(), Duration> {
         let mut used = lock(&self.0);
-        if used.len() > KNOWN_MAX {
+        if used.len() > TRACKED_MAX {
             used.retain(|_, until| *until > now);
         }
         let until = used.entry(namespace).or_insert(now);
@@ -42,8 +42,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seconds_worth_at_once_and_then_the_rate() {
-        let (rates, start) = (Rates::default(), Instant::now());
+    fn a_one_second_burst_is_allowed_and_then_the_rate() {
+        let (rates, start) = (RateLimiter::default(), Instant::now());
         let taken = |namespace, at_ms: u64, tries: u32| {
             let now = start + Duration::from_millis(at_ms);
             (0..tries).filter(|_| rates.take(NamespaceId(namespace), 100, now).is_ok()).count()

@@ -10,40 +10,44 @@ use std::sync::{Arc, Mutex, Weak};
 use bytes::Bytes;
 use tenure_machine::Record;
 
-use crate::limits::account::{Held, Share, Spent, What};
+use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse};
 use crate::lock;
 
 /// The values that are being sent, by their addresses.
 #[derive(Debug, Default)]
-pub(crate) struct SharedValues(Mutex<HashMap<usize, Weak<Value>>>);
+pub(crate) struct SharedValues(Mutex<HashMap<usize, Weak<SharedValue>>>);
 
 #[derive(Debug)]
-struct Value {
+struct SharedValue {
     record: Record,
-    _held: Held,
+    _memory: MemoryPermit,
     values: Arc<SharedValues>,
 }
 
 impl SharedValues {
     /// The value of a record, without a copy. The first caller's connection pays for it.
-    pub(crate) fn bytes(self: &Arc<Self>, record: &Record, share: &Arc<Share>) -> Result<Bytes, Spent> {
+    pub(crate) fn bytes(
+        self: &Arc<Self>,
+        record: &Record,
+        budget: &Arc<ConnectionBudget>,
+    ) -> Result<Bytes, BudgetExceeded> {
         let address = record.value().as_ptr() as usize;
         let mut values = lock(&self.0);
         let value = match values.get(&address).and_then(Weak::upgrade) {
             Some(value) => value,
             None => {
-                let held = share.hold(What::Watch, record.value().len())?;
-                let value = Arc::new(Value { record: record.clone(), _held: held, values: self.clone() });
+                let memory = budget.reserve(MemoryUse::Watch, record.value().len())?;
+                let value = Arc::new(SharedValue { record: record.clone(), _memory: memory, values: self.clone() });
                 values.insert(address, Arc::downgrade(&value));
                 value
             }
         };
         drop(values);
-        Ok(Bytes::from_owner(Sent(value)))
+        Ok(Bytes::from_owner(SharedValueRef(value)))
     }
 }
 
-impl Drop for Value {
+impl Drop for SharedValue {
     fn drop(&mut self) {
         let address = self.record.value().as_ptr() as usize;
         let mut values = lock(&self.values.0);
@@ -54,9 +58,9 @@ impl Drop for Value {
     }
 }
 
-struct Sent(Arc<Value>);
+struct SharedValueRef(Arc<SharedValue>);
 
-impl AsRef<[u8]> for Sent {
+impl AsRef<[u8]> for SharedValueRef {
     fn as_ref(&self) -> &[u8] {
         self.0.record.value()
     }

@@ -14,30 +14,33 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_rustls::TlsAcceptor;
 
-use super::dial::{Link, closing};
+use super::dial::{Link, classify_io_error};
 use super::frame::FrameError;
-use super::tls::{PLAIN_HERE, PeerIdentity};
-use super::{BoxStream, Counted, Credit, End, PeerEvent, Shared, frame, invite, join, lock, prepare, seen_from};
+use super::tls::{PLAIN_TEXT_ALERT, PeerIdentity};
+use super::{
+    BoxStream, ConnectionGuard, Credit, DisconnectReason, PeerEvent, PeersShared, configure_socket, correct_addresses,
+    frame, invite, join, lock,
+};
 
 /// The pause after an error of the listener, such as too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The same problem from the same address is logged once in this time.
-const QUIET: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 const LOGGED_MAX: usize = 256;
 const LOGGED_MAX_EACH: usize = 16;
 /// How long a refused connection stays open, so that the other side can read the reason.
 const LINGER: Duration = Duration::from_millis(200);
 /// A new connection does not have to make room for others during this time. The first limit is for
 /// connections that have sent nothing, the second for all others.
-const SILENT: Duration = Duration::from_millis(100);
-const SPEAKING: Duration = Duration::from_millis(300);
+const SILENT_GRACE: Duration = Duration::from_millis(100);
+const HANDSHAKE_GRACE: Duration = Duration::from_millis(300);
 /// What the owner's queue needs for an event, besides the frames.
 const EVENT_WEIGHT: usize = 1 << 10;
 
-pub(super) async fn run(shared: Arc<Shared>, listener: TcpListener) {
+pub(super) async fn run(shared: Arc<PeersShared>, listener: TcpListener) {
     let mut stopping = shared.is_stopping.subscribe();
     let mut connections = JoinSet::new();
-    let mut newcomers = Vec::new();
+    let mut pending = Vec::new();
     loop {
         shared.inbound.store(connections.len(), Ordering::Relaxed);
         tokio::select! {
@@ -45,10 +48,10 @@ pub(super) async fn run(shared: Arc<Shared>, listener: TcpListener) {
             Some(_) = connections.join_next() => {}
             accepted = listener.accept() => match accepted {
                 Ok((stream, from)) => {
-                    make_room(&shared, &mut newcomers).await;
+                    evict_unidentified(&shared, &mut pending).await;
                     let progress = Arc::new(AtomicU8::new(NOTHING_SENT));
                     let task = connections.spawn(connection(shared.clone(), stream, from, progress.clone()));
-                    newcomers.push(Newcomer { from: from.ip(), since: Instant::now(), progress, task });
+                    pending.push(PendingConnection { from: from.ip(), since: Instant::now(), progress, task });
                 }
                 Err(error) => {
                     log(&shared, IpAddr::from([0, 0, 0, 0]), format!("no connection can be accepted: {error}"));
@@ -62,7 +65,7 @@ pub(super) async fn run(shared: Arc<Shared>, listener: TcpListener) {
 }
 
 /// A connection that may not have identified itself yet.
-struct Newcomer {
+struct PendingConnection {
     from: IpAddr,
     since: Instant,
     progress: Arc<AtomicU8>,
@@ -70,28 +73,28 @@ struct Newcomer {
 }
 
 const NOTHING_SENT: u8 = 0;
-const HAS_SPOKEN: u8 = 1;
+const DATA_SENT: u8 = 1;
 const IDENTIFIED: u8 = 2;
 
 /// If all places are taken, ends the oldest connection that has said nothing, or else the oldest
 /// one. Each may stay for a moment first. So if strangers come faster than they can be served, new
 /// connections have to wait.
-async fn make_room(shared: &Shared, newcomers: &mut Vec<Newcomer>) {
+async fn evict_unidentified(shared: &PeersShared, pending: &mut Vec<PendingConnection>) {
     loop {
-        newcomers.retain(|one| !one.task.is_finished() && one.progress.load(Ordering::Relaxed) != IDENTIFIED);
-        if newcomers.len() < shared.limits.unknown_max {
+        pending.retain(|one| !one.task.is_finished() && one.progress.load(Ordering::Relaxed) != IDENTIFIED);
+        if pending.len() < shared.limits.unidentified_max {
             return;
         }
-        let left = |one: &Newcomer| {
-            let has_spoken = one.progress.load(Ordering::Relaxed) == HAS_SPOKEN;
-            let limit = if has_spoken { SPEAKING } else { SILENT };
-            (limit.saturating_sub(one.since.elapsed()), has_spoken)
+        let left = |one: &PendingConnection| {
+            let has_sent_data = one.progress.load(Ordering::Relaxed) == DATA_SENT;
+            let limit = if has_sent_data { HANDSHAKE_GRACE } else { SILENT_GRACE };
+            (limit.saturating_sub(one.since.elapsed()), has_sent_data)
         };
         // They are in the order of their arrival.
-        let first = newcomers.iter().map(left).enumerate().min_by_key(|(_, left)| *left);
-        let Some((place, (left, _))) = first else { return };
+        let first = pending.iter().map(left).enumerate().min_by_key(|(_, left)| *left);
+        let Some((index, (left, _))) = first else { return };
         if left.is_zero() {
-            let one = newcomers.remove(place);
+            let one = pending.remove(index);
             one.task.abort();
             shared.inbound_excess.fetch_add(1, Ordering::Relaxed);
             return log(shared, one.from, "it had to make room for others before it identified itself".to_owned());
@@ -100,82 +103,87 @@ async fn make_room(shared: &Shared, newcomers: &mut Vec<Newcomer>) {
     }
 }
 
-async fn connection(shared: Arc<Shared>, stream: TcpStream, from: SocketAddr, progress: Arc<AtomicU8>) {
+async fn connection(shared: Arc<PeersShared>, stream: TcpStream, from: SocketAddr, progress: Arc<AtomicU8>) {
     let handshake = shared.limits.handshake;
-    let greeted = tokio::time::timeout(handshake, welcome(&shared, stream, from, &progress)).await;
-    let end = match greeted.unwrap_or(Err(End::Handshake(handshake))) {
-        Ok(taken) => {
+    let greeted = tokio::time::timeout(handshake, handshake_inbound(&shared, stream, from, &progress)).await;
+    let end = match greeted.unwrap_or(Err(DisconnectReason::Handshake(handshake))) {
+        Ok(inbound) => {
             progress.store(IDENTIFIED, Ordering::Relaxed);
-            read(&shared, taken).await
+            read(&shared, inbound).await
         }
         Err(end) => end,
     };
     match end {
-        End::Closed | End::Idle | End::Replaced | End::Stopping => {
+        DisconnectReason::Closed | DisconnectReason::Idle | DisconnectReason::Replaced | DisconnectReason::Stopping => {
             tracing::debug!(%from, %end, "a member's connection ended")
         }
         end => log(&shared, from.ip(), end.to_string()),
     }
 }
 
-fn log(shared: &Shared, from: IpAddr, why: String) {
+fn log(shared: &PeersShared, from: IpAddr, reason: String) {
     let mut logged = lock(&shared.logged);
-    logged.retain(|_, when| when.elapsed() < QUIET);
-    let key = (from, why);
+    logged.retain(|_, when| when.elapsed() < LOG_INTERVAL);
+    let key = (from, reason);
     // A peer that causes a new problem each time must not fill the log either.
-    let is_much =
+    let is_over_limit =
         logged.len() >= LOGGED_MAX || logged.keys().filter(|(address, _)| *address == from).count() >= LOGGED_MAX_EACH;
-    if is_much || logged.contains_key(&key) {
+    if is_over_limit || logged.contains_key(&key) {
         return;
     }
-    tracing::warn!(%from, why = key.1, "a connection from a member was not served");
+    tracing::warn!(%from, reason = key.1, "a connection from a member was not served");
     logged.insert(key, Instant::now());
 }
 
 /// A connection whose hello was accepted.
-struct Taken {
+struct InboundConnection {
     stream: BoxStream,
-    greeted: Greeted,
+    state: InboundState,
 }
 
-struct Greeted {
+struct InboundState {
     /// What was read after the hello.
     buffer: BytesMut,
     lane: Lane,
     member: MemberId,
     boot: u64,
-    _counted: Option<Counted>,
+    _guard: Option<ConnectionGuard>,
     /// Ends the connection: with a reason, or because a newer one has taken its place.
     ended: oneshot::Receiver<String>,
 }
 
-async fn welcome(shared: &Arc<Shared>, stream: TcpStream, from: SocketAddr, progress: &AtomicU8) -> Result<Taken, End> {
-    prepare(&stream, None);
+async fn handshake_inbound(
+    shared: &Arc<PeersShared>,
+    stream: TcpStream,
+    from: SocketAddr,
+    progress: &AtomicU8,
+) -> Result<InboundConnection, DisconnectReason> {
+    configure_socket(&stream, None);
     let mut first = [0; 1];
     // The side that dials speaks first, and at once.
     match tokio::time::timeout(shared.limits.silence, stream.peek(&mut first)).await {
-        Err(_) => return Err(End::Handshake(shared.limits.silence)),
+        Err(_) => return Err(DisconnectReason::Handshake(shared.limits.silence)),
         Ok(read) => match read? {
-            0 => return Err(End::Closed),
-            _ => progress.store(HAS_SPOKEN, Ordering::Relaxed),
+            0 => return Err(DisconnectReason::Closed),
+            _ => progress.store(DATA_SENT, Ordering::Relaxed),
         },
     }
-    let (mut stream, identity) = secured(shared, stream, first[0]).await?;
+    let (mut stream, identity) = negotiate_tls(shared, stream, first[0]).await?;
     match greet(shared, &mut stream, identity, from).await {
-        Ok(greeted) => Ok(Taken { stream, greeted }),
-        Err(end) => Err(say_last(stream, &word_for(&end), end).await),
+        Ok(greeted) => Ok(InboundConnection { stream, state: greeted }),
+        Err(end) => Err(send_and_close(stream, &final_frame(&end), end).await),
     }
 }
 
 /// Reads what the other side wants, and answers it.
 async fn greet(
-    shared: &Arc<Shared>,
+    shared: &Arc<PeersShared>,
     stream: &mut BoxStream,
     identity: PeerIdentity,
     from: SocketAddr,
-) -> Result<Greeted, End> {
+) -> Result<InboundState, DisconnectReason> {
     let mut preamble = [0; frame::PREAMBLE_LEN];
-    stream.read_exact(&mut preamble).await.map_err(closing)?;
+    stream.read_exact(&mut preamble).await.map_err(classify_io_error)?;
     let lane = match frame::read_preamble(preamble) {
         Err(FrameError::Version(_)) => {
             let spoken = frame::TRANSPORT_VERSION;
@@ -186,105 +194,117 @@ async fn greet(
         lane => lane?,
     };
     let mut buffer = BytesMut::with_capacity(frame::HELLO_MAX);
-    let (kind, body) = frame::first(stream, &mut buffer, closing).await?.ok_or(End::Closed)?;
-    let answer = match kind {
+    let (kind, body) = frame::first(stream, &mut buffer, classify_io_error).await?.ok_or(DisconnectReason::Closed)?;
+    let response = match kind {
         frame::kind::JOIN => Some((frame::kind::JOINED, join::admit(shared, identity, &body).await?)),
-        frame::kind::INVITE => Some((frame::kind::INVITED, invite::answer(shared, identity, &body).await?)),
+        frame::kind::INVITE => Some((frame::kind::INVITED, invite::respond(shared, identity, &body).await?)),
         _ => None,
     };
-    if let Some((kind, text)) = answer {
-        stream.write_all(&frame::of(kind, text.as_bytes())).await.map_err(closing)?;
-        return Err(End::Closed);
+    if let Some((kind, text)) = response {
+        stream.write_all(&frame::of(kind, text.as_bytes())).await.map_err(classify_io_error)?;
+        return Err(DisconnectReason::Closed);
     }
     let hello = if kind == frame::kind::HELLO { Hello::decode(&body) } else { None };
     let mut hello =
         hello.ok_or_else(|| refused("its hello cannot be read: run the same release on both members".to_owned()))?;
-    identity.check(hello.member).map_err(|why| refused(why.to_owned()))?;
-    seen_from(&mut hello, from);
+    identity.check(hello.member).map_err(|reason| refused(reason.to_owned()))?;
+    correct_addresses(&mut hello, from);
     let (member, boot) = (hello.member, hello.boot);
-    let (counted, own) = shared.greet(hello, lane).await?;
+    let (guard, own) = shared.greet(hello, lane).await?;
     // This ends an older connection for the same lane.
-    let (ends_with_this, ended) = oneshot::channel();
-    lock(&shared.accepted).insert((member, lane), ends_with_this);
-    stream.write_all(&frame::of(frame::kind::WELCOME, &own.encode())).await.map_err(closing)?;
-    stream.flush().await.map_err(closing)?;
+    let (close_sender, ended) = oneshot::channel();
+    lock(&shared.accepted).insert((member, lane), close_sender);
+    stream.write_all(&frame::of(frame::kind::WELCOME, &own.encode())).await.map_err(classify_io_error)?;
+    stream.flush().await.map_err(classify_io_error)?;
     if let Some(link) = lock(&shared.links).get(&member) {
         link.messages.is_up.notify_waiters();
         link.bulk.is_up.notify_waiters();
     }
     // Only message connections show that the peer's process is alive.
-    let counted = (lane == Lane::Messages).then_some(counted);
-    Ok(Greeted { buffer, lane, member, boot, _counted: counted, ended })
+    let guard = (lane == Lane::Messages).then_some(guard);
+    Ok(InboundState { buffer, lane, member, boot, _guard: guard, ended })
 }
 
 /// Uses TLS or plain text, whichever both sides speak, and returns the identity of the other side.
-async fn secured(shared: &Shared, stream: TcpStream, first: u8) -> Result<(BoxStream, PeerIdentity), End> {
+async fn negotiate_tls(
+    shared: &PeersShared,
+    stream: TcpStream,
+    first: u8,
+) -> Result<(BoxStream, PeerIdentity), DisconnectReason> {
     let mut identity = PeerIdentity::Unchecked;
     let stream: BoxStream = match (&shared.tls, first) {
         (Some(tls), frame::TLS_FIRST) => {
             let stream = TlsAcceptor::from(tls.configs().accept).accept(stream).await;
-            let stream = stream.map_err(|error| End::Tls(tls.explain(&error)))?;
+            let stream = stream.map_err(|error| DisconnectReason::Tls(tls.explain(&error)))?;
             identity = tls.identity(stream.get_ref().1.peer_certificates());
             Box::new(stream)
         }
         (None, frame::TLS_FIRST) => {
-            let why = "it speaks TLS and this member plain text: start both with the same secret (--cluster-secret-file) or certificates";
-            return Err(say_last(Box::new(stream), PLAIN_HERE, End::Protocol(why.to_owned())).await);
+            let reason = "it speaks TLS and this member plain text: start both with the same secret (--cluster-secret-file) or certificates";
+            return Err(send_and_close(
+                Box::new(stream),
+                PLAIN_TEXT_ALERT,
+                DisconnectReason::Protocol(reason.to_owned()),
+            )
+            .await);
         }
-        (Some(tls), frame::PLAIN_FIRST) if tls.takes_plain_text() => Box::new(stream),
+        (Some(tls), frame::PLAIN_FIRST) if tls.accepts_plain_text() => Box::new(stream),
         (Some(_), frame::PLAIN_FIRST) => {
-            let why = "members speak TLS here and this connection is plain text: start both with the same secret (--cluster-secret-file) or certificates";
-            let end = refused(why.to_owned());
-            return Err(say_last(Box::new(stream), &word_for(&end), end).await);
+            let reason = "members speak TLS here and this connection is plain text: start both with the same secret (--cluster-secret-file) or certificates";
+            let end = refused(reason.to_owned());
+            return Err(send_and_close(Box::new(stream), &final_frame(&end), end).await);
         }
         (None, frame::PLAIN_FIRST) => Box::new(stream),
-        _ => return Err(End::Frame(FrameError::Magic)),
+        _ => return Err(DisconnectReason::Frame(FrameError::Magic)),
     };
     Ok((stream, identity))
 }
 
 /// A refusal that is not final: time or another setting may change it.
-fn refused(why: String) -> End {
-    End::Refused(PeerRefusal { fatal: false, why })
+fn refused(reason: String) -> DisconnectReason {
+    DisconnectReason::Refused(PeerRefusal { fatal: false, reason })
 }
 
 /// What the other side must know about the end of its connection.
-fn word_for(end: &End) -> Vec<u8> {
+fn final_frame(end: &DisconnectReason) -> Vec<u8> {
     match end {
-        End::Refused(refusal) => frame::of(frame::kind::REFUSED, &refusal.encode()),
+        DisconnectReason::Refused(refusal) => frame::of(frame::kind::REFUSED, &refusal.encode()),
         _ => Vec::new(),
     }
 }
 
 /// Writes a last message, and reads until the other side has closed the connection. If this side
 /// closed it with unread data, the message would be lost. Returns why the connection ends.
-async fn say_last(mut stream: BoxStream, word: &[u8], end: End) -> End {
-    let say = async {
-        stream.write_all(word).await?;
+async fn send_and_close(mut stream: BoxStream, message: &[u8], end: DisconnectReason) -> DisconnectReason {
+    let send = async {
+        stream.write_all(message).await?;
         stream.shutdown().await?;
         let mut rest = [0; 1 << 10];
         while stream.read(&mut rest).await? > 0 {}
         std::io::Result::Ok(())
     };
     // It does not matter if the other side does not read it.
-    let _ = tokio::time::timeout(LINGER, say).await;
+    let _ = tokio::time::timeout(LINGER, send).await;
     end
 }
 
 /// Passes frames to the owner until the connection ends.
-async fn read(shared: &Arc<Shared>, Taken { mut stream, greeted: mut taken }: Taken) -> End {
-    let window = match taken.lane {
+async fn read(
+    shared: &Arc<PeersShared>,
+    InboundConnection { mut stream, state: mut inbound }: InboundConnection,
+) -> DisconnectReason {
+    let window = match inbound.lane {
         Lane::Messages => shared.limits.messages_window,
         Lane::Bulk => shared.limits.bulk_window,
     };
     let credits = Arc::new(Semaphore::new(window));
     // A member may connect before this one knows that it is a member.
-    let (member, lane) = (taken.member, taken.lane);
+    let (member, lane) = (inbound.member, inbound.lane);
     let find = || lock(&shared.links).get(&member).map(|link| link.lane(lane).clone());
     let mut link = None;
     loop {
         link = link.or_else(find);
-        let frames = match frames(shared, &mut taken, link.as_deref()) {
+        let frames = match frames(shared, &mut inbound, link.as_deref()) {
             Ok(frames) => frames,
             Err(end) => return end,
         };
@@ -293,43 +313,48 @@ async fn read(shared: &Arc<Shared>, Taken { mut stream, greeted: mut taken }: Ta
             let wait = credits.clone().acquire_many_owned(weight.min(window) as u32);
             let permit = tokio::select! {
                 // The semaphore is never closed.
-                permit = wait => match permit { Ok(permit) => permit, Err(_) => return End::Stopping },
-                why = &mut taken.ended => return replaced(why.ok()),
+                permit = wait => match permit { Ok(permit) => permit, Err(_) => return DisconnectReason::Stopping },
+                reason = &mut inbound.ended => return replaced(reason.ok()),
             };
-            let (from, boot, lane) = (taken.member, taken.boot, taken.lane);
+            let (from, boot, lane) = (inbound.member, inbound.boot, inbound.lane);
             shared.send_event(PeerEvent::Frames { from, boot, lane, frames, credit: Credit { _permit: permit } });
         }
         // One buffer serves many short reads.
-        if taken.buffer.capacity() - taken.buffer.len() < frame::READ_LEN_MIN {
-            taken.buffer.reserve(frame::READ_LEN);
+        if inbound.buffer.capacity() - inbound.buffer.len() < frame::READ_LEN_MIN {
+            inbound.buffer.reserve(frame::READ_LEN);
         }
         tokio::select! {
-            read = stream.read_buf(&mut taken.buffer) => match read {
-                Ok(0) => return End::Closed,
+            read = stream.read_buf(&mut inbound.buffer) => match read {
+                Ok(0) => return DisconnectReason::Closed,
                 Ok(_) => {}
-                Err(error) => return closing(error),
+                Err(error) => return classify_io_error(error),
             },
-            why = &mut taken.ended => return replaced(why.ok()),
+            reason = &mut inbound.ended => return replaced(reason.ok()),
         }
     }
 }
 
-fn replaced(why: Option<String>) -> End {
-    why.map_or(End::Replaced, End::Protocol)
+fn replaced(reason: Option<String>) -> DisconnectReason {
+    reason.map_or(DisconnectReason::Replaced, DisconnectReason::Protocol)
 }
 
 /// The complete messages in the buffer.
-fn frames(shared: &Shared, taken: &mut Greeted, link: Option<&Link>) -> Result<Vec<bytes::Bytes>, End> {
+fn frames(
+    shared: &PeersShared,
+    inbound: &mut InboundState,
+    link: Option<&Link>,
+) -> Result<Vec<bytes::Bytes>, DisconnectReason> {
     let mut frames = Vec::new();
-    while let Some((kind, body)) = frame::take(&mut taken.buffer, frame::BODY_MAX)? {
+    while let Some((kind, body)) = frame::take(&mut inbound.buffer, frame::BODY_MAX)? {
         match kind {
             frame::kind::MESSAGE => frames.push(body),
             frame::kind::REFUSED => {
-                let refusal = PeerRefusal::decode(&body).ok_or_else(|| End::Protocol("it refused".to_owned()))?;
-                shared.send_event(PeerEvent::Refused { by: taken.member, refusal: refusal.clone() });
-                return Err(End::RefusedByPeer(refusal));
+                let refusal =
+                    PeerRefusal::decode(&body).ok_or_else(|| DisconnectReason::Protocol("it refused".to_owned()))?;
+                shared.send_event(PeerEvent::Refused { by: inbound.member, refusal: refusal.clone() });
+                return Err(DisconnectReason::RefusedByPeer(refusal));
             }
-            kind => return Err(End::Protocol(format!("it sent a frame of kind {kind}"))),
+            kind => return Err(DisconnectReason::Protocol(format!("it sent a frame of kind {kind}"))),
         }
     }
     if let Some(link) = link {

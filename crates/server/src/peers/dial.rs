@@ -13,31 +13,34 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 
-use super::queue::Queue;
+use super::queue::FrameQueue;
 use super::tls::{PeerIdentity, is_refusal_of_tls};
-use super::{BoxStream, Counted, End, LaneFacts, PeerEvent, Shared, frame, lock, prepare, seen_from};
+use super::{
+    BoxStream, ConnectionGuard, DisconnectReason, LaneStats, PeerEvent, PeersShared, configure_socket,
+    correct_addresses, frame, lock,
+};
 
 /// Longer bodies are written directly; shorter ones are collected first.
-const DIRECT_LEN: usize = 16 << 10;
+const DIRECT_WRITE_LEN: usize = 16 << 10;
 const GATHER_LEN: usize = 256 << 10;
 /// A connection that lasted this long was a success, so the backoff starts again from its minimum.
-const GOOD_LIFE: Duration = Duration::from_secs(1);
+const STABLE_AFTER: Duration = Duration::from_secs(1);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-const CONNECT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A large transfer may have to wait for its reader.
 const BULK_UNACKNOWLEDGED: Duration = Duration::from_secs(30);
 /// The head start of an address before the next one is tried.
-const START: Duration = Duration::from_millis(100);
+const HEAD_START: Duration = Duration::from_millis(100);
 
 /// One lane to one peer.
 pub(super) struct Link {
-    shared: Arc<Shared>,
+    shared: Arc<PeersShared>,
     lane: Lane,
     member: MemberId,
     name: String,
     pub(super) state: Mutex<LinkState>,
-    pub(super) queue: Queue,
+    pub(super) queue: FrameQueue,
     /// The peer has just answered that it speaks plain text, and this is allowed.
     is_without_tls: AtomicBool,
     /// The peer has just dialled this member, so it can be dialled too.
@@ -49,18 +52,24 @@ pub(super) struct LinkState {
     /// The addresses to try, best first.
     pub(super) addresses: Vec<String>,
     /// The address that worked last.
-    pub(super) found_at: String,
+    pub(super) connected_address: String,
     /// `None` while it is not connected.
     pub(super) connected_at: Option<Instant>,
     /// Why it is not connected; empty while it is.
-    pub(super) trouble: String,
-    pub(super) traffic: LaneFacts,
+    pub(super) last_error: String,
+    pub(super) traffic: LaneStats,
 }
 
 impl Link {
-    pub(super) fn new(shared: Arc<Shared>, lane: Lane, member: MemberId, name: String, addresses: Vec<String>) -> Self {
+    pub(super) fn new(
+        shared: Arc<PeersShared>,
+        lane: Lane,
+        member: MemberId,
+        name: String,
+        addresses: Vec<String>,
+    ) -> Self {
         Self {
-            queue: Queue::new(shared.limits.queue_bytes),
+            queue: FrameQueue::new(shared.limits.queue_bytes),
             shared,
             lane,
             member,
@@ -75,8 +84,8 @@ impl Link {
         lock(&self.state).connected_at.is_some()
     }
 
-    pub(super) fn facts(&self) -> LaneFacts {
-        LaneFacts {
+    pub(super) fn stats(&self) -> LaneStats {
+        LaneStats {
             dropped_full: self.queue.dropped_full.load(Ordering::Relaxed),
             dropped_down: self.queue.dropped_down.load(Ordering::Relaxed),
             queued_bytes: self.queue.bytes(),
@@ -95,14 +104,14 @@ pub(super) async fn run(link: Arc<Link>) {
         }
         let end = connection(&link).await;
         let connected_at = lock(&link.state).connected_at.take();
-        if matches!(end, End::Idle) {
+        if matches!(end, DisconnectReason::Idle) {
             // The queue stays open, so that frames which arrived just now are not lost.
             continue;
         }
         link.queue.close();
         // `Connect` is not a refusal, and the attempt itself took long. Try again soon, to
         // reconnect quickly after a network failure.
-        if connected_at.is_some_and(|at| at.elapsed() >= GOOD_LIFE) || matches!(end, End::Connect(_)) {
+        if connected_at.is_some_and(|at| at.elapsed() >= STABLE_AFTER) || matches!(end, DisconnectReason::Connect(_)) {
             backoff = BACKOFF_MIN;
         }
         log(&link, &end);
@@ -123,32 +132,32 @@ fn jittered(backoff: Duration) -> Duration {
     backoff / 2 + backoff / 2 * share / 255
 }
 
-fn log(link: &Link, end: &End) {
-    let (peer, why) = (&link.name, end.to_string());
+fn log(link: &Link, end: &DisconnectReason) {
+    let (peer, reason) = (&link.name, end.to_string());
     let mut state = lock(&link.state);
-    if state.trouble == why {
+    if state.last_error == reason {
         return;
     }
     let address = state.addresses.join(", ");
     match end {
-        End::Stopping => tracing::debug!(peer, address, why, "a connection to a member ended"),
-        _ => tracing::warn!(peer, address, lane = ?link.lane, why, "no connection to a member"),
+        DisconnectReason::Stopping => tracing::debug!(peer, address, reason, "a connection to a member ended"),
+        _ => tracing::warn!(peer, address, lane = ?link.lane, reason, "no connection to a member"),
     }
-    state.trouble = why;
+    state.last_error = reason;
 }
 
-async fn connection(link: &Link) -> End {
-    let (mut stream, counted, address) = match find(link).await {
+async fn connection(link: &Link) -> DisconnectReason {
+    let (mut stream, guard, address) = match connect_to_member(link).await {
         Ok(found) => found,
         Err(end) => return end,
     };
     // Only message connections show that the peer's process is alive.
-    let _counted = (link.lane == Lane::Messages).then_some(counted);
+    let _guard = (link.lane == Lane::Messages).then_some(guard);
     {
         let mut state = lock(&link.state);
-        state.found_at.clone_from(&address);
+        state.connected_address.clone_from(&address);
         state.connected_at = Some(Instant::now());
-        state.trouble.clear();
+        state.last_error.clear();
         state.traffic.connects += 1;
     }
     match link.lane {
@@ -163,7 +172,7 @@ async fn connection(link: &Link) -> End {
 
 /// Tries the addresses until the right member answers. Another one may answer at some of them:
 /// machines swap their addresses when they restart, and people mistype them.
-async fn find(link: &Link) -> Result<(BoxStream, Counted, String), End> {
+async fn connect_to_member(link: &Link) -> Result<(BoxStream, ConnectionGuard, String), DisconnectReason> {
     let limits = &link.shared.limits;
     let mut left = lock(&link.state).addresses.clone();
     let mut before = None;
@@ -185,12 +194,14 @@ async fn find(link: &Link) -> Result<(BoxStream, Counted, String), End> {
             Lane::Messages => limits.unacknowledged,
             Lane::Bulk => BULK_UNACKNOWLEDGED,
         };
-        prepare(&stream, Some(unacknowledged));
+        configure_socket(&stream, Some(unacknowledged));
         let end = match tokio::time::timeout(limits.handshake, handshake(link, stream, &address)).await {
-            Ok(Ok((stream, counted))) => return Ok((stream, counted, address)),
-            Ok(Err(end @ (End::Refused(_) | End::RefusedByPeer(_) | End::Stopping))) => return Err(end),
+            Ok(Ok((stream, guard))) => return Ok((stream, guard, address)),
+            Ok(Err(
+                end @ (DisconnectReason::Refused(_) | DisconnectReason::RefusedByPeer(_) | DisconnectReason::Stopping),
+            )) => return Err(end),
             Ok(Err(end)) => end,
-            Err(_) => End::Handshake(limits.handshake),
+            Err(_) => DisconnectReason::Handshake(limits.handshake),
         };
         left.retain(|other| *other != address);
         if left.is_empty() {
@@ -202,38 +213,38 @@ async fn find(link: &Link) -> Result<(BoxStream, Counted, String), End> {
 
 /// Returns the first address that accepts a connection. Each gets a little head start, so that the
 /// better one wins if both accept.
-async fn connect(addresses: &[String]) -> Result<(String, TcpStream), End> {
+async fn connect(addresses: &[String]) -> Result<(String, TcpStream), DisconnectReason> {
     let mut attempts = JoinSet::new();
-    for (place, address) in (0_u32..).zip(addresses.iter().cloned()) {
+    for (index, address) in (0_u32..).zip(addresses.iter().cloned()) {
         attempts.spawn(async move {
-            tokio::time::sleep(START * place).await;
+            tokio::time::sleep(HEAD_START * index).await;
             // This looks the name up again for each attempt.
-            let connected = tokio::time::timeout(CONNECT, TcpStream::connect(&address)).await;
+            let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(&address)).await;
             (address, connected)
         });
     }
-    let (mut why, mut is_late) = (Vec::new(), false);
+    let (mut errors, mut is_late) = (Vec::new(), false);
     while let Some(attempt) = attempts.join_next().await {
         match attempt {
             Ok((address, Ok(Ok(stream)))) => return Ok((address, stream)),
-            Ok((address, Ok(Err(error)))) => why.push((address, in_words(&error))),
+            Ok((address, Ok(Err(error)))) => errors.push((address, describe_error(&error))),
             Ok((address, Err(_))) => {
                 is_late = true;
-                why.push((address, format!("no response within {CONNECT:?}")));
+                errors.push((address, format!("no response within {CONNECT_TIMEOUT:?}")));
             }
             // A task is cancelled only when the runtime ends.
-            Err(_) => return Err(End::Stopping),
+            Err(_) => return Err(DisconnectReason::Stopping),
         }
     }
-    let why = match &*why {
-        [(_, why)] => why.clone(),
-        all => all.iter().map(|(address, why)| format!("{address}: {why}")).collect::<Vec<_>>().join("; "),
+    let reason = match &*errors {
+        [(_, reason)] => reason.clone(),
+        all => all.iter().map(|(address, reason)| format!("{address}: {reason}")).collect::<Vec<_>>().join("; "),
     };
-    Err(if is_late { End::Connect(why) } else { End::Unreachable(why) })
+    Err(if is_late { DisconnectReason::Connect(reason) } else { DisconnectReason::Unreachable(reason) })
 }
 
 /// The usual errors in plain words.
-fn in_words(error: &std::io::Error) -> String {
+fn describe_error(error: &std::io::Error) -> String {
     use std::io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable};
     match error.kind() {
         ConnectionRefused => "connection refused: no server listens there".to_owned(),
@@ -244,68 +255,74 @@ fn in_words(error: &std::io::Error) -> String {
     }
 }
 
-async fn handshake(link: &Link, stream: TcpStream, address: &str) -> Result<(BoxStream, Counted), End> {
+async fn handshake(
+    link: &Link,
+    stream: TcpStream,
+    address: &str,
+) -> Result<(BoxStream, ConnectionGuard), DisconnectReason> {
     let shared = &link.shared;
     let from = stream.peer_addr()?;
     let (mut stream, identity) = secure(link, stream, address).await?;
-    let mut own = shared.ask(|reply| PeerEvent::OwnHello { reply }).await?;
+    let mut own = shared.request(|reply| PeerEvent::OwnHello { reply }).await?;
     address.clone_into(&mut own.found_at);
     let mut bytes = frame::preamble(link.lane).to_vec();
     frame::put(&mut bytes, frame::kind::HELLO, &own.encode());
     // With TLS 1.3, the side that dials learns only here that its certificate was refused.
     let broken = |error| match &shared.tls {
-        Some(tls) => End::Tls(tls.explain(&error)),
-        None => closing(error),
+        Some(tls) => DisconnectReason::Tls(tls.explain(&error)),
+        None => classify_io_error(error),
     };
     stream.write_all(&bytes).await.map_err(broken)?;
     stream.flush().await.map_err(broken)?;
     let mut buffer = BytesMut::with_capacity(frame::HELLO_MAX);
-    let answer = frame::first(&mut stream, &mut buffer, broken).await?;
-    let answer = answer.ok_or_else(|| End::Protocol("it closed the connection without a greeting".to_owned()))?;
-    let mut hello = match answer {
+    let response = frame::first(&mut stream, &mut buffer, broken).await?;
+    let response =
+        response.ok_or_else(|| DisconnectReason::Protocol("it closed the connection without a greeting".to_owned()))?;
+    let mut hello = match response {
         (frame::kind::WELCOME, body) => {
-            Hello::decode(&body).ok_or_else(|| End::Protocol("its hello cannot be read".to_owned()))?
+            Hello::decode(&body).ok_or_else(|| DisconnectReason::Protocol("its hello cannot be read".to_owned()))?
         }
         (frame::kind::REFUSED, body) => {
-            let refusal = PeerRefusal::decode(&body).ok_or_else(|| End::Protocol("it refused".to_owned()))?;
+            let refusal =
+                PeerRefusal::decode(&body).ok_or_else(|| DisconnectReason::Protocol("it refused".to_owned()))?;
             shared.send_event(PeerEvent::Refused { by: link.member, refusal: refusal.clone() });
-            return Err(End::RefusedByPeer(refusal));
+            return Err(DisconnectReason::RefusedByPeer(refusal));
         }
-        (kind, _) => return Err(End::Protocol(format!("it answered with a frame of kind {kind}"))),
+        (kind, _) => return Err(DisconnectReason::Protocol(format!("it answered with a frame of kind {kind}"))),
     };
     if hello.member != link.member {
         // The member that answered has done nothing wrong, so it does not need to know.
-        return Err(End::Protocol(format!(
-            "`{}` answers at {address} instead of `{}`: the peer address of one of them is wrong",
+        return Err(DisconnectReason::Protocol(format!(
+            "`{}` responds at {address} instead of `{}`: the peer address of one of them is wrong",
             hello.name, link.name
         )));
     }
-    identity.check(hello.member).map_err(|why| End::Protocol(why.to_owned()))?;
-    seen_from(&mut hello, from);
+    identity.check(hello.member).map_err(|reason| DisconnectReason::Protocol(reason.to_owned()))?;
+    correct_addresses(&mut hello, from);
     match shared.greet(hello, link.lane).await {
-        Ok((counted, _)) => Ok((stream, counted)),
-        Err(End::Refused(refusal)) => {
+        Ok((guard, _)) => Ok((stream, guard)),
+        Err(DisconnectReason::Refused(refusal)) => {
             stream.write_all(&frame::of(frame::kind::REFUSED, &refusal.encode())).await?;
             stream.shutdown().await?;
-            Err(End::Refused(refusal))
+            Err(DisconnectReason::Refused(refusal))
         }
         Err(end) => Err(end),
     }
 }
 
-async fn secure(link: &Link, stream: TcpStream, address: &str) -> Result<(BoxStream, PeerIdentity), End> {
+async fn secure(link: &Link, stream: TcpStream, address: &str) -> Result<(BoxStream, PeerIdentity), DisconnectReason> {
     let Some(tls) = &link.shared.tls else { return Ok((Box::new(stream), PeerIdentity::Unchecked)) };
     // Only for this one connection: the peer may have a secret before the next one.
-    if link.is_without_tls.swap(false, Ordering::Relaxed) && tls.takes_plain_text() {
+    if link.is_without_tls.swap(false, Ordering::Relaxed) && tls.accepts_plain_text() {
         return Ok((Box::new(stream), PeerIdentity::Unchecked));
     }
     let name = tls
         .name_at(address)
-        .ok_or_else(|| End::Protocol(format!("`{address}` has no host that a certificate can name")))?;
+        .ok_or_else(|| DisconnectReason::Protocol(format!("`{address}` has no host that a certificate can name")))?;
     let stream = TlsConnector::from(tls.configs().dial).connect(name, stream).await;
     let stream = stream.map_err(|error| {
-        link.is_without_tls.store(is_refusal_of_tls(&error) && tls.takes_plain_text(), Ordering::Relaxed);
-        End::Tls(tls.explain(&error))
+        link.is_without_tls.store(is_refusal_of_tls(&error) && tls.accepts_plain_text(), Ordering::Relaxed);
+        DisconnectReason::Tls(tls.explain(&error))
     })?;
     let identity = tls.identity(stream.get_ref().1.peer_certificates());
     Ok((Box::new(stream), identity))
@@ -315,43 +332,43 @@ enum Never {}
 
 /// Sends queued frames until the connection ends. The peer never sends anything on it, so whatever
 /// can be read ends it.
-async fn write(link: &Link, stream: &mut BoxStream) -> Result<Never, End> {
+async fn write(link: &Link, stream: &mut BoxStream) -> Result<Never, DisconnectReason> {
     let mut gathered = Vec::new();
     loop {
-        let mut word = [0; 64];
+        let mut unexpected = [0; 64];
         tokio::select! {
             biased;
             () = link.queue.ready() => {}
-            read = stream.read(&mut word) => {
+            read = stream.read(&mut unexpected) => {
                 return Err(match read {
-                    Ok(0) => End::Closed,
-                    Ok(_) => End::Protocol("it sent data on a connection where only this member sends".to_owned()),
-                    Err(error) => closing(error),
+                    Ok(0) => DisconnectReason::Closed,
+                    Ok(_) => DisconnectReason::Protocol("it sent data on a connection where only this member sends".to_owned()),
+                    Err(error) => classify_io_error(error),
                 });
             }
             () = tokio::time::sleep(link.shared.limits.bulk_idle), if link.lane == Lane::Bulk => {
                 stream.shutdown().await?;
-                return Err(End::Idle);
+                return Err(DisconnectReason::Idle);
             }
         }
         let frames = link.queue.take();
         for frame in &frames {
             gathered.extend_from_slice(&frame::header(frame::kind::MESSAGE, frame));
-            let is_direct = frame.len() >= DIRECT_LEN;
+            let is_direct = frame.len() >= DIRECT_WRITE_LEN;
             if !is_direct {
                 gathered.extend_from_slice(frame);
             }
             if is_direct || gathered.len() >= GATHER_LEN {
-                stream.write_all(&gathered).await.map_err(closing)?;
+                stream.write_all(&gathered).await.map_err(classify_io_error)?;
                 gathered.clear();
             }
             if is_direct {
-                stream.write_all(frame).await.map_err(closing)?;
+                stream.write_all(frame).await.map_err(classify_io_error)?;
             }
         }
-        stream.write_all(&gathered).await.map_err(closing)?;
+        stream.write_all(&gathered).await.map_err(classify_io_error)?;
         gathered.clear();
-        stream.flush().await.map_err(closing)?;
+        stream.flush().await.map_err(classify_io_error)?;
         link.queue.written(&frames);
         let bytes: usize = frames.iter().map(|frame| frame::HEADER_LEN + frame.len()).sum();
         let traffic = &mut lock(&link.state).traffic;
@@ -361,10 +378,10 @@ async fn write(link: &Link, stream: &mut BoxStream) -> Result<Never, End> {
 }
 
 /// A killed process ends its connections with a reset, or without TLS's closing message.
-pub(super) fn closing(error: std::io::Error) -> End {
+pub(super) fn classify_io_error(error: std::io::Error) -> DisconnectReason {
     use std::io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
     match error.kind() {
-        BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof => End::Closed,
-        _ => End::Io(error),
+        BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof => DisconnectReason::Closed,
+        _ => DisconnectReason::Io(error),
     }
 }

@@ -10,7 +10,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use tenure_replica::Lane;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-use super::End;
+use super::DisconnectReason;
 
 /// Bytes before the body: length of the body, checksum, kind.
 pub(super) const HEADER_LEN: usize = 9;
@@ -113,8 +113,8 @@ pub(super) fn of(kind: u8, body: &[u8]) -> Vec<u8> {
 pub(super) async fn first(
     stream: &mut (impl AsyncRead + Unpin),
     buffer: &mut BytesMut,
-    broken: impl Fn(io::Error) -> End,
-) -> Result<Option<(u8, Bytes)>, End> {
+    broken: impl Fn(io::Error) -> DisconnectReason,
+) -> Result<Option<(u8, Bytes)>, DisconnectReason> {
     loop {
         if let Some(frame) = take(buffer, HELLO_MAX)? {
             return Ok(Some(frame));
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_read_however_they_are_cut() {
+    fn frames_are_read_however_they_are_split() {
         let mut bytes = Vec::new();
         for body in [&b""[..], b"a", &[7; 300]] {
             put(&mut bytes, kind::MESSAGE, body);

@@ -21,16 +21,16 @@ use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::tls::{self, PeerIdentity, PeerTls, host_of};
-use super::{BoxStream, End, PeerEvent, Shared, frame, join};
+use super::{BoxStream, DisconnectReason, PeerEvent, PeersShared, frame, join};
 use crate::certs::authority::{MEMBER_NAME, Secrets};
 use crate::clock::unix_ms;
 use crate::core::disk_fs::FsDisk;
 use crate::peers::join_token::{self, JoinToken};
-use crate::{Config, StartError, plain};
+use crate::{Config, StartError, strip_scheme};
 
 /// The members may start at the same time, or learn about the new one a moment later.
-const PATIENCE: Duration = Duration::from_secs(30);
-const ATTEMPT: Duration = Duration::from_secs(3);
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(30);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(200);
 /// Proves that the caller knows the cluster secret. All zeros if there is none.
 const PROOF_LEN: usize = 16;
@@ -45,7 +45,7 @@ pub(crate) fn expected_at(member: &Member<FsDisk>, address: &str) -> Result<Join
             "no member is expected at {address}: add it first, with `etcdctl member add NAME --peer-urls=URL` and the URL of its --initial-advertise-peer-urls"
         ));
     };
-    if record.has_come() {
+    if record.has_registered() {
         return Err(format!(
             "the member at {address} has joined before, with another data directory: restore that directory, or remove the member and add it again"
         ));
@@ -53,7 +53,7 @@ pub(crate) fn expected_at(member: &Member<FsDisk>, address: &str) -> Result<Join
     if record.join != [0; 32] {
         return Err(format!("the member at {address} has a join token: start it with `tenure serve --join TOKEN`"));
     }
-    let others = live.iter().filter(|other| other.id != record.id && other.has_come());
+    let others = live.iter().filter(|other| other.id != record.id && other.has_registered());
     Ok(JoinToken {
         cluster_token: member.hello(0).cluster_token,
         member: record.id,
@@ -69,8 +69,12 @@ pub(crate) fn expected_at(member: &Member<FsDisk>, address: &str) -> Result<Join
 }
 
 /// Answers a new member with its token, or with the reason why there is none.
-pub(super) async fn answer(shared: &Shared, identity: PeerIdentity, request: &[u8]) -> Result<String, End> {
-    let refuse = |why: String| Err(End::Refused(PeerRefusal { fatal: false, why }));
+pub(super) async fn respond(
+    shared: &PeersShared,
+    identity: PeerIdentity,
+    request: &[u8],
+) -> Result<String, DisconnectReason> {
+    let refuse = |reason: String| Err(DisconnectReason::Refused(PeerRefusal { fatal: false, reason }));
     let read = request.split_first_chunk::<PROOF_LEN>();
     let read = read.and_then(|(proof, address)| Some((*proof, std::str::from_utf8(address).ok()?.to_owned())));
     let Some((proof, address)) = read else {
@@ -79,55 +83,56 @@ pub(super) async fn answer(shared: &Shared, identity: PeerIdentity, request: &[u
     let is_proven = match shared.tls.as_ref().and_then(|tls| tls.secrets()) {
         Some(secrets) => {
             // While the secret is being changed, the caller may have the secrets in another order.
-            let is_known = secrets.all().any(|one| one.invitation(NO_MEMBER, join_token::end_of(&proof)) == proof);
-            let until = u32::from_be_bytes(join_token::end_of(&proof));
+            let is_known = secrets.all().any(|one| one.invitation(NO_MEMBER, join_token::expiry_of(&proof)) == proof);
+            let until = u32::from_be_bytes(join_token::expiry_of(&proof));
             // Clocks differ, and a proof that lasts long is safe inside TLS.
-            is_known && u32::from_be_bytes(join_token::until(unix_ms())).abs_diff(until) <= 24 * 60
+            is_known && u32::from_be_bytes(join_token::expiry_from_now(unix_ms())).abs_diff(until) <= 24 * 60
         }
         None => identity == PeerIdentity::Unchecked,
     };
     if !is_proven {
         return refuse("it does not know the secret of the cluster: give all members the same one".to_owned());
     }
-    match shared.ask(|reply| PeerEvent::Invite { address, reply }).await? {
+    match shared.request(|reply| PeerEvent::Invite { address, reply }).await? {
         Ok(token) => Ok(token.encode()),
-        Err(why) => refuse(why),
+        Err(reason) => refuse(reason),
     }
 }
 
 /// Asks the other members in `config.cluster` which member this one is.
-pub(crate) async fn ask(config: &Config) -> Result<String, StartError> {
-    let own = crate::reach::peer_address(config)?;
+pub(crate) async fn request_token(config: &Config) -> Result<String, StartError> {
+    let own = crate::advertise::peer_address(config)?;
     let others = config.cluster.iter().filter_map(|entry| entry.split_once('='));
-    let others: Vec<&str> = others.map(|(_, url)| plain(url)).filter(|address| *address != own).collect();
+    let others: Vec<&str> = others.map(|(_, url)| strip_scheme(url)).filter(|address| *address != own).collect();
     if others.is_empty() {
-        let why = "--initial-cluster names only this member: add the existing members";
-        return Err(StartError::Join(why.to_owned()));
+        let reason = "--initial-cluster names only this member: add the existing members";
+        return Err(StartError::Join(reason.to_owned()));
     }
     let (mut tls, mut proof) = (None, [0; PROOF_LEN]);
     if let Some(files) = &config.peer_tls {
         tls = Some((PeerTls::load(files.clone()).map_err(StartError::PeerTls)?.configs().dial, None));
     } else if let Some(text) = &config.cluster_secret {
         let secrets = Secrets::parse(text).map_err(StartError::Secret)?;
-        let joining = secrets.keys().and_then(|keys| tls::joining(&keys).map_err(|error| error.to_string()));
+        let joining = secrets.keys().and_then(|keys| tls::join_config(&keys).map_err(|error| error.to_string()));
         tls = Some((joining.map_err(StartError::Secret)?, Some(MEMBER_NAME)));
-        proof = secrets.first().invitation(NO_MEMBER, join_token::until(unix_ms()));
+        proof = secrets.first().invitation(NO_MEMBER, join_token::expiry_from_now(unix_ms()));
     }
     let request = [&proof[..], own.as_bytes()].concat();
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TOTAL_TIMEOUT;
     loop {
-        let mut troubles = Vec::new();
+        let mut errors = Vec::new();
         for address in &others {
-            let asked = tokio::time::timeout(ATTEMPT, ask_one(tls.as_ref(), address, &request)).await;
-            match asked.unwrap_or(Err(End::Handshake(ATTEMPT))) {
+            let result =
+                tokio::time::timeout(ATTEMPT_TIMEOUT, request_token_from(tls.as_ref(), address, &request)).await;
+            match result.unwrap_or(Err(DisconnectReason::Handshake(ATTEMPT_TIMEOUT))) {
                 Ok(token) => return Ok(token),
-                Err(end) => troubles.push(format!("{address}: {end}")),
+                Err(end) => errors.push(format!("{address}: {end}")),
             }
         }
         if Instant::now() >= end {
             return Err(StartError::Join(format!(
                 "no other member could say which member this is. {}",
-                troubles.join("; ")
+                errors.join("; ")
             )));
         }
         tokio::time::sleep(PAUSE).await;
@@ -135,21 +140,22 @@ pub(crate) async fn ask(config: &Config) -> Result<String, StartError> {
 }
 
 /// `tls` has the name in the certificates of all members, unless they name their hosts.
-async fn ask_one(
+async fn request_token_from(
     tls: Option<&(Arc<ClientConfig>, Option<&str>)>,
     address: &str,
     request: &[u8],
-) -> Result<String, End> {
+) -> Result<String, DisconnectReason> {
     let stream = TcpStream::connect(address).await?;
     let mut stream: BoxStream = match tls {
         None => Box::new(stream),
         Some((config, name)) => {
             let name = ServerName::try_from(name.unwrap_or(host_of(address)).to_owned());
-            let name = name.map_err(|error| End::Protocol(error.to_string()))?;
+            let name = name.map_err(|error| DisconnectReason::Protocol(error.to_string()))?;
             let stream = TlsConnector::from(config.clone()).connect(name, stream).await;
-            Box::new(stream.map_err(|error| End::Tls(error.to_string()))?)
+            Box::new(stream.map_err(|error| DisconnectReason::Tls(error.to_string()))?)
         }
     };
-    let answer = join::exchange(&mut stream, frame::kind::INVITE, request, frame::kind::INVITED).await?;
-    String::from_utf8(answer.to_vec()).map_err(|_| End::Protocol("its response is not valid text".to_owned()))
+    let response = join::exchange(&mut stream, frame::kind::INVITE, request, frame::kind::INVITED).await?;
+    String::from_utf8(response.to_vec())
+        .map_err(|_| DisconnectReason::Protocol("its response is not valid text".to_owned()))
 }

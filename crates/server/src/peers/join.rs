@@ -18,19 +18,23 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::{CertificateError, ClientConfig, Error};
 
 use super::tls::{self, PeerIdentity};
-use super::{End, PeerEvent, Shared, frame};
+use super::{DisconnectReason, PeerEvent, PeersShared, frame};
 use crate::certs::authority::{MEMBER_NAME, Secrets};
 use crate::peers::join_token::{self, JoinToken};
 
 /// The timeout for one member of the token, from the first packet to the response.
-const ATTEMPT: Duration = Duration::from_secs(3);
-const CONNECT: Duration = Duration::from_secs(1);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Answers a request to join: with the secrets of the cluster, or with the reason for a refusal.
-pub(super) async fn admit(shared: &Shared, identity: PeerIdentity, request: &[u8]) -> Result<String, End> {
-    let refuse = |fatal, why: String| Err(End::Refused(PeerRefusal { fatal, why }));
+pub(super) async fn admit(
+    shared: &PeersShared,
+    identity: PeerIdentity,
+    request: &[u8],
+) -> Result<String, DisconnectReason> {
+    let refuse = |fatal, reason: String| Err(DisconnectReason::Refused(PeerRefusal { fatal, reason }));
     let secrets = shared.tls.as_ref().filter(|_| identity == PeerIdentity::NoCertificate).and_then(|tls| tls.secrets());
     let Some(secrets) = secrets else {
         return refuse(false, "the members here have no cluster secret: use a newer join token".to_owned());
@@ -38,8 +42,8 @@ pub(super) async fn admit(shared: &Shared, identity: PeerIdentity, request: &[u8
     let Some((member, secret)) = read_request(request) else {
         return refuse(false, "its request to join cannot be read: run the same release on both members".to_owned());
     };
-    let record = shared.ask(|reply| PeerEvent::Joining { member, reply }).await?;
-    match judge(record.as_ref(), &secrets, secret, crate::clock::unix_ms()) {
+    let record = shared.request(|reply| PeerEvent::Joining { member, reply }).await?;
+    match check_token(record.as_ref(), &secrets, secret, crate::clock::unix_ms()) {
         Ok(record) => {
             tracing::info!(
                 member = &*record.name,
@@ -47,11 +51,11 @@ pub(super) async fn admit(shared: &Shared, identity: PeerIdentity, request: &[u8
             );
             Ok(secrets.to_text())
         }
-        Err(refusal) => Err(End::Refused(refusal)),
+        Err(refusal) => Err(DisconnectReason::Refused(refusal)),
     }
 }
 
-fn judge<'a>(
+fn check_token<'a>(
     record: Option<&'a MemberRecord>,
     secrets: &Secrets,
     secret: [u8; 16],
@@ -59,15 +63,15 @@ fn judge<'a>(
 ) -> Result<&'a MemberRecord, PeerRefusal> {
     let Some(record) = record else {
         // The member may have been added a moment ago.
-        let why = "this member does not know the member that the join token is for".to_owned();
-        return Err(PeerRefusal { fatal: false, why });
+        let reason = "this member does not know the member that the join token is for".to_owned();
+        return Err(PeerRefusal { fatal: false, reason });
     };
     let name = &record.name;
-    let refuse = |why: String| Err(PeerRefusal { fatal: true, why });
+    let refuse = |reason: String| Err(PeerRefusal { fatal: true, reason });
     // This check comes first: without the right secret, a stranger must learn nothing else. The
     // table has no digest for a member that was added through the etcd API.
     let expected = match record.join == [0; 32] {
-        true => join_digest(&secrets.first().invitation(record.id, join_token::end_of(&secret))),
+        true => join_digest(&secrets.first().invitation(record.id, join_token::expiry_of(&secret))),
         false => record.join,
     };
     if join_digest(&secret) != expected {
@@ -76,13 +80,13 @@ fn judge<'a>(
     if !record.is_live() {
         return refuse(format!("member `{name}` was removed from the cluster: add it again with `tenure member add`"));
     }
-    if record.has_come() {
+    if record.has_registered() {
         return refuse(format!(
             "the join token of member `{name}` was used already, and works only once: `tenure member replace {name} NEW-NAME --peer HOST:PORT` makes another"
         ));
     }
-    if let Some(why) = join_token::expired(record, &secret, now_ms) {
-        return refuse(why);
+    if let Some(reason) = join_token::expired(record, &secret, now_ms) {
+        return refuse(reason);
     }
     Ok(record)
 }
@@ -99,9 +103,9 @@ fn read_request(bytes: &[u8]) -> Option<(MemberId, [u8; 16])> {
 
 /// Asks the members that the token names, until one of them sends the secrets. Returns `None` if
 /// this member cannot join, after sending the reason as an event.
-pub(crate) async fn fetch(token: &JoinToken, send_event: &(impl Fn(PeerEvent) + Sync)) -> Option<Secrets> {
-    let refused = |by, why| send_event(PeerEvent::Refused { by, refusal: PeerRefusal { fatal: true, why } });
-    let config = match token.authority.map(|key| tls::joining(&[key])) {
+pub(crate) async fn fetch_secrets(token: &JoinToken, send_event: &(impl Fn(PeerEvent) + Sync)) -> Option<Secrets> {
+    let refused = |by, reason| send_event(PeerEvent::Refused { by, refusal: PeerRefusal { fatal: true, reason } });
+    let config = match token.authority.map(|key| tls::join_config(&[key])) {
         Some(Ok(config)) => config,
         _ => {
             refused(token.member, "the join token has no key of its cluster".to_owned());
@@ -110,66 +114,72 @@ pub(crate) async fn fetch(token: &JoinToken, send_event: &(impl Fn(PeerEvent) + 
     };
     let (mut logged, mut pause) = (String::new(), PAUSE_MIN);
     loop {
-        let begun = Instant::now();
-        let mut troubles = Vec::new();
+        let started = Instant::now();
+        let mut errors = Vec::new();
         for (member, name, address) in &token.others {
-            let asked = tokio::time::timeout(ATTEMPT, ask(&config, address, token)).await;
-            match asked.unwrap_or(Err(End::Handshake(ATTEMPT))) {
+            let result = tokio::time::timeout(ATTEMPT_TIMEOUT, request_secrets(&config, address, token)).await;
+            match result.unwrap_or(Err(DisconnectReason::Handshake(ATTEMPT_TIMEOUT))) {
                 Ok(secrets) => return Some(secrets),
-                Err(End::RefusedByPeer(refusal)) if refusal.fatal => {
-                    refused(*member, refusal.why);
+                Err(DisconnectReason::RefusedByPeer(refusal)) if refusal.fatal => {
+                    refused(*member, refusal.reason);
                     return None;
                 }
-                Err(end) => troubles.push(format!("{name} at {address}: {end}")),
+                Err(end) => errors.push(format!("{name} at {address}: {end}")),
             }
         }
-        let trouble = troubles.join("; ");
-        if trouble != logged {
-            tracing::warn!("no member of the join token has accepted this member yet; it keeps trying. {trouble}");
-            logged = trouble;
+        let summary = errors.join("; ");
+        if summary != logged {
+            tracing::warn!("no member of the join token has accepted this member yet; it keeps trying. {summary}");
+            logged = summary;
         }
         // Members that did not answer have already used up some of the pause.
-        tokio::time::sleep(pause.saturating_sub(begun.elapsed())).await;
+        tokio::time::sleep(pause.saturating_sub(started.elapsed())).await;
         pause = (pause * 2).min(PAUSE_MAX);
     }
 }
 
-async fn ask(config: &Arc<ClientConfig>, address: &str, token: &JoinToken) -> Result<Secrets, End> {
-    let stream = tokio::time::timeout(CONNECT, TcpStream::connect(address)).await;
-    let stream = stream.map_err(|_| End::Connect(format!("no response within {CONNECT:?}")))??;
-    let protocol = |why: &str| End::Protocol(why.to_owned());
+async fn request_secrets(
+    config: &Arc<ClientConfig>,
+    address: &str,
+    token: &JoinToken,
+) -> Result<Secrets, DisconnectReason> {
+    let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+    let stream = stream.map_err(|_| DisconnectReason::Connect(format!("no response within {CONNECT_TIMEOUT:?}")))??;
+    let protocol = |reason: &str| DisconnectReason::Protocol(reason.to_owned());
     let name = MEMBER_NAME.try_into().map_err(|_| protocol("no name to ask for"))?;
     let connected = TlsConnector::from(config.clone()).connect(name, stream).await;
     let mut stream = connected.map_err(|error| match error.get_ref().and_then(|error| error.downcast_ref()) {
         Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
             protocol("it belongs to another cluster than the join token, or the cluster secret has changed since")
         }
-        Some(Error::InvalidCertificate(error)) => End::Tls(format!("{error}; are the clocks of both machines right?")),
-        _ => End::Tls(error.to_string()),
+        Some(Error::InvalidCertificate(error)) => {
+            DisconnectReason::Tls(format!("{error}; are the clocks of both machines right?"))
+        }
+        _ => DisconnectReason::Tls(error.to_string()),
     })?;
     let body = exchange(&mut stream, frame::kind::JOIN, &request(token), frame::kind::JOINED).await?;
     let text = std::str::from_utf8(&body).map_err(|_| protocol("its secret cannot be read"))?;
-    Secrets::parse(text).map_err(End::Protocol)
+    Secrets::parse(text).map_err(DisconnectReason::Protocol)
 }
 
 /// Sends one request instead of a hello, and returns the response. A refusal is an error.
 pub(super) async fn exchange(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    question: u8,
+    request_kind: u8,
     body: &[u8],
-    answer: u8,
-) -> Result<Bytes, End> {
+    response_kind: u8,
+) -> Result<Bytes, DisconnectReason> {
     let mut bytes = frame::preamble(Lane::Messages).to_vec();
-    frame::put(&mut bytes, question, body);
+    frame::put(&mut bytes, request_kind, body);
     stream.write_all(&bytes).await?;
     stream.flush().await?;
     let mut buffer = BytesMut::with_capacity(frame::HELLO_MAX);
-    let first = frame::first(stream, &mut buffer, End::Io).await?;
-    let (kind, body) = first.ok_or(End::Closed)?;
-    let refused = || End::Protocol("it refused".to_owned());
+    let first = frame::first(stream, &mut buffer, DisconnectReason::Io).await?;
+    let (kind, body) = first.ok_or(DisconnectReason::Closed)?;
+    let refused = || DisconnectReason::Protocol("it refused".to_owned());
     match kind {
-        kind if kind == answer => Ok(body),
-        frame::kind::REFUSED => Err(PeerRefusal::decode(&body).map_or_else(refused, End::RefusedByPeer)),
-        kind => Err(End::Protocol(format!("it answered with a frame of kind {kind}"))),
+        kind if kind == response_kind => Ok(body),
+        frame::kind::REFUSED => Err(PeerRefusal::decode(&body).map_or_else(refused, DisconnectReason::RefusedByPeer)),
+        kind => Err(DisconnectReason::Protocol(format!("it answered with a frame of kind {kind}"))),
     }
 }

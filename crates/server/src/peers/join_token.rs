@@ -48,23 +48,23 @@ pub fn join_needs_tls(token: &str) -> bool {
 
 const MINUTE_MS: u64 = 60_000;
 /// How long a token can be used.
-const LIFE_MINUTES: u64 = 24 * 60;
+const LIFETIME_MINUTES: u64 = 24 * 60;
 
 /// The beginning of the secret of a token that is made now.
-pub(crate) fn until(now_ms: u64) -> [u8; 4] {
-    u32::try_from(now_ms / MINUTE_MS + LIFE_MINUTES).unwrap_or(u32::MAX).to_be_bytes()
+pub(crate) fn expiry_from_now(now_ms: u64) -> [u8; 4] {
+    u32::try_from(now_ms / MINUTE_MS + LIFETIME_MINUTES).unwrap_or(u32::MAX).to_be_bytes()
 }
 
 /// The beginning of a secret: the minute at which it expires.
-pub(crate) fn end_of(secret: &[u8; 16]) -> [u8; 4] {
+pub(crate) fn expiry_of(secret: &[u8; 16]) -> [u8; 4] {
     let [a, b, c, d, ..] = *secret;
     [a, b, c, d]
 }
 
 /// The error message if the token of a member has expired.
 pub(crate) fn expired(record: &MemberRecord, secret: &[u8; 16], now_ms: u64) -> Option<String> {
-    let until = u64::from(u32::from_be_bytes(end_of(secret)));
-    (!record.has_come() && until < now_ms / MINUTE_MS).then(|| {
+    let until = u64::from(u32::from_be_bytes(expiry_of(secret)));
+    (!record.has_registered() && until < now_ms / MINUTE_MS).then(|| {
         let name = &record.name;
         format!(
             "the join token of member `{name}` has expired after a day: run `tenure member remove {name}`, and add it again"
@@ -73,7 +73,7 @@ pub(crate) fn expired(record: &MemberRecord, secret: &[u8; 16], now_ms: u64) -> 
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct Wire {
+struct TokenMessage {
     #[prost(string, tag = "1")]
     cluster_token: String,
     #[prost(uint64, tag = "2")]
@@ -87,7 +87,7 @@ struct Wire {
     #[prost(bytes = "vec", tag = "6")]
     secret: Vec<u8>,
     #[prost(message, repeated, tag = "7")]
-    others: Vec<Other>,
+    others: Vec<MemberMessage>,
     #[prost(bool, tag = "8")]
     tls: bool,
     #[prost(bytes = "vec", tag = "9")]
@@ -95,7 +95,7 @@ struct Wire {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct Other {
+struct MemberMessage {
     #[prost(uint64, tag = "1")]
     id: u64,
     #[prost(string, tag = "2")]
@@ -106,9 +106,12 @@ struct Other {
 
 impl JoinToken {
     pub(crate) fn encode(&self) -> String {
-        let other =
-            |(id, name, peer): &(MemberId, String, String)| Other { id: id.0, name: name.clone(), peer: peer.clone() };
-        let wire = Wire {
+        let other = |(id, name, peer): &(MemberId, String, String)| MemberMessage {
+            id: id.0,
+            name: name.clone(),
+            peer: peer.clone(),
+        };
+        let wire = TokenMessage {
             cluster_token: self.cluster_token.clone(),
             cluster: self.cluster,
             member: self.member.0,
@@ -145,7 +148,7 @@ impl JoinToken {
         if crc32c::crc32c(message) != u32::from_le_bytes(*sum) {
             return Err(damaged());
         }
-        let wire = Wire::decode(message).map_err(|_| damaged())?;
+        let wire = TokenMessage::decode(message).map_err(|_| damaged())?;
         let secret = <[u8; 16]>::try_from(wire.secret.as_slice()).map_err(|_| damaged())?;
         if wire.member == 0 || wire.name.is_empty() || wire.peer.is_empty() || wire.others.is_empty() {
             return Err(damaged());
@@ -193,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_read_as_it_was_written() {
+    fn a_token_round_trips() {
         let text = token().encode();
         assert!(text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_'), "{text}");
         let read = JoinToken::decode(&format!(" {text}\n")).unwrap();
@@ -225,10 +228,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_told() {
+    fn invalid_tokens_get_a_helpful_error() {
         let check = |text: &str, expected: &str| {
-            let why = JoinToken::decode(text).unwrap_err();
-            assert!(why.contains(expected), "{why}");
+            let reason = JoinToken::decode(text).unwrap_err();
+            assert!(reason.contains(expected), "{reason}");
         };
         check("", "not a join token");
         check("K10abc::server:x", "not a join token");

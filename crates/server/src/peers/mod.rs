@@ -44,7 +44,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tenure_machine::{MemberId, MemberRecord};
-use tenure_replica::{Hello, Lane, PeerRefusal, is_loopback, is_nowhere};
+use tenure_replica::{Hello, Lane, PeerRefusal, is_loopback, is_unspecified};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
@@ -54,8 +54,8 @@ use dial::Link;
 use frame::FrameError;
 
 use crate::lock;
-pub(crate) use join::fetch as fetch_secrets;
-pub(crate) use tls::{LIFE, PeerTls};
+pub(crate) use join::fetch_secrets;
+pub(crate) use tls::{CERT_LIFETIME, PeerTls};
 
 /// Events and questions for the owner of the member. If the owner drops a reply, the connection
 /// that waits for it ends.
@@ -87,12 +87,12 @@ pub(crate) struct Credit {
 /// The connections to all peers. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Peers {
-    shared: Arc<Shared>,
+    shared: Arc<PeersShared>,
 }
 
 /// The state of the connections to one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct LinkFacts {
+pub(crate) struct LinkStats {
     pub(crate) member: MemberId,
     pub(crate) name: String,
     /// The address of the connection, or all addresses that are tried.
@@ -102,13 +102,13 @@ pub(crate) struct LinkFacts {
     /// How long it has been connected.
     pub(crate) connected_for: Duration,
     /// Why it is not connected; empty while it is.
-    pub(crate) trouble: String,
-    pub(crate) messages: LaneFacts,
-    pub(crate) bulk: LaneFacts,
+    pub(crate) last_error: String,
+    pub(crate) messages: LaneStats,
+    pub(crate) bulk: LaneStats,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct LaneFacts {
+pub(crate) struct LaneStats {
     /// How often this member has connected to the peer.
     pub(crate) connects: u64,
     pub(crate) sent_frames: u64,
@@ -123,8 +123,8 @@ pub(crate) struct LaneFacts {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct PeersFacts {
-    pub(crate) links: Vec<LinkFacts>,
+pub(crate) struct PeerStats {
+    pub(crate) links: Vec<LinkStats>,
     /// Open connections that other members dialled.
     pub(crate) inbound: usize,
     /// Connections that did not identify themselves and had to make room for others.
@@ -139,17 +139,17 @@ impl Peers {
     pub(crate) fn start(
         listener: TcpListener,
         tls: Option<Arc<PeerTls>>,
-        limits: Limits,
+        limits: PeerLimits,
         send_event: impl Fn(PeerEvent) + Send + Sync + 'static,
     ) -> Self {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(PeersShared {
             send_event: Box::new(send_event),
             tls,
             inbound: AtomicUsize::new(0),
             limits,
             runtime: tokio::runtime::Handle::current(),
             links: Mutex::default(),
-            lives: Mutex::default(),
+            processes: Mutex::default(),
             accepted: Mutex::default(),
             logged: Mutex::default(),
             is_stopping: watch::Sender::new(false),
@@ -172,14 +172,14 @@ impl Peers {
         if *shared.is_stopping.borrow() {
             return;
         }
-        let gone: Vec<MemberId> =
+        let removed: Vec<MemberId> =
             links.keys().copied().filter(|member| !peers.iter().any(|(id, _, _)| id == member)).collect();
-        for member in gone {
+        for member in removed {
             links.remove(&member);
             lock(&shared.accepted).retain(|(id, _), _| *id != member);
         }
         for (member, name, addresses) in peers {
-            if links.get(&member).is_some_and(|link| link.name == name && link.take_addresses(&addresses)) {
+            if links.get(&member).is_some_and(|link| link.name == name && link.update_addresses(&addresses)) {
                 continue;
             }
             // The old link ends with its tasks.
@@ -188,13 +188,13 @@ impl Peers {
     }
 
     /// Ends the connections of a member that has sent an impossible message. It may connect again.
-    pub(crate) fn cut_off(&self, member: MemberId, why: &str) {
+    pub(crate) fn disconnect(&self, member: MemberId, reason: &str) {
         let mut accepted = lock(&self.shared.accepted);
-        let gone: Vec<_> = accepted.extract_if(.., |(id, _), _| *id == member).collect();
+        let removed: Vec<_> = accepted.extract_if(.., |(id, _), _| *id == member).collect();
         drop(accepted);
-        for (_, ends_with_this) in gone {
+        for (_, close_sender) in removed {
             // A connection that has just ended needs no reason.
-            let _ = ends_with_this.send(format!("member {member} sent an impossible message: {why}"));
+            let _ = close_sender.send(format!("member {member} sent an impossible message: {reason}"));
         }
     }
 
@@ -209,10 +209,10 @@ impl Peers {
         link.lane(lane).queue.push(message)
     }
 
-    pub(crate) fn facts(&self) -> PeersFacts {
+    pub(crate) fn stats(&self) -> PeerStats {
         let shared = &self.shared;
-        PeersFacts {
-            links: lock(&shared.links).iter().map(|(member, link)| link.facts(*member)).collect(),
+        PeerStats {
+            links: lock(&shared.links).iter().map(|(member, link)| link.stats(*member)).collect(),
             inbound: shared.inbound.load(Ordering::Relaxed),
             inbound_excess: shared.inbound_excess.load(Ordering::Relaxed),
             dropped_unknown: shared.dropped_unknown.load(Ordering::Relaxed),
@@ -222,7 +222,7 @@ impl Peers {
     /// Sends what is queued, if that is quick, and closes everything.
     pub(crate) async fn stop(&self) {
         let shared = &self.shared;
-        let deadline = Instant::now() + shared.limits.farewell;
+        let deadline = Instant::now() + shared.limits.flush_timeout;
         while lock(&shared.links).values().any(PeerLink::has_unsent) && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -251,7 +251,7 @@ struct PeerLink {
 }
 
 impl PeerLink {
-    fn start(shared: &Arc<Shared>, member: MemberId, name: String, addresses: Vec<String>) -> Self {
+    fn start(shared: &Arc<PeersShared>, member: MemberId, name: String, addresses: Vec<String>) -> Self {
         let link = |lane| Arc::new(Link::new(shared.clone(), lane, member, name.clone(), addresses.clone()));
         let (messages, bulk) = (link(Lane::Messages), link(Lane::Bulk));
         let mut tasks = JoinSet::new();
@@ -263,14 +263,15 @@ impl PeerLink {
 
     /// Takes new addresses. Returns false if a new connection must be made, because another address
     /// has become the best one.
-    fn take_addresses(&self, addresses: &[String]) -> bool {
+    fn update_addresses(&self, addresses: &[String]) -> bool {
         {
             let state = lock(&self.messages.state);
             if state.addresses == addresses {
                 return true;
             }
             let best = addresses.first();
-            if state.connected_at.is_some() && state.addresses.first() != best && best != Some(&state.found_at) {
+            if state.connected_at.is_some() && state.addresses.first() != best && best != Some(&state.connected_address)
+            {
                 return false;
             }
         }
@@ -293,17 +294,17 @@ impl PeerLink {
         self.messages.is_connected() && self.messages.queue.bytes() > 0
     }
 
-    fn facts(&self, member: MemberId) -> LinkFacts {
-        let (messages, bulk) = (self.messages.facts(), self.bulk.facts());
+    fn stats(&self, member: MemberId) -> LinkStats {
+        let (messages, bulk) = (self.messages.stats(), self.bulk.stats());
         let state = lock(&self.messages.state);
         let is_connected = state.connected_at.is_some();
-        LinkFacts {
+        LinkStats {
             member,
             name: self.name.clone(),
-            address: if is_connected { state.found_at.clone() } else { state.addresses.join(", ") },
+            address: if is_connected { state.connected_address.clone() } else { state.addresses.join(", ") },
             is_connected,
             connected_for: state.connected_at.map_or(Duration::ZERO, |at| at.elapsed()),
-            trouble: state.trouble.clone(),
+            last_error: state.last_error.clone(),
             messages,
             bulk,
         }
@@ -312,10 +313,10 @@ impl PeerLink {
 
 /// Sizes and timeouts. They are not settings, but tests change them.
 #[derive(Clone, Debug)]
-pub(crate) struct Limits {
+pub(crate) struct PeerLimits {
     /// The limit of connections that have not identified themselves. Members have places of their
     /// own: one for each lane.
-    unknown_max: usize,
+    unidentified_max: usize,
     queue_bytes: usize,
     /// Bytes of one connection that the owner has not dealt with yet.
     messages_window: usize,
@@ -328,13 +329,13 @@ pub(crate) struct Limits {
     /// longer time, its retries after a cut are so far apart that reconnecting is slow.
     unacknowledged: Duration,
     /// How long a stop waits for queued messages to be sent.
-    farewell: Duration,
+    flush_timeout: Duration,
 }
 
-impl Default for Limits {
+impl Default for PeerLimits {
     fn default() -> Self {
         Self {
-            unknown_max: 256,
+            unidentified_max: 256,
             queue_bytes: 32 << 20,
             messages_window: 16 << 20,
             bulk_window: 4 << 20,
@@ -342,20 +343,20 @@ impl Default for Limits {
             handshake: Duration::from_secs(3),
             bulk_idle: Duration::from_secs(30),
             unacknowledged: Duration::from_secs(2),
-            farewell: Duration::from_millis(200),
+            flush_timeout: Duration::from_millis(200),
         }
     }
 }
 
-struct Shared {
+struct PeersShared {
     send_event: Box<dyn Fn(PeerEvent) + Send + Sync>,
     tls: Option<Arc<PeerTls>>,
-    limits: Limits,
+    limits: PeerLimits,
     /// `set_peers` is called from a thread outside the runtime.
     runtime: tokio::runtime::Handle,
     links: Mutex<BTreeMap<MemberId, PeerLink>>,
     /// Message connections of each process of a peer, and all whose hello is being checked.
-    lives: Mutex<BTreeMap<(MemberId, u64), Life>>,
+    processes: Mutex<BTreeMap<(MemberId, u64), PeerProcess>>,
     /// Ends the last accepted connection for each lane of a peer: with a reason, or if it is
     /// dropped because there is a newer one.
     accepted: Mutex<BTreeMap<(MemberId, Lane), oneshot::Sender<String>>>,
@@ -369,53 +370,56 @@ struct Shared {
 }
 
 #[derive(Default)]
-struct Life {
+struct PeerProcess {
     /// Open message connections, and all whose hello is being checked.
     connections: usize,
     /// The owner may believe that it is connected with this process.
     was_greeted: bool,
 }
 
-impl Shared {
+impl PeersShared {
     fn send_event(&self, event: PeerEvent) {
         (self.send_event)(event);
     }
 
-    async fn ask<T>(&self, question: impl FnOnce(oneshot::Sender<T>) -> PeerEvent) -> Result<T, End> {
-        let (reply, answer) = oneshot::channel();
-        self.send_event(question(reply));
-        answer.await.map_err(|_| End::Stopping)
+    async fn request<T>(
+        &self,
+        make_event: impl FnOnce(oneshot::Sender<T>) -> PeerEvent,
+    ) -> Result<T, DisconnectReason> {
+        let (reply, receiver) = oneshot::channel();
+        self.send_event(make_event(reply));
+        receiver.await.map_err(|_| DisconnectReason::Stopping)
     }
 
     /// Asks the owner to check a hello. The connection counts from before the question until
-    /// `Counted` is dropped.
-    async fn greet(self: &Arc<Self>, hello: Hello, lane: Lane) -> Result<(Counted, Hello), End> {
-        let mut counted = Counted::new(self.clone(), hello.member, hello.boot);
-        counted.state = CountedState::Greeted;
-        match self.ask(|reply| PeerEvent::Greeting { hello, lane, reply }).await? {
+    /// `ConnectionGuard` is dropped.
+    async fn greet(self: &Arc<Self>, hello: Hello, lane: Lane) -> Result<(ConnectionGuard, Hello), DisconnectReason> {
+        let mut guard = ConnectionGuard::new(self.clone(), hello.member, hello.boot);
+        guard.state = GuardState::Greeted;
+        match self.request(|reply| PeerEvent::Greeting { hello, lane, reply }).await? {
             Ok(own) => {
                 if lane == Lane::Messages {
-                    counted.state = CountedState::Open;
+                    guard.state = GuardState::Open;
                 }
-                Ok((counted, own))
+                Ok((guard, own))
             }
             Err(refusal) => {
-                counted.state = CountedState::Refused;
-                Err(End::Refused(refusal))
+                guard.state = GuardState::Refused;
+                Err(DisconnectReason::Refused(refusal))
             }
         }
     }
 }
 
 /// Counts a connection of a peer's process until it is dropped.
-struct Counted {
-    shared: Arc<Shared>,
-    life: (MemberId, u64),
-    state: CountedState,
+struct ConnectionGuard {
+    shared: Arc<PeersShared>,
+    process: (MemberId, u64),
+    state: GuardState,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum CountedState {
+enum GuardState {
     Refused,
     /// The owner was asked, and may have accepted the hello.
     Greeted,
@@ -423,26 +427,26 @@ enum CountedState {
     Open,
 }
 
-impl Counted {
-    fn new(shared: Arc<Shared>, member: MemberId, boot: u64) -> Self {
-        let life = (member, boot);
-        lock(&shared.lives).entry(life).or_default().connections += 1;
-        Self { shared, life, state: CountedState::Refused }
+impl ConnectionGuard {
+    fn new(shared: Arc<PeersShared>, member: MemberId, boot: u64) -> Self {
+        let process = (member, boot);
+        lock(&shared.processes).entry(process).or_default().connections += 1;
+        Self { shared, process, state: GuardState::Refused }
     }
 }
 
-impl Drop for Counted {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        let mut lives = lock(&self.shared.lives);
-        let Some(life) = lives.get_mut(&self.life) else { return };
-        life.connections -= 1;
-        life.was_greeted |= self.state != CountedState::Refused;
-        let (left, was_greeted) = (life.connections, life.was_greeted);
+        let mut processes = lock(&self.shared.processes);
+        let Some(process) = processes.get_mut(&self.process) else { return };
+        process.connections -= 1;
+        process.was_greeted |= self.state != GuardState::Refused;
+        let (left, was_greeted) = (process.connections, process.was_greeted);
         if left == 0 {
-            lives.remove(&self.life);
+            processes.remove(&self.process);
         }
-        if self.state == CountedState::Open || (left == 0 && was_greeted) {
-            let (member, boot) = self.life;
+        if self.state == GuardState::Open || (left == 0 && was_greeted) {
+            let (member, boot) = self.process;
             // Under the lock, so that the owner gets this event before it checks the next hello.
             self.shared.send_event(PeerEvent::Closed { member, boot, left });
         }
@@ -451,7 +455,7 @@ impl Drop for Counted {
 
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
-enum End {
+enum DisconnectReason {
     #[error("the connection was closed")]
     Closed,
     #[error("there was nothing to send for a while")]
@@ -484,19 +488,19 @@ enum End {
 }
 
 /// A connection, with or without TLS.
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
-type BoxStream = Box<dyn Stream>;
+trait PeerStream: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> PeerStream for S {}
+type BoxStream = Box<dyn PeerStream>;
 
 /// Corrects the addresses in a hello, given the address that the peer speaks from. A peer that
 /// listens on all interfaces does not know by which address it is reached, and its loopback address
 /// leads to another machine.
-fn seen_from(hello: &mut Hello, from: SocketAddr) {
+fn correct_addresses(hello: &mut Hello, from: SocketAddr) {
     let ip = from.ip().to_canonical();
     if !ip.is_loopback() {
         hello.addresses.retain(|address| !is_loopback(address));
     }
-    hello.addresses.retain(|address| !is_nowhere(address));
+    hello.addresses.retain(|address| !is_unspecified(address));
     if hello.port != 0 {
         let seen = SocketAddr::new(ip, hello.port).to_string();
         if !hello.addresses.contains(&seen) {
@@ -505,7 +509,7 @@ fn seen_from(hello: &mut Hello, from: SocketAddr) {
     }
 }
 
-fn prepare(stream: &TcpStream, unacknowledged: Option<Duration>) {
+fn configure_socket(stream: &TcpStream, unacknowledged: Option<Duration>) {
     // If the other end disappears, a connection without traffic is closed within about ten seconds.
     let keepalive = socket2::TcpKeepalive::new()
         .with_time(Duration::from_secs(5))

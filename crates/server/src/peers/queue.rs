@@ -13,13 +13,13 @@ use crate::lock;
 
 /// One part in this many of the room is reserved for frames of at most `SMALL_LEN`: heartbeats and
 /// votes.
-const KEPT_FOR_SMALL: usize = 8;
+const SMALL_RESERVE_DIVISOR: usize = 8;
 const SMALL_LEN: usize = 512;
 /// What a frame takes besides its bytes.
 const FRAME_OVERHEAD: usize = 64;
 
-pub(super) struct Queue {
-    inner: Mutex<Inner>,
+pub(super) struct FrameQueue {
+    inner: Mutex<FrameQueueState>,
     wake: Notify,
     bytes_max: usize,
     pub(super) dropped_full: AtomicU64,
@@ -28,14 +28,14 @@ pub(super) struct Queue {
 }
 
 #[derive(Default)]
-struct Inner {
+struct FrameQueueState {
     frames: Vec<Vec<u8>>,
     /// The size of `frames`, and of the frames that the writer has taken and not yet written.
     bytes: usize,
     is_open: bool,
 }
 
-impl Queue {
+impl FrameQueue {
     pub(super) fn new(bytes_max: usize) -> Self {
         Self {
             inner: Mutex::default(),
@@ -55,7 +55,7 @@ impl Queue {
         }
         let max = match frame.len() {
             ..=SMALL_LEN => self.bytes_max,
-            _ => self.bytes_max - self.bytes_max / KEPT_FOR_SMALL,
+            _ => self.bytes_max - self.bytes_max / SMALL_RESERVE_DIVISOR,
         };
         let size = size(&frame);
         // A frame that is larger than the queue is accepted if nothing else waits.
@@ -116,8 +116,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_queue_drops_the_newest_and_keeps_room_for_small_frames() {
-        let queue = Queue::new(8 * 1064);
+    fn a_full_queue_drops_the_newest_and_reserves_capacity_for_small_frames() {
+        let queue = FrameQueue::new(8 * 1064);
         assert!(!queue.push(vec![1]), "not connected yet");
         queue.open();
         let taken = (0..10u8).filter(|n| queue.push(vec![*n; 1000])).count();

@@ -10,12 +10,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::*;
 
 /// Ends a test that hangs.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Limits without timeouts that a busy machine could exceed.
-fn patient() -> Limits {
-    Limits { silence: HOUR, handshake: HOUR, unacknowledged: HOUR, farewell: HOUR, ..Limits::default() }
+fn generous_limits() -> PeerLimits {
+    PeerLimits { silence: HOUR, handshake: HOUR, unacknowledged: HOUR, flush_timeout: HOUR, ..PeerLimits::default() }
 }
 
 /// Limits on time are only checked by `cargo xtask proof latency`, on an idle machine.
@@ -33,18 +33,18 @@ fn reserve() -> (String, tokio::net::TcpSocket) {
 
 /// The events that a node's owner has received.
 #[derive(Debug, PartialEq)]
-enum Note {
+enum RecordedEvent {
     Greeted { member: u64, boot: u64, lane: Lane },
     Closed { member: u64, boot: u64, left: usize },
-    Refused { by: u64, why: String },
+    Refused { by: u64, reason: String },
 }
 
 /// An owner that accepts every hello unless the test changes that, and records everything.
 #[derive(Default)]
-struct Owner {
+struct FakeDriver {
     hello: Mutex<Hello>,
     refuses: Mutex<Option<PeerRefusal>>,
-    notes: Mutex<VecDeque<(Note, Instant)>>,
+    events: Mutex<VecDeque<(RecordedEvent, Instant)>>,
     received: Mutex<Vec<(u64, Lane, Bytes)>>,
     /// Credits that a slow owner still holds.
     held: Mutex<Vec<Credit>>,
@@ -54,20 +54,20 @@ struct Owner {
     records: Mutex<Vec<MemberRecord>>,
 }
 
-impl Owner {
+impl FakeDriver {
     fn on_event(&self, event: PeerEvent) {
         let note = match event {
             PeerEvent::OwnHello { reply } => return drop(reply.send(lock(&self.hello).clone())),
             PeerEvent::Greeting { hello, lane, reply } => {
-                let judged = match &*lock(&self.refuses) {
+                let checked = match &*lock(&self.refuses) {
                     Some(refusal) => Err(refusal.clone()),
                     None => Ok(lock(&self.hello).clone()),
                 };
-                let _ = reply.send(judged);
-                Note::Greeted { member: hello.member.0, boot: hello.boot, lane }
+                let _ = reply.send(checked);
+                RecordedEvent::Greeted { member: hello.member.0, boot: hello.boot, lane }
             }
-            PeerEvent::Closed { member, boot, left } => Note::Closed { member: member.0, boot, left },
-            PeerEvent::Refused { by, refusal } => Note::Refused { by: by.0, why: refusal.why },
+            PeerEvent::Closed { member, boot, left } => RecordedEvent::Closed { member: member.0, boot, left },
+            PeerEvent::Refused { by, refusal } => RecordedEvent::Refused { by: by.0, reason: refusal.reason },
             PeerEvent::Joining { member, reply } => {
                 let record = lock(&self.records).iter().find(|record| record.id == member).cloned();
                 return drop(reply.send(record));
@@ -85,7 +85,7 @@ impl Owner {
                 return;
             }
         };
-        lock(&self.notes).push_back((note, Instant::now()));
+        lock(&self.events).push_back((note, Instant::now()));
     }
 
     fn received(&self, from: u64, lane: Lane) -> Vec<Bytes> {
@@ -97,45 +97,45 @@ impl Owner {
         lock(&self.received).iter().filter(|(_, l, _)| *l == lane).count()
     }
 
-    fn has(&self, wanted: impl Fn(&Note) -> bool) -> bool {
-        lock(&self.notes).iter().any(|(note, _)| wanted(note))
+    fn has(&self, wanted: impl Fn(&RecordedEvent) -> bool) -> bool {
+        lock(&self.events).iter().any(|(note, _)| wanted(note))
     }
 }
 
-struct Node {
+struct TestMember {
     id: u64,
     address: SocketAddr,
-    owner: Arc<Owner>,
+    driver: Arc<FakeDriver>,
     peers: Peers,
 }
 
-impl Node {
+impl TestMember {
     async fn start(id: u64) -> Self {
-        Self::start_with(id, "127.0.0.1:0", None, patient()).await
+        Self::start_with(id, "127.0.0.1:0", None, generous_limits()).await
     }
 
-    async fn start_with(id: u64, listen: &str, tls: Option<Arc<PeerTls>>, limits: Limits) -> Self {
+    async fn start_with(id: u64, listen: &str, tls: Option<Arc<PeerTls>>, limits: PeerLimits) -> Self {
         let listener = TcpListener::bind(listen).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let owner = Arc::new(Owner::default());
-        *lock(&owner.hello) = hello(id, 100 + id);
-        let events_to = owner.clone();
+        let driver = Arc::new(FakeDriver::default());
+        *lock(&driver.hello) = hello(id, 100 + id);
+        let events_to = driver.clone();
         let peers = Peers::start(listener, tls, limits, move |event| events_to.on_event(event));
-        Self { id, address, owner, peers }
+        Self { id, address, driver, peers }
     }
 
-    fn knows(&self, others: &[&Node]) {
+    fn set_peers(&self, others: &[&TestMember]) {
         let others =
             others.iter().map(|node| (MemberId(node.id), format!("n{}", node.id), vec![node.address.to_string()]));
         self.peers.set_peers(others.collect());
     }
 
-    fn send(&self, to: &Node, lane: Lane, message: &[u8]) -> bool {
+    fn send(&self, to: &TestMember, lane: Lane, message: &[u8]) -> bool {
         self.peers.send(MemberId(to.id), lane, message.to_vec())
     }
 
-    fn link(&self, to: u64) -> LinkFacts {
-        self.peers.facts().links.into_iter().find(|link| link.member.0 == to).unwrap()
+    fn link(&self, to: u64) -> LinkStats {
+        self.peers.stats().links.into_iter().find(|link| link.member.0 == to).unwrap()
     }
 
     async fn connected(&self, to: u64) {
@@ -147,32 +147,32 @@ fn hello(id: u64, boot: u64) -> Hello {
     Hello { member: MemberId(id), name: format!("n{id}"), boot, ..Hello::default() }
 }
 
-async fn pair() -> (Node, Node) {
-    let (a, b) = (Node::start(1).await, Node::start(2).await);
-    a.knows(&[&b]);
-    b.knows(&[&a]);
+async fn pair() -> (TestMember, TestMember) {
+    let (a, b) = (TestMember::start(1).await, TestMember::start(2).await);
+    a.set_peers(&[&b]);
+    b.set_peers(&[&a]);
     a.connected(2).await;
     b.connected(1).await;
     (a, b)
 }
 
-async fn until(mut holds: impl FnMut() -> bool, what: &str) {
-    let deadline = Instant::now() + PATIENCE;
+async fn until(mut holds: impl FnMut() -> bool, description: &str) {
+    let deadline = Instant::now() + TIMEOUT;
     while !holds() {
-        assert!(Instant::now() < deadline, "waited in vain for {what}");
+        assert!(Instant::now() < deadline, "waited in vain for {description}");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 
 /// A stranger's connection, or a peer played by the test.
-struct Stranger(TcpStream);
+struct RawConnection(TcpStream);
 
-impl Stranger {
-    async fn connect(to: &Node) -> Self {
+impl RawConnection {
+    async fn connect(to: &TestMember) -> Self {
         Self(TcpStream::connect(to.address).await.unwrap())
     }
 
-    async fn greeting_as(to: &Node, id: u64, boot: u64) -> Self {
+    async fn greeting_as(to: &TestMember, id: u64, boot: u64) -> Self {
         let mut stranger = Self::connect(to).await;
         let mut bytes = frame::preamble(Lane::Messages).to_vec();
         frame::put(&mut bytes, frame::kind::HELLO, &hello(id, boot).encode());
@@ -196,20 +196,20 @@ impl Stranger {
 
     /// Waits until the other side closes the connection, and returns what it sent before.
     async fn until_closed(mut self) -> Vec<u8> {
-        let mut said = Vec::new();
+        let mut received = Vec::new();
         // A reset counts as an end, too.
-        let _ = tokio::time::timeout(PATIENCE, self.0.read_to_end(&mut said)).await.expect("it was not closed");
-        said
+        let _ = tokio::time::timeout(TIMEOUT, self.0.read_to_end(&mut received)).await.expect("it was not closed");
+        received
     }
 }
 
 #[tokio::test]
 async fn three_members_exchange_frames_in_order_on_both_lanes() {
-    let nodes = [Node::start(1).await, Node::start(2).await, Node::start(3).await];
+    let nodes = [TestMember::start(1).await, TestMember::start(2).await, TestMember::start(3).await];
     let [a, b, c] = &nodes;
-    a.knows(&[b, c]);
-    b.knows(&[a, c]);
-    c.knows(&[a, b]);
+    a.set_peers(&[b, c]);
+    b.set_peers(&[a, c]);
+    c.set_peers(&[a, b]);
     for from in &nodes {
         for to in nodes.iter().filter(|to| to.id != from.id) {
             from.connected(to.id).await;
@@ -223,10 +223,10 @@ async fn three_members_exchange_frames_in_order_on_both_lanes() {
         }
     }
     for to in &nodes {
-        until(|| to.owner.count(Lane::Messages) == 2000 && to.owner.count(Lane::Bulk) == 2000, "all frames").await;
+        until(|| to.driver.count(Lane::Messages) == 2000 && to.driver.count(Lane::Bulk) == 2000, "all frames").await;
         for from in nodes.iter().filter(|from| from.id != to.id) {
             for lane in [Lane::Messages, Lane::Bulk] {
-                for (n, frame) in to.owner.received(from.id, lane).iter().enumerate() {
+                for (n, frame) in to.driver.received(from.id, lane).iter().enumerate() {
                     assert_eq!(frame[..4], (n as u32).to_le_bytes());
                     assert_eq!(frame.len(), 4 + [0, 100, 20_000][n % 3]);
                     assert!(frame[4..].iter().all(|byte| *byte == n as u8));
@@ -234,36 +234,37 @@ async fn three_members_exchange_frames_in_order_on_both_lanes() {
             }
         }
         // Frames are counted after the write has returned.
-        until(|| to.peers.facts().links.iter().all(|link| link.messages.sent_frames == 1000), "the counts").await;
-        for link in to.peers.facts().links {
+        until(|| to.peers.stats().links.iter().all(|link| link.messages.sent_frames == 1000), "the counts").await;
+        for link in to.peers.stats().links {
             assert_eq!((link.messages.received_frames, link.bulk.received_frames), (1000, 1000));
             assert_eq!((link.messages.dropped_full, link.messages.dropped_down), (0, 0));
         }
     }
     assert!(!a.peers.send(MemberId(9), Lane::Messages, vec![1]), "no member has that id");
-    assert_eq!(a.peers.facts().dropped_unknown, 1);
+    assert_eq!(a.peers.stats().dropped_unknown, 1);
     for node in &nodes {
         node.peers.stop().await;
     }
 }
 
 #[tokio::test]
-async fn what_strangers_say_reaches_nobody() {
+async fn data_from_unidentified_connections_is_not_delivered() {
     let short = Duration::from_millis(50);
     // A silent connection, and a greeting that is never completed.
-    for (limits, bytes) in
-        [(Limits { silence: short, ..patient() }, ""), (Limits { handshake: short, ..patient() }, "T")]
-    {
-        let node = Node::start_with(1, "127.0.0.1:0", None, limits).await;
-        let mut stranger = Stranger::connect(&node).await;
+    for (limits, bytes) in [
+        (PeerLimits { silence: short, ..generous_limits() }, ""),
+        (PeerLimits { handshake: short, ..generous_limits() }, "T"),
+    ] {
+        let node = TestMember::start_with(1, "127.0.0.1:0", None, limits).await;
+        let mut stranger = RawConnection::connect(&node).await;
         stranger.write(bytes.as_bytes()).await;
         assert_eq!(stranger.until_closed().await, b"", "{bytes:?}");
-        assert!(lock(&node.owner.notes).is_empty());
+        assert!(lock(&node.driver.events).is_empty());
         node.peers.stop().await;
     }
-    let node = Node::start(1).await;
+    let node = TestMember::start(1).await;
     for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], b"TNRX\x01\0\0\0\0\0", b"TNRP\x01\0\x07\0", &[0; 100]] {
-        let mut stranger = Stranger::connect(&node).await;
+        let mut stranger = RawConnection::connect(&node).await;
         stranger.write(garbage).await;
         assert_eq!(stranger.until_closed().await, b"", "{garbage:?}");
     }
@@ -274,27 +275,27 @@ async fn what_strangers_say_reaches_nobody() {
     frame::put(&mut damaged, frame::kind::HELLO, &hello(2, 5).encode());
     *damaged.last_mut().unwrap() ^= 1;
     for bytes in [&long, &damaged] {
-        let mut stranger = Stranger::connect(&node).await;
+        let mut stranger = RawConnection::connect(&node).await;
         stranger.write(bytes).await;
         assert_eq!(stranger.until_closed().await, b"");
     }
     let mut none = frame::preamble(Lane::Messages).to_vec();
     frame::put(&mut none, frame::kind::HELLO, b"\0");
-    for (bytes, why) in [(&none[..], "cannot be read"), (b"TNRP\x02\0\0\0 a later version's hello", "version 1")] {
-        let mut stranger = Stranger::connect(&node).await;
+    for (bytes, reason) in [(&none[..], "cannot be read"), (b"TNRP\x02\0\0\0 a later version's hello", "version 1")] {
+        let mut stranger = RawConnection::connect(&node).await;
         stranger.write(bytes).await;
-        let said = frame::take(&mut stranger.until_closed().await[..].into(), frame::HELLO_MAX).unwrap().unwrap();
-        let refusal = PeerRefusal::decode(&said.1).unwrap();
-        assert!(said.0 == frame::kind::REFUSED && !refusal.fatal && refusal.why.contains(why), "{refusal:?}");
+        let received = frame::take(&mut stranger.until_closed().await[..].into(), frame::HELLO_MAX).unwrap().unwrap();
+        let refusal = PeerRefusal::decode(&received.1).unwrap();
+        assert!(received.0 == frame::kind::REFUSED && !refusal.fatal && refusal.reason.contains(reason), "{refusal:?}");
     }
-    assert!(lock(&node.owner.notes).is_empty());
-    until(|| node.peers.facts().inbound == 0, "all to be closed").await;
+    assert!(lock(&node.driver.events).is_empty());
+    until(|| node.peers.stats().inbound == 0, "all to be closed").await;
     node.peers.stop().await;
 }
 
 #[tokio::test]
-async fn a_peer_that_breaks_the_rules_is_hung_up_on() {
-    let node = Node::start(1).await;
+async fn a_peer_that_violates_the_protocol_is_disconnected() {
+    let node = TestMember::start(1).await;
     let mut wrong_sum = Vec::new();
     frame::put(&mut wrong_sum, frame::kind::MESSAGE, b"abc");
     wrong_sum[10] ^= 1;
@@ -303,17 +304,17 @@ async fn a_peer_that_breaks_the_rules_is_hung_up_on() {
     let mut unknown = Vec::new();
     frame::put(&mut unknown, 77, b"abc");
     for (boot, bytes) in [(1, wrong_sum), (2, oversize), (3, unknown)] {
-        let mut peer = Stranger::greeting_as(&node, 2, boot).await;
+        let mut peer = RawConnection::greeting_as(&node, 2, boot).await;
         let mut good = Vec::new();
         frame::put(&mut good, frame::kind::MESSAGE, b"good");
         peer.write(&good).await;
-        until(|| node.owner.count(Lane::Messages) == boot as usize, "the good frame").await;
+        until(|| node.driver.count(Lane::Messages) == boot as usize, "the good frame").await;
         peer.write(&bytes).await;
         assert_eq!(peer.until_closed().await, b"");
-        let closed = Note::Closed { member: 2, boot, left: 0 };
-        until(|| node.owner.has(|note| *note == closed), "the event of the end").await;
+        let closed = RecordedEvent::Closed { member: 2, boot, left: 0 };
+        until(|| node.driver.has(|note| *note == closed), "the event of the end").await;
     }
-    assert_eq!(node.owner.count(Lane::Messages), 3);
+    assert_eq!(node.driver.count(Lane::Messages), 3);
     node.peers.stop().await;
 }
 
@@ -325,83 +326,89 @@ async fn hold(to: SocketAddr) {
 }
 
 #[tokio::test]
-async fn silent_strangers_keep_no_member_out() {
+async fn silent_connections_lock_no_member_out() {
     // There are fewer places than strangers, and no timeout frees one, so some have to make room.
-    let limits = Limits { unknown_max: 20, ..patient() };
-    let node = Node::start_with(1, "127.0.0.1:0", None, limits).await;
-    let old = Stranger::greeting_as(&node, 2, 5).await;
+    let limits = PeerLimits { unidentified_max: 20, ..generous_limits() };
+    let node = TestMember::start_with(1, "127.0.0.1:0", None, limits).await;
+    let old = RawConnection::greeting_as(&node, 2, 5).await;
     let strangers: Vec<_> = (0..100).map(|_| tokio::spawn(hold(node.address))).collect();
-    until(|| node.peers.facts().inbound_excess > 40, "strangers to give way").await;
+    until(|| node.peers.stats().inbound_excess > 40, "strangers to give way").await;
     for id in 3..6 {
-        let member = Node::start(id).await;
-        member.knows(&[&node]);
+        let member = TestMember::start(id).await;
+        member.set_peers(&[&node]);
         member.connected(1).await;
         member.peers.stop().await;
     }
-    assert!(!node.owner.has(|note| matches!(note, Note::Closed { member: 2, .. })), "a known member is left alone");
+    assert!(
+        !node.driver.has(|note| matches!(note, RecordedEvent::Closed { member: 2, .. })),
+        "a known member is left alone"
+    );
     drop(old);
     strangers.iter().for_each(tokio::task::JoinHandle::abort);
     node.peers.stop().await;
 }
 
 #[tokio::test]
-async fn one_who_says_what_cannot_be_is_hung_up_on_and_may_come_again() {
-    let node = Node::start(1).await;
-    let liar = Stranger::greeting_as(&node, 2, 5).await;
-    let other = Stranger::greeting_as(&node, 3, 5).await;
-    node.peers.cut_off(MemberId(2), "it is nonsense");
-    assert_eq!(liar.until_closed().await, b"");
-    let _again = Stranger::greeting_as(&node, 2, 5).await;
-    assert!(!node.owner.has(|note| matches!(note, Note::Closed { member: 3, .. })));
+async fn a_peer_with_an_invalid_message_is_disconnected_and_may_reconnect() {
+    let node = TestMember::start(1).await;
+    let impostor = RawConnection::greeting_as(&node, 2, 5).await;
+    let other = RawConnection::greeting_as(&node, 3, 5).await;
+    node.peers.disconnect(MemberId(2), "it is nonsense");
+    assert_eq!(impostor.until_closed().await, b"");
+    let _again = RawConnection::greeting_as(&node, 2, 5).await;
+    assert!(!node.driver.has(|note| matches!(note, RecordedEvent::Closed { member: 3, .. })));
     drop(other);
     node.peers.stop().await;
 }
 
 #[tokio::test]
-async fn a_newer_connection_takes_the_place_of_one_that_hangs() {
-    let node = Node::start(1).await;
-    let hanging = Stranger::greeting_as(&node, 2, 5).await;
-    let _newer = Stranger::greeting_as(&node, 2, 6).await;
+async fn a_newer_connection_replaces_a_hanging_one() {
+    let node = TestMember::start(1).await;
+    let hanging = RawConnection::greeting_as(&node, 2, 5).await;
+    let _newer = RawConnection::greeting_as(&node, 2, 6).await;
     assert_eq!(hanging.until_closed().await, b"");
-    until(|| node.owner.has(|note| *note == Note::Closed { member: 2, boot: 5, left: 0 }), "the end of the older")
-        .await;
-    assert!(!node.owner.has(|note| matches!(note, Note::Closed { boot: 6, .. })));
+    until(
+        || node.driver.has(|note| *note == RecordedEvent::Closed { member: 2, boot: 5, left: 0 }),
+        "the end of the older",
+    )
+    .await;
+    assert!(!node.driver.has(|note| matches!(note, RecordedEvent::Closed { boot: 6, .. })));
     node.peers.stop().await;
 }
 
 #[tokio::test]
-async fn a_refusal_is_told_with_its_reason_by_acceptor_and_dialler() {
-    let (a, b) = (Node::start(1).await, Node::start(2).await);
-    let refusal = PeerRefusal { fatal: true, why: "it belongs to another cluster".to_owned() };
-    *lock(&b.owner.refuses) = Some(refusal.clone());
-    a.knows(&[&b]);
-    let refused = Note::Refused { by: 2, why: refusal.why.clone() };
-    until(|| a.owner.has(|note| *note == refused), "the acceptor's refusal").await;
-    until(|| a.link(2).trouble.contains("refused by it: it belongs to another cluster"), "the trouble").await;
-    assert!(!b.owner.has(|note| matches!(note, Note::Closed { .. })), "nothing was open");
+async fn acceptor_and_dialler_send_the_reason_for_a_refusal() {
+    let (a, b) = (TestMember::start(1).await, TestMember::start(2).await);
+    let refusal = PeerRefusal { fatal: true, reason: "it belongs to another cluster".to_owned() };
+    *lock(&b.driver.refuses) = Some(refusal.clone());
+    a.set_peers(&[&b]);
+    let refused = RecordedEvent::Refused { by: 2, reason: refusal.reason.clone() };
+    until(|| a.driver.has(|note| *note == refused), "the acceptor's refusal").await;
+    until(|| a.link(2).last_error.contains("refused by it: it belongs to another cluster"), "the trouble").await;
+    assert!(!b.driver.has(|note| matches!(note, RecordedEvent::Closed { .. })), "nothing was open");
     // Now the side that dials refuses.
-    a.knows(&[]);
-    lock(&a.owner.notes).clear();
-    b.knows(&[&a]);
-    until(|| a.owner.has(|note| *note == refused), "the dialler's refusal").await;
-    until(|| a.owner.has(|note| matches!(note, Note::Closed { member: 2, left: 0, .. })), "the end").await;
+    a.set_peers(&[]);
+    lock(&a.driver.events).clear();
+    b.set_peers(&[&a]);
+    until(|| a.driver.has(|note| *note == refused), "the dialler's refusal").await;
+    until(|| a.driver.has(|note| matches!(note, RecordedEvent::Closed { member: 2, left: 0, .. })), "the end").await;
     assert!(!b.link(1).is_connected);
     // Once the refusal is gone, they connect without a restart.
-    *lock(&b.owner.refuses) = None;
+    *lock(&b.driver.refuses) = None;
     b.connected(1).await;
     a.peers.stop().await;
     b.peers.stop().await;
 }
 
 #[tokio::test]
-async fn one_who_answers_under_anothers_address_is_not_talked_to() {
-    let (a, b) = (Node::start(1).await, Node::start(2).await);
+async fn the_wrong_member_at_an_address_gets_no_messages() {
+    let (a, b) = (TestMember::start(1).await, TestMember::start(2).await);
     a.peers.set_peers(vec![(MemberId(3), "n3".to_owned(), vec![b.address.to_string()])]);
-    until(|| a.link(3).trouble.contains("`n2` answers at "), "the trouble").await;
+    until(|| a.link(3).last_error.contains("`n2` responds at "), "the trouble").await;
     assert!(!a.send(&b, Lane::Messages, b"x"));
     // The address is corrected.
-    let c = Node::start(3).await;
-    a.knows(&[&c]);
+    let c = TestMember::start(3).await;
+    a.set_peers(&[&c]);
     a.connected(3).await;
     for node in [a, b, c] {
         node.peers.stop().await;
@@ -409,16 +416,17 @@ async fn one_who_answers_under_anothers_address_is_not_talked_to() {
 }
 
 #[tokio::test]
-async fn a_slow_owner_fills_a_bounded_queue_and_nobody_waits() {
-    let limits = Limits { queue_bytes: 4 << 20, bulk_window: 1 << 20, messages_window: 1 << 20, ..patient() };
-    let a = Node::start_with(1, "127.0.0.1:0", None, limits.clone()).await;
-    let b = Node::start_with(2, "127.0.0.1:0", None, limits).await;
-    a.knows(&[&b]);
+async fn a_slow_receiver_fills_a_bounded_queue_and_sends_never_block() {
+    let limits =
+        PeerLimits { queue_bytes: 4 << 20, bulk_window: 1 << 20, messages_window: 1 << 20, ..generous_limits() };
+    let a = TestMember::start_with(1, "127.0.0.1:0", None, limits.clone()).await;
+    let b = TestMember::start_with(2, "127.0.0.1:0", None, limits).await;
+    a.set_peers(&[&b]);
     a.connected(2).await;
-    for (lane, holds) in [(Lane::Messages, &b.owner.holds_messages), (Lane::Bulk, &b.owner.holds_bulk)] {
+    for (lane, holds) in [(Lane::Messages, &b.driver.holds_messages), (Lane::Bulk, &b.driver.holds_bulk)] {
         holds.store(true, Ordering::Relaxed);
         let mut sent = Vec::new();
-        let figures = || {
+        let stats = || {
             let link = a.link(2);
             if lane == Lane::Messages { link.messages } else { link.bulk }
         };
@@ -433,21 +441,21 @@ async fn a_slow_owner_fills_a_bounded_queue_and_nobody_waits() {
                     sent.push(n);
                 }
                 n += 1;
-                assert!(figures().queued_bytes <= 4 << 20);
-                figures().dropped_full >= 10
+                assert!(stats().queued_bytes <= 4 << 20);
+                stats().dropped_full >= 10
             },
             "the queue to overflow",
         )
         .await;
         assert!(a.send(&b, lane, &n.to_le_bytes()), "there is room for a heartbeat");
         sent.push(n);
-        assert!(b.owner.count(lane) < sent.len());
+        assert!(b.driver.count(lane) < sent.len());
         // The owner continues.
         holds.store(false, Ordering::Relaxed);
-        lock(&b.owner.held).clear();
-        until(|| b.owner.count(lane) == sent.len(), "the rest").await;
+        lock(&b.driver.held).clear();
+        until(|| b.driver.count(lane) == sent.len(), "the rest").await;
         let numbers =
-            b.owner.received(1, lane).into_iter().map(|frame| u32::from_le_bytes(*frame.first_chunk().unwrap()));
+            b.driver.received(1, lane).into_iter().map(|frame| u32::from_le_bytes(*frame.first_chunk().unwrap()));
         assert_eq!(numbers.collect::<Vec<_>>(), sent);
     }
     a.peers.stop().await;
@@ -458,23 +466,23 @@ async fn a_slow_owner_fills_a_bounded_queue_and_nobody_waits() {
 async fn bulk_does_not_delay_messages() {
     let (a, b) = pair().await;
     // If the owner does not take bulk frames, messages still arrive.
-    b.owner.holds_bulk.store(true, Ordering::Relaxed);
+    b.driver.holds_bulk.store(true, Ordering::Relaxed);
     until(|| !a.send(&b, Lane::Bulk, &[7; 1 << 20]), "a full bulk queue").await;
     let mut slowest = Duration::ZERO;
     let mut delays = Vec::new();
     for round in 1..=100 {
         if round == 50 {
             // Now bulk frames flow.
-            b.owner.holds_bulk.store(false, Ordering::Relaxed);
-            lock(&b.owner.held).clear();
+            b.driver.holds_bulk.store(false, Ordering::Relaxed);
+            lock(&b.driver.held).clear();
         }
         while round >= 50 && a.send(&b, Lane::Bulk, &[7; 1 << 20]) {}
         let begun = Instant::now();
         assert!(a.send(&b, Lane::Messages, b"heartbeat"));
-        until(|| b.owner.count(Lane::Messages) == round, "the heartbeat").await;
+        until(|| b.driver.count(Lane::Messages) == round, "the heartbeat").await;
         slowest = slowest.max(begun.elapsed());
         delays.push(begun.elapsed());
-        lock(&b.owner.received).retain(|(_, lane, _)| *lane == Lane::Messages);
+        lock(&b.driver.received).retain(|(_, lane, _)| *lane == Lane::Messages);
     }
     delays.sort();
     println!("a message beside bulk: median {:?}, slowest {slowest:?}", delays[delays.len() / 2]);
@@ -490,15 +498,15 @@ async fn bulk_does_not_delay_messages() {
 /// does.
 struct Process {
     runtime: tokio::runtime::Runtime,
-    node: Node,
+    node: TestMember,
 }
 
 impl Process {
     async fn start(id: u64, boot: u64, listen: String) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let starting = async move {
-            let node = Node::start_with(id, &listen, None, patient()).await;
-            lock(&node.owner.hello).boot = boot;
+            let node = TestMember::start_with(id, &listen, None, generous_limits()).await;
+            lock(&node.driver.hello).boot = boot;
             node
         };
         let node = runtime.spawn(starting).await.unwrap();
@@ -512,14 +520,14 @@ impl Process {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_end_of_a_process_is_told_at_once_and_its_return_is_noticed() {
-    let a = Node::start(1).await;
+async fn a_process_exit_is_reported_at_once_and_its_restart_is_noticed() {
+    let a = TestMember::start(1).await;
     let (listen, _reserved) = reserve();
     let mut delays = Vec::new();
     for boot in 1..=5 {
         let b = Process::start(2, boot, listen.clone()).await;
-        a.knows(&[&b.node]);
-        b.node.knows(&[&a]);
+        a.set_peers(&[&b.node]);
+        b.node.set_peers(&[&a]);
         let begun = Instant::now();
         a.connected(2).await;
         b.node.connected(1).await;
@@ -527,16 +535,16 @@ async fn the_end_of_a_process_is_told_at_once_and_its_return_is_noticed() {
             // The address is dialled again, although nothing announced the return.
             println!("back after {:?}", begun.elapsed());
         }
-        until(|| a.send(&b.node, Lane::Messages, b"hello") && b.node.owner.count(Lane::Messages) > 0, "a message")
+        until(|| a.send(&b.node, Lane::Messages, b"hello") && b.node.driver.count(Lane::Messages) > 0, "a message")
             .await;
-        lock(&a.owner.notes).clear();
+        lock(&a.driver.events).clear();
         let begun = Instant::now();
         b.kill().await;
-        let last = Note::Closed { member: 2, boot, left: 0 };
-        until(|| a.owner.has(|note| *note == last), "the end").await;
-        let notes = lock(&a.owner.notes);
-        let ends: Vec<_> = notes.iter().filter(|(note, _)| matches!(note, Note::Closed { .. })).collect();
-        assert_eq!(ends[0].0, Note::Closed { member: 2, boot, left: 1 });
+        let last = RecordedEvent::Closed { member: 2, boot, left: 0 };
+        until(|| a.driver.has(|note| *note == last), "the end").await;
+        let events = lock(&a.driver.events);
+        let ends: Vec<_> = events.iter().filter(|(note, _)| matches!(note, RecordedEvent::Closed { .. })).collect();
+        assert_eq!(ends[0].0, RecordedEvent::Closed { member: 2, boot, left: 1 });
         assert_eq!(ends[1].0, last);
         delays.push(ends[1].1 - begun);
     }
@@ -551,30 +559,30 @@ async fn the_end_of_a_process_is_told_at_once_and_its_return_is_noticed() {
 
 #[tokio::test]
 async fn an_idle_bulk_connection_is_closed_and_made_again() {
-    let limits = Limits { bulk_idle: Duration::from_millis(50), ..patient() };
-    let a = Node::start_with(1, "127.0.0.1:0", None, limits).await;
-    let b = Node::start(2).await;
-    a.knows(&[&b]);
+    let limits = PeerLimits { bulk_idle: Duration::from_millis(50), ..generous_limits() };
+    let a = TestMember::start_with(1, "127.0.0.1:0", None, limits).await;
+    let b = TestMember::start(2).await;
+    a.set_peers(&[&b]);
     a.connected(2).await;
-    assert_eq!(b.peers.facts().inbound, 1, "nothing to send, no connection for bulk");
+    assert_eq!(b.peers.stats().inbound, 1, "nothing to send, no connection for bulk");
     for round in 1..=3 {
         assert!(a.send(&b, Lane::Bulk, b"piece"));
-        until(|| b.owner.count(Lane::Bulk) == round, "the piece").await;
-        until(|| b.peers.facts().inbound == 1, "the idle connection to be closed").await;
+        until(|| b.driver.count(Lane::Bulk) == round, "the piece").await;
+        until(|| b.peers.stats().inbound == 1, "the idle connection to be closed").await;
         assert_eq!(a.link(2).bulk.connects, round as u64);
     }
-    assert!(!b.owner.has(|note| matches!(note, Note::Closed { .. })), "the peer is still there");
+    assert!(!b.driver.has(|note| matches!(note, RecordedEvent::Closed { .. })), "the peer is still there");
     a.peers.stop().await;
     b.peers.stop().await;
 }
 
 #[tokio::test]
-async fn members_that_are_named_no_more_are_cut_off() {
+async fn removed_members_are_disconnected() {
     let (a, b) = pair().await;
-    a.knows(&[]);
+    a.set_peers(&[]);
     for (node, other) in [(&a, 2), (&b, 1)] {
-        let last = Note::Closed { member: other, boot: 100 + other, left: 0 };
-        until(|| node.owner.has(|note| *note == last), "the end").await;
+        let last = RecordedEvent::Closed { member: other, boot: 100 + other, left: 0 };
+        until(|| node.driver.has(|note| *note == last), "the end").await;
     }
     assert!(!a.send(&b, Lane::Messages, b"x"));
     a.peers.stop().await;
@@ -582,16 +590,16 @@ async fn members_that_are_named_no_more_are_cut_off() {
 }
 
 #[tokio::test]
-async fn what_was_queued_before_a_stop_still_leaves() {
+async fn queued_messages_are_sent_before_a_stop() {
     let (listen, _reserved) = reserve();
-    let (a, b) = (Node::start(1).await, Node::start_with(2, &listen, None, patient()).await);
-    a.knows(&[&b]);
+    let (a, b) = (TestMember::start(1).await, TestMember::start_with(2, &listen, None, generous_limits()).await);
+    a.set_peers(&[&b]);
     a.connected(2).await;
     for n in 0..1000u32 {
         a.send(&b, Lane::Messages, &n.to_le_bytes());
     }
     a.peers.stop().await;
-    until(|| b.owner.count(Lane::Messages) == 1000, "all frames").await;
+    until(|| b.driver.count(Lane::Messages) == 1000, "all frames").await;
     b.peers.stop().await;
     assert!(TcpStream::connect(b.address).await.is_err(), "the port is closed");
 }
@@ -602,12 +610,12 @@ mod tls {
     use super::*;
     use crate::config::TlsFiles;
 
-    struct Authority {
+    struct TestAuthority {
         issuer: rcgen::Issuer<'static, rcgen::KeyPair>,
         pem: String,
     }
 
-    impl Authority {
+    impl TestAuthority {
         fn new() -> Self {
             let key = rcgen::KeyPair::generate().unwrap();
             let mut params = rcgen::CertificateParams::new(Vec::<String>::new()).unwrap();
@@ -634,70 +642,77 @@ mod tls {
             files
         }
 
-        async fn node(&self, id: u64, host: &str) -> Node {
+        async fn node(&self, id: u64, host: &str) -> TestMember {
             let directory = tempfile::tempdir().unwrap();
             let tls = PeerTls::load(self.files(directory.path(), host)).unwrap();
-            Node::start_with(id, "127.0.0.1:0", Some(tls.into()), patient()).await
+            TestMember::start_with(id, "127.0.0.1:0", Some(tls.into()), generous_limits()).await
         }
     }
 
     #[tokio::test]
     async fn members_of_one_authority_talk() {
-        let authority = Authority::new();
+        let authority = TestAuthority::new();
         let (a, b) = (authority.node(1, "127.0.0.1").await, authority.node(2, "127.0.0.1").await);
-        a.knows(&[&b]);
-        b.knows(&[&a]);
+        a.set_peers(&[&b]);
+        b.set_peers(&[&a]);
         a.connected(2).await;
         b.connected(1).await;
         for n in 0..100u32 {
             a.send(&b, Lane::Messages, &n.to_le_bytes());
             a.send(&b, Lane::Bulk, &vec![n as u8; 200_000]);
         }
-        until(|| b.owner.count(Lane::Messages) == 100 && b.owner.count(Lane::Bulk) == 100, "all frames").await;
-        assert!(b.owner.received(1, Lane::Bulk).iter().enumerate().all(|(n, frame)| frame[199_999] == n as u8));
+        until(|| b.driver.count(Lane::Messages) == 100 && b.driver.count(Lane::Bulk) == 100, "all frames").await;
+        assert!(b.driver.received(1, Lane::Bulk).iter().enumerate().all(|(n, frame)| frame[199_999] == n as u8));
         // An orderly end of TLS counts, too.
         b.peers.stop().await;
-        let last = Note::Closed { member: 2, boot: 102, left: 0 };
-        until(|| a.owner.has(|note| *note == last), "the end").await;
+        let last = RecordedEvent::Closed { member: 2, boot: 102, left: 0 };
+        until(|| a.driver.has(|note| *note == last), "the end").await;
         a.peers.stop().await;
     }
 
     /// `a` dials `b` and cannot connect.
-    async fn is_in_trouble(a: Node, b: Node, words: &str) {
-        a.knows(&[&b]);
-        until(|| a.link(2).trouble.contains(words), words).await;
-        assert!(lock(&b.owner.notes).is_empty(), "{:?}", lock(&b.owner.notes));
-        assert!(!a.owner.has(|note| matches!(note, Note::Greeted { .. } | Note::Closed { .. })));
+    async fn assert_cannot_connect(a: TestMember, b: TestMember, words: &str) {
+        a.set_peers(&[&b]);
+        until(|| a.link(2).last_error.contains(words), words).await;
+        assert!(lock(&b.driver.events).is_empty(), "{:?}", lock(&b.driver.events));
+        assert!(!a.driver.has(|note| matches!(note, RecordedEvent::Greeted { .. } | RecordedEvent::Closed { .. })));
         a.peers.stop().await;
         b.peers.stop().await;
     }
 
     #[tokio::test]
-    async fn strangers_to_the_authority_are_kept_out() {
-        let (ours, theirs) = (Authority::new(), Authority::new());
-        is_in_trouble(theirs.node(1, "127.0.0.1").await, ours.node(2, "127.0.0.1").await, "not from the same CA").await;
+    async fn certificates_of_another_authority_are_refused() {
+        let (ours, theirs) = (TestAuthority::new(), TestAuthority::new());
+        assert_cannot_connect(
+            theirs.node(1, "127.0.0.1").await,
+            ours.node(2, "127.0.0.1").await,
+            "not from the same CA",
+        )
+        .await;
         let elsewhere = ours.node(2, "elsewhere.example").await;
-        is_in_trouble(ours.node(1, "127.0.0.1").await, elsewhere, "not valid for name").await;
-        is_in_trouble(Node::start(1).await, ours.node(2, "127.0.0.1").await, "members speak TLS here").await;
-        is_in_trouble(ours.node(1, "127.0.0.1").await, Node::start(2).await, "it speaks plain text").await;
+        assert_cannot_connect(ours.node(1, "127.0.0.1").await, elsewhere, "not valid for name").await;
+        assert_cannot_connect(TestMember::start(1).await, ours.node(2, "127.0.0.1").await, "members speak TLS here")
+            .await;
+        assert_cannot_connect(ours.node(1, "127.0.0.1").await, TestMember::start(2).await, "it speaks plain text")
+            .await;
     }
 
     #[tokio::test]
     async fn a_client_of_another_authority_that_trusts_ours_is_kept_out() {
-        let (ours, theirs) = (Authority::new(), Authority::new());
+        let (ours, theirs) = (TestAuthority::new(), TestAuthority::new());
         let directory = tempfile::tempdir().unwrap();
         let mut files = theirs.files(directory.path(), "127.0.0.1");
         files.ca = directory.path().join("ours");
         std::fs::write(&files.ca, &ours.pem).unwrap();
         let tls = PeerTls::load(files).unwrap();
-        let a = Node::start_with(1, "127.0.0.1:0", Some(tls.into()), patient()).await;
-        is_in_trouble(a, ours.node(2, "127.0.0.1").await, "the TLS handshake failed").await;
+        let a = TestMember::start_with(1, "127.0.0.1:0", Some(tls.into()), generous_limits()).await;
+        assert_cannot_connect(a, ours.node(2, "127.0.0.1").await, "the TLS handshake failed").await;
     }
 
     #[test]
     fn certificates_follow_their_files() {
         let directory = tempfile::tempdir().unwrap();
-        let authority = Authority::new();
+        let authority = TestAuthority::new();
         let tls = PeerTls::load(authority.files(directory.path(), "127.0.0.1")).unwrap();
         let first = tls.configs();
         assert!(Arc::ptr_eq(&first.dial, &tls.configs().dial), "nothing has changed");
@@ -728,107 +743,108 @@ mod secret {
     use crate::peers::join_token::{self, JoinToken};
 
     /// The directory must outlive the node, which reloads the file.
-    async fn node(id: u64, secrets: &Secrets, life: Duration) -> (Node, tempfile::TempDir) {
+    async fn node(id: u64, secrets: &Secrets, life: Duration) -> (TestMember, tempfile::TempDir) {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("secret");
         std::fs::write(&file, secrets.to_text()).unwrap();
         let tls = PeerTls::of_secret(file, MemberId(id), life).unwrap();
-        (Node::start_with(id, "127.0.0.1:0", Some(tls.into()), patient()).await, directory)
+        (TestMember::start_with(id, "127.0.0.1:0", Some(tls.into()), generous_limits()).await, directory)
     }
 
-    async fn troubled(node: &Node, with: u64, words: &str) {
-        until(|| node.link(with).trouble.contains(words), words).await;
+    async fn wait_for_error(node: &TestMember, with: u64, words: &str) {
+        until(|| node.link(with).last_error.contains(words), words).await;
     }
 
     #[tokio::test]
     async fn one_secret_is_all_that_members_need() {
-        let secrets = Secrets::draw().unwrap();
+        let secrets = Secrets::generate().unwrap();
         let ((a, _a), (b, _b)) = (node(1, &secrets, HOUR).await, node(2, &secrets, HOUR).await);
-        a.knows(&[&b]);
-        b.knows(&[&a]);
+        a.set_peers(&[&b]);
+        b.set_peers(&[&a]);
         a.connected(2).await;
         b.connected(1).await;
         assert!(a.send(&b, Lane::Messages, b"hello"));
-        until(|| b.owner.count(Lane::Messages) == 1, "the frame").await;
+        until(|| b.driver.count(Lane::Messages) == 1, "the frame").await;
         // One member pretends to be another.
-        let (liar, _liar) = node(3, &secrets, HOUR).await;
-        *lock(&liar.owner.hello) = hello(2, 77);
-        liar.knows(&[&a]);
-        troubled(&liar, 1, "the certificate of another member").await;
-        assert!(!a.owner.has(|note| matches!(note, Note::Greeted { boot: 77, .. })));
-        for node in [a, b, liar] {
+        let (impostor, _impostor_dir) = node(3, &secrets, HOUR).await;
+        *lock(&impostor.driver.hello) = hello(2, 77);
+        impostor.set_peers(&[&a]);
+        wait_for_error(&impostor, 1, "the certificate of another member").await;
+        assert!(!a.driver.has(|note| matches!(note, RecordedEvent::Greeted { boot: 77, .. })));
+        for node in [a, b, impostor] {
             node.peers.stop().await;
         }
     }
 
     #[tokio::test]
-    async fn another_secret_none_and_a_wrong_clock_are_told_by_their_names() {
-        let secrets = Secrets::draw().unwrap();
+    async fn errors_name_a_wrong_secret_a_missing_secret_and_a_wrong_clock() {
+        let secrets = Secrets::generate().unwrap();
         let (a, _a) = node(1, &secrets, HOUR).await;
-        let (b, _b) = node(2, &Secrets::draw().unwrap(), HOUR).await;
-        let plain = Node::start(3).await;
-        a.knows(&[&b, &plain]);
-        plain.knows(&[&a]);
-        b.knows(&[&a]);
-        troubled(&a, 2, "it has another secret").await;
-        troubled(&b, 1, "it has another secret").await;
-        troubled(&a, 3, "it speaks plain text").await;
-        troubled(&plain, 1, "members speak TLS here").await;
+        let (b, _b) = node(2, &Secrets::generate().unwrap(), HOUR).await;
+        let plain = TestMember::start(3).await;
+        a.set_peers(&[&b, &plain]);
+        plain.set_peers(&[&a]);
+        b.set_peers(&[&a]);
+        wait_for_error(&a, 2, "it has another secret").await;
+        wait_for_error(&b, 1, "it has another secret").await;
+        wait_for_error(&a, 3, "it speaks plain text").await;
+        wait_for_error(&plain, 1, "members speak TLS here").await;
         // The side that accepts knows the reason, too.
-        let was_logged =
-            |node: &Node, words: &str| lock(&node.peers.shared.logged).keys().any(|(_, why)| why.contains(words));
+        let was_logged = |node: &TestMember, words: &str| {
+            lock(&node.peers.shared.logged).keys().any(|(_, reason)| reason.contains(words))
+        };
         until(|| was_logged(&a, "it has another secret"), "a log line of the acceptor").await;
         until(|| was_logged(&a, "this connection is plain text"), "a log line about plain text").await;
         until(|| was_logged(&plain, "it speaks TLS"), "a log line about TLS").await;
         for node in [a, b, plain] {
-            assert!(!node.owner.has(|note| matches!(note, Note::Greeted { .. })));
+            assert!(!node.driver.has(|note| matches!(note, RecordedEvent::Greeted { .. })));
             node.peers.stop().await;
         }
     }
 
     #[tokio::test]
-    async fn a_group_moves_over_to_tls_one_by_one() {
-        let secrets = Secrets::draw().unwrap();
+    async fn a_cluster_migrates_to_tls_one_member_at_a_time() {
+        let secrets = Secrets::generate().unwrap();
         let directory = tempfile::tempdir().unwrap();
         let file = |name: &str| directory.path().join(name);
         std::fs::write(file("secret"), secrets.to_text()).unwrap();
         std::fs::write(file("moving"), "").unwrap();
         let tls = PeerTls::of_secret(file("secret"), MemberId(1), HOUR).unwrap();
-        let tls = Arc::new(tls.moving_over(file("moving"), file("ended")));
-        let moving = Node::start_with(1, "127.0.0.1:0", Some(tls), patient()).await;
+        let tls = Arc::new(tls.with_migration(file("moving"), file("ended")));
+        let moving = TestMember::start_with(1, "127.0.0.1:0", Some(tls), generous_limits()).await;
         let (with, _with) = node(2, &secrets, HOUR).await;
-        let without = Node::start(3).await;
+        let without = TestMember::start(3).await;
         for (node, others) in [(&moving, [&with, &without]), (&with, [&moving, &without]), (&without, [&moving, &with])]
         {
-            node.knows(&others);
+            node.set_peers(&others);
         }
         moving.connected(2).await;
         moving.connected(3).await;
         with.connected(1).await;
         without.connected(1).await;
         // Two members that do not switch still refuse each other.
-        troubled(&with, 3, "it speaks plain text").await;
+        wait_for_error(&with, 3, "it speaks plain text").await;
         std::fs::write(file("ended"), "").unwrap();
-        moving.knows(&[]);
-        without.knows(&[]);
-        moving.knows(&[&with, &without]);
-        without.knows(&[&moving]);
+        moving.set_peers(&[]);
+        without.set_peers(&[]);
+        moving.set_peers(&[&with, &without]);
+        without.set_peers(&[&moving]);
         moving.connected(2).await;
-        troubled(&moving, 3, "it speaks plain text").await;
-        troubled(&without, 1, "members speak TLS here").await;
+        wait_for_error(&moving, 3, "it speaks plain text").await;
+        wait_for_error(&without, 1, "members speak TLS here").await;
         for node in [moving, with, without] {
             node.peers.stop().await;
         }
     }
 
     #[tokio::test]
-    async fn certificates_are_made_anew_before_they_end() {
-        let secrets = Secrets::draw().unwrap();
+    async fn certificates_are_renewed_before_they_expire() {
+        let secrets = Secrets::generate().unwrap();
         let life = Duration::from_secs(2);
         let ((a, _a), (b, _b)) = (node(1, &secrets, life).await, node(2, &secrets, HOUR).await);
         let old = a.peers.shared.tls.as_ref().unwrap().configs();
         let last_second = unix_ms() / 1000 + life.as_secs();
-        a.knows(&[&b]);
+        a.set_peers(&[&b]);
         a.connected(2).await;
         until(|| unix_ms() / 1000 > last_second, "the end of the certificate").await;
         // The old certificate has expired, and both sides get the reason.
@@ -838,13 +854,14 @@ mod secret {
         let refused = stream.read(&mut [0; 1]).await.unwrap_err();
         let tls = a.peers.shared.tls.as_ref().unwrap();
         assert!(tls.explain(&refused).contains("is not valid by its clock"), "{refused}");
-        let was_logged =
-            || lock(&b.peers.shared.logged).keys().any(|(_, why)| why.contains("not valid by this member's clock"));
+        let was_logged = || {
+            lock(&b.peers.shared.logged).keys().any(|(_, reason)| reason.contains("not valid by this member's clock"))
+        };
         until(was_logged, "a log line of the acceptor").await;
-        a.knows(&[]);
-        a.knows(&[&b]);
+        a.set_peers(&[]);
+        a.set_peers(&[&b]);
         a.connected(2).await;
-        b.knows(&[&a]);
+        b.set_peers(&[&a]);
         b.connected(1).await;
         a.peers.stop().await;
         b.peers.stop().await;
@@ -852,9 +869,9 @@ mod secret {
 
     #[tokio::test]
     async fn a_secret_is_changed_while_members_run() {
-        let old = Secrets::draw().unwrap();
+        let old = Secrets::generate().unwrap();
         let ((a, in_a), (b, in_b)) = (node(1, &old, HOUR).await, node(2, &old, HOUR).await);
-        let new = Secrets::draw().unwrap();
+        let new = Secrets::generate().unwrap();
         let set = |directory: &tempfile::TempDir, text: String, second| {
             let file = directory.path().join("secret");
             std::fs::write(&file, text).unwrap();
@@ -865,14 +882,14 @@ mod secret {
             for directory in [&in_a, &in_b] {
                 set(directory, order.map(Secrets::to_text).concat(), second);
                 // It also works at every moment in between.
-                a.knows(&[]);
-                a.knows(&[&b]);
+                a.set_peers(&[]);
+                a.set_peers(&[&b]);
                 a.connected(2).await;
             }
         }
         let (late, _late) = node(3, &old, HOUR).await;
-        late.knows(&[&a]);
-        troubled(&late, 1, "it has another secret").await;
+        late.set_peers(&[&a]);
+        wait_for_error(&late, 1, "it has another secret").await;
         for node in [a, b, late] {
             node.peers.stop().await;
         }
@@ -896,7 +913,7 @@ mod secret {
     }
 
     /// Joins with the help of `at`, or returns the reason for the refusal.
-    async fn join(at: &Node, secrets: &Secrets, member: u64, secret: [u8; 16]) -> Result<Secrets, String> {
+    async fn join(at: &TestMember, secrets: &Secrets, member: u64, secret: [u8; 16]) -> Result<Secrets, String> {
         let token = JoinToken {
             cluster_token: "t".to_owned(),
             member: MemberId(member),
@@ -908,34 +925,34 @@ mod secret {
             tls: false,
             authority: Some(Authority::of(secrets.first()).unwrap().key),
         };
-        let why = Mutex::new(String::new());
+        let reason = Mutex::new(String::new());
         let send_event = |event| {
             if let PeerEvent::Refused { refusal, .. } = event {
-                *lock(&why) = refusal.why;
+                *lock(&reason) = refusal.reason;
             }
         };
-        let joined = tokio::time::timeout(PATIENCE, fetch_secrets(&token, &send_event)).await.expect("no response");
-        joined.ok_or_else(|| lock(&why).clone())
+        let joined = tokio::time::timeout(TIMEOUT, fetch_secrets(&token, &send_event)).await.expect("no response");
+        joined.ok_or_else(|| lock(&reason).clone())
     }
 
     #[tokio::test]
     async fn a_token_gives_the_secret_once_and_for_a_day() {
-        let secrets = Secrets::draw().unwrap();
+        let secrets = Secrets::generate().unwrap();
         let (a, _a) = node(1, &secrets, HOUR).await;
         let secret_of = |until: [u8; 4]| {
             let mut secret = [7; 16];
             secret[..4].copy_from_slice(&until);
             secret
         };
-        let (good, old) = (secret_of(join_token::until(unix_ms())), secret_of([0, 0, 0, 9]));
-        let invited = secrets.first().invitation(MemberId(5), join_token::end_of(&good));
+        let (good, old) = (secret_of(join_token::expiry_from_now(unix_ms())), secret_of([0, 0, 0, 9]));
+        let invited = secrets.first().invitation(MemberId(5), join_token::expiry_of(&good));
         let come = MemberRecord { storage: [1; 16], ..record(4, join_digest(&good)) };
         let gone = MemberRecord { role: MemberRole::Removed, ..record(6, join_digest(&good)) };
-        *lock(&a.owner.records) =
+        *lock(&a.driver.records) =
             vec![record(2, join_digest(&good)), record(3, join_digest(&old)), come, record(5, [0; 32]), gone];
         assert_eq!(join(&a, &secrets, 2, good).await.unwrap(), secrets);
         assert_eq!(join(&a, &secrets, 5, invited).await.unwrap(), secrets, "added through the etcd API");
-        for (member, secret, why) in [
+        for (member, secret, reason) in [
             (2, old, "is wrong or outdated"),
             (3, old, "has expired"),
             (4, good, "was used already"),
@@ -944,20 +961,20 @@ mod secret {
             (6, good, "was removed"),
         ] {
             let refusal = join(&a, &secrets, member, secret).await.unwrap_err();
-            assert!(refusal.contains(why), "{member}: {refusal}");
+            assert!(refusal.contains(reason), "{member}: {refusal}");
         }
         // Without a certificate, nothing but joining is possible.
         let stream = TcpStream::connect(a.address).await.unwrap();
         let name = authority::MEMBER_NAME.try_into().unwrap();
-        let config = crate::peers::tls::joining(&[Authority::of(secrets.first()).unwrap().key]).unwrap();
+        let config = crate::peers::tls::join_config(&[Authority::of(secrets.first()).unwrap().key]).unwrap();
         let mut stream = tokio_rustls::TlsConnector::from(config).connect(name, stream).await.unwrap();
         let mut bytes = frame::preamble(Lane::Messages).to_vec();
         frame::put(&mut bytes, frame::kind::HELLO, &hello(2, 5).encode());
         stream.write_all(&bytes).await.unwrap();
-        let mut said = Vec::new();
-        let _ = stream.read_to_end(&mut said).await;
-        assert!(String::from_utf8_lossy(&said).contains("it shows no certificate"), "{said:?}");
-        assert!(!a.owner.has(|note| matches!(note, Note::Greeted { .. })));
+        let mut received = Vec::new();
+        let _ = stream.read_to_end(&mut received).await;
+        assert!(String::from_utf8_lossy(&received).contains("it shows no certificate"), "{received:?}");
+        assert!(!a.driver.has(|note| matches!(note, RecordedEvent::Greeted { .. })));
         a.peers.stop().await;
     }
 }

@@ -34,50 +34,50 @@ use tokio_rustls::rustls::{
 };
 
 use crate::certs::authority::{self, Authority, AuthorityKey, Secrets};
-use crate::certs::{self, Callers, Revoked};
+use crate::certs::{self, ClientVerifier, RevocationList};
 use crate::clock::unix_ms;
 use crate::config::TlsFiles;
 use crate::lock;
 
 /// A certificate is valid for this time before and after it was made, so clocks may differ by as
 /// much.
-pub(crate) const LIFE: Duration = Duration::from_secs(24 * 3600);
+pub(crate) const CERT_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 /// The fatal alert `insufficient_security`. A member that speaks plain text answers TLS with it, so
 /// that both sides know the reason.
-pub(super) const PLAIN_HERE: &[u8] = &[0x15, 3, 3, 0, 2, 2, 71];
+pub(super) const PLAIN_TEXT_ALERT: &[u8] = &[0x15, 3, 3, 0, 2, 2, 71];
 
 #[derive(Debug)]
-enum Source {
+enum CertSource {
     Files(TlsFiles),
     /// The file contains the secrets of the cluster.
     Secret {
         file: PathBuf,
         member: MemberId,
-        life: Duration,
+        lifetime: Duration,
     },
 }
 
 /// The certificates in use. They are reloaded when their files change.
 #[derive(Debug)]
 pub(crate) struct PeerTls {
-    source: Source,
+    source: CertSource,
     /// Members without TLS are accepted while the first file exists and the second does not.
-    moving: Option<(PathBuf, PathBuf)>,
-    current: Mutex<Loaded>,
+    migration: Option<(PathBuf, PathBuf)>,
+    current: Mutex<LoadedCerts>,
 }
 
 #[derive(Debug)]
-struct Loaded {
+struct LoadedCerts {
     stamps: Vec<Option<SystemTime>>,
     /// `None` with files of the operator.
     secrets: Option<Secrets>,
     /// When the certificate was made, since 1970.
-    made: Duration,
-    configs: Configs,
+    issued_at: Duration,
+    configs: TlsConfigs,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Configs {
+pub(super) struct TlsConfigs {
     pub(super) accept: Arc<ServerConfig>,
     pub(super) dial: Arc<ClientConfig>,
 }
@@ -111,58 +111,58 @@ impl PeerIdentity {
 impl PeerTls {
     /// The error is a message for the operator.
     pub(crate) fn load(files: TlsFiles) -> Result<Self, String> {
-        Self::new(Source::Files(files))
+        Self::new(CertSource::Files(files))
     }
 
     /// Uses the secrets in `file`.
-    pub(crate) fn of_secret(file: PathBuf, member: MemberId, life: Duration) -> Result<Self, String> {
-        Self::new(Source::Secret { file, member, life })
+    pub(crate) fn of_secret(file: PathBuf, member: MemberId, lifetime: Duration) -> Result<Self, String> {
+        Self::new(CertSource::Secret { file, member, lifetime })
     }
 
-    fn new(source: Source) -> Result<Self, String> {
-        let (stamps, secrets, made) = (source.stamps(), source.secrets()?, since_1970());
-        let configs = source.configs(secrets.as_ref(), made)?;
-        Ok(Self { source, moving: None, current: Mutex::new(Loaded { stamps, secrets, made, configs }) })
+    fn new(source: CertSource) -> Result<Self, String> {
+        let (stamps, secrets, issued_at) = (source.stamps(), source.secrets()?, since_1970());
+        let configs = source.configs(secrets.as_ref(), issued_at)?;
+        Ok(Self { source, migration: None, current: Mutex::new(LoadedCerts { stamps, secrets, issued_at, configs }) })
     }
 
     /// For a member of a cluster that has not used TLS before.
-    pub(crate) fn moving_over(self, while_there: PathBuf, until_there: PathBuf) -> Self {
-        Self { moving: Some((while_there, until_there)), ..self }
+    pub(crate) fn with_migration(self, start_file: PathBuf, end_file: PathBuf) -> Self {
+        Self { migration: Some((start_file, end_file)), ..self }
     }
 
     /// True if members may also speak plain text.
-    pub(crate) fn takes_plain_text(&self) -> bool {
-        self.moving.as_ref().is_some_and(|(while_there, until_there)| while_there.exists() && !until_there.exists())
+    pub(crate) fn accepts_plain_text(&self) -> bool {
+        self.migration.as_ref().is_some_and(|(start_file, end_file)| start_file.exists() && !end_file.exists())
     }
 
     /// The settings for a new connection. Reloads changed files, and renews an old certificate.
-    pub(super) fn configs(&self) -> Configs {
+    pub(super) fn configs(&self) -> TlsConfigs {
         let mut current = lock(&self.current);
         let (stamps, now) = (self.source.stamps(), since_1970());
         let has_changed = stamps != current.stamps;
         // A clock that was corrected also makes the certificate too old.
         let is_old = match self.source {
-            Source::Files(_) => false,
-            Source::Secret { life, .. } => now.abs_diff(current.made) >= life / 3,
+            CertSource::Files(_) => false,
+            CertSource::Secret { lifetime, .. } => now.abs_diff(current.issued_at) >= lifetime / 3,
         };
         if !has_changed && !is_old {
             return current.configs.clone();
         }
         // Even if the new files cannot be used: they are tried again after their next change.
         current.stamps = stamps;
-        let mut trouble = None;
+        let mut failure = None;
         if has_changed {
             match self.source.secrets() {
                 Ok(secrets) => current.secrets = secrets,
-                Err(why) => trouble = Some(why),
+                Err(reason) => failure = Some(reason),
             }
         }
         match self.source.configs(current.secrets.as_ref(), now) {
-            Ok(configs) => (current.configs, current.made) = (configs, now),
-            Err(why) => trouble = Some(why),
+            Ok(configs) => (current.configs, current.issued_at) = (configs, now),
+            Err(reason) => failure = Some(reason),
         }
-        match trouble {
-            Some(why) => tracing::error!(why, "the changed TLS files for members cannot be used"),
+        match failure {
+            Some(reason) => tracing::error!(reason, "the changed TLS files for members cannot be used"),
             None if has_changed => tracing::info!("the changed TLS files for members are in use"),
             None => tracing::debug!("this member has a new certificate"),
         }
@@ -179,8 +179,8 @@ impl PeerTls {
     /// The name that the certificate of a member at this address must have.
     pub(super) fn name_at(&self, address: &str) -> Option<ServerName<'static>> {
         let host = match self.source {
-            Source::Files(_) => host_of(address),
-            Source::Secret { .. } => authority::MEMBER_NAME,
+            CertSource::Files(_) => host_of(address),
+            CertSource::Secret { .. } => authority::MEMBER_NAME,
         };
         ServerName::try_from(host.to_owned()).ok()
     }
@@ -188,8 +188,8 @@ impl PeerTls {
     pub(super) fn identity(&self, certificates: Option<&[CertificateDer<'static>]>) -> PeerIdentity {
         match (&self.source, certificates.and_then(<[_]>::first)) {
             (_, None) => PeerIdentity::NoCertificate,
-            (Source::Files(_), _) => PeerIdentity::Unchecked,
-            (Source::Secret { .. }, Some(certificate)) => {
+            (CertSource::Files(_), _) => PeerIdentity::Unchecked,
+            (CertSource::Secret { .. }, Some(certificate)) => {
                 authority::member_of(certificate).map_or(PeerIdentity::NotAMember, PeerIdentity::Member)
             }
         }
@@ -197,7 +197,7 @@ impl PeerTls {
 
     /// Explains in plain words why a connection failed, and what to do.
     pub(super) fn explain(&self, error: &io::Error) -> String {
-        let is_own = matches!(self.source, Source::Secret { .. });
+        let is_own = matches!(self.source, CertSource::Secret { .. });
         let clocks = "the clocks of the two machines differ too much, or the certificate has expired";
         match error.get_ref().and_then(|error| error.downcast_ref::<Error>()) {
             Some(
@@ -235,7 +235,7 @@ pub(super) fn is_refusal_of_tls(error: &io::Error) -> bool {
     matches!(error, Some(Error::AlertReceived(Alert::InsufficientSecurity)))
 }
 
-impl Source {
+impl CertSource {
     fn stamps(&self) -> Vec<Option<SystemTime>> {
         let stamp = |file: &PathBuf| fs::metadata(file).and_then(|found| found.modified()).ok();
         match self {
@@ -251,24 +251,24 @@ impl Source {
         read_secrets(file).map(Some)
     }
 
-    fn configs(&self, secrets: Option<&Secrets>, now: Duration) -> Result<Configs, String> {
+    fn configs(&self, secrets: Option<&Secrets>, now: Duration) -> Result<TlsConfigs, String> {
         match (self, secrets) {
             (Self::Files(files), _) => {
                 let chain = certs::own_chain(&files.cert, &certs::read(&files.cert)?)?;
                 let key = certs::key(&files.key, &certs::read(&files.key)?)?;
                 let roots = certs::roots(&files.ca, &certs::read(&files.ca)?)?;
-                let mut revoked = Revoked::default();
+                let mut revoked = RevocationList::default();
                 if let Some(file) = &files.revoked {
                     revoked.add(file, &certs::read(file)?)?;
                 }
                 configs(roots.into(), revoked, chain, key, false)
                     .map_err(|error| format!("{} cannot be used: {error}", files.cert.display()))
             }
-            (Self::Secret { member, life, .. }, Some(secrets)) => {
+            (Self::Secret { member, lifetime, .. }, Some(secrets)) => {
                 let unusable = |error: &dyn std::fmt::Display| format!("no certificate can be made: {error}");
                 let authority = Authority::of(secrets.first())?;
-                let (chain, key) = authority.certificate(*member, now, *life).map_err(|error| unusable(&error))?;
-                configs(authority::roots(&secrets.keys()?), Revoked::default(), vec![chain], key, true)
+                let (chain, key) = authority.certificate(*member, now, *lifetime).map_err(|error| unusable(&error))?;
+                configs(authority::roots(&secrets.keys()?), RevocationList::default(), vec![chain], key, true)
                     .map_err(|error| unusable(&error))
             }
             (Self::Secret { file, .. }, None) => Err(format!("{} was not read", file.display())),
@@ -279,7 +279,7 @@ impl Source {
 /// The error is a message for the operator.
 fn read_secrets(file: &Path) -> Result<Secrets, String> {
     let text = fs::read_to_string(file).map_err(|error| format!("{} cannot be read: {error}", file.display()))?;
-    Secrets::parse(&text).map_err(|why| format!("{}: {why}", file.display()))
+    Secrets::parse(&text).map_err(|reason| format!("{}: {reason}", file.display()))
 }
 
 fn since_1970() -> Duration {
@@ -291,18 +291,18 @@ pub(super) fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
-/// `takes_strangers`: also accept connections without a certificate, which can only ask to join.
+/// `allows_anonymous`: also accept connections without a certificate, which can only ask to join.
 fn configs(
     roots: Arc<RootCertStore>,
-    revoked: Revoked,
+    revoked: RevocationList,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-    takes_strangers: bool,
-) -> Result<Configs, Box<dyn std::error::Error>> {
+    allows_anonymous: bool,
+) -> Result<TlsConfigs, Box<dyn std::error::Error>> {
     let provider = Arc::new(default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-    let verifier = if takes_strangers { verifier.allow_unauthenticated() } else { verifier };
-    let verifier = Callers { inner: verifier.build()?, revoked };
+    let verifier = if allows_anonymous { verifier.allow_unauthenticated() } else { verifier };
+    let verifier = ClientVerifier { inner: verifier.build()?, revoked };
     if let Some((own, others)) = chain.split_first()
         && let Err(Error::InvalidCertificate(
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
@@ -321,12 +321,12 @@ fn configs(
         .with_root_certificates(roots)
         .with_client_auth_cert(chain, key)?;
     dial.resumption = Resumption::disabled();
-    Ok(Configs { accept: Arc::new(accept), dial: Arc::new(dial) })
+    Ok(TlsConfigs { accept: Arc::new(accept), dial: Arc::new(dial) })
 }
 
 /// For a new member, which has no certificate yet. It recognizes the cluster by the public half of
 /// its key, or by several keys while the secret is being changed.
-pub(super) fn joining(keys: &[AuthorityKey]) -> Result<Arc<ClientConfig>, Error> {
+pub(super) fn join_config(keys: &[AuthorityKey]) -> Result<Arc<ClientConfig>, Error> {
     let mut dial = ClientConfig::builder_with_provider(Arc::new(default_provider()))
         .with_protocol_versions(&[&TLS13])?
         .with_root_certificates(authority::roots(keys))

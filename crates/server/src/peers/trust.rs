@@ -31,50 +31,51 @@ use crate::certs::authority::Secrets;
 use crate::config::TLS_ONLY_FILE;
 use crate::config::TlsFiles;
 use crate::peers::join_token::JoinToken;
-use crate::peers::{LIFE, PeerEvent, PeerTls, fetch_secrets};
+use crate::peers::{CERT_LIFETIME, PeerEvent, PeerTls, fetch_secrets};
 use crate::{Config, StartError};
 
 const FILE: &str = "cluster-secret";
 /// Files that begin with a dot are ignored by the member.
 const TEMPORARY: &str = ".cluster-secret.tmp";
 /// While this file is in the data directory, members may also speak plain text.
-const MOVING_FILE: &str = "members-without-tls";
-const STORE_AGAIN: Duration = Duration::from_secs(1);
-const MAKE_ONE: &str = ". If you have no copy: this is the only member, so delete the file, and it makes a new secret. \
+const MIGRATION_FILE: &str = "members-without-tls";
+const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const NEW_SECRET_HINT: &str = ". If you have no copy: this is the only member, so delete the file, and it makes a new secret. \
     Logins and certificates that were made with the old one become invalid";
 
 /// What flags and data directory specify.
 #[derive(Debug)]
-pub(crate) enum Trust {
+pub(crate) enum TrustSource {
     Files(TlsFiles),
-    Given(Secrets),
+    Configured(Secrets),
     /// The secret is in the data directory.
-    Kept,
+    Stored,
     Join(Box<JoinToken>),
     Nothing,
 }
 
 /// How connections are secured.
-pub(crate) enum Settled {
+pub(crate) enum PeerSecurity {
     Plain,
     Tls(Arc<PeerTls>),
     /// TLS, once another member has sent the secret.
     Join(Box<JoinToken>),
 }
 
-impl Trust {
+impl TrustSource {
     pub(crate) fn of(config: &Config) -> Result<Self, StartError> {
         match (&config.peer_tls, &config.cluster_secret) {
             (Some(_), Some(_)) => {
-                let why = "members identify each other by the cluster secret or by --peer-cert: use only one of them";
-                return Err(StartError::Setting(why.to_owned()));
+                let reason =
+                    "members identify each other by the cluster secret or by --peer-cert: use only one of them";
+                return Err(StartError::Setting(reason.to_owned()));
             }
             (Some(files), None) => return Ok(Self::Files(files.clone())),
-            (None, Some(text)) => return Secrets::parse(text).map(Self::Given).map_err(StartError::Secret),
+            (None, Some(text)) => return Secrets::parse(text).map(Self::Configured).map_err(StartError::Secret),
             (None, None) => {}
         }
         if path(config).exists() {
-            return Ok(Self::Kept);
+            return Ok(Self::Stored);
         }
         let token = config.join.as_deref().map(JoinToken::decode).transpose().map_err(StartError::Join)?;
         Ok(match token {
@@ -88,54 +89,54 @@ impl Trust {
     }
 
     /// True if this member has spoken plain text with others, and has been given a secret since.
-    pub(crate) fn moves_over(&self, config: &Config, is_new: bool) -> bool {
+    pub(crate) fn is_migrating(&self, config: &Config, is_new: bool) -> bool {
         match self {
-            Self::Given(_) if !path(config).exists() => !is_new,
-            Self::Given(_) | Self::Kept => config.data_dir.join(MOVING_FILE).exists(),
+            Self::Configured(_) if !path(config).exists() => !is_new,
+            Self::Configured(_) | Self::Stored => config.data_dir.join(MIGRATION_FILE).exists(),
             _ => false,
         }
     }
 
     /// Call this once the directory is known to belong to this member.
-    pub(crate) fn settle(
+    pub(crate) fn resolve(
         self,
         config: &Config,
         member: MemberId,
         is_alone: bool,
-        moves_over: bool,
-    ) -> Result<Settled, StartError> {
-        if moves_over && !is_alone {
+        is_migrating: bool,
+    ) -> Result<PeerSecurity, StartError> {
+        if is_migrating && !is_alone {
             // This comes before the secret: otherwise the next start would assume that the secret
             // has always been there.
-            let written = std::fs::write(config.data_dir.join(MOVING_FILE), "");
+            let written = std::fs::write(config.data_dir.join(MIGRATION_FILE), "");
             written.map_err(|error| StartError::Secret(cannot_store(config, &error)))?;
         }
         let secrets = match self {
             Self::Files(files) => {
                 let tls = PeerTls::load(files).map_err(StartError::PeerTls)?;
-                return Ok(Settled::Tls(Arc::new(tls)));
+                return Ok(PeerSecurity::Tls(Arc::new(tls)));
             }
-            Self::Join(token) => return Ok(Settled::Join(token)),
-            Self::Given(secrets) => Some(secrets),
-            Self::Kept => None,
+            Self::Join(token) => return Ok(PeerSecurity::Join(token)),
+            Self::Configured(secrets) => Some(secrets),
+            Self::Stored => None,
             Self::Nothing if is_alone && config.as_etcd.as_ref().is_none_or(|etcd| !etcd.plain_peers) => {
-                Some(Secrets::draw().map_err(StartError::Random)?)
+                Some(Secrets::generate().map_err(StartError::Random)?)
             }
-            Self::Nothing => return Ok(Settled::Plain),
+            Self::Nothing => return Ok(PeerSecurity::Plain),
         };
         if let Some(secrets) = secrets {
             store(config, &secrets).map_err(|error| StartError::Secret(cannot_store(config, &error)))?;
         }
-        tls(config, member).map(Settled::Tls).map_err(|why| {
+        tls(config, member).map(PeerSecurity::Tls).map_err(|reason| {
             // Without the file, a member of a group would speak plain text. And if the file cannot
             // be read, the secret in it may be intact.
             let can_make_one = is_alone && std::fs::read(path(config)).is_ok();
-            StartError::Secret(if can_make_one { why + MAKE_ONE } else { why })
+            StartError::Secret(if can_make_one { reason + NEW_SECRET_HINT } else { reason })
         })
     }
 }
 
-impl Settled {
+impl PeerSecurity {
     /// Waits until there is a secret. `Err` means that this member cannot join; the reason was sent
     /// as an event.
     pub(crate) async fn wait(
@@ -151,15 +152,15 @@ impl Settled {
         };
         let secrets = fetch_secrets(&token, send_event).await.ok_or(())?;
         loop {
-            let why = match store(config, &secrets) {
+            let reason = match store(config, &secrets) {
                 Ok(()) => match tls(config, member) {
                     Ok(tls) => return Ok(Some(tls)),
-                    Err(why) => why,
+                    Err(reason) => reason,
                 },
                 Err(error) => cannot_store(config, &error),
             };
-            tracing::error!("{why}; trying again");
-            tokio::time::sleep(STORE_AGAIN).await;
+            tracing::error!("{reason}; trying again");
+            tokio::time::sleep(STORE_RETRY_INTERVAL).await;
         }
     }
 }
@@ -169,8 +170,8 @@ fn path(config: &Config) -> PathBuf {
 }
 
 fn tls(config: &Config, member: MemberId) -> Result<Arc<PeerTls>, String> {
-    let tls = PeerTls::of_secret(path(config), member, LIFE)?;
-    Ok(Arc::new(tls.moving_over(config.data_dir.join(MOVING_FILE), config.data_dir.join(TLS_ONLY_FILE))))
+    let tls = PeerTls::of_secret(path(config), member, CERT_LIFETIME)?;
+    Ok(Arc::new(tls.with_migration(config.data_dir.join(MIGRATION_FILE), config.data_dir.join(TLS_ONLY_FILE))))
 }
 
 fn cannot_store(config: &Config, error: &io::Error) -> String {
@@ -199,20 +200,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_lone_member_is_told_to_make_a_new_secret() {
+    fn only_a_single_member_is_advised_to_make_a_new_secret() {
         let directory = tempfile::tempdir().unwrap();
         let config = Config { data_dir: directory.path().to_owned(), fsync: false, ..Config::default() };
-        let settle = |trust: Trust, is_alone| trust.settle(&config, MemberId(1), is_alone, false);
+        let resolve = |trust: TrustSource, is_alone| trust.resolve(&config, MemberId(1), is_alone, false);
         for damaged in ["", "tenure-secret1-AAAA"] {
             std::fs::write(path(&config), damaged).unwrap();
             for is_alone in [true, false] {
-                let why = settle(Trust::Kept, is_alone).err().unwrap().to_string();
-                assert_eq!(why.contains("delete the file"), is_alone, "{why}");
+                let reason = resolve(TrustSource::Stored, is_alone).err().unwrap().to_string();
+                assert_eq!(reason.contains("delete the file"), is_alone, "{reason}");
             }
         }
         std::fs::remove_file(path(&config)).unwrap();
-        let why = settle(Trust::Kept, true).err().unwrap().to_string();
-        assert!(!why.contains("delete the file"), "{why}");
-        assert!(matches!(settle(Trust::Nothing, true), Ok(Settled::Tls(_))), "the advice helps");
+        let reason = resolve(TrustSource::Stored, true).err().unwrap().to_string();
+        assert!(!reason.contains("delete the file"), "{reason}");
+        assert!(matches!(resolve(TrustSource::Nothing, true), Ok(PeerSecurity::Tls(_))), "the advice helps");
     }
 }

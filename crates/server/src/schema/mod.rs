@@ -35,28 +35,28 @@ pub(crate) const STACK_BYTES: usize = 16 << 20;
 
 /// What is wrong, and where: a JSON pointer into the schema or into the content.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Wrong {
+pub(crate) struct Violation {
     pub(crate) at: String,
     pub(crate) problem: String,
 }
 
 /// Why a content was refused.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum ValidationError {
     /// The content is wrong.
-    Content(Wrong),
+    Content(Violation),
     /// The check would take more work than is allowed.
-    Schema(Endless),
+    Schema(LimitExceeded),
 }
 
 /// A check that was stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Endless {
+pub(crate) enum LimitExceeded {
     Steps,
     Depth,
 }
 
-impl fmt::Display for Endless {
+impl fmt::Display for LimitExceeded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Steps => write!(f, "checking this content takes more than {STEPS_MAX} steps"),
@@ -77,28 +77,30 @@ impl Regex {
 
     /// Whether it matches somewhere in the text.
     pub(crate) fn is_match(&self, text: &str) -> Result<bool, String> {
-        self.0.is_match(text, &mut Steps::new(100_000)).map_err(|_| "the regular expression takes too long".to_owned())
+        self.0
+            .is_match(text, &mut StepBudget::new(100_000))
+            .map_err(|_| "the regular expression takes too long".to_owned())
     }
 }
 
 /// The work that a check may still do.
-struct Steps {
+struct StepBudget {
     /// Counted in quarters of a step.
-    left: u64,
+    remaining: u64,
 }
 
-impl Steps {
+impl StepBudget {
     fn new(steps: u64) -> Self {
-        Self { left: 4 * steps }
+        Self { remaining: 4 * steps }
     }
 
-    fn take(&mut self, count: usize) -> Result<(), Endless> {
+    fn take(&mut self, count: usize) -> Result<(), LimitExceeded> {
         self.take_quarters(4 * count)
     }
 
     /// For patterns, whose steps are smaller.
-    fn take_quarters(&mut self, count: usize) -> Result<(), Endless> {
-        self.left = self.left.checked_sub(count as u64).ok_or(Endless::Steps)?;
+    fn take_quarters(&mut self, count: usize) -> Result<(), LimitExceeded> {
+        self.remaining = self.remaining.checked_sub(count as u64).ok_or(LimitExceeded::Steps)?;
         Ok(())
     }
 }
@@ -124,13 +126,13 @@ mod tests {
         let schema = Schema::read(schema).map_err(|wrong| format!("schema {}: {}", wrong.at, wrong.problem))?;
         // Tests are compiled without optimization, so they use a lower limit.
         schema.check_within(content, STEPS_MAX / 8).map_err(|refusal| match refusal {
-            Refusal::Content(wrong) => format!("{}: {}", wrong.at, wrong.problem),
-            Refusal::Schema(endless) => endless.to_string(),
+            ValidationError::Content(wrong) => format!("{}: {}", wrong.at, wrong.problem),
+            ValidationError::Schema(endless) => endless.to_string(),
         })
     }
 
     #[test]
-    fn errors_name_the_place_and_what_is_wrong() {
+    fn errors_name_the_location_and_the_problem() {
         let schema = json!({
             "type": "object",
             "required": ["port"],
@@ -161,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schema_that_is_wrong_is_refused_with_the_place() {
+    fn an_invalid_schema_is_refused_with_the_location() {
         let refused = |schema: Value, at: &str| {
             let wrong = Schema::read(&schema).err().unwrap_or_else(|| panic!("{schema} was taken"));
             assert_eq!(wrong.at, at, "{schema}: {}", wrong.problem);
@@ -189,7 +191,7 @@ mod tests {
 
     /// Schemas that double in size, schemas with circles, and comparisons of all values with all.
     #[test]
-    fn every_check_ends() {
+    fn every_check_terminates() {
         let doubling = |keyword: &str, last: Value| {
             let mut defs: serde_json::Map<String, Value> = (0..40)
                 .map(|n| (format!("a{n}"), json!({ keyword: [{"$ref": format!("#/$defs/a{}", n + 1)}, {"$ref": format!("#/$defs/a{}", n + 1)}] })))
@@ -197,7 +199,7 @@ mod tests {
             defs.insert("a40".to_owned(), last);
             json!({"$defs": defs, "$ref": "#/$defs/a0"})
         };
-        let spent = Err(Endless::Steps.to_string());
+        let spent = Err(LimitExceeded::Steps.to_string());
         assert_eq!(check(&doubling("allOf", json!(true)), &json!({})), spent);
         assert_eq!(check(&doubling("anyOf", json!(false)), &json!({})), spent);
         assert_eq!(check(&doubling("oneOf", json!({"unevaluatedItems": false})), &json!([])), spent);
@@ -247,7 +249,7 @@ mod tests {
                     Err(wrong)
                         if ["nothing is fetched", "unknown version", "dynamic anchors"]
                             .iter()
-                            .any(|why| wrong.problem.contains(why)) =>
+                            .any(|reason| wrong.problem.contains(reason)) =>
                     {
                         outside += 1
                     }

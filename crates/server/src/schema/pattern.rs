@@ -11,26 +11,26 @@ use regex_syntax::ast::{self, Ast, ClassSetItem, Flag};
 use regex_syntax::hir::translate::Translator;
 use regex_syntax::hir::{Class, Hir, HirKind, Look};
 
-use super::{Endless, Steps};
+use super::{LimitExceeded, StepBudget};
 
 /// The limit of instructions in all patterns of a schema.
-pub(super) const ROOM: usize = 50_000;
+pub(super) const INSTRUCTIONS_MAX: usize = 50_000;
 const NESTED_MAX: u32 = 100;
 /// What it costs to read a named class, in instructions: it has hundreds of ranges.
-const NAMED: usize = 40;
+const NAMED_CLASS_COST: usize = 40;
 /// If a pattern ignores case, a class is read character by character. This many characters cost one
 /// instruction.
-const CHARS: usize = 1_000;
+const CHARS_PER_INSTRUCTION: usize = 1_000;
 
 /// The characters that `\s` matches in JavaScript.
 const SPACES: &str = r"\t-\r \x{a0}\x{1680}\x{2000}-\x{200a}\x{2028}\x{2029}\x{202f}\x{205f}\x{3000}\x{feff}";
 
 #[derive(Debug)]
-enum Step {
+enum Instruction {
     Char(char),
     /// One of the ranges of this class.
     Class(usize),
-    Look(Look),
+    Assert(Look),
     Split(usize, usize),
     Jump(usize),
     Match,
@@ -39,31 +39,31 @@ enum Step {
 /// A pattern that was read.
 #[derive(Debug)]
 pub(super) struct Pattern {
-    steps: Vec<Step>,
+    steps: Vec<Instruction>,
     classes: Vec<Box<[(char, char)]>>,
     /// It can only match at the beginning.
     is_anchored: bool,
 }
 
 impl Pattern {
-    /// Reads a pattern, and subtracts its instructions from `room`.
-    pub(super) fn read(text: &str, room: &mut usize) -> Result<Self, String> {
+    /// Reads a pattern, and subtracts its instructions from `budget`.
+    pub(super) fn read(text: &str, budget: &mut usize) -> Result<Self, String> {
         let text = translated(text);
         let parsed = ast::parse::ParserBuilder::new().nest_limit(NESTED_MAX).build().parse(&text);
         let parsed = parsed.map_err(|error| error.kind().to_string())?;
         let pattern = Self { steps: Vec::new(), classes: Vec::new(), is_anchored: false };
-        let mut compiler = Compiler { pattern, known: HashMap::new(), room };
-        let Ok(cost) = ast::visit(&parsed, Classes::default());
+        let mut compiler = Compiler { pattern, known: HashMap::new(), budget };
+        let Ok(cost) = ast::visit(&parsed, ClassCost::default());
         compiler.take(cost)?;
         let hir = Translator::new().translate(&text, &parsed).map_err(|error| error.kind().to_string())?;
         compiler.pattern.is_anchored = hir.properties().look_set_prefix().contains(Look::Start);
         compiler.add(&hir)?;
-        compiler.push(Step::Match)?;
+        compiler.push(Instruction::Match)?;
         Ok(compiler.pattern)
     }
 
     /// True if the pattern matches somewhere in the text.
-    pub(super) fn is_match(&self, text: &str, steps: &mut Steps) -> Result<bool, Endless> {
+    pub(super) fn is_match(&self, text: &str, steps: &mut StepBudget) -> Result<bool, LimitExceeded> {
         steps.take(1 + self.steps.len() / 8)?;
         let (mut now, mut next) = (Threads::new(self.steps.len()), Threads::new(self.steps.len()));
         let mut rest = text.chars();
@@ -83,8 +83,8 @@ impl Pattern {
             steps.take_quarters(1 + now.list.len())?;
             for &at in &now.list {
                 let fits = match &self.steps[at] {
-                    Step::Char(wanted) => *wanted == char,
-                    Step::Class(class) => is_in(&self.classes[*class], char),
+                    Instruction::Char(wanted) => *wanted == char,
+                    Instruction::Class(class) => is_in(&self.classes[*class], char),
                     _ => false,
                 };
                 if fits && self.follow(&mut next, at + 1, around, steps)? {
@@ -103,22 +103,22 @@ impl Pattern {
         threads: &mut Threads,
         from: usize,
         (before, after): (Option<char>, Option<char>),
-        steps: &mut Steps,
-    ) -> Result<bool, Endless> {
+        steps: &mut StepBudget,
+    ) -> Result<bool, LimitExceeded> {
         threads.open.push(from);
         while let Some(at) = threads.open.pop() {
             steps.take_quarters(1)?;
-            if threads.seen[at] == threads.turn {
+            if threads.seen[at] == threads.generation {
                 continue;
             }
-            threads.seen[at] = threads.turn;
+            threads.seen[at] = threads.generation;
             match &self.steps[at] {
-                Step::Char(_) | Step::Class(_) => threads.list.push(at),
-                Step::Look(look) if holds(*look, before, after) => threads.open.push(at + 1),
-                Step::Look(_) => {}
-                Step::Split(one, other) => threads.open.extend([*other, *one]),
-                Step::Jump(to) => threads.open.push(*to),
-                Step::Match => {
+                Instruction::Char(_) | Instruction::Class(_) => threads.list.push(at),
+                Instruction::Assert(assertion) if holds(*assertion, before, after) => threads.open.push(at + 1),
+                Instruction::Assert(_) => {}
+                Instruction::Split(one, other) => threads.open.extend([*other, *one]),
+                Instruction::Jump(to) => threads.open.push(*to),
+                Instruction::Match => {
                     threads.open.clear();
                     return Ok(true);
                 }
@@ -133,30 +133,30 @@ struct Threads {
     list: Vec<usize>,
     /// The turn in which each step was last reached.
     seen: Vec<u32>,
-    turn: u32,
+    generation: u32,
     open: Vec<usize>,
 }
 
 impl Threads {
     fn new(steps: usize) -> Self {
-        Self { list: Vec::new(), seen: vec![0; steps], turn: 1, open: Vec::new() }
+        Self { list: Vec::new(), seen: vec![0; steps], generation: 1, open: Vec::new() }
     }
 
     fn clear(&mut self) {
         self.list.clear();
-        self.turn += 1;
+        self.generation += 1;
     }
 }
 
 fn is_in(ranges: &[(char, char)], char: char) -> bool {
-    let place = ranges.partition_point(|(_, last)| *last < char);
-    ranges.get(place).is_some_and(|(first, _)| *first <= char)
+    let index = ranges.partition_point(|(_, last)| *last < char);
+    ranges.get(index).is_some_and(|(first, _)| *first <= char)
 }
 
-fn holds(look: Look, before: Option<char>, after: Option<char>) -> bool {
+fn holds(assertion: Look, before: Option<char>, after: Option<char>) -> bool {
     // As in JavaScript, words consist of ASCII characters, whatever the flags are.
     let is_word = |char: Option<char>| char.is_some_and(|char| char.is_ascii_alphanumeric() || char == '_');
-    match look {
+    match assertion {
         Look::Start => before.is_none(),
         Look::End => after.is_none(),
         Look::StartLF | Look::StartCRLF => before.is_none_or(|char| char == '\n'),
@@ -173,19 +173,19 @@ fn holds(look: Look, before: Option<char>, after: Option<char>) -> bool {
 /// Computes what the classes of a pattern cost before they are read: a few bytes can name every
 /// character.
 #[derive(Default)]
-struct Classes {
+struct ClassCost {
     cost: usize,
     /// Case is ignored, here or in an earlier part.
     folds: bool,
 }
 
-impl Classes {
+impl ClassCost {
     fn add(&mut self, chars: usize, cost: usize) {
-        self.cost += if self.folds { chars / CHARS } else { cost };
+        self.cost += if self.folds { chars / CHARS_PER_INSTRUCTION } else { cost };
     }
 }
 
-impl ast::Visitor for Classes {
+impl ast::Visitor for ClassCost {
     type Output = usize;
     type Err = Infallible;
 
@@ -201,14 +201,14 @@ impl ast::Visitor for Classes {
         };
         self.folds |= flags.is_some_and(|flags| flags.flag_state(Flag::CaseInsensitive) == Some(true));
         if let Ast::ClassUnicode(_) = part {
-            self.add(char::MAX as usize, NAMED);
+            self.add(char::MAX as usize, NAMED_CLASS_COST);
         }
         Ok(())
     }
 
     fn visit_class_set_item_pre(&mut self, item: &ClassSetItem) -> Result<(), Infallible> {
         match item {
-            ClassSetItem::Unicode(_) => self.add(char::MAX as usize, NAMED),
+            ClassSetItem::Unicode(_) => self.add(char::MAX as usize, NAMED_CLASS_COST),
             ClassSetItem::Bracketed(inside) if inside.negated => self.add(char::MAX as usize, 0),
             ClassSetItem::Range(range) => self.add(range.end.c as usize - range.start.c as usize, 0),
             _ => {}
@@ -221,17 +221,17 @@ struct Compiler<'r> {
     pattern: Pattern,
     /// Known classes by their address, so that a repeated class is stored only once.
     known: HashMap<*const Class, usize>,
-    room: &'r mut usize,
+    budget: &'r mut usize,
 }
 
 impl Compiler<'_> {
     fn take(&mut self, count: usize) -> Result<(), String> {
-        *self.room =
-            self.room.checked_sub(count).ok_or("it is too large with all repetitions and classes written out")?;
+        *self.budget =
+            self.budget.checked_sub(count).ok_or("it is too large with all repetitions and classes written out")?;
         Ok(())
     }
 
-    fn push(&mut self, step: Step) -> Result<usize, String> {
+    fn push(&mut self, step: Instruction) -> Result<usize, String> {
         self.take(1)?;
         self.pattern.steps.push(step);
         Ok(self.pattern.steps.len() - 1)
@@ -247,15 +247,15 @@ impl Compiler<'_> {
             HirKind::Literal(literal) => {
                 let text = std::str::from_utf8(&literal.0).map_err(|_| "it matches bytes that are not text")?;
                 for char in text.chars() {
-                    self.push(Step::Char(char))?;
+                    self.push(Instruction::Char(char))?;
                 }
             }
             HirKind::Class(class) => {
                 let class = self.class(class)?;
-                self.push(Step::Class(class))?;
+                self.push(Instruction::Class(class))?;
             }
-            HirKind::Look(look) => {
-                self.push(Step::Look(*look))?;
+            HirKind::Look(assertion) => {
+                self.push(Instruction::Assert(*assertion))?;
             }
             HirKind::Capture(capture) => self.add(&capture.sub)?,
             HirKind::Concat(parts) => parts.iter().try_for_each(|part| self.add(part))?,
@@ -293,37 +293,37 @@ impl Compiler<'_> {
 
     fn choose(&mut self, choices: &[Hir]) -> Result<(), String> {
         let mut ends = Vec::new();
-        for (place, choice) in choices.iter().enumerate() {
-            if place + 1 == choices.len() {
+        for (index, choice) in choices.iter().enumerate() {
+            if index + 1 == choices.len() {
                 self.add(choice)?;
                 break;
             }
-            let split = self.push(Step::Match)?;
+            let split = self.push(Instruction::Match)?;
             self.add(choice)?;
-            ends.push(self.push(Step::Match)?);
-            self.pattern.steps[split] = Step::Split(split + 1, self.here());
+            ends.push(self.push(Instruction::Match)?);
+            self.pattern.steps[split] = Instruction::Split(split + 1, self.here());
         }
         let here = self.here();
-        ends.into_iter().for_each(|end| self.pattern.steps[end] = Step::Jump(here));
+        ends.into_iter().for_each(|end| self.pattern.steps[end] = Instruction::Jump(here));
         Ok(())
     }
 
     fn any_number(&mut self, sub: &Hir) -> Result<(), String> {
-        let split = self.push(Step::Match)?;
+        let split = self.push(Instruction::Match)?;
         self.add(sub)?;
-        self.push(Step::Jump(split))?;
-        self.pattern.steps[split] = Step::Split(split + 1, self.here());
+        self.push(Instruction::Jump(split))?;
+        self.pattern.steps[split] = Instruction::Split(split + 1, self.here());
         Ok(())
     }
 
     fn at_most(&mut self, sub: &Hir, count: u32) -> Result<(), String> {
         let mut splits = Vec::new();
         for _ in 0..count {
-            splits.push(self.push(Step::Match)?);
+            splits.push(self.push(Instruction::Match)?);
             self.add(sub)?;
         }
         let here = self.here();
-        splits.into_iter().for_each(|split| self.pattern.steps[split] = Step::Split(split + 1, here));
+        splits.into_iter().for_each(|split| self.pattern.steps[split] = Instruction::Split(split + 1, here));
         Ok(())
     }
 }
@@ -381,8 +381,9 @@ mod tests {
     #[test]
     fn patterns_match_as_in_javascript() {
         let check = |pattern: &str, text: &str, expected: bool| {
-            let read = Pattern::read(pattern, &mut ROOM.clone()).unwrap_or_else(|why| panic!("{pattern}: {why}"));
-            assert_eq!(read.is_match(text, &mut Steps::new(100_000)), Ok(expected), "{pattern} in {text:?}");
+            let read = Pattern::read(pattern, &mut INSTRUCTIONS_MAX.clone())
+                .unwrap_or_else(|reason| panic!("{pattern}: {reason}"));
+            assert_eq!(read.is_match(text, &mut StepBudget::new(100_000)), Ok(expected), "{pattern} in {text:?}");
         };
         check("", "", true);
         check("b", "abc", true);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use percent_encoding::percent_decode_str;
 use serde_json::{Map, Number, Value};
 
-use super::Wrong;
+use super::Violation;
 use super::pattern::{self, Pattern};
 use super::run::{self, order};
 
@@ -96,14 +96,14 @@ pub(super) enum Size {
 }
 
 impl<'s> Schema<'s> {
-    pub(crate) fn read(schema: &'s Value) -> Result<Self, Wrong> {
-        let mut reader = Reader {
+    pub(crate) fn read(schema: &'s Value) -> Result<Self, Violation> {
+        let mut reader = SchemaCompiler {
             rules: Vec::new(),
             resources: vec![Resource::new(String::new(), schema)],
             known: HashMap::new(),
             references: Vec::new(),
             dynamic: BTreeSet::new(),
-            room: pattern::ROOM,
+            pattern_budget: pattern::INSTRUCTIONS_MAX,
         };
         reader.node(schema, 0, "")?;
         // References can be resolved only after everything was read.
@@ -131,7 +131,7 @@ struct Reference<'s> {
     at: String,
 }
 
-struct Reader<'s> {
+struct SchemaCompiler<'s> {
     rules: Vec<Vec<Rule<'s>>>,
     resources: Vec<Resource<'s>>,
     /// Known schemas by their address, so that each is read only once, and their resources.
@@ -140,7 +140,7 @@ struct Reader<'s> {
     /// Names of schemas that an outer resource could replace.
     dynamic: BTreeSet<&'s str>,
     /// What is left for the instructions of patterns.
-    room: usize,
+    pattern_budget: usize,
 }
 
 /// The keywords of one schema.
@@ -150,17 +150,17 @@ struct Keywords<'s, 'a> {
     at: &'a str,
 }
 
-fn wrong(at: &str, problem: impl Into<String>) -> Wrong {
-    Wrong { at: at.to_owned(), problem: problem.into() }
+fn violation(at: &str, problem: impl Into<String>) -> Violation {
+    Violation { at: at.to_owned(), problem: problem.into() }
 }
 
 /// The JSON pointer to a keyword or name below another place.
-fn below(at: &str, name: &str) -> String {
+fn child_pointer(at: &str, name: &str) -> String {
     format!("{at}/{}", run::escaped(name))
 }
 
-impl<'s> Reader<'s> {
-    fn node(&mut self, schema: &'s Value, resource: usize, at: &str) -> Result<Id, Wrong> {
+impl<'s> SchemaCompiler<'s> {
+    fn node(&mut self, schema: &'s Value, resource: usize, at: &str) -> Result<Id, Violation> {
         if let Some((known, _)) = self.known.get(&std::ptr::from_ref(schema)) {
             return Ok(*known);
         }
@@ -175,25 +175,25 @@ impl<'s> Reader<'s> {
                 self.known.insert(std::ptr::from_ref(schema), (id, resource));
                 self.rules(&Keywords { all, resource, at }, id)?
             }
-            _ => return Err(wrong(at, "a schema must be an object, `true` or `false`")),
+            _ => return Err(violation(at, "a schema must be an object, `true` or `false`")),
         };
         self.rules[id] = rules;
         Ok(id)
     }
 
     /// Records the names of a schema, and returns the resource that it is in.
-    fn named(&mut self, schema: &'s Value, id: Id, mut resource: usize, at: &str) -> Result<usize, Wrong> {
+    fn named(&mut self, schema: &'s Value, id: Id, mut resource: usize, at: &str) -> Result<usize, Violation> {
         let text = |name: &str| schema.get(name).and_then(Value::as_str);
         if schema.get("$schema").is_some() && !text("$schema").is_some_and(|name| name.contains("://json-schema.org/"))
         {
             let known = "use https://json-schema.org/draft/2020-12/schema";
-            return Err(wrong(&below(at, "$schema"), format!("unknown version of JSON Schema: {known}")));
+            return Err(violation(&child_pointer(at, "$schema"), format!("unknown version of JSON Schema: {known}")));
         }
         let address = text("$id").and_then(|own| own.split('#').next()).filter(|address| !address.is_empty());
         if let Some(address) = address {
-            let uri = joined(&self.resources[resource].uri, address);
+            let uri = resolve_uri(&self.resources[resource].uri, address);
             if uri.len() > URI_MAX {
-                return Err(wrong(&below(at, "$id"), "an address must have at most 1,024 bytes"));
+                return Err(violation(&child_pointer(at, "$id"), "an address must have at most 1,024 bytes"));
             }
             if std::ptr::eq(self.resources[resource].root, schema) {
                 self.resources[resource].uri = uri;
@@ -205,39 +205,42 @@ impl<'s> Reader<'s> {
         let (anchor, dynamic) = (text("$anchor"), text("$dynamicAnchor"));
         // A name that is unique is the same in all scopes, so `$dynamicRef` is just a reference.
         if dynamic.is_some_and(|anchor| !self.dynamic.insert(anchor)) {
-            return Err(wrong(&below(at, "$dynamicAnchor"), "several dynamic anchors with one name are not supported"));
+            return Err(violation(
+                &child_pointer(at, "$dynamicAnchor"),
+                "several dynamic anchors with one name are not supported",
+            ));
         }
         self.resources[resource].anchors.extend(anchor.into_iter().chain(dynamic).map(|anchor| (anchor, id)));
         Ok(resource)
     }
 
-    fn rules(&mut self, keywords: &Keywords<'s, '_>, id: Id) -> Result<Vec<Rule<'s>>, Wrong> {
+    fn rules(&mut self, keywords: &Keywords<'s, '_>, id: Id) -> Result<Vec<Rule<'s>>, Violation> {
         let resource = keywords.resource;
         let size = |of, is_most, limit| Rule::Size { of, is_most, limit };
         let mut rules = Vec::new();
         for (name, value) in keywords.all {
-            let at = &below(keywords.at, name);
+            let at = &child_pointer(keywords.at, name);
             let rule = match name.as_str() {
                 "$ref" | "$dynamicRef" => {
-                    let to = value.as_str().ok_or_else(|| wrong(at, "a reference must be text"))?;
+                    let to = value.as_str().ok_or_else(|| violation(at, "a reference must be text"))?;
                     self.references.push(Reference { from: id, resource, to, at: at.clone() });
                     continue;
                 }
-                "$recursiveRef" => return Err(wrong(at, "2020-12 does not have this keyword: use `$ref`")),
+                "$recursiveRef" => return Err(violation(at, "2020-12 does not have this keyword: use `$ref`")),
                 "$defs" | "definitions" => {
                     self.by_name(value, resource, at)?;
                     continue;
                 }
                 "type" => Rule::Types(types(value, at)?),
                 "const" => among(std::slice::from_ref(value)),
-                "enum" => among(value.as_array().ok_or_else(|| wrong(at, "`enum` must be a list of values"))?),
+                "enum" => among(value.as_array().ok_or_else(|| violation(at, "`enum` must be a list of values"))?),
                 "maximum" => Rule::Bound(Bound::AtMost, number(value, at)?),
                 "minimum" => Rule::Bound(Bound::AtLeast, number(value, at)?),
                 "exclusiveMaximum" => Rule::Bound(Bound::Below, number(value, at)?),
                 "exclusiveMinimum" => Rule::Bound(Bound::Above, number(value, at)?),
                 "multipleOf" => match number(value, at)? {
                     number if number.as_f64().is_some_and(|number| number > 0.0) => Rule::MultipleOf(number),
-                    _ => return Err(wrong(at, "must be greater than 0")),
+                    _ => return Err(violation(at, "must be greater than 0")),
                 },
                 "minLength" => size(Size::Characters, false, count(value, at)?),
                 "maxLength" => size(Size::Characters, true, count(value, at)?),
@@ -246,13 +249,13 @@ impl<'s> Reader<'s> {
                 "minProperties" => size(Size::Properties, false, count(value, at)?),
                 "maxProperties" => size(Size::Properties, true, count(value, at)?),
                 "pattern" => {
-                    let text = value.as_str().ok_or_else(|| wrong(at, "a pattern must be text"))?;
+                    let text = value.as_str().ok_or_else(|| violation(at, "a pattern must be text"))?;
                     Rule::Pattern(text, self.pattern(text, at)?)
                 }
                 "uniqueItems" => match value {
                     Value::Bool(true) => Rule::Unique,
                     Value::Bool(false) => continue,
-                    _ => return Err(wrong(at, "must be `true` or `false`")),
+                    _ => return Err(violation(at, "must be `true` or `false`")),
                 },
                 "required" => Rule::Required(names(value, at)?),
                 "dependentRequired" | "dependentSchemas" | "dependencies" => {
@@ -275,8 +278,9 @@ impl<'s> Reader<'s> {
         rules.extend(self.properties(keywords)?);
         rules.extend(self.items(keywords)?);
         if let Some(schema) = self.optional(keywords, "contains")? {
-            let bound =
-                |name: &str| keywords.all.get(name).map(|bound| count(bound, &below(keywords.at, name))).transpose();
+            let bound = |name: &str| {
+                keywords.all.get(name).map(|bound| count(bound, &child_pointer(keywords.at, name))).transpose()
+            };
             let (least, most) = (bound("minContains")?.unwrap_or(1), bound("maxContains")?);
             rules.push(Rule::Contains { schema, least, most });
         }
@@ -286,33 +290,34 @@ impl<'s> Reader<'s> {
         Ok(rules)
     }
 
-    fn pattern(&mut self, text: &str, at: &str) -> Result<Pattern, Wrong> {
-        Pattern::read(text, &mut self.room).map_err(|why| wrong(at, format!("this pattern cannot be used: {why}")))
+    fn pattern(&mut self, text: &str, at: &str) -> Result<Pattern, Violation> {
+        Pattern::read(text, &mut self.pattern_budget)
+            .map_err(|reason| violation(at, format!("this pattern cannot be used: {reason}")))
     }
 
-    fn list(&mut self, value: &'s Value, resource: usize, at: &str) -> Result<Vec<Id>, Wrong> {
+    fn list(&mut self, value: &'s Value, resource: usize, at: &str) -> Result<Vec<Id>, Violation> {
         let list = value.as_array().filter(|list| !list.is_empty());
-        let list = list.ok_or_else(|| wrong(at, "must be a list of at least one schema"))?;
-        list.iter().enumerate().map(|(place, schema)| self.node(schema, resource, &format!("{at}/{place}"))).collect()
+        let list = list.ok_or_else(|| violation(at, "must be a list of at least one schema"))?;
+        list.iter().enumerate().map(|(index, schema)| self.node(schema, resource, &format!("{at}/{index}"))).collect()
     }
 
-    fn by_name(&mut self, value: &'s Value, resource: usize, at: &str) -> Result<BTreeMap<&'s str, Id>, Wrong> {
-        let schemas = value.as_object().ok_or_else(|| wrong(at, "must be an object of schemas"))?;
+    fn by_name(&mut self, value: &'s Value, resource: usize, at: &str) -> Result<BTreeMap<&'s str, Id>, Violation> {
+        let schemas = value.as_object().ok_or_else(|| violation(at, "must be an object of schemas"))?;
         let read = |(name, schema): (&'s String, &'s Value)| {
-            Ok((name.as_str(), self.node(schema, resource, &below(at, name))?))
+            Ok((name.as_str(), self.node(schema, resource, &child_pointer(at, name))?))
         };
         schemas.iter().map(read).collect()
     }
 
-    fn optional(&mut self, keywords: &Keywords<'s, '_>, name: &str) -> Result<Option<Id>, Wrong> {
+    fn optional(&mut self, keywords: &Keywords<'s, '_>, name: &str) -> Result<Option<Id>, Violation> {
         let schema = keywords.all.get(name);
-        schema.map(|schema| self.node(schema, keywords.resource, &below(keywords.at, name))).transpose()
+        schema.map(|schema| self.node(schema, keywords.resource, &child_pointer(keywords.at, name))).transpose()
     }
 
-    fn dependencies(&mut self, value: &'s Value, resource: usize, at: &str) -> Result<Vec<Rule<'s>>, Wrong> {
-        let all = value.as_object().ok_or_else(|| wrong(at, "must be an object"))?;
+    fn dependencies(&mut self, value: &'s Value, resource: usize, at: &str) -> Result<Vec<Rule<'s>>, Violation> {
+        let all = value.as_object().ok_or_else(|| violation(at, "must be an object"))?;
         let read = |(name, needed): (&'s String, &'s Value)| {
-            let at = &below(at, name);
+            let at = &child_pointer(at, name);
             // A list of names is short for a schema with `required`.
             let id = match needed {
                 Value::Array(_) => {
@@ -326,27 +331,27 @@ impl<'s> Reader<'s> {
         all.iter().map(read).collect()
     }
 
-    fn properties(&mut self, keywords: &Keywords<'s, '_>) -> Result<Option<Rule<'s>>, Wrong> {
+    fn properties(&mut self, keywords: &Keywords<'s, '_>) -> Result<Option<Rule<'s>>, Violation> {
         let mut read = |name: &str| match keywords.all.get(name) {
-            Some(schemas) => self.by_name(schemas, keywords.resource, &below(keywords.at, name)),
+            Some(schemas) => self.by_name(schemas, keywords.resource, &child_pointer(keywords.at, name)),
             None => Ok(BTreeMap::new()),
         };
         let (named, by_pattern) = (read("properties")?, read("patternProperties")?);
-        let at = below(keywords.at, "patternProperties");
-        let pattern = |(text, id)| Ok((self.pattern(text, &below(&at, text))?, id));
-        let patterns = by_pattern.into_iter().map(pattern).collect::<Result<Vec<_>, Wrong>>()?;
+        let at = child_pointer(keywords.at, "patternProperties");
+        let pattern = |(text, id)| Ok((self.pattern(text, &child_pointer(&at, text))?, id));
+        let patterns = by_pattern.into_iter().map(pattern).collect::<Result<Vec<_>, Violation>>()?;
         let rest = self.optional(keywords, "additionalProperties")?;
         let is_empty = named.is_empty() && patterns.is_empty() && rest.is_none();
         Ok((!is_empty).then_some(Rule::Properties { named, patterns, rest }))
     }
 
-    fn items(&mut self, keywords: &Keywords<'s, '_>) -> Result<Option<Rule<'s>>, Wrong> {
+    fn items(&mut self, keywords: &Keywords<'s, '_>) -> Result<Option<Rule<'s>>, Violation> {
         if keywords.all.get("items").is_some_and(Value::is_array) {
-            let why = "must be one schema for all items; for a list, use `prefixItems`";
-            return Err(wrong(&below(keywords.at, "items"), why));
+            let reason = "must be one schema for all items; for a list, use `prefixItems`";
+            return Err(violation(&child_pointer(keywords.at, "items"), reason));
         }
         let first = match keywords.all.get("prefixItems") {
-            Some(list) => self.list(list, keywords.resource, &below(keywords.at, "prefixItems"))?,
+            Some(list) => self.list(list, keywords.resource, &child_pointer(keywords.at, "prefixItems"))?,
             None => Vec::new(),
         };
         let rest = self.optional(keywords, "items")?;
@@ -355,29 +360,29 @@ impl<'s> Reader<'s> {
 
     // ---- References ----
 
-    fn resolve(&mut self, reference: &Reference<'s>) -> Result<Id, Wrong> {
+    fn resolve(&mut self, reference: &Reference<'s>) -> Result<Id, Violation> {
         let at = &reference.at;
-        let nothing = || wrong(at, format!("`{}` is not in this schema, and nothing is fetched", reference.to));
+        let nothing = || violation(at, format!("`{}` is not in this schema, and nothing is fetched", reference.to));
         let base = &self.resources[reference.resource].uri;
         let (address, fragment) = reference.to.split_once('#').unwrap_or((reference.to, ""));
-        let uri = joined(base, address);
+        let uri = resolve_uri(base, address);
         let resource = self.resources.iter().position(|known| known.uri == uri).ok_or_else(nothing)?;
         let fragment = percent_decode_str(fragment).decode_utf8().map_err(|_| nothing())?;
         match fragment.strip_prefix('/') {
-            Some(pointer) => self.pointed(resource, pointer, at)?.ok_or_else(nothing),
+            Some(pointer) => self.resolve_pointer(resource, pointer, at)?.ok_or_else(nothing),
             None if fragment.is_empty() => self.node(self.resources[resource].root, resource, at),
             None => self.resources[resource].anchors.get(&*fragment).copied().ok_or_else(nothing),
         }
     }
 
     /// The schema at a JSON pointer within a resource.
-    fn pointed(&mut self, mut resource: usize, pointer: &str, at: &str) -> Result<Option<Id>, Wrong> {
+    fn resolve_pointer(&mut self, mut resource: usize, pointer: &str, at: &str) -> Result<Option<Id>, Violation> {
         let mut value = self.resources[resource].root;
         for token in pointer.split('/') {
             let token = token.replace("~1", "/").replace("~0", "~");
             let inside = match value {
                 Value::Object(members) => members.get(&token),
-                Value::Array(items) => token.parse::<usize>().ok().and_then(|place| items.get(place)),
+                Value::Array(items) => token.parse::<usize>().ok().and_then(|index| items.get(index)),
                 _ => None,
             };
             let Some(inside) = inside else { return Ok(None) };
@@ -391,7 +396,7 @@ impl<'s> Reader<'s> {
 }
 
 /// Resolves an address against a base (RFC 3986, section 5.2), without its fragment.
-fn joined(base: &str, address: &str) -> String {
+fn resolve_uri(base: &str, address: &str) -> String {
     let scheme = |text: &str| {
         let end = text.find(|c: char| !c.is_ascii_alphanumeric() && !"+-.".contains(c))?;
         (end > 0 && text[end..].starts_with(':')).then_some(end + 1)
@@ -413,13 +418,13 @@ fn joined(base: &str, address: &str) -> String {
     let whole = if address.starts_with('/') { address.to_owned() } else { format!("{directory}{address}") };
     let mut kept: Vec<&str> = Vec::new();
     let parts: Vec<&str> = whole.split('/').collect();
-    for (place, part) in parts.iter().enumerate() {
+    for (index, part) in parts.iter().enumerate() {
         match *part {
             "." | ".." => {
                 if *part == ".." && kept.len() > 1 {
                     kept.pop();
                 }
-                if place + 1 == parts.len() {
+                if index + 1 == parts.len() {
                     kept.push("");
                 }
             }
@@ -431,29 +436,29 @@ fn joined(base: &str, address: &str) -> String {
 
 // ---- Values of keywords ----
 
-fn types<'s>(value: &'s Value, at: &str) -> Result<Vec<&'s str>, Wrong> {
+fn types<'s>(value: &'s Value, at: &str) -> Result<Vec<&'s str>, Violation> {
     const KNOWN: [&str; 7] = ["null", "boolean", "integer", "number", "string", "array", "object"];
     let list = if value.is_string() { vec![value.as_str().unwrap_or_default()] } else { names(value, at)? };
     // The list is short, because every value is compared with all of it.
     let is_known = (1..=KNOWN.len()).contains(&list.len()) && list.iter().all(|name| KNOWN.contains(name));
-    if is_known { Ok(list) } else { Err(wrong(at, format!("a type must be one of {}", KNOWN.join(", ")))) }
+    if is_known { Ok(list) } else { Err(violation(at, format!("a type must be one of {}", KNOWN.join(", ")))) }
 }
 
-fn names<'s>(value: &'s Value, at: &str) -> Result<Vec<&'s str>, Wrong> {
+fn names<'s>(value: &'s Value, at: &str) -> Result<Vec<&'s str>, Violation> {
     let names: Option<Vec<_>> = value.as_array().and_then(|list| list.iter().map(Value::as_str).collect());
-    names.ok_or_else(|| wrong(at, "must be a list of names"))
+    names.ok_or_else(|| violation(at, "must be a list of names"))
 }
 
-fn number<'s>(value: &'s Value, at: &str) -> Result<&'s Number, Wrong> {
+fn number<'s>(value: &'s Value, at: &str) -> Result<&'s Number, Violation> {
     match value {
         Value::Number(number) => Ok(number),
-        _ => Err(wrong(at, "must be a number")),
+        _ => Err(violation(at, "must be a number")),
     }
 }
 
-fn count(value: &Value, at: &str) -> Result<u64, Wrong> {
+fn count(value: &Value, at: &str) -> Result<u64, Violation> {
     let whole = || value.as_f64().filter(|number| *number >= 0.0 && number.fract() == 0.0).map(|number| number as u64);
-    value.as_u64().or_else(whole).ok_or_else(|| wrong(at, "must be a whole number, 0 or more"))
+    value.as_u64().or_else(whole).ok_or_else(|| violation(at, "must be a whole number, 0 or more"))
 }
 
 fn among(values: &[Value]) -> Rule<'_> {
@@ -470,7 +475,7 @@ mod tests {
     #[test]
     fn addresses_are_joined() {
         let check = |base: &str, address: &str, expected: &str| {
-            assert_eq!(joined(base, address), expected, "{address} from {base}");
+            assert_eq!(resolve_uri(base, address), expected, "{address} from {base}");
         };
         check("", "", "");
         check("", "item.json", "item.json");

@@ -5,49 +5,49 @@ use std::cmp::Ordering;
 use serde_json::{Number, Value};
 
 use super::read::{Bound, Id, Rule, Schema, Size};
-use super::{Endless, Refusal, STEPS_MAX, Steps, Wrong};
+use super::{LimitExceeded, STEPS_MAX, StepBudget, ValidationError, Violation};
 
 /// The limit of nested schemas, including references. JSON itself is at most 128 levels deep.
 pub(super) const DEPTH_MAX: usize = 1_000;
 /// The steps of a division, which works on the decimal digits of numbers with a fraction.
-const MULTIPLE: usize = 10;
+const DIVISION_STEPS: usize = 10;
 /// An error quotes at most this much of the content, because clients refuse long errors.
-const SHOWN_MAX: usize = 100;
+const QUOTED_CHARS_MAX: usize = 100;
 
 /// Why a check of a rule ended.
-enum End {
+enum RuleFailure {
     /// Without a message if it would not be shown.
-    Wrong(Option<Box<Wrong>>),
-    Endless(Endless),
+    Invalid(Option<Box<Violation>>),
+    Aborted(LimitExceeded),
 }
 
-impl From<Endless> for End {
-    fn from(endless: Endless) -> Self {
-        Self::Endless(endless)
+impl From<LimitExceeded> for RuleFailure {
+    fn from(limit: LimitExceeded) -> Self {
+        Self::Aborted(limit)
     }
 }
 
 /// The members of a value that some rule has evaluated. The last rules need this.
-type Marks = Vec<bool>;
+type EvaluatedFlags = Vec<bool>;
 
 /// A place in the value.
-struct At<'a> {
-    above: Option<&'a At<'a>>,
-    step: Step<'a>,
+struct PathNode<'a> {
+    above: Option<&'a PathNode<'a>>,
+    step: PathSegment<'a>,
 }
 
-enum Step<'a> {
+enum PathSegment<'a> {
     Name(&'a str),
     Index(usize),
 }
 
-impl At<'_> {
+impl PathNode<'_> {
     fn pointer(at: Option<&Self>) -> String {
         let Some(at) = at else { return String::new() };
         let above = Self::pointer(at.above);
         match at.step {
-            Step::Name(name) => format!("{above}/{}", escaped(name)),
-            Step::Index(index) => format!("{above}/{index}"),
+            PathSegment::Name(name) => format!("{above}/{}", escaped(name)),
+            PathSegment::Index(index) => format!("{above}/{index}"),
         }
     }
 }
@@ -57,29 +57,29 @@ pub(super) fn escaped(name: &str) -> String {
     name.replace('~', "~0").replace('/', "~1")
 }
 
-type Location<'a> = Option<&'a At<'a>>;
+type Location<'a> = Option<&'a PathNode<'a>>;
 
 impl Schema<'_> {
-    pub(crate) fn check(&self, value: &Value) -> Result<(), Refusal> {
+    pub(crate) fn check(&self, value: &Value) -> Result<(), ValidationError> {
         self.check_within(value, STEPS_MAX)
     }
 
-    pub(super) fn check_within(&self, value: &Value, steps: u64) -> Result<(), Refusal> {
-        let steps = Steps::new(steps);
-        let mut run = Run { schema: self, steps, quiet: 0, depth: 0, following: Vec::new() };
+    pub(super) fn check_within(&self, value: &Value, steps: u64) -> Result<(), ValidationError> {
+        let steps = StepBudget::new(steps);
+        let mut run = Validator { schema: self, steps, quiet: 0, depth: 0, following: Vec::new() };
         run.node(0, value, None, None).map_err(|end| match end {
-            End::Endless(endless) => Refusal::Schema(endless),
-            End::Wrong(wrong) => {
-                let unsaid = || Wrong { at: String::new(), problem: "it does not match the schema".to_owned() };
-                Refusal::Content(wrong.map_or_else(unsaid, |wrong| *wrong))
+            RuleFailure::Aborted(limit) => ValidationError::Schema(limit),
+            RuleFailure::Invalid(wrong) => {
+                let generic = || Violation { at: String::new(), problem: "it does not match the schema".to_owned() };
+                ValidationError::Content(wrong.map_or_else(generic, |wrong| *wrong))
             }
         })
     }
 }
 
-struct Run<'r> {
+struct Validator<'r> {
     schema: &'r Schema<'r>,
-    steps: Steps,
+    steps: StepBudget,
     /// How many outer rules only need to know whether this one matches. Then there are no messages.
     quiet: usize,
     depth: usize,
@@ -87,9 +87,15 @@ struct Run<'r> {
     following: Vec<(Id, *const Value)>,
 }
 
-impl Run<'_> {
+impl Validator<'_> {
     /// Checks a value against a schema. `marks` is only valid if it matches.
-    fn node(&mut self, id: Id, value: &Value, at: Location<'_>, marks: Option<&mut Marks>) -> Result<(), End> {
+    fn node(
+        &mut self,
+        id: Id,
+        value: &Value,
+        at: Location<'_>,
+        marks: Option<&mut EvaluatedFlags>,
+    ) -> Result<(), RuleFailure> {
         let schema = self.schema;
         let rules = &schema.rules[id];
         self.steps.take(1 + rules.len())?;
@@ -97,7 +103,7 @@ impl Run<'_> {
             return Ok(());
         }
         if self.depth == DEPTH_MAX {
-            return Err(Endless::Depth.into());
+            return Err(LimitExceeded::Depth.into());
         }
         self.depth += 1;
         let ended = self.rules(rules, value, at, marks);
@@ -110,8 +116,8 @@ impl Run<'_> {
         rules: &[Rule<'_>],
         value: &Value,
         at: Location<'_>,
-        mut marks: Option<&mut Marks>,
-    ) -> Result<(), End> {
+        mut marks: Option<&mut EvaluatedFlags>,
+    ) -> Result<(), RuleFailure> {
         let is_last = |rule: &Rule<'_>| matches!(rule, Rule::UnevaluatedItems(_) | Rule::UnevaluatedProperties(_));
         if !rules.last().is_some_and(is_last) {
             return rules.iter().try_for_each(|rule| self.rule(rule, value, at, marks.as_deref_mut()));
@@ -125,7 +131,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn marks(&mut self, value: &Value) -> Result<Marks, Endless> {
+    fn marks(&mut self, value: &Value) -> Result<EvaluatedFlags, LimitExceeded> {
         let count = match value {
             Value::Array(items) => items.len(),
             Value::Object(members) => members.len(),
@@ -136,30 +142,42 @@ impl Run<'_> {
         Ok(vec![false; count])
     }
 
-    fn wrong(&self, at: Location<'_>, problem: impl FnOnce() -> String) -> Result<(), End> {
-        let words = || Box::new(Wrong { at: At::pointer(at), problem: problem() });
-        Err(End::Wrong((self.quiet == 0).then(words)))
+    fn fail(&self, at: Location<'_>, problem: impl FnOnce() -> String) -> Result<(), RuleFailure> {
+        let words = || Box::new(Violation { at: PathNode::pointer(at), problem: problem() });
+        Err(RuleFailure::Invalid((self.quiet == 0).then(words)))
     }
 
     /// Checks an item or a member of the value at `above`.
-    fn member(&mut self, id: Id, value: &Value, above: Location<'_>, step: Step<'_>) -> Result<(), End> {
-        self.node(id, value, Some(&At { above, step }), None)
+    fn member(&mut self, id: Id, value: &Value, above: Location<'_>, step: PathSegment<'_>) -> Result<(), RuleFailure> {
+        self.node(id, value, Some(&PathNode { above, step }), None)
     }
 
     /// True if the value matches, for rules that continue if it does not.
-    fn holds(&mut self, id: Id, value: &Value, at: Location<'_>, marks: Option<&mut Marks>) -> Result<bool, End> {
+    fn holds(
+        &mut self,
+        id: Id,
+        value: &Value,
+        at: Location<'_>,
+        marks: Option<&mut EvaluatedFlags>,
+    ) -> Result<bool, RuleFailure> {
         self.quiet += 1;
         let ended = self.node(id, value, at, marks);
         self.quiet -= 1;
         match ended {
             Ok(()) => Ok(true),
-            Err(End::Wrong(_)) => Ok(false),
-            Err(endless) => Err(endless),
+            Err(RuleFailure::Invalid(_)) => Ok(false),
+            Err(limit) => Err(limit),
         }
     }
 
     /// The same, but evaluated members are marked only if the value matches.
-    fn tried(&mut self, id: Id, value: &Value, at: Location<'_>, marks: &mut Option<&mut Marks>) -> Result<bool, End> {
+    fn try_subschema(
+        &mut self,
+        id: Id,
+        value: &Value,
+        at: Location<'_>,
+        marks: &mut Option<&mut EvaluatedFlags>,
+    ) -> Result<bool, RuleFailure> {
         let Some(marks) = marks.as_deref_mut() else { return self.holds(id, value, at, None) };
         let mut own = self.marks(value)?;
         let holds = self.holds(id, value, at, Some(&mut own))?;
@@ -174,23 +192,23 @@ impl Run<'_> {
         rule: &Rule<'_>,
         value: &Value,
         at: Location<'_>,
-        mut marks: Option<&mut Marks>,
-    ) -> Result<(), End> {
+        mut marks: Option<&mut EvaluatedFlags>,
+    ) -> Result<(), RuleFailure> {
         match rule {
-            Rule::Never => self.wrong(at, || "the schema allows nothing here".to_owned()),
+            Rule::Never => self.fail(at, || "the schema allows nothing here".to_owned()),
             Rule::Types(types) if types.iter().any(|name| is_of(value, name)) => Ok(()),
-            Rule::Types(types) => self.wrong(at, || format!("{} is not of type {}", shown(value), types.join(" or "))),
+            Rule::Types(types) => self.fail(at, || format!("{} is not of type {}", quoted(value), types.join(" or "))),
             Rule::Among { values, heaviest } => {
                 self.steps.take((values.len().max(1).ilog2() as usize + 1) * heaviest)?;
                 if values.binary_search_by(|known| order(known, value)).is_ok() {
                     return Ok(());
                 }
-                self.wrong(at, || match &values[..] {
-                    [only] => format!("{} is not {}", shown(value), shown(only)),
+                self.fail(at, || match &values[..] {
+                    [only] => format!("{} is not {}", quoted(value), quoted(only)),
                     _ => {
-                        let all: Vec<_> = values.iter().take(10).map(|known| shown(known)).collect();
+                        let all: Vec<_> = values.iter().take(10).map(|known| quoted(known)).collect();
                         let more = if values.len() > 10 { ", ..." } else { "" };
-                        format!("{} is not one of {}{more}", shown(value), all.join(", "))
+                        format!("{} is not one of {}{more}", quoted(value), all.join(", "))
                     }
                 })
             }
@@ -200,16 +218,16 @@ impl Run<'_> {
             },
             Rule::MultipleOf(of) => {
                 let Value::Number(number) = value else { return Ok(()) };
-                self.steps.take(MULTIPLE)?;
+                self.steps.take(DIVISION_STEPS)?;
                 match is_multiple(number, of) {
                     true => Ok(()),
-                    false => self.wrong(at, || format!("{number} is not a multiple of {of}")),
+                    false => self.fail(at, || format!("{number} is not a multiple of {of}")),
                 }
             }
             Rule::Size { of, is_most, limit } => self.size(*of, *is_most, *limit, value, at),
             Rule::Pattern(text, pattern) => match value {
-                Value::String(said) if !pattern.is_match(said, &mut self.steps)? => {
-                    self.wrong(at, || format!("{} does not match the pattern {}", shown(value), short(text)))
+                Value::String(string) if !pattern.is_match(string, &mut self.steps)? => {
+                    self.fail(at, || format!("{} does not match the pattern {}", quoted(value), short(text)))
                 }
                 _ => Ok(()),
             },
@@ -223,14 +241,14 @@ impl Run<'_> {
             Rule::PropertyNames(schema) => {
                 let Value::Object(members) = value else { return Ok(()) };
                 let name_fits =
-                    |name: &String| self.member(*schema, &Value::String(name.clone()), at, Step::Name(name));
+                    |name: &String| self.member(*schema, &Value::String(name.clone()), at, PathSegment::Name(name));
                 members.keys().try_for_each(name_fits)
             }
             Rule::Items { first, rest } => {
                 let Value::Array(items) = value else { return Ok(()) };
                 for (index, item) in items.iter().enumerate() {
                     let Some(schema) = first.get(index).or(rest.as_ref()) else { break };
-                    self.member(*schema, item, at, Step::Index(index))?;
+                    self.member(*schema, item, at, PathSegment::Index(index))?;
                     mark(&mut marks, index);
                 }
                 Ok(())
@@ -246,11 +264,11 @@ impl Run<'_> {
                 }
                 if found < *least {
                     return self
-                        .wrong(at, || format!("{found} of the items match `contains`, but at least {least} must"));
+                        .fail(at, || format!("{found} of the items match `contains`, but at least {least} must"));
                 }
                 match most {
                     Some(most) if found > *most => {
-                        self.wrong(at, || format!("{found} of the items match `contains`, but at most {most} may"))
+                        self.fail(at, || format!("{found} of the items match `contains`, but at most {most} may"))
                     }
                     _ => Ok(()),
                 }
@@ -261,7 +279,7 @@ impl Run<'_> {
             Rule::Any(schemas) => {
                 let mut fits = false;
                 for schema in schemas {
-                    fits |= self.tried(*schema, value, at, &mut marks)?;
+                    fits |= self.try_subschema(*schema, value, at, &mut marks)?;
                     if fits && marks.is_none() {
                         break;
                     }
@@ -270,27 +288,27 @@ impl Run<'_> {
                 match fits {
                     true => Ok(()),
                     false => {
-                        self.wrong(at, || format!("{} matches none of the {all} schemas in `anyOf`", shown(value)))
+                        self.fail(at, || format!("{} matches none of the {all} schemas in `anyOf`", quoted(value)))
                     }
                 }
             }
             Rule::One(schemas) => {
                 let mut fitting = 0;
                 for schema in schemas {
-                    fitting += usize::from(self.tried(*schema, value, at, &mut marks)?);
+                    fitting += usize::from(self.try_subschema(*schema, value, at, &mut marks)?);
                 }
-                let (all, what) = (schemas.len(), "schemas in `oneOf`, not exactly 1");
+                let (all, suffix) = (schemas.len(), "schemas in `oneOf`, not exactly 1");
                 match fitting {
                     1 => Ok(()),
-                    _ => self.wrong(at, || format!("{} matches {fitting} of the {all} {what}", shown(value))),
+                    _ => self.fail(at, || format!("{} matches {fitting} of the {all} {suffix}", quoted(value))),
                 }
             }
             Rule::Not(schema) => match self.holds(*schema, value, at, None)? {
-                true => self.wrong(at, || format!("{} is excluded by `not`", shown(value))),
+                true => self.fail(at, || format!("{} is excluded by `not`", quoted(value))),
                 false => Ok(()),
             },
             Rule::If { condition, then, otherwise } => {
-                let next = if self.tried(*condition, value, at, &mut marks)? { then } else { otherwise };
+                let next = if self.try_subschema(*condition, value, at, &mut marks)? { then } else { otherwise };
                 next.map_or(Ok(()), |schema| self.node(schema, value, at, marks))
             }
             Rule::Reference(schema) => self.follow(*schema, value, at, marks),
@@ -298,7 +316,7 @@ impl Run<'_> {
                 let Value::Array(items) = value else { return Ok(()) };
                 let Some(marks) = marks else { return Ok(()) };
                 for (index, item) in items.iter().enumerate().filter(|(index, _)| !marks[*index]) {
-                    self.member(*schema, item, at, Step::Index(index))?;
+                    self.member(*schema, item, at, PathSegment::Index(index))?;
                 }
                 marks.fill(true);
                 Ok(())
@@ -307,7 +325,7 @@ impl Run<'_> {
                 let Value::Object(members) = value else { return Ok(()) };
                 let Some(marks) = marks else { return Ok(()) };
                 for (_, (name, member)) in members.iter().enumerate().filter(|(index, _)| !marks[*index]) {
-                    self.member(*schema, member, at, Step::Name(name))?;
+                    self.member(*schema, member, at, PathSegment::Name(name))?;
                 }
                 marks.fill(true);
                 Ok(())
@@ -317,13 +335,19 @@ impl Run<'_> {
 
     /// Follows a reference. If it leads back to itself for the same value, there is nothing more to
     /// check.
-    fn follow(&mut self, schema: Id, value: &Value, at: Location<'_>, marks: Option<&mut Marks>) -> Result<(), End> {
+    fn follow(
+        &mut self,
+        schema: Id,
+        value: &Value,
+        at: Location<'_>,
+        marks: Option<&mut EvaluatedFlags>,
+    ) -> Result<(), RuleFailure> {
         let value_here = std::ptr::from_ref(value);
         let of_value = self.following.iter().rev().take_while(|(_, of)| std::ptr::eq(*of, value_here));
-        let mut looked = 0;
-        let is_circle = of_value.inspect(|_| looked += 1).any(|(known, _)| *known == schema);
-        self.steps.take(looked / 4)?;
-        if is_circle {
+        let mut visited = 0;
+        let is_cycle = of_value.inspect(|_| visited += 1).any(|(known, _)| *known == schema);
+        self.steps.take(visited / 4)?;
+        if is_cycle {
             return Ok(());
         }
         self.following.push((schema, value_here));
@@ -337,8 +361,8 @@ impl Run<'_> {
         rule: &Rule<'_>,
         value: &Value,
         at: Location<'_>,
-        mut marks: Option<&mut Marks>,
-    ) -> Result<(), End> {
+        mut marks: Option<&mut EvaluatedFlags>,
+    ) -> Result<(), RuleFailure> {
         let Rule::Properties { named, patterns, rest } = rule else { return Ok(()) };
         let Value::Object(members) = value else { return Ok(()) };
         for (index, (name, member)) in members.iter().enumerate() {
@@ -346,17 +370,17 @@ impl Run<'_> {
             let mut is_known = false;
             if let Some(schema) = named.get(name.as_str()) {
                 is_known = true;
-                self.member(*schema, member, at, Step::Name(name))?;
+                self.member(*schema, member, at, PathSegment::Name(name))?;
             }
             for (pattern, schema) in patterns {
                 if pattern.is_match(name, &mut self.steps)? {
                     is_known = true;
-                    self.member(*schema, member, at, Step::Name(name))?;
+                    self.member(*schema, member, at, PathSegment::Name(name))?;
                 }
             }
             if let Some(rest) = rest.filter(|_| !is_known) {
                 is_known = true;
-                self.member(rest, member, at, Step::Name(name))?;
+                self.member(rest, member, at, PathSegment::Name(name))?;
             }
             if is_known {
                 mark(&mut marks, index);
@@ -365,28 +389,28 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn required(&mut self, names: &[&str], value: &Value, at: Location<'_>) -> Result<(), End> {
+    fn required(&mut self, names: &[&str], value: &Value, at: Location<'_>) -> Result<(), RuleFailure> {
         let Value::Object(members) = value else { return Ok(()) };
         self.steps.take(names.len())?;
         match names.iter().find(|name| !members.contains_key(**name)) {
-            Some(missing) => self.wrong(at, || format!("`{}` is missing", short(missing))),
+            Some(missing) => self.fail(at, || format!("`{}` is missing", short(missing))),
             None => Ok(()),
         }
     }
 
-    fn unique(&mut self, value: &Value, at: Location<'_>) -> Result<(), End> {
+    fn unique(&mut self, value: &Value, at: Location<'_>) -> Result<(), RuleFailure> {
         let Value::Array(items) = value else { return Ok(()) };
         let weight = weight(value);
         self.steps.take(weight * (items.len().max(1).ilog2() as usize + 1) / 4)?;
         let mut sorted: Vec<&Value> = items.iter().collect();
         sorted.sort_by(|a, b| order(a, b));
         match sorted.windows(2).any(|pair| order(pair[0], pair[1]).is_eq()) {
-            true => self.wrong(at, || "two of the items are equal".to_owned()),
+            true => self.fail(at, || "two of the items are equal".to_owned()),
             false => Ok(()),
         }
     }
 
-    fn bound(&self, bound: Bound, number: &Number, than: &Number, at: Location<'_>) -> Result<(), End> {
+    fn bound(&self, bound: Bound, number: &Number, than: &Number, at: Location<'_>) -> Result<(), RuleFailure> {
         let found = order_of_numbers(number, than);
         let (holds, words) = match bound {
             Bound::AtLeast => (found.is_ge(), "is less than the minimum of"),
@@ -394,11 +418,18 @@ impl Run<'_> {
             Bound::AtMost => (found.is_le(), "is greater than the maximum of"),
             Bound::Below => (found.is_lt(), "is not less than"),
         };
-        if holds { Ok(()) } else { self.wrong(at, || format!("{number} {words} {than}")) }
+        if holds { Ok(()) } else { self.fail(at, || format!("{number} {words} {than}")) }
     }
 
-    fn size(&mut self, of: Size, is_most: bool, limit: u64, value: &Value, at: Location<'_>) -> Result<(), End> {
-        let (found, what) = match (of, value) {
+    fn size(
+        &mut self,
+        of: Size,
+        is_most: bool,
+        limit: u64,
+        value: &Value,
+        at: Location<'_>,
+    ) -> Result<(), RuleFailure> {
+        let (found, unit) = match (of, value) {
             (Size::Characters, Value::String(text)) => {
                 self.steps.take(text.len() / 16)?;
                 (text.chars().count() as u64, "characters")
@@ -408,20 +439,20 @@ impl Run<'_> {
             _ => return Ok(()),
         };
         match is_most {
-            true if found > limit => self.wrong(at, || format!("{} has more than {limit} {what}", shown(value))),
-            false if found < limit => self.wrong(at, || format!("{} has fewer than {limit} {what}", shown(value))),
+            true if found > limit => self.fail(at, || format!("{} has more than {limit} {unit}", quoted(value))),
+            false if found < limit => self.fail(at, || format!("{} has fewer than {limit} {unit}", quoted(value))),
             _ => Ok(()),
         }
     }
 }
 
-fn mark(marks: &mut Option<&mut Marks>, index: usize) {
+fn mark(marks: &mut Option<&mut EvaluatedFlags>, index: usize) {
     if let Some(marks) = marks {
         marks[index] = true;
     }
 }
 
-fn join(marks: &mut Marks, own: &Marks) {
+fn join(marks: &mut EvaluatedFlags, own: &EvaluatedFlags) {
     marks.iter_mut().zip(own).for_each(|(mark, own)| *mark |= own);
 }
 
@@ -437,12 +468,12 @@ fn is_of(value: &Value, name: &str) -> bool {
 }
 
 /// A value for an error message, shortened if necessary.
-fn shown(value: &Value) -> String {
+fn quoted(value: &Value) -> String {
     short(&value.to_string())
 }
 
 fn short(text: &str) -> String {
-    match text.char_indices().nth(SHOWN_MAX) {
+    match text.char_indices().nth(QUOTED_CHARS_MAX) {
         Some((end, _)) => format!("{}...", &text[..end]),
         None => text.to_owned(),
     }
@@ -554,7 +585,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_those_of_mathematics() {
+    fn numbers_compare_by_mathematical_value() {
         let check = |number: Value, of: Value, expected: bool| {
             let (Value::Number(n), Value::Number(m)) = (&number, &of) else { panic!("numbers") };
             assert_eq!(is_multiple(n, m), expected, "{number} of {of}");

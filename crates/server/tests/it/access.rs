@@ -11,7 +11,7 @@ use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
 use crate::caller::Caller;
-use crate::{Fixture, HOUR_MS, PATIENCE, private_keys};
+use crate::{Fixture, HOUR_MS, TIMEOUT, private_keys};
 
 /// etcd's error on a watch whose caller may not read the keys.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
@@ -74,7 +74,7 @@ const OPEN: [&str; 3] =
     ["/etcdserverpb.Auth/Authenticate", "/etcdserverpb.Auth/AuthStatus", "/tenure.v1.Access/Status"];
 
 /// Calls that a user without rights may make: for its own things, and for lists of what it may see.
-const OF_EVERYBODY: [&str; 22] = [
+const OPEN_TO_ALL_USERS: [&str; 22] = [
     "/etcdserverpb.Cluster/MemberList",
     "/tenure.v1.Access/Login",
     "/tenure.v1.Namespaces/Get",
@@ -129,14 +129,14 @@ async fn no_call_is_open_by_mistake() {
             let request = token.map_or_else(|| Request::new(()), |token| by(token, ())).map(|()| once);
             client.ready().await.unwrap();
             let target = PathAndQuery::try_from(path.as_str()).unwrap();
-            let answer = async {
+            let response = async {
                 let mut stream = client.streaming(request, target, ProstCodec::<(), ()>::default()).await?.into_inner();
                 stream.next().await.unwrap_or(Ok(()))
             };
-            let answer = tokio::time::timeout(PATIENCE, answer).await.unwrap_or_else(|_| panic!("{path} hangs"));
-            let is_denied = answer.as_ref().is_err_and(is_denial);
+            let response = tokio::time::timeout(TIMEOUT, response).await.unwrap_or_else(|_| panic!("{path} hangs"));
+            let is_denied = response.as_ref().is_err_and(is_denial);
             // As in etcd, invalid requests are refused before the rights are checked.
-            let is_wrong = answer.as_ref().is_err_and(|status| {
+            let is_wrong = response.as_ref().is_err_and(|status| {
                 let is_empty_name = status.message().contains("name is empty") && path.contains("Auth/");
                 matches!(status.code(), Code::InvalidArgument | Code::Unimplemented | Code::Unknown)
                     && (!is_denial(status) || is_empty_name)
@@ -144,7 +144,7 @@ async fn no_call_is_open_by_mistake() {
             let may = match token {
                 None => OPEN.contains(&path.as_str()),
                 Some(token) if *token == eve => {
-                    let own = OF_EVERYBODY.iter().any(|open| path.starts_with(open));
+                    let own = OPEN_TO_ALL_USERS.iter().any(|open| path.starts_with(open));
                     OPEN.contains(&path.as_str())
                         || own
                         || (is_list && !path.contains("Users") && !path.contains("Roles"))
@@ -152,8 +152,8 @@ async fn no_call_is_open_by_mistake() {
                 Some(_) => true,
             };
             if !is_wrong && is_denied == may {
-                let who = token.map_or("no user", |token| if *token == eve { "eve" } else { "root" });
-                wrong.push(format!("{path} by {who}: {answer:?}"));
+                let user_name = token.map_or("no user", |token| if *token == eve { "eve" } else { "root" });
+                wrong.push(format!("{path} by {user_name}: {response:?}"));
             }
             tried += usize::from(!is_wrong);
         }
@@ -169,16 +169,16 @@ async fn no_call_is_open_by_mistake() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_through_every_door() {
+async fn key_permissions_apply_in_every_api() {
     let (fixture, root, bob, eve) = with_users().await;
     let mut all = Caller::new(fixture.channel().await);
     for (token, key, expected) in
         [(&root, "x", true), (&bob, "app/a", true), (&bob, "x", false), (&eve, "app/a", false)]
     {
         let key_bytes = bytes::Bytes::copy_from_slice(key.as_bytes());
-        let check = |what: &str, result: Result<(), Status>| match result {
-            Ok(()) => assert!(expected, "{what} {key}"),
-            Err(status) => assert!(!expected && is_denial(&status), "{what} {key}: {status}"),
+        let check = |description: &str, result: Result<(), Status>| match result {
+            Ok(()) => assert!(expected, "{description} {key}"),
+            Err(status) => assert!(!expected && is_denial(&status), "{description} {key}: {status}"),
         };
         let put = v1::PutRequest { key: text(key), value: text("v"), ..Default::default() };
         check("put", all.call_as(token, put.clone()).await.map(drop));
@@ -204,7 +204,7 @@ async fn keys_through_every_door() {
 /// The error of a failed check quotes the content, so only callers with the right to change it may
 /// see it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_check_tells_nothing_of_a_content() {
+async fn a_failed_check_does_not_leak_the_content() {
     let (fixture, root, bob, _) = with_users().await;
     let mut all = Caller::new(fixture.channel().await);
     let publish =
@@ -214,15 +214,15 @@ async fn a_check_tells_nothing_of_a_content() {
         v1::ConfigSetSchemaRequest { key: text("db"), schema: text(r#"{"type":"string"}"#), ..Default::default() };
     let by_bob = all.call_as(&bob, set.clone()).await.unwrap_err();
     assert_eq!(by_bob.code(), Code::PermissionDenied, "{by_bob:?}");
-    let by_nobody = all.call(set).await.unwrap_err();
-    assert_eq!(by_nobody.code(), Code::Unauthenticated, "{by_nobody:?}");
+    let anonymous = all.call(set).await.unwrap_err();
+    assert_eq!(anonymous.code(), Code::Unauthenticated, "{anonymous:?}");
     fixture.server.stop().await;
 }
 
 /// A session only shows the names of things that the caller may read. Callers see everything that
 /// their own session owns, because clients check here whether something was taken from them.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_tells_its_names_to_who_may_read_them() {
+async fn a_session_lists_only_names_that_the_caller_may_read() {
     let (fixture, root, _, eve) = with_users().await;
     let mut all = Caller::new(fixture.channel().await);
     let right = |kind: &str, read, write| v1::Permission { kind: text(kind), read, write, ..Default::default() };
@@ -235,15 +235,15 @@ async fn a_session_tells_its_names_to_who_may_read_them() {
         let acquire = v1::LockAcquireRequest { name: text(lock), session, ..Default::default() };
         all.call_as(owner, acquire).await.unwrap();
         let get = v1::SessionGetRequest { id: session, owned: true, ..Default::default() };
-        let shown = all.call_as(&eve, get).await.unwrap().into_inner().session.unwrap();
-        assert_eq!((shown.owned.len(), shown.owned_count), (visible, 1), "{lock}");
+        let session_info = all.call_as(&eve, get).await.unwrap().into_inner().session.unwrap();
+        assert_eq!((session_info.owned.len(), session_info.owned_count), (visible, 1), "{lock}");
     }
     fixture.server.stop().await;
 }
 
 /// Open watches and long polls end when their caller loses the right or changes its password.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_open_ends_with_the_right() {
+async fn open_watches_end_when_the_permission_is_revoked() {
     let (fixture, root, bob, _) = with_users().await;
     let mut all = Caller::new(fixture.channel().await);
     let create = pb::WatchCreateRequest { key: "app/".into(), range_end: "app0".into(), ..Default::default() };
@@ -291,7 +291,7 @@ async fn what_was_open_ends_with_the_right() {
     all.call_as(&root, set("bob")).await.unwrap();
     let ended = all.call_as(&bob, v1::CounterListRequest::default()).await.unwrap_err();
     assert_eq!(ended.code(), Code::Unauthenticated);
-    assert!(tokio::time::timeout(PATIENCE, watching.message()).await.unwrap().is_err());
+    assert!(tokio::time::timeout(TIMEOUT, watching.message()).await.unwrap().is_err());
     fixture.server.stop().await;
 }
 
@@ -316,7 +316,7 @@ async fn a_logout_ends_every_token_of_its_login() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_survives_a_restart_and_a_lost_password_locks_nobody_out() {
+async fn a_token_survives_a_restart_and_a_lost_password_causes_no_lockout() {
     let (fixture, _, bob, _) = with_users().await;
     let fixture = fixture.restart().await;
     let mut all = Caller::new(fixture.channel().await);

@@ -12,7 +12,7 @@ use tonic::{Code, Request};
 
 use crate::access::{by, text, with_users_and};
 use crate::caller::{Caller, piped};
-use crate::{Fixture, PATIENCE, checks_time_limits, until};
+use crate::{Fixture, TIMEOUT, checks_time_limits, until};
 
 fn lines(path: &Path) -> Vec<Value> {
     let read = std::fs::read_to_string(path).unwrap();
@@ -36,7 +36,7 @@ fn put(key: &str) -> v1::PutRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_did_what_through_every_door() {
+async fn every_api_logs_the_caller_and_the_call() {
     let directory = tempfile::tempdir().unwrap();
     let log = directory.path().join("audit.log");
     let (fixture, root, bob, eve) = with_users_and(|config| config.audit_log = Some(log.clone())).await;
@@ -73,14 +73,14 @@ async fn who_did_what_through_every_door() {
          content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );
-    let answer = sent(&fixture, &post).await;
-    assert!(answer.starts_with("HTTP/1.1 "), "{answer}");
+    let response = sent(&fixture, &post).await;
+    assert!(response.starts_with("HTTP/1.1 "), "{response}");
     let add = v1::CounterAddRequest { name: text("visits"), delta: Some(1), ..Default::default() };
     let requests = vec![piped(1, &put("app/g")), piped(2, &get("x")), piped(3, &put("x/h")), piped(4, &add)];
     let once = tokio_stream::once(v1::Requests { requests });
-    let mut answers = all.exchange(by(&bob, ()).map(|()| once)).await.unwrap().into_inner();
-    while let Some(answer) = answers.next().await {
-        answer.unwrap();
+    let mut responses = all.exchange(by(&bob, ()).map(|()| once)).await.unwrap().into_inner();
+    while let Some(response) = responses.next().await {
+        response.unwrap();
     }
     // A refused watch does not end its stream.
     let create = pb::WatchCreateRequest { key: "secret/".into(), range_end: "secret0".into(), ..Default::default() };
@@ -133,9 +133,9 @@ async fn sent(fixture: &Fixture, request: &str) -> String {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let mut stream = tokio::net::TcpStream::connect(fixture.server.address()).await.unwrap();
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 async fn lines_when(path: &Path, count: usize) -> Vec<Value> {
@@ -210,8 +210,8 @@ async fn a_required_log_refuses_changes_only() {
     let etcd = all.call(pb::PutRequest { key: "k".into(), ..Default::default() }).await.unwrap_err();
     assert_eq!(etcd.code(), Code::Unavailable, "{etcd}");
     let once = tokio_stream::once(v1::Requests { requests: vec![piped(1, &put("k"))] });
-    let answers = all.exchange(once).await.unwrap().into_inner().message().await.unwrap().unwrap();
-    let Some(v1::reply::Result::Error(error)) = &answers.replies[0].result else { panic!("{answers:?}") };
+    let responses = all.exchange(once).await.unwrap().into_inner().message().await.unwrap().unwrap();
+    let Some(v1::reply::Result::Error(error)) = &responses.replies[0].result else { panic!("{responses:?}") };
     assert_eq!((error.code.as_str(), error.facts["flag"].as_str()), ("QUOTA", "--audit-required"));
     // Calls that change nothing still work.
     all.call(pb::RangeRequest { key: "k".into(), ..Default::default() }).await.unwrap();
@@ -245,7 +245,7 @@ async fn a_target_that_hangs_delays_no_call() {
             while replies.message().await.unwrap().is_some() {}
         };
         let begun = std::time::Instant::now();
-        tokio::time::timeout(PATIENCE, calls).await.expect("a call waits for the log");
+        tokio::time::timeout(TIMEOUT, calls).await.expect("a call waits for the log");
         slowest = slowest.max(begun.elapsed());
     }
     if checks_time_limits() {

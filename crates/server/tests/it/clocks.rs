@@ -109,7 +109,7 @@ async fn a_clock_that_is_wrong_for_a_moment_changes_nothing() {
 static LONG_AHEAD_MS: AtomicI64 = AtomicI64::new(30 * DAY_MS);
 
 #[tokio::test]
-async fn a_schedule_goes_on_when_the_clock_is_right_again() {
+async fn a_schedule_continues_when_the_clock_is_corrected() {
     let wrong: fn() -> u64 = || unix_ms().saturating_add_signed(LONG_AHEAD_MS.load(Ordering::Relaxed));
     let fixture = Fixture::start_with(|config| config.clock = wrong).await;
     let mut schedules = Caller::new(fixture.channel().await);

@@ -22,7 +22,7 @@ async fn a_restart_keeps_everything() {
 }
 
 #[tokio::test]
-async fn a_directory_is_used_once() {
+async fn a_directory_cannot_be_used_twice() {
     let fixture = Fixture::start().await;
     let second = Server::start(config(fixture.directory.path())).await;
     let Err(error) = second else { panic!("two members on one directory") };
@@ -32,7 +32,7 @@ async fn a_directory_is_used_once() {
 }
 
 #[tokio::test]
-async fn refusals_to_start_are_sentences() {
+async fn startup_errors_are_readable() {
     let fixture = Fixture::start().await;
     let other = tempfile::tempdir().unwrap();
     let refused = |change: fn(&mut tenure_server::Config)| {

@@ -13,7 +13,7 @@ const LONGEST: f64 = 1.0;
 
 /// Each worker holds its own lock and waits for the same other one. Then their session ends.
 #[tokio::test]
-async fn thousands_who_want_one_lock_keep_nobody_waiting() {
+async fn thousands_of_waiters_on_one_lock_block_no_other_request() {
     let fixture = Fixture::start().await;
     let channel = fixture.channel().await;
     let mut sessions = Caller::new(channel.clone());

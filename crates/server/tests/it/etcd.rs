@@ -34,9 +34,9 @@ fn op(request: pb::request_op::Request) -> pb::RequestOp {
 }
 
 async fn refused<T: std::fmt::Debug>(
-    answer: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    response: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> (Code, String) {
-    let status = answer.await.unwrap_err();
+    let status = response.await.unwrap_err();
     (status.code(), status.message().to_owned())
 }
 
@@ -170,9 +170,9 @@ async fn leases() {
     assert_eq!(all.leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [900, 500], "the next to end first");
 
     let ids = [500, 501].map(|id| pb::LeaseKeepAliveRequest { id });
-    let mut answers = lease.exchange(tokio_stream::iter(ids)).await.unwrap().into_inner();
-    let first = answers.message().await.unwrap().unwrap();
-    let second = answers.message().await.unwrap().unwrap();
+    let mut responses = lease.exchange(tokio_stream::iter(ids)).await.unwrap().into_inner();
+    let first = responses.message().await.unwrap().unwrap();
+    let second = responses.message().await.unwrap().unwrap();
     assert_eq!((first.id, first.ttl, second.id, second.ttl), (500, 600, 501, 0));
 
     // A short lease ends by itself.

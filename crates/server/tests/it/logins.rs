@@ -59,7 +59,7 @@ async fn a_signed_token_ends_with_its_own_user_only() {
 
 /// As in etcd.
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_logs_in_after_a_change_to_an_empty_password() {
+async fn an_empty_password_disables_login() {
     let (fixture, root, ..) = with_users_and(|_| {}).await;
     let mut all = Caller::new(fixture.channel().await);
     let change = pb::AuthUserChangePasswordRequest { name: text("bob"), ..Default::default() };
@@ -154,9 +154,9 @@ async fn a_namespace_has_its_rate_and_releases_are_free() {
     }
     let begun = Instant::now();
     let once = tokio_stream::once(v1::Requests { requests: many });
-    let mut answers = all.exchange(once).await.unwrap().into_inner();
+    let mut responses = all.exchange(once).await.unwrap().into_inner();
     let mut limited = 0;
-    while let Some(replies) = answers.message().await.unwrap() {
+    while let Some(replies) = responses.message().await.unwrap() {
         let is_limited = |reply: &&v1::Reply| matches!(&reply.result, Some(v1::reply::Result::Error(error)) if error.code == "RATE_LIMITED");
         limited += replies.replies.iter().filter(is_limited).count();
     }

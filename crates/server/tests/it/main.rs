@@ -24,7 +24,7 @@ use tenure_server::{Config, Server};
 use tonic::transport::Channel;
 
 /// Ends a test that hangs.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// For what must not expire during a test.
 const HOUR_MS: u64 = 3_600_000;
 
@@ -71,9 +71,9 @@ impl Fixture {
         let mut stream = tokio::net::TcpStream::connect(self.server.address()).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        response
     }
 
     /// Stops, and starts on the same directory.
@@ -101,10 +101,10 @@ fn config(directory: &Path) -> Config {
     Config { data_dir: directory.to_owned(), listen: "127.0.0.1:0".to_owned(), fsync: false, ..Config::default() }
 }
 
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+async fn until(description: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
     while !holds().await {
-        assert!(Instant::now() < deadline, "waited in vain for {what}");
+        assert!(Instant::now() < deadline, "waited in vain for {description}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
-use crate::{Fixture, HOUR_MS, PATIENCE, until};
+use crate::{Fixture, HOUR_MS, TIMEOUT, until};
 
 /// The native error inside a status.
 pub(crate) fn error(status: &tonic::Status) -> v1::Error {
@@ -134,7 +134,7 @@ async fn keys() {
 
 /// Clients compare the list with the count to detect that a lock was taken from them.
 #[tokio::test]
-async fn a_session_is_told_of_each_of_its_grants() {
+async fn a_session_lists_each_of_its_grants() {
     let fixture = Fixture::start().await;
     let mut caller = Caller::new(fixture.channel().await);
     let id = session(&mut caller).await;
@@ -146,7 +146,7 @@ async fn a_session_is_told_of_each_of_its_grants() {
     }
     let get = v1::SessionGetRequest { id, owned: true, ..Default::default() };
     let session = caller.call(get).await.unwrap().into_inner().session.unwrap();
-    assert_eq!(session.owned.iter().map(|thing| thing.token).collect::<Vec<_>>(), tokens);
+    assert_eq!(session.owned.iter().map(|object| object.token).collect::<Vec<_>>(), tokens);
     assert_eq!(session.owned_count, 2);
     fixture.server.stop().await;
 }
@@ -275,7 +275,7 @@ async fn waits_end_with_their_callers() {
 }
 
 #[tokio::test]
-async fn sessions_renew_and_tell() {
+async fn sessions_renew_and_report_their_state() {
     let fixture = Fixture::start().await;
     let mut sessions = Caller::new(fixture.channel().await);
     let metadata = BTreeMap::from([("host".to_owned(), "h1".to_owned())]);
@@ -318,7 +318,7 @@ async fn sessions_renew_and_tell() {
 }
 
 #[tokio::test]
-async fn a_renewal_says_that_a_lock_should_be_released() {
+async fn a_renewal_reports_that_a_lock_should_be_released() {
     let fixture = Fixture::start().await;
     let channel = fixture.channel().await;
     let (mut sessions, mut locks) = (Caller::new(channel.clone()), Caller::new(channel));
@@ -352,14 +352,14 @@ async fn a_renewal_says_that_a_lock_should_be_released() {
 }
 
 #[tokio::test]
-async fn waits_take_no_place_of_a_pipeline() {
+async fn waits_use_no_pipeline_slot() {
     let fixture = Fixture::start().await;
     let channel = fixture.channel().await;
     let mut sessions = Caller::new(channel.clone());
     let (holder, waiter) = (session(&mut sessions).await, session(&mut sessions).await);
     Caller::new(channel.clone()).call(acquire("held", holder)).await.unwrap();
     let (requests, receiver) = mpsc::channel(64);
-    let mut answers = Caller::new(channel).exchange(ReceiverStream::new(receiver)).await.unwrap().into_inner();
+    let mut responses = Caller::new(channel).exchange(ReceiverStream::new(receiver)).await.unwrap().into_inner();
     // More waits than the limit for open requests that cannot wait.
     let wait = |id: u64| {
         let many = v1::LockAcquireManyRequest {
@@ -377,15 +377,15 @@ async fn waits_take_no_place_of_a_pipeline() {
     }
     let put = piped(9_999, &put("k", "v"));
     requests.send(v1::Requests { requests: vec![put] }).await.unwrap();
-    let answered = tokio::time::timeout(PATIENCE, answers.message()).await.expect("the put goes by");
-    let reply = answered.unwrap().unwrap().replies.remove(0);
+    let received = tokio::time::timeout(TIMEOUT, responses.message()).await.expect("the put goes by");
+    let reply = received.unwrap().unwrap().replies.remove(0);
     assert!(reply.id == 9_999 && matches!(reply.result, Some(v1::reply::Result::Message(_))), "{reply:?}");
     fixture.server.stop().await;
 }
 
 /// The metrics of the primitives after some calls.
 #[tokio::test]
-async fn metrics_tell_of_the_primitives() {
+async fn metrics_cover_the_primitives() {
     let fixture = Fixture::start().await;
     let channel = fixture.channel().await;
     let (mut sessions, mut locks) = (Caller::new(channel.clone()), Caller::new(channel.clone()));
@@ -449,13 +449,13 @@ async fn metrics_tell_of_the_primitives() {
 }
 
 #[tokio::test]
-async fn the_pipeline_answers_by_id() {
+async fn the_pipeline_responds_by_id() {
     let fixture = Fixture::start().await;
     let channel = fixture.channel().await;
     let mut sessions = Caller::new(channel.clone());
     let holder = session(&mut sessions).await;
     let (requests, receiver) = mpsc::channel(64);
-    let mut answers = Caller::new(channel).exchange(ReceiverStream::new(receiver)).await.unwrap().into_inner();
+    let mut responses = Caller::new(channel).exchange(ReceiverStream::new(receiver)).await.unwrap().into_inner();
     for message in 0..10u64 {
         let puts = (0..50).map(|n| {
             let id = message * 50 + n;
@@ -466,7 +466,7 @@ async fn the_pipeline_answers_by_id() {
     let mut open: std::collections::BTreeSet<u64> = (0..500).collect();
     let mut messages = 0;
     while !open.is_empty() {
-        let replies = answers.message().await.unwrap().unwrap();
+        let replies = responses.message().await.unwrap().unwrap();
         messages += 1;
         for reply in replies.replies {
             assert!(open.remove(&reply.id));
@@ -497,8 +497,8 @@ async fn the_pipeline_answers_by_id() {
     requests.send(v1::Requests { requests: mixed }).await.unwrap();
     let mut seen = BTreeMap::new();
     while seen.len() < 8 {
-        for reply in answers.message().await.unwrap().unwrap().replies {
-            let shown = match reply.result.unwrap() {
+        for reply in responses.message().await.unwrap().unwrap().replies {
+            let summary = match reply.result.unwrap() {
                 v1::reply::Result::Error(error) => error.code,
                 v1::reply::Result::Message(message) => match reply.id {
                     1 => v1::GetReply::decode(message).unwrap().record.unwrap().value,
@@ -509,18 +509,18 @@ async fn the_pipeline_answers_by_id() {
                     _ => v1::ConfigChangeReply::decode(message).unwrap().version.to_string(),
                 },
             };
-            seen.insert(reply.id, shown);
+            seen.insert(reply.id, summary);
         }
     }
-    let shown: Vec<_> = seen.values().map(String::as_str).collect();
-    assert_eq!(shown, ["7", "NOT_FOUND", "held by true", "INVALID", "111", "INVALID", "1", "INVALID"]);
+    let summary: Vec<_> = seen.values().map(String::as_str).collect();
+    assert_eq!(summary, ["7", "NOT_FOUND", "held by true", "INVALID", "111", "INVALID", "1", "INVALID"]);
     drop(requests);
-    assert!(answers.message().await.unwrap().is_none(), "an end from the client ends the stream");
+    assert!(responses.message().await.unwrap().is_none(), "an end from the client ends the stream");
     fixture.server.stop().await;
 }
 
 #[tokio::test]
-async fn a_pipeline_that_is_closed_answers_what_is_open() {
+async fn a_closed_pipeline_responds_to_pending_requests() {
     let fixture = Fixture::start().await;
     // With a small window, most responses are still open when the end of the requests arrives.
     let endpoint = tonic::transport::Endpoint::new(format!("http://{}", fixture.server.address())).unwrap();
@@ -529,14 +529,14 @@ async fn a_pipeline_that_is_closed_answers_what_is_open() {
     let get = |id| piped(id, &v1::GetRequest { key: "large".to_owned(), ..Default::default() });
     let requests = tokio_stream::once(v1::Requests { requests: (0..60).map(get).collect() });
     let mut caller = Caller::new(channel);
-    let mut answers = caller.exchange(requests).await.unwrap().into_inner();
+    let mut responses = caller.exchange(requests).await.unwrap().into_inner();
     // The server reads this after the end of the requests, and the client has read nothing yet.
     caller.call(put("marker", "")).await.unwrap();
-    let mut answered = 0;
-    while let Some(replies) = answers.message().await.unwrap() {
-        answered += replies.replies.len();
+    let mut received = 0;
+    while let Some(replies) = responses.message().await.unwrap() {
+        received += replies.replies.len();
     }
-    assert_eq!(answered, 60);
+    assert_eq!(received, 60);
     fixture.server.stop().await;
 }
 
@@ -551,9 +551,9 @@ async fn a_request_on_the_pipeline_is_as_large_as_alone() {
         v1::Requests { requests: vec![call(1, &large)] },
         v1::Requests { requests: vec![call(2, &half), call(3, &half)] },
     ];
-    let mut answers = Caller::new(channel).exchange(tokio_stream::iter(messages)).await.unwrap().into_inner();
+    let mut responses = Caller::new(channel).exchange(tokio_stream::iter(messages)).await.unwrap().into_inner();
     let mut refused = BTreeMap::new();
-    while let Some(replies) = answers.message().await.unwrap() {
+    while let Some(replies) = responses.message().await.unwrap() {
         for reply in replies.replies {
             let Some(v1::reply::Result::Error(error)) = reply.result else { continue };
             refused.insert(reply.id, error);
@@ -603,7 +603,7 @@ async fn growth_is_refused_when_memory_is_full() {
 /// If remembered responses fill the memory, their bodies are dropped first, so that no request with
 /// a key is refused.
 #[tokio::test]
-async fn keys_have_room_when_answers_fill_the_memory() {
+async fn keyed_requests_succeed_when_remembered_responses_fill_the_memory() {
     let fixture = Fixture::start_with(|config| {
         config.memory_soft_limit = 4 << 20;
         config.memory_hard_limit = 4 << 20;
@@ -625,7 +625,7 @@ async fn keys_have_room_when_answers_fill_the_memory() {
 }
 
 #[tokio::test]
-async fn a_cancel_tells_only_the_grant_of_its_owner() {
+async fn a_cancel_returns_only_its_owners_grant() {
     let fixture = Fixture::start().await;
     let channel = fixture.channel().await;
     let (mut locks, mut sessions) = (Caller::new(channel.clone()), Caller::new(channel));
@@ -645,7 +645,7 @@ async fn a_cancel_tells_only_the_grant_of_its_owner() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_an_acquire_is_named() {
+async fn an_invalid_acquire_gets_a_specific_error() {
     let fixture = Fixture::start().await;
     let channel = fixture.channel().await;
     let (mut locks, mut sessions) = (Caller::new(channel.clone()), Caller::new(channel));

@@ -97,7 +97,7 @@ async fn ticks_come_once_and_not_during_a_pause() {
 }
 
 #[tokio::test]
-async fn what_was_missed_is_done_once_late_or_not_at_all() {
+async fn missed_ticks_run_once_late_or_are_skipped() {
     let fixture = Fixture::start().await;
     let mut schedules = Caller::new(fixture.channel().await);
     for (name, missed) in [("skip", v1::MissedTicks::SkipMissed), ("once", v1::MissedTicks::RunLastMissed)] {
@@ -125,7 +125,7 @@ async fn what_was_missed_is_done_once_late_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn a_tick_that_the_queue_does_not_take_is_seen() {
+async fn a_tick_that_the_queue_refuses_is_reported() {
     let fixture = Fixture::start().await;
     let mut schedules = Caller::new(fixture.channel().await);
     let mut queues = Caller::new(fixture.channel().await);

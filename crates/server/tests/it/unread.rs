@@ -14,7 +14,7 @@ use tenure_wire::etcd::mvccpb::KeyValue;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::{Fixture, PATIENCE, checks_time_limits};
+use crate::{Fixture, TIMEOUT, checks_time_limits};
 
 /// Puts keys with the prefix `k`. Their values have `len` bytes and depend on the key.
 async fn fill(fixture: &Fixture, keys: usize, len: usize) {
@@ -69,12 +69,12 @@ async fn worst_put(fixture: &Fixture, over: &Arc<AtomicBool>) -> Duration {
     puts.await.unwrap()
 }
 
-const HELD: &str = "tenure_buffer_bytes{what=\"answer\"}";
+const HELD: &str = "tenure_buffer_bytes{what=\"response\"}";
 
 const ENDED_CONNECTIONS: &str = "tenure_unread_ended_total{what=\"connection\"}";
 
 /// A client that never opens its window for answers.
-async fn deaf_client(fixture: &Fixture) -> SendRequest<Bytes> {
+async fn stalled_client(fixture: &Fixture) -> SendRequest<Bytes> {
     let stream = TcpStream::connect(fixture.server.address()).await.unwrap();
     let mut builder = h2::client::Builder::new();
     builder.initial_window_size(0).initial_max_send_streams(10_000);
@@ -83,13 +83,18 @@ async fn deaf_client(fixture: &Fixture) -> SendRequest<Bytes> {
     client.ready().await.unwrap()
 }
 
-type Answers = Vec<h2::client::ResponseFuture>;
+type Responses = Vec<h2::client::ResponseFuture>;
 
-async fn ask(client: &mut SendRequest<Bytes>, path: &str, message: &impl prost::Message, count: usize) -> Answers {
+async fn send_requests(
+    client: &mut SendRequest<Bytes>,
+    path: &str,
+    message: &impl prost::Message,
+    count: usize,
+) -> Responses {
     let mut framed = BytesMut::new();
     frame(&message.encode_to_vec(), &mut framed);
     let framed = framed.freeze();
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for _ in 0..count {
         let request = http::Request::post(format!("http://localhost{path}"))
             .header("content-type", "application/grpc")
@@ -98,9 +103,9 @@ async fn ask(client: &mut SendRequest<Bytes>, path: &str, message: &impl prost::
         *client = client.clone().ready().await.unwrap();
         let (response, mut send) = client.send_request(request, false).unwrap();
         send.send_data(framed.clone(), true).unwrap();
-        answers.push(response);
+        responses.push(response);
     }
-    answers
+    responses
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -112,26 +117,26 @@ async fn a_large_range_arrives_whole_while_others_write() {
     let over = Arc::new(AtomicBool::new(false));
     let reads = async {
         let mut kv = Caller::new(fixture.channel().await);
-        let answer = kv.call(all()).await.unwrap().into_inner();
-        assert_all(&answer.kvs, keys, len);
-        assert_eq!((answer.count, answer.more), (keys as i64, false));
+        let response = kv.call(all()).await.unwrap().into_inner();
+        assert_all(&response.kvs, keys, len);
+        assert_eq!((response.count, response.more), (keys as i64, false));
         let last = pb::RangeRequest {
             sort_order: pb::range_request::SortOrder::Descend.into(),
             limit: 3,
             keys_only: true,
             ..all()
         };
-        let answer = kv.call(last).await.unwrap().into_inner();
-        let names: Vec<_> = answer.kvs.iter().map(|found| found.key.clone()).collect();
+        let response = kv.call(last).await.unwrap().into_inner();
+        let names: Vec<_> = response.kvs.iter().map(|found| found.key.clone()).collect();
         assert_eq!(names, [name(keys - 1), name(keys - 2), name(keys - 3)]);
-        assert_eq!((answer.count, answer.more), (keys as i64, true));
+        assert_eq!((response.count, response.more), (keys as i64, true));
 
         let (head, body) = http1(&fixture, "/v3/kv/range", r#"{"key":"aw==","range_end":"bA=="}"#).await;
         let length = format!("content-length: {}", body.len());
         assert!(head.contains(" 200 ") && head.contains(&length), "{head}");
-        let answer: serde_json::Value = serde_json::from_str(&body).unwrap();
-        assert_eq!(answer["count"], keys.to_string());
-        let found = answer["kvs"].as_array().unwrap();
+        let response: serde_json::Value = serde_json::from_str(&body).unwrap();
+        assert_eq!(response["count"], keys.to_string());
+        let found = response["kvs"].as_array().unwrap();
         assert_eq!(found.len(), keys);
         for (number, found) in found.iter().enumerate() {
             let decoded = |field: &str| {
@@ -170,9 +175,9 @@ async fn http1(fixture: &Fixture, path: &str, body: &str) -> (String, String) {
     // HTTP/1.0 has no chunks, so the body ends with the connection.
     let request = format!("POST {path} HTTP/1.0\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     (head.to_owned(), body.to_owned())
 }
 
@@ -180,22 +185,22 @@ async fn http1(fixture: &Fixture, path: &str, body: &str) -> (String, String) {
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_ranges_cost_little_and_end() {
     let timeout = Duration::from_secs(4);
-    let fixture = Fixture::start_with(|config| config.front.unread_timeout = timeout).await;
+    let fixture = Fixture::start_with(|config| config.http.unread_timeout = timeout).await;
     fill(&fixture, 10_000, 1_000).await;
-    let mut client = deaf_client(&fixture).await;
-    let answers = ask(&mut client, "/etcdserverpb.KV/Range", &all(), 300).await;
+    let mut client = stalled_client(&fixture).await;
+    let responses = send_requests(&mut client, "/etcdserverpb.KV/Range", &all(), 300).await;
     fixture.until_metric(HELD, |held| held > 1e6).await;
     let over = Arc::new(AtomicBool::new(false));
     let ends = async {
         let mut most = 0.0_f64;
         let mut refused = 0;
-        for answer in answers {
-            let answer = async {
-                let mut body = answer.await.unwrap().into_body();
+        for response in responses {
+            let response = async {
+                let mut body = response.await.unwrap().into_body();
                 assert!(body.data().await.is_none_or(|data| data.is_err()), "nothing can come");
                 body.trailers().await.unwrap().unwrap()
             };
-            let trailers = tokio::time::timeout(PATIENCE, answer).await.unwrap();
+            let trailers = tokio::time::timeout(TIMEOUT, response).await.unwrap();
             refused += u32::from(trailers["grpc-status"] == "8");
             if refused % 30 == 1 {
                 most = most.max(fixture.metric(HELD).await);
@@ -215,26 +220,26 @@ async fn unread_ranges_cost_little_and_end() {
 
 /// The connection buffers small responses completely. It ends if they stay unread.
 #[tokio::test(flavor = "multi_thread")]
-async fn unread_small_answers_end_the_connection() {
+async fn unread_small_responses_end_the_connection() {
     let timeout = Duration::from_secs(1);
-    let fixture = Fixture::start_with(|config| config.front.unread_timeout = timeout).await;
+    let fixture = Fixture::start_with(|config| config.http.unread_timeout = timeout).await;
     fill(&fixture, 1, 1_000).await;
-    let mut client = deaf_client(&fixture).await;
+    let mut client = stalled_client(&fixture).await;
     let one = pb::RangeRequest { key: name(0).into(), ..Default::default() };
-    let answers = ask(&mut client, "/etcdserverpb.KV/Range", &one, 20).await;
-    for answer in answers {
+    let responses = send_requests(&mut client, "/etcdserverpb.KV/Range", &one, 20).await;
+    for response in responses {
         // On a busy machine, the connection may end before the headers are read.
-        let data = async { answer.await?.into_body().data().await.transpose() };
-        assert!(tokio::time::timeout(PATIENCE, data).await.unwrap().is_err());
+        let data = async { response.await?.into_body().data().await.transpose() };
+        assert!(tokio::time::timeout(TIMEOUT, data).await.unwrap().is_err());
     }
     assert!(fixture.metric(ENDED_CONNECTIONS).await >= 1.0);
 }
 
 /// An HTTP/1.1 connection whose client reads nothing, and another with a slow client.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_that_reads_nothing_is_given_up() {
+async fn a_client_that_reads_nothing_is_disconnected() {
     let timeout = Duration::from_secs(4);
-    let fixture = Fixture::start_with(|config| config.front.unread_timeout = timeout).await;
+    let fixture = Fixture::start_with(|config| config.http.unread_timeout = timeout).await;
     // More than the buffers of both sockets can hold.
     fill(&fixture, 400, 100_000).await;
     let body = r#"{"key":"aw==","range_end":"bA=="}"#;
@@ -247,7 +252,7 @@ async fn a_peer_that_reads_nothing_is_given_up() {
         streams.push(stream);
     }
     // The slow client began first, so a limit on the whole response would end it first.
-    let (mut deaf, mut slow) = (streams.pop().unwrap(), streams.pop().unwrap());
+    let (mut stalled, mut slow) = (streams.pop().unwrap(), streams.pop().unwrap());
     let (mut read, mut buffer, mut is_alone) = (0, vec![0; 256 << 10], false);
     while read < 53_000_000 {
         let len = slow.read(&mut buffer[..]).await.unwrap();
@@ -261,7 +266,7 @@ async fn a_peer_that_reads_nothing_is_given_up() {
     }
     fixture.until_metric(ENDED_CONNECTIONS, |ended| ended == 1.0).await;
     // Data that was sent earlier can still be read.
-    let ended = async { while deaf.read(&mut buffer).await.is_ok_and(|len| len > 0) {} };
-    tokio::time::timeout(PATIENCE, ended).await.unwrap();
+    let ended = async { while stalled.read(&mut buffer).await.is_ok_and(|len| len > 0) {} };
+    tokio::time::timeout(TIMEOUT, ended).await.unwrap();
     fixture.until_metric(HELD, |held| held == 0.0).await;
 }

@@ -9,11 +9,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::etcd::{put, put_request};
-use crate::{Fixture, PATIENCE};
+use crate::{Fixture, TIMEOUT};
 
 struct Stream {
     requests: mpsc::Sender<pb::WatchRequest>,
-    answers: tonic::Streaming<pb::WatchResponse>,
+    responses: tonic::Streaming<pb::WatchResponse>,
 }
 
 impl Stream {
@@ -22,8 +22,8 @@ impl Stream {
         let mut client = Caller::new(fixture.channel().await);
         // The headers arrive with the first response, so the first request must be sent before
         // this.
-        let answers = client.exchange(ReceiverStream::new(receiver)).await.unwrap().into_inner();
-        Self { requests, answers }
+        let responses = client.exchange(ReceiverStream::new(receiver)).await.unwrap().into_inner();
+        Self { requests, responses }
     }
 
     async fn send(&self, request: pb::watch_request::RequestUnion) {
@@ -37,12 +37,12 @@ impl Stream {
     }
 
     async fn next(&mut self) -> pb::WatchResponse {
-        let next = tokio::time::timeout(PATIENCE, self.answers.message());
+        let next = tokio::time::timeout(TIMEOUT, self.responses.message());
         next.await.expect("a response in time").unwrap().expect("an open stream")
     }
 }
 
-fn shown(answer: &pb::WatchResponse) -> Vec<String> {
+fn render(response: &pb::WatchResponse) -> Vec<String> {
     let one = |event: &tenure_wire::etcd::mvccpb::Event| {
         let kv = event.kv.as_ref().unwrap();
         let key = String::from_utf8_lossy(&kv.key).into_owned();
@@ -55,7 +55,7 @@ fn shown(answer: &pb::WatchResponse) -> Vec<String> {
             _ => format!("{key} gone@{}{prev}", kv.mod_revision),
         }
     };
-    answer.events.iter().map(one).collect()
+    response.events.iter().map(one).collect()
 }
 
 #[tokio::test]
@@ -69,18 +69,18 @@ async fn events_in_order() {
     assert_eq!(created.header.unwrap().revision, 1);
     put(&mut kv, "k", "1").await;
     // Read each event before the next change: a watcher that is behind gets several at once.
-    assert_eq!(shown(&stream.next().await), ["k=1@2"]);
+    assert_eq!(render(&stream.next().await), ["k=1@2"]);
     put(&mut kv, "other", "x").await;
     put(&mut kv, "k", "2").await;
     let second = stream.next().await;
-    assert_eq!((shown(&second), second.header.unwrap().revision), (vec!["k=2@4 was 1".to_owned()], 4));
+    assert_eq!((render(&second), second.header.unwrap().revision), (vec!["k=2@4 was 1".to_owned()], 4));
     kv.call(pb::DeleteRangeRequest { key: Bytes::from_static(b"k"), ..Default::default() }).await.unwrap();
-    assert_eq!(shown(&stream.next().await), ["k gone@5 was 2"]);
+    assert_eq!(render(&stream.next().await), ["k gone@5 was 2"]);
     fixture.server.stop().await;
 }
 
 #[tokio::test]
-async fn history_then_news() {
+async fn history_comes_before_live_events() {
     let fixture = Fixture::start().await;
     let mut kv = Caller::new(fixture.channel().await);
     for n in 0..5 {
@@ -99,9 +99,9 @@ async fn history_then_news() {
     let mut seen = Vec::new();
     let mut other = false;
     while seen.len() < 3 || !other {
-        let answer = stream.next().await;
-        other |= answer.created;
-        seen.extend(shown(&answer));
+        let response = stream.next().await;
+        other |= response.created;
+        seen.extend(render(&response));
     }
     assert_eq!(seen, ["p/2=v@4", "p/3=v@5", "p/4=v@6"]);
     for value in ["a", "b", "c"] {
@@ -109,8 +109,8 @@ async fn history_then_news() {
     }
     let (mut near, mut far) = (Vec::new(), Vec::new());
     while near.len() < 3 || far.is_empty() {
-        let answer = stream.next().await;
-        if answer.watch_id == 0 { near.extend(shown(&answer)) } else { far.extend(shown(&answer)) }
+        let response = stream.next().await;
+        if response.watch_id == 0 { near.extend(render(&response)) } else { far.extend(render(&response)) }
     }
     assert_eq!(near, ["p/9=a@7", "p/9=b@8", "p/9=c@9"]);
     assert_eq!(far, ["p/9=c@9"]);
@@ -123,9 +123,9 @@ async fn refusals_and_ids() {
     let mut stream = Stream::open(&fixture).await;
     stream.create("a", |create| create.watch_id = 5).await;
     assert_eq!(stream.next().await.watch_id, 5);
-    let check = |answer: pb::WatchResponse, reason: &str| {
-        assert!(answer.created && answer.canceled && answer.watch_id == -1, "{answer:?}");
-        assert_eq!(answer.cancel_reason, reason);
+    let check = |response: pb::WatchResponse, reason: &str| {
+        assert!(response.created && response.canceled && response.watch_id == -1, "{response:?}");
+        assert_eq!(response.cancel_reason, reason);
     };
     stream.create("a", |create| create.watch_id = 5).await;
     check(stream.next().await, "mvcc: duplicate watch ID provided on the WatchStream");
@@ -140,7 +140,7 @@ async fn refusals_and_ids() {
 }
 
 #[tokio::test]
-async fn compacted_starts_are_told_where_to_go_on() {
+async fn a_compacted_start_returns_the_revision_to_resume_from() {
     let fixture = Fixture::start().await;
     let mut kv = Caller::new(fixture.channel().await);
     for n in 0..5 {
@@ -155,7 +155,7 @@ async fn compacted_starts_are_told_where_to_go_on() {
     // The compacted revision itself can still be read.
     stream.create("k", |create| create.start_revision = 4).await;
     assert!(stream.next().await.created);
-    assert_eq!(shown(&stream.next().await), ["k=2@4", "k=3@5", "k=4@6"]);
+    assert_eq!(render(&stream.next().await), ["k=2@4", "k=3@5", "k=4@6"]);
     fixture.server.stop().await;
 }
 
@@ -171,15 +171,15 @@ async fn filters_and_progress() {
     assert!(stream.next().await.created);
     put(&mut kv, "k", "1").await;
     stream.send(progress()).await;
-    let answer = stream.next().await;
-    assert_eq!((answer.watch_id, answer.events.len(), answer.header.unwrap().revision), (-1, 0, 2));
+    let response = stream.next().await;
+    assert_eq!((response.watch_id, response.events.len(), response.header.unwrap().revision), (-1, 0, 2));
     kv.call(pb::DeleteRangeRequest { key: Bytes::from_static(b"k"), ..Default::default() }).await.unwrap();
-    assert_eq!(shown(&stream.next().await), ["k gone@3"]);
+    assert_eq!(render(&stream.next().await), ["k gone@3"]);
     stream.create("quiet", |create| create.progress_notify = true).await;
     assert!(stream.next().await.created);
-    let answer = stream.next().await;
+    let response = stream.next().await;
     assert_eq!(
-        (answer.watch_id, answer.events.len(), answer.header.unwrap().revision),
+        (response.watch_id, response.events.len(), response.header.unwrap().revision),
         (1, 0, 3),
         "it is sent automatically after a while"
     );
@@ -227,7 +227,7 @@ async fn a_slow_watcher_is_caught_up() {
         }
     }
     put(&mut kv, "s", "last").await;
-    assert_eq!(shown(&slow.next().await), ["s=last@202"]);
+    assert_eq!(render(&slow.next().await), ["s=last@202"]);
     fixture.server.stop().await;
 }
 
@@ -246,9 +246,9 @@ async fn many_watchers_of_one_key() {
         put(&mut kv, "hot", &round.to_string()).await;
         let mut ids: Vec<i64> = Vec::new();
         for _ in 0..2000 {
-            let answer = stream.next().await;
-            assert_eq!(answer.events.len(), 1);
-            ids.push(answer.watch_id);
+            let response = stream.next().await;
+            assert_eq!(response.events.len(), 1);
+            ids.push(response.watch_id);
         }
         ids.sort_unstable();
         assert!(ids.into_iter().eq(0..2000));

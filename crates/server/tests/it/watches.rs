@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 use v1::watch_reply::Type;
 
-use crate::{Fixture, HOUR_MS, PATIENCE};
+use crate::{Fixture, HOUR_MS, TIMEOUT};
 
 type Kv = Caller;
 
@@ -36,7 +36,7 @@ impl Stream {
     }
 
     async fn try_next(&mut self) -> Result<Option<v1::WatchReply>, tonic::Status> {
-        tokio::time::timeout(PATIENCE, self.0.message()).await.expect("a response in time")
+        tokio::time::timeout(TIMEOUT, self.0.message()).await.expect("a response in time")
     }
 
     async fn next(&mut self) -> v1::WatchReply {
@@ -53,17 +53,17 @@ impl Stream {
         }
     }
 
-    async fn shown(&mut self, count: usize) -> Vec<String> {
+    async fn render_next(&mut self, count: usize) -> Vec<String> {
         let mut all = Vec::new();
         while all.len() < count {
-            all.push(shown(&self.change().await));
+            all.push(render(&self.change().await));
         }
         all
     }
 }
 
-fn shown(reply: &v1::WatchReply) -> String {
-    let what = match reply.r#type() {
+fn render(reply: &v1::WatchReply) -> String {
+    let summary = match reply.r#type() {
         Type::Put => "",
         Type::Delete => " gone",
         Type::Snapshot => " there",
@@ -72,9 +72,9 @@ fn shown(reply: &v1::WatchReply) -> String {
     match &reply.record {
         Some(record) => {
             let prev = reply.prev.as_ref().map_or_else(String::new, |prev| format!(" was {}", prev.value));
-            format!("{}={}{what} @{}.{}{prev}", record.key, record.value, reply.revision, reply.index)
+            format!("{}={}{summary} @{}.{}{prev}", record.key, record.value, reply.revision, reply.index)
         }
-        None => format!("{} {}{what} @{} {:?}", reply.kind, reply.name, reply.revision, reply.facts),
+        None => format!("{} {}{summary} @{} {:?}", reply.kind, reply.name, reply.revision, reply.facts),
     }
 }
 
@@ -127,12 +127,12 @@ async fn keys_change_by_change() {
     put_all(&mut kv, &["a/2", "b", "a/1"], "y").await;
     kv.call(v1::DeleteRequest { key: "a/1".into(), ..Default::default() }).await.unwrap();
     let expected = ["a/1=x @2.0", "a/2=y @4.0", "a/1=y @4.2 was x", "a/1= gone @5.0 was y"];
-    assert_eq!(stream.shown(4).await, expected);
+    assert_eq!(stream.render_next(4).await, expected);
     fixture.server.stop().await;
 }
 
 #[tokio::test]
-async fn every_place_resumes_right_behind_it() {
+async fn every_position_resumes_with_the_next_change() {
     let fixture = Fixture::start().await;
     let mut kv = Kv::new(fixture.channel().await);
     for round in 0..4 {
@@ -161,14 +161,14 @@ async fn every_place_resumes_right_behind_it() {
     let mut stream = Stream::open(&fixture, v1::WatchRequest { revision: Some(revision + 1), ..keys("a/") }).await;
     stream.next().await;
     put(&mut kv, "a/1", "next").await;
-    assert_eq!(stream.shown(1).await, [format!("a/1=next @{}.0", revision + 1)]);
+    assert_eq!(stream.render_next(1).await, [format!("a/1=next @{}.0", revision + 1)]);
     fixture.server.stop().await;
 }
 
 /// A `resume` from another cluster, or from a state that was replaced, is refused. Otherwise the
 /// client would wait forever or miss changes.
 #[tokio::test]
-async fn a_place_where_this_cluster_never_was_is_refused() {
+async fn a_position_from_another_cluster_is_refused() {
     let (fixture, other) = (Fixture::start().await, Fixture::start().await);
     let mut kv = Kv::new(fixture.channel().await);
     let revision = put(&mut kv, "a/1", "x").await;
@@ -184,8 +184,8 @@ async fn a_place_where_this_cluster_never_was_is_refused() {
         assert_eq!((error.code.as_str(), error.facts["field"].as_str()), ("INVALID", field), "{request:?}");
         let revision = request.revision.map_or_else(String::new, |revision| format!("&revision={revision}"));
         let path = format!("/v1/watch:poll?key=a&resume={}{revision}", request.resume);
-        let (status, answer) = Lines::get(&fixture, &path, "").await;
-        assert_eq!((status, answer.json().await["code"].as_str()), (400, Some("INVALID")));
+        let (status, response) = Lines::get(&fixture, &path, "").await;
+        assert_eq!((status, response.json().await["code"].as_str()), (400, Some("INVALID")));
     }
     // With `snapshot`, the client gets a new snapshot instead of an error.
     for request in [keys("a/"), of_kind("any")] {
@@ -196,15 +196,15 @@ async fn a_place_where_this_cluster_never_was_is_refused() {
     }
     let (status, mut events) = Lines::get(&fixture, &format!("/v1/configs:watch?key=app&resume={foreign}"), "").await;
     assert!(status == 200 && events.next().await.contains("RESET"));
-    let (status, answer) = Lines::get(&fixture, "/v1/services/web?wait_ms=1000&after=900", "").await;
-    assert_eq!((status, answer.json().await["code"].as_str()), (400, Some("INVALID")));
+    let (status, response) = Lines::get(&fixture, "/v1/services/web?wait_ms=1000&after=900", "").await;
+    assert_eq!((status, response.json().await["code"].as_str()), (400, Some("INVALID")));
     fixture.server.stop().await;
     other.server.stop().await;
 }
 
 /// The second of two quick changes may arrive while the first is being sent.
 #[tokio::test]
-async fn a_watch_of_a_service_tells_each_change_when_it_happens() {
+async fn a_service_watch_reports_each_change_at_once() {
     let fixture = Fixture::start().await;
     let services = Caller::new(fixture.channel().await);
     let request = v1::ServiceWatchRequest { service: "web".into(), all: true, ..Default::default() };
@@ -223,8 +223,8 @@ async fn a_watch_of_a_service_tells_each_change_when_it_happens() {
         tokio::join!(register(0), register(1), register(2), register(3));
         let mut received = 0;
         while received < 4 {
-            let answer = tokio::time::timeout(PATIENCE, stream.message()).await.expect("it needs no other change");
-            received += answer.unwrap().unwrap().instances.len();
+            let response = tokio::time::timeout(TIMEOUT, stream.message()).await.expect("it needs no other change");
+            received += response.unwrap().unwrap().instances.len();
         }
     }
     fixture.server.stop().await;
@@ -278,7 +278,7 @@ async fn a_snapshot_and_what_follows_leave_nothing_out() {
 }
 
 #[tokio::test]
-async fn things_of_other_primitives() {
+async fn objects_of_other_primitives_can_be_watched() {
     let fixture = Fixture::start().await;
     let mut sessions = Caller::new(fixture.channel().await);
     let mut locks = Caller::new(fixture.channel().await);
@@ -312,7 +312,7 @@ async fn things_of_other_primitives() {
     assert_eq!((gone.r#type(), gone.name.as_str(), gone.facts.len()), (Type::Delete, "jobs/a", 0));
     assert_eq!(gone.prev_facts["holder_session"], "7");
     assert_eq!(session.next().await.r#type(), Type::Synced);
-    assert_eq!(shown(&session.change().await), format!("session 7 gone @{} {{}}", gone.revision));
+    assert_eq!(render(&session.change().await), format!("session 7 gone @{} {{}}", gone.revision));
     // The end of the session and the releases that it caused are one commit. A watch can resume
     // between them.
     let mut rest = Stream::open(&fixture, v1::WatchRequest { resume: gone.resume, ..of_kind("any") }).await;
@@ -323,7 +323,7 @@ async fn things_of_other_primitives() {
 
 /// Counters, sequences and pools change often. So a watch only gets them if it names their kind.
 #[tokio::test]
-async fn busy_kinds_are_watched_apart() {
+async fn busy_kinds_must_be_watched_explicitly() {
     let fixture = Fixture::start().await;
     let channel = fixture.channel().await;
     let mut counters = Caller::new(channel.clone());
@@ -367,7 +367,7 @@ async fn busy_kinds_are_watched_apart() {
 }
 
 #[tokio::test]
-async fn bookmarks_tell_where_it_is() {
+async fn bookmarks_report_progress() {
     let fixture = Fixture::start().await;
     let mut kv = Kv::new(fixture.channel().await);
     let mut quick = Stream::open(&fixture, v1::WatchRequest { bookmark_ms: Some(100), ..keys("a/") }).await;
@@ -389,7 +389,7 @@ async fn bookmarks_tell_where_it_is() {
 }
 
 #[tokio::test]
-async fn what_is_compacted_is_told() {
+async fn a_compacted_position_is_reported() {
     let fixture = Fixture::start().await;
     let mut kv = Kv::new(fixture.channel().await);
     for n in 0..5 {
@@ -404,7 +404,7 @@ async fn what_is_compacted_is_told() {
     let mut stream = Stream::open(&fixture, request).await;
     let resync = stream.next().await;
     assert_eq!((resync.r#type(), resync.from, resync.resume.as_str()), (Type::ResyncRequired, 5, ""));
-    assert_eq!(stream.shown(2).await, ["a/1=4 there @6.0", "Synced 6"]);
+    assert_eq!(stream.render_next(2).await, ["a/1=4 there @6.0", "Synced 6"]);
     let poll = "/v1/watch:poll?key=a/&prefix=true&resume=3.0&snapshot=true";
     let (status, polled) = Lines::get(&fixture, poll, "").await;
     let polled = polled.json().await;
@@ -425,7 +425,7 @@ async fn what_is_compacted_is_told() {
 }
 
 #[tokio::test]
-async fn the_ring_says_when_it_is_too_short() {
+async fn a_ring_overflow_is_reported() {
     let fixture = Fixture::start().await;
     let mut kv = Kv::new(fixture.channel().await);
     let mut sessions = Caller::new(fixture.channel().await);
@@ -523,7 +523,7 @@ async fn streams_are_bounded() {
 #[derive(Debug)]
 struct EtcdWatch {
     _requests: tokio::sync::mpsc::Sender<pb::WatchRequest>,
-    _answers: tonic::Streaming<pb::WatchResponse>,
+    _responses: tonic::Streaming<pb::WatchResponse>,
 }
 
 impl EtcdWatch {
@@ -533,9 +533,9 @@ impl EtcdWatch {
         let (requests, receiver) = tokio::sync::mpsc::channel(1);
         requests.send(pb::WatchRequest { request_union }).await.unwrap();
         let mut client = Caller::new(fixture.channel().await);
-        let mut answers = client.exchange(tokio_stream::wrappers::ReceiverStream::new(receiver)).await?.into_inner();
-        answers.message().await?;
-        Ok(Self { _requests: requests, _answers: answers })
+        let mut responses = client.exchange(tokio_stream::wrappers::ReceiverStream::new(receiver)).await?.into_inner();
+        responses.message().await?;
+        Ok(Self { _requests: requests, _responses: responses })
     }
 }
 
@@ -579,13 +579,13 @@ impl Lines {
 
     async fn next(&mut self) -> String {
         let mut line = String::new();
-        tokio::time::timeout(PATIENCE, self.0.read_line(&mut line)).await.expect("a line in time").unwrap();
+        tokio::time::timeout(TIMEOUT, self.0.read_line(&mut line)).await.expect("a line in time").unwrap();
         line.trim_end().to_owned()
     }
 
     async fn json(mut self) -> serde_json::Value {
         let mut text = String::new();
-        tokio::time::timeout(PATIENCE, self.0.read_to_string(&mut text)).await.expect("an end in time").unwrap();
+        tokio::time::timeout(TIMEOUT, self.0.read_to_string(&mut text)).await.expect("an end in time").unwrap();
         serde_json::from_str(&text).unwrap()
     }
 
@@ -652,7 +652,7 @@ async fn a_lost_event_stream_resumes_inside_a_revision() {
 }
 
 #[tokio::test]
-async fn without_events_it_is_lines() {
+async fn without_an_event_stream_the_response_is_lines() {
     let fixture = Fixture::start().await;
     let mut kv = Kv::new(fixture.channel().await);
     put(&mut kv, "a/1", "x").await;
@@ -692,16 +692,16 @@ async fn a_long_poll_never_goes_back() {
     };
     fixture.until_metric("tenure_watch_streams", |open| open == 1.0).await;
     put_all(&mut kv, &["a/1", "a/2"], "y").await;
-    let woken = tokio::time::timeout(PATIENCE, waiting).await.unwrap().unwrap();
+    let woken = tokio::time::timeout(TIMEOUT, waiting).await.unwrap().unwrap();
     assert_eq!((woken.events.len(), unmarked(&woken.resume)), (2, "4.1"));
     // The response has the time of the event, not of the call.
     let wall = crate::unix_ms();
     let ages: Vec<_> = woken.events.iter().map(|event| wall.saturating_sub(event.unix_ms)).collect();
     assert!(ages.iter().all(|age| *age < 60_000), "{ages:?}");
-    let (status, answer) = Lines::get(&fixture, "/v1/watch:poll?key=a/&prefix=true&resume=4.0", "").await;
-    let answer = answer.json().await;
-    assert_eq!((status, answer["events"][0]["record"]["key"].as_str()), (200, Some("a/2")));
-    assert_eq!(unmarked(answer["resume"].as_str().unwrap()), "4.1");
+    let (status, response) = Lines::get(&fixture, "/v1/watch:poll?key=a/&prefix=true&resume=4.0", "").await;
+    let response = response.json().await;
+    assert_eq!((status, response["events"][0]["record"]["key"].as_str()), (200, Some("a/2")));
+    assert_eq!(unmarked(response["resume"].as_str().unwrap()), "4.1");
     let too_long = watches.call(poll("1", 20_001)).await.unwrap_err();
     assert_eq!(crate::native::error(&too_long).facts["field"], "wait_ms");
     fixture.server.stop().await;

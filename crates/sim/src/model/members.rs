@@ -1,6 +1,6 @@
 //! The table of members in the naive model.
 
-use super::no;
+use super::invalid;
 use tenure_machine::*;
 
 #[derive(Clone, Debug, Default)]
@@ -11,8 +11,8 @@ pub(super) struct Members {
 
 impl Members {
     pub(super) fn raise(&mut self, to: u16) -> Result<OpReply, Rejection> {
-        if self.all.iter().any(|m| m.is_live() && m.has_come() && m.behaviour < to) {
-            return no("a member does not know it");
+        if self.all.iter().any(|m| m.is_live() && m.has_registered() && m.behaviour < to) {
+            return invalid("a member does not know it");
         }
         self.behaviour = self.behaviour.max(to);
         Ok(OpReply::Done)
@@ -31,22 +31,22 @@ impl Members {
         };
         let mut new = self.before(*id, op)?;
         match op {
-            Op::MemberPromote { .. } if new.role == MemberRole::Voter => return no("it is a voter"),
+            Op::MemberPromote { .. } if new.role == MemberRole::Voter => return invalid("it is a voter"),
             Op::MemberPromote { .. } => new.role = MemberRole::Voter,
-            Op::MemberRemove { .. } if self.is_last(&new) => return no("it is the last voter"),
+            Op::MemberRemove { .. } if self.is_last(&new) => return invalid("it is the last voter"),
             Op::MemberRemove { .. } => (new.role, new.clients) = (MemberRole::Removed, Vec::new()),
-            Op::MemberUpdate { peer, .. } if peer.is_empty() => return no("an address"),
+            Op::MemberUpdate { peer, .. } if peer.is_empty() => return invalid("an address"),
             Op::MemberUpdate { peer, .. } => new.peer = peer.clone(),
             Op::MemberRegister { storage, boots, peer, clients, behaviour, release, .. } => {
                 match () {
-                    () if *storage == [0; 16] => return no("a storage id"),
-                    () if new.has_come() && new.storage != *storage => {
+                    () if *storage == [0; 16] => return invalid("a storage id"),
+                    () if new.has_registered() && new.storage != *storage => {
                         return Err(Rejection::OtherStorage { id: *id });
                     }
                     () if *boots < new.boots => {
                         return Err(Rejection::RolledBack { id: *id, boots: *boots, recorded: new.boots });
                     }
-                    () if *behaviour < self.behaviour => return no("an old release"),
+                    () if *behaviour < self.behaviour => return invalid("an old release"),
                     () => {}
                 }
                 (new.storage, new.boots, new.behaviour) = (*storage, *boots, *behaviour);
@@ -59,7 +59,7 @@ impl Members {
             _ => {}
         }
         if matches!(op, Op::MemberAdd { .. } | Op::MemberUpdate { .. }) {
-            self.check_place(&new)?;
+            self.check_unique(&new)?;
         }
         if let (Op::MemberAdd { .. }, Some(old)) = (op, new.replaces) {
             self.check_replaced(&new, old)?;
@@ -71,13 +71,13 @@ impl Members {
     }
 
     fn before(&self, id: MemberId, op: &Op) -> Result<MemberRecord, Rejection> {
-        let there = self.all.iter().find(|m| m.id == id);
+        let existing = self.all.iter().find(|m| m.id == id);
         let Op::MemberAdd { name, peer, role, replaces, join, .. } = op else { return self.live(id).cloned() };
         if id.0 == 0 || name.is_empty() || peer.is_empty() {
-            return no("an id, a name and an address");
+            return invalid("an id, a name and an address");
         }
-        if let Some(there) = there {
-            return Err(exists(there));
+        if let Some(existing) = existing {
+            return Err(exists(existing));
         }
         Ok(MemberRecord {
             id,
@@ -97,14 +97,14 @@ impl Members {
 
     fn live(&self, id: MemberId) -> Result<&MemberRecord, Rejection> {
         match self.all.iter().find(|m| m.id == id) {
-            None => Err(Rejection::NotFound { what: "", name: Box::default() }),
-            Some(gone) if !gone.is_live() => Err(Rejection::MemberRemoved { id }),
-            Some(there) => Ok(there),
+            None => Err(Rejection::NotFound { subject: "", name: Box::default() }),
+            Some(removed) if !removed.is_live() => Err(Rejection::MemberRemoved { id }),
+            Some(existing) => Ok(existing),
         }
     }
 
     /// Names are unique. Addresses too, unless one member replaces the other.
-    fn check_place(&self, new: &MemberRecord) -> Result<(), Rejection> {
+    fn check_unique(&self, new: &MemberRecord) -> Result<(), Rejection> {
         for other in self.all.iter().filter(|m| m.is_live() && m.id != new.id) {
             let pair = other.replaces == Some(new.id) || new.replaces == Some(other.id);
             if other.name == new.name || (other.peer == new.peer && !pair) {
@@ -115,22 +115,22 @@ impl Members {
     }
 
     fn check_replaced(&self, new: &MemberRecord, old: MemberId) -> Result<(), Rejection> {
-        let gone = self.live(old)?;
+        let replaced = self.live(old)?;
         let twice = self.all.iter().any(|m| m.is_live() && m.replaces == Some(old));
-        match new.role != MemberRole::Voter || twice || self.is_last(gone) {
-            true => no("it cannot be replaced by this one"),
+        match new.role != MemberRole::Voter || twice || self.is_last(replaced) {
+            true => invalid("it cannot be replaced by this one"),
             false => Ok(()),
         }
     }
 
     fn is_last(&self, member: &MemberRecord) -> bool {
         let others: Vec<_> = self.all.iter().filter(|m| m.role == MemberRole::Voter && m.id != member.id).collect();
-        let come = others.iter().any(|m| m.has_come());
-        member.role == MemberRole::Voter && (others.is_empty() || (member.has_come() && !come))
+        let come = others.iter().any(|m| m.has_registered());
+        member.role == MemberRole::Voter && (others.is_empty() || (member.has_registered() && !come))
     }
 }
 
-fn exists(there: &MemberRecord) -> Rejection {
-    let (name, peer) = (there.name.clone(), there.peer.clone());
-    Rejection::MemberExists { id: there.id, name, peer, removed: !there.is_live() }
+fn exists(existing: &MemberRecord) -> Rejection {
+    let (name, peer) = (existing.name.clone(), existing.peer.clone());
+    Rejection::MemberExists { id: existing.id, name, peer, removed: !existing.is_live() }
 }

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::*;
 
 /// How long a one-shot request is remembered, and a series that is no longer used.
-const KEPT_MS: u64 = 600_000;
+const RETENTION_MS: u64 = 600_000;
 /// The use of a series is recorded to the second.
 const USE_MS: u64 = 1_000;
 
@@ -52,7 +52,7 @@ enum Scope {
 type RequestKey = (Scope, u64);
 
 #[derive(Clone, Debug)]
-struct Remembered {
+struct RememberedRequest {
     txn: Txn,
     state: RequestState,
 }
@@ -60,7 +60,7 @@ struct Remembered {
 #[derive(Clone, Debug)]
 enum RequestState {
     Waiting(u64),
-    Answered(LogTime, Reply),
+    Completed(LogTime, Reply),
 }
 
 #[derive(Clone, Debug, Default)]
@@ -76,7 +76,7 @@ pub struct Model {
     locks: BTreeMap<Vec<u8>, Holder>,
     waiters: Vec<Waiter>,
     next_waiter: u64,
-    requests: BTreeMap<RequestKey, Remembered>,
+    requests: BTreeMap<RequestKey, RememberedRequest>,
     /// Lower numbers have been acknowledged.
     acked: BTreeMap<Scope, u64>,
     /// When each series was last used.
@@ -84,12 +84,12 @@ pub struct Model {
     /// Only limits that differ from the default.
     limits: BTreeMap<Limit, u64>,
     members: Members,
-    commit: Commit,
+    commit: PendingCommit,
 }
 
 /// The transaction that runs, and what it has done.
 #[derive(Clone, Debug, Default)]
-struct Commit {
+struct PendingCommit {
     caller: Ticket,
     request: Option<RequestKey>,
     succeeded: bool,
@@ -105,7 +105,7 @@ struct Commit {
 
 /// The results of an entry, in order: the records of changed keys, and the replies.
 #[derive(Debug, Default, PartialEq)]
-pub struct Expected {
+pub struct ExpectedResults {
     pub keys: Vec<Record>,
     pub replies: Vec<(Ticket, Reply)>,
 }
@@ -147,27 +147,27 @@ impl Model {
         self.keys.keys().filter_map(|key| self.at(key, now)).collect()
     }
 
-    pub fn apply(&mut self, at: Position, batch: &Batch) -> Expected {
-        let mut expected = Expected::default();
+    pub fn apply(&mut self, at: Position, batch: &Batch) -> ExpectedResults {
+        let mut expected = ExpectedResults::default();
         (self.index, self.term, self.stamp) = (at.index, at.term, batch.stamp);
         self.end_due(&mut expected);
         let stamp = self.stamp;
         self.requests.retain(|(scope, _), request| match request.state {
-            RequestState::Answered(at, _) => !matches!(scope, Scope::OneShot(_)) || at.plus(KEPT_MS) > stamp,
+            RequestState::Completed(at, _) => !matches!(scope, Scope::OneShot(_)) || at.plus(RETENTION_MS) > stamp,
             RequestState::Waiting(_) => true,
         });
         self.end_unused_series();
         for (i, txn) in batch.txns.iter().enumerate() {
             let ticket =
                 Ticket { member: batch.origin.member, boot: batch.origin.boot, number: batch.origin.first + i as u64 };
-            if let Some(reply) = self.answer(txn, ticket, &mut expected) {
+            if let Some(reply) = self.apply_txn(txn, ticket, &mut expected) {
                 expected.replies.push((ticket, reply));
             }
         }
         expected
     }
 
-    fn end_due(&mut self, expected: &mut Expected) {
+    fn end_due(&mut self, expected: &mut ExpectedResults) {
         let now = self.stamp;
         let mut due: Vec<Waiter> =
             self.waiters.iter().filter(|w| w.deadline.is_some_and(|d| d <= now)).cloned().collect();
@@ -179,16 +179,16 @@ impl Model {
                 waited_ms: now.0 - waiter.since.0,
                 holder: self.locks.get(&waiter.name).cloned(),
             };
-            self.answer_waiter(waiter, Err(rejection), expected);
+            self.complete_waiter(waiter, Err(rejection), expected);
         }
     }
 
     fn end_unused_series(&mut self) {
         while let Some((used, id)) = self.series.iter().map(|(id, used)| (*used, *id)).min()
-            && used.plus(KEPT_MS + USE_MS) <= self.stamp
+            && used.plus(RETENTION_MS + USE_MS) <= self.stamp
         {
             // A series counts as used while a caller waits under it.
-            let waits = |r: &Remembered| matches!(r.state, RequestState::Waiting(_));
+            let waits = |r: &RememberedRequest| matches!(r.state, RequestState::Waiting(_));
             if self.requests.iter().any(|((scope, _), r)| *scope == Scope::Series(id) && waits(r)) {
                 self.use_scope(Scope::Series(id));
             } else {
@@ -211,18 +211,18 @@ impl Model {
         self.requests.retain(|(of, _), _| *of != scope);
     }
 
-    fn answer_waiter(&mut self, waiter: Waiter, result: Result<OpReply, Rejection>, expected: &mut Expected) {
+    fn complete_waiter(&mut self, waiter: Waiter, result: Result<OpReply, Rejection>, expected: &mut ExpectedResults) {
         let reply = self.reply(result.map(|r| TxnReply { succeeded: waiter.succeeded, results: vec![r] }));
         if let Some((key, r)) = waiter.request.and_then(|key| Some((key, self.requests.get_mut(&key)?)))
             && matches!(r.state, RequestState::Waiting(n) if n == waiter.number)
         {
-            r.state = RequestState::Answered(self.stamp, reply.clone());
+            r.state = RequestState::Completed(self.stamp, reply.clone());
             self.use_scope(key.0);
         }
         expected.replies.extend(waiter.callers.into_iter().map(|caller| (caller, reply.clone())));
     }
 
-    fn answer(&mut self, txn: &Txn, ticket: Ticket, expected: &mut Expected) -> Option<Reply> {
+    fn apply_txn(&mut self, txn: &Txn, ticket: Ticket, expected: &mut ExpectedResults) -> Option<Reply> {
         let key = txn.request.map(request_key);
         if let Some(request) = txn.request
             && let Err(rejection) = self.acknowledge(request)
@@ -235,13 +235,13 @@ impl Model {
                 return Some(self.reply(Err(Rejection::Mismatch)));
             }
             match r.state.clone() {
-                RequestState::Answered(_, reply) => return Some(Reply { replayed: true, ..reply }),
+                RequestState::Completed(_, reply) => return Some(Reply { replayed: true, ..reply }),
                 RequestState::Waiting(number) => {
                     let callers = &mut self.waiters.iter_mut().find(|w| w.number == number)?.callers;
                     callers.push(ticket);
                     if callers.len() > CALLERS_MAX {
                         let oldest = callers.remove(0);
-                        expected.replies.push((oldest, self.reply(Err(crowded()))));
+                        expected.replies.push((oldest, self.reply(Err(too_many_retries()))));
                     }
                     return None;
                 }
@@ -258,19 +258,19 @@ impl Model {
         if is_full {
             return Some(self.reply(Err(rate_limited())));
         }
-        let life = |model: &Self| match key {
+        let incarnation = |model: &Self| match key {
             Some((Scope::Session(id), _)) => model.sessions.get(&id).map(|session| session.token),
             _ => None,
         };
-        let before = life(self);
+        let before = incarnation(self);
         let reply = self.run(txn, ticket, key, expected);
         // The requests of a session end with it.
-        if let Some(key) = key.filter(|_| life(self) == before) {
+        if let Some(key) = key.filter(|_| incarnation(self) == before) {
             let state = match &reply {
-                Some(reply) => RequestState::Answered(self.stamp, reply.clone()),
+                Some(reply) => RequestState::Completed(self.stamp, reply.clone()),
                 None => RequestState::Waiting(self.next_waiter),
             };
-            self.requests.insert(key, Remembered { txn: bare, state });
+            self.requests.insert(key, RememberedRequest { txn: bare, state });
         }
         reply
     }
@@ -280,8 +280,8 @@ impl Model {
         let (scope, _) = request_key(request);
         let (seq, acked_below, forgotten) = match request {
             RequestId::Uuid(_) => return Ok(()),
-            RequestId::Session { session, seq, acked_below } => (seq, acked_below, forgotten_with(session)),
-            RequestId::Series { seq, acked_below, .. } => (seq, acked_below, crowded()),
+            RequestId::Session { session, seq, acked_below } => (seq, acked_below, forgotten_with_session(session)),
+            RequestId::Series { seq, acked_below, .. } => (seq, acked_below, too_many_retries()),
         };
         match scope {
             Scope::Session(id) if !self.sessions.contains_key(&id) => return Err(forgotten),
@@ -319,7 +319,7 @@ impl Model {
         txn: &Txn,
         caller: Ticket,
         request: Option<RequestKey>,
-        expected: &mut Expected,
+        expected: &mut ExpectedResults,
     ) -> Option<Reply> {
         if writes_twice(&txn.then) || writes_twice(&txn.otherwise) {
             return Some(self.reply(Err(Rejection::DuplicateKey)));
@@ -329,7 +329,7 @@ impl Model {
         }
         let base = self.clone();
         let succeeded = txn.compares.iter().all(|c| base.holds(c));
-        self.commit = Commit { caller, request, succeeded, ..Commit::default() };
+        self.commit = PendingCommit { caller, request, succeeded, ..PendingCommit::default() };
         let ops = if succeeded { &txn.then } else { &txn.otherwise };
         let results = match self.run_ops(&base, ops, true) {
             Ok(results) => results,
@@ -342,7 +342,7 @@ impl Model {
         self.commits += u64::from(commit.changes > 0);
         expected.keys.extend(commit.changed);
         commit.ended.into_iter().for_each(|session| self.forget(Scope::Session(session)));
-        commit.ended_waits.into_iter().for_each(|(waiter, result)| self.answer_waiter(waiter, result, expected));
+        commit.ended_waits.into_iter().for_each(|(waiter, result)| self.complete_waiter(waiter, result, expected));
         (!commit.waits).then(|| self.reply(Ok(TxnReply { succeeded, results })))
     }
 
@@ -408,13 +408,13 @@ impl Model {
                         OpReply::Done
                     }
                 }
-                Op::Call(asked) => match &asked.call {
-                    Call::LockAcquire(it) => self.acquire(it, asked.added, alone)?,
+                Op::Call(logged) => match &logged.call {
+                    Call::LockAcquire(it) => self.acquire(it, logged.server_input, alone)?,
                     Call::LockRelease(it) => self.release(it)?,
                     Call::LockCancel(it) => self.cancel(it)?,
                     other => unreachable!("the model knows nothing of {other:?}"),
                 },
-                _ if !alone => return no("alone"),
+                _ if !alone => return invalid("alone"),
                 Op::Compact { revision } => self.compact(*revision)?,
                 Op::SetLimit { limit, value } => {
                     self.limits.insert(*limit, *value);
@@ -471,28 +471,28 @@ impl Model {
         if put.session.0 != 0 && !self.sessions.contains_key(&put.session) {
             return Err(Rejection::SessionNotFound { session: put.session });
         }
-        let there = self.newest(put.key.as_bytes());
-        if (put.keep_value || put.keep_session) && there.is_none() {
+        let existing = self.newest(put.key.as_bytes());
+        if (put.keep_value || put.keep_session) && existing.is_none() {
             return Err(Rejection::KeyNotFound);
         }
-        let value = there.as_ref().filter(|_| put.keep_value).map_or(put.value.to_vec(), |r| r.value().to_vec());
-        let owner = there.as_ref().filter(|_| put.keep_session).map_or(put.session, |r| r.meta().owner);
-        if there.is_none_or(|r| r.meta().owner != owner) {
-            self.check_things(owner)?;
+        let value = existing.as_ref().filter(|_| put.keep_value).map_or(put.value.to_vec(), |r| r.value().to_vec());
+        let owner = existing.as_ref().filter(|_| put.keep_session).map_or(put.session, |r| r.meta().owner);
+        if existing.is_none_or(|r| r.meta().owner != owner) {
+            self.check_object_limit(owner)?;
         }
         let prev = self.write(put.key.as_bytes(), Some(&value), owner);
         Ok(OpReply::Put { prev: prev.filter(|_| put.prev) })
     }
 
     /// A native session may own a limited number of things.
-    fn check_things(&self, id: SessionId) -> Result<(), Rejection> {
-        let is_native = self.sessions.get(&id).is_some_and(|s| s.create.face == SessionFace::Native);
+    fn check_object_limit(&self, id: SessionId) -> Result<(), Rejection> {
+        let is_native = self.sessions.get(&id).is_some_and(|s| s.create.api == SessionApi::Native);
         let keys = self.keys.keys().filter_map(|k| self.newest(k)).filter(|r| r.meta().owner == id).count();
         let locks = self.locks.values().filter(|holder| holder.session == id).count();
         let waits = self.waiters.iter().filter(|waiter| waiter.session == id).count();
-        let limit = self.limit(Limit::SessionThings);
+        let limit = self.limit(Limit::SessionResources);
         match is_native && (keys + locks + waits) as u64 >= limit {
-            true => Err(Rejection::Quota { what: "", limit }),
+            true => Err(Rejection::Quota { subject: "", limit }),
             false => Ok(()),
         }
     }
@@ -574,18 +574,18 @@ impl Model {
             return Err(Rejection::SessionExists { session: create.id });
         }
         if self.commit.created.contains(&create.id) {
-            return no("twice");
+            return invalid("twice");
         }
         Ok(())
     }
 
     fn create(&mut self, create: &SessionCreate) -> SessionToken {
-        let token = match create.face {
-            SessionFace::Native => {
+        let token = match create.api {
+            SessionApi::Native => {
                 self.next_index();
                 self.at_commit().0
             }
-            SessionFace::Etcd => self.index.0,
+            SessionApi::Etcd => self.index.0,
         };
         self.commit.created.insert(create.id);
         self.sessions.insert(create.id, Session { create: create.clone(), token, released: Vec::new() });
@@ -618,7 +618,7 @@ impl Model {
         for name in held {
             self.free(&name)?;
         }
-        if session.create.face == SessionFace::Native {
+        if session.create.api == SessionApi::Native {
             self.next_index();
         }
         self.sessions.remove(&id);
@@ -628,11 +628,11 @@ impl Model {
 
     // ---- Locks ----
 
-    fn acquire(&mut self, a: &v1::LockAcquireRequest, added: Added, alone: bool) -> Result<OpReply, Rejection> {
+    fn acquire(&mut self, a: &v1::LockAcquireRequest, added: ServerInput, alone: bool) -> Result<OpReply, Rejection> {
         use v1::lock_acquire_request::Wait;
         let create = (a.session == 0).then(|| SessionCreate {
             id: added.session(),
-            face: SessionFace::Native,
+            api: SessionApi::Native,
             ttl_ms: a.ttl_ms,
             on_expire: OnExpire::Delete,
             name: Box::default(),
@@ -643,7 +643,7 @@ impl Model {
         let session = create.as_ref().map_or(SessionId(a.session), |create| create.id);
         match &create {
             None if !self.sessions.contains_key(&session) => return Err(Rejection::SessionExpired { session }),
-            None => self.check_things(session)?,
+            None => self.check_object_limit(session)?,
             Some(create) => self.may_create(create)?,
         }
         let (name, owner) = (a.name.as_bytes(), a.owner_id.as_bytes());
@@ -666,10 +666,10 @@ impl Model {
             _ => return Err(Rejection::Held { name: name.into(), holder, waiters: queue.len() as u64 }),
         };
         if !alone {
-            return no("alone");
+            return invalid("alone");
         }
         if queue.len() as u64 >= self.limit(Limit::LockWaiters) {
-            return Err(Rejection::Quota { what: "", limit: self.limit(Limit::LockWaiters) });
+            return Err(Rejection::Quota { subject: "", limit: self.limit(Limit::LockWaiters) });
         }
         if let Some(create) = &create {
             self.create(create);
@@ -692,12 +692,12 @@ impl Model {
 
     fn grant(&mut self, name: &[u8], session: SessionId, owner: &[u8], waited_ms: u64) -> Result<OpReply, Rejection> {
         if !self.commit.granted.insert(name.to_vec()) {
-            return no("granted twice");
+            return invalid("granted twice");
         }
         self.next_index();
         let token = self.at_commit();
         self.locks.insert(name.to_vec(), Holder { token, session, owner: owner.into(), since: self.stamp });
-        Ok(Answer::LockAcquire(self.held(token, session, waited_ms)).into())
+        Ok(CallReply::LockAcquire(self.held(token, session, waited_ms)).into())
     }
 
     fn held(&self, token: Revision, session: SessionId, waited_ms: u64) -> v1::LockAcquireReply {
@@ -714,12 +714,12 @@ impl Model {
     }
 
     fn free(&mut self, name: &[u8]) -> Result<(), Rejection> {
-        let Some(place) = self.waiters.iter().position(|w| w.name == name) else {
+        let Some(index) = self.waiters.iter().position(|w| w.name == name) else {
             self.next_index();
             self.locks.remove(name);
             return Ok(());
         };
-        let waiter = self.waiters.remove(place);
+        let waiter = self.waiters.remove(index);
         let grant = self.grant(name, waiter.session, &waiter.owner, self.stamp.0 - waiter.since.0)?;
         self.commit.ended_waits.push((waiter, Ok(grant)));
         Ok(())
@@ -727,7 +727,7 @@ impl Model {
 
     fn release(&mut self, it: &v1::LockReleaseRequest) -> Result<OpReply, Rejection> {
         let (name, session, token) = (it.name.as_bytes(), SessionId(it.session), Revision(it.token));
-        let released = || Ok(Answer::LockRelease(v1::LockReleaseReply::default()).into());
+        let released = || Ok(CallReply::LockRelease(v1::LockReleaseReply::default()).into());
         let holder = self.locks.get(name).cloned();
         if !holder.as_ref().is_some_and(|h| h.session == session && h.token == token) {
             let again = self.sessions.get(&session).is_some_and(|s| s.released.contains(&(name.to_vec(), token)));
@@ -755,18 +755,18 @@ impl Model {
             _ if !its.is_empty() => Outcome::Cancelled(true),
             Some(holder) if holder.session == session => Outcome::Granted(self.held(holder.token, session, 0)),
             _ => {
-                let nothing = Refusal::new(RefusalCode::NotFound, "there is nothing to cancel");
+                let nothing = RuleError::new(RuleErrorCode::NotFound, "there is nothing to cancel");
                 return Err(nothing.fact("name", &it.name).into());
             }
         };
         self.commit.ended_waits.extend(its.into_iter().map(|w| (w, Err(Rejection::Cancelled { name: name.into() }))));
-        Ok(Answer::LockCancel(v1::LockCancelReply { result: Some(result), ..Default::default() }).into())
+        Ok(CallReply::LockCancel(v1::LockCancelReply { result: Some(result), ..Default::default() }).into())
     }
 }
 
 /// The texts are never compared.
-fn no<T>(why: &str) -> Result<T, Rejection> {
-    Err(Rejection::Invalid { why: why.into() })
+fn invalid<T>(reason: &str) -> Result<T, Rejection> {
+    Err(Rejection::Invalid { reason: reason.into() })
 }
 
 fn request_key(id: RequestId) -> RequestKey {
@@ -778,7 +778,7 @@ fn request_key(id: RequestId) -> RequestKey {
 }
 
 fn rate_limited() -> Rejection {
-    Rejection::RateLimited { what: "", limit: 0 }
+    Rejection::RateLimited { subject: "", limit: 0 }
 }
 
 /// The lists contain no overlapping nested transactions.

@@ -39,7 +39,7 @@ pub const ZONES: [&str; 2] = ["a", "b"];
 const INSTANCES: u32 = 6;
 
 /// Whether a content satisfies a schema.
-pub fn fits(content: &[u8], schema: Option<&ConfigSchema>) -> bool {
+pub fn satisfies_schema(content: &[u8], schema: Option<&ConfigSchema>) -> bool {
     let even = content.last().is_none_or(|last| last.is_multiple_of(2));
     schema.is_none_or(|schema| even == (&*schema.text == EVEN.as_bytes()))
 }
@@ -59,21 +59,21 @@ pub fn key(call: &Call) -> Option<&str> {
 }
 
 /// The reply to a change of configuration.
-pub fn changed(answer: &Answer) -> Option<v1::ConfigChangeReply> {
-    match answer {
-        Answer::ConfigPublish(after)
-        | Answer::ConfigRollback(after)
-        | Answer::ConfigSetSchema(after)
-        | Answer::ConfigStage(after)
-        | Answer::ConfigPromote(after)
-        | Answer::ConfigAbort(after)
-        | Answer::ConfigDelete(after) => Some(*after),
+pub fn changed(reply: &CallReply) -> Option<v1::ConfigChangeReply> {
+    match reply {
+        CallReply::ConfigPublish(after)
+        | CallReply::ConfigRollback(after)
+        | CallReply::ConfigSetSchema(after)
+        | CallReply::ConfigStage(after)
+        | CallReply::ConfigPromote(after)
+        | CallReply::ConfigAbort(after)
+        | CallReply::ConfigDelete(after) => Some(*after),
         _ => None,
     }
 }
 
 #[derive(Default)]
-pub struct Configs {
+pub struct ConfigOracle {
     /// The newest entry that was checked.
     at: u64,
     /// Acknowledged changes, by key and revision.
@@ -81,7 +81,7 @@ pub struct Configs {
     seen: BTreeMap<(String, u64), Config>,
     /// By key, revision of the candidate and instance: the largest share at which the instance did
     /// not get the candidate, and the smallest at which it did.
-    given: BTreeMap<(&'static str, u64, u32), (u32, u32)>,
+    delivered: BTreeMap<(&'static str, u64, u32), (u32, u32)>,
     /// Of the keys that are only published and rolled back.
     versions: BTreeMap<String, Versions>,
 }
@@ -93,11 +93,11 @@ struct Versions {
     reported: BTreeMap<u64, (u64, u64, u64)>,
     /// The contents at the members, with the version that each is a copy of.
     held: BTreeMap<u64, (Arc<[u8]>, u64)>,
-    asked: BTreeSet<Vec<u8>>,
+    requested: BTreeSet<Vec<u8>>,
     unknown: u64,
 }
 
-impl Configs {
+impl ConfigOracle {
     fn versions(&mut self, key: &str) -> Option<&mut Versions> {
         (!ROLLED_OUT.contains(&key)).then(|| self.versions.entry(key.to_owned()).or_default())
     }
@@ -105,20 +105,20 @@ impl Configs {
     /// A client is about to make this call.
     pub fn called(&mut self, publish: &v1::ConfigPublishRequest) {
         if let Some(versions) = self.versions(&publish.key) {
-            versions.asked.insert(publish.content_bytes.to_vec());
+            versions.requested.insert(publish.content_bytes.to_vec());
         }
     }
 
     /// A version may have been created, or may still be.
-    pub fn left_open(&mut self, key: &str) {
+    pub fn outcome_unknown(&mut self, key: &str) {
         if let Some(versions) = self.versions(key) {
             versions.unknown += 1;
         }
     }
 
     /// A change was acknowledged. `at` is the revision of its commit.
-    pub fn changed(&mut self, number: u64, call: &Call, answer: &Answer, at: u64) -> Result<(), String> {
-        let (Some(key), Some(v1::ConfigChangeReply { version, .. })) = (key(call), changed(answer)) else {
+    pub fn changed(&mut self, number: u64, call: &Call, reply: &CallReply, at: u64) -> Result<(), String> {
+        let (Some(key), Some(v1::ConfigChangeReply { version, .. })) = (key(call), changed(reply)) else {
             return Ok(());
         };
         self.reported.insert((key.to_owned(), at), call.clone());
@@ -162,24 +162,24 @@ impl Configs {
         for (instance, zone) in (0..INSTANCES).flat_map(|n| ZONES.map(|zone| (n, zone))) {
             let labels = [format!("zone={zone}")];
             let number = |version: Option<&ConfigVersion>| version.map(|version| version.number);
-            let given = number(config.for_instance(key, &format!("instance {instance}"), &labels));
-            let wrong = || Err(format!("{key}: instance {instance} of {zone} gets {given:?} of {config:?}"));
+            let delivered = number(config.for_instance(key, &format!("instance {instance}"), &labels));
+            let wrong = || Err(format!("{key}: instance {instance} of {zone} gets {delivered:?} of {config:?}"));
             let current = number(config.current.as_ref());
             let Some(ConfigCandidate { version, rollout }) = &config.candidate else {
-                if given != current {
+                if delivered != current {
                     return wrong();
                 }
                 continue;
             };
-            let is_in = given == Some(version.number);
+            let is_in = delivered == Some(version.number);
             let is_meant = rollout.labels.values().all(|wanted| wanted == zone);
             let must_be = is_meant && rollout.share == ROLLOUT_ALL;
             let may_be = is_meant && rollout.share > 0;
-            if !is_in && (given != current || must_be) || is_in && !may_be {
+            if !is_in && (delivered != current || must_be) || is_in && !may_be {
                 return wrong();
             }
             if is_meant {
-                let known = self.given.entry((key, version.revision.0, instance)).or_insert((0, ROLLOUT_ALL));
+                let known = self.delivered.entry((key, version.revision.0, instance)).or_insert((0, ROLLOUT_ALL));
                 *known =
                     if is_in { (known.0, known.1.min(rollout.share)) } else { (known.0.max(rollout.share), known.1) };
                 if known.0 >= known.1 {
@@ -188,8 +188,8 @@ impl Configs {
             }
         }
         match config.for_instance(key, "", &[]) {
-            given if given == config.current.as_ref() => Ok(()),
-            given => Err(format!("{key}: a reader without labels gets {given:?} of {config:?}")),
+            delivered if delivered == config.current.as_ref() => Ok(()),
+            delivered => Err(format!("{key}: a reader without labels gets {delivered:?} of {config:?}")),
         }
     }
 
@@ -249,7 +249,7 @@ impl Versions {
             };
         }
         let right = match version.copy_of {
-            0 => self.asked.contains(&*version.content),
+            0 => self.requested.contains(&*version.content),
             copied => self.held.get(&copied).is_some_and(|(content, _)| *content == version.content),
         };
         if !right {
@@ -263,7 +263,7 @@ impl Versions {
 fn check_schema(key: &str, config: &Config) -> Result<(), String> {
     let candidate = config.candidate.as_ref().map(|candidate| &candidate.version);
     let mut all = config.current.iter().chain(candidate);
-    match all.find(|version| !fits(&version.content, config.schema.as_ref())) {
+    match all.find(|version| !satisfies_schema(&version.content, config.schema.as_ref())) {
         None => Ok(()),
         Some(version) => Err(format!("{key}: version {} breaks the schema of {config:?}", version.number)),
     }
@@ -329,16 +329,16 @@ mod tests {
     }
 
     #[test]
-    fn whoever_loses_a_candidate_at_a_larger_share_is_noticed() {
-        let mut all = Configs::default();
+    fn an_instance_that_loses_a_candidate_at_a_larger_share_is_noticed() {
+        let mut all = ConfigOracle::default();
         (0..=10).try_for_each(|n| all.check_readers("roll0", &config(n * 1_000))).unwrap();
         assert!(all.check_readers("roll0", &config(0)).is_ok(), "all may lose it");
-        all.given.values_mut().for_each(|known| *known = (0, 1));
+        all.delivered.values_mut().for_each(|known| *known = (0, 1));
         assert!(all.check_readers("roll0", &config(500)).is_err());
     }
 
     #[test]
-    fn a_change_that_is_told_and_not_made_is_noticed() {
+    fn an_acknowledged_change_that_was_not_made_is_noticed() {
         let stage = |share| {
             let rollout = Some(rollout(share));
             Call::ConfigStage(v1::ConfigStageRequest { version: 2, rollout, ..Default::default() })
@@ -356,13 +356,13 @@ mod tests {
         Call::ConfigPublish(v1::ConfigPublishRequest { key, content_bytes, expect_version, ..Default::default() })
     }
 
-    fn after(version: u64) -> Answer {
-        Answer::ConfigPublish(v1::ConfigChangeReply { version, current_version: version, ..Default::default() })
+    fn after(version: u64) -> CallReply {
+        CallReply::ConfigPublish(v1::ConfigChangeReply { version, current_version: version, ..Default::default() })
     }
 
     #[test]
     fn two_winners_and_a_number_out_of_order_are_noticed() {
-        let mut all = Configs::default();
+        let mut all = ConfigOracle::default();
         all.changed(1, &publish(1, Some(0)), &after(1), 5).unwrap();
         assert!(all.changed(2, &publish(2, Some(0)), &after(2), 7).is_err(), "it expected no version");
         all.changed(3, &publish(3, None), &after(2), 7).unwrap();
@@ -378,7 +378,7 @@ mod tests {
             content: Arc::from([content]),
             ..Default::default()
         };
-        let mut known = Versions { asked: [vec![1], vec![2]].into(), ..Versions::default() };
+        let mut known = Versions { requested: [vec![1], vec![2]].into(), ..Versions::default() };
         known.hold("k", &version(1, 1, 0)).unwrap();
         assert!(known.hold("k", &version(1, 2, 0)).is_err());
         assert!(known.hold("k", &version(2, 3, 0)).is_err(), "no call asked for it");

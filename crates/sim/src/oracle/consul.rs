@@ -11,13 +11,13 @@
 
 use crate::trace::Counts;
 use std::collections::{BTreeMap, BTreeSet};
-use tenure_machine::consul::{KeyOp, KeyVerb, NodeSession, Op, Uuid};
+use tenure_machine::consul::{ConsulOp, ConsulSession, KeyOp, KeyVerb, Uuid};
 use tenure_machine::{Health, LogTime, Machine, Revision};
 
 #[derive(Default)]
-pub struct Holders {
+pub struct ConsulOracle {
     /// As their clients have asked for them.
-    sessions: BTreeMap<Uuid, NodeSession>,
+    sessions: BTreeMap<Uuid, ConsulSession>,
     /// The newest state in which a session was alive.
     last_alive: BTreeMap<Uuid, (Revision, LogTime)>,
     /// The earliest log time at which a member had this revision.
@@ -28,12 +28,12 @@ pub struct Holders {
     pub counts: Counts,
 }
 
-impl Holders {
+impl ConsulOracle {
     /// A client is about to send this.
-    pub fn sent(&mut self, op: &Op) {
+    pub fn sent(&mut self, op: &ConsulOp) {
         match op {
-            Op::SessionCreate(session) => drop(self.sessions.insert(session.id, session.clone())),
-            Op::Key(KeyOp { verb: KeyVerb::Unlock, key, session: Some(session), .. }) => {
+            ConsulOp::SessionCreate(session) => drop(self.sessions.insert(session.id, session.clone())),
+            ConsulOp::Key(KeyOp { verb: KeyVerb::Unlock, key, session: Some(session), .. }) => {
                 self.released.insert((key.clone(), *session));
             }
             _ => {}
@@ -49,8 +49,8 @@ impl Holders {
     pub fn inspect(&mut self, machine: &Machine) -> Result<(), String> {
         let now = (machine.revision(), machine.stamp());
         self.reached.entry(now.0).and_modify(|at| *at = now.1.min(*at)).or_insert(now.1);
-        for NodeSession { id, node, checks, .. } in
-            self.sessions.values().filter(|it| machine.node_session(it.id).is_some())
+        for ConsulSession { id, node, checks, .. } in
+            self.sessions.values().filter(|it| machine.consul_session(it.id).is_some())
         {
             self.last_alive.entry(*id).and_modify(|last| *last = now.max(*last)).or_insert(now);
             if machine.catalog_node(node).is_none() || machine.session(id.session()).is_none() {
@@ -62,7 +62,7 @@ impl Holders {
                 return Err(format!("session {id} outlives its check {check} at {}", now.0));
             }
         }
-        match machine.pairs("").find(|pair| pair.holder.is_some_and(|id| machine.node_session(id).is_none())) {
+        match machine.consul_keys("").find(|pair| pair.holder.is_some_and(|id| machine.consul_session(id).is_none())) {
             Some(pair) => Err(format!("{pair:?} is held by a session that has ended")),
             None => Ok(()),
         }

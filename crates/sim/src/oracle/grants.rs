@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use tenure_machine::{HoldMode, SessionId};
 
 /// The kind of thing, and its name.
-pub type Thing = (&'static str, Vec<u8>);
+pub type Resource = (&'static str, Vec<u8>);
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Grant {
@@ -27,7 +27,7 @@ pub struct Grant {
     pub mode: HoldMode,
     pub slots: Vec<u32>,
     /// The step at which a client learned of it.
-    pub heard: u64,
+    pub observed_at: u64,
 }
 
 impl Grant {
@@ -39,108 +39,110 @@ impl Grant {
         }
     }
 
-    fn is_alone(&self) -> bool {
+    fn is_exclusive(&self) -> bool {
         self.mode == HoldMode::Exclusive
     }
 }
 
 #[derive(Debug)]
-struct Act {
-    thing: Thing,
+struct TokenUse {
+    resource: Resource,
     token: u64,
     at: u64,
-    what: &'static str,
+    operation: &'static str,
 }
 
 #[derive(Default)]
-pub struct Grants {
-    grants: BTreeMap<Thing, BTreeMap<u64, Vec<Grant>>>,
-    acts: Vec<Act>,
+pub struct GrantOracle {
+    grants: BTreeMap<Resource, BTreeMap<u64, Vec<Grant>>>,
+    uses: Vec<TokenUse>,
     /// Grants whose end was requested, with the first step in which that happened.
-    may_end: BTreeMap<(Thing, u64), u64>,
+    may_end: BTreeMap<(Resource, u64), u64>,
     /// Ended at or before this revision. Only for things with a single holder.
-    ended: BTreeMap<(Thing, u64), u64>,
+    ended: BTreeMap<(Resource, u64), u64>,
     /// Revoked by an operator, for all holders with that token.
-    taken: BTreeMap<(Thing, u64), u64>,
+    revoked: BTreeMap<(Resource, u64), u64>,
     /// Sessions that ask more than once for one thing: a later grant replaces an earlier one.
-    asked: BTreeMap<(Thing, SessionId), u32>,
+    requested: BTreeMap<(Resource, SessionId), u32>,
     /// Ended at or before this revision, as seen at this step.
     sessions: BTreeMap<SessionId, (u64, u64)>,
 }
 
-fn shown(thing: &Thing) -> String {
-    format!("{} {}", thing.0, thing.1.escape_ascii())
+fn describe(resource: &Resource) -> String {
+    format!("{} {}", resource.0, resource.1.escape_ascii())
 }
 
-impl Grants {
-    pub fn granted(&mut self, thing: Thing, token: u64, grant: Grant) -> Result<(), String> {
+impl GrantOracle {
+    pub fn granted(&mut self, resource: Resource, token: u64, grant: Grant) -> Result<(), String> {
         if let Some((ended, _)) = self.sessions.get(&grant.session).filter(|(ended, _)| *ended < token) {
-            let (thing, session) = (shown(&thing), grant.session);
-            return Err(format!("{thing} was granted under {token} to session {session}, which had ended at {ended}"));
+            let (resource, session) = (describe(&resource), grant.session);
+            return Err(format!(
+                "{resource} was granted under {token} to session {session}, which had ended at {ended}"
+            ));
         }
-        let of_token = self.grants.entry(thing.clone()).or_default().entry(token).or_default();
+        let of_token = self.grants.entry(resource.clone()).or_default().entry(token).or_default();
         let is_same = |known: &&Grant| known.session == grant.session && known.owner == grant.owner;
         // A client that acquires a lock again, which it holds alone, may have asked for less.
         if of_token.iter().any(|known| is_same(&known) && known.slots == grant.slots) {
             return Ok(());
         }
         if let Some(other) = of_token.iter().find(|known| known.excludes(&grant)) {
-            return Err(format!("token {token} of {} went to {other:?} and to {grant:?}", shown(&thing)));
+            return Err(format!("token {token} of {} went to {other:?} and to {grant:?}", describe(&resource)));
         }
         of_token.push(grant);
         Ok(())
     }
 
     /// A session is about to ask again for a thing, and will get it under another token.
-    pub fn asked(&mut self, thing: Thing, session: SessionId) {
-        *self.asked.entry((thing, session)).or_default() += 1;
+    pub fn requested(&mut self, resource: Resource, session: SessionId) {
+        *self.requested.entry((resource, session)).or_default() += 1;
     }
 
-    pub fn may_end(&mut self, thing: Thing, token: u64, step: u64) {
-        self.may_end.entry((thing, token)).or_insert(step);
+    pub fn may_end(&mut self, resource: Resource, token: u64, step: u64) {
+        self.may_end.entry((resource, token)).or_insert(step);
     }
 
-    pub fn ended(&mut self, thing: Thing, token: u64, at: u64) {
-        let known = self.ended.entry((thing, token)).or_insert(at);
+    pub fn ended(&mut self, resource: Resource, token: u64, at: u64) {
+        let known = self.ended.entry((resource, token)).or_insert(at);
         *known = at.min(*known);
     }
 
-    pub fn taken(&mut self, thing: Thing, token: u64, at: u64) {
-        let known = self.taken.entry((thing, token)).or_insert(at);
+    pub fn revoked(&mut self, resource: Resource, token: u64, at: u64) {
+        let known = self.revoked.entry((resource, token)).or_insert(at);
         *known = at.min(*known);
     }
 
-    pub fn session_over(&mut self, session: SessionId, at: u64, step: u64) {
+    pub fn session_ended(&mut self, session: SessionId, at: u64, step: u64) {
         self.sessions.entry(session).or_insert((at, step));
     }
 
     /// An operation under this token was accepted at this revision.
-    pub fn acted(&mut self, thing: Thing, token: u64, at: u64, what: &'static str) {
-        self.acts.push(Act { thing, token, at, what });
+    pub fn token_used(&mut self, resource: Resource, token: u64, at: u64, operation: &'static str) {
+        self.uses.push(TokenUse { resource, token, at, operation });
     }
 
     /// Checks everything that was reported so far.
     pub fn check(&self) -> Result<(), String> {
-        for ((thing, token), at) in &self.ended {
-            if let Some(taken) = self.taken.get(&(thing.clone(), *token)).filter(|taken| *taken < at) {
-                let thing = shown(thing);
+        for ((resource, token), at) in &self.ended {
+            if let Some(revoked) = self.revoked.get(&(resource.clone(), *token)).filter(|revoked| *revoked < at) {
+                let resource = describe(resource);
                 return Err(format!(
-                    "{thing} was released under {token} at {at}, but an operator had revoked it at {taken}"
+                    "{resource} was released under {token} at {at}, but an operator had revoked it at {revoked}"
                 ));
             }
         }
-        self.acts.iter().try_for_each(|act| self.check_act(act))?;
-        self.grants.iter().try_for_each(|(thing, grants)| self.check_overlaps(thing, grants))
+        self.uses.iter().try_for_each(|token_use| self.check_use(token_use))?;
+        self.grants.iter().try_for_each(|(resource, grants)| self.check_overlaps(resource, grants))
     }
 
-    fn check_act(&self, act: &Act) -> Result<(), String> {
-        let Act { thing, token, at, what } = act;
-        let key = (thing.clone(), *token);
-        let done = format!("{what} of {} was accepted under {token} at {at}", shown(thing));
-        if let Some(taken) = self.taken.get(&key).filter(|taken| *taken < at) {
-            return Err(format!("{done}, which an operator had revoked at {taken}"));
+    fn check_use(&self, token_use: &TokenUse) -> Result<(), String> {
+        let TokenUse { resource, token, at, operation } = token_use;
+        let key = (resource.clone(), *token);
+        let done = format!("{operation} of {} was accepted under {token} at {at}", describe(resource));
+        if let Some(revoked) = self.revoked.get(&key).filter(|revoked| *revoked < at) {
+            return Err(format!("{done}, which an operator had revoked at {revoked}"));
         }
-        let grants = self.grants.get(thing);
+        let grants = self.grants.get(resource);
         let Some([own]) = grants.and_then(|grants| grants.get(token)).map(Vec::as_slice) else { return Ok(()) };
         if at < token {
             return Err(format!("{done}, before it was granted"));
@@ -149,7 +151,7 @@ impl Grants {
         if let Some((newer, _)) = later.find(|(_, newer)| newer.iter().any(|newer| newer.excludes(own))) {
             return Err(format!("{done}, after it was granted under {newer}"));
         }
-        if !own.is_alone() {
+        if !own.is_exclusive() {
             return Ok(());
         }
         if let Some(ended) = self.ended.get(&key).filter(|ended| *ended < at) {
@@ -161,21 +163,21 @@ impl Grants {
         }
     }
 
-    fn check_overlaps(&self, thing: &Thing, grants: &BTreeMap<u64, Vec<Grant>>) -> Result<(), String> {
+    fn check_overlaps(&self, resource: &Resource, grants: &BTreeMap<u64, Vec<Grant>>) -> Result<(), String> {
         for (token, earlier) in grants {
             for own in earlier {
-                let asked = self.may_end.get(&(thing.clone(), *token)).copied();
+                let requested = self.may_end.get(&(resource.clone(), *token)).copied();
                 let over = self.sessions.get(&own.session).map(|(_, step)| *step);
-                let may_end = asked.into_iter().chain(over).min().unwrap_or(u64::MAX);
-                if self.asked.get(&(thing.clone(), own.session)).is_some_and(|times| *times > 1) {
+                let may_end = requested.into_iter().chain(over).min().unwrap_or(u64::MAX);
+                if self.requested.get(&(resource.clone(), own.session)).is_some_and(|times| *times > 1) {
                     continue;
                 }
                 let mut later = grants.range(token + 1..).flat_map(|(token, all)| all.iter().map(move |g| (token, g)));
-                let beside = |other: &Grant| other.heard < may_end && other.excludes(own);
+                let beside = |other: &Grant| other.observed_at < may_end && other.excludes(own);
                 if let Some((newer, other)) = later.find(|(_, other)| beside(other)) {
-                    let thing = shown(thing);
+                    let resource = describe(resource);
                     return Err(format!(
-                        "{thing} is held under {token} by {own:?}, which had not been ended, and was granted under {newer} to {other:?}"
+                        "{resource} is held under {token} by {own:?}, which had not been ended, and was granted under {newer} to {other:?}"
                     ));
                 }
             }
@@ -189,66 +191,66 @@ mod tests {
     use super::*;
     use tenure_machine::Permits;
 
-    fn thing() -> Thing {
+    fn resource() -> Resource {
         ("lock", b"l".to_vec())
     }
 
     fn grant(call: u64, mode: HoldMode, slots: &[u32]) -> Grant {
-        Grant { call, session: SessionId(call), owner: String::new(), mode, slots: slots.to_vec(), heard: call }
+        Grant { call, session: SessionId(call), owner: String::new(), mode, slots: slots.to_vec(), observed_at: call }
     }
 
     #[test]
     fn a_reader_beside_a_writer_is_noticed() {
-        let mut all = Grants::default();
-        all.granted(thing(), 5, grant(1, HoldMode::Shared, &[])).unwrap();
-        all.granted(thing(), 5, grant(2, HoldMode::Shared, &[])).unwrap();
-        all.granted(thing(), 7, grant(3, HoldMode::Shared, &[])).unwrap();
+        let mut all = GrantOracle::default();
+        all.granted(resource(), 5, grant(1, HoldMode::Shared, &[])).unwrap();
+        all.granted(resource(), 5, grant(2, HoldMode::Shared, &[])).unwrap();
+        all.granted(resource(), 7, grant(3, HoldMode::Shared, &[])).unwrap();
         assert!(all.check().is_ok());
-        assert!(all.granted(thing(), 7, grant(4, HoldMode::Exclusive, &[])).is_err(), "one commit");
-        all.granted(thing(), 8, grant(4, HoldMode::Exclusive, &[])).unwrap();
+        assert!(all.granted(resource(), 7, grant(4, HoldMode::Exclusive, &[])).is_err(), "one commit");
+        all.granted(resource(), 8, grant(4, HoldMode::Exclusive, &[])).unwrap();
         assert!(all.check().is_err());
-        (1..=2).for_each(|session| all.session_over(SessionId(session), 8, 3));
-        all.session_over(SessionId(3), 8, 5);
+        (1..=2).for_each(|session| all.session_ended(SessionId(session), 8, 3));
+        all.session_ended(SessionId(3), 8, 5);
         assert!(all.check().is_err(), "it ended after the writer had its grant");
-        all.may_end(thing(), 7, 4);
+        all.may_end(resource(), 7, 4);
         assert!(all.check().is_ok());
     }
 
     #[test]
-    fn a_slot_in_two_hands_is_noticed() {
+    fn a_slot_with_two_holders_is_noticed() {
         let permits = HoldMode::Permits(Permits { count: 1, of: 3 });
-        let mut all = Grants::default();
-        all.granted(thing(), 5, grant(1, permits, &[0])).unwrap();
-        all.granted(thing(), 6, grant(2, permits, &[1])).unwrap();
+        let mut all = GrantOracle::default();
+        all.granted(resource(), 5, grant(1, permits, &[0])).unwrap();
+        all.granted(resource(), 6, grant(2, permits, &[1])).unwrap();
         assert!(all.check().is_ok());
-        all.granted(thing(), 9, grant(3, permits, &[1])).unwrap();
+        all.granted(resource(), 9, grant(3, permits, &[1])).unwrap();
         assert!(all.check().is_err());
-        all.may_end(thing(), 6, 2);
+        all.may_end(resource(), 6, 2);
         assert!(all.check().is_ok());
     }
 
     #[test]
-    fn what_is_done_under_an_old_token_is_noticed() {
-        let act = |at: u64, change: fn(&mut Grants)| {
-            let mut all = Grants::default();
-            all.granted(thing(), 5, grant(1, HoldMode::Exclusive, &[])).unwrap();
-            all.may_end(thing(), 5, 0);
+    fn the_use_of_a_stale_token_is_noticed() {
+        let act = |at: u64, change: fn(&mut GrantOracle)| {
+            let mut all = GrantOracle::default();
+            all.granted(resource(), 5, grant(1, HoldMode::Exclusive, &[])).unwrap();
+            all.may_end(resource(), 5, 0);
             change(&mut all);
-            all.acted(thing(), 5, at, "a write");
+            all.token_used(resource(), 5, at, "a write");
             all.check()
         };
         assert!(act(20, |_| ()).is_ok());
-        assert!(act(20, |all| all.granted(thing(), 9, grant(2, HoldMode::Exclusive, &[])).unwrap()).is_err());
-        assert!(act(8, |all| all.granted(thing(), 9, grant(2, HoldMode::Exclusive, &[])).unwrap()).is_ok());
-        assert!(act(20, |all| all.ended(thing(), 5, 12)).is_err());
-        assert!(act(20, |all| all.taken(thing(), 5, 12)).is_err());
-        assert!(act(20, |all| all.session_over(SessionId(1), 12, 0)).is_err());
+        assert!(act(20, |all| all.granted(resource(), 9, grant(2, HoldMode::Exclusive, &[])).unwrap()).is_err());
+        assert!(act(8, |all| all.granted(resource(), 9, grant(2, HoldMode::Exclusive, &[])).unwrap()).is_ok());
+        assert!(act(20, |all| all.ended(resource(), 5, 12)).is_err());
+        assert!(act(20, |all| all.revoked(resource(), 5, 12)).is_err());
+        assert!(act(20, |all| all.session_ended(SessionId(1), 12, 0)).is_err());
     }
 
     #[test]
-    fn a_grant_to_the_dead_is_noticed() {
-        let mut all = Grants::default();
-        all.session_over(SessionId(1), 4, 0);
-        assert!(all.granted(thing(), 5, grant(1, HoldMode::Shared, &[])).is_err());
+    fn a_grant_to_an_ended_session_is_noticed() {
+        let mut all = GrantOracle::default();
+        all.session_ended(SessionId(1), 4, 0);
+        assert!(all.granted(resource(), 5, grant(1, HoldMode::Shared, &[])).is_err());
     }
 }

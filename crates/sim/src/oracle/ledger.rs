@@ -16,7 +16,7 @@ use tenure_machine::{Change, Key, Op, Record, SessionId, Span, Txn};
 
 /// A call that changes keys.
 #[derive(Debug, Default)]
-struct Write {
+struct WriteCall {
     puts: Vec<Key>,
     deletes: Vec<Span>,
     /// It was refused, so it must never take effect.
@@ -42,7 +42,7 @@ pub fn writer(record: &Record) -> Option<u64> {
 pub struct Ledger {
     commits: BTreeMap<u64, Vec<Record>>,
     state: BTreeMap<Key, Record>,
-    writes: BTreeMap<u64, Write>,
+    writes: BTreeMap<u64, WriteCall>,
     newest: u64,
     /// The highest revision in an acknowledgement.
     acknowledged: u64,
@@ -63,7 +63,7 @@ impl Ledger {
 
     /// A client is about to send a call.
     pub fn called(&mut self, call: u64, txn: &Txn) {
-        let mut write = Write::default();
+        let mut write = WriteCall::default();
         for op in &txn.then {
             match op {
                 Op::Put(put) => write.puts.push(put.key.clone()),
@@ -111,7 +111,7 @@ impl Ledger {
     }
 
     /// Whether this was the newest version of its key at `revision`.
-    pub fn stood(&self, record: &Record, revision: u64) -> bool {
+    pub fn was_current(&self, record: &Record, revision: u64) -> bool {
         let made = record.mod_revision().0;
         made <= revision
             && self.written(record.key(), made) == Some(record)
@@ -197,15 +197,18 @@ impl Ledger {
     }
 
     fn check_deletion(&self, revision: u64, commit: &[Record]) -> Result<(), String> {
-        let gone = tombstones(commit);
+        let deleted = tombstones(commit);
         let first = self.state.get(&Key::from_bytes(commit[0].key()));
         let session = first.map_or(SessionId(0), |record| record.meta().owner);
         let of_session = self.state.values().filter(|record| record.meta().owner == session).map(Record::key);
-        if session != SessionId(0) && gone == of_session.collect() {
+        if session != SessionId(0) && deleted == of_session.collect() {
             return Ok(());
         }
-        let fits = |write: &Write| {
-            !write.refused && write.revision.is_none() && write.puts.is_empty() && self.live_in(&write.deletes) == gone
+        let fits = |write: &WriteCall| {
+            !write.refused
+                && write.revision.is_none()
+                && write.puts.is_empty()
+                && self.live_in(&write.deletes) == deleted
         };
         if self.writes.values().any(fits) {
             return Ok(());
@@ -225,11 +228,11 @@ impl Ledger {
         self.state.keys().map(Key::as_bytes).filter(|key| spans.iter().any(|span| span.contains(key))).collect()
     }
 
-    /// Records that a call was acknowledged at `revision`. `did` is false if it changed nothing.
-    pub fn acknowledge(&mut self, call: u64, revision: u64, did: bool) -> Result<(), String> {
+    /// Records that a call was acknowledged at `revision`. `took_effect` is false if it changed nothing.
+    pub fn acknowledge(&mut self, call: u64, revision: u64, took_effect: bool) -> Result<(), String> {
         self.acknowledged = self.acknowledged.max(revision);
         let Some(write) = self.writes.get_mut(&call) else { return Ok(()) };
-        if !did {
+        if !took_effect {
             write.refused = true;
             return match write.revision {
                 Some(at) => Err(format!("call {call} says that it did nothing and is done at {at}")),

@@ -22,17 +22,17 @@ pub struct Operation {
     /// `None`: the outcome is unknown.
     pub ended: Option<u64>,
     /// The value that it saw.
-    pub saw: Option<Value>,
+    pub read_value: Option<Value>,
     /// The value that it left.
-    pub left: Option<Value>,
+    pub written_value: Option<Value>,
 }
 
 /// Checks all operations of one key, in any order.
 pub fn check(history: &[Operation]) -> Result<(), String> {
-    let seen: BTreeSet<u64> = history.iter().filter_map(|t| t.saw.flatten()).collect();
+    let seen: BTreeSet<u64> = history.iter().filter_map(|t| t.read_value.flatten()).collect();
     let (mut known, mut unknown) = (Vec::new(), Vec::new());
     for operation in history {
-        match (operation.ended, operation.left) {
+        match (operation.ended, operation.written_value) {
             (Some(_), _) => known.push(*operation),
             (None, Some(Some(call))) if !seen.contains(&call) => {}
             (None, Some(_)) => unknown.push(*operation),
@@ -51,12 +51,12 @@ pub fn check(history: &[Operation]) -> Result<(), String> {
 const WINDOW: usize = 128;
 
 /// A position in an order: every known operation before `base`, those in `mask` after it, and the
-/// unknown ones in `taken`.
+/// unknown ones in `applied_unknown`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
     base: usize,
     mask: u128,
-    taken: u64,
+    applied_unknown: u64,
     value: Value,
 }
 
@@ -69,28 +69,28 @@ struct Search<'a> {
 
 impl Search<'_> {
     fn run(mut self) -> Result<(), String> {
-        let mut stack = vec![Position { base: 0, mask: 0, taken: 0, value: None }];
-        while let Some(place) = stack.pop() {
-            if place.base == self.known.len() {
+        let mut stack = vec![Position { base: 0, mask: 0, applied_unknown: 0, value: None }];
+        while let Some(position) = stack.pop() {
+            if position.base == self.known.len() {
                 return Ok(());
             }
-            if self.visited.insert(place) {
-                self.best = self.best.max(place.base);
-                self.next(place, &mut stack);
+            if self.visited.insert(position) {
+                self.best = self.best.max(position.base);
+                self.next(position, &mut stack);
             }
         }
         let stuck = self.known[self.best];
         Err(format!(
             "no order explains call {}, which saw {:?} and left {:?} between {} and {:?}",
-            stuck.call, stuck.saw, stuck.left, stuck.began, stuck.ended
+            stuck.call, stuck.read_value, stuck.written_value, stuck.began, stuck.ended
         ))
     }
 
-    fn next(&self, place: Position, stack: &mut Vec<Position>) {
-        let open = |i: usize| i - place.base >= WINDOW || place.mask & (1 << (i - place.base)) == 0;
+    fn next(&self, position: Position, stack: &mut Vec<Position>) {
+        let open = |i: usize| i - position.base >= WINDOW || position.mask & (1 << (i - position.base)) == 0;
         // A operation cannot come next if it began after another open one had ended.
         let mut horizon = u64::MAX;
-        for i in place.base..self.known.len() {
+        for i in position.base..self.known.len() {
             if self.known[i].began > horizon {
                 break;
             }
@@ -99,16 +99,16 @@ impl Search<'_> {
             }
         }
         let first = stack.len();
-        for i in place.base..self.known.len().min(place.base + WINDOW) {
+        for i in position.base..self.known.len().min(position.base + WINDOW) {
             let operation = self.known[i];
             if operation.began > horizon {
                 break;
             }
-            if !open(i) || operation.saw.is_some_and(|saw| saw != place.value) {
+            if !open(i) || operation.read_value.is_some_and(|read_value| read_value != position.value) {
                 continue;
             }
-            let after = advance(place, i, operation.left.unwrap_or(place.value), self.known.len());
-            if operation.left.is_none() {
+            let after = advance(position, i, operation.written_value.unwrap_or(position.value), self.known.len());
+            if operation.written_value.is_none() {
                 // A read that fits does not affect other calls, so it can come now.
                 stack.truncate(first);
                 stack.push(after);
@@ -117,19 +117,23 @@ impl Search<'_> {
             stack.push(after);
         }
         // Once they have begun, unknown deletions are equivalent, so only the first one is tried.
-        let mut deletion = place.value.is_some();
+        let mut deletion = position.value.is_some();
         for (i, operation) in self.unknown.iter().enumerate() {
-            let is_deletion = operation.left == Some(None);
-            if operation.began < horizon && place.taken & (1 << i) == 0 && (!is_deletion || deletion) {
+            let is_deletion = operation.written_value == Some(None);
+            if operation.began < horizon && position.applied_unknown & (1 << i) == 0 && (!is_deletion || deletion) {
                 deletion &= !is_deletion;
-                stack.push(Position { taken: place.taken | 1 << i, value: operation.left.flatten(), ..place });
+                stack.push(Position {
+                    applied_unknown: position.applied_unknown | 1 << i,
+                    value: operation.written_value.flatten(),
+                    ..position
+                });
             }
         }
     }
 }
 
-fn advance(place: Position, i: usize, value: Value, len: usize) -> Position {
-    let mut next = Position { mask: place.mask | 1 << (i - place.base), value, ..place };
+fn advance(position: Position, i: usize, value: Value, len: usize) -> Position {
+    let mut next = Position { mask: position.mask | 1 << (i - position.base), value, ..position };
     while next.base < len && next.mask & 1 == 1 {
         next.base += 1;
         next.mask >>= 1;
@@ -142,11 +146,11 @@ mod tests {
     use super::*;
 
     fn write(call: u64, began: u64, ended: Option<u64>) -> Operation {
-        Operation { call, began, ended, saw: None, left: Some(Some(call)) }
+        Operation { call, began, ended, read_value: None, written_value: Some(Some(call)) }
     }
 
-    fn read(saw: Value, began: u64, ended: u64) -> Operation {
-        Operation { call: 1000 + began, began, ended: Some(ended), saw: Some(saw), left: None }
+    fn read(read_value: Value, began: u64, ended: u64) -> Operation {
+        Operation { call: 1000 + began, began, ended: Some(ended), read_value: Some(read_value), written_value: None }
     }
 
     #[test]
@@ -164,7 +168,8 @@ mod tests {
         ok(&[write(1, 1, Some(2)), write(2, 3, None), read(Some(1), 4, 5)]);
         bad(&[write(1, 1, Some(2)), write(2, 3, None), read(Some(2), 4, 5), read(Some(1), 6, 7)]);
         // A swap must have seen the current value.
-        let swap = Operation { call: 3, began: 3, ended: Some(4), saw: Some(Some(9)), left: Some(Some(3)) };
+        let swap =
+            Operation { call: 3, began: 3, ended: Some(4), read_value: Some(Some(9)), written_value: Some(Some(3)) };
         bad(&[write(1, 1, Some(2)), swap]);
     }
 
@@ -175,7 +180,13 @@ mod tests {
             history.push(write(i, i * 10, Some(i * 10 + 15)));
             history.push(read(Some(i), i * 10 + 16, i * 10 + 17));
             if i % 10 == 0 {
-                history.push(Operation { call: 5000 + i, began: i * 10 + 1, ended: None, saw: None, left: Some(None) });
+                history.push(Operation {
+                    call: 5000 + i,
+                    began: i * 10 + 1,
+                    ended: None,
+                    read_value: None,
+                    written_value: Some(None),
+                });
             }
         }
         assert_eq!(check(&history), Ok(()));

@@ -42,7 +42,7 @@ struct LockState {
 }
 
 #[derive(Default)]
-pub struct LockStates {
+pub struct LockStateOracle {
     /// The newest entry that was checked.
     at: u64,
     states: BTreeMap<&'static [u8], LockState>,
@@ -53,18 +53,18 @@ pub struct LockStates {
     sizes: BTreeMap<u64, (u32, u32)>,
     reported: BTreeMap<u64, (u32, u32)>,
     /// Sessions that were named as the next leader, before all waiters.
-    named: BTreeSet<SessionId>,
+    successors: BTreeSet<SessionId>,
     /// By token.
     pub leaders: BTreeMap<u64, SessionId>,
 }
 
-impl LockStates {
+impl LockStateOracle {
     pub fn may_end(&mut self, lock: &[u8], token: u64) {
         self.may_end.insert((lock.to_vec(), token));
     }
 
-    pub fn named(&mut self, session: SessionId) {
-        self.named.insert(session);
+    pub fn record_successor(&mut self, session: SessionId) {
+        self.successors.insert(session);
     }
 
     /// A client received the reply that it has changed the number of permits.
@@ -89,7 +89,7 @@ impl LockStates {
         self.sizes.range(at + 1..).next().map_or(now, |(_, (from, _))| *from)
     }
 
-    fn note_sizes(&mut self, machine: &Machine, before: u64) -> Result<(), String> {
+    fn record_resizes(&mut self, machine: &Machine, before: u64) -> Result<(), String> {
         for event in machine.lock_events(NS, PERMITS_LOCK) {
             let sizes = event.detail.strip_suffix(" permits").and_then(|text| text.split_once(" to "));
             if let Some((from, to)) = sizes.filter(|_| event.kind == LockEventKind::Resized)
@@ -101,7 +101,7 @@ impl LockStates {
         let Some(info) = machine.lock(NS, PERMITS_LOCK) else { return Ok(()) };
         let granted: Vec<(u64, usize)> =
             info.holds.iter().map(|hold| (hold.holder.token.0, hold.slots.len())).collect();
-        self.check_sizes(before, &granted, info.permits).map_err(|why| format!("{why}: {info:?}"))
+        self.check_sizes(before, &granted, info.permits).map_err(|reason| format!("{reason}: {info:?}"))
     }
 
     /// Checks the permits that were granted after a revision. `granted` has tokens and counts of
@@ -129,22 +129,23 @@ impl LockStates {
         let newer = machine.position().index.0 > self.at;
         if newer {
             let before = self.states.get(PERMITS_LOCK).map_or(0, |state| state.revision);
-            self.note_sizes(machine, before)?;
+            self.record_resizes(machine, before)?;
             self.at = machine.position().index.0;
         }
         for name in LOCKS {
             let (mut holds, mut waiters) = (Vec::new(), Vec::new());
             if let Some(info) = machine.lock(NS, name) {
-                check_lock(&info).map_err(|why| format!("lock {}: {why}: {info:?}", name.escape_ascii()))?;
+                check_lock(&info).map_err(|reason| format!("lock {}: {reason}: {info:?}", name.escape_ascii()))?;
                 (holds, waiters) = (info.holds, info.waiters);
             }
             let state = LockState { revision: machine.revision().0, stamp: machine.stamp(), holds, waiters };
-            state.check_alive(lives).map_err(|why| format!("{}: {why}", name.escape_ascii()))?;
+            state.check_alive(lives).map_err(|reason| format!("{}: {reason}", name.escape_ascii()))?;
             if newer {
                 if let Some(before) = self.states.get(name) {
-                    let located = |why| format!("{}: {why}, before {before:?}, now {state:?}", name.escape_ascii());
+                    let located =
+                        |reason| format!("{}: {reason}, before {before:?}, now {state:?}", name.escape_ascii());
                     self.check_order(name, before, &state).map_err(located)?;
-                    self.check_kept(name, before, &state, lives).map_err(located)?;
+                    self.check_lock_delay(name, before, &state, lives).map_err(located)?;
                 }
                 self.states.insert(name, state);
             }
@@ -162,10 +163,10 @@ impl LockStates {
 
     /// No waiter is passed by a newcomer or by a waiter behind it.
     fn check_order(&self, name: &[u8], before: &LockState, now: &LockState) -> Result<(), String> {
-        for new in now.holds.iter().filter(|hold| hold.kept_until.is_none() && hold.holder.token.0 > before.revision) {
+        for new in now.holds.iter().filter(|hold| hold.delay_until.is_none() && hold.holder.token.0 > before.revision) {
             let Holder { session, owner, .. } = &new.holder;
             let returns = owner.starts_with(b"same") && before.holds.iter().any(|old| old.holder.owner == *owner);
-            if returns || (name == ELECTION.as_bytes() && self.named.contains(session)) {
+            if returns || (name == ELECTION.as_bytes() && self.successors.contains(session)) {
                 continue;
             }
             let own = before.waiters.iter().position(|it| it.session == *session && it.owner == *owner);
@@ -179,7 +180,7 @@ impl LockStates {
     }
 
     /// Checks that a lock which is kept for its owner stays so for the whole time.
-    fn check_kept(
+    fn check_lock_delay(
         &self,
         name: &[u8],
         before: &LockState,
@@ -191,11 +192,11 @@ impl LockStates {
             let still = now.holds.iter().find(|new| identity(new) == identity(old));
             let is_released = self.may_end.contains(&(name.to_vec(), old.holder.token.0));
             let is_over = |until: LogTime| until <= now.stamp || is_released;
-            match (old.kept_until, still) {
+            match (old.delay_until, still) {
                 (Some(until), None) if !is_over(until) => return Err(format!("{old:?} is not kept for its time")),
                 (None, still)
                     if !lives(old.holder.session)
-                        && still.is_none_or(|new| new.kept_until.is_none())
+                        && still.is_none_or(|new| new.delay_until.is_none())
                         && !is_over(before.stamp.plus(old.delay_ms)) =>
                 {
                     return Err(format!("{old:?} was lost without its delay"));
@@ -209,7 +210,7 @@ impl LockStates {
 
 impl LockState {
     fn check_alive(&self, lives: impl Fn(SessionId) -> bool) -> Result<(), String> {
-        if let Some(dead) = self.holds.iter().find(|hold| hold.kept_until.is_none() && !lives(hold.holder.session)) {
+        if let Some(dead) = self.holds.iter().find(|hold| hold.delay_until.is_none() && !lives(hold.holder.session)) {
             return Err(format!("{dead:?} has it and is dead"));
         }
         if let Some(dead) = self.waiters.iter().find(|waiter| !lives(waiter.session)) {
@@ -224,7 +225,7 @@ impl LockState {
 
 /// Checks one lock in one state.
 fn check_lock(info: &LockInfo) -> Result<(), String> {
-    let live = || info.holds.iter().filter(|hold| hold.kept_until.is_none());
+    let live = || info.holds.iter().filter(|hold| hold.delay_until.is_none());
     if live().any(|hold| hold.mode == HoldMode::Exclusive) && live().count() > 1 {
         return Err("a writer is not alone".to_owned());
     }
@@ -277,7 +278,7 @@ mod tests {
             Holder { token: Revision(token), session: SessionId(token), owner: Box::default(), since: LogTime(0) };
         let (priority, published) = (0, None);
         let slots = slots.to_vec();
-        HoldInfo { holder, mode, slots, depth: 1, delay_ms: 0, min_hold_ms: 0, kept_until: None, priority, published }
+        HoldInfo { holder, mode, slots, depth: 1, delay_ms: 0, min_hold_ms: 0, delay_until: None, priority, published }
     }
 
     fn lock(holds: Vec<HoldInfo>, permits: u32, first: Option<HoldMode>) -> LockInfo {
@@ -303,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_that_must_not_be_is_noticed() {
+    fn an_invalid_lock_state_is_noticed() {
         let (writes, reads) = (HoldMode::Exclusive, HoldMode::Shared);
         let permit = |count| HoldMode::Permits(Permits { count, of: 3 });
         let is_right = |holds: Vec<HoldInfo>, permits, first| check_lock(&lock(holds, permits, first)).is_ok();
@@ -318,7 +319,7 @@ mod tests {
 
     #[test]
     fn more_holders_than_permits_at_the_grant_are_noticed() {
-        let mut all = LockStates::default();
+        let mut all = LockStateOracle::default();
         assert!(all.check_sizes(4, &[(5, 2), (7, 1)], 3).is_ok());
         assert!(all.check_sizes(4, &[(5, 2), (7, 1)], 2).is_err());
         all.sizes.insert(8, (3, 2));
@@ -343,8 +344,8 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_passed_by_is_noticed() {
-        let all = LockStates::default();
+    fn an_overtaken_waiter_is_noticed() {
+        let all = LockStateOracle::default();
         let before = state(10, vec![waiter(1, 3, 0), waiter(2, 4, 0)], vec![holding(7, 5)]);
         let served =
             |session, waiting| all.check_order(b"rw", &before, &state(12, waiting, vec![holding(session, 12)]));
@@ -356,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn the_dead_and_the_disorder_are_noticed() {
+    fn dead_sessions_and_misordered_queues_are_noticed() {
         let alive = |session: SessionId| session.0 < 5;
         assert!(state(1, vec![waiter(1, 3, 0)], vec![holding(2, 1)]).check_alive(alive).is_ok());
         assert!(state(1, vec![waiter(6, 3, 0)], vec![]).check_alive(alive).is_err());
@@ -367,18 +368,19 @@ mod tests {
 
     #[test]
     fn a_delay_that_is_cut_short_is_noticed() {
-        let mut all = LockStates::default();
+        let mut all = LockStateOracle::default();
         let dead = |_: SessionId| false;
         let lost = HoldInfo { delay_ms: 100, ..holding(1, 5) };
-        let kept = HoldInfo { kept_until: Some(LogTime(110)), ..lost.clone() };
+        let kept = HoldInfo { delay_until: Some(LogTime(110)), ..lost.clone() };
         let before = state(10, vec![], vec![lost]);
-        assert!(all.check_kept(b"rw", &before, &state(12, vec![], vec![]), dead).is_err());
-        assert!(all.check_kept(b"rw", &before, &state(12, vec![], vec![kept.clone()]), dead).is_ok());
+        assert!(all.check_lock_delay(b"rw", &before, &state(12, vec![], vec![]), dead).is_err());
+        assert!(all.check_lock_delay(b"rw", &before, &state(12, vec![], vec![kept.clone()]), dead).is_ok());
         assert!(
-            all.check_kept(b"rw", &state(12, vec![], vec![kept.clone()]), &state(90, vec![], vec![]), dead).is_err()
+            all.check_lock_delay(b"rw", &state(12, vec![], vec![kept.clone()]), &state(90, vec![], vec![]), dead)
+                .is_err()
         );
-        assert!(all.check_kept(b"rw", &state(12, vec![], vec![kept]), &state(110, vec![], vec![]), dead).is_ok());
+        assert!(all.check_lock_delay(b"rw", &state(12, vec![], vec![kept]), &state(110, vec![], vec![]), dead).is_ok());
         all.may_end(b"rw", 5);
-        assert!(all.check_kept(b"rw", &before, &state(12, vec![], vec![]), dead).is_ok(), "it was released");
+        assert!(all.check_lock_delay(b"rw", &before, &state(12, vec![], vec![]), dead).is_ok(), "it was released");
     }
 }

@@ -6,8 +6,8 @@
 
 pub mod configs;
 pub mod consul;
-pub mod duties;
 pub mod grants;
+pub mod leader_tasks;
 pub mod ledger;
 pub mod linear;
 pub mod lock_states;
@@ -22,14 +22,14 @@ use std::collections::BTreeMap;
 /// Adds a fact to others that have an order. Returns whether it fits: it is between its
 /// neighbours, and an earlier report of the same fact was equal.
 fn add_in_order<T: PartialEq>(
-    facts: &mut BTreeMap<u64, T>,
+    observations: &mut BTreeMap<u64, T>,
     at: u64,
-    fact: T,
+    observation: T,
     precedes: impl Fn(&T, &T) -> bool,
 ) -> bool {
-    let before = facts.range(..at).next_back().is_none_or(|(_, earlier)| precedes(earlier, &fact));
-    let after = facts.range(at + 1..).next().is_none_or(|(_, later)| precedes(&fact, later));
-    let same = facts.get(&at).is_none_or(|known| *known == fact);
-    facts.insert(at, fact);
+    let before = observations.range(..at).next_back().is_none_or(|(_, earlier)| precedes(earlier, &observation));
+    let after = observations.range(at + 1..).next().is_none_or(|(_, later)| precedes(&observation, later));
+    let same = observations.get(&at).is_none_or(|known| *known == observation);
+    observations.insert(at, observation);
     before && after && same
 }

@@ -25,28 +25,28 @@
 //! counts as a new thing.
 
 use super::add_in_order;
-use super::configs::{self, Configs};
-use super::duties::Duties;
-use super::grants::{Grant, Grants, Thing};
-use super::lock_states::{ELECTION, LockStates, SERVICE};
-use super::retention::{Retention, kept_ms};
+use super::configs::{self, ConfigOracle};
+use super::grants::{Grant, GrantOracle, Resource};
+use super::leader_tasks::LeaderTaskOracle;
+use super::lock_states::{ELECTION, LockStateOracle, SERVICE};
+use super::retention::{RetentionOracle, retention_ms};
 use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::*;
 
 /// A counter to which clients only add one.
 #[derive(Default)]
-struct Count {
+struct CounterHistory {
     /// Its value after each acknowledged addition, by revision.
     seen: BTreeMap<u64, i64>,
     unknown: i64,
 }
 
 /// The first and last number that a commit took from a sequence, by revision.
-type Holdings = BTreeMap<u64, (u64, u64)>;
+type SequenceRanges = BTreeMap<u64, (u64, u64)>;
 
 /// The known facts about one job.
 #[derive(Debug, Default)]
-struct KnownJob {
+struct JobHistory {
     group: String,
     /// By token: the attempt, and the call that received it.
     deliveries: BTreeMap<u64, (u32, u64)>,
@@ -56,13 +56,13 @@ struct KnownJob {
 
 /// The known facts about one idempotency key.
 #[derive(Debug, Default)]
-struct Once {
+struct IdempotencyHistory {
     /// By token of the attempt: its number, and the call that received it.
     granted: BTreeMap<u64, (u32, u64)>,
     /// The result, the attempt that completed it, and the revision at which it was known.
     result: Option<(v1::IdempotencyResult, u64, u64)>,
     /// No attempt may follow another before that one was ended.
-    stays: bool,
+    no_retry: bool,
     /// Attempts that a client has asked to end without a result.
     freed: BTreeSet<u64>,
     /// Attempts whose completion was refused as fenced, with their results.
@@ -71,115 +71,118 @@ struct Once {
 
 /// The known facts about one pool.
 #[derive(Debug, Default)]
-struct Parts {
+struct PoolHistory {
     /// By the number of the hold: its token, the call that received it, and its quantity.
     granted: BTreeMap<u64, (u64, u64, u64)>,
     /// The holds that have ended.
-    became: BTreeMap<u64, HoldState>,
+    final_states: BTreeMap<u64, HoldState>,
     returned: u64,
     unknown_confirmed: u64,
     unknown_returned: u64,
 }
 
 #[derive(Default)]
-pub struct Primitives {
+pub struct PrimitiveOracle {
     /// The current step of the run.
     pub step: u64,
-    grants: Grants,
-    lock_states: LockStates,
-    configs: Configs,
-    duties: Duties,
-    retention: Retention,
+    grants: GrantOracle,
+    lock_states: LockStateOracle,
+    configs: ConfigOracle,
+    leader_tasks: LeaderTaskOracle,
+    retention: RetentionOracle,
     /// Named successors: the revision, the token that was resigned, and the session.
-    named: Vec<(u64, u64, SessionId)>,
+    successors: Vec<(u64, u64, SessionId)>,
     /// How often each resignation was requested. A repeated one names no successor.
     resigned: BTreeMap<u64, u32>,
-    pools: BTreeMap<String, Parts>,
-    counters: BTreeMap<String, Count>,
-    numbers: BTreeMap<String, Holdings>,
-    jobs: BTreeMap<JobId, KnownJob>,
+    pools: BTreeMap<String, PoolHistory>,
+    counters: BTreeMap<String, CounterHistory>,
+    numbers: BTreeMap<String, SequenceRanges>,
+    jobs: BTreeMap<JobId, JobHistory>,
     /// Each life of a key separately.
-    once: BTreeMap<(String, usize), Once>,
+    once: BTreeMap<(String, usize), IdempotencyHistory>,
     /// Keys whose work may not be repeated.
-    stays: BTreeSet<String>,
+    no_retry: BTreeSet<String>,
     /// Keys with an unknown outcome.
-    unclear: BTreeSet<String>,
+    unknown_keys: BTreeSet<String>,
     /// How many replies were checked.
     pub checked: u64,
 }
 
-impl Primitives {
+impl PrimitiveOracle {
     /// A call was answered. `at` is the revision of its commit.
-    pub fn answered(&mut self, number: u64, call: &Call, answer: &Answer, at: u64) -> Result<(), String> {
+    pub fn completed(&mut self, number: u64, call: &Call, reply: &CallReply, at: u64) -> Result<(), String> {
         self.checked += 1;
-        match (call, answer) {
-            (Call::CounterAdd(add), Answer::CounterAdd(v1::CounterAddReply { counter: Some(counter), .. })) => {
+        match (call, reply) {
+            (Call::CounterAdd(add), CallReply::CounterAdd(v1::CounterAddReply { counter: Some(counter), .. })) => {
                 self.counted(&add.name, counter.value, at)
             }
-            (Call::SequenceNext(next), Answer::SequenceNext(given)) => {
+            (Call::SequenceNext(next), CallReply::SequenceNext(given)) => {
                 self.numbered(&next.name, given.first, given.last + 1, at)
             }
-            (_, Answer::Reserve(held)) => self.parts(&held.pool).grant(held, number),
-            (Call::ReservationConfirm(of), Answer::ReservationConfirm(after)) => {
-                self.parts(&of.pool).settle(of.id, of.token, after.state())
+            (_, CallReply::Reserve(held)) => self.pool_history(&held.pool).grant(held, number),
+            (Call::ReservationConfirm(of), CallReply::ReservationConfirm(after)) => {
+                self.pool_history(&of.pool).record_state(of.id, of.token, after.state())
             }
-            (Call::ReservationCancel(of), Answer::ReservationCancel(after)) => {
-                self.parts(&of.pool).settle(of.id, of.token, after.state())
+            (Call::ReservationCancel(of), CallReply::ReservationCancel(after)) => {
+                self.pool_history(&of.pool).record_state(of.id, of.token, after.state())
             }
             (Call::PoolReturn(amount), _) => {
-                self.parts(&amount.name).returned += amount.quantity;
+                self.pool_history(&amount.name).returned += amount.quantity;
                 Ok(())
             }
-            (Call::IdempotencyBegin(begin), Answer::IdempotencyBegin(reply)) => {
+            (Call::IdempotencyBegin(begin), CallReply::IdempotencyBegin(reply)) => {
                 self.begun(number, &begin.key, reply, at)
             }
             (Call::IdempotencyComplete(of), _) => {
                 self.result(&of.key, of.result.clone().unwrap_or_default(), of.attempt, at)
             }
-            (Call::IdempotencyOnce(once), Answer::IdempotencyOnce(reply)) => self.effect(number, &once.key, reply, at),
-            (_, Answer::JobReceive(received)) => self.received(number, received),
-            (Call::JobAck(ack), Answer::JobAck(received)) => self.acked(number, ack, received),
+            (Call::IdempotencyOnce(once), CallReply::IdempotencyOnce(reply)) => {
+                self.effect(number, &once.key, reply, at)
+            }
+            (_, CallReply::JobReceive(received)) => self.received(number, received),
+            (Call::JobAck(ack), CallReply::JobAck(received)) => self.acked(number, ack, received),
             // A receipt that was accepted was the current one.
             (Call::JobHeartbeat(beat), _) => self.check_job(job_id(&beat.id)),
             (Call::SchedulePause(_) | Call::ScheduleResume(_) | Call::ScheduleDelete(_), _) => {
-                self.duties.answered(call, answer, at);
+                self.leader_tasks.completed(call, reply, at);
                 Ok(())
             }
-            _ if configs::key(call).is_some() => self.configs.changed(number, call, answer, at),
-            _ => self.check_right(number, call, answer, at),
+            _ if configs::key(call).is_some() => self.configs.changed(number, call, reply, at),
+            _ => self.check_grant(number, call, reply, at),
         }
     }
 
-    fn parts(&mut self, pool: &str) -> &mut Parts {
+    fn pool_history(&mut self, pool: &str) -> &mut PoolHistory {
         self.pools.entry(pool.to_owned()).or_default()
     }
 
     /// A call may have been done, or may still be.
-    pub fn left_open(&mut self, call: &Call) {
+    pub fn outcome_unknown(&mut self, call: &Call) {
         match call {
             Call::CounterAdd(add) => self.counters.entry(add.name.clone()).or_default().unknown += 1,
             Call::ReservationConfirm(hold) => {
-                let parts = self.parts(&hold.pool);
-                parts.unknown_confirmed += parts.granted.get(&hold.id).map_or(0, |(.., quantity)| *quantity);
+                let pool_history = self.pool_history(&hold.pool);
+                pool_history.unknown_confirmed +=
+                    pool_history.granted.get(&hold.id).map_or(0, |(.., quantity)| *quantity);
             }
-            Call::PoolReturn(amount) => self.parts(&amount.name).unknown_returned += amount.quantity,
-            Call::ScheduleResume(_) => self.duties.left_open(call),
+            Call::PoolReturn(amount) => self.pool_history(&amount.name).unknown_returned += amount.quantity,
+            Call::ScheduleResume(_) => self.leader_tasks.outcome_unknown(call),
             Call::IdempotencyBegin(v1::IdempotencyBeginRequest { key, .. })
             | Call::IdempotencyHeartbeat(v1::IdempotencyHeartbeatRequest { key, .. })
             | Call::IdempotencyComplete(v1::IdempotencyCompleteRequest { key, .. })
             | Call::IdempotencyFail(v1::IdempotencyFailRequest { key, .. })
             | Call::IdempotencyReconcile(v1::IdempotencyReconcileRequest { key, .. }) => {
-                self.unclear.insert(key.clone());
+                self.unknown_keys.insert(key.clone());
             }
             Call::ConfigPublish(v1::ConfigPublishRequest { key, .. })
-            | Call::ConfigRollback(v1::ConfigRollbackRequest { key, .. }) => self.configs.left_open(key),
+            | Call::ConfigRollback(v1::ConfigRollbackRequest { key, .. }) => self.configs.outcome_unknown(key),
             _ => {}
         }
     }
 
     /// A tick of a schedule was taken. `at` is the revision of its commit.
     pub fn ticked(&mut self, tick: &ScheduleTick, at: u64) -> Result<(), String> {
-        self.duties.ticked(tick, at)
+        self.leader_tasks.ticked(tick, at)
     }
 
     /// A client is about to make this call.
@@ -189,17 +192,17 @@ impl Primitives {
                 self.may_end(lock(it.name.as_bytes()), it.token);
                 if it.name == ELECTION {
                     *self.resigned.entry(it.token).or_default() += 1;
-                    self.lock_states.named(SessionId(it.to()));
+                    self.lock_states.record_successor(SessionId(it.to()));
                 }
             }
             Call::LockForceRelease(it) => self.may_end(lock(it.name.as_bytes()), it.expected_token),
             Call::ServiceRegister(register) => {
                 self.may_end(instance(&register.instance), register.replace_token());
-                self.grants.asked(instance(&register.instance), SessionId(register.session));
+                self.grants.requested(instance(&register.instance), SessionId(register.session));
             }
             Call::ServiceDeregister(of) => self.may_end(instance(&of.instance), of.token()),
             Call::IdempotencyBegin(begin) if begin.on_death() == v1::OnDeath::Ask => {
-                self.stays.insert(begin.key.clone());
+                self.no_retry.insert(begin.key.clone());
             }
             Call::IdempotencyFail(v1::IdempotencyFailRequest { key, attempt, .. })
             | Call::IdempotencyReconcile(v1::IdempotencyReconcileRequest { key, attempt: Some(attempt), .. }) => {
@@ -210,18 +213,18 @@ impl Primitives {
         }
     }
 
-    fn may_end(&mut self, thing: Thing, token: u64) {
-        if thing.0 == LOCK {
-            self.lock_states.may_end(&thing.1, token);
+    fn may_end(&mut self, resource: Resource, token: u64) {
+        if resource.0 == LOCK {
+            self.lock_states.may_end(&resource.1, token);
         }
-        self.grants.may_end(thing, token, self.step);
+        self.grants.may_end(resource, token, self.step);
     }
 
     /// It was refused, and nothing was done.
-    pub fn refused(&mut self, call: &Call, why: &Rejection) {
+    pub fn refused(&mut self, call: &Call, reason: &Rejection) {
         if let Call::IdempotencyComplete(complete) = call
-            && let Rejection::Refused(refusal) = why
-            && refusal.code == RefusalCode::Fenced
+            && let Rejection::Refused(refusal) = reason
+            && refusal.code == RuleErrorCode::Fenced
         {
             let result = complete.result.clone().unwrap_or_default();
             self.once(&complete.key, complete.attempt).refused.push((complete.attempt, result));
@@ -230,19 +233,19 @@ impl Primitives {
 
     /// A write was done that this lock guards.
     pub fn guarded(&mut self, name: &[u8], token: Revision, at: u64) -> Result<(), String> {
-        self.grants.acted(lock(name), token.0, at, "a guarded write");
+        self.grants.token_used(lock(name), token.0, at, "a guarded write");
         if at > token.0 { Ok(()) } else { Err(format!("a write at {at} was guarded by the later token {token}")) }
     }
 
     /// A member was seen at this revision without the session.
-    pub fn session_over(&mut self, session: SessionId, at: u64) {
-        self.grants.session_over(session, at, self.step);
+    pub fn session_ended(&mut self, session: SessionId, at: u64) {
+        self.grants.session_ended(session, at, self.step);
     }
 
     /// Checks the current state of a member.
     pub fn inspect(&mut self, machine: &Machine) -> Result<(), String> {
         self.lock_states.inspect(machine)?;
-        self.duties.inspect(machine, SERVICE)?;
+        self.leader_tasks.inspect(machine, SERVICE)?;
         self.retention.inspect(machine)?;
         self.configs.inspect(machine)
     }
@@ -263,97 +266,101 @@ impl Primitives {
         self.groups_in_order()?;
         self.grants.check()?;
         self.configs.finish(machine)?;
-        self.duties.finish()?;
+        self.leader_tasks.finish()?;
         self.lock_states.finish()?;
-        for ((key, _), once) in self.once.iter().filter(|((key, _), _)| !self.unclear.contains(key)) {
+        for ((key, _), once) in self.once.iter().filter(|((key, _), _)| !self.unknown_keys.contains(key)) {
             check_refused(key, once, |attempt| self.retention.is_over(key, attempt))?;
         }
-        for (token, at, session) in self.named.iter().filter(|(token, ..)| self.resigned.get(token) == Some(&1)) {
+        for (token, at, session) in self.successors.iter().filter(|(token, ..)| self.resigned.get(token) == Some(&1)) {
             if self.lock_states.leaders.get(at).is_some_and(|leader| leader != session) {
                 let leaders = &self.lock_states.leaders;
                 return Err(format!("session {session} was to lead under {at} after {token}: {leaders:?}"));
             }
         }
-        for (name, parts) in &self.pools {
+        for (name, pool_history) in &self.pools {
             let pool = machine.object::<Pool>(NamespaceId::DEFAULT, name.as_bytes());
-            parts.check(name, pool.map_or(0, |pool| pool.confirmed))?;
+            pool_history.check(name, pool.map_or(0, |pool| pool.confirmed))?;
         }
         Ok(())
     }
 
     // ---- Locks, instances ----
 
-    fn check_right(&mut self, number: u64, call: &Call, answer: &Answer, at: u64) -> Result<(), String> {
+    fn check_grant(&mut self, number: u64, call: &Call, reply: &CallReply, at: u64) -> Result<(), String> {
         let mode = |mode: i32, count, of| match v1::LockMode::try_from(mode) {
             Ok(v1::LockMode::Shared) => HoldMode::Shared,
             Ok(v1::LockMode::Permits) => HoldMode::Permits(Permits { count, of }),
             _ => HoldMode::Exclusive,
         };
-        match (call, answer) {
-            (Call::LockAcquire(ask), Answer::LockAcquire(it)) => {
+        match (call, reply) {
+            (Call::LockAcquire(request), CallReply::LockAcquire(it)) => {
                 // Only a reentrant owner gets a grant again in another call.
-                let owner = if ask.reentrant { ask.owner_id.clone() } else { format!("call {number}") };
-                let mode = mode(ask.mode, ask.permits, ask.of);
-                let grant = Grant { owner, mode, slots: it.slots.clone(), ..self.alone(number, it.session) };
-                self.grants.granted(lock(ask.name.as_bytes()), it.token, grant)
+                let owner = if request.reentrant { request.owner_id.clone() } else { format!("call {number}") };
+                let mode = mode(request.mode, request.permits, request.of);
+                let grant = Grant { owner, mode, slots: it.slots.clone(), ..self.exclusive_grant(number, it.session) };
+                self.grants.granted(lock(request.name.as_bytes()), it.token, grant)
             }
-            (Call::LockAcquireMany(ask), Answer::LockAcquireMany(it)) => it.locks.iter().try_for_each(|part| {
-                let item = ask.locks.iter().find(|item| item.name == part.name);
+            (Call::LockAcquireMany(request), CallReply::LockAcquireMany(it)) => it.locks.iter().try_for_each(|part| {
+                let item = request.locks.iter().find(|item| item.name == part.name);
                 let item = item.ok_or_else(|| format!("{} was granted without being requested", part.name))?;
                 let mode = mode(item.mode, item.permits, item.of);
                 let owner = format!("call {number}");
-                let grant = Grant { owner, mode, slots: part.slots.clone(), ..self.alone(number, it.session) };
+                let grant =
+                    Grant { owner, mode, slots: part.slots.clone(), ..self.exclusive_grant(number, it.session) };
                 self.grants.granted(lock(part.name.as_bytes()), it.token, grant)
             }),
-            (Call::ServiceRegister(register), Answer::ServiceRegister(registered)) => {
-                let grant = self.alone(number, register.session);
+            (Call::ServiceRegister(register), CallReply::ServiceRegister(registered)) => {
+                let grant = self.exclusive_grant(number, register.session);
                 self.grants.granted(instance(&register.instance), registered.token, grant)
             }
             _ => {
-                self.note_right(call, answer, at);
+                self.record_token_use(call, reply, at);
                 Ok(())
             }
         }
     }
 
-    fn note_right(&mut self, call: &Call, answer: &Answer, at: u64) {
-        match (call, answer) {
+    fn record_token_use(&mut self, call: &Call, reply: &CallReply, at: u64) {
+        match (call, reply) {
             (Call::LockPublish(publish), _) => {
-                self.grants.acted(lock(publish.name.as_bytes()), publish.token, at, "a publication");
+                self.grants.token_used(lock(publish.name.as_bytes()), publish.token, at, "a publication");
             }
-            (Call::LockRelease(release), Answer::LockRelease(it)) => {
+            (Call::LockRelease(release), CallReply::LockRelease(it)) => {
                 if release.to() != 0 {
-                    self.named.push((release.token, at, SessionId(release.to())));
+                    self.successors.push((release.token, at, SessionId(release.to())));
                 }
                 let lock = lock(release.name.as_bytes());
                 match it.depth {
                     0 => self.grants.ended(lock, release.token, at),
-                    _ => self.grants.acted(lock, release.token, at, "a release"),
+                    _ => self.grants.token_used(lock, release.token, at, "a release"),
                 }
             }
-            (Call::LockForceRelease(force), Answer::LockForceRelease(v1::LockForceReleaseReply { taken: 1.., .. })) => {
-                self.grants.taken(lock(force.name.as_bytes()), force.expected_token, at);
+            (
+                Call::LockForceRelease(force),
+                CallReply::LockForceRelease(v1::LockForceReleaseReply { taken: 1.., .. }),
+            ) => {
+                self.grants.revoked(lock(force.name.as_bytes()), force.expected_token, at);
             }
-            (Call::LockResize(resize), Answer::LockResize(it)) => self.lock_states.resized(at, it.before, resize.of),
+            (Call::LockResize(resize), CallReply::LockResize(it)) => self.lock_states.resized(at, it.before, resize.of),
             // The end of a drain is also accepted for an instance that has left: the service
             // remembers it.
             (Call::ServiceDrain(v1::ServiceDrainRequest { undo: true, .. }), _) => {}
             (Call::ServiceHeartbeat(v1::ServiceHeartbeatRequest { instance: id, token, .. }), _)
             | (Call::ServiceDrain(v1::ServiceDrainRequest { instance: id, token, .. }), _) => {
-                self.grants.acted(instance(id), token.unwrap_or(0), at, "a report about an instance");
+                self.grants.token_used(instance(id), token.unwrap_or(0), at, "a report about an instance");
             }
             (
                 Call::ServiceDeregister(of),
-                Answer::ServiceDeregister(v1::ServiceDeregisterReply { deregistered: true, .. }),
+                CallReply::ServiceDeregister(v1::ServiceDeregisterReply { deregistered: true, .. }),
             ) => self.grants.ended(instance(&of.instance), of.token(), at),
             _ => {}
         }
     }
 
     /// A grant to a single holder.
-    fn alone(&self, call: u64, session: u64) -> Grant {
-        let (session, mode, heard) = (SessionId(session), HoldMode::Exclusive, self.step);
-        Grant { call, session, owner: String::new(), mode, slots: Vec::new(), heard }
+    fn exclusive_grant(&self, call: u64, session: u64) -> Grant {
+        let (session, mode, observed_at) = (SessionId(session), HoldMode::Exclusive, self.step);
+        Grant { call, session, owner: String::new(), mode, slots: Vec::new(), observed_at }
     }
 
     // ---- Counters ----
@@ -388,7 +395,7 @@ impl Primitives {
     fn received(&mut self, call: u64, received: &v1::ReceiveReply) -> Result<(), String> {
         for job in &received.jobs {
             let id = job_id(&job.id);
-            self.duties.given(id, job)?;
+            self.leader_tasks.delivered(id, job)?;
             let seen = self.jobs.entry(id).or_default();
             seen.group = job.group.clone();
             let before = seen.deliveries.insert(job.token, (job.attempt, call));
@@ -441,9 +448,11 @@ impl Primitives {
     // ---- Idempotency ----
 
     /// The life of a key to which an attempt belongs.
-    fn once(&mut self, key: &str, attempt: u64) -> &mut Once {
-        let (life, stays) = (self.retention.life(key, attempt), self.stays.contains(key));
-        self.once.entry((key.to_owned(), life)).or_insert(Once { stays, ..Once::default() })
+    fn once(&mut self, key: &str, attempt: u64) -> &mut IdempotencyHistory {
+        let (generation, no_retry) = (self.retention.generation(key, attempt), self.no_retry.contains(key));
+        self.once
+            .entry((key.to_owned(), generation))
+            .or_insert(IdempotencyHistory { no_retry, ..IdempotencyHistory::default() })
     }
 
     fn grant(&mut self, call: u64, key: &str, attempt: u64, attempt_no: u32) -> Result<(), String> {
@@ -460,7 +469,7 @@ impl Primitives {
         match &reply.result {
             Some(Granted(granted)) => self.grant(call, key, granted.attempt, granted.attempt_no),
             Some(Replay(replay)) => {
-                if replay.finished_ms >= kept_ms(key) {
+                if replay.finished_ms >= retention_ms(key) {
                     return Err(format!("{key} is replayed after {} ms", replay.finished_ms));
                 }
                 let result = replay.result.clone().unwrap_or_default();
@@ -493,15 +502,15 @@ impl Primitives {
 
 const LOCK: &str = "lock";
 
-fn lock(name: &[u8]) -> Thing {
+fn lock(name: &[u8]) -> Resource {
     (LOCK, name.to_vec())
 }
 
-fn instance(id: &str) -> Thing {
+fn instance(id: &str) -> Resource {
     ("instance", format!("{SERVICE}/{id}").into_bytes())
 }
 
-impl Parts {
+impl PoolHistory {
     fn grant(&mut self, held: &v1::ReserveReply, call: u64) -> Result<(), String> {
         match add_in_order(&mut self.granted, held.id, (held.token, call, held.quantity), |a, b| a.0 <= b.0) {
             true => Ok(()),
@@ -510,9 +519,9 @@ impl Parts {
     }
 
     /// A client learned the state of a hold.
-    fn settle(&mut self, id: u64, token: u64, state: HoldState) -> Result<(), String> {
+    fn record_state(&mut self, id: u64, token: u64, state: HoldState) -> Result<(), String> {
         let Some(granted) = self.granted.get(&id) else { return Ok(()) };
-        let known = self.became.insert(id, state);
+        let known = self.final_states.insert(id, state);
         if known.is_some_and(|known| known != state) || granted.0 != token {
             return Err(format!("hold {id} under {token} became {known:?} and {state:?} after {granted:?}"));
         }
@@ -520,9 +529,9 @@ impl Parts {
     }
 
     fn check(&self, name: &str, confirmed: u64) -> Result<(), String> {
-        let is_confirmed = |id: &u64| self.became.get(id) == Some(&HoldState::Confirmed);
-        let parts = self.granted.iter().filter(|(id, _)| is_confirmed(id));
-        let acknowledged: u64 = parts.map(|(_, (.., quantity))| quantity).sum();
+        let is_confirmed = |id: &u64| self.final_states.get(id) == Some(&HoldState::Confirmed);
+        let pool_history = self.granted.iter().filter(|(id, _)| is_confirmed(id));
+        let acknowledged: u64 = pool_history.map(|(_, (.., quantity))| quantity).sum();
         let least = acknowledged.saturating_sub(self.returned + self.unknown_returned);
         let most = (acknowledged + self.unknown_confirmed).saturating_sub(self.returned);
         if (least..=most).contains(&confirmed) {
@@ -537,7 +546,7 @@ fn job_id(id: &str) -> JobId {
 }
 
 /// A completion may only be refused if another attempt or result has replaced it.
-fn check_refused(key: &str, once: &Once, is_over: impl Fn(u64) -> bool) -> Result<(), String> {
+fn check_refused(key: &str, once: &IdempotencyHistory, is_over: impl Fn(u64) -> bool) -> Result<(), String> {
     for (attempt, result) in &once.refused {
         let later = once.granted.range(attempt + 1..).next().is_some();
         let other = once.result.as_ref().is_some_and(|known| (&known.0, known.1) != (result, *attempt));
@@ -551,9 +560,9 @@ fn check_refused(key: &str, once: &Once, is_over: impl Fn(u64) -> bool) -> Resul
 }
 
 /// Attempts are numbered in order, and none is granted once there is a result.
-fn check_once(key: &str, once: &Once) -> Result<(), String> {
+fn check_once(key: &str, once: &IdempotencyHistory) -> Result<(), String> {
     let followed = once.granted.keys().rev().skip(1);
-    if let Some(attempt) = followed.clone().find(|attempt| once.stays && !once.freed.contains(attempt)) {
+    if let Some(attempt) = followed.clone().find(|attempt| once.no_retry && !once.freed.contains(attempt)) {
         return Err(format!(
             "attempt {attempt} of {key} must not be repeated, but was followed by another one: {once:?}"
         ));
@@ -574,7 +583,8 @@ mod tests {
     #[test]
     fn a_result_that_is_refused_and_an_attempt_that_is_followed_are_noticed() {
         let result = v1::IdempotencyResult { body: "one".into(), ..Default::default() };
-        let mut once = Once { stays: true, refused: vec![(7, result.clone())], ..Once::default() };
+        let mut once =
+            IdempotencyHistory { no_retry: true, refused: vec![(7, result.clone())], ..IdempotencyHistory::default() };
         once.granted.insert(7, (1, 1));
         assert!(check_once("k", &once).is_ok());
         assert!(check_refused("k", &once, |_| false).is_err());
@@ -590,21 +600,21 @@ mod tests {
     }
 
     #[test]
-    fn a_part_that_is_confirmed_and_cancelled_is_noticed() {
+    fn a_reservation_that_is_confirmed_and_cancelled_is_noticed() {
         let held = v1::ReserveReply { id: 1, token: 3, quantity: 2, ..Default::default() };
-        let mut parts = Parts::default();
-        parts.grant(&held, 1).unwrap();
-        assert!(parts.grant(&held, 2).is_err(), "one hold, two callers");
-        parts.settle(1, 3, HoldState::Confirmed).unwrap();
-        assert!(parts.check("p", 2).is_ok());
-        assert!(parts.check("p", 0).is_err(), "it was lost");
-        assert!(parts.check("p", 4).is_err(), "it was confirmed twice");
-        assert!(parts.settle(1, 3, HoldState::Cancelled).is_err());
+        let mut pool_history = PoolHistory::default();
+        pool_history.grant(&held, 1).unwrap();
+        assert!(pool_history.grant(&held, 2).is_err(), "one hold, two callers");
+        pool_history.record_state(1, 3, HoldState::Confirmed).unwrap();
+        assert!(pool_history.check("p", 2).is_ok());
+        assert!(pool_history.check("p", 0).is_err(), "it was lost");
+        assert!(pool_history.check("p", 4).is_err(), "it was confirmed twice");
+        assert!(pool_history.record_state(1, 3, HoldState::Cancelled).is_err());
     }
 
     #[test]
     fn numbers_given_twice_and_lost_additions_are_noticed() {
-        let mut all = Primitives::default();
+        let mut all = PrimitiveOracle::default();
         assert!(all.numbered("s", 1, 4, 10).is_ok());
         assert!(all.numbered("s", 4, 5, 12).is_ok());
         assert!(all.numbered("s", 3, 6, 13).is_err());
@@ -619,15 +629,15 @@ mod tests {
     }
 
     #[test]
-    fn a_job_in_two_hands_or_after_its_ack_is_noticed() {
-        let mut all = Primitives::default();
+    fn a_job_delivered_twice_or_after_its_ack_is_noticed() {
+        let mut all = PrimitiveOracle::default();
         assert!(all.received(1, &job(5, 7, 1)).is_ok());
         assert!(all.received(2, &job(5, 7, 1)).is_err(), "one delivery, two receivers");
-        let mut all = Primitives::default();
+        let mut all = PrimitiveOracle::default();
         all.received(1, &job(5, 7, 1)).unwrap();
         all.acknowledged(JobId { revision: 5, index: 0 }, 7).unwrap();
         assert!(all.received(2, &job(5, 9, 2)).is_err(), "it was done");
-        let mut all = Primitives::default();
+        let mut all = PrimitiveOracle::default();
         all.received(1, &job(5, 8, 1)).unwrap();
         all.received(2, &job(6, 7, 1)).unwrap();
         assert!(all.groups_in_order().is_err(), "the second job of a group was delivered before the first");
@@ -636,10 +646,10 @@ mod tests {
     #[test]
     fn a_second_result_and_a_late_grant_are_noticed() {
         let result = |text: &str| v1::IdempotencyResult { body: text.into(), ..Default::default() };
-        let mut all = Primitives::default();
+        let mut all = PrimitiveOracle::default();
         all.result("k", result("one"), 7, 9).unwrap();
         assert!(all.result("k", result("two"), 7, 10).is_err());
-        let mut once = Once { result: Some((result("one"), 7, 9)), ..Once::default() };
+        let mut once = IdempotencyHistory { result: Some((result("one"), 7, 9)), ..IdempotencyHistory::default() };
         once.granted.insert(11, (2, 1));
         assert!(check_once("k", &once).is_err());
     }

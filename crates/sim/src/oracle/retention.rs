@@ -17,7 +17,7 @@ const KEYS: [&str; 8] = ["i0", "i1", "n0", "n1", "effect=0", "effect=1", "effect
 /// How late something may be removed.
 const LATE_MS: u64 = 10_000;
 
-pub fn kept_ms(key: &str) -> u64 {
+pub fn retention_ms(key: &str) -> u64 {
     match key {
         "i0" | "n0" => 60_000,
         "i1" | "n1" => 24 * HOUR_MS,
@@ -26,18 +26,18 @@ pub fn kept_ms(key: &str) -> u64 {
     }
 }
 
-fn find(machine: &Machine, key: &str) -> Option<Found> {
+fn find(machine: &Machine, key: &str) -> Option<ObservedRecord> {
     let scope = if key.contains('=') { "" } else { SCOPE };
     let record = machine.idempotency_record(NS, &RecordName::new(scope, key))?;
     let since = match &record.state {
         RecordState::Done(done) => Some(done.at),
         RecordState::Open(_) => None,
     };
-    Some(Found { token: record.attempt.0, number: record.number, since })
+    Some(ObservedRecord { token: record.attempt.0, number: record.number, since })
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Found {
+struct ObservedRecord {
     token: u64,
     /// The number of the attempt.
     number: u32,
@@ -46,25 +46,25 @@ struct Found {
 }
 
 #[derive(Default)]
-pub struct Retention {
+pub struct RetentionOracle {
     /// The newest entry that was checked, and the records that existed.
     index: u64,
     revision: u64,
     stamp: LogTime,
-    found: BTreeMap<&'static str, Found>,
+    found: BTreeMap<&'static str, ObservedRecord>,
     /// The revisions at which earlier lives of each key ended.
     ends: BTreeMap<&'static str, Vec<u64>>,
 }
 
-impl Retention {
+impl RetentionOracle {
     /// The life of a key to which a token belongs.
-    pub fn life(&self, key: &str, token: u64) -> usize {
+    pub fn generation(&self, key: &str, token: u64) -> usize {
         self.ends.get(key).map_or(0, |ends| ends.iter().filter(|end| **end < token).count())
     }
 
     /// Whether the life to which a token belongs has ended.
     pub fn is_over(&self, key: &str, token: u64) -> bool {
-        self.ends.get(key).is_some_and(|ends| self.life(key, token) < ends.len())
+        self.ends.get(key).is_some_and(|ends| self.generation(key, token) < ends.len())
     }
 
     /// Checks the current state of a member.
@@ -85,26 +85,26 @@ impl Retention {
         Ok(())
     }
 
-    fn compare(&mut self, key: &'static str, now: Option<Found>, stamp: LogTime) -> Result<(), String> {
+    fn compare(&mut self, key: &'static str, now: Option<ObservedRecord>, stamp: LogTime) -> Result<(), String> {
         let before = self.found.get(key).copied();
-        if let Some(Found { token, since: Some(since), .. }) = now {
+        if let Some(ObservedRecord { token, since: Some(since), .. }) = now {
             let is_new = before.is_none_or(|before| before.since.is_none() || before.token != token);
             if is_new && (since < self.stamp || since > stamp) {
                 return Err(format!("{key} came between {} and {stamp}, and says {since}", self.stamp));
             }
-            if since.plus(kept_ms(key) + LATE_MS) < stamp {
+            if since.plus(retention_ms(key) + LATE_MS) < stamp {
                 return Err(format!("{key} of {since} is still there at {stamp}"));
             }
         }
         let Some(before) = before.filter(|before| now != Some(*before)) else { return Ok(()) };
         // Attempts of a new life are numbered from the beginning again.
-        let is_new_life =
-            |now: Found| before.since.is_some() || now.token != before.token && now.number <= before.number;
-        if now.is_none_or(is_new_life) {
+        let is_new_generation =
+            |now: ObservedRecord| before.since.is_some() || now.token != before.token && now.number <= before.number;
+        if now.is_none_or(is_new_generation) {
             self.ends.entry(key).or_default().push(self.revision);
         }
         match before.since {
-            Some(since) if since.plus(kept_ms(key)) > stamp => {
+            Some(since) if since.plus(retention_ms(key)) > stamp => {
                 Err(format!("{key} was {before:?} and is {now:?} at {stamp}, before its retention is over"))
             }
             _ => Ok(()),
@@ -116,18 +116,18 @@ impl Retention {
 mod tests {
     use super::*;
 
-    fn done(token: u64, since: u64) -> Option<Found> {
-        Some(Found { token, number: 1, since: Some(LogTime(since)) })
+    fn done(token: u64, since: u64) -> Option<ObservedRecord> {
+        Some(ObservedRecord { token, number: 1, since: Some(LogTime(since)) })
     }
 
     #[test]
-    fn what_goes_early_changes_or_stays_is_noticed() {
+    fn a_record_that_expires_early_changes_or_stays_is_noticed() {
         let key = "i0";
         let after = |now, stamp| {
-            let mut all = Retention { stamp: LogTime(5), revision: 8, ..Retention::default() };
+            let mut all = RetentionOracle { stamp: LogTime(5), revision: 8, ..RetentionOracle::default() };
             all.found.insert(key, done(7, 4).unwrap());
             let compared = all.compare(key, now, LogTime(stamp));
-            compared.map(|()| (all.life(key, 7), all.life(key, 9), all.is_over(key, 7)))
+            compared.map(|()| (all.generation(key, 7), all.generation(key, 9), all.is_over(key, 7)))
         };
         assert_eq!(after(done(7, 4), 50_000), Ok((0, 0, false)));
         assert!(after(None, 60_003).is_err(), "early");

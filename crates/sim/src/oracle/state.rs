@@ -37,9 +37,9 @@ pub fn dump(machine: &Machine) -> String {
         line(format_args!("{session:?} {:?}", machine.session_keys(session.id)));
     }
     machine.locks(NS, b"", None, usize::MAX).iter().for_each(|lock| line(format_args!("{lock:?}")));
-    machine.nodes_below("/").for_each(|(path, node)| line(format_args!("{path} {:?}", node.to_bytes())));
-    machine.pairs("").for_each(|pair| line(format_args!("{pair:?}")));
-    for it in machine.populated(None).iter().filter(|it| it.node.agent.is_some()) {
+    machine.znodes_below("/").for_each(|(path, node)| line(format_args!("{path} {:?}", node.to_bytes())));
+    machine.consul_keys("").for_each(|pair| line(format_args!("{pair:?}")));
+    for it in machine.node_entries(None).iter().filter(|it| it.node.agent.is_some()) {
         line(format_args!("{:?} {:?} {:?}", it.node, it.services, it.checks));
     }
     text

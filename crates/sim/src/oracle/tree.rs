@@ -31,7 +31,7 @@ fn parse(path: &str) -> Option<(&str, Revision, usize, Option<u64>)> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Outcome {
+enum WriteOutcome {
     Unknown,
     Done,
     /// It has had its turn, and one of its changes was not possible.
@@ -39,32 +39,32 @@ enum Outcome {
     Refused,
 }
 
-struct Write {
+struct SentWrite {
     session: SessionId,
     is_ephemeral: bool,
     /// Otherwise it must take effect when it has its turn.
     may_fail: bool,
-    outcome: Outcome,
+    outcome: WriteOutcome,
     /// The revision of its commit.
     at: Option<Revision>,
 }
 
 /// The changes of nodes and sessions in one revision, and the state after them.
 #[derive(Clone, Default)]
-struct Commit {
+struct TreeCommit {
     records: Vec<Record>,
-    nodes: BTreeMap<Arc<str>, Arc<Node>>,
+    znodes: BTreeMap<Arc<str>, Arc<Znode>>,
     /// The live sessions, each with its newest connection.
     sessions: BTreeMap<SessionId, Revision>,
 }
 
 #[derive(Default)]
-pub struct Tree {
-    commits: BTreeMap<Revision, Commit>,
+pub struct TreeOracle {
+    commits: BTreeMap<Revision, TreeCommit>,
     /// For each member, the revision up to which it has handed out changes.
-    handed_out: BTreeMap<usize, Revision>,
+    emitted: BTreeMap<usize, Revision>,
     /// By connection, in the order in which they were sent.
-    writes: BTreeMap<Revision, Vec<Write>>,
+    writes: BTreeMap<Revision, Vec<SentWrite>>,
     /// The highest sequence number below each parent. No path is created twice.
     sequences: BTreeMap<String, u64>,
     /// Sessions whose clients have asked for their end.
@@ -79,7 +79,7 @@ pub fn session_of(record: &Record) -> Option<SessionId> {
 }
 
 fn path_of(record: &Record) -> Option<&str> {
-    std::str::from_utf8(native_name(record, Node::KIND)?).ok()
+    std::str::from_utf8(native_name(record, Znode::KIND)?).ok()
 }
 
 fn native_name(record: &Record, kind: u8) -> Option<&[u8]> {
@@ -95,20 +95,22 @@ fn commits_in(changes: &[Change]) -> BTreeMap<Revision, Vec<Record>> {
     commits
 }
 
-impl Tree {
+impl TreeOracle {
     /// A client is about to send the next write of its connection.
     pub fn sent(&mut self, write: &TreeWrite) {
-        let is_ephemeral = matches!(&write.changes[0], TreeChange::Create(new) if new.lasts == Lasts::Session);
+        let is_ephemeral =
+            matches!(&write.changes[0], TreeChange::Create(new) if new.lifetime == ZnodeLifetime::Session);
         let is_safe = |it: &TreeChange| matches!(it, TreeChange::Create(new) if new.path.rfind('/') == Some(0));
         let may_fail = !write.changes.iter().all(is_safe);
-        let sent = Write { session: write.session, is_ephemeral, may_fail, outcome: Outcome::Unknown, at: None };
+        let sent =
+            SentWrite { session: write.session, is_ephemeral, may_fail, outcome: WriteOutcome::Unknown, at: None };
         self.writes.entry(write.connection).or_default().push(sent);
     }
 
     /// A member hands out changes. It must not skip any, unless a snapshot replaced its state.
     pub fn observe(&mut self, member: usize, changes: &[Change], may_skip: bool) -> Result<(), String> {
         for (at, records) in commits_in(changes) {
-            let before = self.handed_out.insert(member, at).unwrap_or_default();
+            let before = self.emitted.insert(member, at).unwrap_or_default();
             if self.commits.last_key_value().is_none_or(|(newest, _)| *newest < at) {
                 self.add(at, records)?;
             } else if self.commits.get(&at).is_none_or(|known| known.records != records) {
@@ -127,60 +129,60 @@ impl Tree {
     pub fn catch_up(&mut self, member: usize, machine: &Machine) -> Result<(), String> {
         let from = self.commits.last_key_value().map_or(Revision(0), |(at, _)| at.next());
         let mut changes = Vec::new();
-        for kind in [Node::KIND, SESSIONS] {
+        for kind in [Znode::KIND, SESSIONS] {
             let key = |kind| Key::new(Space::Native, NamespaceId::DEFAULT, &[kind]);
             let span = Span { start: key(kind), end: Some(key(kind + 1)) };
             let slice = match machine.changes(&span, from, usize::MAX) {
                 Err(Rejection::Compacted { lowest }) => machine.changes(&span, lowest, usize::MAX),
                 slice => slice,
             };
-            changes.extend(slice.map_err(|why| why.to_string())?.changes);
+            changes.extend(slice.map_err(|reason| reason.to_string())?.changes);
         }
         changes.sort_by_key(|change| change.record.meta().index);
         self.observe(member, &changes, true)?;
-        self.handed_out.insert(member, machine.revision());
+        self.emitted.insert(member, machine.revision());
         Ok(())
     }
 
     fn add(&mut self, at: Revision, records: Vec<Record>) -> Result<(), String> {
         let mut commit = self.commits.values().next_back().cloned().unwrap_or_default();
         for record in &records {
-            match (session_of(record), path_of(record), Seen::of(record)) {
+            match (session_of(record), path_of(record), WatchedValue::of(record)) {
                 (Some(session), _, Some(_)) => drop(commit.sessions.insert(session, at)),
                 (Some(session), _, None) => {
                     commit.sessions.remove(&session);
                     let had_nodes = records.iter().any(|it| path_of(it).is_some());
                     let is_closed = self.closing.contains(&session);
-                    let what = if is_closed { "closed sessions with nodes" } else { "expired sessions with nodes" };
-                    self.counts.add(what, had_nodes.into());
+                    let label = if is_closed { "closed sessions with nodes" } else { "expired sessions with nodes" };
+                    self.counts.add(label, had_nodes.into());
                 }
-                (_, Some(path), Some(Seen::Object(Object::Node(node)))) => {
-                    if commit.nodes.insert(path.into(), node).is_none() {
+                (_, Some(path), Some(WatchedValue::Object(Object::Znode(node)))) => {
+                    if commit.znodes.insert(path.into(), node).is_none() {
                         self.created(path, at, &commit)?;
                     }
                 }
-                (_, Some(path), None) if commit.nodes.remove(path).is_some() => {}
+                (_, Some(path), None) if commit.znodes.remove(path).is_some() => {}
                 _ => return Err(format!("commit {at} of the tree has an impossible change: {record:?}")),
             }
         }
         let mut children = BTreeMap::<&str, u32>::new();
-        for path in commit.nodes.keys().filter(|path| path.len() > 1) {
+        for path in commit.znodes.keys().filter(|path| path.len() > 1) {
             *children.entry(&path[..path.rfind('/').unwrap_or(0).max(1)]).or_default() += 1;
             let write = parse(path).and_then(|(_, connection, number, _)| self.writes.get(&connection)?.get(number));
             if let Some(write) = write.filter(|it| it.is_ephemeral && !commit.sessions.contains_key(&it.session)) {
                 return Err(format!("node {path} outlives its session {} at {at}", write.session));
             }
         }
-        let counted = commit.nodes.iter().map(|(path, node)| (&**path, node.children)).filter(|(_, n)| *n > 0);
+        let counted = commit.znodes.iter().map(|(path, node)| (&**path, node.children)).filter(|(_, n)| *n > 0);
         if !counted.eq(children.iter().map(|(path, n)| (*path, *n))) {
-            return Err(format!("at {at} the numbers of children are {children:?}, in {:?}", commit.nodes));
+            return Err(format!("at {at} the numbers of children are {children:?}, in {:?}", commit.znodes));
         }
-        self.commits.insert(at, Commit { records, ..commit });
+        self.commits.insert(at, TreeCommit { records, ..commit });
         Ok(())
     }
 
     /// A new node shows that its write has taken effect.
-    fn created(&mut self, path: &str, at: Revision, commit: &Commit) -> Result<(), String> {
+    fn created(&mut self, path: &str, at: Revision, commit: &TreeCommit) -> Result<(), String> {
         let Some((parent, connection, number, sequence)) = parse(path) else { return Ok(()) };
         if let Some(sequence) = sequence {
             self.counts.add("sequence names", 1);
@@ -200,39 +202,39 @@ impl Tree {
     }
 
     /// A member answers a write. `None`: it has refused to propose it.
-    pub fn answered(&mut self, member: usize, write: &TreeWrite, reply: Option<&Reply>) -> Result<(), String> {
+    pub fn completed(&mut self, member: usize, write: &TreeWrite, reply: Option<&Reply>) -> Result<(), String> {
         let (connection, number) = (write.connection, write.number as usize);
-        let what = format!("write {number} of connection {connection}");
+        let label = format!("write {number} of connection {connection}");
         let outcome = match reply.map(|reply| (reply.revision, reply.result.as_ref().map(|it| &it.results[..]))) {
             Some((at, Ok([OpReply::Tree(TreeReply::Done(_))]))) => {
-                self.shows(member, at)?;
+                self.check_events_sent(member, at)?;
                 let records = self.commits.get(&at).map_or(&[][..], |commit| &commit.records);
                 let is_there = |path: &str| records.iter().filter_map(path_of).any(|it| it.starts_with(path));
                 let mut changes = write.changes.iter().filter(|it| !matches!(it, TreeChange::Check { .. }));
                 if self.writes[&connection][number].at != Some(at) || !changes.all(|it| is_there(it.path())) {
-                    return Err(format!("{what} is answered at {at}, but that commit is {records:?}"));
+                    return Err(format!("{label} is acknowledged at {at}, but that commit is {records:?}"));
                 }
                 self.counts.add("writes to the tree", 1);
-                Outcome::Done
+                WriteOutcome::Done
             }
             Some((_, Ok([OpReply::Tree(TreeReply::Failed { at, .. })]))) => {
                 self.counts.add("multis that failed half-way", (*at > 0).into());
-                Outcome::Failed
+                WriteOutcome::Failed
             }
-            Some((_, Ok(other))) => return Err(format!("{what} is answered {other:?}")),
-            Some((at, Err(Rejection::Refused(why)))) if why.code == RefusalCode::Fenced => {
+            Some((_, Ok(other))) => return Err(format!("{label} got the reply {other:?}")),
+            Some((at, Err(Rejection::Refused(reason)))) if reason.code == RuleErrorCode::Fenced => {
                 let newest = self.commits.range(..=at).next_back().and_then(|(_, it)| it.sessions.get(&write.session));
-                let had_turn = |it: &Write| matches!(it.outcome, Outcome::Done | Outcome::Failed);
+                let was_executed = |it: &SentWrite| matches!(it.outcome, WriteOutcome::Done | WriteOutcome::Failed);
                 if newest != Some(&connection) {
                     self.counts.add("writes refused after a move", 1);
-                } else if self.writes[&connection][..number].iter().all(had_turn) {
-                    return Err(format!("{what} is refused in its turn"));
+                } else if self.writes[&connection][..number].iter().all(was_executed) {
+                    return Err(format!("{label} is refused although it was next in order"));
                 } else {
                     self.counts.add("writes refused behind a lost one", 1);
                 }
-                Outcome::Refused
+                WriteOutcome::Refused
             }
-            Some((_, Err(_))) | None => Outcome::Refused,
+            Some((_, Err(_))) | None => WriteOutcome::Refused,
         };
         self.writes.entry(connection).or_default()[number].outcome = outcome;
         self.check_order(connection)
@@ -241,17 +243,19 @@ impl Tree {
     fn check_order(&self, connection: Revision) -> Result<(), String> {
         let (mut lost, mut newest) = (None, None);
         for (number, write) in self.writes[&connection].iter().enumerate() {
-            let error = |what: String| Err(format!("write {number} of connection {connection} {what}"));
+            let error = |label: String| Err(format!("write {number} of connection {connection} {label}"));
             match (write.at, write.outcome, lost) {
-                (Some(at), Outcome::Failed | Outcome::Refused, _) => {
-                    return error(format!("is answered as {:?}, but changed the tree at {at}", write.outcome));
+                (Some(at), WriteOutcome::Failed | WriteOutcome::Refused, _) => {
+                    return error(format!("is reported as {:?}, but changed the tree at {at}", write.outcome));
                 }
-                (Some(_), _, Some(lost)) | (_, Outcome::Failed, Some(lost)) => {
-                    return error(format!("has had its turn, but write {lost} before it was lost"));
+                (Some(_), _, Some(lost)) | (_, WriteOutcome::Failed, Some(lost)) => {
+                    return error(format!("was executed, but write {lost} before it was lost"));
                 }
                 (Some(at), ..) if write.at <= newest => return error(format!("at {at} overtook an earlier one")),
                 (Some(_), ..) => newest = write.at,
-                (None, outcome, _) if outcome == Outcome::Refused || !write.may_fail => lost = lost.or(Some(number)),
+                (None, outcome, _) if outcome == WriteOutcome::Refused || !write.may_fail => {
+                    lost = lost.or(Some(number))
+                }
                 (None, ..) => {}
             }
         }
@@ -259,8 +263,8 @@ impl Tree {
     }
 
     /// A member is about to show a client the changes of this revision.
-    pub fn shows(&self, member: usize, at: Revision) -> Result<(), String> {
-        match self.handed_out.get(&member).is_some_and(|handed_out| *handed_out >= at) {
+    pub fn check_events_sent(&self, member: usize, at: Revision) -> Result<(), String> {
+        match self.emitted.get(&member).is_some_and(|emitted| *emitted >= at) {
             true => Ok(()),
             false => Err(format!("n{member} shows revision {at} before its events")),
         }
@@ -269,23 +273,23 @@ impl Tree {
     /// A client reads the whole tree at a member. It must be what the events have described.
     /// Returns the paths of the nodes that clients have created.
     pub fn read(&mut self, member: usize, machine: &Machine) -> Result<Vec<Arc<str>>, String> {
-        let root = machine.node("/", &[], 0).ok().map(|root| ("/", &**root));
-        let found = root.into_iter().chain(machine.nodes_below("/"));
-        let found: Vec<_> = found.map(|(path, node)| (path, Node { data: None, ..node.clone() })).collect();
-        let shown = found.iter().map(|(_, node)| node.changed.max(node.children_changed)).max();
-        self.shows(member, shown.unwrap_or_default())?;
+        let root = machine.znode("/", &[], 0).ok().map(|root| ("/", &**root));
+        let found = root.into_iter().chain(machine.znodes_below("/"));
+        let found: Vec<_> = found.map(|(path, node)| (path, Znode { data: None, ..node.clone() })).collect();
+        let newest_change = found.iter().map(|(_, node)| node.changed.max(node.children_changed)).max();
+        self.check_events_sent(member, newest_change.unwrap_or_default())?;
         let (at, none) = (machine.revision(), BTreeMap::new());
-        let nodes = self.commits.range(..=at).next_back().map_or(&none, |(_, commit)| &commit.nodes);
-        if !found.iter().map(|(path, node)| (*path, node)).eq(nodes.iter().map(|(path, node)| (&**path, &**node))) {
-            return Err(format!("n{member} has {found:?} at {at}, but the events have described {nodes:?}"));
+        let znodes = self.commits.range(..=at).next_back().map_or(&none, |(_, commit)| &commit.znodes);
+        if !found.iter().map(|(path, node)| (*path, node)).eq(znodes.iter().map(|(path, node)| (&**path, &**node))) {
+            return Err(format!("n{member} has {found:?} at {at}, but the events have described {znodes:?}"));
         }
         for (path, node) in &found {
-            let names = machine.node_children(path);
+            let names = machine.znode_children(path);
             if names.len() != node.children as usize {
                 return Err(format!("n{member} lists {names:?} as the children of {path}: {node:?}"));
             }
         }
         self.counts.add("reads of the tree", 1);
-        Ok(nodes.keys().filter(|path| parse(path).is_some()).cloned().collect())
+        Ok(znodes.keys().filter(|path| parse(path).is_some()).cloned().collect())
     }
 }

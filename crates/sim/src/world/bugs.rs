@@ -1,6 +1,6 @@
 //! Deliberate bugs. `tests/it` requires that each is found.
 
-use crate::disk::Lie;
+use crate::disk::DiskBug;
 use tenure_machine::{Machine, Txn};
 use tenure_replica::Sabotage;
 
@@ -9,7 +9,7 @@ use tenure_replica::Sabotage;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// The disks break their guarantees.
-    Disk(Lie),
+    Disk(DiskBug),
     /// A bug inside the member.
     Inside(Sabotage),
     /// A door answers linearizable reads from the state of its member.
@@ -21,13 +21,13 @@ pub enum Bug {
     /// One member's clock runs twice as fast as the others.
     FastClock,
     /// A door treats a request that it sees again as a new one.
-    ForgetAnswers,
+    ForgetReplies,
     /// The newest bytes of every log are cut off while the members are down.
     CutLogs,
     /// An older copy of its directory is restored whenever a member is down.
     OldDirectories,
     /// Clients learn that a write is done before the member has said so.
-    EarlyAnswers,
+    EarlyReplies,
     /// A door publishes contents that break the schema.
     SkipSchema,
     /// Only one member does what a leader does by itself.
@@ -39,7 +39,7 @@ pub enum Bug {
 }
 
 /// A request at the door of a member, before it is submitted.
-pub struct Door<'a> {
+pub struct ApiRequest<'a> {
     pub machine: &'a Machine,
     /// The time of day at the member.
     pub wall_ms: u64,

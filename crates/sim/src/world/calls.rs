@@ -3,22 +3,22 @@
 //! A call is one request of a client, with all its attempts. An attempt or its reply may get lost.
 //! Only a call with a request id is retried after an unknown outcome.
 
-use super::bugs::{Bug, Door};
-use super::clients::{self, Call, Kind, Requester};
+use super::bugs::{ApiRequest, Bug};
+use super::clients::{self, Call, CallKind, Requester};
 use super::process::Caller;
 use super::{CallOutcome, RepeatedRequest, SECOND, World, native};
 use tenure_machine::*;
-use tenure_replica::{Answer, Member, Renewal, Role};
+use tenure_replica::{Completion, Member, Renewal, Role};
 
 const TRIES_MAX: u32 = 6;
 /// How long one-shot requests get the same reply.
-const ANSWERS_KEPT_US: u64 = 600 * SECOND;
+const REPLY_RETENTION_US: u64 = 600 * SECOND;
 /// A reachable leader that does not answer is given up after this many election timeouts.
-const PATIENCE: u64 = 5;
+const SLOW_LEADER_TIMEOUTS: u64 = 5;
 
 /// What a caller learns.
 #[derive(Clone, Debug)]
-pub(super) enum Outcome {
+pub(super) enum AttemptOutcome {
     Done(Reply),
     Unknown,
     /// Nothing of this attempt was done.
@@ -32,18 +32,18 @@ pub(super) enum Outcome {
 
 impl World {
     /// A client does something, and later something else.
-    pub(super) fn act(&mut self, index: usize) -> Result<(), String> {
-        if self.rests(move |w| w.act(index)) || self.healing {
+    pub(super) fn run_client(&mut self, index: usize) -> Result<(), String> {
+        if self.defer_if_idle(move |w| w.run_client(index)) || self.healing {
             return Ok(());
         }
         let again = self.random.between(10_000, 250_000);
-        self.later(again, move |w| w.act(index));
-        self.count_down(index);
+        self.schedule(again, move |w| w.run_client(index));
+        self.check_session_expiry(index);
         self.renew(index)?;
         if self.clients[index].open >= 3 || !self.random.chance(2, 3) {
             return Ok(());
         }
-        if self.shape.rest_us > 0 && self.random.chance(1, 6) {
+        if self.params.rest_us > 0 && self.random.chance(1, 6) {
             return self.repeat_request(index);
         }
         let number = self.new_call();
@@ -55,47 +55,49 @@ impl World {
             sessions: self.clients.iter().filter_map(|client| Some(client.session?.0)).collect(),
             schedules: self.clients.iter().flat_map(|client| client.holdings.schedules.clone()).collect(),
         };
-        let (kind, mut txn) = clients::draw(self.shape.workload, &requester, &mut self.random);
+        let (kind, mut txn) = clients::draw(self.params.workload, &requester, &mut self.random);
         txn.request = self.clients[index].number(&kind, &txn, &mut self.random);
-        self.begin(number, Some(index), self.clients[index].node, kind, txn)
+        self.start_call(number, Some(index), self.clients[index].node, kind, txn)
     }
 
     /// A client sends a request that another may have sent before, under the same id.
     fn repeat_request(&mut self, index: usize) -> Result<(), String> {
         let known: Vec<Txn> = self.repeated.values().map(|again| again.txn.clone()).collect();
         let new = known.len() < 4 || self.random.chance(1, 4);
-        let txn = if new { native::once_more(&mut self.random) } else { self.random.pick(&known).clone() };
+        let txn = if new { native::repeatable_request(&mut self.random) } else { self.random.pick(&known).clone() };
         if let Some(id) = txn.request {
-            let again = RepeatedRequest { txn: txn.clone(), since_us: self.now, answered: None };
+            let again = RepeatedRequest { txn: txn.clone(), since_us: self.now, completed: None };
             self.repeated.entry(id).or_insert(again);
         }
         let number = self.new_call();
-        self.begin(number, Some(index), self.clients[index].node, Kind::Native, txn)
+        self.start_call(number, Some(index), self.clients[index].node, CallKind::Native, txn)
     }
 
     /// A reply is kept for ten minutes, by the members' count, and then removed.
     pub(super) fn check_repeated(&mut self, id: RequestId, call: &Call, reply: &Reply) -> Result<(), String> {
         let Some(again) = self.repeated.get_mut(&id) else { return Ok(()) };
-        match again.answered {
+        match again.completed {
             Some((at, revision)) if revision == reply.revision => {
-                if call.sent_us > at + ANSWERS_KEPT_US + 40 * SECOND {
-                    return Err(format!("request {id:?} was answered at {at} us and is answered so once more"));
+                if call.sent_us > at + REPLY_RETENTION_US + 40 * SECOND {
+                    return Err(format!(
+                        "request {id:?} got its reply at {at} us, and still gets it after the retention"
+                    ));
                 }
             }
             _ => {
                 // After all that time, a retry runs as a new request. If that was too early, the
                 // client that has the first reply notices.
-                if self.now - again.since_us > ANSWERS_KEPT_US * 98 / 100 {
-                    self.requests.is_over(id);
+                if self.now - again.since_us > REPLY_RETENTION_US * 98 / 100 {
+                    self.requests.forget(id);
                 }
-                (again.since_us, again.answered) = (call.sent_us, Some((self.now, reply.revision)));
+                (again.since_us, again.completed) = (call.sent_us, Some((self.now, reply.revision)));
             }
         }
         Ok(())
     }
 
     /// The client's own clock decides when a session is lost.
-    fn count_down(&mut self, index: usize) {
+    fn check_session_expiry(&mut self, index: usize) {
         let client = &mut self.clients[index];
         let Some((session, ..)) = client.session else { return };
         if self.guarantees.safe_until_us(session).is_none_or(|until| until <= self.now) {
@@ -115,7 +117,7 @@ impl World {
         let node = client.node;
         self.guarantees.renewing(session, self.now);
         let number = self.new_call();
-        self.begin(number, Some(index), node, Kind::Renewal(session), Txn::default())
+        self.start_call(number, Some(index), node, CallKind::Renewal(session), Txn::default())
     }
 
     pub(super) fn new_call(&mut self) -> u64 {
@@ -127,15 +129,15 @@ impl World {
     /// Writes one key at this member. The outcome is checked like that of a client.
     pub(super) fn write(&mut self, number: u64, node: usize, key: Key) -> Result<(), String> {
         let put = Put { prev: true, ..clients::put(number, key, 10) };
-        self.begin(number, None, node, Kind::Basic, Txn::of(Op::Put(put)))
+        self.start_call(number, None, node, CallKind::Basic, Txn::of(Op::Put(put)))
     }
 
-    pub(super) fn begin(
+    pub(super) fn start_call(
         &mut self,
         number: u64,
         client: Option<usize>,
         node: usize,
-        kind: Kind,
+        kind: CallKind,
         txn: Txn,
     ) -> Result<(), String> {
         let call = Call {
@@ -152,9 +154,9 @@ impl World {
             unknown: false,
         };
         self.ledger.called(number, &call.txn);
-        native::calls(&call.txn).for_each(|asked| self.primitives.called(asked));
-        self.trace.say(|| format!("{} us: {client:?} asks {number} of n{node}: {:?}", self.now, call.kind));
-        self.moments.asks(self.now, &call);
+        native::calls(&call.txn).for_each(|native_call| self.primitives.called(native_call));
+        self.trace.log(|| format!("{} us: {client:?} asks {number} of n{node}: {:?}", self.now, call.kind));
+        self.timeline.call_started(self.now, &call);
         if let Some(client) = client {
             self.clients[client].open += 1;
         }
@@ -173,15 +175,15 @@ impl World {
         }
         let (attempt, to) = (call.attempts, call.node);
         match call.txn.then.first() {
-            Some(Op::SessionEnd { session, .. }) => self.guarantees.end_asked(*session),
-            Some(Op::Call(asked)) => self.guarantees.releases(&asked.call),
+            Some(Op::SessionEnd { session, .. }) => self.guarantees.end_requested(*session),
+            Some(Op::Call(logged)) => self.guarantees.releases(&logged.call),
             _ => {}
         }
-        let patience = call.patience_us(&mut self.random);
-        self.later(patience, move |w| w.give_up(number, attempt));
+        let timeout = call.timeout_us(&mut self.random);
+        self.schedule(timeout, move |w| w.time_out(number, attempt));
         if !self.loses_call() {
             let delay = self.random.between(30, 1_000);
-            self.later(delay, move |w| w.request(number, attempt, to));
+            self.schedule(delay, move |w| w.request(number, attempt, to));
         }
         Ok(())
     }
@@ -189,52 +191,53 @@ impl World {
     /// An attempt reaches the door of a member.
     fn request(&mut self, number: u64, attempt: u32, to: usize) -> Result<(), String> {
         if self.nodes[to].paused {
-            self.later(100_000, move |w| w.request(number, attempt, to));
+            self.schedule(100_000, move |w| w.request(number, attempt, to));
             return Ok(());
         }
         let Some(call) = self.calls.get(&number).cloned() else { return Ok(()) };
         if !self.nodes[to].runs() {
-            self.later(500, move |w| w.answer(number, attempt, Outcome::Refused));
+            self.schedule(500, move |w| w.deliver_outcome(number, attempt, AttemptOutcome::Refused));
             return Ok(());
         }
         let mut caller = Caller { call: number, attempt, since_us: self.now, due_ms: None };
-        if let Some(outcome) = self.answered_at_the_door(to, &call) {
+        if let Some(outcome) = self.local_outcome(to, &call) {
             return self.reply(to, caller, outcome);
         }
         let wall_ms = self.wall_ms(to);
         let n = &mut self.nodes[to];
         let Some(member) = &mut n.member else { return Ok(()) };
         let mut txn = call.txn.clone();
-        if !native::check_at_the_door(member.machine(), &mut txn) && self.options.bug != Some(Bug::SkipSchema) {
-            return self.reply(to, caller, Outcome::Refused);
+        if !native::check_schema_at_api(member.machine(), &mut txn) && self.options.bug != Some(Bug::SkipSchema) {
+            return self.reply(to, caller, AttemptOutcome::Refused);
         }
         let known = txn.request.and_then(|id| self.repeated.get(&id));
-        if self.options.bug == Some(Bug::ForgetAnswers)
+        if self.options.bug == Some(Bug::ForgetReplies)
             && known.is_some_and(|again| self.now > again.since_us + 60 * SECOND)
         {
             txn.request = None;
         }
-        if let Some(spoil) = self.options.spoil_request {
-            let mut door = Door { machine: member.machine(), wall_ms, attempt, txn: &mut txn, first: Vec::new() };
-            spoil(&mut door);
-            for first in door.first {
+        if let Some(tamper) = self.options.tamper_request {
+            let mut api_request =
+                ApiRequest { machine: member.machine(), wall_ms, attempt, txn: &mut txn, first: Vec::new() };
+            tamper(&mut api_request);
+            for first in api_request.first {
                 let caller = Caller { call: 0, ..caller };
                 n.tickets.extend(member.submit(first).map(|ticket| (ticket, caller)));
             }
         }
-        let taken = match &call.kind {
-            Kind::Read => member.read(),
-            Kind::Renewal(session) => Ok(member.renew(*session, 0)),
+        let submitted = match &call.kind {
+            CallKind::Read => member.read(),
+            CallKind::Renewal(session) => Ok(member.renew(*session, 0)),
             _ => member.submit(txn),
         };
-        match taken {
+        match submitted {
             Ok(ticket) => {
-                let is_early = self.options.bug == Some(Bug::EarlyAnswers) && call.is_plain_write();
+                let is_early = self.options.bug == Some(Bug::EarlyReplies) && call.is_plain_write();
                 if is_early && self.random.chance(1, 4) {
                     self.ledger.acknowledge(0, member.machine().revision().next().0, true)?;
                 }
-                let patience = (PATIENCE + 1) * self.shape.election_ms() + 2 * self.shape.tick_ms;
-                caller.due_ms = (!call.waits()).then(|| n.clock.at(self.now).0 + patience);
+                let timeout = (SLOW_LEADER_TIMEOUTS + 1) * self.params.election_ms() + 2 * self.params.tick_ms;
+                caller.due_ms = (!call.waits()).then(|| n.clock.at(self.now).0 + timeout);
                 if n.tickets.insert(ticket, caller).is_some() {
                     return Err(format!("n{to} gives {ticket:?} twice"));
                 }
@@ -242,27 +245,27 @@ impl World {
                 Ok(())
             }
             Err(refusal) => {
-                self.trace.say(|| format!("{} us: n{to} does not take {number}.{attempt}: {refusal}", self.now));
-                self.reply(to, caller, Outcome::Refused)
+                self.trace.log(|| format!("{} us: n{to} does not take {number}.{attempt}: {refusal}", self.now));
+                self.reply(to, caller, AttemptOutcome::Refused)
             }
         }
     }
 
     /// Stale reads, and the replies that doors with a bug give by themselves.
-    fn answered_at_the_door(&mut self, to: usize, call: &Call) -> Option<Outcome> {
+    fn local_outcome(&mut self, to: usize, call: &Call) -> Option<AttemptOutcome> {
         let member = self.nodes[to].member.as_ref()?;
         match (&call.kind, self.options.bug) {
-            (Kind::StaleRead, _) | (Kind::Read, Some(Bug::SkipReadIndex)) => Some(self.registers(to)),
-            (Kind::Renewal(session), Some(Bug::RenewAtOnce)) if member.status().role == Role::Leader => {
+            (CallKind::StaleRead, _) | (CallKind::Read, Some(Bug::SkipReadIndex)) => Some(self.registers(to)),
+            (CallKind::Renewal(session), Some(Bug::RenewAtOnce)) if member.status().role == Role::Leader => {
                 let s = member.machine().session(*session)?;
                 let renewal = Renewal { session: *session, token: s.token, ttl_ms: s.ttl_ms };
-                Some(Outcome::Renewed(Ok(renewal)))
+                Some(AttemptOutcome::Renewed(Ok(renewal)))
             }
             _ => None,
         }
     }
 
-    fn give_up(&mut self, number: u64, attempt: u32) -> Result<(), String> {
+    fn time_out(&mut self, number: u64, attempt: u32) -> Result<(), String> {
         let Some(call) = self.calls.get(&number).filter(|c| c.open && c.attempts == attempt) else { return Ok(()) };
         let waits = |c: &Caller| (c.call, c.attempt) == (number, attempt);
         // Some callers are gone. The member answers them anyway, so a missing answer is not an
@@ -272,84 +275,86 @@ impl World {
         {
             caller.due_ms = None;
         }
-        self.trace.say(|| format!("{} us: {number}.{attempt} is given up", self.now));
-        self.answer(number, attempt, Outcome::Unknown)
+        self.trace.log(|| format!("{} us: {number}.{attempt} is given up", self.now));
+        self.deliver_outcome(number, attempt, AttemptOutcome::Unknown)
     }
 
-    pub(super) fn answer(&mut self, number: u64, attempt: u32, outcome: Outcome) -> Result<(), String> {
+    pub(super) fn deliver_outcome(&mut self, number: u64, attempt: u32, outcome: AttemptOutcome) -> Result<(), String> {
         let Some(call) = self.calls.get_mut(&number).filter(|c| c.open && c.attempts == attempt) else {
             return Ok(());
         };
         call.open = false;
         let call = call.clone();
         let result = match outcome {
-            Outcome::Done(_) | Outcome::Read { .. } | Outcome::Renewed(_) => CallOutcome::Answered,
-            _ if call.leaves_nothing() => CallOutcome::Refused,
-            Outcome::Refused if !call.unknown => CallOutcome::Refused,
+            AttemptOutcome::Done(_) | AttemptOutcome::Read { .. } | AttemptOutcome::Renewed(_) => {
+                CallOutcome::Completed
+            }
+            _ if call.is_side_effect_free() => CallOutcome::Refused,
+            AttemptOutcome::Refused if !call.unknown => CallOutcome::Refused,
             _ => CallOutcome::Unknown,
         };
-        self.take_answer(&call, outcome)?;
+        self.handle_outcome(&call, outcome)?;
         if !self.calls.contains_key(&number) {
-            self.moments.call(self.now, &call, result);
+            self.timeline.call_ended(self.now, &call, result);
         }
         Ok(())
     }
 
-    fn take_answer(&mut self, call: &Call, outcome: Outcome) -> Result<(), String> {
+    fn handle_outcome(&mut self, call: &Call, outcome: AttemptOutcome) -> Result<(), String> {
         let number = call.number;
         match outcome {
-            Outcome::Unknown | Outcome::Refused if call.leaves_nothing() => {
-                self.move_on(call);
+            AttemptOutcome::Unknown | AttemptOutcome::Refused if call.is_side_effect_free() => {
+                self.switch_member(call);
                 self.close_call(number, false);
                 Ok(())
             }
-            Outcome::Unknown => {
+            AttemptOutcome::Unknown => {
                 self.calls.entry(number).and_modify(|c| c.unknown = true);
-                self.move_on(call);
-                self.try_again(number);
+                self.switch_member(call);
+                self.retry(number);
                 Ok(())
             }
-            Outcome::Refused => {
+            AttemptOutcome::Refused => {
                 self.counts.add("refused", 1);
-                self.move_on(call);
-                if call.unknown || matches!(call.kind, Kind::Admin(_)) {
-                    self.try_again(number);
+                self.switch_member(call);
+                if call.unknown || matches!(call.kind, CallKind::Admin(_)) {
+                    self.retry(number);
                     return Ok(());
                 }
                 self.close_call(number, false);
                 self.ledger.acknowledge(number, 0, false)
             }
-            Outcome::Read { records, revision } => {
+            AttemptOutcome::Read { records, revision } => {
                 self.counts.add("acknowledged", 1);
                 self.close_call(number, true);
-                self.read(call, &records, revision)
+                self.check_read(call, &records, revision)
             }
-            Outcome::Renewed(result) => {
+            AttemptOutcome::Renewed(result) => {
                 self.close_call(number, true);
-                self.renewed(call, result)
+                self.check_renewal(call, result)
             }
-            Outcome::Done(reply) => {
+            AttemptOutcome::Done(reply) => {
                 self.counts.add("acknowledged", 1);
                 self.close_call(number, reply.result.is_ok());
-                self.done(call, reply)
+                self.check_reply(call, reply)
             }
         }
     }
 
     /// Whether a request or a reply is lost.
     fn loses_call(&mut self) -> bool {
-        match self.options.cast {
+        match self.options.size {
             _ if self.healing => false,
             None => self.random.chance(1, 100),
             Some(_) => self.random.chance(self.network.quality.loss, 1_000),
         }
     }
 
-    fn move_on(&mut self, call: &Call) {
+    fn switch_member(&mut self, call: &Call) {
         let next = self.random.index(self.nodes.len());
         if let Some(client) = call.client {
             self.clients[client].node = next;
-            if let Kind::Renewal(_) = call.kind {
+            if let CallKind::Renewal(_) = call.kind {
                 self.clients[client].renew_at_ms = 0;
             }
         } else if !self.probes.contains_key(&call.node)
@@ -360,13 +365,13 @@ impl World {
     }
 
     /// Retries a call if it has a request id. Otherwise its outcome stays unknown.
-    fn try_again(&mut self, number: u64) {
+    fn retry(&mut self, number: u64) {
         let Some(call) = self.calls.get(&number) else { return };
         let repeats = self.options.bug == Some(Bug::RepeatForward) && call.is_plain_write();
-        let tries = if matches!(call.kind, Kind::Admin(_)) { 3 * TRIES_MAX } else { TRIES_MAX };
+        let tries = if matches!(call.kind, CallKind::Admin(_)) { 3 * TRIES_MAX } else { TRIES_MAX };
         if (call.txn.request.is_some() || repeats) && call.attempts < tries {
             let delay = self.random.between(1_000, 300_000);
-            return self.later(delay, move |w| w.send(number));
+            return self.schedule(delay, move |w| w.send(number));
         }
         let call = call.clone();
         self.counts.add("unknown", 1);
@@ -389,50 +394,54 @@ impl World {
         }
     }
 
-    pub(super) fn give_answers(&mut self, node: usize, answers: Vec<(Ticket, Answer)>) -> Result<(), String> {
-        for (ticket, answer) in answers {
+    pub(super) fn deliver_completions(
+        &mut self,
+        node: usize,
+        completions: Vec<(Ticket, Completion)>,
+    ) -> Result<(), String> {
+        for (ticket, completion) in completions {
             let n = &mut self.nodes[node];
-            if let Some(txn) = n.echoes.remove(&ticket) {
-                self.echoed(&txn, answer)?;
+            if let Some(txn) = n.duplicates.remove(&ticket) {
+                self.check_duplicate_reply(&txn, completion)?;
                 continue;
             }
             if (ticket.member, ticket.boot) != (n.id, n.boot) {
-                return Err(format!("n{node} answers {ticket:?} of another life: {answer:?}"));
+                return Err(format!("n{node} completes {ticket:?} of another incarnation: {completion:?}"));
             }
             let Some(caller) = n.tickets.remove(&ticket) else {
-                return Err(format!("n{node} answers {ticket:?}, but no caller waits: {answer:?}"));
+                return Err(format!("n{node} completes {ticket:?}, but no caller waits: {completion:?}"));
             };
-            let outcome = match answer {
-                Answer::Done(reply) => Outcome::Done(reply),
-                Answer::Unknown => Outcome::Unknown,
-                Answer::Refused(_) => Outcome::Refused,
-                Answer::ReadReady => self.registers(node),
-                Answer::Renewed(result) => Outcome::Renewed(result),
+            let outcome = match completion {
+                Completion::Done(reply) => AttemptOutcome::Done(reply),
+                Completion::Unknown => AttemptOutcome::Unknown,
+                Completion::Refused(_) => AttemptOutcome::Refused,
+                Completion::ReadReady => self.registers(node),
+                Completion::Renewed(result) => AttemptOutcome::Renewed(result),
             };
             self.reply(node, caller, outcome)?;
         }
-        self.check_patience(node)
+        self.check_reply_deadlines(node)
     }
 
-    fn registers(&self, node: usize) -> Outcome {
+    fn registers(&self, node: usize) -> AttemptOutcome {
         let machine = self.nodes[node].member.as_ref().map(Member::machine);
         let reply = machine.and_then(|m| m.range(&Range::of(clients::all_registers())).ok());
         let revision = machine.map_or(0, |m| m.revision().0);
-        Outcome::Read { records: reply.map(|r| r.records).unwrap_or_default(), revision }
+        AttemptOutcome::Read { records: reply.map(|r| r.records).unwrap_or_default(), revision }
     }
 
     /// Sends a reply to the client, which may be gone.
-    fn reply(&mut self, node: usize, caller: Caller, outcome: Outcome) -> Result<(), String> {
+    fn reply(&mut self, node: usize, caller: Caller, outcome: AttemptOutcome) -> Result<(), String> {
         let Caller { call, attempt, .. } = caller;
-        self.trace.say(|| format!("{} us: n{node} answers {call}.{attempt}: {outcome:?}", self.now));
+        self.trace.log(|| format!("{} us: n{node} replies to {call}.{attempt}: {outcome:?}", self.now));
         if caller.due_ms.is_some() {
             let ms = (self.now - caller.since_us) * self.nodes[node].clock.rate / 10_000_000;
             self.counts
-                .measure("longest wait in hundredths of an election timeout", ms * 100 / self.shape.election_ms());
+                .record_max("longest wait in hundredths of an election timeout", ms * 100 / self.params.election_ms());
         }
         if !self.loses_call() {
             let delay = self.random.between(30, 1_000);
-            self.later(delay, move |w| w.answer(call, attempt, outcome));
+            self.schedule(delay, move |w| w.deliver_outcome(call, attempt, outcome));
         }
         Ok(())
     }

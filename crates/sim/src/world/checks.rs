@@ -3,11 +3,11 @@
 //! Its changes must equal the changes that other members reported. Its state must equal that of
 //! every member at the same entry. It may lead only if no other member leads the same term. And it
 //! must answer every caller. A member that is alone in its world is checked more strictly
-//! (`inspect_lone_member`).
+//! (`inspect_single_member`).
 
-use super::clients::{self, Kind};
-use super::process::{Caller, Fate, Node};
-use super::{Happened, KnownVoters, Who, World};
+use super::clients::{self, CallKind};
+use super::process::{Caller, Node, NodeCondition};
+use super::{EventKind, KnownVoters, Subject, World};
 use crate::oracle::state;
 use tenure_machine::*;
 use tenure_replica::{Effects, Role};
@@ -20,23 +20,23 @@ impl World {
     pub(super) fn observe(&mut self, node: usize, out: &Effects) -> Result<(), String> {
         if out.restored {
             self.counts.add("restored states", 1);
-            self.trace.say(|| format!("{} us: n{node} got a snapshot", self.now));
+            self.trace.log(|| format!("{} us: n{node} got a snapshot", self.now));
             return self.catch_up(node);
         }
         let is_key = |c: &&Change| c.record.key()[0] == Space::Keys as u8;
         let changes: Vec<_> = out.changes.iter().filter(is_key).cloned().collect();
         if let Some(first) = changes.first() {
             // A member whose state was replaced or recovered has skipped some changes.
-            self.trace.say(|| format!("{} us: n{node} changes from {}", self.now, first.record.mod_revision()));
+            self.trace.log(|| format!("{} us: n{node} changes from {}", self.now, first.record.mod_revision()));
         }
-        self.ledger.observe(&changes).map_err(|why| format!("n{node}: {why}"))
+        self.ledger.observe(&changes).map_err(|reason| format!("n{node}: {reason}"))
     }
 
     /// The state of a member that recovered or took a snapshot must agree with everything that was
     /// reported before. Some of it may be new.
     pub(super) fn catch_up(&mut self, node: usize) -> Result<(), String> {
         let Some(member) = &self.nodes[node].member else { return Ok(()) };
-        self.ledger.observe(&state::history(member.machine())).map_err(|why| format!("n{node} recovered: {why}"))
+        self.ledger.observe(&state::history(member.machine())).map_err(|reason| format!("n{node} recovered: {reason}"))
     }
 
     /// Checks a member in its current state.
@@ -50,15 +50,16 @@ impl World {
             if at > self.known_voters.index {
                 let voters = member.status().voters;
                 let table = machine.members().filter(|member| member.role == MemberRole::Voter);
-                self.known_voters = KnownVoters { index: at, voters, to_be: table.map(|member| member.id).collect() };
+                self.known_voters =
+                    KnownVoters { index: at, voters, future_voters: table.map(|member| member.id).collect() };
             }
             self.guarantees.position(&n.name, machine, if self.options.alone { 2 } else { 8 })?;
-            self.primitives.inspect(machine).map_err(|why| format!("{}: {why}", n.name))?;
+            self.primitives.inspect(machine).map_err(|reason| format!("{}: {reason}", n.name))?;
             if self.options.consul {
-                self.consul.oracle.inspect(machine).map_err(|why| format!("{}: {why}", n.name))?;
+                self.consul.oracle.inspect(machine).map_err(|reason| format!("{}: {reason}", n.name))?;
             }
         }
-        self.note_ended_sessions(node)?;
+        self.record_ended_sessions(node)?;
         let n = &mut self.nodes[node];
         let Some(member) = &n.member else { return Ok(()) };
         let machine = member.machine();
@@ -73,34 +74,34 @@ impl World {
         }
         let status = member.status();
         let leads = status.role == Role::Leader;
-        if leads && n.fate == Fate::Impostor {
+        if leads && n.condition == NodeCondition::Impostor {
             return Err(format!("n{node} leads term {} on a directory that is not its own", status.term));
         }
         let is_new = leads && self.guarantees.leads(status.term, n.id, n.boot)?;
         let no_longer = std::mem::replace(&mut n.led, leads) && !leads;
         // A member that has been replaced counts as removed, even before the table has that.
-        let wanted = |id| machine.member_wanted(id, |voter| status.voters.contains(&voter));
+        let wanted = |id| machine.desired_role(id, |voter| status.voters.contains(&voter));
         let removed: Vec<MemberId> =
             machine.members().map(|m| m.id).filter(|id| wanted(*id) == MemberRole::Removed).collect();
-        for n in self.nodes.iter_mut().filter(|n| n.fate == Fate::Sound && removed.contains(&n.id)) {
-            n.fate = Fate::Removed;
+        for n in self.nodes.iter_mut().filter(|n| n.condition == NodeCondition::Healthy && removed.contains(&n.id)) {
+            n.condition = NodeCondition::Removed;
         }
         if no_longer {
-            self.note(Who::Member(node), Happened::LeadsNoMore);
+            self.record_event(Subject::Member(node), EventKind::StepsDown);
         }
         if is_new {
-            self.note(Who::Member(node), Happened::Leads { term: status.term });
+            self.record_event(Subject::Member(node), EventKind::Leads { term: status.term });
             // Other members that still believe that they lead get reads. The time in which a wrong
             // reply can be seen is short.
             (0..self.nodes.len()).filter(|&other| other != node).for_each(|other| self.read_while_deposed(other));
         }
-        if self.options.alone { self.inspect_lone_member() } else { Ok(()) }
+        if self.options.alone { self.inspect_single_member() } else { Ok(()) }
     }
 
     /// The only member has the only copy of the state. Once it has applied everything that its log
     /// had when it was opened, nothing may be missing that was reported to anyone. Requests that
     /// are missing then must never take effect later.
-    fn inspect_lone_member(&mut self) -> Result<(), String> {
+    fn inspect_single_member(&mut self) -> Result<(), String> {
         let n = &mut self.nodes[0];
         let Some(member) = &n.member else { return Ok(()) };
         let machine = member.machine();
@@ -109,7 +110,7 @@ impl World {
                 return Ok(());
             }
             n.recovers_to = None;
-            self.trace.say(|| format!("{} us: recovered revision {}", self.now, machine.revision()));
+            self.trace.log(|| format!("{} us: recovered revision {}", self.now, machine.revision()));
             self.ledger.recovered(&state::history(machine), machine.compacted().0, machine.revision().0)?;
             self.guarantees.check_recovered(last, machine)?;
             self.guarantees.leads_again(self.now);
@@ -127,8 +128,8 @@ impl World {
         let n = &self.nodes[node];
         if n.led && n.listens() && !self.healing {
             for nth in 0..DEPOSED_READS {
-                let delay = nth * self.shape.election_ms() * 1_000 / DEPOSED_READS + self.random.below(10_000);
-                self.later(delay, move |w| w.read_at_deposed(node));
+                let delay = nth * self.params.election_ms() * 1_000 / DEPOSED_READS + self.random.below(10_000);
+                self.schedule(delay, move |w| w.read_at_deposed(node));
             }
         }
     }
@@ -140,26 +141,28 @@ impl World {
         let (number, key) = (self.new_call(), self.random.below(clients::REGISTERS));
         self.write(number, leader, clients::register(key))?;
         let number = self.new_call();
-        self.begin(number, None, deposed, Kind::Read, Txn::default())
+        self.start_call(number, None, deposed, CallKind::Read, Txn::default())
     }
 
     /// Finds the sessions that no longer exist at this member.
-    pub(super) fn note_ended_sessions(&mut self, node: usize) -> Result<(), String> {
+    pub(super) fn record_ended_sessions(&mut self, node: usize) -> Result<(), String> {
         let Some(member) = &self.nodes[node].member else { return Ok(()) };
         let machine = member.machine();
-        for over in self.guarantees.inspect(machine, self.step, self.now).map_err(|why| format!("n{node}: {why}"))? {
-            self.primitives.session_over(over, machine.revision().0);
-            self.trace.say(|| format!("{} us: n{node} has ended session {over}", self.now));
+        for over in
+            self.guarantees.inspect(machine, self.step, self.now).map_err(|reason| format!("n{node}: {reason}"))?
+        {
+            self.primitives.session_ended(over, machine.revision().0);
+            self.trace.log(|| format!("{} us: n{node} has ended session {over}", self.now));
         }
         Ok(())
     }
 
     /// Every caller must get a reply in time. If the member can reach no other, it must answer
     /// within an election timeout, even if only with `Unknown`.
-    pub(super) fn check_patience(&self, node: usize) -> Result<(), String> {
+    pub(super) fn check_reply_deadlines(&self, node: usize) -> Result<(), String> {
         let n = &self.nodes[node];
         let now = n.clock.at(self.now).0;
-        let quick_us = (self.shape.election_ms() * 3 / 2 + 3 * self.shape.tick_ms) * 1_000;
+        let quick_us = (self.params.election_ms() * 3 / 2 + 3 * self.params.tick_ms) * 1_000;
         let quickly = |c: &Caller| n.alone_us.is_some_and(|since| self.now > since.max(c.since_us) + quick_us);
         match n.tickets.values().find(|c| c.due_ms.is_some_and(|due| due < now || quickly(c))) {
             None => Ok(()),
@@ -171,7 +174,7 @@ impl World {
     }
 
     /// After the cuts have changed.
-    pub(super) fn note_isolation(&mut self) {
+    pub(super) fn update_isolation(&mut self) {
         let count = self.nodes.len();
         for node in 0..count {
             let reached = |other: usize| self.network.passes(node, other) || self.network.passes(other, node);

@@ -6,7 +6,7 @@
 //! answering, and then to another. There are few names, so that clients meet. A session counts as
 //! lost by the client's own clock, whatever the members say.
 
-use super::native::{self, Holdings, Workload};
+use super::native::{self, ClientGrants, Workload};
 use crate::oracle::ledger::value;
 use crate::oracle::linear;
 use crate::random::Random;
@@ -34,26 +34,26 @@ pub(super) struct Client {
     /// Tokens that it lost or released. It uses them again, as a paused owner would.
     pub(super) stale: Vec<(String, u64)>,
     /// Requests that are numbered within the session, and those within a series.
-    pub(super) in_session: Numbers,
+    pub(super) in_session: SequenceNumbers,
     series: u64,
-    in_series: Numbers,
+    in_series: SequenceNumbers,
     /// The number of calls without a reply.
     pub(super) open: usize,
     /// The version of each register when it last read it.
     pub(super) read: BTreeMap<Vec<u8>, Revision>,
     /// What it was granted by other primitives.
-    pub(super) holdings: Holdings,
+    pub(super) holdings: ClientGrants,
 }
 
 #[derive(Default)]
-pub(super) struct Numbers {
+pub(super) struct SequenceNumbers {
     newest: u64,
     /// Without a reply.
     open: BTreeSet<u64>,
 }
 
-impl Numbers {
-    fn begin(&mut self) -> u64 {
+impl SequenceNumbers {
+    fn allocate(&mut self) -> u64 {
         self.newest += 1;
         self.open.insert(self.newest);
         self.newest
@@ -70,20 +70,20 @@ impl Client {
     }
 
     /// Gives a request an id under which it may be retried.
-    pub(super) fn number(&mut self, kind: &Kind, txn: &Txn, random: &mut Random) -> Option<RequestId> {
-        if matches!(kind, Kind::Read | Kind::StaleRead) || random.chance(1, 3) {
+    pub(super) fn number(&mut self, kind: &CallKind, txn: &Txn, random: &mut Random) -> Option<RequestId> {
+        if matches!(kind, CallKind::Read | CallKind::StaleRead) || random.chance(1, 3) {
             return None;
         }
         match self.session {
             Some((session, ..)) if random.chance(2, 3) && !matches!(txn.then[..], [Op::SessionEnd { .. }]) => {
-                let seq = self.in_session.begin();
+                let seq = self.in_session.allocate();
                 Some(RequestId::Session { session, seq, acked_below: self.in_session.acked_below() })
             }
             _ if random.coin() => {
                 if self.series == 0 || random.chance(1, 30) {
-                    (self.series, self.in_series) = (random.u64(), Numbers::default());
+                    (self.series, self.in_series) = (random.u64(), SequenceNumbers::default());
                 }
-                let seq = self.in_series.begin();
+                let seq = self.in_series.allocate();
                 Some(RequestId::Series { series: self.series, seq, acked_below: self.in_series.acked_below() })
             }
             _ => Some(RequestId::Uuid(random.bytes())),
@@ -116,7 +116,7 @@ impl Client {
 
 /// The purpose of a call.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Kind {
+pub(super) enum CallKind {
     /// A transaction for keys, sessions or plain locks.
     Basic,
     /// A write of one key, on condition that its version is still the same.
@@ -128,12 +128,12 @@ pub(super) enum Kind {
     StaleRead,
     Renewal(SessionId),
     /// An operator changes the members.
-    Admin(Change),
+    Admin(MemberChange),
 }
 
 /// A change of the members.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Change {
+pub(super) enum MemberChange {
     Add { id: MemberId, name: String, secret: [u8; 16] },
     Promote,
     Remove,
@@ -145,7 +145,7 @@ pub(super) struct Call {
     pub(super) number: u64,
     /// `None`: the operator, or a probe.
     pub(super) client: Option<usize>,
-    pub(super) kind: Kind,
+    pub(super) kind: CallKind,
     pub(super) txn: Txn,
     pub(super) node: usize,
     /// Step and time of the first attempt.
@@ -162,14 +162,14 @@ pub(super) struct Call {
 
 impl Call {
     /// Whether it has no effects that matter later.
-    pub(super) fn leaves_nothing(&self) -> bool {
-        matches!(self.kind, Kind::Read | Kind::StaleRead | Kind::Renewal(_))
+    pub(super) fn is_side_effect_free(&self) -> bool {
+        matches!(self.kind, CallKind::Read | CallKind::StaleRead | CallKind::Renewal(_))
     }
 
     /// How long the client waits for a reply.
-    pub(super) fn patience_us(&self, random: &mut Random) -> u64 {
+    pub(super) fn timeout_us(&self, random: &mut Random) -> u64 {
         match &self.kind {
-            Kind::Renewal(_) => random.between(300_000, 700_000),
+            CallKind::Renewal(_) => random.between(300_000, 700_000),
             _ => (native::wait_ms(&self.txn) + random.between(300, 3_000)) * 1_000,
         }
     }
@@ -181,7 +181,7 @@ impl Call {
 
     /// Whether it changes registers without the condition that a lock or an old version must hold.
     pub(super) fn is_plain_write(&self) -> bool {
-        self.kind == Kind::Basic && self.txn.requires.is_empty() && !self.writes().is_empty()
+        self.kind == CallKind::Basic && self.txn.requires.is_empty() && !self.writes().is_empty()
     }
 
     /// What it does to the registers if it succeeds.
@@ -233,27 +233,27 @@ pub(super) struct Requester<'a> {
 }
 
 /// Draws the next request of a client.
-pub(super) fn draw(workload: Workload, requester: &Requester<'_>, random: &mut Random) -> (Kind, Txn) {
+pub(super) fn draw(workload: Workload, requester: &Requester<'_>, random: &mut Random) -> (CallKind, Txn) {
     if let Some(txn) = native::draw(workload, requester, random) {
-        return (Kind::Native, txn);
+        return (CallKind::Native, txn);
     }
     match random.below(12) {
-        0 => (Kind::StaleRead, Txn::default()),
+        0 => (CallKind::StaleRead, Txn::default()),
         1 | 2 if !requester.client.read.is_empty() => {
             let known: Vec<_> = requester.client.read.iter().collect();
             let (key, version) = *random.pick(&known);
-            (Kind::Swap, swap(requester.number, Key::from_bytes(key), *version))
+            (CallKind::Swap, swap(requester.number, Key::from_bytes(key), *version))
         }
         _ => {
-            let Some(mut txn) = basic(requester, random) else { return (Kind::Read, Txn::default()) };
+            let Some(mut txn) = basic(requester, random) else { return (CallKind::Read, Txn::default()) };
             // If a snapshot skips the reply, the grant is found by this owner.
-            if let Some(Op::Call(asked)) = txn.then.first_mut()
-                && let tenure_machine::Call::LockAcquire(acquire) = &mut asked.call
+            if let Some(Op::Call(logged)) = txn.then.first_mut()
+                && let tenure_machine::Call::LockAcquire(acquire) = &mut logged.call
                 && random.coin()
             {
                 acquire.owner_id = format!("call {}", requester.number);
             }
-            (Kind::Basic, txn)
+            (CallKind::Basic, txn)
         }
     }
 }
@@ -316,7 +316,7 @@ fn create_session(requester: &Requester<'_>, random: &mut Random) -> Txn {
     Txn::of(Op::SessionCreate(SessionCreate {
         id: SessionId(1 + requester.index as u64 + 100 * requester.number),
         ttl_ms: random.between(20, 60) * 100,
-        face: if random.chance(3, 4) { SessionFace::Native } else { SessionFace::Etcd },
+        api: if random.chance(3, 4) { SessionApi::Native } else { SessionApi::Etcd },
         on_expire: if random.chance(3, 4) { OnExpire::Delete } else { OnExpire::Release },
         name: "simulated".into(),
         metadata: Vec::new(),

@@ -5,9 +5,9 @@
 //! from a seed. With [`Cluster`] the caller decides each step.
 
 use super::clients;
-use super::moments::{CallOutcome, Calls, Happened, Moment, Moments, Who};
-use super::network::Quality;
-use super::{Cast, End, Options, SECOND, World};
+use super::network::NetworkQuality;
+use super::timeline::{CallOutcome, CallStats, EventKind, Subject, Timeline, TimelineEvent};
+use super::{ClusterSize, ExitKind, Options, SECOND, World};
 
 /// A fault that the caller can choose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,9 +31,9 @@ impl Fault {
 
 /// A run that has passed all checks.
 #[derive(Clone, Debug)]
-pub struct Played {
-    pub moments: Vec<Moment>,
-    pub calls: Calls,
+pub struct RunReport {
+    pub timeline: Vec<TimelineEvent>,
+    pub calls: CallStats,
     /// How many terms had a leader. None had two.
     pub terms: u64,
     /// The time from the end of all faults until every member served.
@@ -45,7 +45,7 @@ pub struct Played {
 const CLIENTS: usize = 3;
 
 /// Runs `members` members for `length_ms`. The faults alternate.
-pub fn play(seed: u64, members: usize, length_ms: u64, faults: &[Fault]) -> Result<Played, String> {
+pub fn play(seed: u64, members: usize, length_ms: u64, faults: &[Fault]) -> Result<RunReport, String> {
     let mut cluster = Cluster::new(seed, members, CLIENTS);
     let mut at_ms = 3_000;
     for fault in faults.iter().cycle() {
@@ -55,7 +55,7 @@ pub fn play(seed: u64, members: usize, length_ms: u64, faults: &[Fault]) -> Resu
         }
         let lasts_ms = cluster.world.random.between(1_000, 4_000);
         cluster.run_to(at_ms)?;
-        cluster.strike(*fault, lasts_ms * 1_000)?;
+        cluster.inject(*fault, lasts_ms * 1_000)?;
         at_ms += lasts_ms + 1_000;
     }
     cluster.run_to(length_ms)?;
@@ -70,7 +70,7 @@ pub struct Cluster {
 impl Cluster {
     /// The clients send requests by themselves, all the time.
     pub fn new(seed: u64, members: usize, clients: usize) -> Self {
-        let options = Options { cast: Some(Cast { members, clients }), ..Options::default() };
+        let options = Options { size: Some(ClusterSize { members, clients }), ..Options::default() };
         let mut world = World::new(seed, options);
         world.open();
         Self { world }
@@ -79,7 +79,7 @@ impl Cluster {
     /// Runs until this time since the beginning.
     pub fn run_to(&mut self, ms: u64) -> Result<(), String> {
         let result = self.world.run_to(ms * 1_000, |_| false).map(drop);
-        result.map_err(|why| self.world.located(&why))
+        result.map_err(|reason| self.world.with_location(&reason))
     }
 
     pub fn run_for(&mut self, ms: u64) -> Result<(), String> {
@@ -98,78 +98,78 @@ impl Cluster {
         let world = &mut self.world;
         let number = world.new_call();
         let outcome =
-            |world: &World| world.moments.newest.filter(|(call, _)| *call == number).map(|(_, outcome)| outcome);
+            |world: &World| world.timeline.newest.filter(|(call, _)| *call == number).map(|(_, outcome)| outcome);
         let ended = world
             .write(number, member, clients::register(0))
             .and_then(|()| world.run_to(world.now + 60 * SECOND, |world| outcome(world).is_some()));
-        ended.map_err(|why| world.located(&why))?;
-        outcome(world).ok_or_else(|| world.located("a write has no outcome"))
+        ended.map_err(|reason| world.with_location(&reason))?;
+        outcome(world).ok_or_else(|| world.with_location("a write has no outcome"))
     }
 
     /// Kills a member, which stays down until the end.
     pub fn kill(&mut self, member: usize) -> Result<(), String> {
         self.world.stay_down.insert(member);
-        self.end(member, End::Killed)
+        self.end(member, ExitKind::Killed)
     }
 
-    fn end(&mut self, member: usize, how: End) -> Result<(), String> {
-        let what = if how == End::Power { Happened::LosesPower } else { Happened::Crashes };
-        self.world.note(Who::Member(member), what);
+    fn end(&mut self, member: usize, how: ExitKind) -> Result<(), String> {
+        let kind = if how == ExitKind::Power { EventKind::LosesPower } else { EventKind::Crashes };
+        self.world.record_event(Subject::Member(member), kind);
         self.world.end_if_running(member, how)
     }
 
     /// Cuts the network between these members and all others.
-    pub fn cut_off(&mut self, side: &[usize]) {
+    pub fn partition(&mut self, side: &[usize]) {
         let members = self.world.nodes.len();
         let all = (0..members).flat_map(|a| (0..members).map(move |b| (a, b)));
         self.world.network.cuts.extend(all.filter(|(a, b)| side.contains(a) != side.contains(b)));
-        self.world.note_isolation();
-        self.world.note(Who::Network, Happened::CutOff(side.to_vec()));
+        self.world.update_isolation();
+        self.world.record_event(Subject::Network, EventKind::CutOff(side.to_vec()));
     }
 
     pub fn reconnect(&mut self) {
-        self.world.mend_network();
+        self.world.heal_network();
     }
 
     /// Causes a fault for a while, more often than not at the leader.
-    fn strike(&mut self, fault: Fault, lasts_us: u64) -> Result<(), String> {
+    fn inject(&mut self, fault: Fault, lasts_us: u64) -> Result<(), String> {
         let world = &mut self.world;
         let any = world.random.index(world.nodes.len());
         let node = world.leader().filter(|_| world.random.chance(2, 3)).unwrap_or(any);
-        let who = Who::Member(node);
+        let subject = Subject::Member(node);
         match fault {
             Fault::Pause => world.pause(node, lasts_us),
-            Fault::Crash => return self.end(node, End::Killed),
-            Fault::Power => return self.end(node, End::Power),
+            Fault::Crash => return self.end(node, ExitKind::Killed),
+            Fault::Power => return self.end(node, ExitKind::Power),
             Fault::Clock => {
                 let hours = world.random.between(1, 12) as i64 * if world.random.coin() { 1 } else { -1 };
                 world.nodes[node].wall_ms = world.nodes[node].wall_ms.saturating_add_signed(hours * 3_600_000);
-                world.note(who, Happened::ClockJumps(hours));
+                world.record_event(subject, EventKind::ClockJumps(hours));
             }
             Fault::DiskFull => {
-                world.nodes[node].disk.set_room(Some(0));
-                world.note(who, Happened::DiskFull);
-                world.later(lasts_us, move |w| w.make_room(node));
+                world.nodes[node].disk.set_free_space(Some(0));
+                world.record_event(subject, EventKind::DiskFull);
+                world.schedule(lasts_us, move |w| w.free_disk(node));
             }
             Fault::Partition => {
                 // At most half of the members. With four members, that can leave both sides without
                 // a majority.
                 let size = world.random.between(1, world.nodes.len() as u64 / 2) as usize;
                 let count = world.nodes.len();
-                self.cut_off(&(node..node + size).map(|n| n % count).collect::<Vec<_>>());
+                self.partition(&(node..node + size).map(|n| n % count).collect::<Vec<_>>());
             }
             Fault::SlowNetwork => {
-                world.network.quality = Quality { delay_us: (50_000, 250_000), ..Quality::default() };
-                world.note(Who::Network, Happened::Slow);
+                world.network.quality = NetworkQuality { delay_us: (50_000, 250_000), ..NetworkQuality::default() };
+                world.record_event(Subject::Network, EventKind::Slow);
             }
             Fault::LossyNetwork => {
-                world.network.quality = Quality { loss: 250, twice: 60, ..Quality::default() };
-                world.note(Who::Network, Happened::Lossy);
+                world.network.quality = NetworkQuality { loss: 250, duplication: 60, ..NetworkQuality::default() };
+                world.record_event(Subject::Network, EventKind::Lossy);
             }
         }
         if fault.is_between_members() {
-            self.world.later(lasts_us, |w| {
-                w.mend_network();
+            self.world.schedule(lasts_us, |w| {
+                w.heal_network();
                 Ok(())
             });
         }
@@ -177,16 +177,16 @@ impl Cluster {
     }
 
     /// Repairs everything, and checks the whole run.
-    pub fn finish(mut self) -> Result<Played, String> {
+    pub fn finish(mut self) -> Result<RunReport, String> {
         let healed_us = self.world.now;
-        self.world.moments.note_silence(healed_us);
-        self.world.note(Who::All, Happened::Heals);
-        self.world.heal().map_err(|why| self.world.located(&why))?;
-        let Moments { mut all, calls, .. } = std::mem::take(&mut self.world.moments);
+        self.world.timeline.record_outage(healed_us);
+        self.world.record_event(Subject::All, EventKind::Heals);
+        self.world.heal().map_err(|reason| self.world.with_location(&reason))?;
+        let Timeline { mut all, calls, .. } = std::mem::take(&mut self.world.timeline);
         let (recovery_ms, terms) = (self.world.recovery_ms, self.world.guarantees.terms());
         // Later events only exist for the checks.
-        all.retain(|moment| moment.at_us <= healed_us + (recovery_ms + 1) * 1_000);
-        Ok(Played { moments: all, calls, terms, recovery_ms, hash: self.world.finish().hash })
+        all.retain(|event| event.at_us <= healed_us + (recovery_ms + 1) * 1_000);
+        Ok(RunReport { timeline: all, calls, terms, recovery_ms, hash: self.world.finish().hash })
     }
 }
 
@@ -206,15 +206,15 @@ mod tests {
     ];
 
     #[test]
-    fn a_seed_gives_the_same_run_and_says_what_happened() {
+    fn a_seed_gives_the_same_run_and_timeline() {
         for members in 1..=5 {
             let faults: Vec<_> = ALL.into_iter().filter(|it| members > 1 || !it.is_between_members()).collect();
             let run = || play(members as u64, members, 40_000, &faults).unwrap();
             let (first, second) = (run(), run());
-            assert_eq!((first.hash, &first.moments), (second.hash, &second.moments));
-            assert!(first.calls.answered > 100, "{members}: {first:?}");
-            assert!(first.moments.is_sorted_by_key(|moment| moment.at_us), "{members}: {first:?}");
-            assert!(first.moments.len() > members + 2 * faults.len(), "{members}: {first:?}");
+            assert_eq!((first.hash, &first.timeline), (second.hash, &second.timeline));
+            assert!(first.calls.completed > 100, "{members}: {first:?}");
+            assert!(first.timeline.is_sorted_by_key(|event| event.at_us), "{members}: {first:?}");
+            assert!(first.timeline.len() > members + 2 * faults.len(), "{members}: {first:?}");
         }
     }
 
@@ -223,16 +223,16 @@ mod tests {
         let mut cluster = Cluster::new(1, 3, 0);
         cluster.run_to(4_000).unwrap();
         let old = cluster.leader().unwrap();
-        assert_eq!(cluster.write(old), Ok(CallOutcome::Answered));
-        cluster.cut_off(&[old]);
-        assert_ne!(cluster.write(old), Ok(CallOutcome::Answered));
+        assert_eq!(cluster.write(old), Ok(CallOutcome::Completed));
+        cluster.partition(&[old]);
+        assert_ne!(cluster.write(old), Ok(CallOutcome::Completed));
         cluster.run_for(2_000).unwrap();
         let new = cluster.leader().unwrap();
         assert_ne!(new, old);
-        assert_eq!(cluster.write(new), Ok(CallOutcome::Answered));
+        assert_eq!(cluster.write(new), Ok(CallOutcome::Completed));
         cluster.reconnect();
         cluster.run_for(1_000).unwrap();
-        assert_eq!(cluster.write(old), Ok(CallOutcome::Answered));
+        assert_eq!(cluster.write(old), Ok(CallOutcome::Completed));
         cluster.finish().unwrap();
     }
 }

@@ -8,13 +8,13 @@
 //!
 //! The door of the server is not run here: `tests/consul` tests it.
 
-use super::{Door, World};
-use crate::oracle::consul::Holders;
+use super::{ApiRequest, World};
+use crate::oracle::consul::ConsulOracle;
 use crate::random::Random;
 use std::collections::BTreeMap;
 use tenure_machine::consul::{self, *};
 use tenure_machine::{Health, OpReply, Revision, Ticket, Txn};
-use tenure_replica::{Answer, Effects};
+use tenure_replica::{Completion, Effects};
 
 const CLIENTS: usize = 4;
 const KEYS: [&str; 2] = ["a", "b"];
@@ -26,29 +26,29 @@ pub(super) struct ConsulClients {
     /// The session that each client uses, once its creation was acknowledged.
     sessions: [Option<Uuid>; CLIENTS],
     /// `None` for a renewal.
-    tickets: BTreeMap<Ticket, (usize, Option<Op>)>,
-    pub(super) oracle: Holders,
+    tickets: BTreeMap<Ticket, (usize, Option<ConsulOp>)>,
+    pub(super) oracle: ConsulOracle,
 }
 
 impl World {
     pub(super) fn start_consul_clients(&mut self) {
-        (0..CLIENTS).for_each(|client| self.later(200_000, move |w| w.use_consul(client)));
+        (0..CLIENTS).for_each(|client| self.schedule(200_000, move |w| w.use_consul(client)));
     }
 
     fn use_consul(&mut self, client: usize) -> Result<(), String> {
         if self.healing {
             return Ok(());
         }
-        self.soon(250_000, move |w| w.use_consul(client));
+        self.schedule_within(250_000, move |w| w.use_consul(client));
         let node = self.random.index(self.nodes.len());
         let ops = draw_ops(client, &mut self.consul.sessions[client], &mut self.random);
         let n = &mut self.nodes[node];
         let Some(member) = n.member.as_mut().filter(|_| !n.paused) else { return Ok(()) };
         for op in ops {
             self.consul.oracle.sent(&op);
-            let mut txn = Txn::of(tenure_machine::Op::Consul(Write::of(op.clone())));
-            if let Some(spoil) = self.options.spoil_request {
-                spoil(&mut Door {
+            let mut txn = Txn::of(tenure_machine::Op::Consul(ConsulWrite::of(op.clone())));
+            if let Some(tamper) = self.options.tamper_request {
+                tamper(&mut ApiRequest {
                     machine: member.machine(),
                     wall_ms: 0,
                     attempt: 1,
@@ -68,19 +68,19 @@ impl World {
     /// Takes the replies that are for Consul's clients.
     pub(super) fn consul_effects(&mut self, out: &mut Effects) {
         let ConsulClients { sessions, tickets, oracle } = &mut self.consul;
-        out.answers.retain_mut(|(ticket, answer)| {
+        out.completions.retain_mut(|(ticket, completion)| {
             let Some((client, op)) = tickets.remove(ticket) else { return true };
-            let (Some(op), Answer::Done(reply)) = (op, &mut *answer) else {
-                sessions[client].take_if(|_| matches!(answer, Answer::Renewed(Err(_))));
+            let (Some(op), Completion::Done(reply)) = (op, &mut *completion) else {
+                sessions[client].take_if(|_| matches!(completion, Completion::Renewed(Err(_))));
                 return false;
             };
-            self.options.spoil_answer.iter().for_each(|spoil| spoil(&Txn::default(), reply));
+            self.options.tamper_reply.iter().for_each(|tamper| tamper(&Txn::default(), reply));
             let results = reply.result.as_ref().map_or(&[][..], |done| &done.results);
             match (op, results) {
-                (Op::SessionCreate(new), [_]) => sessions[client] = Some(new.id),
+                (ConsulOp::SessionCreate(new), [_]) => sessions[client] = Some(new.id),
                 (
-                    Op::Key(KeyOp { verb: KeyVerb::Lock, key, session: Some(session), .. }),
-                    [OpReply::Consul(consul::Reply::Done(_))],
+                    ConsulOp::Key(KeyOp { verb: KeyVerb::Lock, key, session: Some(session), .. }),
+                    [OpReply::Consul(consul::ConsulReply::Done(_))],
                 ) => {
                     oracle.granted(&key, session, reply.revision);
                 }
@@ -91,9 +91,9 @@ impl World {
     }
 }
 
-fn draw_ops(client: usize, session: &mut Option<Uuid>, random: &mut Random) -> Vec<Op> {
+fn draw_ops(client: usize, session: &mut Option<Uuid>, random: &mut Random) -> Vec<ConsulOp> {
     let node: Box<str> = format!("node-{client}").into();
-    let request = |request| Op::Agent { node: node.clone(), request };
+    let request = |request| ConsulOp::Agent { node: node.clone(), request };
     let beat =
         |status| request(AgentOp::Heartbeat { check: CHECK.into(), result: CheckResult { status, output: "".into() } });
     let Some(id) = *session else {
@@ -101,7 +101,7 @@ fn draw_ops(client: usize, session: &mut Option<Uuid>, random: &mut Random) -> V
         return ops.drain(..).chain([beat(Health::Passing), new_session(&node, random)]).collect();
     };
     let key = |verb, random: &mut Random| {
-        Op::Key(KeyOp {
+        ConsulOp::Key(KeyOp {
             session: Some(id),
             value: [random.u32() as u8].into(),
             ..KeyOp::new(verb, random.pick::<&str>(&KEYS))
@@ -114,8 +114,11 @@ fn draw_ops(client: usize, session: &mut Option<Uuid>, random: &mut Random) -> V
         3 => beat(Health::Passing),
         4 => beat(Health::Critical),
         5 => request(AgentOp::RemoveService(SERVICE.into())),
-        6 => Op::Node { verb: Verb::Delete(None), spec: NodeSpec { name: node.clone(), ..NodeSpec::default() } },
-        7 => Op::SessionDestroy(id),
+        6 => ConsulOp::Node {
+            verb: CatalogVerb::Delete(None),
+            spec: NodeSpec { name: node.clone(), ..NodeSpec::default() },
+        },
+        7 => ConsulOp::SessionDestroy(id),
         _ => {
             *session = None;
             return Vec::new();
@@ -125,11 +128,11 @@ fn draw_ops(client: usize, session: &mut Option<Uuid>, random: &mut Random) -> V
 }
 
 /// The node, and its service with a check whose heartbeats are often late.
-fn registration(node: &str, random: &mut Random) -> Vec<Op> {
+fn registration(node: &str, random: &mut Random) -> Vec<ConsulOp> {
     let spec = NodeSpec { name: node.into(), address: "10.0.0.1".into(), ..NodeSpec::default() };
-    let agent = Agent { session: Uuid { bytes: random.bytes() }, is_member: false, leave_after_ms: 2_000 };
+    let agent = Agent { session: Uuid { bytes: random.bytes() }, is_member: false, remove_after_ms: 2_000 };
     let service = ServiceSpec { id: SERVICE.into(), name: SERVICE.into(), weights: (1, 1), ..ServiceSpec::default() };
-    let runner = Runner::Ttl(random.between(1_000, 4_000));
+    let runner = CheckRunner::Ttl(random.between(1_000, 4_000));
     let check = CheckSpec {
         id: CHECK.into(),
         service: SERVICE.into(),
@@ -139,11 +142,11 @@ fn registration(node: &str, random: &mut Random) -> Vec<Op> {
     };
     let checks = vec![(check, CheckResult { status: Health::Passing, output: "".into() })];
     let request = AgentOp::AddService { spec: service, checks, replaces: true };
-    vec![Op::Attach { spec, agent, port: 0 }, Op::Agent { node: node.into(), request }]
+    vec![ConsulOp::Attach { spec, agent, port: 0 }, ConsulOp::Agent { node: node.into(), request }]
 }
 
-fn new_session(node: &str, random: &mut Random) -> Op {
-    Op::SessionCreate(NodeSession {
+fn new_session(node: &str, random: &mut Random) -> ConsulOp {
+    ConsulOp::SessionCreate(ConsulSession {
         id: Uuid { bytes: random.bytes() },
         name: "".into(),
         node: node.into(),

@@ -5,37 +5,37 @@
 //! time that only affects a minority of the voters, and never a member whose registration another
 //! voter has not seen. Safety is promised only then.
 
-use super::clients::{Call, Change, Kind};
-use super::process::{Fate, Node, OldDirectory};
-use super::{End, KnownVoters, SECOND, World};
+use super::clients::{Call, CallKind, MemberChange};
+use super::process::{Node, NodeCondition, OldDirectory};
+use super::{ExitKind, KnownVoters, SECOND, World};
 use crate::disk::SimDisk;
 use crate::oracle::state;
 use tenure_replica::{Alarm, Effects, Member, Millis, OpenError};
 
 /// The state of a directory after it was opened.
 #[derive(Debug)]
-struct Content {
+struct OpenedState {
     state: String,
     applied: u64,
     last_index: u64,
     /// A torn tail was reported.
     torn: bool,
     /// A damaged snapshot was reported.
-    passed_over: bool,
+    snapshot_damaged: bool,
 }
 
 impl World {
     /// Whether the directory of one more member may be lost, considering both the current voters
     /// and the future ones.
     fn may_lose(&self, node: usize) -> bool {
-        let leaves = |c: &Call| matches!(c.kind, Kind::Admin(Change::Remove));
+        let leaves = |c: &Call| matches!(c.kind, CallKind::Admin(MemberChange::Remove));
         if self.calls.values().any(leaves) {
             return false;
         }
         // Running members may not know it yet.
-        let KnownVoters { voters, to_be, .. } = &self.known_voters;
+        let KnownVoters { voters, future_voters: to_be, .. } = &self.known_voters;
         [voters, to_be].into_iter().all(|voters| {
-            let lost = |n: &&Node| (n.flipped || n.fate != Fate::Sound) && voters.contains(&n.id);
+            let lost = |n: &&Node| (n.flipped || n.condition != NodeCondition::Healthy) && voters.contains(&n.id);
             let lost = self.nodes.iter().filter(lost).count();
             !voters.is_empty() && (!voters.contains(&self.nodes[node].id) || 2 * (lost + 1) < voters.len())
         })
@@ -49,7 +49,7 @@ impl World {
         let others = self.nodes.iter().filter(|n| n.id != id && voters.contains(&n.id));
         let mut least: Option<(u64, u64)> = None;
         for other in others {
-            let record = other.member.as_ref()?.machine().member(id).filter(|r| r.has_come())?;
+            let record = other.member.as_ref()?.machine().member(id).filter(|r| r.has_registered())?;
             let (boots, seen) = least.unwrap_or((u64::MAX, u64::MAX));
             least = Some((boots.min(record.boots), seen.min(record.seen.0)));
         }
@@ -72,7 +72,7 @@ impl World {
         let other = match self.random.below(3) {
             // With an empty directory, a member that was started alone founds another cluster,
             // which has nothing to do with this one.
-            0 if self.shape.members == 1 && node == 0 => return Ok(()),
+            0 if self.params.members == 1 && node == 0 => return Ok(()),
             0 => SimDisk::new(self.random.fork()),
             1 => match &self.nodes[node].copy {
                 Some(copy) if copy.boots < boots || copy.last_index < seen => copy.disk.copy(),
@@ -81,12 +81,12 @@ impl World {
             _ => return self.open_directory_of_another(node),
         };
         self.counts.add("other directories", 1);
-        self.trace.say(|| format!("{} us: n{node} gets another directory", self.now));
+        self.trace.log(|| format!("{} us: n{node} gets another directory", self.now));
         let n = &mut self.nodes[node];
         n.own_disk = Some(std::mem::replace(&mut n.disk, other));
-        n.fate = Fate::Impostor;
+        n.condition = NodeCondition::Impostor;
         let delay = self.random.between(3 * SECOND, 8 * SECOND);
-        self.later(delay, move |w| w.restore_own_directory(node));
+        self.schedule(delay, move |w| w.restore_own_directory(node));
         Ok(())
     }
 
@@ -101,21 +101,21 @@ impl World {
             Err(OpenError::OtherMember { .. } | OpenError::Damaged { .. } | OpenError::OtherFormat { .. }) => Ok(()),
             // It had died before it had an identity.
             Ok(member) if member.status().last_index == 0 => Ok(()),
-            Err(why) => Err(format!("the directory of n{other} is refused to n{node} as {why}")),
+            Err(reason) => Err(format!("the directory of n{other} is refused to n{node} as {reason}")),
             Ok(_) => Err(format!("n{node} opens the directory of n{other}")),
         }
     }
 
     pub(super) fn restore_own_directory(&mut self, node: usize) -> Result<(), String> {
-        self.end_if_running(node, End::Killed)?;
+        self.end_if_running(node, ExitKind::Killed)?;
         let n = &mut self.nodes[node];
         if let Some(own) = n.own_disk.take() {
             // What used up its space is gone with the other directory.
-            own.set_room(None);
-            self.trace.say(|| format!("{} us: n{node} has its own directory again", self.now));
+            own.set_free_space(None);
+            self.trace.log(|| format!("{} us: n{node} has its own directory again", self.now));
             n.disk = own;
-            n.fate = Fate::Sound;
-            self.later(50_000, move |w| w.start(node));
+            n.condition = NodeCondition::Healthy;
+            self.schedule(50_000, move |w| w.start(node));
         }
         Ok(())
     }
@@ -138,7 +138,7 @@ impl World {
             && let Some(last) = content.get_mut(start as usize..)
         {
             last.fill(0);
-            disk.plant(&name, content);
+            disk.overwrite(&name, content);
         }
     }
 
@@ -147,25 +147,25 @@ impl World {
     /// later record confirms, is not promised to be noticed.
     pub(super) fn flip(&mut self, node: usize) -> Result<(), String> {
         let disk = self.nodes[node].disk.clone();
-        let sound = disk.copy();
+        let intact = disk.copy();
         let Some(flip) = disk.flip(&mut self.random) else { return Ok(()) };
         let flipped = disk.copy();
         let boot = self.nodes[node].boot;
-        let (clean, damaged) = (self.open_copy(node, sound), self.open_copy(node, flipped));
+        let (clean, damaged) = (self.open_copy(node, intact), self.open_copy(node, flipped));
         self.nodes[node].boot = boot;
-        let clean = clean.map_err(|why| format!("a sound directory is refused: {why}"))?;
+        let clean = clean.map_err(|reason| format!("a sound directory is refused: {reason}"))?;
         let (state, index) = (clean.state, clean.last_index);
         match damaged {
             Err(OpenError::Io { .. }) => return Err(format!("{flip:?} shows as an error of the disk")),
-            Err(why) => {
+            Err(reason) => {
                 self.counts.add("refused flips", 1);
                 if self.may_lose(node) && self.random.coin() {
-                    self.trace.say(|| format!("{} us: n{node} has {flip:?}: {why}", self.now));
+                    self.trace.log(|| format!("{} us: n{node} has {flip:?}: {reason}", self.now));
                     self.nodes[node].flipped = true;
                     return Ok(());
                 }
             }
-            Ok(c) if c.last_index == index && (c.state == state || c.passed_over && c.applied < clean.applied) => {
+            Ok(c) if c.last_index == index && (c.state == state || c.snapshot_damaged && c.applied < clean.applied) => {
                 // An older snapshot knows less about what is committed, but all entries are there.
                 self.counts.add("harmless flips", 1);
                 if !c.torn {
@@ -183,7 +183,7 @@ impl World {
         Ok(())
     }
 
-    fn open_copy(&mut self, node: usize, disk: SimDisk) -> Result<Content, OpenError> {
+    fn open_copy(&mut self, node: usize, disk: SimDisk) -> Result<OpenedState, OpenError> {
         let mut config = self.config(node);
         (config.boot, config.random, config.seed) = (1, [7; 32], 1);
         let mut member = Member::open(disk, config, Millis(0))?;
@@ -196,12 +196,12 @@ impl World {
                 break;
             }
         }
-        Ok(Content {
+        Ok(OpenedState {
             state: state::dump(member.machine()),
             applied: member.status().applied,
             last_index: status.last_index,
             torn: status.alarms.iter().any(|a| matches!(a, Alarm::TornTail { .. })),
-            passed_over: status.alarms.iter().any(|a| matches!(a, Alarm::SnapshotDamaged { .. })),
+            snapshot_damaged: status.alarms.iter().any(|a| matches!(a, Alarm::SnapshotDamaged { .. })),
         })
     }
 }

@@ -4,10 +4,10 @@
 //! and all members must reach the same state. Then the histories of the clients are checked as a
 //! whole.
 
-use super::clients::{self, Kind};
-use super::network::Quality;
-use super::process::{Fate, Node};
-use super::{End, Report, SECOND, World};
+use super::clients::{self, CallKind};
+use super::network::NetworkQuality;
+use super::process::{Node, NodeCondition};
+use super::{ExitKind, Report, SECOND, World};
 use crate::oracle::{linear, state};
 use std::collections::BTreeSet;
 use tenure_machine::*;
@@ -22,23 +22,23 @@ impl World {
     /// Stops all faults. Every member must serve again, sessions without renewals must end, and all
     /// states must become equal.
     pub(super) fn heal(&mut self) -> Result<(), String> {
-        self.trace.say(|| format!("{} us: healed", self.now));
+        self.trace.log(|| format!("{} us: healed", self.now));
         self.healing = true;
         if self.options.alone && self.random.coin() {
-            self.end_if_running(0, End::Power)?;
+            self.end_if_running(0, ExitKind::Power)?;
         }
-        self.network.quality = Quality::default();
+        self.network.quality = NetworkQuality::default();
         self.network.cuts.clear();
-        self.note_isolation();
+        self.update_isolation();
         self.clients.iter_mut().for_each(|client| client.renews = false);
         for node in 0..self.nodes.len() {
             self.restore(node)?;
         }
         let began = self.now;
-        self.later(0, Self::probe);
+        self.schedule(0, Self::probe);
         let within = if self.options.alone { RECOVERY_ALONE_US } else { RECOVERY_US };
         if !self.run_to(began + within, Self::served)? {
-            return Err(format!("a healthy cluster does not serve within {within} us: {}", self.facts()));
+            return Err(format!("a healthy cluster does not serve within {within} us: {}", self.describe_members()));
         }
         self.recovery_ms = (self.now - began) / 1_000;
         let calm = self.now;
@@ -46,48 +46,49 @@ impl World {
         if !self.run_to(calm + 12 * SECOND, quiet)? {
             self.guarantees.overdue(calm, self.now, 2 * SECOND)?;
         }
-        if !self.idle && !self.run_to(self.now + 5 * SECOND, Self::duties_are_done)? {
-            return Err(format!("the work of a leader is not done: {}", self.facts()));
+        if !self.idle && !self.run_to(self.now + 5 * SECOND, Self::leader_tasks_are_done)? {
+            return Err(format!("the work of a leader is not done: {}", self.describe_members()));
         }
         self.idle = true;
         if !self.run_to(self.now + 5 * SECOND, |w| w.has_converged())? {
-            return Err(format!("members do not come to one state: {}", self.facts()));
+            return Err(format!("members do not come to one state: {}", self.describe_members()));
         }
         self.compare_states()?;
         for call in std::mem::take(&mut self.calls).into_values() {
             self.record_unknown(&call);
         }
-        let wanted = self.wanted();
-        if let Some(member) = wanted.first().and_then(|i| self.nodes[*i].member.as_ref()) {
+        let healthy_members = self.healthy_members();
+        if let Some(member) = healthy_members.first().and_then(|i| self.nodes[*i].member.as_ref()) {
             self.primitives.finish(member.machine())?;
         }
         for (key, history) in &self.histories {
-            linear::check(history).map_err(|why| format!("key {}: {why}", key.escape_ascii()))?;
+            linear::check(history).map_err(|reason| format!("key {}: {reason}", key.escape_ascii()))?;
         }
         self.consul.oracle.finish()
     }
 
     /// The members that must serve: all healthy members of the cluster.
-    fn wanted(&self) -> BTreeSet<usize> {
+    fn healthy_members(&self) -> BTreeSet<usize> {
         let table: Vec<MemberId> = self.roles().into_iter().map(|(id, _)| id).collect();
-        let belongs = |n: &Node| n.fate == Fate::Sound && table.contains(&n.id);
+        let belongs = |n: &Node| n.condition == NodeCondition::Healthy && table.contains(&n.id);
         (0..self.nodes.len()).filter(|&i| belongs(&self.nodes[i])).collect()
     }
 
     fn served(&self) -> bool {
-        let wanted = self.wanted();
-        !wanted.is_empty() && wanted.iter().all(|i| self.probes.get(i).is_some_and(|p| p.wrote && p.did_read))
+        let healthy_members = self.healthy_members();
+        !healthy_members.is_empty()
+            && healthy_members.iter().all(|i| self.probes.get(i).is_some_and(|p| p.wrote && p.did_read))
     }
 
     fn has_converged(&self) -> bool {
         let at = |i: usize| self.nodes[i].member.as_ref().map(|m| m.machine().position().index);
-        let all: BTreeSet<_> = self.wanted().into_iter().map(at).collect();
+        let all: BTreeSet<_> = self.healthy_members().into_iter().map(at).collect();
         all.len() == 1
     }
 
     fn compare_states(&self) -> Result<(), String> {
         let mut first: Option<String> = None;
-        for node in self.wanted() {
+        for node in self.healthy_members() {
             let Some(member) = &self.nodes[node].member else { return Err(format!("n{node} does not run")) };
             let text = state::dump(member.machine());
             let first = first.get_or_insert_with(|| text.clone());
@@ -98,24 +99,24 @@ impl World {
         Ok(())
     }
 
-    fn facts(&self) -> String {
-        let facts = self.nodes.iter().enumerate().map(|(i, n)| match n.member.as_ref().map(Member::status) {
-            None => format!("{} {:?} does not run", n.name, n.fate),
+    fn describe_members(&self) -> String {
+        let lines = self.nodes.iter().enumerate().map(|(i, n)| match n.member.as_ref().map(Member::status) {
+            None => format!("{} {:?} does not run", n.name, n.condition),
             Some(s) => {
                 let (leader, probe) = (s.leader.map(|id| id.0), self.probes.get(&i));
                 let (wrote, read) = (probe.is_some_and(|p| p.wrote), probe.is_some_and(|p| p.did_read));
                 format!(
                     "{} {} {:?} {:?} term {} under {leader:?}, applied {} committed {} last {}, voters {:?} learners {:?} wrote {wrote} read {read}",
-                    n.name, n.id, n.fate, s.role, s.term, s.applied, s.committed, s.last_index, s.voters, s.learners
+                    n.name, n.id, n.condition, s.role, s.term, s.applied, s.committed, s.last_index, s.voters, s.learners
                 )
             }
         });
-        facts.collect::<Vec<_>>().join("; ")
+        lines.collect::<Vec<_>>().join("; ")
     }
 
     /// Sends a write and a read to every healthy member, until they succeed.
     fn probe(&mut self) -> Result<(), String> {
-        for node in self.wanted() {
+        for node in self.healthy_members() {
             let probe = self.probes.entry(node).or_default();
             let (write, read) = (!probe.wrote && probe.write.is_none(), !probe.did_read && probe.read.is_none());
             if write {
@@ -126,11 +127,11 @@ impl World {
             if read {
                 let number = self.new_call();
                 self.probes.entry(node).or_default().read = Some(number);
-                self.begin(number, None, node, Kind::Read, Txn::default())?;
+                self.start_call(number, None, node, CallKind::Read, Txn::default())?;
             }
         }
         if !self.served() {
-            self.later(200_000, Self::probe);
+            self.schedule(200_000, Self::probe);
         }
         Ok(())
     }
@@ -146,17 +147,17 @@ impl World {
         }
         self.counts.merge(&self.tree.oracle.counts);
         self.counts.merge(&self.consul.oracle.counts);
-        self.counts.measure("recovery in ms", self.recovery_ms);
+        self.counts.record_max("recovery in ms", self.recovery_ms);
         let sums = [
             ("events", self.step),
             ("simulated seconds", self.now / SECOND),
             ("terms", self.guarantees.terms()),
             ("expired sessions", self.guarantees.expired),
             ("compared states", self.guarantees.compared),
-            ("checked answers of primitives", self.primitives.checked),
-            ("replayed answers", self.requests.replayed),
+            ("checked replies of primitives", self.primitives.checked),
+            ("replayed replies", self.requests.replayed),
         ];
-        sums.into_iter().for_each(|(what, n)| self.counts.add(what, n));
+        sums.into_iter().for_each(|(name, n)| self.counts.add(name, n));
         Report { hash: self.trace.hash(), counts: self.counts }
     }
 }

@@ -3,20 +3,20 @@
 //! All members may have faults at once. Only permanently lost directories are limited to a minority
 //! of the voters (`directories.rs`), because safety is promised only then.
 
-use super::network::Quality;
-use super::process::Fate;
-use super::{Bug, End, Happened, Options, SECOND, Shape, Who, World};
-use crate::disk::Faults;
+use super::network::NetworkQuality;
+use super::process::NodeCondition;
+use super::{Bug, EventKind, ExitKind, Options, RunParams, SECOND, Subject, World};
+use crate::disk::FaultRates;
 use tenure_replica::{Effects, OpenError, Sabotage};
 
 /// A fault: how often it happens in a cluster and to a member that is alone, and what it does to
 /// the world and this member.
-type Fault = (u64, u64, fn(&mut World, usize) -> Result<(), String>);
+type FaultSpec = (u64, u64, fn(&mut World, usize) -> Result<(), String>);
 
-/// The order determines the bits of `Shape::kinds`.
-const FAULTS: [Fault; 19] = [
-    (4, 4, |w, node| w.end_if_running(node, End::Killed)),
-    (3, 3, |w, node| w.end_if_running(node, End::Power)),
+/// The order determines the bits of `RunParams::kinds`.
+const FAULTS: [FaultSpec; 19] = [
+    (4, 4, |w, node| w.end_if_running(node, ExitKind::Killed)),
+    (3, 3, |w, node| w.end_if_running(node, ExitKind::Power)),
     (4, 4, World::die_soon),
     (4, 4, World::freeze),
     (4, 0, World::isolate),
@@ -28,15 +28,15 @@ const FAULTS: [Fault; 19] = [
     (2, 4, World::fill_disk),
     (2, 4, World::break_disk),
     (5, 0, |w, _| w.change_members()),
-    (3, 0, World::hand_over),
+    (3, 0, World::transfer_leadership),
     (1, 0, World::end_all),
-    (4, 0, |w, _| w.leader().map_or(Ok(()), |leader| w.end_if_running(leader, End::Killed))),
+    (4, 0, |w, _| w.leader().map_or(Ok(()), |leader| w.end_if_running(leader, ExitKind::Killed))),
     (3, 3, World::stop),
     (4, 1, World::set_wall_clock),
     (4, 0, |w, _| w.leader().map_or(Ok(()), |leader| w.suspend(leader))),
 ];
 
-impl Shape {
+impl RunParams {
     fn has_fault(&self, kind: usize) -> bool {
         self.kinds & 1 << kind != 0
     }
@@ -48,7 +48,7 @@ impl Shape {
 
 impl World {
     pub(super) fn inject_fault(&mut self) -> Result<(), String> {
-        if self.rests(Self::inject_fault) || self.healing {
+        if self.defer_if_idle(Self::inject_fault) || self.healing {
             return Ok(());
         }
         match self.options.die_at {
@@ -56,11 +56,11 @@ impl World {
             Some(_) => return self.grow(),
             None => {}
         }
-        let again = self.random.between(50_000, self.shape.fault_interval_us);
-        self.later(again, Self::inject_fault);
+        let again = self.random.between(50_000, self.params.fault_interval_us);
+        self.schedule(again, Self::inject_fault);
         let weights = FAULTS.map(|(in_cluster, alone, _)| if self.options.alone { alone } else { in_cluster });
         let kind = self.random.weighted(&weights);
-        if !self.shape.has_fault(kind) {
+        if !self.params.has_fault(kind) {
             return Ok(());
         }
         let node = self.random.index(self.nodes.len());
@@ -69,7 +69,7 @@ impl World {
 
     // Processes.
 
-    pub(super) fn end_if_running(&mut self, node: usize, how: End) -> Result<(), String> {
+    pub(super) fn end_if_running(&mut self, node: usize, how: ExitKind) -> Result<(), String> {
         if self.nodes[node].runs() { self.end(node, how) } else { Ok(()) }
     }
 
@@ -78,13 +78,13 @@ impl World {
     }
 
     fn end_all(&mut self, _: usize) -> Result<(), String> {
-        let how = if self.random.coin() { End::Power } else { End::Killed };
+        let how = if self.random.coin() { ExitKind::Power } else { ExitKind::Killed };
         (0..self.nodes.len()).try_for_each(|node| self.end_if_running(node, how))
     }
 
     /// Freezes a process for less or more than an election timeout.
     fn freeze(&mut self, node: usize) -> Result<(), String> {
-        let election = self.shape.election_ms() * 1_000;
+        let election = self.params.election_ms() * 1_000;
         let length = match self.random.coin() {
             true => self.random.below(election),
             false => self.random.between(election, 8 * election),
@@ -100,23 +100,23 @@ impl World {
         self.nodes[node].paused = true;
         let boot = self.nodes[node].boot;
         self.counts.add("pauses", 1);
-        self.note(Who::Member(node), Happened::Freezes);
-        self.later(length_us, move |w| w.resume(node, boot));
+        self.record_event(Subject::Member(node), EventKind::Freezes);
+        self.schedule(length_us, move |w| w.resume(node, boot));
     }
 
     /// The machine wakes up before its network does. So a member that led still believes that it
     /// leads, and receives nothing from others.
     fn suspend(&mut self, node: usize) -> Result<(), String> {
-        let election = self.shape.election_ms() * 1_000;
+        let election = self.params.election_ms() * 1_000;
         let length = self.random.between(2 * election, 6 * election);
         self.pause(node, length);
         let others = (0..self.nodes.len()).filter(|&other| other != node);
         let cuts: Vec<_> = others.flat_map(|other| [(node, other), (other, node)]).collect();
         self.counts.add("partitions", 1);
         self.network.cuts.extend(cuts.iter().copied());
-        self.note_isolation();
+        self.update_isolation();
         let longer = self.random.below(election);
-        self.later(length + longer, move |w| w.connect_again(&cuts));
+        self.schedule(length + longer, move |w| w.connect_again(&cuts));
         Ok(())
     }
 
@@ -124,12 +124,12 @@ impl World {
         if self.nodes[node].boot != boot || !self.nodes[node].paused {
             return Ok(());
         }
-        self.note(Who::Member(node), Happened::GoesOn);
+        self.record_event(Subject::Member(node), EventKind::Resumes);
         // Its callers' deadlines only count time in which it runs.
-        let (now, patience) = (self.now, 10 * self.shape.election_ms());
+        let (now, grace_ms) = (self.now, 10 * self.params.election_ms());
         let n = &mut self.nodes[node];
         n.paused = false;
-        n.tickets.values_mut().for_each(|c| (c.due_ms, c.since_us) = (c.due_ms.map(|due| due + patience), now));
+        n.tickets.values_mut().for_each(|c| (c.due_ms, c.since_us) = (c.due_ms.map(|due| due + grace_ms), now));
         let backlog = std::mem::take(&mut n.backlog);
         backlog.into_iter().for_each(|(from, bytes)| n.arrive(from, bytes));
         n.poll_at = None;
@@ -145,22 +145,22 @@ impl World {
         self.counts.add("stops", 1);
         let (mut out, mut sent) = (Effects::default(), Vec::new());
         let result = member.stop(at, &mut out, &mut |to, lane, bytes| sent.push((to, lane, bytes)));
-        self.trace.say(|| format!("{} us: n{node} is asked to stop", self.now));
-        self.carry_out(node, out, sent, result)?;
-        self.end_if_running(node, End::Killed)
+        self.trace.log(|| format!("{} us: n{node} is asked to stop", self.now));
+        self.handle_effects(node, out, sent, result)?;
+        self.end_if_running(node, ExitKind::Killed)
     }
 
     /// Asks the leader, or sometimes another member, to transfer the lead.
-    fn hand_over(&mut self, _: usize) -> Result<(), String> {
+    fn transfer_leadership(&mut self, _: usize) -> Result<(), String> {
         let node = match self.leader() {
             Some(leader) if self.random.chance(4, 5) => leader,
             _ => self.random.index(self.nodes.len()),
         };
         let to = self.random.coin().then(|| self.nodes[self.random.index(self.nodes.len())].id);
         if let Some(member) = self.nodes[node].member.as_mut() {
-            let asked = member.hand_over(to);
-            self.counts.add("transfers of the lead", asked.is_ok().into());
-            self.trace.say(|| format!("{} us: n{node} hands over to {to:?}: {asked:?}", self.now));
+            let result = member.transfer_leadership(to);
+            self.counts.add("transfers of the lead", result.is_ok().into());
+            self.trace.log(|| format!("{} us: n{node} transfers leadership to {to:?}: {result:?}", self.now));
             self.wake(node, 10);
         }
         Ok(())
@@ -173,28 +173,28 @@ impl World {
     }
 
     /// Faults of a directory while no process uses it, and the next start.
-    pub(super) fn after_the_end(&mut self, node: usize, last_index: Option<u64>) -> Result<(), String> {
+    pub(super) fn after_process_exit(&mut self, node: usize, last_index: Option<u64>) -> Result<(), String> {
         let n = &self.nodes[node];
-        if n.fate == Fate::Sound && !n.flipped && !self.healing && self.options.die_at.is_none() {
+        if n.condition == NodeCondition::Healthy && !n.flipped && !self.healing && self.options.die_at.is_none() {
             self.keep_copy(node, last_index);
             match self.options.bug {
                 Some(Bug::CutLogs) => self.cut_log(node),
                 Some(Bug::OldDirectories) => self.restore_old_directory(node),
                 _ => {}
             }
-            if self.shape.has_fault(20) && self.random.chance(if self.options.alone { 2 } else { 1 }, 4) {
+            if self.params.has_fault(20) && self.random.chance(if self.options.alone { 2 } else { 1 }, 4) {
                 self.flip(node)?;
             }
             let often = self.options.bug == Some(Bug::Inside(Sabotage::ForgetStorage));
-            if often || self.shape.has_fault(21) && self.random.chance(1, 3) {
+            if often || self.params.has_fault(21) && self.random.chance(1, 3) {
                 self.replace_directory(node)?;
             }
         }
-        let again = match self.nodes[node].fate {
-            Fate::Sound => !self.stay_down.contains(&node),
-            Fate::Removed => !self.healing && self.random.chance(1, 3),
-            Fate::Impostor => self.random.coin(),
-            Fate::Damaged => false,
+        let again = match self.nodes[node].condition {
+            NodeCondition::Healthy => !self.stay_down.contains(&node),
+            NodeCondition::Removed => !self.healing && self.random.chance(1, 3),
+            NodeCondition::Impostor => self.random.coin(),
+            NodeCondition::Damaged => false,
         };
         if again {
             let longest = match self.options {
@@ -204,20 +204,21 @@ impl World {
                 _ => 4 * SECOND,
             };
             let delay = self.random.between(20_000, longest);
-            self.later(delay, move |w| w.start(node));
+            self.schedule(delay, move |w| w.start(node));
         }
         Ok(())
     }
 
-    pub(super) fn not_opened(&mut self, node: usize, why: &OpenError) -> Result<(), String> {
-        self.trace.say(|| format!("{} us: n{node} is not opened: {why}", self.now));
+    pub(super) fn handle_open_error(&mut self, node: usize, reason: &OpenError) -> Result<(), String> {
+        self.trace.log(|| format!("{} us: n{node} is not opened: {reason}", self.now));
         let n = &mut self.nodes[node];
-        let is_damage = matches!(why, OpenError::Damaged { .. } | OpenError::OtherFormat { .. });
-        let is_expected = is_damage && n.flipped && matches!(n.fate, Fate::Removed | Fate::Sound);
+        let is_damage = matches!(reason, OpenError::Damaged { .. } | OpenError::OtherFormat { .. });
+        let is_expected =
+            is_damage && n.flipped && matches!(n.condition, NodeCondition::Removed | NodeCondition::Healthy);
         if !is_expected {
-            return Err(format!("n{node} ({:?}): a directory that only crashed is refused: {why}", n.fate));
+            return Err(format!("n{node} ({:?}): a directory that only crashed is refused: {reason}", n.condition));
         }
-        if std::mem::replace(&mut n.fate, Fate::Damaged) == Fate::Sound {
+        if std::mem::replace(&mut n.condition, NodeCondition::Damaged) == NodeCondition::Healthy {
             self.replace_later(node);
         }
         Ok(())
@@ -227,36 +228,36 @@ impl World {
 
     fn die_soon(&mut self, node: usize) -> Result<(), String> {
         let calls = self.random.below(60);
-        self.trace.say(|| format!("{} us: n{node} dies after {calls} calls", self.now));
+        self.trace.log(|| format!("{} us: n{node} dies after {calls} calls", self.now));
         self.nodes[node].disk.die_after(Some(calls));
         Ok(())
     }
 
     fn fill_disk(&mut self, node: usize) -> Result<(), String> {
-        let room = self.random.below(300_000);
-        self.nodes[node].disk.set_room(Some(room));
-        self.soon(5 * SECOND, move |w| w.make_room(node));
+        let free_bytes = self.random.below(300_000);
+        self.nodes[node].disk.set_free_space(Some(free_bytes));
+        self.schedule_within(5 * SECOND, move |w| w.free_disk(node));
         Ok(())
     }
 
-    pub(super) fn make_room(&mut self, node: usize) -> Result<(), String> {
-        self.nodes[node].disk.set_room(None);
+    pub(super) fn free_disk(&mut self, node: usize) -> Result<(), String> {
+        self.nodes[node].disk.set_free_space(None);
         if !self.healing {
-            self.note(Who::Member(node), Happened::DiskHasRoom);
+            self.record_event(Subject::Member(node), EventKind::DiskFreed);
         }
         Ok(())
     }
 
     fn break_disk(&mut self, node: usize) -> Result<(), String> {
-        let faults = Faults {
+        let faults = FaultRates {
             write: self.random.below(60),
             sync: self.random.below(60),
             names: self.random.below(300),
             read: self.random.below(20),
         };
         self.nodes[node].disk.set_faults(faults);
-        self.soon(4 * SECOND, move |w| {
-            w.nodes[node].disk.set_faults(Faults::default());
+        self.schedule_within(4 * SECOND, move |w| {
+            w.nodes[node].disk.set_faults(FaultRates::default());
             Ok(())
         });
         Ok(())
@@ -274,10 +275,10 @@ impl World {
     }
 
     fn change_quality(&mut self, _: usize) -> Result<(), String> {
-        let new = Quality::draw(&mut self.random);
+        let new = NetworkQuality::draw(&mut self.random);
         let before = std::mem::replace(&mut self.network.quality, new);
         let length = self.random.between(200_000, 4 * SECOND);
-        self.later(length, move |w| {
+        self.schedule(length, move |w| {
             if !w.healing {
                 w.network.quality = before;
             }
@@ -286,20 +287,20 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn mend_network(&mut self) {
+    pub(super) fn heal_network(&mut self) {
         if !self.healing {
             self.network.cuts.clear();
-            self.network.quality = Quality::default();
-            self.note_isolation();
-            self.note(Who::Network, Happened::Sound);
+            self.network.quality = NetworkQuality::default();
+            self.update_isolation();
+            self.record_event(Subject::Network, EventKind::NetworkRestored);
         }
     }
 
     fn cut(&mut self, cuts: Vec<(usize, usize)>) -> Result<(), String> {
         self.counts.add("partitions", 1);
-        self.trace.say(|| format!("{} us: cut {cuts:?}", self.now));
+        self.trace.log(|| format!("{} us: cut {cuts:?}", self.now));
         self.network.cuts.extend(cuts.iter().copied());
-        self.note_isolation();
+        self.update_isolation();
         // Some ends notice at once that the other is gone, some late, some not at all.
         if self.random.chance(1, 3) {
             let quick: Vec<bool> = self.nodes.iter().map(|_| self.random.coin()).collect();
@@ -307,13 +308,13 @@ impl World {
             cuts.iter().for_each(|&pair| self.close(pair, notice));
         }
         let longest = *self.random.pick(&[SECOND / 2, 3 * SECOND, 8 * SECOND]);
-        self.soon(longest, move |w| w.connect_again(&cuts));
+        self.schedule_within(longest, move |w| w.connect_again(&cuts));
         Ok(())
     }
 
     fn connect_again(&mut self, cuts: &[(usize, usize)]) -> Result<(), String> {
         self.network.cuts.retain(|cut| !cuts.contains(cut));
-        self.note_isolation();
+        self.update_isolation();
         Ok(())
     }
 
@@ -342,11 +343,11 @@ impl World {
     /// Repairs everything, except what is permanently lost.
     pub(super) fn restore(&mut self, node: usize) -> Result<(), String> {
         let n = &self.nodes[node];
-        n.disk.set_faults(Faults::default());
-        n.disk.set_room(None);
+        n.disk.set_faults(FaultRates::default());
+        n.disk.set_free_space(None);
         n.disk.die_after(None);
         if n.disk.is_dead() && n.runs() {
-            self.end(node, End::Power)?;
+            self.end(node, ExitKind::Power)?;
         }
         let n = &self.nodes[node];
         let boot = n.boot;
@@ -354,11 +355,11 @@ impl World {
             n.disk.power_lost();
         }
         self.resume(node, boot)?;
-        if self.nodes[node].fate == Fate::Impostor {
+        if self.nodes[node].condition == NodeCondition::Impostor {
             self.restore_own_directory(node)?;
         }
-        if matches!(self.nodes[node].fate, Fate::Sound | Fate::Removed) {
-            self.later(10_000, move |w| w.start(node));
+        if matches!(self.nodes[node].condition, NodeCondition::Healthy | NodeCondition::Removed) {
+            self.schedule(10_000, move |w| w.start(node));
         }
         Ok(())
     }

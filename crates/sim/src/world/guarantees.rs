@@ -16,7 +16,7 @@ use tenure_machine::*;
 
 /// The time to live that a client can rely on: clocks differ by 1 %, and two readings are rounded
 /// down to milliseconds.
-fn owed_us(ttl_ms: u64) -> u64 {
+fn guaranteed_us(ttl_ms: u64) -> u64 {
     (ttl_ms * 990).saturating_sub(3_000)
 }
 
@@ -24,20 +24,20 @@ fn owed_us(ttl_ms: u64) -> u64 {
 struct Lease {
     token: SessionToken,
     ttl_ms: u64,
-    face: SessionFace,
+    face: SessionApi,
     /// The world time until which its client can rely on it.
-    owed_us: u64,
+    guaranteed_us: u64,
     /// The world time before which it must not end. It is later if the member is alone, because
     /// more is known about its clock.
     due_us: u64,
-    end_asked: bool,
-    ended: Option<Ended>,
+    end_requested: bool,
+    ended: Option<SessionEnd>,
     /// When a client last tried to keep it alive.
     touched_us: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Ended {
+struct SessionEnd {
     step: u64,
     at_us: u64,
 }
@@ -60,8 +60,8 @@ impl Guarantees {
         match self.leaders.insert(term, (member, boot)) {
             None => Ok(true),
             Some(known) if known == (member, boot) => Ok(false),
-            Some((other, life)) => Err(format!(
-                "term {term} is led by member {member} in life {boot}, and was led by member {other} in life {life}"
+            Some((other, other_boot)) => Err(format!(
+                "term {term} is led by member {member} in life {boot}, and was led by member {other} in life {other_boot}"
             )),
         }
     }
@@ -71,17 +71,19 @@ impl Guarantees {
     }
 
     /// Compares a state with that of other members at the same entry.
-    pub(super) fn position(&mut self, who: &str, machine: &Machine, whole_every: u64) -> Result<(), String> {
+    pub(super) fn position(&mut self, member_name: &str, machine: &Machine, whole_every: u64) -> Result<(), String> {
         let at = machine.position();
         if at.index.0 == 0 {
             return Ok(());
         }
-        let facts = [at.term.0, machine.revision().0, machine.stamp().0, machine.checksum()];
-        let state = (facts, at.index.0.is_multiple_of(whole_every).then(|| state::dump(machine)));
+        let summary = [at.term.0, machine.revision().0, machine.stamp().0, machine.checksum()];
+        let state = (summary, at.index.0.is_multiple_of(whole_every).then(|| state::dump(machine)));
         match self.states.get(&at.index.0) {
             None => drop(self.states.insert(at.index.0, state)),
             Some(known) if *known == state => self.compared += 1,
-            Some(known) => return Err(format!("entry {} gave {who}\n{state:?}\nand another\n{known:?}", at.index)),
+            Some(known) => {
+                return Err(format!("entry {} gave {member_name}\n{state:?}\nand another\n{known:?}", at.index));
+            }
         }
         Ok(())
     }
@@ -111,7 +113,9 @@ impl Guarantees {
 
     /// The only member leads again, so every session has its full time.
     pub(super) fn leads_again(&mut self, now_us: u64) {
-        self.leases.values_mut().for_each(|lease| lease.due_us = lease.due_us.max(now_us + owed_us(lease.ttl_ms)));
+        self.leases
+            .values_mut()
+            .for_each(|lease| lease.due_us = lease.due_us.max(now_us + guaranteed_us(lease.ttl_ms)));
     }
 
     pub(super) fn created(&mut self, create: &SessionCreate, token: SessionToken, sent_us: u64) {
@@ -119,10 +123,10 @@ impl Guarantees {
         self.leases.entry(create.id).or_insert(Lease {
             token,
             ttl_ms,
-            face: create.face,
-            owed_us: sent_us + owed_us(ttl_ms),
-            due_us: sent_us + owed_us(ttl_ms),
-            end_asked: false,
+            face: create.api,
+            guaranteed_us: sent_us + guaranteed_us(ttl_ms),
+            due_us: sent_us + guaranteed_us(ttl_ms),
+            end_requested: false,
             ended: None,
             touched_us: sent_us,
         });
@@ -145,8 +149,8 @@ impl Guarantees {
         now_us: u64,
     ) -> Result<(), String> {
         let Some(lease) = self.leases.get_mut(&id).filter(|l| l.token == token) else { return Ok(()) };
-        lease.owed_us = lease.owed_us.max(sent_us + owed_us(lease.ttl_ms));
-        lease.due_us = lease.due_us.max(lease.owed_us);
+        lease.guaranteed_us = lease.guaranteed_us.max(sent_us + guaranteed_us(lease.ttl_ms));
+        lease.due_us = lease.due_us.max(lease.guaranteed_us);
         match lease.ended {
             Some(ended) if ended.step < step => Err(format!(
                 "session {id} had ended at {} us, and a renewal sent at {sent_us} us was accepted",
@@ -160,9 +164,9 @@ impl Guarantees {
         }
     }
 
-    pub(super) fn end_asked(&mut self, id: SessionId) {
+    pub(super) fn end_requested(&mut self, id: SessionId) {
         if let Some(lease) = self.leases.get_mut(&id) {
-            lease.end_asked = true;
+            lease.end_requested = true;
         }
     }
 
@@ -176,29 +180,29 @@ impl Guarantees {
 
     /// The time until which the client can rely on it.
     pub(super) fn safe_until_us(&self, id: SessionId) -> Option<u64> {
-        self.leases.get(&id).filter(|l| l.ended.is_none() && !l.end_asked).map(|l| l.owed_us)
+        self.leases.get(&id).filter(|l| l.ended.is_none() && !l.end_requested).map(|l| l.guaranteed_us)
     }
 
     /// Checks the sessions of a member. Returns the sessions whose end was not known yet.
     pub(super) fn inspect(&mut self, machine: &Machine, step: u64, now_us: u64) -> Result<Vec<SessionId>, String> {
         let mut over = Vec::new();
         for (&id, lease) in &mut self.leases {
-            let there = machine.session(id).is_some_and(|s| s.token == lease.token);
-            if there || lease.ended.is_some() {
+            let exists = machine.session(id).is_some_and(|s| s.token == lease.token);
+            if exists || lease.ended.is_some() {
                 continue;
             }
             let reached = match lease.face {
-                SessionFace::Native => machine.revision().0,
-                SessionFace::Etcd => machine.position().index.0,
+                SessionApi::Native => machine.revision().0,
+                SessionApi::Etcd => machine.position().index.0,
             };
             // A member that lags has not created it yet.
             if reached < lease.token {
                 continue;
             }
-            let ended = Ended { step, at_us: now_us };
+            let ended = SessionEnd { step, at_us: now_us };
             check_end(id, lease, ended)?;
             lease.ended = Some(ended);
-            self.expired += u64::from(!lease.end_asked);
+            self.expired += u64::from(!lease.end_requested);
             over.push(id);
         }
         Ok(over)
@@ -241,7 +245,9 @@ impl Guarantees {
     /// Checks the holders by their own clocks.
     fn check_holders(&mut self, name: &str, now_us: u64) -> Result<(), String> {
         let Some(holders) = self.holders.get_mut(name) else { return Ok(()) };
-        holders.retain(|(session, _)| self.leases.get(session).is_some_and(|l| !l.end_asked && l.owed_us > now_us));
+        holders.retain(|(session, _)| {
+            self.leases.get(session).is_some_and(|l| !l.end_requested && l.guaranteed_us > now_us)
+        });
         match holders[..] {
             [] | [_] => Ok(()),
             [one, other, ..] => Err(format!("lock {name} is held by {one:?} and by {other:?}")),
@@ -249,8 +255,8 @@ impl Guarantees {
     }
 }
 
-fn check_end(id: SessionId, lease: &Lease, ended: Ended) -> Result<(), String> {
-    if lease.end_asked || ended.at_us >= lease.due_us {
+fn check_end(id: SessionId, lease: &Lease, ended: SessionEnd) -> Result<(), String> {
+    if lease.end_requested || ended.at_us >= lease.due_us {
         return Ok(());
     }
     Err(format!(
@@ -264,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_term_has_one_leader_in_one_life() {
+    fn a_term_has_one_leader_incarnation() {
         let mut guarantees = Guarantees::default();
         assert!(guarantees.leads(3, MemberId(1), 7).unwrap());
         assert!(!guarantees.leads(3, MemberId(1), 7).unwrap());
@@ -276,7 +282,7 @@ mod tests {
     fn two_holders_by_their_own_clocks_are_noticed() {
         let create = |id| SessionCreate {
             id: SessionId(id),
-            face: SessionFace::Native,
+            api: SessionApi::Native,
             ttl_ms: 1_000,
             on_expire: OnExpire::Delete,
             name: "".into(),

@@ -1,8 +1,8 @@
 //! Adds, promotes, replaces and removes members while the cluster runs.
 
-use super::clients::{Call, Change, Kind};
-use super::process::{Fate, Node};
-use super::{End, SECOND, World};
+use super::clients::{Call, CallKind, MemberChange};
+use super::process::{Node, NodeCondition};
+use super::{ExitKind, SECOND, World};
 use crate::disk::SimDisk;
 use tenure_machine::*;
 use tenure_replica::{Join, Member, join_digest};
@@ -11,44 +11,45 @@ const MEMBERS_MAX: usize = 9;
 
 impl World {
     /// The running member that has applied the most.
-    fn best(&self) -> Option<&Member<SimDisk>> {
-        let running = self.nodes.iter().filter(|n| n.fate != Fate::Impostor).filter_map(|n| n.member.as_ref());
+    fn most_advanced(&self) -> Option<&Member<SimDisk>> {
+        let running =
+            self.nodes.iter().filter(|n| n.condition != NodeCondition::Impostor).filter_map(|n| n.member.as_ref());
         running.max_by_key(|m| m.machine().position().index)
     }
 
     /// The members of the cluster, as far as any running member knows.
     pub(super) fn roles(&self) -> Vec<(MemberId, MemberRole)> {
         let known: Vec<_> =
-            self.best().map(|m| m.machine().members().map(|r| (r.id, r.role)).collect()).unwrap_or_default();
+            self.most_advanced().map(|m| m.machine().members().map(|r| (r.id, r.role)).collect()).unwrap_or_default();
         match known.is_empty() {
-            true => self.nodes[..self.shape.members].iter().map(|n| (n.id, MemberRole::Voter)).collect(),
+            true => self.nodes[..self.params.members].iter().map(|n| (n.id, MemberRole::Voter)).collect(),
             false => known.into_iter().filter(|(_, role)| *role != MemberRole::Removed).collect(),
         }
     }
 
     pub(super) fn voters(&self) -> Vec<MemberId> {
-        self.best().map(|m| m.status().voters).unwrap_or_default()
+        self.most_advanced().map(|m| m.status().voters).unwrap_or_default()
     }
 
     pub(super) fn change_members(&mut self) -> Result<(), String> {
         let roles = self.roles();
         let with = |role| roles.iter().filter(|it| it.1 == role).map(|it| it.0).collect::<Vec<_>>();
         let (voters, learners) = (with(MemberRole::Voter), with(MemberRole::Learner));
-        let may_add = self.nodes.len() < MEMBERS_MAX && roles.len() < self.shape.members + 2;
+        let may_add = self.nodes.len() < MEMBERS_MAX && roles.len() < self.params.members + 2;
         match self.random.below(8) {
             0..=2 if may_add => self.add(MemberRole::Learner, None),
             3 if may_add => self.add(MemberRole::Voter, None),
             4 if !learners.is_empty() => {
                 let id = *self.random.pick(&learners);
-                self.ask_for(Change::Promote, Op::MemberPromote { id })
+                self.request_change(MemberChange::Promote, Op::MemberPromote { id })
             }
             5 if voters.len() > 3 || voters.len() + learners.len() > 3 => {
                 let id = self.random.pick(&roles).0;
-                let is_lost = |n: &Node| n.flipped || n.fate != Fate::Sound;
+                let is_lost = |n: &Node| n.flipped || n.condition != NodeCondition::Healthy;
                 let lost = self.nodes.iter().any(|n| is_lost(n) && voters.contains(&n.id));
                 match lost {
                     true => Ok(()),
-                    false => self.ask_for(Change::Remove, Op::MemberRemove { id }),
+                    false => self.request_change(MemberChange::Remove, Op::MemberRemove { id }),
                 }
             }
             6 if may_add && voters.len() >= 3 => {
@@ -65,7 +66,7 @@ impl World {
         if self.roles().len() < 3 && voters > 0 && self.nodes.len() < 5 {
             self.add(MemberRole::Voter, None)?;
         }
-        self.later(SECOND, Self::inject_fault);
+        self.schedule(SECOND, Self::inject_fault);
         Ok(())
     }
 
@@ -85,49 +86,49 @@ impl World {
         let join = join_digest(&secret);
         let op =
             Op::MemberAdd { id, name: name.as_str().into(), peer: format!("{name}:1").into(), role, replaces, join };
-        self.ask_for(Change::Add { id, name, secret }, op)
+        self.request_change(MemberChange::Add { id, name, secret }, op)
     }
 
-    fn ask_for(&mut self, change: Change, op: Op) -> Result<(), String> {
+    fn request_change(&mut self, change: MemberChange, op: Op) -> Result<(), String> {
         let number = self.new_call();
         let mut txn = Txn::of(op);
         txn.request = Some(RequestId::Uuid(self.random.bytes()));
         let node = self.random.index(self.nodes.len());
-        self.begin(number, None, node, Kind::Admin(change), txn)
+        self.start_call(number, None, node, CallKind::Admin(change), txn)
     }
 
     /// The operator has received a reply.
-    pub(super) fn changed_members(&mut self, call: &Call, change: Change, reply: &Reply) -> Result<(), String> {
+    pub(super) fn changed_members(&mut self, call: &Call, change: MemberChange, reply: &Reply) -> Result<(), String> {
         let record = match &reply.result {
             Ok(result) => match result.results.first() {
                 Some(OpReply::Member(record)) => record.clone(),
-                other => return Err(format!("call {} is answered {other:?}", call.number)),
+                other => return Err(format!("call {} got the reply {other:?}", call.number)),
             },
             Err(_) => return Ok(()),
         };
         match change {
-            Change::Add { id, name, secret } => {
+            MemberChange::Add { id, name, secret } => {
                 self.counts.add("added members", 1);
                 let mut node = Node::new(id, &name, &mut self.random);
-                let cluster = self.best().map_or(0, |m| m.machine().cluster());
+                let cluster = self.most_advanced().map_or(0, |m| m.machine().cluster());
                 node.join = Some(self.join(cluster, secret));
                 self.nodes.push(node);
-                self.note_isolation();
+                self.update_isolation();
                 let node = self.nodes.len() - 1;
                 let delay = self.random.between(10_000, 2 * SECOND);
-                self.later(delay, move |w| w.start(node));
+                self.schedule(delay, move |w| w.start(node));
                 if record.role == MemberRole::Learner {
-                    self.soon(6 * SECOND, move |w| match w.shape.changes_members() && !w.healing {
-                        true => w.ask_for(Change::Promote, Op::MemberPromote { id }),
+                    self.schedule_within(6 * SECOND, move |w| match w.params.changes_members() && !w.healing {
+                        true => w.request_change(MemberChange::Promote, Op::MemberPromote { id }),
                         false => Ok(()),
                     });
                 }
             }
-            Change::Promote => self.counts.add("promoted members", 1),
-            Change::Remove => {
+            MemberChange::Promote => self.counts.add("promoted members", 1),
+            MemberChange::Remove => {
                 self.counts.add("removed members", 1);
                 if let Some(node) = self.nodes.iter().position(|n| n.id == record.id) {
-                    self.soon(6 * SECOND, move |w| w.retire(node));
+                    self.schedule_within(6 * SECOND, move |w| w.retire(node));
                 }
             }
         }
@@ -135,7 +136,7 @@ impl World {
     }
 
     fn join(&self, cluster: u64, secret: [u8; 16]) -> Join {
-        let peers = self.nodes.iter().filter(|n| n.fate == Fate::Sound);
+        let peers = self.nodes.iter().filter(|n| n.condition == NodeCondition::Healthy);
         Join { cluster, secret, peers: peers.map(|n| (n.id, n.name.clone(), n.peer.clone())).collect() }
     }
 
@@ -145,9 +146,9 @@ impl World {
             return Ok(());
         }
         if self.voters().contains(&self.nodes[node].id) {
-            self.later(SECOND, move |w| w.retire(node));
+            self.schedule(SECOND, move |w| w.retire(node));
             return Ok(());
         }
-        self.end_if_running(node, End::Killed)
+        self.end_if_running(node, ExitKind::Killed)
     }
 }

@@ -17,25 +17,24 @@
 //! - `process.rs`: a member's process starts, polls, runs jobs and ends.
 //! - `network.rs`: connections between members, and what happens to messages on them.
 //! - `clients.rs`, `native.rs`: the requests of clients.
-//! - `calls.rs`, `answers.rs`: the path of a call to a member and back, and the checks of its
+//! - `calls.rs`, `replies.rs`: the path of a call to a member and back, and the checks of its
 //!   reply.
 //! - `tree.rs`: ZooKeeper's clients and their door.
 //! - `consul.rs`: Consul's clients.
-//! - `duties.rs`: what a leader does by itself: schedules and health checks.
+//! - `leader_tasks.rs`: what a leader does by itself: schedules and health checks.
 //! - `faults.rs`, `directories.rs`, `members.rs`: faults of processes and networks, faults of data
 //!   directories, and changes of the members.
 //! - `checks.rs`, `guarantees.rs`: the checks of each member after each step. Other checks are in
 //!   `crate::oracle`.
 //! - `ending.rs`: repairs everything, and checks that every promise was kept.
 //! - `bugs.rs`: deliberate bugs, to prove that the checks find them.
-//! - `cluster.rs`, `moments.rs`: a cluster under the control of a caller, with a readable list of
+//! - `cluster.rs`, `timeline.rs`: a cluster under the control of a caller, with a readable list of
 //!   events.
 //!
 //! # Limits
 //!
 //! A poll takes no simulated time, but a crash may end it at any call to the disk.
 
-mod answers;
 mod bugs;
 mod calls;
 mod checks;
@@ -43,43 +42,44 @@ mod clients;
 mod cluster;
 mod consul;
 mod directories;
-mod duties;
 mod ending;
 mod faults;
 mod guarantees;
+mod leader_tasks;
 mod members;
-mod moments;
 mod native;
 mod network;
 mod process;
+mod replies;
+mod timeline;
 mod tree;
 
-pub use bugs::{Bug, Door};
-pub use cluster::{Cluster, Fault, Played, play};
-pub use moments::{CallOutcome, Calls, Happened, Moment, Who};
+pub use bugs::{ApiRequest, Bug};
+pub use cluster::{Cluster, Fault, RunReport, play};
+pub use timeline::{CallOutcome, CallStats, EventKind, Subject, TimelineEvent};
 
 use self::consul::ConsulClients;
 use crate::oracle::ledger::Ledger;
 use crate::oracle::linear::Operation;
-use crate::oracle::primitives::Primitives;
-use crate::oracle::requests::Requests;
+use crate::oracle::primitives::PrimitiveOracle;
+use crate::oracle::requests::RequestOracle;
 use crate::random::Random;
 use crate::trace::{Counts, Trace};
 use clients::{Call, Client};
 use guarantees::Guarantees;
-use moments::Moments;
 use native::Workload;
-use network::{Network, Quality};
+use network::{Network, NetworkQuality};
 use process::Node;
 use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::*;
+use timeline::Timeline;
 use tree::TreeClients;
 
 const SECOND: u64 = 1_000_000;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
-    pub shown: bool,
+    pub verbose: bool,
     /// There is one member, and no other ever joins. Its state is the only copy, so the checks are
     /// stricter (`checks.rs`).
     pub alone: bool,
@@ -87,20 +87,20 @@ pub struct Options {
     /// Unless it is alone, a cluster of one grows to three meanwhile.
     pub die_at: Option<u64>,
     /// The caller decides on members and faults (`cluster.rs`).
-    pub cast: Option<Cast>,
+    pub size: Option<ClusterSize>,
     /// Clients of the tree run beside the others.
     pub tree: bool,
     /// Clients of Consul's API run beside the others.
     pub consul: bool,
     pub bug: Option<Bug>,
     /// A bug that changes requests before they are submitted.
-    pub spoil_request: Option<fn(&mut Door<'_>)>,
+    pub tamper_request: Option<fn(&mut ApiRequest<'_>)>,
     /// A bug that changes the reply to a transaction.
-    pub spoil_answer: Option<fn(&Txn, &mut Reply)>,
+    pub tamper_reply: Option<fn(&Txn, &mut Reply)>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Cast {
+pub struct ClusterSize {
     pub members: usize,
     pub clients: usize,
 }
@@ -115,7 +115,7 @@ pub struct Report {
 
 /// The parameters of a run.
 #[derive(Clone, Copy, Debug, Default)]
-struct Shape {
+struct RunParams {
     members: usize,
     tick_ms: u64,
     election_ticks: usize,
@@ -131,11 +131,11 @@ struct Shape {
     rest_us: u64,
 }
 
-impl Shape {
+impl RunParams {
     /// The server's defaults.
-    fn of(cast: Cast) -> Self {
+    fn of(size: ClusterSize) -> Self {
         Self {
-            members: cast.members,
+            members: size.members,
             tick_ms: 100,
             election_ticks: 10,
             snapshot_log_bytes: 1 << 20,
@@ -179,7 +179,7 @@ type Event = Box<dyn FnOnce(&mut World) -> Result<(), String>>;
 
 /// How a process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
+enum ExitKind {
     Killed,
     Power,
 }
@@ -190,7 +190,7 @@ struct World {
     trace: Trace,
     counts: Counts,
     options: Options,
-    shape: Shape,
+    params: RunParams,
     now: u64,
     step: u64,
     /// By time and order of scheduling.
@@ -205,8 +205,8 @@ struct World {
     consul: ConsulClients,
     ledger: Ledger,
     guarantees: Guarantees,
-    primitives: Primitives,
-    requests: Requests,
+    primitives: PrimitiveOracle,
+    requests: RequestOracle,
     histories: BTreeMap<Vec<u8>, Vec<Operation>>,
     /// The faults are over.
     healing: bool,
@@ -218,7 +218,7 @@ struct World {
     rest_until: u64,
     repeated: BTreeMap<RequestId, RepeatedRequest>,
     probes: BTreeMap<usize, Probe>,
-    moments: Moments,
+    timeline: Timeline,
     /// Members that stay down until everything is repaired.
     stay_down: BTreeSet<usize>,
 }
@@ -228,7 +228,7 @@ struct World {
 struct KnownVoters {
     index: u64,
     voters: Vec<MemberId>,
-    to_be: Vec<MemberId>,
+    future_voters: Vec<MemberId>,
 }
 
 /// A request that is sent several times under one id.
@@ -236,7 +236,7 @@ struct RepeatedRequest {
     txn: Txn,
     since_us: u64,
     /// When it was answered, and with which revision.
-    answered: Option<(u64, Revision)>,
+    completed: Option<(u64, Revision)>,
 }
 
 /// The requests that a healthy member must still answer.
@@ -251,32 +251,32 @@ struct Probe {
 /// Runs one seed.
 pub fn run(seed: u64, options: Options) -> Result<Report, String> {
     let mut world = World::new(seed, options);
-    world.play().map_err(|why| world.located(&why))?;
+    world.play().map_err(|reason| world.with_location(&reason))?;
     Ok(world.finish())
 }
 
 impl World {
     fn new(seed: u64, options: Options) -> Self {
         let mut random = Random::new(seed ^ 0xc105_7e12);
-        let shape = options.cast.map_or_else(|| Shape::draw(seed, &mut random, options), Shape::of);
-        let is_calm = options.die_at.is_some() || options.cast.is_some();
-        let quality = if is_calm { Quality::default() } else { Quality::draw(&mut random) };
+        let params = options.size.map_or_else(|| RunParams::draw(seed, &mut random, options), RunParams::of);
+        let is_calm = options.die_at.is_some() || options.size.is_some();
+        let quality = if is_calm { NetworkQuality::default() } else { NetworkQuality::draw(&mut random) };
         let nodes: Vec<Node> =
-            (0..shape.members).map(|n| Node::new(MemberId(101 + n as u64), &format!("n{n}"), &mut random)).collect();
+            (0..params.members).map(|n| Node::new(MemberId(101 + n as u64), &format!("n{n}"), &mut random)).collect();
         let clients = match options {
-            Options { cast: Some(cast), .. } => cast.clients,
+            Options { size: Some(size), .. } => size.clients,
             Options { die_at: Some(_), .. } | Options { tree: true, .. } | Options { consul: true, .. } => 2,
             _ => random.between(2, 5) as usize,
         };
         Self {
-            trace: Trace::new(options.shown),
+            trace: Trace::new(options.verbose),
             options,
-            shape,
+            params,
             network: Network::new(quality),
             clients: (0..clients).map(|_| Client::new(random.index(nodes.len()))).collect(),
             nodes,
             newest_call: 1,
-            idle: !shape.workload.has_duties(),
+            idle: !params.workload.has_leader_tasks(),
             random,
             ..Self::default()
         }
@@ -284,18 +284,18 @@ impl World {
 
     fn play(&mut self) -> Result<(), String> {
         self.open();
-        let half = self.shape.length_us / 2;
+        let half = self.params.length_us / 2;
         self.run_to(half, |_| false)?;
-        self.rest_until = self.now + self.shape.rest_us;
+        self.rest_until = self.now + self.params.rest_us;
         self.run_to(self.rest_until + half, |_| false)?;
         self.heal()
     }
 
     /// Starts the members, the clients and the faults.
     fn open(&mut self) {
-        self.trace.say(|| format!("{:?} {:?}", self.shape, self.network.quality));
+        self.trace.log(|| format!("{:?} {:?}", self.params, self.network.quality));
         match self.options.bug {
-            Some(Bug::Disk(lie)) => self.nodes.iter().for_each(|n| n.disk.set_lie(Some(lie))),
+            Some(Bug::Disk(lie)) => self.nodes.iter().for_each(|n| n.disk.set_bug(Some(lie))),
             Some(Bug::FastClock) => self.nodes[0].clock.rate = 20_000,
             _ => {}
         }
@@ -304,10 +304,10 @@ impl World {
         }
         for node in 0..self.nodes.len() {
             let at = self.random.below(SECOND);
-            self.later(at, move |w| w.start(node));
+            self.schedule(at, move |w| w.start(node));
         }
         for client in 0..self.clients.len() {
-            self.later(200_000, move |w| w.act(client));
+            self.schedule(200_000, move |w| w.run_client(client));
         }
         if self.options.tree {
             self.start_tree_clients();
@@ -315,39 +315,39 @@ impl World {
         if self.options.consul {
             self.start_consul_clients();
         }
-        self.later(SECOND, Self::inject_fault);
-        self.later(0, Self::run_duties);
+        self.schedule(SECOND, Self::inject_fault);
+        self.schedule(0, Self::run_leader_tasks);
     }
 
     /// Adds a line to the log, and to the readable list of events.
-    fn note(&mut self, who: Who, what: Happened) {
-        self.trace.say(|| format!("{} us: {who} {what}", self.now));
-        self.moments.note(self.now, who, what);
+    fn record_event(&mut self, subject: Subject, kind: EventKind) {
+        self.trace.log(|| format!("{} us: {subject} {kind}", self.now));
+        self.timeline.record(self.now, subject, kind);
     }
 
     /// Adds the step and the time to an error.
-    fn located(&self, why: &str) -> String {
-        format!("step {} at {} us: {why}", self.step, self.now)
+    fn with_location(&self, reason: &str) -> String {
+        format!("step {} at {} us: {reason}", self.step, self.now)
     }
 
     // The queue.
 
-    fn later(&mut self, delay_us: u64, event: impl FnOnce(&mut Self) -> Result<(), String> + 'static) {
+    fn schedule(&mut self, delay_us: u64, event: impl FnOnce(&mut Self) -> Result<(), String> + 'static) {
         self.scheduled += 1;
         self.events.insert((self.now + delay_us, self.scheduled), Box::new(event));
     }
 
     /// Runs the event at some time within `most_us`.
-    fn soon(&mut self, most_us: u64, event: impl FnOnce(&mut Self) -> Result<(), String> + 'static) {
+    fn schedule_within(&mut self, most_us: u64, event: impl FnOnce(&mut Self) -> Result<(), String> + 'static) {
         let delay = self.random.between(50_000, most_us);
-        self.later(delay, event);
+        self.schedule(delay, event);
     }
 
     /// Whether the world rests, so that the event has been delayed to the end of the rest.
-    fn rests(&mut self, event: impl FnOnce(&mut Self) -> Result<(), String> + 'static) -> bool {
+    fn defer_if_idle(&mut self, event: impl FnOnce(&mut Self) -> Result<(), String> + 'static) -> bool {
         let rests = self.now < self.rest_until;
         if rests {
-            self.later(self.rest_until - self.now, event);
+            self.schedule(self.rest_until - self.now, event);
         }
         rests
     }

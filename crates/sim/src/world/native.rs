@@ -3,9 +3,9 @@
 
 use super::clients::Requester;
 use crate::oracle::configs;
-use crate::oracle::duties::{SCHEDULE, keeps_apart};
+use crate::oracle::leader_tasks::{SCHEDULE, forbids_overlap};
 use crate::oracle::lock_states::{ELECTION, PERMITS, PERMITS_LOCK, SERVICE};
-use crate::oracle::retention::{SCOPE, kept_ms};
+use crate::oracle::retention::{SCOPE, retention_ms};
 use crate::random::Random;
 use std::collections::BTreeMap;
 use tenure_machine::v1::{schedule_expect::Fact, service_check::Kind};
@@ -15,7 +15,7 @@ const NS: NamespaceId = NamespaceId::DEFAULT;
 
 /// What a client was granted, and uses again long after it has lost it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Holdings {
+pub(super) struct ClientGrants {
     receipts: Vec<v1::JobReceipt>,
     attempts: Vec<(String, u64)>,
     holds: Vec<v1::ReserveReply>,
@@ -33,7 +33,7 @@ const FOREVER_MS: u64 = 6_000;
 /// More than these are forgotten, oldest first.
 const HOLDINGS_MAX: usize = 5;
 
-impl Holdings {
+impl ClientGrants {
     fn locked(&mut self, name: &str, session: u64, token: u64, owner: &str) {
         let is_lead = name == ELECTION;
         let (name, owner_id) = (name.to_owned(), owner.to_owned());
@@ -42,45 +42,45 @@ impl Holdings {
     }
 
     /// Remembers what the reply to a call granted.
-    pub(super) fn remember(&mut self, call: &Call, answer: &Answer) {
+    pub(super) fn remember(&mut self, call: &Call, reply: &CallReply) {
         use v1::idempotency_begin_reply::Result::Granted;
-        match (call, answer) {
-            (_, Answer::Reserve(held)) => keep(&mut self.holds, held.clone()),
-            (Call::ServiceRegister(register), Answer::ServiceRegister(registered)) => {
+        match (call, reply) {
+            (_, CallReply::Reserve(held)) => keep(&mut self.holds, held.clone()),
+            (Call::ServiceRegister(register), CallReply::ServiceRegister(registered)) => {
                 let (service, instance) = (register.service.clone(), register.instance.clone());
                 let token = Some(registered.token);
                 let given = v1::ServiceDeregisterRequest { service, instance, token, ..Default::default() };
                 keep(&mut self.instances, given);
             }
-            (_, Answer::JobReceive(received) | Answer::JobAck(received)) => {
+            (_, CallReply::JobReceive(received) | CallReply::JobAck(received)) => {
                 for job in &received.jobs {
                     let (id, token) = (job.id.clone(), job.token);
                     keep(&mut self.receipts, v1::JobReceipt { id, token, ..Default::default() });
                 }
             }
-            (Call::LockAcquire(ask), Answer::LockAcquire(it)) => {
-                self.locked(&ask.name, it.session, it.token, &ask.owner_id);
+            (Call::LockAcquire(request), CallReply::LockAcquire(it)) => {
+                self.locked(&request.name, it.session, it.token, &request.owner_id);
             }
-            (Call::LockAcquireMany(ask), Answer::LockAcquireMany(it)) => {
-                it.locks.iter().for_each(|lock| self.locked(&lock.name, it.session, it.token, &ask.owner_id));
+            (Call::LockAcquireMany(request), CallReply::LockAcquireMany(it)) => {
+                it.locks.iter().for_each(|lock| self.locked(&lock.name, it.session, it.token, &request.owner_id));
             }
-            (Call::SchedulePut(put), Answer::SchedulePut(it)) => {
+            (Call::SchedulePut(put), CallReply::SchedulePut(it)) => {
                 self.schedules.insert(put.name.clone(), it.revision);
             }
-            (Call::SchedulePause(pause), Answer::SchedulePause(it)) => {
+            (Call::SchedulePause(pause), CallReply::SchedulePause(it)) => {
                 self.schedules.insert(pause.name.clone(), it.revision);
             }
-            (Call::ScheduleResume(resume), Answer::ScheduleResume(it)) => {
+            (Call::ScheduleResume(resume), CallReply::ScheduleResume(it)) => {
                 self.schedules.insert(resume.name.clone(), it.revision);
             }
             (Call::ScheduleDelete(delete), _) => drop(self.schedules.remove(&delete.name)),
-            (Call::IdempotencyBegin(begin), Answer::IdempotencyBegin(reply)) => {
+            (Call::IdempotencyBegin(begin), CallReply::IdempotencyBegin(reply)) => {
                 if let Some(Granted(granted)) = &reply.result {
                     keep(&mut self.attempts, (begin.key.clone(), granted.attempt));
                 }
             }
             _ => {
-                if let (Some(key), Some(after)) = (configs::key(call), configs::changed(answer)) {
+                if let (Some(key), Some(after)) = (configs::key(call), configs::changed(reply)) {
                     self.configs.insert(key.to_owned(), after);
                 }
             }
@@ -95,8 +95,8 @@ fn keep<T>(kept: &mut Vec<T>, one: T) {
     kept.push(one);
 }
 
-fn name(what: &str, random: &mut Random) -> String {
-    format!("{what}{}", random.below(2))
+fn name(prefix: &str, random: &mut Random) -> String {
+    format!("{prefix}{}", random.below(2))
 }
 
 /// Which primitives a run uses. They alternate by the seed, so that any few seeds cover all of
@@ -127,7 +127,7 @@ impl Workload {
     }
 
     /// Whether a leader has something to do by itself.
-    pub(super) fn has_duties(self) -> bool {
+    pub(super) fn has_leader_tasks(self) -> bool {
         let [.., instances, schedules] = self.weights;
         instances + schedules > 0
     }
@@ -161,7 +161,9 @@ pub(super) fn draw(workload: Workload, requester: &Requester<'_>, random: &mut R
         (2, _) => Txn::of(reserve(requester, random)),
         (3, _) if coin => Txn::of(roll_out(requester, random)),
         (3, _) => Txn::of(configure(requester, random)),
-        (4, _) if !given.receipts.is_empty() && coin => settle(number, random.pick(&given.receipts).clone(), random),
+        (4, _) if !given.receipts.is_empty() && coin => {
+            use_receipt(number, random.pick(&given.receipts).clone(), random)
+        }
         (4, _) if random.coin() => Txn::of(enqueue(number, random).into()),
         (4, _) => Txn::of(receive(random).into()),
         (5, _) if !given.attempts.is_empty() && coin => {
@@ -170,7 +172,7 @@ pub(super) fn draw(workload: Workload, requester: &Requester<'_>, random: &mut R
         }
         (5, _) => Txn::of(begin(random)),
         (6, _) => Txn::of(mark(number, random)),
-        (7, _) if !given.locks.is_empty() && coin => hold(random.pick(&given.locks).clone(), random),
+        (7, _) if !given.locks.is_empty() && coin => use_lock(random.pick(&given.locks).clone(), random),
         (7, _) if random.chance(1, 10) => {
             let permits = *random.pick(&[2, PERMITS, PERMITS, 4]);
             Txn::of(v1::LockResizeRequest { name: lock_name(PERMITS_LOCK), of: permits, ..Default::default() }.into())
@@ -211,7 +213,7 @@ fn acquire(requester: &Requester<'_>, session: SessionId, random: &mut Random) -
         _ => (vec![permits], format!("c{number}p{priority}")),
     };
     let wait_ms = *random.pick(&[0, 0, 500, 2_000, u64::MAX]);
-    let ask = v1::LockAcquireRequest {
+    let request = v1::LockAcquireRequest {
         session: session.0,
         reentrant: owner_id.starts_with("same"),
         owner_id,
@@ -225,18 +227,18 @@ fn acquire(requester: &Requester<'_>, session: SessionId, random: &mut Random) -
         use v1::lock_acquire_request::Wait;
         let wait = Some(if wait_ms == u64::MAX { Wait::Forever(true) } else { Wait::WaitMs(wait_ms) });
         let v1::LockItem { name, mode, permits, of } = locks.remove(0);
-        return v1::LockAcquireRequest { name, mode, permits, of, wait, ..ask }.into();
+        return v1::LockAcquireRequest { name, mode, permits, of, wait, ..request }.into();
     }
     use v1::lock_acquire_many_request::Wait;
     let wait = Some(if wait_ms == u64::MAX { Wait::Forever(true) } else { Wait::WaitMs(wait_ms) });
-    let v1::LockAcquireRequest { session, owner_id, lock_delay_ms, min_hold_ms, on_deadlock, .. } = ask;
+    let v1::LockAcquireRequest { session, owner_id, lock_delay_ms, min_hold_ms, on_deadlock, .. } = request;
     let many = v1::LockAcquireManyRequest { locks, session, owner_id, wait, priority, ..Default::default() };
     v1::LockAcquireManyRequest { lock_delay_ms, min_hold_ms, on_deadlock, ..many }.into()
 }
 
 /// An operation under the token of a lock, possibly an old one: a guarded write, its release, or an
 /// operator revokes it.
-fn hold(release: v1::LockReleaseRequest, random: &mut Random) -> Txn {
+fn use_lock(release: v1::LockReleaseRequest, random: &mut Random) -> Txn {
     match random.below(8) {
         0 => {
             let (name, expected_token, reason) = (release.name, release.token, "simulated".into());
@@ -270,8 +272,8 @@ fn elect(requester: &Requester<'_>, session: SessionId, random: &mut Random) -> 
             let priority = random.weighted(&[1, 3, 1]) as i32 - 1;
             let wait = *random.pick(&[None, Some(Wait::WaitMs(2_000)), Some(Wait::Forever(true))]);
             let (session, owner_id) = (session.0, format!("c{}p{priority}", requester.number));
-            let ask = v1::LockAcquireRequest { name, session, owner_id, value_bytes, ..Default::default() };
-            v1::LockAcquireRequest { priority, wait, ..ask }.into()
+            let request = v1::LockAcquireRequest { name, session, owner_id, value_bytes, ..Default::default() };
+            v1::LockAcquireRequest { priority, wait, ..request }.into()
         }
     }
 }
@@ -372,28 +374,28 @@ fn roll_out(requester: &Requester<'_>, random: &mut Random) -> Op {
 
 /// Does what a door does before it proposes: checks the contents against the schema that its member
 /// has, and records which one it was. Returns whether they fit.
-pub(super) fn check_at_the_door(machine: &Machine, txn: &mut Txn) -> bool {
-    let Some(Op::Call(asked)) = txn.then.first_mut() else { return true };
-    let Asked { call, added } = &mut **asked;
+pub(super) fn check_schema_at_api(machine: &Machine, txn: &mut Txn) -> bool {
+    let Some(Op::Call(logged)) = txn.then.first_mut() else { return true };
+    let LoggedCall { call, server_input: added } = &mut **logged;
     let Some(key) = configs::key(call) else { return true };
     let Some(config) = machine.object::<Config>(NS, key.as_bytes()) else { return true };
     let schema = config.schema.as_ref();
     let by_schema = schema.map_or(0, |schema| schema.number);
     match call {
         Call::ConfigPublish(publish) => {
-            *added = Added::check(by_schema);
-            configs::fits(&publish.content_bytes, schema)
+            *added = ServerInput::check(by_schema);
+            configs::satisfies_schema(&publish.content_bytes, schema)
         }
         Call::ConfigRollback(copy) => {
-            *added = Added::check(by_schema);
+            *added = ServerInput::check(by_schema);
             let old = machine.config_version(NS, &copy.key, copy.version);
-            old.is_none_or(|old| configs::fits(&old.content, schema))
+            old.is_none_or(|old| configs::satisfies_schema(&old.content, schema))
         }
         Call::ConfigSetSchema(set) => {
-            *added = Added::check(config.current.as_ref().map_or(0, |current| current.number));
+            *added = ServerInput::check(config.current.as_ref().map_or(0, |current| current.number));
             let schema = ConfigSchema { number: 0, revision: Revision(0), text: set.schema.as_bytes().into() };
             let schema = Some(&schema).filter(|_| !set.schema.is_empty());
-            config.current.as_ref().is_none_or(|current| configs::fits(&current.content, schema))
+            config.current.as_ref().is_none_or(|current| configs::satisfies_schema(&current.content, schema))
         }
         _ => true,
     }
@@ -409,7 +411,7 @@ fn schedule(requester: &Requester<'_>, random: &mut Random) -> Op {
             job: Some(new_job(requester.number)),
             missed: *random.pick(&[0, 1]),
             grace_ms: Some(*random.pick(&[300, 60_000])),
-            no_overlap: number.is_some_and(keeps_apart),
+            no_overlap: number.is_some_and(forbids_overlap),
             expect: Some(v1::ScheduleExpect { fact: Some(fact) }),
             name,
             ..Default::default()
@@ -441,7 +443,7 @@ fn mark(number: u64, random: &mut Random) -> Op {
 }
 
 fn once(key: String, number: u64) -> Op {
-    let (note, retention_ms) = (number.to_string(), Some(kept_ms(&key)));
+    let (note, retention_ms) = (number.to_string(), Some(retention_ms(&key)));
     v1::IdempotencyOnceRequest { key, note, retention_ms, ..Default::default() }.into()
 }
 
@@ -469,7 +471,7 @@ fn receive(random: &mut Random) -> v1::ReceiveRequest {
 }
 
 /// Uses a receipt again: completes the job and marks its effect, returns it, or extends it.
-fn settle(number: u64, receipt: v1::JobReceipt, random: &mut Random) -> Txn {
+fn use_receipt(number: u64, receipt: v1::JobReceipt, random: &mut Random) -> Txn {
     let (id, token) = (receipt.id.clone(), receipt.token);
     let receipts = vec![receipt];
     match random.below(6) {
@@ -497,7 +499,7 @@ fn begin(random: &mut Random) -> Op {
     v1::IdempotencyBeginRequest {
         scope: SCOPE.into(),
         attempt_ttl_ms: Some(random.between(1_000, 4_000)),
-        retention_ms: Some(kept_ms(&key)),
+        retention_ms: Some(retention_ms(&key)),
         wait_ms: *random.pick(&[0, 0, 1_000]),
         on_death: on_death.into(),
         key,
@@ -530,7 +532,7 @@ fn finish(number: u64, key: String, attempt: u64, random: &mut Random) -> Txn {
 }
 
 /// A request that a client sends twice, to check that it is done once.
-pub(super) fn once_more(random: &mut Random) -> Txn {
+pub(super) fn repeatable_request(random: &mut Random) -> Txn {
     let next =
         v1::SequenceNextRequest { name: "again".into(), block: Some(random.between(1, 5)), ..Default::default() };
     Txn { request: Some(RequestId::Uuid(random.bytes())), ..Txn::of(next.into()) }
@@ -557,7 +559,7 @@ fn reserve(requester: &Requester<'_>, random: &mut Random) -> Op {
 /// The calls of a transaction.
 pub(super) fn calls(txn: &Txn) -> impl Iterator<Item = &Call> {
     txn.then.iter().filter_map(|op| match op {
-        Op::Call(asked) => Some(&asked.call),
+        Op::Call(logged) => Some(&logged.call),
         _ => None,
     })
 }

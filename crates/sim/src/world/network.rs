@@ -13,32 +13,32 @@ use tenure_replica::{Hello, Lane, PeerRefusal};
 
 /// Probabilities are in thousandths, times in microseconds.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Quality {
+pub(super) struct NetworkQuality {
     pub(super) loss: u64,
-    pub(super) twice: u64,
+    pub(super) duplication: u64,
     /// Messages of one connection keep their order.
     pub(super) ordered: bool,
     pub(super) delay_us: (u64, u64),
     /// How often a message takes much longer.
-    pub(super) stray: u64,
+    pub(super) delay_spike: u64,
 }
 
-impl Default for Quality {
+impl Default for NetworkQuality {
     /// Without faults.
     fn default() -> Self {
-        Self { loss: 0, twice: 0, ordered: true, delay_us: (50, 400), stray: 0 }
+        Self { loss: 0, duplication: 0, ordered: true, delay_us: (50, 400), delay_spike: 0 }
     }
 }
 
-impl Quality {
+impl NetworkQuality {
     pub(super) fn draw(random: &mut Random) -> Self {
         let delay = *random.pick(&[300, 1_000, 8_000]);
         let slow = Self { delay_us: (50, delay), ..Self::default() };
         match random.below(4) {
             0 => slow,
             1 => Self { loss: 20, ..slow },
-            2 => Self { loss: 10, twice: 30, ordered: false, stray: 10, ..slow },
-            _ => Self { loss: 80, twice: 60, ordered: false, delay_us: (50, 4 * delay), stray: 40 },
+            2 => Self { loss: 10, duplication: 30, ordered: false, delay_spike: 10, ..slow },
+            _ => Self { loss: 80, duplication: 60, ordered: false, delay_us: (50, 4 * delay), delay_spike: 40 },
         }
     }
 }
@@ -47,7 +47,7 @@ impl Quality {
 type Pair = (usize, usize);
 
 #[derive(Clone, Copy)]
-struct Connection {
+struct PeerConnection {
     serial: u64,
     /// The lives at its two ends: of the dialling side, and of the other.
     boots: (u64, u64),
@@ -59,17 +59,17 @@ struct Connection {
 
 #[derive(Default)]
 pub(super) struct Network {
-    pub(super) quality: Quality,
+    pub(super) quality: NetworkQuality,
     /// No messages pass from the first to the second.
     pub(super) cuts: BTreeSet<(usize, usize)>,
-    connections: BTreeMap<Pair, Connection>,
+    connections: BTreeMap<Pair, PeerConnection>,
     /// Connections that one end has closed. No more of their messages are read.
     closed: BTreeSet<u64>,
     newest: u64,
 }
 
 impl Network {
-    pub(super) fn new(quality: Quality) -> Self {
+    pub(super) fn new(quality: NetworkQuality) -> Self {
         Self { quality, ..Self::default() }
     }
 
@@ -92,7 +92,7 @@ impl Network {
         let q = self.quality;
         let Some(connection) = self.connections.get_mut(&pair) else { return Vec::new() };
         let mut arrivals = Vec::new();
-        let copies = 1 + u64::from(q.twice > 0 && random.chance(q.twice, 1_000));
+        let copies = 1 + u64::from(q.duplication > 0 && random.chance(q.duplication, 1_000));
         for _ in 0..copies {
             if q.loss > 0 && random.chance(q.loss, 1_000) {
                 continue;
@@ -101,7 +101,7 @@ impl Network {
             if lane == Lane::Bulk {
                 at += random.between(1_000, 20_000);
             }
-            if q.stray > 0 && random.chance(q.stray, 1_000) {
+            if q.delay_spike > 0 && random.chance(q.delay_spike, 1_000) {
                 at += random.between(10_000, 900_000);
             }
             if q.ordered {
@@ -121,7 +121,7 @@ impl World {
             return Ok(());
         }
         let again = self.random.between(20_000, 200_000);
-        self.later(again, move |w| w.dial(node, boot));
+        self.schedule(again, move |w| w.dial(node, boot));
         let wall = self.wall_ms(node);
         let Some(member) = self.nodes[node].member.as_ref().filter(|_| !self.nodes[node].paused) else { return Ok(()) };
         let (peers, hello) = (member.peers(), member.hello(wall));
@@ -133,16 +133,16 @@ impl World {
             }
             self.network.newest += 1;
             let (serial, boots) = (self.network.newest, (boot, self.nodes[to].boot));
-            self.network.connections.insert((node, to), Connection { serial, boots, open: false, next_us: [0; 2] });
+            self.network.connections.insert((node, to), PeerConnection { serial, boots, open: false, next_us: [0; 2] });
             let delay = self.random.between(100, 2_000);
             let hello = Hello { found_at: address, ..hello.clone() }.encode();
-            self.later(delay, move |w| w.hello((node, to), serial, hello, false));
+            self.schedule(delay, move |w| w.deliver_hello((node, to), serial, hello, false));
         }
         Ok(())
     }
 
     /// Whether both ends are still in the same life as when this connection was opened.
-    fn stands(&self, (from, to): Pair, serial: u64) -> bool {
+    fn is_intact(&self, (from, to): Pair, serial: u64) -> bool {
         self.network.connections.get(&(from, to)).is_some_and(|c| {
             c.serial == serial
                 && (self.nodes[from].boot, self.nodes[to].boot) == c.boots
@@ -152,49 +152,57 @@ impl World {
     }
 
     /// The dialled member reads the hello of the other side, or that one reads the reply.
-    fn hello(&mut self, pair: Pair, serial: u64, hello: Vec<u8>, is_answer: bool) -> Result<(), String> {
-        let (at, far) = if is_answer { pair } else { (pair.1, pair.0) };
-        if !self.stands(pair, serial) {
+    fn deliver_hello(
+        &mut self,
+        pair: Pair,
+        serial: u64,
+        deliver_hello: Vec<u8>,
+        is_response: bool,
+    ) -> Result<(), String> {
+        let (at, far) = if is_response { pair } else { (pair.1, pair.0) };
+        if !self.is_intact(pair, serial) {
             return Ok(());
         }
         if self.nodes[at].paused {
-            self.later(50_000, move |w| w.hello(pair, serial, hello, is_answer));
+            self.schedule(50_000, move |w| w.deliver_hello(pair, serial, deliver_hello, is_response));
             return Ok(());
         }
         let (wall, by, far_boot) = (self.wall_ms(at), self.nodes[at].id, self.nodes[far].boot);
-        let (Some(hello), Some(member)) = (Hello::decode(&hello), &mut self.nodes[at].member) else { return Ok(()) };
-        match member.greet(&hello, wall) {
-            Ok(()) if is_answer => {
+        let (Some(hello), Some(member)) = (Hello::decode(&deliver_hello), &mut self.nodes[at].member) else {
+            return Ok(());
+        };
+        match member.handle_hello(&hello, wall) {
+            Ok(()) if is_response => {
                 self.counts.add("handshakes", 1);
                 self.network.connections.entry(pair).and_modify(|connection| connection.open = true);
             }
             Ok(()) => {
-                let answer = member.hello(wall).encode();
+                let response = member.hello(wall).encode();
                 let delay = self.random.between(100, 2_000);
-                self.later(delay, move |w| w.hello(pair, serial, answer, true));
+                self.schedule(delay, move |w| w.deliver_hello(pair, serial, response, true));
             }
             Err(refusal) => {
                 let delay = self.random.between(100, 2_000);
-                if is_answer {
+                if is_response {
                     self.close(pair, |_| (100, 2_000));
                 } else {
                     self.network.connections.remove(&pair);
                 }
-                self.later(delay, move |w| w.turned_away(far, far_boot, by, &refusal));
+                self.schedule(delay, move |w| w.deliver_refusal(far, far_boot, by, &refusal));
             }
         }
         self.poll_soon(at);
         Ok(())
     }
 
-    fn turned_away(&mut self, at: usize, boot: u64, by: MemberId, refusal: &PeerRefusal) -> Result<(), String> {
+    fn deliver_refusal(&mut self, at: usize, boot: u64, by: MemberId, refusal: &PeerRefusal) -> Result<(), String> {
         self.counts.add("refused hellos", 1);
-        self.trace.say(|| format!("{} us: n{at} is turned away by {by}: {refusal:?}", self.now));
+        self.trace.log(|| format!("{} us: n{at} is turned away by {by}: {refusal:?}", self.now));
         let n = &mut self.nodes[at];
         if n.boot == boot
             && let Some(member) = &mut n.member
         {
-            member.turned_away(by, refusal);
+            member.handle_refusal(by, refusal);
             self.poll_soon(at);
         }
         Ok(())
@@ -202,28 +210,38 @@ impl World {
 
     /// Closes a connection. Each end that runs notices within this many microseconds.
     pub(super) fn close(&mut self, pair: Pair, notice_us: impl Fn(usize) -> (u64, u64)) {
-        let Some(gone) = self.network.connections.remove(&pair) else { return };
-        let ends = [(pair.0, gone.boots.0, pair.1, gone.boots.1), (pair.1, gone.boots.1, pair.0, gone.boots.0)];
+        let Some(closed_connection) = self.network.connections.remove(&pair) else { return };
+        let ends = [
+            (pair.0, closed_connection.boots.0, pair.1, closed_connection.boots.1),
+            (pair.1, closed_connection.boots.1, pair.0, closed_connection.boots.0),
+        ];
         for (at, boot, far, far_boot) in ends {
             if self.nodes[at].runs() && self.nodes[at].boot == boot {
                 let (least, most) = notice_us(at);
                 let delay = self.random.between(least, most);
-                self.later(delay, move |w| w.hung_up(at, boot, far, far_boot, gone.serial));
+                self.schedule(delay, move |w| w.deliver_disconnect(at, boot, far, far_boot, closed_connection.serial));
             }
         }
     }
 
-    fn hung_up(&mut self, at: usize, boot: u64, far: usize, far_boot: u64, serial: u64) -> Result<(), String> {
+    fn deliver_disconnect(
+        &mut self,
+        at: usize,
+        boot: u64,
+        far: usize,
+        far_boot: u64,
+        serial: u64,
+    ) -> Result<(), String> {
         let peer = self.nodes[far].id;
         let n = &mut self.nodes[at];
         let Some(member) = n.member.as_mut().filter(|_| n.boot == boot) else { return Ok(()) };
         if n.paused {
-            self.later(50_000, move |w| w.hung_up(at, boot, far, far_boot, serial));
+            self.schedule(50_000, move |w| w.deliver_disconnect(at, boot, far, far_boot, serial));
             return Ok(());
         }
         self.network.closed.insert(serial);
         if !self.network.connected(at, far, far_boot) {
-            member.hung_up(peer, far_boot);
+            member.handle_disconnect(peer, far_boot);
             self.poll_soon(at);
         }
         Ok(())
@@ -246,7 +264,7 @@ impl World {
         self.counts.add("lost messages", arrivals.is_empty().into());
         for at in arrivals {
             let bytes = bytes.to_vec();
-            self.later(at - self.now, move |w| w.message((from, to), connection.boots.1, connection.serial, bytes));
+            self.schedule(at - self.now, move |w| w.message((from, to), connection.boots.1, connection.serial, bytes));
         }
     }
 

@@ -4,20 +4,22 @@
 //! fails; changes are reported before answers; jobs run in order; a fault ends the process.
 
 use super::bugs::Bug;
-use super::calls::Outcome;
-use super::{End, Happened, SECOND, Who, World};
+use super::calls::AttemptOutcome;
+use super::{EventKind, ExitKind, SECOND, Subject, World};
 use crate::disk::SimDisk;
 use crate::random::Random;
 use std::collections::{BTreeMap, VecDeque};
 use tenure_machine::*;
-use tenure_replica::{Config, Effects, Fault, Job, JobDone, Join, Lane, Member, Millis, OpenError, Sabotage, run_job};
+use tenure_replica::{
+    Config, Effects, Fault, Job, JobResult, Join, Lane, Member, Millis, OpenError, Sabotage, run_job,
+};
 
 /// The state of a process, beyond whether it runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum NodeCondition {
     /// It runs, or will be started again.
     #[default]
-    Sound,
+    Healthy,
     /// Its directory has a known hole. It is never started again, and must be replaced.
     Damaged,
     /// It runs on a directory that is not its own. It must be refused, and never lead.
@@ -37,7 +39,7 @@ pub(super) struct Node {
     pub(super) peer: String,
     pub(super) disk: SimDisk,
     pub(super) member: Option<Member<SimDisk>>,
-    pub(super) fate: Fate,
+    pub(super) condition: NodeCondition,
     pub(super) boot: u64,
     pub(super) clock: Clock,
     pub(super) join: Option<Join>,
@@ -78,7 +80,7 @@ pub(super) struct Node {
     /// Calls whose only attempt ended with the process.
     pub(super) lost: Vec<u64>,
     /// Requests that were answered and sent again, as on a network that repeats messages.
-    pub(super) echoes: BTreeMap<Ticket, Txn>,
+    pub(super) duplicates: BTreeMap<Ticket, Txn>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -133,7 +135,7 @@ impl Node {
 }
 
 /// A message that left during a poll.
-pub(super) type Sent = (MemberId, Lane, Vec<u8>);
+pub(super) type SentMessage = (MemberId, Lane, Vec<u8>);
 
 /// The monotonic clock of a machine, which runs a little fast or slow.
 #[derive(Clone, Copy, Debug, Default)]
@@ -153,9 +155,9 @@ impl Clock {
         Millis(self.base_ms + now_us * self.rate / 10_000_000)
     }
 
-    /// The first world time at which this clock shows `shows`.
-    pub(super) fn when(&self, shows: Millis) -> u64 {
-        (shows.0.saturating_sub(self.base_ms) * 10_000_000).div_ceil(self.rate)
+    /// The first world time at which this clock shows `reading`.
+    pub(super) fn when(&self, reading: Millis) -> u64 {
+        (reading.0.saturating_sub(self.base_ms) * 10_000_000).div_ceil(self.rate)
     }
 }
 
@@ -164,7 +166,7 @@ impl World {
     pub(super) fn config(&mut self, node: usize) -> Config {
         let (boot, random) = (self.random.u64() | 1, self.random.bytes());
         let address = |n: &Node| (n.id, n.name.clone(), n.peer.clone());
-        let founders = self.nodes[..self.shape.members].iter().map(address).collect();
+        let founders = self.nodes[..self.params.members].iter().map(address).collect();
         let n = &mut self.nodes[node];
         n.boot = boot;
         let sabotage = match self.options.bug {
@@ -177,11 +179,11 @@ impl World {
             cluster_token: "simulated".to_owned(),
             peers: if n.join.is_some() { vec![address(n)] } else { founders },
             join: n.join.clone(),
-            tick_ms: self.shape.tick_ms,
-            election_ticks: self.shape.election_ticks,
+            tick_ms: self.params.tick_ms,
+            election_ticks: self.params.election_ticks,
             first_segment_bytes: 64 << 10,
             segment_bytes: 64 << 10,
-            snapshot_log_bytes: self.shape.snapshot_log_bytes,
+            snapshot_log_bytes: self.params.snapshot_log_bytes,
             disk_reserve_bytes: 100 << 10,
             max_batch_bytes: n.batch_bytes,
             autocompact: None,
@@ -192,7 +194,7 @@ impl World {
     }
 
     pub(super) fn start(&mut self, node: usize) -> Result<(), String> {
-        if self.nodes[node].runs() || self.nodes[node].fate == Fate::Damaged {
+        if self.nodes[node].runs() || self.nodes[node].condition == NodeCondition::Damaged {
             return Ok(());
         }
         // An old release is replaced by the new one, member by member.
@@ -217,21 +219,21 @@ impl World {
                 (n.led, n.led_term, n.inspected_at) = (false, None, 0);
                 (n.polled_us, n.recovers_to) = (self.now, Some(status.last_index));
                 let boot = n.boot;
-                self.trace.say(|| format!("{} us: n{node} opens as {boot:x}: {status:?}", self.now));
-                self.note(Who::Member(node), Happened::Starts);
+                self.trace.log(|| format!("{} us: n{node} opens as {boot:x}: {status:?}", self.now));
+                self.record_event(Subject::Member(node), EventKind::Starts);
                 self.catch_up(node)?;
                 self.inspect(node)?;
                 self.wake(node, 0);
-                self.later(1_000, move |w| w.dial(node, boot));
+                self.schedule(1_000, move |w| w.dial(node, boot));
                 Ok(())
             }
             Err(OpenError::Io { .. }) => {
                 self.counts.add("stops because of the disk", 1);
-                n.disk.set_room(None);
-                let how = if n.disk.is_dead() { End::Power } else { End::Killed };
+                n.disk.set_free_space(None);
+                let how = if n.disk.is_dead() { ExitKind::Power } else { ExitKind::Killed };
                 self.end(node, how)
             }
-            Err(why) => self.not_opened(node, &why),
+            Err(reason) => self.handle_open_error(node, &reason),
         }
     }
 
@@ -240,7 +242,7 @@ impl World {
         let at = self.now + within_us;
         if self.nodes[node].poll_at.is_none_or(|known| known > at) {
             self.nodes[node].poll_at = Some(at);
-            self.later(within_us, move |w| w.poll(node));
+            self.schedule(within_us, move |w| w.poll(node));
         }
     }
 
@@ -263,28 +265,28 @@ impl World {
         let at = n.clock.at(self.now);
         let wall = WallTime(n.wall_ms + self.now / 1_000);
         let Some(member) = &mut n.member else { return Ok(()) };
-        if self.options.alone && at.0 - n.clock.at(n.polled_us).0 > self.shape.election_ms() {
+        if self.options.alone && at.0 - n.clock.at(n.polled_us).0 > self.params.election_ms() {
             self.guarantees.was_paused(self.now - n.polled_us);
         }
         n.polled_us = self.now;
         member.set_wall(wall);
-        let (mut out, mut sent) = (Effects::default(), Vec::<Sent>::new());
-        let remember = member.hear(at, &mut out, &mut |to, lane, bytes| sent.push((to, lane, bytes)));
-        let (remember, result) = remember.map_or_else(|fault| (None, Err(fault)), |remember| (Some(remember), Ok(())));
+        let (mut out, mut sent) = (Effects::default(), Vec::<SentMessage>::new());
+        let token = member.handle_messages(at, &mut out, &mut |to, lane, bytes| sent.push((to, lane, bytes)));
+        let (token, result) = token.map_or_else(|fault| (None, Err(fault)), |token| (Some(token), Ok(())));
         // What is known so far is reported before the member works, as in the server.
-        self.carry_out(node, out, sent, result)?;
-        let (Some(remember), Some(member)) = (remember, &mut self.nodes[node].member) else { return Ok(()) };
-        let (mut out, mut sent) = (Effects::default(), Vec::<Sent>::new());
-        let result = member.work(remember, &mut out, &mut |to, lane, bytes| sent.push((to, lane, bytes)));
-        self.carry_out(node, out, sent, result)
+        self.handle_effects(node, out, sent, result)?;
+        let (Some(token), Some(member)) = (token, &mut self.nodes[node].member) else { return Ok(()) };
+        let (mut out, mut sent) = (Effects::default(), Vec::<SentMessage>::new());
+        let result = member.propose_and_apply(token, &mut out, &mut |to, lane, bytes| sent.push((to, lane, bytes)));
+        self.handle_effects(node, out, sent, result)
     }
 
     /// Handles the results of a poll or a stop.
-    pub(super) fn carry_out(
+    pub(super) fn handle_effects(
         &mut self,
         node: usize,
         mut out: Effects,
-        sent: Vec<Sent>,
+        sent: Vec<SentMessage>,
         result: Result<(), Fault>,
     ) -> Result<(), String> {
         for (to, lane, bytes) in sent {
@@ -294,7 +296,7 @@ impl World {
         self.observe(node, &out)?;
         if self.options.tree {
             // After a fault, no reply leaves.
-            out.answers.retain(|_| result.is_ok());
+            out.completions.retain(|_| result.is_ok());
             self.tree_effects(node, &mut out)?;
         }
         self.check_messages(node)?;
@@ -307,11 +309,11 @@ impl World {
             self.nodes[node].working = true;
             let delay = if self.random.chance(1, 20) { 300_000 } else { 8_000 };
             let delay = self.random.between(100, delay);
-            self.later(delay, move |w| w.work(node, boot));
+            self.schedule(delay, move |w| w.run_next_job(node, boot));
         }
         self.inspect(node)?;
         self.consul_effects(&mut out);
-        self.give_answers(node, out.answers)?;
+        self.deliver_completions(node, out.completions)?;
         let when = out.wake_at.map_or(self.now + 100_000, |at| self.nodes[node].clock.when(at));
         let late = if self.random.chance(1, 200) { self.random.below(30_000) } else { self.random.below(300) };
         self.wake(node, when.saturating_sub(self.now).max(20) + late);
@@ -321,34 +323,34 @@ impl World {
     /// Correct members never send invalid messages.
     fn check_messages(&mut self, node: usize) -> Result<(), String> {
         let Some(member) = &mut self.nodes[node].member else { return Ok(()) };
-        match member.take_impossible().into_iter().next() {
-            Some((from, why)) => Err(format!("n{node} got an invalid message from {from}: {why}")),
+        match member.take_invalid_senders().into_iter().next() {
+            Some((from, reason)) => Err(format!("n{node} got an invalid message from {from}: {reason}")),
             None => Ok(()),
         }
     }
 
     fn faulted(&mut self, node: usize, fault: &Fault) -> Result<(), String> {
-        self.note(Who::Member(node), Happened::Stops(fault.to_string()));
+        self.record_event(Subject::Member(node), EventKind::Stops(fault.to_string()));
         let n = &self.nodes[node];
         let dead = n.disk.is_dead();
         match fault {
             Fault::Disk { .. } => {
                 self.counts.add("stops because of the disk", 1);
-                let how = if dead || self.random.chance(1, 3) { End::Power } else { End::Killed };
+                let how = if dead || self.random.chance(1, 3) { ExitKind::Power } else { ExitKind::Killed };
                 self.end(node, how)
             }
-            Fault::Expelled { .. } if n.fate == Fate::Impostor => {
+            Fault::Expelled { .. } if n.condition == NodeCondition::Impostor => {
                 self.counts.add("refused directories", 1);
-                self.end(node, End::Killed)
+                self.end(node, ExitKind::Killed)
             }
-            Fault::Expelled { .. } if n.fate == Fate::Removed => self.end(node, End::Killed),
-            _ => Err(format!("n{node} ({:?}) stopped: {fault}", n.fate)),
+            Fault::Expelled { .. } if n.condition == NodeCondition::Removed => self.end(node, ExitKind::Killed),
+            _ => Err(format!("n{node} ({:?}) stopped: {fault}", n.condition)),
         }
     }
 
     /// Ends the process. If the power is lost, so are unsynced writes.
-    pub(super) fn end(&mut self, node: usize, how: End) -> Result<(), String> {
-        self.trace.say(|| format!("{} us: n{node} ends: {how:?}", self.now));
+    pub(super) fn end(&mut self, node: usize, how: ExitKind) -> Result<(), String> {
+        self.trace.log(|| format!("{} us: n{node} ends: {how:?}", self.now));
         let n = &mut self.nodes[node];
         // A directory from when it was the only voter decides alone if it is restored: no other
         // member can prevent that.
@@ -357,40 +359,40 @@ impl World {
         (n.poll_at, n.paused, n.working) = (None, false, false);
         n.backlog.clear();
         n.jobs.clear();
-        n.echoes.clear();
+        n.duplicates.clear();
         let callers: Vec<Caller> = std::mem::take(&mut n.tickets).into_values().collect();
         let is_last_try = |call: &u64| self.calls.get(call).is_none_or(|call| call.txn.request.is_none());
         n.lost.extend(callers.iter().map(|caller| caller.call).filter(is_last_try));
         match how {
-            End::Killed => {
+            ExitKind::Killed => {
                 n.disk.process_killed();
                 self.counts.add("kills", 1);
             }
-            End::Power => {
+            ExitKind::Power => {
                 n.disk.power_lost();
                 self.counts.add("power losses", 1);
             }
         }
         for caller in callers {
             // A closed connection is noticed at once, a dead machine is not.
-            if how == End::Killed && self.random.chance(3, 4) {
+            if how == ExitKind::Killed && self.random.chance(3, 4) {
                 let delay = self.random.below(2_000);
-                self.later(delay, move |w| w.answer(caller.call, caller.attempt, Outcome::Unknown));
+                self.schedule(delay, move |w| w.deliver_outcome(caller.call, caller.attempt, AttemptOutcome::Unknown));
             }
         }
-        let notice = if how == End::Killed { (100, 3_000) } else { (500_000, 4 * SECOND) };
+        let notice = if how == ExitKind::Killed { (100, 3_000) } else { (500_000, 4 * SECOND) };
         let pairs = self.network.pairs().into_iter().filter(|pair| pair.0 == node || pair.1 == node);
         pairs.for_each(|pair| self.close(pair, |_| notice));
-        self.after_the_end(node, last_index)
+        self.after_process_exit(node, last_index)
     }
 
-    fn work(&mut self, node: usize, boot: u64) -> Result<(), String> {
+    fn run_next_job(&mut self, node: usize, boot: u64) -> Result<(), String> {
         let n = &mut self.nodes[node];
         if n.boot != boot || n.member.is_none() {
             return Ok(());
         }
         if n.paused {
-            self.later(50_000, move |w| w.work(node, boot));
+            self.schedule(50_000, move |w| w.run_next_job(node, boot));
             return Ok(());
         }
         let Some(job) = n.jobs.pop_front() else {
@@ -400,25 +402,25 @@ impl World {
         self.counts.add("snapshots", matches!(job, Job::FinishSnapshot { .. }).into());
         let done = run_job(&mut n.disk.clone(), job);
         if n.disk.is_dead() {
-            return self.end(node, End::Power);
+            return self.end(node, ExitKind::Power);
         }
         if self.options.alone && self.random.coin() {
             // The process may end between a job and its report.
             let delay = self.random.below(50_000);
-            self.later(delay, move |w| w.worked(node, boot, done));
+            self.schedule(delay, move |w| w.finish_job(node, boot, done));
             return Ok(());
         }
-        self.worked(node, boot, done)
+        self.finish_job(node, boot, done)
     }
 
-    fn worked(&mut self, node: usize, boot: u64, done: JobDone) -> Result<(), String> {
+    fn finish_job(&mut self, node: usize, boot: u64, done: JobResult) -> Result<(), String> {
         let n = &mut self.nodes[node];
         let Some(member) = n.member.as_mut().filter(|_| n.boot == boot) else { return Ok(()) };
         member.job_done(done);
         n.working = !n.jobs.is_empty();
         if n.working {
             let delay = self.random.between(100, 8_000);
-            self.later(delay, move |w| w.work(node, boot));
+            self.schedule(delay, move |w| w.run_next_job(node, boot));
         }
         self.poll_soon(node);
         Ok(())
@@ -434,14 +436,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_shows_a_moment_when_it_is_said_to() {
+    fn a_clock_reaches_a_reading_at_the_predicted_time() {
         let mut random = Random::new(3);
         for _ in 0..200 {
             let clock = Clock::draw(&mut random);
-            let shows = Millis(clock.base_ms + random.below(100_000));
-            let at = clock.when(shows);
-            assert!(clock.at(at) >= shows, "{clock:?} {shows:?}");
-            assert!(at == 0 || clock.at(at - 1) < shows, "{clock:?} {shows:?}");
+            let reading = Millis(clock.base_ms + random.below(100_000));
+            let at = clock.when(reading);
+            assert!(clock.at(at) >= reading, "{clock:?} {reading:?}");
+            assert!(at == 0 || clock.at(at - 1) < reading, "{clock:?} {reading:?}");
         }
     }
 }

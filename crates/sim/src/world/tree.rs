@@ -12,13 +12,13 @@
 //!
 //! The door of the server is not run here: its frames and watches are tested in `tests/zookeeper`.
 
-use super::{Bug, Door, World};
-use crate::oracle::tree::{self, Tree};
+use super::{ApiRequest, Bug, World};
+use crate::oracle::tree::{self, TreeOracle};
 use crate::random::Random;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use tenure_machine::*;
-use tenure_replica::{Answer, Effects};
+use tenure_replica::{Completion, Effects};
 
 const CLIENTS: usize = 3;
 const SECRET: [u8; 16] = [7; 16];
@@ -26,22 +26,22 @@ const SECRET: [u8; 16] = [7; 16];
 const FIRST_SESSION: u64 = 1 << 40;
 const TIMEOUT_MS: u64 = 3_000;
 /// A client leaves a member that is silent for a third of the timeout.
-const PATIENCE_US: u64 = TIMEOUT_MS * 1_000 / 3;
+const SILENCE_TIMEOUT_US: u64 = TIMEOUT_MS * 1_000 / 3;
 
 #[derive(Default)]
 pub(super) struct TreeClients {
-    clients: [Client; CLIENTS],
-    connections: Vec<Connection>,
-    tickets: BTreeMap<Ticket, Submitted>,
-    pub(super) oracle: Tree,
+    clients: [TreeClient; CLIENTS],
+    connections: Vec<TreeConnection>,
+    tickets: BTreeMap<Ticket, PendingRequest>,
+    pub(super) oracle: TreeOracle,
 }
 
 #[derive(Default)]
-struct Client {
+struct TreeClient {
     session: Option<SessionId>,
     /// The connection that it uses. It has left all its earlier ones.
     connection: Option<usize>,
-    heard_us: u64,
+    last_reply_us: u64,
     /// The newest revision in a reply.
     seen: Revision,
     /// The nodes of its last read, without those that it has tried to delete since.
@@ -49,7 +49,7 @@ struct Client {
 }
 
 #[derive(Default)]
-struct Connection {
+struct TreeConnection {
     client: usize,
     /// The member, and the life of its process.
     node: usize,
@@ -77,7 +77,7 @@ enum Request {
 }
 
 /// A request that the door has given to its member, and when.
-struct Submitted {
+struct PendingRequest {
     id: usize,
     request: Request,
     step: u64,
@@ -86,7 +86,7 @@ struct Submitted {
 
 impl World {
     pub(super) fn start_tree_clients(&mut self) {
-        (0..CLIENTS).for_each(|client| self.later(200_000, move |w| w.use_tree(client)));
+        (0..CLIENTS).for_each(|client| self.schedule(200_000, move |w| w.use_tree(client)));
     }
 
     // Clients.
@@ -96,10 +96,10 @@ impl World {
         if self.healing {
             return Ok(());
         }
-        self.soon(300_000, move |w| w.use_tree(index));
+        self.schedule_within(300_000, move |w| w.use_tree(index));
         let TreeClients { clients, connections, oracle, .. } = &mut self.tree;
         let client = &mut clients[index];
-        let is_alive = |id: &usize| !connections[*id].is_closed && self.now < client.heard_us + PATIENCE_US;
+        let is_alive = |id: &usize| !connections[*id].is_closed && self.now < client.last_reply_us + SILENCE_TIMEOUT_US;
         let Some(id) = client.connection.filter(is_alive) else {
             self.connect_to_tree(index);
             return Ok(());
@@ -129,7 +129,7 @@ impl World {
             }
             _ => {}
         }
-        self.send_to_door(id);
+        self.send_to_api(id);
         Ok(())
     }
 
@@ -139,7 +139,7 @@ impl World {
         let session = client.session.unwrap_or(SessionId(FIRST_SESSION + id as u64));
         let create = client.session.is_none().then(|| SessionCreate {
             id: session,
-            face: SessionFace::Native,
+            api: SessionApi::Native,
             ttl_ms: TIMEOUT_MS,
             on_expire: OnExpire::Delete,
             name: "zookeeper".into(),
@@ -147,23 +147,30 @@ impl World {
             alias: None,
             secret: Some(SECRET),
         });
-        (client.connection, client.heard_us) = (Some(id), self.now);
+        (client.connection, client.last_reply_us) = (Some(id), self.now);
         let seen = if create.is_some() { Revision(0) } else { client.seen };
         let (boot, inbox) = (self.nodes[node].boot, [Request::Connect(create, seen)].into());
-        self.tree.connections.push(Connection { client: index, node, boot, session, inbox, ..Connection::default() });
+        self.tree.connections.push(TreeConnection {
+            client: index,
+            node,
+            boot,
+            session,
+            inbox,
+            ..TreeConnection::default()
+        });
         self.trace
-            .say(|| format!("{} us: client {index} opens connection {id} to n{node} for session {session}", self.now));
-        self.send_to_door(id);
+            .log(|| format!("{} us: client {index} opens connection {id} to n{node} for session {session}", self.now));
+        self.send_to_api(id);
     }
 
-    fn send_to_door(&mut self, id: usize) {
+    fn send_to_api(&mut self, id: usize) {
         let longest = if self.random.chance(1, 6) { 300_000 } else { 1_000 };
         let delay = self.random.between(30, longest);
-        self.later(delay, move |w| w.serve_tree(id));
+        self.schedule(delay, move |w| w.serve_tree(id));
     }
 
     /// The client of a connection, unless it has left.
-    fn tree_client(&mut self, id: usize) -> Option<&mut Client> {
+    fn tree_client(&mut self, id: usize) -> Option<&mut TreeClient> {
         Some(&mut self.tree.clients[self.tree.connections[id].client]).filter(|it| it.connection == Some(id))
     }
 
@@ -179,15 +186,15 @@ impl World {
             return Ok(());
         }
         if n.paused {
-            self.soon(100_000, move |w| w.serve_tree(id));
+            self.schedule_within(100_000, move |w| w.serve_tree(id));
             return Ok(());
         }
         let mut refused = Vec::new();
         while let Some(member) = &mut self.nodes[node].member {
-            let Connection { inbox, next_number, open_writes, .. } = &mut self.tree.connections[id];
+            let TreeConnection { inbox, next_number, open_writes, .. } = &mut self.tree.connections[id];
             let is_due = |request: &mut Request| *open_writes == 0 || matches!(request, Request::Write(_));
             let Some(request) = inbox.pop_front_if(is_due) else { break };
-            let taken = match &request {
+            let submitted = match &request {
                 Request::Connect(create, seen) => {
                     let create = create.clone().map(Op::SessionCreate);
                     let connect = Op::TreeConnect { session, secret: SECRET, seen: *seen };
@@ -198,9 +205,9 @@ impl World {
                     let write = TreeWrite { number: *next_number, ..write.clone() };
                     (*next_number, *open_writes) = (*next_number + 1, *open_writes + 1);
                     let mut txn = Txn::of(Op::Tree(Box::new(write)));
-                    if let Some(spoil) = self.options.spoil_request {
+                    if let Some(tamper) = self.options.tamper_request {
                         let machine = member.machine();
-                        spoil(&mut Door { machine, wall_ms: 0, attempt: 1, txn: &mut txn, first: Vec::new() });
+                        tamper(&mut ApiRequest { machine, wall_ms: 0, attempt: 1, txn: &mut txn, first: Vec::new() });
                     }
                     member.submit(txn)
                 }
@@ -219,39 +226,39 @@ impl World {
                     Ok(member.renew(session, 0))
                 }
                 Request::Close => {
-                    self.guarantees.end_asked(session);
+                    self.guarantees.end_requested(session);
                     self.tree.oracle.closing.insert(session);
                     member.submit(Txn::of(Op::SessionEnd { session, token: None }))
                 }
             };
-            let asked = Submitted { id, request, step: self.step, sent_us: self.now };
-            match taken {
-                Ok(ticket) => drop(self.tree.tickets.insert(ticket, asked)),
-                Err(why) => refused.push((asked, Answer::Refused(why))),
+            let pending = PendingRequest { id, request, step: self.step, sent_us: self.now };
+            match submitted {
+                Ok(ticket) => drop(self.tree.tickets.insert(ticket, pending)),
+                Err(reason) => refused.push((pending, Completion::Refused(reason))),
             }
         }
         self.poll_soon(node);
-        refused.into_iter().try_for_each(|(asked, answer)| self.answer_tree(asked, answer))
+        refused.into_iter().try_for_each(|(pending, completion)| self.handle_tree_completion(pending, completion))
     }
 
     /// Hands out the changes of a poll, and takes the replies that are for clients of the tree.
     pub(super) fn tree_effects(&mut self, node: usize, out: &mut Effects) -> Result<(), String> {
         let is_late = self.options.bug == Some(Bug::LateEvents) && !out.restored;
         if !is_late {
-            self.hand_out(node, out)?;
+            self.emit_changes(node, out)?;
         }
-        for (ticket, answer) in std::mem::take(&mut out.answers) {
+        for (ticket, completion) in std::mem::take(&mut out.completions) {
             match self.tree.tickets.remove(&ticket) {
-                Some(asked) => self.answer_tree(asked, answer)?,
-                None => out.answers.push((ticket, answer)),
+                Some(pending) => self.handle_tree_completion(pending, completion)?,
+                None => out.completions.push((ticket, completion)),
             }
         }
-        if is_late { self.hand_out(node, out) } else { Ok(()) }
+        if is_late { self.emit_changes(node, out) } else { Ok(()) }
     }
 
     /// A connection ends with its session, when that moves, and when a snapshot skips events.
-    fn hand_out(&mut self, node: usize, out: &Effects) -> Result<(), String> {
-        self.tree.oracle.observe(node, &out.changes, out.restored).map_err(|why| format!("n{node}: {why}"))?;
+    fn emit_changes(&mut self, node: usize, out: &Effects) -> Result<(), String> {
+        self.tree.oracle.observe(node, &out.changes, out.restored).map_err(|reason| format!("n{node}: {reason}"))?;
         if let Some(member) = self.nodes[node].member.as_ref().filter(|_| out.restored) {
             self.tree.oracle.catch_up(node, member.machine())?;
             self.tree.connections.iter_mut().for_each(|it| it.is_closed |= it.node == node);
@@ -265,23 +272,23 @@ impl World {
                 it.is_closed = true;
                 if !record.is_tombstone() && self.tree.clients[it.client].connection == Some(id) {
                     self.counts.add("sessions taken by an abandoned connection", 1);
-                    self.trace.say(|| format!("{} us: connection {id} loses its session to an older one", self.now));
+                    self.trace.log(|| format!("{} us: connection {id} loses its session to an older one", self.now));
                 }
             }
         }
         Ok(())
     }
 
-    fn answer_tree(&mut self, asked: Submitted, mut answer: Answer) -> Result<(), String> {
-        let Submitted { id, request, step, sent_us } = asked;
-        let Connection { node, session, .. } = self.tree.connections[id];
-        self.trace.say(|| format!("{} us: n{node} answers on connection {id}: {answer:?}", self.now));
-        if let (Some(spoil), Answer::Done(reply)) = (self.options.spoil_answer, &mut answer) {
-            spoil(&Txn::default(), reply);
+    fn handle_tree_completion(&mut self, pending: PendingRequest, mut completion: Completion) -> Result<(), String> {
+        let PendingRequest { id, request, step, sent_us } = pending;
+        let TreeConnection { node, session, .. } = self.tree.connections[id];
+        self.trace.log(|| format!("{} us: n{node} replies on connection {id}: {completion:?}", self.now));
+        if let (Some(tamper), Completion::Done(reply)) = (self.options.tamper_reply, &mut completion) {
+            tamper(&Txn::default(), reply);
         }
-        let reply = if let Answer::Done(reply) = &answer { Some(reply) } else { None };
+        let reply = if let Completion::Done(reply) = &completion { Some(reply) } else { None };
         let done_at = reply.filter(|reply| reply.result.is_ok()).map(|reply| reply.revision);
-        let stays_open = match (request, &answer, done_at) {
+        let stays_open = match (request, &completion, done_at) {
             // The session has a newer connection. It only moves if the client is still here.
             (Request::Connect(..), _, Some(_)) if reply.is_some_and(is_late_connect) => {
                 let is_here = self.tree_client(id).is_some();
@@ -290,7 +297,7 @@ impl World {
                 is_here
             }
             (Request::Connect(create, _), _, Some(at)) => {
-                self.tree.oracle.shows(node, at)?;
+                self.tree.oracle.check_events_sent(node, at)?;
                 self.tree.connections[id].since = Some(at);
                 self.counts.add("moved sessions", create.is_none().into());
                 if let Some(create) = create {
@@ -298,16 +305,16 @@ impl World {
                 }
                 true
             }
-            (Request::Connect(None, _), Answer::Done(_), None) => {
-                self.note_ended_sessions(node)?;
+            (Request::Connect(None, _), Completion::Done(_), None) => {
+                self.record_ended_sessions(node)?;
                 self.guarantees.reported_ended(session)?;
                 if let Some(client) = self.tree_client(id) {
                     client.session = None;
                 }
                 false
             }
-            (Request::Write(write), Answer::Done(_) | Answer::Refused(_), _) => {
-                self.tree.oracle.answered(node, &write, reply)?;
+            (Request::Write(write), Completion::Done(_) | Completion::Refused(_), _) => {
+                self.tree.oracle.completed(node, &write, reply)?;
                 let connection = &mut self.tree.connections[id];
                 connection.open_writes -= 1;
                 let skips = self.options.bug == Some(Bug::SkipLostWrite) && done_at.is_none();
@@ -316,7 +323,7 @@ impl World {
                 }
                 done_at.is_some() || skips
             }
-            (Request::Ping, Answer::Renewed(Ok(renewal)), _) => {
+            (Request::Ping, Completion::Renewed(Ok(renewal)), _) => {
                 self.guarantees.renewed(session, renewal.token, step, sent_us, self.now)?;
                 true
             }
@@ -325,11 +332,11 @@ impl World {
         self.tree.connections[id].is_closed |= !stays_open;
         let (now, is_open) = (self.now, !self.tree.connections[id].is_closed);
         if let Some(client) = self.tree_client(id).filter(|_| is_open) {
-            (client.session, client.heard_us) = (Some(session), now);
+            (client.session, client.last_reply_us) = (Some(session), now);
             client.seen = client.seen.max(done_at.unwrap_or_default());
         }
         // Requests may have waited for this reply.
-        self.later(0, move |w| w.serve_tree(id));
+        self.schedule(0, move |w| w.serve_tree(id));
         Ok(())
     }
 }
@@ -344,11 +351,11 @@ fn draw_changes(name: &str, paths: &mut Vec<Arc<str>>, random: &mut Random) -> V
     let data = || Some(name.as_bytes().into());
     let parent: &str = if paths.is_empty() || random.chance(3, 4) { "" } else { random.pick::<Arc<str>>(paths) };
     let is_sequential = random.chance(2, 3);
-    let create = TreeChange::Create(NewNode {
+    let create = TreeChange::Create(NewZnode {
         path: format!("{parent}/{name}").into(),
         data: data(),
         acl: vec![AclEntry::anyone(perms::ALL)],
-        lasts: if random.chance(2, 3) { Lasts::Session } else { Lasts::UntilDeleted },
+        lifetime: if random.chance(2, 3) { ZnodeLifetime::Session } else { ZnodeLifetime::UntilDeleted },
         is_sequential,
     });
     let mut changes = vec![create; if is_sequential && random.chance(1, 8) { 2 } else { 1 }];

@@ -9,8 +9,8 @@ use std::panic::catch_unwind;
 use std::sync::Arc;
 use tenure_machine::*;
 use tenure_replica::Sabotage;
-use tenure_sim::disk::Lie;
-use tenure_sim::world::{Bug, Door, Options, run};
+use tenure_sim::disk::DiskBug;
+use tenure_sim::world::{ApiRequest, Bug, Options, run};
 
 const NS: NamespaceId = NamespaceId::DEFAULT;
 
@@ -22,13 +22,13 @@ fn caught_in(options: Options, seeds: Range<u64>, words: &[&str]) {
     let complaint = seeds.clone().find_map(|seed| {
         // A member that panics because of the bug has noticed it as well.
         let result = catch_unwind(|| run(seed, options));
-        let why = result.map(Result::err).unwrap_or_else(|panic| panic.downcast_ref::<String>().cloned());
-        why.map(|why| (seed, why))
+        let reason = result.map(Result::err).unwrap_or_else(|panic| panic.downcast_ref::<String>().cloned());
+        reason.map(|reason| (seed, reason))
     });
-    let (seed, why) = complaint.unwrap_or_else(|| panic!("no seed of {seeds:?} notices it"));
+    let (seed, reason) = complaint.unwrap_or_else(|| panic!("no seed of {seeds:?} notices it"));
     // Shows how much of the range is left in reserve, with `--nocapture`.
     println!("{:?}: seed {seed} of {seeds:?}", std::thread::current().name());
-    assert!(words.iter().chain(&ASSERTED).any(|w| why.contains(w)), "{why}");
+    assert!(words.iter().chain(&ASSERTED).any(|w| reason.contains(w)), "{reason}");
 }
 
 fn caught(bug: Bug, seeds: Range<u64>, words: &[&str]) {
@@ -41,25 +41,25 @@ fn caught_alone(bug: Bug, words: &[&str]) {
 }
 
 /// A door that changes requests.
-fn request(spoil: fn(&mut Door<'_>), words: &[&str]) {
-    request_from(0, spoil, words);
+fn caught_in_request(tamper: fn(&mut ApiRequest<'_>), words: &[&str]) {
+    caught_in_request_from(0, tamper, words);
 }
 
-fn request_from(seed: u64, spoil: fn(&mut Door<'_>), words: &[&str]) {
-    caught_in(Options { spoil_request: Some(spoil), ..Options::default() }, seed..seed + 300, words);
+fn caught_in_request_from(seed: u64, tamper: fn(&mut ApiRequest<'_>), words: &[&str]) {
+    caught_in(Options { tamper_request: Some(tamper), ..Options::default() }, seed..seed + 300, words);
 }
 
 /// A door that changes answers.
-fn answer(spoil: fn(&Txn, &mut Reply), words: &[&str]) {
-    answer_from(0, spoil, words);
+fn caught_in_reply(tamper: fn(&Txn, &mut Reply), words: &[&str]) {
+    caught_in_reply_from(0, tamper, words);
 }
 
-fn answer_from(seed: u64, spoil: fn(&Txn, &mut Reply), words: &[&str]) {
-    caught_in(Options { spoil_answer: Some(spoil), ..Options::default() }, seed..seed + 300, words);
+fn caught_in_reply_from(seed: u64, tamper: fn(&Txn, &mut Reply), words: &[&str]) {
+    caught_in(Options { tamper_reply: Some(tamper), ..Options::default() }, seed..seed + 300, words);
 }
 
-fn answer_alone(spoil: fn(&Txn, &mut Reply), words: &[&str]) {
-    caught_in(Options { spoil_answer: Some(spoil), alone: true, ..Options::default() }, 0..80, words);
+fn caught_in_reply_alone(tamper: fn(&Txn, &mut Reply), words: &[&str]) {
+    caught_in(Options { tamper_reply: Some(tamper), alone: true, ..Options::default() }, 0..80, words);
 }
 
 fn calls(txn: &mut Txn) -> impl Iterator<Item = &mut Call> {
@@ -70,13 +70,13 @@ fn first_call(txn: &Txn) -> Option<&Call> {
     txn.then.first().and_then(|op| if let Op::Call(asked) = op { Some(&asked.call) } else { None })
 }
 
-fn success(answer: Answer) -> Result<TxnReply, Rejection> {
-    Ok(TxnReply { succeeded: true, results: vec![answer.into()] })
+fn success(reply: CallReply) -> Result<TxnReply, Rejection> {
+    Ok(TxnReply { succeeded: true, results: vec![reply.into()] })
 }
 
-fn grant(ask: &v1::LockAcquireRequest, token: u64) -> Result<TxnReply, Rejection> {
-    let session = ask.session;
-    success(Answer::LockAcquire(v1::LockAcquireReply { token, session, depth: 1, ..Default::default() }))
+fn grant(acquire: &v1::LockAcquireRequest, token: u64) -> Result<TxnReply, Rejection> {
+    let session = acquire.session;
+    success(CallReply::LockAcquire(v1::LockAcquireReply { token, session, depth: 1, ..Default::default() }))
 }
 
 fn inside(sabotage: Sabotage, seeds: Range<u64>, words: &[&str]) {
@@ -100,7 +100,7 @@ fn an_acknowledgement_before_the_sync() {
 }
 
 #[test]
-fn a_word_before_term_and_vote_are_synced() {
+fn a_message_before_term_and_vote_are_synced() {
     inside(
         Sabotage::SendBeforeSync,
         0..60,
@@ -119,17 +119,17 @@ fn a_read_without_a_read_index() {
 }
 
 #[test]
-fn a_read_at_any_door() {
+fn a_read_served_from_local_state() {
     caught(Bug::SkipReadIndex, 0..60, &["a read at"]);
 }
 
 #[test]
-fn a_renewal_answered_at_once() {
+fn a_renewal_accepted_without_confirmation() {
     caught(Bug::RenewAtOnce, 0..60, &["was owed until", "was accepted"]);
 }
 
 #[test]
-fn a_directory_that_comes_back_refilled() {
+fn a_replaced_directory_that_is_accepted() {
     inside(
         Sabotage::ForgetStorage,
         18..218,
@@ -157,14 +157,15 @@ fn an_entry_that_is_applied_twice() {
 #[test]
 fn a_grant_to_a_dead_session() {
     // A wait that ended with its session is answered as granted.
-    let spoil = |txn: &Txn, reply: &mut Reply| {
-        if let (Some(Call::LockAcquire(ask)), Err(Rejection::SessionExpired { .. })) = (first_call(txn), &reply.result)
-            && ask.name.starts_with("lock")
+    let tamper = |txn: &Txn, reply: &mut Reply| {
+        if let (Some(Call::LockAcquire(acquire)), Err(Rejection::SessionExpired { .. })) =
+            (first_call(txn), &reply.result)
+            && acquire.name.starts_with("lock")
         {
-            reply.result = grant(ask, reply.revision.0 + 1);
+            reply.result = grant(acquire, reply.revision.0 + 1);
         }
     };
-    answer(spoil, &["which had ended at"]);
+    caught_in_reply(tamper, &["which had ended at"]);
 }
 
 #[test]
@@ -177,16 +178,16 @@ fn a_forward_that_is_repeated() {
 
 /// A client that is refused a lock gets the grant of its holder.
 fn second_holder(txn: &Txn, reply: &mut Reply) {
-    if let (Some(Call::LockAcquire(ask)), Err(Rejection::Held { holder, .. })) = (first_call(txn), &reply.result)
-        && ask.name.starts_with("lock")
+    if let (Some(Call::LockAcquire(acquire)), Err(Rejection::Held { holder, .. })) = (first_call(txn), &reply.result)
+        && acquire.name.starts_with("lock")
     {
-        reply.result = grant(ask, holder.token.0);
+        reply.result = grant(acquire, holder.token.0);
     }
 }
 
 #[test]
 fn a_second_holder() {
-    answer(second_holder, &["went to", "is held by"]);
+    caught_in_reply(second_holder, &["went to", "is held by"]);
 }
 
 /// A retry gets the reply of another request.
@@ -197,17 +198,17 @@ fn wrong_replay(_: &Txn, reply: &mut Reply) {
 }
 
 #[test]
-fn another_answer_to_a_retry() {
-    answer(wrong_replay, &["was acknowledged at", "was answered", "had been reported"]);
+fn a_different_reply_to_a_retry() {
+    caught_in_reply(wrong_replay, &["was acknowledged at", "got the reply", "had been reported"]);
 }
 
 #[test]
 fn a_number_for_each_try() {
     // The consequences may be seen first, as with a forward that is repeated.
-    request(
-        |door| {
-            if let Some(RequestId::Series { seq, .. }) = &mut door.txn.request {
-                *seq += 1_000_000 * u64::from(door.attempt - 1);
+    caught_in_request(
+        |api| {
+            if let Some(RequestId::Series { seq, .. }) = &mut api.txn.request {
+                *seq += 1_000_000 * u64::from(api.attempt - 1);
             }
         },
         &["and again at", "was refused and is done at", "did nothing and is done", "no order explains", "ran again"],
@@ -215,14 +216,14 @@ fn a_number_for_each_try() {
 }
 
 #[test]
-fn open_numbers_that_are_taken_for_answered() {
-    request(
-        |door| {
-            if let Some(RequestId::Series { seq, acked_below, .. }) = &mut door.txn.request {
+fn open_requests_treated_as_acknowledged() {
+    caught_in_request(
+        |api| {
+            if let Some(RequestId::Series { seq, acked_below, .. }) = &mut api.txn.request {
                 *acked_below = *seq;
             }
         },
-        &["is taken for answered"],
+        &["is treated as acknowledged"],
     );
 }
 
@@ -238,15 +239,15 @@ fn logs_that_are_cut() {
 
 #[test]
 fn disks_that_do_not_sync() {
-    caught(Bug::Disk(Lie::Sync), 0..60, &["is refused", "gave", "older than what", "an invalid message"]);
+    caught(Bug::Disk(DiskBug::Sync), 0..60, &["is refused", "gave", "older than what", "an invalid message"]);
 }
 
 #[test]
-fn a_door_that_knows_a_newer_token_of_a_lock() {
-    request(
-        |door| {
-            for require in &mut door.txn.requires {
-                let newest = door.machine.lock(NS, &require.name).map(|lock| lock.newest);
+fn an_api_that_substitutes_a_newer_lock_token() {
+    caught_in_request(
+        |api| {
+            for require in &mut api.txn.requires {
+                let newest = api.machine.lock(NS, &require.name).map(|lock| lock.newest);
                 require.token = newest.unwrap_or(require.token);
             }
         },
@@ -255,12 +256,12 @@ fn a_door_that_knows_a_newer_token_of_a_lock() {
 }
 
 #[test]
-fn a_door_that_knows_a_newer_leader() {
-    request(
-        |door| {
-            for call in calls(door.txn) {
+fn an_api_that_substitutes_a_newer_leader_token() {
+    caught_in_request(
+        |api| {
+            for call in calls(api.txn) {
                 if let Call::LockPublish(publish) = call
-                    && let Some(holder) = door.machine.lock(NS, publish.name.as_bytes()).and_then(|lock| lock.holder)
+                    && let Some(holder) = api.machine.lock(NS, publish.name.as_bytes()).and_then(|lock| lock.holder)
                 {
                     (publish.token, publish.session) = (holder.token.0, holder.session.0);
                 }
@@ -271,15 +272,15 @@ fn a_door_that_knows_a_newer_leader() {
 }
 
 #[test]
-fn a_door_that_knows_a_newer_instance() {
-    request_from(
+fn an_api_that_substitutes_a_newer_instance_token() {
+    caught_in_request_from(
         31,
-        |door| {
-            for call in calls(door.txn) {
+        |api| {
+            for call in calls(api.txn) {
                 if let Call::ServiceHeartbeat(v1::ServiceHeartbeatRequest { service, instance, token, .. })
                 | Call::ServiceDrain(v1::ServiceDrainRequest { service, instance, token, .. }) = call
                 {
-                    *token = door.machine.instance(NS, service, instance).map(|it| it.token.0).or(*token);
+                    *token = api.machine.instance(NS, service, instance).map(|it| it.token.0).or(*token);
                 }
             }
         },
@@ -288,44 +289,44 @@ fn a_door_that_knows_a_newer_instance() {
 }
 
 #[test]
-fn permits_without_places() {
+fn permits_without_slots() {
     // Permits are reported by their number, not by their slots.
-    let spoil = |_: &Txn, reply: &mut Reply| {
+    let tamper = |_: &Txn, reply: &mut Reply| {
         let by_count = |slots: &mut Vec<u32>| *slots = (0..slots.len() as u32).collect();
         if let Ok(TxnReply { results, .. }) = &mut reply.result
-            && let Some(OpReply::Call(answer)) = results.first_mut()
+            && let Some(OpReply::Call(reply)) = results.first_mut()
         {
-            match Arc::make_mut(answer) {
-                Answer::LockAcquire(it) => by_count(&mut it.slots),
-                Answer::LockAcquireMany(it) => it.locks.iter_mut().for_each(|lock| by_count(&mut lock.slots)),
+            match Arc::make_mut(reply) {
+                CallReply::LockAcquire(it) => by_count(&mut it.slots),
+                CallReply::LockAcquireMany(it) => it.locks.iter_mut().for_each(|lock| by_count(&mut lock.slots)),
                 _ => {}
             }
         }
     };
     let seen = ["of lock permits went to", "which had not been ended", "a guarded write of lock permits"];
-    answer(spoil, &seen);
+    caught_in_reply(tamper, &seen);
 }
 
 #[test]
 fn a_reader_beside_a_writer() {
     // A reader that does not get a lock is answered as if it had it.
-    let spoil = |txn: &Txn, reply: &mut Reply| {
-        if let Some(Call::LockAcquire(ask)) = first_call(txn)
+    let tamper = |txn: &Txn, reply: &mut Reply| {
+        if let Some(Call::LockAcquire(acquire)) = first_call(txn)
             && let Err(Rejection::Held { .. } | Rejection::TimeoutWaiting { .. }) = reply.result
-            && ask.mode() == v1::LockMode::Shared
+            && acquire.mode() == v1::LockMode::Shared
         {
-            reply.result = grant(ask, reply.revision.0);
+            reply.result = grant(acquire, reply.revision.0);
         }
     };
     let seen = ["of lock rw went to", "which had not been ended", "a guarded write of lock rw"];
-    answer_from(19, spoil, &seen);
+    caught_in_reply_from(19, tamper, &seen);
 }
 
 #[test]
-fn a_publication_on_whatever_there_is() {
-    request(
-        |door| {
-            for call in calls(door.txn) {
+fn a_publish_that_ignores_the_expected_version() {
+    caught_in_request(
+        |api| {
+            for call in calls(api.txn) {
                 if let Call::ConfigPublish(publish) = call {
                     publish.expect_version = None;
                 }
@@ -336,11 +337,11 @@ fn a_publication_on_whatever_there_is() {
 }
 
 #[test]
-fn a_lead_that_goes_to_somebody_else() {
-    request_from(
+fn leadership_passed_to_the_wrong_successor() {
+    caught_in_request_from(
         122,
-        |door| {
-            for call in calls(door.txn) {
+        |api| {
+            for call in calls(api.txn) {
                 if let Call::LockRelease(release) = call {
                     release.to = None;
                 }
@@ -352,14 +353,14 @@ fn a_lead_that_goes_to_somebody_else() {
 
 #[test]
 fn markers_that_a_jump_of_the_clock_clears_away() {
-    request(
-        |door| {
+    caught_in_request(
+        |api| {
             const A_MINUTE_LATER: u64 = 1_700_000_060_000;
-            if let Some(Call::IdempotencyOnce(once)) = first_call(door.txn)
-                && door.wall_ms > A_MINUTE_LATER
+            if let Some(Call::IdempotencyOnce(once)) = first_call(api.txn)
+                && api.wall_ms > A_MINUTE_LATER
             {
                 let key = once.key.clone();
-                door.first.push(Txn::of(v1::IdempotencyDeleteRequest { key, ..Default::default() }.into()));
+                api.first.push(Txn::of(v1::IdempotencyDeleteRequest { key, ..Default::default() }.into()));
             }
         },
         &["was granted wrongly", "has result", "before its retention is over"],
@@ -368,32 +369,32 @@ fn markers_that_a_jump_of_the_clock_clears_away() {
 
 #[test]
 fn a_late_result_that_is_refused() {
-    let spoil = |txn: &Txn, reply: &mut Reply| {
+    let tamper = |txn: &Txn, reply: &mut Reply| {
         if matches!(first_call(txn), Some(Call::IdempotencyComplete(_))) && reply.result.is_ok() {
-            reply.result = Err(Refusal::new(RefusalCode::Fenced, "it is too late").into());
+            reply.result = Err(RuleError::new(RuleErrorCode::Fenced, "it is too late").into());
         }
     };
-    answer(spoil, &["was refused, and nothing had replaced it"]);
+    caught_in_reply(tamper, &["was refused, and nothing had replaced it"]);
 }
 
 #[test]
-fn a_confirmed_part_that_is_cancelled() {
-    let spoil = |txn: &Txn, reply: &mut Reply| {
+fn a_confirmed_reservation_that_is_cancelled() {
+    let tamper = |txn: &Txn, reply: &mut Reply| {
         if let (Some(Call::ReservationCancel(hold)), Err(_)) = (first_call(txn), &reply.result) {
             let (id, state) = (hold.id, HoldState::Cancelled.into());
             let cancelled = v1::ReservationReply { id, state, quantity: 1, ..Default::default() };
-            reply.result = success(Answer::ReservationCancel(cancelled));
+            reply.result = success(CallReply::ReservationCancel(cancelled));
         }
     };
-    answer(spoil, &["became"]);
+    caught_in_reply(tamper, &["became"]);
 }
 
 #[test]
-fn results_and_markers_that_go_early() {
-    request_from(
+fn results_and_markers_that_expire_early() {
+    caught_in_request_from(
         56,
-        |door| {
-            for call in calls(door.txn) {
+        |api| {
+            for call in calls(api.txn) {
                 match call {
                     Call::IdempotencyBegin(begin) => begin.retention_ms = Some(60_000),
                     Call::IdempotencyOnce(once) => once.retention_ms = Some(3_600_000),
@@ -406,18 +407,18 @@ fn results_and_markers_that_go_early() {
 }
 
 #[test]
-fn answers_that_are_forgotten_early() {
-    caught(Bug::ForgetAnswers, 0..300, &["ran again"]);
+fn replies_that_are_forgotten_early() {
+    caught(Bug::ForgetReplies, 0..300, &["ran again"]);
 }
 
 #[test]
 fn ticks_that_are_taken_from_the_clock() {
-    request_from(
+    caught_in_request_from(
         21,
-        |door| {
-            if let Some(Op::Tick(tick)) = door.txn.then.first_mut() {
-                tick.at = door.wall_ms.clamp(tick.at, tick.next - 1);
-                let schedule = door.machine.object::<Schedule>(NS, tick.name.as_bytes());
+        |api| {
+            if let Some(Op::Tick(tick)) = api.txn.then.first_mut() {
+                tick.at = api.wall_ms.clamp(tick.at, tick.next - 1);
+                let schedule = api.machine.object::<Schedule>(NS, tick.name.as_bytes());
                 tick.seen = schedule.map_or(tick.seen, |schedule| schedule.last);
             }
         },
@@ -428,15 +429,15 @@ fn ticks_that_are_taken_from_the_clock() {
 #[test]
 fn a_tick_that_ends_a_pause() {
     // It resumes another schedule.
-    request_from(
+    caught_in_request_from(
         27,
-        |door| {
-            let mut all = door.machine.objects::<Schedule>(NS, b"", None, 100).into_iter();
-            if let Some(Op::Tick(_)) = door.txn.then.first()
+        |api| {
+            let mut all = api.machine.objects::<Schedule>(NS, b"", None, 100).into_iter();
+            if let Some(Op::Tick(_)) = api.txn.then.first()
                 && let Some((name, _)) = all.find(|(_, schedule)| schedule.paused)
             {
                 let name = String::from_utf8_lossy(&name).into();
-                door.first.push(Txn::of(v1::ScheduleResumeRequest { name, ..Default::default() }.into()));
+                api.first.push(Txn::of(v1::ScheduleResumeRequest { name, ..Default::default() }.into()));
             }
         },
         &["and it was paused at"],
@@ -444,10 +445,10 @@ fn a_tick_that_ends_a_pause() {
 }
 
 #[test]
-fn jobs_of_a_schedule_beside_each_other() {
-    request(
-        |door| {
-            for call in calls(door.txn) {
+fn overlapping_jobs_of_a_schedule() {
+    caught_in_request(
+        |api| {
+            for call in calls(api.txn) {
                 if let Call::SchedulePut(put) = call {
                     put.no_overlap = false;
                 }
@@ -458,17 +459,17 @@ fn jobs_of_a_schedule_beside_each_other() {
 }
 
 #[test]
-fn duties_that_nobody_takes_over() {
+fn leader_tasks_that_no_member_takes_over() {
     caught(Bug::OneRunner, 0..300, &["is not done"]);
 }
 
 #[test]
-fn a_report_of_whoever_led_before() {
-    request_from(
+fn a_health_report_from_a_former_leader() {
+    caught_in_request_from(
         140,
-        |door| {
-            if let Some(Op::Probed(probed)) = door.txn.then.first_mut() {
-                probed.term = door.machine.position().term.0;
+        |api| {
+            if let Some(Op::Probed(probed)) = api.txn.then.first_mut() {
+                probed.term = api.machine.position().term.0;
             }
         },
         &["and the log had come to term"],
@@ -481,10 +482,10 @@ fn a_content_that_breaks_its_schema() {
 }
 
 #[test]
-fn a_candidate_for_everybody() {
-    request(
-        |door| {
-            for call in calls(door.txn) {
+fn a_candidate_rolled_out_to_all_instances() {
+    caught_in_request(
+        |api| {
+            for call in calls(api.txn) {
                 if let Call::ConfigStage(stage) = call {
                     stage.rollout.iter_mut().for_each(|rollout| rollout.share = ROLLOUT_ALL);
                 }
@@ -496,9 +497,9 @@ fn a_candidate_for_everybody() {
 
 #[test]
 fn one_permit_more() {
-    request(
-        |door| {
-            for call in calls(door.txn) {
+    caught_in_request(
+        |api| {
+            for call in calls(api.txn) {
                 if let Call::LockResize(resize) = call {
                     resize.of += 1;
                 }
@@ -514,7 +515,7 @@ fn with_tree() -> Options {
     Options { tree: true, ..Options::default() }
 }
 
-fn new_nodes(txn: &mut Txn) -> impl Iterator<Item = &mut NewNode> {
+fn new_nodes(txn: &mut Txn) -> impl Iterator<Item = &mut NewZnode> {
     let writes = txn.then.iter_mut().filter_map(|op| if let Op::Tree(write) = op { Some(write) } else { None });
     let changes = writes.flat_map(|write| &mut write.changes);
     changes.filter_map(|change| if let TreeChange::Create(new) = change { Some(new) } else { None })
@@ -526,47 +527,48 @@ fn a_write_behind_a_lost_one() {
 }
 
 #[test]
-fn events_after_the_answer() {
+fn events_after_the_reply() {
     caught_in(Options { bug: Some(Bug::LateEvents), ..with_tree() }, 0..20, &["before its events"]);
 }
 
 #[test]
-fn sequence_numbers_that_a_door_picks() {
-    let spoil = |door: &mut Door<'_>| {
+fn sequence_numbers_picked_by_the_api() {
+    let tamper = |api: &mut ApiRequest<'_>| {
         // A second node of the same name would only make the write fail.
-        if let [new] = &mut new_nodes(door.txn).collect::<Vec<_>>()[..]
-            && let (Some(0), Ok(root)) = (new.path.rfind('/'), door.machine.node("/", &[], 0))
+        if let [new] = &mut new_nodes(api.txn).collect::<Vec<_>>()[..]
+            && let (Some(0), Ok(root)) = (new.path.rfind('/'), api.machine.znode("/", &[], 0))
             && std::mem::take(&mut new.is_sequential)
         {
             new.path = format!("{}{:010}", new.path, root.creations).into();
         }
     };
-    caught_in(Options { spoil_request: Some(spoil), ..with_tree() }, 0..20, &["is issued after sequence number"]);
+    caught_in(Options { tamper_request: Some(tamper), ..with_tree() }, 0..20, &["is issued after sequence number"]);
 }
 
 #[test]
 fn ephemeral_nodes_that_stay() {
-    let spoil = |door: &mut Door<'_>| new_nodes(door.txn).for_each(|new| new.lasts = Lasts::UntilDeleted);
-    caught_in(Options { spoil_request: Some(spoil), ..with_tree() }, 0..20, &["outlives its session"]);
+    let tamper =
+        |api: &mut ApiRequest<'_>| new_nodes(api.txn).for_each(|new| new.lifetime = ZnodeLifetime::UntilDeleted);
+    caught_in(Options { tamper_request: Some(tamper), ..with_tree() }, 0..20, &["outlives its session"]);
 }
 
 #[test]
 fn a_failed_multi_that_leaves_changes() {
-    let spoil = |_: &Txn, reply: &mut Reply| {
+    let tamper = |_: &Txn, reply: &mut Reply| {
         if let Ok(TxnReply { results, .. }) = &mut reply.result
             && matches!(&results[..], [OpReply::Tree(TreeReply::Done(done))] if done.len() > 1)
         {
-            results[0] = OpReply::Tree(TreeReply::Failed { at: 1, why: NodeError::BadVersion });
+            results[0] = OpReply::Tree(TreeReply::Failed { at: 1, reason: ZnodeError::BadVersion });
         }
     };
-    caught_in(Options { spoil_answer: Some(spoil), ..with_tree() }, 0..20, &["but changed the tree"]);
+    caught_in(Options { tamper_reply: Some(tamper), ..with_tree() }, 0..20, &["but changed the tree"]);
 }
 
 #[test]
 fn honest_clients_of_the_tree_pass_and_reach_the_hard_cases() {
     let reports: Vec<_> = (0..12).map(|seed| run(seed, with_tree()).unwrap()).collect();
     assert_eq!(reports[0].hash, run(0, with_tree()).unwrap().hash);
-    for what in [
+    for case in [
         "writes refused behind a lost one",
         "writes refused after a move",
         "multis that failed half-way",
@@ -576,7 +578,7 @@ fn honest_clients_of_the_tree_pass_and_reach_the_hard_cases() {
         "closed sessions with nodes",
         "reads of the tree",
     ] {
-        assert!(reports.iter().any(|report| report.counts.sum(what) > 0), "no run has {what}");
+        assert!(reports.iter().any(|report| report.counts.sum(case) > 0), "no run has {case}");
     }
 }
 
@@ -586,31 +588,35 @@ fn with_consul() -> Options {
     Options { consul: true, ..Options::default() }
 }
 
-fn new_session<'a>(door: &'a mut Door<'_>) -> Option<&'a mut consul::NodeSession> {
-    let [Op::Consul(write)] = &mut door.txn.then[..] else { return None };
-    if let [consul::Op::SessionCreate(new)] = &mut write.ops[..] { Some(new) } else { None }
+fn new_session<'a>(api: &'a mut ApiRequest<'_>) -> Option<&'a mut consul::ConsulSession> {
+    let [Op::Consul(write)] = &mut api.txn.then[..] else { return None };
+    if let [consul::ConsulOp::SessionCreate(new)] = &mut write.ops[..] { Some(new) } else { None }
 }
 
 #[test]
-fn a_door_that_forgets_the_lock_delay() {
-    let spoil = |door: &mut Door<'_>| new_session(door).into_iter().for_each(|new| new.lock_delay_ns = 0);
-    caught_in(Options { spoil_request: Some(spoil), ..with_consul() }, 0..20, &["within the lock delay"]);
+fn an_api_that_drops_the_lock_delay() {
+    let tamper = |api: &mut ApiRequest<'_>| new_session(api).into_iter().for_each(|new| new.lock_delay_ns = 0);
+    caught_in(Options { tamper_request: Some(tamper), ..with_consul() }, 0..20, &["within the lock delay"]);
 }
 
 #[test]
-fn a_door_that_forgets_the_checks_of_a_session() {
-    let spoil = |door: &mut Door<'_>| new_session(door).into_iter().for_each(|new| new.checks.clear());
-    caught_in(Options { spoil_request: Some(spoil), ..with_consul() }, 0..20, &["outlives its check"]);
+fn an_api_that_drops_the_checks_of_a_session() {
+    let tamper = |api: &mut ApiRequest<'_>| new_session(api).into_iter().for_each(|new| new.checks.clear());
+    caught_in(Options { tamper_request: Some(tamper), ..with_consul() }, 0..20, &["outlives its check"]);
 }
 
 #[test]
-fn a_door_that_grants_a_key_that_is_held() {
-    let spoil = |_: &Txn, reply: &mut Reply| {
-        if let Ok([OpReply::Consul(answer)]) = reply.result.as_mut().map(|done| &mut done.results[..]) {
-            *answer = consul::Reply::Done(Vec::new());
+fn an_api_that_grants_a_held_key() {
+    let tamper = |_: &Txn, reply: &mut Reply| {
+        if let Ok([OpReply::Consul(response)]) = reply.result.as_mut().map(|done| &mut done.results[..]) {
+            *response = consul::ConsulReply::Done(Vec::new());
         }
     };
-    caught_in(Options { spoil_answer: Some(spoil), ..with_consul() }, 0..20, &["two holders", "within the lock delay"]);
+    caught_in(
+        Options { tamper_reply: Some(tamper), ..with_consul() },
+        0..20,
+        &["two holders", "within the lock delay"],
+    );
 }
 
 #[test]
@@ -623,23 +629,23 @@ fn honest_clients_of_consul_pass_and_take_over_locks() {
 
 #[test]
 fn a_disk_that_does_not_sync() {
-    caught_alone(Bug::Disk(Lie::Sync), &[""]);
+    caught_alone(Bug::Disk(DiskBug::Sync), &[""]);
 }
 
 #[test]
 fn a_disk_that_does_not_sync_names() {
-    caught_alone(Bug::Disk(Lie::SyncDirectory), &[""]);
+    caught_alone(Bug::Disk(DiskBug::SyncDirectory), &[""]);
 }
 
 #[test]
 fn a_lost_sector() {
-    caught_alone(Bug::Disk(Lie::LoseSector), &[""]);
+    caught_alone(Bug::Disk(DiskBug::LoseSector), &[""]);
 }
 
 #[test]
-fn an_answer_before_its_time() {
+fn a_premature_reply() {
     caught_alone(
-        Bug::EarlyAnswers,
+        Bug::EarlyReplies,
         &["was reported at", "had been seen", "had been reported", "was acknowledged", "went back"],
     );
 }
@@ -656,7 +662,7 @@ fn an_older_directory() {
 
 #[test]
 fn a_second_holder_of_one_member() {
-    answer_alone(second_holder, &["went to", "is held by"]);
+    caught_in_reply_alone(second_holder, &["went to", "is held by"]);
 }
 
 #[test]
@@ -665,8 +671,8 @@ fn a_clock_of_one_member_that_runs_fast() {
 }
 
 #[test]
-fn another_answer_to_what_is_repeated() {
-    answer_alone(wrong_replay, &["was answered", "was acknowledged at", "had been reported"]);
+fn a_different_reply_to_a_retry_at_a_single_member() {
+    caught_in_reply_alone(wrong_replay, &["got the reply", "was acknowledged at", "had been reported"]);
 }
 
 #[test]

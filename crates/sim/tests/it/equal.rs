@@ -37,7 +37,7 @@ fn compare(seed: u64) {
             loaded = Some(load(&snapshot(&mut busy, 300)).unwrap());
         }
         match (random.below(12), &mut running) {
-            (chore @ 0..=3, _) => drop(busy.maintain(chore as usize)),
+            (budget @ 0..=3, _) => drop(busy.maintain(budget as usize)),
             // A snapshot that begins now and is written later must equal that of the plain machine
             // now.
             (4, None) => {
@@ -102,14 +102,14 @@ fn snapshot(machine: &mut Machine, max_bytes: usize) -> Blocks {
 }
 
 fn load(blocks: &[Vec<u8>]) -> Result<Machine, DecodeError> {
-    let mut loader = Loader::new();
+    let mut loader = SnapshotLoader::new();
     blocks.iter().try_for_each(|block| loader.push(block))?;
     loader.finish()
 }
 
 /// All results of an entry.
 fn apply(machine: &mut Machine, at: Position, batch: &Batch) -> String {
-    let mut out = Applied::default();
+    let mut out = ApplyOutput::default();
     machine.apply(at, batch.clone(), &mut out).unwrap();
     let changes: Vec<_> = out.changes.iter().map(|c| (c.record.as_bytes().to_vec(), c.before.clone())).collect();
     format!("{changes:?} {:?} {:?}", out.replies, out.sessions)

@@ -4,9 +4,9 @@ mod bugs;
 mod equal;
 
 #[test]
-fn liars_end_no_member_and_cost_no_acknowledged_write() {
+fn a_malicious_peer_stops_no_member_and_loses_no_acknowledged_write() {
     for seed in 0..45 {
-        let result = tenure_sim::liars::run(seed, false);
+        let result = tenure_sim::malicious_peer::run(seed, false);
         assert!(result.is_ok(), "seed {seed}: {}", result.unwrap_err());
     }
 }

@@ -55,8 +55,8 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
     })
 }
 
-async fn write(who: &Lane, shop: &Lane, lock: &LockGuard, price: &str, guarded: bool) -> Result<()> {
-    who.sends(shop, Tone::Plain, format!("the price is {price}"));
+async fn write(worker: &Lane, shop: &Lane, lock: &LockGuard, price: &str, guarded: bool) -> Result<()> {
+    worker.sends(shop, Tone::Plain, format!("the price is {price}"));
     let put = lock.session().client().put(PRICE, price.to_owned());
     match if guarded { put.require_lock(lock).await } else { put.await } {
         Ok(_) if price == "10" => shop.mark(Tone::Wrong, "has the old price"),

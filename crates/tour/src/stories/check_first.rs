@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use tenure_client::{Begun, Counter, StoredResult};
+use tenure_client::{BeginOutcome, Counter, StoredResult};
 
 use crate::{Ending, Lane, Stage, Tone};
 
-story!("check-first", look_first(), begin_first());
+story!("check-first", check_then_charge(), begin_first());
 
-async fn look_first(stage: Stage) -> Result<Ending> {
+async fn check_then_charge(stage: Stage) -> Result<Ending> {
     let servers = [stage.lane("server 1"), stage.lane("server 2")];
     let (client, card) = (stage.client(), stage.client().counter("charged/ada"));
 
@@ -17,7 +17,7 @@ async fn look_first(stage: Stage) -> Result<Ending> {
     let mut is_paid = Vec::new();
     for server in &servers {
         is_paid.push(client.get("paid/order-42").await?.is_some());
-        server.state(Tone::Plain, "looks: not paid yet");
+        server.state(Tone::Plain, "checks: not paid yet");
     }
     for (server, is_paid) in servers.iter().zip(is_paid) {
         if !is_paid {
@@ -33,9 +33,9 @@ async fn begin_first(stage: Stage) -> Result<Ending> {
     let (first, second) = (stage.lane("server 1"), stage.lane("server 2"));
     let (payments, card) = (stage.client().idempotent("ada POST /payments"), stage.client().counter("charged/ada"));
 
-    let Begun::Granted(attempt) = payments.begin("order-42").await? else { bail!("the key is new") };
+    let BeginOutcome::Granted(attempt) = payments.begin("order-42").await? else { bail!("the key is new") };
     first.state(Tone::Held, "begins order 42");
-    let Begun::InFlight(_) = payments.begin("order-42").await? else { bail!("the first one is at work") };
+    let BeginOutcome::InFlight(_) = payments.begin("order-42").await? else { bail!("the first one is at work") };
     second.state(Tone::Waiting, "order 42 is running: waits");
 
     let work = async {
@@ -44,10 +44,10 @@ async fn begin_first(stage: Stage) -> Result<Ending> {
         anyhow::Ok(())
     };
     let waiting = payments.clone().wait(Duration::from_secs(30));
-    let (begun, ()) = tokio::try_join!(async { anyhow::Ok(waiting.begin("order-42").await?) }, work)?;
-    let Begun::Replay(replay) = begun else { bail!("the first one has finished") };
-    first.state(Tone::Done, "answers: receipt 42");
-    second.state(Tone::Done, format!("answers: {}", String::from_utf8_lossy(&replay.result.body)));
+    let (outcome, ()) = tokio::try_join!(async { anyhow::Ok(waiting.begin("order-42").await?) }, work)?;
+    let BeginOutcome::Replay(replay) = outcome else { bail!("the first one has finished") };
+    first.state(Tone::Done, "responds: receipt 42");
+    second.state(Tone::Done, format!("responds: {}", String::from_utf8_lossy(&replay.result.body)));
     end(&card).await
 }
 

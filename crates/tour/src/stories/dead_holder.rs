@@ -17,7 +17,7 @@ const TRIES: u32 = 20;
 
 async fn plain_key(stage: Stage) -> Result<Ending> {
     let (first, second, lock) = (stage.lane("server 1"), stage.lane("server 2"), stage.lane("lock"));
-    let bank = Bank::new(&stage);
+    let bank = Payroll::new(&stage);
     // When this returns, the process has ended.
     stage.process(|client| async move { write_key(&client, 0).await?.context("the lock is free") }).await?;
     first.state(Tone::Held, "has the lock");
@@ -34,7 +34,7 @@ async fn plain_key(stage: Stage) -> Result<Ending> {
 }
 
 async fn lease(stage: Stage) -> Result<Ending> {
-    let (first, second, mut bank) = (stage.lane("server 1"), stage.lane("server 2"), Bank::new(&stage));
+    let (first, second, mut bank) = (stage.lane("server 1"), stage.lane("server 2"), Payroll::new(&stage));
     let dies = |client: Client| async move {
         // One commit creates the lease and takes the lock. A server that dies does not release it.
         client
@@ -55,7 +55,7 @@ async fn lease(stage: Stage) -> Result<Ending> {
 }
 
 async fn short_lease(stage: Stage) -> Result<Ending> {
-    let (first, second, mut bank) = (stage.lane("server 1"), stage.lane("server 2"), Bank::new(&stage));
+    let (first, second, mut bank) = (stage.lane("server 1"), stage.lane("server 2"), Payroll::new(&stage));
     let client = stage.client();
     let session = client.session().ttl(LEASE).await?;
     let written = write_key(client, session.id()).await?.context("the lock is taken")?;
@@ -81,7 +81,7 @@ async fn short_lease(stage: Stage) -> Result<Ending> {
 }
 
 async fn renewed_lease(stage: Stage) -> Result<Ending> {
-    let (first, second, mut bank) = (stage.lane("server 1"), stage.lane("server 2"), Bank::new(&stage));
+    let (first, second, mut bank) = (stage.lane("server 1"), stage.lane("server 2"), Payroll::new(&stage));
     let client = stage.client();
     let (one, other) = (client.session().ttl(LEASE).await?, client.session().await?);
     let lock = one.lock("salaries").await?;
@@ -113,12 +113,12 @@ async fn write_key(client: &Client, lease: u64) -> Result<Option<u64>> {
 }
 
 /// Pays the salaries on every request.
-struct Bank {
+struct Payroll {
     lane: Lane,
     payments: u64,
 }
 
-impl Bank {
+impl Payroll {
     fn new(stage: &Stage) -> Self {
         Self { lane: stage.lane("bank"), payments: 0 }
     }

@@ -48,13 +48,13 @@ async fn play(stage: Stage, ends_with_session: bool) -> Result<Ending> {
     key.mark(Tone::Plain, "names server 1");
     let mut changes = client.watch(KEY).await?;
     second.state(Tone::Waiting, "watches the key");
-    ensure!(order(client).await?, "the leader does not answer");
+    ensure!(order(client).await?, "the leader does not respond");
     customers.sends(&first, Tone::Done, "a taxi comes");
 
     dies.fire();
     server.await?;
     first.state(Tone::Over, "dead");
-    ensure!(!order(client).await?, "the dead leader answers");
+    ensure!(!order(client).await?, "the dead leader responds");
     customers.sends(&first, Tone::Waiting, "no response");
     let change = timeout(if ends_with_session { LEASE * 20 } else { LEASE * 4 / 3 }, changes.next()).await;
     let phone = TcpListener::bind("127.0.0.1:0").await?;
@@ -92,10 +92,10 @@ async fn serve(phone: &TcpListener) -> Result<()> {
 /// Calls the leader at the address in the key. Returns whether a taxi comes.
 async fn order(client: &Client) -> Result<bool> {
     let leader = client.get(KEY).await?.context("no server leads")?;
-    let Ok(mut line) = TcpStream::connect(leader.value_str().unwrap_or_default()).await else { return Ok(false) };
-    let mut answer = String::new();
+    let Ok(mut stream) = TcpStream::connect(leader.value_str().unwrap_or_default()).await else { return Ok(false) };
+    let mut response = String::new();
     // A connection can also be reset, while the listener of the dead server is being closed.
-    Ok(line.read_to_string(&mut answer).await.is_ok() && answer == "a taxi comes")
+    Ok(stream.read_to_string(&mut response).await.is_ok() && response == "a taxi comes")
 }
 
 async fn order_all(client: &Client) -> Result<u64> {

@@ -7,14 +7,14 @@ use tenure_client::Code;
 
 use crate::{Ending, Lane, Stage, Tone};
 
-story!("deadlock", time_limit(), found(), both_at_once());
+story!("deadlock", time_limit(), detected(), both_at_once());
 
 const ANN: &str = "accounts/ann";
 const BOB: &str = "accounts/bob";
 const LONG: Duration = Duration::from_secs(30);
 
 async fn time_limit(stage: Stage) -> Result<Ending> {
-    let (first, second, mut bank) = (stage.lane("worker 1"), stage.lane("worker 2"), Bank::new(&stage));
+    let (first, second, mut bank) = (stage.lane("worker 1"), stage.lane("worker 2"), Ledger::new(&stage));
     let (one, two) = (stage.client().session().await?, stage.client().session().await?);
     let ann = one.lock(ANN).await?;
     first.state(Tone::Held, "has Ann's account");
@@ -36,8 +36,8 @@ async fn time_limit(stage: Stage) -> Result<Ending> {
     Ok(ending.number("waited, ms", ann.waited().as_millis()))
 }
 
-async fn found(stage: Stage) -> Result<Ending> {
-    let (first, second, mut bank) = (stage.lane("worker 1"), stage.lane("worker 2"), Bank::new(&stage));
+async fn detected(stage: Stage) -> Result<Ending> {
+    let (first, second, mut bank) = (stage.lane("worker 1"), stage.lane("worker 2"), Ledger::new(&stage));
     let client = stage.client();
     let (one, two) = (client.session().await?, client.session().await?);
     let ann = one.lock(ANN).owner("worker 1").await?;
@@ -70,7 +70,7 @@ async fn found(stage: Stage) -> Result<Ending> {
 }
 
 async fn both_at_once(stage: Stage) -> Result<Ending> {
-    let (first, second, mut bank) = (stage.lane("worker 1"), stage.lane("worker 2"), Bank::new(&stage));
+    let (first, second, mut bank) = (stage.lane("worker 1"), stage.lane("worker 2"), Ledger::new(&stage));
     let (one, two) = (stage.client().session().await?, stage.client().session().await?);
     let both = one.acquire_many([ANN, BOB]).await?;
     first.state(Tone::Held, "has both accounts");
@@ -88,12 +88,12 @@ async fn both_at_once(stage: Stage) -> Result<Ending> {
 }
 
 /// Moves money between the accounts; twice if all goes well.
-struct Bank {
+struct Ledger {
     lane: Lane,
     transfers: u64,
 }
 
-impl Bank {
+impl Ledger {
     fn new(stage: &Stage) -> Self {
         Self { lane: stage.lane("bank"), transfers: 0 }
     }

@@ -6,9 +6,11 @@
 use anyhow::{Error, Result};
 use tenure_machine::v1::{
     IdempotencyBeginReply, IdempotencyBeginRequest, IdempotencyCompleteRequest, IdempotencyResult,
-    idempotency_begin_reply::Result as Begun,
+    idempotency_begin_reply::Result as BeginResult,
 };
-use tenure_machine::{Answer, Applied, BEHAVIOUR, Batch, Index, LogTime, Machine, Op, OpReply, Position, Term, Txn};
+use tenure_machine::{
+    ApplyOutput, BEHAVIOUR, Batch, CallReply, Index, LogTime, Machine, Op, OpReply, Position, Term, Txn,
+};
 
 use crate::{Ending, Stage, Tone};
 
@@ -103,7 +105,7 @@ impl Records {
         self.entries += 1;
         let (at, stamp) = (Position { index: Index(self.entries), term: Term(1) }, LogTime(self.hour * HOUR_MS));
         let txns = ops.into_iter().map(Txn::of).collect();
-        let mut out = Applied::default();
+        let mut out = ApplyOutput::default();
         let batch = Batch { behaviour: self.machine.behaviour(), stamp, txns, ..Batch::default() };
         self.machine.apply(at, batch, &mut out)?;
         let mut replies = Vec::new();
@@ -122,9 +124,9 @@ impl Records {
 
 /// The attempt, if the key was new.
 fn granted(reply: &OpReply) -> Option<u64> {
-    let OpReply::Call(answer) = reply else { return None };
-    match &**answer {
-        Answer::IdempotencyBegin(IdempotencyBeginReply { result: Some(Begun::Granted(granted)), .. }) => {
+    let OpReply::Call(call_reply) = reply else { return None };
+    match &**call_reply {
+        CallReply::IdempotencyBegin(IdempotencyBeginReply { result: Some(BeginResult::Granted(granted)), .. }) => {
             Some(granted.attempt)
         }
         _ => None,

@@ -26,7 +26,7 @@ async fn split_four(stage: Stage) -> Result<Ending> {
     let lanes = [stage.lane("members 1, 2"), stage.lane("members 3, 4")];
     let mut cluster = start(4)?;
     lanes.iter().for_each(|lane| lane.state(Tone::Held, "serve"));
-    cluster.cut_off(&[0, 1]);
+    cluster.partition(&[0, 1]);
     let mut refused = 0;
     for (lane, member) in lanes.iter().zip([0, 2]) {
         refused += WRITES - writes(&mut cluster, member)?;
@@ -70,7 +70,7 @@ fn writes(cluster: &mut Cluster, member: usize) -> Result<u64> {
     cluster.run_for(5_000).map_err(Error::msg)?;
     let mut confirmed = 0;
     for _ in 0..WRITES {
-        confirmed += u64::from(cluster.write(member).map_err(Error::msg)? == CallOutcome::Answered);
+        confirmed += u64::from(cluster.write(member).map_err(Error::msg)? == CallOutcome::Completed);
     }
     Ok(confirmed)
 }

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 
 use crate::{Ending, Stage, Tone};
 
-story!("last-seat", play(Way::Careless), play(Way::Retry), play(Way::Reserve));
+story!("last-seat", play(Strategy::Careless), play(Strategy::Retry), play(Strategy::Reserve));
 
 const SEATS: u64 = 10;
 const BUYERS: usize = 300;
@@ -18,7 +18,7 @@ const BUYERS: usize = 300;
 const FREE: &str = "concert/free";
 
 #[derive(Clone, Copy)]
-enum Way {
+enum Strategy {
     Careless,
     Retry,
     Reserve,
@@ -33,7 +33,7 @@ struct Sale {
     longest: Duration,
 }
 
-async fn play(stage: Stage, way: Way) -> Result<Ending> {
+async fn play(stage: Stage, strategy: Strategy) -> Result<Ending> {
     let (buyers, concert) = (stage.lane("buyers"), stage.lane("concert"));
     let client = stage.client();
     client.put(FREE, SEATS.to_string()).await?;
@@ -45,7 +45,7 @@ async fn play(stage: Stage, way: Way) -> Result<Ending> {
     let all_buyers = Arc::new(Barrier::new(BUYERS));
     let mut buying = JoinSet::new();
     for _ in 0..BUYERS {
-        buying.spawn(buy(client.clone(), all_buyers.clone(), way));
+        buying.spawn(buy(client.clone(), all_buyers.clone(), strategy));
     }
     let mut all = Sale::default();
     while let Some(one) = buying.join_next().await {
@@ -61,28 +61,28 @@ async fn play(stage: Stage, way: Way) -> Result<Ending> {
     concert.state(if tickets == SEATS { Tone::Done } else { Tone::Wrong }, format!("{tickets} tickets"));
     buyers.idle(format!("last response after {} ms", longest.as_millis()));
 
-    let says = match way {
-        Way::Careless => "All of them saw free seats, and all of them have a ticket.",
-        Way::Retry => "Each seat is sold once. But after each sale, all other buyers had to try again.",
-        Way::Reserve => "Each seat is sold once, and no buyer had to ask twice.",
+    let says = match strategy {
+        Strategy::Careless => "All of them saw free seats, and all of them have a ticket.",
+        Strategy::Retry => "Each seat is sold once. But after each sale, all other buyers had to try again.",
+        Strategy::Reserve => "Each seat is sold once, and no buyer had to ask twice.",
     };
     let ending = Ending::new(tickets.abs_diff(SEATS), says).number("seats", SEATS).number("tickets", tickets);
     Ok(ending.number("calls", calls).number("longest wait, ms", longest.as_millis()))
 }
 
-async fn buy(client: Client, all_buyers: Arc<Barrier>, way: Way) -> Result<Sale, Error> {
+async fn buy(client: Client, all_buyers: Arc<Barrier>, strategy: Strategy) -> Result<Sale, Error> {
     all_buyers.wait().await;
     let noon = Instant::now();
-    let bought = match way {
-        Way::Careless => careless(&client, &all_buyers).await?,
-        Way::Retry => retry(&client).await?,
-        Way::Reserve => reserve(&client).await?,
+    let bought = match strategy {
+        Strategy::Careless => careless(&client, &all_buyers).await?,
+        Strategy::Retry => retry(&client).await?,
+        Strategy::Reserve => reserve(&client).await?,
     };
     Ok(Sale { longest: noon.elapsed(), ..bought })
 }
 
 async fn careless(client: &Client, all_buyers: &Barrier) -> Result<Sale, Error> {
-    let (free, _) = look(client).await?;
+    let (free, _) = read_free_seats(client).await?;
     // While one buyer fills in the form, the others read the number.
     all_buyers.wait().await;
     if free == 0 {
@@ -95,7 +95,7 @@ async fn careless(client: &Client, all_buyers: &Barrier) -> Result<Sale, Error> 
 async fn retry(client: &Client) -> Result<Sale, Error> {
     let mut sale = Sale::default();
     loop {
-        let (free, version) = look(client).await?;
+        let (free, version) = read_free_seats(client).await?;
         sale.calls += 1;
         if free == 0 {
             return Ok(Sale { refusals: sale.refusals + 1, ..sale });
@@ -118,7 +118,7 @@ async fn reserve(client: &Client) -> Result<Sale, Error> {
 }
 
 /// The number of free seats, and the version of the key.
-async fn look(client: &Client) -> Result<(u64, u64), Error> {
+async fn read_free_seats(client: &Client) -> Result<(u64, u64), Error> {
     let key = client.get(FREE).await?.unwrap_or_default();
     Ok((key.value_str().and_then(|free| free.parse().ok()).unwrap_or(0), key.version))
 }

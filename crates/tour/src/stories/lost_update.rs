@@ -40,7 +40,7 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
         tom.idle("does not look, goes home");
     }
 
-    let (shelf, books) = (10 - 3 + 5, look(client).await?.lamps);
+    let (shelf, books) = (10 - 3 + 5, get_stock(client).await?.lamps);
     let says = match shelf - books {
         0 => "The books agree with the shelf.",
         _ => "There are lamps on the shelf that no customer can buy.",
@@ -48,14 +48,14 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
     Ok(Ending::new(shelf.abs_diff(books), says).number("on the shelf", shelf).number("in the books", books))
 }
 
-async fn look(client: &Client) -> Result<Stock> {
+async fn get_stock(client: &Client) -> Result<Stock> {
     let key = client.get(STOCK).await?.context("the stock is gone")?;
     Ok(Stock { lamps: key.value_str().unwrap_or_default().parse()?, version: key.version })
 }
 
-async fn read(client: &Client, who: &Lane) -> Result<Stock> {
-    let stock = look(client).await?;
-    who.state(Tone::Held, format!("reads {}, version {}", stock.lamps, stock.version));
+async fn read(client: &Client, actor: &Lane) -> Result<Stock> {
+    let stock = get_stock(client).await?;
+    actor.state(Tone::Held, format!("reads {}, version {}", stock.lamps, stock.version));
     Ok(stock)
 }
 

@@ -13,7 +13,7 @@ const SILENCE: u64 = 300;
 
 #[derive(Default)]
 struct Server {
-    heard: u64,
+    last_heartbeat: u64,
     leads: bool,
     /// The buyers of the seats, in the order of the seats.
     sold: Vec<String>,
@@ -26,12 +26,12 @@ async fn by_guessing(stage: Stage) -> Result<Ending> {
     lanes[0].state(Tone::Held, "leads");
     for now in (0..CUT.end).step_by(100) {
         if now < CUT.start {
-            servers.iter_mut().for_each(|server| server.heard = now);
+            servers.iter_mut().for_each(|server| server.last_heartbeat = now);
         } else if now == CUT.start {
             network.state(Tone::Over, "cut");
         }
         for (server, lane) in servers.iter_mut().zip(&lanes) {
-            if !server.leads && now - server.heard > SILENCE {
+            if !server.leads && now - server.last_heartbeat > SILENCE {
                 server.leads = true;
                 lane.state(Tone::Held, "no heartbeat: leads");
             }
@@ -61,20 +61,20 @@ async fn by_majority(stage: Stage) -> Result<Ending> {
     let leader = first_leader(&mut cluster)?;
     old.state(Tone::Held, "leads");
     let mut confirmed_alone = 0;
-    ensure!(cluster.write(leader).map_err(Error::msg)? == CallOutcome::Answered, "a sound cluster confirms no sale");
+    ensure!(cluster.write(leader).map_err(Error::msg)? == CallOutcome::Completed, "a sound cluster confirms no sale");
     customers.sends(&old, Tone::Done, "buy a seat: confirmed");
 
-    cluster.cut_off(&[leader]);
+    cluster.partition(&[leader]);
     network.state(Tone::Over, "cut");
     let outcome = cluster.write(leader).map_err(Error::msg)?;
-    confirmed_alone += u64::from(outcome == CallOutcome::Answered);
+    confirmed_alone += u64::from(outcome == CallOutcome::Completed);
     customers.sends(&old, Tone::Waiting, "buy a seat: not confirmed");
     cluster.run_for(2_000).map_err(Error::msg)?;
     old.state(Tone::Over, "has no majority: stops");
     let next = cluster.leader().filter(|next| *next != leader);
     let next = next.ok_or_else(|| Error::msg("the majority has no leader"))?;
     new.state(Tone::Held, "have a majority: one leads");
-    ensure!(cluster.write(next).map_err(Error::msg)? == CallOutcome::Answered, "the majority confirms no sale");
+    ensure!(cluster.write(next).map_err(Error::msg)? == CallOutcome::Completed, "the majority confirms no sale");
     customers.sends(&new, Tone::Done, "buy a seat: confirmed");
 
     cluster.reconnect();

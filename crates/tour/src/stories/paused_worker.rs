@@ -53,8 +53,8 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
     })
 }
 
-fn write(who: &Lane, storage: &Lane, report: &std::path::Path, token: u64, text: &str, guarded: bool) -> Result<()> {
-    who.sends(storage, Tone::Plain, format!("writes “{text}”"));
+fn write(worker: &Lane, storage: &Lane, report: &std::path::Path, token: u64, text: &str, guarded: bool) -> Result<()> {
+    worker.sends(storage, Tone::Plain, format!("writes “{text}”"));
     if !guarded {
         std::fs::write(report, text)?;
         storage.mark(if text == "late" { Tone::Wrong } else { Tone::Done }, "stored");

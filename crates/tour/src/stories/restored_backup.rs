@@ -109,8 +109,8 @@ async fn take_lock(client: &Client) -> Result<u64> {
     Ok(token)
 }
 
-fn write(who: &Lane, storage: &Lane, report: &Path, token: u64, text: &str, is_due: bool) -> Result<()> {
-    who.sends(storage, Tone::Plain, format!("writes “{text}”"));
+fn write(worker: &Lane, storage: &Lane, report: &Path, token: u64, text: &str, is_due: bool) -> Result<()> {
+    worker.sends(storage, Tone::Plain, format!("writes “{text}”"));
     let tone = |is_right| if is_right { Tone::Done } else { Tone::Wrong };
     match files::write(report, files::Token::new(token), text) {
         Ok(()) => storage.mark(tone(is_due), format!("stored, token {token}")),

@@ -60,7 +60,7 @@ async fn order_all(stage: &Stage, addresses: &[String]) -> Result<Ending> {
     let shop = stage.lane("shop");
     let mut made = vec![0; addresses.len()];
     for order in 0..ORDERS {
-        made[order % addresses.len()] += u64::from(asks(&addresses[order % addresses.len()]).await?);
+        made[order % addresses.len()] += u64::from(request_invoice(&addresses[order % addresses.len()]).await?);
     }
     for (name, made) in NAMES.iter().zip(&made) {
         let tone = if *made > 0 { Tone::Done } else { Tone::Wrong };
@@ -95,11 +95,11 @@ async fn start_servers(stage: &Stage) -> Result<Vec<Invoices>> {
         tokio::spawn(async move {
             while let Ok((mut caller, _)) = listener.accept().await {
                 let status = if is_sick.load(Ordering::SeqCst) { "500 Internal Server Error" } else { "200 OK" };
-                let answer = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+                let response = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
                 // The request is short, and arrives in one piece. If the caller is gone, no
                 // response is needed.
                 let _ = caller.read(&mut [0; 2_000]).await;
-                let _ = caller.write_all(answer.as_bytes()).await;
+                let _ = caller.write_all(response.as_bytes()).await;
             }
         });
     }
@@ -107,10 +107,10 @@ async fn start_servers(stage: &Stage) -> Result<Vec<Invoices>> {
 }
 
 /// Asks for an invoice. Returns whether it was made.
-async fn asks(address: &str) -> Result<bool> {
-    let mut line = TcpStream::connect(address).await?;
-    line.write_all(b"GET /invoice HTTP/1.1\r\nhost: invoices\r\n\r\n").await?;
-    let mut answer = String::new();
-    line.read_to_string(&mut answer).await?;
-    Ok(answer.starts_with("HTTP/1.1 200"))
+async fn request_invoice(address: &str) -> Result<bool> {
+    let mut stream = TcpStream::connect(address).await?;
+    stream.write_all(b"GET /invoice HTTP/1.1\r\nhost: invoices\r\n\r\n").await?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    Ok(response.starts_with("HTTP/1.1 200"))
 }

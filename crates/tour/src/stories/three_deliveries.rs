@@ -81,8 +81,8 @@ async fn send_all(client: &Client, queue: &Queue, delivers: Delivers) -> Result<
 }
 
 async fn deliver(client: Client, job: Delivery, delivers: Delivers) -> Result<Fate> {
-    let who = String::from_utf8_lossy(job.payload()).into_owned();
-    let fate = match who.chars().last() {
+    let account = String::from_utf8_lossy(job.payload()).into_owned();
+    let fate = match account.chars().last() {
         Some('3') if job.attempt() == 1 => Fate::Lost,
         Some('7') if job.attempt() == 1 => Fate::AcknowledgementLost,
         _ => Fate::Delivered,
@@ -93,9 +93,9 @@ async fn deliver(client: Client, job: Delivery, delivers: Delivers) -> Result<Fa
     if fate == Fate::Lost {
         return Ok(fate);
     }
-    let credit = Step::add(format!("balance/{who}"), 1);
+    let credit = Step::add(format!("balance/{account}"), 1);
     let credit = match delivers {
-        Delivers::EffectOnce => Step::once(&client.idempotent(""), &format!("credit={who}"), [credit]),
+        Delivers::EffectOnce => Step::once(&client.idempotent(""), &format!("credit={account}"), [credit]),
         _ => credit,
     };
     client.transaction().then(credit).await?;

@@ -10,8 +10,8 @@ story!("two-lost-messages", play(true, false), play(false, false), play(true, tr
 
 async fn play(stage: Stage, sends_again: bool, has_key: bool) -> Result<Ending> {
     let shop = stage.lane("shop");
-    let [ann, bob] = [("ann", "Ann's bank"), ("bob", "Bob's bank")].map(|(who, name)| Bank {
-        who,
+    let [ann, bob] = [("ann", "Ann's bank"), ("bob", "Bob's bank")].map(|(account, name)| Bank {
+        account,
         lane: stage.lane(name),
         client: stage.client().clone(),
         has_key,
@@ -44,7 +44,7 @@ async fn play(stage: Stage, sends_again: bool, has_key: bool) -> Result<Ending> 
 }
 
 struct Bank {
-    who: &'static str,
+    account: &'static str,
     lane: Lane,
     client: Client,
     has_key: bool,
@@ -53,9 +53,9 @@ struct Bank {
 impl Bank {
     /// Books the refund that has arrived.
     async fn book(&self) -> Result<()> {
-        let credit = Step::add(self.who, 10);
+        let credit = Step::add(self.account, 10);
         let credit = match self.has_key {
-            true => Step::once(&self.client.idempotent(""), &format!("refund=7,to={}", self.who), [credit]),
+            true => Step::once(&self.client.idempotent(""), &format!("refund=7,to={}", self.account), [credit]),
             false => credit,
         };
         let done = self.client.transaction().then(credit).await?.answers;
@@ -69,6 +69,6 @@ impl Bank {
     }
 
     async fn balance(&self) -> Result<i64> {
-        Ok(self.client.counter(self.who).get().await?.map_or(0, |balance| balance.value))
+        Ok(self.client.counter(self.account).get().await?.map_or(0, |balance| balance.value))
     }
 }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use tenure_client::{Attempt, Begun, Client, OnDeath, StoredResult};
+use tenure_client::{Attempt, BeginOutcome, Client, OnDeath, StoredResult};
 
 use crate::{Ending, Lane, Stage, Tone};
 
@@ -67,7 +67,7 @@ impl Worker {
 async fn begin(client: &Client, lease: Duration) -> Result<Attempt> {
     let records = client.idempotent("").attempt_ttl(lease).on_death(OnDeath::Retry).wait(20 * LEASE);
     match records.begin("mail=welcome,to=ada").await? {
-        Begun::Granted(attempt) => Ok(attempt),
+        BeginOutcome::Granted(attempt) => Ok(attempt),
         other => bail!("this mail should not be done yet: {other:?}"),
     }
 }

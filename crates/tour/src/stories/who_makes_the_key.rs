@@ -23,13 +23,13 @@ async fn play(stage: Stage, keys: [&str; 3]) -> Result<Ending> {
     };
 
     let requests = [("orders a book", true), ("sends the order again", false), ("orders a book for Bob", true)];
-    for ((what, is_purchase), key) in requests.into_iter().zip(keys) {
-        phone.sends(&shop, Tone::Plain, what);
+    for ((action, is_purchase), key) in requests.into_iter().zip(keys) {
+        phone.sends(&shop, Tone::Plain, action);
         let ran = orders.run(key, |_| sell()).await?;
         let tone = if ran.replayed == is_purchase { Tone::Wrong } else { Tone::Done };
         let does = if ran.replayed { "known, sells nothing" } else { "new, sells a book" };
         shop.mark(tone, format!("{key}: {does}"));
-        if what == "orders a book" {
+        if action == "orders a book" {
             shop.mark(Tone::Over, "the response is lost");
         }
     }

@@ -78,8 +78,8 @@ async fn pessimistic(stage: Stage) -> Result<Ending> {
     ending(client, "Both sentences are there. Bob had to wait.").await
 }
 
-fn saved(who: &Lane, page: &Lane, tone: Tone, effect: &str) {
-    who.sends(page, Tone::Plain, "saves");
+fn saved(editor: &Lane, page: &Lane, tone: Tone, effect: &str) {
+    editor.sends(page, Tone::Plain, "saves");
     page.mark(tone, effect);
 }
 

@@ -47,7 +47,7 @@ pub(crate) fn isolated(command: &mut Command) -> &mut Command {
 
 /// A `tenure` that receives the signals of a terminal, even if the tests run under `nohup` or in
 /// the background of a script. Otherwise it would inherit that these signals are ignored.
-pub(crate) fn hearing() -> Command {
+pub(crate) fn tenure_with_default_signals() -> Command {
     let mut command = Command::new("env");
     isolated(&mut command).args(["--default-signal=HUP,INT,QUIT", TENURE]);
     command
@@ -77,17 +77,17 @@ fn raise_file_limit() {
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
 }
 
-pub(crate) fn wait_for(what: &str, mut ready: impl FnMut() -> bool) {
-    let began = Instant::now();
+pub(crate) fn wait_for(description: &str, mut ready: impl FnMut() -> bool) {
+    let started = Instant::now();
     while !ready() {
-        assert!(began.elapsed() < LIMIT, "gave up waiting for {what}");
-        pause(began);
+        assert!(started.elapsed() < LIMIT, "gave up waiting for {description}");
+        pause(started);
     }
 }
 
 /// Polls less often the longer a wait lasts, because many polls start a process.
-fn pause(began: Instant) {
-    std::thread::sleep((began.elapsed() / 10).clamp(Duration::from_millis(5), Duration::from_millis(90)));
+fn pause(started: Instant) {
+    std::thread::sleep((started.elapsed() / 10).clamp(Duration::from_millis(5), Duration::from_millis(90)));
 }
 
 /// Whether the machine is idle, so that tests may assert how long something takes.
@@ -97,8 +97,8 @@ pub(crate) fn has_time_limits() -> bool {
 
 /// Asserts a latency, but only with [`has_time_limits`].
 #[track_caller]
-pub(crate) fn assert_fast(what: &str, took: Duration, limit: Duration) {
-    assert!(!has_time_limits() || took < limit, "{what} took {took:?}");
+pub(crate) fn assert_fast(description: &str, took: Duration, limit: Duration) {
+    assert!(!has_time_limits() || took < limit, "{description} took {took:?}");
 }
 
 pub(crate) struct Server {
@@ -171,16 +171,16 @@ impl Server {
     }
 
     /// Polls until `found` returns a value, and fails with the log if the server ends first.
-    fn poll<T>(&mut self, what: &str, found: impl Fn(&Self) -> Option<T>) -> T {
-        let began = Instant::now();
+    fn poll<T>(&mut self, description: &str, found: impl Fn(&Self) -> Option<T>) -> T {
+        let started = Instant::now();
         loop {
             if let Some(value) = found(self) {
                 return value;
             }
             let ended = self.process.try_wait().unwrap();
             assert!(ended.is_none(), "the server ended: {ended:?}\n{}", self.log());
-            assert!(began.elapsed() < LIMIT, "gave up waiting for {what}\n{}", self.log());
-            pause(began);
+            assert!(started.elapsed() < LIMIT, "gave up waiting for {description}\n{}", self.log());
+            pause(started);
         }
     }
 
@@ -253,13 +253,15 @@ impl Server {
 
     /// Waits until it ends by itself, and returns the exit code and the log.
     pub(crate) fn await_end(&mut self) -> (i32, String) {
-        let began = Instant::now();
+        let started = Instant::now();
         let code = loop {
             match self.process.try_wait().unwrap() {
                 Some(status) => break status.code(),
-                None => assert!(began.elapsed() < LIMIT, "it is still running, but should have ended\n{}", self.log()),
+                None => {
+                    assert!(started.elapsed() < LIMIT, "it is still running, but should have ended\n{}", self.log())
+                }
             }
-            pause(began);
+            pause(started);
         };
         self.keep_port();
         (code.unwrap_or(-1), self.log())
@@ -276,10 +278,10 @@ impl Server {
 
     /// Waits for a text in the log, which may appear after the server already answers.
     pub(crate) fn await_log(&self, text: &str) {
-        let began = Instant::now();
+        let started = Instant::now();
         while !self.log().contains(text) {
-            assert!(began.elapsed() < LIMIT, "gave up waiting for the log to say `{text}`\n{}", self.log());
-            pause(began);
+            assert!(started.elapsed() < LIMIT, "gave up waiting for the log to say `{text}`\n{}", self.log());
+            pause(started);
         }
     }
 
@@ -297,11 +299,11 @@ impl Server {
         fs::read_dir(format!("/proc/{}/fd", self.process.id())).unwrap().count()
     }
 
-    pub(crate) fn post(&self, path: &str, body: impl AsRef<[u8]>) -> Answer {
+    pub(crate) fn post(&self, path: &str, body: impl AsRef<[u8]>) -> HttpResponse {
         http(&self.address, "POST", path, "content-type: application/json\r\n", body.as_ref()).unwrap()
     }
 
-    pub(crate) fn get(&self, path: &str) -> Answer {
+    pub(crate) fn get(&self, path: &str) -> HttpResponse {
         http(&self.address, "GET", path, "", b"").unwrap()
     }
 }
@@ -337,22 +339,22 @@ fn spawn_logged(program: &mut Command, directory: &Path) -> Child {
 
 /// The output of a command, and its exit code.
 #[derive(Debug)]
-pub(crate) struct Said {
+pub(crate) struct CommandOutput {
     pub(crate) code: i32,
     pub(crate) out: String,
     pub(crate) err: String,
 }
 
-pub(crate) fn tenure(endpoints: &str, args: &[&str]) -> Said {
-    tenure_fed(endpoints, args, "")
+pub(crate) fn tenure(endpoints: &str, args: &[&str]) -> CommandOutput {
+    tenure_with_input(endpoints, args, "")
 }
 
-pub(crate) fn tenure_fed(endpoints: &str, args: &[&str], input: &str) -> Said {
+pub(crate) fn tenure_with_input(endpoints: &str, args: &[&str], input: &str) -> CommandOutput {
     let mut command = Command::new(TENURE);
     isolated(&mut command).args(args).env("TENURE_ENDPOINTS", endpoints).envs([COMMAND_TIMEOUT]);
     let output = run(&mut command, input);
     let text = |bytes| String::from_utf8(bytes).unwrap();
-    Said { code: output.status.code().unwrap_or(-1), out: text(output.stdout), err: text(output.stderr) }
+    CommandOutput { code: output.status.code().unwrap_or(-1), out: text(output.stdout), err: text(output.stderr) }
 }
 
 pub(crate) fn ok(endpoints: &str, args: &[&str]) -> String {
@@ -367,17 +369,17 @@ pub(crate) fn json(endpoints: &str, args: &[&str]) -> Value {
 }
 
 /// Runs a `tenure serve` that must refuse to start, and returns its exit code and standard error.
-pub(crate) fn refused(data: &Path, flags: &[&str]) -> (i32, String) {
+pub(crate) fn refused_start(data: &Path, flags: &[&str]) -> (i32, String) {
     let mut command = Command::new(TENURE);
     command.args(["serve", "--data-dir"]).arg(data);
     if !flags.contains(&"--listen") {
         command.args(["--listen", ANY_PORT]);
     }
-    ended(command.args(flags))
+    run_to_exit(command.args(flags))
 }
 
 /// Runs a command that must end by itself, and returns its exit code and standard error.
-pub(crate) fn ended(command: &mut Command) -> (i32, String) {
+pub(crate) fn run_to_exit(command: &mut Command) -> (i32, String) {
     let output = run(isolated(command), "");
     (output.status.code().unwrap_or(-1), String::from_utf8(output.stderr).unwrap())
 }
@@ -399,7 +401,7 @@ pub(crate) fn run(command: &mut Command, input: &str) -> Output {
 }
 
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     pub(crate) body: String,
 }
@@ -412,7 +414,13 @@ pub(crate) fn metric(address: &str, name: &str) -> f64 {
 }
 
 /// Sends one HTTP/1.1 request on a new connection. `headers` are whole lines.
-pub(crate) fn http(address: &str, method: &str, path: &str, headers: &str, body: &[u8]) -> std::io::Result<Answer> {
+pub(crate) fn http(
+    address: &str,
+    method: &str,
+    path: &str,
+    headers: &str,
+    body: &[u8],
+) -> std::io::Result<HttpResponse> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(LIMIT))?;
     let length = body.len();
@@ -423,11 +431,11 @@ pub(crate) fn http(address: &str, method: &str, path: &str, headers: &str, body:
     // A server may refuse a large body after the head and close, but its response can still be
     // read.
     let _ = stream.write_all(body);
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer);
-    let text = String::from_utf8_lossy(&answer).into_owned();
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response);
+    let text = String::from_utf8_lossy(&response).into_owned();
     let (head, body) = text.split_once("\r\n\r\n").unwrap_or((&text, ""));
     let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());
     let status = status.ok_or_else(|| std::io::Error::other(format!("no HTTP response: {text:?}")))?;
-    Ok(Answer { status, body: body.to_owned() })
+    Ok(HttpResponse { status, body: body.to_owned() })
 }

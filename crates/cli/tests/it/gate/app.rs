@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 
-use super::wire::{Line, Message};
+use super::wire::{Connection, Message};
 use crate::common::{free_address, wait_for};
 
 pub(crate) struct App {
@@ -26,18 +26,18 @@ struct Shared {
 impl App {
     /// Calls `work` for each request, which answers it on the connection. An error closes the
     /// connection.
-    pub(crate) fn start(work: impl Fn(&Message, &mut Line) -> Result<()> + Send + Sync + 'static) -> Self {
+    pub(crate) fn start(work: impl Fn(&Message, &mut Connection) -> Result<()> + Send + Sync + 'static) -> Self {
         Self::start_at(&free_address(), work)
     }
 
     pub(crate) fn start_at(
         address: &str,
-        work: impl Fn(&Message, &mut Line) -> Result<()> + Send + Sync + 'static,
+        work: impl Fn(&Message, &mut Connection) -> Result<()> + Send + Sync + 'static,
     ) -> Self {
         let accepted = AtomicUsize::new(0);
-        Self::raw(address, move |shared, line| {
+        Self::raw(address, move |shared, conn| {
             let connection = accepted.fetch_add(1, Ordering::Relaxed);
-            while let Some(mut request) = line.request()? {
+            while let Some(mut request) = conn.request()? {
                 // It counts as soon as it has arrived.
                 let mut requests = shared.requests.lock().unwrap();
                 (request.number, request.connection) = (requests.len() + 1, connection);
@@ -46,29 +46,29 @@ impl App {
                 if !request.whole {
                     break;
                 }
-                work(&request, line)?;
+                work(&request, conn)?;
             }
             Ok(())
         })
     }
 
     /// An application that reads the connection itself.
-    pub(crate) fn by_hand(talk: impl Fn(&mut Line) -> Result<()> + Send + Sync + 'static) -> Self {
-        Self::raw(&free_address(), move |_, line| talk(line))
+    pub(crate) fn by_hand(handle: impl Fn(&mut Connection) -> Result<()> + Send + Sync + 'static) -> Self {
+        Self::raw(&free_address(), move |_, conn| handle(conn))
     }
 
-    fn raw(address: &str, talk: impl Fn(&Shared, &mut Line) -> Result<()> + Send + Sync + 'static) -> Self {
+    fn raw(address: &str, handle: impl Fn(&Shared, &mut Connection) -> Result<()> + Send + Sync + 'static) -> Self {
         let listener = Arc::new(TcpListener::bind(address).unwrap());
         let shared = Arc::new(Shared::default());
-        let (theirs, talk, accepting) = (shared.clone(), Arc::new(talk), listener.clone());
+        let (theirs, handle, accepting) = (shared.clone(), Arc::new(handle), listener.clone());
         let listening = std::thread::spawn(move || {
             for stream in accepting.incoming().map_while(Result::ok) {
                 theirs.connections.lock().unwrap().push(stream.try_clone().unwrap());
-                let (shared, talk) = (theirs.clone(), talk.clone());
+                let (shared, handle) = (theirs.clone(), handle.clone());
                 std::thread::spawn(move || {
-                    let mut line = Line::of(stream);
-                    let _ = talk(&shared, &mut line);
-                    line.end();
+                    let mut conn = Connection::of(stream);
+                    let _ = handle(&shared, &mut conn);
+                    conn.end();
                 });
             }
         });
@@ -84,9 +84,9 @@ impl App {
     pub(crate) fn held() -> (Self, Latch) {
         let latch = Latch::default();
         let theirs = latch.clone();
-        let app = Self::start(move |request, line| {
+        let app = Self::start(move |request, conn| {
             theirs.wait();
-            charge(request, line)
+            charge(request, conn)
         });
         (app, latch)
     }
@@ -121,15 +121,15 @@ impl Drop for App {
     }
 }
 
-pub(crate) fn charge(request: &Message, line: &mut Line) -> Result<()> {
-    answer(line, 201, "", format!("charge {}", request.number))
+pub(crate) fn charge(request: &Message, conn: &mut Connection) -> Result<()> {
+    respond(conn, 201, "", format!("charge {}", request.number))
 }
 
 /// A response with its length. `headers` are whole lines.
-pub(crate) fn answer(line: &mut Line, status: u16, headers: &str, body: impl AsRef<[u8]>) -> Result<()> {
+pub(crate) fn respond(conn: &mut Connection, status: u16, headers: &str, body: impl AsRef<[u8]>) -> Result<()> {
     let body = body.as_ref();
     let head = format!("HTTP/1.1 {status} Status\r\nContent-Length: {}\r\n{headers}\r\n", body.len());
-    line.send([head.as_bytes(), body].concat())
+    conn.send([head.as_bytes(), body].concat())
 }
 
 /// Blocks work until the test opens it.

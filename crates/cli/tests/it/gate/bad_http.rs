@@ -5,31 +5,31 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 
 use super::Gate;
-use super::app::{App, answer, charge};
-use super::wire::{Line, request};
+use super::app::{App, charge, respond};
+use super::wire::{Connection, request};
 use crate::common::LIMIT;
 
 const HIDDEN: &str = "GET /hidden HTTP/1.1\r\nHost: a\r\n\r\n";
 
 /// Everything that the gate answers to these bytes until it closes the connection, which it must
 /// do.
-fn answers_to(gate: &Gate, bytes: impl AsRef<[u8]>) -> String {
+fn responses_to(gate: &Gate, bytes: impl AsRef<[u8]>) -> String {
     let mut stream = TcpStream::connect(&gate.address).unwrap();
     stream.set_read_timeout(Some(LIMIT)).unwrap();
     stream.write_all(bytes.as_ref()).unwrap();
-    let mut answers = Vec::new();
-    let ended = stream.read_to_end(&mut answers);
-    let answers = String::from_utf8_lossy(&answers).into_owned();
+    let mut responses = Vec::new();
+    let ended = stream.read_to_end(&mut responses);
+    let responses = String::from_utf8_lossy(&responses).into_owned();
     // If it closes before it has read everything, the connection is reset.
     let is_open = ended.is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
-    assert!(!is_open, "the connection is still open after {:?}: {answers}", String::from_utf8_lossy(bytes.as_ref()));
-    answers
+    assert!(!is_open, "the connection is still open after {:?}: {responses}", String::from_utf8_lossy(bytes.as_ref()));
+    responses
 }
 
 #[test]
-fn requests_with_two_meanings_are_refused() {
+fn ambiguous_requests_are_refused() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     let post = |headers: &str, body: &str| format!("POST /a HTTP/1.1\r\nHost: a\r\n{headers}\r\n{body}");
     let bad = [
         ("no host", "POST /a HTTP/1.1\r\nContent-Length: 0\r\n\r\n".to_owned()),
@@ -78,15 +78,15 @@ fn requests_with_two_meanings_are_refused() {
         ("no HTTP", "EHLO shop.test\r\n\r\n".to_owned()),
     ];
     for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
-        for (what, bytes) in &bad {
-            let answers = answers_to(&gate, bytes.replacen("\r\n", &format!("\r\n{key}"), 1));
-            assert!(!answers.contains("charge"), "{what}: {answers}");
+        for (label, bytes) in &bad {
+            let responses = responses_to(&gate, bytes.replacen("\r\n", &format!("\r\n{key}"), 1));
+            assert!(!responses.contains("charge"), "{label}: {responses}");
             let refused = ["", "HTTP/1.1 400", "HTTP/1.1 413", "HTTP/1.1 501", "HTTP/1.1 505"];
-            assert!(refused.iter().any(|it| *it == answers.get(..12).unwrap_or(&answers)), "{what}: {answers}");
+            assert!(refused.iter().any(|it| *it == responses.get(..12).unwrap_or(&responses)), "{label}: {responses}");
             // The gate may have forwarded the beginning of a body before it found the error, but
             // never a complete one.
             let seen = app.requests();
-            assert!(seen.iter().all(|it| !it.whole), "{what}: {seen:?}");
+            assert!(seen.iter().all(|it| !it.whole), "{label}: {seen:?}");
         }
     }
 }
@@ -95,15 +95,19 @@ fn requests_with_two_meanings_are_refused() {
 #[test]
 fn length_and_chunks_never_arrive_together() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
         for both in [
             "Content-Length: 5\r\nTransfer-Encoding: chunked\r\n",
             "Transfer-Encoding: chunked\r\nContent-Length: 5\r\n",
         ] {
             let bytes = format!("POST /a HTTP/1.1\r\nHost: a\r\n{key}{both}\r\n0\r\n\r\n{HIDDEN}");
-            let answers = answers_to(&gate, bytes);
-            assert_eq!(answers.matches("HTTP/1.1 ").count(), 1, "the connection ends after such a request: {answers}");
+            let responses = responses_to(&gate, bytes);
+            assert_eq!(
+                responses.matches("HTTP/1.1 ").count(),
+                1,
+                "the connection ends after such a request: {responses}"
+            );
         }
     }
     for seen in app.requests() {
@@ -115,8 +119,8 @@ fn length_and_chunks_never_arrive_together() {
 /// Unusual but valid requests are served.
 #[test]
 fn unusual_requests_arrive() {
-    let app = App::start(|request, line| answer(line, 200, "", format!("{} {}", request.operation(), request.text())));
-    let gate = Gate::before(&app);
+    let app = App::start(|request, conn| respond(conn, 200, "", format!("{} {}", request.operation(), request.text())));
+    let gate = Gate::with_defaults(&app);
     for (bytes, result) in [
         ("POST /a HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\nContent-Length: 2\r\n\r\nhi", "POST /a hi"),
         ("POST /a HTTP/1.1\r\nHost: a\r\nTRANSFER-encoding: Chunked\r\n\r\n2;a=b\r\nhi\r\n0\r\n\r\n", "POST /a hi"),
@@ -125,35 +129,35 @@ fn unusual_requests_arrive() {
         ("PROPFIND /a HTTP/1.1\r\nHost: a\r\n\r\n", "PROPFIND /a "),
         ("GET http://a/b?c HTTP/1.1\r\nHost: a\r\n\r\n", "GET /b?c "),
     ] {
-        let mut client = Line::to(&gate.address);
+        let mut client = Connection::to(&gate.address);
         client.send(bytes).unwrap();
-        let got = client.answer("GET").unwrap().unwrap();
+        let got = client.read_response("GET").unwrap().unwrap();
         assert_eq!(got.summary(), format!("200 {result}"), "{bytes:?}");
     }
 }
 
 /// An ambiguous answer of the application must not become the response to another client.
 #[test]
-fn answers_with_two_meanings_spoil_nothing() {
-    let app = App::start(|request, line| {
+fn ambiguous_responses_do_not_reach_other_clients() {
+    let app = App::start(|request, conn| {
         match request.operation().split_once(' ') {
         Some(("POST", "/both")) => {
-            line.send("HTTP/1.1 200 OK\r\nContent-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n")
+            conn.send("HTTP/1.1 200 OK\r\nContent-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n")
         }
         Some(("POST", "/lengths")) => {
-            line.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Length: 42\r\n\r\nhiHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nno")
+            conn.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Length: 42\r\n\r\nhiHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nno")
         }
-        Some(("POST", "/more")) => line.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhiHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nno"),
-        _ => charge(request, line),
+        Some(("POST", "/more")) => conn.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhiHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nno"),
+        _ => charge(request, conn),
     }
     });
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
         for path in ["/both", "/lengths", "/more"] {
             let host = format!("Host: {}.test\r\n", &path[1..]);
-            let got = gate.ask(&format!("POST {path}"), &format!("{host}{key}"), "");
+            let got = gate.send(&format!("POST {path}"), &format!("{host}{key}"), "");
             assert!(got.text() == "hi" || got.status() == 502, "{path}: {got:?}");
-            assert!(gate.ask("GET /next", "", "").summary().starts_with("201 charge "), "after {path}");
+            assert!(gate.send("GET /next", "", "").summary().starts_with("201 charge "), "after {path}");
         }
     }
 }
@@ -170,14 +174,14 @@ fn by_http2(gate: &Gate, headers: &[(&str, &str)], body: &str) {
     let usual = [(":method", "POST"), (":scheme", "http"), (":authority", "a")];
     let fields = usual.iter().filter(|(name, _)| !headers.iter().any(|(it, _)| it == name)).chain(headers);
     let fields: Vec<u8> = fields.flat_map(|(name, value)| [vec![0x10], text(name), text(value)].concat()).collect();
-    let mut line = Line::to(&gate.address);
+    let mut conn = Connection::to(&gate.address);
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
-    line.send([preface, frame(4, 0, 0, b""), frame(1, 4, 1, &fields), frame(0, 1, 1, body.as_bytes())].concat())
+    conn.send([preface, frame(4, 0, 0, b""), frame(1, 4, 1, &fields), frame(0, 1, 1, body.as_bytes())].concat())
         .unwrap();
     // Read until the request is answered or reset, or the connection is closed.
-    while let Ok(head) = line.exactly::<9>() {
+    while let Ok(head) = conn.exactly::<9>() {
         let length = usize::from(head[1]) << 8 | usize::from(head[2]);
-        (0..length).for_each(|_| drop(line.exactly::<1>()));
+        (0..length).for_each(|_| drop(conn.exactly::<1>()));
         let is_ours = head[8] == 1 && [1, 3].contains(&head[3]);
         if is_ours || head[3] == 7 {
             break;
@@ -189,7 +193,7 @@ fn by_http2(gate: &Gate, headers: &[(&str, &str)], body: &str) {
 #[test]
 fn cookies_of_http2_arrive_in_one_header() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     by_http2(&gate, &[(":path", "/a"), ("cookie", "theme=dark"), ("cookie", "sessionid=2")], "hello");
     assert_eq!(app.last().all("cookie"), ["theme=dark; sessionid=2"]);
 }
@@ -199,7 +203,7 @@ fn cookies_of_http2_arrive_in_one_header() {
 #[test]
 fn http2_smuggles_nothing_into_http1() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     by_http2(&gate, &[(":path", "/sound"), ("x-a", "b")], "hello");
     assert_eq!((app.last().operation(), app.last().text()), ("POST /sound", "hello".to_owned()));
     for headers in [
@@ -229,17 +233,17 @@ fn http2_smuggles_nothing_into_http1() {
 #[test]
 fn slow_clients_do_not_delay_others() {
     let app = App::charging();
-    let gate = Gate::before(&app);
-    let slow: Vec<Line> = (0..300)
+    let gate = Gate::with_defaults(&app);
+    let slow: Vec<Connection> = (0..300)
         .map(|n| {
-            let mut line = Line::to(&gate.address);
+            let mut conn = Connection::to(&gate.address);
             let whole = request("POST /a", "Idempotency-Key: slow\r\n", b"{}");
-            line.send(&whole[..whole.len() - 1 - n % 60]).unwrap();
-            line
+            conn.send(&whole[..whole.len() - 1 - n % 60]).unwrap();
+            conn
         })
         .collect();
     assert_eq!(gate.post("/a", "k", "{}"), "201 charge 1");
-    assert_eq!(gate.ask("GET /", "", "").summary(), "201 charge 2");
+    assert_eq!(gate.send("GET /", "", "").summary(), "201 charge 2");
     drop(slow);
     assert_eq!(app.runs(), 2);
 }

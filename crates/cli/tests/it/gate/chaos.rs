@@ -13,15 +13,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use super::app::{App, answer};
-use super::wire::try_ask;
-use super::{Gate, at_once, is_whole_proof};
+use super::app::{App, respond};
+use super::wire::try_send_request;
+use super::{Gate, concurrently, is_whole_proof};
 use crate::common::{LIMIT, free_address, ok};
 
 /// Pseudo-random numbers from a seed.
-struct Dice(AtomicU64);
+struct Rng(AtomicU64);
 
-impl Dice {
+impl Rng {
     /// One of `0..sides`.
     fn roll(&self, sides: u64) -> u64 {
         let mut mixed = self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
@@ -38,7 +38,7 @@ impl Dice {
 
 /// Forwards connections to `target`, and cuts one in `odds` of them after some bytes. Returns the
 /// address where it listens. It ends with the tests.
-fn breaking_wire(target: String, odds: u64, dice: Arc<Dice>, cuts: Arc<AtomicUsize>) -> String {
+fn flaky_proxy(target: String, odds: u64, rng: Arc<Rng>, cuts: Arc<AtomicUsize>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     // Hundreds of clients connect at once, and each overflow of the backlog costs a second.
     rustix::net::listen(&listener, 4_096).unwrap();
@@ -46,10 +46,10 @@ fn breaking_wire(target: String, odds: u64, dice: Arc<Dice>, cuts: Arc<AtomicUsi
     std::thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
             let Ok(server) = TcpStream::connect(&target) else { continue };
-            let is_cut = dice.roll(odds) == 0;
+            let is_cut = rng.roll(odds) == 0;
             for (from, to) in [(&client, &server), (&server, &client)] {
                 let (from, to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
-                let most = if is_cut { dice.roll(500) } else { u64::MAX };
+                let most = if is_cut { rng.roll(500) } else { u64::MAX };
                 let cuts = cuts.clone();
                 std::thread::spawn(move || pass(&from, &to, most, &cuts));
             }
@@ -81,70 +81,72 @@ fn pass(mut from: &TcpStream, mut to: &TcpStream, most: u64, cuts: &AtomicUsize)
 fn a_key_runs_once_whatever_breaks() {
     let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
     let (rounds, clients, seed) = if is_whole_proof() { (20, 500, now) } else { (3, 100, 1) };
-    let dice = Arc::new(Dice(AtomicU64::new(seed)));
+    let rng = Arc::new(Rng(AtomicU64::new(seed)));
     let cuts = Arc::new(AtomicUsize::new(0));
     let app = App::start({
-        let dice = dice.clone();
-        move |request, line| {
-            dice.nap(300);
-            answer(line, 201, "", format!("charge {}", request.number))
+        let rng = rng.clone();
+        move |request, conn| {
+            rng.nap(300);
+            respond(conn, 201, "", format!("charge {}", request.number))
         }
     });
-    let to_app = breaking_wire(app.address.clone(), 3, dice.clone(), cuts.clone());
+    let to_app = flaky_proxy(app.address.clone(), 3, rng.clone(), cuts.clone());
     let mut gate = Gate::start(&format!("http://{to_app}"), "", &["--listen", &free_address()]);
-    let to_gate = breaking_wire(gate.address.clone(), 4, dice.clone(), cuts.clone());
-    let (mut answered, mut unknown) = (0, 0);
+    let to_gate = flaky_proxy(gate.address.clone(), 4, rng.clone(), cuts.clone());
+    let (mut rounds_with_response, mut unknown) = (0, 0);
     for round in 0.. {
         // Each round may lose the only answer of the application, so there may have to be more.
-        if round >= rounds && (answered > 0 || round == rounds + 20) {
+        if round >= rounds && (rounds_with_response > 0 || round == rounds + 20) {
             break;
         }
         let key = format!("round-{round}");
         let headers = format!("Idempotency-Key: {key}\r\n");
         let results = std::thread::scope(|scope| {
-            let insisting = scope.spawn(|| at_once(clients, |_| insist(&to_gate, &headers, &dice)));
+            let insisting = scope.spawn(|| concurrently(clients, |_| retry_until_known(&to_gate, &headers, &rng)));
             // The first round and the additional ones have no kill, so that some clients get a
             // response.
             for _ in 0..if round < rounds { round.min(2) } else { 0 } {
-                dice.nap(400);
+                rng.nap(400);
                 gate.kill();
                 gate.start_again();
             }
             insisting.join().unwrap()
         });
         let runs: Vec<_> = app.requests().into_iter().filter(|it| it.header("tenure-key") == key && it.whole).collect();
-        let what = format!("seed {seed}, round {round}: {} runs, {results:?}", runs.len());
-        assert!(runs.len() <= 1, "{what}");
-        let answers: Vec<_> = results.iter().filter(|result| *result != "needs-reconcile").collect();
+        let context = format!("seed {seed}, round {round}: {} runs, {results:?}", runs.len());
+        assert!(runs.len() <= 1, "{context}");
+        let responses: Vec<_> = results.iter().filter(|result| *result != "needs-reconcile").collect();
         assert!(
-            answers.iter().all(|result| runs.len() == 1 && **result == format!("charge {}", runs[0].number)),
-            "{what}"
+            responses.iter().all(|result| runs.len() == 1 && **result == format!("charge {}", runs[0].number)),
+            "{context}"
         );
-        if answers.len() < clients {
+        if responses.len() < clients {
             unknown += 1;
             let list = ok(gate.records(), &["gate", "list"]);
-            assert!(list.contains(&key), "{what}\n{list}");
+            assert!(list.contains(&key), "{context}\n{list}");
         }
-        answered += usize::from(!answers.is_empty());
+        rounds_with_response += usize::from(!responses.is_empty());
     }
     let cuts = cuts.load(Ordering::Relaxed);
-    println!("{rounds} rounds of {clients} clients: {answered} answered, {unknown} unknown, {cuts} connections cut");
-    assert!(cuts > 0 && answered > 0);
+    println!(
+        "{rounds} rounds of {clients} clients: {rounds_with_response} answered, {unknown} unknown, {cuts} connections cut"
+    );
+    assert!(cuts > 0 && rounds_with_response > 0);
 }
 
 /// Repeats the request until the outcome is known.
-fn insist(address: &str, headers: &str, dice: &Dice) -> String {
+fn retry_until_known(address: &str, headers: &str, rng: &Rng) -> String {
     let until = Instant::now() + LIMIT;
     let mut last = String::new();
     while Instant::now() < until {
-        match try_ask(address, "POST /charge", headers, "{\"cents\":100}") {
-            Ok(answer) if answer.whole && answer.status() == 201 => return answer.text(),
-            Ok(answer) if answer.whole && answer.summary() == "409 needs-reconcile" => {
+        match try_send_request(address, "POST /charge", headers, "{\"cents\":100}") {
+            Ok(response) if response.whole && response.status() == 201 => return response.text(),
+            Ok(response) if response.whole && response.summary() == "409 needs-reconcile" => {
                 return "needs-reconcile".to_owned();
             }
             other => last = format!("{other:?}"),
         }
-        dice.nap(50);
+        rng.nap(50);
     }
     panic!("the outcome is still unknown: {last}");
 }

@@ -5,8 +5,8 @@
 //! that breaks them must be refused.
 
 use super::app::App;
-use super::wire::{Message, ask};
-use super::{Gate, at_once};
+use super::wire::{Message, send_request};
+use super::{Gate, concurrently};
 
 /// "... with body containing a link pointing to relevant documentation", or the header `Link`.
 fn has_documentation(refused: &Message) -> bool {
@@ -18,8 +18,9 @@ fn has_documentation(refused: &Message) -> bool {
 #[test]
 fn d2_1_the_key_is_a_string_of_rfc_9651() {
     let app = App::charging();
-    let gate = Gate::before(&app);
-    let result = |value: &str| ask(&gate.address, "POST /a", &format!("Idempotency-Key: {value}\r\n"), "{}").summary();
+    let gate = Gate::with_defaults(&app);
+    let result =
+        |value: &str| send_request(&gate.address, "POST /a", &format!("Idempotency-Key: {value}\r\n"), "{}").summary();
     let strings = [
         "\"8e03978e-40d5-43e8-bc93-6894a57f9324\"",
         "\"clkyoesmbgybucifusbbtdsbohtyuuwz\"",
@@ -50,10 +51,10 @@ fn d2_1_the_key_is_a_string_of_rfc_9651() {
         &format!("\"{long}x\""),
         &format!("{long}x"),
     ] {
-        let refused = ask(&gate.address, "POST /a", &format!("Idempotency-Key: {wrong}\r\n"), "{}");
+        let refused = send_request(&gate.address, "POST /a", &format!("Idempotency-Key: {wrong}\r\n"), "{}");
         assert_eq!(refused.summary(), "400 key-malformed", "`{wrong}`");
     }
-    let two = ask(&gate.address, "POST /a", "Idempotency-Key: \"a\"\r\nIdempotency-Key: \"a\"\r\n", "{}");
+    let two = send_request(&gate.address, "POST /a", "Idempotency-Key: \"a\"\r\nIdempotency-Key: \"a\"\r\n", "{}");
     assert_eq!(two.summary(), "400 key-malformed");
     assert_eq!(app.runs(), 8);
 }
@@ -64,7 +65,7 @@ fn d2_1_the_key_is_a_string_of_rfc_9651() {
 #[test]
 fn d2_2_keys_are_compared_exactly() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     let keys = ["\"key\"", "\"Key\"", "\"key \"", "\" key\"", "\"k%65y\"", "\"key;a=1\"", "\"key/\""];
     for (n, key) in keys.iter().enumerate() {
         assert_eq!(gate.post("/a", key, "{}"), format!("201 charge {}", n + 1), "{key}");
@@ -76,15 +77,15 @@ fn d2_2_keys_are_compared_exactly() {
 
 /// 2.3: "The resource SHOULD define such expiration policy and publish it." Each response has it.
 #[test]
-fn d2_3_an_answer_tells_how_long_its_key_is_known() {
+fn d2_3_a_response_states_when_its_key_expires() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     for _ in 0..2 {
         let expires = gate.keyed("/a", "k", "", "{}").header("idempotency-key-expires");
         // As in `Sun, 06 Nov 1994 08:49:37 GMT`.
         assert!(expires.len() == 29 && expires.ends_with(" GMT") && &expires[3..5] == ", ", "{expires}");
     }
-    assert!(!gate.ask("POST /a", "", "{}").has("idempotency-key-expires"));
+    assert!(!gate.send("POST /a", "", "{}").has("idempotency-key-expires"));
 }
 
 /// 2.4: "If the fingerprint does not match, the resource fails the request and does not return the
@@ -93,7 +94,7 @@ fn d2_3_an_answer_tells_how_long_its_key_is_known() {
 #[test]
 fn d2_4_content_and_key_both_count() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     assert_eq!(gate.post("/a", "\"one\"", "{\"a\":1}"), "201 charge 1");
     assert_eq!(gate.post("/a", "\"two\"", "{\"a\":1}"), "201 charge 2");
     let refused = gate.keyed("/a", "\"one\"", "", "{\"a\":2}");
@@ -109,14 +110,14 @@ fn d2_6_a_request_is_processed_once() {
     std::thread::scope(|scope| {
         let first = scope.spawn(|| gate.post("/a", "\"k\"", "{}"));
         app.await_runs(1);
-        for refused in at_once(10, |_| gate.keyed("/a", "\"k\"", "", "{}")) {
+        for refused in concurrently(10, |_| gate.keyed("/a", "\"k\"", "", "{}")) {
             assert_eq!(refused.summary(), "409 in-flight");
             assert!(refused.has("retry-after"), "{refused:?}");
         }
         latch.open();
         assert_eq!(first.join().unwrap(), "201 charge 1");
     });
-    assert_eq!(at_once(10, |_| gate.post("/a", "\"k\"", "{}")), ["201 charge 1, again"; 10]);
+    assert_eq!(concurrently(10, |_| gate.post("/a", "\"k\"", "{}")), ["201 charge 1, again"; 10]);
 }
 
 /// 2.7: the status and the documentation of each refusal. "Clients MUST correct the requests before
@@ -128,7 +129,7 @@ fn d2_7_refusals_have_their_status_and_a_link() {
     let gate = Gate::with(&app, "required = true\ndocumentation = 'https://shop.test/retries'\n");
     assert_eq!(gate.post("/a", "\"k\"", "{}"), "201 charge 1");
     for _ in 0..3 {
-        let missing = gate.ask("POST /a", "", "{}");
+        let missing = gate.send("POST /a", "", "{}");
         assert_eq!(
             (missing.summary(), has_documentation(&missing)),
             ("400 key-missing".to_owned(), true),
@@ -145,17 +146,17 @@ fn d2_7_refusals_have_their_status_and_a_link() {
 #[test]
 fn d5_a_guessed_key_is_worth_nothing() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     let by = |token: &str, body: &str| gate.keyed("/a", "1", &format!("Authorization: Bearer {token}\r\n"), body);
     assert_eq!(by("alice", "{\"to\":\"bob\"}").summary(), "201 charge 1");
     let guessed = [by("mallory", "{\"to\":\"bob\"}"), gate.keyed("/a", "1", "", "{\"to\":\"bob\"}")];
-    for answer in guessed {
-        assert!(!answer.text().contains("charge 1"), "{answer:?}");
+    for response in guessed {
+        assert!(!response.text().contains("charge 1"), "{response:?}");
     }
     // Anonymous callers share a scope, so their keys must be long and random.
     let by_stranger = |key: &str| {
         let key = format!("Cookie: theme=dark\r\nIdempotency-Key: {key}\r\n");
-        [(); 2].map(|()| gate.ask("POST /a", &key, "{}").summary())
+        [(); 2].map(|()| gate.send("POST /a", &key, "{}").summary())
     };
     for key in ["1", "order-17", "undefined", "null", "[object Object]", "$KEY", "1111111111111111"] {
         assert_eq!(by_stranger(key), ["400 key-malformed"; 2], "{key}");

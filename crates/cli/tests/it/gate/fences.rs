@@ -2,17 +2,17 @@
 //! one.
 
 use super::Gate;
-use super::app::{App, Latch, answer, charge};
-use super::wire::{Line, Message, request};
+use super::app::{App, Latch, charge, respond};
+use super::wire::{Connection, Message, request};
 
 fn write(gate: &Gate, operation: &str, token: &str) -> Message {
-    gate.ask(operation, &format!("Fencing-Token: {token}\r\n"), "{}")
+    gate.send(operation, &format!("Fencing-Token: {token}\r\n"), "{}")
 }
 
 #[test]
 fn an_old_owner_is_refused() {
     let app = App::charging();
-    let mut gate = Gate::before(&app);
+    let mut gate = Gate::with_defaults(&app);
     let result = |gate: &Gate, token: &str| write(gate, "PUT /report", token).summary();
     assert_eq!(result(&gate, "report;33"), "201 charge 1");
     assert_eq!(result(&gate, "report;33"), "201 charge 2", "one owner may write many times");
@@ -24,7 +24,7 @@ fn an_old_owner_is_refused() {
     assert_eq!(result(&gate, "other;1"), "201 charge 4", "each resource has its own token");
     // Reads need no token, nor do writes that name no lock.
     assert_eq!(write(&gate, "GET /report", "report;1").status(), 201);
-    assert_eq!(gate.ask("PUT /report", "", "").status(), 201);
+    assert_eq!(gate.send("PUT /report", "", "").status(), 201);
     // The token survives a crash of the gate.
     gate.kill();
     gate.start_again();
@@ -39,7 +39,7 @@ fn an_old_owner_is_refused() {
 #[test]
 fn a_wrong_token_is_refused() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     for wrong in
         ["report", "report;", ";1", "report;x", "report;-1", "report;1.5", "report;18446744073709551616", "1", ""]
     {
@@ -48,24 +48,24 @@ fn a_wrong_token_is_refused() {
         refused.summary();
     }
     let two = "Fencing-Token: report;1\r\nFencing-Token: report;2\r\n";
-    assert_eq!(gate.ask("PUT /report", two, "").status(), 400);
+    assert_eq!(gate.send("PUT /report", two, "").status(), 400);
     assert_eq!(app.runs(), 0);
 }
 
 /// The application is still processing the write of the old owner when that of the new one arrives.
 #[test]
-fn writes_of_one_resource_go_one_after_another() {
+fn writes_to_one_resource_are_serialised() {
     let latch = Latch::default();
     let app = App::start({
         let latch = latch.clone();
-        move |request, line| {
+        move |request, conn| {
             if request.operation() == "PUT /old" {
                 latch.wait();
             }
-            charge(request, line)
+            charge(request, conn)
         }
     });
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     std::thread::scope(|scope| {
         let old = scope.spawn(|| write(&gate, "PUT /old", "report;1").summary());
         app.await_runs(1);
@@ -84,19 +84,19 @@ fn writes_of_one_resource_go_one_after_another() {
 
 /// The client of the old owner has disconnected, but the application is still processing its write.
 #[test]
-fn a_write_without_its_client_still_has_its_turn() {
+fn a_write_blocks_later_ones_after_its_client_disconnects() {
     let latch = Latch::default();
     let app = App::start({
         let latch = latch.clone();
-        move |request, line| {
+        move |request, conn| {
             if request.operation() == "PUT /old" {
                 latch.wait();
             }
-            charge(request, line)
+            charge(request, conn)
         }
     });
-    let gate = Gate::before(&app);
-    let mut old = Line::to(&gate.address);
+    let gate = Gate::with_defaults(&app);
+    let mut old = Connection::to(&gate.address);
     old.send(request("PUT /old", "Fencing-Token: report;1\r\n", b"")).unwrap();
     app.await_runs(1);
     old.end();
@@ -115,7 +115,7 @@ fn a_write_without_its_client_still_has_its_turn() {
 /// The path determines the resource, and the client sends only the token.
 #[test]
 fn a_route_can_name_the_resource() {
-    let app = App::start(|request, line| answer(line, 200, "", request.operation()));
+    let app = App::start(|request, conn| respond(conn, 200, "", request.operation()));
     let gate = Gate::with(&app, "[[route]]\nmatch = 'PUT /reports/*'\nfence = 'reports/{1}'\n");
     let result = |path: &str, token: &str| write(&gate, path, token).summary();
     assert_eq!(result("PUT /reports/a", "7"), "200 PUT /reports/a");
@@ -123,7 +123,7 @@ fn a_route_can_name_the_resource() {
     assert_eq!(result("PUT /reports/b", "6"), "200 PUT /reports/b");
     // Another name or a missing token does not bypass the fence.
     assert_eq!(result("PUT /reports/a", "other;6"), "400 token-malformed");
-    assert_eq!(gate.ask("PUT /reports/a", "", "").summary(), "400 token-missing");
+    assert_eq!(gate.send("PUT /reports/a", "", "").summary(), "400 token-missing");
     for path in ["PUT /reports/%61", "PUT //reports/a", "PUT /reports/a/"] {
         assert_eq!(result(path, "6"), "412 fenced", "{path}");
     }
@@ -138,7 +138,7 @@ fn a_route_can_name_the_resource() {
 #[test]
 fn a_fenced_write_can_have_a_key_too() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     let result = |key: &str, token: u32| {
         gate.keyed("/report", key, &format!("Fencing-Token: report;{token}\r\n"), "{}").summary()
     };

@@ -6,7 +6,7 @@
 //!
 //! - `once`: something could run twice.
 //! - `retries`: an honest retry could be refused.
-//! - `answers`: a client could get a wrong response.
+//! - `responses`: a client could get a wrong response.
 //! - `passing`: an application could stop working behind the gate.
 //! - `draft`: the requirements of the Idempotency-Key draft.
 //! - `bad_http`: attempts to split or join requests.
@@ -15,7 +15,6 @@
 //! - `real`: other people's programs.
 //! - `chaos`: random cuts and kills.
 
-mod answers;
 mod app;
 mod bad_http;
 mod chaos;
@@ -25,6 +24,7 @@ mod once;
 mod operating;
 mod passing;
 mod real;
+mod responses;
 mod retries;
 mod settings;
 mod wire;
@@ -35,7 +35,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use crate::common::{TENURE, isolated, wait_for};
 use app::App;
 use rustix::process::{Pid, Signal, kill_process};
-use wire::{Message, ask};
+use wire::{Message, send_request};
 
 pub(crate) struct Gate {
     process: Child,
@@ -48,7 +48,7 @@ pub(crate) struct Gate {
 
 impl Gate {
     /// A gate without any settings.
-    fn before(app: &App) -> Self {
+    fn with_defaults(app: &App) -> Self {
         Self::with(app, "")
     }
 
@@ -154,8 +154,8 @@ impl Gate {
         self.await_ready();
     }
 
-    fn ask(&self, operation: &str, headers: &str, body: impl AsRef<[u8]>) -> Message {
-        ask(&self.address, operation, headers, body)
+    fn send(&self, operation: &str, headers: &str, body: impl AsRef<[u8]>) -> Message {
+        send_request(&self.address, operation, headers, body)
     }
 
     /// Posts JSON under a key, and returns the response in one line.
@@ -165,7 +165,7 @@ impl Gate {
 
     fn keyed(&self, path: &str, key: &str, headers: &str, body: &str) -> Message {
         let headers = format!("Content-Type: application/json\r\nIdempotency-Key: {key}\r\n{headers}");
-        self.ask(&format!("POST {path}"), &headers, body)
+        self.send(&format!("POST {path}"), &headers, body)
     }
 }
 
@@ -188,7 +188,7 @@ fn is_whole_proof() -> bool {
 }
 
 /// Calls `act` on `count` threads at the same time, and returns the results.
-fn at_once<T: Send>(count: usize, act: impl Fn(usize) -> T + Sync) -> Vec<T> {
+fn concurrently<T: Send>(count: usize, act: impl Fn(usize) -> T + Sync) -> Vec<T> {
     std::thread::scope(|scope| {
         let act = &act;
         let threads: Vec<_> = (0..count).map(|n| scope.spawn(move || act(n))).collect();

@@ -3,20 +3,20 @@
 use std::io::Error;
 use std::time::{Duration, Instant};
 
-use super::app::{App, Latch, answer, charge};
-use super::wire::{Line, request};
-use super::{Gate, at_once, is_whole_proof};
+use super::app::{App, Latch, charge, respond};
+use super::wire::{Connection, request};
+use super::{Gate, concurrently, is_whole_proof};
 use crate::common::{Server, assert_fast, wait_for};
 use crate::members;
 
 /// The application takes the money, and then answers with an error or a timeout.
 #[test]
 fn a_timeout_after_the_charge_does_not_free_the_key() {
-    let app = App::start(|request, line| {
+    let app = App::start(|request, conn| {
         let status = request.operation().rsplit('/').next().unwrap().parse().unwrap();
-        answer(line, status, "", "sorry")
+        respond(conn, status, "", "sorry")
     });
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     let statuses = [408, 500, 501, 502, 503, 504, 507, 520, 524, 599];
     for status in statuses {
         let (path, key) = (format!("/{status}"), format!("k{status}"));
@@ -33,19 +33,19 @@ fn the_exchange_continues_without_its_client() {
     let (app, latch) = App::held();
     let gate = Gate::with(&app, "[[route]]\nmatch = \"POST /impatient\"\nwait = \"0s\"\n");
     for (runs, path) in [(1, "/impatient"), (2, "/charge")] {
-        let mut client = Line::to(&gate.address);
+        let mut client = Connection::to(&gate.address);
         client.send(request(&format!("POST {path}"), &format!("Idempotency-Key: k{runs}\r\n"), b"{}")).unwrap();
         app.await_runs(runs);
         client.end();
     }
     // By now the gate has had time to notice that both clients have gone.
-    let busy = gate.ask("POST /impatient", "Idempotency-Key: k1\r\n", "{}");
+    let busy = gate.send("POST /impatient", "Idempotency-Key: k1\r\n", "{}");
     assert_eq!((busy.summary(), &*busy.header("idempotency-retry")), ("409 in-flight".to_owned(), "same-key"));
     assert!(busy.header("retry-after").parse::<u32>().unwrap() > 0);
     latch.open();
     // This retry may arrive while the first request is still running.
-    assert_eq!(gate.ask("POST /charge", "Idempotency-Key: k2\r\n", "{}").summary(), "201 charge 2, again");
-    let result = || gate.ask("POST /impatient", "Idempotency-Key: k1\r\n", "{}").summary();
+    assert_eq!(gate.send("POST /charge", "Idempotency-Key: k2\r\n", "{}").summary(), "201 charge 2, again");
+    let result = || gate.send("POST /impatient", "Idempotency-Key: k1\r\n", "{}").summary();
     wait_for("the first response", || result() != "409 in-flight");
     assert_eq!(result(), "201 charge 1, again");
     assert_eq!(app.runs(), 2);
@@ -55,7 +55,7 @@ fn the_exchange_continues_without_its_client() {
 #[test]
 fn half_a_request_never_arrives() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     for (n, half) in [
         "POST /charge HTTP/1.1\r\nHost: a\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\nContent-Length: 20\r\n\r\n{\"amount\":",
         "POST /charge HTTP/1.1\r\nHost: a\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\nTransfer-Encoding: chunked\r\n\r\n5\r\n{\"amo\r\n",
@@ -63,13 +63,13 @@ fn half_a_request_never_arrives() {
     .into_iter()
     .enumerate()
     {
-        let mut client = Line::to(&gate.address);
+        let mut client = Connection::to(&gate.address);
         client.send(half).unwrap();
         client.stream().shutdown(std::net::Shutdown::Write).unwrap();
         // The gate answers with an error or closes. In both cases it has finished this request.
-        let _ = client.answer("POST");
+        let _ = client.read_response("POST");
         assert_eq!(app.runs(), n, "{:?}", app.requests());
-        let whole = gate.ask("POST /charge", &format!("Host: a{n}\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n"), "{}");
+        let whole = gate.send("POST /charge", &format!("Host: a{n}\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n"), "{}");
         assert_eq!(whole.summary(), format!("201 charge {}", n + 1));
     }
 }
@@ -78,14 +78,14 @@ fn half_a_request_never_arrives() {
 #[test]
 fn keyed_requests_have_connections_of_their_own() {
     // It closes the connection after each response, as if the idle time had just ended.
-    let app = App::start(|request, line| {
-        charge(request, line)?;
+    let app = App::start(|request, conn| {
+        charge(request, conn)?;
         if request.operation().starts_with("POST") { Err(Error::other("idle for too long")) } else { Ok(()) }
     });
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     for n in 0..40 {
         // A request without a key leaves an idle connection behind.
-        assert_eq!(gate.ask("GET /", "", "").status(), 201);
+        assert_eq!(gate.send("GET /", "", "").status(), 201);
         let result = gate.post("/charge", &format!("k{n}"), "{}");
         assert_eq!(result, format!("201 charge {}", 2 * n + 2));
     }
@@ -99,7 +99,7 @@ fn keyed_requests_have_connections_of_their_own() {
 #[test]
 fn what_was_sent_is_never_sent_twice() {
     let app = App::start(|request, _| Err(Error::other(format!("died of {}", request.operation()))));
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     for (n, body) in ["{}", ""].into_iter().enumerate() {
         let key = format!("k{n}");
         let first = gate.post("/charge", &key, body);
@@ -122,7 +122,7 @@ fn the_key_is_passed_on_under_our_own_name() {
         pass_key = true";
     let gate = Gate::with(&app, settings);
     let sent = |path: &str, headers: &str| {
-        assert_eq!(gate.ask(&format!("POST {path}"), headers, "").status(), 201);
+        assert_eq!(gate.send(&format!("POST {path}"), headers, "").status(), 201);
         let got = app.last();
         ["tenure-key", "idempotency-key", "x-idempotency-key"].map(|name| got.header(name)).join("/")
     };
@@ -158,8 +158,8 @@ fn a_plain_request_that_takes_too_long_gets_504() {
     let (app, latch) = App::held();
     let gate = Gate::with(&app, "[[route]]\nmatch = '* /slow'\ntimeout = '300ms'\n");
     for operation in ["GET /slow", "POST /slow"] {
-        let answer = gate.ask(operation, "", "");
-        assert_eq!(answer.status(), 504, "{answer:?}");
+        let response = gate.send(operation, "", "");
+        assert_eq!(response.status(), 504, "{response:?}");
     }
     latch.open();
 }
@@ -191,7 +191,7 @@ fn without_a_majority_the_application_sees_no_keyed_request() {
     // Later than this, clients have given up.
     assert_fast("the refusal", begun.elapsed(), Duration::from_secs(8));
     assert_eq!(app.runs(), 1);
-    assert_eq!(gate.ask("POST /charge", "", "{}").summary(), "201 charge 2");
+    assert_eq!(gate.send("POST /charge", "", "{}").summary(), "201 charge 2");
     // The key was not used up: with a majority it runs.
     members[0].begin_again(&["--cluster", &cluster]);
     members[0].server.await_ready();
@@ -201,7 +201,7 @@ fn without_a_majority_the_application_sees_no_keyed_request() {
 
 /// The server with the records fails after the application has answered, but before that is stored.
 #[test]
-fn an_answer_that_could_not_be_stored_arrives_and_is_stored_later() {
+fn a_response_that_could_not_be_stored_arrives_and_is_stored_later() {
     let mut records = Server::start(&[]);
     let (app, latch) = App::held();
     let gate = Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &records.address]);
@@ -255,16 +255,16 @@ fn a_killed_gate_leaves_an_unknown_outcome() {
     let latch = Latch::default();
     let app = App::start({
         let latch = latch.clone();
-        move |request, line| {
+        move |request, conn| {
             if request.operation().ends_with("slow") {
                 latch.wait();
             }
-            charge(request, line)
+            charge(request, conn)
         }
     });
     let mut gate = Gate::with(&app, "[[route]]\nmatch = 'POST /slow'\nwait = '0s'\n");
     assert_eq!(gate.post("/charge", "done", "{}"), "201 charge 1");
-    let mut client = Line::to(&gate.address);
+    let mut client = Connection::to(&gate.address);
     client.send(request("POST /slow", "Idempotency-Key: cut\r\n", b"{}")).unwrap();
     app.await_runs(2);
     gate.kill();
@@ -272,7 +272,7 @@ fn a_killed_gate_leaves_an_unknown_outcome() {
     assert_eq!(gate.post("/charge", "done", "{}"), "201 charge 1, again");
     let mut result = String::new();
     wait_for("the loss to be noticed", || {
-        result = gate.ask("POST /slow", "Idempotency-Key: cut\r\n", "{}").summary();
+        result = gate.send("POST /slow", "Idempotency-Key: cut\r\n", "{}").summary();
         result != "409 in-flight"
     });
     assert_eq!(result, "409 needs-reconcile");
@@ -284,7 +284,7 @@ fn a_killed_gate_leaves_an_unknown_outcome() {
 #[test]
 fn two_gates_share_their_records() {
     let (app, latch) = App::held();
-    let one = Gate::before(&app);
+    let one = Gate::with_defaults(&app);
     let other = Gate::start(&format!("http://{}", app.address), "", &["--endpoints", one.records()]);
     assert_eq!(other.records(), one.records());
     assert!(
@@ -293,7 +293,7 @@ fn two_gates_share_their_records() {
         other.output
     );
     let results = std::thread::scope(|scope| {
-        let many = scope.spawn(|| at_once(20, |n| [&one, &other][n % 2].post("/charge", "k", "{}")));
+        let many = scope.spawn(|| concurrently(20, |n| [&one, &other][n % 2].post("/charge", "k", "{}")));
         app.await_runs(1);
         latch.open();
         many.join().unwrap()
@@ -307,7 +307,7 @@ fn two_gates_share_their_records() {
 /// known. The shortest retention is a minute of log time, which no clock of a test can advance.
 #[test]
 #[ignore = "needs a minute"]
-fn the_key_outlives_its_answer() {
+fn the_key_outlives_its_response() {
     let app = App::charging();
     let gate = Gate::with(&app, "[[route]]\nmatch = 'POST *'\nretention = '1m'\nkey_retention = '10m'\n");
     let began = Instant::now();
@@ -334,10 +334,10 @@ fn the_key_outlives_its_answer() {
 
 /// Nothing was sent, so the outcome is certain and the key stays free.
 #[test]
-fn an_application_that_is_away_leaves_the_key_free() {
+fn an_unreachable_application_leaves_the_key_free() {
     let app = App::charging();
     let address = app.address.clone();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     drop(app);
     for _ in 0..2 {
         let away = gate.keyed("/charge", "k", "", "{}");
@@ -355,7 +355,7 @@ fn an_application_that_is_away_leaves_the_key_free() {
 #[test]
 fn a_client_that_hangs_up_at_once_leaves_no_doubt() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     let keys = if is_whole_proof() { 300 } else { 100 };
     // Anonymous visitors, and callers with opaque tokens.
     let headers = |n: u64| {
@@ -363,16 +363,16 @@ fn a_client_that_hangs_up_at_once_leaves_no_doubt() {
         format!("Idempotency-Key: 8f14e45f-ceea-467f-{n}\r\n{token}")
     };
     for n in 0..keys {
-        let mut client = Line::to(&gate.address);
+        let mut client = Connection::to(&gate.address);
         client.send(request("POST /charge", &headers(n), b"{}")).unwrap();
         // Each client leaves slightly later than the one before, so that some leave while the key
         // is being stored.
         std::thread::sleep(Duration::from_micros(6_000 * n / keys));
         client.end();
     }
-    let results: Vec<_> = at_once(8, |thread| {
+    let results: Vec<_> = concurrently(8, |thread| {
         let keys = (thread as u64..keys).step_by(8);
-        let ask = |n| gate.ask("POST /charge", &headers(n), "{}").summary();
+        let ask = |n| gate.send("POST /charge", &headers(n), "{}").summary();
         keys.map(ask).filter(|result| !result.starts_with("201 charge ")).collect::<Vec<_>>()
     });
     assert_eq!(results.concat(), Vec::<String>::new(), "what was not sent can be sent now");
@@ -381,9 +381,9 @@ fn a_client_that_hangs_up_at_once_leaves_no_doubt() {
 
 /// Java and curl offer an upgrade to HTTP/2 with their first request.
 #[test]
-fn an_offer_to_upgrade_does_not_go_around_the_key() {
+fn an_upgrade_offer_does_not_bypass_the_key() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     for (n, protocol) in ["h2c", "websocket", "TLS/1.2"].into_iter().enumerate() {
         let offer = format!(
             "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: {protocol}\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n"
@@ -401,15 +401,15 @@ fn a_key_stays_used_when_another_caller_gives_it_up() {
     let latch = Latch::default();
     let app = App::start({
         let latch = latch.clone();
-        move |request, line| match &*request.text() {
+        move |request, conn| match &*request.text() {
             "[1]" => {
                 latch.wait();
-                answer(line, 429, "", "later")
+                respond(conn, 429, "", "later")
             }
-            _ => charge(request, line),
+            _ => charge(request, conn),
         }
     });
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     let by =
         |token: &str, body: &str| gate.keyed("/a", "1", &format!("Authorization: Bearer {token}\r\n"), body).summary();
     std::thread::scope(|scope| {

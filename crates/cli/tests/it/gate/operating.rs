@@ -5,14 +5,14 @@ use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 
 use super::Gate;
-use super::app::{App, answer, charge};
-use super::wire::{Line, ask, request};
-use crate::common::{Server, TENURE, ended, free_address, isolated, json, metric, ok, tenure, wait_for};
+use super::app::{App, charge, respond};
+use super::wire::{Connection, request, send_request};
+use crate::common::{Server, TENURE, free_address, isolated, json, metric, ok, run_to_exit, tenure, wait_for};
 
 /// A process that ends with the test.
-struct Started(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Started {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -28,7 +28,7 @@ fn a_second_gate_starts_beside_the_first() {
         let mut gate = Command::new(TENURE);
         isolated(&mut gate).args(["gate", &format!("http://{}", app.address), "--listen", "127.0.0.1:0", "--data-dir"]);
         gate.arg(directory.path().join(name)).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut gate = Started(gate.spawn().unwrap());
+        let mut gate = KillOnDrop(gate.spawn().unwrap());
         let lines = BufReader::new(gate.0.stdout.take().unwrap()).lines().map_while(Result::ok);
         let lines = lines.map(|line| line.split_once(": ").map(|(name, value)| (name.to_owned(), value.to_owned())));
         let lines: Vec<_> = lines.map(|line| line.expect("`name: value`")).take(4).collect();
@@ -41,14 +41,17 @@ fn a_second_gate_starts_beside_the_first() {
     let (one, other) = (begin("one"), begin("other"));
     for (n, (_, address)) in [&one, &other].into_iter().enumerate() {
         // They share nothing, so the same key runs on both.
-        assert_eq!(ask(address, "POST /a", "Idempotency-Key: k\r\n", "").summary(), format!("201 charge {}", n + 1));
+        assert_eq!(
+            send_request(address, "POST /a", "Idempotency-Key: k\r\n", "").summary(),
+            format!("201 charge {}", n + 1)
+        );
     }
 }
 
 #[test]
 fn a_request_needs_two_syncs_and_no_connection_to_the_own_member() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     let post = |n| assert_eq!(gate.post("/a", &format!("8f14e45f-ceea-467f-{n}"), "{}"), format!("201 charge {n}"));
     let received = || metric(gate.records(), "etcd_network_client_grpc_received_bytes_total");
     let before = received();
@@ -85,7 +88,7 @@ fn a_gate_that_cannot_start_says_why() {
         if !flags.contains(&"--listen") {
             gate.args(["--listen", "127.0.0.1:0"]);
         }
-        let (code, output) = ended(&mut gate);
+        let (code, output) = run_to_exit(&mut gate);
         assert!(code != 0 && output.contains(named), "{flags:?}: {code} {output}");
     }
 }
@@ -93,7 +96,7 @@ fn a_gate_that_cannot_start_says_why() {
 /// Without a flag, the gate keeps its keys in the server that `gate list` uses, even after a
 /// restart.
 #[test]
-fn a_gate_uses_the_server_that_is_there() {
+fn a_gate_uses_a_running_server() {
     let mut server = Server::start(&[]);
     let app = App::start(|_, _| Err(std::io::Error::other("died")));
     let directory = tempfile::tempdir().unwrap();
@@ -117,12 +120,12 @@ fn a_gate_uses_the_server_that_is_there() {
     let address = free_address();
     let begin = || {
         let mut gate = command(&["gate", &format!("http://{}", app.address), "--listen", &address]);
-        let gate = Started(gate.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+        let gate = KillOnDrop(gate.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
         wait_for("the gate", || TcpStream::connect(&address).is_ok());
         gate
     };
     let gate = begin();
-    let result = || ask(&address, "POST /a", "Idempotency-Key: k\r\n", "").summary();
+    let result = || send_request(&address, "POST /a", "Idempotency-Key: k\r\n", "").summary();
     assert_eq!([result(), result()], ["502 outcome-unknown", "409 needs-reconcile"]);
     let [list, next] = run(&["gate", "list"]);
     assert!(list.contains("POST /a") && next.contains("tenure gate settle release"), "{list}{next}");
@@ -140,11 +143,11 @@ fn a_gate_finishes_its_requests_before_it_stops() {
     // No other test can take this port after the gate has closed it.
     let address = free_address();
     let mut gate = Gate::start(&format!("http://{}", app.address), "", &["--listen", &address]);
-    let idle = Line::to(&address);
+    let idle = Connection::to(&address);
     std::thread::scope(|scope| {
-        let keyed = scope.spawn(|| ask(&address, "POST /a", "Idempotency-Key: k\r\n", "{}").summary());
+        let keyed = scope.spawn(|| send_request(&address, "POST /a", "Idempotency-Key: k\r\n", "{}").summary());
         app.await_runs(1);
-        let plain = scope.spawn(|| ask(&address, "GET /a", "", "").summary());
+        let plain = scope.spawn(|| send_request(&address, "GET /a", "", "").summary());
         app.await_runs(2);
         gate.terminate();
         wait_for("the listener to close", || TcpStream::connect(&address).is_err());
@@ -154,15 +157,15 @@ fn a_gate_finishes_its_requests_before_it_stops() {
     assert!(gate.await_end().success(), "{}", gate.log());
     drop(idle);
     gate.start_again();
-    assert!(gate.ask("POST /a", "Idempotency-Key: k\r\n", "{}").summary().ends_with(", again"));
+    assert!(gate.send("POST /a", "Idempotency-Key: k\r\n", "{}").summary().ends_with(", again"));
 }
 
 /// An application that never answers does not keep the gate from stopping.
 #[test]
 fn a_gate_does_not_wait_forever_before_it_stops() {
     let (app, latch) = App::held();
-    let mut gate = Gate::before(&app);
-    let mut client = Line::to(&gate.address);
+    let mut gate = Gate::with_defaults(&app);
+    let mut client = Connection::to(&gate.address);
     client.send(request("POST /a", "Idempotency-Key: k\r\n", b"{}")).unwrap();
     app.await_runs(1);
     gate.terminate();
@@ -172,11 +175,11 @@ fn a_gate_does_not_wait_forever_before_it_stops() {
 
 #[test]
 fn unknown_outcomes_are_listed_and_settled_one_by_one() {
-    let app = App::start(|request, line| match &*request.header("x-fails") {
-        "" => charge(request, line),
-        status => answer(line, status.parse().unwrap(), "", "sorry"),
+    let app = App::start(|request, conn| match &*request.header("x-fails") {
+        "" => charge(request, conn),
+        status => respond(conn, status.parse().unwrap(), "", "sorry"),
     });
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     for (key, status) in [("one", 500), ("two", 503), ("three", 408)] {
         assert_eq!(gate.keyed("/charge?a=1", key, &format!("X-Fails: {status}\r\n"), "{}").status(), status);
     }
@@ -190,8 +193,11 @@ fn unknown_outcomes_are_listed_and_settled_one_by_one() {
     assert!(!list.contains("fine"), "{list}");
     assert!(tenure(at, &["gate", "list"]).err.contains("--all"), "it says what it left out");
     for args in [&["gate", "list", "--all"][..], &["gate", "get", "fine"]] {
-        let shown = ok(at, args);
-        assert!(shown.lines().any(|line| ["fine", "completed", "201"].iter().all(|it| line.contains(it))), "{shown}");
+        let printed = ok(at, args);
+        assert!(
+            printed.lines().any(|line| ["fine", "completed", "201"].iter().all(|it| line.contains(it))),
+            "{printed}"
+        );
     }
     assert_eq!(ok(at, &["gate", "delete", "fine"]), "deleted\n");
     assert_eq!(tenure(at, &["gate", "get", "fine"]).code, 19);
@@ -221,8 +227,8 @@ fn unknown_outcomes_are_listed_and_settled_one_by_one() {
     // the next ones.
     let refused = gate.keyed("/charge", "--yes", "", "{}").text();
     assert!(!refused.contains(at), "{refused}");
-    let copied = |text: &str, what: &str| {
-        let start = text.find(what).unwrap_or_else(|| panic!("no `{what}`: {text}"));
+    let copied = |text: &str, needle: &str| {
+        let start = text.find(needle).unwrap_or_else(|| panic!("no `{needle}`: {text}"));
         let command = text[start..].lines().next().unwrap();
         let command = command.replacen("tenure", TENURE, 1);
         let done = isolated(&mut Command::new("sh")).args(["-c", &command]).output().unwrap();
@@ -243,10 +249,10 @@ fn unknown_outcomes_are_listed_and_settled_one_by_one() {
 #[test]
 fn metrics_count_replays() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     let pages = gate.line("pages").trim_start_matches("http://").to_owned();
     let total = || {
-        let text = ask(&pages, "GET /metrics", "", "").text();
+        let text = send_request(&pages, "GET /metrics", "", "").text();
         let lines = text.lines().filter(|line| !line.starts_with('#') && line.contains("replay"));
         lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>()
     };
@@ -257,8 +263,11 @@ fn metrics_count_replays() {
     assert!(
         (total() - before - 2.0).abs() < f64::EPSILON,
         "two replays: {}",
-        ask(&pages, "GET /metrics", "", "").text()
+        send_request(&pages, "GET /metrics", "", "").text()
     );
     // A secret key may be the only protection of a response.
-    assert!(!gate.log().contains("secret-key") && !ask(&pages, "GET /metrics", "", "").text().contains("secret-key"));
+    assert!(
+        !gate.log().contains("secret-key")
+            && !send_request(&pages, "GET /metrics", "", "").text().contains("secret-key")
+    );
 }

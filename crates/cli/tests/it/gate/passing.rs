@@ -7,23 +7,23 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::app::{App, Latch, answer, charge};
+use super::app::{App, Latch, charge, respond};
 use super::bad_http::frame;
-use super::wire::{Line, ask, ask_http2, request};
-use super::{Gate, at_once};
+use super::wire::{Connection, request, send_http2_request, send_request};
+use super::{Gate, concurrently};
 use crate::common::{Server, TENURE, free_address, ok, tenure, wait_for};
 
 /// WSGI servers treat a chunked body as empty.
 #[test]
 fn a_length_arrives_as_it_was_sent() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
         for length in [0, 5, 300_000] {
             for method in ["POST", "PATCH", "PUT"] {
                 let path = format!("{method} /{length}");
                 let headers = format!("Host: {method}{length}.test\r\n{key}");
-                assert_eq!(gate.ask(&path, &headers, "x".repeat(length)).status(), 201);
+                assert_eq!(gate.send(&path, &headers, "x".repeat(length)).status(), 201);
                 let got = app.last();
                 assert_eq!(
                     (got.operation(), got.header("content-length")),
@@ -36,35 +36,35 @@ fn a_length_arrives_as_it_was_sent() {
         }
     }
     // A request without a body has no length either.
-    gate.ask("GET /", "", "");
+    gate.send("GET /", "", "");
     assert!(!app.last().has("content-length") && !app.last().has("transfer-encoding"), "{}", app.last().head);
     // A keyed request is read completely, so its length is known.
-    let mut client = Line::to(&gate.address);
+    let mut client = Connection::to(&gate.address);
     let chunked = "Transfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n3\r\n2nd\r\n0\r\n\r\n";
     client.send(format!("POST /c HTTP/1.1\r\nHost: a\r\nIdempotency-Key: 6c84fb90-77aa-41d2\r\n{chunked}")).unwrap();
-    assert_eq!(client.answer("POST").unwrap().unwrap().status(), 201);
+    assert_eq!(client.read_response("POST").unwrap().unwrap().status(), 201);
     assert_eq!((app.last().text(), app.last().header("content-length")), ("first2nd".to_owned(), "8".to_owned()));
 }
 
 /// The application refuses an upload of 100 MB after the head, while the client is still sending.
 #[test]
 fn an_early_refusal_reaches_a_client_that_is_still_sending() {
-    let app = App::by_hand(|line| {
-        let is_patient = line.head()?.is_some_and(|request| request.operation() == "POST /patient");
-        line.send("HTTP/1.1 401 No\r\nContent-Length: 7\r\nConnection: close\r\n\r\nlog in!")?;
+    let app = App::by_hand(|conn| {
+        let is_patient = conn.head()?.is_some_and(|request| request.operation() == "POST /patient");
+        conn.send("HTTP/1.1 401 No\r\nContent-Length: 7\r\nConnection: close\r\n\r\nlog in!")?;
         if is_patient {
-            line.stream().shutdown(Shutdown::Write)?;
-            std::io::copy(&mut line.stream(), &mut std::io::sink())?;
+            conn.stream().shutdown(Shutdown::Write)?;
+            std::io::copy(&mut conn.stream(), &mut std::io::sink())?;
         }
         Ok(())
     });
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     // If the connection is closed at once, the response is lost only sometimes, so this is
     // repeated.
     for path in ["/patient", "/a", "/b", "/c", "/d", "/e"] {
-        let mut client = Line::to(&gate.address);
+        let mut client = Connection::to(&gate.address);
         let _ = upload(&mut client, path, "");
-        let refused = client.answer("POST").expect("no reset").expect("a response");
+        let refused = client.read_response("POST").expect("no reset").expect("a response");
         assert_eq!(refused.summary(), "401 log in!", "{path}");
     }
 }
@@ -72,16 +72,16 @@ fn an_early_refusal_reaches_a_client_that_is_still_sending() {
 #[test]
 fn a_refusal_of_the_gate_reaches_a_client_that_is_still_sending() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     for header in ["Idempotency-Key: null\r\n", "Host: b\r\n"] {
-        let mut client = Line::to(&gate.address);
+        let mut client = Connection::to(&gate.address);
         upload(&mut client, "/upload", header).expect(header);
-        assert_eq!(client.answer("POST").unwrap().unwrap().status(), 400, "{header}");
+        assert_eq!(client.read_response("POST").unwrap().unwrap().status(), 400, "{header}");
     }
 }
 
 /// Sends a request of 100 MB. Many clients read nothing until they have sent everything.
-fn upload(client: &mut Line, path: &str, headers: &str) -> std::io::Result<()> {
+fn upload(client: &mut Connection, path: &str, headers: &str) -> std::io::Result<()> {
     let part = vec![b'x'; 1 << 20];
     let size = 100 * part.len();
     client.send(format!("POST {path} HTTP/1.1\r\nHost: a\r\n{headers}Content-Length: {size}\r\n\r\n"))?;
@@ -92,15 +92,15 @@ fn upload(client: &mut Line, path: &str, headers: &str) -> std::io::Result<()> {
 #[test]
 fn the_application_sees_the_host_that_the_client_used() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
         let forwarded = "X-Forwarded-Proto: https\r\nX-Forwarded-Host: www.shop.test\r\nX-Forwarded-For: 192.0.2.7\r\nX-Forwarded-For: 10.0.0.1\r\n";
-        gate.ask("POST /form", &format!("Host: www.shop.test:8443\r\n{forwarded}{key}"), "a=1");
+        gate.send("POST /form", &format!("Host: www.shop.test:8443\r\n{forwarded}{key}"), "a=1");
         let got = app.last();
         let headers = ["host", "x-forwarded-proto", "x-forwarded-host", "x-forwarded-for"].map(|name| got.header(name));
         assert_eq!(headers, ["www.shop.test:8443", "https", "www.shop.test", "192.0.2.7, 10.0.0.1, 127.0.0.1"]);
     }
-    gate.ask("POST /form", "Host: shop.test\r\n", "a=1");
+    gate.send("POST /form", "Host: shop.test\r\n", "a=1");
     let got = app.last();
     let headers = ["host", "x-forwarded-proto", "x-forwarded-host", "x-forwarded-for"].map(|name| got.header(name));
     assert_eq!(headers, ["shop.test", "http", "shop.test", "127.0.0.1"]);
@@ -109,7 +109,7 @@ fn the_application_sees_the_host_that_the_client_used() {
 /// The application's container restarts with the same name and another address.
 #[test]
 #[ignore = "needs user namespaces"]
-fn a_name_is_looked_up_again() {
+fn a_host_name_is_resolved_again() {
     let directory = tempfile::tempdir().unwrap();
     let hosts = directory.path().join("hosts");
     let point_to = |addresses: &[&str]| {
@@ -119,21 +119,21 @@ fn a_name_is_looked_up_again() {
     point_to(&["127.0.0.2"]);
     let port = free_address().rsplit(':').next().unwrap().to_owned();
     // An idle connection would race with the end of this application.
-    let app = App::start_at(&format!("127.0.0.2:{port}"), |_, line| answer(line, 200, "Connection: close\r\n", "old"));
+    let app = App::start_at(&format!("127.0.0.2:{port}"), |_, conn| respond(conn, 200, "Connection: close\r\n", "old"));
     // A private hosts file needs a mount namespace.
     let mut program = Command::new("unshare");
     program.args(["--user", "--map-root-user", "--mount"]);
     program.args(["sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""]).arg(&hosts).arg(TENURE);
     let gate = Gate::start_by(program, &format!("http://app.test:{port}"), "", &[]);
-    assert_eq!(gate.ask("GET /", "", "").summary(), "200 old");
+    assert_eq!(gate.send("GET /", "", "").summary(), "200 old");
     drop(app);
-    let _app = App::start_at(&format!("127.0.0.3:{port}"), |_, line| answer(line, 200, "", "new"));
+    let _app = App::start_at(&format!("127.0.0.3:{port}"), |_, conn| respond(conn, 200, "", "new"));
     point_to(&["127.0.0.3"]);
-    assert_eq!(gate.ask("GET /", "", "").summary(), "200 new");
+    assert_eq!(gate.send("GET /", "", "").summary(), "200 new");
     assert_eq!(gate.post("/", "k", "{}"), "200 new");
     // One of two addresses is dead.
     point_to(&["127.0.0.2", "127.0.0.3"]);
-    assert_eq!(gate.ask("GET /", "", "").summary(), "200 new");
+    assert_eq!(gate.send("GET /", "", "").summary(), "200 new");
     assert_eq!(gate.post("/", "l", "{}"), "200 new");
     // The first address does not answer at all, like a machine that is switched off.
     let silent = TcpListener::bind(format!("127.0.0.1:{port}")).unwrap();
@@ -151,19 +151,19 @@ fn an_application_may_have_one_thread() {
     let upstream = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
-            let mut line = Line::of(stream);
-            while let Ok(Some(_)) = line.request() {
-                let _ = answer(&mut line, 200, "", "done");
+            let mut conn = Connection::of(stream);
+            while let Ok(Some(_)) = conn.request() {
+                let _ = respond(&mut conn, 200, "", "done");
             }
         }
     });
     let gate = Gate::start(&upstream, "", &[]);
     for n in 0..5 {
-        assert_eq!(gate.ask("GET /", "", "").summary(), "200 done");
+        assert_eq!(gate.send("GET /", "", "").summary(), "200 done");
         assert_eq!(gate.post("/a", &format!("k{n}"), "{}"), "200 done");
-        assert_eq!(gate.ask("POST /a", "", "{}").summary(), "200 done");
+        assert_eq!(gate.send("POST /a", "", "{}").summary(), "200 done");
     }
-    let results = at_once(10, |n| gate.post("/a", &format!("at once {n}"), "{}"));
+    let results = concurrently(10, |n| gate.post("/a", &format!("at once {n}"), "{}"));
     assert_eq!(results, ["200 done"; 10]);
 }
 
@@ -173,24 +173,24 @@ fn localhost_is_found() {
     let app = App::charging();
     let port = app.address.rsplit(':').next().unwrap();
     let gate = Gate::start(&format!("http://localhost:{port}"), "", &[]);
-    assert_eq!(gate.ask("GET /", "", "").summary(), "201 charge 1");
+    assert_eq!(gate.send("GET /", "", "").summary(), "201 charge 1");
     assert_eq!(gate.post("/", "k", "{}"), "201 charge 2");
 }
 
 /// The gate has its own pages, but not on the port of the application.
 #[test]
 fn no_path_belongs_to_the_gate() {
-    let app = App::start(|request, line| answer(line, 200, "", request.operation()));
-    let gate = Gate::before(&app);
+    let app = App::start(|request, conn| respond(conn, 200, "", request.operation()));
+    let gate = Gate::with_defaults(&app);
     for path in ["/metrics", "/health", "/ping", "/livez", "/readyz", "/healthz", "/", "/v1/kv", "/openapi.json"] {
         for method in ["GET", "POST"] {
-            assert_eq!(gate.ask(&format!("{method} {path}"), "", "").summary(), format!("200 {method} {path}"));
+            assert_eq!(gate.send(&format!("{method} {path}"), "", "").summary(), format!("200 {method} {path}"));
         }
     }
     gate.post("/a", "k", "{}");
     let pages = gate.line("pages").trim_start_matches("http://");
     for (path, expected) in [("/livez", ""), ("/readyz", ""), ("/metrics", "tenure_")] {
-        let page = ask(pages, &format!("GET {path}"), "", "");
+        let page = send_request(pages, &format!("GET {path}"), "", "");
         assert!(page.status() == 200 && page.text().contains(expected), "{path}: {page:?}");
     }
 }
@@ -199,7 +199,7 @@ fn no_path_belongs_to_the_gate() {
 #[test]
 fn targets_arrive_unchanged() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     for target in [
         "//a/../b/./c",
         "/a%2Fb%2f%00?q=%zz&&a=b=c",
@@ -213,7 +213,7 @@ fn targets_arrive_unchanged() {
     ] {
         for (method, key) in [("GET", ""), ("POST", "Idempotency-Key: 8f14e45f-ceea-467f\r\n")] {
             let host = format!("Host: h{}.test\r\n", app.runs());
-            assert_eq!(gate.ask(&format!("{method} {target}"), &format!("{host}{key}"), "").status(), 201, "{target}");
+            assert_eq!(gate.send(&format!("{method} {target}"), &format!("{host}{key}"), "").status(), 201, "{target}");
             assert_eq!(app.last().operation(), format!("{method} {target}"));
         }
     }
@@ -221,10 +221,10 @@ fn targets_arrive_unchanged() {
 
 /// Headers that belong to one connection are removed. All others arrive, in their order.
 #[test]
-fn headers_arrive_but_for_those_of_one_connection() {
-    let app = App::start(|_, line| {
+fn only_hop_by_hop_headers_are_removed() {
+    let app = App::start(|_, conn| {
         let headers = "Connection: X-Hop\r\nX-Hop: 1\r\nX-Kept: 1\r\nSet-Cookie: a=1\r\nSet-Cookie: b=2\r\n";
-        answer(line, 200, headers, "")
+        respond(conn, 200, headers, "")
     });
     let gate = Gate::with(&app, "scope_headers = ['X-Shop']\n");
     for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
@@ -234,9 +234,9 @@ fn headers_arrive_but_for_those_of_one_connection() {
             .chars()
             .map(|it| it as u8)
             .collect();
-        let mut client = Line::to(&gate.address);
+        let mut client = Connection::to(&gate.address);
         client.send(latin).unwrap();
-        let got = client.answer("POST").unwrap().unwrap();
+        let got = client.read_response("POST").unwrap().unwrap();
         assert_eq!((got.has("x-hop"), got.all("set-cookie"), &*got.header("x-kept")), (false, vec!["a=1", "b=2"], "1"));
         let seen = app.last();
         for name in ["x-hop", "keep-alive", "proxy-connection", "te"] {
@@ -256,17 +256,17 @@ fn headers_arrive_but_for_those_of_one_connection() {
 
 /// Some programs compare header names case-sensitively.
 #[test]
-fn header_names_keep_their_letters() {
+fn header_names_keep_their_case() {
     let names = "Location: /1\r\nX-Request-ID: 7\r\neTag: \"1\"\r\nWWW-Note: a\r\n";
-    let app = App::start(move |_, line| answer(line, 201, names, "made"));
-    let gate = Gate::before(&app);
+    let app = App::start(move |_, conn| respond(conn, 201, names, "made"));
+    let gate = Gate::with_defaults(&app);
     for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
-        let got = gate.ask("POST /a", &format!("X-API-Version: 1\r\nSOAPAction: a\r\n{key}"), "");
+        let got = gate.send("POST /a", &format!("X-API-Version: 1\r\nSOAPAction: a\r\n{key}"), "");
         assert!(names.lines().all(|line| got.head.contains(line)), "{}", got.head);
         let seen = app.last().head;
         assert!(seen.contains("\r\nX-API-Version: 1\r\n") && seen.contains("\r\nSOAPAction: a\r\n"), "{seen}");
     }
-    let again = gate.ask("POST /a", "SOAPAction: a\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n", "");
+    let again = gate.send("POST /a", "SOAPAction: a\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n", "");
     assert_eq!(again.summary(), "201 made, again");
     for name in ["Location", "eTag", "WWW-Note", "Idempotent-Replayed"] {
         assert!(again.head.contains(&format!("\r\n{name}: ")), "{name}: {}", again.head);
@@ -281,30 +281,30 @@ fn large_bodies_wait_on_the_disk() {
     let served = Arc::new(AtomicUsize::new(0));
     let app = App::start({
         let served = served.clone();
-        move |request, line| match request.operation() {
-            "POST /upload" => answer(line, 200, "", request.body.len().to_string()),
+        move |request, conn| match request.operation() {
+            "POST /upload" => respond(conn, 200, "", request.body.len().to_string()),
             _ => {
-                answer(line, 200, "", vec![b'x'; SIZE])?;
+                respond(conn, 200, "", vec![b'x'; SIZE])?;
                 served.fetch_add(1, Ordering::SeqCst);
                 Ok(())
             }
         }
     });
-    let gate = Gate::before(&app);
-    assert_eq!(gate.ask("POST /upload", "Idempotency-Key: k\r\n", "").summary(), "200 0");
+    let gate = Gate::with_defaults(&app);
+    assert_eq!(gate.send("POST /upload", "Idempotency-Key: k\r\n", "").summary(), "200 0");
     let before = gate.peak_memory();
     let part = vec![b'x'; SIZE - REST];
-    let mut uploads = at_once(12, |n| {
-        let mut client = Line::to(&gate.address);
+    let mut uploads = concurrently(12, |n| {
+        let mut client = Connection::to(&gate.address);
         let head =
             format!("POST /upload HTTP/1.1\r\nHost: a\r\nIdempotency-Key: upload-{n}\r\nContent-Length: {SIZE}\r\n");
         client.send(format!("{head}Authorization: Basic YTpi\r\n\r\n")).unwrap();
         client.send(&part).unwrap();
         client
     });
-    let readers: Vec<Line> = (0..12)
+    let readers: Vec<Connection> = (0..12)
         .map(|n| {
-            let mut client = Line::to(&gate.address);
+            let mut client = Connection::to(&gate.address);
             let key = if n % 2 == 0 { String::new() } else { format!("Idempotency-Key: download-{n}\r\n") };
             client.send(request("POST /download", &format!("Authorization: Basic YTpi\r\n{key}"), b"")).unwrap();
             client
@@ -321,10 +321,10 @@ fn large_bodies_wait_on_the_disk() {
     assert!(grown < 48 << 20, "{} MiB for {} MiB of bodies", grown >> 20, (24 * SIZE) >> 20);
     uploads.iter_mut().for_each(|client| client.send("x".repeat(rest)).unwrap());
     for mut client in uploads {
-        assert_eq!(client.answer("POST").unwrap().unwrap().summary(), format!("200 {SIZE}"));
+        assert_eq!(client.read_response("POST").unwrap().unwrap().summary(), format!("200 {SIZE}"));
     }
     for mut client in readers {
-        let got = client.answer("POST").unwrap().unwrap();
+        let got = client.read_response("POST").unwrap().unwrap();
         assert_eq!((got.status(), got.body.len(), got.whole), (200, SIZE, true));
     }
 }
@@ -340,7 +340,7 @@ fn grpc_passes() {
     // With a key a call runs once, and a retry gets the same result.
     let status = |key: &str| {
         let headers = [("content-type", "application/grpc"), ("te", "trailers"), ("idempotency-key", key)];
-        let response = ask_http2(&gate.address, "POST /etcdserverpb.Maintenance/Status", &headers, &[0; 5]);
+        let response = send_http2_request(&gate.address, "POST /etcdserverpb.Maintenance/Status", &headers, &[0; 5]);
         response.head + &response.trailers
     };
     for is_again in [false, true] {
@@ -354,28 +354,28 @@ fn grpc_passes() {
 /// Such a server answers a request in HTTP/1.1 with a frame, and does not process it.
 #[test]
 fn an_application_may_speak_only_http2() {
-    let app = App::by_hand(|line| {
+    let app = App::by_hand(|conn| {
         let settings = frame(4, 0, 0, b"");
-        if line.exactly::<3>()? != *b"PRI" {
-            line.send([settings, frame(7, 0, 0, &[0, 0, 0, 0, 0, 0, 0, 1])].concat())?;
+        if conn.exactly::<3>()? != *b"PRI" {
+            conn.send([settings, frame(7, 0, 0, &[0, 0, 0, 0, 0, 0, 0, 1])].concat())?;
             return Ok(());
         }
-        line.exactly::<21>()?;
-        line.send([settings, frame(4, 1, 0, b"")].concat())?;
+        conn.exactly::<21>()?;
+        conn.send([settings, frame(4, 1, 0, b"")].concat())?;
         loop {
-            let head = line.exactly::<9>()?;
+            let head = conn.exactly::<9>()?;
             let length = usize::from(head[1]) << 8 | usize::from(head[2]);
-            (0..length).try_for_each(|_| line.exactly::<1>().map(drop))?;
+            (0..length).try_for_each(|_| conn.exactly::<1>().map(drop))?;
             let is_end = head[3] < 2 && head[4] & 1 == 1;
             if is_end {
                 // 200, without a body.
-                line.send(frame(1, 5, head[8], b"\x88"))?;
+                conn.send(frame(1, 5, head[8], b"\x88"))?;
             }
         }
     });
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     assert_eq!([(); 2].map(|()| gate.post("/a", "k", "{}")), ["200 ", "200 , again"]);
-    assert_eq!([(); 2].map(|()| gate.ask("POST /a", "", "{}").summary()), ["200 "; 2]);
+    assert_eq!([(); 2].map(|()| gate.send("POST /a", "", "{}").summary()), ["200 "; 2]);
 }
 
 /// The application processes an upload while it arrives, and the client reads the response
@@ -383,18 +383,18 @@ fn an_application_may_speak_only_http2() {
 #[test]
 fn bodies_without_a_key_are_not_held_back() {
     const PART: usize = 50_000;
-    let app = App::by_hand(|line| {
-        line.head()?;
+    let app = App::by_hand(|conn| {
+        conn.head()?;
         // Each part is answered before the next one is sent.
-        line.send("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")?;
+        conn.send("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")?;
         for _ in 0..3 {
-            let part = line.exactly::<PART>()?;
-            line.send(format!("2\r\n{}\n\r\n", char::from(part[PART - 1])))?;
+            let part = conn.exactly::<PART>()?;
+            conn.send(format!("2\r\n{}\n\r\n", char::from(part[PART - 1])))?;
         }
-        line.send("0\r\n\r\n")
+        conn.send("0\r\n\r\n")
     });
-    let gate = Gate::before(&app);
-    let mut client = Line::to(&gate.address);
+    let gate = Gate::with_defaults(&app);
+    let mut client = Connection::to(&gate.address);
     client.send(format!("POST /talk HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n", 3 * PART)).unwrap();
     client.send([b'a'; PART]).unwrap();
     assert_eq!(client.head().unwrap().unwrap().status(), 200);
@@ -412,31 +412,31 @@ const SHORT_TIMEOUT: &str = "timeout = '5s'\n";
 
 /// An event stream may be silent for minutes, and a slow upload may take hours.
 #[test]
-fn a_time_limit_ends_nothing_that_is_under_way() {
+fn the_timeout_spares_active_transfers() {
     const SIZE: usize = 30_000;
     let latch = Latch::default();
     let app = App::start({
         let latch = latch.clone();
-        move |request, line| match request.operation() {
-            "POST /upload" => answer(line, 200, "", request.text()),
+        move |request, conn| match request.operation() {
+            "POST /upload" => respond(conn, 200, "", request.text()),
             "GET /silent" => Ok(()),
             _ => {
-                line.send("HTTP/1.1 200 OK\r\nContent-Length: 8\r\n\r\none ")?;
+                conn.send("HTTP/1.1 200 OK\r\nContent-Length: 8\r\n\r\none ")?;
                 latch.wait();
-                line.send("two ")
+                conn.send("two ")
             }
         }
     });
     let gate = Gate::with(&app, SHORT_TIMEOUT);
-    let mut upload = Line::to(&gate.address);
+    let mut upload = Connection::to(&gate.address);
     upload.send(format!("POST /upload HTTP/1.1\r\nHost: a\r\nContent-Length: {SIZE}\r\n\r\n")).unwrap();
     std::thread::scope(|scope| {
-        let events = scope.spawn(|| gate.ask("GET /events", "", "").summary());
-        let keyed = scope.spawn(|| gate.ask("POST /ask", "Idempotency-Key: k\r\n", "").summary());
+        let events = scope.spawn(|| gate.send("GET /events", "", "").summary());
+        let keyed = scope.spawn(|| gate.send("POST /ask", "Idempotency-Key: k\r\n", "").summary());
         // When a later request has timed out, the limit has passed for the other three too.
         let canary = scope.spawn(|| {
             app.await_runs(2);
-            gate.ask("GET /silent", "", "").status()
+            gate.send("GET /silent", "", "").status()
         });
         let mut sent = 0;
         wait_for("the time limit to pass", || {
@@ -447,7 +447,7 @@ fn a_time_limit_ends_nothing_that_is_under_way() {
         latch.open();
         assert_eq!(canary.join().unwrap(), 504);
         upload.send("x".repeat(SIZE - sent)).unwrap();
-        assert_eq!(upload.answer("POST").unwrap().unwrap().body.len(), SIZE);
+        assert_eq!(upload.read_response("POST").unwrap().unwrap().body.len(), SIZE);
         assert_eq!([events.join().unwrap(), keyed.join().unwrap()], ["200 one two "; 2]);
     });
 }
@@ -455,50 +455,50 @@ fn a_time_limit_ends_nothing_that_is_under_way() {
 /// Trailers pass in both directions, also to an HTTP/2 client.
 #[test]
 fn trailers_pass() {
-    let app = App::start(|request, line| {
+    let app = App::start(|request, conn| {
         let sum = request.trailers.trim().to_lowercase();
-        line.send(format!(
+        conn.send(format!(
             "HTTP/1.1 200 OK\r\nTrailer: X-Sum\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nbody\r\n0\r\nX-Sum: <{sum}>\r\n\r\n"
         ))
     });
-    let gate = Gate::before(&app);
-    let mut client = Line::to(&gate.address);
+    let gate = Gate::with_defaults(&app);
+    let mut client = Connection::to(&gate.address);
     let chunked = "Transfer-Encoding: chunked\r\nTrailer: X-Check\r\n\r\n1\r\na\r\n0\r\nX-Check: 7\r\n\r\n";
     client.send(format!("POST / HTTP/1.1\r\nHost: a\r\nTE: trailers\r\n{chunked}")).unwrap();
-    let got = client.answer("POST").unwrap().unwrap();
+    let got = client.read_response("POST").unwrap().unwrap();
     assert_eq!((got.text(), got.trailers.trim().to_lowercase()), ("body".to_owned(), "x-sum: <x-check: 7>".to_owned()));
-    let got = ask_http2(&gate.address, "GET /", &[("te", "trailers")], b"");
+    let got = send_http2_request(&gate.address, "GET /", &[("te", "trailers")], b"");
     assert_eq!((got.summary(), got.trailers.trim()), ("200 body".to_owned(), "x-sum: <>"));
 }
 
 /// WebSocket, and every other protocol that begins with an upgrade.
 #[test]
 fn an_upgraded_connection_carries_anything() {
-    let app = App::by_hand(|line| {
-        let request = line.head()?.unwrap();
+    let app = App::by_hand(|conn| {
+        let request = conn.head()?.unwrap();
         if request.operation() == "GET /silent" {
-            return line.head().map(drop);
+            return conn.head().map(drop);
         }
         assert_eq!(request.header("upgrade"), "websocket");
         assert!(request.header("connection").to_lowercase().contains("upgrade"), "{request:?}");
         assert_eq!(request.header("sec-websocket-key"), "dGhlIHNhbXBsZSBub25jZQ==");
-        line.send(
+        conn.send(
             "HTTP/1.1 101 Switching\r\nUpgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Accept: x\r\n\r\nhi",
         )?;
         loop {
-            let [byte] = line.exactly::<1>()?;
-            line.send([byte.wrapping_add(1)])?;
+            let [byte] = conn.exactly::<1>()?;
+            conn.send([byte.wrapping_add(1)])?;
         }
     });
     let gate = Gate::with(&app, SHORT_TIMEOUT);
-    let mut client = Line::to(&gate.address);
+    let mut client = Connection::to(&gate.address);
     let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
     client.send(format!("GET /ws HTTP/1.1\r\nHost: a\r\n{upgrade}Sec-WebSocket-Version: 13\r\n\r\n")).unwrap();
-    let switched = client.answer("GET").unwrap().unwrap();
+    let switched = client.read_response("GET").unwrap().unwrap();
     assert_eq!((switched.status(), &*switched.header("sec-websocket-accept")), (101, "x"), "{switched:?}");
     assert_eq!(client.exactly().unwrap(), *b"hi");
     // The connection may be silent for longer than the time limit of a response.
-    assert_eq!(gate.ask("GET /silent", "", "").status(), 504);
+    assert_eq!(gate.send("GET /silent", "", "").status(), 504);
     for bytes in [[0, 1, 254], [255, 13, 10]] {
         client.send(bytes).unwrap();
         assert_eq!(client.exactly().unwrap(), bytes.map(|byte: u8| byte.wrapping_add(1)));
@@ -510,22 +510,22 @@ fn an_upgraded_connection_carries_anything() {
 
 /// Answers without a body, and answers whose body is not sent.
 #[test]
-fn answers_without_a_body_pass() {
-    let app = App::start(|request, line| match request.operation() {
-        "HEAD /a" => line.send("HTTP/1.1 200 OK\r\nContent-Length: 1234\r\n\r\n"),
-        "GET /304" => line.send("HTTP/1.1 304 Not Modified\r\nETag: \"1\"\r\nContent-Length: 1234\r\n\r\n"),
+fn responses_without_a_body_pass() {
+    let app = App::start(|request, conn| match request.operation() {
+        "HEAD /a" => conn.send("HTTP/1.1 200 OK\r\nContent-Length: 1234\r\n\r\n"),
+        "GET /304" => conn.send("HTTP/1.1 304 Not Modified\r\nETag: \"1\"\r\nContent-Length: 1234\r\n\r\n"),
         "GET /hints" => {
-            line.send("HTTP/1.1 103 Early Hints\r\nLink: </a.css>\r\n\r\n")?;
-            answer(line, 200, "", "hinted")
+            conn.send("HTTP/1.1 103 Early Hints\r\nLink: </a.css>\r\n\r\n")?;
+            respond(conn, 200, "", "hinted")
         }
         "POST /hints" => {
-            line.send("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 102 Processing\r\n\r\n")?;
-            charge(request, line)
+            conn.send("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 102 Processing\r\n\r\n")?;
+            charge(request, conn)
         }
-        _ => line.send("HTTP/1.1 204 No Content\r\n\r\n"),
+        _ => conn.send("HTTP/1.1 204 No Content\r\n\r\n"),
     });
-    let gate = Gate::before(&app);
-    let mut client = Line::to(&gate.address);
+    let gate = Gate::with_defaults(&app);
+    let mut client = Connection::to(&gate.address);
     // All requests use one connection: a body that ends at the wrong place would break the next
     // response.
     for (operation, status, length) in [
@@ -536,7 +536,7 @@ fn answers_without_a_body_pass() {
         ("GET /hints", 200, "6"),
     ] {
         client.send(request(operation, "", b"")).unwrap();
-        let got = client.answer(operation.split(' ').next().unwrap()).unwrap().unwrap();
+        let got = client.read_response(operation.split(' ').next().unwrap()).unwrap().unwrap();
         assert_eq!(got.status(), status, "{operation}");
         assert!(length.is_empty() || got.header("content-length") == length, "{operation}: {got:?}");
     }
@@ -551,50 +551,50 @@ fn answers_without_a_body_pass() {
 /// curl asks for permission before it sends more than a megabyte, and otherwise waits for a second.
 #[test]
 fn a_client_that_expects_100_continue_gets_it() {
-    let app = App::by_hand(|line| {
-        let mut head = line.head()?.unwrap();
+    let app = App::by_hand(|conn| {
+        let mut head = conn.head()?.unwrap();
         if head.has("expect") {
-            line.send("HTTP/1.1 100 Continue\r\n\r\n")?;
+            conn.send("HTTP/1.1 100 Continue\r\n\r\n")?;
         }
-        head.body = line.exactly::<5>()?.to_vec();
-        answer(line, 200, "", head.text())
+        head.body = conn.exactly::<5>()?.to_vec();
+        respond(conn, 200, "", head.text())
     });
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     for key in ["", "Idempotency-Key: 8f14e45f-ceea-467f\r\n"] {
-        let mut client = Line::to(&gate.address);
+        let mut client = Connection::to(&gate.address);
         let head = format!("POST /a HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\nExpect: 100-continue\r\n{key}\r\n");
         client.send(head).unwrap();
         assert_eq!(client.head().unwrap().unwrap().status(), 100);
         client.send("hello").unwrap();
-        assert_eq!(client.answer("POST").unwrap().unwrap().summary(), "200 hello");
+        assert_eq!(client.read_response("POST").unwrap().unwrap().summary(), "200 hello");
     }
 }
 
 /// Several requests on one connection, sent without waiting for the responses.
 #[test]
-fn answers_come_in_the_order_of_the_requests() {
+fn responses_arrive_in_request_order() {
     let latch = Latch::default();
     let app = App::start({
         let latch = latch.clone();
-        move |request, line| {
+        move |request, conn| {
             match request.operation() {
                 "POST /first" => latch.wait(),
                 _ => latch.open(),
             }
-            answer(line, 200, "", request.operation())
+            respond(conn, 200, "", request.operation())
         }
     });
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     // Another client opens the latch, so that the first response is late whatever the gate does.
-    let mut client = Line::to(&gate.address);
+    let mut client = Connection::to(&gate.address);
     let all =
         [("POST /first", "Idempotency-Key: a\r\n"), ("GET /second", ""), ("PATCH /third", "Idempotency-Key: b\r\n")];
     client
         .send(all.iter().flat_map(|(operation, headers)| request(operation, headers, b"")).collect::<Vec<u8>>())
         .unwrap();
     app.await_runs(1);
-    gate.ask("GET /other", "", "");
+    gate.send("GET /other", "", "");
     for (operation, _) in all {
-        assert_eq!(client.answer("POST").unwrap().unwrap().text(), operation);
+        assert_eq!(client.read_response("POST").unwrap().unwrap().text(), operation);
     }
 }

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 
 use super::Gate;
 use super::app::{App, charge};
-use super::wire::try_ask;
+use super::wire::try_send_request;
 use crate::common::{free_address, wait_for};
 
 fn program_in(variable: &str) -> PathBuf {
@@ -30,7 +30,7 @@ impl Program {
         let process = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         let process = process.unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         let program = Self { process, address };
-        wait_for("the program to listen", || try_ask(&program.address, "HEAD /", "", "").is_ok());
+        wait_for("the program to listen", || try_send_request(&program.address, "HEAD /", "", "").is_ok());
         program
     }
 }
@@ -54,15 +54,15 @@ fn a_django_shop_works_behind_the_gate() {
     let gate = Gate::start(&format!("http://{}", shop.address), "", &[]);
     let tls = "X-Forwarded-Proto: https\r\n";
 
-    let page = gate.ask("GET /order", tls, "");
+    let page = gate.send("GET /order", tls, "");
     let cookie = page.header("set-cookie").split(';').next().unwrap().to_owned();
     assert!(page.status() == 200 && cookie.starts_with("csrftoken="), "{page:?}");
-    let order = |key: &str, what: &str| {
-        let form = format!("csrfmiddlewaretoken={}&what={what}", page.text());
+    let order = |key: &str, item: &str| {
+        let form = format!("csrfmiddlewaretoken={}&what={item}", page.text());
         let headers = format!(
             "{tls}{key}Content-Type: application/x-www-form-urlencoded\r\nCookie: {cookie}\r\nOrigin: https://shop.test\r\n"
         );
-        gate.ask("POST /order", &headers, form).summary()
+        gate.send("POST /order", &headers, form).summary()
     };
     assert_eq!(order("", "tea"), "201 order 1 of tea");
     assert_eq!(order("Idempotency-Key: 8f14e45f-ceea-467f\r\n", "milk"), "201 order 2 of milk");
@@ -71,7 +71,7 @@ fn a_django_shop_works_behind_the_gate() {
     // If the length were lost, the application would see an empty body.
     let file = concat!("file=@", env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
     for (number, key) in [(3, "X-None: 1"), (5, "Idempotency-Key: 8f14e45f-ceea-467l")] {
-        let got = gate.ask("POST /upload", &format!("{tls}{key}\r\nContent-Type: application/json\r\n"), "{\"a\": 1}");
+        let got = gate.send("POST /upload", &format!("{tls}{key}\r\nContent-Type: application/json\r\n"), "{\"a\": 1}");
         let expected = format!("200 {{\"number\": {number}, \"length\": \"8\", \"read\": 8, \"files\": {{}}}}");
         assert_eq!(got.summary(), expected);
         let output = Command::new("curl")
@@ -88,8 +88,8 @@ fn a_django_shop_works_behind_the_gate() {
 #[test]
 #[ignore = "needs Go"]
 fn a_go_proxy_does_not_repeat_a_charge() {
-    let app = App::start(|request, line| match request.operation() {
-        "GET /" => charge(request, line),
+    let app = App::start(|request, conn| match request.operation() {
+        "GET /" => charge(request, conn),
         _ => Err(std::io::Error::other("died after the charge")),
     });
     let proxy = Program::start(&program_in("GATE_PROXY"), |address| {
@@ -99,10 +99,10 @@ fn a_go_proxy_does_not_repeat_a_charge() {
         Gate::start(&format!("http://{}", proxy.address), "[[route]]\nmatch = 'POST /passed'\npass_key = true\n", &[]);
     let charges = |path: &str| {
         // The proxy repeats a request only if its connection was used before.
-        assert_eq!(gate.ask("GET /", "", "").status(), 201);
-        assert_eq!(gate.ask(&format!("POST {path}"), &format!("Idempotency-Key: {path}\r\n"), "").status(), 502);
+        assert_eq!(gate.send("GET /", "", "").status(), 201);
+        assert_eq!(gate.send(&format!("POST {path}"), &format!("Idempotency-Key: {path}\r\n"), "").status(), 502);
         assert_eq!(
-            gate.ask(&format!("POST {path}"), &format!("Idempotency-Key: {path}\r\n"), "").summary(),
+            gate.send(&format!("POST {path}"), &format!("Idempotency-Key: {path}\r\n"), "").summary(),
             "409 needs-reconcile"
         );
         app.requests().iter().filter(|it| it.operation() == format!("POST {path}")).count()

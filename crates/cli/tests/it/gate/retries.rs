@@ -3,9 +3,9 @@
 use std::io::Write as _;
 use std::process::Command;
 
-use super::app::{App, answer, charge};
-use super::wire::{ask, ask_http2};
-use super::{Gate, at_once, is_whole_proof};
+use super::app::{App, charge, respond};
+use super::wire::{send_http2_request, send_request};
+use super::{Gate, concurrently, is_whole_proof};
 use crate::common::{ok, tenure};
 
 /// `curl -F` and browsers choose a new boundary each time.
@@ -13,7 +13,7 @@ use crate::common::{ok, tenure};
 #[ignore = "needs curl"]
 fn a_form_with_a_file_is_sent_again() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("cat.png");
     std::fs::write(&file, [&b"\x89PNG\r\n--x\r\n"[..], &[0; 3_000]].concat()).unwrap();
@@ -46,14 +46,14 @@ fn part(name: &str, value: &str) -> String {
 
 /// Two forms are equal only if all of their parts are.
 #[test]
-fn forms_that_look_alike_are_distinguished() {
+fn similar_forms_are_distinguished() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     let send = |key: &str, boundary: &str, parts: &[String]| {
         let body = format!("{}--B--\r\n", parts.concat()).replace("--B", &format!("--{boundary}"));
         let headers =
             format!("Content-Type: multipart/form-data; boundary=\"{boundary}\"\r\nIdempotency-Key: {key}\r\n");
-        gate.ask("POST /upload", &headers, body).summary()
+        gate.send("POST /upload", &headers, body).summary()
     };
     let first = [part("a", "12"), part("b", "3")];
     assert_eq!(send("k", "B", &first), "201 charge 1");
@@ -70,7 +70,7 @@ fn forms_that_look_alike_are_distinguished() {
     // Invalid forms are compared by their bytes.
     let broken = |key: &str, body: &str| {
         let headers = format!("Content-Type: multipart/form-data; boundary=B\r\nIdempotency-Key: {key}\r\n");
-        gate.ask("POST /upload", &headers, body).summary()
+        gate.send("POST /upload", &headers, body).summary()
     };
     assert_eq!(broken("b", "--B\r\nno end"), "201 charge 2");
     assert_eq!(broken("b", "--B\r\nno end"), "201 charge 2, again");
@@ -79,9 +79,9 @@ fn forms_that_look_alike_are_distinguished() {
 
 /// Libraries may write the same JSON in another order and with other spaces.
 #[test]
-fn json_counts_by_its_content() {
+fn json_is_compared_by_content() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     let same = [
         (
             r#"{"to":"a","cents":[1,2],"x":{"p":null,"q":true}}"#,
@@ -122,9 +122,9 @@ fn json_counts_by_its_content() {
 #[test]
 fn parameters_of_the_media_type_do_not_count() {
     let app = App::charging();
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     let send = |kind: &str, body: &str| {
-        gate.ask("PATCH /a", &format!("Content-Type: {kind}\r\nIdempotency-Key: k\r\n"), body).summary()
+        gate.send("PATCH /a", &format!("Content-Type: {kind}\r\nIdempotency-Key: k\r\n"), body).summary()
     };
     assert_eq!(send("application/vnd.api+json", r#"{"a":1,"b":2}"#), "201 charge 1");
     assert_eq!(send("Application/vnd.api+json; charset=utf-8", r#"{"b":2, "a":1}"#), "201 charge 1, again");
@@ -134,11 +134,11 @@ fn parameters_of_the_media_type_do_not_count() {
 /// The application refuses a form, the user corrects it, and the page keeps its key.
 #[test]
 fn a_refused_form_may_be_corrected() {
-    let app = App::start(|request, line| match &*request.text() {
-        r#"{"mail":"a@b.test"}"# => charge(request, line),
-        wrong => answer(line, 400 + (wrong.len() % 3) as u16 * 11, "", format!("wrong {}", request.number)),
+    let app = App::start(|request, conn| match &*request.text() {
+        r#"{"mail":"a@b.test"}"# => charge(request, conn),
+        wrong => respond(conn, 400 + (wrong.len() % 3) as u16 * 11, "", format!("wrong {}", request.number)),
     });
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     for (key, wrong, status) in [("a", "{}  ", 411), ("b", "{} ", 400), ("c", "{}   ", 422)] {
         let before = app.runs();
         assert_eq!(gate.post("/form", key, wrong), format!("{status} wrong {}", before + 1));
@@ -155,11 +155,11 @@ fn a_refused_form_may_be_corrected() {
 /// The same for callers with a session or an opaque token that have sent the wrong form twice.
 #[test]
 fn a_form_may_be_corrected_after_a_repeat() {
-    let app = App::start(|request, line| match &*request.text() {
-        "wrong" => answer(line, 400, "", "wrong"),
-        _ => charge(request, line),
+    let app = App::start(|request, conn| match &*request.text() {
+        "wrong" => respond(conn, 400, "", "wrong"),
+        _ => charge(request, conn),
     });
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     for (key, caller) in
         [("8f14e45f-ceea-467f", ""), ("b", "Cookie: sessionid=1\r\n"), ("c", "Authorization: Bearer 1\r\n")]
     {
@@ -175,12 +175,12 @@ fn a_form_may_be_corrected_after_a_repeat() {
 
 /// Refusals that ask the client to log in, to wait or to reload are not stored.
 #[test]
-fn some_refusals_keep_nothing() {
-    let app = App::start(|request, line| match &*request.header("x-status") {
-        "" => charge(request, line),
-        status => answer(line, status.parse().unwrap(), "Retry-After: 1\r\n", "not now"),
+fn some_refusals_are_not_stored() {
+    let app = App::start(|request, conn| match &*request.header("x-status") {
+        "" => charge(request, conn),
+        status => respond(conn, status.parse().unwrap(), "Retry-After: 1\r\n", "not now"),
     });
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     // After 307 the client sends the same key to another path, after 412 with another `If-Match`,
     // and after 419 with another CSRF token.
     for status in [307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428, 429] {
@@ -199,12 +199,12 @@ fn some_refusals_keep_nothing() {
 /// gets a new CSRF token, and sends the same order under the same key.
 #[test]
 fn a_page_that_was_open_for_too_long_may_send_its_order_again() {
-    let app = App::start(|request, line| {
+    let app = App::start(|request, conn| {
         let is_new = request.head.to_lowercase().contains("token: new") || request.text().contains("=new");
         let status = request.operation().rsplit('/').next().unwrap().parse().unwrap();
-        if is_new { charge(request, line) } else { answer(line, status, "", "too old") }
+        if is_new { charge(request, conn) } else { respond(conn, status, "", "too old") }
     });
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     let kind = "Content-Type: application/x-www-form-urlencoded\r\n";
     let pages = [
         ("/422", "", "cents=1&authenticity_token=TOKEN"),
@@ -215,7 +215,7 @@ fn a_page_that_was_open_for_too_long_may_send_its_order_again() {
     for (n, (path, header, form)) in pages.into_iter().enumerate() {
         let order = |token: &str| {
             let headers = format!("{kind}Idempotency-Key: k{n}\r\n{header}").replace("TOKEN", token);
-            gate.ask(&format!("POST {path}"), &headers, form.replace("TOKEN", token)).summary()
+            gate.send(&format!("POST {path}"), &headers, form.replace("TOKEN", token)).summary()
         };
         assert_eq!(order("old"), format!("{} too old", &path[1..]));
         let charged = format!("201 charge {}", 2 * n + 2);
@@ -225,7 +225,7 @@ fn a_page_that_was_open_for_too_long_may_send_its_order_again() {
 
 /// Frameworks send more headers than HTTP libraries accept by default, and some invalid ones.
 #[test]
-fn answers_with_odd_headers_are_passed_on_and_stored() {
+fn responses_with_odd_headers_are_forwarded_and_stored() {
     let many = |count: usize| (0..count).map(|n| format!("X-{n}: {n}\r\n")).collect::<String>();
     let odd = [
         many(120),
@@ -237,15 +237,15 @@ fn answers_with_odd_headers_are_passed_on_and_stored() {
     ];
     let app = App::start({
         let odd = odd.clone();
-        move |request, line| {
+        move |request, conn| {
             let headers = &odd[request.operation().rsplit('/').next().unwrap().parse::<usize>().unwrap()];
             let headers: Vec<u8> = headers.chars().map(|it| it as u8).collect();
-            line.send([b"HTTP/1.1 201 Made\r\nContent-Length: 4\r\n", &headers[..], b"\r\nmade"].concat())
+            conn.send([b"HTTP/1.1 201 Made\r\nContent-Length: 4\r\n", &headers[..], b"\r\nmade"].concat())
         }
     });
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     for (n, headers) in odd.iter().enumerate() {
-        let ask = || gate.ask(&format!("POST /{n}"), &format!("Idempotency-Key: k{n}\r\n"), "");
+        let ask = || gate.send(&format!("POST /{n}"), &format!("Idempotency-Key: k{n}\r\n"), "");
         let (first, again) = (ask(), ask());
         assert_eq!(
             (first.summary(), again.summary()),
@@ -266,11 +266,11 @@ fn answers_with_odd_headers_are_passed_on_and_stored() {
 /// A response with too many headers to store is still passed on.
 #[test]
 fn a_thousand_headers_do_not_make_the_outcome_unknown() {
-    let app = App::start(|_, line| {
+    let app = App::start(|_, conn| {
         let headers: String = (0..990).map(|n| format!("X-{n}: {}\r\n", "x".repeat(900))).collect();
-        answer(line, 201, &headers, "made")
+        respond(conn, 201, &headers, "made")
     });
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     let first = gate.keyed("/a", "k", "", "{}");
     assert_eq!((first.summary(), first.header("x-989").len()), ("201 made".to_owned(), 900));
     let again = gate.post("/a", "k", "{}");
@@ -281,13 +281,13 @@ fn a_thousand_headers_do_not_make_the_outcome_unknown() {
 /// A deployment leaves many unknown outcomes, and one command settles them.
 #[test]
 fn one_command_settles_what_a_deploy_left() {
-    let app = App::start(|request, line| match &*request.header("x-deploy") {
-        "" => charge(request, line),
-        _ => answer(line, 503, "", "we are being deployed"),
+    let app = App::start(|request, conn| match &*request.header("x-deploy") {
+        "" => charge(request, conn),
+        _ => respond(conn, 503, "", "we are being deployed"),
     });
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     let keys = if is_whole_proof() { 500 } else { 150 };
-    at_once(16, |thread| {
+    concurrently(16, |thread| {
         for n in (thread..keys).step_by(16) {
             let refused = gate.keyed("/charge/eu", &format!("k{n}"), "X-Deploy: 1\r\n", "{}");
             assert_eq!(refused.status(), 503);
@@ -300,7 +300,7 @@ fn one_command_settles_what_a_deploy_left() {
     assert_eq!(tenure(gate.records(), &[&settle[..], &["500"]].concat()).code, 19, "none of them answered 500");
     let output = ok(gate.records(), &[&settle[..], &["503"]].concat());
     assert!(output.contains(&keys.to_string()), "it says how many: {output}");
-    at_once(16, |thread| {
+    concurrently(16, |thread| {
         for n in (thread..keys).step_by(16) {
             let result = gate.post("/charge/eu", &format!("k{n}"), "{}");
             assert!(result.starts_with("201 charge ") && !result.ends_with("again"), "{result}");
@@ -312,13 +312,13 @@ fn one_command_settles_what_a_deploy_left() {
 
 /// The retry arrives while the first request is still running.
 #[test]
-fn a_retry_waits_for_the_first_answer() {
+fn a_retry_waits_for_the_first_response() {
     let (app, latch) = App::held();
     let gate = Gate::with(&app, "[[route]]\nmatch = 'POST /brief'\nwait = '300ms'\n");
     std::thread::scope(|scope| {
         let first = scope.spawn(|| gate.post("/charge", "k", "{}"));
         app.await_runs(1);
-        let retries = scope.spawn(|| at_once(10, |_| gate.post("/charge", "k", "{}")));
+        let retries = scope.spawn(|| concurrently(10, |_| gate.post("/charge", "k", "{}")));
         // A different request under the same key is refused without waiting.
         assert_eq!(gate.post("/charge", "k", "[]"), "422 mismatch");
         // Each route has its own time limit for the wait.
@@ -335,12 +335,12 @@ fn a_retry_waits_for_the_first_answer() {
 /// The application has its own 409 and 422.
 #[test]
 fn a_header_that_only_the_gate_sets_says_what_to_do() {
-    let app = App::start(|request, line| {
+    let app = App::start(|request, conn| {
         let status = request.operation().rsplit('/').next().unwrap().parse().unwrap();
         let ours = "Idempotency-Retry: ask\r\nIdempotency-Outcome: final\r\n";
-        answer(line, status, &format!("Content-Type: application/problem+json\r\n{ours}"), r#"{"type":"urn:mine"}"#)
+        respond(conn, status, &format!("Content-Type: application/problem+json\r\n{ours}"), r#"{"type":"urn:mine"}"#)
     });
-    let gate = Gate::before(&app);
+    let gate = Gate::with_defaults(&app);
     for status in [409, 422, 500] {
         let ask = || gate.keyed(&format!("/{status}"), &format!("k{status}"), "", "{}");
         let (first, again) = (ask(), ask());
@@ -357,7 +357,7 @@ fn a_header_that_only_the_gate_sets_says_what_to_do() {
     // This may be a changed retry. With a new key it would run twice.
     assert_eq!((other.summary(), &*other.header("idempotency-retry")), ("422 mismatch".to_owned(), "ask"));
     assert!(other.text().contains("may be done twice"), "{other:?}");
-    let plain = gate.ask("POST /409", "", "{}");
+    let plain = gate.send("POST /409", "", "{}");
     assert_eq!((plain.status(), plain.has("idempotency-retry")), (409, false));
 }
 
@@ -383,7 +383,8 @@ fn a_route_names_where_the_key_is() {
     let gate = Gate::with(&app, settings);
     // Without credentials, these ids would be too short.
     let deliver = |path: &str, headers: &str, body: &str| {
-        gate.ask(&format!("POST /hooks{path}"), &format!("Authorization: Bearer provider\r\n{headers}"), body).summary()
+        gate.send(&format!("POST /hooks{path}"), &format!("Authorization: Bearer provider\r\n{headers}"), body)
+            .summary()
     };
     // Each delivery has another time and signature.
     let json = "Content-Type: application/json\r\n";
@@ -439,7 +440,7 @@ fn the_key_of_a_guest_must_be_random_wherever_it_is() {
         caller = 'header:X-Shop'";
     let gate = Gate::with(&app, settings);
     let post = |path: &str, header: &str, body: &str| {
-        gate.ask(&format!("POST {path}"), &format!("{header}\r\n"), body).summary()
+        gate.send(&format!("POST {path}"), &format!("{header}\r\n"), body).summary()
     };
     let json = |path, value: &str| post(path, "Content-Type: application/json", &format!("{{\"token\":{value}}}"));
     let everywhere = |key: &str| {
@@ -471,12 +472,12 @@ fn the_key_of_a_guest_must_be_random_wherever_it_is() {
 /// A provider sends an event until it gets 2xx, and signs each attempt again. Meanwhile the service
 /// is repaired.
 #[test]
-fn an_event_comes_until_it_was_taken() {
-    let app = App::start(|request, line| match request.number {
-        1 => answer(line, 400, "", "wrong signature"),
-        2 => answer(line, 500, "", "no database"),
+fn a_webhook_is_retried_until_it_is_accepted() {
+    let app = App::start(|request, conn| match request.number {
+        1 => respond(conn, 400, "", "wrong signature"),
+        2 => respond(conn, 500, "", "no database"),
         3 => Err(std::io::Error::other("died")),
-        _ => charge(request, line),
+        _ => charge(request, conn),
     });
     let settings = "
         [[route]]
@@ -488,7 +489,7 @@ fn an_event_comes_until_it_was_taken() {
     let deliver = |id: &str, number: u32| {
         let headers = format!("Content-Type: application/json\r\nAuthorization: Bearer signed-{number}\r\n");
         let event = format!("{{\"id\":{id},\"deliveries_left\":{}}}", 9 - number);
-        gate.ask(&format!("POST /hook?shop=1&timestamp={number}"), &headers, event).summary()
+        gate.send(&format!("POST /hook?shop=1&timestamp={number}"), &headers, event).summary()
     };
     let first = "\"evt_1\"";
     assert_eq!([deliver(first, 1), deliver(first, 2)], ["400 wrong signature", "500 no database"]);
@@ -510,7 +511,7 @@ fn an_event_reaches_each_of_its_addresses() {
     let gate = Gate::with(&app, "key = '/id'\nprofile = 'webhook'\n");
     for (n, path) in ["/billing", "/mails", "/mails?version=2"].into_iter().enumerate() {
         let deliver =
-            || gate.ask(&format!("POST {path}"), "Content-Type: application/json\r\n", "{\"id\":1}").summary();
+            || gate.send(&format!("POST {path}"), "Content-Type: application/json\r\n", "{\"id\":1}").summary();
         let taken = format!("201 charge {}", n + 1);
         assert_eq!([deliver(), deliver()], [taken.clone(), format!("{taken}, again")], "{path}");
     }
@@ -520,11 +521,15 @@ fn an_event_reaches_each_of_its_addresses() {
 #[test]
 fn a_key_is_the_same_however_it_is_sent() {
     let app = App::charging();
-    let gate = Gate::before(&app);
-    let first =
-        ask(&gate.address, "POST /a?b=c", "Host: shop.test\r\nIdempotency-Key: \"8f14e45f-ceea-467f\"\r\n", "x=1");
+    let gate = Gate::with_defaults(&app);
+    let first = send_request(
+        &gate.address,
+        "POST /a?b=c",
+        "Host: shop.test\r\nIdempotency-Key: \"8f14e45f-ceea-467f\"\r\n",
+        "x=1",
+    );
     assert_eq!(first.summary(), "201 charge 1");
-    let again = ask_http2(&gate.address, "POST /a?b=c", &[("idempotency-key", "8f14e45f-ceea-467f")], b"x=1");
+    let again = send_http2_request(&gate.address, "POST /a?b=c", &[("idempotency-key", "8f14e45f-ceea-467f")], b"x=1");
     assert_eq!(again.summary(), "201 charge 1, again");
     assert_eq!(app.runs(), 1);
 }

@@ -3,15 +3,15 @@
 use std::fs;
 use std::process::Command;
 
-use super::app::{App, answer, charge};
-use super::{Gate, at_once};
-use crate::common::{TENURE, ended};
+use super::app::{App, charge, respond};
+use super::{Gate, concurrently};
+use crate::common::{TENURE, run_to_exit};
 
 /// An application that answers with the status in the path.
 fn with_statuses() -> App {
-    App::start(|request, line| {
+    App::start(|request, conn| {
         let status = request.operation().rsplit('/').next().unwrap().parse().unwrap();
-        answer(line, status, "", format!("{}", request.number))
+        respond(conn, status, "", format!("{}", request.number))
     })
 }
 
@@ -31,23 +31,23 @@ fn a_route_can_require_a_key() {
         match = 'DELETE /items*'
         required = true";
     let gate = Gate::with(&app, settings);
-    let missing = gate.ask("POST /charges?a=1", "", "{}");
+    let missing = gate.send("POST /charges?a=1", "", "{}");
     assert_eq!(
         (missing.summary(), missing.text().to_lowercase().contains("idempotency-key")),
         ("400 key-missing".to_owned(), true)
     );
     for operation in ["PATCH /all", "DELETE /items/1"] {
-        assert_eq!(gate.ask(operation, "", "").summary(), "400 key-missing", "{operation}");
+        assert_eq!(gate.send(operation, "", "").summary(), "400 key-missing", "{operation}");
     }
     assert_eq!(app.runs(), 0);
     // The first matching route counts. PUT and DELETE need a key only if a route names these
     // methods.
     for operation in ["POST /charges/free/1", "PATCH /charges", "GET /all", "PUT /all", "DELETE /all", "POST /other"] {
-        assert_eq!(gate.ask(operation, "", "").status(), 201, "{operation}");
+        assert_eq!(gate.send(operation, "", "").status(), 201, "{operation}");
     }
     // With a key they run once everywhere.
     for (n, operation) in ["DELETE /items/1", "PUT /all"].into_iter().enumerate() {
-        let result = || gate.ask(operation, &format!("Idempotency-Key: k{n}\r\n"), "").summary();
+        let result = || gate.send(operation, &format!("Idempotency-Key: k{n}\r\n"), "").summary();
         let first = format!("201 charge {}", n + 7);
         assert_eq!([result(), result()], [first.clone(), format!("{first}, again")]);
     }
@@ -56,9 +56,9 @@ fn a_route_can_require_a_key() {
 /// A response may hold a secret. And a login may run again, because the retry needs a cookie.
 #[test]
 fn a_route_can_keep_less() {
-    let app = App::start(|request, line| {
+    let app = App::start(|request, conn| {
         let headers = format!("Set-Cookie: session={}\r\nX-Token: SECRET-1\r\n", request.number);
-        answer(line, 201, &headers, format!("SECRET-{}", request.number))
+        respond(conn, 201, &headers, format!("SECRET-{}", request.number))
     });
     let settings = "
         [[route]]
@@ -128,23 +128,23 @@ fn a_keyed_request_has_a_largest_size() {
     let app = App::charging();
     let gate = Gate::with(&app, "[[route]]\nmatch = 'POST /small'\nmax_body = '1KiB'\n");
     let result =
-        |path: &str, length: usize| gate.ask(&format!("POST {path}"), "Idempotency-Key: k\r\n", "x".repeat(length));
+        |path: &str, length: usize| gate.send(&format!("POST {path}"), "Idempotency-Key: k\r\n", "x".repeat(length));
     let large = result("/small", 1_025);
     assert_eq!((large.status(), app.runs()), (413, 0));
     large.summary();
     assert_eq!(result("/small", 1_024).summary(), "201 charge 1");
-    assert_eq!(gate.ask("POST /small", "", "x".repeat(100_000)).summary(), "201 charge 2");
-    assert_eq!(gate.ask("POST /a", "Idempotency-Key: l\r\n", "x".repeat(16 << 20)).summary(), "201 charge 3");
-    assert_eq!(gate.ask("POST /a", "Idempotency-Key: m\r\n", "x".repeat((16 << 20) + 1)).status(), 413);
+    assert_eq!(gate.send("POST /small", "", "x".repeat(100_000)).summary(), "201 charge 2");
+    assert_eq!(gate.send("POST /a", "Idempotency-Key: l\r\n", "x".repeat(16 << 20)).summary(), "201 charge 3");
+    assert_eq!(gate.send("POST /a", "Idempotency-Key: m\r\n", "x".repeat((16 << 20) + 1)).status(), 413);
 }
 
 /// Requests that may run twice need no decision by an operator.
 #[test]
 fn a_route_can_run_again_after_an_unknown_outcome() {
-    let app = App::start(|request, line| match request.number {
+    let app = App::start(|request, conn| match request.number {
         1 => Err(std::io::Error::other("died")),
-        2 => answer(line, 500, "", "sorry"),
-        _ => charge(request, line),
+        2 => respond(conn, 500, "", "sorry"),
+        _ => charge(request, conn),
     });
     let gate = Gate::with(&app, "[[route]]\nmatch = 'POST /mail'\non_unknown = 'retry'\n");
     assert_eq!(gate.keyed("/mail", "k", "", "{}").status(), 502);
@@ -152,21 +152,21 @@ fn a_route_can_run_again_after_an_unknown_outcome() {
     assert_eq!(gate.post("/mail", "k", "{}"), "201 charge 3");
     assert_eq!(gate.post("/mail", "k", "{}"), "201 charge 3, again");
     // It still runs once at a time.
-    let results = at_once(10, |_| gate.post("/mail", "l", "{}"));
+    let results = concurrently(10, |_| gate.post("/mail", "l", "{}"));
     assert!(results.iter().all(|result| result.starts_with("201 charge 4")), "{results:?}");
 }
 
 /// A program of the operator decides the outcome of a request.
 #[test]
 fn a_hook_settles_unknown_outcomes() {
-    let app = App::start(|request, line| match &*request.header("x-fails") {
-        "" => charge(request, line),
-        _ => answer(line, 500, "", "sorry"),
+    let app = App::start(|request, conn| match &*request.header("x-fails") {
+        "" => charge(request, conn),
+        _ => respond(conn, 500, "", "sorry"),
     });
-    let hook = App::start(|request, line| {
+    let hook = App::start(|request, conn| {
         let facts: serde_json::Value = serde_json::from_slice(&request.body).unwrap();
         let decision = facts["key"].as_str().unwrap().split('-').next().unwrap();
-        answer(line, 200, "Content-Type: application/json\r\n", format!("{{\"decision\":\"{decision}\"}}"))
+        respond(conn, 200, "Content-Type: application/json\r\n", format!("{{\"decision\":\"{decision}\"}}"))
     });
     let gate = Gate::with(&app, &format!("[[route]]\nmatch = 'POST *'\nsettle = 'http://{}/settle'\n", hook.address));
     for (n, (key, runs_again)) in [("release-1", true), ("complete-1", false), ("ask-1", false)].iter().enumerate() {
@@ -194,11 +194,11 @@ fn a_hook_settles_unknown_outcomes() {
 /// Providers put the number of the attempt into the body, and pages put a new CSRF token into a
 /// form.
 #[test]
-fn what_changes_with_each_try_can_be_left_out() {
+fn fields_that_change_on_retry_can_be_ignored() {
     let app = App::charging();
     let gate = Gate::with(&app, "ignore_fields = ['/try/number', '/try[number]', '/csrf_token']\n");
     let result = |key: &str, kind: &str, body: &str| {
-        gate.ask("POST /a", &format!("Content-Type: {kind}\r\nIdempotency-Key: {key}\r\n"), body).summary()
+        gate.send("POST /a", &format!("Content-Type: {kind}\r\nIdempotency-Key: {key}\r\n"), body).summary()
     };
     let part =
         |name: &str, value: &str| format!("--B\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n");
@@ -263,23 +263,23 @@ fn a_wrong_setting_is_named() {
         fs::write(&file, &settings).unwrap();
         let mut gate = Command::new(TENURE);
         gate.args(["gate", "http://127.0.0.1:1", "--listen", "127.0.0.1:0", "--config"]).arg(&file);
-        let (code, output) = ended(gate.arg("--data-dir").arg(directory.path().join("data")));
+        let (code, output) = run_to_exit(gate.arg("--data-dir").arg(directory.path().join("data")));
         assert!(code == 64 && output.contains(named), "{settings}{code} {output}");
     }
 }
 
 /// Many retries ask the hook at the same time.
 #[test]
-fn what_a_hook_releases_runs_once() {
-    let app = App::start(|request, line| match request.number {
-        1 => answer(line, 503, "", "sorry"),
-        _ => charge(request, line),
+fn a_request_released_by_a_hook_runs_once() {
+    let app = App::start(|request, conn| match request.number {
+        1 => respond(conn, 503, "", "sorry"),
+        _ => charge(request, conn),
     });
     let hook =
-        App::start(|_, line| answer(line, 200, "Content-Type: application/json\r\n", "{\"decision\":\"release\"}"));
+        App::start(|_, conn| respond(conn, 200, "Content-Type: application/json\r\n", "{\"decision\":\"release\"}"));
     let gate = Gate::with(&app, &format!("[[route]]\nmatch = 'POST *'\nsettle = 'http://{}/'\n", hook.address));
     assert_eq!(gate.post("/a", "k", "{}"), "503 sorry");
-    let results = at_once(20, |_| gate.post("/a", "k", "{}"));
+    let results = concurrently(20, |_| gate.post("/a", "k", "{}"));
     assert!(results.iter().all(|result| result.starts_with("201 charge 2")), "{results:?}");
     assert_eq!(app.runs(), 2);
 }

@@ -82,9 +82,9 @@ impl Message {
 }
 
 /// A connection that speaks HTTP/1.1, from either end.
-pub(crate) struct Line(BufReader<TcpStream>);
+pub(crate) struct Connection(BufReader<TcpStream>);
 
-impl Line {
+impl Connection {
     pub(crate) fn to(address: &str) -> Self {
         Self::of(TcpStream::connect(address).unwrap())
     }
@@ -115,17 +115,17 @@ impl Line {
     }
 
     /// The final response to a request of this method; `None` when there is none.
-    pub(crate) fn answer(&mut self, method: &str) -> Result<Option<Message>> {
+    pub(crate) fn read_response(&mut self, method: &str) -> Result<Option<Message>> {
         loop {
-            let Some(mut answer) = self.head()? else { return Ok(None) };
-            match answer.status() {
-                101 => return Ok(Some(answer)),
+            let Some(mut response) = self.head()? else { return Ok(None) };
+            match response.status() {
+                101 => return Ok(Some(response)),
                 100..200 => {}
-                204 | 304 => return Ok(Some(answer)),
-                _ if method == "HEAD" => return Ok(Some(answer)),
+                204 | 304 => return Ok(Some(response)),
+                _ if method == "HEAD" => return Ok(Some(response)),
                 _ => {
-                    self.body(&mut answer, true)?;
-                    return Ok(Some(answer));
+                    self.body(&mut response, true)?;
+                    return Ok(Some(response));
                 }
             }
         }
@@ -143,13 +143,13 @@ impl Line {
         Ok(Some(Message { head, whole: true, ..Message::default() }))
     }
 
-    fn body(&mut self, message: &mut Message, is_answer: bool) -> Result<()> {
+    fn body(&mut self, message: &mut Message, is_response: bool) -> Result<()> {
         if message.header("transfer-encoding").to_ascii_lowercase().contains("chunked") {
             message.whole = self.chunks(message).is_ok();
         } else if let Ok(length) = message.header("content-length").parse() {
             let read = self.0.by_ref().take(length).read_to_end(&mut message.body);
             message.whole = read.is_ok_and(|read| read as u64 == length);
-        } else if is_answer {
+        } else if is_response {
             message.whole = self.0.read_to_end(&mut message.body).is_ok();
         }
         Ok(())
@@ -211,21 +211,31 @@ pub(crate) fn request(operation: &str, headers: &str, body: &[u8]) -> Vec<u8> {
 }
 
 /// Sends one request on a new connection.
-pub(crate) fn ask(address: &str, operation: &str, headers: &str, body: impl AsRef<[u8]>) -> Message {
-    try_ask(address, operation, headers, body).unwrap_or_else(|error| panic!("{operation}: {error}"))
+pub(crate) fn send_request(address: &str, operation: &str, headers: &str, body: impl AsRef<[u8]>) -> Message {
+    try_send_request(address, operation, headers, body).unwrap_or_else(|error| panic!("{operation}: {error}"))
 }
 
-pub(crate) fn try_ask(address: &str, operation: &str, headers: &str, body: impl AsRef<[u8]>) -> Result<Message> {
-    let mut line = Line::of(TcpStream::connect(address)?);
+pub(crate) fn try_send_request(
+    address: &str,
+    operation: &str,
+    headers: &str,
+    body: impl AsRef<[u8]>,
+) -> Result<Message> {
+    let mut conn = Connection::of(TcpStream::connect(address)?);
     // If the request is refused while it is being sent, the response can still be read.
-    let _ = line.send(request(operation, headers, body.as_ref()));
+    let _ = conn.send(request(operation, headers, body.as_ref()));
     let method = operation.split(' ').next().unwrap_or_default();
-    line.answer(method)?.ok_or_else(|| Error::other("no response"))
+    conn.read_response(method)?.ok_or_else(|| Error::other("no response"))
 }
 
 /// Sends one request with HTTP/2. The response is written out as if it had come with HTTP/1.1.
 #[tokio::main(flavor = "current_thread")]
-pub(crate) async fn ask_http2(address: &str, operation: &str, headers: &[(&str, &str)], body: &[u8]) -> Message {
+pub(crate) async fn send_http2_request(
+    address: &str,
+    operation: &str,
+    headers: &[(&str, &str)],
+    body: &[u8],
+) -> Message {
     let lines = |fields: &http::HeaderMap| -> String {
         fields.iter().map(|(name, value)| format!("{name}: {}\r\n", value.to_str().unwrap())).collect()
     };

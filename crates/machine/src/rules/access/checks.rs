@@ -8,14 +8,14 @@ use tenure_wire::tenure::v1;
 
 use crate::entry::calls::Call;
 use crate::entry::check;
-use crate::entry::command::{Compare, CompareTarget, Condition, JobId, Limit, Op, Proof, SYSTEM, SessionFace, Txn};
+use crate::entry::command::{Compare, CompareTarget, Condition, JobId, Limit, LoginProof, Op, SYSTEM, SessionApi, Txn};
 use crate::entry::consul::{self, AgentOp};
-use crate::entry::refusal::{Refusal, RefusalCode};
 use crate::entry::reply::Rejection;
-use crate::rules::access::rights::end_of_prefix;
+use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::rules::access::permissions::end_of_prefix;
 use crate::rules::pages::page;
 use crate::state::Machine;
-use crate::tables::rights::{Rights, Verb};
+use crate::tables::permissions::{PermissionSet, Verb};
 use crate::tables::schema::{AccessMode, Hold, Job, Kind, hold_name};
 use crate::tables::sessions::{Session, SessionInfo};
 use crate::tables::waits::WaiterNumber;
@@ -23,7 +23,7 @@ use crate::types::*;
 
 /// The names of the things that a caller wants to reach.
 #[derive(Clone, Copy, Debug)]
-pub enum Names<'a> {
+pub enum NameSet<'a> {
     One(&'a [u8]),
     /// All names that begin with this.
     Prefix(&'a [u8]),
@@ -33,61 +33,62 @@ pub enum Names<'a> {
 
 /// The caller of a read, as the APIs have identified it.
 #[derive(Clone, Copy, Debug)]
-pub enum Asker<'a> {
+pub enum PrincipalRef<'a> {
     /// The member itself, for its own work.
     Member,
     /// A user. Empty if the caller has not logged in.
     User(&'a str),
     /// A user whose login has ended, or whose password has changed since.
-    Former,
+    LoggedOut,
 }
 
 /// A caller with its rights.
 pub(crate) struct Caller<'a> {
     machine: &'a Machine,
     namespace: NamespaceId,
-    who: &'a str,
-    /// See `Asker::Former`.
-    has_ended: bool,
-    allowed: Allowed<'a>,
+    user: &'a str,
+    /// See `PrincipalRef::LoggedOut`.
+    login_ended: bool,
+    allowed: AccessLevel<'a>,
     /// Denials are only counted, one for each request.
     observes: bool,
     is_counted: Cell<bool>,
 }
 
-enum Allowed<'a> {
+enum AccessLevel<'a> {
     Everything,
-    These(&'a Rights),
+    Only(&'a PermissionSet),
     /// The caller has not logged in, or the user no longer exists.
     Nothing,
 }
 
 impl Machine {
-    pub(crate) fn caller<'a>(&'a self, asker: Asker<'a>, namespace: NamespaceId) -> Caller<'a> {
+    pub(crate) fn caller<'a>(&'a self, principal: PrincipalRef<'a>, namespace: NamespaceId) -> Caller<'a> {
         let access = &self.objects.indexes.access;
-        let (who, allowed) = match asker {
-            Asker::Member | Asker::User(SYSTEM) => (SYSTEM, Allowed::Everything),
-            Asker::Former if access.mode == AccessMode::Off => ("", Allowed::Everything),
-            Asker::Former => ("", Allowed::Nothing),
-            Asker::User(who) if access.mode == AccessMode::Off => (who, Allowed::Everything),
-            Asker::User(who) => (
-                who,
-                match access.users.get(who) {
-                    Some(known) if known.rights.is_root => Allowed::Everything,
-                    Some(known) => Allowed::These(&known.rights),
-                    None => Allowed::Nothing,
+        let (user, allowed) = match principal {
+            PrincipalRef::Member | PrincipalRef::User(SYSTEM) => (SYSTEM, AccessLevel::Everything),
+            PrincipalRef::LoggedOut if access.mode == AccessMode::Off => ("", AccessLevel::Everything),
+            PrincipalRef::LoggedOut => ("", AccessLevel::Nothing),
+            PrincipalRef::User(user) if access.mode == AccessMode::Off => (user, AccessLevel::Everything),
+            PrincipalRef::User(user) => (
+                user,
+                match access.users.get(user) {
+                    Some(known) if known.permissions.is_root => AccessLevel::Everything,
+                    Some(known) => AccessLevel::Only(&known.permissions),
+                    None => AccessLevel::Nothing,
                 },
             ),
         };
-        let (has_ended, observes) = (matches!(asker, Asker::Former), access.mode == AccessMode::Observe);
-        Caller { machine: self, namespace, who, has_ended, allowed, observes, is_counted: Cell::new(false) }
+        let (login_ended, observes) =
+            (matches!(principal, PrincipalRef::LoggedOut), access.mode == AccessMode::Observe);
+        Caller { machine: self, namespace, user, login_ended, allowed, observes, is_counted: Cell::new(false) }
     }
 
     /// The caller, provided that its login is still valid in this state.
-    pub fn asker<'a>(&self, principal: &'a str, proof: Option<&Proof>) -> Asker<'a> {
+    pub fn principal_ref<'a>(&self, principal: &'a str, proof: Option<&LoginProof>) -> PrincipalRef<'a> {
         let access = &self.objects.indexes.access;
-        let is_void = |proof| access.users.get(principal).is_some_and(|known| !known.accepts(proof, &access.ended));
-        if proof.is_some_and(is_void) { Asker::Former } else { Asker::User(principal) }
+        let is_revoked = |proof| access.users.get(principal).is_some_and(|known| !known.accepts(proof, &access.ended));
+        if proof.is_some_and(is_revoked) { PrincipalRef::LoggedOut } else { PrincipalRef::User(principal) }
     }
 
     /// Refuses a transaction that its caller may not run.
@@ -95,8 +96,8 @@ impl Machine {
         if self.access_mode() == AccessMode::Off {
             return Ok(());
         }
-        let caller = self.caller(self.asker(&txn.principal, txn.proof.as_ref()), txn.namespace);
-        if matches!(caller.allowed, Allowed::Everything) {
+        let caller = self.caller(self.principal_ref(&txn.principal, txn.proof.as_ref()), txn.namespace);
+        if matches!(caller.allowed, AccessLevel::Everything) {
             return Ok(());
         }
         let denied = caller.txn(txn).err();
@@ -113,99 +114,111 @@ impl Machine {
     /// Whether the caller may read these keys, or these things of the native space.
     pub fn may_read(
         &self,
-        asker: Asker<'_>,
+        principal: PrincipalRef<'_>,
         namespace: NamespaceId,
         kind: Kind,
-        names: Names<'_>,
-    ) -> Result<(), Refusal> {
-        self.caller(asker, namespace).may(kind, Verb::Read, names)
+        names: NameSet<'_>,
+    ) -> Result<(), RuleError> {
+        self.caller(principal, namespace).may(kind, Verb::Read, names)
     }
 
     /// The same for a span. Its first key determines namespace and kind.
-    pub fn may_read_span(&self, asker: Asker<'_>, span: &Span) -> Result<(), Refusal> {
-        self.caller(asker, NamespaceId::DEFAULT).span(Verb::Read, span)
+    pub fn may_read_span(&self, principal: PrincipalRef<'_>, span: &Span) -> Result<(), RuleError> {
+        self.caller(principal, NamespaceId::DEFAULT).span(Verb::Read, span)
     }
 
     /// Whether the caller may manage what belongs to the whole cluster.
-    pub fn may_manage(&self, asker: Asker<'_>, kind: Kind) -> Result<(), Refusal> {
-        self.caller(asker, NamespaceId::DEFAULT).may(kind, Verb::Manage, Names::Prefix(b""))
+    pub fn may_manage(&self, principal: PrincipalRef<'_>, kind: Kind) -> Result<(), RuleError> {
+        self.caller(principal, NamespaceId::DEFAULT).may(kind, Verb::Manage, NameSet::Prefix(b""))
     }
 
     /// Whether the caller may see figures of all namespaces. Does not count as a denial.
-    pub fn shows_figures(&self, asker: Asker<'_>) -> bool {
-        let caller = self.caller(asker, NamespaceId::DEFAULT).quietly();
-        caller.may(Kind::Members, Verb::Manage, Names::Prefix(b"")).is_ok()
+    pub fn can_read_all_metrics(&self, principal: PrincipalRef<'_>) -> bool {
+        let caller = self.caller(principal, NamespaceId::DEFAULT).without_counting();
+        caller.may(Kind::Members, Verb::Manage, NameSet::Prefix(b"")).is_ok()
     }
 
     /// Refuses callers without the role `root`.
-    pub fn may_all(&self, asker: Asker<'_>) -> Result<(), Refusal> {
-        self.caller(asker, NamespaceId::DEFAULT).is_root()
+    pub fn require_root(&self, principal: PrincipalRef<'_>) -> Result<(), RuleError> {
+        self.caller(principal, NamespaceId::DEFAULT).is_root()
     }
 
     /// Refuses callers who have not logged in.
-    pub fn is_known(&self, asker: Asker<'_>) -> Result<(), Refusal> {
-        self.caller(asker, NamespaceId::DEFAULT).logged_in()
+    pub fn require_login(&self, principal: PrincipalRef<'_>) -> Result<(), RuleError> {
+        self.caller(principal, NamespaceId::DEFAULT).logged_in()
     }
 
     /// A page of the live sessions of a namespace with ids above `after`, in the order of ids, and
     /// where the next page begins. It contains the caller's own sessions, and all that its rights
     /// cover.
-    pub fn sessions_of<M: prost::Message>(
+    pub fn visible_sessions<M: prost::Message>(
         &self,
-        asker: Asker<'_>,
+        principal: PrincipalRef<'_>,
         namespace: NamespaceId,
         after: SessionId,
         max: usize,
         to_message: impl Fn(&SessionInfo) -> M,
     ) -> (Vec<M>, u64) {
-        let caller = self.caller(asker, namespace);
+        let caller = self.caller(principal, namespace);
         let found: Box<dyn Iterator<Item = &Session>> = match caller.allowed {
-            Allowed::These(rights) if !caller.observes && !rights.any_of((namespace, Kind::Sessions, Verb::Read)) => {
-                Box::new(self.sessions.of_user(namespace, caller.who, after))
+            AccessLevel::Only(permissions)
+                if !caller.observes && !permissions.any_of((namespace, Kind::Sessions, Verb::Read)) =>
+            {
+                Box::new(self.sessions.of_user(namespace, caller.user, after))
             }
             _ => Box::new(self.sessions.of_namespace(namespace, after)),
         };
         let to_message =
             |session: &Session| caller.sees_session(session).then(|| to_message(&self.session_info(session)));
-        page(found.map(|session| (session.facts.create.id.0, to_message(session))), max)
+        page(found.map(|session| (session.attrs.create.id.0, to_message(session))), max)
     }
 
     /// One session, if the caller may see it.
-    pub fn session_of(&self, asker: Asker<'_>, namespace: NamespaceId, id: SessionId) -> Option<SessionInfo> {
-        let caller = self.caller(asker, namespace);
+    pub fn visible_session(
+        &self,
+        principal: PrincipalRef<'_>,
+        namespace: NamespaceId,
+        id: SessionId,
+    ) -> Option<SessionInfo> {
+        let caller = self.caller(principal, namespace);
         let found = self.session_in(namespace, id);
         found.filter(|session| caller.sees_session(session)).map(|session| self.session_info(session))
     }
 
     /// Whether a native session belongs to the caller.
-    pub fn is_own_session(&self, asker: Asker<'_>, id: SessionId) -> bool {
-        let caller = self.caller(asker, NamespaceId::DEFAULT);
+    pub fn is_own_session(&self, principal: PrincipalRef<'_>, id: SessionId) -> bool {
+        let caller = self.caller(principal, NamespaceId::DEFAULT);
         self.sessions.get(id).is_some_and(|session| session.is_native() && caller.is_own(session))
     }
 
     /// Whether the caller may use, renew or end a session. Allows it if the session does not exist:
     /// the call itself refuses that.
-    pub fn may_use(&self, asker: Asker<'_>, namespace: NamespaceId, session: SessionId) -> Result<(), Refusal> {
-        self.caller(asker, namespace).session(session)
+    pub fn may_use(
+        &self,
+        principal: PrincipalRef<'_>,
+        namespace: NamespaceId,
+        session: SessionId,
+    ) -> Result<(), RuleError> {
+        self.caller(principal, namespace).session(session)
     }
 
     /// Whether the session exists in this namespace.
-    pub fn knows_session(&self, namespace: NamespaceId, session: SessionId) -> bool {
+    pub fn session_exists(&self, namespace: NamespaceId, session: SessionId) -> bool {
         self.session_in(namespace, session).is_some()
     }
 
     /// Whether a list of the default namespace shows this thing to the caller.
-    pub fn lists(&self, asker: Asker<'_>, kind: Kind, name: &str) -> bool {
-        self.caller(asker, NamespaceId::DEFAULT).sees(kind, name.as_bytes())
+    pub fn can_list(&self, principal: PrincipalRef<'_>, kind: Kind, name: &str) -> bool {
+        self.caller(principal, NamespaceId::DEFAULT).sees(kind, name.as_bytes())
     }
 
     /// Whether the caller may read a record of the native space or the key space.
-    pub fn shows(&self, asker: Asker<'_>, key: &[u8]) -> bool {
-        thing_of(key).is_some_and(|(namespace, kind, name)| self.caller(asker, namespace).sees(kind, name))
+    pub fn can_read_record(&self, principal: PrincipalRef<'_>, key: &[u8]) -> bool {
+        parse_key(key).is_some_and(|(namespace, kind, name)| self.caller(principal, namespace).sees(kind, name))
     }
 
     /// Waits whose callers have lost the right to what they wait for in the current entry.
-    pub(crate) fn denied_waits(&self) -> Vec<(WaiterNumber, Refusal)> {
+    pub(crate) fn denied_waits(&self) -> Vec<(WaiterNumber, RuleError)> {
         if self.access_mode() != AccessMode::On {
             return Vec::new();
         }
@@ -217,9 +230,9 @@ impl Machine {
         let denied = affected.into_iter().filter_map(|number| {
             let waiter = self.waits.get(number)?;
             let lost = waiter.on.iter().find_map(|on| {
-                let (namespace, kind, name) = thing_of(on.as_bytes())?;
-                let caller = self.caller(self.asker(&waiter.principal, waiter.proof.as_ref()), namespace);
-                caller.may(kind, Verb::Write, Names::One(name)).err()
+                let (namespace, kind, name) = parse_key(on.as_bytes())?;
+                let caller = self.caller(self.principal_ref(&waiter.principal, waiter.proof.as_ref()), namespace);
+                caller.may(kind, Verb::Write, NameSet::One(name)).err()
             });
             Some((number, lost?))
         });
@@ -235,7 +248,7 @@ impl Machine {
 }
 
 /// Namespace, kind and name of a stored key.
-fn thing_of(key: &[u8]) -> Option<(NamespaceId, Kind, &[u8])> {
+fn parse_key(key: &[u8]) -> Option<(NamespaceId, Kind, &[u8])> {
     let (head, name) = key.split_at_checked(Key::PREFIX)?;
     let namespace = NamespaceId(u32::from_be_bytes([head[1], head[2], head[3], head[4]]));
     if head[0] == Space::Keys as u8 {
@@ -254,45 +267,45 @@ fn owner_of(kind: Kind, name: &[u8]) -> &[u8] {
 
 impl<'a> Caller<'a> {
     /// Does not count denials, for things that are only left out of a reply.
-    pub(crate) fn quietly(self) -> Self {
+    pub(crate) fn without_counting(self) -> Self {
         self.is_counted.set(true);
         self
     }
 
     /// Refuses unless the caller has this right for all of these names.
-    pub(crate) fn may(&self, kind: Kind, verb: Verb, names: Names<'_>) -> Result<(), Refusal> {
+    pub(crate) fn may(&self, kind: Kind, verb: Verb, names: NameSet<'_>) -> Result<(), RuleError> {
         self.may_in(self.namespace, kind, verb, names)
     }
 
-    fn may_in(&self, namespace: NamespaceId, kind: Kind, verb: Verb, names: Names<'_>) -> Result<(), Refusal> {
-        let rights = match self.allowed {
-            Allowed::Everything => return Ok(()),
-            Allowed::These(rights) => rights,
-            Allowed::Nothing => return self.not_logged_in(),
+    fn may_in(&self, namespace: NamespaceId, kind: Kind, verb: Verb, names: NameSet<'_>) -> Result<(), RuleError> {
+        let permissions = match self.allowed {
+            AccessLevel::Everything => return Ok(()),
+            AccessLevel::Only(permissions) => permissions,
+            AccessLevel::Nothing => return self.not_logged_in(),
         };
         let of = (namespace, kind, verb);
         let is_covered = match names {
-            Names::One(name) => rights.cover(of, name, Some(&[name, &[0]].concat())),
-            Names::Prefix(prefix) => match &*end_of_prefix(prefix) {
-                [0] => rights.cover(of, prefix, None),
-                end => rights.cover(of, prefix, Some(end)),
+            NameSet::One(name) => permissions.covers(of, name, Some(&[name, &[0]].concat())),
+            NameSet::Prefix(prefix) => match &*end_of_prefix(prefix) {
+                [0] => permissions.covers(of, prefix, None),
+                end => permissions.covers(of, prefix, Some(end)),
             },
-            Names::Range(start, end) => rights.cover(of, start, end),
+            NameSet::Range(start, end) => permissions.covers(of, start, end),
         };
         if is_covered {
             return Ok(());
         }
-        let (what, fact, name) = match names {
-            Names::One(name) => ("", "name", name),
-            Names::Prefix(name) => ("everything below ", "prefix", name),
-            Names::Range(name, _) => ("everything from ", "prefix", name),
+        let (scope, fact, name) = match names {
+            NameSet::One(name) => ("", "name", name),
+            NameSet::Prefix(name) => ("everything below ", "prefix", name),
+            NameSet::Range(name, _) => ("everything from ", "prefix", name),
         };
         let (verb, kind, name) = (verb.name(), kind.name(), name.escape_ascii().to_string());
-        let why = match &*name {
-            "" => format!("user `{}` may not {verb} all {kind}", self.who),
-            _ => format!("user `{}` may not {verb} {kind}: {what}`{name}`", self.who),
+        let reason = match &*name {
+            "" => format!("user `{}` may not {verb} all {kind}", self.user),
+            _ => format!("user `{}` may not {verb} {kind}: {scope}`{name}`", self.user),
         };
-        let refusal = Refusal::new(RefusalCode::Denied, why).fact("user", self.who);
+        let refusal = RuleError::new(RuleErrorCode::Denied, reason).fact("user", self.user);
         let refusal = refusal.fact("right", format!("{verb} {kind}")).fact(fact, name);
         self.denied(match self.machine.namespace_name(namespace) {
             "" => refusal,
@@ -303,12 +316,12 @@ impl<'a> Caller<'a> {
     /// Whether a list shows this thing to the caller.
     pub(crate) fn sees(&self, kind: Kind, name: &[u8]) -> bool {
         match self.allowed {
-            Allowed::Everything => true,
+            AccessLevel::Everything => true,
             _ if self.observes => true,
-            Allowed::These(rights) => {
-                rights.cover((self.namespace, kind, Verb::Read), name, Some(&[name, &[0]].concat()))
+            AccessLevel::Only(permissions) => {
+                permissions.covers((self.namespace, kind, Verb::Read), name, Some(&[name, &[0]].concat()))
             }
-            Allowed::Nothing => false,
+            AccessLevel::Nothing => false,
         }
     }
 
@@ -335,8 +348,8 @@ impl<'a> Caller<'a> {
                 if self.sees(kind, owner) {
                     return Some(one);
                 }
-                let Allowed::These(rights) = self.allowed else { return None };
-                let next = rights.next_range((self.namespace, kind, Verb::Read), owner)?;
+                let AccessLevel::Only(permissions) = self.allowed else { return None };
+                let next = permissions.next_range((self.namespace, kind, Verb::Read), owner)?;
                 // A range may begin among the things of this owner, but it does not cover them.
                 let behind_owner = [owner, &[1]].concat();
                 rest = walk(Bound::Included(if next > name { next } else { &behind_owner }));
@@ -347,103 +360,103 @@ impl<'a> Caller<'a> {
     /// The namespaces where the caller may read anything.
     pub(crate) fn namespaces(&self) -> BTreeSet<NamespaceId> {
         match self.allowed {
-            Allowed::These(rights) if !self.observes => rights.namespaces().collect(),
-            Allowed::Nothing if !self.observes => BTreeSet::new(),
+            AccessLevel::Only(permissions) if !self.observes => permissions.namespaces().collect(),
+            AccessLevel::Nothing if !self.observes => BTreeSet::new(),
             _ => self.machine.namespaces().keys().copied().chain([NamespaceId::DEFAULT]).collect(),
         }
     }
 
     fn sees_session(&self, session: &Session) -> bool {
-        self.is_own(session) || self.sees(Kind::Sessions, session.facts.create.name.as_bytes())
+        self.is_own(session) || self.sees(Kind::Sessions, session.attrs.create.name.as_bytes())
     }
 
     fn is_own(&self, session: &Session) -> bool {
-        *session.facts.principal == *self.who && !self.who.is_empty()
+        *session.attrs.principal == *self.user && !self.user.is_empty()
     }
 
     /// Whether the caller may read anything in a namespace.
     pub(crate) fn sees_namespace(&self, namespace: NamespaceId) -> bool {
         match self.allowed {
-            Allowed::Everything => true,
+            AccessLevel::Everything => true,
             _ if self.observes => true,
-            Allowed::These(rights) => rights.any_in(namespace),
-            Allowed::Nothing => false,
+            AccessLevel::Only(permissions) => permissions.any_in(namespace),
+            AccessLevel::Nothing => false,
         }
     }
 
-    pub(crate) fn is_root(&self) -> Result<(), Refusal> {
+    pub(crate) fn is_root(&self) -> Result<(), RuleError> {
         match self.allowed {
-            Allowed::Everything => Ok(()),
-            Allowed::These(_) => {
-                let why = format!("user `{}` does not have the role `root`", self.who);
-                self.denied(Refusal::new(RefusalCode::Denied, why).fact("user", self.who))
+            AccessLevel::Everything => Ok(()),
+            AccessLevel::Only(_) => {
+                let reason = format!("user `{}` does not have the role `root`", self.user);
+                self.denied(RuleError::new(RuleErrorCode::Denied, reason).fact("user", self.user))
             }
-            Allowed::Nothing => self.not_logged_in(),
+            AccessLevel::Nothing => self.not_logged_in(),
         }
     }
 
     /// Allows the user itself, and `root`.
-    pub(crate) fn is(&self, user: &str) -> Result<(), Refusal> {
-        if matches!(self.allowed, Allowed::These(_)) && self.who == user { Ok(()) } else { self.is_root() }
+    pub(crate) fn require_user(&self, user: &str) -> Result<(), RuleError> {
+        if matches!(self.allowed, AccessLevel::Only(_)) && self.user == user { Ok(()) } else { self.is_root() }
     }
 
-    pub(crate) fn has_role(&self, role: &str) -> Result<(), Refusal> {
-        let has_it = self.machine.user(self.who).is_some_and(|user| user.roles.iter().any(|it| **it == *role));
+    pub(crate) fn has_role(&self, role: &str) -> Result<(), RuleError> {
+        let has_it = self.machine.user(self.user).is_some_and(|user| user.roles.iter().any(|it| **it == *role));
         if has_it { Ok(()) } else { self.is_root() }
     }
 
-    pub(crate) fn logged_in(&self) -> Result<(), Refusal> {
-        if matches!(self.allowed, Allowed::Nothing) { self.not_logged_in() } else { Ok(()) }
+    pub(crate) fn logged_in(&self) -> Result<(), RuleError> {
+        if matches!(self.allowed, AccessLevel::Nothing) { self.not_logged_in() } else { Ok(()) }
     }
 
-    fn has_no_rights(&self) -> bool {
-        matches!(self.allowed, Allowed::These(rights) if rights.is_empty())
+    fn has_no_permissions(&self) -> bool {
+        matches!(self.allowed, AccessLevel::Only(permissions) if permissions.is_empty())
     }
 
     /// Allows callers with any right in the namespace, because they will leave data there.
-    fn has_right_here(&self) -> Result<(), Refusal> {
-        if !matches!(self.allowed, Allowed::These(rights) if !rights.any_in(self.namespace)) {
+    fn require_namespace_access(&self) -> Result<(), RuleError> {
+        if !matches!(self.allowed, AccessLevel::Only(permissions) if !permissions.any_in(self.namespace)) {
             return self.logged_in();
         }
         let name = match self.machine.namespace_name(self.namespace) {
             "" => "default",
             name => name,
         };
-        let why = format!("user `{}` has no right in namespace `{name}`", self.who);
-        self.denied(Refusal::new(RefusalCode::Denied, why).fact("user", self.who).fact("namespace", name))
+        let reason = format!("user `{}` has no right in namespace `{name}`", self.user);
+        self.denied(RuleError::new(RuleErrorCode::Denied, reason).fact("user", self.user).fact("namespace", name))
     }
 
-    fn not_logged_in(&self) -> Result<(), Refusal> {
-        let unknown = |why: &str| Refusal::new(RefusalCode::Unauthenticated, why);
-        self.denied(match self.who {
-            _ if self.has_ended => unknown("this login has ended: log in again").fact("login", "ended"),
+    fn not_logged_in(&self) -> Result<(), RuleError> {
+        let unknown = |reason: &str| RuleError::new(RuleErrorCode::Unauthenticated, reason);
+        self.denied(match self.user {
+            _ if self.login_ended => unknown("this login has ended: log in again").fact("login", "ended"),
             "" => unknown("this cluster requires a login: specify a user"),
-            who => unknown(&format!("user `{who}` does not exist")).fact("user", who),
+            user => unknown(&format!("user `{user}` does not exist")).fact("user", user),
         })
     }
 
-    fn denied(&self, refusal: Refusal) -> Result<(), Refusal> {
+    fn denied(&self, refusal: RuleError) -> Result<(), RuleError> {
         if !self.observes {
             return Err(refusal);
         }
         if !self.is_counted.replace(true) {
             let mut counts = self.machine.would_refuse.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-            *counts.entry(self.who.into()).or_default() += 1;
+            *counts.entry(self.user.into()).or_default() += 1;
         }
         Ok(())
     }
 
     // ---- Parts of a transaction ----
 
-    fn txn(&self, txn: &Txn) -> Result<(), Refusal> {
+    fn txn(&self, txn: &Txn) -> Result<(), RuleError> {
         self.logged_in()?;
-        txn.requires.iter().try_for_each(|lock| self.may(Kind::Locks, Verb::Read, Names::One(&lock.name)))?;
-        self.lists(&txn.compares, &txn.then, &txn.otherwise)?;
+        txn.requires.iter().try_for_each(|lock| self.may(Kind::Locks, Verb::Read, NameSet::One(&lock.name)))?;
+        self.compares_and_ops(&txn.compares, &txn.then, &txn.otherwise)?;
         // The reply is remembered in the namespace.
-        if txn.request.is_some() { self.has_right_here() } else { Ok(()) }
+        if txn.request.is_some() { self.require_namespace_access() } else { Ok(()) }
     }
 
-    fn lists(&self, compares: &[Compare], then: &[Op], otherwise: &[Op]) -> Result<(), Refusal> {
+    fn compares_and_ops(&self, compares: &[Compare], then: &[Op], otherwise: &[Op]) -> Result<(), RuleError> {
         for compare in compares {
             match &compare.target {
                 CompareTarget::Condition(condition) => self.condition(condition)?,
@@ -453,7 +466,7 @@ impl<'a> Caller<'a> {
         then.iter().chain(otherwise).try_for_each(|op| self.op(op))
     }
 
-    fn op(&self, op: &Op) -> Result<(), Refusal> {
+    fn op(&self, op: &Op) -> Result<(), RuleError> {
         match op {
             Op::Put(put) => {
                 let key = Span::one(put.key.clone());
@@ -470,24 +483,26 @@ impl<'a> Caller<'a> {
                 self.span(Verb::Write, &delete.span)
             }
             Op::Range(range) => self.span(Verb::Read, &range.span),
-            Op::Txn(sub) => self.lists(&sub.compares, &sub.then, &sub.otherwise),
-            Op::Compact { .. } => self.may_in(NamespaceId::DEFAULT, Kind::History, Verb::Manage, Names::Prefix(b"")),
+            Op::Txn(sub) => self.compares_and_ops(&sub.compares, &sub.then, &sub.otherwise),
+            Op::Compact { .. } => self.may_in(NamespaceId::DEFAULT, Kind::History, Verb::Manage, NameSet::Prefix(b"")),
             // As in etcd, a user without any rights may create a lease. A user with rights only in
             // other namespaces may not: see below.
-            Op::SessionCreate(create) if create.face == SessionFace::Etcd && self.has_no_rights() => self.logged_in(),
-            Op::SessionCreate(_) => self.has_right_here(),
+            Op::SessionCreate(create) if create.api == SessionApi::Etcd && self.has_no_permissions() => {
+                self.logged_in()
+            }
+            Op::SessionCreate(_) => self.require_namespace_access(),
             Op::SessionEnd { session, .. } | Op::TreeConnect { session, .. } => self.session(*session),
             Op::Tree(write) => {
                 self.logged_in()?;
-                let may = |path: &str| self.may(Kind::Nodes, Verb::Write, Names::One(path.as_bytes()));
+                let may = |path: &str| self.may(Kind::Znodes, Verb::Write, NameSet::One(path.as_bytes()));
                 write.changes.iter().try_for_each(|change| may(change.path()))
             }
             Op::Consul(write) => self.consul_ops(&write.ops),
             Op::Explain => Ok(()),
             Op::Require(condition) => self.condition(condition),
-            Op::Call(asked) => {
+            Op::Call(logged) => {
                 self.logged_in()?;
-                match &asked.call {
+                match &logged.call {
                     Call::LockAcquire(v1::LockAcquireRequest { session, .. })
                     | Call::LockAcquireMany(v1::LockAcquireManyRequest { session, .. })
                     | Call::Reserve(v1::ReserveRequest { session, .. })
@@ -498,15 +513,15 @@ impl<'a> Caller<'a> {
                     }
                     _ => {}
                 }
-                asked.call.check_rights(self)?;
-                self.ends_own(&asked.call)
+                logged.call.check_permissions(self)?;
+                self.check_session_owner(&logged.call)
             }
             Op::MemberAdd { .. }
             | Op::MemberPromote { .. }
             | Op::MemberRemove { .. }
             | Op::MemberUpdate { .. }
             | Op::MemberInvite { .. } => {
-                self.may_in(NamespaceId::DEFAULT, Kind::Members, Verb::Manage, Names::Prefix(b""))
+                self.may_in(NamespaceId::DEFAULT, Kind::Members, Verb::Manage, NameSet::Prefix(b""))
             }
             // Only members propose these.
             Op::SessionExpire { .. }
@@ -518,7 +533,7 @@ impl<'a> Caller<'a> {
             | Op::SetLimit { .. }
             | Op::SetTokenKey { .. }
             | Op::CutHistory { .. }
-            | Op::MakeRoom { .. }
+            | Op::ReclaimMemory { .. }
             | Op::EndLogin { .. }
             | Op::Checksum { .. }
             | Op::MemberRegister { .. }
@@ -527,15 +542,15 @@ impl<'a> Caller<'a> {
     }
 
     /// Keys and events need rights on `keys`. Services and nodes need rights on `services`.
-    pub(crate) fn consul_ops(&self, ops: &[consul::Op]) -> Result<(), Refusal> {
+    pub(crate) fn consul_ops(&self, ops: &[consul::ConsulOp]) -> Result<(), RuleError> {
         self.logged_in()?;
         ops.iter().try_for_each(|op| self.consul_op(op))
     }
 
-    fn consul_op(&self, op: &consul::Op) -> Result<(), Refusal> {
-        use consul::Op;
+    fn consul_op(&self, op: &consul::ConsulOp) -> Result<(), RuleError> {
+        use consul::ConsulOp;
         let (m, verb) = (self.machine, if op.only_reads() { Verb::Read } else { Verb::Write });
-        let may = |name: &str| self.may(Kind::Services, verb, Names::One(name.as_bytes()));
+        let may = |name: &str| self.may(Kind::Services, verb, NameSet::One(name.as_bytes()));
         // A thing that does not exist needs no right: the operation fails, or adds it.
         let service = |node: &str, id: &str| match m.catalog_service(node, id) {
             Some(service) => may(&service.spec.name),
@@ -545,32 +560,34 @@ impl<'a> Caller<'a> {
         let check =
             |node: &str, id: &str| m.catalog_check(node, id).map_or(Ok(()), |it| service(node, &it.spec.service));
         match op {
-            Op::Key(op) => {
+            ConsulOp::Key(op) => {
                 let key = op.key.as_bytes();
-                self.may(Kind::Keys, verb, if op.verb.is_tree() { Names::Prefix(key) } else { Names::One(key) })?;
+                self.may(Kind::Keys, verb, if op.verb.is_tree() { NameSet::Prefix(key) } else { NameSet::One(key) })?;
                 op.session.filter(|_| verb == Verb::Write).map_or(Ok(()), |id| self.session(id.session()))
             }
-            Op::Node { verb: consul::Verb::Ensure, spec } if m.catalog_node(&spec.name).is_some() => Ok(()),
-            Op::Node { spec, .. } | Op::Attach { spec, .. } => may(&spec.name),
-            Op::Service { verb: consul::Verb::Set(_), node, spec } => {
+            ConsulOp::Node { verb: consul::CatalogVerb::Ensure, spec } if m.catalog_node(&spec.name).is_some() => {
+                Ok(())
+            }
+            ConsulOp::Node { spec, .. } | ConsulOp::Attach { spec, .. } => may(&spec.name),
+            ConsulOp::Service { verb: consul::CatalogVerb::Set(_), node, spec } => {
                 service(node, &spec.id).and_then(|()| may(&spec.name))
             }
-            Op::Service { node, spec, .. } => service(node, &spec.id),
-            Op::Check { verb: consul::Verb::Set(_), node, spec, .. } => {
+            ConsulOp::Service { node, spec, .. } => service(node, &spec.id),
+            ConsulOp::Check { verb: consul::CatalogVerb::Set(_), node, spec, .. } => {
                 check(node, &spec.id).and_then(|()| service(node, &spec.service))
             }
-            Op::Check { node, spec, .. } => check(node, &spec.id),
-            Op::Invalid(_) => Ok(()),
-            Op::SessionCreate(_) => self.has_right_here(),
-            Op::SessionDestroy(id) => self.session(id.session()),
-            Op::SessionsDestroy { .. } => self.may(Kind::Sessions, Verb::Manage, Names::Prefix(b"")),
-            Op::Fire(event) => self.may(Kind::Keys, verb, Names::One(event.name.as_bytes())),
-            Op::Agent { node, request } => {
+            ConsulOp::Check { node, spec, .. } => check(node, &spec.id),
+            ConsulOp::Invalid(_) => Ok(()),
+            ConsulOp::SessionCreate(_) => self.require_namespace_access(),
+            ConsulOp::SessionDestroy(id) => self.session(id.session()),
+            ConsulOp::SessionsDestroy { .. } => self.may(Kind::Sessions, Verb::Manage, NameSet::Prefix(b"")),
+            ConsulOp::Fire(event) => self.may(Kind::Keys, verb, NameSet::One(event.name.as_bytes())),
+            ConsulOp::Agent { node, request } => {
                 let node = m.node_for(node, request);
                 // A probe of an agent can reach everything that its machine can.
                 let new_check = |spec: &consul::CheckSpec| {
                     check(node, &spec.id)
-                        .and_then(|()| if spec.runner == consul::Runner::Agent { may(node) } else { Ok(()) })
+                        .and_then(|()| if spec.runner == consul::CheckRunner::Agent { may(node) } else { Ok(()) })
                 };
                 match request {
                     AgentOp::AddService { spec, checks, .. } => {
@@ -588,7 +605,7 @@ impl<'a> Caller<'a> {
 
     /// Tokens are not secret: every reader sees them. So only a caller who may manage a thing can
     /// release what another user's session holds, or speak for it.
-    fn ends_own(&self, call: &Call) -> Result<(), Refusal> {
+    fn check_session_owner(&self, call: &Call) -> Result<(), RuleError> {
         let (kind, name, session) = match call {
             Call::LockRelease(v1::LockReleaseRequest { name, session, .. })
             | Call::LockPublish(v1::LockPublishRequest { name, session, .. })
@@ -600,21 +617,21 @@ impl<'a> Caller<'a> {
             _ => return Ok(()),
         };
         match self.machine.sessions.get(session) {
-            Some(session) if session.is_native() && self.is_of_another(session) => {
-                self.may(kind, Verb::Manage, Names::One(name.as_bytes()))
+            Some(session) if session.is_native() && self.belongs_to_another_user(session) => {
+                self.may(kind, Verb::Manage, NameSet::One(name.as_bytes()))
             }
             _ => Ok(()),
         }
     }
 
     /// Whether another user created the session. A session without a user belongs to everyone.
-    fn is_of_another(&self, session: &Session) -> bool {
-        let owner = &*session.facts.principal;
-        !owner.is_empty() && owner != self.who
+    fn belongs_to_another_user(&self, session: &Session) -> bool {
+        let owner = &*session.attrs.principal;
+        !owner.is_empty() && owner != self.user
     }
 
-    fn condition(&self, condition: &Condition) -> Result<(), Refusal> {
-        let read = |kind, name: &[u8]| self.may(kind, Verb::Read, Names::One(name));
+    fn condition(&self, condition: &Condition) -> Result<(), RuleError> {
+        let read = |kind, name: &[u8]| self.may(kind, Verb::Read, NameSet::One(name));
         match condition {
             Condition::SessionAlive(_) => self.logged_in(),
             Condition::LockHeld(lock) => read(Kind::Locks, &lock.name),
@@ -631,24 +648,24 @@ impl<'a> Caller<'a> {
 
     /// Checks a right for a span, in the span's own namespace. The APIs never make a span that
     /// leaves it.
-    pub(crate) fn span(&self, verb: Verb, span: &Span) -> Result<(), Refusal> {
-        if matches!(self.allowed, Allowed::Everything) {
+    pub(crate) fn span(&self, verb: Verb, span: &Span) -> Result<(), RuleError> {
+        if matches!(self.allowed, AccessLevel::Everything) {
             return Ok(());
         }
         let start = span.start.as_bytes();
-        let Some((namespace, kind, name)) = thing_of(start) else {
+        let Some((namespace, kind, name)) = parse_key(start) else {
             // The span covers several kinds of things.
             return self.is_root();
         };
         let head = start.len() - name.len();
         let names = match span.end.as_ref().map(Key::as_bytes) {
-            None => Names::One(name),
+            None => NameSet::One(name),
             // A single name, so that the refusal names the smallest right that is needed.
-            Some(end) if matches!(end.strip_prefix(start), Some([0])) => Names::One(name),
-            Some(end) if end.len() >= head && end[..head] == start[..head] => Names::Range(name, Some(&end[head..])),
-            Some(end) if end <= start => Names::One(name),
-            Some(end) if *end == *end_of_prefix(&start[..head]) => Names::Range(name, None),
-            Some(end) if *end == *Key::end_of(Space::Keys, namespace).as_bytes() => Names::Range(name, None),
+            Some(end) if matches!(end.strip_prefix(start), Some([0])) => NameSet::One(name),
+            Some(end) if end.len() >= head && end[..head] == start[..head] => NameSet::Range(name, Some(&end[head..])),
+            Some(end) if end <= start => NameSet::One(name),
+            Some(end) if *end == *end_of_prefix(&start[..head]) => NameSet::Range(name, None),
+            Some(end) if *end == *Key::end_of(Space::Keys, namespace).as_bytes() => NameSet::Range(name, None),
             Some(_) => return self.is_root(),
         };
         self.may_in(namespace, kind, verb, names)
@@ -657,57 +674,57 @@ impl<'a> Caller<'a> {
     /// Checks whether the caller may use a session. A native session belongs to the user who
     /// created it; one without a user belongs to everyone. A lease can only be used by callers who
     /// may write all of its keys, because ending it deletes them.
-    pub(crate) fn session(&self, id: SessionId) -> Result<(), Refusal> {
+    pub(crate) fn session(&self, id: SessionId) -> Result<(), RuleError> {
         self.logged_in()?;
         let Some(session) = self.machine.session_in(self.namespace, id) else { return Ok(()) };
-        if matches!(self.allowed, Allowed::Everything) {
+        if matches!(self.allowed, AccessLevel::Everything) {
             return Ok(());
         }
         if !session.is_native() {
             let mut keys = self.machine.sessions.keys(id);
             return keys.try_for_each(|key| self.span(Verb::Write, &Span::one(key.clone())));
         }
-        if !self.is_of_another(session) {
+        if !self.belongs_to_another_user(session) {
             return Ok(());
         }
-        let name = Names::One(session.facts.create.name.as_bytes());
+        let name = NameSet::One(session.attrs.create.name.as_bytes());
         self.may(Kind::Sessions, Verb::Manage, name).map_err(|denied| {
             if self.sees_session(session) {
                 return denied;
             }
             // The name of the session may be that of a machine, so only callers who may see the
             // session get it.
-            let why = format!("session {} belongs to another user", id.0);
-            Refusal::new(RefusalCode::Denied, why).fact("user", self.who).fact("right", "manage sessions")
+            let reason = format!("session {} belongs to another user", id.0);
+            RuleError::new(RuleErrorCode::Denied, reason).fact("user", self.user).fact("right", "manage sessions")
         })
     }
 
     /// Checks a right for the queue of a job. Allows it if the job does not exist: the call itself
     /// refuses that.
-    pub(crate) fn job(&self, verb: Verb, id: JobId) -> Result<(), Refusal> {
+    pub(crate) fn job(&self, verb: Verb, id: JobId) -> Result<(), RuleError> {
         let objects = &self.machine.objects;
         let queue = objects.get::<Job>(&id.key(self.namespace)).and_then(|job| objects.indexes.jobs.name(job.queue));
         let Some(queue) = queue else { return self.logged_in() };
-        self.may(Kind::Queues, verb, Names::One(queue.name())).map_err(|denied| {
+        self.may(Kind::Queues, verb, NameSet::One(queue.name())).map_err(|denied| {
             // Ids can be guessed, and a denial would reveal the name of the queue.
-            let is_shown = denied.code != RefusalCode::Denied || self.sees(Kind::Queues, queue.name());
-            if is_shown { denied } else { Refusal::not_found("job", &id.to_string()) }
+            let is_visible = denied.code != RuleErrorCode::Denied || self.sees(Kind::Queues, queue.name());
+            if is_visible { denied } else { RuleError::not_found("job", &id.to_string()) }
         })
     }
 
     /// The same for an id as text.
-    pub(crate) fn job_named(&self, verb: Verb, id: &str) -> Result<(), Refusal> {
+    pub(crate) fn job_named(&self, verb: Verb, id: &str) -> Result<(), RuleError> {
         JobId::parse(id).map_or_else(|| self.logged_in(), |id| self.job(verb, id))
     }
 }
 
 /// A call that names several things, and checks the rights for them itself.
-pub(crate) trait CheckRights {
-    fn check_rights(&self, caller: &Caller<'_>) -> Result<(), Refusal>;
+pub(crate) trait CheckPermissions {
+    fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError>;
 }
 
 /// Checks the right that a call needs, as the lists in `entry/calls.rs` write it.
-macro_rules! check_right {
+macro_rules! check_permission {
     // Every user may ask for a list. It contains only what the caller may see.
     ($caller:ident, $call:ident, list) => {
         $caller.logged_in()
@@ -723,7 +740,7 @@ macro_rules! check_right {
     };
     // The call names several things, and checks them itself.
     ($caller:ident, $call:ident, itself) => {
-        $crate::rules::access::checks::CheckRights::check_rights($call, $caller)
+        $crate::rules::access::checks::CheckPermissions::check_permissions($call, $caller)
     };
     ($caller:ident, $call:ident, $verb:ident job) => {
         $caller.job_named($crate::rules::access::checks::verb!($verb), &$call.id)
@@ -732,21 +749,21 @@ macro_rules! check_right {
         $caller.may(
             $crate::tables::schema::Kind::$kind,
             $crate::rules::access::checks::verb!($verb),
-            $crate::rules::access::checks::Names::One($call.$field.as_bytes()),
+            $crate::rules::access::checks::NameSet::One($call.$field.as_bytes()),
         )
     };
 }
 
 macro_rules! verb {
     (read) => {
-        $crate::tables::rights::Verb::Read
+        $crate::tables::permissions::Verb::Read
     };
     (write) => {
-        $crate::tables::rights::Verb::Write
+        $crate::tables::permissions::Verb::Write
     };
     (manage) => {
-        $crate::tables::rights::Verb::Manage
+        $crate::tables::permissions::Verb::Manage
     };
 }
 
-pub(crate) use {check_right, verb};
+pub(crate) use {check_permission, verb};

@@ -16,13 +16,13 @@
 //! Users and roles are those of etcd, and so are the rules for keys and leases.
 //!
 //! - `checks`: the check, and what each part of a transaction needs
-//! - `several`: what is needed for calls that name several things
+//! - `multi_object`: what is needed for calls that name several things
 //! - `users`: the calls that change users and roles
-//! - `rights`: rights as messages
+//! - `permissions`: rights as messages
 //! - `namespaces`: the calls that change namespaces
 
 pub(crate) mod checks;
+mod multi_object;
 pub(crate) mod namespaces;
-mod rights;
-mod several;
+mod permissions;
 mod users;

@@ -5,7 +5,7 @@
 //!
 //! Everything that its users leave behind counts: keys and other things, but also sessions, waits,
 //! records of what is over, and answers that are remembered for retries. The limits are checked
-//! where the log is applied: see `room.rs`.
+//! where the log is applied: see `quota.rs`.
 
 use std::ops::Bound;
 
@@ -13,30 +13,30 @@ use tenure_wire::tenure::v1;
 
 use crate::commit::Commit;
 use crate::entry::command::SYSTEM;
-use crate::entry::refusal::{Refusal, ensure};
 use crate::entry::reply::Rejection;
+use crate::entry::rule_error::{RuleError, ensure};
 use crate::rules::calls::Rule;
 use crate::rules::pages::{page, page_limit};
-use crate::rules::reads::{Read, View};
+use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
-use crate::tables::rights::Namespaces;
+use crate::tables::permissions::Namespaces;
 use crate::tables::schema::{Kind, Namespace, Object, ObjectKey, Role};
 use crate::types::*;
 
-fn check_name(name: &str) -> Result<(), Refusal> {
+fn check_name(name: &str) -> Result<(), RuleError> {
     let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     let is_name = (1..=63).contains(&name.len()) && name.bytes().all(is_letter);
     ensure(is_name, "name", "the name must have 1 to 63 letters, digits, `-`, `_` and `.`")
 }
 
 impl Rule for v1::NamespaceCreateRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name(&self.name)
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::NamespaceCreateReply, Rejection> {
         if commit.m.namespace(&self.name).is_ok() {
-            return Err(Refusal::conflict(&self.name, format!("namespace `{}` already exists", self.name)).into());
+            return Err(RuleError::conflict(&self.name, format!("namespace `{}` already exists", self.name)).into());
         }
         let namespace = Namespace { id: commit.next_namespace(), quota: self.quota.unwrap_or_default() };
         let found = Some(commit.m.namespace_message(&self.name, &namespace));
@@ -65,17 +65,17 @@ impl Rule for v1::NamespaceDeleteRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::NamespaceDeleteReply, Rejection> {
         let id = commit.m.namespace(&self.name)?;
         ensure(id != NamespaceId::DEFAULT, "name", "`default` always exists")?;
-        if let Some(what) = commit.m.found_in(id) {
-            let why = format!("namespace `{}` is not empty: it has {what}", self.name);
-            return Err(Refusal::conflict(&self.name, why).into());
+        if let Some(contents) = commit.m.remaining_contents(id) {
+            let reason = format!("namespace `{}` is not empty: it has {contents}", self.name);
+            return Err(RuleError::conflict(&self.name, reason).into());
         }
         commit.set_global::<Namespace>(&self.name, None);
         // Rights in the namespace go too: without its name, they could not be removed any more.
-        let is_in_it = |role: &Role| role.rights.iter().any(|right| right.namespace == id);
+        let is_in_it = |role: &Role| role.permissions.iter().any(|right| right.namespace == id);
         let roles = commit.m.roles().filter(|(_, role)| is_in_it(role));
         let roles: Vec<(String, Role)> = roles.map(|(name, role)| (name.to_owned(), role.clone())).collect();
         for (name, mut role) in roles {
-            role.rights.retain(|right| right.namespace != id);
+            role.permissions.retain(|right| right.namespace != id);
             commit.set_global(&name, Some(role));
         }
         commit.set_access(|_| {});
@@ -84,8 +84,8 @@ impl Rule for v1::NamespaceDeleteRequest {
 }
 
 impl Read for v1::NamespaceGetRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::NamespaceGetReply, Refusal> {
-        let missing = || Refusal::not_found("namespace", &self.name);
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::NamespaceGetReply, RuleError> {
+        let missing = || RuleError::not_found("namespace", &self.name);
         let id = view.machine.namespace(&self.name)?;
         // A namespace is visible only to users with a right in it.
         let found = view.caller().sees_namespace(id).then(|| view.machine.namespace_by(id)).flatten();
@@ -94,7 +94,7 @@ impl Read for v1::NamespaceGetRequest {
 }
 
 impl Read for v1::NamespaceListRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::NamespaceListReply, Refusal> {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::NamespaceListReply, RuleError> {
         let names = &view.machine.objects.indexes.access.namespaces;
         let name =
             |id| if id == NamespaceId::DEFAULT { Some(DEFAULT) } else { names.get(&id).map(|(name, _)| &**name) };
@@ -113,11 +113,11 @@ const DEFAULT: &str = "default";
 
 impl Machine {
     /// The number of a namespace. An empty name is `default`.
-    pub fn namespace(&self, name: &str) -> Result<NamespaceId, Refusal> {
+    pub fn namespace(&self, name: &str) -> Result<NamespaceId, RuleError> {
         if name.is_empty() || name == DEFAULT {
             return Ok(NamespaceId::DEFAULT);
         }
-        self.global::<Namespace>(name).map(|it| it.id).ok_or_else(|| Refusal::not_found("namespace", name))
+        self.global::<Namespace>(name).map(|it| it.id).ok_or_else(|| RuleError::not_found("namespace", name))
     }
 
     pub(crate) fn namespace_name(&self, id: NamespaceId) -> &str {
@@ -150,7 +150,7 @@ impl Machine {
     }
 
     /// What a namespace still contains, for a message.
-    fn found_in(&self, namespace: NamespaceId) -> Option<&'static str> {
+    fn remaining_contents(&self, namespace: NamespaceId) -> Option<&'static str> {
         if self.keys.bytes_in(namespace) > 0 {
             return Some("keys");
         }
@@ -162,18 +162,18 @@ impl Machine {
         }
         let first = ObjectKey::from_native(Key::new(Space::Native, namespace, b"").as_bytes());
         let mut all = self.objects.table.range(first..).take_while(|(key, _)| key.namespace() == namespace);
-        let (key, _) = all.find(|(_, object)| !only_remembers(object))?;
-        Some(Kind::of_letter(key.kind()).map_or("things", Kind::name))
+        let (key, _) = all.find(|(_, object)| !is_history_only(object))?;
+        Some(Kind::of_letter(key.kind()).map_or("objects", Kind::name))
     }
 }
 
 /// Whether an object is only a record of something that is over. It goes by itself and cannot be
 /// deleted.
-fn only_remembers(object: &Object) -> bool {
+fn is_history_only(object: &Object) -> bool {
     match object {
         // A hold that is still active has its pool next to it, so the pool is found.
         Object::LockEvents(_) | Object::Hold(_) => true,
-        Object::Service(service) => service.forgotten.is_some(),
+        Object::Service(service) => service.remove_at.is_some(),
         _ => false,
     }
 }

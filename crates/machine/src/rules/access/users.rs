@@ -8,13 +8,13 @@ use tenure_wire::tenure::v1;
 
 use crate::commit::Commit;
 use crate::entry::command::SYSTEM;
-use crate::entry::refusal::{Refusal, ensure};
 use crate::entry::reply::{OpReply, Rejection};
+use crate::entry::rule_error::{RuleError, ensure};
 use crate::rules::calls::Rule;
-use crate::rules::reads::{Read, View};
+use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
-use crate::tables::rights::{Known, Verb};
-use crate::tables::schema::{Access, AccessMode, Logouts, ObjectKey, ROOT, Right, Role, Stored, User};
+use crate::tables::permissions::{UserAuth, Verb};
+use crate::tables::schema::{Access, AccessMode, Logouts, ObjectKey, Permission, ROOT, Role, Stored, User};
 use crate::types::*;
 
 /// The first revision of etcd's store of users.
@@ -84,15 +84,15 @@ impl Commit<'_> {
         OpReply::Done
     }
 
-    fn user(&self, name: &str) -> Result<User, Refusal> {
-        self.m.user(name).cloned().ok_or_else(|| Refusal::not_found("user", name))
+    fn user(&self, name: &str) -> Result<User, RuleError> {
+        self.m.user(name).cloned().ok_or_else(|| RuleError::not_found("user", name))
     }
 
-    fn role(&self, name: &str) -> Result<Role, Refusal> {
-        self.m.role(name).cloned().ok_or_else(|| Refusal::not_found("role", name))
+    fn role(&self, name: &str) -> Result<Role, RuleError> {
+        self.m.role(name).cloned().ok_or_else(|| RuleError::not_found("role", name))
     }
 
-    fn has_role(&self, name: &str) -> Result<(), Refusal> {
+    fn has_role(&self, name: &str) -> Result<(), RuleError> {
         if name == ROOT { Ok(()) } else { self.role(name).map(drop) }
     }
 
@@ -101,19 +101,19 @@ impl Commit<'_> {
     }
 
     /// The rights that a permission means.
-    fn rights(&self, asked: &v1::Permission) -> Result<Vec<Right>, Refusal> {
-        Right::read(asked, self.m.namespace(&asked.namespace)?)
+    fn parse_permissions(&self, requested: &v1::Permission) -> Result<Vec<Permission>, RuleError> {
+        Permission::read(requested, self.m.namespace(&requested.namespace)?)
     }
 }
 
 /// Checks the name of a user or a role.
-fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
+fn check_name(subject: &str, name: &str) -> Result<(), RuleError> {
     let is_name = (1..=NAME_MAX).contains(&name.len()) && !name.contains(char::is_control);
-    ensure(is_name, "name", &format!("the name of a {what} must have 1 to 255 bytes and no control characters"))
+    ensure(is_name, "name", &format!("the name of a {subject} must have 1 to 255 bytes and no control characters"))
 }
 
 /// Passwords are hashed before they enter the log, so only hashes arrive here.
-fn check_hash(hash: &str, is_needed: bool) -> Result<(), Refusal> {
+fn check_hash(hash: &str, is_needed: bool) -> Result<(), RuleError> {
     let is_hash = hash.len() == HASH_LEN && hash.starts_with("$2") && hash.is_ascii();
     ensure(
         is_hash || (hash.is_empty() && !is_needed),
@@ -122,14 +122,14 @@ fn check_hash(hash: &str, is_needed: bool) -> Result<(), Refusal> {
     )
 }
 
-fn check_password(password: &str, hash: &str) -> Result<(), Refusal> {
+fn check_password(password: &str, hash: &str) -> Result<(), RuleError> {
     ensure(password.is_empty() || hash.is_empty(), "password", "specify a password or its hash, not both")?;
     ensure(password.len() <= PASSWORD_MAX, "password", "a password can have at most 72 bytes: bcrypt ignores the rest")
 }
 
 fn add_role(user: &mut User, role: &str) -> bool {
-    let place = user.roles.binary_search_by(|known| (**known).cmp(role));
-    place.map_err(|place| user.roles.insert(place, role.into())).is_err()
+    let index = user.roles.binary_search_by(|known| (**known).cmp(role));
+    index.map_err(|index| user.roles.insert(index, role.into())).is_err()
 }
 
 impl Rule for v1::AccessEnableRequest {
@@ -141,11 +141,11 @@ impl Rule for v1::AccessEnableRequest {
                 Some(true) => {}
                 // The etcd API picks its own messages by the fact of these refusals.
                 Some(false) => {
-                    return Err(Refusal::conflict("role", "user `root` does not have the role `root`").into());
+                    return Err(RuleError::conflict("role", "user `root` does not have the role `root`").into());
                 }
                 None => {
                     return Err(
-                        Refusal::conflict("user", "user `root` does not exist: add it with the role `root`").into()
+                        RuleError::conflict("user", "user `root` does not exist: add it with the role `root`").into()
                     );
                 }
             }
@@ -170,7 +170,7 @@ impl Rule for v1::AccessDisableRequest {
 }
 
 impl Rule for v1::UserAddRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name("user", &self.name)?;
         check_password(&self.password, &self.password_hash)?;
         let has_one = !self.password.is_empty() || !self.password_hash.is_empty();
@@ -181,7 +181,7 @@ impl Rule for v1::UserAddRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::UserAddReply, Rejection> {
         check_hash(&self.password_hash, !self.no_password)?;
         if commit.m.user(&self.name).is_some() {
-            return Err(Refusal::conflict(&self.name, format!("user `{}` already exists", self.name)).into());
+            return Err(RuleError::conflict(&self.name, format!("user `{}` already exists", self.name)).into());
         }
         self.roles.iter().try_for_each(|role| commit.has_role(role))?;
         let since = commit.set_access(|_| {});
@@ -199,8 +199,8 @@ impl Rule for v1::UserAddRequest {
 impl Rule for v1::UserDeleteRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::UserDeleteReply, Rejection> {
         if commit.is_access_on() && self.name == ROOT {
-            let why = "`root` cannot be deleted while access control is on: turn it off first";
-            return Err(Refusal::conflict(ROOT, why).into());
+            let reason = "`root` cannot be deleted while access control is on: turn it off first";
+            return Err(RuleError::conflict(ROOT, reason).into());
         }
         commit.user(&self.name)?;
         commit.set_global::<User>(&self.name, None);
@@ -211,7 +211,7 @@ impl Rule for v1::UserDeleteRequest {
 }
 
 impl Rule for v1::UserSetPasswordRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_password(&self.password, &self.password_hash)?;
         check_hash(&self.password_hash, false)
     }
@@ -243,15 +243,15 @@ impl Rule for v1::UserGrantRequest {
 impl Rule for v1::UserRevokeRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::UserRevokeReply, Rejection> {
         if commit.is_access_on() && self.name == ROOT && self.role == ROOT {
-            let why = "`root` cannot lose its role while access control is on: turn it off first";
-            return Err(Refusal::conflict(ROOT, why).into());
+            let reason = "`root` cannot lose its role while access control is on: turn it off first";
+            return Err(RuleError::conflict(ROOT, reason).into());
         }
         let mut user = commit.user(&self.name)?;
         let before = user.roles.len();
         user.roles.retain(|role| **role != *self.role);
         if user.roles.len() == before {
-            let why = format!("user `{}` does not have the role `{}`", self.name, self.role);
-            return Err(Refusal::conflict(&self.role, why).into());
+            let reason = format!("user `{}` does not have the role `{}`", self.name, self.role);
+            return Err(RuleError::conflict(&self.role, reason).into());
         }
         commit.set_global(&self.name, Some(user));
         commit.set_access(|_| {});
@@ -260,17 +260,17 @@ impl Rule for v1::UserRevokeRequest {
 }
 
 impl Rule for v1::RoleAddRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name("role", &self.name)
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::RoleAddReply, Rejection> {
         if commit.m.role(&self.name).is_some() {
-            return Err(Refusal::conflict(&self.name, format!("role `{}` already exists", self.name)).into());
+            return Err(RuleError::conflict(&self.name, format!("role `{}` already exists", self.name)).into());
         }
         let mut role = Role::default();
-        for asked in &self.permissions {
-            commit.rights(asked)?.into_iter().for_each(|right| role.grant(right));
+        for requested in &self.permissions {
+            commit.parse_permissions(requested)?.into_iter().for_each(|permission| role.grant(permission));
         }
         commit.set_global(&self.name, Some(role));
         commit.set_access(|_| {});
@@ -281,8 +281,8 @@ impl Rule for v1::RoleAddRequest {
 impl Rule for v1::RoleDeleteRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::RoleDeleteReply, Rejection> {
         if commit.is_access_on() && self.name == ROOT {
-            let why = "the role `root` cannot be deleted while access control is on: turn it off first";
-            return Err(Refusal::conflict(ROOT, why).into());
+            let reason = "the role `root` cannot be deleted while access control is on: turn it off first";
+            return Err(RuleError::conflict(ROOT, reason).into());
         }
         commit.role(&self.name)?;
         commit.set_global::<Role>(&self.name, None);
@@ -302,17 +302,17 @@ fn owned((name, user): (&str, &User)) -> (String, User) {
 }
 
 impl Rule for v1::RoleGrantRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         ensure(self.permission.is_some(), "permission", "specify what the role may do")
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::RoleGrantReply, Rejection> {
-        let asked =
-            self.permission.as_ref().ok_or_else(|| Refusal::invalid("permission", "specify what the role may do"))?;
+        let requested =
+            self.permission.as_ref().ok_or_else(|| RuleError::invalid("permission", "specify what the role may do"))?;
         let mut role = commit.role(&self.name)?;
-        for right in commit.rights(asked)? {
-            let verbs = if is_of_etcd(asked) { Verb::OF_ETCD } else { right.may };
-            role.set(right, verbs);
+        for permission in commit.parse_permissions(requested)? {
+            let verbs = if is_from_etcd(requested) { Verb::ETCD_VERBS } else { permission.verbs };
+            role.set(permission, verbs);
         }
         commit.set_global(&self.name, Some(role));
         commit.set_access(|_| {});
@@ -321,26 +321,26 @@ impl Rule for v1::RoleGrantRequest {
 }
 
 /// Whether a permission comes from an etcd client. Those know only two verbs, and always set both.
-fn is_of_etcd(asked: &v1::Permission) -> bool {
-    !asked.key.is_empty()
+fn is_from_etcd(requested: &v1::Permission) -> bool {
+    !requested.key.is_empty()
 }
 
 impl Rule for v1::RoleRevokeRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         ensure(self.permission.is_some(), "permission", "specify which right the role loses")
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::RoleRevokeReply, Rejection> {
         let mut role = commit.role(&self.name)?;
         let before = role.clone();
-        for gone in commit.rights(self.permission.as_ref().unwrap_or(&v1::Permission::default()))? {
+        for revoked in commit.parse_permissions(self.permission.as_ref().unwrap_or(&v1::Permission::default()))? {
             // Without a verb, all verbs are removed.
-            let verbs = if gone.may == 0 { u8::MAX } else { gone.may };
-            role.set(Right { may: 0, ..gone }, verbs);
+            let verbs = if revoked.verbs == 0 { u8::MAX } else { revoked.verbs };
+            role.set(Permission { verbs: 0, ..revoked }, verbs);
         }
         if role == before {
-            let why = format!("role `{}` has no such right for exactly these names", self.name);
-            return Err(Refusal::conflict(&self.name, why).into());
+            let reason = format!("role `{}` has no such right for exactly these names", self.name);
+            return Err(RuleError::conflict(&self.name, reason).into());
         }
         commit.set_global(&self.name, Some(role));
         commit.set_access(|_| {});
@@ -350,26 +350,27 @@ impl Rule for v1::RoleRevokeRequest {
 
 impl Role {
     /// Adds to what the role may do, so that concurrent grants do not overwrite each other.
-    fn grant(&mut self, new: Right) {
-        let verbs = new.may;
+    fn grant(&mut self, new: Permission) {
+        let verbs = new.verbs;
         self.set(new, verbs);
     }
 
     /// Sets `verbs` as in `new`, in the right for the same names. Other verbs stay.
-    fn set(&mut self, new: Right, verbs: u8) {
-        match self.rights.iter_mut().find(|right| right.is_for_same(&new)) {
-            Some(known) => known.may = (known.may & !verbs) | new.may,
+    fn set(&mut self, new: Permission, verbs: u8) {
+        match self.permissions.iter_mut().find(|permission| permission.has_same_scope(&new)) {
+            Some(known) => known.verbs = (known.verbs & !verbs) | new.verbs,
             None => {
-                self.rights.push(new);
-                self.rights.sort();
+                self.permissions.push(new);
+                self.permissions.sort();
             }
         }
-        self.rights.retain(|right| right.may != 0);
+        self.permissions.retain(|permission| permission.verbs != 0);
     }
 
-    fn to_message(&self, name: String, view: &View<'_>) -> v1::Role {
+    fn to_message(&self, name: String, view: &QueryContext<'_>) -> v1::Role {
         let named = |id| view.machine.namespace_name(id).to_owned();
-        let permissions = self.rights.iter().map(|right| right.to_message(named(right.namespace))).collect();
+        let permissions =
+            self.permissions.iter().map(|permission| permission.to_message(named(permission.namespace))).collect();
         v1::Role { name, permissions }
     }
 }
@@ -382,45 +383,46 @@ impl User {
 }
 
 impl Read for v1::UserGetRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::UserGetReply, Refusal> {
-        let user = view.machine.user(&self.name).ok_or_else(|| Refusal::not_found("user", &self.name))?;
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::UserGetReply, RuleError> {
+        let user = view.machine.user(&self.name).ok_or_else(|| RuleError::not_found("user", &self.name))?;
         Ok(v1::UserGetReply { user: Some(user.to_message(self.name.clone())), ..Default::default() })
     }
 }
 
 impl Read for v1::UserListRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::UserListReply, Refusal> {
-        let asked = (&*self.prefix, &*self.after, self.limit);
-        let (users, next) = view.of_cluster().list(asked, |name, user: &User| Some(user.to_message(name)))?;
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::UserListReply, RuleError> {
+        let requested = (&*self.prefix, &*self.after, self.limit);
+        let (users, next) = view.cluster_scope().list(requested, |name, user: &User| Some(user.to_message(name)))?;
         Ok(v1::UserListReply { users, next, ..Default::default() })
     }
 }
 
 impl Read for v1::RoleGetRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::RoleGetReply, Refusal> {
-        let role = view.machine.role(&self.name).ok_or_else(|| Refusal::not_found("role", &self.name))?;
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::RoleGetReply, RuleError> {
+        let role = view.machine.role(&self.name).ok_or_else(|| RuleError::not_found("role", &self.name))?;
         Ok(v1::RoleGetReply { role: Some(role.to_message(self.name.clone(), view)), ..Default::default() })
     }
 }
 
 impl Read for v1::RoleListRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::RoleListReply, Refusal> {
-        let asked = (&*self.prefix, &*self.after, self.limit);
-        let (roles, next) = view.of_cluster().list(asked, |name, role: &Role| Some(role.to_message(name, view)))?;
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::RoleListReply, RuleError> {
+        let requested = (&*self.prefix, &*self.after, self.limit);
+        let (roles, next) =
+            view.cluster_scope().list(requested, |name, role: &Role| Some(role.to_message(name, view)))?;
         Ok(v1::RoleListReply { roles, next, ..Default::default() })
     }
 }
 
 /// Returns who the caller is, and what it may do.
 impl Read for v1::AccessStatusRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::AccessStatusReply, Refusal> {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::AccessStatusReply, RuleError> {
         let machine = view.machine;
         let mode = match machine.access_mode() {
             AccessMode::Off => "off",
             AccessMode::Observe => "observe",
             AccessMode::On => "on",
         };
-        let name = view.who().filter(|name| *name != SYSTEM).unwrap_or_default();
+        let name = view.user_name().filter(|name| *name != SYSTEM).unwrap_or_default();
         let user = machine.user(name);
         let roles: Vec<String> = user.iter().flat_map(|user| &user.roles).map(ToString::to_string).collect();
         let found = roles.iter().filter_map(|role| machine.role(role)).map(|role| role.to_message(String::new(), view));
@@ -429,7 +431,7 @@ impl Read for v1::AccessStatusRequest {
             access_revision: machine.access_revision(),
             user: name.to_owned(),
             permissions: found.flat_map(|role| role.permissions).collect(),
-            would_refuse: match view.caller().quietly().is_root() {
+            would_refuse: match view.caller().without_counting().is_root() {
                 Ok(()) => machine.would_refuse().into_iter().map(|(user, count)| (user.into(), count)).collect(),
                 Err(_) => Default::default(),
             },
@@ -476,7 +478,7 @@ impl Machine {
     }
 
     /// Every user by name, so that the APIs can check logins without a request.
-    pub fn known_users(&self) -> &BTreeMap<Box<str>, Known> {
+    pub fn user_auth(&self) -> &BTreeMap<Box<str>, UserAuth> {
         &self.objects.indexes.access.users
     }
 

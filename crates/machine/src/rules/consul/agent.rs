@@ -12,11 +12,11 @@ use std::sync::Arc;
 
 use crate::commit::Commit;
 use crate::entry::consul::{
-    Agent, AgentOp, CatalogCheck, CatalogNode, CatalogService, CheckResult, CheckSpec, MEMBERS_SERVICE,
-    NODE_MAINTENANCE, NodeSpec, Runner, SERF_CHECK, SERVICE_MAINTENANCE, ServiceSpec,
+    Agent, AgentOp, CatalogCheck, CatalogNode, CatalogService, CheckResult, CheckRunner, CheckSpec, MEMBERS_SERVICE,
+    NODE_MAINTENANCE, NodeSpec, SERF_CHECK, SERVICE_MAINTENANCE, ServiceSpec,
 };
-use crate::entry::refusal::{Refusal, RefusalCode};
 use crate::entry::reply::Rejection;
+use crate::entry::rule_error::{RuleError, RuleErrorCode};
 use crate::rules::consul::invalid;
 use crate::state::Machine;
 use crate::tables::schema::{Health, ObjectKey};
@@ -38,10 +38,10 @@ impl Commit<'_> {
             self.create_session_for(session, &format!("agent of {name}"), name, AGENT_TTL_MS)?;
         }
         let attached = node.get_or_insert(CatalogNode { created: self.at, ..CatalogNode::default() });
-        (attached.agent, attached.is_attached, attached.leaves) =
+        (attached.agent, attached.is_attached, attached.remove_at) =
             (Some(Agent { session, ..agent.clone() }), true, None);
         self.set_node(spec, node);
-        self.note_term();
+        self.observe_term();
         self.set_serf_health(name, Health::Passing, "Agent alive and reachable")?;
         if agent.is_member {
             let (id, name) = (MEMBERS_SERVICE.into(), MEMBERS_SERVICE.into());
@@ -51,19 +51,19 @@ impl Commit<'_> {
     }
 
     /// The session of a node's agent has ended.
-    pub(crate) fn agent_gone(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
+    pub(crate) fn agent_session_ended(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         let node = self.object::<CatalogNode>(key).expect("the session lists the node").clone();
         let spec = node.spec.clone();
         let (name, stays) = (&spec.name, node.is_member() && self.m.is_member_name(&spec.name));
-        let leaves = node.agent.as_ref().filter(|_| !stays).map(|agent| self.m.stamp.plus(agent.leave_after_ms));
-        self.set_node(&spec, Some(CatalogNode { is_attached: false, leaves, ..node }));
+        let remove_at = node.agent.as_ref().filter(|_| !stays).map(|agent| self.m.stamp.plus(agent.remove_after_ms));
+        self.set_node(&spec, Some(CatalogNode { is_attached: false, remove_at, ..node }));
         if !stays {
             return self.set_serf_health(name, Health::Critical, "Agent not live or unreachable");
         }
         self.remove_service(name, MEMBERS_SERVICE)?;
         // Nothing else would end these.
         self.end_sessions_of(name, |it| it.ttl_ms == 0 && it.checks.iter().any(|id| &**id == SERF_CHECK))?;
-        let own = self.m.on_node::<CatalogCheck>(name).filter(|check| check.spec.runner == Runner::Agent);
+        let own = self.m.on_node::<CatalogCheck>(name).filter(|check| check.spec.runner == CheckRunner::Agent);
         let result = CheckResult { status: Health::Critical, output: "the member that runs this check is away".into() };
         own.cloned().collect::<Vec<_>>().iter().try_for_each(|check| self.report(check, &result))
     }
@@ -98,11 +98,14 @@ impl Commit<'_> {
             }
             AgentOp::RemoveCheck(id) => check(id).and_then(|_| self.remove_check(node, id)),
             AgentOp::Heartbeat { check: id, result } => match check(id)? {
-                check if matches!(check.spec.runner, Runner::Ttl(_)) => self.report(&check, result),
+                check if matches!(check.spec.runner, CheckRunner::Ttl(_)) => self.report(&check, result),
                 _ => Err(invalid(format!("CheckID {id:?} does not have associated TTL"))),
             },
             AgentOp::Probed { check: id, token, result } => match check(id) {
-                Ok(check) if check.token == *token && matches!(check.spec.runner, Runner::Leader | Runner::Agent) => {
+                Ok(check)
+                    if check.token == *token
+                        && matches!(check.spec.runner, CheckRunner::Leader | CheckRunner::Agent) =>
+                {
                     self.report(&check, result)
                 }
                 _ => Ok(()),
@@ -178,7 +181,8 @@ impl Machine {
     }
 }
 
-fn unknown(what: &str, id: &str) -> Rejection {
-    let why = format!("Unknown {what} ID {id:?}. Ensure that the {what} ID is passed, not the {what} name.");
-    Refusal::new(RefusalCode::NotFound, why).into()
+fn unknown(subject: &str, id: &str) -> Rejection {
+    let reason =
+        format!("Unknown {subject} ID {id:?}. Ensure that the {subject} ID is passed, not the {subject} name.");
+    RuleError::new(RuleErrorCode::NotFound, reason).into()
 }

@@ -14,12 +14,12 @@ use tenure_wire::tenure::v1;
 
 use crate::commit::Commit;
 use crate::entry::consul::{
-    CatalogCheck, CatalogNode, CatalogService, CheckResult, CheckSpec, Marker, NodeSpec, Runner, SERF_CHECK,
-    ServiceSpec, Verb,
+    CatalogCheck, CatalogNode, CatalogService, CatalogVerb, CheckResult, CheckRunner, CheckSpec, NodeSpec, SERF_CHECK,
+    ServiceSpec, TableIndex,
 };
-use crate::entry::refusal::{Refusal, RefusalCode};
 use crate::entry::reply::Rejection;
-use crate::rules::consul::{invalid, key_of, unmet};
+use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::rules::consul::{invalid, key_of, precondition_failed};
 use crate::state::Machine;
 use crate::tables::schema::{Health, Instance, ObjectKey, Stored, instance_name};
 use crate::types::*;
@@ -28,18 +28,18 @@ use crate::types::*;
 const OWN_CHECKS_MAX: usize = 128;
 const CHECKS_MAX: u64 = 200_000;
 /// A new text with the same status is written to the catalog this often at most.
-const OUTPUT_EVERY_MS: u64 = 300_000;
+const OUTPUT_SYNC_INTERVAL_MS: u64 = 300_000;
 
 // ---- Nodes ----
 
 impl Commit<'_> {
-    pub(super) fn change_node(&mut self, verb: Verb, spec: &NodeSpec) -> Result<(), Rejection> {
+    pub(super) fn change_node(&mut self, verb: CatalogVerb, spec: &NodeSpec) -> Result<(), Rejection> {
         let old = self.m.catalog_node(&spec.name).cloned();
         check_index(verb, old.as_ref().map(|old| old.modified), || format!("node {:?}", spec.name))?;
         match (verb, old) {
-            (Verb::Delete(_), _) => return self.remove_node(&spec.name),
+            (CatalogVerb::Delete(_), _) => return self.remove_node(&spec.name),
             // The agent of a node describes it.
-            (_, Some(old)) if verb == Verb::Ensure || old.is_attached => {}
+            (_, Some(old)) if verb == CatalogVerb::Ensure || old.is_attached => {}
             (_, old) => self.set_node(spec, old.as_deref().cloned()),
         }
         Ok(())
@@ -53,7 +53,7 @@ impl Commit<'_> {
         let node = CatalogNode { spec: spec.clone(), modified: if is_new { self.at } else { node.modified }, ..node };
         if self.object(&key) != Some(&node) {
             self.put_object(&key, node);
-            self.raise(Marker::CATALOG);
+            self.bump_table_index(TableIndex::CATALOG);
         }
         if is_new {
             self.mirror_all(&spec.name);
@@ -68,7 +68,7 @@ impl Commit<'_> {
         }
         node.checks.iter().for_each(|id| self.remove_object(&key_on::<CatalogCheck>(name, id)));
         self.remove_object(&node_key(name));
-        self.raise(Marker::CATALOG);
+        self.bump_table_index(TableIndex::CATALOG);
         // An agent that is alive notices this, and registers its node again.
         match &node.agent {
             Some(agent) if node.is_attached => self.end_session(agent.session.session()),
@@ -80,10 +80,19 @@ impl Commit<'_> {
 // ---- Services ----
 
 impl Commit<'_> {
-    pub(super) fn change_service(&mut self, verb: Verb, node: &str, spec: &ServiceSpec) -> Result<(), Rejection> {
+    pub(super) fn change_service(
+        &mut self,
+        verb: CatalogVerb,
+        node: &str,
+        spec: &ServiceSpec,
+    ) -> Result<(), Rejection> {
         let modified = self.m.catalog_service(node, &spec.id).map(|old| old.modified);
         check_index(verb, modified, || format!("service {:?} on node {node:?}", spec.id))?;
-        if matches!(verb, Verb::Delete(_)) { self.remove_service(node, &spec.id) } else { self.set_service(node, spec) }
+        if matches!(verb, CatalogVerb::Delete(_)) {
+            self.remove_service(node, &spec.id)
+        } else {
+            self.set_service(node, spec)
+        }
     }
 
     pub(super) fn set_service(&mut self, node: &str, spec: &ServiceSpec) -> Result<(), Rejection> {
@@ -108,7 +117,7 @@ impl Commit<'_> {
         }
         let service = CatalogService { node, spec: spec.clone(), instance, checks, created, modified: self.at };
         self.put_object(&key_on::<CatalogService>(&service.node, &spec.id), service.clone());
-        self.raise(Marker::CATALOG);
+        self.bump_table_index(TableIndex::CATALOG);
         self.mirror(&service);
         Ok(())
     }
@@ -165,11 +174,11 @@ impl Commit<'_> {
             revision: self.at,
             registered: old.map_or(self.m.stamp, |old| old.registered),
             checked,
-            why: worst.map(|check| format!("check `{}`", check.spec.id).into()).unwrap_or_default(),
+            reason: worst.map(|check| format!("check `{}`", check.spec.id).into()).unwrap_or_default(),
             since: old.filter(|old| old.checked == checked).map_or(self.m.stamp, |old| old.since),
-            fell: checked == Health::Critical && old.is_some_and(|old| old.checked != Health::Critical || old.fell),
+            was_up: checked == Health::Critical && old.is_some_and(|old| old.checked != Health::Critical || old.was_up),
             draining: checks().any(|check| check.is_maintenance()),
-            leaves: None,
+            deregister_at: None,
         };
         self.put_object(&key, instance);
         self.touch_service(&key);
@@ -177,8 +186,8 @@ impl Commit<'_> {
 
     /// After a change in the registry. Nothing is stored until Consul's API is used.
     pub(crate) fn touch_catalog(&mut self, service: &ObjectKey) {
-        if service.namespace() == NamespaceId::DEFAULT && self.m.marker(Marker::CATALOG) > 0 {
-            self.raise(Marker::CATALOG);
+        if service.namespace() == NamespaceId::DEFAULT && self.m.table_index(TableIndex::CATALOG) > 0 {
+            self.bump_table_index(TableIndex::CATALOG);
         }
     }
 }
@@ -188,7 +197,7 @@ impl Commit<'_> {
 impl Commit<'_> {
     pub(super) fn change_check(
         &mut self,
-        verb: Verb,
+        verb: CatalogVerb,
         node: &str,
         spec: &CheckSpec,
         result: &CheckResult,
@@ -196,7 +205,7 @@ impl Commit<'_> {
         let modified = self.m.catalog_check(node, &spec.id).map(|old| old.modified);
         check_index(verb, modified, || format!("check {:?} on node {node:?}", spec.id))?;
         match verb {
-            Verb::Delete(_) => self.remove_check(node, &spec.id),
+            CatalogVerb::Delete(_) => self.remove_check(node, &spec.id),
             _ => self.set_check(node, spec, result),
         }
     }
@@ -226,8 +235,8 @@ impl Commit<'_> {
             written: self.m.stamp,
             newest_output: result.output.clone(),
             token: old.as_ref().filter(|old| old.spec == *spec).map_or(self.at, |old| old.token),
-            pulse: self.next_pulse(spec),
-            leaves: old.as_ref().and_then(|old| old.leaves),
+            heartbeat_deadline: self.next_heartbeat_deadline(spec),
+            remove_at: old.as_ref().and_then(|old| old.remove_at),
             created: old.map_or(self.at, |old| old.created),
             modified: self.at,
         };
@@ -236,9 +245,12 @@ impl Commit<'_> {
 
     /// Takes the result of a heartbeat or a probe. A new text alone rarely wakes readers.
     pub(super) fn report(&mut self, check: &CatalogCheck, result: &CheckResult) -> Result<(), Rejection> {
-        let new =
-            CatalogCheck { pulse: self.next_pulse(&check.spec), newest_output: result.output.clone(), ..check.clone() };
-        let is_text_due = check.result.output.is_empty() || check.written.plus(OUTPUT_EVERY_MS) <= self.m.stamp;
+        let new = CatalogCheck {
+            heartbeat_deadline: self.next_heartbeat_deadline(&check.spec),
+            newest_output: result.output.clone(),
+            ..check.clone()
+        };
+        let is_text_due = check.result.output.is_empty() || check.written.plus(OUTPUT_SYNC_INTERVAL_MS) <= self.m.stamp;
         if result.status != check.result.status || (is_text_due && *result != check.result) {
             return self.publish_check(CatalogCheck { result: result.clone(), ..new });
         }
@@ -246,8 +258,8 @@ impl Commit<'_> {
         Ok(())
     }
 
-    fn next_pulse(&self, spec: &CheckSpec) -> Option<(LogTime, u64)> {
-        let Runner::Ttl(ms) = spec.runner else { return None };
+    fn next_heartbeat_deadline(&self, spec: &CheckSpec) -> Option<(LogTime, u64)> {
+        let CheckRunner::Ttl(ms) = spec.runner else { return None };
         Some((self.m.stamp.plus(ms), self.m.position.term.0))
     }
 
@@ -256,8 +268,8 @@ impl Commit<'_> {
         let (node, spec) = (check.node.clone(), check.spec.clone());
         let is_critical = check.result.status == Health::Critical;
         let deregisters = is_critical && spec.deregister_after_ms > 0 && !spec.service.is_empty();
-        let leaves = deregisters.then(|| check.leaves.unwrap_or(self.m.stamp.plus(spec.deregister_after_ms)));
-        let check = CatalogCheck { leaves, written: self.m.stamp, modified: self.at, ..check };
+        let remove_at = deregisters.then(|| check.remove_at.unwrap_or(self.m.stamp.plus(spec.deregister_after_ms)));
+        let check = CatalogCheck { remove_at, written: self.m.stamp, modified: self.at, ..check };
         self.put_object(&key_on::<CatalogCheck>(&node, &spec.id), check);
         self.check_changed(&node, &spec, is_critical)
     }
@@ -270,7 +282,7 @@ impl Commit<'_> {
     }
 
     fn check_changed(&mut self, node: &str, spec: &CheckSpec, ends_sessions: bool) -> Result<(), Rejection> {
-        self.raise(Marker::CATALOG);
+        self.bump_table_index(TableIndex::CATALOG);
         match self.m.catalog_service(node, &spec.service).cloned() {
             Some(service) => self.mirror(&service),
             None => self.mirror_all(node),
@@ -287,9 +299,9 @@ impl Commit<'_> {
         let changed = |old: &[Box<str>]| {
             // The end of an agent's session must not fail.
             if is_listed && &*spec.id != SERF_CHECK && (is_full || old.len() >= OWN_CHECKS_MAX) {
-                let why =
+                let reason =
                     format!("too many checks: a service or a node can have {OWN_CHECKS_MAX}, the catalog {CHECKS_MAX}");
-                return Err(Refusal::new(RefusalCode::Quota, why));
+                return Err(RuleError::new(RuleErrorCode::Quota, reason));
             }
             let others = old.iter().filter(|id| **id != spec.id);
             let mut checks: Vec<_> = others.chain(is_listed.then_some(&spec.id)).cloned().collect();
@@ -313,18 +325,18 @@ impl Commit<'_> {
     /// The TTL of a check has ended, or it was critical for too long.
     pub(crate) fn check_due(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         let Some(check) = self.object::<CatalogCheck>(key).cloned() else { return Ok(()) };
-        let (Some((_, term)), Runner::Ttl(ms)) = (check.pulse, check.spec.runner) else {
+        let (Some((_, term)), CheckRunner::Ttl(ms)) = (check.heartbeat_deadline, check.spec.runner) else {
             return self.remove_service(&check.node, &check.spec.service);
         };
-        if check.leaves.is_some_and(|leaves| leaves <= self.m.stamp) {
+        if check.remove_at.is_some_and(|remove_at| remove_at <= self.m.stamp) {
             return self.remove_service(&check.node, &check.spec.service);
         }
         // Heartbeats may have failed for lack of a leader, so a new one grants the whole TTL.
-        let until = self.note_term().plus(ms);
+        let until = self.observe_term().plus(ms);
         let now = self.m.position.term.0;
-        let pulse = (term != now && until > self.m.stamp).then_some((until, now));
-        if pulse.is_some() || check.result.status == Health::Critical {
-            self.set_object_silently(key, Some(CatalogCheck { pulse, ..check }.into_object()));
+        let heartbeat_deadline = (term != now && until > self.m.stamp).then_some((until, now));
+        if heartbeat_deadline.is_some() || check.result.status == Health::Critical {
+            self.set_object_silently(key, Some(CatalogCheck { heartbeat_deadline, ..check }.into_object()));
             return Ok(());
         }
         let output: Box<str> = match &*check.newest_output {
@@ -332,16 +344,16 @@ impl Commit<'_> {
             last => format!("TTL expired (last output before timeout follows): {last}").into(),
         };
         let result = CheckResult { status: Health::Critical, output: output.clone() };
-        self.publish_check(CatalogCheck { result, newest_output: output, pulse: None, ..check })
+        self.publish_check(CatalogCheck { result, newest_output: output, heartbeat_deadline: None, ..check })
     }
 
     /// Returns the log time at which these rules first saw the current term.
-    pub(super) fn note_term(&mut self) -> LogTime {
-        if self.m.marker(Marker::TERM) != self.m.position.term.0 {
-            self.set_marker_silently(Marker::TERM, self.m.position.term.0);
-            self.set_marker_silently(Marker::TERM_BEGAN, self.m.stamp.0);
+    pub(super) fn observe_term(&mut self) -> LogTime {
+        if self.m.table_index(TableIndex::TERM) != self.m.position.term.0 {
+            self.set_table_index_silently(TableIndex::TERM, self.m.position.term.0);
+            self.set_table_index_silently(TableIndex::TERM_BEGAN, self.m.stamp.0);
         }
-        LogTime(self.m.marker(Marker::TERM_BEGAN))
+        LogTime(self.m.table_index(TableIndex::TERM_BEGAN))
     }
 }
 
@@ -380,13 +392,13 @@ impl Machine {
 }
 
 /// Refuses a change that expects another revision. `modified` is `None` if the thing is missing.
-fn check_index(verb: Verb, modified: Option<Revision>, thing: impl Fn() -> String) -> Result<(), Rejection> {
+fn check_index(verb: CatalogVerb, modified: Option<Revision>, describe: impl Fn() -> String) -> Result<(), Rejection> {
     let action = match verb {
-        Verb::Set(Some(expected)) if expected != modified.unwrap_or_default() => "set",
-        Verb::Delete(Some(expected)) if Some(expected) != modified => "delete",
+        CatalogVerb::Set(Some(expected)) if expected != modified.unwrap_or_default() => "set",
+        CatalogVerb::Delete(Some(expected)) if Some(expected) != modified => "delete",
         _ => return Ok(()),
     };
-    Err(unmet(format!("failed to {action} {}, index is stale", thing())))
+    Err(precondition_failed(format!("failed to {action} {}, index is stale", describe())))
 }
 
 fn node_key(name: &str) -> ObjectKey {

@@ -10,9 +10,9 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use crate::commit::Commit;
-use crate::entry::consul::{KeyOp, KeyVerb, LockDelay, Marker, NodeSession, Op, Pair, Row, Uuid};
+use crate::entry::consul::{ConsulKey, ConsulOp, ConsulSession, KeyOp, KeyVerb, LockDelay, Row, TableIndex, Uuid};
 use crate::entry::reply::Rejection;
-use crate::rules::consul::{invalid, key_of, unmet};
+use crate::rules::consul::{invalid, key_of, precondition_failed};
 use crate::state::Machine;
 use crate::tables::schema::{Object, ObjectKey, Stored};
 use crate::types::*;
@@ -25,47 +25,51 @@ const LOCK_DELAY_MAX_MS: u64 = 60_000;
 
 impl Commit<'_> {
     pub(super) fn change_key(&mut self, op: &KeyOp) -> Result<Vec<Row>, Rejection> {
-        let (key, old) = (&op.key, self.m.live_pair(&op.key).cloned());
+        let (key, old) = (&op.key, self.m.live_consul_key(&op.key).cloned());
         let (holder, lock_index) = old.as_ref().map_or((None, 0), |old| (old.holder, old.lock_index));
         let is_expected = op.index == old.as_ref().map_or(Revision(0), |old| old.modified);
         let session = || op.session.ok_or_else(|| invalid("missing session"));
         let (holder, lock_index) = match op.verb {
-            KeyVerb::Cas if !is_expected => return Err(unmet(format!("failed to set key {key:?}, index is stale"))),
+            KeyVerb::Cas if !is_expected => {
+                return Err(precondition_failed(format!("failed to set key {key:?}, index is stale")));
+            }
             // Consul resets the lock index here.
             KeyVerb::Set | KeyVerb::Cas => (holder, 0),
             KeyVerb::Lock => {
                 let session = session()?;
-                if self.m.node_session(session).is_none() {
+                if self.m.consul_session(session).is_none() {
                     return Err(invalid(format!("invalid session \"{session}\"")));
                 }
                 match holder {
                     Some(holder) if holder == session => (Some(session), lock_index),
-                    Some(_) => return Err(unmet(format!("failed to lock key {key:?}, lock is already held"))),
+                    Some(_) => {
+                        return Err(precondition_failed(format!("failed to lock key {key:?}, lock is already held")));
+                    }
                     None => {
-                        self.check_things(session.session(), 1)?;
+                        self.check_session_limit(session.session(), 1)?;
                         (Some(session), lock_index + 1)
                     }
                 }
             }
             KeyVerb::Unlock if holder == Some(session()?) => (None, lock_index),
             KeyVerb::Unlock => {
-                let why = format!("failed to unlock key {key:?}, lock isn't held, or is held by another session");
-                return Err(unmet(why));
+                let reason = format!("failed to unlock key {key:?}, lock isn't held, or is held by another session");
+                return Err(precondition_failed(reason));
             }
             KeyVerb::DeleteCas if old.is_some() && !is_expected => {
-                return Err(unmet(format!("failed to delete key {key:?}, index is stale")));
+                return Err(precondition_failed(format!("failed to delete key {key:?}, index is stale")));
             }
             _ => {
                 let doomed: Vec<_> = match op.verb {
-                    KeyVerb::DeleteTree => self.m.pairs(key).filter(|pair| !pair.is_deleted).cloned().collect(),
+                    KeyVerb::DeleteTree => self.m.consul_keys(key).filter(|pair| !pair.is_deleted).cloned().collect(),
                     KeyVerb::DeleteFree if holder.is_some() => Vec::new(),
                     _ => Vec::from_iter(old),
                 };
-                doomed.iter().for_each(|pair| self.delete_pair(&pair.key));
+                doomed.iter().for_each(|pair| self.delete_consul_key(&pair.key));
                 return Ok(Vec::new());
             }
         };
-        let mut new = Pair {
+        let mut new = ConsulKey {
             key: key.clone(),
             value: op.value.clone(),
             flags: op.flags,
@@ -76,13 +80,13 @@ impl Commit<'_> {
             is_deleted: false,
             until: (op.ttl_ms > 0).then(|| self.m.age().plus(op.ttl_ms)),
         };
-        let is_same = |old: &Arc<Pair>| {
+        let is_same = |old: &Arc<ConsulKey>| {
             (old.flags, old.lock_index, old.holder, &old.value) == (new.flags, lock_index, holder, &new.value)
         };
         let unchanged = old.filter(is_same);
         new.modified = unchanged.as_ref().map_or(self.at, |old| old.modified);
         let new = Arc::new(new);
-        let (name, object) = (key_of::<Pair>(&**key), Some(Object::Pair(new.clone())));
+        let (name, object) = (key_of::<ConsulKey>(&**key), Some(Object::ConsulKey(new.clone())));
         match unchanged {
             Some(old) if old.until == new.until => {}
             Some(_) => self.set_object_silently(&name, object),
@@ -91,67 +95,75 @@ impl Commit<'_> {
         Ok(vec![without_value(&new)])
     }
 
-    fn delete_pair(&mut self, key: &str) {
+    fn delete_consul_key(&mut self, key: &str) {
         let until = Age((self.m.age().0 + TOMBSTONE_MS).next_multiple_of(MINUTE_MS));
-        let tombstone =
-            Pair { key: key.into(), modified: self.at, is_deleted: true, until: Some(until), ..Pair::default() };
-        self.put_object(&key_of::<Pair>(key), tombstone);
+        let tombstone = ConsulKey {
+            key: key.into(),
+            modified: self.at,
+            is_deleted: true,
+            until: Some(until),
+            ..ConsulKey::default()
+        };
+        self.put_object(&key_of::<ConsulKey>(key), tombstone);
     }
 
     /// The time to live of a key has ended, or its tombstone can be forgotten.
-    pub(crate) fn pair_due(&mut self, name: &ObjectKey) {
-        let Some(pair) = self.object::<Pair>(name).cloned() else { return };
+    pub(crate) fn consul_key_due(&mut self, name: &ObjectKey) {
+        let Some(pair) = self.object::<ConsulKey>(name).cloned() else { return };
         if !pair.is_deleted {
-            return self.delete_pair(&pair.key);
+            return self.delete_consul_key(&pair.key);
         }
         self.set_object_silently(name, None);
-        self.set_marker_silently(Marker::FORGOTTEN, self.m.marker(Marker::FORGOTTEN).max(pair.modified.0));
+        self.set_table_index_silently(
+            TableIndex::REAPED_TOMBSTONES,
+            self.m.table_index(TableIndex::REAPED_TOMBSTONES).max(pair.modified.0),
+        );
     }
 
     /// The session that holds a key has ended.
-    pub(crate) fn holder_of_pair_ended(&mut self, name: &ObjectKey) {
-        const { assert!(Pair::KIND < NodeSession::KIND, "the objects of a session end in the order of their kinds") };
-        let pair = self.object::<Pair>(name).expect("the session lists the key").clone();
-        let session = pair.holder.and_then(|id| self.m.node_session(id)).expect("a holder is a session").clone();
+    pub(crate) fn consul_key_holder_ended(&mut self, name: &ObjectKey) {
+        const { assert!(ConsulKey::KIND < ConsulSession::KIND, "the objects of a session end in the order of their kinds") };
+        let pair = self.object::<ConsulKey>(name).expect("the session lists the key").clone();
+        let session = pair.holder.and_then(|id| self.m.consul_session(id)).expect("a holder is a session").clone();
         let delay_ms = session.lock_delay_ns.div_ceil(1_000_000).min(LOCK_DELAY_MAX_MS);
         if delay_ms > 0 {
             let delay = LockDelay { until: self.m.stamp.plus(delay_ms) };
             self.set_object_silently(&name.sibling::<LockDelay>(), Some(delay.into_object()));
         }
         match session.deletes {
-            true => self.delete_pair(&pair.key),
-            false => self.put_object(name, Pair { holder: None, modified: self.at, ..pair }),
+            true => self.delete_consul_key(&pair.key),
+            false => self.put_object(name, ConsulKey { holder: None, modified: self.at, ..pair }),
         }
     }
 }
 
 impl Machine {
     /// A key, or its tombstone.
-    pub fn pair(&self, key: &str) -> Option<&Arc<Pair>> {
-        self.objects.shared(&key_of::<Pair>(key))
+    pub fn consul_key(&self, key: &str) -> Option<&Arc<ConsulKey>> {
+        self.objects.shared(&key_of::<ConsulKey>(key))
     }
 
-    fn live_pair(&self, key: &str) -> Option<&Arc<Pair>> {
-        self.pair(key).filter(|pair| !pair.is_deleted)
+    fn live_consul_key(&self, key: &str) -> Option<&Arc<ConsulKey>> {
+        self.consul_key(key).filter(|pair| !pair.is_deleted)
     }
 
     /// The keys and tombstones with a prefix, in order.
-    pub fn pairs<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Arc<Pair>> {
+    pub fn consul_keys<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Arc<ConsulKey>> {
         self.objects.list_shared(NamespaceId::DEFAULT, prefix.as_bytes(), Bound::Unbounded).map(|(_, pair)| pair)
     }
 
     /// Refuses an operation without a key, and a lock during the key's lock delay.
-    pub(super) fn check_key(&self, op: &Op) -> Result<(), Rejection> {
+    pub(super) fn check_key(&self, op: &ConsulOp) -> Result<(), Rejection> {
         let key = match op {
-            Op::Key(op) if op.key.is_empty() && op.verb != KeyVerb::DeleteTree => {
+            ConsulOp::Key(op) if op.key.is_empty() && op.verb != KeyVerb::DeleteTree => {
                 return Err(invalid("Must provide key"));
             }
-            Op::Key(op) if op.verb == KeyVerb::Lock => &op.key,
+            ConsulOp::Key(op) if op.verb == KeyVerb::Lock => &op.key,
             _ => return Ok(()),
         };
         match self.objects.get::<LockDelay>(&key_of::<LockDelay>(&**key)) {
             Some(delay) if delay.until > self.stamp => {
-                Err(unmet(format!("failed to lock key {key:?} due to lock delay")))
+                Err(precondition_failed(format!("failed to lock key {key:?} due to lock delay")))
             }
             _ => Ok(()),
         }
@@ -160,20 +172,20 @@ impl Machine {
     pub(super) fn read_key(&self, op: &KeyOp) -> Result<Vec<Row>, Rejection> {
         let key = &op.key;
         let text = |session: Option<Uuid>| session.map(|id| id.to_string()).unwrap_or_default();
-        let why = match (op.verb, self.live_pair(key)) {
+        let reason = match (op.verb, self.live_consul_key(key)) {
             (KeyVerb::GetTree, _) => {
-                return Ok(self.pairs(key).filter(|pair| !pair.is_deleted).cloned().map(Row::Pair).collect());
+                return Ok(self.consul_keys(key).filter(|pair| !pair.is_deleted).cloned().map(Row::Key).collect());
             }
-            (KeyVerb::Get | KeyVerb::GetOrEmpty, Some(pair)) => return Ok(vec![Row::Pair(pair.clone())]),
+            (KeyVerb::Get | KeyVerb::GetOrEmpty, Some(pair)) => return Ok(vec![Row::Key(pair.clone())]),
             (KeyVerb::GetOrEmpty, None) => {
-                let empty = Pair {
+                let empty = ConsulKey {
                     key: key.clone(),
                     flags: op.flags,
                     holder: op.session,
                     modified: op.index,
-                    ..Pair::default()
+                    ..ConsulKey::default()
                 };
-                return Ok(vec![Row::Pair(empty.into())]);
+                return Ok(vec![Row::Key(empty.into())]);
             }
             (KeyVerb::CheckNotExists, None) => return Ok(Vec::new()),
             (KeyVerb::CheckNotExists, Some(_)) => format!("key {key:?} exists"),
@@ -189,11 +201,11 @@ impl Machine {
             }
             (_, Some(pair)) => return Ok(vec![without_value(pair)]),
         };
-        Err(unmet(why))
+        Err(precondition_failed(reason))
     }
 }
 
 /// Only reads return values.
-fn without_value(pair: &Pair) -> Row {
-    Row::Pair(Arc::new(Pair { value: Arc::default(), key: pair.key.clone(), ..*pair }))
+fn without_value(pair: &ConsulKey) -> Row {
+    Row::Key(Arc::new(ConsulKey { value: Arc::default(), key: pair.key.clone(), ..*pair }))
 }

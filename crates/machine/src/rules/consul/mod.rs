@@ -14,8 +14,8 @@ pub(crate) mod reads;
 mod sessions;
 mod txn;
 
-use crate::entry::refusal::{Refusal, RefusalCode};
 use crate::entry::reply::Rejection;
+use crate::entry::rule_error::{RuleError, RuleErrorCode};
 use crate::tables::schema::{ObjectKey, Stored};
 use crate::types::*;
 
@@ -24,10 +24,10 @@ fn key_of<T: Stored>(name: impl AsRef<[u8]>) -> ObjectKey {
 }
 
 /// The state is not what the operation expects.
-fn unmet(why: String) -> Rejection {
-    Refusal::new(RefusalCode::Conflict, why).into()
+fn precondition_failed(reason: String) -> Rejection {
+    RuleError::new(RuleErrorCode::Conflict, reason).into()
 }
 
-fn invalid(why: impl Into<Box<str>>) -> Rejection {
-    Refusal::new(RefusalCode::Invalid, why).into()
+fn invalid(reason: impl Into<Box<str>>) -> Rejection {
+    RuleError::new(RuleErrorCode::Invalid, reason).into()
 }

@@ -13,13 +13,13 @@ use crate::tables::schema::{Health, Instance, Service, Stored, instance_parts};
 use crate::types::*;
 
 /// An instance of a service, with its node and the checks that decide its health.
-pub struct Listed {
+pub struct ServiceEntry {
     pub node: Arc<CatalogNode>,
     pub service: Arc<CatalogService>,
     pub checks: Vec<Arc<CatalogCheck>>,
 }
 
-impl Listed {
+impl ServiceEntry {
     /// The worst status among its checks.
     pub fn health(&self) -> Health {
         let has = |status: &Health| self.checks.iter().any(|check| check.result.status == *status);
@@ -28,7 +28,7 @@ impl Listed {
 }
 
 /// A node with everything on it, each in the order of ids.
-pub struct Populated {
+pub struct NodeEntry {
     pub node: Arc<CatalogNode>,
     pub services: Vec<Arc<CatalogService>>,
     pub checks: Vec<Arc<CatalogCheck>>,
@@ -41,7 +41,7 @@ impl Machine {
     }
 
     /// The services of the registry that have this name in any case, each with its index.
-    pub fn spellings(&self, name: &str) -> Vec<(String, Revision)> {
+    pub fn services_ignoring_case(&self, name: &str) -> Vec<(String, Revision)> {
         let lower = name.to_ascii_lowercase();
         let mixed = self.objects.indexes.instances.mixed_case.get(lower.as_bytes()).into_iter().flatten();
         let names = mixed.map(|key| String::from_utf8_lossy(key.name()).into_owned()).chain([lower.clone()]);
@@ -50,20 +50,20 @@ impl Machine {
     }
 
     /// The instances of a service, in the order of their ids in the registry.
-    pub fn listed(&self, name: &str) -> impl Iterator<Item = Listed> {
+    pub fn service_entries(&self, name: &str) -> impl Iterator<Item = ServiceEntry> {
         let instances = self.instances(NamespaceId::DEFAULT, name).into_iter();
         instances.map(move |(id, instance, is_kept)| match self.original_of(id, instance) {
-            Some((node, service)) => Listed {
+            Some((node, service)) => ServiceEntry {
                 node: node.clone(),
                 service: service.clone(),
                 checks: self.checks_of(node, service).cloned().collect(),
             },
-            None => self.native_listed(name, id, instance, is_kept),
+            None => self.native_service_entry(name, id, instance, is_kept),
         })
     }
 
     /// All nodes in the order of their names, or only one.
-    pub fn populated(&self, only: Option<&str>) -> Vec<Populated> {
+    pub fn node_entries(&self, only: Option<&str>) -> Vec<NodeEntry> {
         let stored: Vec<_> = match only {
             Some(name) => self.catalog_node(name).into_iter().collect(),
             None => self.consul_objects::<CatalogNode>().collect(),
@@ -72,7 +72,7 @@ impl Machine {
         for node in stored {
             let name = &node.spec.name;
             let (services, checks) = (self.on_node(name).cloned().collect(), self.on_node(name).cloned().collect());
-            nodes.insert(name.to_ascii_lowercase(), Populated { node: node.clone(), services, checks });
+            nodes.insert(name.to_ascii_lowercase(), NodeEntry { node: node.clone(), services, checks });
         }
         let objects = &self.objects;
         let instances: Vec<_> = match only {
@@ -87,11 +87,11 @@ impl Machine {
             let Some((name, id)) = instance_parts(key.name()).filter(|_| is_wanted) else { continue };
             let is_kept =
                 self.object::<Service>(NamespaceId::DEFAULT, name.as_bytes()).is_some_and(|it| it.keeps(instance));
-            let Listed { node, service, checks } = self.native_listed(name, id, instance, is_kept);
+            let ServiceEntry { node, service, checks } = self.native_service_entry(name, id, instance, is_kept);
             let name = node.spec.name.to_ascii_lowercase();
-            let populated = nodes.entry(name).or_insert(Populated { node, services: Vec::new(), checks: Vec::new() });
-            populated.services.push(service);
-            populated.checks.extend(checks);
+            let entry = nodes.entry(name).or_insert(NodeEntry { node, services: Vec::new(), checks: Vec::new() });
+            entry.services.push(service);
+            entry.checks.extend(checks);
         }
         nodes.into_values().collect()
     }
@@ -105,7 +105,7 @@ impl Machine {
     }
 
     /// An instance that was registered through Tenure's own API.
-    fn native_listed(&self, name: &str, id: &str, instance: &Instance, is_kept: bool) -> Listed {
+    fn native_service_entry(&self, name: &str, id: &str, instance: &Instance, is_kept: bool) -> ServiceEntry {
         let (it, host) = (&instance.spec, instance.host());
         let (created, modified) = (instance.token, instance.token);
         let node = self.catalog_node(host).cloned().unwrap_or_else(|| {
@@ -130,12 +130,12 @@ impl Machine {
                 spec: CheckSpec { id, name: title.into(), service, ..CheckSpec::default() },
                 service_name: name.into(),
                 service_tags: spec.tags.clone(),
-                result: CheckResult { status, output: instance.why.clone() },
+                result: CheckResult { status, output: instance.reason.clone() },
                 written: instance.since,
-                newest_output: instance.why.clone(),
+                newest_output: instance.reason.clone(),
                 token: created,
-                pulse: None,
-                leaves: None,
+                heartbeat_deadline: None,
+                remove_at: None,
                 created,
                 modified: instance.revision,
             })
@@ -153,6 +153,6 @@ impl Machine {
             created,
             modified,
         };
-        Listed { node, service: Arc::new(service), checks }
+        ServiceEntry { node, service: Arc::new(service), checks }
     }
 }

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use crate::commit::Commit;
-use crate::entry::command::{ENDLESS_MS, OnExpire, SessionCreate, SessionFace};
-use crate::entry::consul::{Marker, NodeSession, Uuid};
+use crate::entry::command::{NEVER_EXPIRES_MS, OnExpire, SessionApi, SessionCreate};
+use crate::entry::consul::{ConsulSession, TableIndex, Uuid};
 use crate::entry::reply::Rejection;
 use crate::rules::consul::{invalid, key_of};
 use crate::state::Machine;
@@ -15,7 +15,7 @@ use crate::tables::schema::{Health, ObjectKey};
 use crate::types::*;
 
 impl Commit<'_> {
-    pub(super) fn create_node_session(&mut self, new: &NodeSession) -> Result<(), Rejection> {
+    pub(super) fn create_consul_session(&mut self, new: &ConsulSession) -> Result<(), Rejection> {
         self.m.registered_node(&new.node)?;
         for id in &new.checks {
             match self.m.catalog_check(&new.node, id).map(|check| check.result.status) {
@@ -24,10 +24,10 @@ impl Commit<'_> {
                 Some(_) => {}
             }
         }
-        let ttl_ms = if new.ttl_ms == 0 { ENDLESS_MS } else { new.ttl_ms.saturating_mul(2) };
+        let ttl_ms = if new.ttl_ms == 0 { NEVER_EXPIRES_MS } else { new.ttl_ms.saturating_mul(2) };
         self.create_session_for(new.id, &new.name, &new.node, ttl_ms)?;
-        self.put_object(&session_key(new.id.session()), NodeSession { created: self.at, ..new.clone() });
-        self.raise(Marker::SESSIONS);
+        self.put_object(&session_key(new.id.session()), ConsulSession { created: self.at, ..new.clone() });
+        self.bump_table_index(TableIndex::SESSIONS);
         Ok(())
     }
 
@@ -41,7 +41,7 @@ impl Commit<'_> {
     ) -> Result<(), Rejection> {
         let create = SessionCreate {
             id: id.session(),
-            face: SessionFace::Native,
+            api: SessionApi::Native,
             ttl_ms,
             on_expire: OnExpire::Delete,
             name: name.into(),
@@ -52,43 +52,43 @@ impl Commit<'_> {
         self.session_create(&create).map(drop)
     }
 
-    pub(super) fn destroy_node_session(&mut self, id: Uuid) -> Result<(), Rejection> {
-        if self.m.node_session(id).is_some() { self.end_session(id.session()) } else { Ok(()) }
+    pub(super) fn destroy_consul_session(&mut self, id: Uuid) -> Result<(), Rejection> {
+        if self.m.consul_session(id).is_some() { self.end_session(id.session()) } else { Ok(()) }
     }
 
     /// Ends the sessions of a node that `ends` selects, and returns their number.
     pub(super) fn end_sessions_of(
         &mut self,
         node: &str,
-        ends: impl Fn(&NodeSession) -> bool,
+        ends: impl Fn(&ConsulSession) -> bool,
     ) -> Result<u64, Rejection> {
         let doomed: Vec<_> = self.m.sessions_of_node(node).filter(|it| ends(it)).map(|it| it.id.session()).collect();
         doomed.iter().try_for_each(|id| self.end_session(*id))?;
         Ok(doomed.len() as u64)
     }
 
-    pub(crate) fn node_session_ended(&mut self, key: &ObjectKey) {
+    pub(crate) fn consul_session_ended(&mut self, key: &ObjectKey) {
         self.remove_object(key);
-        self.raise(Marker::SESSIONS);
+        self.bump_table_index(TableIndex::SESSIONS);
     }
 }
 
 impl Machine {
-    pub fn node_session(&self, id: Uuid) -> Option<&Arc<NodeSession>> {
-        self.objects.shared::<NodeSession>(&session_key(id.session())).filter(|session| session.id == id)
+    pub fn consul_session(&self, id: Uuid) -> Option<&Arc<ConsulSession>> {
+        self.objects.shared::<ConsulSession>(&session_key(id.session())).filter(|session| session.id == id)
     }
 
-    pub fn sessions_of_node(&self, node: &str) -> impl Iterator<Item = &Arc<NodeSession>> {
+    pub fn sessions_of_node(&self, node: &str) -> impl Iterator<Item = &Arc<ConsulSession>> {
         let of_node = self.objects.indexes.catalog.sessions.get(&*node.to_ascii_lowercase());
         of_node.into_iter().flat_map(|sessions| &sessions.ids).filter_map(|id| self.objects.shared(&session_key(*id)))
     }
 
     /// The node with the most sessions that have no TTL, and their number.
-    pub fn most_endless_sessions(&self) -> Option<(&str, u64)> {
-        self.objects.indexes.catalog.by_endless.last().map(|(count, node)| (&**node, *count))
+    pub fn most_sessions_without_ttl(&self) -> Option<(&str, u64)> {
+        self.objects.indexes.catalog.by_sessions_without_ttl.last().map(|(count, node)| (&**node, *count))
     }
 }
 
 fn session_key(id: SessionId) -> ObjectKey {
-    key_of::<NodeSession>(id.0.to_be_bytes())
+    key_of::<ConsulSession>(id.0.to_be_bytes())
 }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use crate::commit::Commit;
 use crate::entry::command::Limit;
-use crate::entry::consul::{Event, Marker, Op, Reply, Row, Verb, Write};
-use crate::entry::refusal::{Refusal, RefusalCode};
+use crate::entry::consul::{CatalogVerb, ConsulOp, ConsulReply, ConsulWrite, Event, Row, TableIndex};
 use crate::entry::reply::{OpReply, Rejection};
-use crate::rules::consul::{key_of, unmet};
+use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::rules::consul::{key_of, precondition_failed};
 use crate::state::Machine;
 use crate::tables::schema::{Object, Stored};
 use crate::types::*;
@@ -17,49 +17,49 @@ use crate::types::*;
 const EVENTS_KEPT: usize = 256;
 
 impl Commit<'_> {
-    pub(crate) fn consul_write(&mut self, write: &Write) -> Result<OpReply, Rejection> {
+    pub(crate) fn consul_write(&mut self, write: &ConsulWrite) -> Result<OpReply, Rejection> {
         if !self.alone || self.txn.namespace != NamespaceId::DEFAULT {
             return Err(Rejection::invalid("a write of Consul must be alone, and in the default namespace"));
         }
         if write.is_txn {
             self.m.check_consul_txn(&write.ops)?;
             let results = write.ops.iter().map(|op| self.consul_op(op));
-            return Ok(OpReply::Consul(Reply::Done(all_or_failures(results)?)));
+            return Ok(OpReply::Consul(ConsulReply::Done(all_or_failures(results)?)));
         }
         let mut rows = Vec::new();
         for op in &write.ops {
             match self.m.check_key(op).and_then(|()| self.consul_op(op)) {
                 Ok(more) => rows.extend(more),
                 // A compare fails before its operation has changed anything.
-                Err(Rejection::Refused(why)) if why.code == RefusalCode::Conflict && write.ops.len() == 1 => {
-                    return Ok(OpReply::Consul(Reply::Unmet));
+                Err(Rejection::Refused(reason)) if reason.code == RuleErrorCode::Conflict && write.ops.len() == 1 => {
+                    return Ok(OpReply::Consul(ConsulReply::PreconditionFailed));
                 }
                 Err(rejection) => return Err(rejection),
             }
         }
-        Ok(OpReply::Consul(Reply::Done(rows)))
+        Ok(OpReply::Consul(ConsulReply::Done(rows)))
     }
 
-    fn consul_op(&mut self, op: &Op) -> Result<Vec<Row>, Rejection> {
+    fn consul_op(&mut self, op: &ConsulOp) -> Result<Vec<Row>, Rejection> {
         match op {
             _ if op.only_reads() => return self.m.consul_get(op),
-            Op::Invalid(_) => unreachable!("it counts as a read"),
-            Op::Key(op) => return self.change_key(op),
-            Op::Node { verb, spec } => self.change_node(*verb, spec)?,
-            Op::Service { verb, node, spec } => self.change_service(*verb, node, spec)?,
-            Op::Check { verb, node, spec, result } => self.change_check(*verb, node, spec, result)?,
-            Op::SessionCreate(session) => self.create_node_session(session)?,
-            Op::SessionDestroy(id) => self.destroy_node_session(*id)?,
-            Op::SessionsDestroy { node } => {
+            ConsulOp::Invalid(_) => unreachable!("it counts as a read"),
+            ConsulOp::Key(op) => return self.change_key(op),
+            ConsulOp::Node { verb, spec } => self.change_node(*verb, spec)?,
+            ConsulOp::Service { verb, node, spec } => self.change_service(*verb, node, spec)?,
+            ConsulOp::Check { verb, node, spec, result } => self.change_check(*verb, node, spec, result)?,
+            ConsulOp::SessionCreate(session) => self.create_consul_session(session)?,
+            ConsulOp::SessionDestroy(id) => self.destroy_consul_session(*id)?,
+            ConsulOp::SessionsDestroy { node } => {
                 return Ok(vec![Row::Count(self.end_sessions_of(node, |session| session.ttl_ms == 0)?)]);
             }
-            Op::Attach { spec, agent, port } => self.attach(spec, agent, *port)?,
-            Op::Agent { node, request } => self.agent_op(node, request)?,
-            Op::Fire(event) => return Ok(vec![Row::Event(self.fire(event))]),
+            ConsulOp::Attach { spec, agent, port } => self.attach(spec, agent, *port)?,
+            ConsulOp::Agent { node, request } => self.agent_op(node, request)?,
+            ConsulOp::Fire(event) => return Ok(vec![Row::Event(self.fire(event))]),
         }
         match op {
-            Op::Node { verb, .. } | Op::Service { verb, .. } | Op::Check { verb, .. }
-                if matches!(verb, Verb::Set(_)) =>
+            ConsulOp::Node { verb, .. } | ConsulOp::Service { verb, .. } | ConsulOp::Check { verb, .. }
+                if matches!(verb, CatalogVerb::Set(_)) =>
             {
                 self.m.consul_get(op)
             }
@@ -79,74 +79,75 @@ impl Commit<'_> {
     }
 
     /// Notes that this commit has changed a table, and wakes the readers that wait for it.
-    pub(super) fn raise(&mut self, marker: &str) {
-        if self.m.marker(marker) != self.at.0 {
-            self.put_object(&key_of::<Marker>(marker), Marker { value: self.at.0 });
+    pub(super) fn bump_table_index(&mut self, table_index: &str) {
+        if self.m.table_index(table_index) != self.at.0 {
+            self.put_object(&key_of::<TableIndex>(table_index), TableIndex { value: self.at.0 });
         }
     }
 
-    pub(super) fn set_marker_silently(&mut self, marker: &str, value: u64) {
-        self.set_object_silently(&key_of::<Marker>(marker), Some(Marker { value }.into_object()));
+    pub(super) fn set_table_index_silently(&mut self, table_index: &str, value: u64) {
+        self.set_object_silently(&key_of::<TableIndex>(table_index), Some(TableIndex { value }.into_object()));
     }
 }
 
 impl Machine {
     /// Runs a transaction whose operations only read.
-    pub(crate) fn consul_read_txn(&self, ops: &[Op]) -> Result<Vec<Row>, Rejection> {
+    pub(crate) fn consul_read_txn(&self, ops: &[ConsulOp]) -> Result<Vec<Row>, Rejection> {
         self.check_consul_txn(ops)?;
         all_or_failures(ops.iter().map(|op| self.consul_get(op)))
     }
 
     /// Refuses a transaction before it runs. As in Consul, lock delays and missing keys are
     /// reported alone.
-    fn check_consul_txn(&self, ops: &[Op]) -> Result<(), Rejection> {
+    fn check_consul_txn(&self, ops: &[ConsulOp]) -> Result<(), Rejection> {
         let limit = self.limit(Limit::TxnKeys);
         let trees = ops.iter().filter_map(|op| match op {
-            Op::Key(op) if op.verb.is_tree() => Some(&op.key),
+            ConsulOp::Key(op) if op.verb.is_tree() => Some(&op.key),
             _ => None,
         });
-        if trees.flat_map(|prefix| self.pairs(prefix)).nth(limit as usize).is_some() {
-            let why = format!("the transaction covers more than {limit} keys: split it");
-            return Err(Refusal::new(RefusalCode::TooLarge, why).into());
+        if trees.flat_map(|prefix| self.consul_keys(prefix)).nth(limit as usize).is_some() {
+            let reason = format!("the transaction covers more than {limit} keys: split it");
+            return Err(RuleError::new(RuleErrorCode::TooLarge, reason).into());
         }
         all_or_failures(ops.iter().map(|op| self.check_key(op).map(|()| Vec::new()))).map(drop)
     }
 
     /// The thing that an operation names.
-    fn consul_get(&self, op: &Op) -> Result<Vec<Row>, Rejection> {
+    fn consul_get(&self, op: &ConsulOp) -> Result<Vec<Row>, Rejection> {
         let row = match op {
-            Op::Key(op) => return self.read_key(op),
-            Op::Node { spec, .. } => {
+            ConsulOp::Key(op) => return self.read_key(op),
+            ConsulOp::Node { spec, .. } => {
                 let node = self.catalog_node(&spec.name).cloned().map(Row::Node);
                 node.ok_or_else(|| format!("node {:?} doesn't exist", spec.name))
             }
-            Op::Service { node, spec, .. } => {
+            ConsulOp::Service { node, spec, .. } => {
                 let service = self.catalog_service(node, &spec.id).cloned().map(Row::Service);
                 service.ok_or_else(|| format!("service {:?} on node {node:?} doesn't exist", spec.id))
             }
-            Op::Check { node, spec, .. } => {
+            ConsulOp::Check { node, spec, .. } => {
                 let check = self.catalog_check(node, &spec.id).cloned().map(Row::Check);
                 check.ok_or_else(|| format!("check {:?} on node {node:?} doesn't exist", spec.id))
             }
-            Op::Invalid(why) => Err(why.to_string()),
+            ConsulOp::Invalid(reason) => Err(reason.to_string()),
             _ => Err("this operation does not read".to_owned()),
         };
-        row.map(|row| vec![row]).map_err(unmet)
+        row.map(|row| vec![row]).map_err(precondition_failed)
     }
 
     /// Zero if it was never set.
-    pub fn marker(&self, name: &str) -> u64 {
-        self.objects.get::<Marker>(&key_of::<Marker>(name)).map_or(0, |marker| marker.value)
+    pub fn table_index(&self, name: &str) -> u64 {
+        self.objects.get::<TableIndex>(&key_of::<TableIndex>(name)).map_or(0, |table_index| table_index.value)
     }
 }
 
 /// The results of all operations, or a refusal that names each failed operation.
 fn all_or_failures(results: impl Iterator<Item = Result<Vec<Row>, Rejection>>) -> Result<Vec<Row>, Rejection> {
-    let (mut rows, mut refusal) = (Vec::new(), Refusal::new(RefusalCode::Conflict, "the transaction was rolled back"));
+    let (mut rows, mut refusal) =
+        (Vec::new(), RuleError::new(RuleErrorCode::Conflict, "the transaction was rolled back"));
     for (index, result) in results.enumerate() {
         match result {
             Ok(more) => rows.extend(more),
-            Err(Rejection::Refused(failure)) => refusal = refusal.fact(&index.to_string(), failure.why),
+            Err(Rejection::Refused(failure)) => refusal = refusal.fact(&index.to_string(), failure.reason),
             Err(other) => refusal = refusal.fact(&index.to_string(), other),
         }
     }

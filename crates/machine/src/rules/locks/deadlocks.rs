@@ -5,7 +5,7 @@
 //! cycle. It follows owners, not sessions, because an owner can have several sessions.
 //!
 //! A wait for permits is only stuck if too few of them can become free. If holders of permits wait
-//! for one another, a second search decides: see [`Knot`].
+//! for one another, a second search decides: see [`KnotSearch`].
 //!
 //! # Costs
 //!
@@ -22,17 +22,17 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write as _;
 
-use crate::entry::refusal::{Refusal, RefusalCode, text};
 use crate::entry::reply::{Holder, Rejection};
+use crate::entry::rule_error::{RuleError, RuleErrorCode, text};
 use crate::state::Machine;
 use crate::tables::locks::{HoldMode, Lock, OwnerKey, Permits};
 use crate::tables::schema::ObjectKey;
 use crate::tables::waits::{Acquire, WaiterNumber};
 use crate::types::*;
 
-/// The largest cost of one search. Looking at a holder costs 1; following it costs [`FOLLOWED`].
+/// The largest cost of one search. QueryContext at a holder costs 1; following it costs [`FOLLOW_COST`].
 const EDGES_MAX: usize = 100_000;
-const FOLLOWED: usize = 10;
+const FOLLOW_COST: usize = 10;
 /// The largest cost of all searches of one log entry, so that it does not delay others for long.
 const EDGES_OF_ENTRY_MAX: usize = 500_000;
 /// The longest chain of owners: the search is recursive.
@@ -43,7 +43,7 @@ const HELD_EXAMINED_MAX: usize = 32;
 
 /// One wait of a cycle.
 #[derive(Clone, Debug)]
-pub(crate) struct Step {
+pub(crate) struct CycleStep {
     pub(crate) owner: OwnerKey,
     pub(crate) lock: ObjectKey,
     /// `None`: the new waiter.
@@ -57,14 +57,14 @@ pub(crate) struct Step {
     pub(crate) since: LogTime,
 }
 
-pub(crate) enum Search {
+pub(crate) enum SearchResult {
     Nothing,
-    Cycle(Vec<Step>),
+    Cycle(Vec<CycleStep>),
     /// The search became too expensive.
     GaveUp,
 }
 
-struct Chain<'a> {
+struct ChainSearch<'a> {
     m: &'a Machine,
     target: OwnerKey,
     /// What the target is about to wait for.
@@ -75,7 +75,7 @@ struct Chain<'a> {
     gave_up: bool,
     /// Some holders of permits are stuck, but too few for a deadlock.
     is_partial: bool,
-    steps: Vec<Step>,
+    steps: Vec<CycleStep>,
     /// Whether an owner waits for the target. While it is being examined, it counts as free.
     owners: BTreeMap<OwnerKey, bool>,
     /// How much of each queue has been examined, and whether the holders have.
@@ -87,18 +87,19 @@ struct Chain<'a> {
 struct PendingWait<'a> {
     owner: &'a OwnerKey,
     waiter: Option<WaiterNumber>,
-    place: (i64, WaiterNumber),
+    position: (i64, WaiterNumber),
 }
 
 impl Machine {
     /// Searches for a chain of waits that leads from this one back to its owner.
-    pub(crate) fn find_deadlock(&mut self, want: &Acquire) -> Search {
+    pub(crate) fn find_deadlock(&mut self, want: &Acquire) -> SearchResult {
         let index = self.position.index;
-        if self.searched.0 != index {
-            self.searched = (index, 0);
+        if self.deadlock_search_cost.0 != index {
+            self.deadlock_search_cost = (index, 0);
         }
-        let (found, edges) = self.search(want, EDGES_OF_ENTRY_MAX.saturating_sub(self.searched.1).min(EDGES_MAX));
-        self.searched.1 += edges;
+        let (found, edges) =
+            self.search(want, EDGES_OF_ENTRY_MAX.saturating_sub(self.deadlock_search_cost.1).min(EDGES_MAX));
+        self.deadlock_search_cost.1 += edges;
         found
     }
 
@@ -111,16 +112,16 @@ impl Machine {
     }
 
     /// Also returns the cost.
-    fn search(&self, want: &Acquire, edges_max: usize) -> (Search, usize) {
+    fn search(&self, want: &Acquire, edges_max: usize) -> (SearchResult, usize) {
         let owner = want.owner_key();
         let holds = self.may_be_waited_for(want);
         // A waiter for several locks can be ahead of others in one queue while it waits in another.
         let passes =
-            want.items.len() > 1 && want.items.iter().any(|(key, _)| self.waits.is_someone_behind(key, want.rank));
+            want.items.len() > 1 && want.items.iter().any(|(key, _)| self.waits.has_waiter_behind(key, want.rank));
         if !holds && !passes && !self.waits.may_wait(&want.owner, want.session) {
-            return (Search::Nothing, 0);
+            return (SearchResult::Nothing, 0);
         }
-        let mut chain = Chain {
+        let mut chain = ChainSearch {
             m: self,
             target: owner.clone(),
             want,
@@ -133,23 +134,23 @@ impl Machine {
             owners: BTreeMap::new(),
             locks: BTreeMap::new(),
         };
-        let waits = PendingWait { owner: &owner, waiter: None, place: (want.rank, WaiterNumber::MAX) };
+        let waits = PendingWait { owner: &owner, waiter: None, position: (want.rank, WaiterNumber::MAX) };
         let found = chain.is_stuck(waits, &want.items);
         let edges = chain.edges;
         match (found, chain.gave_up) {
-            (true, _) => (Search::Cycle(chain.steps), edges),
-            (false, true) => (Search::GaveUp, edges),
+            (true, _) => (SearchResult::Cycle(chain.steps), edges),
+            (false, true) => (SearchResult::GaveUp, edges),
             // An owner may have been found free only because it was being examined.
             (false, false) if chain.is_partial => {
-                let mut knot = Knot::new(self, owner, want, edges_max);
+                let mut knot = KnotSearch::new(self, owner, want, edges_max);
                 (knot.find(), edges + knot.edges)
             }
-            (false, false) => (Search::Nothing, edges),
+            (false, false) => (SearchResult::Nothing, edges),
         }
     }
 }
 
-impl Chain<'_> {
+impl ChainSearch<'_> {
     /// The wait needs all of the locks, so it is stuck if one of them never becomes free.
     fn is_stuck(&mut self, waits: PendingWait<'_>, items: &[(ObjectKey, HoldMode)]) -> bool {
         items.iter().any(|(key, mode)| self.is_stuck_ahead(waits, key) || self.is_stuck_at_holders(waits, key, *mode))
@@ -159,14 +160,14 @@ impl Chain<'_> {
     fn is_stuck_ahead(&mut self, waits: PendingWait<'_>, key: &ObjectKey) -> bool {
         let m = self.m;
         let (seen, holders) = self.locks.get(key).copied().unwrap_or(((i64::MIN, 0), false));
-        if seen < waits.place {
-            self.locks.insert(key.clone(), (waits.place, holders));
+        if seen < waits.position {
+            self.locks.insert(key.clone(), (waits.position, holders));
         }
-        let max = self.edges_max / FOLLOWED;
-        for (_, ahead) in m.waits.ahead(key, seen, waits.place, &self.target, max) {
+        let max = self.edges_max / FOLLOW_COST;
+        for (_, ahead) in m.waits.ahead(key, seen, waits.position, &self.target, max) {
             let blocker = ahead.owner_key();
             // An owner does not wait for its own earlier wait for more permits.
-            if !self.count(FOLLOWED) || blocker == *waits.owner {
+            if !self.count(FOLLOW_COST) || blocker == *waits.owner {
                 continue;
             }
             if self.follow(waits, key, blocker, Revision(0), ahead.since) {
@@ -179,9 +180,9 @@ impl Chain<'_> {
     /// The target will be ahead of waiters with a lower priority.
     fn is_passed_by_target(&mut self, waits: PendingWait<'_>, key: &ObjectKey) -> bool {
         let is_passed = waits.waiter.is_some()
-            && self.want.rank < waits.place.0
+            && self.want.rank < waits.position.0
             && self.want.items.iter().any(|(wanted, _)| wanted == key);
-        is_passed && self.count(FOLLOWED) && {
+        is_passed && self.count(FOLLOW_COST) && {
             let (target, now) = (self.target.clone(), self.m.stamp);
             self.follow(waits, key, target, Revision(0), now)
         }
@@ -210,7 +211,7 @@ impl Chain<'_> {
             }
             if self.is_worth_following(holder) {
                 let blocker = OwnerKey::new(&holder.owner, holder.session);
-                if self.count(FOLLOWED) && self.follow(waits, key, blocker, holder.token, holder.since) {
+                if self.count(FOLLOW_COST) && self.follow(waits, key, blocker, holder.token, holder.since) {
                     return true;
                 }
             }
@@ -230,7 +231,7 @@ impl Chain<'_> {
             if !self.is_worth_following(&hold.holder) {
                 continue;
             }
-            if !self.count(FOLLOWED) {
+            if !self.count(FOLLOW_COST) {
                 return false;
             }
             let base = self.steps.len();
@@ -258,11 +259,11 @@ impl Chain<'_> {
         token: Revision,
         since: LogTime,
     ) -> bool {
-        self.steps.push(Step {
+        self.steps.push(CycleStep {
             owner: waits.owner.clone(),
             lock: key.clone(),
             waiter: waits.waiter,
-            rank: waits.place.0,
+            rank: waits.position.0,
             blocker: blocker.clone(),
             token,
             since,
@@ -291,7 +292,7 @@ impl Chain<'_> {
         let m = self.m;
         let leads = m.waits.of_owner(self.want.namespace(), owner).into_iter().any(|number| {
             let Some(waiter) = m.waits.get(number) else { return false };
-            let waits = PendingWait { owner, waiter: Some(number), place: (waiter.rank, number) };
+            let waits = PendingWait { owner, waiter: Some(number), position: (waiter.rank, number) };
             self.is_stuck(waits, &waiter.lock_items())
         });
         self.depth -= 1;
@@ -312,10 +313,10 @@ impl Chain<'_> {
     }
 }
 
-/// The search for a deadlock among holders of permits. [`Chain`] follows one holder at a time, so
+/// The search for a deadlock among holders of permits. [`ChainSearch`] follows one holder at a time, so
 /// it cannot see that several are stuck together. This search begins with all owners that the
 /// target depends on, and removes all that can continue. The rest would wait for ever.
-struct Knot<'a> {
+struct KnotSearch<'a> {
     m: &'a Machine,
     target: OwnerKey,
     want: &'a Acquire,
@@ -338,32 +339,36 @@ struct Blocker {
 struct LockWait {
     owner: OwnerKey,
     waiter: Option<WaiterNumber>,
-    place: (i64, WaiterNumber),
+    position: (i64, WaiterNumber),
     key: ObjectKey,
     mode: HoldMode,
 }
 
-impl<'a> Knot<'a> {
+impl<'a> KnotSearch<'a> {
     fn new(m: &'a Machine, target: OwnerKey, want: &'a Acquire, edges_max: usize) -> Self {
         Self { m, target, want, edges: 0, edges_max, waiting: BTreeMap::new() }
     }
 
-    fn find(&mut self) -> Search {
+    fn find(&mut self) -> SearchResult {
         self.collect();
         let target = self.target.clone();
         while self.is_stuck(&target) {
             let owners: Vec<OwnerKey> = self.waiting.keys().cloned().collect();
             let free: Vec<OwnerKey> = owners.into_iter().filter(|owner| !self.is_stuck(owner)).collect();
             if self.gave_up() {
-                return Search::GaveUp;
+                return SearchResult::GaveUp;
             }
             if free.is_empty() {
                 let cycle = self.cycle();
-                return if self.gave_up() { Search::GaveUp } else { cycle.map_or(Search::Nothing, Search::Cycle) };
+                return if self.gave_up() {
+                    SearchResult::GaveUp
+                } else {
+                    cycle.map_or(SearchResult::Nothing, SearchResult::Cycle)
+                };
             }
             free.iter().for_each(|owner| drop(self.waiting.remove(owner)));
         }
-        if self.gave_up() { Search::GaveUp } else { Search::Nothing }
+        if self.gave_up() { SearchResult::GaveUp } else { SearchResult::Nothing }
     }
 
     fn gave_up(&self) -> bool {
@@ -376,7 +381,7 @@ impl<'a> Knot<'a> {
         while let Some(owner) = left.pop() {
             for open in self.open(&owner) {
                 for Blocker { owner: blocker, .. } in self.blockers(&open) {
-                    if self.is_left(&blocker) {
+                    if self.is_remaining(&blocker) {
                         continue;
                     }
                     let waits = self.m.waits.of_owner(self.want.namespace(), &blocker);
@@ -391,9 +396,9 @@ impl<'a> Knot<'a> {
 
     /// The waits of an owner. For the target, this is the new one.
     fn open(&self, owner: &OwnerKey) -> Vec<LockWait> {
-        let open = |waiter, place, items: Vec<(ObjectKey, HoldMode)>| {
+        let open = |waiter, position, items: Vec<(ObjectKey, HoldMode)>| {
             let owner = owner.clone();
-            items.into_iter().map(move |(key, mode)| LockWait { owner: owner.clone(), waiter, place, key, mode })
+            items.into_iter().map(move |(key, mode)| LockWait { owner: owner.clone(), waiter, position, key, mode })
         };
         if *owner == self.target {
             return open(None, (self.want.rank, WaiterNumber::MAX), self.want.items.clone()).collect();
@@ -407,9 +412,9 @@ impl<'a> Knot<'a> {
     fn blockers(&mut self, open: &LockWait) -> Vec<Blocker> {
         let m = self.m;
         let mut all = Vec::new();
-        let max = self.edges_max / FOLLOWED;
-        for (_, ahead) in m.waits.ahead(&open.key, (i64::MIN, 0), open.place, &self.target, max) {
-            self.edges += FOLLOWED;
+        let max = self.edges_max / FOLLOW_COST;
+        for (_, ahead) in m.waits.ahead(&open.key, (i64::MIN, 0), open.position, &self.target, max) {
+            self.edges += FOLLOW_COST;
             if self.gave_up() {
                 return Vec::new();
             }
@@ -419,7 +424,7 @@ impl<'a> Knot<'a> {
                 all.push(Blocker { owner, token: Revision(0), since: ahead.since, permits: None });
             }
         }
-        let is_passed = open.waiter.is_some() && self.want.rank < open.place.0;
+        let is_passed = open.waiter.is_some() && self.want.rank < open.position.0;
         if is_passed && self.want.items.iter().any(|(key, _)| *key == open.key) {
             all.push(Blocker { owner: self.target.clone(), token: Revision(0), since: m.stamp, permits: None });
         }
@@ -436,7 +441,7 @@ impl<'a> Knot<'a> {
                 // Readers do not wait for readers.
                 let live = wide.live().filter(|hold| (open.mode, hold.mode) != (HoldMode::Shared, HoldMode::Shared));
                 for hold in live {
-                    self.edges += FOLLOWED;
+                    self.edges += FOLLOW_COST;
                     let permits = is_permits.then_some(hold.slots.len() as u64);
                     all.push(held(hold.owner_key(), &hold.holder, permits));
                 }
@@ -445,14 +450,14 @@ impl<'a> Knot<'a> {
         if self.gave_up() { Vec::new() } else { all }
     }
 
-    fn is_left(&self, owner: &OwnerKey) -> bool {
+    fn is_remaining(&self, owner: &OwnerKey) -> bool {
         *owner == self.target || self.waiting.contains_key(owner)
     }
 
     /// The remaining blockers of a wait. There are none if it can end without them.
-    fn in_the_way(&mut self, open: &LockWait) -> Vec<Blocker> {
+    fn remaining_blockers(&mut self, open: &LockWait) -> Vec<Blocker> {
         let mut left = self.blockers(open);
-        left.retain(|blocker| self.is_left(&blocker.owner));
+        left.retain(|blocker| self.is_remaining(&blocker.owner));
         if let HoldMode::Permits(permits) = open.mode
             && left.iter().all(|blocker| blocker.permits.is_some())
         {
@@ -466,22 +471,22 @@ impl<'a> Knot<'a> {
     }
 
     fn is_stuck(&mut self, owner: &OwnerKey) -> bool {
-        self.open(owner).iter().any(|open| !self.in_the_way(open).is_empty())
+        self.open(owner).iter().any(|open| !self.remaining_blockers(open).is_empty())
     }
 
     /// The shortest path from the target back to itself.
-    fn cycle(&mut self) -> Option<Vec<Step>> {
-        let mut came_by: BTreeMap<OwnerKey, Step> = BTreeMap::new();
+    fn cycle(&mut self) -> Option<Vec<CycleStep>> {
+        let mut came_by: BTreeMap<OwnerKey, CycleStep> = BTreeMap::new();
         let mut left = VecDeque::from([self.target.clone()]);
         while let Some(owner) = left.pop_front() {
             for open in self.open(&owner) {
-                for Blocker { owner: blocker, token, since, .. } in self.in_the_way(&open) {
-                    let LockWait { owner, waiter, place, key, .. } = &open;
-                    let step = Step {
+                for Blocker { owner: blocker, token, since, .. } in self.remaining_blockers(&open) {
+                    let LockWait { owner, waiter, position, key, .. } = &open;
+                    let step = CycleStep {
                         owner: owner.clone(),
                         lock: key.clone(),
                         waiter: *waiter,
-                        rank: place.0,
+                        rank: position.0,
                         blocker: blocker.clone(),
                         token,
                         since,
@@ -501,7 +506,7 @@ impl<'a> Knot<'a> {
 }
 
 /// The steps from the target up to and including the last one.
-fn path_to(last: Step, mut came_by: BTreeMap<OwnerKey, Step>) -> Vec<Step> {
+fn path_to(last: CycleStep, mut came_by: BTreeMap<OwnerKey, CycleStep>) -> Vec<CycleStep> {
     let mut steps = VecDeque::from([last]);
     while let Some(step) = steps.front().and_then(|step| came_by.remove(&step.owner)) {
         steps.push_front(step);
@@ -514,29 +519,29 @@ const NAMED_MAX: usize = 8;
 
 /// The refusal of a wait that would close a cycle of `count` steps. It only names the `visible`
 /// ones.
-pub(crate) fn refusal(lock: &ObjectKey, visible: &[&Step], count: usize) -> Rejection {
+pub(crate) fn deadlock_error(lock: &ObjectKey, visible: &[&CycleStep], count: usize) -> Rejection {
     let name = text(lock.name());
-    let mut why = format!("waiting for lock `{name}` would never end: ");
+    let mut reason = format!("waiting for lock `{name}` would never end: ");
     for (n, step) in visible.iter().take(NAMED_MAX).enumerate() {
         let comma = if n > 0 { ", " } else { "" };
         let (owner, lock, blocker) = (owner_name(&step.owner), text(step.lock.name()), owner_name(&step.blocker));
         // Writing to a string cannot fail.
         let _ = match step.token {
-            Revision(0) => write!(why, "{comma}{owner} waits for `{lock}` behind {blocker}"),
-            token => write!(why, "{comma}{owner} waits for `{lock}`, held by {blocker} under token {token}"),
+            Revision(0) => write!(reason, "{comma}{owner} waits for `{lock}` behind {blocker}"),
+            token => write!(reason, "{comma}{owner} waits for `{lock}`, held by {blocker} under token {token}"),
         };
     }
     let named = visible.len().min(NAMED_MAX);
     if count > named {
-        let _ = write!(why, ", and {} more", count - named);
+        let _ = write!(reason, ", and {} more", count - named);
     }
-    let refusal = Refusal::new(RefusalCode::Deadlock, why).fact("name", name);
+    let refusal = RuleError::new(RuleErrorCode::Deadlock, reason).fact("name", name);
     refusal.fact("owners", count).fact("cycle", as_json(visible)).into()
 }
 
 /// The cycle as JSON: a list of who waits for which lock, because of whom, under which token, and
 /// since when in log time.
-fn as_json(cycle: &[&Step]) -> String {
+fn as_json(cycle: &[&CycleStep]) -> String {
     let mut text = String::from("[");
     for step in cycle {
         let comma = if text.len() > 1 { "," } else { "" };

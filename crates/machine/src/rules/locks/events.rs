@@ -20,9 +20,9 @@ use crate::types::SessionId;
 /// The largest accounted size of all events together.
 const BYTES_MAX: u64 = 16 << 20;
 /// How many locks with newer events are skipped before one of them loses its events.
-const PASSED_OVER_MAX: usize = 4;
+const SKIPPED_MAX: usize = 4;
 /// How long the events of a held lock are skipped when memory is short.
-const PASSED_OVER_MS: u64 = 10 * 60_000;
+const SKIP_MS: u64 = 10 * 60_000;
 /// The limit for each text of an actor.
 const ACTOR_TEXT_BYTES: usize = 128;
 
@@ -32,8 +32,8 @@ impl Commit<'_> {
         let key = lock.sibling::<LockEvents>();
         let event = LockEvent { wall: self.m.wall, actor: self.actor(event.session), ..event };
         if let Err(event) = self.push_lock_event(&key, event) {
-            let look_at = event.at.plus(LOCK_EVENTS_KEPT_MS);
-            let first = LockEvents { look_at, events: VecDeque::from([event]) };
+            let check_at = event.at.plus(LOCK_EVENTS_KEPT_MS);
+            let first = LockEvents { check_at, events: VecDeque::from([event]) };
             self.set_object_silently(&key, Some(first.into_object()));
         }
         self.forget_old_lock_events(&key);
@@ -41,10 +41,10 @@ impl Commit<'_> {
 
     /// A client can claim any `user` in its metadata, so the user who logged in comes first.
     fn actor(&self, session: SessionId) -> Option<Box<Actor>> {
-        let facts = &self.m.sessions.get(session)?.facts;
-        let metadata = |name: &str| facts.create.metadata.iter().find(|(key, _)| **key == *name).map(|(_, it)| &**it);
-        let user = if facts.principal.is_empty() { metadata("user") } else { Some(&*facts.principal) };
-        let texts = [metadata("host"), metadata("command").or(Some(&facts.create.name)), user];
+        let attrs = &self.m.sessions.get(session)?.attrs;
+        let metadata = |name: &str| attrs.create.metadata.iter().find(|(key, _)| **key == *name).map(|(_, it)| &**it);
+        let user = if attrs.principal.is_empty() { metadata("user") } else { Some(&*attrs.principal) };
+        let texts = [metadata("host"), metadata("command").or(Some(&attrs.create.name)), user];
         let texts = texts.map(Option::unwrap_or_default);
         if texts == [""; 3] {
             return None;
@@ -57,29 +57,29 @@ impl Commit<'_> {
     pub(crate) fn lock_events_due(&mut self, key: &ObjectKey) {
         let Some(events) = self.object::<LockEvents>(key) else { return };
         let keep_until = events.keep_until();
-        let later = (keep_until > self.m.stamp).then(|| events.look_again(keep_until).into_object());
+        let later = (keep_until > self.m.stamp).then(|| events.with_check_at(keep_until).into_object());
         self.set_object_silently(key, later);
     }
 
     /// Drops the events of a lock. If the lock is held, keeps them, and skips them for a while.
     pub(crate) fn drop_lock_events(&mut self, key: &ObjectKey) {
         let is_held = self.m.locks.get(&lock_key(key.namespace(), key.name())).is_some();
-        let skipped_until = self.m.stamp.plus(LOCK_EVENTS_KEPT_MS + PASSED_OVER_MS);
+        let skipped_until = self.m.stamp.plus(LOCK_EVENTS_KEPT_MS + SKIP_MS);
         let later = self.object::<LockEvents>(key).filter(|_| is_held);
-        let later = later.map(|events| events.look_again(skipped_until).into_object());
+        let later = later.map(|events| events.with_check_at(skipped_until).into_object());
         self.set_object_silently(key, later);
     }
 
     fn forget_old_lock_events(&mut self, newest: &ObjectKey) {
-        let mut passed_over = 0;
+        let mut skipped = 0;
         while self.m.objects.indexes.lock_events.bytes() > BYTES_MAX {
             let oldest = self.m.objects.indexes.lock_events.first();
             let Some(key) = oldest.cloned().filter(|key| key != newest) else { return };
             let Some(events) = self.object::<LockEvents>(&key) else { return };
             let keep_until = events.keep_until();
-            if keep_until > events.look_at && passed_over < PASSED_OVER_MAX {
-                passed_over += 1;
-                let later = events.look_again(keep_until);
+            if keep_until > events.check_at && skipped < SKIPPED_MAX {
+                skipped += 1;
+                let later = events.with_check_at(keep_until);
                 self.set_object_silently(&key, Some(later.into_object()));
                 continue;
             }

@@ -34,25 +34,26 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_wire::tenure::v1;
 
-use deadlocks::{Search, Step};
+use deadlocks::{CycleStep, SearchResult};
 
 use crate::commit::{Commit, NewWaiter, fenced, tombstone};
-use crate::entry::calls::Answer;
-use crate::entry::command::{Limit, OnExpire, SessionCreate, SessionFace};
-use crate::entry::refusal::{Refusal, RefusalCode, check_name, either, ensure, text};
+use crate::entry::calls::CallReply;
+use crate::entry::command::{Limit, OnExpire, SessionApi, SessionCreate};
 use crate::entry::reply::{Change, Holder, Rejection, name};
-use crate::entry::request_id::{RequestId, id_made_by, request_id, session_id};
+use crate::entry::request_id::{RequestId, derive_id, request_id, session_id};
+use crate::entry::rule_error::{RuleError, RuleErrorCode, check_name, ensure, text, text_or_bytes_field};
 use crate::entry::wait::{CanWait, Wait};
-use crate::rules::access::checks::Asker;
+use crate::rules::access::checks::PrincipalRef;
 use crate::rules::calls::Rule;
 use crate::rules::sessions::check_description;
 use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::locks::{
-    HoldAt, HoldKey, HoldMode, Kept, Lock, LockHold, PERMITS_MAX, Permits, Plain, Published, Shape, Wide, lock_key,
+    HoldDelay, HoldKey, HoldLocation, HoldMode, Lock, LockHold, LockShape, PERMITS_MAX, Permits, PlainLock,
+    PublishedValue, WideLock, lock_key,
 };
 use crate::tables::schema::{Kind, LockEvent, LockEventKind, ObjectKey};
-use crate::tables::waits::{Acquire, AcquireOptions, OnDeadlock, Waiter, WaiterNumber, Wanted};
+use crate::tables::waits::{Acquire, AcquireOptions, OnDeadlock, WaitTarget, Waiter, WaiterNumber};
 use crate::types::*;
 
 pub(crate) mod deadlocks;
@@ -60,7 +61,7 @@ pub(crate) mod events;
 mod reads;
 
 /// Locks of one acquire.
-const LOCKS_OF_ONE_MAX: usize = 64;
+const LOCKS_PER_CALL_MAX: usize = 64;
 /// The largest depth of a reentrant hold.
 const DEPTH_MAX: u32 = 64;
 const DELAY_MAX_MS: u64 = 60_000;
@@ -71,7 +72,7 @@ const VALUE_BYTES_MAX: usize = 64 << 10;
 const VICTIMS_MAX: usize = 8;
 
 /// The result of an acquire that was granted.
-struct Granted {
+struct Grant {
     token: Revision,
     depth: u32,
     /// The slots of the permits of each lock; empty for a lock without permits.
@@ -81,7 +82,7 @@ struct Granted {
 // ---- The messages ----
 
 /// The fields that the acquire of one lock and that of several locks share.
-struct Terms<'a> {
+struct AcquireParams<'a> {
     session: u64,
     ttl_ms: u64,
     session_name: &'a str,
@@ -96,9 +97,9 @@ struct Terms<'a> {
     value: &'a [u8],
 }
 
-macro_rules! terms {
+macro_rules! params {
     ($it:ident, $reentrant:expr, $value:expr) => {
-        Terms {
+        AcquireParams {
             session: $it.session,
             ttl_ms: $it.ttl_ms,
             session_name: &$it.session_name,
@@ -115,16 +116,16 @@ macro_rules! terms {
     };
 }
 
-impl Terms<'_> {
-    fn check(&self) -> Result<(), Refusal> {
+impl AcquireParams<'_> {
+    fn check(&self) -> Result<(), RuleError> {
         check_owner(self.owner_id)?;
         session_id("session", self.session)?;
         ensure(self.lock_delay_ms <= DELAY_MAX_MS, "lock_delay_ms", "a lock delay can last at most 60,000 ms")?;
         ensure(self.min_hold_ms <= MIN_HOLD_MAX_MS, "min_hold_ms", "a minimum hold can last at most 86,400,000 ms")?;
         ensure(v1::OnDeadlock::try_from(self.on_deadlock).is_ok(), "on_deadlock", "unknown `on_deadlock`")?;
         match (self.session, self.ttl_ms) {
-            (0, 0) => Err(Refusal::invalid("session", "set `session`, or set `ttl_ms` to create a session")),
-            (1.., 1..) => Err(Refusal::invalid("ttl_ms", "leave out `ttl_ms`, because `session` is set")),
+            (0, 0) => Err(RuleError::invalid("session", "set `session`, or set `ttl_ms` to create a session")),
+            (1.., 1..) => Err(RuleError::invalid("ttl_ms", "leave out `ttl_ms`, because `session` is set")),
             _ => check_description(self.session_name, self.session_metadata),
         }
     }
@@ -133,7 +134,7 @@ impl Terms<'_> {
     fn create(&self, id: SessionId) -> Option<SessionCreate> {
         (self.session == 0).then(|| SessionCreate {
             id,
-            face: SessionFace::Native,
+            api: SessionApi::Native,
             ttl_ms: self.ttl_ms,
             on_expire: OnExpire::Delete,
             name: self.session_name.into(),
@@ -154,26 +155,26 @@ impl Terms<'_> {
 }
 
 impl Rule for v1::LockAcquireRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)?;
         let mode = hold_mode("", self.mode, self.permits, self.of)?;
         let value = value_of(&self.value, &self.value_bytes)?;
         let may_publish = value.is_empty() || mode == HoldMode::Exclusive;
         ensure(may_publish, "value", "only an exclusive holder can publish a value")?;
         self.check_wait()?;
-        terms!(self, self.reentrant, value).check()
+        params!(self, self.reentrant, value).check()
     }
 
     fn growth(&self) -> u64 {
-        3 * self.name.len() as u64 + terms!(self, false, given_value(self)).growth(self.of)
+        3 * self.name.len() as u64 + params!(self, false, given_value(self)).growth(self.of)
     }
 
     fn may_wait(&self) -> bool {
         self.waits() != Wait::None
     }
 
-    fn without_request_id(&mut self, left_ms: Option<u64>, _: u64) {
-        self.wait_at_most(left_ms);
+    fn without_request_id(&mut self, remaining_ms: Option<u64>, _: u64) {
+        self.wait_at_most(remaining_ms);
     }
 
     /// The reply contains the slot of each permit.
@@ -184,8 +185,8 @@ impl Rule for v1::LockAcquireRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::LockAcquireReply, Rejection> {
         let mode = hold_mode("", self.mode, self.permits, self.of)?;
         let items = vec![(lock_key(commit.txn.namespace, self.name.as_bytes()), mode)];
-        let (want, granted) = commit.acquire(&terms!(self, self.reentrant, given_value(self)), items, false)?;
-        granted.map_or_else(|| Ok(Self::Reply::default()), |granted| commit.answer_one(&want, granted, 0))
+        let (want, granted) = commit.acquire(&params!(self, self.reentrant, given_value(self)), items, false)?;
+        granted.map_or_else(|| Ok(Self::Reply::default()), |granted| commit.single_lock_reply(&want, granted, 0))
     }
 }
 
@@ -195,7 +196,7 @@ fn given_value(request: &v1::LockAcquireRequest) -> &[u8] {
 }
 
 impl Rule for v1::LockPublishRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)?;
         session_id("session", self.session)?;
         value_of(&self.value, &self.value_bytes).map(drop)
@@ -209,8 +210,8 @@ impl Rule for v1::LockPublishRequest {
 }
 
 impl Rule for v1::LockAcquireManyRequest {
-    fn check(&self) -> Result<(), Refusal> {
-        ensure((1..=LOCKS_OF_ONE_MAX).contains(&self.locks.len()), "locks", "a call can acquire 1 to 64 locks")?;
+    fn check(&self) -> Result<(), RuleError> {
+        ensure((1..=LOCKS_PER_CALL_MAX).contains(&self.locks.len()), "locks", "a call can acquire 1 to 64 locks")?;
         let mut names = BTreeSet::new();
         for (n, lock) in self.locks.iter().enumerate() {
             let field = format!("locks[{n}].name");
@@ -219,20 +220,20 @@ impl Rule for v1::LockAcquireManyRequest {
             hold_mode(&format!("locks[{n}]."), lock.mode, lock.permits, lock.of)?;
         }
         self.check_wait()?;
-        terms!(self, false, &[]).check()
+        params!(self, false, &[]).check()
     }
 
     fn growth(&self) -> u64 {
         let locks = self.locks.iter().map(|lock| 1_024 + 3 * lock.name.len() as u64 + 12 * u64::from(lock.of));
-        locks.sum::<u64>() + terms!(self, false, &[]).growth(0)
+        locks.sum::<u64>() + params!(self, false, &[]).growth(0)
     }
 
     fn may_wait(&self) -> bool {
         self.waits() != Wait::None
     }
 
-    fn without_request_id(&mut self, left_ms: Option<u64>, _: u64) {
-        self.wait_at_most(left_ms);
+    fn without_request_id(&mut self, remaining_ms: Option<u64>, _: u64) {
+        self.wait_at_most(remaining_ms);
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::LockAcquireManyReply, Rejection> {
@@ -241,17 +242,17 @@ impl Rule for v1::LockAcquireManyRequest {
             let mode = hold_mode("", lock.mode, lock.permits, lock.of)?;
             Ok((lock_key(namespace, lock.name.as_bytes()), mode))
         };
-        let mut items = self.locks.iter().map(item).collect::<Result<Vec<_>, Refusal>>()?;
+        let mut items = self.locks.iter().map(item).collect::<Result<Vec<_>, RuleError>>()?;
         items.sort_by(|(a, _), (b, _)| a.cmp(b));
-        let (want, granted) = commit.acquire(&terms!(self, false, &[]), items, true)?;
-        granted.map_or_else(|| Ok(Self::Reply::default()), |granted| commit.answer_many(&want, granted, 0))
+        let (want, granted) = commit.acquire(&params!(self, false, &[]), items, true)?;
+        granted.map_or_else(|| Ok(Self::Reply::default()), |granted| commit.multi_lock_reply(&want, granted, 0))
     }
 }
 
 impl Rule for v1::LockReleaseRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)?;
         check_owner(&self.owner_id)?;
         ensure(self.to != Some(0), "to", "leave this out for the first waiter: zero is not a session")?;
@@ -268,9 +269,9 @@ impl Rule for v1::LockReleaseRequest {
 }
 
 impl Rule for v1::LockCancelRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)?;
         session_id("session", self.session)?;
         request_id(self.acquire.as_ref()).map(drop)
@@ -282,7 +283,7 @@ impl Rule for v1::LockCancelRequest {
         let acquire = request_id(self.acquire.as_ref())?;
         // The id of a session that the acquire created is derived from the request id.
         let session = match (self.session, &acquire) {
-            (0, Some(acquire)) => SessionId(id_made_by(acquire)),
+            (0, Some(acquire)) => SessionId(derive_id(acquire)),
             (session, _) => SessionId(session),
         };
         let key = lock_key(commit.txn.namespace, self.name.as_bytes());
@@ -290,7 +291,7 @@ impl Rule for v1::LockCancelRequest {
             Outcome::Cancelled(true)
         } else {
             let held = commit.m.lock_held_by(key.namespace(), &self.name, session, &self.owner_id);
-            let nothing = || refuse(RefusalCode::NotFound, &key, "there is nothing to cancel");
+            let nothing = || refuse(RuleErrorCode::NotFound, &key, "there is nothing to cancel");
             Outcome::Granted(held.ok_or_else(nothing)?)
         };
         Ok(v1::LockCancelReply { result: Some(result), ..Default::default() })
@@ -298,9 +299,9 @@ impl Rule for v1::LockCancelRequest {
 }
 
 impl Rule for v1::LockForceReleaseRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)?;
         ensure(self.expected_token != 0, "expected_token", "set the token of the grant to release")?;
         ensure((1..=REASON_BYTES_MAX).contains(&self.reason.len()), "reason", "a reason must have 1 to 1,024 bytes")?;
@@ -315,7 +316,7 @@ impl Rule for v1::LockForceReleaseRequest {
 }
 
 impl Rule for v1::LockResizeRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)?;
         ensure((1..=PERMITS_MAX).contains(&self.of), "of", "a lock must have 1 to 10,000 permits")
     }
@@ -329,19 +330,19 @@ impl Rule for v1::LockResizeRequest {
     }
 }
 
-fn value_of<'a>(text: &'a str, bytes: &'a [u8]) -> Result<&'a [u8], Refusal> {
-    let value = either("value", text, bytes)?;
+fn value_of<'a>(text: &'a str, bytes: &'a [u8]) -> Result<&'a [u8], RuleError> {
+    let value = text_or_bytes_field("value", text, bytes)?;
     ensure(value.len() <= VALUE_BYTES_MAX, "value", "a published value can have at most 65,536 bytes")?;
     Ok(value)
 }
 
-fn check_owner(owner_id: &str) -> Result<(), Refusal> {
+fn check_owner(owner_id: &str) -> Result<(), RuleError> {
     ensure(owner_id.len() <= 1_024, "owner_id", "an owner id can have at most 1,024 bytes")
 }
 
 /// The mode in a request. Errors put `at` before the names of the fields.
-fn hold_mode(at: &str, mode: i32, permits: u32, of: u32) -> Result<HoldMode, Refusal> {
-    let wrong = |field: &str, why: &str| Err(Refusal::invalid(&format!("{at}{field}"), why));
+fn hold_mode(at: &str, mode: i32, permits: u32, of: u32) -> Result<HoldMode, RuleError> {
+    let wrong = |field: &str, reason: &str| Err(RuleError::invalid(&format!("{at}{field}"), reason));
     match v1::LockMode::try_from(mode) {
         Err(_) => wrong("mode", "unknown mode"),
         Ok(v1::LockMode::Permits) if !(1..=PERMITS_MAX).contains(&of) => {
@@ -365,8 +366,8 @@ fn permits_of(mode: HoldMode) -> u32 {
     }
 }
 
-fn refuse(code: RefusalCode, key: &ObjectKey, why: impl Into<Box<str>>) -> Refusal {
-    Refusal::new(code, why).fact("name", text(key.name()))
+fn refuse(code: RuleErrorCode, key: &ObjectKey, reason: impl Into<Box<str>>) -> RuleError {
+    RuleError::new(code, reason).fact("name", text(key.name()))
 }
 
 impl Commit<'_> {
@@ -375,43 +376,43 @@ impl Commit<'_> {
     /// Grants the locks, waits (`None`), or refuses.
     fn acquire(
         &mut self,
-        terms: &Terms<'_>,
+        params: &AcquireParams<'_>,
         items: Vec<(ObjectKey, HoldMode)>,
         many: bool,
-    ) -> Result<(Acquire, Option<Granted>), Rejection> {
-        let create = terms.create(self.added.session());
-        let session = self.check_acquirer(SessionId(terms.session), create.as_ref(), items.len() as u64)?;
+    ) -> Result<(Acquire, Option<Grant>), Rejection> {
+        let create = params.create(self.server_input.session());
+        let session = self.check_acquirer(SessionId(params.session), create.as_ref(), items.len() as u64)?;
         let options = AcquireOptions {
             modes: items.iter().map(|(_, mode)| *mode).collect(),
-            reentrant: terms.reentrant,
-            delay_ms: terms.lock_delay_ms,
-            min_hold_ms: terms.min_hold_ms,
-            on_deadlock: match v1::OnDeadlock::try_from(terms.on_deadlock).unwrap_or_default() {
+            reentrant: params.reentrant,
+            delay_ms: params.lock_delay_ms,
+            min_hold_ms: params.min_hold_ms,
+            on_deadlock: match v1::OnDeadlock::try_from(params.on_deadlock).unwrap_or_default() {
                 v1::OnDeadlock::Newcomer => OnDeadlock::Newcomer,
                 v1::OnDeadlock::LowestPriority => OnDeadlock::LowestPriority,
                 v1::OnDeadlock::Youngest => OnDeadlock::Youngest,
             },
             many,
-            value: terms.value.into(),
+            value: params.value.into(),
         };
-        let owner = terms.owner_id.as_bytes().into();
-        let want = Acquire { items, session, owner, rank: -i64::from(terms.priority), options };
+        let owner = params.owner_id.as_bytes().into();
+        let want = Acquire { items, session, owner, rank: -i64::from(params.priority), options };
         for (key, mode) in &want.items {
             self.check_permits(key, *mode)?;
         }
-        if let Some(again) = self.ask_again(&want)? {
+        if let Some(again) = self.handle_repeated_acquire(&want)? {
             return Ok((want, Some(again)));
         }
         for _ in 0..=VICTIMS_MAX {
             if self.may_take(&want) {
                 self.create_session_of(create.as_ref());
                 let mut returned = Vec::new();
-                let granted = self.take(&want, &mut returned)?;
+                let granted = self.grant_all(&want, &mut returned)?;
                 // The owner may want fewer permits than were kept for it. Waiters get the rest.
-                self.serve(returned)?;
+                self.serve_lock_waiters(returned)?;
                 return Ok((want, Some(granted)));
             }
-            let deadline = self.check_wait(&want, terms.wait)?;
+            let deadline = self.check_wait(&want, params.wait)?;
             let Some(cycle) = self.find_deadlock(&want) else {
                 self.create_session_of(create.as_ref());
                 self.wait(NewWaiter {
@@ -420,14 +421,14 @@ impl Commit<'_> {
                     session: want.session,
                     owner: want.owner.clone(),
                     deadline,
-                    wanted: Wanted::Lock(Box::new(want.options.clone())),
+                    target: WaitTarget::Lock(Box::new(want.options.clone())),
                 });
                 return Ok((want, None));
             };
             self.end_victim(&want, &cycle)?;
         }
-        let why = "this wait would deadlock, and it closes too many cycles to break them all";
-        Err(refuse(RefusalCode::Deadlock, &want.items[0].0, why).into())
+        let reason = "this wait would deadlock, and it closes too many cycles to break them all";
+        Err(refuse(RuleErrorCode::Deadlock, &want.items[0].0, reason).into())
     }
 
     /// Refuses a mode that needs another number of permits. While a lock has holders or waiters,
@@ -448,12 +449,12 @@ impl Commit<'_> {
             return Ok(());
         }
         let name = text(key.name());
-        let why = match (is, permits_of(mode)) {
+        let reason = match (is, permits_of(mode)) {
             (0, _) => format!("lock `{name}` is in use without permits"),
             (is, 0) => format!("lock `{name}` is in use with {is} permits, so it cannot be taken as a whole"),
             (is, asked) => format!("lock `{name}` is in use with {is} permits, not {asked}"),
         };
-        let refusal = refuse(RefusalCode::Mismatch, key, why).fact("permits", is);
+        let refusal = refuse(RuleErrorCode::Mismatch, key, reason).fact("permits", is);
         let waiters = self.m.waits.len(key);
         Err(refusal.fact("asked_permits", permits_of(mode)).fact("waiters", waiters).into())
     }
@@ -461,7 +462,7 @@ impl Commit<'_> {
     /// Handles an owner that already holds a lock, or waits for it. A reentrant acquire gets the
     /// same grant again. Any other would wait for itself, so it is refused, except for more
     /// permits.
-    fn ask_again(&mut self, want: &Acquire) -> Result<Option<Granted>, Rejection> {
+    fn handle_repeated_acquire(&mut self, want: &Acquire) -> Result<Option<Grant>, Rejection> {
         let owner = want.owner_key();
         for (key, mode) in &want.items {
             if let Some((found, hold)) = self.held_by(key, want) {
@@ -476,7 +477,7 @@ impl Commit<'_> {
             if permits_of(*mode) == 0 && self.m.waits.is_waiting(key, &owner) {
                 return Err(match self.m.locks.get(key).and_then(Lock::holder) {
                     Some(holder) => Rejection::Deadlock { name: key.name().into(), holder: holder.clone() },
-                    None => refuse(RefusalCode::Deadlock, key, "this owner already waits for the lock").into(),
+                    None => refuse(RuleErrorCode::Deadlock, key, "this owner already waits for the lock").into(),
                 });
             }
         }
@@ -484,7 +485,7 @@ impl Commit<'_> {
     }
 
     /// The live hold that the owner has of a lock.
-    fn held_by(&self, key: &ObjectKey, want: &Acquire) -> Option<(HoldAt, LockHold)> {
+    fn held_by(&self, key: &ObjectKey, want: &Acquire) -> Option<(HoldLocation, LockHold)> {
         if !self.m.locks.may_hold(key, &want.owner, want.session) {
             return None;
         }
@@ -492,11 +493,11 @@ impl Commit<'_> {
         match self.m.locks.get(key)? {
             Lock::Plain(plain) => {
                 let hold = plain.hold();
-                (hold.owner_key() == owner).then_some((HoldAt::Plain, hold))
+                (hold.owner_key() == owner).then_some((HoldLocation::Plain, hold))
             }
             Lock::Wide(wide) => {
                 let mut own = wide.of_owner(&owner).filter(|(_, hold)| hold.is_live());
-                own.next().map(|(at, hold)| (HoldAt::Wide(at), hold.clone()))
+                own.next().map(|(at, hold)| (HoldLocation::Wide(at), hold.clone()))
             }
         }
     }
@@ -505,10 +506,10 @@ impl Commit<'_> {
         &mut self,
         key: &ObjectKey,
         mode: HoldMode,
-        found: HoldAt,
+        found: HoldLocation,
         hold: LockHold,
         want: &Acquire,
-    ) -> Result<Granted, Rejection> {
+    ) -> Result<Grant, Rejection> {
         let enough = match (hold.mode, mode) {
             // Ignores `of`, because the lock may have been resized.
             (HoldMode::Permits(held), HoldMode::Permits(asked)) => held.count == asked.count,
@@ -518,24 +519,24 @@ impl Commit<'_> {
             return Err(Rejection::Deadlock { name: key.name().into(), holder: hold.holder });
         }
         if hold.depth >= DEPTH_MAX {
-            let why = format!("the owner of lock `{}` has already acquired it {DEPTH_MAX} times", text(key.name()));
-            return Err(refuse(RefusalCode::Quota, key, why).fact("limit", DEPTH_MAX).into());
+            let reason = format!("the owner of lock `{}` has already acquired it {DEPTH_MAX} times", text(key.name()));
+            return Err(refuse(RuleErrorCode::Quota, key, reason).fact("limit", DEPTH_MAX).into());
         }
         let deeper = LockHold { depth: hold.depth + 1, ..hold };
         let (token, depth, slots) = (deeper.holder.token, deeper.depth, vec![deeper.slots.clone()]);
         let at = self.widen(key, found, &deeper.holder);
         self.set_lock_hold(key, at, Some(deeper));
-        Ok(Granted { token, depth, slots })
+        Ok(Grant { token, depth, slots })
     }
 
     /// Returns where a wide lock stores a hold that was found. A plain lock becomes a wide one
     /// without holds, so the caller must store the hold again.
-    fn widen(&mut self, key: &ObjectKey, found: HoldAt, holder: &Holder) -> HoldKey {
+    fn widen(&mut self, key: &ObjectKey, found: HoldLocation, holder: &Holder) -> HoldKey {
         match found {
-            HoldAt::Wide(at) => at,
-            HoldAt::Plain => {
+            HoldLocation::Wide(at) => at,
+            HoldLocation::Plain => {
                 self.set_lock(key, None);
-                self.set_lock_shape(key, Some(Shape::default()));
+                self.set_lock_shape(key, Some(LockShape::default()));
                 (holder.token, holder.session, 0)
             }
         }
@@ -546,7 +547,7 @@ impl Commit<'_> {
         want.items.iter().all(|(key, mode)| {
             let (fits, returns) = self.fits(key, *mode, want);
             // A delay keeps the lock for its owner, so the owner does not have to queue.
-            fits && (returns || !self.m.waits.is_someone_ahead(key, want.rank))
+            fits && (returns || !self.m.waits.has_waiter_ahead(key, want.rank))
         })
     }
 
@@ -559,7 +560,7 @@ impl Commit<'_> {
             Some(Lock::Wide(wide)) => wide,
         };
         let owner = want.owner_key();
-        let yields = |hold: &LockHold| hold.yields_to(&owner);
+        let yields = |hold: &LockHold| hold.is_reacquirable_by(&owner);
         match mode {
             // If others hold the lock, the first hold usually decides.
             HoldMode::Exclusive => (wide.holds.values().all(yields), !wide.holds.is_empty()),
@@ -574,12 +575,12 @@ impl Commit<'_> {
             }
             HoldMode::Permits(permits) => {
                 let wanted = u64::from(permits.count);
-                if wide.left() >= wanted {
+                if wide.available_permits() >= wanted {
                     return (true, false);
                 }
                 let own = wide.of_owner(&owner).filter(|(_, hold)| yields(hold));
                 let kept: u64 = own.map(|(_, hold)| hold.slots.len() as u64).sum();
-                (wide.left() + kept >= wanted, kept > 0)
+                (wide.available_permits() + kept >= wanted, kept > 0)
             }
         }
     }
@@ -587,49 +588,49 @@ impl Commit<'_> {
     /// Returns the deadline of a wait, or refuses to wait.
     fn check_wait(&self, want: &Acquire, wait: Wait) -> Result<Option<LogTime>, Rejection> {
         if matches!(wait, Wait::None | Wait::Ms(0)) {
-            return Err(self.held(want));
+            return Err(self.held_error(want));
         }
         if self.check_alone().is_err() {
             return Err(Rejection::invalid("an acquire that may wait must be the only operation of its transaction"));
         }
         let limit = self.m.limit(Limit::LockWaiters);
         if want.items.iter().any(|(key, _)| self.m.waits.len(key) >= limit) {
-            return Err(Rejection::Quota { what: name::WAITERS, limit });
+            return Err(Rejection::Quota { subject: name::WAITERS, limit });
         }
         Ok(wait.deadline(self.m.stamp))
     }
 
     /// The refusal for a caller that does not wait. It names the first lock that is not available.
-    fn held(&self, want: &Acquire) -> Rejection {
+    fn held_error(&self, want: &Acquire) -> Rejection {
         let blocked = want
             .items
             .iter()
-            .find(|(key, mode)| !self.fits(key, *mode, want).0 || self.m.waits.is_someone_ahead(key, want.rank));
+            .find(|(key, mode)| !self.fits(key, *mode, want).0 || self.m.waits.has_waiter_ahead(key, want.rank));
         let key = &blocked.unwrap_or(&want.items[0]).0;
         let waiters = self.m.waits.len(key);
         if let Some(holder) = self.m.locks.get(key).and_then(Lock::holder) {
             return Rejection::Held { name: key.name().into(), holder: holder.clone(), waiters };
         }
         let name = text(key.name());
-        let kept = self.m.locks.wide(key).and_then(Wide::kept_longest);
+        let kept = self.m.locks.wide(key).and_then(WideLock::longest_delay);
         let Some(kept) = kept else {
-            let why = format!("{waiters} wait for lock `{name}`");
-            return refuse(RefusalCode::Held, key, why).fact("waiters", waiters).into();
+            let reason = format!("{waiters} wait for lock `{name}`");
+            return refuse(RuleErrorCode::Held, key, reason).fact("waiters", waiters).into();
         };
         let left = kept.until.0.saturating_sub(self.m.stamp.0);
-        let why = format!("lock `{name}` is kept back for another {left} ms after its last holder");
-        let refusal = refuse(RefusalCode::Held, key, why).fact("waiters", waiters);
+        let reason = format!("lock `{name}` is kept back for another {left} ms after its last holder");
+        let refusal = refuse(RuleErrorCode::Held, key, reason).fact("waiters", waiters);
         refusal.fact("delay_left_ms", left).retry_after(left).into()
     }
 
-    fn find_deadlock(&mut self, want: &Acquire) -> Option<Vec<Step>> {
+    fn find_deadlock(&mut self, want: &Acquire) -> Option<Vec<CycleStep>> {
         match self.m.find_deadlock(want) {
-            Search::Nothing => None,
-            Search::Cycle(cycle) => {
+            SearchResult::Nothing => None,
+            SearchResult::Cycle(cycle) => {
                 self.m.lock_counts.deadlocks += 1;
                 Some(cycle)
             }
-            Search::GaveUp => {
+            SearchResult::GaveUp => {
                 self.m.lock_counts.searches_given_up += 1;
                 None
             }
@@ -637,9 +638,9 @@ impl Commit<'_> {
     }
 
     /// Breaks a cycle by ending one of its waits. Refuses the new wait if that is the one to end.
-    fn end_victim(&mut self, want: &Acquire, cycle: &[Step]) -> Result<(), Rejection> {
+    fn end_victim(&mut self, want: &Acquire, cycle: &[CycleStep]) -> Result<(), Rejection> {
         let newcomer = WaiterNumber::MAX;
-        let number = |step: &Step| step.waiter.unwrap_or(newcomer);
+        let number = |step: &CycleStep| step.waiter.unwrap_or(newcomer);
         let victim = match want.options.on_deadlock {
             OnDeadlock::Newcomer => None,
             OnDeadlock::LowestPriority => cycle.iter().max_by_key(|step| (step.rank, number(step))),
@@ -649,30 +650,30 @@ impl Commit<'_> {
                 (0..cycle.len()).max_by_key(|n| (since(*n), number(&cycle[*n]))).map(|n| &cycle[n])
             }
         };
-        let Some(Step { lock, waiter: Some(number), .. }) = victim else {
-            return Err(self.deadlock_refusal(&self.txn.principal, &cycle[0].lock, cycle));
+        let Some(CycleStep { lock, waiter: Some(number), .. }) = victim else {
+            return Err(self.deadlock_error(&self.txn.principal, &cycle[0].lock, cycle));
         };
         let waiter = self.m.waits.get(*number).expect("the search has found this wait").clone();
-        let refusal = self.deadlock_refusal(&waiter.principal, lock, cycle);
+        let refusal = self.deadlock_error(&waiter.principal, lock, cycle);
         self.waiter_event(LockEventKind::Deadlock, lock, &waiter);
         self.end_wait(*number, Err(refusal));
-        self.serve(waiter.on)
+        self.serve_lock_waiters(waiter.on)
     }
 
-    /// Refuses a wait for `lock`. Other locks of the cycle are named only if `who` can read them.
-    fn deadlock_refusal(&self, who: &str, lock: &ObjectKey, cycle: &[Step]) -> Rejection {
-        let caller = self.m.caller(Asker::User(who), lock.namespace());
+    /// Refuses a wait for `lock`. Other locks of the cycle are named only if `principal` can read them.
+    fn deadlock_error(&self, principal: &str, lock: &ObjectKey, cycle: &[CycleStep]) -> Rejection {
+        let caller = self.m.caller(PrincipalRef::User(principal), lock.namespace());
         let visible = cycle.iter().filter(|step| step.lock == *lock || caller.sees(Kind::Locks, step.lock.name()));
-        deadlocks::refusal(lock, &visible.collect::<Vec<_>>(), cycle.len())
+        deadlocks::deadlock_error(lock, &visible.collect::<Vec<_>>(), cycle.len())
     }
 
     // ---- Grants ----
 
     /// Grants all locks. Adds a lock to `returned` if something was kept of it for this owner.
-    fn take(&mut self, want: &Acquire, returned: &mut Vec<ObjectKey>) -> Result<Granted, Rejection> {
+    fn grant_all(&mut self, want: &Acquire, returned: &mut Vec<ObjectKey>) -> Result<Grant, Rejection> {
         let mut slots = Vec::with_capacity(want.items.len());
         for (key, mode) in &want.items {
-            if self.take_back_kept(key, want) {
+            if self.reclaim_delayed_holds(key, want) {
                 returned.push(key.clone());
             }
             if want.is_plain(*mode) && self.m.locks.get(key).is_none() {
@@ -682,27 +683,32 @@ impl Commit<'_> {
                 slots.push(self.hold(key, *mode, want)?);
             }
         }
-        Ok(Granted { token: self.at, depth: 1, slots })
+        Ok(Grant { token: self.at, depth: 1, slots })
     }
 
     /// Grants a lock in its small form.
     fn grant(&mut self, key: &ObjectKey, want: &Acquire) -> Result<(), Rejection> {
-        self.note_grant(key, true)?;
+        self.record_grant(key, true)?;
         let holder = Holder { token: self.at, session: want.session, owner: want.owner.clone(), since: self.m.stamp };
         self.lock_event(key, LockEvent::of(LockEventKind::Granted, &holder, self.m.stamp));
-        let plain = Plain { holder, index: self.next_index() };
+        let plain = PlainLock { holder, index: self.next_index() };
         self.push_change(Change { record: plain.record(key), before: None });
         self.set_lock(key, Some(Lock::Plain(plain)));
         Ok(())
     }
 
-    fn answer_one(&self, want: &Acquire, granted: Granted, waited_ms: u64) -> Result<v1::LockAcquireReply, Rejection> {
-        let facts = self.facts_of(want.session)?;
+    fn single_lock_reply(
+        &self,
+        want: &Acquire,
+        granted: Grant,
+        waited_ms: u64,
+    ) -> Result<v1::LockAcquireReply, Rejection> {
+        let attrs = self.session_attrs(want.session)?;
         Ok(v1::LockAcquireReply {
             token: granted.token.0,
             session: want.session.0,
-            session_token: facts.token,
-            ttl_ms: facts.create.ttl_ms,
+            session_token: attrs.token,
+            ttl_ms: attrs.create.ttl_ms,
             waited_ms,
             slots: granted.slots.into_iter().next().unwrap_or_default(),
             depth: granted.depth,
@@ -710,19 +716,19 @@ impl Commit<'_> {
         })
     }
 
-    fn answer_many(
+    fn multi_lock_reply(
         &self,
         want: &Acquire,
-        granted: Granted,
+        granted: Grant,
         waited_ms: u64,
     ) -> Result<v1::LockAcquireManyReply, Rejection> {
-        let facts = self.facts_of(want.session)?;
+        let attrs = self.session_attrs(want.session)?;
         let part = |((key, _), slots): (&(ObjectKey, _), _)| v1::LockPart { name: text(key.name()), slots };
         Ok(v1::LockAcquireManyReply {
             token: granted.token.0,
             session: want.session.0,
-            session_token: facts.token,
-            ttl_ms: facts.create.ttl_ms,
+            session_token: attrs.token,
+            ttl_ms: attrs.create.ttl_ms,
             waited_ms,
             locks: want.items.iter().zip(granted.slots).map(part).collect(),
             ..Default::default()
@@ -730,25 +736,25 @@ impl Commit<'_> {
     }
 
     /// Removes what was kept for an owner that returns. Returns whether there was anything.
-    fn take_back_kept(&mut self, key: &ObjectKey, want: &Acquire) -> bool {
+    fn reclaim_delayed_holds(&mut self, key: &ObjectKey, want: &Acquire) -> bool {
         let owner = want.owner_key();
         let Some(wide) = self.m.locks.wide(key) else { return false };
         let kept: Vec<HoldKey> =
-            wide.of_owner(&owner).filter(|(_, hold)| hold.yields_to(&owner)).map(|(at, _)| at).collect();
+            wide.of_owner(&owner).filter(|(_, hold)| hold.is_reacquirable_by(&owner)).map(|(at, _)| at).collect();
         let is_kept = !kept.is_empty();
         for at in kept {
             self.set_lock_hold(key, at, None);
         }
-        self.tidy(key);
+        self.remove_if_unused(key);
         is_kept
     }
 
     /// Adds a hold to a wide lock. Returns its slots.
     fn hold(&mut self, key: &ObjectKey, mode: HoldMode, want: &Acquire) -> Result<Vec<u32>, Rejection> {
         let permits = permits_of(mode);
-        self.note_grant(key, mode == HoldMode::Exclusive)?;
+        self.record_grant(key, mode == HoldMode::Exclusive)?;
         if self.m.locks.wide(key).is_none() {
-            self.set_lock_shape(key, Some(Shape { permits }));
+            self.set_lock_shape(key, Some(LockShape { permits }));
         }
         let slots = match mode {
             HoldMode::Permits(permits) => self.free_slots(key, permits)?,
@@ -767,7 +773,7 @@ impl Commit<'_> {
             depth: 1,
             delay_ms: want.options.delay_ms,
             min_hold_ms: want.options.min_hold_ms,
-            kept: None,
+            delay: None,
             rank: want.rank,
             published: published(&want.options.value, at),
         };
@@ -779,7 +785,7 @@ impl Commit<'_> {
 
     fn free_slots(&mut self, key: &ObjectKey, permits: Permits) -> Result<Vec<u32>, Rejection> {
         let wide = self.m.locks.wide(key).expect("the lock has a shape");
-        let given = |slot: &u32| self.slots_given.contains(&(key.clone(), *slot));
+        let given = |slot: &u32| self.granted_slots.contains(&(key.clone(), *slot));
         let slots: Vec<u32> = wide.free().filter(|slot| !given(slot)).take(permits.count as usize).collect();
         if slots.len() < permits.count as usize {
             return Err(Rejection::invalid(format!(
@@ -787,7 +793,7 @@ impl Commit<'_> {
                 text(key.name())
             )));
         }
-        self.slots_given.extend(slots.iter().map(|slot| (key.clone(), *slot)));
+        self.granted_slots.extend(slots.iter().map(|slot| (key.clone(), *slot)));
         Ok(slots)
     }
 
@@ -801,8 +807,8 @@ impl Commit<'_> {
         let should_yield = self.m.should_yield(&key);
         let hold = match (lock, found) {
             (Lock::Plain(plain), _) => plain.hold(),
-            (_, HoldAt::Wide(at)) => self.m.locks.hold(&key, at).clone(),
-            (_, HoldAt::Plain) => unreachable!("a plain hold was found in a wide lock"),
+            (_, HoldLocation::Wide(at)) => self.m.locks.hold(&key, at).clone(),
+            (_, HoldLocation::Plain) => unreachable!("a plain hold was found in a wide lock"),
         };
         ensure(hold.mode == HoldMode::Exclusive, "name", "only an exclusive holder can publish a value")?;
         // Publishing the same value again changes nothing.
@@ -816,7 +822,7 @@ impl Commit<'_> {
 
     /// Grants a released lock to the waiter that its holder has chosen, unless something else is in
     /// the way, such as a delay. Then serves the queues of all locks that this concerns.
-    fn pass_on(&mut self, key: &ObjectKey, next: Option<WaiterNumber>) -> Result<(), Rejection> {
+    fn grant_next(&mut self, key: &ObjectKey, next: Option<WaiterNumber>) -> Result<(), Rejection> {
         let mut keys = vec![key.clone()];
         let chosen = next.and_then(|next| Some((next, self.m.waits.get(next)?.acquire()?)));
         if let Some((number, want)) = chosen
@@ -825,7 +831,7 @@ impl Commit<'_> {
             self.grant_wait(number, &want)?;
             keys.extend(want.items.into_iter().map(|(key, _)| key));
         }
-        self.serve(keys)
+        self.serve_lock_waiters(keys)
     }
 
     /// Ends a wait with a grant.
@@ -833,17 +839,17 @@ impl Commit<'_> {
         let since = self.m.waits.get(number).map_or(self.m.stamp, |waiter| waiter.since);
         let waited_ms = self.m.stamp.0 - since.0;
         // The caller goes through the queue anyway, so it needs no list of what was kept.
-        let granted = self.take(want, &mut Vec::new())?;
-        let answer = match want.options.many {
-            true => Answer::LockAcquireMany(self.answer_many(want, granted, waited_ms)?),
-            false => Answer::LockAcquire(self.answer_one(want, granted, waited_ms)?),
+        let granted = self.grant_all(want, &mut Vec::new())?;
+        let reply = match want.options.many {
+            true => CallReply::LockAcquireMany(self.multi_lock_reply(want, granted, waited_ms)?),
+            false => CallReply::LockAcquire(self.single_lock_reply(want, granted, waited_ms)?),
         };
-        self.end_wait(number, Ok(answer.into()));
+        self.end_wait(number, Ok(reply.into()));
         Ok(())
     }
 
     /// Grants locks to their waiters, as far as possible.
-    pub(crate) fn serve(&mut self, keys: impl IntoIterator<Item = ObjectKey>) -> Result<(), Rejection> {
+    pub(crate) fn serve_lock_waiters(&mut self, keys: impl IntoIterator<Item = ObjectKey>) -> Result<(), Rejection> {
         let mut left: BTreeSet<ObjectKey> = keys.into_iter().collect();
         while let Some(key) = left.pop_first() {
             // A plain lock is held, so it has no room for others.
@@ -859,7 +865,7 @@ impl Commit<'_> {
                 self.grant_wait(number, &want)?;
                 left.extend(want.items.into_iter().map(|(other, _)| other).filter(|other| *other != key));
             }
-            self.tidy(&key);
+            self.remove_if_unused(&key);
         }
         Ok(())
     }
@@ -871,8 +877,8 @@ impl Commit<'_> {
 
     /// Removes a lock without holds. A lock with permits stays while it has waiters, because they
     /// rely on its number of permits.
-    fn tidy(&mut self, key: &ObjectKey) {
-        let Some(Wide { shape, holds, .. }) = self.m.locks.wide(key) else { return };
+    fn remove_if_unused(&mut self, key: &ObjectKey) {
+        let Some(WideLock { shape, holds, .. }) = self.m.locks.wide(key) else { return };
         if holds.is_empty() && (shape.permits == 0 || self.m.waits.len(key) == 0) {
             self.set_lock_shape(key, None);
             self.touched.insert(key.clone());
@@ -900,11 +906,11 @@ impl Commit<'_> {
                 return if again { Ok(0) } else { Err(fenced(name, token, lock)) };
             }
             Some(_) if to.is_some() && next.is_none() => {
-                let why = format!("session {} does not wait for lock `{}`", to.unwrap_or_default(), text(name));
-                return Err(refuse(RefusalCode::NotFound, &key, why).into());
+                let reason = format!("session {} does not wait for lock `{}`", to.unwrap_or_default(), text(name));
+                return Err(refuse(RuleErrorCode::NotFound, &key, reason).into());
             }
-            Some(HoldAt::Plain) => self.free(&key, LockEventKind::Released, "", next)?,
-            Some(HoldAt::Wide(at)) => {
+            Some(HoldLocation::Plain) => self.free(&key, LockEventKind::Released, "", next)?,
+            Some(HoldLocation::Wide(at)) => {
                 let hold = self.m.locks.hold(&key, at).clone();
                 if hold.depth > 1 {
                     let depth = hold.depth - 1;
@@ -912,7 +918,7 @@ impl Commit<'_> {
                     return Ok(depth);
                 }
                 self.drop_hold(&key, at, LockEventKind::Released, "");
-                self.pass_on(&key, next)?;
+                self.grant_next(&key, next)?;
             }
         }
         if let Some(mut holder) = self.m.sessions.get(session).cloned() {
@@ -926,15 +932,15 @@ impl Commit<'_> {
     fn free(
         &mut self,
         key: &ObjectKey,
-        why: LockEventKind,
+        kind: LockEventKind,
         detail: &str,
         next: Option<WaiterNumber>,
     ) -> Result<(), Rejection> {
         let Some(Lock::Plain(plain)) = self.m.locks.get(key) else { return Ok(()) };
-        let (event, before) = (LockEvent::of(why, &plain.holder, self.m.stamp), plain.record(key));
+        let (event, before) = (LockEvent::of(kind, &plain.holder, self.m.stamp), plain.record(key));
         self.lock_event(key, LockEvent { detail: detail.into(), ..event });
         self.set_lock(key, None);
-        self.pass_on(key, next)?;
+        self.grant_next(key, next)?;
         match self.m.locks.get(key) {
             None => {
                 let record = tombstone(key.as_bytes(), self.at, self.next_index());
@@ -964,28 +970,28 @@ impl Commit<'_> {
             self.end_wait(*number, Err(Rejection::Cancelled { name: key.name().into() }));
             freed.extend(waiter.on);
         }
-        self.serve(freed)?;
+        self.serve_lock_waiters(freed)?;
         Ok(!waits.is_empty())
     }
 
     /// Ends a hold. Its delay, if it has one, now keeps others away. Does not serve waiters.
-    fn drop_hold(&mut self, key: &ObjectKey, at: HoldKey, why: LockEventKind, detail: &str) {
+    fn drop_hold(&mut self, key: &ObjectKey, at: HoldKey, kind: LockEventKind, detail: &str) {
         let hold = self.m.locks.hold(key, at).clone();
         let now = self.m.stamp;
-        let least = hold.least_until();
-        let delayed = if why == LockEventKind::Released { now } else { now.plus(hold.delay_ms) };
+        let least = hold.min_hold_until();
+        let delayed = if kind == LockEventKind::Released { now } else { now.plus(hold.delay_ms) };
         let until = least.max(delayed);
-        self.lock_event(key, LockEvent { detail: detail.into(), ..LockEvent::of(why, &hold.holder, now) });
+        self.lock_event(key, LockEvent { detail: detail.into(), ..LockEvent::of(kind, &hold.holder, now) });
         // During `min_hold_ms` no one gets the lock. After that, its owner can return to it.
-        let kept = (until > now).then_some(Kept { until, may_return: least <= now });
+        let kept = (until > now).then_some(HoldDelay { until, may_reacquire: least <= now });
         self.touched.insert(key.clone());
-        self.set_lock_hold(key, at, kept.map(|kept| LockHold { kept: Some(kept), depth: 0, published: None, ..hold }));
+        self.set_lock_hold(key, at, kept.map(|kept| LockHold { delay: Some(kept), depth: 0, published: None, ..hold }));
     }
 
     /// Ends a delay. Does not serve waiters.
-    fn drop_kept(&mut self, key: &ObjectKey, at: HoldKey, why: LockEventKind, detail: &str) {
+    fn end_delay(&mut self, key: &ObjectKey, at: HoldKey, kind: LockEventKind, detail: &str) {
         let hold = self.m.locks.hold(key, at);
-        let event = LockEvent::of(why, &hold.holder, self.m.stamp);
+        let event = LockEvent::of(kind, &hold.holder, self.m.stamp);
         self.lock_event(key, LockEvent { detail: detail.into(), ..event });
         self.set_lock_hold(key, at, None);
         self.touched.insert(key.clone());
@@ -1014,27 +1020,27 @@ impl Commit<'_> {
     pub(crate) fn lock_due(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         let Some(wide) = self.m.locks.wide(key) else { return Ok(()) };
         let now = self.m.stamp;
-        let over = wide.due(now).filter(|(_, hold)| hold.kept.is_some_and(|kept| kept.until <= now));
+        let over = wide.due(now).filter(|(_, hold)| hold.delay.is_some_and(|kept| kept.until <= now));
         let mut over: Vec<HoldKey> = over.map(|(at, _)| at).collect();
         over.sort_unstable();
         for at in over {
-            self.drop_kept(key, at, LockEventKind::DelayOver, "");
+            self.end_delay(key, at, LockEventKind::DelayOver, "");
         }
-        self.let_owners_return(key);
-        self.serve([key.clone()])
+        self.allow_owners_to_reacquire(key);
+        self.serve_lock_waiters([key.clone()])
     }
 
     /// Lets owners return to what is kept for them, once `min_hold_ms` is over.
-    fn let_owners_return(&mut self, key: &ObjectKey) {
+    fn allow_owners_to_reacquire(&mut self, key: &ObjectKey) {
         let Some(wide) = self.m.locks.wide(key) else { return };
         let now = self.m.stamp;
-        let may = wide.due(now).filter(|(_, hold)| hold.kept.is_some_and(|kept| !kept.may_return));
-        let may = may.filter(|(_, hold)| hold.least_until() <= now);
+        let may = wide.due(now).filter(|(_, hold)| hold.delay.is_some_and(|kept| !kept.may_reacquire));
+        let may = may.filter(|(_, hold)| hold.min_hold_until() <= now);
         let mut may: Vec<(HoldKey, LockHold)> = may.map(|(at, hold)| (at, hold.clone())).collect();
         may.sort_unstable_by_key(|(at, _)| *at);
         for (at, hold) in may {
-            let kept = hold.kept.map(|kept| Kept { may_return: true, ..kept });
-            self.set_lock_hold(key, at, Some(LockHold { kept, ..hold }));
+            let kept = hold.delay.map(|kept| HoldDelay { may_reacquire: true, ..kept });
+            self.set_lock_hold(key, at, Some(LockHold { delay: kept, ..hold }));
         }
     }
 
@@ -1047,7 +1053,7 @@ impl Commit<'_> {
         let key = lock_key(self.txn.namespace, force.name.as_bytes());
         let detail: Box<str> = match &*self.txn.principal {
             "" => force.reason.as_str().into(),
-            who => format!("{who}: {}", force.reason).into(),
+            principal => format!("{principal}: {}", force.reason).into(),
         };
         let is_meant = |it: &Holder| it.token == token && session.is_none_or(|session| it.session == session);
         let lock = self.m.locks.get(&key);
@@ -1061,10 +1067,10 @@ impl Commit<'_> {
                 let found: Vec<(HoldKey, bool)> = found.map(|(at, hold)| (*at, hold.is_live())).collect();
                 if !found.is_empty() {
                     for (at, is_live) in &found {
-                        let end = if *is_live { Self::drop_hold } else { Self::drop_kept };
+                        let end = if *is_live { Self::drop_hold } else { Self::end_delay };
                         end(self, &key, *at, LockEventKind::ForceReleased, &detail);
                     }
-                    self.serve([key])?;
+                    self.serve_lock_waiters([key])?;
                     return Ok(found.len() as u32);
                 }
             }
@@ -1077,17 +1083,17 @@ impl Commit<'_> {
         let key = lock_key(self.txn.namespace, resize.name.as_bytes());
         let shape = match self.m.locks.get(&key) {
             Some(Lock::Wide(wide)) if wide.shape.permits > 0 => wide.shape,
-            Some(_) => return Err(refuse(RefusalCode::Mismatch, &key, "this lock is in use without permits").into()),
+            Some(_) => return Err(refuse(RuleErrorCode::Mismatch, &key, "this lock is in use without permits").into()),
             None => {
                 let name = text(key.name());
-                let why = format!("lock `{name}` is free: the next acquire sets its number of permits");
-                return Err(refuse(RefusalCode::NotFound, &key, why).into());
+                let reason = format!("lock `{name}` is free: the next acquire sets its number of permits");
+                return Err(refuse(RuleErrorCode::NotFound, &key, reason).into());
             }
         };
         if shape.permits == resize.of {
             return Ok(shape.permits);
         }
-        self.set_lock_shape(&key, Some(Shape { permits: resize.of }));
+        self.set_lock_shape(&key, Some(LockShape { permits: resize.of }));
         let now = self.m.stamp;
         let no_one = Holder { token: self.at, session: SessionId(0), owner: Box::default(), since: now };
         let detail = format!("{} to {} permits", shape.permits, resize.of).into();
@@ -1095,7 +1101,7 @@ impl Commit<'_> {
         self.touched.insert(key.clone());
         let mut left = self.refuse_too_large(&key, resize.of);
         left.push(key);
-        self.serve(left)?;
+        self.serve_lock_waiters(left)?;
         Ok(shape.permits)
     }
 
@@ -1106,8 +1112,8 @@ impl Commit<'_> {
             |waiter: &Waiter| matches!(waiter.mode_of(key), Some(HoldMode::Permits(p)) if p.count > permits);
         let all = self.m.waits.queue(key).filter(|(_, waiter)| asks_more(waiter)).map(|(number, _)| number);
         for number in all.collect::<Vec<_>>() {
-            let why = format!("lock `{}` has only {permits} permits now", text(key.name()));
-            let refusal = refuse(RefusalCode::Mismatch, key, why).fact("permits", permits);
+            let reason = format!("lock `{}` has only {permits} permits now", text(key.name()));
+            let refusal = refuse(RuleErrorCode::Mismatch, key, reason).fact("permits", permits);
             left.extend(self.m.waits.get(number).map(|w| w.on.clone()).unwrap_or_default());
             self.end_wait(number, Err(refusal.into()));
         }
@@ -1117,20 +1123,20 @@ impl Commit<'_> {
     /// Adds an event for a wait that ends without a grant.
     pub(crate) fn waiter_event(&mut self, kind: LockEventKind, lock: &ObjectKey, waiter: &Waiter) {
         let Waiter { session, since, .. } = *waiter;
-        let asker = Holder { token: self.m.revision, session, owner: waiter.owner.clone(), since };
-        self.lock_event(lock, LockEvent::of(kind, &asker, self.m.stamp));
+        let holder = Holder { token: self.m.revision, session, owner: waiter.owner.clone(), since };
+        self.lock_event(lock, LockEvent::of(kind, &holder, self.m.stamp));
     }
 }
 
-fn published(value: &[u8], at: Revision) -> Option<Published> {
-    (!value.is_empty()).then(|| Published { value: value.into(), at })
+fn published(value: &[u8], at: Revision) -> Option<PublishedValue> {
+    (!value.is_empty()).then(|| PublishedValue { value: value.into(), at })
 }
 
 impl Machine {
     /// The locks that a session holds and should release, because a waiter has a higher priority.
     pub fn locks_to_yield(&self, session: SessionId) -> Vec<Box<[u8]>> {
         // This is called for each renewal, and the session may hold very many locks.
-        if !self.waits.any_preferred() && !self.locks.any_low() {
+        if !self.waits.any_high_priority() && !self.locks.any_low_priority() {
             return Vec::new();
         }
         let held = self.locks.locks_of(session).into_iter();
@@ -1143,7 +1149,7 @@ impl Machine {
         first.is_some_and(|waiter| match self.locks.get(key) {
             None => false,
             Some(Lock::Plain(_)) => waiter.rank < 0,
-            Some(Lock::Wide(wide)) => wide.alone().is_some_and(|hold| waiter.rank < hold.rank),
+            Some(Lock::Wide(wide)) => wide.exclusive_hold().is_some_and(|hold| waiter.rank < hold.rank),
         })
     }
 }

@@ -5,9 +5,9 @@ use std::ops::Bound;
 
 use tenure_wire::tenure::v1;
 
-use crate::entry::refusal::{Refusal, check_name, ensure, text, text_or_bytes};
-use crate::rules::pages::{behind, limit_of, page, page_limit};
-use crate::rules::reads::{Read, View};
+use crate::entry::rule_error::{RuleError, check_name, ensure, text, text_or_bytes};
+use crate::rules::pages::{limit_of, page, page_limit, start_after};
+use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
 use crate::tables::locks::{HoldInfo, HoldMode, Lock, LockHold, LockInfo, WaiterInfo, lock_key};
 use crate::tables::schema::{Kind, LOCKS, LockEvent, LockEventKind, LockEvents, ObjectKey};
@@ -15,16 +15,17 @@ use crate::types::*;
 
 const WAITERS_DEFAULT: usize = 100;
 /// How many holders of a lock a caller can see.
-const HOLDS_SHOWN_MAX: usize = 1_000;
+const LISTED_HOLDS_MAX: usize = 1_000;
 
 impl Read for v1::LockGetRequest {
     /// A lock that no one holds is shown as free, even if it has never existed.
-    fn read(&self, view: &View<'_>) -> Result<v1::LockGetReply, Refusal> {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::LockGetReply, RuleError> {
         check_name("name", &self.name)?;
         let waiters_max = limit_of("waiters_limit", self.waiters_limit, WAITERS_DEFAULT)?;
         let events_max = self.events_limit.map_or(usize::MAX, |limit| limit as usize);
         let name = self.name.as_bytes();
-        let lock = view.machine.lock_with(view.namespace, name, waiters_max).map(|info| lock_message(view, &info));
+        let lock =
+            view.machine.lock_with_max_waiters(view.namespace, name, waiters_max).map(|info| lock_message(view, &info));
         let events = view.machine.lock_events(view.namespace, name);
         let newest = events.len().saturating_sub(events_max);
         let events = events[newest..].iter().map(|event| event_message(view.now(), event)).collect();
@@ -35,7 +36,7 @@ impl Read for v1::LockGetRequest {
 }
 
 impl Read for v1::LockListRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::LockListReply, Refusal> {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::LockListReply, RuleError> {
         let (machine, prefix, caller) = (view.machine, self.prefix.as_bytes(), view.caller());
         if self.history_ms > 0 {
             ensure(!self.waited, "history_ms", "use `history_ms` or `waited`, not both")?;
@@ -45,13 +46,13 @@ impl Read for v1::LockListRequest {
         }
         if self.waited {
             let walk = |from: Bound<&[u8]>| machine.waits.waited_for(view.namespace, LOCKS, prefix, from);
-            let found = caller.visible(Kind::Locks, behind(self.after.as_bytes()), walk, |key| key.name());
+            let found = caller.visible(Kind::Locks, start_after(self.after.as_bytes()), walk, |key| key.name());
             let found = found.filter_map(|key| machine.lock_info(key, 0)).map(|info| lock_message(view, &info));
             let (locks, next) = page(found.map(|lock| (lock.name.clone(), Some(lock))), page_limit(self.limit)?);
             return Ok(v1::LockListReply { locks, next, ..Default::default() });
         }
         let walk = |from: Bound<&[u8]>| machine.locks.list(view.namespace, prefix, from);
-        let found = caller.visible(Kind::Locks, behind(self.after.as_bytes()), walk, |key| key.name());
+        let found = caller.visible(Kind::Locks, start_after(self.after.as_bytes()), walk, |key| key.name());
         let found =
             found.map(|key| (text(key.name()), machine.lock_info(key, 0).map(|info| lock_message(view, &info))));
         let (locks, next) = page(found, page_limit(self.limit)?);
@@ -94,9 +95,9 @@ impl Machine {
             }
             Some(Lock::Wide(wide)) => {
                 info.hold_count = wide.live.len() as u64;
-                info.holds = wide.holds.values().take(HOLDS_SHOWN_MAX).map(LockHold::info).collect();
+                info.holds = wide.holds.values().take(LISTED_HOLDS_MAX).map(LockHold::info).collect();
                 info.permits = wide.shape.permits;
-                info.permits_free = u32::try_from(wide.left()).unwrap_or(u32::MAX);
+                info.permits_free = u32::try_from(wide.available_permits()).unwrap_or(u32::MAX);
             }
         }
         Some(info)
@@ -111,7 +112,7 @@ fn history(now: LogTime, name: String, all: &LockEvents, span_ms: u64) -> Option
     (!events.is_empty()).then(|| v1::Lock { name, events, ..Default::default() })
 }
 
-fn lock_message(view: &View<'_>, info: &LockInfo) -> v1::Lock {
+fn lock_message(view: &QueryContext<'_>, info: &LockInfo) -> v1::Lock {
     let mode = match info.permits {
         0 => info.holds.first().map_or(v1::LockMode::Exclusive, |hold| mode(hold.mode)),
         _ => v1::LockMode::Permits,
@@ -122,7 +123,12 @@ fn lock_message(view: &View<'_>, info: &LockInfo) -> v1::Lock {
         name: text(&info.name),
         mode: mode.into(),
         holders: info.holds.iter().map(|hold| holder_message(view, hold)).collect(),
-        waiters: info.waiters.iter().zip(1..).map(|(waiter, place)| waiter_message(view, waiter, place)).collect(),
+        waiters: info
+            .waiters
+            .iter()
+            .zip(1..)
+            .map(|(waiter, position)| waiter_message(view, waiter, position))
+            .collect(),
         waiter_count: info.waiter_count,
         holder_count: info.hold_count,
         permits: info.permits,
@@ -133,9 +139,9 @@ fn lock_message(view: &View<'_>, info: &LockInfo) -> v1::Lock {
     }
 }
 
-fn holder_message(view: &View<'_>, hold: &HoldInfo) -> v1::LockHolder {
+fn holder_message(view: &QueryContext<'_>, hold: &HoldInfo) -> v1::LockHolder {
     let (now, holder) = (view.now().0, &hold.holder);
-    let (session_name, metadata) = described(view, holder.session);
+    let (session_name, metadata) = session_description(view, holder.session);
     let (value, value_bytes) = text_or_bytes(hold.published.as_ref().map_or(&[], |published| &published.value));
     v1::LockHolder {
         token: holder.token.0,
@@ -149,7 +155,7 @@ fn holder_message(view: &View<'_>, hold: &HoldInfo) -> v1::LockHolder {
         mode: mode(hold.mode).into(),
         slots: hold.slots.clone(),
         depth: hold.depth,
-        kept_ms: hold.kept_until.map_or(0, |until| until.0.saturating_sub(now)),
+        kept_ms: hold.delay_until.map_or(0, |until| until.0.saturating_sub(now)),
         lock_delay_ms: hold.delay_ms,
         priority: i32::try_from(hold.priority).unwrap_or(0),
         value,
@@ -158,9 +164,9 @@ fn holder_message(view: &View<'_>, hold: &HoldInfo) -> v1::LockHolder {
     }
 }
 
-fn waiter_message(view: &View<'_>, waiter: &WaiterInfo, position: u64) -> v1::LockWaiter {
+fn waiter_message(view: &QueryContext<'_>, waiter: &WaiterInfo, position: u64) -> v1::LockWaiter {
     let now = view.now().0;
-    let (session_name, metadata) = described(view, waiter.session);
+    let (session_name, metadata) = session_description(view, waiter.session);
     v1::LockWaiter {
         position,
         session: waiter.session.0,
@@ -176,7 +182,7 @@ fn waiter_message(view: &View<'_>, waiter: &WaiterInfo, position: u64) -> v1::Lo
 }
 
 /// Name and metadata of a session.
-fn described(view: &View<'_>, session: SessionId) -> (String, BTreeMap<String, String>) {
+fn session_description(view: &QueryContext<'_>, session: SessionId) -> (String, BTreeMap<String, String>) {
     let Some(session) = view.machine.session(session) else { return Default::default() };
     let metadata = session.metadata.iter().map(|(key, value)| (key.to_string(), value.to_string()));
     (session.name.to_string(), metadata.collect())

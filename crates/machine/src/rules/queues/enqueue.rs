@@ -6,16 +6,16 @@ use tenure_wire::tenure::v1;
 
 use crate::commit::Commit;
 use crate::entry::command::JobId;
-use crate::entry::refusal::{Refusal, RefusalCode, either, ensure};
 use crate::entry::reply::Rejection;
+use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text_or_bytes_field};
 use crate::rules::calls::Rule;
-use crate::rules::queues::job::{DELAY_MAX_MS, JOBS_PER_CALL, check_job, check_lives, check_queue_name};
+use crate::rules::queues::job::{DELAY_MAX_MS, JOBS_PER_CALL, check_job, check_queue_name, check_ttl};
 use crate::state::Machine;
-use crate::tables::schema::{Due, Job, JobState, JobTerms, LEASED, ObjectKey, Queue, job_growth};
+use crate::tables::schema::{DueTime, Job, JobOptions, JobState, LEASED, ObjectKey, Queue, job_growth};
 use crate::types::*;
 
 impl Rule for v1::EnqueueRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_queue_name("queue", &self.queue)?;
         ensure((1..=JOBS_PER_CALL).contains(&self.jobs.len()), "jobs", "a call must enqueue 1 to 100 jobs")?;
         self.jobs.iter().try_for_each(check_job)
@@ -58,7 +58,7 @@ impl Machine {
 
 impl Commit<'_> {
     /// Refuses another unfinished job if the queue is full. Returns the number of the queue.
-    pub(super) fn check_jobs_max(&self, key: &ObjectKey) -> Result<u64, Refusal> {
+    pub(super) fn check_jobs_max(&self, key: &ObjectKey) -> Result<u64, RuleError> {
         let queue = self.queue(key);
         let (number, max) = (queue.number, queue.settings.jobs_max());
         let unfinished = || self.jobs_of_queue(number).map_or(0, |queued| queued.counts[..=LEASED].iter().sum::<u64>());
@@ -66,21 +66,21 @@ impl Commit<'_> {
             return Ok(number);
         }
         let name = String::from_utf8_lossy(key.name());
-        let why = format!("queue `{name}` is full: its `jobs_max` is {max}");
-        Err(Refusal::new(RefusalCode::Quota, why).fact("name", name).fact("limit", max))
+        let reason = format!("queue `{name}` is full: its `jobs_max` is {max}");
+        Err(RuleError::new(RuleErrorCode::Quota, reason).fact("name", name).fact("limit", max))
     }
 
     /// Enqueues a job for another primitive.
-    pub(crate) fn enqueue_job(&mut self, queue: &str, new: &v1::NewJob) -> Result<v1::EnqueuedJob, Refusal> {
+    pub(crate) fn enqueue_job(&mut self, queue: &str, new: &v1::NewJob) -> Result<v1::EnqueuedJob, RuleError> {
         let key = self.queue_for(queue);
         let enqueued = self.add_job(&key, new)?;
         self.serve_queue(&key, Some(&*new.group).filter(|group| !group.is_empty()));
         Ok(enqueued)
     }
 
-    fn add_job(&mut self, key: &ObjectKey, new: &v1::NewJob) -> Result<v1::EnqueuedJob, Refusal> {
-        let (number, terms) = (self.queue(key).number, JobTerms::of(new));
-        if let Some(dedup) = terms.as_ref().and_then(|terms| terms.dedup.as_ref())
+    fn add_job(&mut self, key: &ObjectKey, new: &v1::NewJob) -> Result<v1::EnqueuedJob, RuleError> {
+        let (number, options) = (self.queue(key).number, JobOptions::of(new));
+        if let Some(dedup) = options.as_ref().and_then(|options| options.dedup.as_ref())
             && let Some(id) = self.m.job_with_key(key.namespace(), number, &dedup.key)
         {
             return self.duplicate_job(key, id, new);
@@ -89,26 +89,26 @@ impl Commit<'_> {
         let id = self.next_job_id();
         let mut job = Job {
             queue: number,
-            payload: either("payload", &new.payload, &new.payload_bytes)?.into(),
+            payload: text_or_bytes_field("payload", &new.payload, &new.payload_bytes)?.into(),
             rank: (7 - new.priority) as u8,
             attempt: 0,
             token: Revision(0),
             enqueued: self.m.stamp,
-            born: self.m.age(),
-            returned: 0,
+            enqueued_age: self.m.age(),
+            release_count: 0,
             state: JobState::Held,
-            terms,
+            options,
             past: None,
             order: None,
         };
         let (moment, wall) = (new.run_at_unix_ms, self.m.wall.0);
         let is_soon = moment <= wall.saturating_add(DELAY_MAX_MS);
         ensure(is_soon, "run_at_unix_ms", "a job can be scheduled at most 366 days ahead")?;
-        check_lives(new, moment.saturating_sub(wall))?;
+        check_ttl(new, moment.saturating_sub(wall))?;
         job.state = if moment > wall {
-            JobState::Scheduled(Due::At(WallTime(moment)))
+            JobState::Scheduled(DueTime::At(WallTime(moment)))
         } else if new.delay_ms > 0 {
-            JobState::Scheduled(Due::After(self.m.age().plus(new.delay_ms)))
+            JobState::Scheduled(DueTime::After(self.m.age().plus(new.delay_ms)))
         } else {
             self.open_job_state(key, id, &job, false)
         };
@@ -116,25 +116,26 @@ impl Commit<'_> {
         Ok(v1::EnqueuedJob { id: id.to_string(), duplicate: false })
     }
 
-    fn duplicate_job(&mut self, queue: &ObjectKey, id: JobId, new: &v1::NewJob) -> Result<v1::EnqueuedJob, Refusal> {
+    fn duplicate_job(&mut self, queue: &ObjectKey, id: JobId, new: &v1::NewJob) -> Result<v1::EnqueuedJob, RuleError> {
         let key = id.key(queue.namespace());
         let enqueued = v1::EnqueuedJob { id: id.to_string(), duplicate: true };
         let Some(job) = self.object::<Job>(&key) else { return Ok(enqueued) };
         let state = job.state.name();
-        let refuse = |code, why: String| Err(Refusal::new(code, why).fact("job", id).fact("state", state));
+        let refuse = |code, reason: String| Err(RuleError::new(code, reason).fact("job", id).fact("state", state));
         match new.on_duplicate() {
             v1::OnDuplicate::ReturnExisting => Ok(enqueued),
             v1::OnDuplicate::ReplacePayload if job.state.is_pending() => {
-                let payload = either("payload", &new.payload, &new.payload_bytes)?.into();
+                let payload = text_or_bytes_field("payload", &new.payload, &new.payload_bytes)?.into();
                 let job = Job { payload, ..job.clone() };
                 self.put_object(&key, job);
                 Ok(enqueued)
             }
-            v1::OnDuplicate::ReplacePayload if matches!(job.state, JobState::Leased(_)) => {
-                refuse(RefusalCode::InFlight, format!("job {id} is being worked on, so its payload cannot be replaced"))
-            }
+            v1::OnDuplicate::ReplacePayload if matches!(job.state, JobState::Leased(_)) => refuse(
+                RuleErrorCode::InFlight,
+                format!("job {id} is being worked on, so its payload cannot be replaced"),
+            ),
             v1::OnDuplicate::ReplacePayload | v1::OnDuplicate::Error => {
-                refuse(RefusalCode::Duplicate, format!("job {id} has the same key and is {state}"))
+                refuse(RuleErrorCode::Duplicate, format!("job {id} has the same key and is {state}"))
             }
         }
     }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use tenure_wire::tenure::v1;
 
 use crate::entry::command::JobId;
-use crate::entry::refusal::{Refusal, RefusalCode, either, ensure};
+use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text_or_bytes_field};
 use crate::tables::queue_settings::KEY_MAX;
-use crate::tables::schema::{Dedup, DedupScope, JOB_STATES, Job, JobTerms, ObjectKey, Queue};
+use crate::tables::schema::{Dedup, DedupScope, JOB_STATES, Job, JobOptions, ObjectKey, Queue};
 
 /// The limit of jobs in one call.
 pub(super) const JOBS_PER_CALL: usize = 100;
@@ -16,21 +16,21 @@ const PAYLOAD_MAX: usize = 256 << 10;
 const HEADERS_MAX: usize = 64;
 /// The limit for names, values and the trace context together.
 const HEADER_BYTES_MAX: usize = 8 << 10;
-const WINDOW_FIRST_MS: u64 = 600_000;
+const WINDOW_DEFAULT_MS: u64 = 600_000;
 const DAY_MS: u64 = 86_400_000;
 /// The longest delay.
 pub(super) const DELAY_MAX_MS: u64 = 366 * DAY_MS;
 
-impl JobTerms {
+impl JobOptions {
     /// The terms of a new job. `None` if it has none.
     pub(super) fn of(new: &v1::NewJob) -> Option<Arc<Self>> {
         let name = |text: &str| (!text.is_empty()).then(|| text.into());
         let scope = match new.dedup_scope() {
             v1::DedupScope::UntilDone => DedupScope::UntilDone,
             v1::DedupScope::UntilStarted => DedupScope::UntilStarted,
-            v1::DedupScope::Window => DedupScope::Window(new.dedup_window_ms.unwrap_or(WINDOW_FIRST_MS)),
+            v1::DedupScope::Window => DedupScope::Window(new.dedup_window_ms.unwrap_or(WINDOW_DEFAULT_MS)),
         };
-        let terms = Self {
+        let options = Self {
             tenant: name(&new.tenant),
             group: name(&new.group),
             dedup: name(&new.dedup_key).map(|key| Dedup { key, scope }),
@@ -42,7 +42,7 @@ impl JobTerms {
             traceparent: new.traceparent.as_str().into(),
             tracestate: new.tracestate.as_str().into(),
         };
-        (terms != Self::default()).then(|| Arc::new(terms))
+        (options != Self::default()).then(|| Arc::new(options))
     }
 
     pub(super) fn tenant(&self) -> String {
@@ -59,11 +59,11 @@ impl JobTerms {
 }
 
 /// Checks a new job.
-pub(crate) fn check_job(new: &v1::NewJob) -> Result<(), Refusal> {
-    let len = either("payload", &new.payload, &new.payload_bytes)?.len();
+pub(crate) fn check_job(new: &v1::NewJob) -> Result<(), RuleError> {
+    let len = text_or_bytes_field("payload", &new.payload, &new.payload_bytes)?.len();
     if len > PAYLOAD_MAX {
-        let why = format!("a payload can have at most {PAYLOAD_MAX} bytes, but this one has {len}");
-        return Err(Refusal::new(RefusalCode::TooLarge, why).fact("limit", PAYLOAD_MAX));
+        let reason = format!("a payload can have at most {PAYLOAD_MAX} bytes, but this one has {len}");
+        return Err(RuleError::new(RuleErrorCode::TooLarge, reason).fact("limit", PAYLOAD_MAX));
     }
     ensure((-8..=7).contains(&new.priority), "priority", "a priority must be between -8 and 7")?;
     ensure(new.delay_ms <= DELAY_MAX_MS, "delay_ms", "a delay can be at most 366 days")?;
@@ -85,7 +85,7 @@ pub(crate) fn check_job(new: &v1::NewJob) -> Result<(), Refusal> {
     ensure(is_kept, "retention_ms", "a record can be kept for at most 30 days")?;
     let lives = new.ttl_ms.is_none_or(|ms| (1..=DELAY_MAX_MS).contains(&ms));
     ensure(lives, "ttl_ms", "a time to live must be 1 ms to 366 days: leave it out if the job never expires")?;
-    check_lives(new, new.delay_ms)?;
+    check_ttl(new, new.delay_ms)?;
     let headers: usize = new.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
     let bytes = headers + new.traceparent.len() + new.tracestate.len();
     let is_short = new.headers.len() <= HEADERS_MAX && bytes <= HEADER_BYTES_MAX;
@@ -94,74 +94,74 @@ pub(crate) fn check_job(new: &v1::NewJob) -> Result<(), Refusal> {
 }
 
 /// Refuses a job that would expire before it is ready.
-pub(super) fn check_lives(new: &v1::NewJob, ready_ms: u64) -> Result<(), Refusal> {
+pub(super) fn check_ttl(new: &v1::NewJob, ready_ms: u64) -> Result<(), RuleError> {
     let lives = new.ttl_ms.is_none_or(|ms| ready_ms < ms);
     ensure(lives, "ttl_ms", "the job would expire before it is ready: its time to live begins when it is enqueued")
 }
 
 /// Checks a visibility. Without one, the setting of the job or the queue applies.
-pub(super) fn check_visibility(field: &str, ms: Option<u64>) -> Result<(), Refusal> {
+pub(super) fn check_visibility(field: &str, ms: Option<u64>) -> Result<(), RuleError> {
     ensure(ms.is_none_or(|ms| (1_000..=DAY_MS / 2).contains(&ms)), field, "a visibility must be 1 second to 12 hours")
 }
 
 /// `tenure queue work` passes these to its command in environment variables, which cannot contain a
 /// zero byte. Each header has its own variable: `TENURE_HEADER_` and its name in capitals, with `_`
 /// for everything but letters and digits.
-fn check_variables(new: &v1::NewJob) -> Result<(), Refusal> {
-    const WHY: &str = "it cannot contain a zero byte, because workers may get it in an environment variable";
+fn check_variables(new: &v1::NewJob) -> Result<(), RuleError> {
+    const REASON: &str = "it cannot contain a zero byte, because workers may get it in an environment variable";
     let texts = [("tenant", &new.tenant), ("group", &new.group), ("dedup_key", &new.dedup_key)];
     let traces = [("traceparent", &new.traceparent), ("tracestate", &new.tracestate)];
     for (field, text) in texts.into_iter().chain(traces) {
-        ensure(!text.contains('\0'), field, WHY)?;
+        ensure(!text.contains('\0'), field, REASON)?;
     }
     let mut variables = BTreeMap::new();
     for (name, value) in &new.headers {
         ensure(!name.is_empty(), "headers", "a header has no name")?;
-        ensure(!name.contains('\0') && !value.contains('\0'), "headers", WHY)?;
+        ensure(!name.contains('\0') && !value.contains('\0'), "headers", REASON)?;
         let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
         let variable: String = name.chars().map(plain).collect();
         if let Some(other) = variables.insert(variable.clone(), name) {
-            let why = format!("`{other}` and `{name}` would be the same variable, TENURE_HEADER_{variable}");
-            return Err(Refusal::invalid("headers", why));
+            let reason = format!("`{other}` and `{name}` would be the same variable, TENURE_HEADER_{variable}");
+            return Err(RuleError::invalid("headers", reason));
         }
     }
     Ok(())
 }
 
 /// Checks the name of a queue.
-pub(crate) fn check_queue_name(field: &str, name: &str) -> Result<(), Refusal> {
+pub(crate) fn check_queue_name(field: &str, name: &str) -> Result<(), RuleError> {
     let is_name = (1..=255).contains(&name.len()) && !name.contains('\0');
     ensure(is_name, field, "the name of a queue must have 1 to 255 bytes, none of them zero")
 }
 
-pub(super) fn check_group(field: &str, name: &str) -> Result<(), Refusal> {
+pub(super) fn check_group(field: &str, name: &str) -> Result<(), RuleError> {
     ensure((1..=KEY_MAX).contains(&name.len()), field, "the name of a group must have 1 to 512 bytes")
 }
 
 /// Parses the id of a job.
-pub(super) fn job_id(field: &str, id: &str) -> Result<JobId, Refusal> {
-    JobId::parse(id).ok_or_else(|| Refusal::invalid(field, format!("`{id}` is not the id of a job, such as 1042-0")))
+pub(super) fn job_id(field: &str, id: &str) -> Result<JobId, RuleError> {
+    JobId::parse(id).ok_or_else(|| RuleError::invalid(field, format!("`{id}` is not the id of a job, such as 1042-0")))
 }
 
 /// The job after which to continue, if `id` names one.
-pub(super) fn after_job(id: &str) -> Result<Option<JobId>, Refusal> {
+pub(super) fn after_job(id: &str) -> Result<Option<JobId>, RuleError> {
     if id.is_empty() { Ok(None) } else { job_id("after", id).map(Some) }
 }
 
 /// The position of a state in [`JOB_STATES`].
-pub(super) fn state_place(field: &str, name: &str) -> Result<usize, Refusal> {
-    let place = JOB_STATES.iter().position(|state| *state == name);
-    place.ok_or_else(|| Refusal::invalid(field, format!("a state must be one of {}", JOB_STATES.join(", "))))
+pub(super) fn state_index(field: &str, name: &str) -> Result<usize, RuleError> {
+    let index = JOB_STATES.iter().position(|state| *state == name);
+    index.ok_or_else(|| RuleError::invalid(field, format!("a state must be one of {}", JOB_STATES.join(", "))))
 }
 
 /// The queue of receivers that only want one group. Names of job queues have no zero byte, so it
 /// cannot be one of those.
-pub(super) fn group_place(queue: &ObjectKey, group: &str) -> ObjectKey {
+pub(super) fn group_wait_key(queue: &ObjectKey, group: &str) -> ObjectKey {
     let name = [queue.name(), b"\0", group.as_bytes()].concat();
     ObjectKey::of::<Queue>(queue.namespace(), &name)
 }
 
 pub(super) fn max_attempts(job: &Job, settings: &v1::QueueSettings) -> u32 {
-    let own = job.terms.as_ref().map_or(0, |terms| terms.max_attempts);
+    let own = job.options.as_ref().map_or(0, |options| options.max_attempts);
     if own == 0 { settings.max_attempts() } else { own }
 }

@@ -37,16 +37,16 @@
 //! # Modules
 //!
 //! - `job`: new jobs, and the names and ids in requests
-//! - `enqueue`, `receive` and `settle`: the life of a job
-//! - `turns`: its place among the others
-//! - `settings` and `upkeep`: calls for operators
+//! - `enqueue`, `receive` and `finish`: the life of a job
+//! - `ordering`: its place among the others
+//! - `settings` and `admin`: calls for operators
 //! - `reads`: reads
 
+mod admin;
 pub(crate) mod enqueue;
+mod finish;
 pub(crate) mod job;
+mod ordering;
 pub(crate) mod reads;
 mod receive;
 mod settings;
-mod settle;
-mod turns;
-mod upkeep;

@@ -3,12 +3,12 @@
 use tenure_wire::tenure::v1;
 
 use crate::entry::command::JobId;
-use crate::entry::refusal::{Refusal, ensure, text, text_or_bytes};
+use crate::entry::rule_error::{RuleError, ensure, text, text_or_bytes};
 use crate::rules::pages::{page, page_limit};
-use crate::rules::queues::job::{after_job, check_queue_name, job_id, state_place};
-use crate::rules::reads::{Read, View};
+use crate::rules::queues::job::{after_job, check_queue_name, job_id, state_index};
+use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
-use crate::tables::schema::{Due, Job, JobState, ObjectKey, Queue, READY};
+use crate::tables::schema::{DueTime, Job, JobState, ObjectKey, Queue, READY};
 
 /// How many tenants the reply for one queue contains.
 const TENANTS_MAX: usize = 100;
@@ -16,7 +16,7 @@ const TENANTS_MAX: usize = 100;
 const LISTED_PAYLOAD_MAX: usize = 1_024;
 
 impl Read for v1::QueueGetRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::QueueGetReply, Refusal> {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::QueueGetReply, RuleError> {
         check_queue_name("name", &self.name)?;
         let queue = view.get::<Queue>("queue", &self.name)?;
         let queue = Some(queue_message(view, self.name.clone(), queue, TENANTS_MAX));
@@ -25,25 +25,25 @@ impl Read for v1::QueueGetRequest {
 }
 
 impl Read for v1::QueueListRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::QueueListReply, Refusal> {
-        let asked = (&*self.prefix, &*self.after, self.limit);
-        let (queues, next) = view.list(asked, |name, queue: &Queue| Some(queue_message(view, name, queue, 0)))?;
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::QueueListReply, RuleError> {
+        let paging = (&*self.prefix, &*self.after, self.limit);
+        let (queues, next) = view.list(paging, |name, queue: &Queue| Some(queue_message(view, name, queue, 0)))?;
         Ok(v1::QueueListReply { queues, next, ..Default::default() })
     }
 }
 
 impl Read for v1::JobGetRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::JobGetReply, Refusal> {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::JobGetReply, RuleError> {
         let job = job_message(view, job_id("id", &self.id)?, usize::MAX, usize::MAX);
-        let job = Some(job.ok_or_else(|| Refusal::not_found("job", &self.id))?);
+        let job = Some(job.ok_or_else(|| RuleError::not_found("job", &self.id))?);
         Ok(v1::JobGetReply { job, ..Default::default() })
     }
 }
 
 impl Read for v1::JobListRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::JobListReply, Refusal> {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::JobListReply, RuleError> {
         check_queue_name("queue", &self.queue)?;
-        let state = if self.state.is_empty() { READY } else { state_place("state", &self.state)? };
+        let state = if self.state.is_empty() { READY } else { state_index("state", &self.state)? };
         let (max, after) = (page_limit(self.limit)?, after_job(&self.after)?);
         let has_pages = state != READY;
         ensure(has_pages || after.is_none(), "after", "`after` cannot be used when listing ready jobs")?;
@@ -52,13 +52,13 @@ impl Read for v1::JobListRequest {
         let ids = queued.into_iter().flat_map(|queued| queued.of_state(state, after));
         let (payload, attempts) = if self.brief { (0, 1) } else { (LISTED_PAYLOAD_MAX, usize::MAX) };
         let jobs = ids.filter_map(|id| job_message(view, id, payload, attempts));
-        let place = |job: &v1::Job| if has_pages { job.id.clone() } else { String::new() };
-        let (jobs, next) = page(jobs.map(|job| (place(&job), Some(job))), max);
+        let cursor = |job: &v1::Job| if has_pages { job.id.clone() } else { String::new() };
+        let (jobs, next) = page(jobs.map(|job| (cursor(&job), Some(job))), max);
         Ok(v1::JobListReply { jobs, next, ..Default::default() })
     }
 }
 
-fn queue_message(view: &View<'_>, name: String, queue: &Queue, tenants: usize) -> v1::Queue {
+fn queue_message(view: &QueryContext<'_>, name: String, queue: &Queue, tenants: usize) -> v1::Queue {
     let (machine, key) = (view.machine, ObjectKey::of::<Queue>(view.namespace, name.as_bytes()));
     let queued = machine.objects.indexes.jobs.of_queue(queue.number);
     let [scheduled, backoff, held, ready, leased, done, dead, cancelled] =
@@ -86,20 +86,20 @@ fn queue_message(view: &View<'_>, name: String, queue: &Queue, tenants: usize) -
     }
 }
 
-fn job_message(view: &View<'_>, id: JobId, payload_max: usize, attempts_max: usize) -> Option<v1::Job> {
+fn job_message(view: &QueryContext<'_>, id: JobId, payload_max: usize, attempts_max: usize) -> Option<v1::Job> {
     let (machine, now) = (view.machine, view.now().0);
     let job = machine.objects.get::<Job>(&id.key(view.namespace))?;
     let queue = text(machine.objects.indexes.jobs.name(job.queue)?.name());
     let payload = if job.payload.len() > payload_max { &[] } else { &job.payload[..] };
     let (payload, payload_bytes) = text_or_bytes(payload);
-    let left_out = job.past.as_ref().map_or(0, |past| past.len().saturating_sub(attempts_max));
-    let past = job.past.iter().flat_map(|past| past.iter()).skip(left_out).map(|past| v1::PastAttempt {
+    let omitted = job.past.as_ref().map_or(0, |past| past.len().saturating_sub(attempts_max));
+    let past = job.past.iter().flat_map(|past| past.iter()).skip(omitted).map(|past| v1::PastAttempt {
         attempt: past.attempt,
         token: past.token.0,
         worker: past.worker.to_string(),
         began_ms: now.saturating_sub(past.since.0),
         ended_ms: now.saturating_sub(past.ended.0),
-        how: past.how.name().to_owned(),
+        how: past.outcome.name().to_owned(),
         error: past.error.to_string(),
     });
     let mut message = v1::Job {
@@ -112,23 +112,23 @@ fn job_message(view: &View<'_>, id: JobId, payload_max: usize, attempts_max: usi
         attempt: job.attempt,
         token: job.token.0,
         priority: job.priority(),
-        age_ms: machine.age().plus(view.idle_ms).0.saturating_sub(job.born.0),
+        age_ms: machine.age().plus(view.idle_ms).0.saturating_sub(job.enqueued_age.0),
         since_ms: now.saturating_sub(job.since().0),
-        returned: u32::from(job.returned),
+        returned: u32::from(job.release_count),
         attempts: past.collect(),
         ..Default::default()
     };
-    if let Some(terms) = job.terms.as_deref() {
-        message.group = terms.group();
-        message.tenant = terms.tenant();
-        message.dedup_key = terms.dedup.as_ref().map_or_else(String::new, |dedup| dedup.key.to_string());
-        message.headers = terms.headers();
-        message.traceparent = terms.traceparent.to_string();
-        message.tracestate = terms.tracestate.to_string();
+    if let Some(options) = job.options.as_deref() {
+        message.group = options.group();
+        message.tenant = options.tenant();
+        message.dedup_key = options.dedup.as_ref().map_or_else(String::new, |dedup| dedup.key.to_string());
+        message.headers = options.headers();
+        message.traceparent = options.traceparent.to_string();
+        message.tracestate = options.tracestate.to_string();
     }
     message.remaining_ms = match &job.state {
-        JobState::Scheduled(Due::At(moment)) => moment.0.saturating_sub(view.wall.0),
-        JobState::Scheduled(Due::After(age)) | JobState::Backoff(age) => age.0.saturating_sub(machine.age().0),
+        JobState::Scheduled(DueTime::At(moment)) => moment.0.saturating_sub(view.wall.0),
+        JobState::Scheduled(DueTime::After(age)) | JobState::Backoff(age) => age.0.saturating_sub(machine.age().0),
         JobState::Held | JobState::Ready(_) => 0,
         JobState::Leased(lease) => {
             message.worker = lease.worker.to_string();
@@ -137,9 +137,9 @@ fn job_message(view: &View<'_>, id: JobId, payload_max: usize, attempts_max: usi
             lease.until.0.saturating_sub(now)
         }
         JobState::Done(end) | JobState::Dead(end) | JobState::Cancelled(end) => {
-            message.reason = end.why.to_string();
+            message.reason = end.reason.to_string();
             (message.result, message.result_bytes) = text_or_bytes(&end.result);
-            end.gone.0.saturating_sub(now)
+            end.remove_at.0.saturating_sub(now)
         }
     };
     Some(message)
@@ -163,6 +163,6 @@ impl Machine {
     }
 
     fn job_age_ms(&self, key: &ObjectKey) -> u64 {
-        self.objects.get::<Job>(key).map_or(0, |job| self.age().0.saturating_sub(job.born.0))
+        self.objects.get::<Job>(key).map_or(0, |job| self.age().0.saturating_sub(job.enqueued_age.0))
     }
 }

@@ -5,35 +5,35 @@ use std::sync::Arc;
 use tenure_wire::tenure::v1;
 
 use crate::commit::{Commit, NewWaiter};
-use crate::entry::calls::{Answer, Call};
+use crate::entry::calls::{Call, CallReply};
 use crate::entry::command::{JobId, Limit};
-use crate::entry::refusal::{Refusal, RefusalCode, ensure, text, text_or_bytes};
 use crate::entry::reply::Rejection;
+use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text, text_or_bytes};
 use crate::rules::calls::Rule;
 use crate::rules::queues::job::{
-    JOBS_PER_CALL, check_group, check_queue_name, check_visibility, group_place, max_attempts,
+    JOBS_PER_CALL, check_group, check_queue_name, check_visibility, group_wait_key, max_attempts,
 };
 use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::locks::OwnerKey;
 use crate::tables::schema::{Job, JobLease, JobState, ObjectKey, Queue};
-use crate::tables::waits::{WaiterNumber, WaitingReceive, Wanted};
+use crate::tables::waits::{WaitTarget, WaiterNumber, WaitingReceive};
 use crate::types::*;
 
 /// The limit of queues in one receive, and of groups.
-const PLACES_MAX: usize = 64;
+const SOURCES_MAX: usize = 64;
 const WAIT_MAX_MS: u64 = 20_000;
 /// The limit in bytes for the names of workers and receivers.
 const NAME_MAX: usize = 255;
 /// The longest time of a delivery, even with heartbeats.
 const RUN_MAX_MS: u64 = 12 * 3_600_000;
 /// The limit of payload bytes in one reply. The first job may exceed it.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const REPLY_BYTES_MAX: usize = 1 << 20;
 /// An upper bound of what a receive reads and returns.
 pub(super) const COST: Cost = Cost { keys: 1_000, bytes: 2 << 20 };
 
 impl Rule for v1::ReceiveRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_receive("", self)
     }
 
@@ -45,10 +45,10 @@ impl Rule for v1::ReceiveRequest {
         self.wait_ms > 0
     }
 
-    fn without_request_id(&mut self, left_ms: Option<u64>, drawn: u64) {
-        self.wait_ms = left_ms.map_or(self.wait_ms, |left| left.min(self.wait_ms));
+    fn without_request_id(&mut self, remaining_ms: Option<u64>, random: u64) {
+        self.wait_ms = remaining_ms.map_or(self.wait_ms, |left| left.min(self.wait_ms));
         if self.receiver.is_empty() && self.wait_ms > 0 {
-            self.receiver = format!("{drawn:016x}");
+            self.receiver = format!("{random:016x}");
         }
     }
 
@@ -62,17 +62,17 @@ impl Rule for v1::ReceiveRequest {
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ReceiveReply, Rejection> {
-        commit.receive_jobs(self, Vec::new(), Answer::JobReceive)
+        commit.receive_jobs(self, Vec::new(), CallReply::JobReceive)
     }
 }
 
 /// `within` is the path of the field that contains the request.
-pub(super) fn check_receive(within: &str, receive: &v1::ReceiveRequest) -> Result<(), Refusal> {
+pub(super) fn check_receive(within: &str, receive: &v1::ReceiveRequest) -> Result<(), RuleError> {
     let field = |name: &str| format!("{within}{name}");
     let (queues, groups) = (&receive.queues, &receive.groups);
-    let is_few = (1..=PLACES_MAX).contains(&queues.len());
+    let is_few = (1..=SOURCES_MAX).contains(&queues.len());
     ensure(is_few, &field("queues"), "a receive must name 1 to 64 queues")?;
-    let is_few = groups.len() <= PLACES_MAX && (groups.is_empty() || queues.len() == 1);
+    let is_few = groups.len() <= SOURCES_MAX && (groups.is_empty() || queues.len() == 1);
     ensure(is_few, &field("groups"), "a receive can name at most 64 groups, and only of one queue")?;
     let is_few = receive.max.is_none_or(|max| (1..=JOBS_PER_CALL).contains(&(max as usize)));
     ensure(is_few, &field("max"), "a receive can get 1 to 100 jobs")?;
@@ -85,9 +85,9 @@ pub(super) fn check_receive(within: &str, receive: &v1::ReceiveRequest) -> Resul
 }
 
 impl Rule for v1::LeaveRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         ensure(
             (1..=NAME_MAX).contains(&self.receiver.len()),
             "receiver",
@@ -96,7 +96,7 @@ impl Rule for v1::LeaveRequest {
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::LeaveReply, Rejection> {
-        Ok(v1::LeaveReply { waits: commit.leave_queues(&self.receiver), ..Default::default() })
+        Ok(v1::LeaveReply { waits: commit.cancel_receiver_waits(&self.receiver), ..Default::default() })
     }
 }
 
@@ -106,10 +106,10 @@ impl Commit<'_> {
         &mut self,
         receive: &v1::ReceiveRequest,
         settled: Vec<v1::SettledReceipt>,
-        kind: fn(v1::ReceiveReply) -> Answer,
+        kind: fn(v1::ReceiveReply) -> CallReply,
     ) -> Result<v1::ReceiveReply, Rejection> {
         if !receive.receiver.is_empty() {
-            self.leave_queues(&receive.receiver);
+            self.cancel_receiver_waits(&receive.receiver);
         }
         let namespace = self.txn.namespace;
         let jobs = self.fill_receive(namespace, receive);
@@ -121,32 +121,32 @@ impl Commit<'_> {
         let queues = receive.queues.iter().map(|name| ObjectKey::of::<Queue>(namespace, name.as_bytes()));
         let mut on: Vec<ObjectKey> = queues.collect();
         if let (false, [queue]) = (receive.groups.is_empty(), &on[..]) {
-            on = receive.groups.iter().map(|group| group_place(queue, group)).collect();
+            on = receive.groups.iter().map(|group| group_wait_key(queue, group)).collect();
         }
         on.sort_unstable();
         on.dedup();
         let limit = self.m.limit(Limit::LockWaiters);
         if let Some(full) = on.iter().find(|key| self.m.waits.len(key) >= limit) {
             let name = text(full.name());
-            let why = format!("too many receivers wait for queue `{name}`: the limit is {limit}");
-            return Err(Refusal::new(RefusalCode::Quota, why).fact("name", name).fact("limit", limit).into());
+            let reason = format!("too many receivers wait for queue `{name}`: the limit is {limit}");
+            return Err(RuleError::new(RuleErrorCode::Quota, reason).fact("name", name).fact("limit", limit).into());
         }
-        let waiting = WaitingReceive { receive: receive.clone(), answer: kind(reply) };
+        let waiting = WaitingReceive { receive: receive.clone(), reply: kind(reply) };
         self.wait(NewWaiter {
             on,
             rank: 0,
             session: SessionId(0),
             owner: receive.receiver.as_bytes().into(),
             deadline: Some(self.m.stamp.plus(receive.wait_ms)),
-            wanted: Wanted::Receive(Arc::new(waiting)),
+            target: WaitTarget::Receive(Arc::new(waiting)),
         });
         // The reply comes with the end of the wait.
         Ok(v1::ReceiveReply::default())
     }
 
     /// Delivers ready jobs to the receivers in one of a queue's waiting lists.
-    pub(super) fn serve_receivers(&mut self, queue: &ObjectKey, place: &ObjectKey) {
-        while let Some(number) = self.m.waits.head(place)
+    pub(super) fn serve_receivers(&mut self, queue: &ObjectKey, wait_key: &ObjectKey) {
+        while let Some(number) = self.m.waits.head(wait_key)
             && self.has_ready_job(queue)
             && let Some((waiting, waited_ms)) = self.waiting(number)
         {
@@ -154,18 +154,18 @@ impl Commit<'_> {
             if jobs.is_empty() {
                 return;
             }
-            self.end_wait(number, Ok(waiting.answer(jobs, waited_ms)));
+            self.end_wait(number, Ok(waiting.reply_with(jobs, waited_ms)));
         }
     }
 
     fn waiting(&self, number: WaiterNumber) -> Option<(Arc<WaitingReceive>, u64)> {
         let waiter = self.m.waits.get(number)?;
-        let Wanted::Receive(waiting) = &waiter.wanted else { return None };
+        let WaitTarget::Receive(waiting) = &waiter.target else { return None };
         Some((waiting.clone(), self.m.stamp.0 - waiter.since.0))
     }
 
     /// Ends the waits of a receiver as if they had timed out.
-    fn leave_queues(&mut self, receiver: &str) -> u64 {
+    fn cancel_receiver_waits(&mut self, receiver: &str) -> u64 {
         let mut left = 0;
         let receiver = OwnerKey::new(receiver.as_bytes(), SessionId(0));
         for number in self.m.waits.of_owner(self.txn.namespace, &receiver) {
@@ -173,7 +173,7 @@ impl Commit<'_> {
             // Another user's receiver may have the same name.
             let is_own = self.m.waits.get(number).is_some_and(|waiter| waiter.principal == self.txn.principal);
             if is_own {
-                self.end_wait(number, Ok(waiting.answer(Vec::new(), waited_ms)));
+                self.end_wait(number, Ok(waiting.reply_with(Vec::new(), waited_ms)));
                 left += 1;
             }
         }
@@ -186,7 +186,7 @@ impl Commit<'_> {
         for name in &receive.queues {
             let key = ObjectKey::of::<Queue>(namespace, name.as_bytes());
             while jobs.len() < receive.max.unwrap_or(1) as usize
-                && bytes < ANSWER_BYTES_MAX
+                && bytes < REPLY_BYTES_MAX
                 && let Some(id) = self.next_job(&key, &receive.groups)
                 && let Some(job) = self.deliver_job(&key, name, id, receive)
             {
@@ -207,7 +207,7 @@ impl Commit<'_> {
         let job_key = id.key(key.namespace());
         let mut job = self.object::<Job>(&job_key)?.clone();
         let settings = &self.queue(key).settings;
-        let own_ms = job.terms.as_ref().map(|terms| terms.visibility_ms).filter(|ms| *ms > 0);
+        let own_ms = job.options.as_ref().map(|options| options.visibility_ms).filter(|ms| *ms > 0);
         let asked_ms = receive.visibility_ms.or(own_ms);
         let visibility_ms = asked_ms.unwrap_or(settings.visibility_ms()).min(RUN_MAX_MS);
         let max_attempts = max_attempts(&job, settings);
@@ -223,7 +223,7 @@ impl Commit<'_> {
         };
         assert!(matches!(job.state, JobState::Ready(_)), "job {id} is {}, and cannot be delivered", job.state.name());
         assert!(job.token < self.at, "token {} of job {id} is not newer than {}", self.at, job.token);
-        self.count_passed_over(key, job.rank);
+        self.count_priority_skip(key, job.rank);
         job.attempt = job.attempt.saturating_add(1);
         job.token = self.at;
         job.state = JobState::Leased(Arc::new(lease));
@@ -237,17 +237,17 @@ impl Commit<'_> {
             attempt: job.attempt,
             max_attempts,
             visibility_ms,
-            age_ms: self.m.age().0.saturating_sub(job.born.0),
+            age_ms: self.m.age().0.saturating_sub(job.enqueued_age.0),
             priority: job.priority(),
             last_error: job.last_error().to_owned(),
             ..Default::default()
         };
-        if let Some(terms) = job.terms.as_deref() {
-            delivered.group = terms.group();
-            delivered.tenant = terms.tenant();
-            delivered.headers = terms.headers();
-            delivered.traceparent = terms.traceparent.to_string();
-            delivered.tracestate = terms.tracestate.to_string();
+        if let Some(options) = job.options.as_deref() {
+            delivered.group = options.group();
+            delivered.tenant = options.tenant();
+            delivered.headers = options.headers();
+            delivered.traceparent = options.traceparent.to_string();
+            delivered.tracestate = options.tracestate.to_string();
         }
         let group = job.group().cloned();
         self.put_object(&job_key, job);

@@ -8,16 +8,16 @@ use prost::Message;
 use tenure_wire::tenure::v1;
 
 use crate::commit::Commit;
-use crate::entry::refusal::Refusal;
 use crate::entry::reply::Rejection;
+use crate::entry::rule_error::RuleError;
 use crate::rules::calls::Rule;
 use crate::rules::queues::job::check_queue_name;
-use crate::tables::queue_settings::{MINUTE_MS, check_settings, first_settings};
-use crate::tables::schema::{ObjectKey, Queue, Tally};
+use crate::tables::queue_settings::{MINUTE_MS, check_settings, default_settings};
+use crate::tables::schema::{BreakerStats, ObjectKey, Queue};
 use crate::types::LogTime;
 
 /// Applies the settings that a call contains. The others stay.
-fn change(settings: &mut v1::QueueSettings, given: &v1::QueueSettings) {
+fn merge_settings(settings: &mut v1::QueueSettings, given: &v1::QueueSettings) {
     if given.breaker.is_some() {
         settings.breaker = None;
     }
@@ -44,7 +44,7 @@ impl Queue {
 }
 
 impl Rule for v1::QueueConfigureRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         check_queue_name("queue", &self.queue)
     }
 
@@ -54,11 +54,11 @@ impl Rule for v1::QueueConfigureRequest {
         let given = self.settings.clone().unwrap_or_default();
         let group_rules = |settings: &v1::QueueSettings| (settings.group_in_flight(), settings.dead_blocks_group());
         let before = group_rules(&queue.settings);
-        change(&mut queue.settings, &given);
+        merge_settings(&mut queue.settings, &given);
         let affects_groups = group_rules(&queue.settings) != before;
         check_settings(&queue.settings)?;
         if queue.settings.breaker.is_none() {
-            (queue.tripped, queue.tally) = (None, Tally::default());
+            (queue.tripped, queue.breaker_stats) = (None, BreakerStats::default());
         }
         if given.paused == Some(false) {
             // A caller who resumes a queue also wants to reset its breaker.
@@ -76,7 +76,7 @@ impl Rule for v1::QueueConfigureRequest {
 
 impl Commit<'_> {
     /// The pause after too many failures is over.
-    pub(crate) fn breaker_closes(&mut self, key: &ObjectKey) {
+    pub(crate) fn close_breaker(&mut self, key: &ObjectKey) {
         let queue = Queue { tripped: None, ..self.queue(key).clone() };
         self.put_object(key, queue);
         self.serve_whole_queue(key);
@@ -87,8 +87,8 @@ impl Commit<'_> {
         let key = self.object_key::<Queue>(name.as_bytes());
         if self.object::<Queue>(&key).is_none() {
             let number = self.m.objects.indexes.jobs.free_number(self.at.0);
-            let (settings, tally) = (first_settings(), Tally::default());
-            self.put_object(&key, Queue { number, settings, tally, tripped: None, passed_over: 0 });
+            let (settings, breaker_stats) = (default_settings(), BreakerStats::default());
+            self.put_object(&key, Queue { number, settings, breaker_stats, tripped: None, lower_priority_skips: 0 });
         }
         key
     }
@@ -97,9 +97,9 @@ impl Commit<'_> {
     /// that has tripped since then stays open.
     pub(super) fn retract_failure(&mut self, key: &ObjectKey, counted_at: LogTime) {
         let queue = self.queue(key);
-        if queue.tally.failed > 0 && queue.tally.since <= counted_at {
+        if queue.breaker_stats.failed > 0 && queue.breaker_stats.since <= counted_at {
             let mut queue = queue.clone();
-            queue.tally.failed -= 1;
+            queue.breaker_stats.failed -= 1;
             self.put_object(key, queue);
         }
     }
@@ -110,17 +110,17 @@ impl Commit<'_> {
         let Some(breaker) = queue.settings.breaker else { return };
         let mut queue = queue.clone();
         let now = self.m.stamp;
-        let tally = &mut queue.tally;
-        if now.0 - tally.since.0 >= breaker.window_ms() {
-            *tally = Tally { since: now, ended: 0, failed: 0 };
+        let stats = &mut queue.breaker_stats;
+        if now.0 - stats.since.0 >= breaker.window_ms() {
+            *stats = BreakerStats { since: now, ended: 0, failed: 0 };
         }
-        tally.ended += 1;
-        tally.failed += u64::from(failed);
+        stats.ended += 1;
+        stats.failed += u64::from(failed);
         // At 100 percent the breaker still opens if every delivery fails.
-        let too_many = tally.failed * 100 > tally.ended * u64::from(breaker.percent.min(99));
-        if queue.tripped.is_none() && tally.ended >= breaker.min() && too_many {
+        let too_many = stats.failed * 100 > stats.ended * u64::from(breaker.percent.min(99));
+        if queue.tripped.is_none() && stats.ended >= breaker.min() && too_many {
             queue.tripped = Some(now.plus(breaker.pause_ms()));
-            queue.tally = Tally { since: now, ended: 0, failed: 0 };
+            queue.breaker_stats = BreakerStats { since: now, ended: 0, failed: 0 };
         }
         self.put_object(key, queue);
     }

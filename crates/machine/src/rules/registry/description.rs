@@ -4,8 +4,8 @@ use std::ops::RangeInclusive;
 
 use tenure_wire::tenure::v1::{self, service_check::Kind};
 
-use crate::entry::refusal::{Refusal, check_token, ensure};
 use crate::entry::request_id::session_id;
+use crate::entry::rule_error::{RuleError, check_token, ensure};
 use crate::rules::registry::names::{InstanceRef, NAME_BYTES_MAX, is_name};
 
 /// The limit for tags, and for entries of metadata.
@@ -21,7 +21,7 @@ const INTERVAL_RANGE_MS: RangeInclusive<u64> = 1_000..=86_400_000;
 const TIMEOUT_MS: u64 = 5_000;
 const FAILURES: u32 = 3;
 
-pub(super) fn check(it: &v1::ServiceRegisterRequest) -> Result<(), Refusal> {
+pub(super) fn check(it: &v1::ServiceRegisterRequest) -> Result<(), RuleError> {
     let is_address = is_name(&it.address) && !it.address.contains(' ');
     ensure(is_address, "address", "specify the name or address where callers reach the instance, with 1 to 255 bytes")?;
     check_port("port", it.port)?;
@@ -46,9 +46,9 @@ pub(super) fn check(it: &v1::ServiceRegisterRequest) -> Result<(), Refusal> {
     InstanceRef::new(&it.service, &it.instance, None).check()
 }
 
-fn check_check(check: &v1::ServiceCheck, instance_port: u32) -> Result<(), Refusal> {
+fn check_check(check: &v1::ServiceCheck, instance_port: u32) -> Result<(), RuleError> {
     match &check.kind {
-        None => return Err(Refusal::invalid("check", "specify `ttl_ms`, `http`, `tcp` or `grpc`")),
+        None => return Err(RuleError::invalid("check", "specify `ttl_ms`, `http`, `tcp` or `grpc`")),
         Some(Kind::TtlMs(ms)) => {
             let is_alone = *check == v1::ServiceCheck { kind: check.kind.clone(), ..Default::default() };
             ensure(is_alone, "check", "a check with `ttl_ms` cannot have other settings, because it probes nothing")?;
@@ -57,8 +57,8 @@ fn check_check(check: &v1::ServiceCheck, instance_port: u32) -> Result<(), Refus
         }
         Some(Kind::Http(v1::HttpProbe { path })) => {
             let is_path = path.starts_with('/') && path.len() <= 1_024 && path.bytes().all(|it| it.is_ascii_graphic());
-            let why = "a path must begin with `/`, and can have at most 1,024 bytes and no spaces";
-            ensure(is_path || path.is_empty(), "check.http.path", why)?;
+            let reason = "a path must begin with `/`, and can have at most 1,024 bytes and no spaces";
+            ensure(is_path || path.is_empty(), "check.http.path", reason)?;
         }
         Some(Kind::Grpc(grpc)) => {
             let is_name = grpc.service.len() <= NAME_BYTES_MAX;
@@ -76,7 +76,7 @@ fn check_check(check: &v1::ServiceCheck, instance_port: u32) -> Result<(), Refus
 }
 
 /// The instance to store, with defaults filled in.
-pub(super) fn described(it: &v1::ServiceRegisterRequest) -> v1::ServiceInstance {
+pub(super) fn instance_spec(it: &v1::ServiceRegisterRequest) -> v1::ServiceInstance {
     let mut check = it.check.clone();
     if let Some(check) = check.as_mut().filter(|check| !matches!(check.kind, Some(Kind::TtlMs(_)))) {
         check.interval_ms.get_or_insert(INTERVAL_MS);
@@ -101,14 +101,14 @@ pub(super) fn described(it: &v1::ServiceRegisterRequest) -> v1::ServiceInstance 
     }
 }
 
-fn check_port(field: &str, port: u32) -> Result<(), Refusal> {
+fn check_port(field: &str, port: u32) -> Result<(), RuleError> {
     ensure(port <= 65_535, field, "a port can be at most 65535")
 }
 
 /// Refuses a number outside its range. A missing number has a default.
-fn check_range(field: &str, number: Option<impl Into<u64>>, range: RangeInclusive<u64>) -> Result<(), Refusal> {
+fn check_range(field: &str, number: Option<impl Into<u64>>, range: RangeInclusive<u64>) -> Result<(), RuleError> {
     if number.is_none_or(|number| range.contains(&number.into())) {
         return Ok(());
     }
-    Err(Refusal::invalid(field, format!("`{field}` must be between {} and {}", range.start(), range.end())))
+    Err(RuleError::invalid(field, format!("`{field}` must be between {} and {}", range.start(), range.end())))
 }

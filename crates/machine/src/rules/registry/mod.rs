@@ -9,9 +9,9 @@
 //! # Health
 //!
 //! An instance sends heartbeats, or the leader probes it and proposes changes of its health
-//! ([`Probed`]). If a TTL ends without a heartbeat, the instance becomes critical in a commit of
+//! ([`ProbeResult`]). If a TTL ends without a heartbeat, the instance becomes critical in a commit of
 //! its own. It is deregistered when its session ends, or when it was critical for too long. A
-//! heartbeat that does not change the health only moves a [`Pulse`], and watchers do not see it.
+//! heartbeat that does not change the health only moves a [`CheckDeadline`], and watchers do not see it.
 //!
 //! Draining is a decision of people, so it survives all of that: an instance that registers again
 //! is still drained. Only `undo`, or a call that deregisters it, ends the draining.
@@ -32,15 +32,15 @@ use prost::Message;
 use tenure_wire::tenure::v1::{self, Health};
 
 use crate::commit::Commit;
-use crate::entry::command::Probed;
-use crate::entry::refusal::{Refusal, RefusalCode, ensure, text};
+use crate::entry::command::ProbeResult;
 use crate::entry::reply::Rejection;
+use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text};
 use crate::rules::calls::Rule;
-use crate::rules::registry::description::described;
+use crate::rules::registry::description::instance_spec;
 use crate::rules::registry::names::{InstanceRef, check_label};
 use crate::state::Machine;
 use crate::tables::schema::{
-    Instance, ObjectKey, Pulse, Service, Stored, instance_name, instance_parts, is_probed, service_key, ttl_of,
+    CheckDeadline, Instance, ObjectKey, Service, Stored, instance_name, instance_parts, is_probed, service_key, ttl_of,
 };
 use crate::types::*;
 
@@ -49,7 +49,7 @@ mod names;
 pub(crate) mod reads;
 
 /// The limit in bytes for the reason of a health.
-const WHY_BYTES_MAX: usize = 512;
+const REASON_BYTES_MAX: usize = 512;
 const INSTANCES_MAX: u64 = 10_000;
 /// Instances that become critical within this time count together.
 const GUARD_WINDOW_MS: u64 = 60_000;
@@ -66,7 +66,7 @@ pub const NOT_CHECKED: &str = "not checked yet";
 // ---- Calls ----
 
 impl Rule for v1::ServiceRegisterRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         description::check(self)
     }
 
@@ -76,11 +76,11 @@ impl Rule for v1::ServiceRegisterRequest {
 
     fn adds_nothing(&self, machine: &Machine, namespace: NamespaceId) -> bool {
         let known = machine.object::<Instance>(namespace, &instance_name(&self.service, &self.instance));
-        known.is_some_and(|known| *known.spec == described(self))
+        known.is_some_and(|known| *known.spec == instance_spec(self))
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ServiceRegisterReply, Rejection> {
-        let spec = described(self);
+        let spec = instance_spec(self);
         let key = commit.object_key::<Instance>(&instance_name(&self.service, &self.instance));
         let old = commit.object::<Instance>(&key).cloned();
         commit.check_owner(self, &key, old.as_ref())?;
@@ -93,52 +93,52 @@ impl Rule for v1::ServiceRegisterRequest {
         if let Some(old) = old.as_ref().filter(|old| *old.spec == spec) {
             return Ok(reply(old.token, commit.register_again(&key, old.clone()), true));
         }
-        let token = commit.number_once(&key)?;
+        let token = commit.issue_token(&key)?;
         let ttl_ms = ttl_of(&spec);
-        let was_drained = commit.forget_drained(&key);
+        let was_drained = commit.take_drained(&key);
         let instance = commit.registered(spec, token, old);
         let instance = Instance { draining: instance.draining || was_drained, ..instance };
         let health = instance.health();
         commit.put_object(&key, instance);
-        commit.begin_ttl(&key, ttl_ms);
+        commit.restart_ttl(&key, ttl_ms);
         commit.touch_service(&key);
         Ok(reply(token, health, false))
     }
 }
 
 impl Rule for v1::ServiceDeregisterRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         InstanceRef::new(&self.service, &self.instance, self.token).check()
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ServiceDeregisterReply, Rejection> {
         let (key, found) = commit.find(InstanceRef::new(&self.service, &self.instance, self.token))?;
         commit.remove_instance(&key);
-        commit.forget_drained(&key);
+        commit.take_drained(&key);
         Ok(v1::ServiceDeregisterReply { deregistered: found.is_some(), ..Default::default() })
     }
 }
 
 impl Rule for v1::ServiceHeartbeatRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         let is_known = Health::try_from(self.health).is_ok();
         ensure(is_known, "health", "unknown health")?;
         let drains = self.health == Health::Draining as i32;
         ensure(!drains, "health", "a heartbeat cannot report DRAINING: use the call `Drain`")?;
         InstanceRef::new(&self.service, &self.instance, self.token).check()?;
-        ensure(self.why.len() <= WHY_BYTES_MAX, "why", "the reason can have at most 512 bytes")
+        ensure(self.why.len() <= REASON_BYTES_MAX, "why", "the reason can have at most 512 bytes")
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ServiceHeartbeatReply, Rejection> {
         let of = InstanceRef::new(&self.service, &self.instance, self.token);
         let (key, found) = commit.find(of)?;
         let instance = found.ok_or_else(|| of.missing())?;
-        if instance.is_left() {
-            return Err(of.left(instance.token).into());
+        if instance.is_orphaned() {
+            return Err(of.session_ended(instance.token).into());
         }
         let Some(ttl_ms) = ttl_of(&instance.spec) else {
             return Err(Rejection::invalid(format!("instance `{}` has no check with a TTL", self.instance)));
@@ -147,7 +147,7 @@ impl Rule for v1::ServiceHeartbeatRequest {
             Health::Unspecified => Health::Passing,
             health => health,
         };
-        commit.begin_ttl(&key, Some(ttl_ms));
+        commit.restart_ttl(&key, Some(ttl_ms));
         commit.set_health(&key, instance, health, &self.why);
         let health = commit.object::<Instance>(&key).map_or(health, Instance::health);
         Ok(v1::ServiceHeartbeatReply { health: health.into(), ..Default::default() })
@@ -155,16 +155,16 @@ impl Rule for v1::ServiceHeartbeatRequest {
 }
 
 impl Rule for v1::ServiceDrainRequest {
-    const SETTLES: bool = true;
+    const ONLY_FINALIZES: bool = true;
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         InstanceRef::new(&self.service, &self.instance, self.token).check()
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ServiceDrainReply, Rejection> {
         let of = InstanceRef::new(&self.service, &self.instance, self.token);
         let (key, found) = commit.find(of)?;
-        if found.is_none() && self.undo && commit.forget_drained(&key) {
+        if found.is_none() && self.undo && commit.take_drained(&key) {
             return Ok(v1::ServiceDrainReply::default());
         }
         let instance = found.ok_or_else(|| of.missing())?;
@@ -179,7 +179,7 @@ impl Rule for v1::ServiceDrainRequest {
 }
 
 impl Rule for v1::ServiceGuardRequest {
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), RuleError> {
         ensure(self.percent <= 100, "percent", "the guard must be 0 to 100 percent")?;
         check_label("service", &self.service)
     }
@@ -197,7 +197,7 @@ impl Rule for v1::ServiceGuardRequest {
 
 impl Commit<'_> {
     /// The instance. Refuses a token that does not belong to its registration.
-    fn find(&self, of: InstanceRef<'_>) -> Result<(ObjectKey, Option<Instance>), Refusal> {
+    fn find(&self, of: InstanceRef<'_>) -> Result<(ObjectKey, Option<Instance>), RuleError> {
         let key = self.object_key::<Instance>(&instance_name(of.service, of.instance));
         let found = self.object::<Instance>(&key).cloned();
         check_native(found.as_ref())?;
@@ -208,25 +208,25 @@ impl Commit<'_> {
     /// Checks that the caller may register the instance, and use its session.
     fn check_owner(
         &self,
-        asked: &v1::ServiceRegisterRequest,
+        request: &v1::ServiceRegisterRequest,
         key: &ObjectKey,
         old: Option<&Instance>,
     ) -> Result<(), Rejection> {
         check_native(old)?;
         let held = old.map_or(0, |old| old.spec.session);
-        if asked.session != 0 {
-            let session = SessionId(asked.session);
+        if request.session != 0 {
+            let session = SessionId(request.session);
             let is_native = self.live_session(session)?.is_native();
-            if is_native && asked.session != held {
-                self.check_things(session, 1)?;
+            if is_native && request.session != held {
+                self.check_session_limit(session, 1)?;
             }
         }
         let current = old.map_or(Revision(0), |old| old.token);
-        InstanceRef::new(&asked.service, &asked.instance, asked.replace_token).check_token(current)?;
+        InstanceRef::new(&request.service, &request.instance, request.replace_token).check_token(current)?;
         match old {
             None => self.check_instances(key),
-            Some(old) if asked.replace_token.is_none() && old.is_kept_from(asked) => {
-                Err(held_by_other(asked, old, self.m.stamp).into())
+            Some(old) if request.replace_token.is_none() && old.is_owned_by_another(request) => {
+                Err(held_by_other(request, old, self.m.stamp).into())
             }
             _ => Ok(()),
         }
@@ -238,20 +238,20 @@ impl Commit<'_> {
         if self.m.objects.indexes.instances.counts(&service).iter().sum::<u64>() < INSTANCES_MAX {
             return Ok(());
         }
-        let why = format!("service `{}` cannot have more than {INSTANCES_MAX} instances", text(service.name()));
-        Err(Refusal::new(RefusalCode::Quota, why).fact("limit", INSTANCES_MAX).into())
+        let reason = format!("service `{}` cannot have more than {INSTANCES_MAX} instances", text(service.name()));
+        Err(RuleError::new(RuleErrorCode::Quota, reason).fact("limit", INSTANCES_MAX).into())
     }
 
     /// Handles the same registration again. It counts as a heartbeat if there is a TTL. An instance
     /// that is probed gets its full time again to come up.
     fn register_again(&mut self, key: &ObjectKey, instance: Instance) -> Health {
         if let Some(ttl_ms) = ttl_of(&instance.spec) {
-            self.begin_ttl(key, Some(ttl_ms));
+            self.restart_ttl(key, Some(ttl_ms));
             self.set_health(key, instance, Health::Passing, "");
-        } else if instance.leaves.is_some() {
-            let leaves = Some(self.m.stamp.plus(instance.spec.deregister_critical_after_ms));
+        } else if instance.deregister_at.is_some() {
+            let deregister_at = Some(self.m.stamp.plus(instance.spec.deregister_critical_after_ms));
             // This is not visible to callers.
-            self.set_object_silently(key, Some(Instance { leaves, ..instance }.into_object()));
+            self.set_object_silently(key, Some(Instance { deregister_at, ..instance }.into_object()));
         }
         self.object::<Instance>(key).map_or(Health::Critical, Instance::health)
     }
@@ -264,12 +264,12 @@ impl Commit<'_> {
         let is_probed = is_probed(&spec);
         let is_known = |old: &Instance| {
             let is_there = old.spec.address == spec.address && old.spec.port == spec.port;
-            is_there && (old.spec.check == spec.check || old.is_left()) && is_probed
+            is_there && (old.spec.check == spec.check || old.is_orphaned()) && is_probed
         };
         let draining = old.as_ref().is_some_and(|old| old.draining);
         if let Some(old) = old.filter(is_known) {
-            let leaves = old.leaves.map(|_| stamp.plus(deregister_after_ms));
-            return Instance { spec: spec.into(), token, revision: self.at, leaves, ..old };
+            let deregister_at = old.deregister_at.map(|_| stamp.plus(deregister_after_ms));
+            return Instance { spec: spec.into(), token, revision: self.at, deregister_at, ..old };
         }
         Instance {
             spec: spec.into(),
@@ -277,35 +277,35 @@ impl Commit<'_> {
             revision: self.at,
             registered: stamp,
             checked: if is_probed { Health::Critical } else { Health::Passing },
-            why: if is_probed { NOT_CHECKED.into() } else { "".into() },
+            reason: if is_probed { NOT_CHECKED.into() } else { "".into() },
             since: stamp,
-            fell: false,
+            was_up: false,
             draining,
-            leaves: is_probed.then(|| stamp.plus(deregister_after_ms)),
+            deregister_at: is_probed.then(|| stamp.plus(deregister_after_ms)),
         }
     }
 
     /// Starts a TTL again, or removes it.
-    fn begin_ttl(&mut self, key: &ObjectKey, ttl_ms: Option<u64>) {
-        let pulse = key.sibling::<Pulse>();
+    fn restart_ttl(&mut self, key: &ObjectKey, ttl_ms: Option<u64>) {
+        let deadline_key = key.sibling::<CheckDeadline>();
         match ttl_ms {
-            Some(ms) => self.put_object(&pulse, Pulse { until: self.m.stamp.plus(ms) }),
-            None => self.remove_object(&pulse),
+            Some(ms) => self.put_object(&deadline_key, CheckDeadline { until: self.m.stamp.plus(ms) }),
+            None => self.remove_object(&deadline_key),
         }
     }
 
     pub(crate) fn remove_instance(&mut self, key: &ObjectKey) {
         if self.object::<Instance>(key).is_some() {
-            self.remove_object(&key.sibling::<Pulse>());
+            self.remove_object(&key.sibling::<CheckDeadline>());
             self.remove_object(key);
             self.touch_service(key);
         }
     }
 
     /// Its TTL has ended without a heartbeat.
-    pub(crate) fn heartbeat_missed(&mut self, pulse: &ObjectKey) {
-        self.remove_object(pulse);
-        let key = pulse.sibling::<Instance>();
+    pub(crate) fn heartbeat_missed(&mut self, deadline_key: &ObjectKey) {
+        self.remove_object(deadline_key);
+        let key = deadline_key.sibling::<Instance>();
         if let Some(instance) = self.object::<Instance>(&key).cloned() {
             self.set_health(&key, instance, Health::Critical, "no heartbeat came in time");
         }
@@ -325,7 +325,7 @@ impl Commit<'_> {
         // Only a new registration brings it back. A probe could reach another process at the same
         // address, and keep the instance for ever.
         instance.spec.check = None;
-        self.remove_object(&key.sibling::<Pulse>());
+        self.remove_object(&key.sibling::<CheckDeadline>());
         self.set_health(key, instance, Health::Critical, "its session ended");
     }
 
@@ -346,7 +346,7 @@ impl Commit<'_> {
     }
 
     /// Whether a removed instance was drained. Forgets it.
-    fn forget_drained(&mut self, key: &ObjectKey) -> bool {
+    fn take_drained(&mut self, key: &ObjectKey) -> bool {
         let service_key = service_key(key);
         let Some(service) = self.object::<Service>(&service_key) else { return false };
         let Some((_, instance_id)) = instance_parts(key.name()) else { return false };
@@ -359,8 +359,8 @@ impl Commit<'_> {
 
     /// Applies the result of a probe, unless there is another leader or another registration by
     /// now.
-    pub(crate) fn probed(&mut self, probed: &Probed) {
-        let Probed { service, instance, token, term, health, why } = probed;
+    pub(crate) fn apply_probe(&mut self, apply_probe: &ProbeResult) {
+        let ProbeResult { service, instance, token, term, health, reason } = apply_probe;
         if *term != self.m.position().term.0 || *token == Revision(0) {
             return;
         }
@@ -368,22 +368,23 @@ impl Commit<'_> {
             && is_probed(&instance.spec)
             && *health != Health::Draining
         {
-            self.set_health(&key, instance, *health, &why[..why.floor_char_boundary(WHY_BYTES_MAX)]);
+            self.set_health(&key, instance, *health, &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)]);
         }
     }
 
     /// Stores a health, unless it is the same as before.
-    fn set_health(&mut self, key: &ObjectKey, instance: Instance, health: Health, why: &str) {
-        let is_same = |now: &Instance| now.checked == health && now.spec == instance.spec && &*now.why != NOT_CHECKED;
+    fn set_health(&mut self, key: &ObjectKey, instance: Instance, health: Health, reason: &str) {
+        let is_same =
+            |now: &Instance| now.checked == health && now.spec == instance.spec && &*now.reason != NOT_CHECKED;
         if self.object::<Instance>(key).is_some_and(is_same) {
             return;
         }
         let is_critical = health == Health::Critical;
-        let fell = is_critical && (instance.checked != Health::Critical || instance.fell);
+        let was_up = is_critical && (instance.checked != Health::Critical || instance.was_up);
         let since = if instance.checked == health { instance.since } else { self.m.stamp };
-        let leaves = is_critical.then(|| since.plus(instance.spec.deregister_critical_after_ms));
-        let (why, revision) = (why.into(), self.at);
-        self.put_object(key, Instance { checked: health, why, since, fell, leaves, revision, ..instance });
+        let deregister_at = is_critical.then(|| since.plus(instance.spec.deregister_critical_after_ms));
+        let (reason, revision) = (reason.into(), self.at);
+        self.put_object(key, Instance { checked: health, reason, since, was_up, deregister_at, revision, ..instance });
         self.touch_service(key);
     }
 
@@ -408,8 +409,8 @@ impl Commit<'_> {
         let guarded = (service.guard_percent > 0 && too_many).then_some((from, since));
         let is_empty = all == 0 && service.guard_percent == 0;
         let drained = service.drained.last().map(|(_, until)| *until);
-        let forgotten = is_empty.then(|| self.m.stamp.plus(EMPTY_KEPT_MS)).max(drained.filter(|_| is_empty));
-        let new = Service { index: self.at, guarded, forgotten, ..service };
+        let remove_at = is_empty.then(|| self.m.stamp.plus(EMPTY_KEPT_MS)).max(drained.filter(|_| is_empty));
+        let new = Service { index: self.at, guarded, remove_at, ..service };
         if self.object(key) != Some(&new) {
             self.put_object(key, new);
             self.touch_catalog(key);
@@ -418,21 +419,21 @@ impl Commit<'_> {
 }
 
 /// Refuses to change the copy of a service in Consul's catalog.
-fn check_native(instance: Option<&Instance>) -> Result<(), Refusal> {
+fn check_native(instance: Option<&Instance>) -> Result<(), RuleError> {
     let Some(copy) = instance.filter(|instance| instance.is_mirrored()) else { return Ok(()) };
-    let why =
+    let reason =
         format!("this instance was registered through Consul's API, on node `{}`: change it there", copy.spec.host);
-    Err(Refusal::new(RefusalCode::Conflict, why).fact("host", &copy.spec.host))
+    Err(RuleError::new(RuleErrorCode::Conflict, reason).fact("host", &copy.spec.host))
 }
 
-fn held_by_other(asked: &v1::ServiceRegisterRequest, old: &Instance, now: LogTime) -> Refusal {
+fn held_by_other(request: &v1::ServiceRegisterRequest, old: &Instance, now: LogTime) -> RuleError {
     let v1::ServiceInstance { host, address, port, session, .. } = &*old.spec;
     let since_ms = now.0.saturating_sub(old.registered.0);
     let by = if host.is_empty() { String::new() } else { format!(" by host `{host}`") };
-    let (service, instance, since) = (&asked.service, &asked.instance, since_ms / 1_000);
-    let why =
+    let (service, instance, since) = (&request.service, &request.instance, since_ms / 1_000);
+    let reason =
         format!("instance `{instance}` of service `{service}` was registered {since} s ago{by}, at {address}:{port}");
-    let refusal = Refusal::new(RefusalCode::Held, why).fact("token", old.token).fact("session", session);
+    let refusal = RuleError::new(RuleErrorCode::Held, reason).fact("token", old.token).fact("session", session);
     refusal.fact("host", host).fact("address", address).fact("port", port).fact("since_ms", since_ms)
 }
 
@@ -440,7 +441,7 @@ fn held_by_other(asked: &v1::ServiceRegisterRequest, old: &Instance, now: LogTim
 
 impl Instance {
     /// Whether it is up and belongs to another session or, without a session, to another machine.
-    fn is_kept_from(&self, other: &v1::ServiceRegisterRequest) -> bool {
+    fn is_owned_by_another(&self, other: &v1::ServiceRegisterRequest) -> bool {
         let own = &self.spec;
         if own.session != 0 {
             return own.session != other.session;
@@ -454,14 +455,14 @@ impl Instance {
 
     /// Its session has ended, and a guard keeps it. It has no check that could show that it is up
     /// again.
-    fn is_left(&self) -> bool {
+    fn is_orphaned(&self) -> bool {
         self.spec.session == 0 && self.spec.check.is_none()
     }
 }
 
 impl Service {
     fn new(index: Revision) -> Self {
-        Self { index, guard_percent: 0, guarded: None, forgotten: None, drained: Vec::new() }
+        Self { index, guard_percent: 0, guarded: None, remove_at: None, drained: Vec::new() }
     }
 
     /// Whether a critical instance is listed among the healthy ones.

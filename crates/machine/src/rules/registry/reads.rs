@@ -4,21 +4,21 @@ use std::ops::Bound;
 
 use tenure_wire::tenure::v1::{self, Health};
 
-use crate::entry::refusal::{Refusal, RefusalCode, ensure, text};
-use crate::rules::pages::{behind, page, page_limit};
-use crate::rules::reads::{Read, View};
+use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text};
+use crate::rules::pages::{page, page_limit, start_after};
+use crate::rules::reads::{QueryContext, Read};
 use crate::rules::registry::names::{InstanceRef, check_label};
 use crate::state::Machine;
-use crate::tables::schema::{Instance, ObjectKey, Pulse, Service, instance_name, instance_parts};
+use crate::tables::schema::{CheckDeadline, Instance, ObjectKey, Service, instance_name, instance_parts};
 use crate::types::*;
 
 const WAIT_MAX_MS: u64 = 20_000;
 
 impl Read for v1::ServiceListRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::ServiceListReply, Refusal> {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::ServiceListReply, RuleError> {
         // A forgotten service is only an index.
         let listed = |(key, service): (&ObjectKey, &Service)| {
-            (text(key.name()), service.forgotten.is_none().then(|| view.machine.summary(key, service)))
+            (text(key.name()), service.remove_at.is_none().then(|| view.machine.summary(key, service)))
         };
         let found = view.visible::<Service>(b"", self.after.as_bytes()).map(listed);
         let (services, next) = page(found, page_limit(self.limit)?);
@@ -28,11 +28,11 @@ impl Read for v1::ServiceListRequest {
 
 /// If the request asks for it, the server waits for a change before it reads.
 impl Read for v1::ServiceGetRequest {
-    fn read(&self, view: &View<'_>) -> Result<v1::ServiceGetReply, Refusal> {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::ServiceGetReply, RuleError> {
         check_get(self)?;
         let all = view.machine.instances(view.namespace, &self.service).into_iter();
         let wanted = all.filter(|(_, instance, kept)| instance.is_wanted(self, *kept));
-        let instances = wanted.map(|(id, instance, kept)| instance.shown(id, kept)).collect();
+        let instances = wanted.map(|(id, instance, kept)| instance.to_message(id, kept)).collect();
         Ok(match view.machine.service(view.namespace, &self.service) {
             Some(v1::ServiceSummary { index, guarded, guard_percent, .. }) => {
                 v1::ServiceGetReply { index, guarded, guard_percent, instances, ..Default::default() }
@@ -44,23 +44,23 @@ impl Read for v1::ServiceGetRequest {
 }
 
 /// Refuses a read of instances that is wrong in any state.
-pub fn check_get(asked: &v1::ServiceGetRequest) -> Result<(), Refusal> {
-    check_healths("health", &asked.health)?;
-    ensure(!asked.all || asked.health.is_empty(), "all", "specify `all` or `health`, not both")?;
-    ensure(asked.tags.len() <= 64, "tags", "an instance can have at most 64 tags")?;
-    check_label("service", &asked.service)?;
-    ensure(asked.wait_ms <= WAIT_MAX_MS, "wait_ms", "a wait can last at most 20,000 ms")?;
-    ensure(asked.wait_ms == 0 || !asked.stale, "stale", "`stale` cannot be used with `wait_ms`")
+pub fn check_get(request: &v1::ServiceGetRequest) -> Result<(), RuleError> {
+    check_healths("health", &request.health)?;
+    ensure(!request.all || request.health.is_empty(), "all", "specify `all` or `health`, not both")?;
+    ensure(request.tags.len() <= 64, "tags", "an instance can have at most 64 tags")?;
+    check_label("service", &request.service)?;
+    ensure(request.wait_ms <= WAIT_MAX_MS, "wait_ms", "a wait can last at most 20,000 ms")?;
+    ensure(request.wait_ms == 0 || !request.stale, "stale", "`stale` cannot be used with `wait_ms`")
 }
 
 /// Refuses a compare of an instance that is wrong in any state.
-pub(crate) fn check_registered(asked: &v1::RegisteredInstance) -> Result<(), Refusal> {
-    check_healths("compares.registered.health", &asked.health)?;
-    check_label("compares.registered.service", &asked.service)?;
-    check_label("compares.registered.instance", &asked.instance)
+pub(crate) fn check_registered(request: &v1::RegisteredInstance) -> Result<(), RuleError> {
+    check_healths("compares.registered.health", &request.health)?;
+    check_label("compares.registered.service", &request.service)?;
+    check_label("compares.registered.instance", &request.instance)
 }
 
-fn check_healths(field: &str, healths: &[i32]) -> Result<(), Refusal> {
+fn check_healths(field: &str, healths: &[i32]) -> Result<(), RuleError> {
     let is_known = |health: &i32| *health != 0 && Health::try_from(*health).is_ok();
     ensure(healths.iter().all(is_known), field, "unknown health")
 }
@@ -68,29 +68,29 @@ fn check_healths(field: &str, healths: &[i32]) -> Result<(), Refusal> {
 impl Instance {
     /// Whether the request selects this instance. `kept`: the guard lists it although it is
     /// critical.
-    pub fn is_wanted(&self, asked: &v1::ServiceGetRequest, kept: bool) -> bool {
+    pub fn is_wanted(&self, request: &v1::ServiceGetRequest, kept: bool) -> bool {
         let health = self.health();
-        let is_wanted = match asked.health.as_slice() {
-            [] => asked.all || kept || matches!(health, Health::Passing | Health::Warning),
+        let is_wanted = match request.health.as_slice() {
+            [] => request.all || kept || matches!(health, Health::Passing | Health::Warning),
             wanted => wanted.contains(&health.into()),
         };
-        is_wanted && asked.tags.iter().all(|tag| self.spec.tags.contains(tag))
+        is_wanted && request.tags.iter().all(|tag| self.spec.tags.contains(tag))
     }
 
-    pub fn shown(&self, id: &str, kept: bool) -> v1::ServiceInstance {
+    pub fn to_message(&self, id: &str, kept: bool) -> v1::ServiceInstance {
         v1::ServiceInstance {
             instance: id.to_owned(),
             token: self.token.0,
             revision: self.revision.0,
             health: self.health().into(),
-            why: self.why.to_string(),
+            why: self.reason.to_string(),
             kept,
             ..(*self.spec).clone()
         }
     }
 
     /// Its health as a word for people.
-    pub fn health_word(&self) -> String {
+    pub fn health_name(&self) -> String {
         self.health().as_str_name().to_ascii_lowercase()
     }
 }
@@ -112,8 +112,8 @@ impl Machine {
 
     /// Services by name after `after`, except forgotten ones, which only have an index.
     pub fn services(&self, namespace: NamespaceId, after: &str) -> impl Iterator<Item = v1::ServiceSummary> + use<'_> {
-        let all = self.objects.list::<Service>(namespace, b"", behind(after.as_bytes()));
-        let known = all.filter(|(_, service)| service.forgotten.is_none());
+        let all = self.objects.list::<Service>(namespace, b"", start_after(after.as_bytes()));
+        let known = all.filter(|(_, service)| service.remove_at.is_none());
         known.map(|(key, service)| self.summary(key, service))
     }
 
@@ -148,8 +148,8 @@ impl Machine {
     }
 
     /// How long the last heartbeat of an instance is valid.
-    pub fn pulse(&self, namespace: NamespaceId, service: &str, id: &str) -> Option<LogTime> {
-        self.object::<Pulse>(namespace, &instance_name(service, id)).map(|pulse| pulse.until)
+    pub fn check_deadline(&self, namespace: NamespaceId, service: &str, id: &str) -> Option<LogTime> {
+        self.object::<CheckDeadline>(namespace, &instance_name(service, id)).map(|check_deadline| check_deadline.until)
     }
 
     /// Refuses unless the instance is registered as a transaction requires it.
@@ -157,17 +157,17 @@ impl Machine {
         &self,
         namespace: NamespaceId,
         wanted: &v1::RegisteredInstance,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RuleError> {
         let of = InstanceRef::new(&wanted.service, &wanted.instance, wanted.token);
         let instance = self.instance(namespace, of.service, of.instance).ok_or_else(|| of.missing())?;
         of.check_token(instance.token)?;
         if wanted.health.is_empty() || wanted.health.contains(&instance.health().into()) {
             return Ok(());
         }
-        let word = instance.health_word();
-        let why = format!("instance `{}` of service `{}` is {word}", of.instance, of.service);
-        let refusal = of.refusal(RefusalCode::Conflict, why);
-        Err(refusal.fact("token", instance.token).fact("health", word).fact("why", &instance.why))
+        let word = instance.health_name();
+        let reason = format!("instance `{}` of service `{}` is {word}", of.instance, of.service);
+        let refusal = of.error(RuleErrorCode::Conflict, reason);
+        Err(refusal.fact("token", instance.token).fact("health", word).fact("why", &instance.reason))
     }
 
     /// Rises whenever `probed_instances` may have changed.
@@ -178,8 +178,8 @@ impl Machine {
     /// Instances of all namespaces that the leader probes, in pages. `after` is the last one of the
     /// previous page.
     pub fn probed_instances(&self, after: Option<&ProbedInstance>, max: usize) -> Vec<ProbedInstance> {
-        let place = |at: &ProbedInstance| ObjectKey::of::<Instance>(at.namespace, &instance_name(&at.service, &at.id));
-        let from = after.map_or(Bound::Unbounded, |at| Bound::Excluded(place(at)));
+        let key_of = |at: &ProbedInstance| ObjectKey::of::<Instance>(at.namespace, &instance_name(&at.service, &at.id));
+        let from = after.map_or(Bound::Unbounded, |at| Bound::Excluded(key_of(at)));
         let keys = self.objects.indexes.instances.probed.range((from, Bound::Unbounded));
         let probed = keys.filter_map(|key| {
             let (service, id) = instance_parts(key.name())?;

@@ -1,6 +1,6 @@
 //! Configuration in scripts.
 
-use super::Said;
+use super::ScriptLine;
 use tenure_machine::*;
 
 /// `config-publish K text expect=1 by=schema author=a share=500 label=zone:eu`, `config-rollback K
@@ -8,22 +8,22 @@ use tenure_machine::*;
 /// share=..`, `config-promote K 2`, `config-abort K 2`, `config-delete K`, `config-purge K 3`. `by`
 /// is what the server adds: the schema that a content was checked with, or the version that was
 /// checked with a new schema.
-pub(super) fn op(said: &Said<'_>) -> Option<Op> {
-    let key = || said.plain(0).unwrap().to_owned();
-    let option = |name: &str| said.option(name).map(|n| n.parse().unwrap());
-    let number = |n: usize| said.plain(n).unwrap().parse().unwrap();
-    let notes = || ["author", "comment"].map(|name| said.option(name).unwrap_or_default().to_owned());
+pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
+    let key = || line.plain(0).unwrap().to_owned();
+    let option = |name: &str| line.option(name).map(|n| n.parse().unwrap());
+    let number = |n: usize| line.plain(n).unwrap().parse().unwrap();
+    let notes = || ["author", "comment"].map(|name| line.option(name).unwrap_or_default().to_owned());
     let rollout = || {
-        let label = said.option("label").map(|label| label.split_once(':').unwrap());
+        let label = line.option("label").map(|label| label.split_once(':').unwrap());
         let labels = label.map(|(name, value)| (name.into(), value.into())).into_iter().collect();
-        v1::ConfigRollout { share: said.number("share") as u32, labels }
+        v1::ConfigRollout { share: line.number("share") as u32, labels }
     };
-    let call = match said.verb {
+    let call = match line.verb {
         "config-publish" => {
-            let text = said.plain(1).unwrap();
+            let text = line.plain(1).unwrap();
             let content = text.strip_prefix("zeros*").map_or(text.to_owned(), |n| "0".repeat(n.parse().unwrap()));
             let ([author, comment], expect_version) = (notes(), option("expect"));
-            let (media_type, rollout) = ("text/plain".to_owned(), said.option("share").map(|_| rollout()));
+            let (media_type, rollout) = ("text/plain".to_owned(), line.option("share").map(|_| rollout()));
             Call::ConfigPublish(v1::ConfigPublishRequest {
                 key: key(),
                 content,
@@ -43,7 +43,7 @@ pub(super) fn op(said: &Said<'_>) -> Option<Op> {
             Call::ConfigRollback(copy)
         }
         "config-schema" => {
-            let schema = said.plain(1).filter(|text| *text != "-").unwrap_or_default().to_owned();
+            let schema = line.plain(1).filter(|text| *text != "-").unwrap_or_default().to_owned();
             let expect_schema = option("expect");
             let set = v1::ConfigSetSchemaRequest { key: key(), schema, expect_schema, ..Default::default() };
             Call::ConfigSetSchema(set)
@@ -69,15 +69,15 @@ pub(super) fn op(said: &Said<'_>) -> Option<Op> {
         }
         _ => return None,
     };
-    Some(Op::Call(Box::new(Asked { call, added: Added::check(said.number("by")) })))
+    Some(Op::Call(Box::new(LoggedCall { call, server_input: ServerInput::check(line.number("by")) })))
 }
 
 /// `show config K`: the key with its versions. `show given K`: how many of 1,000 instances get the
 /// candidate, in all and with the label of the zone eu.
-pub(super) fn show(machine: &Machine, namespace: NamespaceId, what: &str, rest: &[&str]) -> Option<String> {
+pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest: &[&str]) -> Option<String> {
     let [key] = rest else { return None };
     let config = machine.object::<Config>(namespace, key.as_bytes());
-    match (what, config) {
+    match (topic, config) {
         ("config" | "given", None) => Some(format!("no config {key}")),
         ("config", Some(config)) => Some(show_config(machine, namespace, key, config)),
         ("given", Some(config)) => {

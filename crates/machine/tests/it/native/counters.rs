@@ -2,24 +2,24 @@
 //! value=3`, `counter-delete NAME`, both with `absent`, `if=3` or `at=7` (the revision of the last
 //! change), and `sequence-next NAME block=10 from=100`.
 
-use super::Said;
+use super::ScriptLine;
 use tenure_machine::v1::counter_expect::Fact;
 use tenure_machine::*;
 
-pub(super) fn op(said: &Said<'_>) -> Option<Op> {
-    let name = || match said.plain(0).unwrap() {
+pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
+    let name = || match line.plain(0).unwrap() {
         "''" => String::new(),
         "long" => "n".repeat(5_000),
         name => name.to_owned(),
     };
-    let signed = |option: &str| said.option(option).map(|n| n.parse::<i64>().unwrap());
+    let signed = |option: &str| line.option(option).map(|n| n.parse::<i64>().unwrap());
     let expect = || {
-        let revision = || said.option("at").map(|at| Fact::Revision(at.parse().unwrap()));
+        let revision = || line.option("at").map(|at| Fact::Revision(at.parse().unwrap()));
         let value = || signed("if").map(Fact::Value);
-        let fact = said.has("absent").then_some(Fact::Absent(true)).or_else(value).or_else(revision);
+        let fact = line.has("absent").then_some(Fact::Absent(true)).or_else(value).or_else(revision);
         fact.map(|fact| v1::CounterExpect { fact: Some(fact) })
     };
-    Some(match said.verb {
+    Some(match line.verb {
         "counter-add" => {
             let (delta, min, max) = (signed("delta"), signed("min"), signed("max"));
             v1::CounterAddRequest { name: name(), delta, min, max, ..Default::default() }.into()
@@ -30,15 +30,15 @@ pub(super) fn op(said: &Said<'_>) -> Option<Op> {
         }
         "counter-delete" => v1::CounterDeleteRequest { name: name(), expect: expect(), ..Default::default() }.into(),
         "sequence-next" => {
-            let (block, at_least) = (said.given("block"), said.number("from"));
+            let (block, at_least) = (line.optional("block"), line.number("from"));
             v1::SequenceNextRequest { name: name(), block, at_least, ..Default::default() }.into()
         }
         _ => return None,
     })
 }
 
-pub(super) fn show(machine: &Machine, namespace: NamespaceId, what: &str, rest: &[&str]) -> Option<String> {
-    let said = match (what, rest) {
+pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest: &[&str]) -> Option<String> {
+    let text = match (topic, rest) {
         ("counter", [name]) => match machine.object::<Counter>(namespace, name.as_bytes()) {
             None => format!("no counter {name}"),
             Some(counter) => format!("counter {name} = {} since {}", counter.value, counter.changed),
@@ -55,5 +55,5 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, what: &str, rest: 
         },
         _ => return None,
     };
-    Some(said)
+    Some(text)
 }

@@ -9,39 +9,39 @@
 //! A result is `200:body` or `200:zeros*5000`. `200:lost*300000` is not stored, and `400?:body` can
 //! be replaced by another request.
 
-use super::Said;
+use super::ScriptLine;
 use crate::golden;
 use crate::script::{load, snapshot};
-use tenure_machine::v1::idempotency_begin_reply::Result as Begun;
+use tenure_machine::v1::idempotency_begin_reply::Result as BeginResult;
 use tenure_machine::v1::idempotency_fail_request::How;
 use tenure_machine::v1::idempotency_reconcile_request::Decision;
 use tenure_machine::*;
 
-pub(super) fn op(said: &Said<'_>) -> Option<Op> {
-    if !said.verb.starts_with("idem-") {
+pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
+    if !line.verb.starts_with("idem-") {
         return None;
     }
-    let attempt = || said.plain(1).unwrap().parse().unwrap();
+    let attempt = || line.plain(1).unwrap().parse().unwrap();
     let (scope, key) =
-        (long(said.option("scope").unwrap_or_default()), long(said.option("key").or_else(|| said.plain(0)).unwrap()));
+        (long(line.option("scope").unwrap_or_default()), long(line.option("key").or_else(|| line.plain(0)).unwrap()));
     let policies = [("ask", v1::OnDeath::Ask), ("retry", v1::OnDeath::Retry), ("skip", v1::OnDeath::Skip)];
-    let on_death = policies.into_iter().find(|(word, _)| said.has(word)).map(|(_, policy)| policy);
-    let attempt_ttl_ms = said.given_ms("ttl");
-    Some(match said.verb {
+    let on_death = policies.into_iter().find(|(word, _)| line.has(word)).map(|(_, policy)| policy);
+    let attempt_ttl_ms = line.optional_ms("ttl");
+    Some(match line.verb {
         "idem-begin" => {
-            let mut prints = said.option("print").map(prints).unwrap_or_default().into_iter();
+            let mut prints = line.option("print").map(prints).unwrap_or_default().into_iter();
             v1::IdempotencyBeginRequest {
                 scope,
                 key,
                 fingerprint: prints.next(),
                 older_fingerprints: prints.collect(),
                 attempt_ttl_ms,
-                retention_ms: said.given_ms("keep"),
-                wait_ms: said.ms("wait"),
+                retention_ms: line.optional_ms("keep"),
+                wait_ms: line.ms("wait"),
                 on_death: on_death.unwrap_or_default().into(),
-                waiter: said.option("waiter").unwrap_or_default().into(),
-                key_retention_ms: said.ms("known"),
-                note: said.option("note").map(long).unwrap_or_default(),
+                waiter: line.option("waiter").unwrap_or_default().into(),
+                key_retention_ms: line.ms("known"),
+                note: line.option("note").map(long).unwrap_or_default(),
                 ..Default::default()
             }
             .into()
@@ -50,22 +50,22 @@ pub(super) fn op(said: &Said<'_>) -> Option<Op> {
             let call = v1::IdempotencyOnceRequest {
                 scope,
                 key,
-                fingerprint: said.option("print").and_then(|text| prints(text).pop()),
-                retention_ms: said.given_ms("keep"),
-                note: said.option("note").map(long).unwrap_or_default(),
-                result: Some(said.option("result").map(result).unwrap_or_default()),
+                fingerprint: line.option("print").and_then(|text| prints(text).pop()),
+                retention_ms: line.optional_ms("keep"),
+                note: line.option("note").map(long).unwrap_or_default(),
+                result: Some(line.option("result").map(result).unwrap_or_default()),
                 ..Default::default()
             };
-            let is_decided = said.has("new") || said.has("done");
-            let added = if is_decided { Added::WasDone(said.has("done")) } else { Added::Nothing };
+            let is_decided = line.has("new") || line.has("done");
+            let added = if is_decided { ServerInput::WasDone(line.has("done")) } else { ServerInput::Nothing };
             let mut call = Call::IdempotencyOnce(call);
             if call.prepare().is_err() {
                 return Some(call.into());
             }
-            Op::Call(Box::new(Asked { call, added }))
+            Op::Call(Box::new(LoggedCall { call, server_input: added }))
         }
         "idem-delete" => {
-            let attempt = said.given("attempt");
+            let attempt = line.optional("attempt");
             v1::IdempotencyDeleteRequest { scope, key, attempt, ..Default::default() }.into()
         }
         "idem-beat" => {
@@ -75,33 +75,33 @@ pub(super) fn op(said: &Said<'_>) -> Option<Op> {
                 .into()
         }
         "idem-checkpoint" => {
-            let (name, data) = (long(said.plain(2).unwrap()), text(said.option("data").unwrap_or_default()));
+            let (name, data) = (long(line.plain(2).unwrap()), text(line.option("data").unwrap_or_default()));
             let checkpoint = Some(v1::IdempotencyCheckpoint { name, data, ..Default::default() });
             v1::IdempotencyCheckpointRequest { scope, key, attempt: attempt(), checkpoint, ..Default::default() }.into()
         }
         "idem-complete" => {
-            let result = Some(result(said.plain(2).unwrap()));
+            let result = Some(result(line.plain(2).unwrap()));
             v1::IdempotencyCompleteRequest { scope, key, attempt: attempt(), result, ..Default::default() }.into()
         }
         "idem-fail" => {
-            let how = Some(match said.option("final") {
+            let how = Some(match line.option("final") {
                 Some(said) => How::Final(result(said)),
-                None if said.has("nothing-ran") => How::NothingRan(true),
-                None if said.has("unknown") => How::Unknown(true),
+                None if line.has("nothing-ran") => How::NothingRan(true),
+                None if line.has("unknown") => How::Unknown(true),
                 None => How::Retryable(true),
             });
             v1::IdempotencyFailRequest { scope, key, attempt: attempt(), how, ..Default::default() }.into()
         }
         "idem-leave" => {
-            let waiter = said.plain(1).unwrap().into();
+            let waiter = line.plain(1).unwrap().into();
             v1::IdempotencyLeaveRequest { scope, key, waiter, ..Default::default() }.into()
         }
         "idem-reconcile" => {
-            let decision = Some(match said.option("complete") {
+            let decision = Some(match line.option("complete") {
                 Some(said) => Decision::Complete(result(said)),
-                None => Decision::Release(said.has("release")),
+                None => Decision::Release(line.has("release")),
             });
-            let attempt = said.given("attempt");
+            let attempt = line.optional("attempt");
             v1::IdempotencyReconcileRequest { scope, key, attempt, decision, ..Default::default() }.into()
         }
         _ => return None,
@@ -119,7 +119,7 @@ fn prints(said: &str) -> Vec<v1::Fingerprint> {
 /// `100*x` means 100 times an x.
 fn long(said: &str) -> String {
     match said.split_once('*') {
-        Some((n, what)) => what.repeat(n.parse().unwrap()),
+        Some((n, unit)) => unit.repeat(n.parse().unwrap()),
         None => said.replace("\\t", "\t"),
     }
 }
@@ -144,11 +144,11 @@ fn result(said: &str) -> v1::IdempotencyResult {
     }
 }
 
-pub(super) fn show(machine: &Machine, namespace: NamespaceId, what: &str, rest: &[&str]) -> Option<String> {
-    if what == "waits" {
+pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest: &[&str]) -> Option<String> {
+    if topic == "waits" {
         return Some(format!("{} wait", machine.counts().waiters));
     }
-    if what != "record" {
+    if topic != "record" {
         return None;
     }
     let name = RecordName::new(rest.get(1).copied().unwrap_or_default(), rest[0]);
@@ -157,7 +157,7 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, what: &str, rest: 
     };
     let state = record.state_at(machine.stamp()).unwrap();
     let points: Vec<_> = record.checkpoints().iter().map(|c| format!("{}={}", c.name, c.data.escape_ascii())).collect();
-    let (number, attempt, left) = (record.number, record.attempt, record.left_ms(machine.stamp()));
+    let (number, attempt, left) = (record.number, record.attempt, record.remaining_ms(machine.stamp()));
     Some(format!("{} is {state}: attempt {number} token={attempt} left={left}ms [{}]", rest[0], points.join(" ")))
 }
 
@@ -178,35 +178,35 @@ impl Log {
         self.index += 1;
         let behaviour = self.machine.behaviour();
         let batch = Batch { behaviour, stamp: LogTime(self.clock), txns, ..Batch::default() };
-        let mut out = Applied::default();
+        let mut out = ApplyOutput::default();
         let at = Position { index: Index(self.index), term: Term(1) };
         self.machine.apply_encoded(at, &batch.encode(), &mut out).unwrap();
         out.replies.into_iter().map(|(_, reply)| reply.result).collect()
     }
 
-    fn one(&mut self, op: impl Into<Op>) -> Answer {
-        answer(self.apply(vec![Txn::of(op.into())]).pop().unwrap())
+    fn one(&mut self, op: impl Into<Op>) -> CallReply {
+        call_reply(self.apply(vec![Txn::of(op.into())]).pop().unwrap())
     }
 
     /// Begins a key that no one is working on.
     fn granted(&mut self, key: &str) -> v1::IdempotencyGranted {
         match begun(self.one(begin(key))) {
-            Begun::Granted(granted) => granted,
+            BeginResult::Granted(granted) => granted,
             other => panic!("{other:?}"),
         }
     }
 }
 
-fn answer(result: Result<TxnReply, Rejection>) -> Answer {
+fn call_reply(result: Result<TxnReply, Rejection>) -> CallReply {
     match result.unwrap().results.pop() {
-        Some(OpReply::Call(answer)) => Answer::clone(&answer),
+        Some(OpReply::Call(reply)) => CallReply::clone(&reply),
         other => panic!("{other:?}"),
     }
 }
 
-fn begun(answer: Answer) -> Begun {
-    match answer {
-        Answer::IdempotencyBegin(reply) => reply.result.unwrap(),
+fn begun(reply: CallReply) -> BeginResult {
+    match reply {
+        CallReply::IdempotencyBegin(reply) => reply.result.unwrap(),
         other => panic!("{other:?}"),
     }
 }
@@ -230,25 +230,25 @@ fn of_five_hundred_begins_one_is_granted() {
     let mut log = Log::new();
     let op = |wait_ms| Txn::of(v1::IdempotencyBeginRequest { wait_ms, ..begin("k") }.into());
     let replies = log.apply((0..500).map(|_| op(0)).collect());
-    let mut replies = replies.into_iter().map(|reply| begun(answer(reply)));
-    let Some(Begun::Granted(granted)) = replies.next() else { panic!() };
-    assert_eq!(replies.filter(|reply| matches!(reply, Begun::InFlight(_))).count(), 499);
+    let mut replies = replies.into_iter().map(|reply| begun(call_reply(reply)));
+    let Some(BeginResult::Granted(granted)) = replies.next() else { panic!() };
+    assert_eq!(replies.filter(|reply| matches!(reply, BeginResult::InFlight(_))).count(), 499);
 
     assert!(log.apply((0..500).map(|_| op(5_000)).collect()).is_empty(), "they wait");
     let replies = log.apply(vec![Txn::of(complete("k", granted.attempt, "201:created").into())]);
-    let replayed = |answer: &Answer| match answer {
-        Answer::IdempotencyBegin(reply) => {
-            matches!(&reply.result, Some(Begun::Replay(it)) if it.result == Some(result("201:created")))
+    let replayed = |reply: &CallReply| match reply {
+        CallReply::IdempotencyBegin(reply) => {
+            matches!(&reply.result, Some(BeginResult::Replay(it)) if it.result == Some(result("201:created")))
         }
         _ => false,
     };
-    let replies: Vec<_> = replies.into_iter().map(answer).collect();
+    let replies: Vec<_> = replies.into_iter().map(call_reply).collect();
     assert_eq!((replies.len(), replies.iter().filter(|reply| replayed(reply)).count()), (501, 500));
 }
 
 /// A result may be large, and thousands of callers may wait for it.
 #[test]
-fn who_waited_shares_one_replay() {
+fn waiters_share_one_replay() {
     let mut log = Log::new();
     let attempt = log.granted("k").attempt;
     let waits = v1::IdempotencyBeginRequest { wait_ms: 1_000, ..begin("k") };
@@ -256,7 +256,7 @@ fn who_waited_shares_one_replay() {
     txns.push(Txn::of(complete("k", attempt, "200:x").into()));
     let replies = log.apply(txns).into_iter().map(|result| result.unwrap().results.pop());
     let replays = replies.filter_map(|reply| match reply {
-        Some(OpReply::Call(answer)) if matches!(*answer, Answer::IdempotencyBegin(_)) => Some(answer),
+        Some(OpReply::Call(reply)) if matches!(*reply, CallReply::IdempotencyBegin(_)) => Some(reply),
         _ => None,
     });
     let replays: Vec<_> = replays.collect();

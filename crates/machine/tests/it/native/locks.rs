@@ -5,75 +5,75 @@
 //! session=7 token=5 owner=o to=8`, `force l token=5 reason=r [of=7]`, `resize l 3`; `show holds
 //! l`, `show events l`, `show waited [PREFIX] [after=NAME]`.
 
-use super::Said;
+use super::ScriptLine;
 use crate::script::millis;
 use tenure_machine::*;
 
-pub(super) fn op(said: &Said<'_>) -> Option<Op> {
-    let name = || said.plain(0).unwrap_or_default().to_owned();
-    let text = |option| said.option(option).unwrap_or_default().to_owned();
-    let (session, token) = (said.number("session"), said.number("token"));
-    Some(match said.verb {
-        "take" => take(said),
+pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
+    let name = || line.plain(0).unwrap_or_default().to_owned();
+    let text = |option| line.option(option).unwrap_or_default().to_owned();
+    let (session, token) = (line.number("session"), line.number("token"));
+    Some(match line.verb {
+        "take" => take(line),
         "give" => {
-            let (owner_id, to) = (text("owner"), said.given("to"));
+            let (owner_id, to) = (text("owner"), line.optional("to"));
             v1::LockReleaseRequest { name: name(), session, token, owner_id, to, ..Default::default() }.into()
         }
         "publish" => {
-            let value = value(said);
+            let value = value(line);
             v1::LockPublishRequest { name: name(), session, token, value, ..Default::default() }.into()
         }
         "force" => {
-            let (expected_token, session, reason) = (token, said.given("of"), text("reason"));
+            let (expected_token, session, reason) = (token, line.optional("of"), text("reason"));
             v1::LockForceReleaseRequest { name: name(), expected_token, session, reason, ..Default::default() }.into()
         }
         "resize" => {
-            v1::LockResizeRequest { name: name(), of: said.plain(1)?.parse().unwrap(), ..Default::default() }.into()
+            v1::LockResizeRequest { name: name(), of: line.plain(1)?.parse().unwrap(), ..Default::default() }.into()
         }
         _ => return None,
     })
 }
 
-fn value(said: &Said<'_>) -> String {
-    match said.option("value").unwrap_or_default() {
+fn value(line: &ScriptLine<'_>) -> String {
+    match line.option("value").unwrap_or_default() {
         "long" => "v".repeat((64 << 10) + 1),
         value => value.to_owned(),
     }
 }
 
-fn take(said: &Said<'_>) -> Op {
-    let permits = said.option("permits").map(|permits| permits.split_once('/').unwrap());
+fn take(line: &ScriptLine<'_>) -> Op {
+    let permits = line.option("permits").map(|permits| permits.split_once('/').unwrap());
     let (permits, of) = permits.map_or((0, 0), |(count, of)| (count.parse().unwrap(), of.parse().unwrap()));
     let mode = match of {
-        0 if said.has("shared") => v1::LockMode::Shared,
+        0 if line.has("shared") => v1::LockMode::Shared,
         0 => v1::LockMode::Exclusive,
         _ => v1::LockMode::Permits,
     };
     let mode = mode.into();
-    let wait = match said.option("wait") {
+    let wait = match line.option("wait") {
         None => Wait::None,
         Some("forever") => Wait::Forever,
         Some(ms) => Wait::Ms(millis(ms)),
     };
-    let on_deadlock = match said.option("on-deadlock") {
+    let on_deadlock = match line.option("on-deadlock") {
         Some("lowest") => v1::OnDeadlock::LowestPriority,
         Some("youngest") => v1::OnDeadlock::Youngest,
         _ => v1::OnDeadlock::Newcomer,
     };
     let one = v1::LockAcquireRequest {
-        name: said.plain(0).unwrap_or_default().to_owned(),
+        name: line.plain(0).unwrap_or_default().to_owned(),
         mode,
         permits,
         of,
-        session: said.number("session"),
-        owner_id: said.option("owner").unwrap_or_default().to_owned(),
+        session: line.number("session"),
+        owner_id: line.option("owner").unwrap_or_default().to_owned(),
         wait: wait.into(),
-        priority: said.option("priority").map_or(0, |p| p.parse().unwrap()),
-        reentrant: said.has("reentrant"),
-        lock_delay_ms: said.ms("delay"),
-        min_hold_ms: said.ms("min-hold"),
+        priority: line.option("priority").map_or(0, |p| p.parse().unwrap()),
+        reentrant: line.has("reentrant"),
+        lock_delay_ms: line.ms("delay"),
+        min_hold_ms: line.ms("min-hold"),
         on_deadlock: on_deadlock.into(),
-        value: value(said),
+        value: value(line),
         ..Default::default()
     };
     if !one.name.contains(',') {
@@ -98,8 +98,8 @@ fn take(said: &Said<'_>) -> Op {
     .into()
 }
 
-pub(super) fn show(machine: &Machine, namespace: NamespaceId, what: &str, rest: &[&str]) -> Option<String> {
-    match (what, rest) {
+pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest: &[&str]) -> Option<String> {
+    match (topic, rest) {
         ("holds", [name]) => Some(match machine.lock(namespace, name.as_bytes()) {
             None => format!("lock {name} is not there"),
             Some(info) => show_holds(&info),
@@ -109,30 +109,30 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, what: &str, rest: 
             let events: Vec<_> = events.iter().map(show_event).collect();
             Some(format!("events [{}]", events.join(", ")))
         }
-        ("waited", rest) => Some(waited(machine, namespace, &Said { verb: what, words: rest })),
+        ("waited", rest) => Some(waited(machine, namespace, &ScriptLine { verb: topic, words: rest })),
         ("lock-counts", []) => Some(format!("{:?}", machine.lock_counts())),
         _ => None,
     }
 }
 
 /// The locks and pools with waiters, as lists return them, with two entries per page.
-fn waited(machine: &Machine, namespace: NamespaceId, said: &Said<'_>) -> String {
-    let seen = Looking::new(machine, namespace);
-    let prefix = said.plain(0).unwrap_or_default().to_owned();
-    let (after, waited, limit) = (said.option("after").unwrap_or_default().to_owned(), true, Some(2));
+fn waited(machine: &Machine, namespace: NamespaceId, line: &ScriptLine<'_>) -> String {
+    let context = QueryContext::new(machine, namespace);
+    let prefix = line.plain(0).unwrap_or_default().to_owned();
+    let (after, waited, limit) = (line.option("after").unwrap_or_default().to_owned(), true, Some(2));
     let pools =
         v1::PoolListRequest { prefix: prefix.clone(), after: after.clone(), waited, limit, ..Default::default() };
     let locks = v1::LockListRequest { prefix, after, waited, limit, ..Default::default() };
-    let found = (Look::LockList(locks).look(&seen), Look::PoolList(pools).look(&seen));
-    let (Ok(Found::LockList(locks)), Ok(Found::PoolList(pools))) = found else { panic!("they are lists") };
+    let found = (Query::LockList(locks).run(&context), Query::PoolList(pools).run(&context));
+    let (Ok(QueryReply::LockList(locks)), Ok(QueryReply::PoolList(pools))) = found else { panic!("they are lists") };
     let one = |name: &str, count: u64, ms: u64| format!("{name} {count} for {ms}ms");
-    let locks_shown: Vec<_> = locks.locks.iter().map(|it| one(&it.name, it.waiter_count, it.waited_ms)).collect();
-    let pools_shown: Vec<_> = pools.pools.iter().map(|it| one(&it.name, it.waiter_count, it.waited_ms)).collect();
+    let lock_lines: Vec<_> = locks.locks.iter().map(|it| one(&it.name, it.waiter_count, it.waited_ms)).collect();
+    let pool_lines: Vec<_> = pools.pools.iter().map(|it| one(&it.name, it.waiter_count, it.waited_ms)).collect();
     format!(
         "waited for: locks [{}] next `{}`, pools [{}] next `{}`",
-        locks_shown.join(", "),
+        lock_lines.join(", "),
         locks.next,
-        pools_shown.join(", "),
+        pool_lines.join(", "),
         pools.next
     )
 }
@@ -151,7 +151,7 @@ fn show_holds(info: &LockInfo) -> String {
 fn show_hold(hold: &HoldInfo) -> String {
     let published = hold.published.as_ref();
     let value = published.map_or(String::new(), |it| format!(" publishes `{}`", String::from_utf8_lossy(&it.value)));
-    let kept = hold.kept_until.map_or(String::new(), |at| format!(" kept until {at}"));
+    let kept = hold.delay_until.map_or(String::new(), |at| format!(" kept until {at}"));
     let depth = if hold.depth > 1 { format!(" depth {}", hold.depth) } else { String::new() };
     format!(
         "{} {} token={}{depth}{kept}{value}",
@@ -178,16 +178,16 @@ fn show_event(event: &LockEvent) -> String {
     format!("{:?} at {} {} token={} after {}{detail}", event.kind, event.at, event.session, event.token, event.after_ms)
 }
 
-pub(super) fn said(answer: &Answer) -> Option<String> {
-    Some(match answer {
-        Answer::LockAcquire(grant) => {
+pub(super) fn format_reply(reply: &CallReply) -> Option<String> {
+    Some(match reply {
+        CallReply::LockAcquire(grant) => {
             let (token, session, ttl) = (grant.token, grant.session, grant.ttl_ms);
             let slots = if grant.slots.is_empty() { String::new() } else { format!(" slots {:?}", grant.slots) };
             let depth = if grant.depth > 1 { format!(" depth {}", grant.depth) } else { String::new() };
             let of = grant.session_token;
             format!("granted token={token} to session {session} (token {of}, ttl {ttl}ms){depth}{slots}")
         }
-        Answer::LockAcquireMany(grant) => {
+        CallReply::LockAcquireMany(grant) => {
             let locks = grant.locks.iter().map(|lock| match &lock.slots[..] {
                 [] => lock.name.clone(),
                 slots => format!("{} slots {slots:?}", lock.name),
@@ -195,10 +195,10 @@ pub(super) fn said(answer: &Answer) -> Option<String> {
             let locks: Vec<_> = locks.collect();
             format!("granted token={} to session {}: {}", grant.token, grant.session, locks.join(", "))
         }
-        Answer::LockRelease(v1::LockReleaseReply { depth: 0, .. }) => "released".into(),
-        Answer::LockRelease(reply) => format!("released, {} more to go", reply.depth),
-        Answer::LockForceRelease(reply) => format!("took {} away", reply.taken),
-        Answer::LockResize(reply) => format!("resized from {}", reply.before),
+        CallReply::LockRelease(v1::LockReleaseReply { depth: 0, .. }) => "released".into(),
+        CallReply::LockRelease(reply) => format!("released, {} more to go", reply.depth),
+        CallReply::LockForceRelease(reply) => format!("took {} away", reply.taken),
+        CallReply::LockResize(reply) => format!("resized from {}", reply.before),
         _ => return None,
     })
 }

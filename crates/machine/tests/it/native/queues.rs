@@ -7,79 +7,79 @@
 //! with `stopping`, `beat JOB TOKEN` with `extend= progress=`, `leave RECEIVER`, `cancel-job JOB`,
 //! `redrive QUEUE [JOB...]`, `purge QUEUE` with `confirm= states=`, `queue QUEUE` with settings.
 
-use super::Said;
+use super::ScriptLine;
 use tenure_machine::*;
 
-pub(super) fn op(said: &Said<'_>) -> Option<Op> {
-    let (queue, id) = (|| said.plain(0).unwrap().to_owned(), || said.plain(0).unwrap().to_owned());
-    let token = || said.plain(1).unwrap().parse().unwrap();
-    let text = |name: &str| said.option(name).unwrap_or_default().to_owned();
-    let list = |name: &str| said.option(name).into_iter().flat_map(|all| all.split(',')).map(str::to_owned).collect();
-    Some(match said.verb {
-        "enqueue" => v1::EnqueueRequest { queue: queue(), jobs: jobs(said), ..Default::default() }.into(),
-        "receive" => receive(said, said.plain(0).unwrap()).into(),
+pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
+    let (queue, id) = (|| line.plain(0).unwrap().to_owned(), || line.plain(0).unwrap().to_owned());
+    let token = || line.plain(1).unwrap().parse().unwrap();
+    let text = |name: &str| line.option(name).unwrap_or_default().to_owned();
+    let list = |name: &str| line.option(name).into_iter().flat_map(|all| all.split(',')).map(str::to_owned).collect();
+    Some(match line.verb {
+        "enqueue" => v1::EnqueueRequest { queue: queue(), jobs: jobs(line), ..Default::default() }.into(),
+        "receive" => receive(line, line.plain(0).unwrap()).into(),
         "ack" => {
             let receipts = (0..).step_by(2).map_while(|n| {
-                let (id, token) = (said.plain(n)?.to_owned(), said.plain(n + 1)?.parse().ok()?);
+                let (id, token) = (line.plain(n)?.to_owned(), line.plain(n + 1)?.parse().ok()?);
                 Some(v1::JobReceipt { id, token, result: text("result"), ..Default::default() })
             });
-            let receive = said.option("receive").map(|queues| receive(said, queues));
-            let each = said.has("each");
+            let receive = line.option("receive").map(|queues| receive(line, queues));
+            let each = line.has("each");
             v1::AckRequest { receipts: receipts.collect(), each, receive, ..Default::default() }.into()
         }
         "nack" => {
-            let delay_ms = said.option("delay").map(|_| said.ms("delay"));
-            let (reason, dead) = (text("reason"), said.has("dead"));
+            let delay_ms = line.option("delay").map(|_| line.ms("delay"));
+            let (reason, dead) = (text("reason"), line.has("dead"));
             v1::NackRequest { id: id(), token: token(), delay_ms, reason, dead, ..Default::default() }.into()
         }
         "hand-back" => {
-            let stopping = said.has("stopping");
+            let stopping = line.has("stopping");
             v1::JobReleaseRequest { id: id(), token: token(), stopping, ..Default::default() }.into()
         }
         "beat" => {
-            let (extend_ms, progress) = (said.given_ms("extend"), text("progress"));
+            let (extend_ms, progress) = (line.optional_ms("extend"), text("progress"));
             v1::JobHeartbeatRequest { id: id(), token: token(), extend_ms, progress, ..Default::default() }.into()
         }
         "leave" => v1::LeaveRequest { receiver: id(), ..Default::default() }.into(),
         "cancel-job" => {
-            let (reason, force) = (text("reason"), said.has("force"));
+            let (reason, force) = (text("reason"), line.has("force"));
             v1::JobCancelRequest { id: id(), reason, force, ..Default::default() }.into()
         }
         "redrive" => v1::RedriveRequest {
             queue: queue(),
-            ids: (1..).map_while(|n| said.plain(n)).map(str::to_owned).collect(),
+            ids: (1..).map_while(|n| line.plain(n)).map(str::to_owned).collect(),
             contains: text("contains"),
             group: text("group"),
             to: text("to"),
-            rate: said.given("rate"),
-            max: said.given("max"),
+            rate: line.optional("rate"),
+            max: line.optional("max"),
             after: text("after"),
-            before: said.number("before"),
+            before: line.number("before"),
             ..Default::default()
         }
         .into(),
         "purge" => {
-            let (states, confirm, remove) = (list("states"), text("confirm"), said.has("remove"));
-            let ids = (1..).map_while(|n| said.plain(n)).filter(|word| *word != "remove");
+            let (states, confirm, remove) = (list("states"), text("confirm"), line.has("remove"));
+            let ids = (1..).map_while(|n| line.plain(n)).filter(|word| *word != "remove");
             let ids = ids.map(str::to_owned).collect();
             v1::PurgeRequest { queue: queue(), ids, states, confirm, remove, ..Default::default() }.into()
         }
         "queue" => {
-            let settings = Some(settings(said));
+            let settings = Some(settings(line));
             v1::QueueConfigureRequest { queue: queue(), settings, ..Default::default() }.into()
         }
         _ => return None,
     })
 }
 
-fn jobs(said: &Said<'_>) -> Vec<v1::NewJob> {
-    let text = |name: &str| said.option(name).unwrap_or_default().to_owned();
-    let (scope, window) = match said.option("scope") {
+fn jobs(line: &ScriptLine<'_>) -> Vec<v1::NewJob> {
+    let text = |name: &str| line.option(name).unwrap_or_default().to_owned();
+    let (scope, window) = match line.option("scope") {
         None | Some("done") => (v1::DedupScope::UntilDone, None),
         Some("started") => (v1::DedupScope::UntilStarted, None),
         Some(window) => (v1::DedupScope::Window, Some(crate::script::millis(window))),
     };
-    let on_duplicate = match said.option("duplicate") {
+    let on_duplicate = match line.option("duplicate") {
         None => v1::OnDuplicate::ReturnExisting,
         Some("replace") => v1::OnDuplicate::ReplacePayload,
         Some(_) => v1::OnDuplicate::Error,
@@ -89,66 +89,66 @@ fn jobs(said: &Said<'_>) -> Vec<v1::NewJob> {
             Some(n) => "0".repeat(n.parse().unwrap()),
             None => payload.to_owned(),
         },
-        delay_ms: said.ms("delay"),
-        run_at_unix_ms: said.ms("at"),
-        priority: said.option("priority").map_or(0, |n| n.parse().unwrap()),
+        delay_ms: line.ms("delay"),
+        run_at_unix_ms: line.ms("at"),
+        priority: line.option("priority").map_or(0, |n| n.parse().unwrap()),
         tenant: text("tenant"),
         group: text("group"),
         dedup_key: text("key"),
         dedup_scope: scope.into(),
         dedup_window_ms: window,
         on_duplicate: on_duplicate.into(),
-        max_attempts: said.given("attempts"),
-        visibility_ms: said.given_ms("visibility"),
-        retention_ms: said.given_ms("retention"),
-        ttl_ms: said.given_ms("ttl"),
-        headers: said.option("header").into_iter().map(|value| ("header".into(), value.into())).collect(),
+        max_attempts: line.optional("attempts"),
+        visibility_ms: line.optional_ms("visibility"),
+        retention_ms: line.optional_ms("retention"),
+        ttl_ms: line.optional_ms("ttl"),
+        headers: line.option("header").into_iter().map(|value| ("header".into(), value.into())).collect(),
         ..Default::default()
     };
-    (1..).map_while(|n| said.plain(n)).map(job).collect()
+    (1..).map_while(|n| line.plain(n)).map(job).collect()
 }
 
-fn receive(said: &Said<'_>, queues: &str) -> v1::ReceiveRequest {
+fn receive(line: &ScriptLine<'_>, queues: &str) -> v1::ReceiveRequest {
     v1::ReceiveRequest {
         queues: queues.split(',').map(str::to_owned).collect(),
-        groups: said.option("groups").into_iter().flat_map(|all| all.split(',')).map(str::to_owned).collect(),
-        max: said.given("max"),
-        wait_ms: said.ms("wait"),
-        visibility_ms: said.given_ms("visibility"),
-        worker: said.option("worker").unwrap_or_default().to_owned(),
-        receiver: said.option("receiver").unwrap_or_default().to_owned(),
+        groups: line.option("groups").into_iter().flat_map(|all| all.split(',')).map(str::to_owned).collect(),
+        max: line.optional("max"),
+        wait_ms: line.ms("wait"),
+        visibility_ms: line.optional_ms("visibility"),
+        worker: line.option("worker").unwrap_or_default().to_owned(),
+        receiver: line.option("receiver").unwrap_or_default().to_owned(),
         ..Default::default()
     }
 }
 
-fn settings(said: &Said<'_>) -> v1::QueueSettings {
-    let number = |name: &str| said.option(name).map(|_| said.number(name));
-    let ms = |name: &str| said.option(name).map(|_| said.ms(name));
-    let weights = said.option("weights").into_iter().flat_map(|all| all.split(','));
+fn settings(line: &ScriptLine<'_>) -> v1::QueueSettings {
+    let number = |name: &str| line.option(name).map(|_| line.number(name));
+    let ms = |name: &str| line.option(name).map(|_| line.ms(name));
+    let weights = line.option("weights").into_iter().flat_map(|all| all.split(','));
     v1::QueueSettings {
         visibility_ms: ms("visibility"),
         max_attempts: number("attempts").map(|n| n as u32),
         backoff_first_ms: ms("backoff"),
         backoff_max_ms: ms("backoff-max"),
-        jitter: said.option("jitter").map(|jitter| jitter == "on"),
+        jitter: line.option("jitter").map(|jitter| jitter == "on"),
         retention_ms: ms("retention"),
         done_max: number("done-max"),
         dead_retention_ms: ms("dead-retention"),
         group_in_flight: number("group-in-flight"),
-        dead_blocks_group: said.option("on-dead").map(|on| on == "block"),
+        dead_blocks_group: line.option("on-dead").map(|on| on == "block"),
         tenant_in_flight: number("tenant-in-flight"),
         weights: weights
             .map(|weight| weight.split_once(':').unwrap())
             .map(|(tenant, weight)| (tenant.to_owned(), weight.parse().unwrap()))
             .collect(),
         jobs_max: number("jobs-max"),
-        breaker: said.option("breaker").map(|percent| v1::QueueBreaker {
+        breaker: line.option("breaker").map(|percent| v1::QueueBreaker {
             percent: percent.parse().unwrap(),
             window_ms: Some(60_000),
             min: Some(2),
             pause_ms: Some(10_000),
         }),
-        paused: said.option("paused").map(|paused| paused == "on"),
+        paused: line.option("paused").map(|paused| paused == "on"),
         ..Default::default()
     }
 }
@@ -157,14 +157,14 @@ fn short(text: &str) -> String {
     if text.len() > 40 { format!("{} bytes", text.len()) } else { text.escape_default().to_string() }
 }
 
-pub(super) fn said(answer: &Answer) -> Option<String> {
-    Some(match answer {
-        Answer::JobEnqueue(reply) => {
+pub(super) fn format_reply(reply: &CallReply) -> Option<String> {
+    Some(match reply {
+        CallReply::JobEnqueue(reply) => {
             let jobs = reply.jobs.iter();
             let jobs = jobs.map(|job| format!(" {}{}", job.id, if job.duplicate { " (duplicate)" } else { "" }));
             format!("enqueued{}", jobs.collect::<String>())
         }
-        Answer::JobReceive(received) | Answer::JobAck(received) => {
+        CallReply::JobReceive(received) | CallReply::JobAck(received) => {
             let settled = received.settled.iter().map(|one| match &one.error {
                 None => format!("settled {}{}, ", one.id, if one.again { " again" } else { "" }),
                 Some(error) => format!("refused {}: {}, ", one.id, error.message),
@@ -186,21 +186,21 @@ pub(super) fn said(answer: &Answer) -> Option<String> {
                 if received.waited_ms > 0 { format!(" waited {}ms", received.waited_ms) } else { String::new() };
             format!("{}received [{}]{waited}", settled.collect::<String>(), jobs.collect::<Vec<_>>().join(", "))
         }
-        Answer::JobNack(moved) | Answer::JobRelease(moved) | Answer::JobCancel(moved) => {
+        CallReply::JobNack(moved) | CallReply::JobRelease(moved) | CallReply::JobCancel(moved) => {
             let delay = if moved.delay_ms > 0 { format!(" for {}ms", moved.delay_ms) } else { String::new() };
             format!("now {}{delay}, attempt {}", moved.state, moved.attempt)
         }
-        Answer::JobHeartbeat(beat) => {
+        CallReply::JobHeartbeat(beat) => {
             let cancel = if beat.cancel_requested { ", cancel" } else { "" };
             format!("{}ms left{cancel}{}", beat.remaining_ms, if beat.should_yield { ", yield" } else { "" })
         }
-        Answer::JobLeave(left) => format!("left {}", left.waits),
-        Answer::JobRedrive(swept) | Answer::JobPurge(swept) => {
+        CallReply::JobLeave(left) => format!("left {}", left.waits),
+        CallReply::JobRedrive(swept) | CallReply::JobPurge(swept) => {
             let next = if swept.next.is_empty() { String::new() } else { format!(", continue after {}", swept.next) };
             let holder = if swept.key_holder.is_empty() { "" } else { ": their key has " };
             format!("swept {} skipped {}{holder}{}{next}", swept.count, swept.skipped, swept.key_holder)
         }
-        Answer::QueueConfigure(reply) => {
+        CallReply::QueueConfigure(reply) => {
             let weights = reply.settings.iter().flat_map(|settings| &settings.weights);
             let weights = weights.map(|(tenant, weight)| format!(" {tenant}:{weight}"));
             format!("configured{}", weights.collect::<String>())
@@ -209,18 +209,18 @@ pub(super) fn said(answer: &Answer) -> Option<String> {
     })
 }
 
-pub(super) fn show(machine: &Machine, namespace: NamespaceId, what: &str, rest: &[&str]) -> Option<String> {
-    let seen = Looking::new(machine, namespace);
+pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest: &[&str]) -> Option<String> {
+    let context = QueryContext::new(machine, namespace);
     let word = |n: usize| rest.get(n).copied().unwrap_or_default().to_owned();
-    let look = match what {
-        "queue" => Look::QueueGet(v1::QueueGetRequest { name: word(0), ..Default::default() }),
-        "jobs" => Look::JobList(v1::JobListRequest { queue: word(0), state: word(1), ..Default::default() }),
-        "job" => Look::JobGet(v1::JobGetRequest { id: word(0), ..Default::default() }),
+    let query = match topic {
+        "queue" => Query::QueueGet(v1::QueueGetRequest { name: word(0), ..Default::default() }),
+        "jobs" => Query::JobList(v1::JobListRequest { queue: word(0), state: word(1), ..Default::default() }),
+        "job" => Query::JobGet(v1::JobGetRequest { id: word(0), ..Default::default() }),
         _ => return None,
     };
-    Some(match look.look(&seen) {
-        Err(_) => format!("no {what} {}", rest[0]),
-        Ok(Found::QueueGet(v1::QueueGetReply { queue: Some(queue), .. })) => {
+    Some(match query.run(&context) {
+        Err(_) => format!("no {topic} {}", rest[0]),
+        Ok(QueryReply::QueueGet(v1::QueueGetReply { queue: Some(queue), .. })) => {
             let counts = [queue.scheduled, queue.backoff, queue.held, queue.ready, queue.leased];
             let counts = counts.into_iter().chain([queue.done, queue.dead, queue.cancelled]);
             let counts = JOB_STATES.iter().zip(counts).filter(|(_, count)| *count > 0);
@@ -232,15 +232,15 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, what: &str, rest: 
                 queue.oldest_ready_ms
             )
         }
-        Ok(Found::JobList(found)) => {
+        Ok(QueryReply::JobList(found)) => {
             let jobs: Vec<_> = found.jobs.iter().map(|job| format!("{} `{}`", job.id, short(&job.payload))).collect();
             format!("{} [{}]", rest[1], jobs.join(", "))
         }
-        Ok(Found::JobGet(v1::JobGetReply { job: Some(job), .. })) => {
+        Ok(QueryReply::JobGet(v1::JobGetReply { job: Some(job), .. })) => {
             let is_over = matches!(&*job.state, "done" | "dead" | "cancelled");
             let until = machine.stamp().0 + job.remaining_ms;
-            let why = format!("{}{}", job.reason, short(&job.result));
-            let end = if is_over { format!(" `{why}` until {until}") } else { String::new() };
+            let reason = format!("{}{}", job.reason, short(&job.result));
+            let end = if is_over { format!(" `{reason}` until {until}") } else { String::new() };
             let past = job.attempts.iter();
             let past = past.map(|p| format!("\n  attempt {} token={} {} `{}`", p.attempt, p.token, p.how, p.error));
             let (id, queue, state) = (job.id, job.queue, job.state);

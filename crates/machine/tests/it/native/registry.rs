@@ -2,46 +2,46 @@
 //! interval=5s session=7`, `heartbeat web/a`, `deregister web/a token=3`, `drain web/a`, `undrain
 //! web/a`, `probed web/a token=3 term=1 critical why=down`, `guard web percent=50`.
 
-use super::Said;
+use super::ScriptLine;
 use tenure_machine::v1::service_check::Kind;
 use tenure_machine::*;
 
-pub(super) fn op(said: &Said<'_>) -> Option<Op> {
+pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
     let named = || {
-        let (service, instance) = said.plain(0)?.split_once('/')?;
+        let (service, instance) = line.plain(0)?.split_once('/')?;
         Some((service.to_owned(), instance.to_owned()))
     };
-    let (token, why) = (said.given("token"), said.option("why").unwrap_or_default());
-    Some(match said.verb {
-        "register" => register(said, named()?).into(),
+    let (token, reason) = (line.optional("token"), line.option("why").unwrap_or_default());
+    Some(match line.verb {
+        "register" => register(line, named()?).into(),
         "deregister" => {
             let (service, instance) = named()?;
             v1::ServiceDeregisterRequest { service, instance, token, ..Default::default() }.into()
         }
         "heartbeat" => {
-            let ((service, instance), health, why) = (named()?, health(said).into(), why.into());
-            v1::ServiceHeartbeatRequest { service, instance, token, health, why, ..Default::default() }.into()
+            let ((service, instance), health, reason) = (named()?, health(line).into(), reason.into());
+            v1::ServiceHeartbeatRequest { service, instance, token, health, why: reason, ..Default::default() }.into()
         }
         "drain" | "undrain" => {
-            let ((service, instance), undo) = (named()?, said.verb == "undrain");
+            let ((service, instance), undo) = (named()?, line.verb == "undrain");
             v1::ServiceDrainRequest { service, instance, token, undo, ..Default::default() }.into()
         }
         "probed" => {
             let (service, instance) = named()?;
             let (service, instance, token) = (service.into(), instance.into(), Revision(token.unwrap_or(0)));
-            let (term, health, why) = (said.number("term"), health(said), why.into());
-            Op::Probed(Box::new(Probed { service, instance, token, term, health, why }))
+            let (term, health, reason) = (line.number("term"), health(line), reason.into());
+            Op::Probed(Box::new(ProbeResult { service, instance, token, term, health, reason }))
         }
         "guard" => {
-            let (service, percent) = (said.plain(0)?.into(), said.number("percent") as u32);
+            let (service, percent) = (line.plain(0)?.into(), line.number("percent") as u32);
             v1::ServiceGuardRequest { service, percent, ..Default::default() }.into()
         }
         _ => return None,
     })
 }
 
-fn health(said: &Said<'_>) -> Health {
-    match said.plain(1) {
+fn health(line: &ScriptLine<'_>) -> Health {
+    match line.plain(1) {
         Some("critical") => Health::Critical,
         Some("warning") => Health::Warning,
         Some("draining") => Health::Draining,
@@ -49,21 +49,21 @@ fn health(said: &Said<'_>) -> Health {
     }
 }
 
-fn register(said: &Said<'_>, (service, instance): (String, String)) -> v1::ServiceRegisterRequest {
-    let or = |name: &str, default: u64| if said.option(name).is_some() { said.number(name) } else { default };
-    let probe = match said.plain(1) {
+fn register(line: &ScriptLine<'_>, (service, instance): (String, String)) -> v1::ServiceRegisterRequest {
+    let or = |name: &str, default: u64| if line.option(name).is_some() { line.number(name) } else { default };
+    let probe = match line.plain(1) {
         Some("tcp") => Some(Kind::Tcp(v1::TcpProbe {})),
-        Some("http") => Some(Kind::Http(v1::HttpProbe { path: said.option("path").unwrap_or("/health").into() })),
+        Some("http") => Some(Kind::Http(v1::HttpProbe { path: line.option("path").unwrap_or("/health").into() })),
         Some("grpc") => Some(Kind::Grpc(v1::GrpcProbe::default())),
         _ => None,
     };
-    let check = match (said.option("ttl"), probe) {
-        (Some(_), _) => Some(v1::ServiceCheck { kind: Some(Kind::TtlMs(said.ms("ttl"))), ..Default::default() }),
+    let check = match (line.option("ttl"), probe) {
+        (Some(_), _) => Some(v1::ServiceCheck { kind: Some(Kind::TtlMs(line.ms("ttl"))), ..Default::default() }),
         (None, Some(probe)) => Some(v1::ServiceCheck {
             kind: Some(probe),
-            port: said.given("check-port"),
-            interval_ms: said.given_ms("interval"),
-            failures_before_critical: said.given("failures"),
+            port: line.optional("check-port"),
+            interval_ms: line.optional_ms("interval"),
+            failures_before_critical: line.optional("failures"),
             ..Default::default()
         }),
         (None, None) => None,
@@ -71,31 +71,33 @@ fn register(said: &Said<'_>, (service, instance): (String, String)) -> v1::Servi
     v1::ServiceRegisterRequest {
         service,
         instance,
-        address: said.option("address").unwrap_or("10.0.0.1").into(),
+        address: line.option("address").unwrap_or("10.0.0.1").into(),
         port: or("port", 80) as u32,
-        host: said.option("host").unwrap_or_default().into(),
-        tags: said.option("tags").map_or(Vec::new(), |tags| tags.split(',').map(Into::into).collect()),
-        weight: said.given("weight"),
-        session: said.number("session"),
+        host: line.option("host").unwrap_or_default().into(),
+        tags: line.option("tags").map_or(Vec::new(), |tags| tags.split(',').map(Into::into).collect()),
+        weight: line.optional("weight"),
+        session: line.number("session"),
         check,
-        deregister_critical_after_ms: said.given_ms("after"),
-        replace_token: said.given("replaces"),
+        deregister_critical_after_ms: line.optional_ms("after"),
+        replace_token: line.optional("replaces"),
         ..Default::default()
     }
 }
 
-pub(super) fn show(machine: &Machine, namespace: NamespaceId, what: &str, rest: &[&str]) -> Option<String> {
-    match (what, rest) {
+pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest: &[&str]) -> Option<String> {
+    match (topic, rest) {
         ("services", []) => {
-            let shown: Vec<_> = machine.services(namespace, "").map(|it| service(machine, namespace, &it)).collect();
-            Some(format!("services [{}]", shown.join("; ")))
+            let rendered: Vec<_> = machine.services(namespace, "").map(|it| service(machine, namespace, &it)).collect();
+            Some(format!("services [{}]", rendered.join("; ")))
         }
         ("service", [name]) => {
             let Some(info) = machine.service(namespace, name) else { return Some(format!("no service {name}")) };
             let mut out = service(machine, namespace, &info);
             for (id, one, kept) in machine.instances(namespace, name) {
-                let pulse = machine.pulse(namespace, name, id).map_or(String::new(), |at| format!(" pulse until {at}"));
-                let leaves = one.leaves.map_or(String::new(), |at| format!(" leaves at {at}"));
+                let pulse = machine
+                    .check_deadline(namespace, name, id)
+                    .map_or(String::new(), |at| format!(" pulse until {at}"));
+                let leaves = one.deregister_at.map_or(String::new(), |at| format!(" leaves at {at}"));
                 let kept = if kept { " kept" } else { "" };
                 out += &format!(
                     "\n  {id} token={} revision={} {}:{} {:?} `{}` since {}{leaves}{pulse}{kept}",
@@ -104,7 +106,7 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, what: &str, rest: 
                     one.spec.address,
                     one.spec.port,
                     one.health(),
-                    one.why,
+                    one.reason,
                     one.since
                 );
             }

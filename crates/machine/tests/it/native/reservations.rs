@@ -1,6 +1,6 @@
 //! Reservations in scripts, and a property test.
 
-use super::Said;
+use super::ScriptLine;
 use crate::script;
 use tenure_machine::v1::reserve_request::Wait;
 use tenure_machine::*;
@@ -8,27 +8,27 @@ use tenure_machine::*;
 /// `pool-create P 10`, `pool-resize P 5`, `pool-restock P 3`, `pool-return P 2`, `pool-delete P`,
 /// `reserve P 2 hold=30s session=7 owner=x wait=10s`, `hold-confirm P id token`, `hold-cancel P id
 /// token`, `hold-extend P id token for=10s`, `give-up P request=u1`.
-pub(super) fn op(said: &Said<'_>) -> Option<Op> {
-    let name = || said.plain(0).unwrap().to_owned();
-    let number = |n: usize| said.plain(n).unwrap().parse().unwrap();
+pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
+    let name = || line.plain(0).unwrap().to_owned();
+    let number = |n: usize| line.plain(n).unwrap().parse().unwrap();
     let hold = || (name(), number(1), number(2));
-    Some(match said.verb {
+    Some(match line.verb {
         "pool-create" => v1::PoolCreateRequest { name: name(), capacity: number(1), ..Default::default() }.into(),
         "pool-resize" => v1::PoolResizeRequest { name: name(), capacity: Some(number(1)), ..Default::default() }.into(),
         "pool-restock" => v1::PoolRestockRequest { name: name(), quantity: number(1), ..Default::default() }.into(),
         "pool-return" => v1::PoolReturnRequest { name: name(), quantity: number(1), ..Default::default() }.into(),
         "pool-delete" => v1::PoolDeleteRequest { name: name(), ..Default::default() }.into(),
         "reserve" => {
-            let wait = match said.option("wait") {
+            let wait = match line.option("wait") {
                 Some("forever") => Wait::Forever(true),
-                _ => Wait::WaitMs(said.ms("wait")),
+                _ => Wait::WaitMs(line.ms("wait")),
             };
             let request = v1::ReserveRequest {
                 pool: name(),
                 quantity: number(1),
-                hold_ms: Some(said.option("hold").map_or(30_000, script::millis)),
-                session: said.number("session"),
-                owner_id: said.option("owner").unwrap_or_default().into(),
+                hold_ms: Some(line.option("hold").map_or(30_000, script::millis)),
+                session: line.number("session"),
+                owner_id: line.option("owner").unwrap_or_default().into(),
                 wait: Some(wait),
                 ..Default::default()
             };
@@ -36,9 +36,9 @@ pub(super) fn op(said: &Said<'_>) -> Option<Op> {
         }
         "hold-confirm" => confirm(hold()),
         "hold-cancel" => cancel(hold()),
-        "hold-extend" => extend(hold(), said.given_ms("for")),
+        "hold-extend" => extend(hold(), line.optional_ms("for")),
         "give-up" => {
-            let reserve = Some(script::meta(script::request(said.option("request").unwrap())));
+            let reserve = Some(script::meta(script::request(line.option("request").unwrap())));
             v1::ReservationGiveUpRequest { pool: name(), reserve, ..Default::default() }.into()
         }
         _ => return None,
@@ -61,8 +61,8 @@ fn extend((pool, id, token): HoldRef, hold_ms: Option<u64>) -> Op {
 }
 
 /// `show pool P`: the pool, its holds and its waiters.
-pub(super) fn show(machine: &Machine, namespace: NamespaceId, what: &str, rest: &[&str]) -> Option<String> {
-    let ("pool", [name]) = (what, rest) else { return None };
+pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest: &[&str]) -> Option<String> {
+    let ("pool", [name]) = (topic, rest) else { return None };
     let Some(pool) = machine.object::<Pool>(namespace, name.as_bytes()) else {
         return Some(format!("no pool {name}"));
     };
@@ -144,8 +144,8 @@ impl Buyers {
         let (id, token) = match self.holds.len() as u64 {
             0 => (1, 1),
             n => {
-                let place = self.below(n) as usize;
-                self.holds[place]
+                let index = self.below(n) as usize;
+                self.holds[index]
             }
         };
         let hold = ("p".to_owned(), id, token);
@@ -172,7 +172,7 @@ impl Buyers {
             10 => extend(hold, Some(1_000 + self.below(3_000))),
             _ => Op::SessionCreate(SessionCreate {
                 id: SessionId(session),
-                face: SessionFace::Native,
+                api: SessionApi::Native,
                 ttl_ms: 1_000,
                 on_expire: OnExpire::Delete,
                 name: "".into(),
@@ -194,13 +194,13 @@ impl Buyers {
             txns: vec![Txn::of(op)],
             ..Batch::default()
         };
-        let mut out = Applied::default();
+        let mut out = ApplyOutput::default();
         let at = Position { index: Index(self.index), term: Term(1) };
         self.machine.apply_encoded(at, &batch.encode(), &mut out).unwrap();
         for (ticket, reply) in &out.replies {
             let granted = reply.result.as_ref().ok().and_then(|txn| match txn.results.first() {
-                Some(OpReply::Call(answer)) => match &**answer {
-                    Answer::Reserve(held) => Some((held.id, held.token)),
+                Some(OpReply::Call(call_reply)) => match &**call_reply {
+                    CallReply::Reserve(held) => Some((held.id, held.token)),
                     _ => None,
                 },
                 _ => None,

@@ -3,53 +3,53 @@
 //! NAME`, `schedule-run NAME`, and the leader's `schedule-tick NAME changed=2 [seen=0] at=1000
 //! next=2000 [begin]`.
 
-use super::Said;
+use super::ScriptLine;
 use tenure_machine::v1::schedule_expect::Fact;
 use tenure_machine::*;
 
-pub(super) fn op(said: &Said<'_>) -> Option<Op> {
-    let name = || said.plain(0).unwrap().trim_matches('\'').to_owned();
-    Some(match said.verb {
-        "schedule" => put(said, name()).into(),
+pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
+    let name = || line.plain(0).unwrap().trim_matches('\'').to_owned();
+    Some(match line.verb {
+        "schedule" => put(line, name()).into(),
         "schedule-delete" => v1::ScheduleDeleteRequest { name: name(), ..Default::default() }.into(),
         "schedule-pause" => v1::SchedulePauseRequest { name: name(), ..Default::default() }.into(),
         "schedule-resume" => v1::ScheduleResumeRequest { name: name(), ..Default::default() }.into(),
         "schedule-run" => v1::ScheduleRunRequest { name: name(), ..Default::default() }.into(),
         "schedule-tick" => Op::Tick(Box::new(ScheduleTick {
             name: name().into(),
-            changed: Revision(said.number("changed")),
-            seen: said.number("seen"),
-            at: said.number("at"),
-            run: !said.has("begin"),
-            next: said.number("next"),
+            changed: Revision(line.number("changed")),
+            seen: line.number("seen"),
+            at: line.number("at"),
+            run: !line.has("begin"),
+            next: line.number("next"),
         })),
         _ => return None,
     })
 }
 
-fn put(said: &Said<'_>, name: String) -> v1::SchedulePutRequest {
-    let payload = said.option("payload").unwrap_or_default().to_owned();
+fn put(line: &ScriptLine<'_>, name: String) -> v1::SchedulePutRequest {
+    let payload = line.option("payload").unwrap_or_default().to_owned();
     let header = |bytes: &str| ("h".to_owned(), "x".repeat(bytes.parse::<usize>().unwrap() - 1));
-    let headers = said.option("header").map(header).into_iter().collect();
-    let expect = said.option("expect").map(|expect| match expect.parse().unwrap() {
+    let headers = line.option("header").map(header).into_iter().collect();
+    let expect = line.option("expect").map(|expect| match expect.parse().unwrap() {
         0 => Fact::Absent(true),
         revision => Fact::Revision(revision),
     });
     v1::SchedulePutRequest {
         name,
-        calendar: said.option("every").map_or_else(String::new, |every| format!("@every {every}")),
-        time_zone: said.option("zone").unwrap_or_default().into(),
-        queue: said.option("queue").unwrap_or_default().into(),
+        calendar: line.option("every").map_or_else(String::new, |every| format!("@every {every}")),
+        time_zone: line.option("zone").unwrap_or_default().into(),
+        queue: line.option("queue").unwrap_or_default().into(),
         job: Some(v1::NewJob { payload, headers, ..Default::default() }),
-        missed: i32::from(said.has("run-once")),
-        no_overlap: said.has("no-overlap"),
+        missed: i32::from(line.has("run-once")),
+        no_overlap: line.has("no-overlap"),
         expect: expect.map(|fact| v1::ScheduleExpect { fact: Some(fact) }),
         ..Default::default()
     }
 }
 
-pub(super) fn show(machine: &Machine, namespace: NamespaceId, what: &str, rest: &[&str]) -> Option<String> {
-    let said = match (what, rest) {
+pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest: &[&str]) -> Option<String> {
+    let text = match (topic, rest) {
         ("schedule", [name]) => match machine.object::<Schedule>(namespace, name.as_bytes()) {
             None => format!("no schedule {name}"),
             Some(s) => format!(
@@ -60,7 +60,7 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, what: &str, rest: 
                 s.next,
                 s.enqueued,
                 if s.paused { " paused" } else { "" },
-                s.trouble.as_ref().map_or_else(String::new, |t| format!(" refused at {}: {}", t.at, t.why))
+                s.tick_failure.as_ref().map_or_else(String::new, |t| format!(" refused at {}: {}", t.at, t.reason))
             ),
         },
         ("ahead", [now]) => {
@@ -82,5 +82,5 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, what: &str, rest: 
         }
         _ => return None,
     };
-    Some(said)
+    Some(text)
 }

@@ -1,16 +1,16 @@
 //! Transactions over the primitives in scripts: conditions and requirements.
 
-use super::Said;
+use super::ScriptLine;
 use tenure_machine::{
     Condition, CounterWithin, Health, HeldAttempt, HeldLock, JobId, Op, Receipt, RecordName, Relation, Revision,
     SessionId, v1,
 };
 
 /// `explain` must come first in a second list. `require CONDITION` refuses the transaction.
-pub(super) fn op(said: &Said<'_>) -> Option<Op> {
-    match said.verb {
+pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
+    match line.verb {
         "explain" => Some(Op::Explain),
-        "require" => condition(said.words[0]).map(|(_, condition)| Op::Require(Box::new(condition))),
+        "require" => condition(line.words[0]).map(|(_, condition)| Op::Require(Box::new(condition))),
         _ => None,
     }
 }

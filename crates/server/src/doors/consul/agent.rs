@@ -7,21 +7,21 @@ use std::time::Duration;
 use http::{HeaderValue, StatusCode, Uri};
 use serde_json::{Value, json};
 use tenure_machine::consul::{
-    Agent, AgentOp, CatalogCheck, CatalogNode, CatalogService, CheckResult, CheckSpec, MEMBERS_SERVICE, Op, Runner,
-    SERF_CHECK,
+    Agent, AgentOp, CatalogCheck, CatalogNode, CatalogService, CheckResult, CheckRunner, CheckSpec, ConsulOp,
+    MEMBERS_SERVICE, SERF_CHECK,
 };
-use tenure_machine::{Health, Kind, Listed, MemberRole, Revision};
+use tenure_machine::{Health, Kind, MemberRole, Revision, ServiceEntry};
 
-use super::blocking::{Reading, topic};
-use super::call::{Answer, Call, Page, TEXT};
+use super::api::{self, CONSUL_VERSION, ConsulError, agent_node, new_uuid};
+use super::blocking::{QueryResult, topic};
+use super::call::{Call, HandlerResult, Payload, TEXT};
 use super::catalog::{any_change, by_field, removal};
-use super::door::{self, CONSUL_VERSION, Problem, agent_node, new_uuid};
+use super::catalog_json::{self, millis};
 use super::fields::{Fields, check_name, duration_text, is_blank};
-use super::shapes::{self, millis};
-use crate::certs::authority::{ClusterSecret, idle_root};
+use crate::certs::authority::{ClusterSecret, unused_root};
 use crate::core::handle::View;
-use crate::duties::checks::is_spread;
-use crate::duties::probes::{Probe, Protocol};
+use crate::duties::checks::is_multi_host;
+use crate::duties::probes::{Probe, ProbeProtocol};
 use crate::limits::probe_targets::is_loopback_host;
 
 /// Consul's limits and defaults.
@@ -37,7 +37,7 @@ const LOCAL: (bool, bool) = (true, true);
 
 // ---- The cluster ----
 
-pub(super) async fn leader(call: &Call) -> Answer {
+pub(super) async fn leader(call: &Call) -> HandlerResult {
     call.reply(&json!(call.context.query(true, leader_address).await?))
 }
 
@@ -46,21 +46,21 @@ fn leader_address(view: &View<'_>) -> Box<str> {
     view.member.leader().0.and_then(|id| view.machine.member(id)).map(|it| it.peer.clone()).unwrap_or_default()
 }
 
-pub(super) async fn peers(call: &Call) -> Answer {
+pub(super) async fn peers(call: &Call) -> HandlerResult {
     let voters = |view: &View<'_>| {
         view.machine.members().filter(|it| it.role == MemberRole::Voter).map(|it| json!(it.peer)).collect()
     };
     call.reply(&call.context.query(true, voters).await?)
 }
 
-pub(super) async fn itself(call: &Call) -> Answer {
+pub(super) async fn agent_self(call: &Call) -> HandlerResult {
     let name = call.node();
-    let look = move |view: &View<'_>| {
+    let read = move |view: &View<'_>| {
         (view.machine.catalog_node(&name).cloned(), view.member.is_leader(), leader_address(view))
     };
-    let (node, leads, leader) = call.query(LOCAL, look).await?;
-    let node = node.ok_or_else(|| Problem::failed("the node of this agent is not registered yet"))?;
-    let datacenter = &*call.door.datacenter;
+    let (node, leads, leader) = call.query(LOCAL, read).await?;
+    let node = node.ok_or_else(|| ConsulError::internal("the node of this agent is not registered yet"))?;
+    let datacenter = &*call.api.datacenter;
     let config = json!({
         "Datacenter": datacenter, "PrimaryDatacenter": datacenter, "NodeName": node.spec.name, "NodeID": node.spec.id,
         "Server": node.is_member(), "Version": CONSUL_VERSION, "Revision": format!("tenure-{}", env!("CARGO_PKG_VERSION")),
@@ -68,26 +68,26 @@ pub(super) async fn itself(call: &Call) -> Answer {
     let debug = json!({"NodeName": node.spec.name, "Datacenter": datacenter, "AdvertiseAddrLAN": node.spec.address});
     let (server, leads) = (node.is_member().to_string(), (leads && call.agent.is_none()).to_string());
     call.reply(&json!({
-        "Config": config, "DebugConfig": debug, "Member": member(&node, datacenter), "Meta": shapes::node(&node, "")["Meta"],
+        "Config": config, "DebugConfig": debug, "Member": member(&node, datacenter), "Meta": catalog_json::node(&node, "")["Meta"],
         "Stats": {"consul": {"server": server, "leader": leads, "leader_addr": leader}}, "Coord": null, "xDS": null,
     }))
 }
 
-pub(super) async fn members(call: &Call) -> Answer {
+pub(super) async fn members(call: &Call) -> HandlerResult {
     let agents = |view: &View<'_>| {
         view.machine.consul_objects::<CatalogNode>().filter(|node| node.agent.is_some()).cloned().collect::<Vec<_>>()
     };
     let (mut nodes, is_wan) = (call.query(LOCAL, agents).await?, call.params.flag("wan")?);
     nodes.retain(|node| node.is_member() || !is_wan);
-    let datacenter = &*call.door.datacenter;
-    let shown = nodes.iter().map(|node| {
-        let mut shown = member(node, datacenter);
+    let datacenter = &*call.api.datacenter;
+    let rendered = nodes.iter().map(|node| {
+        let mut rendered = member(node, datacenter);
         if is_wan {
-            shown["Name"] = json!(format!("{}.{datacenter}", node.spec.name));
+            rendered["Name"] = json!(format!("{}.{datacenter}", node.spec.name));
         }
-        shown
+        rendered
     });
-    call.reply(&call.filter()?.apply(shown)?.into())
+    call.reply(&call.filter()?.apply(rendered)?.into())
 }
 
 /// A node as a member of Consul's gossip.
@@ -104,128 +104,129 @@ fn member(node: &CatalogNode, datacenter: &str) -> Value {
 }
 
 /// Removes a node whose agent is gone. A live node stays, as in Consul.
-pub(super) async fn force_leave(call: &Call) -> Answer {
-    let name = call.named("node name")?;
+pub(super) async fn force_leave(call: &Call) -> HandlerResult {
+    let name = call.required_name("node name")?;
     let node = call.query((false, false), move |view| view.machine.catalog_node(&name).cloned()).await?;
     let node = node.filter(|node| node.agent.is_some());
-    let node = node.ok_or_else(|| Problem::failed(format!("agent: No node found with name '{}'", call.name)))?;
+    let node = node.ok_or_else(|| ConsulError::internal(format!("agent: No node found with name '{}'", call.name)))?;
     if !node.is_attached {
         call.write(removal(node.spec.name.clone(), Box::default(), Box::default())).await?;
     }
-    Ok(call.respond(Page::empty(StatusCode::OK)))
+    Ok(call.respond(Payload::empty(StatusCode::OK)))
 }
 
 /// Clients wait for a root of the service mesh before they start. This one signs nothing.
-pub(super) async fn roots(call: &Call) -> Answer {
+pub(super) async fn roots(call: &Call) -> HandlerResult {
     static WITHOUT_SECRET: std::sync::OnceLock<Option<ClusterSecret>> = std::sync::OnceLock::new();
     let secret = call.context.settings.peer_tls.get().and_then(|tls| Some(tls.secrets()?.first().clone()));
-    let secret = secret.or_else(|| WITHOUT_SECRET.get_or_init(|| ClusterSecret::draw().ok()).clone());
-    let secret = secret.ok_or_else(|| Problem::failed("there are no random numbers"))?;
-    let (id, pem) = idle_root(&secret).map_err(Problem::failed)?;
+    let secret = secret.or_else(|| WITHOUT_SECRET.get_or_init(|| ClusterSecret::generate().ok()).clone());
+    let secret = secret.ok_or_else(|| ConsulError::internal("there are no random numbers"))?;
+    let (id, pem) = unused_root(&secret).map_err(ConsulError::internal)?;
     let root = json!({
         "ID": id, "Name": "Tenure", "RootCert": pem, "Active": true, "CreateIndex": 1, "ModifyIndex": 1,
         "NotBefore": "1975-01-01T00:00:00Z", "NotAfter": "4096-01-01T00:00:00Z",
     });
     let roots = json!({"ActiveRootID": id, "TrustDomain": format!("{id}.consul"), "Roots": [root]});
-    let question = call.question(move |_| {
-        let page = Page::json(&roots);
-        Ok(Reading::new((1, topic::<CatalogNode>("", false)), 0, move || Ok(page)))
+    let query = call.blocking_query(move |_| {
+        let page = Payload::json(&roots);
+        Ok(QueryResult::new((1, topic::<CatalogNode>("", false)), 0, move || Ok(page)))
     });
-    call.answer(question?).await
+    call.run_query(query?).await
 }
 
 // ---- Reading services and checks ----
 
 /// The services of the caller's agent, with their health.
-async fn own_services(
+async fn local_services(
     call: &Call,
     is_wanted: impl Fn(&CatalogService) -> bool + Clone + Send + Sync + 'static,
-) -> Result<Vec<Listed>, Problem> {
+) -> Result<Vec<ServiceEntry>, ConsulError> {
     let name = call.node();
-    let look = move |View { machine, asker, .. }: &View<'_>| {
+    let read = move |View { machine, asker, .. }: &View<'_>| {
         let Some(node) = machine.catalog_node(&name) else { return Vec::new() };
         let is_own = |it: &CatalogService| !(node.is_member() && &*it.spec.id == MEMBERS_SERVICE);
         let services = machine.on_node::<CatalogService>(&name).filter(|it| is_own(it) && is_wanted(it));
         let listed = |service: &Arc<CatalogService>| {
             let checks =
                 machine.checks_of(node, service).filter(|check| &*check.spec.id != SERF_CHECK).cloned().collect();
-            Listed { node: node.clone(), service: service.clone(), checks }
+            ServiceEntry { node: node.clone(), service: service.clone(), checks }
         };
-        services.filter(|it| machine.lists(*asker, Kind::Services, &it.spec.name)).map(listed).collect()
+        services.filter(|it| machine.can_list(*asker, Kind::Services, &it.spec.name)).map(listed).collect()
     };
-    call.query(own_writes(call), look).await
+    call.query(read_mode(call), read).await
 }
 
 /// A `tenure agent` may switch members between a write and a read, so its reads are linearizable.
-fn own_writes(call: &Call) -> (bool, bool) {
+fn read_mode(call: &Call) -> (bool, bool) {
     (call.agent.is_none(), true)
 }
 
-fn shown_service(service: &CatalogService, datacenter: &str) -> Value {
-    let mut shown = shapes::agent_service(service);
-    shown["Datacenter"] = json!(datacenter);
-    shown
+fn render_service(service: &CatalogService, datacenter: &str) -> Value {
+    let mut rendered = catalog_json::agent_service(service);
+    rendered["Datacenter"] = json!(datacenter);
+    rendered
 }
 
-fn shown_check(check: &CatalogCheck) -> Value {
-    let mut shown = shapes::check(check);
-    shown["Output"] = json!(check.newest_output);
-    shown
+fn render_check(check: &CatalogCheck) -> Value {
+    let mut rendered = catalog_json::check(check);
+    rendered["Output"] = json!(check.newest_output);
+    rendered
 }
 
-pub(super) async fn services(call: &Call) -> Answer {
-    let all = own_services(call, |_| true).await?;
-    let shown = call.filter()?.apply(all.iter().map(|it| shown_service(&it.service, &call.door.datacenter)))?;
-    call.reply(&by_field(shown, "ID"))
+pub(super) async fn services(call: &Call) -> HandlerResult {
+    let all = local_services(call, |_| true).await?;
+    let rendered = call.filter()?.apply(all.iter().map(|it| render_service(&it.service, &call.api.datacenter)))?;
+    call.reply(&by_field(rendered, "ID"))
 }
 
 /// Waits by `hash`, which is the index here.
-pub(super) async fn service(call: &Call) -> Answer {
-    let (id, node, datacenter) = (call.named("service ID")?, call.node(), call.door.datacenter.clone());
-    let mut question = call.question(move |View { machine, asker, .. }| {
+pub(super) async fn service(call: &Call) -> HandlerResult {
+    let (id, node, datacenter) = (call.required_name("service ID")?, call.node(), call.api.datacenter.clone());
+    let mut query = call.blocking_query(move |View { machine, asker, .. }| {
         let service =
-            machine.agent_service(&node, &id).filter(|it| machine.lists(*asker, Kind::Services, &it.spec.name));
-        let service = service.ok_or_else(|| Problem::not_found(format!("unknown service ID: {id}")))?;
-        let mut shown = shown_service(service, &datacenter);
-        shown["ContentHash"] = json!(service.modified.to_string());
-        Ok(Reading::new((service.modified.0, any_change(machine).1), 0, move || Ok(Page::json(&shown))))
+            machine.agent_service(&node, &id).filter(|it| machine.can_list(*asker, Kind::Services, &it.spec.name));
+        let service = service.ok_or_else(|| ConsulError::not_found(format!("unknown service ID: {id}")))?;
+        let mut rendered = render_service(service, &datacenter);
+        rendered["ContentHash"] = json!(service.modified.to_string());
+        Ok(QueryResult::new((service.modified.0, any_change(machine).1), 0, move || Ok(Payload::json(&rendered))))
     })?;
-    question.known = call.params.get("hash").and_then(|hash| hash.parse().ok()).unwrap_or(0);
-    let mut response = call.answer(question).await?;
+    query.client_index = call.params.get("hash").and_then(|hash| hash.parse().ok()).unwrap_or(0);
+    let mut response = call.run_query(query).await?;
     let hash: Option<HeaderValue> = response.headers().get("x-consul-index").cloned();
     response.headers_mut().extend(hash.map(|hash| (http::HeaderName::from_static("x-consul-contenthash"), hash)));
     Ok(response)
 }
 
-pub(super) async fn checks(call: &Call) -> Answer {
+pub(super) async fn checks(call: &Call) -> HandlerResult {
     let node = call.node();
-    let look = move |View { machine, asker, .. }: &View<'_>| {
-        let is_visible =
-            |it: &CatalogCheck| it.spec.service.is_empty() || machine.lists(*asker, Kind::Services, &it.service_name);
+    let read = move |View { machine, asker, .. }: &View<'_>| {
+        let is_visible = |it: &CatalogCheck| {
+            it.spec.service.is_empty() || machine.can_list(*asker, Kind::Services, &it.service_name)
+        };
         let own = machine.on_node::<CatalogCheck>(&node).filter(|it| &*it.spec.id != SERF_CHECK && is_visible(it));
         own.cloned().collect::<Vec<_>>()
     };
-    let checks = call.query(own_writes(call), look).await?;
-    call.reply(&by_field(call.filter()?.apply(checks.iter().map(|check| shown_check(check)))?, "CheckID"))
+    let checks = call.query(read_mode(call), read).await?;
+    call.reply(&by_field(call.filter()?.apply(checks.iter().map(|check| render_check(check)))?, "CheckID"))
 }
 
-pub(super) async fn health_by_id(call: &Call) -> Answer {
-    let id = call.named("service ID")?;
-    health(call, own_services(call, move |service| *service.spec.id == *id).await?, true)
+pub(super) async fn health_by_id(call: &Call) -> HandlerResult {
+    let id = call.required_name("service ID")?;
+    health(call, local_services(call, move |service| *service.spec.id == *id).await?, true)
 }
 
-pub(super) async fn health_by_name(call: &Call) -> Answer {
-    let name = call.named("service name")?;
-    health(call, own_services(call, move |service| *service.spec.name == *name).await?, false)
+pub(super) async fn health_by_name(call: &Call) -> HandlerResult {
+    let name = call.required_name("service name")?;
+    health(call, local_services(call, move |service| *service.spec.name == *name).await?, false)
 }
 
 /// The status of the response is that of the worst instance, for load balancers.
-fn health(call: &Call, instances: Vec<Listed>, is_one: bool) -> Answer {
-    let word = |it: &Listed| match it.checks.iter().any(|check| check.is_maintenance()) {
+fn health(call: &Call, instances: Vec<ServiceEntry>, is_one: bool) -> HandlerResult {
+    let status_of = |it: &ServiceEntry| match it.checks.iter().any(|check| check.is_maintenance()) {
         true => "maintenance",
-        false => shapes::status_text(it.health()),
+        false => catalog_json::status_text(it.health()),
     };
-    let has = |status: &(&str, StatusCode)| instances.iter().any(|it| word(it) == status.0);
+    let has = |status: &(&str, StatusCode)| instances.iter().any(|it| status_of(it) == status.0);
     let statuses = [
         ("maintenance", StatusCode::SERVICE_UNAVAILABLE),
         ("critical", StatusCode::SERVICE_UNAVAILABLE),
@@ -233,42 +234,46 @@ fn health(call: &Call, instances: Vec<Listed>, is_one: bool) -> Answer {
         ("passing", StatusCode::OK),
     ];
     let worst = statuses.into_iter().find(has);
-    let (worst, status) = worst.ok_or_else(|| Problem::not_found(format!("Service {} not found", call.name)))?;
-    let mut shown = instances.iter().map(|it| {
-        let checks: Vec<_> = it.checks.iter().map(|check| shown_check(check)).collect();
-        json!({"AggregatedStatus": word(it), "Service": shown_service(&it.service, &call.door.datacenter), "Checks": checks})
+    let (worst, status) = worst.ok_or_else(|| ConsulError::not_found(format!("Service {} not found", call.name)))?;
+    let mut rendered = instances.iter().map(|it| {
+        let checks: Vec<_> = it.checks.iter().map(|check| render_check(check)).collect();
+        json!({"AggregatedStatus": status_of(it), "Service": render_service(&it.service, &call.api.datacenter), "Checks": checks})
     });
     let page = match call.params.get("format") {
-        Some("text") => Page::new(TEXT, worst),
-        _ if is_one => Page::json(&shown.next().into()),
-        _ => Page::json(&shown.collect()),
+        Some("text") => Payload::new(TEXT, worst),
+        _ if is_one => Payload::json(&rendered.next().into()),
+        _ => Payload::json(&rendered.collect()),
     };
-    Ok(call.respond(Page { status, ..page }))
+    Ok(call.respond(Payload { status, ..page }))
 }
 
 // ---- Changing services and checks ----
 
-async fn change(call: &Call, request: AgentOp) -> Answer {
-    call.write(Op::Agent { node: call.node(), request }).await?;
-    Ok(call.respond(Page::empty(StatusCode::OK)))
+async fn change(call: &Call, request: AgentOp) -> HandlerResult {
+    call.write(ConsulOp::Agent { node: call.node(), request }).await?;
+    Ok(call.respond(Payload::empty(StatusCode::OK)))
 }
 
-fn id_in_path(call: &Call, what: &str) -> Result<Box<str>, Problem> {
-    let id = call.named(what)?;
+fn id_in_path(call: &Call, label: &str) -> Result<Box<str>, ConsulError> {
+    let id = call.required_name(label)?;
     // A check of a service has a prefix, and a number.
-    if id.len() > 512 || id.contains('\0') { Err(Problem::bad(format!("Invalid {what}"))) } else { Ok((*id).into()) }
+    if id.len() > 512 || id.contains('\0') {
+        Err(ConsulError::bad_request(format!("Invalid {label}")))
+    } else {
+        Ok((*id).into())
+    }
 }
 
-pub(super) async fn register_service(call: &Call) -> Answer {
+pub(super) async fn register_service(call: &Call) -> HandlerResult {
     let mut fields = call.fields()?;
     let (one, more) = (fields.object("Check")?, fields.objects("Checks")?);
-    let spec = shapes::read_service(&mut fields, shapes::Shape::Agent)?;
+    let spec = catalog_json::read_service(&mut fields, catalog_json::ServiceFormat::Agent)?;
     fields.finish(&["Token", "Namespace", "Partition"])?;
     if spec.name.is_empty() {
-        return Err(Problem::bad("Missing service name"));
+        return Err(ConsulError::bad_request("Missing service name"));
     }
     if spec.details.to_ascii_lowercase().replace('_', "").contains("\"sidecarservice\":{") {
-        return Err(Problem::bad("Invalid Connect.SidecarService: Tenure has no service mesh"));
+        return Err(ConsulError::bad_request("Invalid Connect.SidecarService: Tenure has no service mesh"));
     }
     let given: Vec<_> = [one].into_iter().chain(more).filter(|check| !check.is_blank()).collect();
     let (count, mut checks) = (given.len(), Vec::new());
@@ -286,101 +291,107 @@ pub(super) async fn register_service(call: &Call) -> Answer {
     change(call, AgentOp::AddService { spec, checks, replaces: call.params.flag("replace-existing-checks")? }).await
 }
 
-pub(super) async fn deregister_service(call: &Call) -> Answer {
+pub(super) async fn deregister_service(call: &Call) -> HandlerResult {
     change(call, AgentOp::RemoveService(id_in_path(call, "service ID")?)).await
 }
 
-pub(super) async fn register_check(call: &Call) -> Answer {
+pub(super) async fn register_check(call: &Call) -> HandlerResult {
     let (mut spec, result) = read_check(call, call.fields()?).await?;
     if spec.name.is_empty() {
-        return Err(Problem::bad("Missing check name"));
+        return Err(ConsulError::bad_request("Missing check name"));
     }
     if spec.id.is_empty() {
-        check_name("Name", &spec.name).and_then(|()| shapes::check_own_id(&spec.name))?;
+        check_name("Name", &spec.name).and_then(|()| catalog_json::check_own_id(&spec.name))?;
         spec.id = spec.name.clone();
     }
     change(call, AgentOp::AddCheck((spec, result))).await
 }
 
-pub(super) async fn deregister_check(call: &Call) -> Answer {
+pub(super) async fn deregister_check(call: &Call) -> HandlerResult {
     change(call, AgentOp::RemoveCheck(id_in_path(call, "check ID")?)).await
 }
 
-pub(super) async fn pass(call: &Call) -> Answer {
+pub(super) async fn pass(call: &Call) -> HandlerResult {
     heartbeat(call, "passing", call.params.get("note").unwrap_or_default()).await
 }
 
-pub(super) async fn warn(call: &Call) -> Answer {
+pub(super) async fn warn(call: &Call) -> HandlerResult {
     heartbeat(call, "warning", call.params.get("note").unwrap_or_default()).await
 }
 
-pub(super) async fn fail(call: &Call) -> Answer {
+pub(super) async fn fail(call: &Call) -> HandlerResult {
     heartbeat(call, "critical", call.params.get("note").unwrap_or_default()).await
 }
 
-pub(super) async fn update(call: &Call) -> Answer {
+pub(super) async fn update(call: &Call) -> HandlerResult {
     let mut fields = call.fields()?;
     let status = Some(fields.text("Status")?).filter(|status| !status.is_empty());
-    heartbeat(call, &status.ok_or_else(|| Problem::bad("Missing check status"))?, &fields.text("Output")?).await
+    heartbeat(call, &status.ok_or_else(|| ConsulError::bad_request("Missing check status"))?, &fields.text("Output")?)
+        .await
 }
 
-async fn heartbeat(call: &Call, status: &str, output: &str) -> Answer {
-    let result = shapes::read_result(status, output)?;
+async fn heartbeat(call: &Call, status: &str, output: &str) -> HandlerResult {
+    let result = catalog_json::read_result(status, output)?;
     change(call, AgentOp::Heartbeat { check: id_in_path(call, "check ID")?, result }).await
 }
 
-pub(super) async fn node_maintenance(call: &Call) -> Answer {
+pub(super) async fn node_maintenance(call: &Call) -> HandlerResult {
     maintenance(call, Box::default(), "node").await
 }
 
-pub(super) async fn service_maintenance(call: &Call) -> Answer {
+pub(super) async fn service_maintenance(call: &Call) -> HandlerResult {
     maintenance(call, id_in_path(call, "service ID")?, "service").await
 }
 
-async fn maintenance(call: &Call, service: Box<str>, what: &str) -> Answer {
+async fn maintenance(call: &Call, service: Box<str>, label: &str) -> HandlerResult {
     if call.params.get("enable").is_none_or(str::is_empty) {
-        return Err(Problem::bad("Missing value for enable"));
+        return Err(ConsulError::bad_request("Missing value for enable"));
     }
     let reason = match call.params.get("reason").unwrap_or_default() {
-        "" => format!("Maintenance mode is enabled for this {what}, but no reason was provided.").into(),
+        "" => format!("Maintenance mode is enabled for this {label}, but no reason was provided.").into(),
         reason => reason.into(),
     };
     change(call, AgentOp::Maintenance { service, reason: call.params.flag("enable")?.then_some(reason) }).await
 }
 
 /// A check that an agent runs. Its id and its name may be empty.
-async fn read_check(call: &Call, mut fields: Fields) -> Result<(CheckSpec, CheckResult), Problem> {
-    let mut is_set = |name: &&str| !is_blank(&fields.any(name));
+async fn read_check(call: &Call, mut fields: Fields) -> Result<(CheckSpec, CheckResult), ConsulError> {
+    let mut is_set = |name: &&str| !is_blank(&fields.take(name));
     if let Some(name) = ["Args", "ScriptArgs", "Script", "DockerContainerID"].into_iter().find(&mut is_set) {
-        return Err(Problem::bad(format!(
+        return Err(ConsulError::bad_request(format!(
             "Invalid check: {name} is refused, because it would run what a client sends"
         )));
     }
     if let Some(name) = ["UDP", "H2PING", "OSService", "AliasNode", "AliasService"].into_iter().find(&mut is_set) {
-        return Err(Problem::bad(format!("Invalid check: {name} is not supported: use TTL, HTTP, TCP or GRPC")));
+        return Err(ConsulError::bad_request(format!(
+            "Invalid check: {name} is not supported: use TTL, HTTP, TCP or GRPC"
+        )));
     }
     let (id, other_id) = (fields.name("CheckID")?, fields.name("ID")?);
     let id = if id.is_empty() { other_id } else { id };
-    shapes::check_own_id(&id)?;
+    catalog_json::check_own_id(&id)?;
     let (name, service, notes) = (fields.text("Name")?, fields.name("ServiceID")?, fields.text("Notes")?);
     let (ttl, after) = (fields.duration("TTL")?, fields.duration("DeregisterCriticalServiceAfter")?);
     let deregister_after_ms = if after.is_zero() { 0 } else { millis(after.max(DEREGISTER_MIN)) };
-    let result = CheckResult { output: Box::default(), ..shapes::read_result(&fields.text("Status")?, "")? };
+    let result = CheckResult { output: Box::default(), ..catalog_json::read_result(&fields.text("Status")?, "")? };
     let probe = read_probe(&mut fields, call.context.peer)?;
     fields.finish(&IGNORED)?;
     let (runner, details) = match probe {
-        None if !ttl.is_zero() => (Runner::Ttl(millis(ttl)), shapes::details([("Type", json!("ttl"))])),
+        None if !ttl.is_zero() => (CheckRunner::Ttl(millis(ttl)), catalog_json::details([("Type", json!("ttl"))])),
         Some(probe) if ttl.is_zero() => {
             let text = |duration| json!(duration_text(duration));
-            let shown = [
+            let rendered = [
                 ("Type", json!(probe.protocol.name())),
                 ("Interval", text(probe.interval)),
                 ("Timeout", text(probe.timeout)),
             ];
-            (runner_of(call, &probe).await?, shapes::details(shown.into_iter().chain([("Probe", probe.to_json())])))
+            (
+                runner_of(call, &probe).await?,
+                catalog_json::details(rendered.into_iter().chain([("Probe", probe.to_json())])),
+            )
         }
         _ => {
-            return Err(Problem::bad(
+            return Err(ConsulError::bad_request(
                 "Invalid check: specify either TTL, or one of HTTP, TCP and GRPC with an Interval",
             ));
         }
@@ -389,53 +400,54 @@ async fn read_check(call: &Call, mut fields: Fields) -> Result<(CheckSpec, Check
 }
 
 /// The leader runs the probes of members, unless `localhost` would mean another machine to it.
-async fn runner_of(call: &Call, probe: &Probe) -> Result<Runner, Problem> {
-    if call.agent.as_ref().is_some_and(|node| !node.eq_ignore_ascii_case(&call.door.node.name)) {
-        return Ok(Runner::Agent);
+async fn runner_of(call: &Call, probe: &Probe) -> Result<CheckRunner, ConsulError> {
+    if call.agent.as_ref().is_some_and(|node| !node.eq_ignore_ascii_case(&call.api.node.name)) {
+        return Ok(CheckRunner::Agent);
     }
     if probe.host.parse::<IpAddr>().is_ok() || is_loopback_host(&probe.host) {
         let admitted = call.context.settings.probe_targets.admit(&probe.host, probe.caller);
-        admitted.map_err(|why| Problem::bad(format!("Invalid check: {why}")))?;
+        admitted.map_err(|reason| ConsulError::bad_request(format!("Invalid check: {reason}")))?;
     }
-    let is_local = is_loopback_host(&probe.host) && call.query((true, false), |view| is_spread(view.machine)).await?;
-    Ok(if is_local { Runner::Agent } else { Runner::Leader })
+    let is_local =
+        is_loopback_host(&probe.host) && call.query((true, false), |view| is_multi_host(view.machine)).await?;
+    Ok(if is_local { CheckRunner::Agent } else { CheckRunner::Leader })
 }
 
-fn read_probe(fields: &mut Fields, caller: Option<SocketAddr>) -> Result<Option<Probe>, Problem> {
-    let wrong = |why: &str| Problem::bad(format!("Invalid check: {why}"));
+fn read_probe(fields: &mut Fields, caller: Option<SocketAddr>) -> Result<Option<Probe>, ConsulError> {
+    let invalid = |reason: &str| ConsulError::bad_request(format!("Invalid check: {reason}"));
     let (http, tcp, grpc) = (fields.text("HTTP")?, fields.text("TCP")?, fields.text("GRPC")?);
-    let (method, headers, body) = (fields.text("Method")?, fields.any("Header"), fields.text("Body")?);
+    let (method, headers, body) = (fields.text("Method")?, fields.take("Header"), fields.text("Body")?);
     let wants_tls = fields.flag("TCPUseTLS")? | fields.flag("GRPCUseTLS")?;
     let (server_name, skips_verify) = (fields.text("TLSServerName")?.into(), fields.flag("TLSSkipVerify")?);
     let (interval, timeout) = (fields.duration("Interval")?, fields.duration("Timeout")?);
-    let successes = fields.small("SuccessBeforePassing")?;
-    let (warns, failures) = (fields.small("FailuresBeforeWarning")?, fields.small("FailuresBeforeCritical")?);
+    let successes = fields.number_u16("SuccessBeforePassing")?;
+    let (warns, failures) = (fields.number_u16("FailuresBeforeWarning")?, fields.number_u16("FailuresBeforeCritical")?);
     let (url, is_http) = match (&*http, &*tcp, &*grpc) {
         ("", "", "") => return Ok(None),
         (url, "", "") => (url.to_owned(), true),
         ("", target, "") | ("", "", target) if target.starts_with(':') => (format!("tcp://localhost{target}"), false),
         ("", target, "") | ("", "", target) => (format!("tcp://{target}"), false),
-        _ => return Err(wrong("specify only one of HTTP, TCP and GRPC")),
+        _ => return Err(invalid("specify only one of HTTP, TCP and GRPC")),
     };
-    let url: Uri = url.parse().map_err(|_| wrong("its address is not valid"))?;
+    let url: Uri = url.parse().map_err(|_| invalid("its address is not valid"))?;
     let (uses_tls, default_port) = match url.scheme_str() {
         Some("http") => (false, Some(80)),
         Some("https") => (true, Some(443)),
-        _ if is_http => return Err(wrong("HTTP must begin with http:// or https://")),
+        _ if is_http => return Err(invalid("HTTP must begin with http:// or https://")),
         _ => (wants_tls, None),
     };
     let (Some(host), Some(port)) = (url.host(), url.port_u16().or(default_port)) else {
-        return Err(wrong("its address needs a host and a port"));
+        return Err(invalid("its address needs a host and a port"));
     };
     if interval.is_zero() {
-        return Err(wrong("Interval must be > 0 for HTTP, TCP and GRPC checks"));
+        return Err(invalid("Interval must be > 0 for HTTP, TCP and GRPC checks"));
     }
     let protocol = match (is_http, grpc.is_empty()) {
-        (true, _) => Protocol::Http(
-            http_request(&url, &method, headers, &body).ok_or_else(|| wrong("its Method or Header is not valid"))?,
+        (true, _) => ProbeProtocol::Http(
+            http_request(&url, &method, headers, &body).ok_or_else(|| invalid("its Method or Header is not valid"))?,
         ),
-        (false, true) => Protocol::Tcp,
-        (false, false) => Protocol::Grpc(url.path().trim_start_matches('/').to_owned()),
+        (false, true) => ProbeProtocol::Tcp,
+        (false, false) => ProbeProtocol::Grpc(url.path().trim_start_matches('/').to_owned()),
     };
     // A server that listens everywhere is often registered with the address that it has bound.
     let host = host.trim_matches(['[', ']']);
@@ -483,17 +495,17 @@ fn http_request(url: &Uri, method: &str, headers: Value, body: &str) -> Option<S
 // ---- What `tenure agent` asks for itself ----
 
 /// Keeps the node of the agent alive. Returns the addresses of all members.
-pub(super) async fn attach(call: &Call) -> Answer {
+pub(super) async fn attach(call: &Call) -> HandlerResult {
     let mut fields = call.fields()?;
     let (name, address) = (fields.name("Node")?, fields.name("Address")?);
     if name.is_empty() || address.is_empty() {
-        return Err(Problem::bad("an agent needs a name and an address"));
+        return Err(ConsulError::bad_request("an agent needs a name and an address"));
     }
     // The same after each restart, because the agent keeps nothing.
     let digest = <sha2::Sha256 as sha2::Digest>::digest(name.as_bytes());
     let id = tenure_machine::consul::Uuid { bytes: std::array::from_fn(|at| digest[at]) };
-    let agent = Agent { session: new_uuid()?, is_member: false, leave_after_ms: fields.number("LeaveAfterMs")? };
-    door::attach(&call.context, agent_node(&name, &id.to_string(), &address, json!(fields.map("Meta")?)), agent, 0)
+    let agent = Agent { session: new_uuid()?, is_member: false, remove_after_ms: fields.number("LeaveAfterMs")? };
+    api::attach(&call.context, agent_node(&name, &id.to_string(), &address, json!(fields.map("Meta")?)), agent, 0)
         .await?;
     let urls = |view: &View<'_>| {
         view.machine
@@ -507,27 +519,28 @@ pub(super) async fn attach(call: &Call) -> Answer {
 }
 
 /// The checks that the agent has to run.
-pub(super) async fn probes(call: &Call) -> Answer {
+pub(super) async fn probes(call: &Call) -> HandlerResult {
     let node = call.node();
-    let question = call.question(move |View { machine, asker, .. }| {
-        let name = tenure_machine::Names::One(node.as_bytes());
+    let query = call.blocking_query(move |View { machine, asker, .. }| {
+        let name = tenure_machine::NameSet::One(node.as_bytes());
         machine.may_read(*asker, tenure_machine::NamespaceId::DEFAULT, Kind::Services, name)?;
-        let own = machine.on_node::<CatalogCheck>(&node).filter(|check| check.spec.runner == Runner::Agent);
+        let own = machine.on_node::<CatalogCheck>(&node).filter(|check| check.spec.runner == CheckRunner::Agent);
         let own: Vec<_> = own.cloned().collect();
-        let shown = |check: &Arc<CatalogCheck>| {
+        let rendered = |check: &Arc<CatalogCheck>| {
             let (status, details) = (check.result.status as i32, &check.spec.details);
             json!({"ID": check.spec.id, "Token": check.token.0, "Status": status, "Output": check.result.output, "Details": details})
         };
         let changes = (any_change(machine).0, topic::<CatalogCheck>(&format!("{}\0", node.to_ascii_lowercase()), true));
-        Ok(Reading::new(changes, 0, move || Ok(Page::json(&own.iter().map(shown).collect()))))
+        Ok(QueryResult::new(changes, 0, move || Ok(Payload::json(&own.iter().map(rendered).collect()))))
     });
-    call.answer(question?).await
+    call.run_query(query?).await
 }
 
-pub(super) async fn probed(call: &Call) -> Answer {
+pub(super) async fn report_probe(call: &Call) -> HandlerResult {
     let mut fields = call.fields()?;
-    let status = Health::try_from(i32::from(fields.small("Status")?)).map_err(|_| Problem::bad("unknown status"))?;
-    let result = shapes::read_result(shapes::status_text(status), &fields.text("Output")?)?;
+    let status = Health::try_from(i32::from(fields.number_u16("Status")?))
+        .map_err(|_| ConsulError::bad_request("unknown status"))?;
+    let result = catalog_json::read_result(catalog_json::status_text(status), &fields.text("Output")?)?;
     let token = Revision(fields.number("Token")?);
     change(call, AgentOp::Probed { check: id_in_path(call, "check ID")?, token, result }).await
 }

@@ -17,26 +17,27 @@ use http::{Response, StatusCode};
 use tenure_machine::{NamespaceId, Revision, Span, Stored};
 use tokio::time::Instant;
 
-use super::call::{Answer, Call, Page};
-use super::door::Problem;
-use crate::context::NoPlace;
-use crate::core::caller::Who;
-use crate::core::dispatcher::Watch;
+use super::api::ConsulError;
+use super::call::{Call, HandlerResult, Payload};
+use crate::context::StreamPermitError;
+use crate::core::dispatcher::WatchRequest;
 use crate::core::handle::View;
-use crate::core::line::{Item, Receiver};
-use crate::core::majority::Interruption;
-use crate::core::subscription::things;
+use crate::core::principal::Principal;
+use crate::core::quorum_loss::Interruption;
+use crate::core::response_queue::{ResponseReceiver, StreamItem};
+use crate::core::subscription::object_span;
 use crate::doors::http::body::Body;
-use crate::limits::account::What;
-use crate::limits::apart::{LARGE_BYTES, in_turn};
+use crate::limits::memory_budget::MemoryUse;
+use crate::limits::offload::{LARGE_BYTES, offload};
 
 /// Consul's default.
-const WAIT: Duration = Duration::from_secs(300);
+const DEFAULT_WAIT: Duration = Duration::from_secs(300);
 /// Parameters that do not change the response.
-const NOT_ASKED: [&str; 9] = ["index", "hash", "wait", "stale", "max_stale", "consistent", "cached", "token", "pretty"];
+const IGNORED_PARAMS: [&str; 9] =
+    ["index", "hash", "wait", "stale", "max_stale", "consistent", "cached", "token", "pretty"];
 
 /// What a question has found in the state.
-pub(super) struct Reading {
+pub(super) struct QueryResult {
     /// The index for the client. Two readings with the same one have the same response.
     pub(super) index: u64,
     /// The response has not changed after this revision.
@@ -46,14 +47,14 @@ pub(super) struct Reading {
     /// Roughly the size of the response.
     pub(super) bytes: usize,
     /// Makes the response, away from the driver.
-    pub(super) render: Box<dyn FnOnce() -> Result<Page, Problem> + Send>,
+    pub(super) render: Box<dyn FnOnce() -> Result<Payload, ConsulError> + Send>,
 }
 
-impl Reading {
+impl QueryResult {
     pub(super) fn new(
         (index, topic): (u64, Span),
         bytes: usize,
-        render: impl FnOnce() -> Result<Page, Problem> + Send + 'static,
+        render: impl FnOnce() -> Result<Payload, ConsulError> + Send + 'static,
     ) -> Self {
         Self { index: index.max(1), changed: index, topic, bytes, render: Box::new(render) }
     }
@@ -61,96 +62,113 @@ impl Reading {
 
 /// The objects of a kind with this name, or with this prefix.
 pub(super) fn topic<T: Stored>(name: &str, is_prefix: bool) -> Span {
-    things(NamespaceId::DEFAULT, T::KIND, name.as_bytes(), is_prefix)
+    object_span(NamespaceId::DEFAULT, T::KIND, name.as_bytes(), is_prefix)
 }
 
-type Look = Arc<dyn Fn(&View<'_>) -> Result<Reading, Problem> + Send + Sync>;
+type ReadFn = Arc<dyn Fn(&View<'_>) -> Result<QueryResult, ConsulError> + Send + Sync>;
 
-pub(super) struct Question {
-    look: Look,
+pub(super) struct BlockingQuery {
+    read: ReadFn,
     /// Whether its cost is independent of the size of the state.
     pub(super) is_light: bool,
     /// The index that the client has.
-    pub(super) known: u64,
+    pub(super) client_index: u64,
 }
 
 /// A reading with its response.
-struct Found {
+struct RenderedResult {
     index: u64,
     changed: u64,
     topic: Span,
     /// The newest revision at the time.
     revision: u64,
-    page: Page,
+    page: Payload,
 }
 
 impl Call {
-    pub(super) fn question(
+    pub(super) fn blocking_query(
         &self,
-        look: impl Fn(&View<'_>) -> Result<Reading, Problem> + Send + Sync + 'static,
-    ) -> Result<Question, Problem> {
+        read: impl Fn(&View<'_>) -> Result<QueryResult, ConsulError> + Send + Sync + 'static,
+    ) -> Result<BlockingQuery, ConsulError> {
         let has_index = self.params.get("index").is_some_and(|index| !index.is_empty());
-        let known = if has_index { self.params.number("index")?.unwrap_or(0) } else { 0 };
-        Ok(Question { look: Arc::new(look), is_light: false, known })
+        let client_index = if has_index { self.params.number("index")?.unwrap_or(0) } else { 0 };
+        Ok(BlockingQuery { read: Arc::new(read), is_light: false, client_index })
     }
 
     /// Answers a read, at once or when there is news.
-    pub(super) async fn answer(&self, question: Question) -> Answer {
-        let (is_stale, known) = (self.is_stale()?, question.known);
-        let wait = self.params.duration("wait")?.filter(|wait| !wait.is_zero()).unwrap_or(WAIT);
-        let mut found = self.find(&question, is_stale).await?;
-        if is_stale && found.revision < known {
-            found = self.find(&question, false).await?;
+    pub(super) async fn run_query(&self, query: BlockingQuery) -> HandlerResult {
+        let (is_stale, client_index) = (self.is_stale()?, query.client_index);
+        let wait = self.params.duration("wait")?.filter(|wait| !wait.is_zero()).unwrap_or(DEFAULT_WAIT);
+        let mut current = self.evaluate(&query, is_stale).await?;
+        if is_stale && current.revision < client_index {
+            current = self.evaluate(&query, false).await?;
         }
-        let is_unchanged =
-            || found.changed <= known || self.door.remembered(self.asked(known)) == Some(digest(&found.page));
-        if known == 0 || !is_unchanged() {
-            return Ok(self.with_index(found.index, found, is_stale));
+        let is_unchanged = || {
+            current.changed <= client_index
+                || self.api.cached_digest(self.query_key(client_index)) == Some(digest(&current.page))
+        };
+        if client_index == 0 || !is_unchanged() {
+            return Ok(self.with_index(current.index, current, is_stale));
         }
-        let _place = self.context.stream_place(None).map_err(|full| {
-            let why = match full {
-                NoPlace::Streams(full) => format!("the limit is {}; --max-watch-streams raises it", full.limit),
-                NoPlace::Memory(spent) => spent.to_string(),
+        let _slot = self.context.acquire_stream_permit(None).map_err(|full| {
+            let reason = match full {
+                StreamPermitError::Streams(full) => {
+                    format!("the limit is {}; --max-watch-streams raises it", full.limit)
+                }
+                StreamPermitError::Memory(spent) => spent.to_string(),
             };
-            Problem(StatusCode::TOO_MANY_REQUESTS, format!("too many blocking queries are waiting: {why}"))
+            ConsulError(StatusCode::TOO_MANY_REQUESTS, format!("too many blocking queries are waiting: {reason}"))
         })?;
         // An index from the future belongs to another cluster, or to the time before a restore.
-        let is_foreign = known > found.revision;
-        let (until, before) = (Instant::now() + self.limit(wait), digest(&found.page));
+        let is_foreign = client_index > current.revision;
+        let (until, before) = (Instant::now() + self.jittered_wait(wait), digest(&current.page));
         let mut watch = None;
         loop {
-            let Found { topic, revision, .. } = { found };
-            let is_over = self.wait(&mut watch, topic, Revision(revision), until, is_stale).await?;
+            let RenderedResult { topic, revision, .. } = { current };
+            let timed_out = self.wait(&mut watch, topic, Revision(revision), until, is_stale).await?;
             // The state only moves forward, so after the first read the local one is as good.
-            found = self.find(&question, true).await?;
-            let has_news = digest(&found.page) != before;
-            if has_news || is_over {
-                return Ok(self.with_index(if has_news || is_foreign { found.index } else { known }, found, is_stale));
+            current = self.evaluate(&query, true).await?;
+            let has_changed = digest(&current.page) != before;
+            if has_changed || timed_out {
+                return Ok(self.with_index(
+                    if has_changed || is_foreign { current.index } else { client_index },
+                    current,
+                    is_stale,
+                ));
             }
         }
     }
 
     /// Adds up to a sixteenth, so that many readers do not return together.
-    fn limit(&self, wait: Duration) -> Duration {
-        let wait = wait.min(self.door.max_wait / 17 * 16);
+    fn jittered_wait(&self, wait: Duration) -> Duration {
+        let wait = wait.min(self.api.max_wait / 17 * 16);
         wait + wait / 16 / 256 * (getrandom::u32().unwrap_or(0) % 256)
     }
 
     /// Waits until the topic may have changed after a revision. Returns true if the time is over.
     async fn wait(
         &self,
-        watch: &mut Option<(Span, Receiver)>,
+        watch: &mut Option<(Span, ResponseReceiver)>,
         topic: Span,
         after: Revision,
         until: Instant,
         is_stale: bool,
-    ) -> Result<bool, Problem> {
+    ) -> Result<bool, ConsulError> {
         if watch.as_ref().is_none_or(|(watched, _)| *watched != topic) {
-            let receiver = Receiver::new(None);
-            let (line, span) = (receiver.line().clone(), topic.clone());
+            let receiver = ResponseReceiver::new(None);
+            let (queue, span) = (receiver.queue().clone(), topic.clone());
             // It only wakes the reader. Each read checks the rights.
-            let (who, from) = (Who::Member, Revision(0));
-            let begin = Watch { line, tag: 0, span, who, from, reads: false, reports: false, share: None };
+            let (principal, from) = (Principal::Member, Revision(0));
+            let begin = WatchRequest {
+                queue,
+                tag: 0,
+                span,
+                principal,
+                from,
+                reads_history: false,
+                wants_progress: false,
+                budget: None,
+            };
             self.context.watch(vec![begin]).await?;
             *watch = Some((topic, receiver));
         }
@@ -158,17 +176,17 @@ impl Call {
         let mut interruption = Interruption::of(&self.context);
         let interrupted = async {
             if is_stale {
-                interruption.ends().await;
+                interruption.wait_for_shutdown().await;
             }
-            interruption.happens().await
+            interruption.wait().await
         };
         let woken = async {
             let (mut is_woken, mut is_live) = (false, true);
             while !is_woken {
                 receiver.ready().await;
                 while let Some((_, item)) = receiver.try_next() {
-                    is_woken |= !matches!(&item, Item::History(Ok(begun)) if begun.now == after);
-                    is_live &= !matches!(item, Item::Behind(_));
+                    is_woken |= !matches!(&item, StreamItem::History(Ok(begun)) if begun.now == after);
+                    is_live &= !matches!(item, StreamItem::Behind(_));
                 }
             }
             is_live
@@ -184,12 +202,12 @@ impl Call {
         Ok(Instant::now() >= until)
     }
 
-    async fn find(&self, question: &Question, is_stale: bool) -> Result<Found, Problem> {
-        let look = question.look.clone();
-        let look = move |view: &View<'_>| look(view).map(|reading| (reading, view.machine.revision().0));
-        let (Reading { index, changed, topic, bytes, render }, revision) =
-            self.query((is_stale, !question.is_light), look).await??;
-        Ok(Found { index, changed, topic, revision, page: self.render(bytes, render).await? })
+    async fn evaluate(&self, query: &BlockingQuery, is_stale: bool) -> Result<RenderedResult, ConsulError> {
+        let read = query.read.clone();
+        let read = move |view: &View<'_>| read(view).map(|result| (result, view.machine.revision().0));
+        let (QueryResult { index, changed, topic, bytes, render }, revision) =
+            self.query((is_stale, !query.is_light), read).await??;
+        Ok(RenderedResult { index, changed, topic, revision, page: self.render(bytes, render).await? })
     }
 
     /// Makes a response of about this size. A large one is made on another thread, if there is
@@ -197,27 +215,28 @@ impl Call {
     pub(super) async fn render(
         &self,
         bytes: usize,
-        render: Box<dyn FnOnce() -> Result<Page, Problem> + Send>,
-    ) -> Result<Page, Problem> {
+        render: Box<dyn FnOnce() -> Result<Payload, ConsulError> + Send>,
+    ) -> Result<Payload, ConsulError> {
         if bytes < LARGE_BYTES {
             return render();
         }
-        let _held = self.share.hold(What::Answer, bytes).map_err(Problem::failed)?;
-        Box::pin(in_turn(render)).await.ok_or_else(|| Problem::failed("the response could not be made"))?
+        let _permit = self.budget.reserve(MemoryUse::Response, bytes).map_err(ConsulError::internal)?;
+        Box::pin(offload(render)).await.ok_or_else(|| ConsulError::internal("the response could not be made"))?
     }
 
     /// Identifies the question of this call together with an index.
-    fn asked(&self, index: u64) -> u64 {
-        let params: Vec<_> = self.params.0.iter().filter(|(name, _)| !NOT_ASKED.contains(&name.as_str())).collect();
-        digest(&(self.path, &self.name, params, &self.agent, self.context.who.name(), index))
+    fn query_key(&self, index: u64) -> u64 {
+        let params: Vec<_> =
+            self.params.0.iter().filter(|(name, _)| !IGNORED_PARAMS.contains(&name.as_str())).collect();
+        digest(&(self.path, &self.name, params, &self.agent, self.context.principal.name(), index))
     }
 
-    fn with_index(&self, index: u64, found: Found, is_stale: bool) -> Response<Body> {
+    fn with_index(&self, index: u64, current: RenderedResult, is_stale: bool) -> Response<Body> {
         // The index of a single key moves only with its response.
-        if found.topic.end.is_some() || self.path != "kv/" || found.changed != index {
-            self.door.remember(self.asked(index), digest(&found.page));
+        if current.topic.end.is_some() || self.path != "kv/" || current.changed != index {
+            self.api.cache_digest(self.query_key(index), digest(&current.page));
         }
-        let mut response = self.respond(found.page);
+        let mut response = self.respond(current.page);
         self.add_meta(&mut response, index, is_stale);
         response
     }

@@ -6,20 +6,20 @@ use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Response, StatusCode};
 use serde_json::Value;
-use tenure_machine::consul::{Op, Reply, Write};
+use tenure_machine::consul::{ConsulOp, ConsulReply, ConsulWrite};
 
-use super::door::{self, Consul, Problem, patiently, repeatable};
+use super::api::{self, ConsulApi, ConsulError, retry_during_election, unknown_as_retryable};
 use super::fields::Fields;
 use super::filter::Filter;
 use crate::Context;
 use crate::core::handle::View;
 use crate::doors::http::body::{Body, full};
-use crate::limits::account::{Held, Share};
+use crate::limits::memory_budget::{ConnectionBudget, MemoryPermit};
 
-pub(super) type Answer = Result<Response<Body>, Problem>;
+pub(super) type HandlerResult = Result<Response<Body>, ConsulError>;
 
 pub(super) struct Call {
-    pub(super) door: Arc<Consul>,
+    pub(super) api: Arc<ConsulApi>,
     /// Acts with the rights of the caller.
     pub(super) context: Context,
     /// The path of the endpoint, and the name after it.
@@ -29,43 +29,48 @@ pub(super) struct Call {
     pub(super) body: Bytes,
     /// The node of the `tenure agent` that has forwarded the request.
     pub(super) agent: Option<Box<str>>,
-    pub(super) share: Arc<Share>,
+    pub(super) budget: Arc<ConnectionBudget>,
     /// The memory of the body.
-    pub(super) _held: Option<Held>,
+    pub(super) _permit: Option<MemoryPermit>,
 }
 
 impl Call {
     /// The node whose agent the caller talks to.
     pub(super) fn node(&self) -> Box<str> {
-        self.agent.as_ref().unwrap_or(&self.door.node.name).clone()
+        self.agent.as_ref().unwrap_or(&self.api.node.name).clone()
     }
 
     /// The name at the end of the path, which must not be empty.
-    pub(super) fn named(&self, what: &str) -> Result<Arc<str>, Problem> {
-        if self.name.is_empty() { Err(Problem::bad(format!("Missing {what}"))) } else { Ok(self.name.as_str().into()) }
+    pub(super) fn required_name(&self, label: &str) -> Result<Arc<str>, ConsulError> {
+        if self.name.is_empty() {
+            Err(ConsulError::bad_request(format!("Missing {label}")))
+        } else {
+            Ok(self.name.as_str().into())
+        }
     }
 
-    pub(super) fn fields(&self) -> Result<Fields, Problem> {
+    pub(super) fn fields(&self) -> Result<Fields, ConsulError> {
         Fields::of(self.json()?)
     }
 
     /// An empty body is `null`.
-    pub(super) fn json(&self) -> Result<Value, Problem> {
+    pub(super) fn json(&self) -> Result<Value, ConsulError> {
         if self.body.is_empty() {
             return Ok(Value::Null);
         }
-        serde_json::from_slice(&self.body).map_err(|error| Problem::bad(format!("Request decode failed: {error}")))
+        serde_json::from_slice(&self.body)
+            .map_err(|error| ConsulError::bad_request(format!("Request decode failed: {error}")))
     }
 
-    pub(super) fn filter(&self) -> Result<Filter, Problem> {
+    pub(super) fn filter(&self) -> Result<Filter, ConsulError> {
         Filter::parse(self.params.get("filter").unwrap_or_default())
     }
 
     /// Whether the member may answer from its own state, which may be old.
-    pub(super) fn is_stale(&self) -> Result<bool, Problem> {
+    pub(super) fn is_stale(&self) -> Result<bool, ConsulError> {
         let is_stale = self.params.has("stale") || self.params.has("max_stale");
         if is_stale && self.params.has("consistent") {
-            return Err(Problem::bad("Cannot specify ?stale with ?consistent, conflicting semantics."));
+            return Err(ConsulError::bad_request("Cannot specify ?stale with ?consistent, conflicting semantics."));
         }
         let max_age_ms = self.params.duration("max_stale")?.map(|max| max.as_millis() as u64).filter(|max| *max > 0);
         Ok(is_stale && max_age_ms.is_none_or(|max| self.context.identity.contact().age_ms() <= max))
@@ -75,33 +80,33 @@ impl Call {
     pub(super) async fn query<T: Send + 'static>(
         &self,
         (is_stale, is_heavy): (bool, bool),
-        look: impl Fn(&View<'_>) -> T + Clone + Send + Sync + 'static,
-    ) -> Result<T, Problem> {
-        self.door.attached().await?;
+        read: impl Fn(&View<'_>) -> T + Clone + Send + Sync + 'static,
+    ) -> Result<T, ConsulError> {
+        self.api.ensure_attached().await?;
         let context = &self.context;
         let attempt = async || match is_heavy {
-            true => context.heavy_query(is_stale, look.clone()).await.map_err(repeatable),
-            false => context.query(is_stale, look.clone()).await.map_err(repeatable),
+            true => context.expensive_query(is_stale, read.clone()).await.map_err(unknown_as_retryable),
+            false => context.query(is_stale, read.clone()).await.map_err(unknown_as_retryable),
         };
-        Ok(patiently(context, attempt).await?)
+        Ok(retry_during_election(context, attempt).await?)
     }
 
-    pub(super) async fn write_all(&self, write: Write) -> Result<Reply, Problem> {
-        self.door.attached().await?;
-        Ok(door::write(&self.context, write).await??)
+    pub(super) async fn write_all(&self, write: ConsulWrite) -> Result<ConsulReply, ConsulError> {
+        self.api.ensure_attached().await?;
+        Ok(api::write(&self.context, write).await??)
     }
 
-    pub(super) async fn write(&self, op: Op) -> Result<Reply, Problem> {
-        self.write_all(Write::of(op)).await
+    pub(super) async fn write(&self, op: ConsulOp) -> Result<ConsulReply, ConsulError> {
+        self.write_all(ConsulWrite::of(op)).await
     }
 
     /// Answers with JSON.
-    pub(super) fn reply(&self, value: &Value) -> Answer {
-        Ok(self.respond(Page::json(value)))
+    pub(super) fn reply(&self, value: &Value) -> HandlerResult {
+        Ok(self.respond(Payload::json(value)))
     }
 
-    pub(super) fn respond(&self, Page { status, kind, mut body }: Page) -> Response<Body> {
-        if kind == Some(JSON)
+    pub(super) fn respond(&self, Payload { status, content_type, mut body }: Payload) -> Response<Body> {
+        if content_type == Some(JSON)
             && self.params.has("pretty")
             && let Ok(value) = serde_json::from_slice::<Value>(&body)
         {
@@ -110,8 +115,8 @@ impl Call {
         let mut response = Response::new(full(body));
         *response.status_mut() = status;
         let headers = response.headers_mut();
-        headers.extend(kind.map(|kind| (CONTENT_TYPE, HeaderValue::from_static(kind))));
-        if kind == Some(TEXT) {
+        headers.extend(content_type.map(|content_type| (CONTENT_TYPE, HeaderValue::from_static(content_type))));
+        if content_type == Some(TEXT) {
             // A browser must not run what a client has stored.
             headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
             headers.insert("content-security-policy", HeaderValue::from_static("sandbox"));
@@ -125,15 +130,15 @@ pub(super) const TEXT: &str = "text/plain";
 
 /// A response without its headers.
 #[derive(Hash)]
-pub(super) struct Page {
+pub(super) struct Payload {
     pub(super) status: StatusCode,
-    pub(super) kind: Option<&'static str>,
+    pub(super) content_type: Option<&'static str>,
     pub(super) body: Bytes,
 }
 
-impl Page {
-    pub(super) fn new(kind: &'static str, body: impl Into<Bytes>) -> Self {
-        Self { status: StatusCode::OK, kind: Some(kind), body: body.into() }
+impl Payload {
+    pub(super) fn new(content_type: &'static str, body: impl Into<Bytes>) -> Self {
+        Self { status: StatusCode::OK, content_type: Some(content_type), body: body.into() }
     }
 
     pub(super) fn json(value: &Value) -> Self {
@@ -141,7 +146,7 @@ impl Page {
     }
 
     pub(super) fn empty(status: StatusCode) -> Self {
-        Self { status, kind: None, body: Bytes::new() }
+        Self { status, content_type: None, body: Bytes::new() }
     }
 }
 
@@ -166,40 +171,44 @@ impl Params {
         self.get(name).is_some()
     }
 
-    pub(super) fn number(&self, name: &str) -> Result<Option<u64>, Problem> {
-        let wrong = |_| Problem::bad(format!("Invalid {name}: it must be a number"));
-        self.get(name).map(|text| text.parse().map_err(wrong)).transpose()
+    pub(super) fn number(&self, name: &str) -> Result<Option<u64>, ConsulError> {
+        let invalid = |_| ConsulError::bad_request(format!("Invalid {name}: it must be a number"));
+        self.get(name).map(|text| text.parse().map_err(invalid)).transpose()
     }
 
-    pub(super) fn duration(&self, name: &str) -> Result<Option<std::time::Duration>, Problem> {
+    pub(super) fn duration(&self, name: &str) -> Result<Option<std::time::Duration>, ConsulError> {
         self.get(name).filter(|text| !text.is_empty()).map(|text| super::fields::duration(name, text)).transpose()
     }
 
     /// A switch without a value is on.
-    pub(super) fn flag(&self, name: &str) -> Result<bool, Problem> {
+    pub(super) fn flag(&self, name: &str) -> Result<bool, ConsulError> {
         match self.get(name).map(str::to_ascii_lowercase).as_deref() {
             None | Some("0" | "f" | "false") => Ok(false),
             Some("" | "1" | "t" | "true") => Ok(true),
-            Some(_) => Err(Problem::bad(format!("Invalid value for ?{name}: use true or false"))),
+            Some(_) => Err(ConsulError::bad_request(format!("Invalid value for ?{name}: use true or false"))),
         }
     }
 }
 
-impl Consul {
+impl ConsulApi {
     /// Refuses a request for another datacenter, namespace, partition or peer.
-    pub(super) fn check_scope(&self, params: &Params) -> Result<(), Problem> {
+    pub(super) fn check_scope(&self, params: &Params) -> Result<(), ConsulError> {
         self.check_datacenter(params.get("dc").unwrap_or_default())?;
         let is_named = |name: &&str| params.get(name).is_some_and(|value| !["", "default"].contains(&value));
         match ["ns", "partition", "peer"].into_iter().find(is_named) {
-            Some(name) => Err(Problem::bad(format!("Invalid query parameter: \"{name}\" is not supported by Tenure"))),
+            Some(name) => {
+                Err(ConsulError::bad_request(format!("Invalid query parameter: \"{name}\" is not supported by Tenure")))
+            }
             None => Ok(()),
         }
     }
 
-    pub(super) fn check_datacenter(&self, name: &str) -> Result<(), Problem> {
+    pub(super) fn check_datacenter(&self, name: &str) -> Result<(), ConsulError> {
         match name.is_empty() || name.eq_ignore_ascii_case(&self.datacenter) {
             true => Ok(()),
-            false => Err(Problem::failed(format!("No path to datacenter: this is {}, the only one", self.datacenter))),
+            false => {
+                Err(ConsulError::internal(format!("No path to datacenter: this is {}, the only one", self.datacenter)))
+            }
         }
     }
 }

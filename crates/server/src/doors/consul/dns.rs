@@ -28,10 +28,10 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::call::{Answer, Call, Page};
-use super::door::{Consul, Problem};
+use super::api::{ConsulApi, ConsulError};
+use super::call::{Call, HandlerResult, Payload};
 use crate::core::handle::View;
-use crate::{Context, StartError, reach};
+use crate::{Context, StartError, advertise};
 
 const HEADER_BYTES: usize = 12;
 const QUESTION_MAX: usize = 1 << 10;
@@ -73,17 +73,17 @@ impl Transport {
 pub type Resolver = Arc<dyn Fn(Bytes, Transport) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
 
 /// The same port for UDP and TCP.
-pub struct DnsPort {
+pub struct DnsListener {
     udp: Arc<UdpSocket>,
     tcp: TcpListener,
     pub address: SocketAddr,
 }
 
-impl DnsPort {
+impl DnsListener {
     /// # Errors
     /// If the address is not valid or not free.
     pub async fn bind(address: &str) -> Result<Self, StartError> {
-        Self::bind_with(reach::resolve(address)?, UdpSocket::bind).await
+        Self::bind_with(advertise::resolve(address)?, UdpSocket::bind).await
     }
 
     async fn bind_with<F: Future<Output = io::Result<UdpSocket>>>(
@@ -94,7 +94,7 @@ impl DnsPort {
         // These stay open, so that the system does not choose them again.
         let mut rejected = Vec::new();
         let (udp, tcp, address) = loop {
-            let tcp = reach::listen(wanted, FLAG)?;
+            let tcp = advertise::listen(wanted, FLAG)?;
             let address = tcp.local_addr().map_err(StartError::Thread)?;
             match bind_udp(address).await {
                 Ok(udp) => break (udp, tcp, address),
@@ -112,29 +112,29 @@ impl DnsPort {
 
     /// Answers questions until this future is dropped.
     pub fn serve(self, resolver: Resolver) -> BoxFuture<'static, ()> {
-        futures_util::future::join(datagrams(self.udp, resolver.clone()), connections(self.tcp, resolver))
+        futures_util::future::join(serve_udp(self.udp, resolver.clone()), serve_tcp(self.tcp, resolver))
             .map(drop)
             .boxed()
     }
 }
 
-async fn datagrams(socket: Arc<UdpSocket>, resolver: Resolver) {
-    let (places, mut buffer) = (Arc::new(Semaphore::new(QUESTIONS_MAX)), [0; QUESTION_MAX]);
+async fn serve_udp(socket: Arc<UdpSocket>, resolver: Resolver) {
+    let (permits, mut buffer) = (Arc::new(Semaphore::new(QUESTIONS_MAX)), [0; QUESTION_MAX]);
     loop {
         let Ok((len, from)) = socket.recv_from(&mut buffer).await else { continue };
         // The client asks again.
-        let Ok(place) = places.clone().try_acquire_owned() else { continue };
+        let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
         let (socket, resolver, question) = (socket.clone(), resolver.clone(), Bytes::copy_from_slice(&buffer[..len]));
         tokio::spawn(async move {
-            if let Some(answer) = resolve(&resolver, question, Transport::of_datagram(from.ip())).await {
-                let _ = socket.send_to(&answer, from).await;
+            if let Some(response) = resolve(&resolver, question, Transport::of_datagram(from.ip())).await {
+                let _ = socket.send_to(&response, from).await;
             }
-            drop(place);
+            drop(permit);
         });
     }
 }
 
-async fn connections(listener: TcpListener, resolver: Resolver) {
+async fn serve_tcp(listener: TcpListener, resolver: Resolver) {
     let mut open = JoinSet::new();
     loop {
         while open.try_join_next().is_some() {}
@@ -146,17 +146,17 @@ async fn connections(listener: TcpListener, resolver: Resolver) {
             continue;
         };
         let resolver = resolver.clone();
-        open.spawn(async move { while let Ok(Some(())) = timeout(IDLE, exchange(&mut stream, &resolver)).await {} });
+        open.spawn(async move { while let Ok(Some(())) = timeout(IDLE, serve_one(&mut stream, &resolver)).await {} });
     }
 }
 
 /// One question of a connection. `None` ends the connection.
-async fn exchange(stream: &mut TcpStream, resolver: &Resolver) -> Option<()> {
+async fn serve_one(stream: &mut TcpStream, resolver: &Resolver) -> Option<()> {
     let len = usize::from(stream.read_u16().await.ok()?);
     let mut question = (len <= QUESTION_MAX).then(|| vec![0; len])?;
     stream.read_exact(&mut question).await.ok()?;
-    let answer = resolve(resolver, question.into(), Transport::Tcp).await?;
-    stream.write_all(&[&u16::try_from(answer.len()).ok()?.to_be_bytes(), &answer[..]].concat()).await.ok()
+    let response = resolve(resolver, question.into(), Transport::Tcp).await?;
+    stream.write_all(&[&u16::try_from(response.len()).ok()?.to_be_bytes(), &response[..]].concat()).await.ok()
 }
 
 async fn resolve(resolver: &Resolver, message: Bytes, transport: Transport) -> Option<Bytes> {
@@ -164,7 +164,7 @@ async fn resolve(resolver: &Resolver, message: Bytes, transport: Transport) -> O
     let is_question = message.len() >= HEADER_BYTES && message[2] & 0x80 == 0;
     let mut failure = match is_question.then(|| parse(&message))? {
         Some(question) => match resolver(message.clone(), transport).await {
-            Some(answer) => return Some(answer),
+            Some(response) => return Some(response),
             None => reply_to(&question, RCODE::ServerFailure),
         },
         None => reply_to(&Packet::new_query(0), RCODE::FormatError),
@@ -201,7 +201,7 @@ fn reply_to<'a>(question: &Packet<'a>, code: RCODE) -> Packet<'a> {
 
 /// What a name in the domain asks for.
 #[derive(Clone, Debug, PartialEq)]
-enum Subject {
+enum LookupTarget {
     Service {
         name: String,
         tag: String,
@@ -214,33 +214,33 @@ enum Subject {
 }
 
 /// `labels` are in lower case, without the domain.
-fn subject(labels: &[&str], datacenter: &str) -> Subject {
+fn lookup_target(labels: &[&str], datacenter: &str) -> LookupTarget {
     let labels = match labels {
         [rest @ .., "service" | "node" | "addr", last] if *last == datacenter => &labels[..=rest.len()],
         [only] if *only == datacenter => &[],
         _ => labels,
     };
     match labels {
-        [] | ["service" | "node" | "addr"] => Subject::Inner,
-        [only, "service"] if only.starts_with('_') => Subject::Inner,
-        [name, tag, "service"] if name.starts_with('_') && tag.starts_with('_') => Subject::Service {
+        [] | ["service" | "node" | "addr"] => LookupTarget::Inner,
+        [only, "service"] if only.starts_with('_') => LookupTarget::Inner,
+        [name, tag, "service"] if name.starts_with('_') && tag.starts_with('_') => LookupTarget::Service {
             name: name[1..].into(),
             tag: if *tag == "_tcp" { String::new() } else { tag[1..].into() },
         },
-        [tag @ .., name, "service"] => Subject::Service { name: (*name).into(), tag: tag.join(".") },
-        [name @ .., "node"] => Subject::Node(name.join(".")),
+        [tag @ .., name, "service"] => LookupTarget::Service { name: (*name).into(), tag: tag.join(".") },
+        [name @ .., "node"] => LookupTarget::Node(name.join(".")),
         [hex, "addr"] => match (hex.len(), u128::from_str_radix(hex, 16)) {
-            (8, Ok(bits)) => Subject::Address(IpAddr::V4((bits as u32).into())),
-            (32, Ok(bits)) => Subject::Address(IpAddr::V6(bits.into())),
-            _ => Subject::Unknown,
+            (8, Ok(bits)) => LookupTarget::Address(IpAddr::V4((bits as u32).into())),
+            (32, Ok(bits)) => LookupTarget::Address(IpAddr::V6(bits.into())),
+            _ => LookupTarget::Unknown,
         },
-        _ => Subject::Unknown,
+        _ => LookupTarget::Unknown,
     }
 }
 
 /// Where a name leads.
 #[derive(Default)]
-struct Target {
+struct ResolvedHost {
     /// An IP address, or the name of a host.
     address: String,
     /// Its node, if it has that node's address.
@@ -249,18 +249,22 @@ struct Target {
     weight: u16,
 }
 
-fn targets(View { machine, asker, .. }: &View<'_>, subject: &Subject, needs_nodes: bool) -> Vec<Target> {
-    let only = |address: &str| Target { address: address.to_owned(), ..Target::default() };
-    let (name, tag) = match subject {
-        Subject::Service { name, tag } => (name, tag),
-        Subject::Node(name) => {
+fn targets(
+    View { machine, asker, .. }: &View<'_>,
+    lookup_target: &LookupTarget,
+    needs_nodes: bool,
+) -> Vec<ResolvedHost> {
+    let only = |address: &str| ResolvedHost { address: address.to_owned(), ..ResolvedHost::default() };
+    let (name, tag) = match lookup_target {
+        LookupTarget::Service { name, tag } => (name, tag),
+        LookupTarget::Node(name) => {
             return machine.catalog_node(name).map(|node| only(&node.spec.address)).into_iter().collect();
         }
-        Subject::Address(address) => return vec![only(&address.to_string())],
-        Subject::Inner | Subject::Unknown => return Vec::new(),
+        LookupTarget::Address(address) => return vec![only(&address.to_string())],
+        LookupTarget::Inner | LookupTarget::Unknown => return Vec::new(),
     };
-    let spellings = machine.spellings(name);
-    let visible = spellings.iter().filter(|(name, _)| machine.lists(*asker, Kind::Services, name));
+    let spellings = machine.services_ignoring_case(name);
+    let visible = spellings.iter().filter(|(name, _)| machine.can_list(*asker, Kind::Services, name));
     let instances = visible.flat_map(|(name, _)| machine.instances(NamespaceId::DEFAULT, name));
     let serving = instances.filter(|(_, it, is_kept)| !it.draining && (it.checked != Health::Critical || *is_kept));
     let specs = serving.map(|(_, instance, _)| &instance.spec);
@@ -268,24 +272,24 @@ fn targets(View { machine, asker, .. }: &View<'_>, subject: &Subject, needs_node
     let targets = tagged.map(|spec| {
         let node = needs_nodes.then(|| machine.catalog_node(&spec.host)).flatten();
         let node = node.filter(|node| *node.spec.address == *spec.address).map(|node| node.spec.name.clone());
-        Target { node, port: spec.port as u16, weight: spec.weight as u16, ..only(&spec.address) }
+        ResolvedHost { node, port: spec.port as u16, weight: spec.weight as u16, ..only(&spec.address) }
     });
     targets.collect()
 }
 
 // ---- Answers ----
 
-impl Consul {
+impl ConsulApi {
     /// Answers with the rights of the member: a question cannot name a user.
     pub(crate) fn resolver(self: Arc<Self>) -> Resolver {
         let context = Arc::new(self.context.clone().into_member());
         Arc::new(move |message, transport| {
-            let (door, context) = (self.clone(), context.clone());
-            async move { door.answer(&context, &message, transport).await }.boxed()
+            let (api, context) = (self.clone(), context.clone());
+            async move { api.respond(&context, &message, transport).await }.boxed()
         })
     }
 
-    async fn answer(&self, context: &Context, message: &[u8], transport: Transport) -> Option<Bytes> {
+    async fn respond(&self, context: &Context, message: &[u8], transport: Transport) -> Option<Bytes> {
         let question = parse(message)?;
         let (name, kind) = question.questions.first().map(|it| (&it.qname, it.qtype))?;
         let lower = name.to_string().to_ascii_lowercase();
@@ -298,11 +302,13 @@ impl Consul {
                 RCODE::NotImplemented
             });
         };
-        self.attached().await.ok()?;
-        let subject = subject(labels, &self.datacenter);
-        let (is_inner, is_service) = (subject == Subject::Inner, matches!(subject, Subject::Service { .. }));
+        self.ensure_attached().await.ok()?;
+        let lookup_target = lookup_target(labels, &self.datacenter);
+        let (is_inner, is_service) =
+            (lookup_target == LookupTarget::Inner, matches!(lookup_target, LookupTarget::Service { .. }));
         let is_srv = kind == QTYPE::TYPE(TYPE::SRV);
-        let mut targets = context.heavy_query(true, move |view| targets(view, &subject, is_srv)).await.ok()?;
+        let mut targets =
+            context.expensive_query(true, move |view| targets(view, &lookup_target, is_srv)).await.ok()?;
         shuffle(&mut targets);
         let mut reply =
             reply_to(&question, if targets.is_empty() && !is_inner { RCODE::NameError } else { RCODE::NoError });
@@ -313,8 +319,8 @@ impl Consul {
             add_addresses(&mut reply, name, kind, &targets);
         }
         if reply.answers.is_empty() {
-            let is_asked_for = labels.is_empty() && kind == QTYPE::TYPE(TYPE::SOA);
-            if is_asked_for { &mut reply.answers } else { &mut reply.name_servers }.push(authority());
+            let is_soa_query = labels.is_empty() && kind == QTYPE::TYPE(TYPE::SOA);
+            if is_soa_query { &mut reply.answers } else { &mut reply.name_servers }.push(authority());
         }
         let offered = question.opt().map_or(0, |opt| usize::from(opt.udp_packet_size)).clamp(PLAIN_BYTES, DATAGRAM_MAX);
         if transport != Transport::Tcp && question.opt().is_none() && reply.answers.len() > PLAIN_RECORDS {
@@ -322,17 +328,17 @@ impl Consul {
             if is_srv {
                 reply.set_flags(PacketFlag::TRUNCATION);
             }
-            keep_answers(&mut reply, PLAIN_RECORDS);
+            truncate_records(&mut reply, PLAIN_RECORDS);
         }
         match transport {
-            Transport::Tcp => fit(reply, usize::from(u16::MAX)),
-            Transport::PrivateUdp => fit(reply, offered),
-            Transport::PublicUdp => fit(reply, offered.min(2 * message.len())),
+            Transport::Tcp => encode_within(reply, usize::from(u16::MAX)),
+            Transport::PrivateUdp => encode_within(reply, offered),
+            Transport::PublicUdp => encode_within(reply, offered.min(2 * message.len())),
         }
     }
 
     /// An SRV record names a host, so an address gets a name in the domain.
-    fn add_service_record<'a>(&self, reply: &mut Packet<'a>, name: &Name<'a>, target: &Target) {
+    fn add_service_record<'a>(&self, reply: &mut Packet<'a>, name: &Name<'a>, target: &ResolvedHost) {
         let (ip, datacenter) = (target.address.parse::<IpAddr>().ok(), &self.datacenter);
         let of_node = target.node.as_ref().and_then(|node| host_name(&format!("{node}.node.{datacenter}.consul")));
         let host = match ip {
@@ -349,18 +355,18 @@ impl Consul {
 }
 
 /// A question that `tenure agent` has received.
-pub(super) async fn forwarded(call: &Call) -> Answer {
+pub(super) async fn forwarded(call: &Call) -> HandlerResult {
     let transport = Transport::ALL.get(call.params.number("transport")?.unwrap_or(0) as usize);
-    let transport = *transport.ok_or_else(|| Problem::bad("unknown transport"))?;
-    let answer = call.door.answer(&call.context, &call.body, transport).await;
-    Ok(call.respond(Page::new(
+    let transport = *transport.ok_or_else(|| ConsulError::bad_request("unknown transport"))?;
+    let response = call.api.respond(&call.context, &call.body, transport).await;
+    Ok(call.respond(Payload::new(
         "application/dns-message",
-        answer.ok_or_else(|| Problem::failed("the question cannot be answered"))?,
+        response.ok_or_else(|| ConsulError::internal("the question cannot be answered"))?,
     )))
 }
 
 /// A host name is only returned without any address, because a CNAME must be alone.
-fn add_addresses<'a>(reply: &mut Packet<'a>, name: &Name<'a>, kind: QTYPE, targets: &[Target]) {
+fn add_addresses<'a>(reply: &mut Packet<'a>, name: &Name<'a>, kind: QTYPE, targets: &[ResolvedHost]) {
     let mut known = std::collections::HashSet::new();
     let addresses =
         targets.iter().filter_map(|target| target.address.parse::<IpAddr>().ok()).filter(|ip| known.insert(*ip));
@@ -397,7 +403,7 @@ fn authority() -> ResourceRecord<'static> {
     record(Name::new_unchecked("consul"), RData::SOA(soa))
 }
 
-fn shuffle(targets: &mut [Target]) {
+fn shuffle(targets: &mut [ResolvedHost]) {
     use std::hash::BuildHasher as _;
     let random = std::hash::RandomState::new();
     for last in 1..targets.len() {
@@ -406,7 +412,7 @@ fn shuffle(targets: &mut [Target]) {
 }
 
 /// Keeps the first answers, and the addresses that they name, each once.
-fn keep_answers(reply: &mut Packet<'_>, count: usize) {
+fn truncate_records(reply: &mut Packet<'_>, count: usize) {
     reply.answers.truncate(count);
     let hosts = reply
         .answers
@@ -418,14 +424,14 @@ fn keep_answers(reply: &mut Packet<'_>, count: usize) {
 
 /// Encodes a reply within a limit. Additional records go first. If answers must go too, the reply
 /// is marked as truncated.
-fn fit(mut reply: Packet<'_>, limit: usize) -> Option<Bytes> {
+fn encode_within(mut reply: Packet<'_>, limit: usize) -> Option<Bytes> {
     // No record is shorter than 16 bytes.
     let mut count = reply.answers.len().min(limit / 16);
     loop {
         if count < reply.answers.len() {
             reply.set_flags(PacketFlag::TRUNCATION);
         }
-        keep_answers(&mut reply, count);
+        truncate_records(&mut reply, count);
         let bytes = reply.build_bytes_vec_compressed().ok()?;
         let Some(excess @ 1..) = bytes.len().checked_sub(limit) else { return Some(bytes.into()) };
         if !reply.additional_records.is_empty() {
@@ -445,8 +451,8 @@ mod tests {
 
     #[test]
     fn names() {
-        let of = |name: &str| subject(&name.split('.').filter(|it| !it.is_empty()).collect::<Vec<_>>(), "dc1");
-        let service = |name: &str, tag: &str| Subject::Service { name: name.into(), tag: tag.into() };
+        let of = |name: &str| lookup_target(&name.split('.').filter(|it| !it.is_empty()).collect::<Vec<_>>(), "dc1");
+        let service = |name: &str, tag: &str| LookupTarget::Service { name: name.into(), tag: tag.into() };
         assert_eq!(
             [of("web.service"), of("web.service.dc1"), of("_web._tcp.service")],
             [(); 3].map(|()| service("web", ""))
@@ -455,10 +461,12 @@ mod tests {
             [of("v1.2.web.service"), of("_web._v2.service.dc1")],
             [service("web", "v1.2"), service("web", "v2")]
         );
-        assert_eq!(of("a.example.node.dc1"), Subject::Node("a.example".into()));
-        assert_eq!(of("0a000001.addr.dc1"), Subject::Address([10, 0, 0, 1].into()));
-        assert!(["", "dc1", "service", "node.dc1", "_tcp.service"].iter().all(|name| of(name) == Subject::Inner));
-        assert!(["web.service.dc2", "web", "xyz.addr", "web.query"].iter().all(|name| of(name) == Subject::Unknown));
+        assert_eq!(of("a.example.node.dc1"), LookupTarget::Node("a.example".into()));
+        assert_eq!(of("0a000001.addr.dc1"), LookupTarget::Address([10, 0, 0, 1].into()));
+        assert!(["", "dc1", "service", "node.dc1", "_tcp.service"].iter().all(|name| of(name) == LookupTarget::Inner));
+        assert!(
+            ["web.service.dc2", "web", "xyz.addr", "web.query"].iter().all(|name| of(name) == LookupTarget::Unknown)
+        );
     }
 
     #[tokio::test]
@@ -471,21 +479,21 @@ mod tests {
             }
             UdpSocket::bind(address)
         };
-        let port = DnsPort::bind_with(([127, 0, 0, 1], 0).into(), bind_udp).await.unwrap();
+        let port = DnsListener::bind_with(([127, 0, 0, 1], 0).into(), bind_udp).await.unwrap();
         assert!(taken.iter().all(|(address, socket)| socket.is_err() || *address != port.address));
         assert_eq!([port.udp.local_addr().unwrap(), port.tcp.local_addr().unwrap()], [port.address; 2]);
     }
 
     /// A panic would end the member.
     #[test]
-    fn no_change_of_a_question_breaks_the_parser() {
+    fn mutated_queries_never_panic_the_parser() {
         let question = b"\0\x07\x01\0\0\x01\0\0\0\0\0\x01\x03web\x06consul\0\0\x21\0\x01\0\0\x29\x10\0\0\0\0\0\0\x06\0\x0a\0\x02ab";
         assert!(parse(question).is_some());
         for (at, byte) in (0..question.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
             let mut changed = question.to_vec();
             changed[at] = byte;
             for message in [&changed[..], &changed[..=at]] {
-                parse(message).map(|parsed| fit(reply_to(&parsed, RCODE::NoError), PLAIN_BYTES));
+                parse(message).map(|parsed| encode_within(reply_to(&parsed, RCODE::NoError), PLAIN_BYTES));
             }
         }
     }

@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-use super::door::Problem;
+use super::api::ConsulError;
 
 /// The limit of names and ids.
 const NAME_BYTES_MAX: usize = 255;
@@ -18,23 +18,23 @@ const NAME_BYTES_MAX: usize = 255;
 pub(super) struct Fields(BTreeMap<String, (String, Value)>);
 
 impl Fields {
-    pub(super) fn of(value: Value) -> Result<Self, Problem> {
+    pub(super) fn of(value: Value) -> Result<Self, ConsulError> {
         let fields = match value {
             Value::Object(fields) => fields,
             Value::Null => return Ok(Self::default()),
-            _ => return Err(Problem::bad("Request decode failed: expected a JSON object")),
+            _ => return Err(ConsulError::bad_request("Request decode failed: expected a JSON object")),
         };
         let given = fields.into_iter().filter(|(_, value)| !value.is_null());
-        Ok(Self(given.map(|(name, value)| (normal(&name), (name, value))).collect()))
+        Ok(Self(given.map(|(name, value)| (normalize(&name), (name, value))).collect()))
     }
 
     /// `Null` if it is missing.
-    pub(super) fn any(&mut self, name: &str) -> Value {
-        self.0.remove(&normal(name)).map_or(Value::Null, |(_, value)| value)
+    pub(super) fn take(&mut self, name: &str) -> Value {
+        self.0.remove(&normalize(name)).map_or(Value::Null, |(_, value)| value)
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
-        self.0.contains_key(&normal(name))
+        self.0.contains_key(&normalize(name))
     }
 
     /// Whether it has no field, or only empty ones.
@@ -42,61 +42,67 @@ impl Fields {
         self.0.values().all(|(_, value)| is_blank(value))
     }
 
-    fn typed<T: Default>(&mut self, name: &str, kind: &str, read: impl Fn(Value) -> Option<T>) -> Result<T, Problem> {
-        match self.any(name) {
+    fn typed<T: Default>(
+        &mut self,
+        name: &str,
+        kind: &str,
+        read: impl Fn(Value) -> Option<T>,
+    ) -> Result<T, ConsulError> {
+        match self.take(name) {
             Value::Null => Ok(T::default()),
-            value => read(value).ok_or_else(|| Problem::bad(format!("Request decode failed: {name} must be {kind}"))),
+            value => read(value)
+                .ok_or_else(|| ConsulError::bad_request(format!("Request decode failed: {name} must be {kind}"))),
         }
     }
 
-    pub(super) fn text(&mut self, name: &str) -> Result<Box<str>, Problem> {
+    pub(super) fn text(&mut self, name: &str) -> Result<Box<str>, ConsulError> {
         self.typed(name, "a string", text)
     }
 
     /// A name or an id, which may be empty.
-    pub(super) fn name(&mut self, name: &str) -> Result<Box<str>, Problem> {
+    pub(super) fn name(&mut self, name: &str) -> Result<Box<str>, ConsulError> {
         self.text(name).and_then(|text| check_name(name, &text).map(|()| text))
     }
 
-    pub(super) fn flag(&mut self, name: &str) -> Result<bool, Problem> {
+    pub(super) fn flag(&mut self, name: &str) -> Result<bool, ConsulError> {
         self.typed(name, "true or false", |value| value.as_bool())
     }
 
-    pub(super) fn number(&mut self, name: &str) -> Result<u64, Problem> {
+    pub(super) fn number(&mut self, name: &str) -> Result<u64, ConsulError> {
         self.typed(name, "a whole number, at least 0", |value| value.as_u64())
     }
 
     /// A port or a weight.
-    pub(super) fn small(&mut self, name: &str) -> Result<u16, Problem> {
+    pub(super) fn number_u16(&mut self, name: &str) -> Result<u16, ConsulError> {
         self.typed(name, "a number from 0 to 65535", |value| value.as_u64()?.try_into().ok())
     }
 
-    pub(super) fn bytes(&mut self, name: &str) -> Result<Vec<u8>, Problem> {
+    pub(super) fn bytes(&mut self, name: &str) -> Result<Vec<u8>, ConsulError> {
         self.typed(name, "base64", |value| STANDARD.decode(value.as_str()?).ok())
     }
 
-    pub(super) fn texts(&mut self, name: &str) -> Result<Vec<Box<str>>, Problem> {
+    pub(super) fn texts(&mut self, name: &str) -> Result<Vec<Box<str>>, ConsulError> {
         self.typed(name, "a list of strings", |value| list(value)?.into_iter().map(text).collect())
     }
 
-    pub(super) fn map(&mut self, name: &str) -> Result<BTreeMap<Box<str>, Box<str>>, Problem> {
+    pub(super) fn map(&mut self, name: &str) -> Result<BTreeMap<Box<str>, Box<str>>, ConsulError> {
         self.typed(name, "an object of strings", |value| match value {
             Value::Object(map) => map.into_iter().map(|(key, value)| Some((key.into(), text(value)?))).collect(),
             _ => None,
         })
     }
 
-    pub(super) fn object(&mut self, name: &str) -> Result<Self, Problem> {
+    pub(super) fn object(&mut self, name: &str) -> Result<Self, ConsulError> {
         self.typed(name, "an object", |value| Self::of(value).ok())
     }
 
-    pub(super) fn objects(&mut self, name: &str) -> Result<Vec<Self>, Problem> {
+    pub(super) fn objects(&mut self, name: &str) -> Result<Vec<Self>, ConsulError> {
         self.typed(name, "a list of objects", |value| list(value)?.into_iter().map(|it| Self::of(it).ok()).collect())
     }
 
     /// A text such as `10s`, or nanoseconds. Zero if it is missing.
-    pub(super) fn duration(&mut self, name: &str) -> Result<Duration, Problem> {
-        match self.any(name) {
+    pub(super) fn duration(&mut self, name: &str) -> Result<Duration, ConsulError> {
+        match self.take(name) {
             Value::Null => Ok(Duration::ZERO),
             Value::String(text) if text.is_empty() => Ok(Duration::ZERO),
             Value::String(text) => duration(name, &text),
@@ -110,14 +116,14 @@ impl Fields {
     }
 
     /// Refuses the fields that are left, except these.
-    pub(super) fn finish(mut self, ignored: &[&str]) -> Result<(), Problem> {
-        ignored.iter().for_each(|name| drop(self.any(name)));
+    pub(super) fn finish(mut self, ignored: &[&str]) -> Result<(), ConsulError> {
+        ignored.iter().for_each(|name| drop(self.take(name)));
         let Some((name, _)) = self.into_rest().next() else { return Ok(()) };
-        Err(Problem::bad(format!("Request decode failed: json: unknown field {name:?}")))
+        Err(ConsulError::bad_request(format!("Request decode failed: json: unknown field {name:?}")))
     }
 }
 
-fn normal(name: &str) -> String {
+fn normalize(name: &str) -> String {
     name.chars().filter(|letter| *letter != '_').map(|letter| letter.to_ascii_lowercase()).collect()
 }
 
@@ -141,15 +147,17 @@ pub(super) fn is_blank(value: &Value) -> bool {
     }
 }
 
-pub(super) fn check_name(field: &str, name: &str) -> Result<(), Problem> {
+pub(super) fn check_name(field: &str, name: &str) -> Result<(), ConsulError> {
     match name.len() <= NAME_BYTES_MAX && !name.contains(char::is_control) {
         true => Ok(()),
-        false => Err(Problem::bad(format!("Invalid {field}: it can have at most 255 bytes and no control characters"))),
+        false => Err(ConsulError::bad_request(format!(
+            "Invalid {field}: it can have at most 255 bytes and no control characters"
+        ))),
     }
 }
 
 /// Parses a duration of Go, such as `1m30s` or `1.5h`.
-pub(super) fn duration(field: &str, text: &str) -> Result<Duration, Problem> {
+pub(super) fn duration(field: &str, text: &str) -> Result<Duration, ConsulError> {
     let parse = |mut rest: &str| {
         let mut nanos = 0.0;
         loop {
@@ -166,7 +174,9 @@ pub(super) fn duration(field: &str, text: &str) -> Result<Duration, Problem> {
         }
     };
     let found = if text == "0" { Some(Duration::ZERO) } else { parse(text) };
-    found.ok_or_else(|| Problem::bad(format!("Invalid {field}: invalid duration {text:?}; write it like 10s or 1m30s")))
+    found.ok_or_else(|| {
+        ConsulError::bad_request(format!("Invalid {field}: invalid duration {text:?}; write it like 10s or 1m30s"))
+    })
 }
 
 /// Writes a duration as Go does.
@@ -185,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_those_of_go() {
+    fn durations_use_go_syntax() {
         for (text, ms) in [("0s", 0), ("10s", 10_000), ("1m30s", 90_000), ("250ms", 250), ("24h0m0s", 86_400_000)] {
             assert_eq!(duration("d", text).unwrap(), Duration::from_millis(ms));
             assert_eq!(duration_text(Duration::from_millis(ms)), text);

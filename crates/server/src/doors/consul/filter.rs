@@ -9,7 +9,7 @@ use std::vec::IntoIter;
 
 use serde_json::Value;
 
-use super::door::Problem;
+use super::api::ConsulError;
 use super::fields::is_blank;
 use crate::schema::Regex;
 
@@ -27,10 +27,10 @@ enum Expression {
     Any(Vec<Expression>),
     All(Vec<Expression>),
     Not(Box<Expression>),
-    Match { selector: Vec<String>, test: Test, is_negated: bool },
+    Match { selector: Vec<String>, test: Predicate, is_negated: bool },
 }
 
-enum Test {
+enum Predicate {
     Equals(String),
     Contains(String),
     IsEmpty,
@@ -45,30 +45,30 @@ enum Token {
 }
 
 impl Filter {
-    pub(super) fn parse(text: &str) -> Result<Self, Problem> {
+    pub(super) fn parse(text: &str) -> Result<Self, ConsulError> {
         let parse = || {
             let mut parser = Parser(tokens(text)?.into_iter().peekable());
             let expression = parser.0.peek().is_some().then(|| parser.any()).transpose()?;
             parser.0.next().map_or(Ok(Self(expression.map(Arc::new))), |_| Err("expected `and` or `or`".to_owned()))
         };
-        parse().map_err(wrong)
+        parse().map_err(invalid_filter)
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_none()
     }
 
-    pub(super) fn keeps(&self, row: &Value) -> Result<bool, Problem> {
-        self.0.as_ref().map_or(Ok(true), |expression| expression.holds(row).map_err(wrong))
+    pub(super) fn matches_row(&self, row: &Value) -> Result<bool, ConsulError> {
+        self.0.as_ref().map_or(Ok(true), |expression| expression.holds(row).map_err(invalid_filter))
     }
 
-    pub(super) fn apply(&self, rows: impl Iterator<Item = Value>) -> Result<Vec<Value>, Problem> {
-        rows.filter_map(|row| self.keeps(&row).map(|keeps| keeps.then_some(row)).transpose()).collect()
+    pub(super) fn apply(&self, rows: impl Iterator<Item = Value>) -> Result<Vec<Value>, ConsulError> {
+        rows.filter_map(|row| self.matches_row(&row).map(|keeps| keeps.then_some(row)).transpose()).collect()
     }
 }
 
-fn wrong(why: String) -> Problem {
-    Problem::bad(format!("Failed to create boolean expression evaluator: {why}"))
+fn invalid_filter(reason: String) -> ConsulError {
+    ConsulError::bad_request(format!("Failed to create boolean expression evaluator: {reason}"))
 }
 
 impl Expression {
@@ -106,7 +106,7 @@ fn select(
     }
 }
 
-impl Test {
+impl Predicate {
     fn holds(&self, value: &Value) -> Result<bool, String> {
         let equals = |value: &Value, text: &str| match value {
             Value::String(value) => value == text,
@@ -202,21 +202,21 @@ impl Parser {
         let test = if self.word("in") {
             let head = self.value()?;
             selector = self.selector(&head)?;
-            Test::Contains(first)
+            Predicate::Contains(first)
         } else if self.word("contains") {
-            Test::Contains(self.value()?)
+            Predicate::Contains(self.value()?)
         } else if self.word("matches") {
-            Test::Matches(Regex::new(&self.value()?)?)
+            Predicate::Matches(Regex::new(&self.value()?)?)
         } else if !is_negated && self.word("is") {
             is_negated = self.word("not");
-            self.word("empty").then_some(Test::IsEmpty).ok_or("expected `empty`")?
+            self.word("empty").then_some(Predicate::IsEmpty).ok_or("expected `empty`")?
         } else {
             let is_unequal = self.sign('!');
             if is_negated || !(is_unequal || self.sign('=')) || !self.sign('=') {
                 return Err(format!("expected ==, !=, in, contains, matches or is after {first:?}"));
             }
             is_negated = is_unequal;
-            Test::Equals(self.value()?)
+            Predicate::Equals(self.value()?)
         };
         Ok(Expression::Match { selector, test, is_negated })
     }
@@ -241,12 +241,12 @@ impl Parser {
 mod tests {
     use super::*;
 
-    fn keeps(text: &str) -> Result<bool, Problem> {
+    fn keeps(text: &str) -> Result<bool, ConsulError> {
         let row = serde_json::json!({
             "Node": "web-1", "Port": 80, "Tags": ["a", "v2"], "Meta": {"os": "linux", "a b": "1"}, "Notes": "",
             "Checks": [{"Status": "passing"}, {"Status": "warning"}],
         });
-        Filter::parse(text)?.keeps(&row)
+        Filter::parse(text)?.matches_row(&row)
     }
 
     #[test]

@@ -7,14 +7,16 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::StatusCode;
 use serde_json::{Value, json};
-use tenure_machine::consul::{KeyOp, KeyVerb, Marker, Op, Pair, Reply, Row, Uuid, Verb, Write};
-use tenure_machine::{Kind, Names, NamespaceId, RefusalCode, Rejection, Revision};
+use tenure_machine::consul::{
+    CatalogVerb, ConsulKey, ConsulOp, ConsulReply, ConsulWrite, KeyOp, KeyVerb, Row, TableIndex, Uuid,
+};
+use tenure_machine::{Kind, NameSet, NamespaceId, Rejection, Revision, RuleErrorCode};
 
-use super::blocking::{Reading, topic};
-use super::call::{Answer, Call, JSON, Page, TEXT};
-use super::door::{self, Problem};
+use super::api::{self, ConsulError};
+use super::blocking::{QueryResult, topic};
+use super::call::{Call, HandlerResult, JSON, Payload, TEXT};
+use super::catalog_json;
 use super::fields::Fields;
-use super::shapes;
 use crate::core::handle::View;
 
 /// Consul's limits.
@@ -28,7 +30,7 @@ pub(super) const UNKNOWN_SESSION: Uuid = Uuid { bytes: [0; 16] };
 
 /// What a GET returns.
 #[derive(Clone)]
-enum Form {
+enum ReadMode {
     One,
     Raw,
     Tree,
@@ -38,67 +40,68 @@ enum Form {
     Changes(u64),
 }
 
-pub(super) async fn get(call: &Call) -> Answer {
+pub(super) async fn get(call: &Call) -> HandlerResult {
     let params = &call.params;
-    let form = match () {
+    let mode = match () {
         () if params.has("keys") => {
-            Form::Keys(params.get("separator").or(params.get("seperator")).unwrap_or("").into())
+            ReadMode::Keys(params.get("separator").or(params.get("seperator")).unwrap_or("").into())
         }
-        () if params.has("recurse") && params.has("changes") => Form::Changes(params.number("index")?.unwrap_or(0)),
-        () if params.has("recurse") => Form::Tree,
-        () if params.has("raw") => Form::Raw,
-        () => Form::One,
+        () if params.has("recurse") && params.has("changes") => ReadMode::Changes(params.number("index")?.unwrap_or(0)),
+        () if params.has("recurse") => ReadMode::Tree,
+        () if params.has("raw") => ReadMode::Raw,
+        () => ReadMode::One,
     };
-    let is_one = matches!(form, Form::One | Form::Raw);
-    let key = if is_one { call.named("key name")? } else { call.name.as_str().into() };
-    let mut question = call.question(move |view| read(view, key.clone(), form.clone()))?;
-    question.is_light = is_one;
-    call.answer(question).await
+    let is_one = matches!(mode, ReadMode::One | ReadMode::Raw);
+    let key = if is_one { call.required_name("key name")? } else { call.name.as_str().into() };
+    let mut query = call.blocking_query(move |view| read(view, key.clone(), mode.clone()))?;
+    query.is_light = is_one;
+    call.run_query(query).await
 }
 
-fn read(view: &View<'_>, key: Arc<str>, form: Form) -> Result<Reading, Problem> {
-    let (machine, is_one) = (view.machine, matches!(form, Form::One | Form::Raw));
+fn read(view: &View<'_>, key: Arc<str>, mode: ReadMode) -> Result<QueryResult, ConsulError> {
+    let (machine, is_one) = (view.machine, matches!(mode, ReadMode::One | ReadMode::Raw));
     let mut pairs: Vec<_> = if is_one {
-        machine.may_read(view.asker, NamespaceId::DEFAULT, Kind::Keys, Names::One(key.as_bytes()))?;
-        machine.pair(&key).into_iter().cloned().collect()
+        machine.may_read(view.asker, NamespaceId::DEFAULT, Kind::Keys, NameSet::One(key.as_bytes()))?;
+        machine.consul_key(&key).into_iter().cloned().collect()
     } else {
-        machine.pairs(&key).filter(|pair| machine.lists(view.asker, Kind::Keys, &pair.key)).cloned().collect()
+        machine.consul_keys(&key).filter(|pair| machine.can_list(view.asker, Kind::Keys, &pair.key)).cloned().collect()
     };
     let exact = pairs.iter().map(|pair| pair.modified.0).max().unwrap_or(0);
     // A deletion whose tombstone is gone may have been in this span.
-    let forgotten = if is_one && exact > 0 { 0 } else { machine.marker(Marker::FORGOTTEN) };
+    let forgotten = if is_one && exact > 0 { 0 } else { machine.table_index(TableIndex::REAPED_TOMBSTONES) };
     let index = if exact > 0 && exact >= forgotten { exact } else { machine.revision().0 };
-    match form {
-        Form::Changes(after) if after > 0 && (after < forgotten || after > machine.revision().0) => {
-            let why = format!("the changes after index {after} are not known: read the tree again with index=0");
-            return Err(Problem(StatusCode::GONE, why));
+    match mode {
+        ReadMode::Changes(after) if after > 0 && (after < forgotten || after > machine.revision().0) => {
+            let reason = format!("the changes after index {after} are not known: read the tree again with index=0");
+            return Err(ConsulError(StatusCode::GONE, reason));
         }
-        Form::Changes(after) if after > 0 => pairs.retain(|pair| pair.modified.0 > after),
+        ReadMode::Changes(after) if after > 0 => pairs.retain(|pair| pair.modified.0 > after),
         _ => pairs.retain(|pair| !pair.is_deleted),
     }
-    let value_bytes = |pair: &Pair| if matches!(form, Form::Keys(_)) { 0 } else { 100 + pair.value.len() / 3 * 4 };
+    let value_bytes =
+        |pair: &ConsulKey| if matches!(mode, ReadMode::Keys(_)) { 0 } else { 100 + pair.value.len() / 3 * 4 };
     let bytes = pairs.iter().map(|pair| pair.key.len() + value_bytes(pair)).sum();
-    let topic = topic::<Pair>(&key, !is_one);
-    let reading = Reading::new((index, topic), bytes, move || Ok(render(&pairs, &key, &form, bytes)));
-    Ok(Reading { changed: exact.max(forgotten), ..reading })
+    let topic = topic::<ConsulKey>(&key, !is_one);
+    let result = QueryResult::new((index, topic), bytes, move || Ok(render(&pairs, &key, &mode, bytes)));
+    Ok(QueryResult { changed: exact.max(forgotten), ..result })
 }
 
-fn render(pairs: &[Arc<Pair>], prefix: &str, form: &Form, bytes: usize) -> Page {
-    match (form, pairs) {
-        (Form::Keys(_), []) if prefix.is_empty() => Page::new(JSON, "[]"),
-        (Form::Changes(_), []) => Page::new(JSON, "[]"),
-        (_, []) => Page::empty(StatusCode::NOT_FOUND),
-        (Form::Raw, [pair, ..]) => Page::new(TEXT, Bytes::from_owner(pair.value.clone())),
-        (Form::Keys(separator), _) => {
+fn render(pairs: &[Arc<ConsulKey>], prefix: &str, mode: &ReadMode, bytes: usize) -> Payload {
+    match (mode, pairs) {
+        (ReadMode::Keys(_), []) if prefix.is_empty() => Payload::new(JSON, "[]"),
+        (ReadMode::Changes(_), []) => Payload::new(JSON, "[]"),
+        (_, []) => Payload::empty(StatusCode::NOT_FOUND),
+        (ReadMode::Raw, [pair, ..]) => Payload::new(TEXT, Bytes::from_owner(pair.value.clone())),
+        (ReadMode::Keys(separator), _) => {
             let end = |key: &str| match key[prefix.len()..].find(&**separator).filter(|_| !separator.is_empty()) {
                 Some(at) => prefix.len() + at + separator.len(),
                 None => key.len(),
             };
             let mut names: Vec<_> = pairs.iter().map(|pair| &pair.key[..end(&pair.key)]).collect();
             names.dedup();
-            Page::json(&json!(names))
+            Payload::json(&json!(names))
         }
-        _ => Page::new(JSON, list(pairs, bytes, |out, pair| write_pair(out, pair))),
+        _ => Payload::new(JSON, list(pairs, bytes, |out, pair| write_pair(out, pair))),
     }
 }
 
@@ -113,9 +116,9 @@ fn list<T>(items: &[T], bytes: usize, write: impl Fn(&mut String, &T)) -> String
 }
 
 /// Written directly, because it is on the path of every read.
-fn write_pair(out: &mut String, pair: &Pair) {
+fn write_pair(out: &mut String, pair: &ConsulKey) {
     use std::fmt::Write as _;
-    let Pair { lock_index, flags, created, modified, .. } = pair;
+    let ConsulKey { lock_index, flags, created, modified, .. } = pair;
     let key = json!(pair.key);
     // Writing to a string cannot fail.
     let _ = write!(out, r#"{{"LockIndex":{lock_index},"Key":{key},"Flags":{flags},"Value":"#);
@@ -133,13 +136,13 @@ fn write_pair(out: &mut String, pair: &Pair) {
     let _ = write!(out, r#","CreateIndex":{created},"ModifyIndex":{modified}{deleted}}}"#);
 }
 
-pub(super) async fn put(call: &Call) -> Answer {
+pub(super) async fn put(call: &Call) -> HandlerResult {
     let params = &call.params;
     let verb = one_of(call, &[("cas", KeyVerb::Cas), ("acquire", KeyVerb::Lock), ("release", KeyVerb::Unlock)])?;
     let verb = verb.unwrap_or(KeyVerb::Set);
-    let ttl_ms = params.duration("ttl")?.map(shapes::millis);
+    let ttl_ms = params.duration("ttl")?.map(catalog_json::millis);
     if ttl_ms == Some(0) || (ttl_ms.is_some() && verb == KeyVerb::Lock) {
-        return Err(Problem::bad(
+        return Err(ConsulError::bad_request(
             "Invalid ttl: it must be greater than zero, and a lock ends with its session instead",
         ));
     }
@@ -157,83 +160,89 @@ pub(super) async fn put(call: &Call) -> Answer {
     change(call, op).await
 }
 
-pub(super) async fn delete(call: &Call) -> Answer {
+pub(super) async fn delete(call: &Call) -> HandlerResult {
     let verb = one_of(call, &[("recurse", KeyVerb::DeleteTree), ("cas", KeyVerb::DeleteCas)])?;
     let index = Revision(call.params.number("cas")?.unwrap_or(0));
     change(call, KeyOp { index, ..key_op(verb.unwrap_or(KeyVerb::Delete), &call.name)? }).await
 }
 
-async fn change(call: &Call, op: KeyOp) -> Answer {
-    let is_done = call.write(Op::Key(op)).await? != Reply::Unmet;
-    Ok(call.respond(Page::new(JSON, if is_done { "true" } else { "false" })))
+async fn change(call: &Call, op: KeyOp) -> HandlerResult {
+    let is_done = call.write(ConsulOp::Key(op)).await? != ConsulReply::PreconditionFailed;
+    Ok(call.respond(Payload::new(JSON, if is_done { "true" } else { "false" })))
 }
 
 /// The verb that a parameter chooses.
-fn one_of(call: &Call, verbs: &[(&str, KeyVerb)]) -> Result<Option<KeyVerb>, Problem> {
+fn one_of(call: &Call, verbs: &[(&str, KeyVerb)]) -> Result<Option<KeyVerb>, ConsulError> {
     let mut given = verbs.iter().filter(|(name, _)| call.params.has(name));
     match (given.next(), given.next()) {
-        (Some((one, _)), Some((other, _))) => Err(Problem::bad(format!("Conflicting flags: {one} and {other}"))),
+        (Some((one, _)), Some((other, _))) => {
+            Err(ConsulError::bad_request(format!("Conflicting flags: {one} and {other}")))
+        }
         (given, _) => Ok(given.map(|(_, verb)| *verb)),
     }
 }
 
-pub(super) fn key_op(verb: KeyVerb, key: &str) -> Result<KeyOp, Problem> {
+pub(super) fn key_op(verb: KeyVerb, key: &str) -> Result<KeyOp, ConsulError> {
     match key.len() {
-        0 if !verb.is_tree() => Err(Problem::bad("Missing key name")),
-        len if len > KEY_MAX => Err(Problem::bad(format!("a key can have at most {KEY_MAX} bytes"))),
+        0 if !verb.is_tree() => Err(ConsulError::bad_request("Missing key name")),
+        len if len > KEY_MAX => Err(ConsulError::bad_request(format!("a key can have at most {KEY_MAX} bytes"))),
         _ => Ok(KeyOp::new(verb, key)),
     }
 }
 
 /// Clients recognize a session that is gone by the first words, and then create a new one.
-fn session(text: &str) -> Result<Option<Uuid>, Problem> {
-    let invalid = || Problem::failed(format!("invalid session {text:?}: it is not a UUID"));
+fn session(text: &str) -> Result<Option<Uuid>, ConsulError> {
+    let invalid = || ConsulError::internal(format!("invalid session {text:?}: it is not a UUID"));
     (!text.is_empty()).then(|| Uuid::parse(text).ok_or_else(invalid)).transpose()
 }
 
 // ---- Transactions ----
 
-pub(super) async fn txn(call: &Call) -> Answer {
-    let Value::Array(ops) = call.json()? else { return Err(Problem::bad("Failed to parse body: expected a list")) };
+pub(super) async fn txn(call: &Call) -> HandlerResult {
+    let Value::Array(ops) = call.json()? else {
+        return Err(ConsulError::bad_request("Failed to parse body: expected a list"));
+    };
     if ops.len() > OPS_MAX {
-        return Err(Problem::too_large(format!(
+        return Err(ConsulError::too_large(format!(
             "Transaction contains too many operations ({} > {OPS_MAX})",
             ops.len()
         )));
     }
     let ops: Vec<_> = ops.into_iter().map(|op| read_op(Fields::of(op)?)).collect::<Result<_, _>>()?;
-    let (only_reads, is_stale) = (ops.iter().all(Op::only_reads), call.is_stale()?);
+    let (only_reads, is_stale) = (ops.iter().all(ConsulOp::only_reads), call.is_stale()?);
     let (result, revision) = if only_reads {
         let ops = Arc::new(ops);
-        let look = move |view: &View<'_>| (view.machine.read_consul_txn(view.asker, &ops), view.machine.revision().0);
-        call.query((is_stale, true), look).await?
+        let read_txn =
+            move |view: &View<'_>| (view.machine.read_consul_txn(view.asker, &ops), view.machine.revision().0);
+        call.query((is_stale, true), read_txn).await?
     } else {
-        call.door.attached().await?;
-        let reply = door::write(&call.context, Write { ops, is_txn: true }).await?;
-        (reply.map(|reply| if let Reply::Done(rows) = reply { rows } else { Vec::new() }), 0)
+        call.api.ensure_attached().await?;
+        let reply = api::write(&call.context, ConsulWrite { ops, is_txn: true }).await?;
+        (reply.map(|reply| if let ConsulReply::Done(rows) = reply { rows } else { Vec::new() }), 0)
     };
     let page = match result {
         Ok(rows) => {
             let size = |row: &Row| {
-                if let Row::Pair(pair) = row { 128 + pair.key.len() + pair.value.len() / 3 * 4 } else { 1_000 }
+                if let Row::Key(pair) = row { 128 + pair.key.len() + pair.value.len() / 3 * 4 } else { 1_000 }
             };
-            let (bytes, datacenter) = (rows.iter().map(size).sum(), call.door.datacenter.clone());
+            let (bytes, datacenter) = (rows.iter().map(size).sum(), call.api.datacenter.clone());
             let render = move || {
                 let results = list(&rows, bytes, |out, row| write_row(out, row, &datacenter));
-                Ok(Page::new(JSON, format!(r#"{{"Results":{results},"Errors":null}}"#)))
+                Ok(Payload::new(JSON, format!(r#"{{"Results":{results},"Errors":null}}"#)))
             };
-            call.render(bytes, Box::new(render)).await.map_err(|Problem(status, why)| match only_reads {
-                true => Problem(status, why),
-                false => {
-                    Problem(status, format!("the transaction was committed, but its response cannot be sent: {why}"))
-                }
+            call.render(bytes, Box::new(render)).await.map_err(|ConsulError(status, reason)| match only_reads {
+                true => ConsulError(status, reason),
+                false => ConsulError(
+                    status,
+                    format!("the transaction was committed, but its response cannot be sent: {reason}"),
+                ),
             })?
         }
-        Err(Rejection::Refused(refusal)) if refusal.code == RefusalCode::Conflict => {
+        Err(Rejection::Refused(refusal)) if refusal.code == RuleErrorCode::Conflict => {
             let errors =
-                refusal.facts.iter().map(|(at, what)| json!({"OpIndex": at.parse::<u32>().ok(), "What": what}));
+                refusal.facts.iter().map(|(at, message)| json!({"OpIndex": at.parse::<u32>().ok(), "What": message}));
             let body = json!({"Results": null, "Errors": errors.collect::<Vec<_>>()});
-            Page { status: StatusCode::CONFLICT, ..Page::json(&body) }
+            Payload { status: StatusCode::CONFLICT, ..Payload::json(&body) }
         }
         Err(rejection) => return Err(rejection.into()),
     };
@@ -245,50 +254,51 @@ pub(super) async fn txn(call: &Call) -> Answer {
 }
 
 fn write_row(out: &mut String, row: &Row, datacenter: &str) {
-    let shown = match row {
-        Row::Pair(pair) => {
+    let rendered = match row {
+        Row::Key(pair) => {
             out.push_str(r#"{"KV":"#);
             write_pair(out, pair);
             return out.push('}');
         }
-        Row::Node(node) => json!({"Node": shapes::node(node, datacenter)}),
-        Row::Service(service) => json!({"Service": shapes::service(service)}),
-        Row::Check(check) => json!({"Check": shapes::check(check)}),
+        Row::Node(node) => json!({"Node": catalog_json::node(node, datacenter)}),
+        Row::Service(service) => json!({"Service": catalog_json::service(service)}),
+        Row::Check(check) => json!({"Check": catalog_json::check(check)}),
         Row::Event(_) | Row::Count(_) => json!({}),
     };
-    out.push_str(&shown.to_string());
+    out.push_str(&rendered.to_string());
 }
 
-fn read_op(mut op: Fields) -> Result<Op, Problem> {
+fn read_op(mut op: Fields) -> Result<ConsulOp, ConsulError> {
     let kind = ["KV", "Node", "Service", "Check"].into_iter().find(|kind| op.has(kind));
-    let kind = kind.ok_or_else(|| Problem::bad("no operation specified: each needs KV, Node, Service or Check"))?;
+    let kind =
+        kind.ok_or_else(|| ConsulError::bad_request("no operation specified: each needs KV, Node, Service or Check"))?;
     let mut op = op.object(kind)?;
     let verb = op.text("Verb")?;
-    let unknown = || Ok(Op::Invalid(format!("unknown {kind} verb {verb:?}").into()));
+    let unknown = || Ok(ConsulOp::Invalid(format!("unknown {kind} verb {verb:?}").into()));
     if kind == "KV" {
         return key_verb(&verb).map_or_else(unknown, |verb| read_key_op(verb, op));
     }
-    let mut thing = op.object(kind)?;
-    let index = Some(Revision(thing.number("ModifyIndex")?));
+    let mut object = op.object(kind)?;
+    let index = Some(Revision(object.number("ModifyIndex")?));
     let verb = match &*verb {
-        "get" => Verb::Get,
-        "set" => Verb::Set(None),
-        "cas" => Verb::Set(index),
-        "delete" => Verb::Delete(None),
-        "delete-cas" => Verb::Delete(index),
+        "get" => CatalogVerb::Get,
+        "set" => CatalogVerb::Set(None),
+        "cas" => CatalogVerb::Set(index),
+        "delete" => CatalogVerb::Delete(None),
+        "delete-cas" => CatalogVerb::Delete(index),
         _ => return unknown(),
     };
     Ok(match kind {
-        "Node" => Op::Node { verb, spec: shapes::read_node(&mut thing, "Meta")? },
-        "Service" => match shapes::read_service(&mut thing, shapes::Shape::Catalog)? {
-            spec if spec.id.is_empty() || (spec.name.is_empty() && matches!(verb, Verb::Set(_))) => {
-                return Err(Problem::bad("Must provide service name (Service.Service)"));
+        "Node" => ConsulOp::Node { verb, spec: catalog_json::read_node(&mut object, "Meta")? },
+        "Service" => match catalog_json::read_service(&mut object, catalog_json::ServiceFormat::Catalog)? {
+            spec if spec.id.is_empty() || (spec.name.is_empty() && matches!(verb, CatalogVerb::Set(_))) => {
+                return Err(ConsulError::bad_request("Must provide service name (Service.Service)"));
             }
-            spec => Op::Service { verb, node: op.name("Node")?, spec },
+            spec => ConsulOp::Service { verb, node: op.name("Node")?, spec },
         },
         _ => {
-            let (spec, result) = shapes::read_check(&mut thing)?;
-            Op::Check { verb, node: thing.name("Node")?, spec, result }
+            let (spec, result) = catalog_json::read_check(&mut object)?;
+            ConsulOp::Check { verb, node: object.name("Node")?, spec, result }
         }
     })
 }
@@ -312,10 +322,10 @@ fn key_verb(name: &str) -> Option<KeyVerb> {
     })
 }
 
-fn read_key_op(verb: KeyVerb, mut op: Fields) -> Result<Op, Problem> {
+fn read_key_op(verb: KeyVerb, mut op: Fields) -> Result<ConsulOp, ConsulError> {
     let (key, value) = (op.text("Key")?, op.bytes("Value")?);
     if value.len() > VALUE_MAX {
-        return Err(Problem::too_large(format!(
+        return Err(ConsulError::too_large(format!(
             "Value for key {key:?} is too large ({} > {VALUE_MAX} bytes)",
             value.len()
         )));
@@ -324,7 +334,7 @@ fn read_key_op(verb: KeyVerb, mut op: Fields) -> Result<Op, Problem> {
     // These fail like any other operation, so that the response names their index.
     let base = if key.is_empty() { Ok(KeyOp::new(verb, "")) } else { key_op(verb, &key) };
     Ok(match (base, session(&op.text("Session")?)) {
-        (Ok(base), Ok(session)) => Op::Key(KeyOp { value: value.into(), flags, index, session, ..base }),
-        (Err(Problem(_, why)), _) | (_, Err(Problem(_, why))) => Op::Invalid(why.into()),
+        (Ok(base), Ok(session)) => ConsulOp::Key(KeyOp { value: value.into(), flags, index, session, ..base }),
+        (Err(ConsulError(_, reason)), _) | (_, Err(ConsulError(_, reason))) => ConsulOp::Invalid(reason.into()),
     })
 }

@@ -13,16 +13,16 @@
 //! and on Tenure's port to requests with [`AGENT_HEADER`]. `COMPAT.md` lists every path.
 
 mod agent;
+mod api;
 mod blocking;
 mod call;
 mod catalog;
+mod catalog_json;
 pub(crate) mod dns;
-mod door;
 mod fields;
 mod filter;
 mod kv;
 mod sessions;
-mod shapes;
 mod snapshot;
 
 use std::sync::Arc;
@@ -33,20 +33,20 @@ use futures_util::future::BoxFuture;
 use http::header::{ALLOW, AUTHORIZATION, HeaderMap, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
 
-use self::call::{Answer, Call, Params};
-pub(crate) use self::door::Consul;
-use self::door::Problem;
-pub use self::door::{CONSUL_VERSION, NO_LEADER};
-use crate::access::Unknown;
-use crate::call::Face;
+pub(crate) use self::api::ConsulApi;
+use self::api::ConsulError;
+pub use self::api::{CONSUL_VERSION, NO_LEADER};
+use self::call::{Call, HandlerResult, Params};
+use crate::access::AuthError;
+use crate::call::Encoding;
 use crate::doors::http::body::{Body, percent_decode, plain, read_whole};
-use crate::front::Peer;
+use crate::front::ClientInfo;
 
 /// Marks a request of Consul's API on any port. Its value is the node whose agent has forwarded it;
 /// if it is empty, the member itself is the agent.
 pub const AGENT_HEADER: &str = "x-tenure-agent";
 
-type Handler = for<'a> fn(&'a Call) -> BoxFuture<'a, Answer>;
+type Handler = for<'a> fn(&'a Call) -> BoxFuture<'a, HandlerResult>;
 
 struct Endpoint {
     method: Method,
@@ -76,7 +76,7 @@ static ENDPOINTS: &[Endpoint] = endpoints! {
     PUT "session/create" => sessions::create;
     PUT "session/renew/" => sessions::renew;
     PUT "session/destroy/" => sessions::destroy;
-    PUT "session/destroy" => sessions::destroy_endless;
+    PUT "session/destroy" => sessions::destroy_without_ttl;
     GET "session/info/" => sessions::info;
     GET "session/node/" => sessions::of_node;
     GET "session/list" => sessions::list;
@@ -98,7 +98,7 @@ static ENDPOINTS: &[Endpoint] = endpoints! {
     GET "health/checks/" => catalog::checks_of_service;
     GET "health/node/" => catalog::checks_of_node;
     GET "health/state/" => catalog::checks_in_state;
-    GET "agent/self" => agent::itself;
+    GET "agent/self" => agent::agent_self;
     GET "agent/members" => agent::members;
     PUT "agent/force-leave/" => agent::force_leave;
     PUT "agent/maintenance" => agent::node_maintenance;
@@ -120,7 +120,7 @@ static ENDPOINTS: &[Endpoint] = endpoints! {
     // What `tenure agent` asks for itself.
     PUT "tenure/attach" => agent::attach;
     GET "tenure/probes" => agent::probes;
-    PUT "tenure/probed/" => agent::probed;
+    PUT "tenure/probed/" => agent::report_probe;
     PUT "tenure/dns" => dns::forwarded;
 };
 
@@ -131,8 +131,8 @@ fn endpoint<'a>(method: &Method, path: &'a str) -> Result<(&'static Endpoint, &'
         (name.is_empty() || endpoint.path.ends_with('/')).then_some(name)
     };
     let Some((first, name)) = ENDPOINTS.iter().find_map(|endpoint| Some((endpoint, name_in(endpoint)?))) else {
-        let why = "Invalid URL path: this is Tenure, and COMPAT.md lists the paths of Consul that it serves";
-        return Err(plain(StatusCode::NOT_FOUND, why).into());
+        let reason = "Invalid URL path: this is Tenure, and COMPAT.md lists the paths of Consul that it serves";
+        return Err(plain(StatusCode::NOT_FOUND, reason).into());
     };
     let of_path = || ENDPOINTS.iter().filter(|endpoint| endpoint.path == first.path);
     of_path().find(|endpoint| endpoint.method == method).map(|endpoint| (endpoint, name)).ok_or_else(|| {
@@ -146,24 +146,25 @@ fn endpoint<'a>(method: &Method, path: &'a str) -> Result<(&'static Endpoint, &'
     })
 }
 
-pub(crate) async fn serve(door: &Arc<Consul>, request: Request<Body>, peer: Peer) -> Response<Body> {
+pub(crate) async fn serve(api: &Arc<ConsulApi>, request: Request<Body>, peer: ClientInfo) -> Response<Body> {
     let (endpoint, name) = match endpoint(request.method(), request.uri().path()) {
         Ok((endpoint, name)) => (endpoint, String::from_utf8(percent_decode(name))),
         Err(response) => return *response,
     };
-    let Ok(name) = name else { return Problem::bad("the path is not UTF-8").into() };
-    let audited = door.context.settings.audit.as_ref().map(|audit| {
+    let Ok(name) = name else { return ConsulError::bad_request("the path is not UTF-8").into() };
+    let audit_entry = api.context.settings.audit.as_ref().map(|audit| {
         let names = [format!("/v1/{}{name}", endpoint.path).into()];
-        (Arc::new(audit.begin(audit_path(endpoint), Some(peer.address), None)), names)
+        (Arc::new(audit.new_entry(audit_path(endpoint), Some(peer.address), None)), names)
     });
     // Boxed, so that a reader that waits keeps none of this.
-    let begun = begin(door, request, peer, (endpoint, name), audited.as_ref().map(|(entry, _)| entry.clone())).boxed();
-    let answer = match begun.await {
+    let reading =
+        read_call(api, request, peer, (endpoint, name), audit_entry.as_ref().map(|(entry, _)| entry.clone())).boxed();
+    let result = match reading.await {
         Ok(call) => (endpoint.handler)(&call).await,
         Err(problem) => Err(problem),
     };
-    let response = answer.unwrap_or_else(Into::into);
-    if let Some((entry, names)) = audited {
+    let response = result.unwrap_or_else(Into::into);
+    if let Some((entry, names)) = audit_entry {
         let status = response.status();
         entry.end_with_paths(
             status.canonical_reason().unwrap_or_default(),
@@ -177,54 +178,61 @@ pub(crate) async fn serve(door: &Arc<Consul>, request: Request<Body>, peer: Peer
 
 /// The name of an endpoint in the audit log. Heartbeats count as reads there.
 fn audit_path(endpoint: &Endpoint) -> &'static str {
-    let beats = ["session/renew/", "agent/check/pass/", "agent/check/update/", "tenure/attach", "tenure/dns"];
+    let heartbeats = ["session/renew/", "agent/check/pass/", "agent/check/update/", "tenure/attach", "tenure/dns"];
     match endpoint.method {
         Method::GET if endpoint.path == "snapshot" => "/consul/Snapshot",
         Method::GET => "/consul/Get",
-        _ if beats.contains(&endpoint.path) => "/consul/Heartbeat",
+        _ if heartbeats.contains(&endpoint.path) => "/consul/Heartbeat",
         Method::DELETE => "/consul/Delete",
         _ => "/consul/Put",
     }
 }
 
 /// Identifies the caller, and reads its request.
-async fn begin(
-    door: &Arc<Consul>,
+async fn read_call(
+    api: &Arc<ConsulApi>,
     request: Request<Body>,
-    peer: Peer,
+    peer: ClientInfo,
     (endpoint, name): (&Endpoint, String),
-    audited: Option<Arc<crate::audit::Entry>>,
-) -> Result<Box<Call>, Problem> {
+    audit_entry: Option<Arc<crate::audit::AuditEntry>>,
+) -> Result<Box<Call>, ConsulError> {
     let (head, body) = request.into_parts();
     let params = Params::of(head.uri.query().unwrap_or_default());
-    door.check_scope(&params)?;
-    if let Some(entry) = audited.as_ref().filter(|entry| entry.must_be_refused()) {
-        return Err(Problem::failed(format!("the audit log {} cannot be written", entry.file())));
+    api.check_scope(&params)?;
+    if let Some(entry) = audit_entry.as_ref().filter(|entry| entry.must_be_refused()) {
+        return Err(ConsulError::internal(format!("the audit log {} cannot be written", entry.file())));
     }
-    let (address, certified, share) = (Some(peer.address), peer.certified, peer.share);
+    let (address, certified, budget) = (Some(peer.address), peer.certified, peer.budget);
     let metadata = credentials(&head.headers, &params);
-    let caller =
-        crate::call::Call { face: Face::Grpc, metadata, peer: address, certified, share, audited, deadline: None };
+    let caller = crate::call::RequestMetadata {
+        encoding: Encoding::Grpc,
+        metadata,
+        peer: address,
+        client_cn: certified,
+        budget,
+        audit_entry,
+        deadline: None,
+    };
     // As in Consul, everyone may ask for the leader.
     let need = if endpoint.path.starts_with("status/") { "/tenure.v1.Kv/Get" } else { "/tenure.v1.Sessions/Create" };
-    let context = door.context.clone().admit(&caller, need).await.map_err(|unknown| match unknown {
-        Unknown::Failed(failure) => Problem::from(failure),
-        Unknown::Busy => Problem(StatusCode::TOO_MANY_REQUESTS, unknown.why().into()),
-        unknown => Problem::denied(unknown.why()),
+    let context = api.context.clone().admit(&caller, need).await.map_err(|unknown| match unknown {
+        AuthError::Failed(failure) => ConsulError::from(failure),
+        AuthError::Busy => ConsulError(StatusCode::TOO_MANY_REQUESTS, unknown.message().into()),
+        unknown => ConsulError::denied(unknown.message()),
     })?;
-    let (mut held, max) = (None, endpoint.body_max);
+    let (mut permit, max) = (None, endpoint.body_max);
     let body = match head.method {
         Method::PUT => {
-            tokio::time::timeout(door.request_timeout, read_whole(body, max, &caller.share, &mut held)).await
+            tokio::time::timeout(api.request_timeout, read_whole(body, max, &caller.budget, &mut permit)).await
         }
         _ => Ok(Ok(Ok(Bytes::new()))),
     };
-    let body = body.map_err(|_| Problem(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time".into()))?;
-    let body = body.map_err(|status| Problem::failed(status.message))?;
-    let body = body.map_err(|_| Problem::too_large(format!("Request body too large, max size: {max} bytes")))?;
+    let body = body.map_err(|_| ConsulError(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time".into()))?;
+    let body = body.map_err(|status| ConsulError::internal(status.message))?;
+    let body = body.map_err(|_| ConsulError::too_large(format!("Request body too large, max size: {max} bytes")))?;
     let agent = head.headers.get(AGENT_HEADER).and_then(|node| node.to_str().ok()).filter(|node| !node.is_empty());
-    let (door, agent, share) = (door.clone(), agent.map(Into::into), caller.share);
-    Ok(Box::new(Call { door, context, path: endpoint.path, name, params, body, agent, share, _held: held }))
+    let (api, agent, budget) = (api.clone(), agent.map(Into::into), caller.budget);
+    Ok(Box::new(Call { api, context, path: endpoint.path, name, params, body, agent, budget, _permit: permit }))
 }
 
 /// Consul's token as Tenure's `Authorization`. A token with a colon is a user and a password.

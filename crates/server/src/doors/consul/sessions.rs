@@ -6,15 +6,17 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use tenure_machine::consul::{CatalogService, Event, Marker, NodeSession, Op, Reply, Row, SERF_CHECK, Uuid};
+use tenure_machine::consul::{
+    CatalogService, ConsulOp, ConsulReply, ConsulSession, Event, Row, SERF_CHECK, TableIndex, Uuid,
+};
 use tenure_machine::{Kind, Machine, NamespaceId, Revision};
 
-use super::blocking::{Reading, topic};
-use super::call::{Answer, Call, Page};
-use super::door::{self, Problem, new_uuid};
+use super::api::{self, ConsulError, new_uuid};
+use super::blocking::{QueryResult, topic};
+use super::call::{Call, HandlerResult, Payload};
+use super::catalog_json::{millis, with_details};
 use super::fields::{check_name, duration};
 use super::kv::UNKNOWN_SESSION;
-use super::shapes::{millis, with_details};
 use crate::core::handle::View;
 use crate::schema::Regex;
 
@@ -23,7 +25,7 @@ const LOCK_DELAY: Duration = Duration::from_secs(15);
 const TTL_MIN: Duration = Duration::from_secs(10);
 const TTL_MAX: Duration = Duration::from_secs(86_400);
 
-pub(super) async fn create(call: &Call) -> Answer {
+pub(super) async fn create(call: &Call) -> HandlerResult {
     let mut fields = call.fields()?;
     let lock_delay = match fields.has("LockDelay").then(|| fields.duration("LockDelay")).transpose()? {
         None => LOCK_DELAY,
@@ -34,13 +36,13 @@ pub(super) async fn create(call: &Call) -> Answer {
     let deletes = match &*fields.text("Behavior")? {
         "" | "release" => false,
         "delete" => true,
-        other => return Err(Problem::failed(format!("Invalid Behavior setting '{other}'"))),
+        other => return Err(ConsulError::internal(format!("Invalid Behavior setting '{other}'"))),
     };
     let ttl_text = fields.text("TTL")?;
-    let invalid = |_| Problem::failed(format!("Session TTL '{ttl_text}' invalid: write it like 15s or 1m30s"));
+    let invalid = |_| ConsulError::internal(format!("Session TTL '{ttl_text}' invalid: write it like 15s or 1m30s"));
     let ttl = if ttl_text.is_empty() { Duration::ZERO } else { duration("TTL", &ttl_text).map_err(invalid)? };
     if !ttl.is_zero() && !(TTL_MIN..=TTL_MAX).contains(&ttl) {
-        return Err(Problem::failed(format!(
+        return Err(ConsulError::internal(format!(
             "Invalid Session TTL '{}', must be between [10s=24h0m0s]",
             ttl.as_nanos()
         )));
@@ -56,14 +58,14 @@ pub(super) async fn create(call: &Call) -> Answer {
     }
     let of_services = fields.objects("ServiceChecks")?.into_iter().map(|mut check| check.text("ID"));
     let of_services = of_services.collect::<Result<Vec<_>, _>>()?;
-    let shown: Vec<_> = of_services.iter().map(|id| json!({"ID": id, "Namespace": ""})).collect();
-    let shown = (!shown.is_empty()).then_some(shown);
-    let mut details = json!({"TTL": ttl_text, "NodeChecks": of_node, "ServiceChecks": shown});
+    let rendered: Vec<_> = of_services.iter().map(|id| json!({"ID": id, "Namespace": ""})).collect();
+    let rendered = (!rendered.is_empty()).then_some(rendered);
+    let mut details = json!({"TTL": ttl_text, "NodeChecks": of_node, "ServiceChecks": rendered});
     if !old.is_empty() {
         details["Checks"] = json!(old);
     }
     let (id, node) = (new_uuid()?, fields.name("Node")?);
-    let new = NodeSession {
+    let new = ConsulSession {
         id,
         name: fields.text("Name")?,
         node: if node.is_empty() { call.node() } else { node },
@@ -74,83 +76,91 @@ pub(super) async fn create(call: &Call) -> Answer {
         details: details.to_string().into(),
         created: Revision(0),
     };
-    call.write(Op::SessionCreate(new)).await?;
+    call.write(ConsulOp::SessionCreate(new)).await?;
     call.reply(&json!({"ID": id.to_string()}))
 }
 
-fn named_session(call: &Call) -> Result<Uuid, Problem> {
-    Ok(Uuid::parse(&call.named("session")?).unwrap_or(UNKNOWN_SESSION))
+fn named_session(call: &Call) -> Result<Uuid, ConsulError> {
+    Ok(Uuid::parse(&call.required_name("session")?).unwrap_or(UNKNOWN_SESSION))
 }
 
-pub(super) async fn renew(call: &Call) -> Answer {
+pub(super) async fn renew(call: &Call) -> HandlerResult {
     let id = named_session(call)?;
-    let look = move |view: &View<'_>| view.machine.node_session(id).cloned();
-    let is_renewed = door::renew(&call.context, id).await?;
-    match call.query((true, false), look).await?.filter(|_| is_renewed) {
-        Some(session) => call.reply(&json!([shown(&session)])),
-        None => Err(Problem::not_found(format!("Session id '{}' not found", call.name))),
+    let read = move |view: &View<'_>| view.machine.consul_session(id).cloned();
+    let is_renewed = api::renew(&call.context, id).await?;
+    match call.query((true, false), read).await?.filter(|_| is_renewed) {
+        Some(session) => call.reply(&json!([render_session(&session)])),
+        None => Err(ConsulError::not_found(format!("Session id '{}' not found", call.name))),
     }
 }
 
-pub(super) async fn destroy(call: &Call) -> Answer {
-    call.write(Op::SessionDestroy(named_session(call)?)).await?;
+pub(super) async fn destroy(call: &Call) -> HandlerResult {
+    call.write(ConsulOp::SessionDestroy(named_session(call)?)).await?;
     call.reply(&json!(true))
 }
 
 /// Ends the sessions without a TTL that an application has left behind.
-pub(super) async fn destroy_endless(call: &Call) -> Answer {
-    let node = call.params.get("node").ok_or_else(|| Problem::bad("Missing session: add its id, or ?node=NAME"))?;
-    let reply = call.write(Op::SessionsDestroy { node: node.into() }).await?;
-    let Reply::Done(rows) = reply else { unreachable!("ending sessions has no condition") };
+pub(super) async fn destroy_without_ttl(call: &Call) -> HandlerResult {
+    let node = call
+        .params
+        .get("node")
+        .ok_or_else(|| ConsulError::bad_request("Missing session: add its id, or ?node=NAME"))?;
+    let reply = call.write(ConsulOp::SessionsDestroy { node: node.into() }).await?;
+    let ConsulReply::Done(rows) = reply else { unreachable!("ending sessions has no condition") };
     let [Row::Count(ended)] = rows[..] else { unreachable!("the response is a count") };
     call.reply(&json!(ended))
 }
 
-pub(super) async fn info(call: &Call) -> Answer {
+pub(super) async fn info(call: &Call) -> HandlerResult {
     let id = named_session(call)?;
-    sessions(call, move |machine| machine.node_session(id).into_iter().collect()).await
+    sessions(call, move |machine| machine.consul_session(id).into_iter().collect()).await
 }
 
-pub(super) async fn of_node(call: &Call) -> Answer {
-    let node = call.named("node name")?;
+pub(super) async fn of_node(call: &Call) -> HandlerResult {
+    let node = call.required_name("node name")?;
     sessions(call, move |machine| machine.sessions_of_node(&node).collect()).await
 }
 
-pub(super) async fn list(call: &Call) -> Answer {
+pub(super) async fn list(call: &Call) -> HandlerResult {
     sessions(call, |machine| machine.consul_objects().collect()).await
 }
 
-async fn sessions(call: &Call, find: impl Fn(&Machine) -> Vec<&Arc<NodeSession>> + Send + Sync + 'static) -> Answer {
-    let question = call.question(move |View { machine, asker, .. }| {
+async fn sessions(
+    call: &Call,
+    find: impl Fn(&Machine) -> Vec<&Arc<ConsulSession>> + Send + Sync + 'static,
+) -> HandlerResult {
+    let query = call.blocking_query(move |View { machine, asker, .. }| {
         let is_visible =
-            |it: &&Arc<NodeSession>| machine.session_of(*asker, NamespaceId::DEFAULT, it.id.session()).is_some();
+            |it: &&Arc<ConsulSession>| machine.visible_session(*asker, NamespaceId::DEFAULT, it.id.session()).is_some();
         let found: Vec<_> = find(machine).into_iter().filter(is_visible).cloned().collect();
-        let changes = (machine.marker(Marker::SESSIONS), topic::<Marker>(Marker::SESSIONS, false));
-        Ok(Reading::new(changes, 1_000 * found.len(), move || {
-            Ok(Page::json(&found.iter().map(|it| shown(it)).collect()))
+        let changes = (machine.table_index(TableIndex::SESSIONS), topic::<TableIndex>(TableIndex::SESSIONS, false));
+        Ok(QueryResult::new(changes, 1_000 * found.len(), move || {
+            Ok(Payload::json(&found.iter().map(|it| render_session(it)).collect()))
         }))
     });
-    call.answer(question?).await
+    call.run_query(query?).await
 }
 
-fn shown(session: &NodeSession) -> Value {
-    let shown = json!({
+fn render_session(session: &ConsulSession) -> Value {
+    let rendered = json!({
         "ID": session.id.to_string(), "Name": session.name, "Node": session.node, "LockDelay": session.lock_delay_ns,
         "Behavior": if session.deletes { "delete" } else { "release" },
         "CreateIndex": session.created.0, "ModifyIndex": session.created.0,
     });
-    with_details(shown, &session.details)
+    with_details(rendered, &session.details)
 }
 
 // ---- Events ----
 
-pub(super) async fn fire(call: &Call) -> Answer {
-    let name = call.named("name")?;
+pub(super) async fn fire(call: &Call) -> HandlerResult {
+    let name = call.required_name("name")?;
     check_name("name", &name)?;
     let filter = |of: &str| {
         let pattern = call.params.get(of).unwrap_or_default();
         check_name(of, pattern)?;
-        Regex::new(pattern).map(|_| pattern.into()).map_err(|why| Problem::bad(format!("Invalid {of} filter: {why}")))
+        Regex::new(pattern)
+            .map(|_| pattern.into())
+            .map_err(|reason| ConsulError::bad_request(format!("Invalid {of} filter: {reason}")))
     };
     let event = Event {
         id: new_uuid()?,
@@ -162,34 +172,36 @@ pub(super) async fn fire(call: &Call) -> Answer {
         fired: Revision(0),
     };
     if event.service_filter.is_empty() && !event.tag_filter.is_empty() {
-        return Err(Problem::bad("Cannot provide tag filter without service filter"));
+        return Err(ConsulError::bad_request("Cannot provide tag filter without service filter"));
     }
-    let Reply::Done(rows) = call.write(Op::Fire(event)).await? else { unreachable!("an event has no condition") };
+    let ConsulReply::Done(rows) = call.write(ConsulOp::Fire(event)).await? else {
+        unreachable!("an event has no condition")
+    };
     let [Row::Event(event)] = &rows[..] else { unreachable!("the response is the event") };
-    call.reply(&shown_event(event))
+    call.reply(&render_event(event))
 }
 
 /// As in Consul, the index of this list is not a revision. It follows from the last event's id.
-pub(super) async fn events(call: &Call) -> Answer {
+pub(super) async fn events(call: &Call) -> HandlerResult {
     let (name, node) = (call.params.get("name").unwrap_or_default().to_owned(), call.node());
     let known = call.params.number("index").ok().flatten();
-    let question = call.question(move |View { machine, asker, .. }| {
+    let query = call.blocking_query(move |View { machine, asker, .. }| {
         let is_listed = |event: &&Arc<Event>| {
             let is_named = name.is_empty() || *event.name == *name;
-            is_named && machine.lists(*asker, Kind::Keys, &event.name) && is_for(event, &node, machine)
+            is_named && machine.can_list(*asker, Kind::Keys, &event.name) && targets_node(event, &node, machine)
         };
         let events: Vec<_> = machine.consul_objects::<Event>().filter(is_listed).cloned().collect();
         let id = events.last().map(|last| u128::from_be_bytes(last.id.bytes));
         let index = id.map_or(1, |id| (id >> 64) as u64 ^ id as u64);
-        let render = move || Ok(Page::json(&events.iter().map(|it| shown_event(it)).collect()));
-        let reading = Reading::new((index, topic::<Event>("", true)), 0, render);
-        Ok(Reading { changed: if known == Some(index) { 0 } else { u64::MAX }, ..reading })
+        let render = move || Ok(Payload::json(&events.iter().map(|it| render_event(it)).collect()));
+        let result = QueryResult::new((index, topic::<Event>("", true)), 0, render);
+        Ok(QueryResult { changed: if known == Some(index) { 0 } else { u64::MAX }, ..result })
     });
-    call.answer(question?).await
+    call.run_query(query?).await
 }
 
 /// Whether the filters of an event select a node.
-fn is_for(event: &Event, node: &str, machine: &Machine) -> bool {
+fn targets_node(event: &Event, node: &str, machine: &Machine) -> bool {
     let matcher = |pattern: &str| {
         let regex = (!pattern.is_empty()).then(|| Regex::new(pattern).ok()).flatten();
         move |text: &str| regex.as_ref().is_none_or(|regex| regex.is_match(text) == Ok(true))
@@ -202,7 +214,7 @@ fn is_for(event: &Event, node: &str, machine: &Machine) -> bool {
     has_service && matcher(&event.node_filter)(node)
 }
 
-fn shown_event(event: &Event) -> Value {
+fn render_event(event: &Event) -> Value {
     let payload = (!event.payload.is_empty()).then(|| STANDARD.encode(&event.payload));
     json!({
         "ID": event.id.to_string(), "Name": event.name, "Payload": payload, "NodeFilter": event.node_filter,

@@ -19,18 +19,18 @@ use http::StatusCode;
 use rmpv::Value as Packed;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use tenure_machine::consul::{CatalogNode, KeyOp, KeyVerb, Op, Pair, SERF_CHECK, Write};
-use tenure_machine::{Kind, Machine, Names, NamespaceId, Populated};
+use tenure_machine::consul::{CatalogNode, ConsulKey, ConsulOp, ConsulWrite, KeyOp, KeyVerb, SERF_CHECK};
+use tenure_machine::{Kind, Machine, NameSet, NamespaceId, NodeEntry};
 
-use super::call::{Answer, Call, Page};
+use super::api::ConsulError;
+use super::call::{Call, HandlerResult, Payload};
 use super::catalog::removal;
-use super::door::Problem;
+use super::catalog_json;
 use super::fields::{Fields, duration};
 use super::kv::key_op;
-use super::shapes;
 use crate::core::handle::View;
-use crate::limits::account::What;
-use crate::limits::apart::in_turn;
+use crate::limits::memory_budget::MemoryUse;
+use crate::limits::offload::offload;
 
 /// The limits of a file, and of what it unpacks to.
 pub(super) const FILE_MAX: usize = 128 << 20;
@@ -39,60 +39,60 @@ const STATE_MAX: u64 = 512 << 20;
 const REGISTRATION: u8 = 0;
 const KEY: u8 = 2;
 /// A restore writes about this much at once.
-const PIECE_BYTES: usize = 256 << 10;
+const BATCH_BYTES: usize = 256 << 10;
 
 /// The live keys, and the nodes without an agent.
-fn contents(machine: &Machine) -> (Vec<Arc<Pair>>, Vec<Populated>) {
+fn contents(machine: &Machine) -> (Vec<Arc<ConsulKey>>, Vec<NodeEntry>) {
     let external = machine.consul_objects::<CatalogNode>().filter(|node| node.agent.is_none()).map(|node| {
         let (services, checks) = (machine.on_node(&node.spec.name).cloned(), machine.on_node(&node.spec.name).cloned());
-        Populated { node: node.clone(), services: services.collect(), checks: checks.collect() }
+        NodeEntry { node: node.clone(), services: services.collect(), checks: checks.collect() }
     });
-    (machine.pairs("").filter(|pair| !pair.is_deleted).cloned().collect(), external.collect())
+    (machine.consul_keys("").filter(|pair| !pair.is_deleted).cloned().collect(), external.collect())
 }
 
-pub(super) async fn save(call: &Call) -> Answer {
-    let look = |View { machine, asker, .. }: &View<'_>| {
-        let allowed = machine.may_read(*asker, NamespaceId::DEFAULT, Kind::Backups, Names::Prefix(b""));
+pub(super) async fn save(call: &Call) -> HandlerResult {
+    let read = |View { machine, asker, .. }: &View<'_>| {
+        let allowed = machine.may_read(*asker, NamespaceId::DEFAULT, Kind::Backups, NameSet::Prefix(b""));
         allowed.map(|()| (contents(machine), machine.revision().0, machine.position().term.0))
     };
     let is_stale = call.is_stale()?;
-    let ((pairs, nodes), index, term) = call.query((is_stale, true), look).await??;
+    let ((pairs, nodes), index, term) = call.query((is_stale, true), read).await??;
     let bytes =
         pairs.iter().map(|pair| 128 + pair.key.len() + pair.value.len()).sum::<usize>() + (4 << 10) * nodes.len();
-    let datacenter = call.door.datacenter.clone();
+    let datacenter = call.api.datacenter.clone();
     let render = move || {
-        let file = state(&pairs, &nodes, &datacenter, index).and_then(|state| archive(&state, index, term));
-        Ok(Page::new("application/x-gzip", file.map_err(Problem::failed)?))
+        let file = encode_state(&pairs, &nodes, &datacenter, index).and_then(|state| archive(&state, index, term));
+        Ok(Payload::new("application/x-gzip", file.map_err(ConsulError::internal)?))
     };
     let mut response = call.respond(call.render(bytes, Box::new(render)).await?);
     call.add_meta(&mut response, index, is_stale);
     Ok(response)
 }
 
-fn state(pairs: &[Arc<Pair>], nodes: &[Populated], datacenter: &str, index: u64) -> io::Result<Vec<u8>> {
+fn encode_state(pairs: &[Arc<ConsulKey>], nodes: &[NodeEntry], datacenter: &str, index: u64) -> io::Result<Vec<u8>> {
     let mut state = Vec::new();
-    rmpv::encode::write_value(&mut state, &pack(json!({"LastIndex": index})))?;
+    rmpv::encode::write_value(&mut state, &json_to_msgpack(json!({"LastIndex": index})))?;
     let mut add = |kind: u8, record: Packed| {
         state.push(kind);
         rmpv::encode::write_value(&mut state, &record)
     };
-    for Populated { node, services, checks } in nodes {
-        let mut head = shapes::node(node, datacenter);
+    for NodeEntry { node, services, checks } in nodes {
+        let mut head = catalog_json::node(node, datacenter);
         head["NodeMeta"] = head["Meta"].take();
         let with = |field: &str, part: Value| {
             let mut record = head.clone();
             record[field] = part;
-            pack(record)
+            json_to_msgpack(record)
         };
         add(REGISTRATION, with("Service", Value::Null))?;
-        services.iter().try_for_each(|service| add(REGISTRATION, with("Service", shapes::service(service))))?;
+        services.iter().try_for_each(|service| add(REGISTRATION, with("Service", catalog_json::service(service))))?;
         for check in checks {
-            let mut shown = shapes::check(check);
-            for name in shapes::DEFINITION_DURATIONS {
-                let given = shown["Definition"][name].as_str().and_then(|text| duration(name, text).ok());
-                shown["Definition"][name] = json!(given.map_or(0, |given| given.as_nanos() as u64));
+            let mut rendered = catalog_json::check(check);
+            for name in catalog_json::DEFINITION_DURATIONS {
+                let given = rendered["Definition"][name].as_str().and_then(|text| duration(name, text).ok());
+                rendered["Definition"][name] = json!(given.map_or(0, |given| given.as_nanos() as u64));
             }
-            add(REGISTRATION, with("Check", shown))?;
+            add(REGISTRATION, with("Check", rendered))?;
         }
     }
     for pair in pairs {
@@ -124,28 +124,30 @@ fn sum_line(name: &str, bytes: &[u8]) -> String {
     format!("{:x}  {name}", Sha256::digest(bytes))
 }
 
-pub(super) async fn restore(call: &Call) -> Answer {
-    let look = |view: &View<'_>| view.machine.may_all(view.asker).map(|()| contents(view.machine));
-    let (pairs, nodes) = call.query((false, true), look).await??;
-    let (file, share) = (call.body.clone(), call.share.clone());
+pub(super) async fn restore(call: &Call) -> HandlerResult {
+    let read = |view: &View<'_>| view.machine.require_root(view.asker).map(|()| contents(view.machine));
+    let (pairs, nodes) = call.query((false, true), read).await??;
+    let (file, budget) = (call.body.clone(), call.budget.clone());
     let plan = move || {
-        let state = unpack(&file).map_err(|error| Problem::bad(format!("failed to read snapshot file: {error}")))?;
-        let held = share.hold(What::Request, state.len()).map_err(Problem::failed)?;
-        Ok::<_, Problem>((with_removals(read_state(&state)?, &pairs, &nodes), held))
+        let state = unpack(&file)
+            .map_err(|error| ConsulError::bad_request(format!("failed to read snapshot file: {error}")))?;
+        let permit = budget.reserve(MemoryUse::Request, state.len()).map_err(ConsulError::internal)?;
+        Ok::<_, ConsulError>((with_removals(read_state(&state)?, &pairs, &nodes), permit))
     };
-    let (ops, _held) = in_turn(plan).await.ok_or_else(|| Problem::failed("the snapshot could not be read"))??;
+    let (ops, _permit) =
+        offload(plan).await.ok_or_else(|| ConsulError::internal("the snapshot could not be read"))??;
     let mut ops = ops.into_iter().peekable();
     while ops.peek().is_some() {
-        let (mut piece, mut bytes) = (Vec::new(), 0);
-        while let Some(op) = ops.next_if(|_| bytes < PIECE_BYTES) {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while let Some(op) = ops.next_if(|_| bytes < BATCH_BYTES) {
             bytes += op.weight();
-            piece.push(op);
+            batch.push(op);
         }
-        call.write_all(Write { ops: piece, is_txn: false }).await.map_err(|Problem(status, why)| {
-            Problem(status, format!("the restore is incomplete, so repeat it: {why}"))
+        call.write_all(ConsulWrite { ops: batch, is_txn: false }).await.map_err(|ConsulError(status, reason)| {
+            ConsulError(status, format!("the restore is incomplete, so repeat it: {reason}"))
         })?;
     }
-    Ok(call.respond(Page::empty(StatusCode::OK)))
+    Ok(call.respond(Payload::empty(StatusCode::OK)))
 }
 
 /// The state in a file whose checksums are right.
@@ -165,10 +167,10 @@ fn unpack(file: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 /// The operations that write the keys and external nodes of a state.
-fn read_state(mut state: &[u8]) -> Result<Vec<Op>, Problem> {
+fn read_state(mut state: &[u8]) -> Result<Vec<ConsulOp>, ConsulError> {
     let next = |state: &mut &[u8]| {
         let value = rmpv::decode::read_value_with_max_depth(state, 64);
-        value.map_err(|error| Problem::bad(format!("failed to read snapshot file: {error}")))
+        value.map_err(|error| ConsulError::bad_request(format!("failed to read snapshot file: {error}")))
     };
     next(&mut state)?;
     let (mut ops, mut catalog, mut agents) = (Vec::new(), Vec::new(), BTreeSet::new());
@@ -177,7 +179,7 @@ fn read_state(mut state: &[u8]) -> Result<Vec<Op>, Problem> {
         if *kind == KEY {
             let (value, flags) = (record["Value"].as_slice().unwrap_or_default().into(), record["Flags"].as_u64());
             let op = key_op(KeyVerb::Set, record["Key"].as_str().unwrap_or_default())?;
-            ops.push(Op::Key(KeyOp { value, flags: flags.unwrap_or(0), ..op }));
+            ops.push(ConsulOp::Key(KeyOp { value, flags: flags.unwrap_or(0), ..op }));
         } else if *kind == REGISTRATION && record["PeerName"].as_str().is_none_or(str::is_empty) {
             let node = record["Node"].as_str().unwrap_or_default().to_owned();
             if record["Check"]["CheckID"].as_str() == Some(SERF_CHECK) {
@@ -187,60 +189,65 @@ fn read_state(mut state: &[u8]) -> Result<Vec<Op>, Problem> {
         }
     }
     for (_, record) in catalog.into_iter().filter(|(node, _)| !agents.contains(node)) {
-        ops.extend(shapes::read_registration(Fields::of(unpacked(record))?)?);
+        ops.extend(catalog_json::read_registration(Fields::of(msgpack_to_json(record))?)?);
     }
     Ok(ops)
 }
 
 /// Adds the removal of everything that exists now and that `ops` do not write.
-fn with_removals(ops: Vec<Op>, pairs: &[Arc<Pair>], nodes: &[Populated]) -> Vec<Op> {
+fn with_removals(ops: Vec<ConsulOp>, pairs: &[Arc<ConsulKey>], nodes: &[NodeEntry]) -> Vec<ConsulOp> {
     let (mut keys, mut catalog) = (BTreeSet::new(), BTreeSet::new());
     for op in &ops {
         match op {
-            Op::Key(op) => keys.insert(&*op.key),
-            Op::Node { spec, .. } => catalog.insert([&*spec.name, "", ""]),
-            Op::Service { node, spec, .. } => catalog.insert([node, &spec.id, ""]),
-            Op::Check { node, spec, .. } => catalog.insert([node, "", &spec.id]),
+            ConsulOp::Key(op) => keys.insert(&*op.key),
+            ConsulOp::Node { spec, .. } => catalog.insert([&*spec.name, "", ""]),
+            ConsulOp::Service { node, spec, .. } => catalog.insert([node, &spec.id, ""]),
+            ConsulOp::Check { node, spec, .. } => catalog.insert([node, "", &spec.id]),
             _ => false,
         };
     }
-    let gone = pairs.iter().filter(|pair| pair.holder.is_none() && !keys.contains(&*pair.key));
-    let mut all: Vec<_> = gone.map(|pair| Op::Key(KeyOp::new(KeyVerb::DeleteFree, &pair.key))).collect();
-    for Populated { node, services, checks } in nodes {
+    let obsolete = pairs.iter().filter(|pair| pair.holder.is_none() && !keys.contains(&*pair.key));
+    let mut all: Vec<_> = obsolete.map(|pair| ConsulOp::Key(KeyOp::new(KeyVerb::DeleteFree, &pair.key))).collect();
+    for NodeEntry { node, services, checks } in nodes {
         let node = &*node.spec.name;
         let (services, checks) =
             (services.iter().map(|it| [node, &it.spec.id, ""]), checks.iter().map(|it| [node, "", &it.spec.id]));
-        let gone = [[node, "", ""]].into_iter().chain(services).chain(checks).filter(|names| !catalog.contains(names));
-        all.extend(gone.map(|[node, service, check]| removal(node.into(), service.into(), check.into())));
+        let obsolete =
+            [[node, "", ""]].into_iter().chain(services).chain(checks).filter(|names| !catalog.contains(names));
+        all.extend(obsolete.map(|[node, service, check]| removal(node.into(), service.into(), check.into())));
     }
     all.extend(ops);
     all
 }
 
 /// Fields that are `null` are left out.
-fn pack(value: Value) -> Packed {
+fn json_to_msgpack(value: Value) -> Packed {
     match value {
         Value::Null => Packed::Nil,
         Value::Bool(flag) => flag.into(),
         Value::Number(number) => number.as_u64().map_or_else(|| number.as_f64().unwrap_or(0.0).into(), Into::into),
         Value::String(text) => text.into(),
-        Value::Array(list) => Packed::Array(list.into_iter().map(pack).collect()),
+        Value::Array(list) => Packed::Array(list.into_iter().map(json_to_msgpack).collect()),
         Value::Object(map) => Packed::Map(
-            map.into_iter().filter(|(_, it)| !it.is_null()).map(|(name, it)| (name.into(), pack(it))).collect(),
+            map.into_iter()
+                .filter(|(_, it)| !it.is_null())
+                .map(|(name, it)| (name.into(), json_to_msgpack(it)))
+                .collect(),
         ),
     }
 }
 
-fn unpacked(value: Packed) -> Value {
+fn msgpack_to_json(value: Packed) -> Value {
     match value {
         Packed::Boolean(flag) => flag.into(),
         Packed::Integer(number) => number.as_u64().map_or_else(|| number.as_i64().into(), Into::into),
         Packed::F64(number) => number.into(),
         Packed::String(text) => String::from_utf8_lossy(text.as_bytes()).into(),
-        Packed::Array(list) => list.into_iter().map(unpacked).collect(),
-        Packed::Map(map) => {
-            map.into_iter().map(|(name, it)| (name.as_str().unwrap_or_default().to_owned(), unpacked(it))).collect()
-        }
+        Packed::Array(list) => list.into_iter().map(msgpack_to_json).collect(),
+        Packed::Map(map) => map
+            .into_iter()
+            .map(|(name, it)| (name.as_str().unwrap_or_default().to_owned(), msgpack_to_json(it)))
+            .collect(),
         Packed::Nil | Packed::F32(_) | Packed::Binary(_) | Packed::Ext(..) => Value::Null,
     }
 }

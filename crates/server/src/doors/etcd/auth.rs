@@ -7,19 +7,20 @@
 //! because users have changed meanwhile.
 
 use tenure_machine::{
-    AccessMode, Found, Kind, Look, NamespaceId, Op, ROOT, Refusal, RefusalCode, Rejection, Revision, Txn, Verb, v1,
+    AccessMode, Kind, NamespaceId, Op, Query, QueryReply, ROOT, Rejection, Revision, RuleError, RuleErrorCode, Txn,
+    Verb, v1,
 };
 use tenure_wire::etcd::authpb;
 use tenure_wire::etcd::etcdserverpb as pb;
 
 use super::{failed, unary};
 use crate::Context;
-use crate::access::Unknown;
+use crate::access::AuthError;
 use crate::call::{Code, Router, Status};
 use crate::core::handle::View;
-use crate::doors::native::calls::looking;
-use crate::doors::native::sessions::draw_id;
-use crate::doors::refusals::{self, EtcdError, etcd_rejection, etcd_unknown};
+use crate::doors::native::calls::with_query_context;
+use crate::doors::native::sessions::random_id;
+use crate::doors::refusals::{self, EtcdError, etcd_auth_error, etcd_rejection};
 
 pub(crate) fn mount(router: &mut Router, context: &Context) {
     unary(router, context, "/etcdserverpb.Auth/AuthStatus", auth_status);
@@ -50,7 +51,7 @@ const PASSWORD_MAX: usize = 72;
 async fn change(
     context: &Context,
     call: impl Into<Op>,
-    etcd_error: impl Fn(&Refusal) -> Option<EtcdError>,
+    etcd_error: impl Fn(&RuleError) -> Option<EtcdError>,
 ) -> Result<Header, Status> {
     let reply = context.write(Txn::of(call.into())).await.map_err(failed)?;
     match reply.result {
@@ -63,45 +64,47 @@ async fn change(
 }
 
 /// The etcd error for a missing user or role.
-fn missing(refusal: &Refusal) -> Option<EtcdError> {
-    let is_role = refusal.why.contains("role");
+fn not_found_error(refusal: &RuleError) -> Option<EtcdError> {
+    let is_role = refusal.reason.contains("role");
     match refusal.code {
-        RefusalCode::NotFound if is_role => Some(refusals::ROLE_NOT_FOUND),
-        RefusalCode::NotFound => Some(refusals::USER_NOT_FOUND),
+        RuleErrorCode::NotFound if is_role => Some(refusals::ROLE_NOT_FOUND),
+        RuleErrorCode::NotFound => Some(refusals::USER_NOT_FOUND),
         // The change would take something from `root` that it needs while access control is on.
-        RefusalCode::Conflict if refusal.facts.iter().any(|(_, value)| **value == *ROOT) => {
+        RuleErrorCode::Conflict if refusal.facts.iter().any(|(_, value)| **value == *ROOT) => {
             Some(refusals::INVALID_AUTH_MGMT)
         }
         _ => None,
     }
 }
 
-fn or_conflict(conflict: EtcdError) -> impl Fn(&Refusal) -> Option<EtcdError> {
-    move |refusal| missing(refusal).or_else(|| (refusal.code == RefusalCode::Conflict).then_some(conflict))
+fn or_conflict(conflict: EtcdError) -> impl Fn(&RuleError) -> Option<EtcdError> {
+    move |refusal| not_found_error(refusal).or_else(|| (refusal.code == RuleErrorCode::Conflict).then_some(conflict))
 }
 
-async fn look(context: &Context, look: Look) -> Result<(Found, Revision), Status> {
-    let query =
-        move |view: &View<'_>| (looking(view, NamespaceId::DEFAULT, |state| look.look(state)), view.machine.revision());
+async fn lookup(context: &Context, lookup: Query) -> Result<(QueryReply, Revision), Status> {
+    let query = move |view: &View<'_>| {
+        (with_query_context(view, NamespaceId::DEFAULT, |state| lookup.run(state)), view.machine.revision())
+    };
     let (found, revision) = context.query(false, query).await.map_err(failed)?;
-    let refused = |refusal: Refusal| missing(&refusal).map_or_else(|| etcd_rejection(&refusal.into()), Status::from);
+    let refused =
+        |refusal: RuleError| not_found_error(&refusal).map_or_else(|| etcd_rejection(&refusal.into()), Status::from);
     found.map(|found| (found, revision)).map_err(refused)
 }
 
-fn mixed_up() -> Status {
+fn wrong_reply_kind() -> Status {
     Status::internal("the state machine returned a reply of the wrong kind")
 }
 
 async fn auth_status(context: Context, _: pb::AuthStatusRequest) -> Result<pb::AuthStatusResponse, Status> {
-    let look = |view: &View<'_>| {
+    let read = |view: &View<'_>| {
         (view.machine.access_mode() == AccessMode::On, view.machine.access_revision(), view.machine.revision())
     };
-    let (enabled, auth_revision, revision) = context.query(false, look).await.map_err(failed)?;
+    let (enabled, auth_revision, revision) = context.query(false, read).await.map_err(failed)?;
     Ok(pb::AuthStatusResponse { header: Some(context.identity.header(revision)), enabled, auth_revision })
 }
 
 async fn auth_enable(context: Context, _: pb::AuthEnableRequest) -> Result<pb::AuthEnableResponse, Status> {
-    let etcd_error = |refusal: &Refusal| match refusal.facts.first() {
+    let etcd_error = |refusal: &RuleError| match refusal.facts.first() {
         Some((_, value)) if **value == *"user" => Some(refusals::ROOT_USER_NOT_EXIST),
         Some((_, value)) if **value == *"role" => Some(refusals::ROOT_ROLE_NOT_EXIST),
         _ => None,
@@ -115,21 +118,21 @@ async fn auth_disable(context: Context, _: pb::AuthDisableRequest) -> Result<pb:
 
 async fn authenticate(context: Context, request: pb::AuthenticateRequest) -> Result<pb::AuthenticateResponse, Status> {
     let name = request.name.clone();
-    let look = move |view: &View<'_>| {
+    let read = move |view: &View<'_>| {
         (view.machine.access_mode(), view.machine.user(&name).is_some_and(|user| user.no_password))
     };
-    match context.query(false, look).await.map_err(failed)? {
+    match context.query(false, read).await.map_err(failed)? {
         (AccessMode::Off, _) => return Err(refusals::AUTH_NOT_ENABLED.into()),
         // etcd returns this one as a plain error, without a gRPC code.
         (_, true) => {
-            let why = "auth: authentication failed, password was given for no password user";
-            return Err(Status::new(Code::Unknown, why));
+            let reason = "auth: authentication failed, password was given for no password user";
+            return Err(Status::new(Code::Unknown, reason));
         }
         _ => {}
     }
-    let since = context.check_password(&request.name, &request.password).await.map_err(etcd_unknown)?;
+    let since = context.check_password(&request.name, &request.password).await.map_err(etcd_auth_error)?;
     let ttl = context.settings.logins.tokens.ttl(None);
-    let token = context.give_token(&request.name, since, None, ttl).await.map_err(etcd_unknown)?;
+    let token = context.issue_token(&request.name, since, None, ttl).await.map_err(etcd_auth_error)?;
     let revision = context.query(true, |view| view.machine.revision()).await.map_err(failed)?;
     Ok(pb::AuthenticateResponse { header: Some(context.identity.header(revision)), token })
 }
@@ -140,8 +143,8 @@ async fn hash(context: &Context, password: String) -> Result<String, Status> {
         return Err(Status::new(Code::Unknown, "bcrypt: password length exceeds 72 bytes"));
     }
     let mut salt = [0; 16];
-    getrandom::fill(&mut salt).map_err(|_| etcd_unknown(Unknown::Busy))?;
-    context.hash_password(password, salt).await.map_err(etcd_unknown)
+    getrandom::fill(&mut salt).map_err(|_| etcd_auth_error(AuthError::Busy))?;
+    context.hash_password(password, salt).await.map_err(etcd_auth_error)
 }
 
 async fn user_add(context: Context, request: pb::AuthUserAddRequest) -> Result<pb::AuthUserAddResponse, Status> {
@@ -151,22 +154,26 @@ async fn user_add(context: Context, request: pb::AuthUserAddRequest) -> Result<p
     let no_password = request.options.is_some_and(|options| options.no_password);
     let password_hash = if no_password { String::new() } else { hash(&context, request.password).await? };
     let add = v1::UserAddRequest { name: request.name, password_hash, no_password, ..Default::default() };
-    let exists = |refusal: &Refusal| (refusal.code == RefusalCode::Conflict).then_some(refusals::USER_ALREADY_EXIST);
+    let exists =
+        |refusal: &RuleError| (refusal.code == RuleErrorCode::Conflict).then_some(refusals::USER_ALREADY_EXIST);
     let header = change(&context, add, exists).await?;
     Ok(pb::AuthUserAddResponse { header })
 }
 
 async fn user_get(context: Context, request: pb::AuthUserGetRequest) -> Result<pb::AuthUserGetResponse, Status> {
     let get = v1::UserGetRequest { name: request.name, ..Default::default() };
-    let (Found::UserGet(found), revision) = look(&context, Look::UserGet(get)).await? else { return Err(mixed_up()) };
+    let (QueryReply::UserGet(found), revision) = lookup(&context, Query::UserGet(get)).await? else {
+        return Err(wrong_reply_kind());
+    };
     let roles = found.user.unwrap_or_default().roles;
     Ok(pb::AuthUserGetResponse { header: Some(context.identity.header(revision)), roles })
 }
 
 /// All names, because etcd's lists have no pages.
 async fn names(context: &Context, of: fn(&View<'_>) -> Vec<String>) -> Result<(Header, Vec<String>), Status> {
-    let look = move |view: &View<'_>| view.machine.may_all(view.asker).map(|()| (of(view), view.machine.revision()));
-    let found = context.query(false, look).await.map_err(failed)?;
+    let read =
+        move |view: &View<'_>| view.machine.require_root(view.asker).map(|()| (of(view), view.machine.revision()));
+    let found = context.query(false, read).await.map_err(failed)?;
     let (names, revision) = found.map_err(|refusal| refusals::etcd_denied(&refusal))?;
     Ok((Some(context.identity.header(revision)), names))
 }
@@ -182,7 +189,7 @@ async fn user_delete(
     request: pb::AuthUserDeleteRequest,
 ) -> Result<pb::AuthUserDeleteResponse, Status> {
     let delete = v1::UserDeleteRequest { name: request.name, ..Default::default() };
-    Ok(pb::AuthUserDeleteResponse { header: change(&context, delete, missing).await? })
+    Ok(pb::AuthUserDeleteResponse { header: change(&context, delete, not_found_error).await? })
 }
 
 async fn user_change_password(
@@ -191,15 +198,17 @@ async fn user_change_password(
 ) -> Result<pb::AuthUserChangePasswordResponse, Status> {
     // In etcd, a user that was created without a password never gets one.
     let name = request.name.clone();
-    let look = move |view: &View<'_>| view.machine.user(&name).is_some_and(|user| user.no_password);
-    let password_hash = match context.query(false, look).await.map_err(failed)? {
+    let read = move |view: &View<'_>| view.machine.user(&name).is_some_and(|user| user.no_password);
+    let password_hash = match context.query(false, read).await.map_err(failed)? {
         true => String::new(),
         // In etcd, no login works after a change to an empty password. So set a random one.
-        false if request.password.is_empty() => hash(&context, format!("{:x}{:x}", draw_id()?.0, draw_id()?.0)).await?,
+        false if request.password.is_empty() => {
+            hash(&context, format!("{:x}{:x}", random_id()?.0, random_id()?.0)).await?
+        }
         false => hash(&context, request.password).await?,
     };
     let set = v1::UserSetPasswordRequest { name: request.name, password_hash, ..Default::default() };
-    Ok(pb::AuthUserChangePasswordResponse { header: change(&context, set, missing).await? })
+    Ok(pb::AuthUserChangePasswordResponse { header: change(&context, set, not_found_error).await? })
 }
 
 async fn user_grant_role(
@@ -207,7 +216,7 @@ async fn user_grant_role(
     request: pb::AuthUserGrantRoleRequest,
 ) -> Result<pb::AuthUserGrantRoleResponse, Status> {
     let grant = v1::UserGrantRequest { name: request.user, role: request.role, ..Default::default() };
-    Ok(pb::AuthUserGrantRoleResponse { header: change(&context, grant, missing).await? })
+    Ok(pb::AuthUserGrantRoleResponse { header: change(&context, grant, not_found_error).await? })
 }
 
 async fn user_revoke_role(
@@ -216,9 +225,9 @@ async fn user_revoke_role(
 ) -> Result<pb::AuthUserRevokeRoleResponse, Status> {
     let is_of_root = request.name == ROOT && request.role == ROOT;
     let revoke = v1::UserRevokeRequest { name: request.name, role: request.role, ..Default::default() };
-    let etcd_error = move |refusal: &Refusal| match refusal.code {
-        RefusalCode::Conflict if !is_of_root => Some(refusals::ROLE_NOT_GRANTED),
-        _ => missing(refusal),
+    let etcd_error = move |refusal: &RuleError| match refusal.code {
+        RuleErrorCode::Conflict if !is_of_root => Some(refusals::ROLE_NOT_GRANTED),
+        _ => not_found_error(refusal),
     };
     Ok(pb::AuthUserRevokeRoleResponse { header: change(&context, revoke, etcd_error).await? })
 }
@@ -228,14 +237,15 @@ async fn role_add(context: Context, request: pb::AuthRoleAddRequest) -> Result<p
         return Err(refusals::ROLE_EMPTY.into());
     }
     let add = v1::RoleAddRequest { name: request.name, ..Default::default() };
-    let exists = |refusal: &Refusal| (refusal.code == RefusalCode::Conflict).then_some(refusals::ROLE_ALREADY_EXIST);
+    let exists =
+        |refusal: &RuleError| (refusal.code == RuleErrorCode::Conflict).then_some(refusals::ROLE_ALREADY_EXIST);
     Ok(pb::AuthRoleAddResponse { header: change(&context, add, exists).await? })
 }
 
 async fn role_get(context: Context, request: pb::AuthRoleGetRequest) -> Result<pb::AuthRoleGetResponse, Status> {
     let name = request.role.clone();
     let get = v1::RoleGetRequest { name: request.role, ..Default::default() };
-    let (_, revision) = look(&context, Look::RoleGet(get)).await?;
+    let (_, revision) = lookup(&context, Query::RoleGet(get)).await?;
     let perm = if name == ROOT {
         let range_end = [0].as_slice().to_vec().into();
         vec![authpb::Permission {
@@ -244,7 +254,7 @@ async fn role_get(context: Context, request: pb::AuthRoleGetRequest) -> Result<p
             ..Default::default()
         }]
     } else {
-        let rights = move |view: &View<'_>| view.machine.role(&name).map(|role| role.rights.clone());
+        let rights = move |view: &View<'_>| view.machine.role(&name).map(|role| role.permissions.clone());
         let rights = context.query(true, rights).await.map_err(failed)?.unwrap_or_default();
         let of_keys = rights.iter().filter(|it| it.kind == Kind::Keys && it.namespace == NamespaceId::DEFAULT);
         of_keys.filter_map(permission).collect()
@@ -252,9 +262,9 @@ async fn role_get(context: Context, request: pb::AuthRoleGetRequest) -> Result<p
     Ok(pb::AuthRoleGetResponse { header: Some(context.identity.header(revision)), perm })
 }
 
-fn permission(right: &tenure_machine::Right) -> Option<authpb::Permission> {
+fn permission(right: &tenure_machine::Permission) -> Option<authpb::Permission> {
     use authpb::permission::Type;
-    let may = |verb: Verb| right.may & verb as u8 != 0;
+    let may = |verb: Verb| right.verbs & verb as u8 != 0;
     let perm_type = match (may(Verb::Read), may(Verb::Write)) {
         (true, true) => Type::Readwrite,
         (true, false) => Type::Read,
@@ -276,7 +286,7 @@ async fn role_delete(
     request: pb::AuthRoleDeleteRequest,
 ) -> Result<pb::AuthRoleDeleteResponse, Status> {
     let delete = v1::RoleDeleteRequest { name: request.role, ..Default::default() };
-    Ok(pb::AuthRoleDeleteResponse { header: change(&context, delete, missing).await? })
+    Ok(pb::AuthRoleDeleteResponse { header: change(&context, delete, not_found_error).await? })
 }
 
 async fn role_grant_permission(
@@ -299,7 +309,7 @@ async fn role_grant_permission(
         ..Default::default()
     };
     let grant = v1::RoleGrantRequest { name: request.name, permission: Some(permission), ..Default::default() };
-    Ok(pb::AuthRoleGrantPermissionResponse { header: change(&context, grant, missing).await? })
+    Ok(pb::AuthRoleGrantPermissionResponse { header: change(&context, grant, not_found_error).await? })
 }
 
 async fn role_revoke_permission(

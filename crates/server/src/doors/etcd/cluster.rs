@@ -14,9 +14,9 @@ use super::maintenance::UNHEALTHY;
 use super::{failed, unary};
 use crate::Context;
 use crate::call::{Code, Router, Status};
-use crate::core::handle::Failure;
-use crate::doors::native::members::{WAIT, change, host_port, is_gone, is_voter, until};
-use crate::doors::native::sessions::draw_id;
+use crate::core::handle::RequestError;
+use crate::doors::native::members::{CHANGE_TIMEOUT, change, host_port, is_removed, is_voter, wait_until};
+use crate::doors::native::sessions::random_id;
 use crate::doors::refusals::{self, EtcdError, etcd_rejection};
 
 const PEER_URL_EXISTS: EtcdError = EtcdError(Code::FailedPrecondition, "etcdserver: Peer URLs already exists");
@@ -41,17 +41,17 @@ fn header(context: &Context) -> Option<pb::ResponseHeader> {
 }
 
 /// The name is empty until the member has started, as in etcd. Clients use this to detect it.
-fn shown(context: &Context, status: &MemberStatus, peer: &PeerStatus) -> pb::Member {
+fn to_etcd_member(context: &Context, status: &MemberStatus, peer: &PeerStatus) -> pb::Member {
     let record = &peer.record;
     let is_this = record.id == status.member;
-    let has_come = record.has_come() || is_this;
+    let has_started = record.has_registered() || is_this;
     let client_ur_ls = match record.clients.iter().map(ToString::to_string).collect::<Vec<_>>() {
         urls if urls.is_empty() && is_this => context.settings.client_urls.clone(),
         urls => urls,
     };
     pb::Member {
         id: record.id.0,
-        name: if has_come { record.name.to_string() } else { String::new() },
+        name: if has_started { record.name.to_string() } else { String::new() },
         peer_ur_ls: vec![peer_url(context, record)],
         client_ur_ls,
         is_learner: !is_voter(status, record.id),
@@ -63,9 +63,9 @@ fn peer_url(context: &Context, record: &MemberRecord) -> String {
     format!("{}://{}", if is_secure { "https" } else { "http" }, record.peer)
 }
 
-fn all(context: &Context, status: &MemberStatus) -> Vec<pb::Member> {
+fn etcd_members(context: &Context, status: &MemberStatus) -> Vec<pb::Member> {
     let live = status.members.iter().filter(|peer| peer.record.is_live());
-    let members: Vec<pb::Member> = live.map(|peer| shown(context, status, peer)).collect();
+    let members: Vec<pb::Member> = live.map(|peer| to_etcd_member(context, status, peer)).collect();
     if !members.is_empty() {
         return members;
     }
@@ -84,12 +84,12 @@ async fn status_now(context: &Context, serializable: bool) -> Result<MemberStatu
 }
 
 async fn members(context: &Context) -> Result<Vec<pb::Member>, Status> {
-    Ok(all(context, &status_now(context, true).await?))
+    Ok(etcd_members(context, &status_now(context, true).await?))
 }
 
 async fn member_list(context: Context, request: pb::MemberListRequest) -> Result<pb::MemberListResponse, Status> {
     let status = status_now(&context, !request.linearizable).await?;
-    Ok(pb::MemberListResponse { header: header(&context), members: all(&context, &status) })
+    Ok(pb::MemberListResponse { header: header(&context), members: etcd_members(&context, &status) })
 }
 
 /// The peer address of a member, which has exactly one here.
@@ -106,7 +106,7 @@ fn peer_of(urls: &[String]) -> Result<Box<str>, Status> {
 }
 
 /// The record of a live member.
-async fn known(context: &Context, id: u64) -> Result<MemberRecord, Status> {
+async fn live_member(context: &Context, id: u64) -> Result<MemberRecord, Status> {
     let found = context.query(true, move |view| view.machine.member(MemberId(id)).cloned()).await.map_err(failed)?;
     found.filter(MemberRecord::is_live).ok_or_else(|| refusals::MEMBER_NOT_FOUND.into())
 }
@@ -118,7 +118,7 @@ fn rejected(rejection: &Rejection) -> Status {
     }
 }
 
-async fn changed(context: &Context, op: Op) -> Result<MemberRecord, Status> {
+async fn apply_change(context: &Context, op: Op) -> Result<MemberRecord, Status> {
     change(context, op).await.map_err(failed)?.map_err(|rejection| rejected(&rejection))
 }
 
@@ -127,15 +127,15 @@ async fn changed(context: &Context, op: Op) -> Result<MemberRecord, Status> {
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
 /// The numbers of voters for this check.
-struct Voters {
+struct VoterCounts {
     all: usize,
     started: usize,
     healthy: usize,
 }
 
-impl Voters {
+impl VoterCounts {
     async fn count(context: &Context, without: Option<MemberId>) -> Result<Self, Status> {
-        let links = context.peers.get().map_or_else(Vec::new, |peers| peers.facts().links);
+        let links = context.peers.get().map_or_else(Vec::new, |peers| peers.stats().links);
         let is_healthy = |id| links.iter().any(|link| link.member == id && link.connected_for >= HEALTHY_AFTER);
         let status = status_now(context, true).await?;
         let mut voters = Self { all: 0, started: 0, healthy: 0 };
@@ -143,7 +143,7 @@ impl Voters {
             let record = &peer.record;
             if Some(record.id) != without {
                 voters.all += 1;
-                voters.started += usize::from(record.has_come());
+                voters.started += usize::from(record.has_registered());
             }
             // A frozen member still has connections.
             let is_up = peer.is_connected && is_healthy(record.id);
@@ -157,8 +157,8 @@ fn majority(members: usize) -> usize {
     members / 2 + 1
 }
 
-async fn may_add(context: &Context, is_learner: bool) -> Result<(), Status> {
-    let Voters { all, started, healthy } = Voters::count(context, None).await?;
+async fn check_add(context: &Context, is_learner: bool) -> Result<(), Status> {
+    let VoterCounts { all, started, healthy } = VoterCounts::count(context, None).await?;
     // A single member can always get a second one.
     if all <= 1 {
         return Ok(());
@@ -169,27 +169,27 @@ async fn may_add(context: &Context, is_learner: bool) -> Result<(), Status> {
     if healthy < majority(all + 1) { Err(UNHEALTHY.into()) } else { Ok(()) }
 }
 
-async fn may_remove(context: &Context, id: MemberId) -> Result<(), Status> {
-    let Voters { all, started, healthy } = Voters::count(context, Some(id)).await?;
+async fn check_remove(context: &Context, id: MemberId) -> Result<(), Status> {
+    let VoterCounts { all, started, healthy } = VoterCounts::count(context, Some(id)).await?;
     if started < majority(all) {
         return Err(NOT_ENOUGH_STARTED.into());
     }
     let status = status_now(context, true).await?;
-    let is_here = status.members.iter().any(|peer| peer.record.id == id && peer.is_connected);
+    let is_connected = status.members.iter().any(|peer| peer.record.id == id && peer.is_connected);
     // Removing a member that is down costs the others nothing.
-    if is_here && healthy <= majority(all) { Err(UNHEALTHY.into()) } else { Ok(()) }
+    if is_connected && healthy <= majority(all) { Err(UNHEALTHY.into()) } else { Ok(()) }
 }
 
 async fn member_add(context: Context, request: pb::MemberAddRequest) -> Result<pb::MemberAddResponse, Status> {
     let peer = peer_of(&request.peer_ur_ls)?;
     if context.settings.strict_reconfig {
-        may_add(&context, request.is_learner).await?;
+        check_add(&context, request.is_learner).await?;
     }
-    let id = MemberId(draw_id()?.0);
+    let id = MemberId(random_id()?.0);
     let role = if request.is_learner { MemberRole::Learner } else { MemberRole::Voter };
     // In etcd, a member gets its name when it starts. Here it needs one now.
     let name = format!("m{:016x}", id.0).into();
-    let record = changed(&context, Op::MemberAdd { id, name, peer, role, replaces: None, join: [0; 32] }).await?;
+    let record = apply_change(&context, Op::MemberAdd { id, name, peer, role, replaces: None, join: [0; 32] }).await?;
     let member = pb::Member {
         id: id.0,
         name: String::new(),
@@ -201,10 +201,10 @@ async fn member_add(context: Context, request: pb::MemberAddRequest) -> Result<p
 }
 
 async fn member_remove(context: Context, request: pb::MemberRemoveRequest) -> Result<pb::MemberRemoveResponse, Status> {
-    let record = known(&context, request.id).await?;
+    let record = live_member(&context, request.id).await?;
     let id = record.id;
     if context.settings.strict_reconfig && record.role == MemberRole::Voter {
-        may_remove(&context, id).await?;
+        check_remove(&context, id).await?;
     }
     let removed = change(&context, Op::MemberRemove { id }).await.map_err(failed)?;
     match removed {
@@ -213,15 +213,15 @@ async fn member_remove(context: Context, request: pb::MemberRemoveRequest) -> Re
         Err(rejection) => return Err(rejected(&rejection)),
     }
     // The removal is committed. If this member is the removed one, it may be unable to see more.
-    let _ = until(&context, WAIT, move |status| is_gone(status, id)).await;
+    let _ = wait_until(&context, CHANGE_TIMEOUT, move |status| is_removed(status, id)).await;
     let members = members(&context).await.unwrap_or_default();
     Ok(pb::MemberRemoveResponse { header: header(&context), members })
 }
 
 async fn member_update(context: Context, request: pb::MemberUpdateRequest) -> Result<pb::MemberUpdateResponse, Status> {
     let peer = peer_of(&request.peer_ur_ls)?;
-    let id = known(&context, request.id).await?.id;
-    changed(&context, Op::MemberUpdate { id, peer }).await?;
+    let id = live_member(&context, request.id).await?.id;
+    apply_change(&context, Op::MemberUpdate { id, peer }).await?;
     Ok(pb::MemberUpdateResponse { header: header(&context), members: members(&context).await? })
 }
 
@@ -229,24 +229,24 @@ async fn member_promote(
     context: Context,
     request: pb::MemberPromoteRequest,
 ) -> Result<pb::MemberPromoteResponse, Status> {
-    let record = known(&context, request.id).await?;
+    let record = live_member(&context, request.id).await?;
     let id = record.id;
     let votes = move |status: &MemberStatus| is_voter(status, id);
     if context.query(true, move |view| votes(&view.member.status())).await.map_err(failed)? {
         return Err(refusals::MEMBER_NOT_LEARNER.into());
     }
     // As in etcd, a member that has never started cannot be promoted.
-    if !record.has_come() {
+    if !record.has_registered() {
         return Err(LEARNER_NOT_READY.into());
     }
     if record.role == MemberRole::Learner {
-        changed(&context, Op::MemberPromote { id }).await?;
+        apply_change(&context, Op::MemberPromote { id }).await?;
     }
-    match until(&context, WAIT, votes).await {
+    match wait_until(&context, CHANGE_TIMEOUT, votes).await {
         Ok(true) => Ok(pb::MemberPromoteResponse { header: header(&context), members: members(&context).await? }),
         // The promotion continues. The client sees the result when it tries again.
         Ok(false) => Err(LEARNER_NOT_READY.into()),
-        Err(Failure::Stopping) => Err(refusals::STOPPED.into()),
+        Err(RequestError::Stopping) => Err(refusals::STOPPED.into()),
         Err(failure) => Err(failed(failure)),
     }
 }

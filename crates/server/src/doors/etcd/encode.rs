@@ -83,7 +83,7 @@ fn put_inner_header(out: &mut BytesMut, revision: u64) {
 
 /// Which fields of a key are returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fields {
+pub(crate) enum KeyFields {
     All,
     /// `keys_only`: neither value nor lease.
     Keys,
@@ -91,7 +91,7 @@ pub(crate) enum Fields {
     KeysAndLease,
 }
 
-impl Fields {
+impl KeyFields {
     pub(super) fn of(keys_only: bool, sort_target: i32) -> Self {
         match (keys_only, pb::range_request::SortTarget::Value as i32 == sort_target) {
             (false, _) => Self::All,
@@ -103,7 +103,7 @@ impl Fields {
 
 /// The fields of a record in `mvccpb.KeyValue`.
 #[derive(Debug)]
-pub(super) struct Shown<'r> {
+pub(super) struct KeyValueRef<'r> {
     pub(super) name: &'r [u8],
     pub(super) create: u64,
     pub(super) modified: u64,
@@ -112,16 +112,16 @@ pub(super) struct Shown<'r> {
     pub(super) lease: u64,
 }
 
-impl<'r> Shown<'r> {
-    pub(super) fn new(record: &'r Record, fields: Fields) -> Self {
+impl<'r> KeyValueRef<'r> {
+    pub(super) fn new(record: &'r Record, fields: KeyFields) -> Self {
         let (meta, _, value) = record.parts();
         Self {
             name: record.name(),
             create: meta.create_revision.0,
             modified: meta.mod_revision.0,
             version: meta.version,
-            value: if fields == Fields::All { value } else { &[] },
-            lease: if fields == Fields::Keys { 0 } else { meta.owner.0 },
+            value: if fields == KeyFields::All { value } else { &[] },
+            lease: if fields == KeyFields::Keys { 0 } else { meta.owner.0 },
         }
     }
 
@@ -155,20 +155,20 @@ impl<'r> Shown<'r> {
 }
 
 /// Writes a record as an embedded `mvccpb.KeyValue`.
-pub(crate) fn put_key_value(out: &mut BytesMut, field: u8, record: &Record, fields: Fields) {
-    let shown = Shown::new(record, fields);
-    let len = shown.len();
+pub(crate) fn put_key_value(out: &mut BytesMut, field: u8, record: &Record, fields: KeyFields) {
+    let kv = KeyValueRef::new(record, fields);
+    let len = kv.len();
     out.reserve(len + 12);
     put_message_head(out, field, len);
-    put_bytes(out, 1, shown.name);
-    put_number(out, 2, shown.create);
-    put_number(out, 3, shown.modified);
-    put_number(out, 4, shown.version);
-    put_bytes(out, 5, shown.value);
-    put_number(out, 6, shown.lease);
+    put_bytes(out, 1, kv.name);
+    put_number(out, 2, kv.create);
+    put_number(out, 3, kv.modified);
+    put_number(out, 4, kv.version);
+    put_bytes(out, 5, kv.value);
+    put_number(out, 6, kv.lease);
 }
 
-fn range_body(out: &mut BytesMut, reply: &RangeReply, fields: Fields) {
+fn range_body(out: &mut BytesMut, reply: &RangeReply, fields: KeyFields) {
     for record in &reply.records {
         put_key_value(out, 2, record, fields);
     }
@@ -195,7 +195,7 @@ pub(crate) fn range(
     identity: &Identity,
     revision: Revision,
     reply: &RangeReply,
-    fields: Fields,
+    fields: KeyFields,
     capacity: usize,
 ) -> Bytes {
     let mut out = BytesMut::with_capacity(capacity);
@@ -208,7 +208,7 @@ pub(crate) fn put(identity: &Identity, revision: Revision, prev: Option<&Record>
     let mut out = BytesMut::with_capacity(48);
     put_header(&mut out, identity, revision.0);
     if let Some(prev) = prev {
-        put_key_value(&mut out, 2, prev, Fields::All);
+        put_key_value(&mut out, 2, prev, KeyFields::All);
     }
     out.freeze()
 }
@@ -223,7 +223,7 @@ pub(crate) fn delete(identity: &Identity, revision: Revision, deleted: u64, prev
 fn delete_body(out: &mut BytesMut, deleted: u64, prev: &[Record]) {
     put_number(out, 2, deleted);
     for record in prev {
-        put_key_value(out, 3, record, Fields::All);
+        put_key_value(out, 3, record, KeyFields::All);
     }
 }
 
@@ -242,11 +242,11 @@ pub(crate) fn txn_capacity(reply: &TxnReply) -> usize {
 pub(super) fn txn(identity: &Identity, revision: Revision, reply: &TxnReply, request: &pb::TxnRequest) -> Bytes {
     let mut out = BytesMut::with_capacity(128);
     put_header(&mut out, identity, revision.0);
-    let mut walk = Walk { before: revision.0, after: revision.0, changed: false };
+    let mut tracker = RevisionTracker { before: revision.0, after: revision.0, changed: false };
     if changes_anything(reply) {
-        walk.before -= 1;
+        tracker.before -= 1;
     }
-    txn_body(&mut out, reply, request, &mut walk);
+    txn_body(&mut out, reply, request, &mut tracker);
     out.freeze()
 }
 
@@ -261,25 +261,25 @@ fn changes_anything(reply: &TxnReply) -> bool {
 
 /// Determines the revision in the header of each operation. Until the first change it is the
 /// revision before the transaction, and then the revision of the transaction.
-struct Walk {
+struct RevisionTracker {
     before: u64,
     after: u64,
     changed: bool,
 }
 
-impl Walk {
+impl RevisionTracker {
     fn revision(&self) -> u64 {
         if self.changed { self.after } else { self.before }
     }
 }
 
-fn txn_body(out: &mut BytesMut, reply: &TxnReply, request: &pb::TxnRequest, walk: &mut Walk) {
+fn txn_body(out: &mut BytesMut, reply: &TxnReply, request: &pb::TxnRequest, tracker: &mut RevisionTracker) {
     put_number(out, 2, u64::from(reply.succeeded));
     let mut inner = BytesMut::new();
-    let asked = if reply.succeeded { &request.success } else { &request.failure };
-    for (result, op) in reply.results.iter().zip(asked.iter().filter_map(|op| op.request.as_ref())) {
+    let requested = if reply.succeeded { &request.success } else { &request.failure };
+    for (result, op) in reply.results.iter().zip(requested.iter().filter_map(|op| op.request.as_ref())) {
         inner.clear();
-        let field = op_body(&mut inner, result, op, walk);
+        let field = op_body(&mut inner, result, op, tracker);
         // The field `responses`, and inside it the member of the oneof.
         put_message_head(out, 3, 1 + varint_len(inner.len() as u64) + inner.len());
         put_message_head(out, field, inner.len());
@@ -288,35 +288,35 @@ fn txn_body(out: &mut BytesMut, reply: &TxnReply, request: &pb::TxnRequest, walk
 }
 
 /// Writes the response of one operation, and returns its field number in `ResponseOp`.
-fn op_body(out: &mut BytesMut, result: &OpReply, op: &Request, walk: &mut Walk) -> u8 {
+fn op_body(out: &mut BytesMut, result: &OpReply, op: &Request, tracker: &mut RevisionTracker) -> u8 {
     match (result, op) {
         (OpReply::Put { prev }, _) => {
-            walk.changed = true;
-            put_inner_header(out, walk.revision());
+            tracker.changed = true;
+            put_inner_header(out, tracker.revision());
             if let Some(prev) = prev {
-                put_key_value(out, 2, prev, Fields::All);
+                put_key_value(out, 2, prev, KeyFields::All);
             }
             2
         }
         (OpReply::Delete { deleted, prev }, _) => {
-            walk.changed |= *deleted > 0;
-            put_inner_header(out, walk.revision());
+            tracker.changed |= *deleted > 0;
+            put_inner_header(out, tracker.revision());
             delete_body(out, *deleted, prev);
             3
         }
         (OpReply::Txn(inner), Request::RequestTxn(request)) => {
             put_inner_header(out, 0);
-            txn_body(out, inner, request, walk);
+            txn_body(out, inner, request, tracker);
             4
         }
         (OpReply::Range(reply), Request::RequestRange(range)) => {
-            put_inner_header(out, walk.revision());
-            range_body(out, reply, Fields::of(reply.keys_only, range.sort_target));
+            put_inner_header(out, tracker.revision());
+            range_body(out, reply, KeyFields::of(reply.keys_only, range.sort_target));
             1
         }
         // etcd transactions have no other operations. Write an empty range answer to be safe.
         _ => {
-            put_inner_header(out, walk.revision());
+            put_inner_header(out, tracker.revision());
             1
         }
     }
@@ -373,12 +373,12 @@ mod tests {
             more: true,
             keys_only: false,
         };
-        let decoded = pb::RangeResponse::decode(range(&identity(), Revision(700), &reply, Fields::All, 64)).unwrap();
+        let decoded = pb::RangeResponse::decode(range(&identity(), Revision(700), &reply, KeyFields::All, 64)).unwrap();
         assert_eq!(decoded.header.unwrap(), identity().header(Revision(700)));
         assert_eq!((decoded.count, decoded.more, decoded.kvs.len()), (900, true, 2));
         assert_eq!(decoded.kvs[1].value.len(), 300);
         assert_eq!((decoded.kvs[0].lease, decoded.kvs[0].version, decoded.kvs[0].mod_revision), (9, 3, 5));
-        let keys = pb::RangeResponse::decode(range(&identity(), Revision(700), &reply, Fields::Keys, 64)).unwrap();
+        let keys = pb::RangeResponse::decode(range(&identity(), Revision(700), &reply, KeyFields::Keys, 64)).unwrap();
         assert!(keys.kvs[1].value.is_empty() && keys.kvs[1].lease == 0);
     }
 

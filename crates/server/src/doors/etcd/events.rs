@@ -1,6 +1,6 @@
 //! Encodes the events of watches.
 //!
-//! A response starts with its length and the id of the watcher. The rest, a [`Tail`], is the same
+//! A response starts with its length and the id of the watcher. The rest, a [`ResponseTail`], is the same
 //! for all watchers that get the same changes. Long values are not copied: see `limits/shared.rs`.
 
 use std::sync::Arc;
@@ -8,10 +8,10 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 use tenure_machine::{Change, Record, Revision};
 
-use super::encode::{self, Fields, Shown, varint_len};
-use crate::call::kept;
+use super::encode::{self, KeyFields, KeyValueRef, varint_len};
+use crate::call::attach_permit;
 use crate::core::identity::Identity;
-use crate::limits::account::{Share, Spent, What};
+use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryUse};
 use crate::limits::shared::SharedValues;
 
 /// Tails and values of at least this size are shared, not copied.
@@ -23,26 +23,31 @@ const EVENTS: u8 = 11;
 
 /// A response without its watch id. Clones share the bytes.
 #[derive(Clone, Debug)]
-pub(super) struct Tail {
+pub(super) struct ResponseTail {
     pub(super) parts: Arc<[Bytes]>,
     pub(super) len: usize,
 }
 
 /// What encoding needs besides the events.
-pub(super) struct Encoder<'a> {
+pub(super) struct EventEncoder<'a> {
     pub(super) identity: &'a Identity,
     pub(super) values: &'a Arc<SharedValues>,
     /// The account of the connection.
-    pub(super) share: &'a Arc<Share>,
+    pub(super) budget: &'a Arc<ConnectionBudget>,
 }
 
-impl Encoder<'_> {
+impl EventEncoder<'_> {
     /// Puts `events` into answers below `max` bytes. Only a single large event can exceed it.
-    pub(super) fn tails(&self, revision: Revision, mut events: &[Event<'_>], max: usize) -> Result<Vec<Tail>, Spent> {
+    pub(super) fn tails(
+        &self,
+        revision: Revision,
+        mut events: &[EventRef<'_>],
+        max: usize,
+    ) -> Result<Vec<ResponseTail>, BudgetExceeded> {
         let mut tails = Vec::with_capacity(1);
         while let [first, others @ ..] = events {
             let mut len = HEADER_BYTES + first.embedded_len();
-            let fits = |event: &&Event<'_>| {
+            let fits = |event: &&EventRef<'_>| {
                 len += event.embedded_len();
                 len < max
             };
@@ -53,15 +58,20 @@ impl Encoder<'_> {
         Ok(tails)
     }
 
-    fn tail(&self, revision: Revision, events: &[Event<'_>], has_more: bool) -> Result<Tail, Spent> {
-        let copied = events.iter().map(Event::copied_len).sum::<usize>() + HEADER_BYTES;
-        let mut parts = Parts { encoder: self, copied: BytesMut::with_capacity(copied), done: Vec::new() };
+    fn tail(
+        &self,
+        revision: Revision,
+        events: &[EventRef<'_>],
+        has_more: bool,
+    ) -> Result<ResponseTail, BudgetExceeded> {
+        let copied = events.iter().map(EventRef::copied_len).sum::<usize>() + HEADER_BYTES;
+        let mut parts = TailBuilder { encoder: self, copied: BytesMut::with_capacity(copied), done: Vec::new() };
         encode::put_header(&mut parts.copied, self.identity, revision.0);
         events.iter().try_for_each(|event| event.put(&mut parts))?;
         encode::put_number(&mut parts.copied, FRAGMENT, u64::from(has_more));
-        parts.cut()?;
+        parts.finish_part()?;
         let len = parts.done.iter().map(Bytes::len).sum();
-        Ok(Tail { parts: parts.done.into(), len })
+        Ok(ResponseTail { parts: parts.done.into(), len })
     }
 }
 
@@ -70,29 +80,28 @@ const HEADER_BYTES: usize = 48;
 
 /// An event that refers to its change.
 #[derive(Debug)]
-pub(super) struct Event<'c> {
+pub(super) struct EventRef<'c> {
     record: &'c Record,
-    shown: Shown<'c>,
+    kv: KeyValueRef<'c>,
     is_deletion: bool,
-    before: Option<(&'c Record, Shown<'c>)>,
+    before: Option<(&'c Record, KeyValueRef<'c>)>,
     len: usize,
 }
 
-impl<'c> Event<'c> {
+impl<'c> EventRef<'c> {
     pub(super) fn new(change: &'c Change, with_prev: bool) -> Self {
         let record = &change.record;
         let is_deletion = record.is_tombstone();
-        let mut shown = Shown::new(record, Fields::All);
+        let mut kv = KeyValueRef::new(record, KeyFields::All);
         if is_deletion {
             // A deletion only has its key and its revision.
-            shown = Shown { create: 0, version: 0, lease: 0, value: &[], ..shown };
+            kv = KeyValueRef { create: 0, version: 0, lease: 0, value: &[], ..kv };
         }
         let before = change.before.as_ref().filter(|_| with_prev);
-        let before = before.map(|before| (before, Shown::new(before, Fields::All)));
-        let len = usize::from(is_deletion) * 2
-            + shown.embedded_len()
-            + before.as_ref().map_or(0, |(_, shown)| shown.embedded_len());
-        Self { record, shown, is_deletion, before, len }
+        let before = before.map(|before| (before, KeyValueRef::new(before, KeyFields::All)));
+        let len =
+            usize::from(is_deletion) * 2 + kv.embedded_len() + before.as_ref().map_or(0, |(_, kv)| kv.embedded_len());
+        Self { record, kv, is_deletion, before, len }
     }
 
     /// The size with tag and length.
@@ -102,48 +111,48 @@ impl<'c> Event<'c> {
 
     /// The size without shared values.
     fn copied_len(&self) -> usize {
-        let shared = |shown: &Shown<'_>| if shown.value.len() < SHARED_BYTES { 0 } else { shown.value.len() };
-        self.embedded_len() - shared(&self.shown) - self.before.as_ref().map_or(0, |(_, shown)| shared(shown))
+        let shared = |kv: &KeyValueRef<'_>| if kv.value.len() < SHARED_BYTES { 0 } else { kv.value.len() };
+        self.embedded_len() - shared(&self.kv) - self.before.as_ref().map_or(0, |(_, kv)| shared(kv))
     }
 
-    fn put(&self, parts: &mut Parts<'_>) -> Result<(), Spent> {
+    fn put(&self, parts: &mut TailBuilder<'_>) -> Result<(), BudgetExceeded> {
         encode::put_message_head(&mut parts.copied, EVENTS, self.len);
         encode::put_number(&mut parts.copied, 1, u64::from(self.is_deletion));
-        self.shown.put_head(&mut parts.copied, 2);
-        parts.put_value(self.record, self.shown.value)?;
-        if let Some((before, shown)) = &self.before {
-            shown.put_head(&mut parts.copied, 3);
-            parts.put_value(before, shown.value)?;
+        self.kv.put_head(&mut parts.copied, 2);
+        parts.put_value(self.record, self.kv.value)?;
+        if let Some((before, kv)) = &self.before {
+            kv.put_head(&mut parts.copied, 3);
+            parts.put_value(before, kv.value)?;
         }
         Ok(())
     }
 }
 
 /// A tail that is being written.
-struct Parts<'a> {
-    encoder: &'a Encoder<'a>,
+struct TailBuilder<'a> {
+    encoder: &'a EventEncoder<'a>,
     copied: BytesMut,
     done: Vec<Bytes>,
 }
 
-impl Parts<'_> {
-    fn put_value(&mut self, record: &Record, value: &[u8]) -> Result<(), Spent> {
+impl TailBuilder<'_> {
+    fn put_value(&mut self, record: &Record, value: &[u8]) -> Result<(), BudgetExceeded> {
         if value.len() < SHARED_BYTES {
             self.copied.put_slice(value);
             return Ok(());
         }
-        self.cut()?;
-        self.done.push(self.encoder.values.bytes(record, self.encoder.share)?);
+        self.finish_part()?;
+        self.done.push(self.encoder.values.bytes(record, self.encoder.budget)?);
         Ok(())
     }
 
     /// Ends a part that was copied. Few bytes are not counted.
-    fn cut(&mut self) -> Result<(), Spent> {
+    fn finish_part(&mut self) -> Result<(), BudgetExceeded> {
         if !self.copied.is_empty() {
             let bytes = self.copied.split().freeze();
             let is_long = bytes.len() >= SHARED_BYTES;
-            let held = is_long.then(|| self.encoder.share.hold(What::Watch, bytes.len())).transpose()?;
-            self.done.push(kept(bytes, held));
+            let permit = is_long.then(|| self.encoder.budget.reserve(MemoryUse::Watch, bytes.len())).transpose()?;
+            self.done.push(attach_permit(bytes, permit));
         }
         Ok(())
     }
@@ -156,7 +165,7 @@ mod tests {
     use tenure_wire::etcd::etcdserverpb as pb;
 
     use super::*;
-    use crate::limits::account::Account;
+    use crate::limits::memory_budget::MemoryBudget;
 
     fn record(name: &str, value: &[u8], revision: u64, tombstone: bool) -> Record {
         let key = Key::new(Space::Keys, NamespaceId::DEFAULT, name.as_bytes());
@@ -165,7 +174,7 @@ mod tests {
         Record::new(key.as_bytes(), meta, &[], value)
     }
 
-    fn decoded(tail: &Tail) -> pb::WatchResponse {
+    fn decoded(tail: &ResponseTail) -> pb::WatchResponse {
         let bytes = tail.parts.concat();
         assert_eq!(bytes.len(), tail.len);
         pb::WatchResponse::decode(&bytes[..]).unwrap()
@@ -173,51 +182,53 @@ mod tests {
 
     #[test]
     fn a_large_value_is_shared_and_counted_once() {
-        let account = Account::new(64 << 20);
+        let account = MemoryBudget::new(64 << 20);
         let (large, small) = (vec![7; 1 << 20], vec![8; 100]);
         let changes = [
             Change { record: record("a", &large, 8, false), before: Some(record("a", &small, 7, false)) },
             Change { record: record("b", b"", 8, true), before: Some(record("b", &large, 5, false)) },
         ];
-        let events: Vec<Event<'_>> = changes.iter().map(|change| Event::new(change, true)).collect();
+        let events: Vec<EventRef<'_>> = changes.iter().map(|change| EventRef::new(change, true)).collect();
         let (identity, values) = (Identity::default(), Arc::default());
-        let tail =
-            |share| Encoder { identity: &identity, values: &values, share }.tails(Revision(8), &events, usize::MAX);
-        let tail = tail(&account.share()).unwrap().remove(0);
+        let tail = |budget| {
+            EventEncoder { identity: &identity, values: &values, budget }.tails(Revision(8), &events, usize::MAX)
+        };
+        let tail = tail(&account.connection_budget()).unwrap().remove(0);
         // Another connection pays nothing for the same values.
-        let other = Account::new(1 << 10).share();
+        let other = MemoryBudget::new(1 << 10).connection_budget();
         drop(
-            Encoder { identity: &identity, values: &values, share: &other }
+            EventEncoder { identity: &identity, values: &values, budget: &other }
                 .tails(Revision(8), &events, usize::MAX)
                 .unwrap(),
         );
         let others = vec![tail.clone(); 1_000];
-        assert!((2 << 20..(2 << 20) + 1_000).contains(&account.held()), "{}", account.held());
+        assert!((2 << 20..(2 << 20) + 1_000).contains(&account.used()), "{}", account.used());
         assert_eq!(tail.parts[1].as_ptr(), changes[0].record.value().as_ptr());
-        let answer = decoded(&tail);
+        let response = decoded(&tail);
         let fields = |kv: &Option<tenure_wire::etcd::mvccpb::KeyValue>| {
             let kv = kv.as_ref().unwrap();
             (kv.key.to_vec(), kv.value.len(), kv.version, kv.lease, kv.mod_revision)
         };
-        let [put, deletion] = &answer.events[..] else { panic!("{} events", answer.events.len()) };
+        let [put, deletion] = &response.events[..] else { panic!("{} events", response.events.len()) };
         assert_eq!((put.r#type, fields(&put.kv)), (0, (b"a".to_vec(), large.len(), 3, 9, 8)));
         assert_eq!(fields(&put.prev_kv), (b"a".to_vec(), small.len(), 3, 9, 7));
         assert_eq!((deletion.r#type, fields(&deletion.kv)), (1, (b"b".to_vec(), 0, 0, 0, 8)));
         assert_eq!(fields(&deletion.prev_kv).1, large.len());
         drop((tail, others));
-        assert_eq!(account.held(), 0);
+        assert_eq!(account.used(), 0);
     }
 
     #[test]
-    fn fragments_are_all_of_it() {
+    fn fragments_contain_every_event() {
         let change = |n: u32| Change { record: record(&n.to_string(), &[0; 400], 8, false), before: None };
         let changes: Vec<Change> = (0..10).map(change).collect();
-        let events: Vec<Event<'_>> = changes.iter().map(|change| Event::new(change, true)).collect();
-        let (identity, values, share) = (Identity::default(), Arc::default(), Share::of_nobody());
-        let encoder = Encoder { identity: &identity, values: &values, share: &share };
+        let events: Vec<EventRef<'_>> = changes.iter().map(|change| EventRef::new(change, true)).collect();
+        let (identity, values, budget) = (Identity::default(), Arc::default(), ConnectionBudget::unlimited());
+        let encoder = EventEncoder { identity: &identity, values: &values, budget: &budget };
         let tails = encoder.tails(Revision(8), &events, 1_500).unwrap();
-        let answers: Vec<pb::WatchResponse> = tails.iter().map(decoded).collect();
-        let counts: Vec<(usize, bool)> = answers.iter().map(|answer| (answer.events.len(), answer.fragment)).collect();
+        let responses: Vec<pb::WatchResponse> = tails.iter().map(decoded).collect();
+        let counts: Vec<(usize, bool)> =
+            responses.iter().map(|response| (response.events.len(), response.fragment)).collect();
         assert_eq!(counts, [(3, true), (3, true), (3, true), (1, false)]);
         let whole = encoder.tails(Revision(8), &events, 5_000).unwrap();
         assert!(matches!(&whole[..], [one] if !decoded(one).fragment));

@@ -30,30 +30,30 @@ const SLICE_BYTES: usize = 1 << 20;
 /// History may be compacted while it is being read. Then it is read again.
 const ATTEMPTS: usize = 3;
 /// The number of hashes to keep, as in etcd.
-const KEPT: usize = 10;
+const CACHE_SIZE: usize = 10;
 
 /// The hashes that were returned before.
 #[derive(Debug, Default)]
-pub(super) struct ReturnedHashes(Mutex<VecDeque<Hash>>);
+pub(super) struct HashCache(Mutex<VecDeque<KvHash>>);
 
 #[derive(Clone, Copy, Debug)]
-struct Hash {
+struct KvHash {
     revision: i64,
     /// -1 before the first compaction, like in etcd.
     compacted: i64,
     sum: u32,
 }
 
-impl ReturnedHashes {
-    fn find(&self, revision: i64) -> Option<Hash> {
+impl HashCache {
+    fn find(&self, revision: i64) -> Option<KvHash> {
         let hashes = lock(&self.0);
         hashes.iter().find(|hash| hash.revision == revision).copied()
     }
 
-    fn keep(&self, hash: Hash) {
+    fn insert(&self, hash: KvHash) {
         let mut hashes = lock(&self.0);
         hashes.retain(|other| other.revision != hash.revision);
-        if hashes.len() == KEPT {
+        if hashes.len() == CACHE_SIZE {
             hashes.pop_front();
         }
         hashes.push_back(hash);
@@ -63,35 +63,35 @@ impl ReturnedHashes {
 pub(super) async fn hash_kv(
     context: Context,
     request: pb::HashKvRequest,
-    returned: Arc<ReturnedHashes>,
+    cache: Arc<HashCache>,
 ) -> Result<pb::HashKvResponse, Status> {
-    let asked = request.revision;
+    let requested = request.revision;
     for _ in 0..ATTEMPTS {
-        let look = |view: &View<'_>| (view.machine.compacted(), view.machine.revision());
-        let (compacted, current) = context.query(true, look).await.map_err(failed)?;
-        let answer = |hash: Hash| pb::HashKvResponse {
+        let read = |view: &View<'_>| (view.machine.compacted(), view.machine.revision());
+        let (compacted, current) = context.query(true, read).await.map_err(failed)?;
+        let to_response = |hash: KvHash| pb::HashKvResponse {
             header: Some(context.identity.header(current)),
             hash: hash.sum,
             compact_revision: hash.compacted,
             hash_revision: hash.revision,
         };
-        let is_compacted = asked > 0 && asked <= compacted.0 as i64;
-        if let Some(hash) = returned.find(asked).filter(|_| is_compacted) {
-            return Ok(answer(hash));
+        let is_compacted = requested > 0 && requested <= compacted.0 as i64;
+        if let Some(hash) = cache.find(requested).filter(|_| is_compacted) {
+            return Ok(to_response(hash));
         }
-        if asked > 0 && asked < compacted.0 as i64 {
+        if requested > 0 && requested < compacted.0 as i64 {
             return Err(refusals::COMPACTED.into());
         }
-        if asked > current.0 as i64 {
+        if requested > current.0 as i64 {
             return Err(refusals::FUTURE_REVISION.into());
         }
-        let revision = if asked == 0 { current.0 as i64 } else { asked };
+        let revision = if requested == 0 { current.0 as i64 } else { requested };
         match sum(&context, compacted, revision).await? {
             Some(sum) => {
                 let compacted = if compacted.0 == 0 { -1 } else { compacted.0 as i64 };
-                let hash = Hash { revision, compacted, sum };
-                returned.keep(hash);
-                return Ok(answer(hash));
+                let hash = KvHash { revision, compacted, sum };
+                cache.insert(hash);
+                return Ok(to_response(hash));
             }
             // The history was compacted meanwhile.
             None => continue,
@@ -125,8 +125,8 @@ async fn sum(context: &Context, compacted: Revision, revision: i64) -> Result<Op
     }
     let mut from = compacted.next();
     while from.0 <= revision {
-        let look = move |view: &View<'_>| view.machine.changes(&all_keys(), from, SLICE_BYTES);
-        let slice = match context.heavy_query(true, look).await.map_err(failed)? {
+        let read = move |view: &View<'_>| view.machine.changes(&all_keys(), from, SLICE_BYTES);
+        let slice = match context.expensive_query(true, read).await.map_err(failed)? {
             Ok(slice) => slice,
             Err(Rejection::Compacted { .. }) => return Ok(None),
             Err(rejection) => return Err(etcd_rejection(&rejection)),
@@ -185,7 +185,7 @@ mod tests {
 
     /// The hash is from etcd 3.7.3 after one `put foo bar`.
     #[test]
-    fn the_row_of_a_put() {
+    fn hash_of_one_put_matches_etcd() {
         let key = Key::new(Space::Keys, NamespaceId::DEFAULT, b"foo");
         let first = Revision(2);
         let meta = Meta { mod_revision: first, create_revision: first, version: 1, ..Meta::default() };

@@ -13,15 +13,17 @@ use tenure_machine::{
 };
 use tenure_wire::etcd::etcdserverpb as pb;
 
-use super::encode::{self, Fields};
-use super::long::{self, LONG_BYTES, LongList, list_bytes};
+use super::chunked::{self, CHUNKED_BYTES_MIN, ChunkedList, list_bytes};
+use super::encode::{self, KeyFields};
 use super::{admit, decode, encoded, failed, require_leader};
 use crate::Context;
-use crate::call::{Answer, Call, Code, FRAME_HEAD, Incoming, Outgoing, Router, Status, unanswered};
+use crate::call::{
+    Code, FRAME_HEAD, Incoming, Outgoing, RequestMetadata, Router, Status, UnaryResponse, response_not_sent,
+};
 use crate::core::handle::ReadReply;
 use crate::doors::refusals::{self, EtcdError, etcd_rejection};
-use crate::limits::account::Share;
-use crate::limits::apart::{LARGE_BYTES, apart, throw_away};
+use crate::limits::memory_budget::ConnectionBudget;
+use crate::limits::offload::{LARGE_BYTES, drop_in_background, try_offload};
 
 /// A chunk of RangeStream is sent when it reaches this size.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -31,28 +33,28 @@ const ENVELOPE_BYTES: usize = 18;
 
 pub(crate) fn mount(router: &mut Router, context: &Context) {
     let c = context.clone();
-    router.unary_long("/etcdserverpb.KV/Range", move |call, message| range(c.clone(), call, message));
+    router.unary_chunked("/etcdserverpb.KV/Range", move |call, message| range(c.clone(), call, message));
     super::stream(router, context, "/etcdserverpb.KV/RangeStream", range_stream);
     let c = context.clone();
     router.unary("/etcdserverpb.KV/Put", move |call, message| put(c.clone(), call, message));
     let c = context.clone();
-    router.unary_long("/etcdserverpb.KV/DeleteRange", move |call, message| delete_range(c.clone(), call, message));
+    router.unary_chunked("/etcdserverpb.KV/DeleteRange", move |call, message| delete_range(c.clone(), call, message));
     let c = context.clone();
     router.unary("/etcdserverpb.KV/Txn", move |call, message| txn(c.clone(), call, message));
     super::unary(router, context, "/etcdserverpb.KV/Compact", compact);
 }
 
-async fn range(context: Context, call: Call, message: Bytes) -> Result<Answer, Status> {
+async fn range(context: Context, call: RequestMetadata, message: Bytes) -> Result<UnaryResponse, Status> {
     require_leader(&context, &call)?;
     let context = admit(context, &call, "/etcdserverpb.KV/Range").await?;
     let request: pb::RangeRequest = decode(message)?;
     check_range(&request)?;
-    let fields = Fields::of(request.keys_only, request.sort_target);
+    let fields = KeyFields::of(request.keys_only, request.sort_target);
     let dropped = context.identity.dropped();
     let (reply, revision) = read(context.range(range_op(&request), request.serializable).await)?;
     let capacity = encode::range_capacity(&reply);
-    if capacity > LONG_BYTES {
-        return Box::pin(long_range(context, call.share, request, fields, (reply, revision, dropped))).await;
+    if capacity > CHUNKED_BYTES_MIN {
+        return Box::pin(long_range(context, call.budget, request, fields, (reply, revision, dropped))).await;
     }
     Ok(encode::range(&context.identity, revision, &reply, fields, capacity).into())
 }
@@ -61,25 +63,25 @@ async fn range(context: Context, call: Call, message: Bytes) -> Result<Answer, S
 /// records, waits for its turn, and reads the range again.
 async fn long_range(
     context: Context,
-    share: Arc<Share>,
+    budget: Arc<ConnectionBudget>,
     request: pb::RangeRequest,
-    fields: Fields,
+    fields: KeyFields,
     (mut reply, mut revision, mut dropped): (RangeReply, Revision, u64),
-) -> Result<Answer, Status> {
-    let kept = list_bytes(&reply.records);
-    let turn = match share.try_turn(kept) {
-        Some(turn) => turn,
+) -> Result<UnaryResponse, Status> {
+    let list_memory = list_bytes(&reply.records);
+    let permit = match budget.try_acquire_response_permit(list_memory) {
+        Some(permit) => permit,
         None => {
-            throw_away(reply);
-            let turn = share.turn(kept).await?;
+            drop_in_background(reply);
+            let permit = budget.acquire_response_permit(list_memory).await?;
             dropped = context.identity.dropped();
             (reply, revision) = read(context.range(range_op(&request), request.serializable).await)?;
-            turn
+            permit
         }
     };
     let identity = context.identity.clone();
     let count = reply.records.len();
-    long::made(count, move || LongList::range(&identity, revision, reply, fields, dropped, turn)).await
+    chunked::build(count, move || ChunkedList::range(&identity, revision, reply, fields, dropped, permit)).await
 }
 
 pub(super) fn read<T>(reply: ReadReply<T>) -> Result<(T, Revision), Status> {
@@ -87,7 +89,7 @@ pub(super) fn read<T>(reply: ReadReply<T>) -> Result<(T, Revision), Status> {
     Ok((result.map_err(|rejection| etcd_rejection(&rejection))?, revision))
 }
 
-async fn put(context: Context, call: Call, message: Bytes) -> Result<Bytes, Status> {
+async fn put(context: Context, call: RequestMetadata, message: Bytes) -> Result<Bytes, Status> {
     require_leader(&context, &call)?;
     let context = admit(context, &call, "/etcdserverpb.KV/Put").await?;
     let size = message.len();
@@ -101,7 +103,7 @@ async fn put(context: Context, call: Call, message: Bytes) -> Result<Bytes, Stat
     }
 }
 
-async fn delete_range(context: Context, call: Call, message: Bytes) -> Result<Answer, Status> {
+async fn delete_range(context: Context, call: RequestMetadata, message: Bytes) -> Result<UnaryResponse, Status> {
     require_leader(&context, &call)?;
     let context = admit(context, &call, "/etcdserverpb.KV/DeleteRange").await?;
     let size = message.len();
@@ -110,11 +112,12 @@ async fn delete_range(context: Context, call: Call, message: Bytes) -> Result<An
     check_size(&context, size)?;
     let reply = write(&context, Txn::of(delete_op(&request))).await?;
     match results(&reply)? {
-        [OpReply::Delete { deleted, prev }] if encode::records_capacity(prev) > LONG_BYTES => {
-            let answer = LongList::delete(&context.identity, &call.share, reply.revision, *deleted, prev.clone());
-            let failed =
-                |spent| Status::new(Code::Unknown, format!("the keys are deleted, but cannot be returned: {spent}"));
-            Ok(Answer::Long(Box::new(answer.map_err(failed)?)))
+        [OpReply::Delete { deleted, prev }] if encode::records_capacity(prev) > CHUNKED_BYTES_MIN => {
+            let response = ChunkedList::delete(&context.identity, &call.budget, reply.revision, *deleted, prev.clone());
+            let failed = |exceeded| {
+                Status::new(Code::Unknown, format!("the keys are deleted, but cannot be returned: {exceeded}"))
+            };
+            Ok(UnaryResponse::Chunked(Box::new(response.map_err(failed)?)))
         }
         [OpReply::Delete { deleted, prev }] => {
             Ok(encode::delete(&context.identity, reply.revision, *deleted, prev).into())
@@ -123,7 +126,7 @@ async fn delete_range(context: Context, call: Call, message: Bytes) -> Result<An
     }
 }
 
-async fn txn(context: Context, call: Call, message: Bytes) -> Result<Bytes, Status> {
+async fn txn(context: Context, call: RequestMetadata, message: Bytes) -> Result<Bytes, Status> {
     require_leader(&context, &call)?;
     let context = admit(context, &call, "/etcdserverpb.KV/Txn").await?;
     let size = message.len();
@@ -137,17 +140,17 @@ async fn txn(context: Context, call: Call, message: Bytes) -> Result<Bytes, Stat
     };
     if is_read_only(&request) {
         let (reply, revision) = read(context.read_txn(txn, is_serializable(&request)).await)?;
-        return txn_answer(&context, revision, reply, request).await;
+        return txn_response(&context, revision, reply, request).await;
     }
     check_size(&context, size)?;
     let reply = write(&context, txn).await?;
     match reply.result {
-        Ok(result) => txn_answer(&context, reply.revision, result, request).await,
+        Ok(result) => txn_response(&context, reply.revision, result, request).await,
         Err(rejection) => Err(etcd_rejection(&rejection)),
     }
 }
 
-async fn txn_answer(
+async fn txn_response(
     context: &Context,
     revision: Revision,
     reply: TxnReply,
@@ -157,7 +160,9 @@ async fn txn_answer(
         return Ok(encode::txn(&context.identity, revision, &reply, &request));
     }
     let identity = context.identity.clone();
-    Box::pin(apart(move || encode::txn(&identity, revision, &reply, &request))).await.ok_or_else(unanswered)
+    Box::pin(try_offload(move || encode::txn(&identity, revision, &reply, &request)))
+        .await
+        .ok_or_else(response_not_sent)
 }
 
 async fn compact(context: Context, request: pb::CompactionRequest) -> Result<pb::CompactionResponse, Status> {
@@ -199,13 +204,13 @@ async fn range_stream(context: Context, mut incoming: Incoming, outgoing: Outgoi
             count: reply.count as i64,
             ..Default::default()
         };
-        let answer = encoded(&pb::RangeStreamResponse { range_response: Some(range_response) });
-        return outgoing.send(answer).await.map_err(Status::from);
+        let response = encoded(&pb::RangeStreamResponse { range_response: Some(range_response) });
+        return outgoing.send(response).await.map_err(Status::from);
     }
     let span = key_span(&request.key, &request.range_end);
     let mut slices = context.slices(span, request.revision, request.serializable).map_err(failed)?;
     let limit = if request.limit > 0 { request.limit as u64 } else { u64::MAX };
-    let fields = Fields::of(request.keys_only, request.sort_target);
+    let fields = KeyFields::of(request.keys_only, request.sort_target);
     let (mut count, mut sent) = (0u64, 0u64);
     while let Some(slice) = slices.next().await {
         let mut slice = slice.map_err(|rejection| etcd_rejection(&rejection))?;
@@ -219,7 +224,7 @@ async fn range_stream(context: Context, mut incoming: Incoming, outgoing: Outgoi
         for record in &slice.records[..wanted as usize] {
             encode::put_key_value(&mut body, 2, record, fields);
             if body.len() >= CHUNK_BYTES {
-                outgoing.send_piece(framed_range(&body)).await?;
+                outgoing.send_chunk(framed_range(&body)).await?;
                 body.clear();
             }
         }
@@ -231,7 +236,7 @@ async fn range_stream(context: Context, mut incoming: Incoming, outgoing: Outgoi
             // Everything is sent, or the rest is above the limit and only counted.
             continue;
         }
-        outgoing.send_piece(framed_range(&body)).await?;
+        outgoing.send_chunk(framed_range(&body)).await?;
         if slice.is_last {
             return Ok(());
         }

@@ -7,8 +7,10 @@
 //! The state machine only knows that a lease exists. The leader keeps the deadlines.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use tenure_machine::{NamespaceId, OnExpire, Op, Refusal, Rejection, SessionCreate, SessionFace, SessionId, Span, Txn};
-use tenure_replica::ONLY_ASKS;
+use tenure_machine::{
+    NamespaceId, OnExpire, Op, Rejection, RuleError, SessionApi, SessionCreate, SessionId, Span, Txn,
+};
+use tenure_replica::TTL_QUERY;
 use tenure_wire::etcd::etcdserverpb as pb;
 
 use super::{decode, encode, failed, unary};
@@ -22,7 +24,7 @@ const TTL_MAX: i64 = 9_000_000_000;
 /// The maximum number of keep-alives that share a round.
 const KEEP_ALIVES_MAX: usize = 1024;
 /// The number of sessions that one query reads for a list.
-const LIST_STEP: usize = 10_000;
+const LIST_PAGE_SIZE: usize = 10_000;
 
 pub(crate) fn mount(router: &mut Router, context: &Context) {
     unary(router, context, "/etcdserverpb.Lease/LeaseGrant", grant);
@@ -37,10 +39,10 @@ pub(super) async fn grant(context: Context, request: pb::LeaseGrantRequest) -> R
         return Err(refusals::LEASE_TTL_TOO_LARGE.into());
     }
     let ttl = request.ttl.max(context.settings.min_lease_ttl);
-    let id = if request.id == 0 { crate::doors::native::sessions::draw_id()? } else { SessionId(request.id as u64) };
+    let id = if request.id == 0 { crate::doors::native::sessions::random_id()? } else { SessionId(request.id as u64) };
     let create = SessionCreate {
         id,
-        face: SessionFace::Etcd,
+        api: SessionApi::Etcd,
         ttl_ms: ttl as u64 * 1000,
         on_expire: OnExpire::Delete,
         name: Box::default(),
@@ -71,31 +73,31 @@ async fn time_to_live(
 ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
     let id = SessionId(request.id as u64);
     let with_keys = request.keys;
-    let look = move |view: &View<'_>| {
+    let read = move |view: &View<'_>| {
         let keys = if with_keys { view.machine.session_keys(id) } else { Vec::new() };
         keys.iter().try_for_each(|key| view.machine.may_read_span(view.asker, &Span::one(key.clone())))?;
         let lease = view.machine.session(id).filter(|info| info.namespace == NamespaceId::DEFAULT);
         let found = lease.map(|info| (info.ttl_ms, view.member.remaining_ms(id, view.now), keys));
         Ok((found, view.machine.revision()))
     };
-    let found = context.heavy_query(false, look).await.map_err(failed)?;
-    let (found, revision) = found.map_err(|refusal: Refusal| refusals::etcd_denied(&refusal))?;
+    let found = context.expensive_query(false, read).await.map_err(failed)?;
+    let (found, revision) = found.map_err(|refusal: RuleError| refusals::etcd_denied(&refusal))?;
     let header = Some(context.identity.header(revision));
-    let Some((ttl_ms, left_ms, keys)) = found else {
+    let Some((ttl_ms, remaining_ms, keys)) = found else {
         return Ok(pb::LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, ..Default::default() });
     };
-    let left_ms = match left_ms {
-        Some(left_ms) => left_ms,
+    let remaining_ms = match remaining_ms {
+        Some(remaining_ms) => remaining_ms,
         // Only the leader knows the remaining time.
         None => {
-            let (answers, _) = context.renew(vec![(id, ONLY_ASKS)].into()).await.map_err(failed)?;
-            answers.into_iter().flatten().next().map_or(ttl_ms, |asked| asked.renewal.ttl_ms)
+            let (responses, _) = context.renew(vec![(id, TTL_QUERY)].into()).await.map_err(failed)?;
+            responses.into_iter().flatten().next().map_or(ttl_ms, |reply| reply.renewal.ttl_ms)
         }
     };
     Ok(pb::LeaseTimeToLiveResponse {
         header,
         id: request.id,
-        ttl: (left_ms / 1000) as i64,
+        ttl: (remaining_ms / 1000) as i64,
         granted_ttl: (ttl_ms / 1000) as i64,
         keys: keys.iter().map(|key| Bytes::copy_from_slice(key.name())).collect(),
     })
@@ -105,23 +107,23 @@ async fn leases(context: Context, _: pb::LeaseLeasesRequest) -> Result<pb::Lease
     let mut found: Vec<(u64, i64)> = Vec::new();
     let mut after = SessionId(0);
     loop {
-        let look = move |view: &View<'_>| {
-            let page = view.machine.sessions(after, LIST_STEP);
-            let last = page.last().map(|info| info.id).filter(|_| page.len() == LIST_STEP);
-            let is_lease = |info: &&tenure_machine::SessionInfo| info.face == SessionFace::Etcd;
-            let left =
+        let read = move |view: &View<'_>| {
+            let page = view.machine.sessions(after, LIST_PAGE_SIZE);
+            let last = page.last().map(|info| info.id).filter(|_| page.len() == LIST_PAGE_SIZE);
+            let is_lease = |info: &&tenure_machine::SessionInfo| info.api == SessionApi::Etcd;
+            let remaining =
                 |info: &tenure_machine::SessionInfo| view.member.remaining_ms(info.id, view.now).unwrap_or(info.ttl_ms);
             let leases: Vec<(u64, i64)> =
-                page.iter().filter(is_lease).map(|info| (left(info), info.id.0 as i64)).collect();
+                page.iter().filter(is_lease).map(|info| (remaining(info), info.id.0 as i64)).collect();
             // As in etcd, the caller needs the right to read every key with a lease.
-            if view.machine.may_all(view.asker).is_err() {
+            if view.machine.require_root(view.asker).is_err() {
                 let mut keys = page.iter().filter(is_lease).flat_map(|info| view.machine.session_keys(info.id));
                 keys.try_for_each(|key| view.machine.may_read_span(view.asker, &Span::one(key)))?;
             }
             Ok((leases, last, view.machine.revision()))
         };
-        let listed = context.heavy_query(true, look).await.map_err(failed)?;
-        let (mut leases, last, revision) = listed.map_err(|refusal: Refusal| refusals::etcd_denied(&refusal))?;
+        let listed = context.expensive_query(true, read).await.map_err(failed)?;
+        let (mut leases, last, revision) = listed.map_err(|refusal: RuleError| refusals::etcd_denied(&refusal))?;
         found.append(&mut leases);
         match last {
             Some(id) => after = id,
@@ -152,11 +154,11 @@ async fn keep_alive(context: Context, mut incoming: Incoming, outgoing: Outgoing
                 Err(Rejection::SessionNotFound { .. } | Rejection::SessionExpired { .. }) => 0,
                 Err(rejection) => return Err(etcd_rejection(rejection)),
             };
-            let answer = encode::keep_alive(&context.identity, revision, id, ttl);
-            frames.reserve(FRAME_HEAD + answer.len());
+            let response = encode::keep_alive(&context.identity, revision, id, ttl);
+            frames.reserve(FRAME_HEAD + response.len());
             frames.put_u8(0);
-            frames.put_u32(answer.len() as u32);
-            frames.put_slice(&answer);
+            frames.put_u32(response.len() as u32);
+            frames.put_slice(&response);
         }
         outgoing.send_framed(frames.freeze()).await?;
     }

@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use tenure_machine::{Kind, MemberId, Memory};
-use tenure_replica::{Alarm, Refusal, Role};
+use tenure_replica::{AdmissionError, Alarm, Role};
 use tenure_wire::etcd::etcdserverpb as pb;
 
 use super::{failed, hash, unary};
 use crate::Context;
 use crate::call::{Code, Router, Status};
-use crate::core::handle::{Failure, View};
-use crate::doors::native::members::{WAIT, is_voter, until};
+use crate::core::handle::{RequestError, View};
+use crate::doors::native::members::{CHANGE_TIMEOUT, is_voter, wait_until};
 use crate::doors::refusals::{self, EtcdError};
 use crate::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 
@@ -27,7 +27,7 @@ pub(crate) fn mount(router: &mut Router, context: &Context) {
     unary(router, context, "/etcdserverpb.Maintenance/Alarm", alarm);
     unary(router, context, "/etcdserverpb.Maintenance/Defragment", defragment);
     unary(router, context, "/etcdserverpb.Maintenance/Hash", hash_state);
-    let returned = Arc::new(hash::ReturnedHashes::default());
+    let returned = Arc::new(hash::HashCache::default());
     unary(router, context, "/etcdserverpb.Maintenance/HashKV", move |context, request| {
         hash::hash_kv(context, request, returned.clone())
     });
@@ -37,8 +37,8 @@ pub(crate) fn mount(router: &mut Router, context: &Context) {
 }
 
 async fn member_status(context: Context, _: pb::StatusRequest) -> Result<pb::StatusResponse, Status> {
-    let look = |view: &View<'_>| (view.member.status(), view.machine.revision(), view.machine.memory());
-    let (status, revision, memory) = context.query(true, look).await.map_err(failed)?;
+    let read = |view: &View<'_>| (view.member.status(), view.machine.revision(), view.machine.memory());
+    let (status, revision, memory) = context.query(true, read).await.map_err(failed)?;
     let leader = status.leader.map_or(0, |leader| leader.0);
     let mut errors: Vec<String> = Vec::new();
     if leader == 0 {
@@ -68,8 +68,8 @@ async fn member_status(context: Context, _: pb::StatusRequest) -> Result<pb::Sta
 /// True if writes that need space may be refused: the disk is full, or the state is so close to the
 /// quota that a large request does not fit.
 pub(crate) fn is_out_of_space(alarms: &[Alarm], memory: &Memory, max_request_bytes: usize) -> bool {
-    let room = (max_request_bytes as u64).min(memory.hard / 8);
-    let is_full = memory.hard > 0 && memory.used + room > memory.hard;
+    let headroom = (max_request_bytes as u64).min(memory.hard / 8);
+    let is_full = memory.hard > 0 && memory.used + headroom > memory.hard;
     is_full || alarms.iter().any(|alarm| matches!(alarm, Alarm::DiskFull { .. }))
 }
 
@@ -87,17 +87,17 @@ async fn alarm(context: Context, request: pb::AlarmRequest) -> Result<pb::AlarmR
         ));
     }
     let max = context.settings.max_request_bytes;
-    let look = move |view: &View<'_>| {
+    let read = move |view: &View<'_>| {
         (is_out_of_space(&view.member.status().alarms, &view.machine.memory(), max), view.machine.revision())
     };
-    let (is_full, revision) = context.query(true, look).await.map_err(failed)?;
+    let (is_full, revision) = context.query(true, read).await.map_err(failed)?;
     let (own, is_get) = (context.identity.member(), request.action == AlarmAction::Get as i32);
     // Only a get may leave out the kind of alarm.
-    let is_asked =
+    let is_requested =
         request.alarm == pb::AlarmType::Nospace as i32 || (is_get && request.alarm == pb::AlarmType::None as i32);
-    let is_here = is_get || request.member_id == own;
+    let is_this_member = is_get || request.member_id == own;
     let mut alarms = Vec::new();
-    if is_full && is_asked && is_here {
+    if is_full && is_requested && is_this_member {
         alarms.push(pb::AlarmMember { member_id: own, alarm: pb::AlarmType::Nospace.into() });
     }
     Ok(pb::AlarmResponse { header: Some(context.identity.header(revision)), alarms })
@@ -109,8 +109,8 @@ async fn defragment(_: Context, _: pb::DefragmentRequest) -> Result<pb::Defragme
 }
 
 async fn hash_state(context: Context, _: pb::HashRequest) -> Result<pb::HashResponse, Status> {
-    let look = |view: &View<'_>| (view.machine.checksum(), view.machine.revision());
-    let (sum, revision) = context.query(true, look).await.map_err(failed)?;
+    let read = |view: &View<'_>| (view.machine.checksum(), view.machine.revision());
+    let (sum, revision) = context.query(true, read).await.map_err(failed)?;
     Ok(pb::HashResponse { header: Some(context.identity.header(revision)), hash: fold(sum) })
 }
 
@@ -131,14 +131,14 @@ async fn move_leader(context: Context, request: pb::MoveLeaderRequest) -> Result
     if !is_voter(&status, to) {
         return Err(refusals::BAD_LEADER_TRANSFEREE.into());
     }
-    match context.hand_over(Some(to)).await {
+    match context.transfer_leadership(Some(to)).await {
         Ok(_) => {}
         // The target is a voter, but it is not connected.
-        Err(Failure::Refused(Refusal::NoQuorum)) => return Err(UNHEALTHY.into()),
+        Err(RequestError::Refused(AdmissionError::NoQuorum)) => return Err(UNHEALTHY.into()),
         Err(failure) => return Err(failed(failure)),
     }
     let moved = move |status: &tenure_replica::Status| status.leader == Some(to);
-    match until(&context, WAIT, moved).await.map_err(failed)? {
+    match wait_until(&context, CHANGE_TIMEOUT, moved).await.map_err(failed)? {
         true => Ok(pb::MoveLeaderResponse { header: None }),
         false => Err(TIMEOUT_LEADER_TRANSFER.into()),
     }

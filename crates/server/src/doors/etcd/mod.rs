@@ -6,13 +6,13 @@
 //! `machine` implements the semantics of transactions. This module only translates.
 
 pub(crate) mod auth;
+pub(crate) mod chunked;
 pub(crate) mod cluster;
 pub(crate) mod encode;
 pub(crate) mod events;
 pub(crate) mod hash;
 pub(crate) mod kv;
 pub(crate) mod lease;
-pub(crate) mod long;
 pub(crate) mod maintenance;
 mod recipes;
 mod snapshot;
@@ -22,9 +22,9 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::Context;
-use crate::call::{Call, Face, Incoming, Outgoing, Router, Status};
-use crate::core::handle::Failure;
-use crate::core::majority::Interruption;
+use crate::call::{Encoding, Incoming, Outgoing, RequestMetadata, Router, Status};
+use crate::core::handle::RequestError;
+use crate::core::quorum_loss::Interruption;
 use crate::doors::refusals;
 
 pub(crate) fn mount(router: &mut Router, context: &Context) {
@@ -45,24 +45,24 @@ pub(crate) fn encoded(message: &impl Message) -> Bytes {
     message.encode_to_vec().into()
 }
 
-pub(crate) fn failed(failure: Failure) -> Status {
+pub(crate) fn failed(failure: RequestError) -> Status {
     refusals::etcd_failure(&failure)
 }
 
 /// True if the call must fail without a leader. etcd's gateway turns headers that start with
 /// `Grpc-Metadata-` into metadata.
-fn wants_leader(call: &Call) -> bool {
-    let name = if call.face == Face::EtcdJson { "grpc-metadata-hasleader" } else { "hasleader" };
+fn requires_leader(call: &RequestMetadata) -> bool {
+    let name = if call.encoding == Encoding::EtcdJson { "grpc-metadata-hasleader" } else { "hasleader" };
     call.metadata.get(name).is_some_and(|value| value.as_bytes() == b"true")
 }
 
-pub(crate) fn require_leader(context: &Context, call: &Call) -> Result<(), Status> {
-    if wants_leader(call) && !context.has_leader() { Err(refusals::NO_LEADER.into()) } else { Ok(()) }
+pub(crate) fn require_leader(context: &Context, call: &RequestMetadata) -> Result<(), Status> {
+    if requires_leader(call) && !context.has_leader() { Err(refusals::NO_LEADER.into()) } else { Ok(()) }
 }
 
 /// Authenticates the caller. The returned context acts with the caller's rights.
-pub(crate) async fn admit(context: Context, call: &Call, path: &'static str) -> Result<Context, Status> {
-    context.admit(call, path).await.map_err(refusals::etcd_unknown)
+pub(crate) async fn admit(context: Context, call: &RequestMetadata, path: &'static str) -> Result<Context, Status> {
+    context.admit(call, path).await.map_err(refusals::etcd_auth_error)
 }
 
 /// Mounts a stream. If its caller requires a leader, it ends when the leader is lost. Otherwise it
@@ -79,11 +79,11 @@ where
             require_leader(&context, &call)?;
             let context = admit(context, &call, path).await?;
             let (mut interruption, caller) = (Interruption::of(&context.handle), context.clone());
-            let wants_leader = wants_leader(&call);
+            let requires_leader = requires_leader(&call);
             tokio::select! {
                 ended = method(context, incoming, outgoing) => ended,
-                () = caller.voided() => Err(refusals::INVALID_AUTH_TOKEN.into()),
-                failure = interruption.happens(), if wants_leader => Err(failed(failure)),
+                () = caller.invalidated() => Err(refusals::INVALID_AUTH_TOKEN.into()),
+                failure = interruption.wait(), if requires_leader => Err(failed(failure)),
             }
         }
     });

@@ -20,16 +20,16 @@ use super::kv::{delete_op, key_span, put_op, range_op, read};
 use super::{decode, encoded, failed, lease, stream, unary};
 use crate::Context;
 use crate::call::{Closed, Code, Incoming, Outgoing, Router, Status};
-use crate::core::subscription::{Event, Subscription};
+use crate::core::subscription::{Subscription, SubscriptionEvent};
 use crate::doors::refusals::etcd_rejection;
 
 /// The TTL of the lease for a caller that has none, in seconds.
 const LEASE_TTL: i64 = 60;
 /// How often a follower reports that nothing has changed. It is ignored here.
-const QUIET: Duration = Duration::from_secs(60);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) fn mount(router: &mut Router, context: &Context) {
-    unary(router, context, "/v3lockpb.Lock/Lock", take);
+    unary(router, context, "/v3lockpb.Lock/Lock", acquire_lock);
     unary(router, context, "/v3lockpb.Lock/Unlock", unlock);
     unary(router, context, "/v3electionpb.Election/Campaign", campaign);
     unary(router, context, "/v3electionpb.Election/Proclaim", proclaim);
@@ -40,13 +40,13 @@ pub(crate) fn mount(router: &mut Router, context: &Context) {
 
 // ---- Locks ----
 
-async fn take(context: Context, request: lock::LockRequest) -> Result<lock::LockResponse, Status> {
-    let lease = own_lease(&context, request.lease).await?;
-    let (contender, _) = Contender::take(&context, &request.name, lease, Bytes::new()).await?;
+async fn acquire_lock(context: Context, request: lock::LockRequest) -> Result<lock::LockResponse, Status> {
+    let lease = lease_or_grant(&context, request.lease).await?;
+    let (contender, _) = Contender::enqueue(&context, &request.name, lease, Bytes::new()).await?;
     let (mut revision, key) = (contender.revision, contender.key.clone());
     if contender.wait().await? {
         // The lease may have ended meanwhile.
-        let own = first(&context, &pb::RangeRequest { key: key.clone(), ..Default::default() }).await?;
+        let own = first_record(&context, &pb::RangeRequest { key: key.clone(), ..Default::default() }).await?;
         if own.0.is_none() {
             return Err(Status::new(Code::Unknown, "mutex: session is expired"));
         }
@@ -65,12 +65,16 @@ async fn unlock(context: Context, request: lock::UnlockRequest) -> Result<lock::
 // ---- Elections ----
 
 async fn campaign(context: Context, request: election::CampaignRequest) -> Result<election::CampaignResponse, Status> {
-    let lease = own_lease(&context, request.lease).await?;
-    let (contender, known) = Contender::take(&context, &request.name, lease, request.value.clone()).await?;
-    let key =
-        election::LeaderKey { name: request.name, key: contender.key.clone(), rev: contender.made.0 as i64, lease };
+    let lease = lease_or_grant(&context, request.lease).await?;
+    let (contender, existing) = Contender::enqueue(&context, &request.name, lease, request.value.clone()).await?;
+    let key = election::LeaderKey {
+        name: request.name,
+        key: contender.key.clone(),
+        rev: contender.create_revision.0 as i64,
+        lease,
+    };
     // The same lease has campaigned before, with another value.
-    if known.is_some_and(|known| known.value() != &request.value[..]) {
+    if existing.is_some_and(|existing| existing.value() != &request.value[..]) {
         publish(&context, &key, request.value).await?;
     }
     contender.wait().await?;
@@ -80,25 +84,25 @@ async fn campaign(context: Context, request: election::CampaignRequest) -> Resul
 }
 
 async fn proclaim(context: Context, request: election::ProclaimRequest) -> Result<election::ProclaimResponse, Status> {
-    let revision = publish(&context, &proven(request.leader)?, request.value).await?;
+    let revision = publish(&context, &require_leader_key(request.leader)?, request.value).await?;
     Ok(election::ProclaimResponse { header: Some(context.identity.header(revision)) })
 }
 
 async fn publish(context: &Context, leader: &election::LeaderKey, value: Bytes) -> Result<Revision, Status> {
     let put = pb::PutRequest { key: leader.key.clone(), value, lease: leader.lease, ..Default::default() };
-    let (revision, is_leader, _) = write(context, if_made_at(&leader.key, leader.rev, put_op(&put))).await?;
+    let (revision, is_leader, _) = write(context, if_created_at(&leader.key, leader.rev, put_op(&put))).await?;
     if is_leader { Ok(revision) } else { Err(Status::new(Code::Unknown, "election: not leader")) }
 }
 
 async fn resign(context: Context, request: election::ResignRequest) -> Result<election::ResignResponse, Status> {
-    let leader = proven(request.leader)?;
+    let leader = require_leader_key(request.leader)?;
     let delete = delete_op(&pb::DeleteRangeRequest { key: leader.key.clone(), ..Default::default() });
-    let (revision, ..) = write(&context, if_made_at(&leader.key, leader.rev, delete)).await?;
+    let (revision, ..) = write(&context, if_created_at(&leader.key, leader.rev, delete)).await?;
     Ok(election::ResignResponse { header: Some(context.identity.header(revision)) })
 }
 
 async fn leader(context: Context, request: election::LeaderRequest) -> Result<election::LeaderResponse, Status> {
-    let (found, revision) = first(&context, &in_order(&request.name)).await?;
+    let (found, revision) = first_record(&context, &oldest_key_request(&request.name)).await?;
     match found {
         Some(leader) => Ok(leader_response(&context, revision, &leader)),
         None => Err(Status::new(Code::Unknown, "election: no leader")),
@@ -112,24 +116,24 @@ async fn observe(context: Context, mut incoming: Incoming, outgoing: Outgoing) -
     let send = async |revision: Revision, leader: &Record| {
         outgoing.send(encoded(&leader_response(&context, revision, leader))).await.map_err(Status::from)
     };
-    let all = in_order(&request.name);
+    let all = oldest_key_request(&request.name);
     let run = async {
         loop {
-            let (found, revision) = first(&context, &all).await?;
+            let (found, revision) = first_record(&context, &all).await?;
             let (leader, revision) = match found {
                 Some(leader) => (leader, revision),
                 None => {
-                    let mut candidates = follow(&context, &all.key, &all.range_end, revision.next());
-                    let Some(changes) = next(&mut candidates).await? else { continue };
+                    let mut candidates = subscribe(&context, &all.key, &all.range_end, revision.next());
+                    let Some(changes) = next_changes(&mut candidates).await? else { continue };
                     let Some(put) = changes.into_iter().find(|record| !record.is_tombstone()) else { continue };
                     let revision = put.mod_revision();
                     (put, revision)
                 }
             };
             send(revision, &leader).await?;
-            let mut changes = follow(&context, leader.name(), b"", revision.next());
+            let mut changes = subscribe(&context, leader.name(), b"", revision.next());
             let mut leads = true;
-            while leads && let Some(records) = next(&mut changes).await? {
+            while leads && let Some(records) = next_changes(&mut changes).await? {
                 for record in records {
                     leads = !record.is_tombstone();
                     if !leads {
@@ -146,7 +150,7 @@ async fn observe(context: Context, mut incoming: Incoming, outgoing: Outgoing) -
     }
 }
 
-fn proven(leader: Option<election::LeaderKey>) -> Result<election::LeaderKey, Status> {
+fn require_leader_key(leader: Option<election::LeaderKey>) -> Result<election::LeaderKey, Status> {
     leader.ok_or_else(|| Status::new(Code::Unknown, "\"leader\" field must be provided"))
 }
 
@@ -169,10 +173,10 @@ fn leader_response(context: &Context, revision: Revision, leader: &Record) -> el
 /// [`Self::keep`] was called.
 struct Contender {
     context: Context,
-    line: Bytes,
+    prefix: Bytes,
     key: Bytes,
     /// The revision at which the key was made.
-    made: Revision,
+    create_revision: Revision,
     /// The revision of the transaction that made or found the key.
     revision: Revision,
     /// The key was the first in the queue at that time.
@@ -184,21 +188,26 @@ impl Drop for Contender {
     fn drop(&mut self) {
         if !self.is_kept {
             let delete = delete_op(&pb::DeleteRangeRequest { key: self.key.clone(), ..Default::default() });
-            self.context.write_detached(if_made_at(&self.key, self.made.0 as i64, delete));
+            self.context.write_detached(if_created_at(&self.key, self.create_revision.0 as i64, delete));
         }
     }
 }
 
 impl Contender {
     /// Puts the key, or finds the existing key of this lease and returns its record too.
-    async fn take(context: &Context, name: &[u8], lease: i64, value: Bytes) -> Result<(Self, Option<Record>), Status> {
-        let line = Bytes::from([name, b"/"].concat());
+    async fn enqueue(
+        context: &Context,
+        name: &[u8],
+        lease: i64,
+        value: Bytes,
+    ) -> Result<(Self, Option<Record>), Status> {
+        let prefix = Bytes::from([name, b"/"].concat());
         // Go prints negative numbers like this.
         let sign = if lease < 0 { "-" } else { "" };
-        let key = Bytes::from([&line[..], format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat());
+        let key = Bytes::from([&prefix[..], format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat());
         let put = put_op(&pb::PutRequest { key: key.clone(), value, lease, ..Default::default() });
-        let owner = || Op::Range(range_op(&in_order(name)));
-        let mut txn = if_made_at(&key, 0, put);
+        let owner = || Op::Range(range_op(&oldest_key_request(name)));
+        let mut txn = if_created_at(&key, 0, put);
         txn.then.push(owner());
         let own = pb::RangeRequest { key: key.clone(), ..Default::default() };
         txn.otherwise = vec![Op::Range(range_op(&own)), owner()];
@@ -207,10 +216,13 @@ impl Contender {
             OpReply::Range(mut range) => range.records.pop(),
             _ => None,
         });
-        let (known, owner) = (records.next().flatten(), records.next().flatten());
-        let made = known.as_ref().map_or(revision, |known| known.meta().create_revision);
-        let is_first = owner.is_none_or(|owner| owner.meta().create_revision == made);
-        Ok((Self { context: context.clone(), line, key, made, revision, is_first, is_kept: false }, known))
+        let (existing, owner) = (records.next().flatten(), records.next().flatten());
+        let create_revision = existing.as_ref().map_or(revision, |existing| existing.meta().create_revision);
+        let is_first = owner.is_none_or(|owner| owner.meta().create_revision == create_revision);
+        Ok((
+            Self { context: context.clone(), prefix, key, create_revision, revision, is_first, is_kept: false },
+            existing,
+        ))
     }
 
     /// Waits until the queue has no older key. Returns whether there was one.
@@ -221,21 +233,21 @@ impl Contender {
             return Ok(false);
         }
         let before = pb::RangeRequest {
-            key: self.line.clone(),
-            range_end: behind(&self.line),
+            key: self.prefix.clone(),
+            range_end: prefix_end(&self.prefix),
             limit: 1,
             sort_order: SortOrder::Descend.into(),
             sort_target: SortTarget::Create.into(),
-            max_create_revision: self.made.0 as i64 - 1,
+            max_create_revision: self.create_revision.0 as i64 - 1,
             ..Default::default()
         };
         let mut has_waited = false;
         loop {
-            let (older, revision) = first(&self.context, &before).await?;
+            let (older, revision) = first_record(&self.context, &before).await?;
             let Some(older) = older else { return Ok(has_waited) };
             has_waited = true;
-            let mut changes = follow(&self.context, older.name(), b"", revision.next());
-            while let Some(records) = next(&mut changes).await?
+            let mut changes = subscribe(&self.context, older.name(), b"", revision.next());
+            while let Some(records) = next_changes(&mut changes).await?
                 && !records.iter().any(Record::is_tombstone)
             {}
         }
@@ -246,7 +258,7 @@ impl Contender {
     }
 }
 
-async fn own_lease(context: &Context, lease: i64) -> Result<i64, Status> {
+async fn lease_or_grant(context: &Context, lease: i64) -> Result<i64, Status> {
     match lease {
         0 => Ok(lease::grant(context.clone(), pb::LeaseGrantRequest { ttl: LEASE_TTL, id: 0 }).await?.id),
         lease => Ok(lease),
@@ -254,24 +266,31 @@ async fn own_lease(context: &Context, lease: i64) -> Result<i64, Status> {
 }
 
 /// Reads the oldest key of a queue, which has the lock.
-fn in_order(name: &[u8]) -> pb::RangeRequest {
+fn oldest_key_request(name: &[u8]) -> pb::RangeRequest {
     use pb::range_request::{SortOrder, SortTarget};
-    let line = Bytes::from([name, b"/"].concat());
+    let prefix = Bytes::from([name, b"/"].concat());
     let (sort_order, sort_target) = (SortOrder::Ascend.into(), SortTarget::Create.into());
-    pb::RangeRequest { range_end: behind(&line), key: line, limit: 1, sort_order, sort_target, ..Default::default() }
+    pb::RangeRequest {
+        range_end: prefix_end(&prefix),
+        key: prefix,
+        limit: 1,
+        sort_order,
+        sort_target,
+        ..Default::default()
+    }
 }
 
 /// The end of the range of keys with this prefix, which ends with a slash.
-fn behind(line: &[u8]) -> Bytes {
-    Bytes::from([&line[..line.len() - 1], b"0"].concat())
+fn prefix_end(prefix: &[u8]) -> Bytes {
+    Bytes::from([&prefix[..prefix.len() - 1], b"0"].concat())
 }
 
-fn if_made_at(key: &[u8], revision: i64, then: Op) -> Txn {
+fn if_created_at(key: &[u8], revision: i64, then: Op) -> Txn {
     let (relation, target) = (Relation::Equal, CompareTarget::CreateRevision(revision));
     Txn { compares: vec![Compare { span: key_span(key, b""), relation, target }], then: vec![then], ..Txn::default() }
 }
 
-async fn first(context: &Context, range: &pb::RangeRequest) -> Result<(Option<Record>, Revision), Status> {
+async fn first_record(context: &Context, range: &pb::RangeRequest) -> Result<(Option<Record>, Revision), Status> {
     let (mut reply, revision) = read(context.range(range_op(range), false).await)?;
     Ok((reply.records.pop(), revision))
 }
@@ -283,17 +302,19 @@ async fn write(context: &Context, txn: Txn) -> Result<(Revision, bool, Vec<OpRep
     Ok((reply.revision, result.succeeded, result.results))
 }
 
-fn follow(context: &Context, key: &[u8], range_end: &[u8], from: Revision) -> Subscription {
-    Subscription::new(&context.handle, key_span(key, range_end), from, QUIET)
+fn subscribe(context: &Context, key: &[u8], range_end: &[u8], from: Revision) -> Subscription {
+    Subscription::new(&context.handle, key_span(key, range_end), from, PROGRESS_INTERVAL)
 }
 
 /// The next changes. `None` means that some were lost, and the state must be read again.
-async fn next(follower: &mut Subscription) -> Result<Option<Vec<Record>>, Status> {
+async fn next_changes(subscription: &mut Subscription) -> Result<Option<Vec<Record>>, Status> {
     loop {
-        match follower.next().await.map_err(failed)? {
-            Event::Changes(changes) => return Ok(Some(changes.into_iter().map(|change| change.record).collect())),
-            Event::Progress(_) => {}
-            Event::Compacted(_) => return Ok(None),
+        match subscription.next().await.map_err(failed)? {
+            SubscriptionEvent::Changes(changes) => {
+                return Ok(Some(changes.into_iter().map(|change| change.record).collect()));
+            }
+            SubscriptionEvent::Progress(_) => {}
+            SubscriptionEvent::Compacted(_) => return Ok(None),
         }
     }
 }

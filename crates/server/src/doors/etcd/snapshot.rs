@@ -21,25 +21,25 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use tenure_bolt::Writer;
-use tenure_bolt::etcd::{self, Facts, Lease, Moment};
+use tenure_bolt::etcd::{self, Lease, Metadata, RevisionId};
 use tenure_machine::{
-    AccessMode, Excerpt, Kind, NamespaceId, OnExpire, Record, Right, Role, SessionFace, SessionId, User, Verb,
+    AccessMode, Kind, NamespaceId, OnExpire, Permission, Record, Role, SessionApi, SessionId, SnapshotItem, User, Verb,
 };
 use tenure_wire::etcd::authpb;
 use tenure_wire::etcd::etcdserverpb as pb;
 use tenure_wire::etcd::mvccpb::KeyValue;
 
 use super::encode::varint_len;
-use crate::backup::ReadOnly;
+use crate::backup::ReadOnlyDisk;
 use crate::call::{Code, Incoming, Outgoing, Status, frame_message};
-use crate::doors::native::snapshots::{fresh, on_a_thread, unreadable};
-use crate::limits::account::What;
+use crate::doors::native::snapshots::{run_blocking, take_snapshot, unreadable};
+use crate::limits::memory_budget::MemoryUse;
 use crate::{Context, ETCD_CLUSTER_VERSION};
 
 /// The size of a message, as in etcd.
 const MESSAGE_BYTES: usize = 32 << 10;
 /// How many bytes of the file are made at a time.
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 pub(super) async fn send(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Ok(()) };
@@ -47,28 +47,29 @@ pub(super) async fn send(context: Context, mut incoming: Incoming, outgoing: Out
     let versions = |view: &crate::core::handle::View<'_>| view.machine.counts().revisions_kept;
     let versions = context.query(true, versions).await.map_err(super::failed)?;
     // Writes continue, so the snapshot may have a few more.
-    let bytes = (versions as usize + 1024) * size_of::<Entry>();
-    let _held = outgoing.share().hold(What::Answer, bytes).map_err(|_| {
-        let why = format!("a snapshot needs {bytes} bytes to sort its keys: raise --memory-buffer-limit, or try again");
-        Status::new(Code::ResourceExhausted, why)
+    let bytes = (versions as usize + 1024) * size_of::<RecordIndexEntry>();
+    let _permit = outgoing.budget().reserve(MemoryUse::Response, bytes).map_err(|_| {
+        let reason =
+            format!("a snapshot needs {bytes} bytes to sort its keys: raise --memory-buffer-limit, or try again");
+        Status::new(Code::ResourceExhausted, reason)
     })?;
-    let (_, file, _) = fresh(&context).await?;
-    let mut export = on_a_thread(move || Export::open(file)).await.map_err(unreadable)?;
-    let mut left = export.bytes;
+    let (_, file, _) = take_snapshot(&context).await?;
+    let mut export = run_blocking(move || EtcdExport::open(file)).await.map_err(unreadable)?;
+    let mut remaining = export.bytes;
     let mut sum = Sha256::new();
-    while left > 0 {
-        let (back, hashed, piece) = on_a_thread(move || {
-            let piece = export.piece()?;
-            sum.update(&piece);
-            Ok((export, sum, Bytes::from(piece)))
+    while remaining > 0 {
+        let (back, hashed, chunk) = run_blocking(move || {
+            let chunk = export.chunk()?;
+            sum.update(&chunk);
+            Ok((export, sum, Bytes::from(chunk)))
         })
         .await
         .map_err(unreadable)?;
         (export, sum) = (back, hashed);
-        for at in (0..piece.len()).step_by(MESSAGE_BYTES) {
-            let blob = piece.slice(at..piece.len().min(at + MESSAGE_BYTES));
-            left = left.saturating_sub(blob.len() as u64);
-            send_blob(&outgoing, left, blob).await?;
+        for at in (0..chunk.len()).step_by(MESSAGE_BYTES) {
+            let blob = chunk.slice(at..chunk.len().min(at + MESSAGE_BYTES));
+            remaining = remaining.saturating_sub(blob.len() as u64);
+            send_blob(&outgoing, remaining, blob).await?;
         }
     }
     send_blob(&outgoing, 0, Bytes::copy_from_slice(&sum.finalize())).await
@@ -78,12 +79,12 @@ async fn send_blob(outgoing: &Outgoing, remaining_bytes: u64, blob: Bytes) -> Re
     let mut framed = BytesMut::new();
     let version = ETCD_CLUSTER_VERSION.to_owned();
     frame_message(&pb::SnapshotResponse { header: None, remaining_bytes, blob, version }, &mut framed);
-    outgoing.send_piece(framed.freeze()).await
+    outgoing.send_chunk(framed.freeze()).await
 }
 
 /// The position of a version in our snapshot file, and its size in the export.
-struct Entry {
-    at: When,
+struct RecordIndexEntry {
+    at: VersionId,
     offset: u64,
     record_bytes: u32,
     /// The size of the `KeyValue` without its lease.
@@ -92,88 +93,88 @@ struct Entry {
 }
 
 /// The revision, the index within it, and whether it is a deletion.
-type When = (u64, u32, bool);
+type VersionId = (u64, u32, bool);
 
 /// A database file that is made piece by piece.
-struct Export {
+struct EtcdExport {
     bytes: u64,
     file: File,
-    entries: Vec<Entry>,
+    entries: Vec<RecordIndexEntry>,
     next: usize,
-    facts: Facts,
+    metadata: Metadata,
     /// Sessions whose keys stay when they end. They do not become leases, because a lease deletes
     /// its keys.
     releasing: BTreeSet<SessionId>,
     writer: Writer<Vec<u8>>,
 }
 
-impl Export {
+impl EtcdExport {
     fn open(file: File) -> io::Result<Self> {
-        let mut found = Found::default();
+        let mut scan = SnapshotScan::default();
         let blocks = |offset: u64, block: &[u8]| {
-            let each = Excerpt::each(block, |part| found.take(offset, part));
+            let each = SnapshotItem::for_each(block, |part| scan.add(offset, part));
             each.map_err(|error| error.to_string())
         };
-        let source = &mut ReadOnly::File(file.try_clone()?);
+        let source = &mut ReadOnlyDisk::File(file.try_clone()?);
         tenure_replica::read_blocks(source, "the snapshot", blocks).map_err(io::Error::other)?;
-        let (entries, facts, releasing) = found.finish();
+        let (entries, metadata, releasing) = scan.finish();
         let mut size = Writer::measuring();
-        etcd::begin(&mut size, &facts.access)?;
+        etcd::write_before_keys(&mut size, &metadata.access)?;
         for entry in &entries {
             let lease = if releasing.contains(&entry.owner) { SessionId(0) } else { entry.owner };
             let lease_bytes = if lease.0 == 0 { 0 } else { 1 + varint_len(lease.0) };
             size.sized(&entry.name(), entry.value_bytes as usize + lease_bytes)?;
         }
-        etcd::end(&mut size, &facts)?;
+        etcd::write_after_keys(&mut size, &metadata)?;
         let bytes = size.finish()?;
         let mut writer = Writer::new(Vec::new(), bytes)?;
-        etcd::begin(&mut writer, &facts.access)?;
-        Ok(Self { bytes, file, entries, next: 0, facts, releasing, writer })
+        etcd::write_before_keys(&mut writer, &metadata.access)?;
+        Ok(Self { bytes, file, entries, next: 0, metadata, releasing, writer })
     }
 
     /// The next piece. It is empty after the last one.
-    fn piece(&mut self) -> io::Result<Vec<u8>> {
-        while self.next <= self.entries.len() && self.made().len() < PIECE_BYTES {
+    fn chunk(&mut self) -> io::Result<Vec<u8>> {
+        while self.next <= self.entries.len() && self.output().len() < CHUNK_BYTES {
             match self.entries.get(self.next) {
                 Some(entry) => {
                     let value = self.value(entry)?;
                     self.writer.item(&entry.name(), &value)?;
                 }
                 None => {
-                    etcd::end(&mut self.writer, &self.facts)?;
+                    etcd::write_after_keys(&mut self.writer, &self.metadata)?;
                     self.writer.finish()?;
                 }
             }
             self.next += 1;
         }
-        Ok(std::mem::take(self.made()))
+        Ok(std::mem::take(self.output()))
     }
 
-    fn made(&mut self) -> &mut Vec<u8> {
+    fn output(&mut self) -> &mut Vec<u8> {
         self.writer.out().expect("it writes")
     }
 
-    fn value(&self, entry: &Entry) -> io::Result<Vec<u8>> {
+    fn value(&self, entry: &RecordIndexEntry) -> io::Result<Vec<u8>> {
         if entry.record_bytes == 0 {
             return Ok(Vec::new());
         }
         let mut bytes = vec![0; entry.record_bytes as usize];
         self.file.read_exact_at(&mut bytes, entry.offset)?;
-        let record = Record::from_bytes(&bytes).filter(|record| moment(record) == entry.at);
+        let record = Record::from_bytes(&bytes).filter(|record| version_id(record) == entry.at);
         let record = record.ok_or_else(|| io::Error::other("a record has changed since it was checked"))?;
         let owner = if self.releasing.contains(&entry.owner) { SessionId(0) } else { entry.owner };
         Ok(KeyValue { lease: owner.0 as i64, ..key_value(&record) }.encode_to_vec())
     }
 }
 
-impl Entry {
+impl RecordIndexEntry {
     fn name(&self) -> Vec<u8> {
-        let (revision, place, is_deletion) = self.at;
-        etcd::name_of(Moment { revision, place: place.into() }, is_deletion)
+        let (revision, index, is_deletion) = self.at;
+        etcd::change_key(RevisionId { revision, sub: index.into() }, is_deletion)
     }
 }
 
-fn moment(record: &Record) -> When {
+fn version_id(record: &Record) -> VersionId {
     let meta = record.meta();
     (meta.mod_revision.0, meta.index, meta.tombstone)
 }
@@ -206,8 +207,8 @@ fn user_for_etcd(name: String, user: &User) -> authpb::User {
 
 /// A role with its rights for keys in the default namespace, because etcd has no others.
 fn role_for_etcd(name: String, role: &Role) -> authpb::Role {
-    let has = |right: &Right, verb: Verb| right.may & verb as u8 != 0;
-    let permission = |right: &Right| {
+    let has = |right: &Permission, verb: Verb| right.verbs & verb as u8 != 0;
+    let permission = |right: &Permission| {
         use authpb::permission::Type;
         let perm_type = match (has(right, Verb::Read), has(right, Verb::Write)) {
             (true, true) => Type::Readwrite,
@@ -218,8 +219,8 @@ fn role_for_etcd(name: String, role: &Role) -> authpb::Role {
         let (key, range_end) = (right.key.to_vec().into(), right.range_end.to_vec().into());
         Some(authpb::Permission { perm_type: perm_type.into(), key, range_end })
     };
-    let of_keys = |right: &&Right| right.kind == Kind::Keys && right.namespace == NamespaceId::DEFAULT;
-    let mut key_permission: Vec<_> = role.rights.iter().filter(of_keys).filter_map(permission).collect();
+    let of_keys = |right: &&Permission| right.kind == Kind::Keys && right.namespace == NamespaceId::DEFAULT;
+    let mut key_permission: Vec<_> = role.permissions.iter().filter(of_keys).filter_map(permission).collect();
     // etcd needs them sorted.
     key_permission.sort_by(|a, b| (&a.key, &a.range_end).cmp(&(&b.key, &b.range_end)));
     authpb::Role { name: name.into(), key_permission }
@@ -227,60 +228,60 @@ fn role_for_etcd(name: String, role: &Role) -> authpb::Role {
 
 /// What was found in the snapshot file so far.
 #[derive(Default)]
-struct Found {
-    entries: Vec<Entry>,
-    facts: Facts,
+struct SnapshotScan {
+    entries: Vec<RecordIndexEntry>,
+    metadata: Metadata,
     revision: u64,
     owners: BTreeSet<SessionId>,
     releasing: BTreeSet<SessionId>,
 }
 
-impl Found {
-    fn take(&mut self, offset: u64, part: Excerpt) {
+impl SnapshotScan {
+    fn add(&mut self, offset: u64, part: SnapshotItem) {
         match part {
-            Excerpt::State { position, revision, compacted } => {
-                (self.facts.index, self.facts.term) = (position.index.0, position.term.0);
-                self.facts.compacted = Some(compacted.0).filter(|revision| *revision > 0);
+            SnapshotItem::State { position, revision, compacted } => {
+                (self.metadata.index, self.metadata.term) = (position.index.0, position.term.0);
+                self.metadata.compacted = Some(compacted.0).filter(|revision| *revision > 0);
                 self.revision = revision.0;
             }
-            Excerpt::Key { at, record } => {
+            SnapshotItem::Key { at, record } => {
                 let owner = record.meta().owner;
                 self.owners.insert(owner);
-                self.entries.push(Entry {
-                    at: moment(&record),
+                self.entries.push(RecordIndexEntry {
+                    at: version_id(&record),
                     offset: offset + at as u64,
                     record_bytes: record.as_bytes().len() as u32,
                     value_bytes: key_value(&record).encoded_len() as u32,
                     owner,
                 });
             }
-            Excerpt::Access(access) => {
-                self.facts.access.enabled = access.mode == AccessMode::On;
-                self.facts.access.revision = access.revision;
+            SnapshotItem::Access(access) => {
+                self.metadata.access.enabled = access.mode == AccessMode::On;
+                self.metadata.access.revision = access.revision;
             }
-            Excerpt::User(name, user) => self.facts.access.users.push(user_for_etcd(name, &user)),
-            Excerpt::Role(name, role) => self.facts.access.roles.push(role_for_etcd(name, &role)),
-            Excerpt::Session { id, on_expire: OnExpire::Release, .. } => {
+            SnapshotItem::User(name, user) => self.metadata.access.users.push(user_for_etcd(name, &user)),
+            SnapshotItem::Role(name, role) => self.metadata.access.roles.push(role_for_etcd(name, &role)),
+            SnapshotItem::Session { id, on_expire: OnExpire::Release, .. } => {
                 self.releasing.insert(id);
             }
-            Excerpt::Session { id, face, ttl_ms, .. } => {
-                if face == SessionFace::Etcd || self.owners.contains(&id) {
+            SnapshotItem::Session { id, api: face, ttl_ms, .. } => {
+                if face == SessionApi::Etcd || self.owners.contains(&id) {
                     let ttl = ttl_ms.div_ceil(1000).max(1) as i64;
-                    self.facts.leases.push(Lease { id: id.0 as i64, ttl, remaining_ttl: 0 });
+                    self.metadata.leases.push(Lease { id: id.0 as i64, ttl, remaining_ttl: 0 });
                 }
             }
         }
     }
 
-    fn finish(mut self) -> (Vec<Entry>, Facts, BTreeSet<SessionId>) {
+    fn finish(mut self) -> (Vec<RecordIndexEntry>, Metadata, BTreeSet<SessionId>) {
         self.entries.sort_unstable_by_key(|entry| entry.at);
         // etcd uses the revision of its newest change as the current one. Here the revision may be
         // higher, because a native object has changed. The deletion of a key that never existed
         // fills the gap.
         if self.revision > self.entries.last().map_or(1, |entry| entry.at.0) {
             let at = (self.revision, 0, true);
-            self.entries.push(Entry { at, offset: 0, record_bytes: 0, value_bytes: 0, owner: SessionId(0) });
+            self.entries.push(RecordIndexEntry { at, offset: 0, record_bytes: 0, value_bytes: 0, owner: SessionId(0) });
         }
-        (self.entries, self.facts, self.releasing)
+        (self.entries, self.metadata, self.releasing)
     }
 }

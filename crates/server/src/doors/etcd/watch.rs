@@ -23,25 +23,25 @@ use tenure_machine::{Change, NamespaceId, Revision, Space, Span};
 use tenure_wire::etcd::etcdserverpb as pb;
 use tokio::time::Instant;
 
-use super::events::{Encoder, Event, Tail};
+use super::events::{EventEncoder, EventRef, ResponseTail};
 use super::{decode, encode, failed};
 use crate::Context;
 use crate::call::{FRAME_HEAD, Incoming, Outgoing, Router, Status};
-use crate::core::dispatcher::{History, Stopped, Watch};
-use crate::core::line::{Item, Receiver, Tag, is_same};
-use crate::core::majority::Interruption;
+use crate::core::dispatcher::{HistorySlice, WatchError, WatchRequest};
+use crate::core::quorum_loss::Interruption;
+use crate::core::response_queue::{ResponseReceiver, StreamItem, Tag, is_same};
 use crate::core::span_index::WatcherId;
-use crate::core::subscription::ROOM_AGAIN;
+use crate::core::subscription::MEMORY_RETRY_INTERVAL;
 use crate::doors::refusals;
-use crate::limits::account::{Held, What};
-use crate::metrics::WatchFacts;
+use crate::limits::memory_budget::{MemoryPermit, MemoryUse};
+use crate::metrics::WatchMetrics;
 
 /// The number of requests that are taken from the client at a time.
 const REQUESTS_MAX: usize = 64;
 /// Slices of history that one stream asks for at a time.
 const SLICES_MAX: usize = 8;
 /// Responses that may be unsent without an entry in the account.
-const FREE_BYTES: usize = 8 << 10;
+const UNCOUNTED_BYTES: usize = 8 << 10;
 /// The server reads no more requests while this much is unsent.
 const UNSENT_BYTES_MAX: usize = 1 << 20;
 /// A buffer of responses is sent when it reaches this size.
@@ -54,40 +54,40 @@ const CANCELLED_BYTES: usize = 64;
 
 pub(crate) fn mount(router: &mut Router, context: &Context) {
     super::stream(router, context, "/etcdserverpb.Watch/Watch", |context, incoming, outgoing| async move {
-        let place = context.stream_place(Some(outgoing.share()));
-        let _place = place.map_err(|_| Status::from(refusals::TOO_MANY_REQUESTS))?;
-        outgoing.keep_place();
-        Stream::new(context, outgoing).run(incoming).await
+        let slot = context.acquire_stream_permit(Some(outgoing.budget()));
+        let _slot = slot.map_err(|_| Status::from(refusals::TOO_MANY_REQUESTS))?;
+        outgoing.mark_resumable();
+        WatchStream::new(context, outgoing).run(incoming).await
     });
 }
 
-struct Stream {
+struct WatchStream {
     context: Context,
     outgoing: Outgoing,
-    receiver: Receiver,
+    receiver: ResponseReceiver,
     /// Responses that are being collected.
     buffer: BytesMut,
     /// Responses for which the client must make room first, each with the memory that is not in the
     /// account yet.
     unsent: VecDeque<(Bytes, usize)>,
     unsent_bytes: usize,
-    held: Option<Held>,
+    held: Option<MemoryPermit>,
     /// Requests that wait until the watchers before them have begun.
     requests: VecDeque<pb::watch_request::RequestUnion>,
     watchers: HashMap<Tag, Watcher>,
     next_tag: Tag,
     /// The ids that the client knows.
-    ids: BTreeMap<i64, Registered>,
+    ids: BTreeMap<i64, WatchIdEntry>,
     next_id: i64,
     /// Watchers that have not begun yet.
-    beginning: usize,
+    starting: usize,
     /// Watchers that need history, with the lowest revision that each one needs.
     behind: BTreeSet<(Revision, Tag)>,
     /// Watchers whose next slice of history is on its way.
-    asked: BTreeSet<Tag>,
+    history_pending: BTreeSet<Tag>,
     /// Live watchers have received everything up to this revision.
     received: Revision,
-    last: Option<Encoded>,
+    last: Option<EncodedEvents>,
     /// Events that were sent and are not in the metrics yet.
     events: u64,
     report_at: Instant,
@@ -104,44 +104,44 @@ struct Watcher {
     progress: bool,
     /// The lowest revision that it still needs.
     next: Revision,
-    state: State,
+    state: WatcherState,
     /// It had events since the last periodic progress response, so it does not need the next one.
     had_events: bool,
-    held: Held,
+    held: MemoryPermit,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
-    Beginning,
+enum WatcherState {
+    Starting,
     Live(WatcherId),
     Behind,
 }
 
-enum Registered {
+enum WatchIdEntry {
     Watcher(Tag),
     /// Cancelled by compaction: the id stays taken until the client cancels it, as in etcd.
     Cancelled {
-        _held: Held,
+        _permit: MemoryPermit,
     },
 }
 
 /// The events that were encoded last: several watchers often get the same.
-struct Encoded {
+struct EncodedEvents {
     changes: Vec<Change>,
     revision: Revision,
     prev_kv: bool,
     fragment: bool,
-    tails: Vec<Tail>,
+    tails: Vec<ResponseTail>,
 }
 
-impl Stream {
+impl WatchStream {
     fn new(context: Context, outgoing: Outgoing) -> Self {
         let opened = context.settings.watches.streams.fetch_add(1, Ordering::Relaxed);
         let interval = context.settings.watch_progress;
         // Streams that were opened together should not report at the same time.
         let jitter = interval.mul_f64((opened % 16) as f64 / 160.0);
         Self {
-            receiver: Receiver::new(Some(outgoing.share().clone())),
+            receiver: ResponseReceiver::new(Some(outgoing.budget().clone())),
             context,
             outgoing,
             buffer: BytesMut::new(),
@@ -153,9 +153,9 @@ impl Stream {
             next_tag: 0,
             ids: BTreeMap::new(),
             next_id: 0,
-            beginning: 0,
+            starting: 0,
             behind: BTreeSet::new(),
-            asked: BTreeSet::new(),
+            history_pending: BTreeSet::new(),
             received: Revision(0),
             last: None,
             events: 0,
@@ -167,16 +167,16 @@ impl Stream {
         let mut interruption = Interruption::of(&self.context.handle);
         let mut incoming = Some(incoming);
         loop {
-            self.take_items().await?;
-            self.take_requests().await?;
-            self.ask_for_history().await?;
+            self.handle_items().await?;
+            self.handle_requests().await?;
+            self.request_history().await?;
             self.last = None;
             self.context.settings.watches.events.fetch_add(std::mem::take(&mut self.events), Ordering::Relaxed);
             self.flush()?;
-            let may_read = self.requests.is_empty() && self.may_answer();
+            let may_read = self.requests.is_empty() && self.reserve_for_responses();
             let is_blocked = !self.unsent.is_empty();
             tokio::select! {
-                () = self.receiver.ready(), if !is_blocked || self.beginning > 0 || !self.asked.is_empty() => {}
+                () = self.receiver.ready(), if !is_blocked || self.starting > 0 || !self.history_pending.is_empty() => {}
                 message = next_message(&mut incoming), if may_read => {
                     let mut message = Some(message?);
                     // Requests that arrived together are handled together.
@@ -190,15 +190,15 @@ impl Stream {
                     sent?;
                     self.unsent_bytes -= self.unsent.pop_front().map_or(0, |(_, bytes)| bytes);
                 }
-                () = tokio::time::sleep_until(self.report_at), if !is_blocked => self.report().await?,
-                () = interruption.ends() => return Err(refusals::STOPPED.into()),
+                () = tokio::time::sleep_until(self.report_at), if !is_blocked => self.report_progress().await?,
+                () = interruption.wait_for_shutdown() => return Err(refusals::STOPPED.into()),
             }
         }
     }
 
     /// True if there is memory for more answers to requests.
-    fn may_answer(&mut self) -> bool {
-        if self.unsent_bytes <= FREE_BYTES {
+    fn reserve_for_responses(&mut self) -> bool {
+        if self.unsent_bytes <= UNCOUNTED_BYTES {
             self.held = None;
             return true;
         }
@@ -209,7 +209,7 @@ impl Stream {
         match &mut self.held {
             Some(held) => held.bytes() >= wanted || held.resize(wanted).is_ok(),
             None => {
-                self.held = self.outgoing.share().hold(What::Watch, wanted).ok();
+                self.held = self.outgoing.budget().reserve(MemoryUse::Watch, wanted).ok();
                 self.held.is_some()
             }
         }
@@ -217,16 +217,16 @@ impl Stream {
 
     /// Handles what has come through the line. If the client must make room first, changes stay
     /// there, but new watchers begin, and history that was asked for does not stay in memory.
-    async fn take_items(&mut self) -> Result<(), Status> {
-        while self.unsent.is_empty() || self.beginning > 0 || !self.asked.is_empty() {
+    async fn handle_items(&mut self) -> Result<(), Status> {
+        while self.unsent.is_empty() || self.starting > 0 || !self.history_pending.is_empty() {
             let Some((tag, item)) = self.receiver.try_next() else { break };
             match item {
-                Item::Change(change, others) => {
+                StreamItem::Change(change, others) => {
                     let revision = change.record.mod_revision();
                     // Other watchers may fall behind between the changes of a revision.
-                    let of_revision = |item: &Item| match item {
-                        Item::Change(change, _) => change.record.mod_revision() == revision,
-                        Item::Behind(at) => *at == revision,
+                    let of_revision = |item: &StreamItem| match item {
+                        StreamItem::Change(change, _) => change.record.mod_revision() == revision,
+                        StreamItem::Behind(at) => *at == revision,
                         _ => false,
                     };
                     let mut changes = vec![change];
@@ -234,7 +234,7 @@ impl Stream {
                     let mut wanted: Vec<(Tag, usize)> = iter::once(tag).chain(others).map(|tag| (tag, 0)).collect();
                     while let Some((tag, item)) = self.receiver.try_next_if(of_revision) {
                         match item {
-                            Item::Change(change, others) => {
+                            StreamItem::Change(change, others) => {
                                 wanted.extend(iter::once(tag).chain(others).map(|tag| (tag, changes.len())));
                                 changes.push(change);
                             }
@@ -247,18 +247,18 @@ impl Stream {
                         let tag = of_one[0].0;
                         let events = of_one.iter().map(|(_, at)| &changes[*at]);
                         if !self.send_events(tag, revision, events, false)?
-                            && let Some(Watcher { state: State::Live(at), .. }) = self.watchers.get(&tag)
+                            && let Some(Watcher { state: WatcherState::Live(at), .. }) = self.watchers.get(&tag)
                         {
-                            self.context.unwatch(self.receiver.line(), tag, *at).await.map_err(failed)?;
+                            self.context.unwatch(self.receiver.queue(), tag, *at).await.map_err(failed)?;
                             self.fall_behind(tag, revision);
                         }
                     }
                     self.received = self.received.max(revision);
                 }
-                Item::Behind(revision) => self.fall_behind(tag, revision),
-                Item::History(history) => self.take_history(tag, history).await?,
+                StreamItem::Behind(revision) => self.fall_behind(tag, revision),
+                StreamItem::History(history) => self.handle_history(tag, history).await?,
                 // It does not ask for these.
-                Item::Answer(_) | Item::Nodes(_) | Item::Progress(_) => {}
+                StreamItem::Reply(_) | StreamItem::Znodes(_) | StreamItem::Progress(_) => {}
             }
         }
         Ok(())
@@ -267,9 +267,9 @@ impl Stream {
     /// The watcher gets a revision, and everything after it, from history.
     fn fall_behind(&mut self, tag: Tag, revision: Revision) {
         if let Some(watcher) = self.watchers.get_mut(&tag)
-            && matches!(watcher.state, State::Live(_))
+            && matches!(watcher.state, WatcherState::Live(_))
         {
-            (watcher.state, watcher.next) = (State::Behind, revision);
+            (watcher.state, watcher.next) = (WatcherState::Behind, revision);
             self.behind.insert((revision, tag));
             self.context.settings.watches.slow_watchers.fetch_add(1, Ordering::Relaxed);
         }
@@ -285,7 +285,7 @@ impl Stream {
         history: bool,
     ) -> Result<bool, Status> {
         let Some(watcher) = self.watchers.get_mut(&tag) else { return Ok(true) };
-        if !history && !matches!(watcher.state, State::Live(_)) {
+        if !history && !matches!(watcher.state, WatcherState::Live(_)) {
             return Ok(true);
         }
         let (no_put, no_delete) = (watcher.no_put, watcher.no_delete);
@@ -300,7 +300,7 @@ impl Stream {
         }
         watcher.had_events = true;
         let (id, prev_kv, fragment) = (watcher.id, watcher.prev_kv, watcher.fragment);
-        let last = self.last.take().filter(|last| last.is_of(changes.clone(), revision, prev_kv, fragment));
+        let last = self.last.take().filter(|last| last.matches(changes.clone(), revision, prev_kv, fragment));
         let encode = || self.encode(changes.cloned().collect(), revision, prev_kv, fragment);
         let Some(last) = last.or_else(encode) else { return Ok(false) };
         for tail in &last.tails {
@@ -312,34 +312,34 @@ impl Stream {
     }
 
     /// `None` if the account has no room.
-    fn encode(&self, changes: Vec<Change>, revision: Revision, prev_kv: bool, fragment: bool) -> Option<Encoded> {
+    fn encode(&self, changes: Vec<Change>, revision: Revision, prev_kv: bool, fragment: bool) -> Option<EncodedEvents> {
         let settings = &self.context.settings;
-        let (identity, values, share) = (&self.context.identity, &settings.shared_values, self.outgoing.share());
-        let events: Vec<Event<'_>> = changes.iter().map(|change| Event::new(change, prev_kv)).collect();
+        let (identity, values, budget) = (&self.context.identity, &settings.shared_values, self.outgoing.budget());
+        let events: Vec<EventRef<'_>> = changes.iter().map(|change| EventRef::new(change, prev_kv)).collect();
         let max = if fragment { settings.fragment_bytes } else { usize::MAX };
-        let tails = Encoder { identity, values, share }.tails(revision, &events, max).ok()?;
-        Some(Encoded { changes, revision, prev_kv, fragment, tails })
+        let tails = EventEncoder { identity, values, budget }.tails(revision, &events, max).ok()?;
+        Some(EncodedEvents { changes, revision, prev_kv, fragment, tails })
     }
 
-    async fn take_history(&mut self, tag: Tag, history: Result<History, Stopped>) -> Result<(), Status> {
-        self.asked.remove(&tag);
+    async fn handle_history(&mut self, tag: Tag, history: Result<HistorySlice, WatchError>) -> Result<(), Status> {
+        self.history_pending.remove(&tag);
         match (self.watchers.get(&tag).map(|watcher| watcher.state), history) {
-            (None, Ok(History { live: Some(at), .. })) => {
-                self.context.unwatch(self.receiver.line(), tag, at).await.map_err(failed)?;
+            (None, Ok(HistorySlice { live: Some(at), .. })) => {
+                self.context.unwatch(self.receiver.queue(), tag, at).await.map_err(failed)?;
             }
             (None, _) => {}
-            (Some(State::Beginning), history) => {
-                self.beginning -= 1;
+            (Some(WatcherState::Starting), history) => {
+                self.starting -= 1;
                 let live = history.as_ref().ok().and_then(|history| history.live);
-                self.begin(tag, history);
+                self.on_started(tag, history);
                 // It is refused if the client has chosen an id twice.
                 if let Some(at) = live
                     && !self.watchers.contains_key(&tag)
                 {
-                    self.context.unwatch(self.receiver.line(), tag, at).await.map_err(failed)?;
+                    self.context.unwatch(self.receiver.queue(), tag, at).await.map_err(failed)?;
                 }
             }
-            (Some(_), Ok(History { changes, next, now, live, held })) => {
+            (Some(_), Ok(HistorySlice { changes, next, now, live, memory: held })) => {
                 let Some(from) = self.watchers.get(&tag).map(|watcher| watcher.next) else { return Ok(()) };
                 let is_complete = self.send_events(tag, now, changes.iter(), true)?;
                 let (mut is_sent, mut next) = (is_complete, next);
@@ -353,11 +353,11 @@ impl Stream {
                     next = first.next();
                 }
                 drop((changes, held));
-                let has_room = is_sent && (next > from || live.is_some());
+                let made_progress = is_sent && (next > from || live.is_some());
                 let Some(watcher) = self.watchers.get_mut(&tag) else { return Ok(()) };
                 match live {
                     Some(at) if is_complete => {
-                        (watcher.next, watcher.state) = (next, State::Live(at));
+                        (watcher.next, watcher.state) = (next, WatcherState::Live(at));
                         // The changes before this slice came through the line before it.
                         self.received = self.received.max(now);
                         self.context.settings.watches.slow_watchers.fetch_sub(1, Ordering::Relaxed);
@@ -366,29 +366,29 @@ impl Stream {
                         watcher.next = if is_sent { next } else { from };
                         self.behind.insert((watcher.next, tag));
                         if let Some(at) = live {
-                            self.context.unwatch(self.receiver.line(), tag, at).await.map_err(failed)?;
+                            self.context.unwatch(self.receiver.queue(), tag, at).await.map_err(failed)?;
                         }
                     }
                 }
-                if !has_room && self.unsent.is_empty() {
+                if !made_progress && self.unsent.is_empty() {
                     self.flush()?;
-                    tokio::time::sleep(ROOM_AGAIN).await;
+                    tokio::time::sleep(MEMORY_RETRY_INTERVAL).await;
                 }
             }
-            (Some(_), Err(Stopped::Compacted(lowest))) => {
+            (Some(_), Err(WatchError::Compacted(lowest))) => {
                 let Some((id, mut held)) = self.remove(tag) else { return Ok(()) };
                 // A smaller reservation is never refused.
                 let _ = held.resize(CANCELLED_BYTES);
-                self.ids.insert(id, Registered::Cancelled { _held: held });
+                self.ids.insert(id, WatchIdEntry::Cancelled { _permit: held });
                 // etcd leaves the revision of this header empty.
-                self.control(0, id, |out| {
+                self.send_control(0, id, |out| {
                     put_flag(out, 4);
                     encode::put_number(out, 5, lowest.0);
                 });
             }
-            (Some(_), Err(Stopped::Denied(refusal))) => {
+            (Some(_), Err(WatchError::Denied(refusal))) => {
                 let Some((id, _)) = self.remove(tag) else { return Ok(()) };
-                self.control(self.newest().0, id, |out| {
+                self.send_control(self.newest().0, id, |out| {
                     put_flag(out, 4);
                     encode::put_bytes(out, 6, refusals::etcd_watch_denied(&refusal).as_bytes());
                 });
@@ -398,15 +398,15 @@ impl Stream {
     }
 
     /// Answers the request for a watcher.
-    fn begin(&mut self, tag: Tag, history: Result<History, Stopped>) {
+    fn on_started(&mut self, tag: Tag, history: Result<HistorySlice, WatchError>) {
         let Some(watcher) = self.watchers.get(&tag) else { return };
-        let History { next, now, live, .. } = match history {
+        let HistorySlice { next, now, live, .. } = match history {
             Ok(history) => history,
             Err(stopped) => {
                 let Some(watcher) = self.watchers.remove(&tag) else { return };
-                let Stopped::Denied(refusal) = stopped else { return };
+                let WatchError::Denied(refusal) = stopped else { return };
                 if let Some(entry) = &self.context.audited {
-                    entry.denied(watcher.span.start.name(), &watcher.range_end);
+                    entry.log_denied_watch(watcher.span.start.name(), &watcher.range_end);
                 }
                 return self.refuse(&refusals::etcd_watch_denied(&refusal));
             }
@@ -425,51 +425,51 @@ impl Stream {
             }
             id => id,
         };
-        self.ids.insert(id, Registered::Watcher(tag));
+        self.ids.insert(id, WatchIdEntry::Watcher(tag));
         let Some(watcher) = self.watchers.get_mut(&tag) else { return };
         (watcher.id, watcher.next) = (id, next);
-        let facts = &self.context.settings.watches;
-        facts.watchers.fetch_add(1, Ordering::Relaxed);
+        let metrics = &self.context.settings.watches;
+        metrics.watchers.fetch_add(1, Ordering::Relaxed);
         watcher.state = match live {
-            Some(at) => State::Live(at),
+            Some(at) => WatcherState::Live(at),
             None => {
                 self.behind.insert((next, tag));
-                facts.slow_watchers.fetch_add(1, Ordering::Relaxed);
-                State::Behind
+                metrics.slow_watchers.fetch_add(1, Ordering::Relaxed);
+                WatcherState::Behind
             }
         };
         self.received = self.received.max(now);
-        self.control(now.0, id, |out| put_flag(out, 3));
+        self.send_control(now.0, id, |out| put_flag(out, 3));
     }
 
     /// Forgets a watcher that has begun, and returns its id and its memory.
-    fn remove(&mut self, tag: Tag) -> Option<(i64, Held)> {
+    fn remove(&mut self, tag: Tag) -> Option<(i64, MemoryPermit)> {
         let watcher = self.watchers.remove(&tag)?;
         self.ids.remove(&watcher.id);
         self.behind.remove(&(watcher.next, tag));
-        watcher.count_out(&self.context.settings.watches);
+        watcher.remove_from_metrics(&self.context.settings.watches);
         Some((watcher.id, watcher.held))
     }
 
-    async fn take_requests(&mut self) -> Result<(), Status> {
+    async fn handle_requests(&mut self) -> Result<(), Status> {
         use pb::watch_request::RequestUnion;
-        let mut begun = Vec::new();
-        while self.beginning == 0
+        let mut started = Vec::new();
+        while self.starting == 0
             && let Some(request) = self.requests.pop_front()
         {
             match request {
                 RequestUnion::CreateRequest(create) => match self.watcher(&create) {
                     Ok((watch, watcher)) => {
                         self.watchers.insert(watch.tag, watcher);
-                        begun.push(watch);
+                        started.push(watch);
                         if matches!(self.requests.front(), Some(RequestUnion::CreateRequest(_))) {
                             continue;
                         }
                     }
                     // The responses to earlier requests come first.
-                    Err(_) if !begun.is_empty() => self.requests.push_front(RequestUnion::CreateRequest(create)),
-                    Err(why) => {
-                        self.refuse(&why);
+                    Err(_) if !started.is_empty() => self.requests.push_front(RequestUnion::CreateRequest(create)),
+                    Err(reason) => {
+                        self.refuse(&reason);
                         continue;
                     }
                 },
@@ -482,14 +482,14 @@ impl Stream {
                     continue;
                 }
             }
-            self.beginning = begun.len();
-            self.context.watch(std::mem::take(&mut begun)).await.map_err(failed)?;
+            self.starting = started.len();
+            self.context.watch(std::mem::take(&mut started)).await.map_err(failed)?;
         }
         Ok(())
     }
 
     /// Checks the request for a watcher.
-    fn watcher(&mut self, create: &pb::WatchCreateRequest) -> Result<(Watch, Watcher), String> {
+    fn watcher(&mut self, create: &pb::WatchCreateRequest) -> Result<(WatchRequest, Watcher), String> {
         use pb::watch_create_request::FilterType;
         if create.start_revision < 0 {
             return Err("etcdserver: mvcc: required revision has been compacted".to_owned());
@@ -500,10 +500,10 @@ impl Stream {
         if !is_open_ended && !create.range_end.is_empty() && key >= &create.range_end[..] {
             return Err("mvcc: watcher range is empty".to_owned());
         }
-        let share = self.outgoing.share();
+        let budget = self.outgoing.budget();
         // The span and the index have copies of the keys, and the request lives for a while.
-        let held = share.hold(What::Watch, WATCHER_BYTES + 4 * (key.len() + create.range_end.len()));
-        let held = held.map_err(|spent| format!("etcdserver: too many watchers: {spent}"))?;
+        let held = budget.reserve(MemoryUse::Watch, WATCHER_BYTES + 4 * (key.len() + create.range_end.len()));
+        let held = held.map_err(|exceeded| format!("etcdserver: too many watchers: {exceeded}"))?;
         let span = Span::etcd(Space::Keys, NamespaceId::DEFAULT, key, &create.range_end);
         self.next_tag += 1;
         let next = Revision(create.start_revision as u64);
@@ -518,33 +518,33 @@ impl Stream {
             fragment: create.fragment,
             progress: create.progress_notify,
             next,
-            state: State::Beginning,
+            state: WatcherState::Starting,
             had_events: false,
             held,
         };
         Ok((self.watch(self.next_tag, span, next, false), watcher))
     }
 
-    fn watch(&self, tag: Tag, span: Span, from: Revision, reads: bool) -> Watch {
-        let (line, who) = (self.receiver.line().clone(), self.context.who.clone());
+    fn watch(&self, tag: Tag, span: Span, from: Revision, reads: bool) -> WatchRequest {
+        let (queue, principal) = (self.receiver.queue().clone(), self.context.principal.clone());
         // This task handles the slice at once, and the state has its values too.
-        Watch { line, tag, span, who, from, reads, reports: false, share: None }
+        WatchRequest { queue, tag, span, principal, from, reads_history: reads, wants_progress: false, budget: None }
     }
 
     async fn cancel(&mut self, id: i64) -> Result<(), Status> {
         match self.ids.remove(&id) {
             // An unknown id gets no response, as in etcd.
             None => return Ok(()),
-            Some(Registered::Cancelled { .. }) => {}
-            Some(Registered::Watcher(tag)) => {
+            Some(WatchIdEntry::Cancelled { .. }) => {}
+            Some(WatchIdEntry::Watcher(tag)) => {
                 let state = self.watchers.get(&tag).map(|watcher| watcher.state);
                 self.remove(tag);
-                if let Some(State::Live(at)) = state {
-                    self.context.unwatch(self.receiver.line(), tag, at).await.map_err(failed)?;
+                if let Some(WatcherState::Live(at)) = state {
+                    self.context.unwatch(self.receiver.queue(), tag, at).await.map_err(failed)?;
                 }
             }
         }
-        self.control(self.newest().0, id, |out| put_flag(out, 4));
+        self.send_control(self.newest().0, id, |out| put_flag(out, 4));
         Ok(())
     }
 
@@ -554,13 +554,13 @@ impl Stream {
         let revision = self.catch_up().await?;
         let is_current = |watcher: &Watcher| watcher.is_current(revision);
         if !self.watchers.is_empty() && self.watchers.values().all(is_current) {
-            self.control(revision.0, -1, |_| {});
+            self.send_control(revision.0, -1, |_| {});
         }
         Ok(())
     }
 
     /// Sends progress to the watchers that want it and had no events.
-    async fn report(&mut self) -> Result<(), Status> {
+    async fn report_progress(&mut self) -> Result<(), Status> {
         self.report_at = Instant::now() + self.context.settings.watch_progress;
         let revision = self.catch_up().await?;
         let mut quiet = Vec::new();
@@ -570,7 +570,7 @@ impl Stream {
                 quiet.push(watcher.id);
             }
         }
-        quiet.into_iter().for_each(|id| self.control(revision.0, id, |_| {}));
+        quiet.into_iter().for_each(|id| self.send_control(revision.0, id, |_| {}));
         Ok(())
     }
 
@@ -578,7 +578,7 @@ impl Stream {
     async fn catch_up(&mut self) -> Result<Revision, Status> {
         // Changes reach the line before their revision is published.
         let published = self.newest();
-        self.take_items().await?;
+        self.handle_items().await?;
         // If the client must make room first, the line may have more.
         if self.unsent.is_empty() {
             self.received = self.received.max(published);
@@ -590,21 +590,21 @@ impl Stream {
         self.received.max(Revision(self.context.published.load(Ordering::Acquire)))
     }
 
-    async fn ask_for_history(&mut self) -> Result<(), Status> {
+    async fn request_history(&mut self) -> Result<(), Status> {
         let mut watches = Vec::new();
         while self.unsent.is_empty()
-            && self.asked.len() < SLICES_MAX
+            && self.history_pending.len() < SLICES_MAX
             && let Some((from, tag)) = self.behind.pop_first()
         {
             let Some(watcher) = self.watchers.get(&tag) else { continue };
             watches.push(self.watch(tag, watcher.span.clone(), from, true));
-            self.asked.insert(tag);
+            self.history_pending.insert(tag);
         }
         if watches.is_empty() { Ok(()) } else { self.context.watch(watches).await.map_err(failed) }
     }
 
     fn refuse(&mut self, reason: &str) {
-        self.control(self.newest().0, -1, |out| {
+        self.send_control(self.newest().0, -1, |out| {
             put_flag(out, 3);
             put_flag(out, 4);
             encode::put_bytes(out, 6, reason.as_bytes());
@@ -612,7 +612,7 @@ impl Stream {
     }
 
     /// A response without events.
-    fn control(&mut self, revision: u64, id: i64, body: impl FnOnce(&mut BytesMut)) {
+    fn send_control(&mut self, revision: u64, id: i64, body: impl FnOnce(&mut BytesMut)) {
         let mut tail = BytesMut::with_capacity(48);
         encode::put_header(&mut tail, &self.context.identity, revision);
         body(&mut tail);
@@ -620,7 +620,7 @@ impl Stream {
         self.buffer.put_slice(&tail);
     }
 
-    fn put(&mut self, id: i64, tail: &Tail) -> Result<(), Status> {
+    fn put(&mut self, id: i64, tail: &ResponseTail) -> Result<(), Status> {
         self.put_head(id, tail.len);
         if let [small] = &*tail.parts
             && small.len() < BUFFER_BYTES
@@ -662,20 +662,20 @@ impl Stream {
     }
 }
 
-impl Drop for Stream {
+impl Drop for WatchStream {
     fn drop(&mut self) {
-        let facts = &self.context.settings.watches;
-        let begun = self.watchers.values().filter(|watcher| watcher.state != State::Beginning);
-        begun.for_each(|watcher| watcher.count_out(facts));
-        facts.streams.fetch_sub(1, Ordering::Relaxed);
+        let metrics = &self.context.settings.watches;
+        let started = self.watchers.values().filter(|watcher| watcher.state != WatcherState::Starting);
+        started.for_each(|watcher| watcher.remove_from_metrics(metrics));
+        metrics.streams.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 impl Watcher {
-    fn count_out(&self, facts: &WatchFacts) {
-        facts.watchers.fetch_sub(1, Ordering::Relaxed);
-        if self.state == State::Behind {
-            facts.slow_watchers.fetch_sub(1, Ordering::Relaxed);
+    fn remove_from_metrics(&self, metrics: &WatchMetrics) {
+        metrics.watchers.fetch_sub(1, Ordering::Relaxed);
+        if self.state == WatcherState::Behind {
+            metrics.slow_watchers.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
@@ -683,12 +683,12 @@ impl Watcher {
 impl Watcher {
     /// True if it has received everything up to a revision.
     fn is_current(&self, revision: Revision) -> bool {
-        matches!(self.state, State::Live(_)) && self.next <= revision.next()
+        matches!(self.state, WatcherState::Live(_)) && self.next <= revision.next()
     }
 }
 
-impl Encoded {
-    fn is_of<'c>(
+impl EncodedEvents {
+    fn matches<'c>(
         &self,
         mut changes: impl Iterator<Item = &'c Change>,
         revision: Revision,

@@ -11,10 +11,10 @@ use http_body::Frame;
 use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
 
-use crate::call::{Code, Status, hold_arriving};
-use crate::limits::account::{Held, Share};
-use crate::limits::unread::Given;
-use crate::limits::untaken::{Counted, Untaken};
+use crate::call::{Code, Status, reserve_for_request};
+use crate::limits::memory_budget::{ConnectionBudget, MemoryPermit};
+use crate::limits::recv_backlog::{RecvBacklog, RecvBacklogGuard};
+use crate::limits::send_backlog::BufferedBytes;
 
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -34,13 +34,13 @@ pub(crate) fn plain(status: StatusCode, text: impl Into<bytes::Bytes>) -> Respon
     response
 }
 
-/// Reads a body, and counts its memory in `held`. The inner error is the size at which it was found
+/// Reads a body, and counts its memory in `permit`. The inner error is the size at which it was found
 /// to be larger than `max`.
 pub(crate) async fn read_whole(
     mut body: Body,
     max: usize,
-    share: &Arc<Share>,
-    held: &mut Option<Held>,
+    budget: &Arc<ConnectionBudget>,
+    permit: &mut Option<MemoryPermit>,
 ) -> Result<Result<Bytes, usize>, Status> {
     let mut read = bytes::BytesMut::new();
     while let Some(frame) = body.frame().await {
@@ -53,7 +53,7 @@ pub(crate) async fn read_whole(
             return Ok(Ok(data));
         }
         read.extend_from_slice(&data);
-        hold_arriving(held, share, read.len())?;
+        reserve_for_request(permit, budget, read.len())?;
     }
     Ok(Ok(read.freeze()))
 }
@@ -66,13 +66,13 @@ pub(crate) fn percent_decode(text: &str) -> Vec<u8> {
 /// The body of an HTTP/2 request. The client's window grows again as data is taken.
 pub(super) struct H2Body {
     stream: h2::RecvStream,
-    _counted: Counted,
+    _backlog: RecvBacklogGuard,
 }
 
 impl H2Body {
-    pub(super) fn new(mut stream: h2::RecvStream, share: &Arc<Share>) -> Self {
-        let counted = Untaken::add(share, &mut stream);
-        Self { stream, _counted: counted }
+    pub(super) fn new(mut stream: h2::RecvStream, budget: &Arc<ConnectionBudget>) -> Self {
+        let backlog = RecvBacklog::add(budget, &mut stream);
+        Self { stream, _backlog: backlog }
     }
 }
 
@@ -104,23 +104,23 @@ pub(super) struct Payload {
     at: usize,
     body: Bytes,
     /// Counts the payload until it is sent.
-    _given: Option<Given>,
+    _guard: Option<BufferedBytes>,
 }
 
 impl Payload {
-    pub(super) fn plain(body: Bytes, share: &Arc<Share>) -> Self {
-        let given = Given::new(share.clone(), body.len());
-        Self { head: [0; 5], at: 5, body, _given: Some(given) }
+    pub(super) fn plain(body: Bytes, budget: &Arc<ConnectionBudget>) -> Self {
+        let guard = BufferedBytes::new(budget.clone(), body.len());
+        Self { head: [0; 5], at: 5, body, _guard: Some(guard) }
     }
 
-    pub(super) fn message(body: Bytes, share: Arc<Share>) -> Self {
-        let given = Given::new(share, body.len());
-        Self { head: frame_head(body.len()), at: 0, body, _given: Some(given) }
+    pub(super) fn message(body: Bytes, budget: Arc<ConnectionBudget>) -> Self {
+        let guard = BufferedBytes::new(budget, body.len());
+        Self { head: frame_head(body.len()), at: 0, body, _guard: Some(guard) }
     }
 
     /// An empty payload: the end of a stream without trailers.
     pub(super) fn end() -> Self {
-        Self { head: [0; 5], at: 5, body: Bytes::new(), _given: None }
+        Self { head: [0; 5], at: 5, body: Bytes::new(), _guard: None }
     }
 }
 
@@ -162,9 +162,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_its_head_and_its_bytes() {
-        let share = Share::of_nobody();
-        let mut payload = Payload::message(Bytes::from_static(b"abc"), share.clone());
+    fn a_payload_is_the_frame_head_and_the_body() {
+        let budget = ConnectionBudget::unlimited();
+        let mut payload = Payload::message(Bytes::from_static(b"abc"), budget.clone());
         assert_eq!(payload.remaining(), 8);
         payload.advance(2);
         assert_eq!(payload.chunk(), [0, 0, 3]);
@@ -172,6 +172,6 @@ mod tests {
         assert_eq!(payload.chunk(), b"bc");
         assert_eq!(payload.copy_to_bytes(2), "bc");
         assert!(!payload.has_remaining());
-        assert_eq!(Payload::plain(Bytes::from_static(b"x"), &share).chunk(), b"x");
+        assert_eq!(Payload::plain(Bytes::from_static(b"x"), &budget).chunk(), b"x");
     }
 }

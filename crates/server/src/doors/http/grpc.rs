@@ -18,16 +18,17 @@ use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use http::{Method as Verb, Request, Response, StatusCode};
 use tokio::time::{Instant, Sleep};
 
-use super::App;
+use super::ServerState;
 use super::body::Payload;
-use super::send::{Outlet, Patience, Unsent, poll_room};
+use super::send::{ResponseSender, SendError, StallTimer, poll_send_capacity};
 use crate::call::{
-    Answer, Call, Code, Face, Incoming, Method, Outgoing, OutgoingReader, Status, StreamFuture, UnaryFn,
+    Code, Encoding, Incoming, Method, Outgoing, OutgoingReader, RequestMetadata, Status, StreamFuture, UnaryFn,
+    UnaryResponse,
 };
-use crate::front::Peer;
-use crate::limits::account::{self, Share};
+use crate::front::ClientInfo;
+use crate::limits::memory_budget::{self, ConnectionBudget};
 use crate::limits::reading;
-use crate::limits::untaken::Untaken;
+use crate::limits::recv_backlog::RecvBacklog;
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
@@ -50,7 +51,12 @@ pub(super) fn service_of(path: &str) -> &str {
     path.strip_prefix('/').and_then(|rest| rest.rsplit_once('/')).map_or("", |(service, _)| service)
 }
 
-pub(super) async fn call(app: &Arc<App>, peer: Peer, request: Request<RecvStream>, mut respond: SendResponse<Payload>) {
+pub(super) async fn call(
+    app: &Arc<ServerState>,
+    peer: ClientInfo,
+    request: Request<RecvStream>,
+    mut respond: SendResponse<Payload>,
+) {
     let (head, mut body) = request.into_parts();
     if head.method != Verb::POST {
         let mut response = Response::new(());
@@ -60,7 +66,7 @@ pub(super) async fn call(app: &Arc<App>, peer: Peer, request: Request<RecvStream
         return;
     }
     let path = head.uri.path();
-    if let Some(barred) = peer.barred {
+    if let Some(barred) = peer.rejection {
         refuse(&mut respond, &barred.status());
         return;
     }
@@ -68,45 +74,45 @@ pub(super) async fn call(app: &Arc<App>, peer: Peer, request: Request<RecvStream
         refuse(&mut respond, &app.router.unknown(path));
         return;
     };
-    let deadline = match admit(&head.headers) {
+    let deadline = match check_headers(&head.headers) {
         Ok(deadline) => deadline,
         Err(status) => {
             refuse(&mut respond, &status);
             return;
         }
     };
-    let figures = app.calls.get(path).map(|figures| (figures, figures.start()));
+    let metrics = app.calls.get(path).map(|metrics| (metrics, metrics.start()));
     let message_bytes_max = app.config.message_bytes_max_of(path);
-    let call = Call {
-        face: Face::Grpc,
+    let call = RequestMetadata {
+        encoding: Encoding::Grpc,
         metadata: head.headers,
         peer: Some(peer.address),
-        certified: peer.certified,
-        share: peer.share,
-        audited: None,
+        client_cn: peer.certified,
+        budget: peer.budget,
+        audit_entry: None,
         deadline,
     };
     let is_unary = matches!(method, Method::Unary(_));
-    let _untaken = (!is_unary).then(|| Untaken::add(&call.share, &mut body));
+    let _recv_backlog = (!is_unary).then(|| RecvBacklog::add(&call.budget, &mut body));
     let timeout = app.config.request_timeout;
-    let incoming = Incoming::from_h2(body, message_bytes_max, call.share.clone(), timeout, is_unary);
+    let incoming = Incoming::from_h2(body, message_bytes_max, call.budget.clone(), timeout, is_unary);
     let code = match method {
         Method::Unary(method) => unary(app, method, call, incoming, &mut respond).await,
         Method::Stream(method) => {
-            let share = call.share.clone();
-            let (outgoing, reader) = Outgoing::new(app.config.outgoing_bytes_max, share.clone());
+            let budget = call.budget.clone();
+            let (outgoing, reader) = Outgoing::new(app.config.outgoing_bytes_max, budget.clone());
             let service = method(call, incoming, outgoing);
             // Boxed, so that the future of a unary call stays small.
-            Box::pin(stream(app, service, reader, deadline, respond, share)).await
+            Box::pin(stream(app, service, reader, deadline, respond, budget)).await
         }
     };
-    if let Some((figures, began)) = figures {
-        figures.end(began, code);
+    if let Some((metrics, started_at)) = metrics {
+        metrics.end(started_at, code);
     }
 }
 
 /// Checks the headers: returns the deadline, or an error if messages would be compressed.
-fn admit(headers: &HeaderMap) -> Result<Option<Instant>, Status> {
+fn check_headers(headers: &HeaderMap) -> Result<Option<Instant>, Status> {
     if let Some(encoding) = headers.get("grpc-encoding").filter(|encoding| *encoding != "identity") {
         let encoding = String::from_utf8_lossy(encoding.as_bytes());
         let message = format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}");
@@ -144,50 +150,50 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 /// Receives one message and sends one. If the caller resets the call, or the deadline passes, the
 /// future is dropped.
 async fn unary(
-    app: &App,
+    app: &ServerState,
     method: &UnaryFn,
-    call: Call,
+    call: RequestMetadata,
     mut incoming: Incoming,
     respond: &mut SendResponse<Payload>,
 ) -> Code {
-    let (deadline, share) = (call.deadline, call.share.clone());
-    let answer = async {
+    let (deadline, budget) = (call.deadline, call.budget.clone());
+    let response = async {
         match incoming.next().await {
             Some(Ok(message)) => {
                 refuse_second(&mut incoming)?;
-                let Some(held) = incoming.close() else { return method(call, message).await };
+                let Some(permit) = incoming.close() else { return method(call, message).await };
                 let bytes = message.len();
                 // Boxed, so that the future of a small call stays small.
-                Box::pin(account::with_call(held, reading::run(method(call, message), bytes))).await
+                Box::pin(memory_budget::with_call_permit(permit, reading::run(method(call, message), bytes))).await
             }
             Some(Err(status)) => Err(status),
             None => Err(Status::internal("EOF")),
         }
     };
-    let mut answer = std::pin::pin!(answer);
+    let mut response = std::pin::pin!(response);
     let mut timer: Option<Pin<Box<Sleep>>> = deadline.map(|deadline| Box::pin(tokio::time::sleep_until(deadline)));
-    let answer = std::future::poll_fn(|cx| {
+    let response = std::future::poll_fn(|cx| {
         // The response first: a check for a reset takes a lock, which a response that is ready does
         // not need.
-        if let Poll::Ready(answer) = answer.as_mut().poll(cx) {
-            return Poll::Ready(Some(answer));
+        if let Poll::Ready(response) = response.as_mut().poll(cx) {
+            return Poll::Ready(Some(response));
         }
         if respond.poll_reset(cx).is_ready() {
             return Poll::Ready(None);
         }
         if timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
-            return Poll::Ready(Some(Err(too_late())));
+            return Poll::Ready(Some(Err(deadline_exceeded())));
         }
         Poll::Pending
     })
     .await;
-    match answer {
-        Some(Ok(Answer::Whole(message))) if share.takes_whole(message.len()) => {
-            reply(respond, message, share);
+    match response {
+        Some(Ok(UnaryResponse::Whole(message))) if budget.can_buffer_whole(message.len()) => {
+            reply(respond, message, budget);
             Code::Ok
         }
         // Boxed, so that the future of a call with a small response stays small.
-        Some(Ok(answer)) => Box::pin(reply_as_read(app, respond, answer, share)).await,
+        Some(Ok(response)) => Box::pin(send_with_backpressure(app, respond, response, budget)).await,
         Some(Err(status)) => {
             refuse(respond, &status);
             status.code
@@ -205,7 +211,7 @@ fn refuse_second(incoming: &mut Incoming) -> Result<(), Status> {
     }
 }
 
-fn too_late() -> Status {
+fn deadline_exceeded() -> Status {
     Status::new(Code::DeadlineExceeded, "context deadline exceeded")
 }
 
@@ -215,9 +221,9 @@ fn head() -> Response<()> {
     response
 }
 
-fn reply(respond: &mut SendResponse<Payload>, message: Bytes, share: Arc<Share>) {
+fn reply(respond: &mut SendResponse<Payload>, message: Bytes, budget: Arc<ConnectionBudget>) {
     let Ok(mut send) = respond.send_response(head(), false) else { return };
-    if send.send_data(Payload::message(message, share), false).is_ok() {
+    if send.send_data(Payload::message(message, budget), false).is_ok() {
         let _ = send.send_trailers(success());
     }
 }
@@ -229,30 +235,35 @@ fn success() -> HeaderMap {
 }
 
 /// Sends a response as fast as its caller reads.
-async fn reply_as_read(app: &App, respond: &mut SendResponse<Payload>, answer: Answer, share: Arc<Share>) -> Code {
-    if answer.len() > u32::MAX as usize {
-        let text = format!("grpc: trying to send message larger than max ({} vs. {})", answer.len(), u32::MAX);
+async fn send_with_backpressure(
+    app: &ServerState,
+    respond: &mut SendResponse<Payload>,
+    response: UnaryResponse,
+    budget: Arc<ConnectionBudget>,
+) -> Code {
+    if response.len() > u32::MAX as usize {
+        let text = format!("grpc: trying to send message larger than max ({} vs. {})", response.len(), u32::MAX);
         refuse(respond, &Status::new(Code::ResourceExhausted, text));
         return Code::ResourceExhausted;
     }
     let Ok(mut send) = respond.send_response(head(), false) else { return Code::Cancelled };
-    let mut outlet = Outlet::new(&mut send, &share, app.config.unread_timeout);
+    let mut outlet = ResponseSender::new(&mut send, &budget, app.config.unread_timeout);
     // A change that was carried out must not look like a refused one.
-    let code = if answer.is_range() { Code::ResourceExhausted } else { Code::Unknown };
-    let sent = outlet.message(answer).await;
-    let has_begun = outlet.has_begun;
-    let Err(why) = sent else {
+    let code = if response.is_range() { Code::ResourceExhausted } else { Code::Unknown };
+    let sent = outlet.send_message(response).await;
+    let has_started = outlet.has_started;
+    let Err(error) = sent else {
         let _ = send.send_trailers(success());
         return Code::Ok;
     };
-    let reason = app.give_up(&why);
-    if let Unsent::Gone = why {
+    let reason = app.record_unsent(&error);
+    if let SendError::Closed = error {
         return Code::Cancelled;
     }
     // After a part of a message, the client does not read a status: only a reset is left.
     let mut trailers = HeaderMap::with_capacity(2);
-    put_status(&mut trailers, &Status::new(code, why.to_string()));
-    if has_begun || send.send_trailers(trailers).is_err() {
+    put_status(&mut trailers, &Status::new(code, error.to_string()));
+    if has_started || send.send_trailers(trailers).is_err() {
         send.send_reset(reason);
     }
     code
@@ -300,37 +311,37 @@ fn message_header(message: &str) -> Option<HeaderValue> {
 
 /// Runs the service of a stream, and sends its messages as fast as the caller reads.
 async fn stream(
-    app: &Arc<App>,
+    app: &Arc<ServerState>,
     service: StreamFuture,
     reader: OutgoingReader,
     deadline: Option<Instant>,
     respond: SendResponse<Payload>,
-    share: Arc<Share>,
+    budget: Arc<ConnectionBudget>,
 ) -> Code {
-    let mut bell = app.stop.bell();
+    let mut shutdown = app.stop.signal();
     let mut timer = deadline.map(|deadline| Box::pin(tokio::time::sleep_until(deadline)));
-    let wire = Wire::Unanswered(respond);
-    let patience = Patience::new(app.config.unread_timeout);
-    let mut pump = Pump { service, reader, ended: None, unsent: VecDeque::new(), wire, share, patience };
+    let state = ResponseState::HeadersPending(respond);
+    let stall_timer = StallTimer::new(app.config.unread_timeout);
+    let mut pump = StreamPump { service, reader, ended: None, unsent: VecDeque::new(), state, budget, stall_timer };
     std::future::poll_fn(|cx| {
-        let rung = bell.has_rung(&app.stop, cx);
+        let is_stopping = shutdown.is_triggered(&app.stop, cx);
         let late = timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready());
-        if rung && pump.ended.is_none() {
+        if is_stopping && pump.ended.is_none() {
             pump.ended = Some(Err(Status::unavailable("etcdserver: server stopped")));
         }
         if late {
-            return Poll::Ready(pump.finish(Err(too_late())));
+            return Poll::Ready(pump.finish(Err(deadline_exceeded())));
         }
         match pump.poll(cx) {
             Poll::Ready(Some(result)) => Poll::Ready(pump.finish(result)),
             Poll::Ready(None) => Poll::Ready(Code::Cancelled),
-            Poll::Pending if pump.is_unread(cx) => {
-                app.give_up(&Unsent::Unread);
-                let mut why = Unsent::Unread.to_string();
-                if pump.reader.keeps_place() {
-                    why += ": watch again, starting after the last revision that you received";
+            Poll::Pending if pump.is_stalled(cx) => {
+                app.record_unsent(&SendError::Stalled);
+                let mut message = SendError::Stalled.to_string();
+                if pump.reader.is_resumable() {
+                    message += ": watch again, starting after the last revision that you received";
                 }
-                Poll::Ready(pump.finish(Err(Status::new(Code::ResourceExhausted, why))))
+                Poll::Ready(pump.finish(Err(Status::new(Code::ResourceExhausted, message))))
             }
             Poll::Pending => Poll::Pending,
         }
@@ -338,30 +349,30 @@ async fn stream(
     .await
 }
 
-struct Pump {
+struct StreamPump {
     service: StreamFuture,
     reader: OutgoingReader,
     /// How the service ended. Its earlier messages are still sent.
     ended: Option<Result<(), Status>>,
     /// Taken from the reader, and waiting for the client's window.
     unsent: VecDeque<Bytes>,
-    wire: Wire,
-    share: Arc<Share>,
-    patience: Patience,
+    state: ResponseState,
+    budget: Arc<ConnectionBudget>,
+    stall_timer: StallTimer,
 }
 
-enum Wire {
+enum ResponseState {
     /// The headers were not sent yet.
-    Unanswered(SendResponse<Payload>),
+    HeadersPending(SendResponse<Payload>),
     Open(SendStream<Payload>),
-    Gone,
+    Closed,
 }
 
-impl Wire {
+impl ResponseState {
     /// Sends the headers, if that has not happened yet.
     fn open(&mut self) -> Option<&mut SendStream<Payload>> {
-        if let Self::Unanswered(respond) = self {
-            *self = respond.send_response(head(), false).map_or(Self::Gone, Self::Open);
+        if let Self::HeadersPending(respond) = self {
+            *self = respond.send_response(head(), false).map_or(Self::Closed, Self::Open);
         }
         match self {
             Self::Open(send) => Some(send),
@@ -370,16 +381,16 @@ impl Wire {
     }
 
     /// Ready when the caller has gone.
-    fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match self {
-            Self::Unanswered(respond) => respond.poll_reset(cx).map(|_| ()),
+            Self::HeadersPending(respond) => respond.poll_reset(cx).map(|_| ()),
             Self::Open(send) => send.poll_reset(cx).map(|_| ()),
-            Self::Gone => Poll::Ready(()),
+            Self::Closed => Poll::Ready(()),
         }
     }
 }
 
-impl Pump {
+impl StreamPump {
     /// Ready with the result of the service once everything is sent, or with `None` if the caller
     /// has gone.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<(), Status>>> {
@@ -390,7 +401,7 @@ impl Pump {
         }
         loop {
             if self.unsent.is_empty() {
-                if self.take(cx).is_ready() {
+                if self.poll_dequeue(cx).is_ready() {
                     continue;
                 }
                 if let Some(result) = self.ended.take() {
@@ -398,19 +409,19 @@ impl Pump {
                 }
                 break;
             }
-            match self.pass_on(cx) {
+            match self.poll_send(cx) {
                 Poll::Ready(true) => {}
                 Poll::Ready(false) => return Poll::Ready(None),
                 Poll::Pending => break,
             }
         }
         // A client may wait for the headers before it sends its first message.
-        let open = self.wire.open().is_some();
-        if !open || self.wire.poll_gone(cx).is_ready() { Poll::Ready(None) } else { Poll::Pending }
+        let open = self.state.open().is_some();
+        if !open || self.state.poll_closed(cx).is_ready() { Poll::Ready(None) } else { Poll::Pending }
     }
 
     /// Takes as much from the queue as fits into one frame.
-    fn take(&mut self, cx: &Context<'_>) -> Poll<()> {
+    fn poll_dequeue(&mut self, cx: &Context<'_>) -> Poll<()> {
         let first = std::task::ready!(self.reader.poll_take(cx));
         let Some(second) = self.reader.try_take_below(GATHER_BYTES.saturating_sub(first.len())) else {
             self.unsent.push_back(first);
@@ -427,26 +438,26 @@ impl Pump {
     }
 
     /// Sends what fits into the window. Returns false if the caller has gone.
-    fn pass_on(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
-        let Some(send) = self.wire.open() else { return Poll::Ready(false) };
+    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+        let Some(send) = self.state.open() else { return Poll::Ready(false) };
         let Some(frames) = self.unsent.front_mut() else { return Poll::Ready(true) };
-        let room = std::task::ready!(poll_room(send, &self.share, frames.len(), cx));
-        let Ok(room) = room else { return Poll::Ready(false) };
-        self.patience.calm(&self.share);
-        let part = frames.split_to(room);
+        let capacity = std::task::ready!(poll_send_capacity(send, &self.budget, frames.len(), cx));
+        let Ok(capacity) = capacity else { return Poll::Ready(false) };
+        self.stall_timer.on_progress(&self.budget);
+        let part = frames.split_to(capacity);
         if frames.is_empty() {
             self.unsent.pop_front();
         }
-        Poll::Ready(send.send_data(Payload::plain(part, &self.share), false).is_ok())
+        Poll::Ready(send.send_data(Payload::plain(part, &self.budget), false).is_ok())
     }
 
     /// True if the caller has not read for too long. Call this when nothing can be sent. A stream
     /// that only costs its position while it waits may stay as long as there is room for others.
-    fn is_unread(&mut self, cx: &mut Context<'_>) -> bool {
+    fn is_stalled(&mut self, cx: &mut Context<'_>) -> bool {
         while !self.unsent.is_empty()
-            && let Poll::Ready(is_over) = self.patience.poll_check(&self.share, cx)
+            && let Poll::Ready(is_over) = self.stall_timer.poll_check(&self.budget, cx)
         {
-            if is_over && (self.share.is_scarce() || !self.reader.keeps_place()) {
+            if is_over && (self.budget.is_scarce() || !self.reader.is_resumable()) {
                 return true;
             }
         }
@@ -455,17 +466,17 @@ impl Pump {
 
     fn finish(&mut self, result: Result<(), Status>) -> Code {
         let status = result.err().unwrap_or_else(|| Status::new(Code::Ok, ""));
-        match std::mem::replace(&mut self.wire, Wire::Gone) {
-            Wire::Unanswered(mut respond) => refuse(&mut respond, &status),
-            Wire::Open(mut send) => {
+        match std::mem::replace(&mut self.state, ResponseState::Closed) {
+            ResponseState::HeadersPending(mut respond) => refuse(&mut respond, &status),
+            ResponseState::Open(mut send) => {
                 let mut trailers = HeaderMap::with_capacity(3);
                 put_status(&mut trailers, &status);
                 if !self.unsent.is_empty() || send.send_trailers(trailers).is_err() {
-                    let is_unread = status.code == Code::ResourceExhausted;
-                    send.send_reset(if is_unread { Reason::ENHANCE_YOUR_CALM } else { Reason::CANCEL });
+                    let is_stalled = status.code == Code::ResourceExhausted;
+                    send.send_reset(if is_stalled { Reason::ENHANCE_YOUR_CALM } else { Reason::CANCEL });
                 }
             }
-            Wire::Gone => {}
+            ResponseState::Closed => {}
         }
         status.code
     }

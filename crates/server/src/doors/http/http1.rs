@@ -13,12 +13,12 @@ use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt;
 use hyper_util::rt::{TokioIo, TokioTimer};
 
-use super::App;
+use super::ServerState;
 use super::body::{Body, BoxError};
-use super::route::answer;
+use super::route::handle_request;
 use super::socket::Socket;
-use crate::front::{OpenCall, Peer, Usage};
-use crate::limits::account::SMALL;
+use crate::front::{ClientInfo, ConnectionUsage, OpenCall};
+use crate::limits::memory_budget::SMALL;
 
 /// Bytes of headers that hyper buffers for one request.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
@@ -26,8 +26,8 @@ const BUFFER_BYTES_MAX: usize = 64 << 10;
 /// How long a client may continue to send a request that was refused.
 const LINGER: Duration = Duration::from_secs(30);
 
-pub(super) async fn serve(app: Arc<App>, mut socket: Socket, peer: Peer, usage: Arc<Usage>) {
-    socket.count_heads(usage.clone());
+pub(super) async fn serve(app: Arc<ServerState>, mut socket: Socket, peer: ClientInfo, usage: Arc<ConnectionUsage>) {
+    socket.charge_headers(usage.clone());
     let (shared, address) = (app.clone(), peer.address);
     // Whether the last request had a body and was refused, perhaps before its end.
     let refused_body = Arc::new(AtomicBool::new(false));
@@ -37,12 +37,12 @@ pub(super) async fn serve(app: Arc<App>, mut socket: Socket, peer: Peer, usage: 
         async move {
             let has_body = !request.body().is_end_stream();
             let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
-            let response = answer(&app, request, peer).await;
+            let response = handle_request(&app, request, peer).await;
             refused_body.store(has_body && !response.status().is_success(), Ordering::Relaxed);
             Ok::<_, Infallible>(response.map(|body| match body.size_hint().exact() {
                 Some(len) if len <= SMALL as u64 => body,
                 // Sending it may take long, and the connection is in use until then.
-                _ => InUse { body, _open: open }.boxed_unsync(),
+                _ => TrackedBody { body, _open: open }.boxed_unsync(),
             }))
         }
     });
@@ -53,10 +53,10 @@ pub(super) async fn serve(app: Arc<App>, mut socket: Socket, peer: Peer, usage: 
         .title_case_headers(app.is_for_consul)
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(socket), service);
-    let mut bell = app.stop.bell();
+    let mut shutdown = app.stop.signal();
     let mut stopping = false;
     let served = std::future::poll_fn(|cx| {
-        if !stopping && bell.has_rung(&app.stop, cx) {
+        if !stopping && shutdown.is_triggered(&app.stop, cx) {
             stopping = true;
             Pin::new(&mut connection).graceful_shutdown();
         }
@@ -71,18 +71,18 @@ pub(super) async fn serve(app: Arc<App>, mut socket: Socket, peer: Peer, usage: 
         let socket = connection.into_parts().io.into_inner();
         tokio::select! {
             () = socket.discard_input(LINGER) => {}
-            () = bell.wait(&app.stop) => {}
+            () = shutdown.wait(&app.stop) => {}
         }
     }
 }
 
 /// A body that keeps its call open until it is sent.
-struct InUse {
+struct TrackedBody {
     body: Body,
     _open: OpenCall,
 }
 
-impl http_body::Body for InUse {
+impl http_body::Body for TrackedBody {
     type Data = Bytes;
     type Error = BoxError;
 

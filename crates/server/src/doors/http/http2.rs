@@ -3,7 +3,7 @@
 //! A round polls the calls that were woken and takes new requests, until nothing is left to do. So
 //! answers that are ready at the same time are sent in one write. Calls have no tasks of their own.
 //!
-//! Every waiting call takes memory. Calls beyond the first [`CALLS_FREE`] of a connection are
+//! Every waiting call takes memory. Calls beyond the first [`CALLS_UNCOUNTED`] of a connection are
 //! counted in the account, in steps, so that a single call needs no entry. Long headers are counted
 //! too, and so is request data that streams have not taken yet.
 
@@ -23,13 +23,13 @@ use http_body_util::BodyExt;
 use tokio::time::{Instant, Sleep};
 
 use super::body::{Body, H2Body, Payload};
-use super::route::{answer, is_generated};
-use super::send::{Outlet, Unsent};
+use super::route::{handle_request, is_generated};
+use super::send::{ResponseSender, SendError};
 use super::socket::Socket;
-use super::{App, grpc};
+use super::{ServerState, grpc};
 use crate::call::Status;
-use crate::front::{Peer, Usage};
-use crate::limits::account::{Held, SMALL, Share, Spent, What};
+use crate::front::{ClientInfo, ConnectionUsage};
+use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse, SMALL};
 use crate::metrics::Counter;
 
 /// How much `h2` buffers of one response beyond the client's window.
@@ -49,25 +49,25 @@ const STRAY_FRAMES_MAX: usize = 16_384;
 
 /// Bytes read in one turn, which may be hundreds of calls. Then other connections of the same
 /// thread get their turn.
-const TURN_BYTES: u64 = 64 << 10;
+const READ_BYTES_PER_POLL: u64 = 64 << 10;
 
 /// Calls that may end in one round.
 const ENDED_MAX: usize = 256;
 
 /// Calls of one connection that are not counted in the account.
-const CALLS_FREE: usize = 64;
+const CALLS_UNCOUNTED: usize = 64;
 /// Further calls are counted in steps of this size.
 const CALLS_STEP: usize = 64;
 /// The memory of a waiting call with a small message.
 const CALL_BYTES: usize = 4 << 10;
 /// The size of headers that is not counted.
-const HEAD_FREE: usize = 4 << 10;
+const HEAD_UNCOUNTED_BYTES: usize = 4 << 10;
 /// What each header takes besides its value.
 const HEADER_BYTES: usize = 96;
 /// Request data that streams have not taken is counted again after this many more bytes were read.
-const UNTAKEN_STEP: u64 = 256 << 10;
+const RECV_BACKLOG_STEP: u64 = 256 << 10;
 
-pub(super) async fn serve(app: Arc<App>, socket: Socket, peer: Peer, usage: Arc<Usage>) {
+pub(super) async fn serve(app: Arc<ServerState>, socket: Socket, peer: ClientInfo, usage: Arc<ConnectionUsage>) {
     let config = &app.config;
     let (read, read_until) = (socket.read_counter(), socket.read_until());
     let handshake = h2::server::Builder::new()
@@ -82,64 +82,64 @@ pub(super) async fn serve(app: Arc<App>, socket: Socket, peer: Peer, usage: Arc<
         .max_local_error_reset_streams(Some(STRAY_FRAMES_MAX))
         .handshake::<_, Payload>(socket);
     let Ok(Ok(h2)) = tokio::time::timeout(config.header_timeout, handshake).await else { return };
-    let mut connection = Connection {
+    let mut connection = Http2Connection {
         keepalive: KeepAlive::new(&app, read.clone()),
         calls: FuturesUnordered::new(),
-        begun: 0,
+        calls_started: 0,
         usage,
-        counted: None,
-        untaken: UntakenRequests { read: read.clone(), read_before: 0, rounds: 0, held: None },
-        unread: None,
+        calls_permit: None,
+        recv_backlog: RecvBacklogCharge { read: read.clone(), read_before: 0, iterations: 0, permit: None },
+        stall_timer: None,
         stopping: false,
         app: app.clone(),
         peer,
         h2,
     };
-    let mut bell = app.stop.bell();
-    let rounds = tenure_rounds::rounds(|cx| {
-        if !connection.stopping && bell.has_rung(&app.stop, cx) {
+    let mut shutdown = app.stop.signal();
+    let iterations = tenure_rounds::poll_loop(|cx| {
+        if !connection.stopping && shutdown.is_triggered(&app.stop, cx) {
             connection.stop();
         }
-        connection.round(cx, call)
+        connection.iterate(cx, call)
     });
-    let mut rounds = std::pin::pin!(rounds);
+    let mut iterations = std::pin::pin!(iterations);
     std::future::poll_fn(|cx| {
-        read_until.store(read.get() + TURN_BYTES, Ordering::Relaxed);
-        rounds.as_mut().poll(cx)
+        read_until.store(read.get() + READ_BYTES_PER_POLL, Ordering::Relaxed);
+        iterations.as_mut().poll(cx)
     })
     .await;
 }
 
-struct Connection<F> {
-    app: Arc<App>,
-    peer: Peer,
+struct Http2Connection<F> {
+    app: Arc<ServerState>,
+    peer: ClientInfo,
     h2: h2::server::Connection<Socket, Payload>,
     calls: FuturesUnordered<F>,
     /// The number of calls so far.
-    begun: u64,
-    usage: Arc<Usage>,
+    calls_started: u64,
+    usage: Arc<ConnectionUsage>,
     /// The reservation for calls beyond the first ones.
-    counted: Option<Held>,
-    untaken: UntakenRequests,
+    calls_permit: Option<MemoryPermit>,
+    recv_backlog: RecvBacklogCharge,
     keepalive: KeepAlive,
     /// Runs while `h2` has answers that it cannot send.
-    unread: Option<Pin<Box<Sleep>>>,
+    stall_timer: Option<Pin<Box<Sleep>>>,
     stopping: bool,
 }
 
-impl<F: Future<Output = ()>> Connection<F> {
+impl<F: Future<Output = ()>> Http2Connection<F> {
     /// One round: runs calls that are ready, reads and writes. Ready when the connection has ended.
-    fn round(
+    fn iterate(
         &mut self,
         cx: &mut Context<'_>,
-        call: impl Fn(Arc<App>, Peer, Request<RecvStream>, SendResponse<Payload>) -> F,
+        call: impl Fn(Arc<ServerState>, ClientInfo, Request<RecvStream>, SendResponse<Payload>) -> F,
     ) -> Poll<()> {
         self.run_calls(cx);
         loop {
             match self.h2.poll_accept(cx) {
                 Poll::Ready(Some(Ok((mut request, respond)))) => {
-                    if let Err(spent) = self.admit(&mut request) {
-                        turn_away(&self.peer.share, &request, respond, &spent.into());
+                    if let Err(exceeded) = self.admit(&mut request) {
+                        reject_call(&self.peer.budget, &request, respond, &exceeded.into());
                         continue;
                     }
                     self.calls.push(call(self.app.clone(), self.peer.clone(), request, respond));
@@ -155,20 +155,20 @@ impl<F: Future<Output = ()>> Connection<F> {
                 Poll::Pending => break,
             }
         }
-        self.usage.set(self.begun, self.calls.len());
-        if self.counted.is_some() {
-            self.count_fewer_calls();
+        self.usage.set(self.calls_started, self.calls.len());
+        if self.calls_permit.is_some() {
+            self.shrink_calls_permit();
         }
-        let share = &self.peer.share;
-        if !self.stopping && share.untaken.streams() > 0 && self.untaken.recount(share).is_err() {
+        let budget = &self.peer.budget;
+        if !self.stopping && budget.recv_backlog.streams() > 0 && self.recv_backlog.recount(budget).is_err() {
             // Only once: a client that reads nothing does not take the goodbye either.
             self.stopping = true;
             tracing::debug!(peer = %self.peer.address, "a connection ends: it sends more than its streams can take");
             self.h2.abrupt_shutdown(Reason::ENHANCE_YOUR_CALM);
             cx.waker().wake_by_ref();
         }
-        if self.peer.share.unread.is_any() {
-            self.watch_unread(cx);
+        if self.peer.budget.send_backlog.has_buffered() {
+            self.check_stalled(cx);
         }
         self.keepalive.poll(cx, &mut self.h2)
     }
@@ -190,58 +190,58 @@ impl<F: Future<Output = ()>> Connection<F> {
     }
 
     /// Reserves memory for another call and its headers, if necessary.
-    fn admit(&mut self, request: &mut Request<RecvStream>) -> Result<(), Spent> {
-        self.begun += 1;
-        let share = &self.peer.share;
-        let counted = self.counted.as_ref().map_or(0, Held::bytes) / CALL_BYTES;
-        if self.calls.len() >= CALLS_FREE + counted {
+    fn admit(&mut self, request: &mut Request<RecvStream>) -> Result<(), BudgetExceeded> {
+        self.calls_started += 1;
+        let budget = &self.peer.budget;
+        let counted = self.calls_permit.as_ref().map_or(0, MemoryPermit::bytes) / CALL_BYTES;
+        if self.calls.len() >= CALLS_UNCOUNTED + counted {
             let bytes = (counted + CALLS_STEP) * CALL_BYTES;
-            match &mut self.counted {
-                Some(held) => held.resize(bytes)?,
-                None => self.counted = Some(share.hold(What::Request, bytes)?),
+            match &mut self.calls_permit {
+                Some(permit) => permit.resize(bytes)?,
+                None => self.calls_permit = Some(budget.reserve(MemoryUse::Request, bytes)?),
             }
         }
         let headers = request.headers();
         let values: usize = headers.values().map(http::HeaderValue::len).sum();
         let head = request.uri().path().len() + values + headers.len() * HEADER_BYTES;
-        if head > HEAD_FREE {
+        if head > HEAD_UNCOUNTED_BYTES {
             // The request carries its reservation.
-            let held = Arc::new(share.hold(What::Request, head)?);
-            request.extensions_mut().insert(held);
+            let permit = Arc::new(budget.reserve(MemoryUse::Request, head)?);
+            request.extensions_mut().insert(permit);
         }
         Ok(())
     }
 
-    fn count_fewer_calls(&mut self) {
-        let Some(held) = &mut self.counted else { return };
-        let beyond = self.calls.len().saturating_sub(CALLS_FREE);
+    fn shrink_calls_permit(&mut self) {
+        let Some(permit) = &mut self.calls_permit else { return };
+        let beyond = self.calls.len().saturating_sub(CALLS_UNCOUNTED);
         if beyond == 0 {
-            self.counted = None;
-        } else if beyond * 2 < held.bytes() / CALL_BYTES {
+            self.calls_permit = None;
+        } else if beyond * 2 < permit.bytes() / CALL_BYTES {
             // A smaller reservation is never refused.
-            let _ = held.resize(beyond.next_multiple_of(CALLS_STEP) * CALL_BYTES);
+            let _ = permit.resize(beyond.next_multiple_of(CALLS_STEP) * CALL_BYTES);
         }
     }
 
     /// Small responses are passed to `h2` whole, so that their calls do not wait. If they stay
     /// there although the socket accepts data, the client makes no room for them, and the
     /// connection ends.
-    fn watch_unread(&mut self, cx: &mut Context<'_>) {
-        let unread = &self.peer.share.unread;
+    fn check_stalled(&mut self, cx: &mut Context<'_>) {
+        let unread = &self.peer.budget.send_backlog;
         let until = || Instant::now() + self.app.config.unread_timeout;
-        let timer = self.unread.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(until())));
-        if unread.was_none() || unread.is_blocked() {
+        let timer = self.stall_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(until())));
+        if unread.was_drained() || unread.is_blocked() {
             timer.as_mut().reset(until());
         }
         if timer.as_mut().poll(cx).is_ready() {
             timer.as_mut().reset(until());
-            if unread.has_moved() && !self.peer.share.is_scarce() {
+            if unread.made_progress() && !self.peer.budget.is_scarce() {
                 // A distant client may read all the time, while there is always more on its way.
                 cx.waker().wake_by_ref();
                 return;
             }
             tracing::debug!(peer = %self.peer.address, "a connection ends: its peer did not read the responses");
-            self.app.figures.unread_connections.add(1);
+            self.app.stats.unread_connections.add(1);
             self.h2.abrupt_shutdown(Reason::ENHANCE_YOUR_CALM);
             cx.waker().wake_by_ref();
         }
@@ -254,40 +254,45 @@ impl<F: Future<Output = ()>> Connection<F> {
 }
 
 /// Counts the request data that the streams of a connection have not taken.
-struct UntakenRequests {
+struct RecvBacklogCharge {
     /// Bytes read by the socket, now and at the last check.
     read: Arc<Counter>,
     read_before: u64,
     /// Rounds since the last check.
-    rounds: usize,
-    held: Option<Held>,
+    iterations: usize,
+    permit: Option<MemoryPermit>,
 }
 
-impl UntakenRequests {
+impl RecvBacklogCharge {
     /// Checks only from time to time, because it has to ask each stream: after much was read, and
     /// later to see whether it was taken.
-    fn recount(&mut self, share: &Arc<Share>) -> Result<(), Spent> {
-        self.rounds += 1;
-        let is_due = match self.held {
-            None => self.read.get() - self.read_before >= UNTAKEN_STEP,
-            Some(_) => self.rounds >= share.untaken.streams(),
+    fn recount(&mut self, budget: &Arc<ConnectionBudget>) -> Result<(), BudgetExceeded> {
+        self.iterations += 1;
+        let is_due = match self.permit {
+            None => self.read.get() - self.read_before >= RECV_BACKLOG_STEP,
+            Some(_) => self.iterations >= budget.recv_backlog.streams(),
         };
         if !is_due {
             return Ok(());
         }
-        (self.rounds, self.read_before) = (0, self.read.get());
-        let bytes = share.untaken.bytes();
-        match &mut self.held {
-            _ if bytes <= SMALL => self.held = None,
-            Some(held) => held.resize(bytes)?,
-            None => self.held = Some(share.hold(What::Request, bytes)?),
+        (self.iterations, self.read_before) = (0, self.read.get());
+        let bytes = budget.recv_backlog.bytes();
+        match &mut self.permit {
+            _ if bytes <= SMALL => self.permit = None,
+            Some(permit) => permit.resize(bytes)?,
+            None => self.permit = Some(budget.reserve(MemoryUse::Request, bytes)?),
         }
         Ok(())
     }
 }
 
 /// Refuses a call before any work is done for it.
-fn turn_away(share: &Arc<Share>, request: &Request<RecvStream>, mut respond: SendResponse<Payload>, status: &Status) {
+fn reject_call(
+    budget: &Arc<ConnectionBudget>,
+    request: &Request<RecvStream>,
+    mut respond: SendResponse<Payload>,
+    status: &Status,
+) {
     if grpc::is_grpc(request) {
         return grpc::refuse(&mut respond, status);
     }
@@ -295,7 +300,7 @@ fn turn_away(share: &Arc<Share>, request: &Request<RecvStream>, mut respond: Sen
     let (head, mut body) = response.into_parts();
     let text = body.frame().now_or_never().flatten().and_then(|frame| frame.ok()?.into_data().ok());
     if let Ok(mut send) = respond.send_response(Response::from_parts(head, ()), false) {
-        let _ = send.send_data(Payload::plain(text.unwrap_or_default(), share), true);
+        let _ = send.send_data(Payload::plain(text.unwrap_or_default(), budget), true);
     }
 }
 
@@ -312,7 +317,7 @@ struct KeepAlive {
 }
 
 impl KeepAlive {
-    fn new(app: &App, read: Arc<Counter>) -> Self {
+    fn new(app: &ServerState, read: Arc<Counter>) -> Self {
         let interval = app.config.keepalive_interval;
         Self {
             interval,
@@ -355,7 +360,7 @@ impl KeepAlive {
     }
 }
 
-async fn call(app: Arc<App>, peer: Peer, request: Request<RecvStream>, respond: SendResponse<Payload>) {
+async fn call(app: Arc<ServerState>, peer: ClientInfo, request: Request<RecvStream>, respond: SendResponse<Payload>) {
     if grpc::is_grpc(&request) && !is_generated(request.uri().path()) {
         grpc::call(&app, peer, request, respond).await;
     } else {
@@ -365,19 +370,24 @@ async fn call(app: Arc<App>, peer: Peer, request: Request<RecvStream>, respond: 
 }
 
 /// A request that is not one of our own gRPC calls: JSON, a page, or a generated gRPC service.
-async fn http(app: Arc<App>, peer: Peer, request: Request<RecvStream>, mut respond: SendResponse<Payload>) {
-    let share = peer.share.clone();
-    let _held = request.extensions().get::<Arc<Held>>().cloned();
-    let request = request.map(|body| H2Body::new(body, &share).boxed_unsync());
+async fn http(
+    app: Arc<ServerState>,
+    peer: ClientInfo,
+    request: Request<RecvStream>,
+    mut respond: SendResponse<Payload>,
+) {
+    let budget = peer.budget.clone();
+    let _permit = request.extensions().get::<Arc<MemoryPermit>>().cloned();
+    let request = request.map(|body| H2Body::new(body, &budget).boxed_unsync());
     let response = {
-        let mut answer = std::pin::pin!(answer(&app, request, peer));
-        let answered = std::future::poll_fn(|cx| {
+        let mut routing = std::pin::pin!(handle_request(&app, request, peer));
+        let finished = std::future::poll_fn(|cx| {
             if respond.poll_reset(cx).is_ready() {
                 return Poll::Ready(None);
             }
-            answer.as_mut().poll(cx).map(Some)
+            routing.as_mut().poll(cx).map(Some)
         });
-        let Some(response) = answered.await else { return };
+        let Some(response) = finished.await else { return };
         response
     };
     let (head, body) = response.into_parts();
@@ -387,41 +397,41 @@ async fn http(app: Arc<App>, peer: Peer, request: Request<RecvStream>, mut respo
     if is_empty {
         return;
     }
-    let mut bell = app.stop.bell();
-    let mut outlet = Outlet::new(&mut send, &share, app.config.unread_timeout);
+    let mut shutdown = app.stop.signal();
+    let mut outlet = ResponseSender::new(&mut send, &budget, app.config.unread_timeout);
     let sent = tokio::select! {
         biased;
         sent = send_body(&mut outlet, body) => sent,
         // An endless response must not hold up the stop.
-        () = bell.wait(&app.stop) => Err(Unsent::Gone),
+        () = shutdown.wait(&app.stop) => Err(SendError::Closed),
     };
-    if let Err(why) = sent {
-        send.send_reset(app.give_up(&why));
+    if let Err(error) = sent {
+        send.send_reset(app.record_unsent(&error));
     }
 }
 
 /// Sends a body that is not gRPC.
-async fn send_body(outlet: &mut Outlet<'_>, mut body: Body) -> Result<(), Unsent> {
-    // `route::answer` has already counted these.
+async fn send_body(outlet: &mut ResponseSender<'_>, mut body: Body) -> Result<(), SendError> {
+    // `route::handle_request` has already counted these.
     let is_counted = body.size_hint().exact().is_some_and(|len| len as usize > SMALL);
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|_| Unsent::Gone)?;
+        let frame = frame.map_err(|_| SendError::Closed)?;
         match frame.into_data() {
-            Ok(data) if body.is_end_stream() && outlet.share.takes_whole(data.len()) => {
-                let payload = Payload::plain(data, outlet.share);
-                return outlet.send.send_data(payload, true).map_err(|_| Unsent::Gone);
+            Ok(data) if body.is_end_stream() && outlet.budget.can_buffer_whole(data.len()) => {
+                let payload = Payload::plain(data, outlet.budget);
+                return outlet.send.send_data(payload, true).map_err(|_| SendError::Closed);
             }
             Ok(data) => {
                 let uncounted = if is_counted { 0 } else { data.len() };
-                let _held = outlet.share.hold(What::Answer, uncounted).map_err(Unsent::Spent)?;
-                outlet.all(data, || Ok(())).await?;
+                let _permit = outlet.budget.reserve(MemoryUse::Response, uncounted).map_err(SendError::OutOfMemory)?;
+                outlet.send_all(data, || Ok(())).await?;
             }
             Err(frame) => {
                 if let Ok(trailers) = frame.into_trailers() {
-                    return outlet.send.send_trailers(trailers).map_err(|_| Unsent::Gone);
+                    return outlet.send.send_trailers(trailers).map_err(|_| SendError::Closed);
                 }
             }
         }
     }
-    outlet.send.send_data(Payload::end(), true).map_err(|_| Unsent::Gone)
+    outlet.send.send_data(Payload::end(), true).map_err(|_| SendError::Closed)
 }

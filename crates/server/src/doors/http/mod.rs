@@ -4,7 +4,7 @@
 //!   delays no other call.
 //! - Everything that a client can make the server hold has a limit: the streams of a connection,
 //!   the size of messages, windows and answer queues, and the time in which a request must arrive.
-//!   Memory that grows with the number of callers is counted in the account (`limits/account.rs`).
+//!   Memory that grows with the number of callers is counted in the account (`limits/memory_budget.rs`).
 //! - A call ends when its caller resets it, disconnects or lets the deadline pass: its future is
 //!   dropped.
 //! - When the server stops, unary calls may finish within the grace period, and streams end with
@@ -34,21 +34,21 @@ use tokio::time::{Instant, timeout_at};
 
 pub(crate) use self::grpc::deadline;
 use self::route::TowerCall;
-use self::send::Unsent;
-use self::socket::{Socket, Version};
-use crate::call::{Call, Code, Method, Router, UnaryFuture};
-use crate::config::FrontConfig;
-use crate::doors::consul::Consul;
+use self::send::SendError;
+use self::socket::{HttpVersion, Socket};
+use crate::call::{Code, Method, RequestMetadata, Router, UnaryFuture};
+use crate::config::HttpConfig;
+use crate::doors::consul::ConsulApi;
 use crate::doors::pages::Health;
 use crate::doors::transcode::Transcoder;
-use crate::front::{self, Connection, DoorTls, Port, Protocol};
+use crate::front::{self, AcceptedConnection, ListenerTls, Port, Protocol};
 use crate::metrics::{Counter, DurationHistogram, Exposition};
-use crate::sites::Sites;
+use crate::origin_check::OriginCheck;
 
 /// How long a connection of Consul's clients may be idle. Go's client closes its own after 90 s.
-const CONSUL_IDLE: std::time::Duration = std::time::Duration::from_secs(600);
+const CONSUL_IDLE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(600);
 
-impl FrontConfig {
+impl HttpConfig {
     /// The size limit of a request, by the path of its method.
     pub(crate) fn message_bytes_max_of(&self, path: &str) -> usize {
         if path.starts_with("/tenure.") { self.native_message_bytes_max } else { self.message_bytes_max }
@@ -57,54 +57,54 @@ impl FrontConfig {
 
 /// The services, ready to be served on listeners.
 #[derive(Clone)]
-pub struct Front {
-    app: Arc<App>,
+pub struct HttpServer {
+    app: Arc<ServerState>,
 }
 
 /// What all connections share.
-pub(crate) struct App {
+pub(crate) struct ServerState {
     port: Port,
     pub(crate) router: Router,
-    pub(crate) calls: HashMap<&'static str, CallFigures>,
+    pub(crate) calls: HashMap<&'static str, MethodMetrics>,
     /// Created at their first use, like the next two fields. A member that serves only gRPC does
     /// not need the decoded descriptors, which take megabytes.
     transcoder: OnceLock<Transcoder>,
     tower: OnceLock<HashMap<&'static str, TowerCall>>,
     pub(crate) openapi: OnceLock<bytes::Bytes>,
     pub(crate) health: Arc<dyn Health>,
-    pub(crate) figures: Figures,
-    pub(crate) sites: Sites,
+    pub(crate) stats: HttpMetrics,
+    pub(crate) origin_check: OriginCheck,
     /// The app whose metrics this one shows, if not its own.
-    shows: Option<Arc<App>>,
+    metrics_source: Option<Arc<ServerState>>,
     /// Answers requests of Consul's API: all of this port if it is for those clients, and otherwise
     /// the requests of agents.
-    consul: OnceLock<Arc<Consul>>,
+    consul: OnceLock<Arc<ConsulApi>>,
     is_for_consul: bool,
 }
 
-impl Front {
-    pub fn new(router: Router, health: Arc<dyn Health>, config: FrontConfig) -> Self {
+impl HttpServer {
+    pub fn new(router: Router, health: Arc<dyn Health>, config: HttpConfig) -> Self {
         Self::with_tls(router, health, config, None)
     }
 
     pub(crate) fn with_tls(
         router: Router,
         health: Arc<dyn Health>,
-        config: FrontConfig,
-        tls: Option<Arc<DoorTls>>,
+        config: HttpConfig,
+        tls: Option<Arc<ListenerTls>>,
     ) -> Self {
-        let calls = router.paths().map(|path| (path, CallFigures::default())).collect();
-        let app = App {
+        let calls = router.paths().map(|path| (path, MethodMetrics::default())).collect();
+        let app = ServerState {
             transcoder: OnceLock::new(),
             tower: OnceLock::new(),
             openapi: OnceLock::new(),
-            figures: Figures::default(),
-            sites: Sites::new(&config.allowed_hosts),
+            stats: HttpMetrics::default(),
+            origin_check: OriginCheck::new(&config.allowed_hosts),
             port: Port::new(config, tls),
             router,
             calls,
             health,
-            shows: None,
+            metrics_source: None,
             consul: OnceLock::new(),
             is_for_consul: false,
         };
@@ -117,40 +117,40 @@ impl Front {
     }
 
     /// Lets agents reach Consul's API on this port.
-    pub(crate) fn mount_consul(&self, door: Arc<Consul>) {
-        self.app.consul.get_or_init(|| door);
+    pub(crate) fn mount_consul(&self, api: Arc<ConsulApi>) {
+        self.app.consul.get_or_init(|| api);
     }
 
     /// Serves only Consul's API.
-    pub(crate) fn for_consul(&self, tls: Option<Arc<DoorTls>>) -> Self {
-        let mut app = App { consul: self.app.consul.clone(), is_for_consul: true, ..self.sibling(tls) };
+    pub(crate) fn for_consul(&self, tls: Option<Arc<ListenerTls>>) -> Self {
+        let mut app = ServerState { consul: self.app.consul.clone(), is_for_consul: true, ..self.sibling(tls) };
         // Clients find a member as `consul.service.consul`.
-        app.sites = Sites::new(&[&app.config.allowed_hosts[..], &[".consul".to_owned()]].concat());
+        app.origin_check = OriginCheck::new(&[&app.config.allowed_hosts[..], &[".consul".to_owned()]].concat());
         // Its clients rest between two renewals, and do not repeat a write on a closed connection.
-        app.port.config.header_timeout = CONSUL_IDLE;
+        app.port.config.header_timeout = CONSUL_IDLE_TIMEOUT;
         Self { app: Arc::new(app) }
     }
 
     /// Another port without services.
-    fn sibling(&self, tls: Option<Arc<DoorTls>>) -> App {
-        App {
+    fn sibling(&self, tls: Option<Arc<ListenerTls>>) -> ServerState {
+        ServerState {
             transcoder: OnceLock::new(),
             tower: OnceLock::from(HashMap::new()),
             openapi: OnceLock::new(),
-            figures: Figures::default(),
-            sites: Sites::new(&self.app.config.allowed_hosts),
+            stats: HttpMetrics::default(),
+            origin_check: OriginCheck::new(&self.app.config.allowed_hosts),
             port: self.app.port.sibling(tls),
             router: Router::new(),
             calls: HashMap::new(),
             health: self.app.health.clone(),
-            shows: Some(self.app.clone()),
+            metrics_source: Some(self.app.clone()),
             consul: OnceLock::new(),
             is_for_consul: false,
         }
     }
 
     /// Starts a unary call that has no connection.
-    pub(crate) fn unary(&self, path: &str, call: Call, message: bytes::Bytes) -> UnaryFuture {
+    pub(crate) fn unary(&self, path: &str, call: RequestMetadata, message: bytes::Bytes) -> UnaryFuture {
         match self.app.router.find(path) {
             Some(Method::Unary(method)) => method(call, message),
             _ => Box::pin(std::future::ready(Err(self.app.router.unknown(path)))),
@@ -158,7 +158,7 @@ impl Front {
     }
 
     /// A port for another protocol, with the limits and the account of this one.
-    pub(crate) fn port(&self, tls: Option<Arc<DoorTls>>) -> Port {
+    pub(crate) fn port(&self, tls: Option<Arc<ListenerTls>>) -> Port {
         self.app.port.sibling(tls)
     }
 
@@ -168,7 +168,7 @@ impl Front {
     }
 }
 
-impl Deref for App {
+impl Deref for ServerState {
     type Target = Port;
 
     fn deref(&self) -> &Port {
@@ -176,17 +176,17 @@ impl Deref for App {
     }
 }
 
-impl Protocol for App {
+impl Protocol for ServerState {
     fn port(&self) -> &Port {
         &self.port
     }
 
-    async fn serve(self: Arc<Self>, connection: Connection) {
-        let Connection { stream, peer, usage, deadline } = connection;
-        let mut socket = Socket::new(stream, self.clone(), peer.share.clone());
+    async fn serve(self: Arc<Self>, connection: AcceptedConnection) {
+        let AcceptedConnection { stream, peer, usage, deadline } = connection;
+        let mut socket = Socket::new(stream, self.clone(), peer.budget.clone());
         match timeout_at(deadline, socket.sniff()).await {
-            Ok(Ok(Version::Http2)) => http2::serve(self, socket, peer, usage).await,
-            Ok(Ok(Version::Http1)) => http1::serve(self, socket, peer, usage).await,
+            Ok(Ok(HttpVersion::Http2)) => http2::serve(self, socket, peer, usage).await,
+            Ok(Ok(HttpVersion::Http1)) => http1::serve(self, socket, peer, usage).await,
             // Nothing was asked, so nothing is answered: port scans and health probes end here.
             Ok(Err(_)) | Err(_) => {}
         }
@@ -199,7 +199,7 @@ const SERVER_STREAMS: [&str; 3] = ["Snapshot", "RangeStream", "Observe"];
 
 /// Counters of all connections.
 #[derive(Default)]
-pub(crate) struct Figures {
+pub(crate) struct HttpMetrics {
     pub(crate) received_bytes: Counter,
     pub(crate) sent_bytes: Counter,
     /// Streams and connections that ended because their callers did not read.
@@ -211,31 +211,31 @@ pub(crate) struct Figures {
 const CALL_BOUNDS: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
 /// Counters of one method.
-pub(crate) struct CallFigures {
+pub(crate) struct MethodMetrics {
     started: Counter,
     handled: [Counter; 17],
     times: DurationHistogram,
 }
 
-impl Default for CallFigures {
+impl Default for MethodMetrics {
     fn default() -> Self {
         Self { started: Counter::default(), handled: Default::default(), times: DurationHistogram::new(CALL_BOUNDS) }
     }
 }
 
-impl CallFigures {
+impl MethodMetrics {
     pub(crate) fn start(&self) -> Instant {
         self.started.add(1);
         Instant::now()
     }
 
-    pub(crate) fn end(&self, began: Instant, code: Code) {
+    pub(crate) fn end(&self, started_at: Instant, code: Code) {
         self.handled[usize::from(code.number())].add(1);
-        self.times.record(began.elapsed());
+        self.times.record(started_at.elapsed());
     }
 }
 
-impl App {
+impl ServerState {
     pub(crate) fn transcoder(&self) -> &Transcoder {
         self.transcoder.get_or_init(Transcoder::new)
     }
@@ -251,38 +251,38 @@ impl App {
     }
 
     /// Counts a response that was not sent completely, and returns the reason for the reset.
-    fn give_up(&self, why: &Unsent) -> h2::Reason {
-        if let Unsent::Gone = why {
+    fn record_unsent(&self, error: &SendError) -> h2::Reason {
+        if let SendError::Closed = error {
             return h2::Reason::CANCEL;
         }
-        tracing::debug!("a stream ends: {why}");
-        self.figures.unread_streams.add(1);
+        tracing::debug!("a stream ends: {error}");
+        self.stats.unread_streams.add(1);
         h2::Reason::ENHANCE_YOUR_CALM
     }
 
     /// True if this port serves only pages.
     pub(crate) fn is_for_pages(&self) -> bool {
-        self.shows.is_some()
+        self.metrics_source.is_some()
     }
 
     /// The page of metrics.
     pub(crate) fn metrics(&self) -> String {
-        if let Some(other) = &self.shows {
+        if let Some(other) = &self.metrics_source {
             return other.metrics();
         }
         let mut out = Exposition::new();
         self.calls_metrics(&mut out);
-        let figures = &self.figures;
+        let stats = &self.stats;
         let help = "The total number of bytes received from grpc clients.";
-        out.counter("etcd_network_client_grpc_received_bytes_total", help, &[], figures.received_bytes.get() as f64);
+        out.counter("etcd_network_client_grpc_received_bytes_total", help, &[], stats.received_bytes.get() as f64);
         let help = "The total number of bytes sent to grpc clients.";
-        out.counter("etcd_network_client_grpc_sent_bytes_total", help, &[], figures.sent_bytes.get() as f64);
+        out.counter("etcd_network_client_grpc_sent_bytes_total", help, &[], stats.sent_bytes.get() as f64);
         let help = "Open client connections.";
         out.gauge("tenure_client_connections", help, &[], self.connections.get() as f64);
-        self.account.metrics(&mut out);
+        self.memory_budget.metrics(&mut out);
         let help = "Streams and connections ended because the caller did not read the responses.";
-        for (what, count) in [("stream", &figures.unread_streams), ("connection", &figures.unread_connections)] {
-            out.counter("tenure_unread_ended_total", help, &[("what", what)], count.get() as f64);
+        for (kind, count) in [("stream", &stats.unread_streams), ("connection", &stats.unread_connections)] {
+            out.counter("tenure_unread_ended_total", help, &[("what", kind)], count.get() as f64);
         }
         self.health.metrics(&mut out);
         crate::metrics::process(&mut out);
@@ -301,14 +301,14 @@ impl App {
             };
             [("grpc_method", method), ("grpc_service", service), ("grpc_type", kind)]
         };
-        for (path, figures) in &calls {
+        for (path, stats) in &calls {
             let help = "Total number of RPCs started on the server.";
-            out.counter("grpc_server_started_total", help, &labels(path), figures.started.get() as f64);
+            out.counter("grpc_server_started_total", help, &labels(path), stats.started.get() as f64);
         }
-        for (path, figures) in &calls {
+        for (path, stats) in &calls {
             let [method, service, kind] = labels(path);
             for code in Code::ALL {
-                let count = figures.handled[usize::from(code.number())].get();
+                let count = stats.handled[usize::from(code.number())].get();
                 // All codes of all methods would be a thousand lines. Success is always listed, and
                 // other codes once they occur.
                 if count == 0 && code != Code::Ok {
@@ -320,9 +320,9 @@ impl App {
             }
         }
         // Fourteen lines for each method, so only methods that were called are listed.
-        for (path, figures) in calls.iter().filter(|(_, figures)| figures.started.get() > 0) {
+        for (path, stats) in calls.iter().filter(|(_, stats)| stats.started.get() > 0) {
             let help = "Histogram of response latency (seconds) of gRPC that had been application-level handled by the server.";
-            out.histogram("grpc_server_handling_seconds", help, &labels(path), &figures.times.figures());
+            out.histogram("grpc_server_handling_seconds", help, &labels(path), &stats.times.snapshot());
         }
     }
 }

@@ -12,12 +12,12 @@ use http_body::Body as _;
 use http_body_util::BodyExt;
 
 use super::body::{Body, full, plain};
-use super::{App, grpc};
+use super::{ServerState, grpc};
 use crate::call::{Code, Status};
-use crate::doors::consul::{self, AGENT_HEADER, Consul};
-use crate::front::{Barred, Peer};
-use crate::limits::account::{Held, SMALL, What};
-use crate::sites::is_health;
+use crate::doors::consul::{self, AGENT_HEADER, ConsulApi};
+use crate::front::{ClientInfo, TlsRejection};
+use crate::limits::memory_budget::{MemoryPermit, MemoryUse, SMALL};
+use crate::origin_check::is_health;
 
 /// A generated gRPC service, called as a function.
 pub(crate) type TowerCall = Arc<dyn Fn(Request<Body>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
@@ -42,13 +42,14 @@ pub(super) fn tower_services() -> Result<HashMap<&'static str, TowerCall>, tonic
     // ask for.
     let (_, health) = tonic_health::server::health_reporter();
     let health = mount(health);
-    let in_etcds_words: TowerCall = Arc::new(move |request| health(request).map(say_unknown_service).boxed());
-    services.insert("grpc.health.v1.Health", in_etcds_words);
+    let with_etcd_message: TowerCall =
+        Arc::new(move |request| health(request).map(set_unknown_service_message).boxed());
+    services.insert("grpc.health.v1.Health", with_etcd_message);
     Ok(services)
 }
 
 /// Uses the text of grpc-go, and so of etcd, for an unknown service.
-fn say_unknown_service(mut response: Response<Body>) -> Response<Body> {
+fn set_unknown_service_message(mut response: Response<Body>) -> Response<Body> {
     let not_found = header::HeaderValue::from_static("5");
     if response.headers().get("grpc-status") == Some(&not_found) {
         response.headers_mut().insert("grpc-message", header::HeaderValue::from_static("unknown service"));
@@ -66,18 +67,23 @@ where
     S::Future: Send + 'static,
 {
     Arc::new(move |request| {
-        let answered = |answer: Result<Response<tonic::body::Body>, Infallible>| {
-            let Ok(response) = answer;
+        let box_body = |result: Result<Response<tonic::body::Body>, Infallible>| {
+            let Ok(response) = result;
             response.map(|body| body.map_err(Into::into).boxed_unsync())
         };
-        service.clone().call(request).map(answered).boxed()
+        service.clone().call(request).map(box_body).boxed()
     })
 }
 
 /// Answers a request that is not one of our own gRPC calls. A large response is counted in the
 /// account until its last byte was sent.
-pub(super) async fn answer(app: &Arc<App>, mut request: Request<Body>, peer: Peer) -> Response<Body> {
-    let (share, is_head, is_read) = (peer.share.clone(), request.method() == Method::HEAD, request.method().is_safe());
+pub(super) async fn handle_request(
+    app: &Arc<ServerState>,
+    mut request: Request<Body>,
+    peer: ClientInfo,
+) -> Response<Body> {
+    let (budget, is_head, is_read) =
+        (peer.budget.clone(), request.method() == Method::HEAD, request.method().is_safe());
     if is_head {
         *request.method_mut() = Method::GET;
     }
@@ -85,7 +91,7 @@ pub(super) async fn answer(app: &Arc<App>, mut request: Request<Body>, peer: Pee
     let uri = consul.is_none().then(|| request.uri().clone());
     // Both are boxed, so that a connection keeps no memory for the branch it does not take.
     let response = match consul {
-        Some(door) => for_consul(app, door, request, peer).boxed().await,
+        Some(api) => serve_consul(app, api, request, peer).boxed().await,
         None => dispatch(app, request, peer).boxed().await,
     };
     if is_head {
@@ -95,18 +101,18 @@ pub(super) async fn answer(app: &Arc<App>, mut request: Request<Body>, peer: Pee
     if len <= SMALL {
         return response;
     }
-    match share.hold(What::Answer, len) {
-        Ok(held) => {
+    match budget.reserve(MemoryUse::Response, len) {
+        Ok(permit) => {
             // A body of known length is complete, in one piece.
             let (head, mut body) = response.into_parts();
             let frame = body.frame().now_or_never().flatten();
             let data = frame.and_then(|frame| frame.ok()?.into_data().ok()).unwrap_or_default();
-            Response::from_parts(head, full(Bytes::from_owner(Kept { data, _held: held })))
+            Response::from_parts(head, full(Bytes::from_owner(BudgetedBody { data, _permit: permit })))
         }
-        Err(spent) => {
-            let status = Status::unsent(spent, is_read);
+        Err(exceeded) => {
+            let status = Status::no_memory_for_response(exceeded, is_read);
             match uri {
-                Some(uri) if crate::doors::transcode::owns(uri.path()) => {
+                Some(uri) if crate::doors::transcode::is_json_path(uri.path()) => {
                     crate::doors::transcode::refuse(uri.path(), &status)
                 }
                 Some(_) => plain(status.code.http(), status.message + "\n"),
@@ -126,30 +132,35 @@ fn without_body(response: Response<Body>) -> Response<Body> {
 }
 
 /// The data of a response, and its reservation in the account.
-struct Kept {
+struct BudgetedBody {
     data: Bytes,
-    _held: Held,
+    _permit: MemoryPermit,
 }
 
-impl AsRef<[u8]> for Kept {
+impl AsRef<[u8]> for BudgetedBody {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
 }
 
-async fn for_consul(app: &App, door: &Arc<Consul>, request: Request<Body>, peer: Peer) -> Response<Body> {
-    match peer.barred.map_or_else(|| app.sites.judge(&request), |barred| Err(barred.status().message)) {
-        Ok(()) => consul::serve(door, request, peer).await,
-        Err(why) => plain(StatusCode::FORBIDDEN, why),
+async fn serve_consul(
+    app: &ServerState,
+    api: &Arc<ConsulApi>,
+    request: Request<Body>,
+    peer: ClientInfo,
+) -> Response<Body> {
+    match peer.rejection.map_or_else(|| app.origin_check.check(&request), |barred| Err(barred.status().message)) {
+        Ok(()) => consul::serve(api, request, peer).await,
+        Err(reason) => plain(StatusCode::FORBIDDEN, reason),
     }
 }
 
-async fn dispatch(app: &Arc<App>, request: Request<Body>, peer: Peer) -> Response<Body> {
+async fn dispatch(app: &Arc<ServerState>, request: Request<Body>, peer: ClientInfo) -> Response<Body> {
     let path = request.uri().path();
-    if let Some(barred) = peer.barred.filter(|barred| *barred != Barred::NoCertificate || !is_health(path)) {
+    if let Some(barred) = peer.rejection.filter(|barred| *barred != TlsRejection::NoCertificate || !is_health(path)) {
         let status = barred.status();
-        return match (grpc::is_grpc(&request), crate::doors::transcode::owns(path)) {
-            (true, _) => grpc_only(&status),
+        return match (grpc::is_grpc(&request), crate::doors::transcode::is_json_path(path)) {
+            (true, _) => trailers_only(&status),
             (false, true) => crate::doors::transcode::refuse(path, &status),
             (false, false) => plain(status.code.http(), status.message + "\n"),
         };
@@ -158,14 +169,14 @@ async fn dispatch(app: &Arc<App>, request: Request<Body>, peer: Peer) -> Respons
         // Our own gRPC calls over HTTP/2 do not get here.
         return match app.tower().get(grpc::service_of(path)) {
             Some(service) if request.version() == http::Version::HTTP_2 => service(request).await,
-            None if request.version() == http::Version::HTTP_2 => grpc_only(&app.router.unknown(path)),
+            None if request.version() == http::Version::HTTP_2 => trailers_only(&app.router.unknown(path)),
             _ => plain(StatusCode::HTTP_VERSION_NOT_SUPPORTED, "gRPC requires HTTP/2\n"),
         };
     }
-    if let Err(why) = app.sites.judge(&request) {
-        return match crate::doors::transcode::owns(path) {
-            true => crate::doors::transcode::refuse(path, &Status::new(Code::PermissionDenied, why)),
-            false => plain(StatusCode::FORBIDDEN, why + "\n"),
+    if let Err(reason) = app.origin_check.check(&request) {
+        return match crate::doors::transcode::is_json_path(path) {
+            true => crate::doors::transcode::refuse(path, &Status::new(Code::PermissionDenied, reason)),
+            false => plain(StatusCode::FORBIDDEN, reason + "\n"),
         };
     }
     if app.router.find(path).is_some() {
@@ -175,7 +186,7 @@ async fn dispatch(app: &Arc<App>, request: Request<Body>, peer: Peer) -> Respons
             .map_or("".into(), |kind| String::from_utf8_lossy(kind.as_bytes()).into_owned());
         return plain(StatusCode::UNSUPPORTED_MEDIA_TYPE, format!("invalid gRPC request content-type {kind:?}\n"));
     }
-    if crate::doors::transcode::owns(path) {
+    if crate::doors::transcode::is_json_path(path) {
         return crate::doors::transcode::serve(app, request, peer).await;
     }
     let (head, _) = request.into_parts();
@@ -183,7 +194,7 @@ async fn dispatch(app: &Arc<App>, request: Request<Body>, peer: Peer) -> Respons
 }
 
 /// A refused gRPC call: headers only, without a message.
-fn grpc_only(status: &Status) -> Response<Body> {
+fn trailers_only(status: &Status) -> Response<Body> {
     let response = Response::builder().header(header::CONTENT_TYPE, "application/grpc");
     let response = response.header("grpc-status", status.code.header()).header("grpc-message", &status.message);
     // Neither header can be invalid: a parsed URI path is printable ASCII, and so are the messages

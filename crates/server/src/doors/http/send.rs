@@ -2,7 +2,7 @@
 //! not read.
 //!
 //! Except for small responses, `h2` gets only what the caller has room for. A caller that makes no
-//! room for [`FrontConfig::unread_timeout`](crate::front::FrontConfig) loses its stream. If it
+//! room for [`HttpConfig::unread_timeout`](crate::front::FrontConfig) loses its stream. If it
 //! reads other streams of the same connection, it has four times as long, because they share the
 //! window of the connection.
 //!
@@ -18,49 +18,49 @@ use h2::{Reason, SendStream};
 use tokio::time::{Instant, Sleep};
 
 use super::body::{Payload, frame_head};
-use crate::call::Answer;
-use crate::limits::account::{Share, Spent, What};
+use crate::call::UnaryResponse;
+use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryUse};
 
 /// How often a caller that does not read is checked before its time is over.
 const CHECKS: u32 = 8;
 
 /// Why a response was not sent completely.
 #[derive(Debug)]
-pub(super) enum Unsent {
+pub(super) enum SendError {
     /// The caller has gone.
-    Gone,
+    Closed,
     /// The caller did not read.
-    Unread,
+    Stalled,
     /// The account has no room for the rest of it.
-    Spent(Spent),
+    OutOfMemory(BudgetExceeded),
 }
 
-impl std::fmt::Display for Unsent {
+impl std::fmt::Display for SendError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Gone => f.write_str("the caller has gone"),
-            Self::Unread => f.write_str("the caller did not read the response"),
-            Self::Spent(spent) => write!(f, "{spent}"),
+            Self::Closed => f.write_str("the caller has disconnected"),
+            Self::Stalled => f.write_str("the caller did not read the response"),
+            Self::OutOfMemory(exceeded) => write!(f, "{exceeded}"),
         }
     }
 }
 
 /// Returns how much may be sent now: at least one byte, at most `wanted`.
-pub(super) fn poll_room(
+pub(super) fn poll_send_capacity(
     send: &mut SendStream<Payload>,
-    share: &Share,
+    budget: &ConnectionBudget,
     wanted: usize,
     cx: &mut Context<'_>,
 ) -> Poll<Result<usize, h2::Error>> {
     if send.poll_reset(cx)?.is_ready() {
         return Poll::Ready(Err(Reason::CANCEL.into()));
     }
-    ready!(share.unread.poll_room(cx));
+    ready!(budget.send_backlog.poll_capacity(cx));
     send.reserve_capacity(wanted);
     loop {
-        let room = send.capacity();
-        if room > 0 {
-            return Poll::Ready(Ok(room.min(wanted)));
+        let capacity = send.capacity();
+        if capacity > 0 {
+            return Poll::Ready(Ok(capacity.min(wanted)));
         }
         match ready!(send.poll_capacity(cx)) {
             // This reports a change of the capacity, which may still be zero.
@@ -72,71 +72,72 @@ pub(super) fn poll_room(
 }
 
 /// Measures how long a stream has waited for its caller.
-pub(super) struct Patience {
+pub(super) struct StallTimer {
     /// The time between two checks.
-    pause: Duration,
+    interval: Duration,
     /// Created when the stream waits for the first time.
     timer: Option<Pin<Box<Sleep>>>,
     is_waiting: bool,
     checks: u32,
     /// How often callers of the connection had made room when the wait began.
-    taken: u64,
+    progress_count: u64,
 }
 
-impl Patience {
+impl StallTimer {
     pub(super) fn new(timeout: Duration) -> Self {
-        Self { pause: timeout / CHECKS, timer: None, is_waiting: false, checks: 0, taken: 0 }
+        Self { interval: timeout / CHECKS, timer: None, is_waiting: false, checks: 0, progress_count: 0 }
     }
 
     /// The caller has made room.
-    pub(super) fn calm(&mut self, share: &Share) {
+    pub(super) fn on_progress(&mut self, budget: &ConnectionBudget) {
         self.is_waiting = false;
-        share.unread.note_taken();
+        budget.send_backlog.record_chunk_accepted();
     }
 
     /// Call this while something waits for the caller. It is ready from time to time, with `true`
     /// once the caller has taken too long.
-    pub(super) fn poll_check(&mut self, share: &Share, cx: &mut Context<'_>) -> Poll<bool> {
-        let next = || Instant::now() + self.pause;
+    pub(super) fn poll_check(&mut self, budget: &ConnectionBudget, cx: &mut Context<'_>) -> Poll<bool> {
+        let next = || Instant::now() + self.interval;
         let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(next())));
         if !self.is_waiting {
-            (self.is_waiting, self.checks, self.taken) = (true, 0, share.unread.taken());
+            (self.is_waiting, self.checks, self.progress_count) = (true, 0, budget.send_backlog.chunks_accepted());
             timer.as_mut().reset(next());
         }
         ready!(timer.as_mut().poll(cx));
         timer.as_mut().reset(next());
         self.checks += 1;
-        let others_read = share.unread.is_blocked() || share.unread.taken() != self.taken;
+        let others_read =
+            budget.send_backlog.is_blocked() || budget.send_backlog.chunks_accepted() != self.progress_count;
         Poll::Ready(self.checks >= if others_read { 4 * CHECKS } else { CHECKS })
     }
 }
 
 /// Sends a response on a stream.
-pub(super) struct Outlet<'s> {
+pub(super) struct ResponseSender<'s> {
     pub(super) send: &'s mut SendStream<Payload>,
-    pub(super) share: &'s Arc<Share>,
-    pub(super) patience: Patience,
+    pub(super) budget: &'s Arc<ConnectionBudget>,
+    pub(super) stall_timer: StallTimer,
     /// True once any byte was sent.
-    pub(super) has_begun: bool,
+    pub(super) has_started: bool,
 }
 
-impl<'s> Outlet<'s> {
-    pub(super) fn new(send: &'s mut SendStream<Payload>, share: &'s Arc<Share>, timeout: Duration) -> Self {
-        Self { send, share, patience: Patience::new(timeout), has_begun: false }
+impl<'s> ResponseSender<'s> {
+    pub(super) fn new(send: &'s mut SendStream<Payload>, budget: &'s Arc<ConnectionBudget>, timeout: Duration) -> Self {
+        Self { send, budget, stall_timer: StallTimer::new(timeout), has_started: false }
     }
 
     /// Sends `data` as fast as the caller reads. While it does not read, `check` is called
     /// regularly.
-    pub(super) async fn all(
+    pub(super) async fn send_all(
         &mut self,
         mut data: Bytes,
-        mut check: impl FnMut() -> Result<(), Spent>,
-    ) -> Result<(), Unsent> {
+        mut check: impl FnMut() -> Result<(), BudgetExceeded>,
+    ) -> Result<(), SendError> {
         while !data.is_empty() {
-            let room = std::future::poll_fn(|cx| self.poll_wait(data.len(), &mut check, cx)).await?;
-            let payload = Payload::plain(data.split_to(room), self.share);
-            self.send.send_data(payload, false).map_err(|_| Unsent::Gone)?;
-            self.has_begun = true;
+            let capacity = std::future::poll_fn(|cx| self.poll_wait(data.len(), &mut check, cx)).await?;
+            let payload = Payload::plain(data.split_to(capacity), self.budget);
+            self.send.send_data(payload, false).map_err(|_| SendError::Closed)?;
+            self.has_started = true;
         }
         Ok(())
     }
@@ -144,33 +145,35 @@ impl<'s> Outlet<'s> {
     fn poll_wait(
         &mut self,
         wanted: usize,
-        check: &mut impl FnMut() -> Result<(), Spent>,
+        check: &mut impl FnMut() -> Result<(), BudgetExceeded>,
         cx: &mut Context<'_>,
-    ) -> Poll<Result<usize, Unsent>> {
+    ) -> Poll<Result<usize, SendError>> {
         loop {
-            if let Poll::Ready(room) = poll_room(self.send, self.share, wanted, cx) {
-                self.patience.calm(self.share);
-                return Poll::Ready(room.map_err(|_| Unsent::Gone));
+            if let Poll::Ready(capacity) = poll_send_capacity(self.send, self.budget, wanted, cx) {
+                self.stall_timer.on_progress(self.budget);
+                return Poll::Ready(capacity.map_err(|_| SendError::Closed));
             }
-            if ready!(self.patience.poll_check(self.share, cx)) {
-                return Poll::Ready(Err(Unsent::Unread));
+            if ready!(self.stall_timer.poll_check(self.budget, cx)) {
+                return Poll::Ready(Err(SendError::Stalled));
             }
-            check().map_err(Unsent::Spent)?;
+            check().map_err(SendError::OutOfMemory)?;
         }
     }
 
     /// Sends one gRPC message.
-    pub(super) async fn message(&mut self, answer: Answer) -> Result<(), Unsent> {
-        match answer {
-            Answer::Whole(message) => {
-                let _held = self.share.hold(What::Answer, message.len()).map_err(Unsent::Spent)?;
-                self.all(Bytes::copy_from_slice(&frame_head(message.len())), || Ok(())).await?;
-                self.all(message, || Ok(())).await
+    pub(super) async fn send_message(&mut self, response: UnaryResponse) -> Result<(), SendError> {
+        match response {
+            UnaryResponse::Whole(message) => {
+                let _permit =
+                    self.budget.reserve(MemoryUse::Response, message.len()).map_err(SendError::OutOfMemory)?;
+                self.send_all(Bytes::copy_from_slice(&frame_head(message.len())), || Ok(())).await?;
+                self.send_all(message, || Ok(())).await
             }
-            Answer::Long(mut answer) => {
-                self.all(Bytes::copy_from_slice(&frame_head(answer.message_len())), || answer.recount()).await?;
-                while let Some(piece) = answer.next_piece() {
-                    self.all(piece, || answer.recount()).await?;
+            UnaryResponse::Chunked(mut response) => {
+                self.send_all(Bytes::copy_from_slice(&frame_head(response.message_len())), || response.recount())
+                    .await?;
+                while let Some(chunk) = response.next_chunk() {
+                    self.send_all(chunk, || response.recount()).await?;
                 }
                 Ok(())
             }

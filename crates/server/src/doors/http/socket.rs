@@ -12,10 +12,10 @@ use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
-use super::App;
-use crate::call::hold_arriving;
-use crate::front::{Opened, Usage};
-use crate::limits::account::{self, Share};
+use super::ServerState;
+use crate::call::reserve_for_request;
+use crate::front::{ConnectionUsage, MaybeTlsStream};
+use crate::limits::memory_budget::{self, ConnectionBudget};
 use crate::metrics::Counter;
 
 /// The first bytes of an HTTP/2 client.
@@ -28,65 +28,65 @@ const PING_ACK_BYTES: usize = 17;
 /// Slices of one vectored write. One of them is for a delayed acknowledgement.
 const SLICES: usize = 64;
 
-pub(super) enum Version {
+pub(super) enum HttpVersion {
     Http1,
     Http2,
 }
 
 pub(super) struct Socket {
-    stream: Opened,
+    stream: MaybeTlsStream,
     /// Bytes that were read to detect the version. The first read returns them.
     sniffed: Bytes,
-    app: Arc<App>,
+    app: Arc<ServerState>,
     /// Counts the bytes read, to detect a silent client.
     read: Arc<Counter>,
     /// When the counter reaches this, nothing more is read in this turn.
     read_until: Arc<AtomicU64>,
-    held: Held,
-    share: Arc<Share>,
+    delayed: DelayedAck,
+    budget: Arc<ConnectionBudget>,
     /// For HTTP/1.1, which buffers headers as they arrive.
-    heads: Option<Heads>,
+    headers: Option<HeaderCharge>,
 }
 
 /// What was read of a request whose call has not begun.
-struct Heads {
-    usage: Arc<Usage>,
-    begun: u64,
+struct HeaderCharge {
+    usage: Arc<ConnectionUsage>,
+    started: u64,
     bytes: usize,
-    counted: Option<account::Held>,
+    permit: Option<memory_budget::MemoryPermit>,
 }
 
-impl Heads {
-    fn add(&mut self, bytes: usize, share: &Arc<Share>) -> io::Result<()> {
-        let (begun, ended) = self.usage.calls();
-        if begun != ended || begun != self.begun {
-            (self.begun, self.bytes, self.counted) = (begun, 0, None);
+impl HeaderCharge {
+    fn add(&mut self, bytes: usize, budget: &Arc<ConnectionBudget>) -> io::Result<()> {
+        let (started, ended) = self.usage.calls();
+        if started != ended || started != self.started {
+            (self.started, self.bytes, self.permit) = (started, 0, None);
         }
         // The reader of a body counts its bytes.
-        if begun == ended {
+        if started == ended {
             self.bytes += bytes;
-            hold_arriving(&mut self.counted, share, self.bytes).map_err(io::Error::other)?;
+            reserve_for_request(&mut self.permit, budget, self.bytes).map_err(io::Error::other)?;
         }
         Ok(())
     }
 }
 
 /// A PING acknowledgement that waits for other data to be sent with.
-struct Held {
+struct DelayedAck {
     ack: Bytes,
     /// Runs while `ack` is not empty. Boxed once, and only for connections that delay something.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl Socket {
-    pub(super) fn new(stream: Opened, app: Arc<App>, share: Arc<Share>) -> Self {
-        let held = Held { ack: Bytes::new(), timer: None };
+    pub(super) fn new(stream: MaybeTlsStream, app: Arc<ServerState>, budget: Arc<ConnectionBudget>) -> Self {
+        let delayed = DelayedAck { ack: Bytes::new(), timer: None };
         let read_until = Arc::new(AtomicU64::new(u64::MAX));
-        Self { read_until, stream, sniffed: Bytes::new(), app, read: Arc::default(), held, share, heads: None }
+        Self { read_until, stream, sniffed: Bytes::new(), app, read: Arc::default(), delayed, budget, headers: None }
     }
 
     /// Reads until the HTTP version is clear.
-    pub(super) async fn sniff(&mut self) -> io::Result<Version> {
+    pub(super) async fn sniff(&mut self) -> io::Result<HttpVersion> {
         let mut start = [0; PREFACE.len()];
         let mut len = 0;
         let version = loop {
@@ -96,10 +96,10 @@ impl Socket {
             }
             len += read;
             if start[..len] != PREFACE[..len] {
-                break Version::Http1;
+                break HttpVersion::Http1;
             }
             if len == PREFACE.len() {
-                break Version::Http2;
+                break HttpVersion::Http2;
             }
         };
         self.sniffed = Bytes::copy_from_slice(&start[..len]);
@@ -108,8 +108,8 @@ impl Socket {
     }
 
     /// Counts the headers that HTTP/1.1 buffers.
-    pub(super) fn count_heads(&mut self, usage: Arc<Usage>) {
-        self.heads = Some(Heads { usage, begun: 0, bytes: 0, counted: None });
+    pub(super) fn charge_headers(&mut self, usage: Arc<ConnectionUsage>) {
+        self.headers = Some(HeaderCharge { usage, started: 0, bytes: 0, permit: None });
     }
 
     /// Reads and drops what the client sends, until it closes the connection or `limit` has passed.
@@ -129,19 +129,19 @@ impl Socket {
 
     /// Writes a delayed acknowledgement and then `parts`. Returns how much of `parts` was written.
     fn poll_write_all(&mut self, cx: &mut Context<'_>, parts: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        if self.held.ack.is_empty() {
+        if self.delayed.ack.is_empty() {
             return Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
         }
         loop {
             let mut slices = [IoSlice::new(&[]); SLICES];
-            slices[0] = IoSlice::new(&self.held.ack);
+            slices[0] = IoSlice::new(&self.delayed.ack);
             let count = parts.len().min(SLICES - 1);
             slices[1..=count].copy_from_slice(&parts[..count]);
             let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, &slices[..=count]))?;
-            let of_held = written.min(self.held.ack.len());
-            self.held.ack.advance(of_held);
-            if written > of_held || (self.held.ack.is_empty() && parts.iter().all(|part| part.is_empty())) {
-                return Poll::Ready(Ok(written - of_held));
+            let ack_bytes = written.min(self.delayed.ack.len());
+            self.delayed.ack.advance(ack_bytes);
+            if written > ack_bytes || (self.delayed.ack.is_empty() && parts.iter().all(|part| part.is_empty())) {
+                return Poll::Ready(Ok(written - ack_bytes));
             }
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
@@ -150,14 +150,14 @@ impl Socket {
     }
 
     /// Keeps a lone acknowledgement for later. Returns true if it did.
-    fn hold(&mut self, cx: &mut Context<'_>, parts: &[IoSlice<'_>]) -> bool {
+    fn delay_ack(&mut self, cx: &mut Context<'_>, parts: &[IoSlice<'_>]) -> bool {
         let hold = self.app.config.ping_hold;
-        let Some(ack) = lone_ping_ack(parts).filter(|_| !hold.is_zero() && self.held.ack.is_empty()) else {
+        let Some(ack) = lone_ping_ack(parts).filter(|_| !hold.is_zero() && self.delayed.ack.is_empty()) else {
             return false;
         };
-        self.held.ack = Bytes::copy_from_slice(ack);
+        self.delayed.ack = Bytes::copy_from_slice(ack);
         let until = Instant::now() + hold;
-        let timer = self.held.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(until)));
+        let timer = self.delayed.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(until)));
         timer.as_mut().reset(until);
         // This registers the waker. The timer was just set, so it is not ready.
         let _ = timer.as_mut().poll(cx);
@@ -166,10 +166,10 @@ impl Socket {
 
     /// Sends an acknowledgement that was delayed for long enough.
     fn poll_release(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        if self.held.ack.is_empty() {
+        if self.delayed.ack.is_empty() {
             return Ok(());
         }
-        let due = self.held.timer.as_mut().is_none_or(|timer| timer.as_mut().poll(cx).is_ready());
+        let due = self.delayed.timer.as_mut().is_none_or(|timer| timer.as_mut().poll(cx).is_ready());
         if due && let Poll::Ready(Err(error)) = self.poll_write_all(cx, &[]) {
             return Err(error);
         }
@@ -178,19 +178,19 @@ impl Socket {
 
     /// Counts a connection that the kernel has given up because the client took nothing. The first
     /// read or write gets this error.
-    fn failed(&self, error: &io::Error) {
-        if error.kind() == io::ErrorKind::TimedOut && self.share.unread.is_blocked() {
-            self.app.figures.unread_connections.add(1);
+    fn record_error(&self, error: &io::Error) {
+        if error.kind() == io::ErrorKind::TimedOut && self.budget.send_backlog.is_blocked() {
+            self.app.stats.unread_connections.add(1);
         }
     }
 
-    fn sent(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn record_write(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         match &written {
-            Poll::Ready(Ok(written)) => self.app.figures.sent_bytes.add(*written as u64),
-            Poll::Ready(Err(error)) => self.failed(error),
+            Poll::Ready(Ok(written)) => self.app.stats.sent_bytes.add(*written as u64),
+            Poll::Ready(Err(error)) => self.record_error(error),
             Poll::Pending => {}
         }
-        self.share.unread.set_blocked(written.is_pending());
+        self.budget.send_backlog.set_blocked(written.is_pending());
         written
     }
 }
@@ -220,13 +220,13 @@ impl AsyncRead for Socket {
         let before = buf.filled().len();
         let result = ready!(Pin::new(&mut this.stream).poll_read(cx, buf));
         if let Err(error) = &result {
-            this.failed(error);
+            this.record_error(error);
         }
         let read = (buf.filled().len() - before) as u64;
         this.read.add(read);
-        this.app.figures.received_bytes.add(read);
-        if let Some(heads) = &mut this.heads {
-            heads.add(read as usize, &this.share)?;
+        this.app.stats.received_bytes.add(read);
+        if let Some(headers) = &mut this.headers {
+            headers.add(read as usize, &this.budget)?;
         }
         Poll::Ready(result)
     }
@@ -243,11 +243,11 @@ impl AsyncWrite for Socket {
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        if this.hold(cx, parts) {
+        if this.delay_ack(cx, parts) {
             return Poll::Ready(Ok(PING_ACK_BYTES));
         }
         let written = this.poll_write_all(cx, parts);
-        this.sent(written)
+        this.record_write(written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -258,12 +258,12 @@ impl AsyncWrite for Socket {
         // A TCP socket has nothing to flush, and the timer sends a delayed acknowledgement. TLS may
         // have data that the kernel has not taken yet.
         let this = self.get_mut();
-        let Opened::Tls(stream) = &mut this.stream else { return Poll::Ready(Ok(())) };
+        let MaybeTlsStream::Tls(stream) = &mut this.stream else { return Poll::Ready(Ok(())) };
         let flushed = Pin::new(stream).poll_flush(cx);
         if let Poll::Ready(Err(error)) = &flushed {
-            this.failed(error);
+            this.record_error(error);
         }
-        this.share.unread.set_blocked(flushed.is_pending());
+        this.budget.send_backlog.set_blocked(flushed.is_pending());
         flushed
     }
 

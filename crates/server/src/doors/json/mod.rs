@@ -29,39 +29,39 @@ pub(crate) use read::base64;
 pub use read::read;
 pub use write::write;
 
-use crate::shape;
-pub use crate::shape::{Shape, descriptors};
+use crate::descriptors;
+pub use crate::descriptors::{MessageLayout, descriptors};
 
 /// The message that is written as problem+json.
 pub(crate) const ERROR: &str = "tenure.v1.Error";
 
 /// Like [`write()`], but returns a value.
-pub fn to_value(shape: &Shape, message: &[u8]) -> Option<serde_json::Value> {
-    serde_json::from_slice(&write(shape, message)?).ok()
+pub fn to_value(layout: &MessageLayout, message: &[u8]) -> Option<serde_json::Value> {
+    serde_json::from_slice(&write(layout, message)?).ok()
 }
 
 /// True if every response has this field.
 pub(crate) fn is_always_written(field: &FieldDescriptor) -> bool {
-    !field.supports_presence() && shape::twin(field).is_none()
+    !field.supports_presence() && descriptors::twin(field).is_none()
 }
 
 /// Checks a string that was given for a field.
 pub(crate) fn check_given(field: &FieldDescriptor, text: &str) -> Result<(), String> {
-    if text.is_empty() && shape::is_never_empty(field) { Err(is_empty(field.name())) } else { Ok(()) }
+    if text.is_empty() && descriptors::is_never_empty(field) { Err(empty_field_message(field.name())) } else { Ok(()) }
 }
 
-fn is_empty(name: &str) -> String {
+fn empty_field_message(name: &str) -> String {
     format!("`{name}` is empty: leave it out if there is none")
 }
 
-fn twice<E: Error>(name: &str) -> E {
+fn duplicate_name<E: Error>(name: &str) -> E {
     E::custom(format!("`{name}` appears twice"))
 }
 
 /// Checks that a text is a single JSON value without duplicate names.
 pub(crate) fn check(text: &[u8]) -> Result<(), serde_json::Error> {
     let mut reader = serde_json::Deserializer::from_slice(text);
-    Checked(&Values::default()).deserialize(&mut reader)?;
+    Validator(&ValueCounter::default()).deserialize(&mut reader)?;
     reader.end()
 }
 
@@ -70,9 +70,9 @@ const VALUES_MAX: usize = 1 << 20;
 
 /// Counts the values of a text.
 #[derive(Default)]
-pub(crate) struct Values(Cell<usize>);
+pub(crate) struct ValueCounter(Cell<usize>);
 
-impl Values {
+impl ValueCounter {
     pub(crate) fn object(&self) -> Result<(), String> {
         self.count(16)
     }
@@ -95,9 +95,9 @@ impl Values {
 }
 
 /// Checks a value and everything inside it.
-struct Checked<'v>(&'v Values);
+struct Validator<'v>(&'v ValueCounter);
 
-impl<'de> DeserializeSeed<'de> for Checked<'_> {
+impl<'de> DeserializeSeed<'de> for Validator<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
@@ -106,7 +106,7 @@ impl<'de> DeserializeSeed<'de> for Checked<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Checked<'_> {
+impl<'de> Visitor<'de> for Validator<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -138,7 +138,7 @@ impl<'de> Visitor<'de> for Checked<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
-        while list.next_element_seed(Checked(self.0))?.is_some() {}
+        while list.next_element_seed(Validator(self.0))?.is_some() {}
         Ok(())
     }
 
@@ -148,9 +148,9 @@ impl<'de> Visitor<'de> for Checked<'_> {
         while let Some(name) = object.next_key::<String>()? {
             self.0.name().map_err(A::Error::custom)?;
             if let Some(name) = seen.replace(name) {
-                return Err(twice(&name));
+                return Err(duplicate_name(&name));
             }
-            object.next_value_seed(Checked(self.0))?;
+            object.next_value_seed(Validator(self.0))?;
         }
         Ok(())
     }
@@ -165,8 +165,8 @@ mod tests {
 
     use super::*;
 
-    fn kind(name: &str) -> &'static Shape {
-        Shape::named(&format!("tenure.v1.{name}"))
+    fn kind(name: &str) -> &'static MessageLayout {
+        MessageLayout::named(&format!("tenure.v1.{name}"))
     }
 
     fn written(name: &str, message: &impl prost::Message) -> serde_json::Value {
@@ -174,22 +174,22 @@ mod tests {
     }
 
     /// A number below `bound`.
-    fn draw(seed: &mut u64, bound: usize) -> usize {
+    fn random_below(seed: &mut u64, bound: usize) -> usize {
         *seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (*seed >> 33) as usize % bound
     }
 
     fn any_value(kind: &Kind, seed: &mut u64, depth: usize) -> Value {
-        let number = [0, 1, 127, 128, u64::from(u32::MAX), 1 << 53 | 1, 1 << 63, u64::MAX][draw(seed, 8)];
-        let text = ["a,", "\"\\\n\u{1}é🙂", &"long ".repeat(40)][draw(seed, 3)].to_owned();
+        let number = [0, 1, 127, 128, u64::from(u32::MAX), 1 << 53 | 1, 1 << 63, u64::MAX][random_below(seed, 8)];
+        let text = ["a,", "\"\\\n\u{1}é🙂", &"long ".repeat(40)][random_below(seed, 3)].to_owned();
         match kind {
             Kind::Bool => Value::Bool(number % 2 == 1),
             Kind::Int32 => Value::I32(number as i32),
             Kind::Int64 => Value::I64(number as i64),
             Kind::Uint32 => Value::U32(number as u32),
             Kind::String => Value::String(text),
-            Kind::Bytes => Value::Bytes(number.to_be_bytes()[draw(seed, 9)..].to_vec().into()),
-            Kind::Enum(_) => Value::EnumNumber(draw(seed, 5) as i32),
+            Kind::Bytes => Value::Bytes(number.to_be_bytes()[random_below(seed, 9)..].to_vec().into()),
+            Kind::Enum(_) => Value::EnumNumber(random_below(seed, 5) as i32),
             Kind::Message(kind) => Value::Message(any_message(kind, seed, depth + 1)),
             _ => Value::U64(number),
         }
@@ -201,8 +201,8 @@ mod tests {
         for field in kind.fields() {
             let kind = field.kind();
             let is_ours = kind.as_message().is_some_and(|inner| inner.full_name() == ERROR)
-                || shape::twin(&field).is_some_and(|twin| message.has_field(&twin));
-            if is_ours || depth > 3 || draw(seed, 3) == 0 {
+                || descriptors::twin(&field).is_some_and(|twin| message.has_field(&twin));
+            if is_ours || depth > 3 || random_below(seed, 3) == 0 {
                 continue;
             }
             let value = match kind.as_message().filter(|_| field.is_map()) {
@@ -211,7 +211,7 @@ mod tests {
                     Value::Map(["", "k\n"].map(|key| (MapKey::String(key.into()), any_value(&of, seed, depth))).into())
                 }
                 None if field.is_list() => {
-                    Value::List((0..draw(seed, 3)).map(|_| any_value(&kind, seed, depth)).collect())
+                    Value::List((0..random_below(seed, 3)).map(|_| any_value(&kind, seed, depth)).collect())
                 }
                 None => any_value(&kind, seed, depth),
             };
@@ -222,34 +222,34 @@ mod tests {
 
     /// prost-reflect is the reference for the JSON mapping of proto3.
     #[test]
-    fn every_message_is_read_and_written_as_the_library_does_it() {
+    fn every_message_converts_like_prost_reflect() {
         let is_ours = |kind: &MessageDescriptor| !kind.full_name().starts_with("google.") && !kind.is_map_entry();
         let mut seed = 1;
         for kind in descriptors().all_messages().filter(|kind| is_ours(kind) && kind.full_name() != ERROR) {
-            let shape = Shape::named(kind.full_name());
+            let layout = MessageLayout::named(kind.full_name());
             for round in 0..8 {
                 let message = any_message(&kind, &mut seed, 0);
                 let theirs = |options| message.serialize_with_options(serde_json::value::Serializer, &options).unwrap();
-                let ours = to_value(shape, &message.encode_to_vec()).unwrap();
-                if !shape.is_native {
-                    assert_eq!(ours, theirs(SerializeOptions::new().use_proto_field_name(true)), "{}", shape.name);
+                let ours = to_value(layout, &message.encode_to_vec()).unwrap();
+                if !layout.is_native {
+                    assert_eq!(ours, theirs(SerializeOptions::new().use_proto_field_name(true)), "{}", layout.name);
                     continue;
                 }
                 let same = |other: DynamicMessage| {
                     let other = DynamicMessage::decode(kind.clone(), &other.encode_to_vec()[..]).unwrap();
-                    assert_eq!(other, message, "{}", shape.name);
+                    assert_eq!(other, message, "{}", layout.name);
                 };
                 same(DynamicMessage::deserialize(kind.clone(), ours).unwrap());
                 let options =
                     SerializeOptions::new().use_proto_field_name(round & 1 == 0).use_enum_numbers(round & 2 == 0);
                 let text = theirs(options.stringify_64_bit_integers(round & 4 == 0)).to_string();
-                same(DynamicMessage::decode(kind.clone(), &read(shape, text.as_bytes()).unwrap()[..]).unwrap());
+                same(DynamicMessage::decode(kind.clone(), &read(layout, text.as_bytes()).unwrap()[..]).unwrap());
             }
         }
     }
 
     #[test]
-    fn an_error_names_the_field_and_what_it_takes() {
+    fn an_error_names_the_field_and_its_type() {
         let check = |text: &str, expected: &str| {
             let error = read(kind("LockAcquireRequest"), text.as_bytes()).unwrap_err().to_string();
             assert!(error.contains(expected), "{text}: {error}");
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_absent_is_always_written() {
+    fn fields_without_presence_are_always_written() {
         let pool = json!({
             "name": "", "capacity": "0", "held": "0", "confirmed": "0", "available": "0", "waiter_count": "0",
             "created_revision": "0", "waited_ms": "0",
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_text_and_its_bytes_there_is_one() {
+    fn only_one_of_a_text_and_its_bytes_is_written() {
         let (no, record) = (String::new, v1::Record::default);
         let check = |record: v1::Record, value: Option<&str>, bytes: Option<&str>| {
             let written = written("Record", &record);
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_inside_of_an_answer_is_a_refusal() {
+    fn a_nested_error_is_written_as_problem_json() {
         let error = v1::Error { code: "SESSION_EXPIRED".into(), message: "over".into(), ..Default::default() };
         let renewal = written("SessionRenewal", &v1::SessionRenewal { error: Some(error), ..Default::default() });
         assert_eq!((&renewal["error"]["status"], &renewal["error"]["detail"]), (&json!(410), &json!("over")));
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn one_name_twice_is_refused() {
+    fn duplicate_names_are_refused() {
         let check = |text: &str, expected: Result<(), &str>| {
             let result =
                 read(kind("SessionCreateRequest"), text.as_bytes()).map(|_| ()).map_err(|error| error.to_string());

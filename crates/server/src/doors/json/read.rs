@@ -9,45 +9,49 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Unexpected, Visitor};
 
-use super::{Values, is_empty, twice};
-use crate::shape::{Field, Form, Shape, Type};
+use super::{ValueCounter, duplicate_name, empty_field_message};
+use crate::descriptors::{Cardinality, Field, FieldType, MessageLayout};
 
 /// Encodes a message of `tenure.v1`.
-pub fn read(shape: &'static Shape, text: &[u8]) -> Result<Vec<u8>, serde_json::Error> {
+pub fn read(layout: &'static MessageLayout, text: &[u8]) -> Result<Vec<u8>, serde_json::Error> {
     let (message, given) = (Vec::with_capacity(text.len()), Vec::with_capacity(16));
-    let mut reader = Reader { message, given, values: Values::default() };
+    let mut reader = MessageEncoder { message, given, values: ValueCounter::default() };
     let mut text = serde_json::Deserializer::from_slice(text);
-    text.deserialize_any(Whole(&mut reader, shape))?;
+    text.deserialize_any(RootVisitor(&mut reader, layout))?;
     text.end()?;
     // A call that waits keeps the message, and the limit of memory only counts its length.
     reader.message.shrink_to_fit();
     Ok(reader.message)
 }
 
-struct Reader {
+struct MessageEncoder {
     message: Vec<u8>,
     /// The fields of all open objects and their bytes, with those of the innermost at the end.
     given: Vec<(&'static Field, Range<usize>)>,
-    values: Values,
+    values: ValueCounter,
 }
 
 /// The name of a field or a key. It is only copied if it has escapes.
 #[derive(Deserialize)]
-struct Name<'t>(#[serde(borrow)] Cow<'t, str>);
+struct JsonKey<'t>(#[serde(borrow)] Cow<'t, str>);
 
-impl Reader {
-    fn fields<'de, A: MapAccess<'de>>(&mut self, shape: &'static Shape, mut object: A) -> Result<(), A::Error> {
+impl MessageEncoder {
+    fn fields<'de, A: MapAccess<'de>>(
+        &mut self,
+        layout: &'static MessageLayout,
+        mut object: A,
+    ) -> Result<(), A::Error> {
         self.values.object().map_err(Error::custom)?;
         let (first, start) = (self.given.len(), self.message.len());
-        while let Some(Name(name)) = object.next_key()? {
+        while let Some(JsonKey(name)) = object.next_key()? {
             self.values.name().map_err(Error::custom)?;
-            let field = shape.fields.iter().find(|field| field.name == name || field.json_name == name);
+            let field = layout.fields.iter().find(|field| field.name == name || field.json_name == name);
             let field = field.ok_or_else(|| Error::custom(format!("unknown field `{name}`")))?;
             if self.given[first..].iter().any(|(other, _)| other.number == field.number) {
-                return Err(twice(&field.name));
+                return Err(duplicate_name(&field.name));
             }
             let before = self.message.len();
-            object.next_value_seed(Value {
+            object.next_value_seed(FieldVisitor {
                 reader: self,
                 field,
                 kind: &field.kind,
@@ -55,10 +59,11 @@ impl Reader {
                 form: field.form,
             })?;
             let bytes = before..self.message.len();
-            let is_rival = |(other, bytes): &&(&Field, Range<usize>)| other.choice == field.choice && !bytes.is_empty();
-            if field.choice.is_some()
+            let is_same_oneof =
+                |(other, bytes): &&(&Field, Range<usize>)| other.oneof == field.oneof && !bytes.is_empty();
+            if field.oneof.is_some()
                 && !bytes.is_empty()
-                && let Some((other, _)) = self.given[first..].iter().find(is_rival)
+                && let Some((other, _)) = self.given[first..].iter().find(is_same_oneof)
             {
                 return Err(Error::custom(format!("use `{}` or `{}`, not both", other.name, field.name)));
             }
@@ -96,9 +101,9 @@ impl Reader {
 }
 
 /// The outermost object.
-struct Whole<'r>(&'r mut Reader, &'static Shape);
+struct RootVisitor<'r>(&'r mut MessageEncoder, &'static MessageLayout);
 
-impl<'de> Visitor<'de> for Whole<'_> {
+impl<'de> Visitor<'de> for RootVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -111,26 +116,26 @@ impl<'de> Visitor<'de> for Whole<'_> {
 }
 
 /// The value of `field`, or an item of it.
-struct Value<'r> {
-    reader: &'r mut Reader,
+struct FieldVisitor<'r> {
+    reader: &'r mut MessageEncoder,
     field: &'static Field,
-    kind: &'static Type,
+    kind: &'static FieldType,
     number: u32,
-    form: Form,
+    form: Cardinality,
 }
 
-impl Value<'_> {
+impl FieldVisitor<'_> {
     /// `None` if a list or a map is expected.
-    fn single(&self) -> Option<&'static Type> {
-        matches!(self.form, Form::Plain | Form::Optional).then_some(self.kind)
+    fn single(&self) -> Option<&'static FieldType> {
+        matches!(self.form, Cardinality::Plain | Cardinality::Optional).then_some(self.kind)
     }
 
     fn integer<E: Error>(self, value: i128, found: Unexpected<'_>) -> Result<(), E> {
         let fits = match self.single() {
-            Some(Type::Int32 | Type::Enum(_)) => i32::try_from(value).is_ok(),
-            Some(Type::Uint32) => u32::try_from(value).is_ok(),
-            Some(Type::Int64) => i64::try_from(value).is_ok(),
-            Some(Type::Uint64 | Type::Fixed64) => u64::try_from(value).is_ok(),
+            Some(FieldType::Int32 | FieldType::Enum(_)) => i32::try_from(value).is_ok(),
+            Some(FieldType::Uint32) => u32::try_from(value).is_ok(),
+            Some(FieldType::Int64) => i64::try_from(value).is_ok(),
+            Some(FieldType::Uint64 | FieldType::Fixed64) => u64::try_from(value).is_ok(),
             _ => return Err(E::invalid_type(found, &self)),
         };
         // A negative number is encoded as its two's complement in 64 bits.
@@ -140,22 +145,22 @@ impl Value<'_> {
     fn put_number<E>(self, value: u64) -> Result<(), E> {
         let message = &mut self.reader.message;
         match self.kind {
-            _ if value == 0 && self.form == Form::Plain => {}
-            Type::Fixed64 => prost::encoding::fixed64::encode(self.number, &value, message),
+            _ if value == 0 && self.form == Cardinality::Plain => {}
+            FieldType::Fixed64 => prost::encoding::fixed64::encode(self.number, &value, message),
             _ => prost::encoding::uint64::encode(self.number, &value, message),
         }
         Ok(())
     }
 
     fn put_bytes<E>(self, bytes: &[u8]) -> Result<(), E> {
-        if !bytes.is_empty() || self.form != Form::Plain {
+        if !bytes.is_empty() || self.form != Cardinality::Plain {
             self.reader.bytes(self.number, bytes);
         }
         Ok(())
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Value<'_> {
+impl<'de> DeserializeSeed<'de> for FieldVisitor<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
@@ -164,26 +169,26 @@ impl<'de> DeserializeSeed<'de> for Value<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Value<'_> {
+impl<'de> Visitor<'de> for FieldVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let what = match self.single() {
-            None if self.form == Form::List => "a list",
-            None | Some(Type::Message(_)) => "an object",
-            Some(Type::Bool) => "true or false",
-            Some(Type::Int32) => "a 32-bit integer",
-            Some(Type::Int64) => "a 64-bit integer",
-            Some(Type::Uint32) => "a 32-bit integer without a sign",
-            Some(Type::Uint64 | Type::Fixed64) => "a 64-bit integer without a sign",
-            Some(Type::String) => "a string",
-            Some(Type::Bytes) => "a string in base64",
-            Some(Type::Enum(kind)) => {
+        let expected = match self.single() {
+            None if self.form == Cardinality::List => "a list",
+            None | Some(FieldType::Message(_)) => "an object",
+            Some(FieldType::Bool) => "true or false",
+            Some(FieldType::Int32) => "a 32-bit integer",
+            Some(FieldType::Int64) => "a 64-bit integer",
+            Some(FieldType::Uint32) => "a 32-bit integer without a sign",
+            Some(FieldType::Uint64 | FieldType::Fixed64) => "a 64-bit integer without a sign",
+            Some(FieldType::String) => "a string",
+            Some(FieldType::Bytes) => "a string in base64",
+            Some(FieldType::Enum(kind)) => {
                 let names: Vec<_> = kind.values().map(|value| value.name().to_owned()).collect();
                 &format!("one of {}", names.join(", "))
             }
         };
-        write!(f, "{what} in `{}`", self.field.name)
+        write!(f, "{expected} in `{}`", self.field.name)
     }
 
     /// A field that is `null` is not set. An item cannot be `null`.
@@ -193,7 +198,7 @@ impl<'de> Visitor<'de> for Value<'_> {
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<(), E> {
         match self.single() {
-            Some(Type::Bool) => self.put_number(value.into()),
+            Some(FieldType::Bool) => self.put_number(value.into()),
             _ => Err(E::invalid_type(Unexpected::Bool(value), &self)),
         }
     }
@@ -216,15 +221,15 @@ impl<'de> Visitor<'de> for Value<'_> {
         // An error does not repeat a long value.
         let found = if text.len() <= 64 { Unexpected::Str(text) } else { Unexpected::Other("a long string") };
         let number = match self.single() {
-            Some(Type::String) if text.is_empty() && self.field.is_never_empty => {
-                return Err(E::custom(is_empty(&self.field.name)));
+            Some(FieldType::String) if text.is_empty() && self.field.is_never_empty => {
+                return Err(E::custom(empty_field_message(&self.field.name)));
             }
-            Some(Type::String) => return self.put_bytes(text.as_bytes()),
-            Some(Type::Bytes) => match base64(text) {
+            Some(FieldType::String) => return self.put_bytes(text.as_bytes()),
+            Some(FieldType::Bytes) => match base64(text) {
                 Ok(bytes) => return self.put_bytes(&bytes),
                 Err(_) => None,
             },
-            Some(Type::Enum(kind)) => kind.get_value_by_name(text).map(|value| value.number().into()),
+            Some(FieldType::Enum(kind)) => kind.get_value_by_name(text).map(|value| value.number().into()),
             _ => text.parse().ok(),
         };
         match number {
@@ -234,37 +239,40 @@ impl<'de> Visitor<'de> for Value<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
-        if self.form != Form::List {
+        if self.form != Cardinality::List {
             return Err(Error::invalid_type(Unexpected::Other("a list"), &self));
         }
-        while list.next_element_seed(Value { reader: self.reader, form: Form::Optional, ..self })?.is_some() {}
+        while list
+            .next_element_seed(FieldVisitor { reader: self.reader, form: Cardinality::Optional, ..self })?
+            .is_some()
+        {}
         Ok(())
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<(), A::Error> {
-        let (Type::Message(inner), false) = (self.kind, self.form == Form::List) else {
+        let (FieldType::Message(inner), false) = (self.kind, self.form == Cardinality::List) else {
             return Err(Error::invalid_type(Unexpected::Other("an object"), &self));
         };
-        let (Self { reader, field, number, .. }, shape) = (self, inner.shape());
-        if field.form != Form::Map {
-            return reader.inner(number, |reader| reader.fields(shape, object));
+        let (Self { reader, field, number, .. }, layout) = (self, inner.layout());
+        if field.form != Cardinality::Map {
+            return reader.inner(number, |reader| reader.fields(layout, object));
         }
         reader.values.object().map_err(Error::custom)?;
         let mut seen = BTreeSet::new();
-        while let Some(Name(key)) = object.next_key()? {
+        while let Some(JsonKey(key)) = object.next_key()? {
             reader.values.name().map_err(Error::custom)?;
             reader.inner(number, |reader| {
                 reader.bytes(1, key.as_bytes());
-                object.next_value_seed(Value {
+                object.next_value_seed(FieldVisitor {
                     reader,
                     field,
-                    kind: &shape.fields[1].kind,
+                    kind: &layout.fields[1].kind,
                     number: 2,
-                    form: Form::Plain,
+                    form: Cardinality::Plain,
                 })
             })?;
             if let Some(key) = seen.replace(key) {
-                return Err(twice(&key));
+                return Err(duplicate_name(&key));
             }
         }
         Ok(())

@@ -7,40 +7,43 @@ use serde::Serialize;
 use tenure_wire::tenure::v1;
 
 use super::ERROR;
+use crate::descriptors::{Cardinality, Field, FieldType, MessageLayout, RawValue, next_field};
 use crate::doors::transcode::problem::problem_of;
-use crate::shape::{Field, Form, Raw, Shape, Type, next_field};
 
 /// The JSON of a message. `None` if the bytes are not such a message.
-pub fn write(shape: &Shape, message: &[u8]) -> Option<Vec<u8>> {
-    let mut writer = Writer { text: Vec::with_capacity(256 + message.len()), found: Vec::with_capacity(24) };
-    writer.message(shape, message)?;
+pub fn write(layout: &MessageLayout, message: &[u8]) -> Option<Vec<u8>> {
+    let mut writer = JsonWriter { text: Vec::with_capacity(256 + message.len()), found: Vec::with_capacity(24) };
+    writer.message(layout, message)?;
     Some(writer.text)
 }
 
-struct Writer<'m> {
+struct JsonWriter<'m> {
     text: Vec<u8>,
     /// The fields of all messages that are being written, with those of the innermost at the end.
-    found: Vec<(u32, Raw<'m>)>,
+    found: Vec<(u32, RawValue<'m>)>,
 }
 
-impl<'m> Writer<'m> {
-    fn message(&mut self, shape: &Shape, mut message: &'m [u8]) -> Option<()> {
-        if shape.name == ERROR {
+impl<'m> JsonWriter<'m> {
+    fn message(&mut self, layout: &MessageLayout, mut message: &'m [u8]) -> Option<()> {
+        if layout.name == ERROR {
             return self.plain(&problem_of(&v1::Error::decode(message).ok()?));
         }
         let first = self.found.len();
         self.found.extend(std::iter::from_fn(|| next_field(&mut message)));
         message.is_empty().then_some(())?;
         self.text.push(b'{');
-        for field in &shape.fields {
+        for field in &layout.fields {
             let last = |number| self.found[first..].iter().rfind(|(found, _)| *found == number).map(|(_, raw)| *raw);
-            let is_set = |raw: Option<Raw<'_>>| !matches!(raw, None | Some(Raw::Number(0) | Raw::Bytes([])));
+            let is_set =
+                |raw: Option<RawValue<'_>>| !matches!(raw, None | Some(RawValue::Number(0) | RawValue::Bytes([])));
             let raw = last(field.number);
             let is_written = match (field.form, field.twin) {
-                (Form::Optional, _) => raw.is_some(),
-                (Form::List | Form::Map, _) => shape.is_native || raw.is_some(),
-                _ if !shape.is_native || (field.twin.is_some() && matches!(field.kind, Type::Bytes)) => is_set(raw),
-                (Form::Plain, twin) => !is_set(twin.and_then(last)),
+                (Cardinality::Optional, _) => raw.is_some(),
+                (Cardinality::List | Cardinality::Map, _) => layout.is_native || raw.is_some(),
+                _ if !layout.is_native || (field.twin.is_some() && matches!(field.kind, FieldType::Bytes)) => {
+                    is_set(raw)
+                }
+                (Cardinality::Plain, twin) => !is_set(twin.and_then(last)),
             };
             if !is_written {
                 continue;
@@ -49,8 +52,8 @@ impl<'m> Writer<'m> {
                 self.text.extend_from_slice(part);
             }
             match field.form {
-                Form::Plain | Form::Optional => self.value(&field.kind, raw)?,
-                Form::List | Form::Map => self.items(field, first)?,
+                Cardinality::Plain | Cardinality::Optional => self.value(&field.kind, raw)?,
+                Cardinality::List | Cardinality::Map => self.items(field, first)?,
             }
             self.text.push(b',');
         }
@@ -61,19 +64,19 @@ impl<'m> Writer<'m> {
 
     /// A list or a map. The fields of its message begin at `first`.
     fn items(&mut self, field: &Field, first: usize) -> Option<()> {
-        let (open, close) = if field.form == Form::Map { (b'{', b'}') } else { (b'[', b']') };
+        let (open, close) = if field.form == Cardinality::Map { (b'{', b'}') } else { (b'[', b']') };
         self.text.push(open);
         for at in first..self.found.len() {
             match (self.found[at], &field.kind) {
                 ((number, _), _) if number != field.number => continue,
-                ((_, Raw::Bytes(entry)), Type::Message(inner)) if field.form == Form::Map => {
-                    self.entry(inner.shape(), entry)?;
+                ((_, RawValue::Bytes(entry)), FieldType::Message(inner)) if field.form == Cardinality::Map => {
+                    self.entry(inner.layout(), entry)?;
                 }
-                ((_, Raw::Bytes(mut packed)), kind)
-                    if !matches!(kind, Type::String | Type::Bytes | Type::Message(_)) =>
+                ((_, RawValue::Bytes(mut packed)), kind)
+                    if !matches!(kind, FieldType::String | FieldType::Bytes | FieldType::Message(_)) =>
                 {
                     while !packed.is_empty() {
-                        self.value(kind, Some(Raw::Number(decode_varint(&mut packed).ok()?)))?;
+                        self.value(kind, Some(RawValue::Number(decode_varint(&mut packed).ok()?)))?;
                         self.text.push(b',');
                     }
                     continue;
@@ -86,37 +89,37 @@ impl<'m> Writer<'m> {
         Some(())
     }
 
-    fn entry(&mut self, shape: &Shape, mut entry: &'m [u8]) -> Option<()> {
+    fn entry(&mut self, layout: &MessageLayout, mut entry: &'m [u8]) -> Option<()> {
         let (mut key, mut value) = (None, None);
         while let Some((number, raw)) = next_field(&mut entry) {
             *(if number == 1 { &mut key } else { &mut value }) = Some(raw);
         }
-        self.value(&Type::String, key)?;
+        self.value(&FieldType::String, key)?;
         self.text.push(b':');
-        self.value(&shape.fields[1].kind, value)
+        self.value(&layout.fields[1].kind, value)
     }
 
     /// Without `raw`, this writes the zero of the type.
-    fn value(&mut self, kind: &Type, raw: Option<Raw<'m>>) -> Option<()> {
+    fn value(&mut self, kind: &FieldType, raw: Option<RawValue<'m>>) -> Option<()> {
         let (number, bytes) = match raw {
-            Some(Raw::Number(number)) => (Some(number), None),
-            Some(Raw::Bytes(bytes)) => (None, Some(bytes)),
+            Some(RawValue::Number(number)) => (Some(number), None),
+            Some(RawValue::Bytes(bytes)) => (None, Some(bytes)),
             None => (Some(0), Some(&[][..])),
         };
         match kind {
-            Type::Bool => self.plain(&(number? != 0)),
-            Type::Int32 => self.plain(&(number? as i32)),
-            Type::Uint32 => self.plain(&(number? as u32)),
+            FieldType::Bool => self.plain(&(number? != 0)),
+            FieldType::Int32 => self.plain(&(number? as i32)),
+            FieldType::Uint32 => self.plain(&(number? as u32)),
             // Many programs read JSON numbers as doubles, which are not exact above 2^53.
-            Type::Int64 => self.quoted(&(number? as i64)),
-            Type::Uint64 | Type::Fixed64 => self.quoted(&number?),
-            Type::String => self.plain(str::from_utf8(bytes?).ok()?),
-            Type::Bytes => self.plain(base64::engine::general_purpose::STANDARD.encode(bytes?).as_str()),
-            Type::Enum(kind) => match kind.get_value(number? as i32) {
+            FieldType::Int64 => self.quoted(&(number? as i64)),
+            FieldType::Uint64 | FieldType::Fixed64 => self.quoted(&number?),
+            FieldType::String => self.plain(str::from_utf8(bytes?).ok()?),
+            FieldType::Bytes => self.plain(base64::engine::general_purpose::STANDARD.encode(bytes?).as_str()),
+            FieldType::Enum(kind) => match kind.get_value(number? as i32) {
                 Some(value) => self.plain(value.name()),
                 None => self.plain(&(number? as i32)),
             },
-            Type::Message(inner) => self.message(inner.shape(), bytes?),
+            FieldType::Message(inner) => self.message(inner.layout(), bytes?),
         }
     }
 

@@ -6,9 +6,9 @@ use tenure_machine::{AccessMode, Call, Op, RequestId, Txn, v1};
 
 use super::Routes;
 use super::sessions::native_unary;
-use super::{Finish, Plan, Refused, refuse};
+use super::{ApiError, Plan, ResponseEncoder, refuse};
 use crate::Context;
-use crate::access::Unknown;
+use crate::access::AuthError;
 use crate::core::handle::Request;
 use crate::doors::refusals;
 
@@ -17,66 +17,68 @@ pub(super) fn mount(router: &mut Routes<'_>, context: &Context) {
     native_unary(router, context, "/tenure.v1.Access/Logout", logout);
 }
 
-fn not_admitted(unknown: Unknown) -> Refused {
-    Box::new(refusals::native_unknown(unknown))
+fn auth_error(error: AuthError) -> ApiError {
+    Box::new(refusals::native_auth_error(error))
 }
 
-async fn login(context: Context, request: v1::LoginRequest) -> Result<v1::LoginReply, Refused> {
+async fn login(context: Context, request: v1::LoginRequest) -> Result<v1::LoginReply, ApiError> {
     if context.access.borrow().mode == AccessMode::Off {
         return Err(Box::new(refusals::no_users()));
     }
     let (user, since, login) = match &*request.user {
         // A token would still work after the certificate has expired or was revoked.
-        "" if context.who.is_certified() => return Err(refuse("user", "a certificate needs no token".to_owned())),
+        "" if context.principal.is_certified() => {
+            return Err(refuse("user", "a certificate needs no token".to_owned()));
+        }
         "" => match context.caller() {
             Some((user, Some(proof))) => (user, proof.since, proof.login),
-            _ => return Err(not_admitted(Unknown::Token)),
+            _ => return Err(auth_error(AuthError::Token)),
         },
-        user => (user.into(), context.check_password(user, &request.password).await.map_err(not_admitted)?, None),
+        user => (user.into(), context.check_password(user, &request.password).await.map_err(auth_error)?, None),
     };
     if request.ttl_ms == Some(0) {
         return Err(refuse("ttl_ms", "`ttl_ms` must be greater than zero: leave it out for the default"));
     }
     let ttl = context.settings.logins.tokens.ttl(request.ttl_ms);
-    let token = context.give_token(&user, since, login, ttl).await.map_err(not_admitted)?;
+    let token = context.issue_token(&user, since, login, ttl).await.map_err(auth_error)?;
     Ok(v1::LoginReply { token, ttl_ms: ttl.as_millis() as u64 })
 }
 
-async fn logout(context: Context, _: v1::LogoutRequest) -> Result<v1::LogoutReply, Refused> {
+async fn logout(context: Context, _: v1::LogoutRequest) -> Result<v1::LogoutReply, ApiError> {
     if context.access.borrow().mode == AccessMode::Off {
         return Err(Box::new(refusals::no_users()));
     }
     if context.caller().is_some_and(|(_, proof)| proof.is_none_or(|proof| proof.login.is_none())) {
         return Err(refuse("authorization", "the call has no token: send a token of the login to end".to_owned()));
     }
-    context.end_login().await.map_err(not_admitted)?;
+    context.end_login().await.map_err(auth_error)?;
     Ok(v1::LogoutReply {})
 }
 
 /// Plans a call. If it sets a password, the password is hashed first.
-pub(super) fn planned(context: &Context, mut txn: Txn, finish: Finish) -> Result<Plan, Refused> {
-    let Some(password) = password(&mut txn) else { return super::configs::planned(context, txn, finish) };
+pub(super) fn plan(context: &Context, mut txn: Txn, encoder: ResponseEncoder) -> Result<Plan, ApiError> {
+    let Some(password) = take_password(&mut txn) else { return super::configs::planned(context, txn, encoder) };
     if password.is_empty() {
-        return Ok(Plan::Ready(Request::Write(txn), finish));
+        return Ok(Plan::Ready(Request::Write(txn), encoder));
     }
     let context = context.clone();
     Ok(Plan::Pending(Box::pin(async move {
         let salt = salt(txn.request.as_ref(), &password)?;
-        let hash = context.hash_password(password, salt).await.map_err(not_admitted)?;
-        if let [Op::Call(asked)] = &mut txn.then[..] {
-            match &mut asked.call {
+        let hash = context.hash_password(password, salt).await.map_err(auth_error)?;
+        if let [Op::Call(logged)] = &mut txn.then[..] {
+            match &mut logged.call {
                 Call::UserAdd(add) => add.password_hash = hash,
                 Call::UserSetPassword(set) => set.password_hash = hash,
                 _ => {}
             }
         }
-        Ok(Plan::Ready(Request::Write(txn), finish))
+        Ok(Plan::Ready(Request::Write(txn), encoder))
     })))
 }
 
-fn password(txn: &mut Txn) -> Option<String> {
-    let [Op::Call(asked)] = &mut txn.then[..] else { return None };
-    match &mut asked.call {
+fn take_password(txn: &mut Txn) -> Option<String> {
+    let [Op::Call(logged)] = &mut txn.then[..] else { return None };
+    match &mut logged.call {
         Call::UserAdd(add) => Some(std::mem::take(&mut add.password)),
         Call::UserSetPassword(set) => Some(std::mem::take(&mut set.password)),
         _ => None,
@@ -84,7 +86,7 @@ fn password(txn: &mut Txn) -> Option<String> {
 }
 
 /// The salt is derived from the request id if there is one: a retry must send the same hash.
-fn salt(request: Option<&RequestId>, password: &str) -> Result<[u8; 16], Refused> {
+fn salt(request: Option<&RequestId>, password: &str) -> Result<[u8; 16], ApiError> {
     use sha2::Digest as _;
     let mut salt = [0; 16];
     match request {

@@ -3,7 +3,7 @@
 //! # Checks
 //!
 //! A content must satisfy the schema of its key. This is checked here, before the call enters the
-//! log. The call then carries the number of the schema (`Asked::added`), and the state machine
+//! log. The call then carries the number of the schema (`LoggedCall::server_input`), and the state machine
 //! refuses it if the schema has changed meanwhile. A check ends within a fraction of a second, and
 //! a schema cannot refer to anything outside of itself. The retry of a successful call gets its
 //! first response, even if the check would fail now.
@@ -20,8 +20,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tenure_machine::{
-    Added, Asked, Call, Config, ConfigSchema, NamespaceId, Object, Op, Rejection, Revision, Stored, Txn,
-    check_config_key, check_instance, either,
+    Call, Config, ConfigSchema, LoggedCall, NamespaceId, Object, Op, Rejection, Revision, ServerInput, Stored, Txn,
+    check_config_key, check_instance, text_or_bytes_field,
 };
 use tenure_wire::tenure::v1;
 use tokio::sync::{Semaphore, oneshot};
@@ -29,19 +29,21 @@ use v1::config_watch_reply::Type;
 
 use super::Routes;
 use super::sessions::query;
-use super::{Finish, Plan, Refused, counted, namespace, refusal, refuse, text, to_error};
+use super::{ApiError, Plan, ResponseEncoder, decode_rate_limited, namespace, refusal, refuse, text, to_error};
 use crate::Context;
-use crate::call::{Call as Stream, Closed, Gathered, Incoming, Outgoing, Status};
-use crate::core::dispatcher::judge as judge_span;
-use crate::core::handle::{Failure, Request, View};
-use crate::core::subscription::{Event, Subscription, has_been_at, mark, things, without_mark};
+use crate::call::{Closed, Incoming, MessageBatcher, Outgoing, RequestMetadata, Status};
+use crate::core::dispatcher::authorize;
+use crate::core::handle::{Request, RequestError, View};
+use crate::core::subscription::{
+    Subscription, SubscriptionEvent, append_cluster_suffix, check_resume_position, object_span, split_cluster_suffix,
+};
 use crate::doors::json;
-use crate::doors::refusals::{self, Kind};
-use crate::limits::account::Held;
-use crate::schema::{self, Refusal, Schema, Wrong};
+use crate::doors::refusals::{self, CallKind};
+use crate::limits::memory_budget::MemoryPermit;
+use crate::schema::{self, Schema, ValidationError, Violation};
 
-const KEYS_PER_VISIT: usize = 50;
-const QUIET: Duration = Duration::from_secs(5);
+const KEYS_PER_PAGE: usize = 50;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     super::stream(router, context, "/tenure.v1.Configs/Watch", watch);
@@ -50,39 +52,39 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
 // ---- Checks ----
 
 /// Plans a transaction. The contents in it are checked first.
-pub(super) fn planned(context: &Context, mut txn: Txn, finish: Finish) -> Result<Plan, Refused> {
+pub(super) fn planned(context: &Context, mut txn: Txn, encoder: ResponseEncoder) -> Result<Plan, ApiError> {
     let contents = contents(&mut txn);
     if contents.is_empty() {
-        return Ok(Plan::Ready(Request::Write(txn), finish));
+        return Ok(Plan::Ready(Request::Write(txn), encoder));
     }
     let max = context.settings.max_txn_ops;
     if contents.len() > max {
         return Err(refuse("op", format!("a transaction has at most {max} operations")));
     }
-    for asked in contents {
-        if let Call::ConfigPublish(publish) = &mut asked.call {
+    for logged in contents {
+        if let Call::ConfigPublish(publish) = &mut logged.call {
             publish.media_type = media_of(&publish.key, &publish.media_type, content_of(publish)?);
         }
     }
     let context = context.clone();
     Ok(Plan::Pending(Box::pin(async move {
         check(&context, &mut txn).await?;
-        Ok(Plan::Ready(Request::Write(txn), finish))
+        Ok(Plan::Ready(Request::Write(txn), encoder))
     })))
 }
 
 /// The calls of a transaction whose contents must be checked.
-fn contents(txn: &mut Txn) -> Vec<&mut Asked> {
+fn contents(txn: &mut Txn) -> Vec<&mut LoggedCall> {
     let mut found = Vec::new();
     gather(&mut txn.then, &mut found);
     gather(&mut txn.otherwise, &mut found);
     found
 }
 
-fn gather<'a>(ops: &'a mut [Op], found: &mut Vec<&'a mut Asked>) {
+fn gather<'a>(ops: &'a mut [Op], found: &mut Vec<&'a mut LoggedCall>) {
     for op in ops {
         match op {
-            Op::Call(asked) if checked(&asked.call).is_some() => found.push(asked),
+            Op::Call(logged) if key_to_check(&logged.call).is_some() => found.push(logged),
             Op::Txn(sub) => {
                 gather(&mut sub.then, found);
                 gather(&mut sub.otherwise, found);
@@ -93,7 +95,7 @@ fn gather<'a>(ops: &'a mut [Op], found: &mut Vec<&'a mut Asked>) {
 }
 
 /// The key whose content must be checked, and the version that a rollback copies.
-fn checked(call: &Call) -> Option<(&str, u64)> {
+fn key_to_check(call: &Call) -> Option<(&str, u64)> {
     match call {
         Call::ConfigPublish(publish) => Some((&publish.key, 0)),
         Call::ConfigRollback(copy) => Some((&copy.key, copy.version)),
@@ -103,18 +105,18 @@ fn checked(call: &Call) -> Option<(&str, u64)> {
 }
 
 /// Checks the contents of a transaction, and adds to each call what it was checked against.
-async fn check(context: &Context, txn: &mut Txn) -> Result<(), Refused> {
+async fn check(context: &Context, txn: &mut Txn) -> Result<(), ApiError> {
     // The signature is part of the digest that identifies a retry.
-    context.who.sign(txn);
+    context.principal.attach_to(txn);
     let (namespace, principal, whole) = (txn.namespace, txn.principal.clone(), txn.clone());
     let request = txn.request.map(|request| (request, txn.digest()));
     let contents = contents(txn);
-    let keys = contents.iter().filter_map(|asked| checked(&asked.call));
+    let keys = contents.iter().filter_map(|logged| key_to_check(&logged.call));
     let keys: Vec<(String, u64)> = keys.map(|(key, version)| (key.to_owned(), version)).collect();
     let found = query(context, false, move |view| {
         let machine = view.machine;
         // A retry is answered with the remembered reply.
-        if request.is_some_and(|(request, digest)| machine.remembered(&principal, &request, digest).is_some()) {
+        if request.is_some_and(|(request, digest)| machine.remembered_reply(&principal, &request, digest).is_some()) {
             return Ok(Vec::new());
         }
         // The error quotes the content, so only callers that may make the change can see it.
@@ -126,29 +128,30 @@ async fn check(context: &Context, txn: &mut Txn) -> Result<(), Refused> {
         };
         Ok::<Vec<_>, Rejection>(keys.iter().map(one).collect())
     });
-    let refused =
-        |rejection: Rejection| Box::new(refusals::native_rejection(&rejection, Kind::Change, context.identity.stamp()));
-    for (asked, (config, copied)) in contents.into_iter().zip(found.await?.map_err(refused)?) {
-        asked.added = Added::check(check_one(&asked.call, config, copied).await?);
+    let refused = |rejection: Rejection| {
+        Box::new(refusals::native_rejection(&rejection, CallKind::Change, context.identity.stamp()))
+    };
+    for (logged, (config, copied)) in contents.into_iter().zip(found.await?.map_err(refused)?) {
+        logged.server_input = ServerInput::check(check_one(&logged.call, config, copied).await?);
     }
     Ok(())
 }
 
-/// Checks one call and returns what it was checked against: see `Added::CheckedWith`. `copied` is
+/// Checks one call and returns what it was checked against: see `ServerInput::CheckedWith`. `copied` is
 /// the content that a rollback restores.
-async fn check_one(call: &Call, config: Config, copied: Option<Arc<[u8]>>) -> Result<u64, Refused> {
+async fn check_one(call: &Call, config: Config, copied: Option<Arc<[u8]>>) -> Result<u64, ApiError> {
     let Config { current, schema, .. } = config;
     match call {
         Call::ConfigPublish(publish) => {
             let content = content_of(publish)?;
-            let is_json_now = || current.is_some_and(|current| names_json(&current.media));
-            if names_json(&publish.media_type) || publish.media_type.is_empty() && is_json_now() {
+            let is_json_now = || current.is_some_and(|current| is_json_media_type(&current.media));
+            if is_json_media_type(&publish.media_type) || publish.media_type.is_empty() && is_json_now() {
                 check_json(content)?;
             }
-            by_schema(schema, || content.into(), "content").await
+            check_against_schema(schema, || content.into(), "content").await
         }
         Call::ConfigRollback(_) => match copied {
-            Some(content) => by_schema(schema, || content, "version").await,
+            Some(content) => check_against_schema(schema, || content, "version").await,
             // The state machine refuses to restore a version that does not exist.
             None => Ok(schema.map_or(0, |schema| schema.number)),
         },
@@ -162,18 +165,18 @@ async fn check_one(call: &Call, config: Config, copied: Option<Arc<[u8]>>) -> Re
 }
 
 /// Checks a content against the current schema, and returns the number of the schema.
-async fn by_schema(
+async fn check_against_schema(
     schema: Option<ConfigSchema>,
     content: impl FnOnce() -> Arc<[u8]>,
     field: &'static str,
-) -> Result<u64, Refused> {
+) -> Result<u64, ApiError> {
     let Some(ConfigSchema { number, text, .. }) = schema else { return Ok(0) };
     run_check(text, Some(content()), field).await?;
     Ok(number)
 }
 
-fn content_of(publish: &v1::ConfigPublishRequest) -> Result<&[u8], Refused> {
-    either("content", &publish.content, &publish.content_bytes).map_err(to_error)
+fn content_of(publish: &v1::ConfigPublishRequest) -> Result<&[u8], ApiError> {
+    text_or_bytes_field("content", &publish.content, &publish.content_bytes).map_err(to_error)
 }
 
 const JSON: &str = "application/json";
@@ -186,16 +189,16 @@ fn media_of(key: &str, given: &str, content: &[u8]) -> String {
     if given.is_empty() && is_json() { JSON.to_owned() } else { given.to_owned() }
 }
 
-fn names_json(media: &str) -> bool {
+fn is_json_media_type(media: &str) -> bool {
     let media = media.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     media.ends_with("/json") || media.ends_with("+json")
 }
 
-fn check_json(content: &[u8]) -> Result<(), Refused> {
+fn check_json(content: &[u8]) -> Result<(), ApiError> {
     json::check(content).map_err(|error| {
-        let why =
+        let reason =
             format!("the content is not valid JSON: {error}. If it is another format, set `media_type` to text/plain");
-        let mut refused = refuse("content", why);
+        let mut refused = refuse("content", reason);
         refused.facts.insert("problem".to_owned(), error.to_string());
         refused
     })
@@ -203,27 +206,27 @@ fn check_json(content: &[u8]) -> Result<(), Refused> {
 
 /// Checks run one after another. Each keeps a core busy, and the other cores must stay free for
 /// other callers.
-static TURN: Semaphore = Semaphore::const_new(1);
+static VALIDATION_PERMITS: Semaphore = Semaphore::const_new(1);
 
 /// Runs a check on its own thread, which ends soon with any input: `schema/mod.rs` explains why.
 /// The next check starts when the thread has ended, even if the caller has left.
-async fn run_check(schema: Arc<[u8]>, content: Option<Arc<[u8]>>, field: &'static str) -> Result<(), Refused> {
-    let failed = || Box::new(refusals::native_failure(&Failure::Overloaded, Kind::Change));
-    let turn = TURN.acquire().await.map_err(|_| failed())?;
+async fn run_check(schema: Arc<[u8]>, content: Option<Arc<[u8]>>, field: &'static str) -> Result<(), ApiError> {
+    let failed = || Box::new(refusals::native_failure(&RequestError::Overloaded, CallKind::Change));
+    let permit = VALIDATION_PERMITS.acquire().await.map_err(|_| failed())?;
     let (sender, verdict) = oneshot::channel();
     let work = move || {
         // This fails if the caller has left.
-        let _ = sender.send(judge(&schema, content.as_deref(), field));
-        drop(turn);
+        let _ = sender.send(validate(&schema, content.as_deref(), field));
+        drop(permit);
     };
     let thread = std::thread::Builder::new().name("schema".to_owned()).stack_size(schema::STACK_BYTES);
     thread.spawn(work).map_err(|_| failed())?;
     verdict.await.map_err(|_| failed())?
 }
 
-fn judge(schema: &[u8], content: Option<&[u8]>, field: &str) -> Result<(), Refused> {
+fn validate(schema: &[u8], content: Option<&[u8]>, field: &str) -> Result<(), ApiError> {
     let schema = value(schema).map_err(|error| refuse("schema", format!("the schema is not valid JSON: {error}")))?;
-    let schema = Schema::read(&schema).map_err(|Wrong { at, problem }| {
+    let schema = Schema::read(&schema).map_err(|Violation { at, problem }| {
         let mut refused = refuse("schema", format!("this JSON Schema cannot be used: at `{at}`: {problem}"));
         refused.facts.insert("at".to_owned(), at);
         refused.facts.insert("problem".to_owned(), problem);
@@ -233,8 +236,8 @@ fn judge(schema: &[u8], content: Option<&[u8]>, field: &str) -> Result<(), Refus
     let content = value(content)
         .map_err(|error| refuse(field, format!("the key has a schema, but the content is not valid JSON: {error}")))?;
     schema.check(&content).map_err(|refusal| match refusal {
-        Refusal::Schema(endless) => refuse(field, format!("{endless}: make the schema simpler")),
-        Refusal::Content(Wrong { at, problem }) => {
+        ValidationError::Schema(endless) => refuse(field, format!("{endless}: make the schema simpler")),
+        ValidationError::Content(Violation { at, problem }) => {
             let mut refused = refuse(field, format!("the content does not satisfy the schema at `{at}`: {problem}"));
             refused.facts.insert("at".to_owned(), at);
             refused.facts.insert("problem".to_owned(), problem);
@@ -249,15 +252,15 @@ fn value(text: &[u8]) -> Result<Value, serde_json::Error> {
 
 // ---- Watches ----
 
-async fn watch(context: Context, _: Stream, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
+async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Err(Status::invalid_argument("no request came")) };
-    let request: v1::ConfigWatchRequest = counted(&context, message?).map_err(refusal)?;
-    let _place = context.stream_place(Some(outgoing.share())).map_err(|none| refusal(none.into()))?;
-    let mut watcher = Watcher::read(context, &request, &outgoing).map_err(refusal)?;
-    let (resume, its_mark) = without_mark(&request.resume);
-    let resume = Watcher::parse_resume(resume).map_err(refusal)?;
+    let request: v1::ConfigWatchRequest = decode_rate_limited(&context, message?).map_err(refusal)?;
+    let _slot = context.acquire_stream_permit(Some(outgoing.budget())).map_err(|none| refusal(none.into()))?;
+    let mut watcher = ConfigWatcher::read(context, &request, &outgoing).map_err(refusal)?;
+    let (resume, cluster_mark) = split_cluster_suffix(&request.resume);
+    let resume = ConfigWatcher::parse_resume(resume).map_err(refusal)?;
     tokio::select! {
-        ended = watcher.run(resume, its_mark) => ended,
+        ended = watcher.run(resume, cluster_mark) => ended,
         () = outgoing.closed() => Err(Closed.into()),
     }
 }
@@ -268,7 +271,7 @@ fn content_bytes(config: &Config) -> usize {
     config.current.iter().chain(candidate).map(|version| version.content.len()).sum()
 }
 
-struct Watcher<'a> {
+struct ConfigWatcher<'a> {
     context: Context,
     namespace: NamespaceId,
     key: String,
@@ -277,11 +280,11 @@ struct Watcher<'a> {
     labels: Vec<String>,
     /// The last version sent for each key, as number and revision.
     sent: BTreeMap<String, (u64, u64)>,
-    gathered: Gathered<'a>,
+    batcher: MessageBatcher<'a>,
 }
 
-impl<'a> Watcher<'a> {
-    fn read(context: Context, request: &v1::ConfigWatchRequest, outgoing: &'a Outgoing) -> Result<Self, Refused> {
+impl<'a> ConfigWatcher<'a> {
+    fn read(context: Context, request: &v1::ConfigWatchRequest, outgoing: &'a Outgoing) -> Result<Self, ApiError> {
         if !request.prefix || !request.key.is_empty() {
             check_config_key("key", &request.key).map_err(to_error)?;
         }
@@ -294,36 +297,36 @@ impl<'a> Watcher<'a> {
             instance: request.instance.clone(),
             labels: request.labels.clone(),
             sent: BTreeMap::new(),
-            gathered: Gathered::new(outgoing),
+            batcher: MessageBatcher::new(outgoing),
         })
     }
 
-    fn parse_resume(resume: &str) -> Result<Option<Revision>, Refused> {
+    fn parse_resume(resume: &str) -> Result<Option<Revision>, ApiError> {
         let resume = Some(resume).filter(|resume| !resume.is_empty());
         let number = resume.map(|resume| resume.parse().ok().filter(|&revision: &u64| revision < u64::MAX));
         let wrong = || refuse("resume", "this is not the `resume` of a response: send it back unchanged");
         number.map(|number| number.map(Revision).ok_or_else(wrong)).transpose()
     }
 
-    async fn run(&mut self, resume: Option<Revision>, its_mark: Option<&str>) -> Result<(), Status> {
+    async fn run(&mut self, resume: Option<Revision>, cluster_mark: Option<&str>) -> Result<(), Status> {
         let mut after = match resume {
             None => self.send_all().await?,
             Some(revision) => {
-                let known = has_been_at(&self.context.handle, revision, its_mark).await;
+                let known = check_resume_position(&self.context.handle, revision, cluster_mark).await;
                 match known.map_err(super::failed)? {
                     Ok(()) => revision,
-                    Err(_) => self.begin_anew().await?,
+                    Err(_) => self.restart().await?,
                 }
             }
         };
         loop {
             let lowest = self.follow(after).await?;
             tracing::debug!(key = self.key, %after, %lowest, "a watch of configuration starts again");
-            after = self.begin_anew().await?;
+            after = self.restart().await?;
         }
     }
 
-    async fn begin_anew(&mut self) -> Result<Revision, Status> {
+    async fn restart(&mut self) -> Result<Revision, Status> {
         self.sent.clear();
         self.put(v1::ConfigWatchReply { r#type: Type::Reset.into(), ..Default::default() }).await?;
         self.send_all().await
@@ -336,10 +339,10 @@ impl<'a> Watcher<'a> {
             let (ns, key, prefix) = (self.namespace, self.key.clone(), self.prefix);
             let is_first = first.is_none();
             let from = after.take();
-            let look = move |view: &View<'_>| {
-                judge_span(view.machine, view.asker, &things(ns, Config::KIND, key.as_bytes(), prefix))?;
+            let read = move |view: &View<'_>| {
+                authorize(view.machine, view.asker, &object_span(ns, Config::KIND, key.as_bytes(), prefix))?;
                 let page: Vec<(Box<[u8]>, Config)> = if prefix {
-                    let page = view.machine.objects::<Config>(ns, key.as_bytes(), from.as_deref(), KEYS_PER_VISIT);
+                    let page = view.machine.objects::<Config>(ns, key.as_bytes(), from.as_deref(), KEYS_PER_PAGE);
                     page.into_iter().map(|(key, config)| (key, config.clone())).collect()
                 } else {
                     let found = view.machine.object::<Config>(ns, key.as_bytes());
@@ -347,15 +350,15 @@ impl<'a> Watcher<'a> {
                 };
                 Ok((page, view.machine.revision()))
             };
-            let page = self.context.query(!is_first, look).await;
-            let page: Result<_, Box<tenure_machine::Refusal>> = page.map_err(super::failed)?;
-            let (page, revision) = page.map_err(|denied| super::failed(Failure::Denied(denied)))?;
+            let page = self.context.query(!is_first, read).await;
+            let page: Result<_, Box<tenure_machine::RuleError>> = page.map_err(super::failed)?;
+            let (page, revision) = page.map_err(|denied| super::failed(RequestError::Denied(denied)))?;
             let first = *first.get_or_insert(revision);
             // A client that starts now does not need to know about deleted keys.
             for (key, config) in page.iter().filter(|(_, config)| config.current.is_some()) {
                 self.send(&text(key), Some(config), String::new()).await?;
             }
-            match page.into_iter().nth(KEYS_PER_VISIT - 1) {
+            match page.into_iter().nth(KEYS_PER_PAGE - 1) {
                 Some((last, _)) if prefix => after = Some(last),
                 _ => {
                     let synced = Type::Synced.into();
@@ -371,12 +374,12 @@ impl<'a> Watcher<'a> {
     /// Sends every change after a revision. Returns when the next changes are gone, with the lowest
     /// revision that is kept.
     async fn follow(&mut self, after: Revision) -> Result<Revision, Status> {
-        let span = things(self.namespace, Config::KIND, self.key.as_bytes(), self.prefix);
-        let follower = Subscription::new(&self.context.handle, span, after.next(), QUIET);
-        let mut follower = follower.held_by(self.gathered.outgoing.share());
+        let span = object_span(self.namespace, Config::KIND, self.key.as_bytes(), self.prefix);
+        let subscription = Subscription::new(&self.context.handle, span, after.next(), PROGRESS_INTERVAL);
+        let mut subscription = subscription.with_budget(self.batcher.outgoing.budget());
         loop {
-            match follower.next().await.map_err(super::failed)? {
-                Event::Changes(changes) => {
+            match subscription.next().await.map_err(super::failed)? {
+                SubscriptionEvent::Changes(changes) => {
                     let last = changes.len().saturating_sub(1);
                     for (index, change) in changes.iter().enumerate() {
                         let record = &change.record;
@@ -393,11 +396,11 @@ impl<'a> Watcher<'a> {
                         self.send(&text(name), config.as_deref(), resume).await?;
                     }
                 }
-                Event::Progress(revision) => {
+                SubscriptionEvent::Progress(revision) => {
                     let (bookmark, resume) = (Type::Bookmark.into(), revision.to_string());
                     self.put(v1::ConfigWatchReply { r#type: bookmark, resume, ..Default::default() }).await?;
                 }
-                Event::Compacted(lowest) => return Ok(lowest),
+                SubscriptionEvent::Compacted(lowest) => return Ok(lowest),
             }
             self.flush().await?;
         }
@@ -405,8 +408,8 @@ impl<'a> Watcher<'a> {
 
     /// Sends the version that applies to the instance, if it has changed.
     async fn send(&mut self, key: &str, config: Option<&Config>, resume: String) -> Result<(), Status> {
-        let room = self.gathered.room(config.map_or(0, content_bytes)).await?;
-        let version = config.and_then(|config| config.given(key, &self.instance, &self.labels));
+        let memory = self.batcher.reserve(config.map_or(0, content_bytes)).await?;
+        let version = config.and_then(|config| config.message_for_instance(key, &self.instance, &self.labels));
         let reply = match version {
             Some(version) => {
                 let now = (version.version, version.revision);
@@ -421,21 +424,25 @@ impl<'a> Watcher<'a> {
                 v1::ConfigWatchReply { r#type: Type::Deleted.into(), version: Some(gone), resume }
             }
         };
-        self.put_made(reply, room).await
+        self.put_reserved(reply, memory).await
     }
 
     async fn put(&mut self, reply: v1::ConfigWatchReply) -> Result<(), Status> {
-        self.put_made(reply, None).await
+        self.put_reserved(reply, None).await
     }
 
-    /// `room` is the memory that was reserved before a large response was made.
-    async fn put_made(&mut self, mut reply: v1::ConfigWatchReply, room: Option<Held>) -> Result<(), Status> {
-        mark(&self.context.handle, &mut reply.resume);
-        self.gathered.put(reply, room).await.map_err(Status::from)
+    /// `reserve` is the memory that was reserved before a large response was made.
+    async fn put_reserved(
+        &mut self,
+        mut reply: v1::ConfigWatchReply,
+        memory: Option<MemoryPermit>,
+    ) -> Result<(), Status> {
+        append_cluster_suffix(&self.context.handle, &mut reply.resume);
+        self.batcher.put(reply, memory).await.map_err(Status::from)
     }
 
     async fn flush(&mut self) -> Result<(), Status> {
-        self.gathered.flush().await.map_err(Status::from)
+        self.batcher.flush().await.map_err(Status::from)
     }
 }
 
@@ -444,8 +451,8 @@ mod tests {
     use super::*;
 
     fn verdict(schema: &str, content: &str) -> Result<(), String> {
-        let judged = judge(schema.as_bytes(), Some(content.as_bytes()), "content");
-        judged.map_err(|refused| refused.facts["field"].clone())
+        let result = validate(schema.as_bytes(), Some(content.as_bytes()), "content");
+        result.map_err(|refused| refused.facts["field"].clone())
     }
 
     #[test]
@@ -458,10 +465,10 @@ mod tests {
     }
 
     #[test]
-    fn what_says_that_it_is_json_must_be() {
+    fn content_declared_as_json_must_be_valid() {
         let check = |key: &str, said: &str, content: &str, media: &str, is_good: bool| {
             let found = media_of(key, said, content.as_bytes());
-            let holds = !names_json(&found) || check_json(content.as_bytes()).is_ok();
+            let holds = !is_json_media_type(&found) || check_json(content.as_bytes()).is_ok();
             assert_eq!((&*found, holds), (media, is_good), "{key} {said} {content}");
         };
         check("a", "", "colour = blue", "", true);
@@ -478,7 +485,7 @@ mod tests {
     /// A schema cannot make the server read files or URLs, and neither a reference to itself nor a
     /// pattern can keep it busy.
     #[test]
-    fn schemas_that_reach_out_or_explode_are_refused() {
+    fn external_references_and_costly_schemas_are_refused() {
         for schema in [
             "no json",
             r#"{"type": 7}"#,

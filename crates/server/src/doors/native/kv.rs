@@ -12,8 +12,8 @@ use tenure_wire::tenure::v1;
 
 use super::Routes;
 use super::{
-    Aside, Caller, Finish, Plan, Refused, either, encoded, key, namespace, planned, record, refuse, request_id,
-    session_id,
+    ApiError, Caller, PendingState, Plan, ResponseEncoder, either, encoded, key, namespace, planned, record, refuse,
+    request_id, session_id,
 };
 use crate::Context;
 use crate::core::handle::{Read, Request};
@@ -34,30 +34,34 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     planned(router, context, "/tenure.v1.Kv/Range", |context, _, request| range(context, &request));
 }
 
-pub(crate) fn get(context: &Context, request: &v1::GetRequest) -> Result<Plan, Refused> {
+pub(crate) fn get(context: &Context, request: &v1::GetRequest) -> Result<Plan, ApiError> {
     let namespace = namespace(context, &request.namespace)?;
-    let name = filled(either("key", &request.key, &request.key_bytes)?)?;
+    let name = non_empty_key(either("key", &request.key, &request.key_bytes)?)?;
     let key = key(namespace, name);
-    let finish = Finish::Get(name.into());
+    let encoder = ResponseEncoder::Get(name.into());
     let read = match revision(request.revision)? {
         0 => Read::Get(key),
         revision => Read::Range(Box::new(Range { revision, ..Range::of(Span::one(key)) })),
     };
-    Ok(Plan::Ready(Request::Read(read, request.stale), finish))
+    Ok(Plan::Ready(Request::Read(read, request.stale), encoder))
 }
 
-fn filled(name: &[u8]) -> Result<&[u8], Refused> {
+fn non_empty_key(name: &[u8]) -> Result<&[u8], ApiError> {
     if name.is_empty() { Err(refuse("key", "the key is empty")) } else { Ok(name) }
 }
 
 /// The revision to read at. Zero is the newest.
-fn revision(revision: Option<u64>) -> Result<i64, Refused> {
+fn revision(revision: Option<u64>) -> Result<i64, ApiError> {
     let Some(revision) = revision else { return Ok(0) };
     let given = i64::try_from(revision).ok().filter(|revision| *revision > 0);
     given.ok_or_else(|| refuse("revision", "`revision` must be from 1 to below 2^63: leave it out to read the newest"))
 }
 
-pub(super) fn got(key: &[u8], found: Option<&tenure_machine::Record>, header: v1::Header) -> Result<Bytes, Refused> {
+pub(super) fn get_response(
+    key: &[u8],
+    found: Option<&tenure_machine::Record>,
+    header: v1::Header,
+) -> Result<Bytes, ApiError> {
     match found {
         Some(found) => Ok(encoded(&v1::GetReply { header: Some(header), record: Some(record(found)) })),
         None => {
@@ -68,7 +72,7 @@ pub(super) fn got(key: &[u8], found: Option<&tenure_machine::Record>, header: v1
     }
 }
 
-pub(crate) fn put(context: &Context, caller: &Caller, request: &v1::PutRequest) -> Result<Plan, Refused> {
+pub(crate) fn put(context: &Context, caller: &Caller, request: &v1::PutRequest) -> Result<Plan, ApiError> {
     let namespace = namespace(context, &request.namespace)?;
     let put = put_op(namespace, request)?;
     let mut txn = Txn {
@@ -80,13 +84,13 @@ pub(crate) fn put(context: &Context, caller: &Caller, request: &v1::PutRequest) 
     };
     let expected = expected(request.expect.as_ref())?.map(|fact| (put.key.clone(), fact));
     txn.then.push(Op::Put(put));
-    let aside = expected.map_or(Aside::Nothing, |(key, fact)| expect(&mut txn, key, fact));
-    Ok(Plan::Ready(Request::Write(txn), Finish::Change(aside)))
+    let pending_state = expected.map_or(PendingState::Empty, |(key, fact)| expect(&mut txn, key, fact));
+    Ok(Plan::Ready(Request::Write(txn), ResponseEncoder::Change(pending_state)))
 }
 
-pub(super) fn put_op(namespace: NamespaceId, request: &v1::PutRequest) -> Result<Put, Refused> {
+pub(super) fn put_op(namespace: NamespaceId, request: &v1::PutRequest) -> Result<Put, ApiError> {
     Ok(Put {
-        key: key(namespace, filled(either("key", &request.key, &request.key_bytes)?)?),
+        key: key(namespace, non_empty_key(either("key", &request.key, &request.key_bytes)?)?),
         value: either("value", &request.value, &request.value_bytes)?.into(),
         session: session_id("session", request.session)?,
         prev: request.prev,
@@ -97,7 +101,7 @@ pub(super) fn put_op(namespace: NamespaceId, request: &v1::PutRequest) -> Result
 
 /// Checks an expectation. An empty one is refused, because it most likely comes from an empty
 /// variable of the caller, who did not mean to write in any case.
-fn expected(expect: Option<&v1::Expect>) -> Result<Option<&v1::expect::Fact>, Refused> {
+fn expected(expect: Option<&v1::Expect>) -> Result<Option<&v1::expect::Fact>, ApiError> {
     let empty = || refuse("expect", "set a field of `expect`, or leave it out");
     let fact = expect.map(|expect| expect.fact.as_ref().ok_or_else(empty)).transpose()?;
     match fact {
@@ -110,7 +114,7 @@ fn expected(expect: Option<&v1::Expect>) -> Result<Option<&v1::expect::Fact>, Re
 
 /// Makes the only operation of a transaction conditional. If the expectation fails, the transaction
 /// reads the key instead.
-fn expect(txn: &mut Txn, key: Key, fact: &v1::expect::Fact) -> Aside {
+fn expect(txn: &mut Txn, key: Key, fact: &v1::expect::Fact) -> PendingState {
     txn.compares = expectations(&key, fact);
     txn.otherwise = vec![Op::Range(Range::of(Span::one(key)))];
     // A transaction needs all its compares to be true, but here one of them is enough. So negate
@@ -120,7 +124,7 @@ fn expect(txn: &mut Txn, key: Key, fact: &v1::expect::Fact) -> Aside {
         txn.compares.iter_mut().for_each(|compare| compare.relation = Relation::NotEqual);
         std::mem::swap(&mut txn.then, &mut txn.otherwise);
     }
-    Aside::Expectation { is_negated }
+    PendingState::Expectation { is_negated }
 }
 
 /// Compares. The expectation is met if at least one of them is true.
@@ -148,13 +152,13 @@ pub(super) fn requirements(
     key: &Key,
     expect: Option<&v1::Expect>,
     locks: &[v1::RequireLock],
-) -> Result<Vec<Condition>, Refused> {
+) -> Result<Vec<Condition>, ApiError> {
     let held = |RequireLock { name, token, session }| Condition::LockHeld(HeldLock { name, token, session });
     let expected = expected(expect)?.map(|fact| Condition::KeyIs(expectations(key, fact)));
     Ok(requires(locks)?.into_iter().map(held).chain(expected).collect())
 }
 
-fn requires(locks: &[v1::RequireLock]) -> Result<Vec<RequireLock>, Refused> {
+fn requires(locks: &[v1::RequireLock]) -> Result<Vec<RequireLock>, ApiError> {
     let one = |lock: &v1::RequireLock| {
         if lock.name.is_empty() {
             return Err(refuse("require_locks.name", "the name of a lock is empty"));
@@ -168,7 +172,7 @@ fn requires(locks: &[v1::RequireLock]) -> Result<Vec<RequireLock>, Refused> {
     locks.iter().map(one).collect()
 }
 
-pub(crate) fn delete(context: &Context, caller: &Caller, request: &v1::DeleteRequest) -> Result<Plan, Refused> {
+pub(crate) fn delete(context: &Context, caller: &Caller, request: &v1::DeleteRequest) -> Result<Plan, ApiError> {
     let namespace = namespace(context, &request.namespace)?;
     let delete = delete_op(namespace, request)?;
     let mut txn = Txn {
@@ -179,18 +183,18 @@ pub(crate) fn delete(context: &Context, caller: &Caller, request: &v1::DeleteReq
     };
     let expected = expected(request.expect.as_ref())?.map(|fact| (delete.span.start.clone(), fact));
     txn.then.push(Op::Delete(delete));
-    let aside = expected.map_or(Aside::Nothing, |(key, fact)| expect(&mut txn, key, fact));
-    Ok(Plan::Ready(Request::Write(txn), Finish::Change(aside)))
+    let pending_state = expected.map_or(PendingState::Empty, |(key, fact)| expect(&mut txn, key, fact));
+    Ok(Plan::Ready(Request::Write(txn), ResponseEncoder::Change(pending_state)))
 }
 
-pub(super) fn delete_op(namespace: NamespaceId, request: &v1::DeleteRequest) -> Result<Delete, Refused> {
+pub(super) fn delete_op(namespace: NamespaceId, request: &v1::DeleteRequest) -> Result<Delete, ApiError> {
     let start = either("key", &request.key, &request.key_bytes)?;
     let end = either("end", &request.end, &request.end_bytes)?;
     let span = match (request.prefix, end.is_empty()) {
         (true, false) => return Err(refuse("prefix", "use `prefix` or `end`, not both")),
         (true, true) => prefix_span(namespace, start),
         (false, false) => Span { start: key(namespace, start), end: Some(key(namespace, end)) },
-        (false, true) => Span::one(key(namespace, filled(start)?)),
+        (false, true) => Span::one(key(namespace, non_empty_key(start)?)),
     };
     if request.expect.is_some() && span.end.is_some() {
         return Err(refuse("expect", "`expect` needs a single key, not a range"));
@@ -221,12 +225,12 @@ fn prefix_span(namespace: NamespaceId, prefix: &[u8]) -> Span {
 }
 
 /// What the response to a page needs from its request.
-pub(crate) struct Page {
+pub(crate) struct RangePage {
     /// The number of keys in earlier pages.
     delivered: u64,
 }
 
-pub(crate) fn range(context: &Context, request: &v1::RangeRequest) -> Result<Plan, Refused> {
+pub(crate) fn range(context: &Context, request: &v1::RangeRequest) -> Result<Plan, ApiError> {
     let namespace = namespace(context, &request.namespace)?;
     let mut range = range_op(namespace, request)?;
     range.limit = i64::from(request.limit.unwrap_or(PAGE_DEFAULT));
@@ -235,10 +239,10 @@ pub(crate) fn range(context: &Context, request: &v1::RangeRequest) -> Result<Pla
     }
     let delivered = resume(&mut range, &request.resume, namespace)?;
     let read = Request::Read(Read::Range(Box::new(range)), request.stale);
-    Ok(Plan::Ready(read, Finish::Range(Box::new(Page { delivered }))))
+    Ok(Plan::Ready(read, ResponseEncoder::Range(Box::new(RangePage { delivered }))))
 }
 
-fn range_op(namespace: NamespaceId, request: &v1::RangeRequest) -> Result<Range, Refused> {
+fn range_op(namespace: NamespaceId, request: &v1::RangeRequest) -> Result<Range, ApiError> {
     if request.limit == Some(0) {
         return Err(refuse("limit", "`limit` must be greater than zero: to get only the count, set `count_only`"));
     }
@@ -263,11 +267,11 @@ fn range_op(namespace: NamespaceId, request: &v1::RangeRequest) -> Result<Range,
 
 /// Continues after an earlier page. A mark has the number of keys delivered so far (8 bytes, big
 /// endian), followed by the last of them.
-fn resume(range: &mut Range, mark: &[u8], namespace: NamespaceId) -> Result<u64, Refused> {
-    if mark.is_empty() {
+fn resume(range: &mut Range, cursor: &[u8], namespace: NamespaceId) -> Result<u64, ApiError> {
+    if cursor.is_empty() {
         return Ok(0);
     }
-    let Some((delivered, last)) = mark.split_first_chunk::<8>() else {
+    let Some((delivered, last)) = cursor.split_first_chunk::<8>() else {
         return Err(refuse("resume", "this is not the `next` of a page"));
     };
     if range.order == Order::Descending {
@@ -280,14 +284,14 @@ fn resume(range: &mut Range, mark: &[u8], namespace: NamespaceId) -> Result<u64,
     Ok(u64::from_be_bytes(*delivered))
 }
 
-fn mark(delivered: u64, last: &[u8]) -> Bytes {
-    let mut mark = delivered.to_be_bytes().to_vec();
-    mark.extend_from_slice(last);
-    mark.into()
+fn cursor(delivered: u64, last: &[u8]) -> Bytes {
+    let mut cursor = delivered.to_be_bytes().to_vec();
+    cursor.extend_from_slice(last);
+    cursor.into()
 }
 
-impl Page {
-    pub(crate) fn answer(&self, range: &RangeReply, header: v1::Header) -> v1::RangeReply {
+impl RangePage {
+    pub(crate) fn response(&self, range: &RangeReply, header: v1::Header) -> v1::RangeReply {
         let mut records = Vec::with_capacity(range.records.len());
         let mut bytes = 0;
         for found in &range.records {
@@ -295,11 +299,11 @@ impl Page {
                 break;
             }
             bytes += found.as_bytes().len();
-            records.push(shown(found, range.keys_only));
+            records.push(to_record(found, range.keys_only));
         }
         let next = match range.records.get(records.len().wrapping_sub(1)) {
             Some(last) if range.more || records.len() < range.records.len() => {
-                mark(self.delivered + records.len() as u64, last.name())
+                cursor(self.delivered + records.len() as u64, last.name())
             }
             _ => Bytes::new(),
         };
@@ -307,22 +311,22 @@ impl Page {
     }
 }
 
-fn shown(found: &tenure_machine::Record, keys_only: bool) -> v1::Record {
-    let mut shown = record(found);
+fn to_record(found: &tenure_machine::Record, keys_only: bool) -> v1::Record {
+    let mut message = record(found);
     if keys_only {
-        leave_value_out(&mut shown);
+        omit_value(&mut message);
     }
-    shown
+    message
 }
 
 /// Replaces the value by its size.
-pub(crate) fn leave_value_out(shown: &mut v1::Record) {
-    shown.size = Some((shown.value.len() + shown.value_bytes.len()) as u64);
-    shown.value = String::new();
-    shown.value_bytes = Bytes::new();
+pub(crate) fn omit_value(message: &mut v1::Record) {
+    message.size = Some((message.value.len() + message.value_bytes.len()) as u64);
+    message.value = String::new();
+    message.value_bytes = Bytes::new();
 }
 
-pub(super) fn compare(namespace: NamespaceId, request: &v1::Compare) -> Result<Compare, Refused> {
+pub(super) fn compare(namespace: NamespaceId, request: &v1::Compare) -> Result<Compare, ApiError> {
     use v1::compare::{Fact, Relation as Wire};
     let start = either("compares.key", &request.key, &request.key_bytes)?;
     let end = either("compares.end", &request.end, &request.end_bytes)?;
@@ -330,7 +334,7 @@ pub(super) fn compare(namespace: NamespaceId, request: &v1::Compare) -> Result<C
         (true, false) => return Err(refuse("compares.prefix", "use `prefix` or `end`, not both")),
         (true, true) => prefix_span(namespace, start),
         (false, false) => Span { start: key(namespace, start), end: Some(key(namespace, end)) },
-        (false, true) => Span::one(key(namespace, filled(start)?)),
+        (false, true) => Span::one(key(namespace, non_empty_key(start)?)),
     };
     let relation = match Wire::try_from(request.relation) {
         Ok(Wire::Equal) => Relation::Equal,
@@ -357,7 +361,7 @@ fn signed(n: u64) -> i64 {
 }
 
 /// A range inside a transaction, which has no default limit.
-pub(super) fn range_step(namespace: NamespaceId, request: &v1::RangeRequest) -> Result<Op, Refused> {
+pub(super) fn range_step(namespace: NamespaceId, request: &v1::RangeRequest) -> Result<Op, ApiError> {
     let mut range = range_op(namespace, request)?;
     resume(&mut range, &request.resume, namespace)?;
     Ok(Op::Range(range))
@@ -365,9 +369,9 @@ pub(super) fn range_step(namespace: NamespaceId, request: &v1::RangeRequest) -> 
 
 /// The response to a range in a transaction.
 pub(super) fn range_reply(range: &RangeReply) -> v1::RangeReply {
-    let records: Vec<_> = range.records.iter().map(|found| shown(found, range.keys_only)).collect();
+    let records: Vec<_> = range.records.iter().map(|found| to_record(found, range.keys_only)).collect();
     let next = match range.records.last() {
-        Some(last) if range.more => mark(records.len() as u64, last.name()),
+        Some(last) if range.more => cursor(records.len() as u64, last.name()),
         _ => Bytes::new(),
     };
     v1::RangeReply { header: None, records, count: range.count, next }
@@ -409,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_beyond_all_are_compared_as_such() {
+    fn huge_numbers_compare_as_the_maximum() {
         use v1::compare::{Fact, Relation as Wire};
         let read = |fact| {
             let (key, relation) = ("a".to_owned(), Wire::Less.into());
@@ -424,9 +428,9 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_resumes() {
+    fn a_cursor_resumes_after_the_last_key() {
         let mut range = Range::of(prefix_span(NamespaceId::DEFAULT, b"k"));
-        assert_eq!(resume(&mut range, &mark(12, b"k5"), NamespaceId::DEFAULT).unwrap(), 12);
+        assert_eq!(resume(&mut range, &cursor(12, b"k5"), NamespaceId::DEFAULT).unwrap(), 12);
         assert_eq!(range.span.start.name(), b"k5\0");
         assert!(resume(&mut range, b"short", NamespaceId::DEFAULT).is_err());
     }

@@ -10,27 +10,27 @@
 use std::time::Duration;
 
 use tenure_machine::{MemberId, MemberRecord, MemberRole, Op, OpReply, Rejection, Txn};
-use tenure_replica::{PeerStatus, Refusal, Role, Status, is_loopback, is_nowhere, join_digest};
+use tenure_replica::{AdmissionError, PeerStatus, Role, Status, is_loopback, is_unspecified, join_digest};
 use tenure_wire::tenure::v1;
 
-use super::Refused;
+use super::ApiError;
 use super::Routes;
-use super::sessions::{draw_id, native_unary, query};
+use super::sessions::{native_unary, query, random_id};
 use crate::Context;
+use crate::advertise;
 use crate::certs::authority::{Authority, Secrets};
 use crate::clock::unix_ms;
-use crate::core::handle::{Failure, View};
-use crate::core::majority;
-use crate::doors::refusals::{self, Kind};
+use crate::core::handle::{RequestError, View};
+use crate::core::quorum_loss;
+use crate::doors::refusals::{self, CallKind};
 use crate::peers::join_token::{self, JoinToken};
-use crate::reach;
 
 /// How long a call waits for the leader to carry out what was decided.
-pub(crate) const WAIT: Duration = Duration::from_secs(5);
+pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// How long a running member may take to connect at a new address before the change is undone.
-const TRIAL: Duration = Duration::from_secs(2);
-const LOOKUP: Duration = Duration::from_secs(1);
+const NEW_ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     native_unary(router, context, "/tenure.v1.Members/List", list);
@@ -56,8 +56,8 @@ pub(crate) fn role_of(status: &Status, member: MemberId) -> v1::MemberRole {
 }
 
 /// `encrypted`: the members speak TLS with each other.
-pub(crate) fn shown(status: &Status, memory: u64, encrypted: bool) -> Vec<v1::Member> {
-    let one = |peer| v1::Member { encrypted, ..shown_one(status, memory, peer) };
+pub(crate) fn to_members(status: &Status, memory: u64, encrypted: bool) -> Vec<v1::Member> {
+    let one = |peer| v1::Member { encrypted, ..to_member(status, memory, peer) };
     status.members.iter().map(one).collect()
 }
 
@@ -65,10 +65,10 @@ pub(crate) fn is_encrypted(context: &Context) -> bool {
     context.settings.peer_tls.get().is_some()
 }
 
-fn shown_one(status: &Status, memory: u64, peer: &PeerStatus) -> v1::Member {
+fn to_member(status: &Status, memory: u64, peer: &PeerStatus) -> v1::Member {
     let record = &peer.record;
     let is_this = record.id == status.member;
-    let facts = peer.facts.as_ref();
+    let facts = peer.stats.as_ref();
     let own = |value: u64, reported: Option<u64>| if is_this { Some(value) } else { reported };
     let alarms = match facts {
         _ if is_this => status.alarms.iter().map(ToString::to_string).collect(),
@@ -84,9 +84,9 @@ fn shown_one(status: &Status, memory: u64, peer: &PeerStatus) -> v1::Member {
         wanted: wanted(record.role).into(),
         replaces: record.replaces.map_or(0, |id| id.0),
         leader: status.leader == Some(record.id),
-        started: record.has_come(),
+        started: record.has_registered(),
         connected: peer.is_connected,
-        heard_ms: own(0, peer.heard_ms),
+        heard_ms: own(0, peer.last_contact_ms),
         lag: lag(status, peer),
         disk_free_bytes: own(status.disk_free, facts.map(|f| f.disk_free)),
         log_bytes: own(status.log_file_bytes, facts.map(|f| f.log_bytes)),
@@ -111,7 +111,7 @@ fn lag(status: &Status, peer: &PeerStatus) -> Option<u64> {
     }
     let reported = |id: MemberId| {
         let peer = status.members.iter().find(|peer| peer.record.id == id)?;
-        peer.facts.as_ref().map(|facts| facts.last_index)
+        peer.stats.as_ref().map(|facts| facts.last_index)
     };
     let has = if id == status.member { Some(status.last_index) } else { reported(id) };
     Some(status.leader.and_then(reported)?.saturating_sub(has?))
@@ -125,30 +125,30 @@ fn wanted(role: MemberRole) -> v1::MemberRole {
     }
 }
 
-async fn list(context: Context, _: v1::MemberListRequest) -> Result<v1::MemberListReply, Refused> {
+async fn list(context: Context, _: v1::MemberListRequest) -> Result<v1::MemberListReply, ApiError> {
     let encrypted = is_encrypted(&context);
-    let look = move |view: &View<'_>| {
+    let read = move |view: &View<'_>| {
         let status = view.member.status();
         v1::MemberListReply {
             cluster_id: status.cluster,
             member_id: status.member.0,
             leader: status.leader.map_or(0, |leader| leader.0),
             raft_term: status.term,
-            has_majority: majority::has_majority(&status),
-            members: shown(&status, view.machine.memory().used, encrypted),
+            has_majority: quorum_loss::has_majority(&status),
+            members: to_members(&status, view.machine.memory().used, encrypted),
         }
     };
-    query(&context, true, look).await
+    query(&context, true, read).await
 }
 
-async fn one(context: &Context, id: MemberId) -> Result<Option<v1::Member>, Refused> {
+async fn get_member(context: &Context, id: MemberId) -> Result<Option<v1::Member>, ApiError> {
     let encrypted = is_encrypted(context);
-    let look = move |view: &View<'_>| shown(&view.member.status(), view.machine.memory().used, encrypted);
-    Ok(query(context, true, look).await?.into_iter().find(|member| member.id == id.0))
+    let read = move |view: &View<'_>| to_members(&view.member.status(), view.machine.memory().used, encrypted);
+    Ok(query(context, true, read).await?.into_iter().find(|member| member.id == id.0))
 }
 
 /// The record of a member that was not removed.
-async fn record(context: &Context, id: u64) -> Result<MemberRecord, Refused> {
+async fn record(context: &Context, id: u64) -> Result<MemberRecord, ApiError> {
     let id = MemberId(id);
     let found = query(context, true, move |view| view.machine.member(id).cloned()).await?;
     let none = || refusals::not_found("unknown member", &[("member", format!("{:016x}", id.0))]);
@@ -160,11 +160,11 @@ async fn record(context: &Context, id: u64) -> Result<MemberRecord, Refused> {
 }
 
 /// Polls the status of this member until `holds` is true. Returns false if `limit` ends first.
-pub(crate) async fn until(
+pub(crate) async fn wait_until(
     context: &Context,
     limit: Duration,
     holds: impl Fn(&Status) -> bool + Copy + Send + 'static,
-) -> Result<bool, Failure> {
+) -> Result<bool, RequestError> {
     let end = tokio::time::Instant::now() + limit;
     loop {
         if context.query(true, move |view| holds(&view.member.status())).await? {
@@ -182,45 +182,45 @@ pub(crate) fn is_voter(status: &Status, id: MemberId) -> bool {
 }
 
 /// True if the member is neither in the configuration nor about to join it.
-pub(crate) fn is_gone(status: &Status, id: MemberId) -> bool {
+pub(crate) fn is_removed(status: &Status, id: MemberId) -> bool {
     status.members.iter().all(|peer| peer.record.id != id)
 }
 
 // Changes.
 
-fn rejected(context: &Context, rejection: &Rejection) -> Refused {
-    Box::new(refusals::native_rejection(rejection, Kind::Change, context.identity.stamp()))
+fn rejected(context: &Context, rejection: &Rejection) -> ApiError {
+    Box::new(refusals::native_rejection(rejection, CallKind::Change, context.identity.stamp()))
 }
 
-fn failed(failure: &Failure) -> Refused {
-    Box::new(refusals::native_failure(failure, Kind::Change))
+fn failed(failure: &RequestError) -> ApiError {
+    Box::new(refusals::native_failure(failure, CallKind::Change))
 }
 
 /// For calls that follow a change: their errors say that the change itself was made.
-fn after<T>(result: Result<T, Refused>) -> Result<T, Refused> {
+fn after_change<T>(result: Result<T, ApiError>) -> Result<T, ApiError> {
     result.map_err(|error| Box::new(refusals::after_change(*error)))
 }
 
 /// Changes the table of members and returns the new record.
-pub(crate) async fn change(context: &Context, op: Op) -> Result<Result<MemberRecord, Rejection>, Failure> {
+pub(crate) async fn change(context: &Context, op: Op) -> Result<Result<MemberRecord, Rejection>, RequestError> {
     let reply = context.write(Txn::of(op)).await?;
     match reply.result.map(|mut done| done.results.pop()) {
         Ok(Some(OpReply::Member(record))) => Ok(Ok(*record)),
         Ok(_) => {
             tracing::error!("the state machine returned a reply of the wrong kind");
-            Err(Failure::Unknown)
+            Err(RequestError::Unknown)
         }
         Err(rejection) => Ok(Err(rejection)),
     }
 }
 
-async fn changed(context: &Context, op: Op) -> Result<MemberRecord, Refused> {
+async fn apply_change(context: &Context, op: Op) -> Result<MemberRecord, ApiError> {
     let record = change(context, op).await.map_err(|failure| failed(&failure))?;
     record.map_err(|rejection| rejected(context, &rejection))
 }
 
 /// Checks that a name needs no quotes, neither on a command line nor in `--cluster`.
-fn name(text: &str) -> Result<Box<str>, Refused> {
+fn name(text: &str) -> Result<Box<str>, ApiError> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if text.is_empty() || text.len() > 128 || !text.chars().all(is_plain) {
         return Err(super::refuse("name", "a member's name has 1 to 128 letters, digits, `-`, `_` and `.`"));
@@ -230,39 +230,39 @@ fn name(text: &str) -> Result<Box<str>, Refused> {
 
 /// `host:port`, with or without a scheme before it.
 pub(crate) fn host_port(text: &str) -> Option<&str> {
-    let plain = crate::plain(text);
+    let plain = crate::strip_scheme(text);
     let plain = plain.strip_suffix('/').unwrap_or(plain);
     let (host, port) = plain.rsplit_once(':')?;
     let is_host =
         !host.is_empty() && !host.contains(['/', '@', '?', '#', ',', '=']) && !host.contains(char::is_whitespace);
-    (is_host && port.parse::<u16>().is_ok() && !is_nowhere(plain)).then_some(plain)
+    (is_host && port.parse::<u16>().is_ok() && !is_unspecified(plain)).then_some(plain)
 }
 
-fn peer_address(text: &str) -> Result<Box<str>, Refused> {
+fn peer_address(text: &str) -> Result<Box<str>, ApiError> {
     host_port(text).map(Into::into).ok_or_else(|| {
         super::refuse("peer", format!("`{text}` is not an address that the other members can reach: use host:port"))
     })
 }
 
 /// True if an address is loopback or resolves to it, so that only its own machine can reach it.
-async fn is_here(address: &str) -> bool {
+async fn resolves_to_loopback(address: &str) -> bool {
     if is_loopback(address) {
         return true;
     }
-    let found = tokio::time::timeout(LOOKUP, tokio::net::lookup_host(address)).await;
+    let found = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(address)).await;
     found.is_ok_and(|found| found.is_ok_and(|mut all| all.all(|one| one.ip().to_canonical().is_loopback())))
 }
 
 /// Refuses to mix loopback addresses with others: a member at a loopback address is reachable only
 /// from its own machine.
-async fn check_together(context: &Context, peer: &str, without: &[MemberId]) -> Result<(), Refused> {
+async fn check_reachable(context: &Context, peer: &str, without: &[MemberId]) -> Result<(), ApiError> {
     let others = query(context, true, |view| {
         let live = view.machine.members().filter(|other| other.is_live());
         live.map(|other| (other.id, other.name.to_string(), other.peer.to_string())).collect::<Vec<_>>()
     });
-    let is_local = is_here(peer).await;
+    let is_local = resolves_to_loopback(peer).await;
     for (_, name, address) in others.await?.into_iter().filter(|(id, ..)| !without.contains(id)) {
-        let why = match (is_local, is_here(&address).await) {
+        let reason = match (is_local, resolves_to_loopback(&address).await) {
             (false, true) => format!(
                 "member `{name}` is at {address}, which only its own machine can reach, so a member at {peer} could not connect to it: first restart `{name}` with --peer-listen HOST:PORT and an address that others can reach"
             ),
@@ -271,61 +271,61 @@ async fn check_together(context: &Context, peer: &str, without: &[MemberId]) -> 
             ),
             _ => continue,
         };
-        return Err(super::refuse("peer", why));
+        return Err(super::refuse("peer", reason));
     }
     Ok(())
 }
 
 /// A lone member does not open its peer port before others join, so this checks that the port is
 /// free. If another process had it, the join token would lead the new member there.
-fn check_peer_port(context: &Context) -> Result<(), Refused> {
+fn check_peer_port(context: &Context) -> Result<(), ApiError> {
     let settings = &context.settings;
     let Some(address) = settings.peer_listen.filter(|_| context.peers.get().is_none()) else { return Ok(()) };
-    reach::listen(address, "--peer-listen").map(drop).map_err(|error| {
-        let why = format!(
+    advertise::listen(address, "--peer-listen").map(drop).map_err(|error| {
+        let reason = format!(
             "member `{}` cannot listen for other members ({error}), so nothing was changed: restart it with --peer-listen HOST:PORT and a free port",
             settings.name
         );
-        super::refuse("peer", why)
+        super::refuse("peer", reason)
     })
 }
 
 /// The secret of a new join token, which starts with the end of its life.
-fn secret() -> Result<[u8; 16], Refused> {
+fn secret() -> Result<[u8; 16], ApiError> {
     let mut secret = [0; 16];
     let none = |error| super::refuse("token", format!("could not get random numbers from the system: {error}"));
     getrandom::fill(&mut secret).map_err(none)?;
-    secret[..4].copy_from_slice(&join_token::until(unix_ms()));
+    secret[..4].copy_from_slice(&join_token::expiry_from_now(unix_ms()));
     Ok(secret)
 }
 
-async fn add(context: Context, request: v1::MemberAddRequest) -> Result<v1::MemberAddReply, Refused> {
+async fn add(context: Context, request: v1::MemberAddRequest) -> Result<v1::MemberAddReply, ApiError> {
     let role = if request.learner { MemberRole::Learner } else { MemberRole::Voter };
-    take_in(&context, name(&request.name)?, peer_address(&request.peer)?, role, None).await
+    add_member(&context, name(&request.name)?, peer_address(&request.peer)?, role, None).await
 }
 
-async fn replace(context: Context, request: v1::MemberReplaceRequest) -> Result<v1::MemberAddReply, Refused> {
-    let gone = record(&context, request.id).await?;
+async fn replace(context: Context, request: v1::MemberReplaceRequest) -> Result<v1::MemberAddReply, ApiError> {
+    let leaving = record(&context, request.id).await?;
     let (name, peer) = (name(&request.name)?, peer_address(&request.peer)?);
-    take_in(&context, name, peer, MemberRole::Voter, Some(gone.id)).await
+    add_member(&context, name, peer, MemberRole::Voter, Some(leaving.id)).await
 }
 
-async fn take_in(
+async fn add_member(
     context: &Context,
     name: Box<str>,
     peer: Box<str>,
     role: MemberRole,
     replaces: Option<MemberId>,
-) -> Result<v1::MemberAddReply, Refused> {
+) -> Result<v1::MemberAddReply, ApiError> {
     let replaced: Vec<MemberId> = replaces.into_iter().collect();
-    check_together(context, &peer, &replaced).await?;
+    check_reachable(context, &peer, &replaced).await?;
     check_peer_port(context)?;
-    let id = draw_id().map_err(|status| super::refuse("id", status.message))?;
+    let id = random_id().map_err(|status| super::refuse("id", status.message))?;
     let secret = secret()?;
     let join = join_digest(&secret);
-    let record = changed(context, Op::MemberAdd { id: MemberId(id.0), name, peer, role, replaces, join }).await?;
-    let join_token = after(token_for(context, &record, secret).await)?;
-    Ok(v1::MemberAddReply { member: after(one(context, record.id).await)?, join_token })
+    let record = apply_change(context, Op::MemberAdd { id: MemberId(id.0), name, peer, role, replaces, join }).await?;
+    let join_token = after_change(token_for(context, &record, secret).await)?;
+    Ok(v1::MemberAddReply { member: after_change(get_member(context, record.id).await)?, join_token })
 }
 
 /// The secrets of a cluster that has its own certificate authority.
@@ -334,21 +334,21 @@ fn secrets(context: &Context) -> Option<Secrets> {
 }
 
 /// The address at which this member is connected to another.
-fn found_at(context: &Context, id: MemberId) -> Option<String> {
-    let links = context.peers.get()?.facts().links;
+fn connected_address(context: &Context, id: MemberId) -> Option<String> {
+    let links = context.peers.get()?.stats().links;
     links.into_iter().find(|link| link.member == id && link.is_connected).map(|link| link.address)
 }
 
 /// The token lists each member at its address in the table, and at those where it is connected now.
-async fn token_for(context: &Context, record: &MemberRecord, secret: [u8; 16]) -> Result<String, Refused> {
+async fn token_for(context: &Context, record: &MemberRecord, secret: [u8; 16]) -> Result<String, ApiError> {
     let record = record.clone();
-    let found = context.peers.get().map_or_else(Vec::new, |peers| peers.facts().links);
+    let found = context.peers.get().map_or_else(Vec::new, |peers| peers.stats().links);
     let is_secure = context.settings.peer_urls.iter().any(|url| url.starts_with("https://"));
     let authority = match secrets(context) {
-        Some(secrets) => Some(Authority::of(secrets.first()).map_err(|why| super::refuse("token", why))?.key),
+        Some(secrets) => Some(Authority::of(secrets.first()).map_err(|reason| super::refuse("token", reason))?.key),
         None => None,
     };
-    let look = move |view: &View<'_>| {
+    let read = move |view: &View<'_>| {
         let own = view.member.hello(0);
         let others =
             view.machine.members().filter(|other| other.is_live() && other.id != record.id).flat_map(|other| {
@@ -372,110 +372,110 @@ async fn token_for(context: &Context, record: &MemberRecord, secret: [u8; 16]) -
             authority,
         }
     };
-    Ok(query(context, true, look).await?.encode())
+    Ok(query(context, true, read).await?.encode())
 }
 
-async fn token(context: Context, request: v1::MemberTokenRequest) -> Result<v1::MemberTokenReply, Refused> {
+async fn token(context: Context, request: v1::MemberTokenRequest) -> Result<v1::MemberTokenReply, ApiError> {
     let record = record(&context, request.id).await?;
-    if record.has_come() {
+    if record.has_registered() {
         return Err(super::refuse("id", format!("member `{}` has come already: it needs no token", record.name)));
     }
     if record.join != [0; 32] {
         // Only the digest of the first token is kept.
         let secret = secret()?;
-        let record = changed(&context, Op::MemberInvite { id: record.id, join: join_digest(&secret) }).await?;
-        return Ok(v1::MemberTokenReply { join_token: after(token_for(&context, &record, secret).await)? });
+        let record = apply_change(&context, Op::MemberInvite { id: record.id, join: join_digest(&secret) }).await?;
+        return Ok(v1::MemberTokenReply { join_token: after_change(token_for(&context, &record, secret).await)? });
     }
-    let invitation = |secrets: Secrets| secrets.first().invitation(record.id, join_token::until(unix_ms()));
+    let invitation = |secrets: Secrets| secrets.first().invitation(record.id, join_token::expiry_from_now(unix_ms()));
     let secret = secrets(&context).map_or([0; 16], invitation);
     Ok(v1::MemberTokenReply { join_token: token_for(&context, &record, secret).await? })
 }
 
-async fn promote(context: Context, request: v1::MemberPromoteRequest) -> Result<v1::MemberPromoteReply, Refused> {
+async fn promote(context: Context, request: v1::MemberPromoteRequest) -> Result<v1::MemberPromoteReply, ApiError> {
     let before = record(&context, request.id).await?;
     let id = before.id;
     let votes = query(&context, true, move |view| is_voter(&view.member.status(), id)).await?;
     // A member that is already becoming a voter needs no change, only the wait.
     if votes || before.role != MemberRole::Voter {
-        changed(&context, Op::MemberPromote { id }).await?;
+        apply_change(&context, Op::MemberPromote { id }).await?;
     }
-    let limit = if request.wait.unwrap_or(true) { WAIT } else { Duration::ZERO };
-    let done = until(&context, limit, move |status| is_voter(status, id)).await;
-    let done = after(done.map_err(|failure| failed(&failure)))?;
-    Ok(v1::MemberPromoteReply { done, member: after(one(&context, id).await)? })
+    let limit = if request.wait.unwrap_or(true) { CHANGE_TIMEOUT } else { Duration::ZERO };
+    let done = wait_until(&context, limit, move |status| is_voter(status, id)).await;
+    let done = after_change(done.map_err(|failure| failed(&failure)))?;
+    Ok(v1::MemberPromoteReply { done, member: after_change(get_member(&context, id).await)? })
 }
 
 /// Refuses to remove a running voter if the others would have no majority without it: then nothing
 /// could be changed any more, not even this.
-async fn check_not_needed(context: &Context, gone: &MemberRecord) -> Result<(), Refused> {
-    let id = gone.id;
-    let look = move |view: &View<'_>| {
+async fn check_quorum_after_removal(context: &Context, leaving: &MemberRecord) -> Result<(), ApiError> {
+    let id = leaving.id;
+    let read = move |view: &View<'_>| {
         let status = view.member.status();
         let voters = status.members.iter().filter(|peer| status.voters.contains(&peer.record.id));
         let is_up = |peer: &PeerStatus| peer.is_connected || peer.record.id == status.member;
         voters.map(|peer| (peer.record.id, peer.record.name.to_string(), is_up(peer))).collect::<Vec<_>>()
     };
-    let voters = query(context, true, look).await?;
+    let voters = query(context, true, read).await?;
     let others: Vec<_> = voters.iter().filter(|(voter, ..)| *voter != id).collect();
     let down: Vec<&str> = others.iter().filter(|(.., is_up)| !is_up).map(|(_, name, _)| name.as_str()).collect();
     let runs = voters.iter().any(|(voter, _, is_up)| *voter == id && *is_up);
     let up = others.len() - down.len();
     if runs && !down.is_empty() && up <= others.len() / 2 {
-        let why = format!(
+        let reason = format!(
             "without member `{}` only {up} of {} voters would be up, which is not a majority: first start, replace or remove {}",
-            gone.name,
+            leaving.name,
             others.len(),
             down.join(", ")
         );
-        return Err(super::refuse("id", why));
+        return Err(super::refuse("id", reason));
     }
     Ok(())
 }
 
-async fn remove(context: Context, request: v1::MemberRemoveRequest) -> Result<v1::MemberRemoveReply, Refused> {
+async fn remove(context: Context, request: v1::MemberRemoveRequest) -> Result<v1::MemberRemoveReply, ApiError> {
     let record = record(&context, request.id).await?;
-    check_not_needed(&context, &record).await?;
+    check_quorum_after_removal(&context, &record).await?;
     let id = record.id;
-    changed(&context, Op::MemberRemove { id }).await?;
-    let limit = if request.wait.unwrap_or(true) { WAIT } else { Duration::ZERO };
+    apply_change(&context, Op::MemberRemove { id }).await?;
+    let limit = if request.wait.unwrap_or(true) { CHANGE_TIMEOUT } else { Duration::ZERO };
     // The removal is committed. If this member is the removed one, it may be unable to see more.
-    let done = until(&context, limit, move |status| is_gone(status, id)).await.unwrap_or(false);
+    let done = wait_until(&context, limit, move |status| is_removed(status, id)).await.unwrap_or(false);
     Ok(v1::MemberRemoveReply { done })
 }
 
-async fn update(context: Context, request: v1::MemberUpdateRequest) -> Result<v1::MemberUpdateReply, Refused> {
+async fn update(context: Context, request: v1::MemberUpdateRequest) -> Result<v1::MemberUpdateReply, ApiError> {
     let (before, peer) = (record(&context, request.id).await?, peer_address(&request.peer)?);
     let id = before.id;
     let others = query(&context, true, move |view| view.machine.members().any(|m| m.is_live() && m.id != id)).await?;
     if !others {
-        let why = format!(
+        let reason = format!(
             "member `{}` is alone, and its address comes from its own flags: restart it with --peer-advertise {peer} or another --peer-listen",
             before.name
         );
-        return Err(super::refuse("id", why));
+        return Err(super::refuse("id", reason));
     }
-    check_together(&context, &peer, &[id]).await?;
-    let was_at = found_at(&context, id);
-    changed(&context, Op::MemberUpdate { id, peer: peer.clone() }).await?;
+    check_reachable(&context, &peer, &[id]).await?;
+    let was_at = connected_address(&context, id);
+    apply_change(&context, Op::MemberUpdate { id, peer: peer.clone() }).await?;
     if let Some(was_at) = was_at.filter(|was_at| **was_at != *peer) {
         // The member is running, so its new address can be tried.
-        let end = tokio::time::Instant::now() + TRIAL;
-        while found_at(&context, id).is_none_or(|at| *at != *peer) {
+        let end = tokio::time::Instant::now() + NEW_ADDRESS_TIMEOUT;
+        while connected_address(&context, id).is_none_or(|at| *at != *peer) {
             if tokio::time::Instant::now() >= end {
-                after(changed(&context, Op::MemberUpdate { id, peer: before.peer }).await)?;
-                let why = format!(
+                after_change(apply_change(&context, Op::MemberUpdate { id, peer: before.peer }).await)?;
+                let reason = format!(
                     "member `{}` does not answer at {peer} and is still connected at {was_at}, so nothing was changed. A member that moves is found automatically when it starts at its new address",
                     before.name
                 );
-                return Err(super::refuse("peer", why));
+                return Err(super::refuse("peer", reason));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
-    Ok(v1::MemberUpdateReply { member: after(one(&context, id).await)? })
+    Ok(v1::MemberUpdateReply { member: after_change(get_member(&context, id).await)? })
 }
 
-async fn move_leader(context: Context, request: v1::MoveLeaderRequest) -> Result<v1::MoveLeaderReply, Refused> {
+async fn move_leader(context: Context, request: v1::MoveLeaderRequest) -> Result<v1::MoveLeaderReply, ApiError> {
     let to = request.id.map(MemberId);
     // After the read barrier, this member knows the leader.
     let before = query(&context, false, |view| view.member.status().leader).await?;
@@ -485,15 +485,15 @@ async fn move_leader(context: Context, request: v1::MoveLeaderRequest) -> Result
     if let Some(id) = to {
         record(&context, id.0).await?;
     }
-    context.hand_over(to).await.map_err(|failure| match failure {
-        Failure::Refused(Refusal::NoQuorum) => super::refuse("id", "that member is not a connected voter"),
+    context.transfer_leadership(to).await.map_err(|failure| match failure {
+        RequestError::Refused(AdmissionError::NoQuorum) => super::refuse("id", "that member is not a connected voter"),
         other => failed(&other),
     })?;
     let moved = move |status: &Status| status.leader.is_some() && status.leader != before;
-    if !until(&context, WAIT, moved).await.map_err(|_| failed(&Failure::Unknown))? {
-        return Err(failed(&Failure::Unknown));
+    if !wait_until(&context, CHANGE_TIMEOUT, moved).await.map_err(|_| failed(&RequestError::Unknown))? {
+        return Err(failed(&RequestError::Unknown));
     }
-    let leader = after(query(&context, true, |view| view.member.status().leader).await)?;
+    let leader = after_change(query(&context, true, |view| view.member.status().leader).await)?;
     Ok(v1::MoveLeaderReply { leader: leader.map_or(0, |leader| leader.0) })
 }
 

@@ -12,13 +12,13 @@ pub(crate) mod calls;
 mod configs;
 pub(crate) mod kv;
 pub(crate) mod members;
+pub(crate) mod pipeline;
 mod registry;
+mod render;
 mod schedules;
 pub(crate) mod sessions;
-mod shown;
 pub(crate) mod snapshots;
 pub(crate) mod status;
-pub(crate) mod stream;
 mod txns;
 mod waits;
 mod watches;
@@ -29,46 +29,46 @@ use std::pin::Pin;
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
 use tenure_machine::{
-    Answer, Key, Look, NamespaceId, Op, OpReply, Record, Rejection, RequestId, Revision, SessionId, Space, Txn,
+    CallReply, Key, NamespaceId, Op, OpReply, Query, Record, Rejection, RequestId, Revision, SessionId, Space, Txn,
 };
 use tenure_wire::Method;
 use tenure_wire::tenure::v1;
 
 use crate::Context;
-use crate::access::Unknown;
-use crate::call::{Call, Face, Incoming, Outgoing, Router, Status};
-use crate::core::handle::{Answer as Reached, Failure, Found, Request, View, Written};
-use crate::core::identity::{Contact, Identity};
-use crate::core::line::Outcome;
+use crate::access::AuthError;
+use crate::call::{Encoding, Incoming, Outgoing, RequestMetadata, Router, Status};
+use crate::core::handle::{DriverReply, ReadResult, Request, RequestError, View, WriteResult};
+use crate::core::identity::{Identity, LastContact};
+use crate::core::response_queue::Outcome;
 use crate::doors::etcd::encode::txn_capacity;
 use crate::doors::refusals;
-use crate::doors::refusals::Kind;
-use crate::limits::apart::{LARGE_BYTES, apart};
+use crate::doors::refusals::CallKind;
+use crate::limits::offload::{LARGE_BYTES, try_offload};
 
 /// How to carry out a call.
 pub(crate) enum Plan {
-    Ready(Request, Finish),
+    Ready(Request, ResponseEncoder),
     /// The plan depends on the state, which must be read first.
     Pending(PendingPlan),
 }
 
-pub(crate) type PendingPlan = Pin<Box<dyn Future<Output = Result<Plan, Refused>> + Send>>;
+pub(crate) type PendingPlan = Pin<Box<dyn Future<Output = Result<Plan, ApiError>> + Send>>;
 
 /// How to make the message for the caller from an [`Outcome`]. Rare contents are boxed to keep this
 /// small: a pipeline holds one for each open request.
-pub(crate) enum Finish {
+pub(crate) enum ResponseEncoder {
     /// The reply of the state machine is the response.
-    Change(Aside),
+    Change(PendingState),
     Get(Box<[u8]>),
-    Range(Box<kv::Page>),
+    Range(Box<kv::RangePage>),
     SessionRenew(Box<[u64]>),
     /// The response has a part for each operation.
     Txn(Box<txns::Steps>),
 }
 
 /// What the server must remember about a call until the response arrives.
-pub(crate) enum Aside {
-    Nothing,
+pub(crate) enum PendingState {
+    Empty,
     /// The session that the call creates for itself. It is ended if the call waits without success.
     Session(NamespaceId, SessionId),
     /// The next ticks of the new schedule.
@@ -80,19 +80,19 @@ pub(crate) enum Aside {
     },
 }
 
-impl Aside {
+impl PendingState {
     /// Adds the ticks to the response.
-    fn complete(self, mut answer: Answer) -> Answer {
-        if let (Self::Ticks(ticks), Answer::SchedulePut(reply)) = (self, &mut answer) {
+    fn complete(self, mut response: CallReply) -> CallReply {
+        if let (Self::Ticks(ticks), CallReply::SchedulePut(reply)) = (self, &mut response) {
             reply.next_unix_ms = ticks.into();
         }
-        answer
+        response
     }
 }
 
 /// The calls that a pipeline can name by their path: all changes, and the reads of keys.
 pub(crate) type Plans = std::collections::HashMap<&'static str, PlanFn>;
-pub(crate) type PlanFn = std::sync::Arc<dyn Fn(&Context, &Caller, Bytes) -> Result<Plan, Refused> + Send + Sync>;
+pub(crate) type PlanFn = std::sync::Arc<dyn Fn(&Context, &Caller, Bytes) -> Result<Plan, ApiError> + Send + Sync>;
 
 /// Collects the calls of this API.
 pub(crate) struct Routes<'a> {
@@ -104,7 +104,7 @@ impl Routes<'_> {
     /// Mounts a call. If it may change something, its errors state the outcome.
     fn unary<F, R>(&mut self, path: &'static str, method: F)
     where
-        F: Fn(Call, Bytes) -> R + Send + Sync + 'static,
+        F: Fn(RequestMetadata, Bytes) -> R + Send + Sync + 'static,
         R: Future<Output = Result<Bytes, Status>> + Send + 'static,
     {
         let is_change = is_change(path);
@@ -116,7 +116,7 @@ impl Routes<'_> {
 /// True if a call may change something, so that its errors must state the outcome.
 fn is_change(path: &str) -> bool {
     let reads = ["Kv/Get", "Kv/Range", "Members/List", "Sessions/Get", "Sessions/List", "Status/Get", "Watches/Poll"];
-    path.strip_prefix("/tenure.v1.").is_some_and(|call| !reads.contains(&call)) && !Look::PATHS.contains(&path)
+    path.strip_prefix("/tenure.v1.").is_some_and(|call| !reads.contains(&call)) && !Query::PATHS.contains(&path)
 }
 
 /// Mounts a call that `planned` turns into a plan, by itself and for pipelines.
@@ -132,24 +132,24 @@ fn mount_planned(router: &mut Routes<'_>, context: &Context, path: &'static str,
             let plan = in_namespace(&context, || planned(&context, &caller, message.clone())).await?;
             let waits = waits::OpenWaits::of(&context);
             if let Plan::Ready(request, _) = &plan {
-                waits.note(0, request);
+                waits.register(0, request);
             }
-            let answer = run(&context, plan).await;
-            waits.answered(0);
-            answer
+            let response = run(&context, plan).await;
+            waits.complete(0);
+            response
         }
     });
 }
 
 /// Authenticates the caller. The returned context acts with the caller's rights.
-pub(crate) async fn admit(context: Context, call: &Call, path: &'static str) -> Result<Context, Status> {
-    context.admit(call, path).await.map_err(|unknown| refusal(Box::new(refusals::native_unknown(unknown))))
+pub(crate) async fn admit(context: Context, call: &RequestMetadata, path: &'static str) -> Result<Context, Status> {
+    context.admit(call, path).await.map_err(|unknown| refusal(Box::new(refusals::native_auth_error(unknown))))
 }
 
 /// Mounts a stream, which ends when its caller's login or user ends.
 pub(crate) fn stream<F, R>(router: &mut Routes<'_>, context: &Context, path: &'static str, method: F)
 where
-    F: Fn(Context, Call, Incoming, Outgoing) -> R + Clone + Send + Sync + 'static,
+    F: Fn(Context, RequestMetadata, Incoming, Outgoing) -> R + Clone + Send + Sync + 'static,
     R: Future<Output = Result<(), Status>> + Send + 'static,
 {
     let context = context.clone();
@@ -160,39 +160,39 @@ where
             let caller = context.clone();
             tokio::select! {
                 ended = method(context, call, incoming, outgoing) => ended,
-                () = caller.voided() => Err(refusal(Box::new(refusals::native_unknown(Unknown::Token)))),
+                () = caller.invalidated() => Err(refusal(Box::new(refusals::native_auth_error(AuthError::Token)))),
             }
         }
     });
 }
 
 /// Decodes the message of a call. A caller without rights in its namespace learns nothing else.
-pub(crate) fn decoded<Q: Method>(context: &Context, message: Bytes) -> Result<Q, Refused> {
+pub(crate) fn decode_request<Q: Method>(context: &Context, message: Bytes) -> Result<Q, ApiError> {
     if let Some(entry) = &context.audited {
-        entry.asks(&message);
+        entry.set_request(&message);
     }
     let request = Q::from_bytes(message).map_err(|error| refuse("body", error.to_string()))?;
     namespace(context, request.namespace())?;
     Ok(request)
 }
 
-/// Like [`decoded`], for calls without a [`Plan`]: also counts the call for the rate limit of its
+/// Like [`decode_request`], for calls without a [`Plan`]: also counts the call for the rate limit of its
 /// namespace.
-pub(crate) fn counted<Q: Method>(context: &Context, message: Bytes) -> Result<Q, Refused> {
-    let request: Q = decoded(context, message)?;
-    pace(context, namespace(context, request.namespace())?, Kind::Read)?;
+pub(crate) fn decode_rate_limited<Q: Method>(context: &Context, message: Bytes) -> Result<Q, ApiError> {
+    let request: Q = decode_request(context, message)?;
+    check_rate_limit(context, namespace(context, request.namespace())?, CallKind::Read)?;
     Ok(request)
 }
 
-pub(crate) fn pace(context: &Context, namespace: NamespaceId, kind: Kind) -> Result<(), Refused> {
-    context.pace(namespace).map_err(|early| Box::new(refusals::too_fast(early, kind)))
+pub(crate) fn check_rate_limit(context: &Context, namespace: NamespaceId, kind: CallKind) -> Result<(), ApiError> {
+    context.check_rate(namespace).map_err(|early| Box::new(refusals::rate_limited(early, kind)))
 }
 
 /// Counts a plan for the rate limit of its namespace. Calls that only end or keep something are
 /// always allowed, because others may be waiting for them.
-pub(crate) fn pace_plan(context: &Context, plan: &Plan) -> Result<(), Refused> {
+pub(crate) fn check_plan_rate_limit(context: &Context, plan: &Plan) -> Result<(), ApiError> {
     let settles = |op: &Op| match op {
-        Op::Call(asked) => asked.call.only_settles(),
+        Op::Call(asked) => asked.call.only_finalizes(),
         Op::SessionEnd { .. } => true,
         _ => false,
     };
@@ -202,13 +202,13 @@ pub(crate) fn pace_plan(context: &Context, plan: &Plan) -> Result<(), Refused> {
     };
     match request {
         Request::Write(txn) if txn.then.iter().chain(&txn.otherwise).all(settles) => Ok(()),
-        Request::Write(txn) => pace(context, txn.namespace, Kind::Change),
-        Request::Read(read, _) => pace(context, read.namespace(), Kind::Read),
+        Request::Write(txn) => check_rate_limit(context, txn.namespace, CallKind::Change),
+        Request::Read(read, _) => check_rate_limit(context, read.namespace(), CallKind::Read),
         Request::Renew(_) => Ok(()),
     }
 }
 
-pub(crate) type Refused = Box<v1::Error>;
+pub(crate) type ApiError = Box<v1::Error>;
 
 /// What the connection and the headers say about a caller.
 #[derive(Clone, Default)]
@@ -220,8 +220,8 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    fn of(call: &Call) -> Self {
-        let key = if call.face == Face::NativeJson { call.metadata.get("idempotency-key") } else { None };
+    fn of(call: &RequestMetadata) -> Self {
+        let key = if call.encoding == Encoding::NativeJson { call.metadata.get("idempotency-key") } else { None };
         let key =
             key.and_then(|value| value.to_str().ok()).map(|key| crate::doors::transcode::unquoted(key).to_owned());
         Self { idempotency_key: key, deadline: call.deadline, address: call.peer.map(|peer| peer.ip()) }
@@ -242,17 +242,17 @@ pub(crate) fn mount(router: &mut Router, context: &Context) {
     watches::mount(router, context);
     txns::mount(router, context);
     // Last, because it uses the plans of all the others.
-    stream::mount(router, context);
+    pipeline::mount(router, context);
 }
 
 /// Mounts a call that `plan` turns into a plan.
 pub(crate) fn planned<Q, F>(router: &mut Routes<'_>, context: &Context, path: &'static str, plan: F)
 where
     Q: Method + 'static,
-    F: Fn(&Context, &Caller, Q) -> Result<Plan, Refused> + Copy + Send + Sync + 'static,
+    F: Fn(&Context, &Caller, Q) -> Result<Plan, ApiError> + Copy + Send + Sync + 'static,
 {
     let planned: PlanFn =
-        std::sync::Arc::new(move |context, caller, message| plan(context, caller, decoded(context, message)?));
+        std::sync::Arc::new(move |context, caller, message| plan(context, caller, decode_request(context, message)?));
     mount_planned(router, context, path, planned);
 }
 
@@ -261,101 +261,103 @@ pub(crate) fn check_size(context: &Context, len: usize) -> Result<(), Status> {
     if len > max { Err(refusal(Box::new(refusals::too_large(len, max)))) } else { Ok(()) }
 }
 
-pub(crate) fn refusal(error: Refused) -> Status {
+pub(crate) fn refusal(error: ApiError) -> Status {
     refusals::native_status(*error)
 }
 
 /// The status of a stream that ends because the driver refused something.
-pub(crate) fn failed(failure: Failure) -> Status {
-    refusal(Box::new(refusals::native_failure(&failure, Kind::Read)))
+pub(crate) fn failed(failure: RequestError) -> Status {
+    refusal(Box::new(refusals::native_failure(&failure, CallKind::Read)))
 }
 
 /// Runs the plan of a single call.
 pub(crate) async fn run(context: &Context, plan: Plan) -> Result<Bytes, Status> {
-    pace_plan(context, &plan).map_err(refusal)?;
-    let (request, finish) = match plan {
-        Plan::Ready(request, finish) => (request, finish),
+    check_plan_rate_limit(context, &plan).map_err(refusal)?;
+    let (request, encoder) = match plan {
+        Plan::Ready(request, encoder) => (request, encoder),
         Plan::Pending(pending) => {
             let plan = pending.await.map_err(refusal)?;
             return Box::pin(run(context, plan)).await;
         }
     };
     let stale = contact_of(context, &request);
-    let outcome = context.ask(request).await;
-    complete(context, finish, outcome, stale).await.map_err(refusal)
+    let outcome = context.request(request).await;
+    complete(context, encoder, outcome, stale).await.map_err(refusal)
 }
 
 /// Set for a stale read, whose response says how old it may be.
-fn contact_of(context: &Context, request: &Request) -> Option<Contact> {
+fn contact_of(context: &Context, request: &Request) -> Option<LastContact> {
     matches!(request, Request::Read(_, true)).then(|| context.identity.contact())
 }
 
 /// Makes the response. A large one is made on a thread of its own.
 pub(crate) async fn complete(
     context: &Context,
-    finish: Finish,
+    encoder: ResponseEncoder,
     outcome: Outcome,
-    stale: Option<Contact>,
-) -> Result<Bytes, Refused> {
+    stale: Option<LastContact>,
+) -> Result<Bytes, ApiError> {
     let is_large = match &outcome {
-        Ok(Reached::Written(written)) => {
+        Ok(DriverReply::Write(written)) => {
             written.reply.result.as_ref().is_ok_and(|reply| txn_capacity(reply) >= LARGE_BYTES)
         }
         _ => false,
     };
-    match finish {
-        finish if is_large => {
+    match encoder {
+        encoder if is_large => {
             let context = context.clone();
-            let answer = Box::pin(apart(move || finish.with(&context, outcome, stale))).await;
-            answer.unwrap_or_else(|| Err(Box::new(refusals::answer_not_made())))
+            let response = Box::pin(try_offload(move || encoder.encode(&context, outcome, stale))).await;
+            response.unwrap_or_else(|| Err(Box::new(refusals::response_not_built())))
         }
-        finish => finish.with(context, outcome, stale),
+        encoder => encoder.encode(context, outcome, stale),
     }
 }
 
-impl Finish {
-    fn with(self, context: &Context, outcome: Outcome, stale: Option<Contact>) -> Result<Bytes, Refused> {
-        let reached = outcome.map_err(|failure| {
-            let kind = if matches!(self, Self::Get(_) | Self::Range(_)) { Kind::Read } else { Kind::Change };
+impl ResponseEncoder {
+    fn encode(self, context: &Context, outcome: Outcome, stale: Option<LastContact>) -> Result<Bytes, ApiError> {
+        let driver_reply = outcome.map_err(|failure| {
+            let kind = if matches!(self, Self::Get(_) | Self::Range(_)) { CallKind::Read } else { CallKind::Change };
             Box::new(refusals::native_failure(&failure, kind))
         })?;
-        match reached {
-            Reached::Written(written) => self.with_written(context, written),
-            Reached::Found(found, revision) => {
-                let stale_ms = stale.map_or(0, Contact::age_ms);
-                self.with_found(context, found, v1::Header { stale_ms, ..header(&context.identity, revision) })
+        match driver_reply {
+            DriverReply::Write(written) => self.encode_write(context, written),
+            DriverReply::Read(found, revision) => {
+                let stale_ms = stale.map_or(0, LastContact::age_ms);
+                self.encode_read(context, found, v1::Header { stale_ms, ..header(&context.identity, revision) })
             }
-            Reached::Renewed(replies, revision) => {
-                let Self::SessionRenew(ids) = self else { return Err(mixed_up()) };
-                let reply = sessions::renewed(context, &ids, Ok((replies, revision)))?;
-                sessions::some(reply).map(|reply| encoded(&reply))
+            DriverReply::Renewed(replies, revision) => {
+                let Self::SessionRenew(ids) = self else { return Err(wrong_reply_kind()) };
+                let reply = sessions::renew_response(context, &ids, Ok((replies, revision)))?;
+                sessions::require_any_renewed(reply).map(|reply| encoded(&reply))
             }
         }
     }
 
-    fn with_found(
+    fn encode_read(
         self,
         context: &Context,
-        found: Result<Found, Rejection>,
+        found: Result<ReadResult, Rejection>,
         header: v1::Header,
-    ) -> Result<Bytes, Refused> {
-        let found =
-            found.map_err(|rejection| refusals::native_rejection(&rejection, Kind::Read, context.identity.stamp()))?;
+    ) -> Result<Bytes, ApiError> {
+        let found = found
+            .map_err(|rejection| refusals::native_rejection(&rejection, CallKind::Read, context.identity.stamp()))?;
         match (self, found) {
-            (Self::Get(key), Found::Record(record)) => kv::got(&key, record.as_ref(), header),
-            (Self::Get(key), Found::Range(range)) => kv::got(&key, range.finish().records.first(), header),
-            (Self::Range(page), Found::Range(range)) => Ok(encoded(&page.answer(&range.finish(), header))),
-            _ => Err(mixed_up()),
+            (Self::Get(key), ReadResult::Record(record)) => kv::get_response(&key, record.as_ref(), header),
+            (Self::Get(key), ReadResult::Range(range)) => {
+                kv::get_response(&key, range.finish().records.first(), header)
+            }
+            (Self::Range(page), ReadResult::Range(range)) => Ok(encoded(&page.response(&range.finish(), header))),
+            _ => Err(wrong_reply_kind()),
         }
     }
 
-    fn with_written(self, context: &Context, written: Written) -> Result<Bytes, Refused> {
-        let Written { reply, remaining_ms } = written;
+    fn encode_write(self, context: &Context, written: WriteResult) -> Result<Bytes, ApiError> {
+        let WriteResult { reply, remaining_ms } = written;
         let header = v1::Header { replayed: reply.replayed, ..header(&context.identity, reply.revision) };
         let result = match reply.result {
             Ok(result) => result,
             Err(rejection) => {
-                let mut error = self.refused(context, rejection);
+                let mut error = self.rejection_error(context, rejection);
                 // A retry under this id would get the same error for ten minutes, even if the lock
                 // is free by then.
                 if header.replayed && error.retryable {
@@ -368,23 +370,24 @@ impl Finish {
         };
         if let [OpReply::ResultNotRetained] = result.results[..] {
             return Err(Box::new(match self {
-                Self::Change(Aside::Expectation { is_negated }) if result.succeeded == is_negated => {
+                Self::Change(PendingState::Expectation { is_negated }) if result.succeeded == is_negated => {
                     refusals::conflict_not_retained()
                 }
                 _ => refusals::not_retained(),
             }));
         }
-        let aside = match self {
+        let pending_state = match self {
             Self::Txn(steps) => {
-                let v1::TxnBodyReply { succeeded, answers, failed } = steps.answer(result, remaining_ms)?;
-                return Ok(encoded(&v1::TxnRunReply { header: Some(header), succeeded, answers, failed }));
+                let v1::TxnBodyReply { succeeded, answers: responses, failed } =
+                    steps.response(result, remaining_ms)?;
+                return Ok(encoded(&v1::TxnRunReply { header: Some(header), succeeded, answers: responses, failed }));
             }
-            Self::Change(aside) => aside,
-            _ => return Err(mixed_up()),
+            Self::Change(pending_state) => pending_state,
+            _ => return Err(wrong_reply_kind()),
         };
         let mut results = result.results;
-        match results.pop().ok_or_else(mixed_up)? {
-            OpReply::Call(answer) => Ok(aside.complete(std::sync::Arc::unwrap_or_clone(answer)).encode(&header)),
+        match results.pop().ok_or_else(wrong_reply_kind)? {
+            OpReply::Call(reply) => Ok(pending_state.complete(std::sync::Arc::unwrap_or_clone(reply)).encode(&header)),
             // The transaction has read the key, because it is not as expected.
             OpReply::Range(range) => Err(Box::new(refusals::conflict(range.records.first().map(record)))),
             OpReply::Put { prev } => Ok(encoded(&kv::put_reply(Some(header), prev.as_ref()))),
@@ -394,32 +397,33 @@ impl Finish {
                 Ok(encoded(&v1::SessionCreateReply { header: Some(header), id: id.0, token, ttl_ms, remaining_ms }))
             }
             OpReply::SessionEnded => Ok(encoded(&v1::SessionEndReply { header: Some(header) })),
-            _ => Err(mixed_up()),
+            _ => Err(wrong_reply_kind()),
         }
     }
 
-    fn refused(&self, context: &Context, rejection: Rejection) -> Refused {
+    fn rejection_error(&self, context: &Context, rejection: Rejection) -> ApiError {
         // Only a call that waited has made a session. A call that was refused at once may be a late
         // copy of a call whose session is alive, or a different request under the same id.
         let has_waited = match &rejection {
             Rejection::TimeoutWaiting { .. } | Rejection::Cancelled { .. } => true,
-            Rejection::Refused(refusal) => refusal.code == tenure_machine::RefusalCode::Deadlock,
+            Rejection::Refused(refusal) => refusal.code == tenure_machine::RuleErrorCode::Deadlock,
             _ => false,
         };
-        if let Self::Change(Aside::Session(namespace, session)) = self
+        if let Self::Change(PendingState::Session(namespace, session)) = self
             && has_waited
         {
             let end = Op::SessionEnd { session: *session, token: None };
             context.write_detached(Txn { namespace: *namespace, ..Txn::of(end) });
         }
-        let mut error = refusals::native_rejection(&rejection, Kind::Change, context.identity.stamp());
+        let mut error = refusals::native_rejection(&rejection, CallKind::Change, context.identity.stamp());
         // The session of the caller has ended, so a retry cannot help.
         if error.code == "SESSION_EXPIRED" && error.facts.is_empty() {
             error.retryable = false;
         }
         // The caller never learned the id of this session, so it could not renew it.
-        if let (Self::Change(Aside::Session(_, made)), Rejection::SessionExpired { session }) = (self, &rejection)
-            && made == session
+        if let (Self::Change(PendingState::Session(_, created)), Rejection::SessionExpired { session }) =
+            (self, &rejection)
+            && created == session
         {
             error.message = "the session that was made for `ttl_ms` ended while this call waited: to wait longer, \
                              create a session first, renew it, and name it in `session`"
@@ -431,9 +435,9 @@ impl Finish {
 
 /// The reply does not fit the request. This is a bug in the server; to the caller it looks like a
 /// lost response.
-fn mixed_up() -> Refused {
+fn wrong_reply_kind() -> ApiError {
     tracing::error!("the state machine returned a reply of the wrong kind");
-    Box::new(refusals::native_failure(&Failure::Unknown, Kind::Change))
+    Box::new(refusals::native_failure(&RequestError::Unknown, CallKind::Change))
 }
 
 /// Bytes as readable text.
@@ -457,7 +461,7 @@ pub(crate) fn header(identity: &Identity, revision: Revision) -> v1::Header {
     }
 }
 
-/// The header of a read that is answered on the driver's thread; see `look`.
+/// The header of a read that is answered on the driver's thread; see `run`.
 pub(crate) fn header_of(view: &View<'_>, is_stale: bool) -> Option<v1::Header> {
     let stale_ms = if is_stale { view.identity.contact().age_ms() } else { 0 };
     Some(v1::Header { stale_ms, ..header(view.identity, view.machine.revision()) })
@@ -465,14 +469,14 @@ pub(crate) fn header_of(view: &View<'_>, is_stale: bool) -> Option<v1::Header> {
 
 /// Looks up a namespace. If the caller has no right in it, the error is the same as for an unknown
 /// one.
-pub(crate) fn namespace(context: &Context, name: &str) -> Result<NamespaceId, Refused> {
+pub(crate) fn namespace(context: &Context, name: &str) -> Result<NamespaceId, ApiError> {
     let missing = || refusals::not_found(&format!("unknown namespace `{name}`"), &[("namespace", name.to_owned())]);
     context.namespace_id(name).ok_or_else(|| Box::new(missing()))
 }
 
 /// Calls `plan`. If the namespace is unknown, catches up with the log and tries once more: another
 /// member may have just created it.
-async fn in_namespace<T>(context: &Context, plan: impl Fn() -> Result<T, Refused>) -> Result<T, Status> {
+async fn in_namespace<T>(context: &Context, plan: impl Fn() -> Result<T, ApiError>) -> Result<T, Status> {
     match plan() {
         Err(error) if is_unknown_namespace(&error) => {
             catch_up(context).await.map_err(refusal)?;
@@ -486,17 +490,17 @@ fn is_unknown_namespace(error: &v1::Error) -> bool {
     error.code == "NOT_FOUND" && error.facts.contains_key("namespace")
 }
 
-async fn catch_up(context: &Context) -> Result<(), Refused> {
-    context.catch_up().await.map_err(|unknown| Box::new(refusals::native_unknown(unknown)))
+async fn catch_up(context: &Context) -> Result<(), ApiError> {
+    context.catch_up().await.map_err(|unknown| Box::new(refusals::native_auth_error(unknown)))
 }
 
-pub(crate) fn refuse(field: &str, why: impl Into<String>) -> Refused {
-    Box::new(refusals::invalid(field, why))
+pub(crate) fn refuse(field: &str, reason: impl Into<String>) -> ApiError {
+    Box::new(refusals::invalid(field, reason))
 }
 
 /// The value of a field that can be given as text or as bytes.
-pub(crate) fn either<'a>(field: &str, text: &'a str, bytes: &'a [u8]) -> Result<&'a [u8], Refused> {
-    tenure_machine::either(field, text, bytes).map_err(to_error)
+pub(crate) fn either<'a>(field: &str, text: &'a str, bytes: &'a [u8]) -> Result<&'a [u8], ApiError> {
+    tenure_machine::text_or_bytes_field(field, text, bytes).map_err(to_error)
 }
 
 pub(crate) fn key(namespace: NamespaceId, name: &[u8]) -> Key {
@@ -504,7 +508,7 @@ pub(crate) fn key(namespace: NamespaceId, name: &[u8]) -> Key {
 }
 
 /// The request id, from the message or from the `Idempotency-Key` header.
-pub(crate) fn request_id(meta: Option<&v1::RequestMeta>, caller: &Caller) -> Result<Option<RequestId>, Refused> {
+pub(crate) fn request_id(meta: Option<&v1::RequestMeta>, caller: &Caller) -> Result<Option<RequestId>, ApiError> {
     let from_header = caller.idempotency_key.as_deref().map(tenure_machine::uuid).transpose().map_err(to_error)?;
     match (tenure_machine::request_id(meta).map_err(to_error)?, from_header) {
         (Some(a), Some(b)) if a != b => Err(refuse("request", "the request id and `Idempotency-Key` differ")),
@@ -512,14 +516,14 @@ pub(crate) fn request_id(meta: Option<&v1::RequestMeta>, caller: &Caller) -> Res
     }
 }
 
-pub(crate) fn session_id(field: &str, id: u64) -> Result<SessionId, Refused> {
+pub(crate) fn session_id(field: &str, id: u64) -> Result<SessionId, ApiError> {
     tenure_machine::session_id(field, id).map_err(to_error)
 }
 
 /// Turns a refusal of the state machine into an error for the caller.
-pub(crate) fn to_error(refusal: tenure_machine::Refusal) -> Refused {
+pub(crate) fn to_error(refusal: tenure_machine::RuleError) -> ApiError {
     // Its facts have no ages.
-    Box::new(refusals::native_rejection(&refusal.into(), Kind::Change, tenure_machine::LogTime(0)))
+    Box::new(refusals::native_rejection(&refusal.into(), CallKind::Change, tenure_machine::LogTime(0)))
 }
 
 /// A record as the native API returns it: text wherever the bytes are UTF-8.
@@ -552,7 +556,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_may_be_told_twice_but_not_differ() {
+    fn request_id_and_idempotency_key_must_agree() {
         let key = "00112233445566778899aabbccddeeff".to_owned();
         let caller = Caller { idempotency_key: Some(key), ..Caller::default() };
         let meta = |text: &str| v1::RequestMeta { id: Some(v1::request_meta::Id::Uuid(text.to_owned())) };

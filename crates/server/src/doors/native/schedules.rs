@@ -1,10 +1,10 @@
 //! Schedules: the next ticks in answers. The state machine knows one of them at most, because only
 //! the server reads calendars.
 
-use tenure_machine::Found;
+use tenure_machine::QueryReply;
 use tenure_wire::tenure::v1;
 
-use super::{Refused, refuse};
+use super::{ApiError, refuse};
 use crate::clock::unix_ms;
 use crate::duties::calendar::Calendar;
 
@@ -12,16 +12,16 @@ use crate::duties::calendar::Calendar;
 const TICKS: usize = 5;
 
 /// The next ticks of a new schedule. Refuses an invalid calendar and one without ticks.
-pub(super) fn ticks_of(put: &v1::SchedulePutRequest) -> Result<Box<[u64]>, Refused> {
-    let calendar = Calendar::read(&put.calendar, &put.time_zone).map_err(|wrong| refuse(wrong.field, wrong.why))?;
+pub(super) fn ticks_of(put: &v1::SchedulePutRequest) -> Result<Box<[u64]>, ApiError> {
+    let calendar = Calendar::read(&put.calendar, &put.time_zone).map_err(|error| refuse(error.field, error.reason))?;
     Ok(calendar.ticks_after(unix_ms(), TICKS).into())
 }
 
 /// Adds the next ticks to the schedules of a response.
-pub(super) fn with_next(mut found: Found) -> Found {
+pub(super) fn with_next(mut found: QueryReply) -> QueryReply {
     match &mut found {
-        Found::ScheduleGet(reply) => reply.schedule.iter_mut().for_each(|it| fill(it, TICKS)),
-        Found::ScheduleList(reply) => reply.schedules.iter_mut().for_each(|it| fill(it, 1)),
+        QueryReply::ScheduleGet(reply) => reply.schedule.iter_mut().for_each(|it| fill(it, TICKS)),
+        QueryReply::ScheduleList(reply) => reply.schedules.iter_mut().for_each(|it| fill(it, 1)),
         _ => {}
     }
     found

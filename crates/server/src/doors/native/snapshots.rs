@@ -23,11 +23,11 @@ use super::{failed, refusal};
 use crate::Context;
 use crate::call::{Incoming, Outgoing, Status, frame_message};
 
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 /// How often to check whether the file exists.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The call fails if the member has not started to write a snapshot after this time.
-const PATIENCE: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     super::stream(router, context, "/tenure.v1.Snapshots/Save", |context, _, incoming, outgoing| {
@@ -39,24 +39,24 @@ async fn save(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> R
     let Some(message) = incoming.next().await else { return Ok(()) };
     let request = v1::SnapshotSaveRequest::decode(message?).map_err(|error| Status::undecodable(&error))?;
     query(&context, request.stale, |_| ()).await.map_err(refusal)?;
-    let (index, mut file, total_bytes) = fresh(&context).await?;
-    let (mut left, mut first) = (total_bytes, true);
-    while left > 0 || first {
-        let (back, piece) = read(file, left.min(PIECE_BYTES as u64) as usize).await.map_err(unreadable)?;
+    let (index, mut file, total_bytes) = take_snapshot(&context).await?;
+    let (mut remaining, mut first) = (total_bytes, true);
+    while remaining > 0 || first {
+        let (back, chunk) = read(file, remaining.min(CHUNK_BYTES as u64) as usize).await.map_err(unreadable)?;
         file = back;
-        left -= piece.len() as u64;
+        remaining -= chunk.len() as u64;
         let (index, total_bytes) = if std::mem::take(&mut first) { (index, total_bytes) } else { (0, 0) };
-        let message = v1::SnapshotSaveReply { index, total_bytes, bytes: piece };
+        let message = v1::SnapshotSaveReply { index, total_bytes, bytes: chunk };
         let mut framed = BytesMut::new();
         frame_message(&message, &mut framed);
-        outgoing.send_piece(framed.freeze()).await?;
+        outgoing.send_chunk(framed.freeze()).await?;
     }
     Ok(())
 }
 
 /// Makes this member write a snapshot, and opens it.
-pub(crate) async fn fresh(context: &Context) -> Result<(u64, File, u64), Status> {
-    let wanted = context.want_snapshot().await.map_err(failed)?;
+pub(crate) async fn take_snapshot(context: &Context) -> Result<(u64, File, u64), Status> {
+    let wanted = context.request_snapshot().await.map_err(failed)?;
     open(context, wanted).await
 }
 
@@ -77,14 +77,14 @@ async fn open(context: &Context, wanted: u64) -> Result<(u64, File, u64), Status
         }
         if status.snapshot_running {
             idle_since = Instant::now();
-        } else if idle_since.elapsed() > PATIENCE {
+        } else if idle_since.elapsed() > START_TIMEOUT {
             let alarms: Vec<String> = status.alarms.iter().map(ToString::to_string).collect();
-            let why = if alarms.is_empty() {
+            let reason = if alarms.is_empty() {
                 "the disk must have room for another one".to_owned()
             } else {
                 alarms.join("; ")
             };
-            return Err(Status::unavailable(format!("this member does not write a snapshot: {why}")));
+            return Err(Status::unavailable(format!("this member does not write a snapshot: {reason}")));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -92,7 +92,7 @@ async fn open(context: &Context, wanted: u64) -> Result<(u64, File, u64), Status
 
 async fn open_file(path: &Path) -> io::Result<(File, u64)> {
     let path = path.to_owned();
-    on_a_thread(move || {
+    run_blocking(move || {
         let file = File::open(path)?;
         let len = file.metadata()?.len();
         Ok((file, len))
@@ -101,16 +101,16 @@ async fn open_file(path: &Path) -> io::Result<(File, u64)> {
 }
 
 async fn read(mut file: File, len: usize) -> io::Result<(File, Bytes)> {
-    on_a_thread(move || {
-        let mut piece = vec![0; len];
-        file.read_exact(&mut piece)?;
-        Ok((file, piece.into()))
+    run_blocking(move || {
+        let mut chunk = vec![0; len];
+        file.read_exact(&mut chunk)?;
+        Ok((file, chunk.into()))
     })
     .await
 }
 
 /// Runs disk access on a blocking thread: the threads of the runtime must not wait for it.
-pub(crate) async fn on_a_thread<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))

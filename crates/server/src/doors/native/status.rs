@@ -8,36 +8,36 @@ use tenure_wire::tenure::v1;
 
 use super::Routes;
 use super::sessions::{native_unary, query};
-use super::{Refused, decoded, members, refusal, refuse};
+use super::{ApiError, decode_request, members, refusal, refuse};
 use crate::Context;
-use crate::call::{Call, Closed, Incoming, Outgoing, Status};
+use crate::call::{Closed, Incoming, Outgoing, RequestMetadata, Status};
 use crate::core::handle::View;
-use crate::core::majority;
+use crate::core::quorum_loss;
 
 /// A stream sends a response after this time even if nothing has changed.
-const QUIET: Duration = Duration::from_secs(5);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     native_unary(router, context, "/tenure.v1.Status/Get", |context, _: v1::StatusGetRequest| get(context));
     super::stream(router, context, "/tenure.v1.Status/Watch", watch);
 }
 
-async fn watch(context: Context, _: Call, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
+async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Err(Status::invalid_argument("no request came")) };
-    let request: v1::StatusWatchRequest = decoded(&context, message?).map_err(refusal)?;
+    let request: v1::StatusWatchRequest = decode_request(&context, message?).map_err(refusal)?;
     let every = match request.every_ms {
         None => Duration::from_secs(1),
         Some(ms @ 250..=60_000) => Duration::from_millis(ms),
         _ => return Err(refusal(refuse("every_ms", "`every_ms` must be from 250 to 60000"))),
     };
-    let _place = context.stream_place(Some(outgoing.share())).map_err(|none| refusal(none.into()))?;
+    let _slot = context.acquire_stream_permit(Some(outgoing.budget())).map_err(|none| refusal(none.into()))?;
     let run = async {
         let (mut last, mut sent_at) = (None, tokio::time::Instant::now());
         loop {
             let status = get(context.clone()).await.map_err(refusal)?;
-            let news = News::of(&status);
-            if last.as_ref() != Some(&news) || sent_at.elapsed() >= QUIET {
-                (last, sent_at) = (Some(news), tokio::time::Instant::now());
+            let summary = StatusSummary::of(&status);
+            if last.as_ref() != Some(&summary) || sent_at.elapsed() >= HEARTBEAT_INTERVAL {
+                (last, sent_at) = (Some(summary), tokio::time::Instant::now());
                 outgoing.send_message(status, None).await?;
             }
             tokio::time::sleep(every).await;
@@ -51,18 +51,18 @@ async fn watch(context: Context, _: Call, mut incoming: Incoming, outgoing: Outg
 
 /// The parts of the status whose changes are sent at once. The others change all the time.
 #[derive(PartialEq, Eq)]
-struct News {
-    order: [u64; 6],
+struct StatusSummary {
+    numbers: [u64; 6],
     flags: [bool; 2],
     alarms: Vec<String>,
     members: Vec<(u64, i32, bool)>,
 }
 
-impl News {
+impl StatusSummary {
     fn of(status: &v1::StatusGetReply) -> Self {
         let v1::StatusGetReply { revision, raft_term, leader, sessions, waiters, watchers, .. } = *status;
         Self {
-            order: [revision, raft_term, leader, sessions, waiters, watchers],
+            numbers: [revision, raft_term, leader, sessions, waiters, watchers],
             flags: [status.has_majority, status.handing_over],
             alarms: status.alarm_texts.clone(),
             members: status.members.iter().map(|member| (member.id, member.role, member.connected)).collect(),
@@ -70,32 +70,33 @@ impl News {
     }
 }
 
-async fn get(context: Context) -> Result<v1::StatusGetReply, Refused> {
+async fn get(context: Context) -> Result<v1::StatusGetReply, ApiError> {
     let load = |count: &std::sync::atomic::AtomicU64| count.load(std::sync::atomic::Ordering::Relaxed);
-    let (watchers, requests) = (load(&context.settings.watches.watchers), load(&context.facts.requests));
-    let syncs = context.syncs.figures();
+    let (watchers, requests) = (load(&context.settings.watches.watchers), load(&context.metrics.requests));
+    let syncs = context.syncs.snapshot();
     let (label, unix_ms) = (context.settings.label.clone(), (context.settings.clock)());
     let uptime_ms = context.settings.started.elapsed().as_millis() as u64;
     let encrypted = members::is_encrypted(&context);
-    let door = &context.settings.zookeeper;
-    let (address, connections) = (door.address.get().copied(), door.connections.get());
-    let watches = if address.is_some() { context.figures().node_watches } else { 0 };
+    let zookeeper_metrics = &context.settings.zookeeper;
+    let (address, connections) = (zookeeper_metrics.address.get().copied(), zookeeper_metrics.connections.get());
+    let watches = if address.is_some() { context.stats().znode_watches } else { 0 };
     let ports = [&context.settings.consul.address, &context.settings.consul.dns_address];
     let ports = ports.map(|port| port.get().map(ToString::to_string).unwrap_or_default());
-    let look = move |view: &View<'_>| {
+    let read = move |view: &View<'_>| {
         let status = view.member.status();
         let machine = view.machine;
         let memory = machine.memory();
         // The counts cover all namespaces, so not everyone may see them.
-        let shows_figures = machine.shows_figures(view.asker);
-        let counts = if shows_figures { machine.counts() } else { tenure_machine::Counts::default() };
-        let zookeeper = (address.is_some() || machine.node_count() > 0).then(|| {
-            let figures = if shows_figures { [connections, watches, machine.node_count()] } else { [0; 3] };
-            let [connections, watches, nodes] = figures;
+        let may_see_stats = machine.can_read_all_metrics(view.asker);
+        let counts = if may_see_stats { machine.counts() } else { tenure_machine::Counts::default() };
+        let zookeeper = (address.is_some() || machine.znode_count() > 0).then(|| {
+            let stats = if may_see_stats { [connections, watches, machine.znode_count()] } else { [0; 3] };
+            let [connections, watches, nodes] = stats;
             let address = address.map(|address| address.to_string()).unwrap_or_default();
             v1::ZookeeperStatus { address, connections, watches, nodes }
         });
-        let (node, endless_sessions) = machine.most_endless_sessions().filter(|_| shows_figures).unwrap_or_default();
+        let (node, endless_sessions) =
+            machine.most_sessions_without_ttl().filter(|_| may_see_stats).unwrap_or_default();
         let [address, dns_address] = ports.clone();
         let consul = v1::ConsulStatus { address, dns_address, endless_node: node.to_owned(), endless_sessions };
         v1::StatusGetReply {
@@ -125,13 +126,13 @@ async fn get(context: Context) -> Result<v1::StatusGetReply, Refused> {
             alarms: status.alarms.iter().map(|alarm| alarm_name(alarm).to_owned()).collect(),
             uptime_ms,
             role: members::role_of(&status, status.member).into(),
-            has_majority: majority::has_majority(&status),
-            handing_over: status.handing_over,
+            has_majority: quorum_loss::has_majority(&status),
+            handing_over: status.transferring_leadership,
             disk_free_bytes: status.disk_free,
-            fetched_bytes: status.fetching.map_or(0, |(here, _)| here),
-            fetch_bytes: status.fetching.map_or(0, |(_, all)| all),
+            fetched_bytes: status.snapshot_progress.map_or(0, |(here, _)| here),
+            fetch_bytes: status.snapshot_progress.map_or(0, |(_, all)| all),
             alarm_texts: status.alarms.iter().map(ToString::to_string).collect(),
-            members: members::shown(&status, memory.used, encrypted),
+            members: members::to_members(&status, memory.used, encrypted),
             label,
             unix_ms,
             requests,
@@ -141,7 +142,7 @@ async fn get(context: Context) -> Result<v1::StatusGetReply, Refused> {
             name: status.name,
         }
     };
-    query(&context, true, look).await
+    query(&context, true, read).await
 }
 
 /// The stable names of alarms.

@@ -11,18 +11,18 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tenure_machine::{
-    Answer, Call, Compare, CompareTarget, Condition, CounterWithin, Failed, HeldAttempt, HeldLock, JobId, NamespaceId,
-    Op, OpReply, Receipt, RecordName, Relation, RequestId, RequireLock, Revision, SessionId, Span, SubTxn, Txn,
-    TxnReply,
+    Call, CallReply, Compare, CompareTarget, Condition, CounterWithin, FailedCompare, HeldAttempt, HeldLock, JobId,
+    NamespaceId, Op, OpReply, Receipt, RecordName, Relation, RequestId, RequireLock, Revision, SessionId, Span, SubTxn,
+    Txn, TxnReply,
 };
 use tenure_wire::tenure::v1;
-use tenure_wire::tenure::v1::txn_answer::Answer as Wire;
-use tenure_wire::tenure::v1::txn_op::Op as Asked;
+use tenure_wire::tenure::v1::txn_answer::Answer as WireReply;
+use tenure_wire::tenure::v1::txn_op::Op as WireOp;
 
 use super::Routes;
 use super::{
-    Aside, Caller, Finish, Plan, Refused, calls, configs, kv, mixed_up, namespace, planned, record, refuse, request_id,
-    session_id, sessions, to_error,
+    ApiError, Caller, PendingState, Plan, ResponseEncoder, calls, configs, kv, namespace, planned, record, refuse,
+    request_id, session_id, sessions, to_error, wrong_reply_kind,
 };
 use crate::Context;
 
@@ -30,7 +30,7 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     planned(router, context, "/tenure.v1.Txns/Run", |context, caller, request| plan(context, caller, &request));
 }
 
-fn plan(context: &Context, caller: &Caller, request: &v1::TxnRunRequest) -> Result<Plan, Refused> {
+fn plan(context: &Context, caller: &Caller, request: &v1::TxnRunRequest) -> Result<Plan, ApiError> {
     let request_id = request_id(request.request.as_ref(), caller)?;
     let namespace = namespace(context, &request.namespace)?;
     let mut planner = Planner { context, caller: caller.address, namespace, request_id, count: 0 };
@@ -54,7 +54,7 @@ fn plan(context: &Context, caller: &Caller, request: &v1::TxnRunRequest) -> Resu
     if steps.explains {
         txn.otherwise.swap(0, steps.required);
     }
-    configs::planned(context, txn, Finish::Txn(Box::new(steps)))
+    configs::planned(context, txn, ResponseEncoder::Txn(Box::new(steps)))
 }
 
 /// Turns a request into operations, and into the steps that make the responses.
@@ -72,7 +72,7 @@ enum Step {
     /// A requirement of the next operation, which has no response.
     Required,
     /// The reply of the state machine is the response.
-    Reply(Aside),
+    Reply(PendingState),
     Txn(Box<Steps>),
     Once(Vec<Step>),
 }
@@ -94,7 +94,7 @@ impl Planner<'_> {
         then: &[v1::TxnOp],
         otherwise: &[v1::TxnOp],
         depth: usize,
-    ) -> Result<(SubTxn, Steps), Refused> {
+    ) -> Result<(SubTxn, Steps), ApiError> {
         let compares: Vec<Compare> = compares.iter().map(|check| self.compare(check)).collect::<Result<_, _>>()?;
         let explains = !compares.is_empty();
         let (then, then_steps) = self.ops(then, depth)?;
@@ -106,16 +106,16 @@ impl Planner<'_> {
         Ok((SubTxn { compares, then, otherwise }, steps))
     }
 
-    fn ops(&mut self, asked: &[v1::TxnOp], depth: usize) -> Result<(Vec<Op>, Vec<Step>), Refused> {
-        let mut steps = Vec::with_capacity(asked.len());
-        let mut ops = Vec::with_capacity(asked.len());
-        for one in asked {
+    fn ops(&mut self, requested: &[v1::TxnOp], depth: usize) -> Result<(Vec<Op>, Vec<Step>), ApiError> {
+        let mut steps = Vec::with_capacity(requested.len());
+        let mut ops = Vec::with_capacity(requested.len());
+        for one in requested {
             self.count += 1;
             let one = one.op.as_ref().ok_or_else(|| refuse("op", "the operation is empty"))?;
             let (op, step) = self.op(one, depth)?;
             let required = match (one, &op) {
-                (Asked::Put(it), Op::Put(put)) => kv::requirements(&put.key, it.expect.as_ref(), &it.require_locks)?,
-                (Asked::Delete(it), Op::Delete(delete)) => {
+                (WireOp::Put(it), Op::Put(put)) => kv::requirements(&put.key, it.expect.as_ref(), &it.require_locks)?,
+                (WireOp::Delete(it), Op::Delete(delete)) => {
                     kv::requirements(&delete.span.start, it.expect.as_ref(), &it.require_locks)?
                 }
                 _ => Vec::new(),
@@ -130,63 +130,63 @@ impl Planner<'_> {
         Ok((ops, steps))
     }
 
-    fn op(&mut self, asked: &Asked, depth: usize) -> Result<(Op, Step), Refused> {
+    fn op(&mut self, requested: &WireOp, depth: usize) -> Result<(Op, Step), ApiError> {
         let deeper = || depth.checked_sub(1).ok_or_else(|| refuse("op", "transactions are nested too deeply"));
-        match asked {
-            Asked::Put(put) => {
-                of_the_whole(&put.namespace, put.request.is_some())?;
-                Ok((Op::Put(kv::put_op(self.namespace, put)?), Step::Reply(Aside::Nothing)))
+        match requested {
+            WireOp::Put(put) => {
+                reject_txn_level_fields(&put.namespace, put.request.is_some())?;
+                Ok((Op::Put(kv::put_op(self.namespace, put)?), Step::Reply(PendingState::Empty)))
             }
-            Asked::Delete(delete) => {
-                of_the_whole(&delete.namespace, delete.request.is_some())?;
-                Ok((Op::Delete(kv::delete_op(self.namespace, delete)?), Step::Reply(Aside::Nothing)))
+            WireOp::Delete(delete) => {
+                reject_txn_level_fields(&delete.namespace, delete.request.is_some())?;
+                Ok((Op::Delete(kv::delete_op(self.namespace, delete)?), Step::Reply(PendingState::Empty)))
             }
-            Asked::Range(range) if range.stale => Err(refuse("stale", "a transaction cannot read stale data")),
-            Asked::Range(range) => {
-                of_the_whole(&range.namespace, false)?;
-                Ok((kv::range_step(self.namespace, range)?, Step::Reply(Aside::Nothing)))
+            WireOp::Range(range) if range.stale => Err(refuse("stale", "a transaction cannot read stale data")),
+            WireOp::Range(range) => {
+                reject_txn_level_fields(&range.namespace, false)?;
+                Ok((kv::range_step(self.namespace, range)?, Step::Reply(PendingState::Empty)))
             }
-            Asked::SessionCreate(create) => {
-                of_the_whole(&create.namespace, create.request.is_some())?;
-                let op = sessions::create_op(self.context, self.drawn()?.as_ref(), create.clone())?;
-                Ok((op, Step::Reply(Aside::Nothing)))
+            WireOp::SessionCreate(create) => {
+                reject_txn_level_fields(&create.namespace, create.request.is_some())?;
+                let op = sessions::create_op(self.context, self.op_request_id()?.as_ref(), create.clone())?;
+                Ok((op, Step::Reply(PendingState::Empty)))
             }
-            Asked::SessionEnd(end) => {
-                of_the_whole(&end.namespace, end.request.is_some())?;
-                Ok((sessions::end_op(end)?, Step::Reply(Aside::Nothing)))
+            WireOp::SessionEnd(end) => {
+                reject_txn_level_fields(&end.namespace, end.request.is_some())?;
+                Ok((sessions::end_op(end)?, Step::Reply(PendingState::Empty)))
             }
-            Asked::Txn(body) => {
+            WireOp::Txn(body) => {
                 let (sub, steps) = self.lists(&body.compares, &body.then, &body.otherwise, deeper()?)?;
                 Ok((Op::Txn(Box::new(sub)), Step::Txn(Box::new(steps))))
             }
-            Asked::Once(once) => self.once(once, deeper()?),
+            WireOp::Once(once) => self.once(once, deeper()?),
             call => {
                 let cannot = |_| refuse("op", "this operation cannot be part of a transaction");
                 let (mut call, frame) = Call::of_txn(call.clone()).map_err(cannot)?;
-                of_the_whole(&frame.namespace, frame.request.is_some())?;
+                reject_txn_level_fields(&frame.namespace, frame.request.is_some())?;
                 if self.request_id.is_none() {
                     call.without_request_id(None, sessions::id_for(None)?.0);
                 }
-                let id = self.drawn()?;
-                let (op, aside) = calls::checked(self.context, self.caller, self.namespace, call, id.as_ref())?;
-                Ok((op, Step::Reply(aside)))
+                let id = self.op_request_id()?;
+                let (op, pending_state) = calls::txn_op(self.context, self.caller, self.namespace, call, id.as_ref())?;
+                Ok((op, Step::Reply(pending_state)))
             }
         }
     }
 
     /// The operations of a `once` become a nested transaction that runs if the record is new.
-    fn once(&mut self, once: &v1::TxnOnce, depth: usize) -> Result<(Op, Step), Refused> {
+    fn once(&mut self, once: &v1::TxnOnce, depth: usize) -> Result<(Op, Step), ApiError> {
         let request = once.record.as_ref().ok_or_else(|| refuse("once.record", "set the record"))?;
-        of_the_whole(&request.namespace, request.request.is_some())?;
+        reject_txn_level_fields(&request.namespace, request.request.is_some())?;
         let mut call = Call::IdempotencyOnce(request.clone());
         call.prepare().map_err(to_error)?;
-        let Call::IdempotencyOnce(request) = &call else { return Err(mixed_up()) };
+        let Call::IdempotencyOnce(request) = &call else { return Err(wrong_reply_kind()) };
         let name = RecordName::new(&request.scope, &request.key);
         let absent = condition(Condition::NotDone(name), Relation::Equal);
         let (mut then, steps) = self.ops(&once.ops, depth)?;
         let decided = |done| {
-            let added = tenure_machine::Added::WasDone(done);
-            Op::Call(Box::new(tenure_machine::Asked { call: call.clone(), added }))
+            let added = tenure_machine::ServerInput::WasDone(done);
+            Op::Call(Box::new(tenure_machine::LoggedCall { call: call.clone(), server_input: added }))
         };
         then.insert(0, decided(false));
         let sub = SubTxn { compares: vec![absent], then, otherwise: vec![decided(true)] };
@@ -195,7 +195,7 @@ impl Planner<'_> {
 
     /// A request id for the current operation, from which its generated ids are derived. A retry of
     /// the transaction gets the same one.
-    fn drawn(&self) -> Result<Option<RequestId>, Refused> {
+    fn op_request_id(&self) -> Result<Option<RequestId>, ApiError> {
         let Some(id) = &self.request_id else { return Ok(None) };
         let session = sessions::id_for(Some(id))?;
         let half = |seq| sessions::id_for(Some(&RequestId::Session { session, seq, acked_below: 0 }));
@@ -203,7 +203,7 @@ impl Planner<'_> {
         Ok(Some(RequestId::Uuid((u128::from(high.0) << 64 | u128::from(low.0)).to_be_bytes())))
     }
 
-    fn required(&self, check: &v1::Check) -> Result<Condition, Refused> {
+    fn required(&self, check: &v1::Check) -> Result<Condition, ApiError> {
         if check.not {
             return Err(refuse("requires.not", "a requirement cannot be negated: use `compares`"));
         }
@@ -213,7 +213,7 @@ impl Planner<'_> {
         }
     }
 
-    fn compare(&self, check: &v1::Check) -> Result<Compare, Refused> {
+    fn compare(&self, check: &v1::Check) -> Result<Compare, ApiError> {
         use v1::check::Fact;
         let about = match check.fact.as_ref().ok_or_else(|| refuse("compares.fact", "a check needs a fact"))? {
             Fact::Key(_) if check.not => {
@@ -257,7 +257,7 @@ impl Planner<'_> {
             }),
             Fact::Config(at) => Condition::ConfigAt(at.clone()),
             Fact::Schedule(at) => Condition::ScheduleAt(at.clone()),
-            Fact::Registered(asked) => Condition::Registered(asked.clone()),
+            Fact::Registered(requested) => Condition::Registered(requested.clone()),
         };
         about.check().map_err(to_error)?;
         Ok(condition(about, if check.not { Relation::NotEqual } else { Relation::Equal }))
@@ -271,7 +271,7 @@ fn condition(about: Condition, relation: Relation) -> Compare {
 }
 
 /// Refuses fields in an operation that only the whole transaction can have.
-fn of_the_whole(namespace: &str, has_request: bool) -> Result<(), Refused> {
+fn reject_txn_level_fields(namespace: &str, has_request: bool) -> Result<(), ApiError> {
     if namespace.is_empty() && !has_request {
         return Ok(());
     }
@@ -280,70 +280,70 @@ fn of_the_whole(namespace: &str, has_request: bool) -> Result<(), Refused> {
 
 impl Steps {
     /// `remaining_ms` is the remaining time of a session that the transaction created.
-    pub(super) fn answer(self, reply: TxnReply, remaining_ms: u64) -> Result<v1::TxnBodyReply, Refused> {
+    pub(super) fn response(self, reply: TxnReply, remaining_ms: u64) -> Result<v1::TxnBodyReply, ApiError> {
         let TxnReply { succeeded, results } = reply;
         let mut results = results.into_iter();
         let failed = if !succeeded && self.explains { results.next().as_ref().map(failed).transpose()? } else { None };
         let steps = if succeeded { self.then } else { self.otherwise };
-        let answers = answers(steps, results.skip(self.required), remaining_ms)?;
-        Ok(v1::TxnBodyReply { succeeded, answers, failed })
+        let responses = op_responses(steps, results.skip(self.required), remaining_ms)?;
+        Ok(v1::TxnBodyReply { succeeded, answers: responses, failed })
     }
 }
 
-fn answers(
+fn op_responses(
     steps: Vec<Step>,
     mut results: impl Iterator<Item = OpReply>,
     remaining_ms: u64,
-) -> Result<Vec<v1::TxnAnswer>, Refused> {
-    let mut answers = Vec::with_capacity(steps.len());
+) -> Result<Vec<v1::TxnAnswer>, ApiError> {
+    let mut responses = Vec::with_capacity(steps.len());
     for step in steps {
-        let result = results.next().ok_or_else(mixed_up)?;
+        let result = results.next().ok_or_else(wrong_reply_kind)?;
         if matches!(step, Step::Required) {
             continue;
         }
-        let answer = step.answer(result, remaining_ms)?;
-        answers.push(v1::TxnAnswer { answer: Some(answer) });
+        let response = step.response(result, remaining_ms)?;
+        responses.push(v1::TxnAnswer { answer: Some(response) });
     }
-    Ok(answers)
+    Ok(responses)
 }
 
 impl Step {
-    fn answer(self, result: OpReply, remaining_ms: u64) -> Result<Wire, Refused> {
+    fn response(self, result: OpReply, remaining_ms: u64) -> Result<WireReply, ApiError> {
         match (self, result) {
-            (Self::Reply(aside), OpReply::Call(answer)) => {
-                aside.complete(Arc::unwrap_or_clone(answer)).into_txn().ok_or_else(mixed_up)
+            (Self::Reply(pending_state), OpReply::Call(reply)) => {
+                pending_state.complete(Arc::unwrap_or_clone(reply)).into_txn().ok_or_else(wrong_reply_kind)
             }
-            (Self::Reply(_), OpReply::Put { prev }) => Ok(Wire::Put(kv::put_reply(None, prev.as_ref()))),
+            (Self::Reply(_), OpReply::Put { prev }) => Ok(WireReply::Put(kv::put_reply(None, prev.as_ref()))),
             (Self::Reply(_), OpReply::Delete { deleted, prev }) => {
-                Ok(Wire::Delete(kv::delete_reply(None, deleted, &prev)))
+                Ok(WireReply::Delete(kv::delete_reply(None, deleted, &prev)))
             }
-            (Self::Reply(_), OpReply::Range(range)) => Ok(Wire::Range(kv::range_reply(&range))),
+            (Self::Reply(_), OpReply::Range(range)) => Ok(WireReply::Range(kv::range_reply(&range))),
             (Self::Reply(_), OpReply::SessionCreated { id, token, ttl_ms }) => {
                 let (header, remaining_ms) = (None, remaining_ms.min(ttl_ms));
-                Ok(Wire::SessionCreate(v1::SessionCreateReply { header, id: id.0, token, ttl_ms, remaining_ms }))
+                Ok(WireReply::SessionCreate(v1::SessionCreateReply { header, id: id.0, token, ttl_ms, remaining_ms }))
             }
-            (Self::Reply(_), OpReply::SessionEnded) => Ok(Wire::SessionEnd(v1::SessionEndReply { header: None })),
-            (Self::Txn(steps), OpReply::Txn(reply)) => steps.answer(reply, remaining_ms).map(Wire::Txn),
+            (Self::Reply(_), OpReply::SessionEnded) => Ok(WireReply::SessionEnd(v1::SessionEndReply { header: None })),
+            (Self::Txn(steps), OpReply::Txn(reply)) => steps.response(reply, remaining_ms).map(WireReply::Txn),
             (Self::Once(steps), OpReply::Txn(reply)) => {
                 let mut results = reply.results.into_iter();
-                let Some(OpReply::Call(put)) = results.next() else { return Err(mixed_up()) };
-                let Answer::IdempotencyOnce(put) = Arc::unwrap_or_clone(put) else { return Err(mixed_up()) };
+                let Some(OpReply::Call(put)) = results.next() else { return Err(wrong_reply_kind()) };
+                let CallReply::IdempotencyOnce(put) = Arc::unwrap_or_clone(put) else { return Err(wrong_reply_kind()) };
                 let v1::IdempotencyOnceReply { already_done, record, unconfirmed, .. } = put;
                 let steps = if reply.succeeded { steps } else { Vec::new() };
-                let answers = answers(steps, results, remaining_ms)?;
-                Ok(Wire::Once(v1::TxnOnceReply { already_done, record, answers, unconfirmed }))
+                let responses = op_responses(steps, results, remaining_ms)?;
+                Ok(WireReply::Once(v1::TxnOnceReply { already_done, record, answers: responses, unconfirmed }))
             }
-            _ => Err(mixed_up()),
+            _ => Err(wrong_reply_kind()),
         }
     }
 }
 
-fn failed(reply: &OpReply) -> Result<v1::FailedCompare, Refused> {
-    let OpReply::Failed(failed) = reply else { return Err(mixed_up()) };
-    let Failed { index, why, facts, record: found } = &**failed;
+fn failed(reply: &OpReply) -> Result<v1::FailedCompare, ApiError> {
+    let OpReply::Failed(failed) = reply else { return Err(wrong_reply_kind()) };
+    let FailedCompare { index, reason, facts, record: found } = &**failed;
     Ok(v1::FailedCompare {
         index: *index,
-        message: why.to_string(),
+        message: reason.to_string(),
         facts: facts.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect(),
         current: found.as_ref().map(record),
     })

@@ -26,14 +26,14 @@ impl OpenWaits {
     }
 
     /// Call this before sending a request that may wait.
-    pub(crate) fn note(&self, id: u64, request: &Request) {
+    pub(crate) fn register(&self, id: u64, request: &Request) {
         let Request::Write(txn) = request else { return };
-        if let Some(leave) = txn.leave() {
-            lock(&self.waits).insert(id, leave);
+        if let Some(cancel) = txn.disconnect_txn() {
+            lock(&self.waits).insert(id, cancel);
         }
     }
 
-    pub(crate) fn answered(&self, id: u64) {
+    pub(crate) fn complete(&self, id: u64) {
         let mut waits = lock(&self.waits);
         if !waits.is_empty() {
             waits.remove(&id);
@@ -45,8 +45,8 @@ impl Drop for OpenWaits {
     fn drop(&mut self) {
         let Some(context) = &self.context else { return };
         let waits = std::mem::take(&mut *lock(&self.waits));
-        for leave in waits.into_values() {
-            context.write_detached(leave);
+        for cancel in waits.into_values() {
+            context.write_detached(cancel);
         }
     }
 }

@@ -13,10 +13,10 @@ use std::sync::Arc;
 use tenure_machine::{Key, NamespaceId, Op, Put, Record, Revision, SessionId, Space, Span, Txn};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 
-use crate::core::dispatcher::Watch;
-use crate::core::handle::{Answer, Found, Handle, Read, Request};
-use crate::core::line::{Item, Receiver, Tag};
-use crate::front::{Connection, Port, Protocol};
+use crate::core::dispatcher::WatchRequest;
+use crate::core::handle::{DriverReply, Handle, Read, ReadResult, Request};
+use crate::core::response_queue::{ResponseReceiver, StreamItem, Tag};
+use crate::front::{AcceptedConnection, Port, Protocol};
 
 struct Toy {
     port: Port,
@@ -28,18 +28,18 @@ impl Protocol for Toy {
         &self.port
     }
 
-    async fn serve(self: Arc<Self>, connection: Connection) {
+    async fn serve(self: Arc<Self>, connection: AcceptedConnection) {
         // A connection with an open call is not closed to make room for others.
         let _call = connection.usage.call();
-        let (requests, mut answers) = tokio::io::split(connection.stream);
+        let (requests, mut responses) = tokio::io::split(connection.stream);
         let mut requests = BufReader::new(requests).lines();
-        let mut receiver = Receiver::new(Some(connection.peer.share));
+        let mut receiver = ResponseReceiver::new(Some(connection.peer.budget));
         for tag in 0.. {
             let request = loop {
                 tokio::select! {
                     () = receiver.ready() => {
                         while let Some((_, item)) = receiver.try_next() {
-                            if answers.write_all((text(item) + "\n").as_bytes()).await.is_err() {
+                            if responses.write_all((text(item) + "\n").as_bytes()).await.is_err() {
                                 return;
                             }
                         }
@@ -48,7 +48,7 @@ impl Protocol for Toy {
                 }
             };
             let Ok(Some(request)) = request else { return };
-            if self.ask(&receiver, tag, &request).await.is_none() {
+            if self.submit(&receiver, tag, &request).await.is_none() {
                 return;
             }
         }
@@ -56,7 +56,7 @@ impl Protocol for Toy {
 }
 
 impl Toy {
-    async fn ask(&self, receiver: &Receiver, tag: Tag, request: &str) -> Option<()> {
+    async fn submit(&self, receiver: &ResponseReceiver, tag: Tag, request: &str) -> Option<()> {
         let mut words = request.splitn(3, ' ');
         let (word, key) = (words.next()?, Key::new(Space::Keys, NamespaceId::DEFAULT, words.next()?.as_bytes()));
         let request = match word {
@@ -67,27 +67,39 @@ impl Toy {
                 Request::Write(Txn::of(Op::Put(put)))
             }
             "watch" => {
-                let (line, span, who) = (receiver.line().clone(), Span::one(key), self.handle.who.clone());
+                let (queue, span, principal) =
+                    (receiver.queue().clone(), Span::one(key), self.handle.principal.clone());
                 let from = Revision(0);
-                let watch = Watch { line, tag, span, who, from, reads: true, reports: false, share: None };
+                let watch = WatchRequest {
+                    queue,
+                    tag,
+                    span,
+                    principal,
+                    from,
+                    reads_history: true,
+                    wants_progress: false,
+                    budget: None,
+                };
                 return self.handle.watch(vec![watch]).await.ok();
             }
             _ => return None,
         };
-        self.handle.ask_all(receiver.line(), vec![(tag, request)]).await.ok()
+        self.handle.request_all(receiver.queue(), vec![(tag, request)]).await.ok()
     }
 }
 
 /// The response to a request, or a change of something that is watched.
-fn text(item: Item) -> String {
+fn text(item: StreamItem) -> String {
     let value = |record: &Record| String::from_utf8_lossy(record.value()).into_owned();
     match item {
-        Item::Change(change, _) => {
+        StreamItem::Change(change, _) => {
             format!("changed {} {}", String::from_utf8_lossy(change.record.name()), value(&change.record))
         }
-        Item::Answer(Ok(Answer::Found(Ok(Found::Record(record)), _))) => record.as_ref().map(value).unwrap_or_default(),
-        Item::Answer(Ok(Answer::Written(_))) => "ok".to_owned(),
-        Item::Answer(_) => "failed".to_owned(),
+        StreamItem::Reply(Ok(DriverReply::Read(Ok(ReadResult::Record(record)), _))) => {
+            record.as_ref().map(value).unwrap_or_default()
+        }
+        StreamItem::Reply(Ok(DriverReply::Write(_))) => "ok".to_owned(),
+        StreamItem::Reply(_) => "failed".to_owned(),
         // A real protocol reads history here, and after `Behind`.
         _ => "watching".to_owned(),
     }
@@ -105,8 +117,8 @@ async fn a_protocol_needs_only_this_directory() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move { crate::front::serve(&toy, listener, std::future::pending()).await });
-    let (answers, mut requests) = tokio::net::TcpStream::connect(address).await.unwrap().into_split();
-    let mut answers = BufReader::new(answers).lines();
+    let (responses, mut requests) = tokio::net::TcpStream::connect(address).await.unwrap().into_split();
+    let mut responses = BufReader::new(responses).lines();
     for (request, expected) in [
         ("get a", &[""][..]),
         ("watch a", &["watching"]),
@@ -117,7 +129,7 @@ async fn a_protocol_needs_only_this_directory() {
     ] {
         requests.write_all(format!("{request}\n").as_bytes()).await.unwrap();
         for line in expected {
-            assert_eq!(answers.next_line().await.unwrap().as_deref(), Some(*line), "{request}");
+            assert_eq!(responses.next_line().await.unwrap().as_deref(), Some(*line), "{request}");
         }
     }
     server.stop().await;

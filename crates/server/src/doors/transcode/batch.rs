@@ -20,8 +20,8 @@ use serde_json::value::RawValue;
 use super::problem::{invalid_body, problem_response};
 use crate::call::{Code, Status};
 use crate::doors::http::body::Body;
-use crate::doors::json::Shape;
-use crate::limits::account::{Held, SMALL, Share, What};
+use crate::doors::json::MessageLayout;
+use crate::limits::memory_budget::{ConnectionBudget, MemoryPermit, MemoryUse, SMALL};
 
 pub(crate) const PATH: &str = "/v1/batch";
 pub(crate) const CALLS_MAX: usize = 128;
@@ -48,10 +48,10 @@ pub(super) struct BatchCall<'a> {
 }
 
 /// The response to one call, and the reservation for its body.
-struct BatchAnswer {
+struct BatchResponse {
     status: StatusCode,
     body: Bytes,
-    _held: Option<Held>,
+    _permit: Option<MemoryPermit>,
 }
 
 pub(super) fn parse(text: &[u8]) -> Result<Vec<BatchCall<'_>>, Status> {
@@ -64,63 +64,65 @@ pub(super) fn parse(text: &[u8]) -> Result<Vec<BatchCall<'_>>, Status> {
 
 /// Runs the calls, and returns the body of the response. Each call yields its own response, and
 /// whether it only reads. `cluster` is for errors.
-pub(super) async fn answer_all<F>(calls: Vec<F>, share: &Arc<Share>, cluster: u64) -> Vec<u8>
+pub(super) async fn run_all<F>(calls: Vec<F>, budget: &Arc<ConnectionBudget>, cluster: u64) -> Vec<u8>
 where
     F: Future<Output = Result<(Response<Body>, bool), Status>>,
 {
-    let answered_bytes = &AtomicUsize::new(0);
-    let answers = calls.into_iter().map(|call| async move {
+    let response_bytes = &AtomicUsize::new(0);
+    let responses = calls.into_iter().map(|call| async move {
         let refused = |status: Status| problem_response(&status, cluster);
         let (response, is_read) = call.await.unwrap_or_else(|status| (refused(status), false));
-        let answer = whole(response).await;
-        match reserve(answer.body.len(), is_read, share, answered_bytes) {
-            Ok(held) => BatchAnswer { _held: held, ..answer },
-            Err(status) => whole(refused(status)).await,
+        let buffered = buffer_response(response).await;
+        match reserve(buffered.body.len(), is_read, budget, response_bytes) {
+            Ok(permit) => BatchResponse { _permit: permit, ..buffered },
+            Err(status) => buffer_response(refused(status)).await,
         }
     });
-    joined(&join_all(answers).await)
+    join_responses(&join_all(responses).await)
 }
 
 /// Counts a large response while it waits for the others.
 fn reserve(
     len: usize,
     is_read: bool,
-    share: &Arc<Share>,
-    answered_bytes: &AtomicUsize,
-) -> Result<Option<Held>, Status> {
+    budget: &Arc<ConnectionBudget>,
+    response_bytes: &AtomicUsize,
+) -> Result<Option<MemoryPermit>, Status> {
     if len <= SMALL {
         return Ok(None);
     }
-    if is_read && answered_bytes.load(Ordering::Relaxed) > READ_BYTES_MAX {
+    if is_read && response_bytes.load(Ordering::Relaxed) > READ_BYTES_MAX {
         return Err(Status::new(
             Code::ResourceExhausted,
             "the responses of this batch are too large: send this call again",
         ));
     }
-    let held = share.hold(What::Answer, len).map_err(|spent| Status::unsent(spent, is_read))?;
-    answered_bytes.fetch_add(len, Ordering::Relaxed);
-    Ok(Some(held))
+    let permit = budget
+        .reserve(MemoryUse::Response, len)
+        .map_err(|exceeded| Status::no_memory_for_response(exceeded, is_read))?;
+    response_bytes.fetch_add(len, Ordering::Relaxed);
+    Ok(Some(permit))
 }
 
-pub(super) fn may_wait(shape: &Shape, message: &[u8]) -> bool {
-    match shape.number(message, "wait_ms") {
+pub(super) fn may_wait(layout: &MessageLayout, message: &[u8]) -> bool {
+    match layout.number(message, "wait_ms") {
         Some(wait_ms) => wait_ms > 0,
         // A poll waits by default.
-        None => shape.number(message, "forever") == Some(1) || shape.name == "tenure.v1.WatchPollRequest",
+        None => layout.number(message, "forever") == Some(1) || layout.name == "tenure.v1.WatchPollRequest",
     }
 }
 
-async fn whole(response: Response<Body>) -> BatchAnswer {
+async fn buffer_response(response: Response<Body>) -> BatchResponse {
     let status = response.status();
     let body = response.into_body().collect().await.expect("the response to a unary call is in memory").to_bytes();
-    BatchAnswer { status, body, _held: None }
+    BatchResponse { status, body, _permit: None }
 }
 
-fn joined(answers: &[BatchAnswer]) -> Vec<u8> {
-    let mut text = Vec::with_capacity(answers.iter().map(|answer| answer.body.len() + 24).sum::<usize>() + 16);
+fn join_responses(responses: &[BatchResponse]) -> Vec<u8> {
+    let mut text = Vec::with_capacity(responses.iter().map(|buffered| buffered.body.len() + 24).sum::<usize>() + 16);
     text.extend_from_slice(br#"{"answers":["#);
-    for answer in answers {
-        for part in [br#"{"status":"#, answer.status.as_str().as_bytes(), br#","body":"#, &answer.body[..], b"},"] {
+    for buffered in responses {
+        for part in [br#"{"status":"#, buffered.status.as_str().as_bytes(), br#","body":"#, &buffered.body[..], b"},"] {
             text.extend_from_slice(part);
         }
     }

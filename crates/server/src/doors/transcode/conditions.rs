@@ -12,37 +12,37 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Response, StatusCode};
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, ReflectMessage as _, Value};
 
-use super::Rule;
+use super::HttpRule;
 use crate::call::Status;
 use crate::doors::http::body::{Body, full};
 
 /// The condition of a change.
-enum Wanted {
-    Anything,
-    Nothing,
+enum Precondition {
+    Exists,
+    Absent,
     OneOf(Vec<u64>),
 }
 
 /// The tags in a header.
-enum Tags {
+enum EntityTags {
     /// `*`
     Any,
-    These(Vec<u64>),
+    List(Vec<u64>),
 }
 
 /// Turns the condition of a change into its `expect` or `expect_version`. The condition of a read
 /// is compared with its response later.
-pub(super) fn expect(rule: &Rule, message: &mut DynamicMessage, headers: &HeaderMap) -> Result<(), Status> {
+pub(super) fn expect(rule: &HttpRule, message: &mut DynamicMessage, headers: &HeaderMap) -> Result<(), Status> {
     if rule.is_read() && !headers.contains_key(header::IF_MATCH) {
-        // `is_known` checks `If-None-Match`.
+        // `matches_if_none_match` checks `If-None-Match`.
         return Ok(());
     }
-    let wanted = match (tags(headers, &header::IF_MATCH)?, tags(headers, &header::IF_NONE_MATCH)?) {
+    let precondition = match (tags(headers, &header::IF_MATCH)?, tags(headers, &header::IF_NONE_MATCH)?) {
         (None, None) => return Ok(()),
         (Some(_), Some(_)) => return Err(Status::invalid_argument("use If-Match or If-None-Match, not both")),
-        (Some(Tags::Any), None) => Wanted::Anything,
-        (Some(Tags::These(tags)), None) => Wanted::OneOf(tags),
-        (None, Some(Tags::Any)) => Wanted::Nothing,
+        (Some(EntityTags::Any), None) => Precondition::Exists,
+        (Some(EntityTags::List(tags)), None) => Precondition::OneOf(tags),
+        (None, Some(EntityTags::Any)) => Precondition::Absent,
         // A change cannot have the condition "unless it has this tag".
         (None, Some(_)) => return Err(Status::invalid_argument("a change only supports `If-None-Match: *`")),
     };
@@ -57,10 +57,10 @@ pub(super) fn expect(rule: &Rule, message: &mut DynamicMessage, headers: &Header
     }
     if of_a_key(&field) {
         if let Value::Message(expect) = message.get_field_mut(&field) {
-            match wanted {
-                Wanted::Anything => expect.set_field_by_name("absent", Value::Bool(false)),
-                Wanted::Nothing => expect.set_field_by_name("absent", Value::Bool(true)),
-                Wanted::OneOf(tags) => match tags[..] {
+            match precondition {
+                Precondition::Exists => expect.set_field_by_name("absent", Value::Bool(false)),
+                Precondition::Absent => expect.set_field_by_name("absent", Value::Bool(true)),
+                Precondition::OneOf(tags) => match tags[..] {
                     [one] => expect.set_field_by_name("mod_revision", Value::U64(one)),
                     _ => set_any_revision(expect, tags),
                 },
@@ -68,10 +68,10 @@ pub(super) fn expect(rule: &Rule, message: &mut DynamicMessage, headers: &Header
         }
         return Ok(());
     }
-    let version = match wanted {
-        Wanted::Nothing => 0,
-        Wanted::OneOf(tags) if tags.len() == 1 => tags[0],
-        Wanted::Anything | Wanted::OneOf(_) => {
+    let version = match precondition {
+        Precondition::Absent => 0,
+        Precondition::OneOf(tags) if tags.len() == 1 => tags[0],
+        Precondition::Exists | Precondition::OneOf(_) => {
             return Err(Status::invalid_argument(
                 "this call only supports the tag of a single version, or `If-None-Match: *`",
             ));
@@ -94,17 +94,17 @@ fn each_tag<'h>(headers: &'h HeaderMap, name: &HeaderName) -> impl Iterator<Item
     values.flat_map(|text| text.split(',')).map(str::trim)
 }
 
-fn tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, Status> {
+fn tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<EntityTags>, Status> {
     let mut tags = Vec::new();
     for tag in each_tag(headers, name) {
         if tag == "*" {
-            return Ok(Some(Tags::Any));
+            return Ok(Some(EntityTags::Any));
         }
         let wrong = || format!("{name}: `{tag}` is not a tag: use a number in quotes, as in `ETag`");
         tags.push(number(tag).ok_or_else(|| Status::invalid_argument(wrong()))?);
     }
     tags.dedup();
-    Ok(Some(tags).filter(|tags| !tags.is_empty()).map(Tags::These))
+    Ok(Some(tags).filter(|tags| !tags.is_empty()).map(EntityTags::List))
 }
 
 fn number(tag: &str) -> Option<u64> {
@@ -115,7 +115,7 @@ fn number(tag: &str) -> Option<u64> {
 }
 
 /// The tag of the record or version in a response, or of what the call has changed.
-pub(super) fn etag(rule: &Rule, answer: &[u8]) -> Option<u64> {
+pub(super) fn etag(rule: &HttpRule, response: &[u8]) -> Option<u64> {
     let path = match &*rule.output.name {
         "tenure.v1.PutReply" => "header.revision",
         "tenure.v1.ConfigGetReply" => "version.version",
@@ -123,24 +123,24 @@ pub(super) fn etag(rule: &Rule, answer: &[u8]) -> Option<u64> {
         _ if rule.verb == Method::GET => "record.mod_revision",
         _ => return None,
     };
-    let tag = rule.output.number(answer, path);
+    let tag = rule.output.number(response, path);
     tag.filter(|&number| number > 0)
 }
 
 /// The tag as the value of a header.
-pub(super) fn written(tag: u64) -> HeaderValue {
+pub(super) fn header_value(tag: u64) -> HeaderValue {
     HeaderValue::try_from(format!("\"{tag}\"")).expect("digits and quotes are valid in a header")
 }
 
 /// True if the caller already has the response with this tag.
-pub(super) fn is_known(tag: u64, headers: &HeaderMap) -> bool {
+pub(super) fn matches_if_none_match(tag: u64, headers: &HeaderMap) -> bool {
     each_tag(headers, &header::IF_NONE_MATCH).any(|known| known == "*" || number(known) == Some(tag))
 }
 
 pub(super) fn not_modified(tag: u64) -> Response<Body> {
     let mut response = Response::new(full(Vec::new()));
     *response.status_mut() = StatusCode::NOT_MODIFIED;
-    response.headers_mut().insert(header::ETAG, written(tag));
+    response.headers_mut().insert(header::ETAG, header_value(tag));
     response
 }
 
@@ -149,14 +149,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tags_are_read_however_they_come() {
+    fn weak_and_suffixed_tags_are_parsed() {
         let check = |sent: &[&str], expected: &[u64]| {
             let mut headers = HeaderMap::new();
             for tag in sent {
                 headers.append(header::IF_NONE_MATCH, HeaderValue::from_str(tag).unwrap());
             }
             for tag in [5, 7, 9] {
-                assert_eq!(is_known(tag, &headers), expected.contains(&tag), "{tag} among {sent:?}");
+                assert_eq!(matches_if_none_match(tag, &headers), expected.contains(&tag), "{tag} among {sent:?}");
             }
         };
         check(&["\"7\""], &[7]);

@@ -14,15 +14,15 @@ use bytes::BytesMut;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage, Value};
 
 use crate::call::Status;
-use crate::doors::json::{Values, base64};
-use crate::limits::reading::{LARGE, aside};
+use crate::doors::json::{ValueCounter, base64};
+use crate::limits::reading::{LARGE, run_blocking};
 
 /// The maximum depth of nested messages. Only transactions can nest, and no useful one comes close.
 const DEPTH_MAX: usize = 100;
 /// The maximum depth of nested objects and lists, including ignored ones.
 const NESTED_MAX: usize = 10_000;
 /// An error quotes at most this much of the request.
-const SHOWN_BYTES: usize = 1_000;
+const QUOTED_BYTES_MAX: usize = 1_000;
 
 /// Reads a complete body. An empty body is the empty message.
 pub(super) fn whole_message(kind: &MessageDescriptor, body: &[u8]) -> Result<DynamicMessage, Status> {
@@ -37,14 +37,14 @@ pub(super) fn whole_message(kind: &MessageDescriptor, body: &[u8]) -> Result<Dyn
 /// Reads a body with several messages while it arrives. Each byte is scanned once, however small
 /// the pieces are.
 #[derive(Default)]
-pub(super) struct Arriving {
+pub(super) struct StreamingDecoder {
     text: BytesMut,
     scanner: Scanner,
 }
 
-impl Arriving {
-    pub(super) fn push(&mut self, piece: &[u8]) {
-        self.text.extend_from_slice(piece);
+impl StreamingDecoder {
+    pub(super) fn push(&mut self, chunk: &[u8]) {
+        self.text.extend_from_slice(chunk);
     }
 
     /// The number of bytes that have not been returned as messages.
@@ -59,7 +59,7 @@ impl Arriving {
                 self.scanner = Scanner::default();
                 let message = self.text.split_to(to);
                 let read = || decode(kind, &message[from..]);
-                Ok(Some(if message.len() > LARGE { aside(read)? } else { read()? }))
+                Ok(Some(if message.len() > LARGE { run_blocking(read)? } else { read()? }))
             }
             Scan::Empty => {
                 self.scanner = Scanner::default();
@@ -95,21 +95,21 @@ enum Expected {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Open {
+enum Container {
     Object,
     Array,
 }
 
-/// Finds the first JSON value in a text. With `is_all` the text is complete, so a number may end
+/// Finds the first JSON value in a text. With `is_complete` the text is complete, so a number may end
 /// with it.
-fn scan(text: &[u8], is_all: bool) -> Scan {
-    Scanner::default().scan(text, is_all)
+fn scan(text: &[u8], is_complete: bool) -> Scan {
+    Scanner::default().scan(text, is_complete)
 }
 
 /// The progress of a scan. The next call continues there when more text has arrived.
 #[derive(Default)]
 struct Scanner {
-    open: Vec<Open>,
+    open: Vec<Container>,
     expected: Expected,
     from: usize,
     at: usize,
@@ -118,7 +118,7 @@ struct Scanner {
 }
 
 impl Scanner {
-    fn scan(&mut self, text: &[u8], is_all: bool) -> Scan {
+    fn scan(&mut self, text: &[u8], is_complete: bool) -> Scan {
         loop {
             self.at = space(text, self.at);
             let is_first = self.expected == Expected::Value && self.open.is_empty();
@@ -129,10 +129,10 @@ impl Scanner {
             let Some(&byte) = text.get(at) else { return if is_first { Scan::Empty } else { Scan::Incomplete } };
             let step = match (self.expected, byte) {
                 (Expected::FirstElement, b']') | (Expected::FirstKey, b'}') => close(&mut self.open, at),
-                (Expected::Value | Expected::FirstElement, b'{') => begin(&mut self.open, Open::Object, byte, at),
-                (Expected::Value | Expected::FirstElement, b'[') => begin(&mut self.open, Open::Array, byte, at),
+                (Expected::Value | Expected::FirstElement, b'{') => begin(&mut self.open, Container::Object, byte, at),
+                (Expected::Value | Expected::FirstElement, b'[') => begin(&mut self.open, Container::Array, byte, at),
                 (Expected::Value | Expected::FirstElement, _) => {
-                    let may_end = is_all && self.open.is_empty();
+                    let may_end = is_complete && self.open.is_empty();
                     scalar(text, at, may_end, &mut self.seen)
                 }
                 (Expected::FirstKey | Expected::Key, b'"') => {
@@ -142,15 +142,15 @@ impl Scanner {
                 (Expected::Colon, b':') => Ok((Expected::Value, at + 1)),
                 (Expected::Colon, _) => Err(bad(byte, "after object key")),
                 (Expected::AfterValue, _) => match (self.open.last(), byte) {
-                    (Some(Open::Object), b',') => Ok((Expected::Key, at + 1)),
-                    (Some(Open::Array), b',') => Ok((Expected::Value, at + 1)),
-                    (Some(Open::Object), b'}') | (Some(Open::Array), b']') => close(&mut self.open, at),
-                    (Some(Open::Object), _) => Err(bad(byte, "after object key:value pair")),
+                    (Some(Container::Object), b',') => Ok((Expected::Key, at + 1)),
+                    (Some(Container::Array), b',') => Ok((Expected::Value, at + 1)),
+                    (Some(Container::Object), b'}') | (Some(Container::Array), b']') => close(&mut self.open, at),
+                    (Some(Container::Object), _) => Err(bad(byte, "after object key:value pair")),
                     (_, _) => Err(bad(byte, "after array element")),
                 },
             };
             match step {
-                Ok((next, behind)) => (self.expected, self.at) = (next, behind),
+                Ok((next, end)) => (self.expected, self.at) = (next, end),
                 Err(end) => return end,
             }
             if self.expected == Expected::AfterValue && self.open.is_empty() {
@@ -162,21 +162,21 @@ impl Scanner {
 
 type Step = Result<(Expected, usize), Scan>;
 
-fn begin(open: &mut Vec<Open>, what: Open, byte: u8, at: usize) -> Step {
+fn begin(open: &mut Vec<Container>, container: Container, byte: u8, at: usize) -> Step {
     if open.len() >= NESTED_MAX {
         return Err(bad(byte, "exceeded max depth"));
     }
-    open.push(what);
-    Ok((if what == Open::Object { Expected::FirstKey } else { Expected::FirstElement }, at + 1))
+    open.push(container);
+    Ok((if container == Container::Object { Expected::FirstKey } else { Expected::FirstElement }, at + 1))
 }
 
-fn close(open: &mut Vec<Open>, at: usize) -> Step {
+fn close(open: &mut Vec<Container>, at: usize) -> Step {
     open.pop();
     Ok((Expected::AfterValue, at + 1))
 }
 
 fn bad(byte: u8, context: &str) -> Scan {
-    let shown = match byte {
+    let quoted = match byte {
         b'\'' => r"'\''".to_owned(),
         b'"' => "'\"'".to_owned(),
         b'\\' => r"'\\'".to_owned(),
@@ -186,7 +186,7 @@ fn bad(byte: u8, context: &str) -> Scan {
         0..0x20 | 0x7f => format!(r"'\x{byte:02x}'"),
         _ => format!("'{}'", char::from(byte)),
     };
-    Scan::Bad(format!("invalid character {shown} {context}"))
+    Scan::Bad(format!("invalid character {quoted} {context}"))
 }
 
 fn space(text: &[u8], mut at: usize) -> usize {
@@ -281,17 +281,17 @@ fn digits(text: &[u8], from: usize, context: &str) -> Result<usize, Scan> {
 
 /// Reads a message from `text`, which is a single valid JSON value.
 fn decode(kind: &MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, Status> {
-    let mut reader = Reader { text, at: 0, depth: 0, values: Values::default() };
+    let mut reader = FieldReader { text, at: 0, depth: 0, values: ValueCounter::default() };
     let mut message = DynamicMessage::new(kind.clone());
     reader.message(&mut message)?;
     Ok(message)
 }
 
-struct Reader<'a> {
+struct FieldReader<'a> {
     text: &'a [u8],
     at: usize,
     depth: usize,
-    values: Values,
+    values: ValueCounter,
 }
 
 /// A token and its position.
@@ -307,12 +307,12 @@ impl Token<'_> {
         self.raw[0]
     }
 
-    fn shown(&self) -> String {
-        String::from_utf8_lossy(&self.raw[..self.raw.len().min(SHOWN_BYTES)]).into_owned()
+    fn quoted(&self) -> String {
+        String::from_utf8_lossy(&self.raw[..self.raw.len().min(QUOTED_BYTES_MAX)]).into_owned()
     }
 }
 
-impl<'a> Reader<'a> {
+impl<'a> FieldReader<'a> {
     fn peek(&self) -> Token<'a> {
         let at = space(self.text, self.at);
         let behind = match self.text[at] {
@@ -329,7 +329,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the next token if it is this mark.
-    fn took(&mut self, mark: u8) -> bool {
+    fn consume(&mut self, mark: u8) -> bool {
         let found = self.peek().first() == mark;
         if found {
             self.read();
@@ -340,13 +340,13 @@ impl<'a> Reader<'a> {
     fn error(&self, at: usize, kind: &str, text: &str) -> Status {
         let before = &self.text[..at];
         let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
-        let start = before.iter().rposition(|byte| *byte == b'\n').map_or(0, |place| place + 1);
+        let start = before.iter().rposition(|byte| *byte == b'\n').map_or(0, |index| index + 1);
         let column = String::from_utf8_lossy(&before[start..]).chars().count() + 1;
         Status::invalid_argument(format!("proto: {kind}(line {line}:{column}): {text}"))
     }
 
     fn unexpected(&self, token: Token<'_>) -> Status {
-        self.error(token.at, "syntax error ", &format!("unexpected token {}", token.shown()))
+        self.error(token.at, "syntax error ", &format!("unexpected token {}", token.quoted()))
     }
 
     fn message(&mut self, message: &mut DynamicMessage) -> Result<(), Status> {
@@ -360,11 +360,11 @@ impl<'a> Reader<'a> {
             return Err(self.unexpected(token));
         }
         let mut seen = SetFields::default();
-        while !self.took(b'}') {
+        while !self.consume(b'}') {
             let name = self.read();
-            self.took(b':');
+            self.consume(b':');
             self.field(message, name, &mut seen)?;
-            self.took(b',');
+            self.consume(b',');
         }
         self.depth -= 1;
         Ok(())
@@ -378,7 +378,7 @@ impl<'a> Reader<'a> {
             return Ok(());
         };
         if !seen.fields.insert(field.number()) {
-            return Err(self.error(name.at, "", &format!("duplicate field {}", name.shown())));
+            return Err(self.error(name.at, "", &format!("duplicate field {}", name.quoted())));
         }
         if self.peek().first() == b'n' {
             self.read();
@@ -390,7 +390,7 @@ impl<'a> Reader<'a> {
         if let Some(oneof) = field.containing_oneof()
             && !seen.oneofs.insert(oneof.full_name().to_owned())
         {
-            let text = format!("error parsing {}, oneof {} is already set", name.shown(), oneof.full_name());
+            let text = format!("error parsing {}, oneof {} is already set", name.quoted(), oneof.full_name());
             return Err(self.error(name.at, "", &text));
         }
         if let Some(value) = self.value(&field)? {
@@ -405,9 +405,9 @@ impl<'a> Reader<'a> {
             return Err(self.unexpected(token));
         }
         let mut list = Vec::new();
-        while !self.took(b']') {
+        while !self.consume(b']') {
             list.extend(self.value(field)?);
-            self.took(b',');
+            self.consume(b',');
         }
         message.set_field(field, Value::List(list));
         Ok(())
@@ -449,7 +449,7 @@ impl<'a> Reader<'a> {
             _ => ("other", None),
         };
         if value.is_none() {
-            let text = format!("invalid value for {name} field {}: {}", field.json_name(), token.shown());
+            let text = format!("invalid value for {name} field {}: {}", field.json_name(), token.quoted());
             return Err(self.error(token.at, "", &text));
         }
         Ok(value)
@@ -511,7 +511,7 @@ mod tests {
 
     /// The result does not depend on the size of the pieces.
     #[test]
-    fn a_text_may_come_in_pieces() {
+    fn a_body_may_arrive_in_chunks() {
         let text = r#" {"a":[-12.5e+3,{"b":"}\"\u00e4\\"}],"c":null, "d":true,"e":100}{"#.as_bytes();
         let whole = scan(text, false);
         for size in 1..text.len() {
@@ -532,21 +532,21 @@ mod tests {
 
     /// If each piece started a new scan, twenty megabytes in pieces of one byte would take days.
     #[test]
-    fn each_byte_is_looked_at_once() {
+    fn each_byte_is_scanned_once() {
         const PIECES: usize = 1 << 21;
-        for (start, piece) in [(r#"{"a":""#, b'A'), (r#"{"a":1"#, b'7'), (" ", b' '), (r#"{"a":1 "#, b' ')] {
+        for (start, chunk) in [(r#"{"a":""#, b'A'), (r#"{"a":1"#, b'7'), (" ", b' '), (r#"{"a":1 "#, b' ')] {
             let mut text = Vec::with_capacity(PIECES + 16);
             text.extend_from_slice(start.as_bytes());
             let mut scanner = Scanner::default();
             for _ in 0..PIECES {
-                text.push(piece);
+                text.push(chunk);
                 assert!(matches!(scanner.scan(&text, false), Scan::Incomplete | Scan::Empty));
             }
         }
     }
 
     #[test]
-    fn what_is_nested_too_deeply_is_refused() {
+    fn deep_nesting_is_refused() {
         let deep = |depth: usize| scan("[".repeat(depth).as_bytes(), false);
         assert_eq!(deep(NESTED_MAX), Scan::Incomplete);
         assert_eq!(deep(NESTED_MAX + 1), Scan::Bad("invalid character '[' exceeded max depth".into()));

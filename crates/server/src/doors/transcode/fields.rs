@@ -76,7 +76,8 @@ pub(super) fn set(message: &mut DynamicMessage, name: &str, value: &[u8]) -> Res
             _ => Err(Status::invalid_argument(format!("parameter `{first}` has no fields"))),
         };
     }
-    let value = scalar(&field, value).map_err(|why| Status::invalid_argument(format!("parameter `{name}`: {why}")))?;
+    let value =
+        scalar(&field, value).map_err(|reason| Status::invalid_argument(format!("parameter `{name}`: {reason}")))?;
     if field.is_list() {
         if let Value::List(list) = message.get_field_mut(&field) {
             list.push(value);

@@ -9,7 +9,7 @@ use tenure_wire::tenure::v1::{Error, Outcome};
 
 use crate::call::{Code, Status};
 use crate::doors::http::body::{Body, full};
-use crate::doors::json::{self, Shape};
+use crate::doors::json::{self, MessageLayout};
 
 pub(super) fn invalid_body(error: impl std::fmt::Display) -> Status {
     Status::invalid_argument(format!("the body is not valid: {error}"))
@@ -63,7 +63,7 @@ fn problem(error: &Error, http: StatusCode) -> Value {
     members.insert("retry_after_ms".into(), error.retry_after_ms.to_string().into());
     members.insert("facts".into(), json!(error.facts));
     if let Some(current) = &error.current {
-        let current = json::to_value(Shape::named("tenure.v1.Record"), &prost::Message::encode_to_vec(current));
+        let current = json::to_value(MessageLayout::named("tenure.v1.Record"), &prost::Message::encode_to_vec(current));
         members.extend(current.map(|current| ("current".into(), current)));
     }
     Value::Object(members)

@@ -24,18 +24,18 @@ use prost::Message as _;
 use prost_reflect::MessageDescriptor;
 use serde_json::json;
 
-use super::etcd_json::Arriving;
-use super::{JSON_FACTOR, Rule, etcd_error, problem, to_json, too_large};
+use super::etcd_json::StreamingDecoder;
+use super::{HttpRule, JSON_FACTOR, etcd_error, problem, to_json, too_large};
 use crate::call::{
-    Call, Code, Deframer, Face, Incoming, Outgoing, OutgoingReader, Status, StreamFn, StreamFuture, hold_arriving,
-    kept, room, too_slow,
+    Code, Deframer, Encoding, Incoming, Outgoing, OutgoingReader, RequestMetadata, Status, StreamFn, StreamFuture,
+    attach_permit, reserve, reserve_for_request, too_slow,
 };
-use crate::doors::http::App;
+use crate::doors::http::ServerState;
 use crate::doors::http::body::{Body, BoxError};
-use crate::doors::json::Shape;
-use crate::front::Bell;
-use crate::limits::account::{Held, Share};
-use crate::limits::apart::in_turn;
+use crate::doors::json::MessageLayout;
+use crate::front::ShutdownSignal;
+use crate::limits::memory_budget::{ConnectionBudget, MemoryPermit};
+use crate::limits::offload::offload;
 
 /// Lines are joined into chunks of about this size. For `/v3` each line is a chunk, because some
 /// clients of etcd read each chunk as one object.
@@ -43,54 +43,56 @@ const CHUNK_BYTES: usize = 16 << 10;
 /// Larger responses are written as JSON on another thread, to keep the runtime responsive.
 const LARGE_BYTES: usize = 64 << 10;
 /// Without an event after this time, the stream starts with a comment.
-const FIRST_EVENT: Duration = Duration::from_millis(250);
+const FIRST_EVENT_TIMEOUT: Duration = Duration::from_millis(250);
 /// A stream of events sends a comment after this time without an event.
-const SILENCE: Duration = Duration::from_secs(15);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) async fn stream_response(
-    app: &Arc<App>,
-    rule: &Rule,
+    app: &Arc<ServerState>,
+    rule: &HttpRule,
     method: &StreamFn,
-    call: Call,
-    Requests(requests): Requests,
+    call: RequestMetadata,
+    StreamRequests(requests): StreamRequests,
     events: bool,
 ) -> Response<Body> {
-    let (face, deadline, peer) = (call.face, call.deadline, call.peer);
-    let (outgoing, reader) = Outgoing::new(app.config.outgoing_bytes_max, call.share.clone());
-    let began = match app.calls.get(rule.grpc_path.as_str()) {
-        Some(figures) => figures.start(),
+    let (encoding, deadline, peer) = (call.encoding, call.deadline, call.peer);
+    let (outgoing, reader) = Outgoing::new(app.config.outgoing_bytes_max, call.budget.clone());
+    let started_at = match app.calls.get(rule.grpc_path.as_str()) {
+        Some(metrics) => metrics.start(),
         None => tokio::time::Instant::now(),
     };
-    let mut answers = JsonAnswers {
+    let mut responses = JsonResponses {
         service: method(call, requests, outgoing),
         reader,
         deframer: Deframer::new(usize::MAX),
-        making: None,
-        shape: rule.output,
-        face,
+        rendering: None,
+        layout: rule.output,
+        encoding,
         events,
-        silence: Box::pin(tokio::time::sleep(SILENCE)),
+        heartbeat: Box::pin(tokio::time::sleep(HEARTBEAT_INTERVAL)),
         phase: Phase::Running,
         timer: deadline.map(|deadline| Box::pin(tokio::time::sleep_until(deadline))),
-        bell: app.stop.bell(),
-        end: CallEnd { app: app.clone(), path: rule.grpc_path.clone(), peer, code: Code::Cancelled, began },
+        shutdown: app.stop.signal(),
+        end: CallEnd { app: app.clone(), path: rule.grpc_path.clone(), peer, code: Code::Cancelled, started_at },
     };
     // The status line waits for the first message, so that a refused call gets the status of its
     // error. Clients of event streams want to know soon that they are connected.
-    let chunk = std::future::poll_fn(|cx| answers.poll_chunk(cx));
+    let chunk = std::future::poll_fn(|cx| responses.poll_chunk(cx));
     let first = if events {
         let connected = || Ok(Some(Bytes::from_static(b": connected\n\n")));
-        tokio::time::timeout(FIRST_EVENT, chunk).await.unwrap_or_else(|_| connected())
+        tokio::time::timeout(FIRST_EVENT_TIMEOUT, chunk).await.unwrap_or_else(|_| connected())
     } else {
         chunk.await
     };
     let (status, first) = match first {
         Ok(first) => (StatusCode::OK, first.unwrap_or_default()),
-        Err(status) if events && status.code == Code::Unavailable => (StatusCode::OK, answers.error_line(&status)),
-        Err(status) if face == Face::NativeJson => return problem::problem_response(&status, app.health.cluster()),
-        Err(status) => (status.code.http(), answers.error_line(&status)),
+        Err(status) if events && status.code == Code::Unavailable => (StatusCode::OK, responses.error_line(&status)),
+        Err(status) if encoding == Encoding::NativeJson => {
+            return problem::problem_response(&status, app.health.cluster());
+        }
+        Err(status) => (status.code.http(), responses.error_line(&status)),
     };
-    let mut response = Response::new(JsonBody { first, answers }.boxed_unsync());
+    let mut response = Response::new(JsonBody { first, responses }.boxed_unsync());
     *response.status_mut() = status;
     let kind = if events { "text/event-stream" } else { "application/json" };
     let headers = response.headers_mut();
@@ -104,9 +106,9 @@ pub(super) async fn stream_response(
 }
 
 /// The requests of a stream.
-pub(super) struct Requests(Incoming);
+pub(super) struct StreamRequests(Incoming);
 
-impl Requests {
+impl StreamRequests {
     /// The only request of a native stream. `Incoming` stays open after it, because the client
     /// still reads answers.
     pub(super) fn one(message: Bytes) -> Self {
@@ -114,12 +116,12 @@ impl Requests {
         Self(Incoming::from_stream(tokio_stream::once(Ok(message)).chain(tokio_stream::pending())))
     }
 
-    pub(super) fn of_body(app: &Arc<App>, rule: &Rule, body: Body, share: &Arc<Share>) -> Self {
+    pub(super) fn of_body(app: &Arc<ServerState>, rule: &HttpRule, body: Body, budget: &Arc<ConnectionBudget>) -> Self {
         Self(Incoming::from_stream(JsonMessages {
             body,
-            arriving: Arriving::default(),
-            share: share.clone(),
-            held: None,
+            decoder: StreamingDecoder::default(),
+            budget: budget.clone(),
+            permit: None,
             timeout: app.config.request_timeout,
             timer: None,
             kind: rule.method.input(),
@@ -135,10 +137,10 @@ impl Requests {
 /// The JSON objects of a request body. Each is returned once it is complete.
 struct JsonMessages {
     body: Body,
-    arriving: Arriving,
-    share: Arc<Share>,
+    decoder: StreamingDecoder,
+    budget: Arc<ConnectionBudget>,
     /// Memory for the incomplete message.
-    held: Option<Held>,
+    permit: Option<MemoryPermit>,
     /// How long a message may take from its start to its end.
     timeout: Duration,
     timer: Option<Pin<Box<tokio::time::Sleep>>>,
@@ -155,28 +157,28 @@ impl tokio_stream::Stream for JsonMessages {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
         loop {
-            if let Some(message) = this.arriving.next(&this.kind)? {
+            if let Some(message) = this.decoder.next(&this.kind)? {
                 this.count += 1;
-                (this.held, this.timer) = (None, None);
+                (this.permit, this.timer) = (None, None);
                 return Poll::Ready(Some(Ok(message.encode_to_vec().into())));
             }
             if this.ended {
                 return this.end();
             }
             match Pin::new(&mut this.body).poll_frame(cx) {
-                Poll::Pending => return this.poll_late(cx),
+                Poll::Pending => return this.poll_incomplete(cx),
                 Poll::Ready(None) => this.ended = true,
                 Poll::Ready(Some(Err(_))) => {
                     return Poll::Ready(Some(Err(Status::new(Code::Cancelled, "context canceled"))));
                 }
                 Poll::Ready(Some(Ok(frame))) => {
                     let Ok(data) = frame.into_data() else { continue };
-                    this.arriving.push(&data);
+                    this.decoder.push(&data);
                     let max = this.message_bytes_max * JSON_FACTOR;
-                    if this.arriving.len() > max {
-                        return Poll::Ready(Some(Err(too_large(this.arriving.len(), max))));
+                    if this.decoder.len() > max {
+                        return Poll::Ready(Some(Err(too_large(this.decoder.len(), max))));
                     }
-                    hold_arriving(&mut this.held, &this.share, this.arriving.len())?;
+                    reserve_for_request(&mut this.permit, &this.budget, this.decoder.len())?;
                 }
             }
         }
@@ -185,8 +187,8 @@ impl tokio_stream::Stream for JsonMessages {
 
 impl JsonMessages {
     /// Checks the time limit of an incomplete message.
-    fn poll_late(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
-        if self.arriving.len() == 0 {
+    fn poll_incomplete(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+        if self.decoder.len() == 0 {
             return Poll::Pending;
         }
         let timeout = self.timeout;
@@ -197,8 +199,8 @@ impl JsonMessages {
 
     fn end(&mut self) -> Poll<Option<Result<Bytes, Status>>> {
         // White space is already removed, so this is an incomplete message.
-        if self.arriving.len() > 0 {
-            self.arriving = Arriving::default();
+        if self.decoder.len() > 0 {
+            self.decoder = StreamingDecoder::default();
             return Poll::Ready(Some(Err(Status::invalid_argument("unexpected EOF"))));
         }
         // No waker is needed here: the call ends when the client disconnects.
@@ -207,92 +209,95 @@ impl JsonMessages {
 }
 
 /// The responses of a running stream as chunks of text.
-struct JsonAnswers {
+struct JsonResponses {
     service: StreamFuture,
     reader: OutgoingReader,
     deframer: Deframer,
     /// A large response that is being written as JSON on another thread.
-    making: Option<Pin<Box<dyn Future<Output = Made> + Send>>>,
-    shape: &'static Shape,
-    face: Face,
+    rendering: Option<Pin<Box<dyn Future<Output = RenderedJson> + Send>>>,
+    layout: &'static MessageLayout,
+    encoding: Encoding,
     events: bool,
     /// Fires after a time without a response.
-    silence: Pin<Box<tokio::time::Sleep>>,
+    heartbeat: Pin<Box<tokio::time::Sleep>>,
     phase: Phase,
     timer: Option<Pin<Box<tokio::time::Sleep>>>,
-    bell: Bell,
+    shutdown: ShutdownSignal,
     end: CallEnd,
 }
 
 /// A response as JSON and as a message, with its memory.
-struct Made {
-    answer: Result<(Vec<u8>, Bytes), Status>,
-    room: Option<Held>,
+struct RenderedJson {
+    result: Result<(Vec<u8>, Bytes), Status>,
+    memory: Option<MemoryPermit>,
 }
 
 /// Writes a large response as JSON, when there is room for it and it is its turn: thousands of
 /// streams may have the same response at the same time.
-async fn make(share: Arc<Share>, shape: &'static Shape, message: Bytes) -> Made {
-    let room = room(&share, 3 * message.len()).await;
-    let made = in_turn(move || Ok((to_json(shape, &message)?, message))).await;
-    Made { answer: made.unwrap_or_else(|| Err(Status::internal("the response cannot be written as JSON"))), room }
+async fn render_large(budget: Arc<ConnectionBudget>, layout: &'static MessageLayout, message: Bytes) -> RenderedJson {
+    let memory = reserve(&budget, 3 * message.len()).await;
+    let rendered = offload(move || Ok((to_json(layout, &message)?, message))).await;
+    RenderedJson {
+        result: rendered.unwrap_or_else(|| Err(Status::internal("the response cannot be written as JSON"))),
+        memory,
+    }
 }
 
 enum Phase {
     Running,
     /// The service has ended, but some of its responses are not sent yet.
     Draining(Result<(), Status>),
-    Over,
+    Done,
 }
 
 /// Counts the call when it ends, in whatever way.
 struct CallEnd {
-    app: Arc<App>,
+    app: Arc<ServerState>,
     path: String,
     peer: Option<SocketAddr>,
     code: Code,
-    began: tokio::time::Instant,
+    started_at: tokio::time::Instant,
 }
 
 impl Drop for CallEnd {
     fn drop(&mut self) {
-        if let Some(figures) = self.app.calls.get(self.path.as_str()) {
-            figures.end(self.began, self.code);
+        if let Some(metrics) = self.app.calls.get(self.path.as_str()) {
+            metrics.end(self.started_at, self.code);
         }
         tracing::trace!(peer = ?self.peer, path = self.path, code = self.code.name(), "a JSON stream ended");
     }
 }
 
-impl JsonAnswers {
+impl JsonResponses {
     /// The next chunk of lines. Returns `None` at the end, and an error in place of the last line.
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         if matches!(self.phase, Phase::Running) {
             if let Poll::Ready(result) = self.service.as_mut().poll(cx) {
                 self.phase = Phase::Draining(result);
-            } else if self.bell.has_rung(&self.end.app.stop, cx) {
+            } else if self.shutdown.is_triggered(&self.end.app.stop, cx) {
                 self.phase = Phase::Draining(Err(Status::unavailable("etcdserver: server stopped")));
             } else if self.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
                 self.phase = Phase::Draining(Err(Status::new(Code::DeadlineExceeded, "context deadline exceeded")));
             }
         }
         let mut chunk = BytesMut::new();
-        let mut room = None;
-        let enough = if self.face == Face::EtcdJson { 1 } else { CHUNK_BYTES };
+        let mut memory = None;
+        let enough = if self.encoding == Encoding::EtcdJson { 1 } else { CHUNK_BYTES };
         while chunk.len() < enough {
-            if let Some(making) = &mut self.making {
-                let Poll::Ready(made) = making.as_mut().poll(cx) else { break };
-                self.making = None;
-                room = made.room;
-                let (text, message) = made.answer?;
+            if let Some(rendering) = &mut self.rendering {
+                let Poll::Ready(rendered) = rendering.as_mut().poll(cx) else { break };
+                self.rendering = None;
+                memory = rendered.memory;
+                let (text, message) = rendered.result?;
                 self.line(&text, &message, &mut chunk);
                 continue;
             }
             if let Some(message) = self.deframer.next()? {
                 if message.len() >= LARGE_BYTES {
-                    self.making = Some(Box::pin(make(self.reader.share().clone(), self.shape, message)));
+                    self.rendering = Some(Box::pin(render_large(self.reader.budget().clone(), self.layout, message)));
                     continue;
                 }
-                self.line(&to_json(self.shape, &message)?, &message, &mut chunk);
+                self.line(&to_json(self.layout, &message)?, &message, &mut chunk);
                 continue;
             }
             match self.reader.poll_take(cx) {
@@ -300,17 +305,17 @@ impl JsonAnswers {
                 Poll::Pending => break,
             }
         }
-        if chunk.is_empty() && self.events && self.silence.as_mut().poll(cx).is_ready() {
+        if chunk.is_empty() && self.events && self.heartbeat.as_mut().poll(cx).is_ready() {
             chunk.put_slice(b": still here\n\n");
         }
         if !chunk.is_empty() {
-            self.silence.as_mut().reset(tokio::time::Instant::now() + SILENCE);
-            return Poll::Ready(Ok(Some(kept(chunk.freeze(), room))));
+            self.heartbeat.as_mut().reset(tokio::time::Instant::now() + HEARTBEAT_INTERVAL);
+            return Poll::Ready(Ok(Some(attach_permit(chunk.freeze(), memory))));
         }
-        if self.making.is_some() {
+        if self.rendering.is_some() {
             return Poll::Pending;
         }
-        match std::mem::replace(&mut self.phase, Phase::Over) {
+        match std::mem::replace(&mut self.phase, Phase::Done) {
             Phase::Running => {
                 self.phase = Phase::Running;
                 Poll::Pending
@@ -323,13 +328,13 @@ impl JsonAnswers {
                 self.end.code = status.code;
                 Poll::Ready(Err(status))
             }
-            Phase::Over => Poll::Ready(Ok(None)),
+            Phase::Done => Poll::Ready(Ok(None)),
         }
     }
 
     fn line(&self, json: &[u8], message: &[u8], out: &mut BytesMut) {
         if self.events {
-            if let Some(id) = self.shape.text(message, "resume").filter(|id| !id.is_empty()) {
+            if let Some(id) = self.layout.text(message, "resume").filter(|id| !id.is_empty()) {
                 out.put_slice(b"id: ");
                 out.put_slice(id);
                 out.put_slice(b"\n");
@@ -345,8 +350,8 @@ impl JsonAnswers {
     }
 
     fn error_line(&self, status: &Status) -> Bytes {
-        let body = match self.face {
-            Face::NativeJson => problem::problem_json(status),
+        let body = match self.encoding {
+            Encoding::NativeJson => problem::problem_json(status),
             _ => etcd_error(status),
         };
         if self.events {
@@ -358,7 +363,7 @@ impl JsonAnswers {
 
 struct JsonBody {
     first: Bytes,
-    answers: JsonAnswers,
+    responses: JsonResponses,
 }
 
 impl http_body::Body for JsonBody {
@@ -369,10 +374,10 @@ impl http_body::Body for JsonBody {
         if !self.first.is_empty() {
             return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.first)))));
         }
-        match ready!(self.answers.poll_chunk(cx)) {
+        match ready!(self.responses.poll_chunk(cx)) {
             Ok(Some(chunk)) => Poll::Ready(Some(Ok(Frame::data(chunk)))),
             Ok(None) => Poll::Ready(None),
-            Err(status) => Poll::Ready(Some(Ok(Frame::data(self.answers.error_line(&status))))),
+            Err(status) => Poll::Ready(Some(Ok(Frame::data(self.responses.error_line(&status))))),
         }
     }
 }

@@ -18,7 +18,7 @@ pub(super) const TICK: Duration = Duration::from_secs(1);
 /// The time that a member gets to catch up, before it gets clients.
 const CATCH_UP: Duration = Duration::from_secs(5);
 /// From then on, clients that have never resumed a session are moved too.
-const OTHERS_AFTER: Duration = Duration::from_secs(20);
+const NEW_SESSIONS_AFTER: Duration = Duration::from_secs(20);
 const GIVE_UP_AFTER: Duration = Duration::from_secs(600);
 
 /// A connection that is idle now.
@@ -30,15 +30,15 @@ pub(super) struct Candidate {
 }
 
 #[derive(Default)]
-pub(super) struct Balance {
+pub(super) struct Rebalancer {
     /// Connections since the start.
     arrivals: u64,
     /// When each other member was last seen, and `arrivals` then.
     seen: HashMap<MemberId, (Instant, u64)>,
-    plan: Option<Plan>,
+    plan: Option<RebalancePlan>,
 }
 
-struct Plan {
+struct RebalancePlan {
     left_at: Instant,
     returned_at: Instant,
     /// The number of connections that may stay.
@@ -49,8 +49,8 @@ struct Plan {
     moved: HashSet<SessionId>,
 }
 
-impl Balance {
-    pub(super) fn note_arrival(&mut self) {
+impl Rebalancer {
+    pub(super) fn record_connection(&mut self) {
         self.arrivals += 1;
     }
 
@@ -63,7 +63,14 @@ impl Balance {
             let excess = share.min(self.arrivals - arrivals);
             if time < now - left_at && excess >= 2 {
                 let (keep, per_tick) = (connections - excess, (excess / 20).max(2));
-                self.plan = Some(Plan { left_at, returned_at: now, keep, per_tick, permits: 0, moved: HashSet::new() });
+                self.plan = Some(RebalancePlan {
+                    left_at,
+                    returned_at: now,
+                    keep,
+                    per_tick,
+                    permits: 0,
+                    moved: HashSet::new(),
+                });
             }
         }
         self.plan.take_if(|plan| now - plan.returned_at > GIVE_UP_AFTER);
@@ -75,17 +82,17 @@ impl Balance {
     }
 
     /// True if this connection should be closed now.
-    pub(super) fn sends_away(&mut self, now: Instant, client: &Candidate, connections: u64) -> bool {
+    pub(super) fn should_disconnect(&mut self, now: Instant, client: &Candidate, connections: u64) -> bool {
         let Some(plan) = &mut self.plan else { return false };
-        let is_late = now.saturating_duration_since(plan.returned_at) >= CATCH_UP + OTHERS_AFTER;
+        let is_late = now.saturating_duration_since(plan.returned_at) >= CATCH_UP + NEW_SESSIONS_AFTER;
         let loses_nothing = client.is_resumed || (is_late && !client.has_ephemerals && client.since < plan.returned_at);
-        let goes = plan.permits > 0
+        let disconnects = plan.permits > 0
             && connections > plan.keep
             && client.since >= plan.left_at
             && loses_nothing
             && plan.moved.insert(client.session);
-        plan.permits -= u64::from(goes);
-        goes
+        plan.permits -= u64::from(disconnects);
+        disconnects
     }
 }
 
@@ -96,7 +103,7 @@ mod tests {
     /// This member has 10 clients. Another one is away from second 1 to second 60, while 20 more
     /// arrive. Returns the seconds at which clients are sent away.
     fn moves(is_resumed: bool, has_ephemerals: bool) -> Vec<u64> {
-        let (start, mut balance) = (Instant::now(), Balance::default());
+        let (start, mut balance) = (Instant::now(), Rebalancer::default());
         let client = |n, at| Candidate { session: SessionId(n), since: start + TICK * at, is_resumed, has_ephemerals };
         let mut clients: Vec<_> = (0..10).map(|n| client(n, 0)).collect();
         let mut moves = Vec::new();
@@ -104,23 +111,23 @@ mod tests {
             let now = start + TICK * second;
             let time = if second == 1 { Some(TICK) } else { second.checked_sub(60).map(|time| TICK * time) };
             if second == 2 {
-                clients.extend((10..30).map(|n| client(n, 2)).inspect(|_| balance.note_arrival()));
+                clients.extend((10..30).map(|n| client(n, 2)).inspect(|_| balance.record_connection()));
             }
             let mut open = clients.len() as u64;
             balance.tick(now, &[(MemberId(1), Some(TICK * second)), (MemberId(2), time)], open);
             clients.retain(|client| {
-                let goes = balance.sends_away(now, client, open);
-                open -= u64::from(goes);
-                moves.extend(goes.then_some(u64::from(second)));
-                assert!(!goes || client.session.0 >= 10, "a client that was here before stays");
-                !goes
+                let disconnects = balance.should_disconnect(now, client, open);
+                open -= u64::from(disconnects);
+                moves.extend(disconnects.then_some(u64::from(second)));
+                assert!(!disconnects || client.session.0 >= 10, "a client that was here before stays");
+                !disconnects
             });
         }
         moves
     }
 
     #[test]
-    fn a_third_of_the_clients_go_a_few_at_a_time() {
+    fn a_third_of_the_clients_move_a_few_at_a_time() {
         assert_eq!(moves(true, true), [65, 65, 66, 66, 67, 67, 68, 68, 69, 69]);
         assert_eq!(moves(false, false), [85, 85, 86, 86, 87, 87, 88, 88, 89, 89]);
         assert_eq!(moves(false, true), [0_u64; 0]);

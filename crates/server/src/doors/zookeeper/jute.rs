@@ -1,7 +1,7 @@
 //! ZooKeeper's encoding: numbers are big-endian, and bytes come after their length. A length of -1
 //! stands for null.
 
-use tenure_machine::{AclEntry, Node};
+use tenure_machine::{AclEntry, Znode};
 
 /// The bytes are not what they should be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,7 +88,7 @@ pub(super) trait Write {
     }
 
     /// The numbers of a node that clients see.
-    fn stat(&mut self, node: &Node) {
+    fn stat(&mut self, node: &Znode) {
         self.long(node.created.0 as i64);
         self.long(node.changed.0 as i64);
         self.long(node.created_at.0 as i64);

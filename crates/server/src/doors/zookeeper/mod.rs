@@ -12,18 +12,18 @@
 //! or if the session has a newer connection. Then the connection is closed, and the client connects
 //! again and repeats what it watched.
 //!
-//! This file decides who gets in. `session.rs` begins or continues a session, and `client.rs`
+//! This file decides who gets in. `session.rs` begins or continues a session, and `connection.rs`
 //! serves its requests, which `requests.rs` decodes. `reads.rs` answers them from the state.
 
 mod balance;
-mod client;
+mod connection;
+mod four_letter_words;
 mod jute;
 mod reads;
 mod requests;
 mod session;
 mod socket;
 pub mod source;
-mod words;
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -34,23 +34,23 @@ use std::time::{Duration, Instant};
 
 use tokio::time::timeout_at;
 
-use self::balance::Balance;
-use self::client::Client;
-use self::session::{Hello, Session};
-use self::socket::{End, Socket};
-use crate::access::Unknown;
-use crate::call::{Call, Face};
-use crate::doors::refusals::native_unknown;
-use crate::front::{Connection, Peer, Port, Protocol};
+use self::balance::Rebalancer;
+use self::connection::ClientConnection;
+use self::session::{ConnectRequest, Session};
+use self::socket::{CloseReason, Socket};
+use crate::access::AuthError;
+use crate::call::{Encoding, RequestMetadata};
+use crate::doors::refusals::native_auth_error;
+use crate::front::{AcceptedConnection, ClientInfo, Port, Protocol};
 use crate::{Config, Context, lock};
 
 /// ZooKeeper's default for `jute.maxbuffer`. Its Java client accepts no larger response.
 const JUTE_MAX: usize = 0xf_ffff;
 /// The limit of the first frame, which has 45 bytes.
-const HELLO_MAX: usize = 1 << 10;
+const CONNECT_REQUEST_MAX: usize = 1 << 10;
 
 /// Serves clients of ZooKeeper.
-pub(crate) struct ZooKeeper {
+pub(crate) struct ZooKeeperApi {
     port: Port,
     address: SocketAddr,
     context: Context,
@@ -61,12 +61,12 @@ pub(crate) struct ZooKeeper {
     per_address_max: Option<NonZeroU32>,
     /// Open connections by address, if there is a limit.
     per_address: Mutex<HashMap<IpAddr, u32>>,
-    balance: Mutex<Balance>,
+    balance: Mutex<Rebalancer>,
     /// For each topic of the log: when its minute began, and its lines since then.
     logged: Mutex<HashMap<&'static str, (Instant, u32)>>,
 }
 
-impl ZooKeeper {
+impl ZooKeeperApi {
     pub(crate) fn new(port: Port, address: SocketAddr, context: Context, config: &Config) -> Self {
         context.settings.zookeeper.address.get_or_init(|| address);
         let ms = |time: Duration| time.as_millis() as u64;
@@ -86,11 +86,11 @@ impl ZooKeeper {
     }
 
     /// Notices members that return, until the server ends.
-    pub(crate) async fn keep_balance(self: Arc<Self>) {
+    pub(crate) async fn run_rebalancer(self: Arc<Self>) {
         loop {
             tokio::time::sleep(balance::TICK).await;
             let Some(peers) = self.context.peers.get() else { continue };
-            let links = peers.facts().links;
+            let links = peers.stats().links;
             let links: Vec<_> =
                 links.iter().map(|it| (it.member, it.is_connected.then_some(it.connected_for))).collect();
             let connections = self.context.settings.zookeeper.connections.get();
@@ -98,56 +98,62 @@ impl ZooKeeper {
         }
     }
 
-    async fn talk(&self, socket: &mut Socket, peer: Peer, deadline: tokio::time::Instant) -> Result<(), End> {
+    async fn serve_connection(
+        &self,
+        socket: &mut Socket,
+        peer: ClientInfo,
+        deadline: tokio::time::Instant,
+    ) -> Result<(), CloseReason> {
         let _counted = self.count_address(peer.address.ip().to_canonical())?;
         // Load balancers connect and send nothing. That is not worth a line in the log.
-        let head = timeout_at(deadline, socket.head()).await.map_err(|_| End::Normal)??;
-        if let Some(barred) = peer.barred.filter(|_| head != *b"ruok") {
-            return Err(End::Refused(barred.status().message));
+        let head = timeout_at(deadline, socket.head()).await.map_err(|_| CloseReason::Normal)??;
+        if let Some(barred) = peer.rejection.filter(|_| head != *b"ruok") {
+            return Err(CloseReason::Refused(barred.status().message));
         }
-        if let Some(word) = words::of(head) {
-            socket.out.extend_from_slice(words::answer(word, self).await?.as_bytes());
+        if let Some(word) = four_letter_words::parse(head) {
+            socket.out.extend_from_slice(four_letter_words::respond(word, self).await?.as_bytes());
             return Ok(());
         }
-        let hello = timeout_at(deadline, socket.frame(HELLO_MAX)).await.map_err(|_| End::Normal)??;
-        let hello = Hello::read(hello)?;
+        let hello =
+            timeout_at(deadline, socket.frame(CONNECT_REQUEST_MAX)).await.map_err(|_| CloseReason::Normal)??;
+        let hello = ConnectRequest::read(hello)?;
         let context = self.admit(&peer).await?;
         let session = Session::open(self, &hello, &peer, socket).await?;
-        Client::new(self, context, session, peer, socket).serve().await
+        ClientConnection::new(self, context, session, peer, socket).serve().await
     }
 
     /// Identifies the client. Its rights are checked where the state is read and written.
-    async fn admit(&self, peer: &Peer) -> Result<Context, End> {
+    async fn admit(&self, peer: &ClientInfo) -> Result<Context, CloseReason> {
         let audit = self.context.settings.audit.as_ref();
-        let call = Call {
+        let call = RequestMetadata {
             peer: Some(peer.address),
-            certified: peer.certified.clone(),
-            share: peer.share.clone(),
-            audited: audit.map(|audit| Arc::new(audit.begin("/zookeeper/Connect", Some(peer.address), None))),
-            ..Call::local(Face::Grpc)
+            client_cn: peer.certified.clone(),
+            budget: peer.budget.clone(),
+            audit_entry: audit.map(|audit| Arc::new(audit.new_entry("/zookeeper/Connect", Some(peer.address), None))),
+            ..RequestMetadata::local(Encoding::Grpc)
         };
         // Like the calls of native sessions, this needs a known user once access control is on.
         let admitted = self.context.clone().admit(&call, "/tenure.v1.Sessions/Create").await;
         let admitted = admitted.map_err(|unknown| match unknown {
-            Unknown::Failed(failure) => End::Failed(failure),
-            unknown => End::Refused(native_unknown(unknown).message),
+            AuthError::Failed(failure) => CloseReason::Failed(failure),
+            unknown => CloseReason::Refused(native_auth_error(unknown).message),
         });
-        if let Some(entry) = &call.audited {
-            let is_refused = matches!(admitted, Err(End::Refused(_)));
+        if let Some(entry) = &call.audit_entry {
+            let is_refused = matches!(admitted, Err(CloseReason::Refused(_)));
             let code = if is_refused { "Unauthenticated" } else { "Unavailable" };
             entry.end(if admitted.is_ok() { "OK" } else { code }, is_refused, &[]);
         }
         admitted
     }
 
-    fn count_address(&self, address: IpAddr) -> Result<Option<CountedAddress<'_>>, End> {
+    fn count_address(&self, address: IpAddr) -> Result<Option<CountedAddress<'_>>, CloseReason> {
         let Some(max) = self.per_address_max else { return Ok(None) };
         let mut per_address = lock(&self.per_address);
         let open = per_address.entry(address).or_default();
         if *open >= max.get() {
             self.context.settings.zookeeper.refused_connections.add(1);
-            let why = format!("its address already has {max} connections (--zookeeper-max-client-connections)");
-            return Err(End::Refused(why));
+            let reason = format!("its address already has {max} connections (--zookeeper-max-client-connections)");
+            return Err(CloseReason::Refused(reason));
         }
         *open += 1;
         Ok(Some(CountedAddress(self, address)))
@@ -166,7 +172,7 @@ impl ZooKeeper {
 }
 
 /// A connection that counts for its address until this is dropped.
-struct CountedAddress<'a>(&'a ZooKeeper, IpAddr);
+struct CountedAddress<'a>(&'a ZooKeeperApi, IpAddr);
 
 impl Drop for CountedAddress<'_> {
     fn drop(&mut self) {
@@ -178,19 +184,19 @@ impl Drop for CountedAddress<'_> {
     }
 }
 
-impl Protocol for ZooKeeper {
+impl Protocol for ZooKeeperApi {
     fn port(&self) -> &Port {
         &self.port
     }
 
-    async fn serve(self: Arc<Self>, Connection { stream, peer, usage, deadline }: Connection) {
+    async fn serve(self: Arc<Self>, AcceptedConnection { stream, peer, usage, deadline }: AcceptedConnection) {
         let (client, mut socket) = (peer.address, Socket::new(stream, usage));
-        match self.talk(&mut socket, peer, deadline).await {
-            Err(End::Refused(why)) if self.may_log("closed") => {
-                tracing::warn!(%client, "closed the connection of a ZooKeeper client: {why}");
+        match self.serve_connection(&mut socket, peer, deadline).await {
+            Err(CloseReason::Refused(reason)) if self.may_log("closed") => {
+                tracing::warn!(%client, "closed the connection of a ZooKeeper client: {reason}");
             }
-            Ok(()) | Err(End::Normal) => {}
-            Err(why) => tracing::debug!(%client, ?why, "closed the connection of a ZooKeeper client"),
+            Ok(()) | Err(CloseReason::Normal) => {}
+            Err(reason) => tracing::debug!(%client, ?reason, "closed the connection of a ZooKeeper client"),
         }
         socket.close().await;
     }

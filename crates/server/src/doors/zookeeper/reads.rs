@@ -8,14 +8,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tenure_machine::{AclEntry, Identity, Kind, Names, NamespaceId, Node, NodeError, SessionId, perms};
+use tenure_machine::{AclEntry, Identity, Kind, NameSet, NamespaceId, SessionId, Znode, ZnodeError, perms};
 
 use super::JUTE_MAX;
 use super::jute::Write as _;
-use super::requests::{self, Lookup, Missed, op};
-use crate::audit::Entry;
+use super::requests::{self, ReadRequest, RestoredWatch, op};
+use crate::audit::AuditEntry;
 use crate::core::handle::{CustomRead, View};
-use crate::core::node_watches::{CHILDREN, DATA, EventKind, NodeWatcher};
+use crate::core::znode_watches::{CHILDREN, DATA, EventKind, ZnodeWatcher};
 
 const BATCH_BYTES: usize = 64 << 10;
 const BATCH_TIME: Duration = Duration::from_micros(500);
@@ -23,12 +23,12 @@ const BATCH_TIME: Duration = Duration::from_micros(500);
 const MULTI_BYTES: usize = 64 << 20;
 const MULTI_TIME: Duration = Duration::from_secs(1);
 
-pub(super) struct Reads {
+pub(super) struct ReadBatch {
     session: SessionId,
     pub(super) identities: Arc<[Identity]>,
-    audited: Option<Arc<Entry>>,
+    audited: Option<Arc<AuditEntry>>,
     /// With their xids.
-    pub(super) waiting: VecDeque<(i32, Lookup)>,
+    pub(super) waiting: VecDeque<(i32, ReadRequest)>,
     /// Frames with answers, and with events that the client has missed.
     pub(super) out: Vec<u8>,
     /// The client has all events up to here, once it has `out`.
@@ -39,31 +39,33 @@ pub(super) struct Reads {
     pub(super) longest: Option<(Box<str>, usize)>,
 }
 
-impl CustomRead for Reads {
-    fn run(&mut self, view: &View<'_>, mut watcher: NodeWatcher<'_>) {
-        let (begun, mut out) = (Instant::now(), std::mem::take(&mut self.out));
+impl CustomRead for ReadBatch {
+    fn run(&mut self, view: &View<'_>, mut watcher: ZnodeWatcher<'_>) {
+        let (started_at, mut out) = (Instant::now(), std::mem::take(&mut self.out));
         while let Some((xid, lookup)) = self.waiting.pop_front() {
             match &lookup {
                 // A client may send its watches in several requests. If the connection breaks in
                 // between, it must ask for the others from the same zxid again.
-                Lookup::SetWatches { seen, watches } => self.set_watches(view, *seen, watches, &mut watcher, &mut out),
+                ReadRequest::SetWatches { seen, watches } => {
+                    self.set_watches(view, *seen, watches, &mut watcher, &mut out)
+                }
                 _ => self.zxid = view.machine.revision().0,
             }
             let start = out.len();
             requests::put_frame(&mut out, xid, self.zxid as i64, |out| {
                 let start = out.len();
                 out.int(0);
-                if let Err(code) = self.answer(view, &lookup, &mut watcher, out) {
+                if let Err(code) = self.respond(view, &lookup, &mut watcher, out) {
                     out.truncate(start);
                     out.int(code);
                 }
             });
-            if let Lookup::Node { path, .. } = lookup
+            if let ReadRequest::Node { path, .. } = lookup
                 && out.len() - start > JUTE_MAX
             {
                 self.longest = Some((path, out.len() - start));
             }
-            if out.len() >= BATCH_BYTES || (!self.waiting.is_empty() && begun.elapsed() >= BATCH_TIME) {
+            if out.len() >= BATCH_BYTES || (!self.waiting.is_empty() && started_at.elapsed() >= BATCH_TIME) {
                 break;
             }
         }
@@ -71,33 +73,33 @@ impl CustomRead for Reads {
     }
 }
 
-impl Reads {
-    pub(super) fn new(session: SessionId, identities: Arc<[Identity]>, audited: Option<Arc<Entry>>) -> Self {
+impl ReadBatch {
+    pub(super) fn new(session: SessionId, identities: Arc<[Identity]>, audited: Option<Arc<AuditEntry>>) -> Self {
         let (waiting, out) = Default::default();
         Self { session, identities, audited, waiting, out, zxid: 0, watch_bytes: 0, longest: None }
     }
 
     /// Appends what follows the code 0, or returns another code.
-    fn answer(
+    fn respond(
         &self,
         view: &View<'_>,
-        lookup: &Lookup,
-        watcher: &mut NodeWatcher<'_>,
+        lookup: &ReadRequest,
+        watcher: &mut ZnodeWatcher<'_>,
         out: &mut Vec<u8>,
     ) -> Result<(), i32> {
         match lookup {
-            Lookup::Node { number, path, watches } => {
+            ReadRequest::Node { number, path, watches } => {
                 let read = self.read_node(view, *number, path, out);
                 // Only `exists` watches a node that is not there.
-                if *watches && (read.is_ok() || (*number, read) == (op::EXISTS, Err(NodeError::NoNode))) {
+                if *watches && (read.is_ok() || (*number, read) == (op::EXISTS, Err(ZnodeError::NoNode))) {
                     watcher.add(path, if [op::EXISTS, op::GET_DATA].contains(number) { DATA } else { CHILDREN });
                 }
                 read.map_err(requests::code)?;
             }
-            Lookup::Many(parts) => {
-                let (begun, start) = (Instant::now(), out.len());
+            ReadRequest::Many(parts) => {
+                let (started_at, start) = (Instant::now(), out.len());
                 for (number, path) in parts {
-                    if out.len() - start > MULTI_BYTES || begun.elapsed() > MULTI_TIME {
+                    if out.len() - start > MULTI_BYTES || started_at.elapsed() > MULTI_TIME {
                         return Err(requests::BAD_ARGUMENTS);
                     }
                     let head = out.len();
@@ -109,25 +111,25 @@ impl Reads {
                 }
                 requests::end_parts(out);
             }
-            Lookup::Ephemerals(prefix) => {
-                let mut paths = view.machine.nodes_of(self.session);
+            ReadRequest::Ephemerals(prefix) => {
+                let mut paths = view.machine.ephemeral_znodes(self.session);
                 paths.retain(|path| path.starts_with(&**prefix));
                 out.texts(&paths);
             }
-            Lookup::WhoAmI => {
+            ReadRequest::WhoAmI => {
                 out.int(self.identities.len() as i32);
                 for (scheme, id) in self.identities.iter() {
                     out.text(scheme);
                     out.text(id.split_once(':').filter(|_| **scheme == *"digest").map_or(id, |(name, _)| name));
                 }
             }
-            Lookup::SetWatches { .. } => {}
-            Lookup::AddWatch(path, kinds) => {
+            ReadRequest::SetWatches { .. } => {}
+            ReadRequest::AddWatch(path, kinds) => {
                 watcher.add(path, *kinds);
                 // The response has its code twice.
                 out.int(0);
             }
-            Lookup::RemoveWatch { path, kinds, only_checks } => {
+            ReadRequest::RemoveWatch { path, kinds, only_checks } => {
                 if watcher.remove(path, if *only_checks { 0 } else { *kinds }) & kinds == 0 {
                     return Err(requests::NO_WATCHER);
                 }
@@ -136,10 +138,10 @@ impl Reads {
         Ok(())
     }
 
-    fn read_node(&self, view: &View<'_>, number: i32, path: &str, out: &mut Vec<u8>) -> Result<(), NodeError> {
+    fn read_node(&self, view: &View<'_>, number: i32, path: &str, out: &mut Vec<u8>) -> Result<(), ZnodeError> {
         let node = self.node(view, path, if number == op::GET_ACL { perms::READ | perms::ADMIN } else { perms::READ });
         if let Some(entry) = &self.audited {
-            let is_refused = node == Err(NodeError::NoAuth);
+            let is_refused = node == Err(ZnodeError::NoAuth);
             let code = if is_refused { "PermissionDenied" } else { node.map_or("NotFound", |_| "OK") };
             let entry = entry.for_request("/zookeeper/Get", Default::default());
             entry.end_with_paths(code, is_refused, None, &[path.into()]);
@@ -147,10 +149,10 @@ impl Reads {
         let node = node?;
         match number {
             op::GET_DATA => out.bytes(node.data.as_deref()),
-            op::GET_CHILDREN | op::GET_CHILDREN2 => out.texts(&view.machine.node_children(path)),
+            op::GET_CHILDREN | op::GET_CHILDREN2 => out.texts(&view.machine.znode_children(path)),
             op::GET_ACL => put_acl(out, node, self.node(view, path, perms::ADMIN).is_ok()),
-            op::GET_ALL_CHILDREN_NUMBER if path == "/" => out.int(view.machine.node_count() as i32 - 1),
-            op::GET_ALL_CHILDREN_NUMBER => out.int(view.machine.nodes_below(path).count() as i32),
+            op::GET_ALL_CHILDREN_NUMBER if path == "/" => out.int(view.machine.znode_count() as i32 - 1),
+            op::GET_ALL_CHILDREN_NUMBER => out.int(view.machine.znodes_below(path).count() as i32),
             _ => {}
         }
         if ![op::GET_CHILDREN, op::GET_ALL_CHILDREN_NUMBER].contains(&number) {
@@ -160,10 +162,10 @@ impl Reads {
     }
 
     /// A node that the client may use, by its ACL and by the rights of Tenure's user.
-    fn node<'a>(&self, view: &View<'a>, path: &str, permissions: u32) -> Result<&'a Node, NodeError> {
-        let name = Names::One(path.as_bytes());
-        view.machine.may_read(view.asker, NamespaceId::DEFAULT, Kind::Nodes, name).map_err(|_| NodeError::NoAuth)?;
-        view.machine.node(path, &self.identities, permissions).map(|node| &**node)
+    fn node<'a>(&self, view: &View<'a>, path: &str, permissions: u32) -> Result<&'a Znode, ZnodeError> {
+        let name = NameSet::One(path.as_bytes());
+        view.machine.may_read(view.asker, NamespaceId::DEFAULT, Kind::Znodes, name).map_err(|_| ZnodeError::NoAuth)?;
+        view.machine.znode(path, &self.identities, permissions).map(|node| &**node)
     }
 
     /// Sends the events that the client has missed since `seen`, and sets its other watches again.
@@ -171,20 +173,22 @@ impl Reads {
         &self,
         view: &View<'_>,
         seen: u64,
-        watches: &[(Box<str>, Missed)],
-        watcher: &mut NodeWatcher<'_>,
+        watches: &[(Box<str>, RestoredWatch)],
+        watcher: &mut ZnodeWatcher<'_>,
         out: &mut Vec<u8>,
     ) {
         for (path, missed) in watches {
             // As in ZooKeeper, the ACL does not matter: a client may log in after this request.
             let (kind, zxid) = match (self.node(view, path, 0), missed) {
-                (Ok(node), Missed::Creation) => (EventKind::Created, node.created.0 as i64),
-                (Ok(node), Missed::Data) if node.changed.0 > seen => (EventKind::DataChanged, node.changed.0 as i64),
-                (Ok(node), Missed::Children) if node.children_changed.0 > seen => {
+                (Ok(node), RestoredWatch::Creation) => (EventKind::Created, node.created.0 as i64),
+                (Ok(node), RestoredWatch::Data) if node.changed.0 > seen => {
+                    (EventKind::DataChanged, node.changed.0 as i64)
+                }
+                (Ok(node), RestoredWatch::Children) if node.children_changed.0 > seen => {
                     (EventKind::ChildrenChanged, node.children_changed.0 as i64)
                 }
                 // The revision of a deletion is not kept.
-                (Err(NodeError::NoNode), Missed::Data | Missed::Children) => (EventKind::Deleted, -1),
+                (Err(ZnodeError::NoNode), RestoredWatch::Data | RestoredWatch::Children) => (EventKind::Deleted, -1),
                 _ => {
                     watcher.add(path, missed.kinds());
                     continue;
@@ -196,7 +200,7 @@ impl Reads {
 }
 
 /// Only administrators of a node see the digests of passwords.
-fn put_acl(out: &mut Vec<u8>, node: &Node, is_admin: bool) {
+fn put_acl(out: &mut Vec<u8>, node: &Znode, is_admin: bool) {
     let open = [AclEntry::anyone(perms::ALL)];
     let acl = if node.acl.is_empty() { &open[..] } else { &node.acl };
     out.int(acl.len() as i32);

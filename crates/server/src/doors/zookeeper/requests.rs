@@ -2,10 +2,10 @@
 //!
 //! A response is an error code and what follows it. A failed request has only the code.
 
-use tenure_machine::{Lasts, NewNode, NodeError, TreeChange, TreeReply, TreeResult};
+use tenure_machine::{NewZnode, TreeChange, TreeReply, TreeResult, ZnodeError, ZnodeLifetime};
 
 use super::jute::{Malformed, Reader, Write as _};
-use crate::core::node_watches::{CHILDREN, DATA, EventKind, Kinds, PERSISTENT, RECURSIVE};
+use crate::core::znode_watches::{CHILDREN, DATA, EventKind, PERSISTENT, RECURSIVE, WatchKinds};
 
 /// The numbers of the requests.
 pub(super) mod op {
@@ -53,13 +53,13 @@ pub(super) const NO_WATCHER: i32 = -121;
 /// The xid of an event.
 const EVENT: i32 = -1;
 
-pub(super) enum Work {
+pub(super) enum DecodedRequest {
     /// The response is this code.
-    Answer(i32),
+    Respond(i32),
     /// The same, and then the connection is closed.
     Refuse(i32),
-    Read(Lookup),
-    Write(Vec<TreeChange>, Shape),
+    Read(ReadRequest),
+    Write(Vec<TreeChange>, WriteKind),
     /// Brings this member up to date, and then gives this response.
     Sync(Vec<u8>),
     /// A name and a password.
@@ -69,7 +69,7 @@ pub(super) enum Work {
 }
 
 /// A request that this member answers from its own state.
-pub(super) enum Lookup {
+pub(super) enum ReadRequest {
     /// `number` is that of the request.
     Node {
         number: i32,
@@ -83,67 +83,67 @@ pub(super) enum Lookup {
     /// What the client watched on its last connection, where it had all events up to `seen`.
     SetWatches {
         seen: u64,
-        watches: Vec<(Box<str>, Missed)>,
+        watches: Vec<(Box<str>, RestoredWatch)>,
     },
-    AddWatch(Box<str>, Kinds),
+    AddWatch(Box<str>, WatchKinds),
     RemoveWatch {
         path: Box<str>,
-        kinds: Kinds,
+        kinds: WatchKinds,
         only_checks: bool,
     },
 }
 
 /// What a watch may have missed while its client was away.
 #[derive(Clone, Copy)]
-pub(super) enum Missed {
+pub(super) enum RestoredWatch {
     Data,
     Creation,
     Children,
     /// Watches that stay are only set again.
-    Nothing(Kinds),
+    Persistent(WatchKinds),
 }
 
-impl Missed {
-    pub(super) fn kinds(self) -> Kinds {
+impl RestoredWatch {
+    pub(super) fn kinds(self) -> WatchKinds {
         match self {
             Self::Data | Self::Creation => DATA,
             Self::Children => CHILDREN,
-            Self::Nothing(kinds) => kinds,
+            Self::Persistent(kinds) => kinds,
         }
     }
 }
 
 /// The form of the response to a write.
-pub(super) enum Shape {
+pub(super) enum WriteKind {
     One(i32),
     Many(Vec<i32>),
 }
 
-pub(super) fn answer(code: i32) -> Vec<u8> {
+pub(super) fn code_only(code: i32) -> Vec<u8> {
     code.to_be_bytes().to_vec()
 }
 
-pub(super) fn code(error: NodeError) -> i32 {
+pub(super) fn code(error: ZnodeError) -> i32 {
     -(match error {
-        NodeError::Unimplemented => 6,
-        NodeError::BadArguments => 8,
-        NodeError::NoNode => 101,
-        NodeError::NoAuth => 102,
-        NodeError::BadVersion => 103,
-        NodeError::NoChildrenForEphemerals => 108,
-        NodeError::NodeExists => 110,
-        NodeError::NotEmpty => 111,
-        NodeError::InvalidAcl => 114,
+        ZnodeError::Unimplemented => 6,
+        ZnodeError::BadArguments => 8,
+        ZnodeError::NoNode => 101,
+        ZnodeError::NoAuth => 102,
+        ZnodeError::BadVersion => 103,
+        ZnodeError::NoChildrenForEphemerals => 108,
+        ZnodeError::NodeExists => 110,
+        ZnodeError::NotEmpty => 111,
+        ZnodeError::InvalidAcl => 114,
     })
 }
 
 /// Appends a frame. `answer` appends an error code and what follows it.
-pub(super) fn put_frame(out: &mut Vec<u8>, xid: i32, zxid: i64, answer: impl FnOnce(&mut Vec<u8>)) {
+pub(super) fn put_frame(out: &mut Vec<u8>, xid: i32, zxid: i64, put_body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.int(0);
     out.int(xid);
     out.long(zxid);
-    answer(out);
+    put_body(out);
     let len = (out.len() - start - 4) as i32;
     out[start..start + 4].copy_from_slice(&len.to_be_bytes());
 }
@@ -165,51 +165,55 @@ pub(super) fn put_event(out: &mut Vec<u8>, kind: EventKind, path: &str, zxid: i6
 }
 
 /// Decodes the body of a request with this number.
-pub(super) fn decode(number: i32, r: &mut Reader<'_>) -> Result<Work, Malformed> {
+pub(super) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, Malformed> {
     Ok(match number {
-        op::PING => Work::Ping,
-        op::CLOSE => Work::Close,
+        op::PING => DecodedRequest::Ping,
+        op::CLOSE => DecodedRequest::Close,
         op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => match create(number, r)? {
-            Some(create) => Work::Write(vec![create], Shape::One(number)),
-            None => Work::Answer(BAD_ARGUMENTS),
+            Some(create) => DecodedRequest::Write(vec![create], WriteKind::One(number)),
+            None => DecodedRequest::Respond(BAD_ARGUMENTS),
         },
         op::DELETE | op::SET_DATA | op::SET_ACL | op::CHECK => {
-            Work::Write(vec![change(number, r)?], Shape::One(number))
+            DecodedRequest::Write(vec![change(number, r)?], WriteKind::One(number))
         }
         op::MULTI => multi(r)?,
-        op::MULTI_READ => Work::Read(multi_read(r)?),
+        op::MULTI_READ => DecodedRequest::Read(multi_read(r)?),
         op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => {
-            Work::Read(Lookup::Node { number, path: r.text()?.into(), watches: r.flag()? })
+            DecodedRequest::Read(ReadRequest::Node { number, path: r.text()?.into(), watches: r.flag()? })
         }
         op::GET_ACL | op::GET_ALL_CHILDREN_NUMBER => {
-            Work::Read(Lookup::Node { number, path: r.text()?.into(), watches: false })
+            DecodedRequest::Read(ReadRequest::Node { number, path: r.text()?.into(), watches: false })
         }
-        op::GET_EPHEMERALS => Work::Read(Lookup::Ephemerals(r.text()?.into())),
-        op::WHO_AM_I => Work::Read(Lookup::WhoAmI),
+        op::GET_EPHEMERALS => DecodedRequest::Read(ReadRequest::Ephemerals(r.text()?.into())),
+        op::WHO_AM_I => DecodedRequest::Read(ReadRequest::WhoAmI),
         op::SYNC => {
-            let mut out = answer(0);
+            let mut out = code_only(0);
             out.text(r.text()?);
-            Work::Sync(out)
+            DecodedRequest::Sync(out)
         }
         op::AUTH => match (r.int()?, r.text()?, r.bytes()?) {
-            (_, "digest", credentials) => Work::Digest(credentials.unwrap_or_default().to_vec()),
+            (_, "digest", credentials) => DecodedRequest::Digest(credentials.unwrap_or_default().to_vec()),
             // The address is known anyway.
-            (_, "ip" | "world", _) => Work::Answer(0),
-            _ => Work::Refuse(AUTH_FAILED),
+            (_, "ip" | "world", _) => DecodedRequest::Respond(0),
+            _ => DecodedRequest::Refuse(AUTH_FAILED),
         },
         op::SET_WATCHES | op::SET_WATCHES2 => {
             let (seen, mut watches) = (r.long()?.max(0) as u64, Vec::new());
-            let staying =
-                [PERSISTENT, RECURSIVE].map(Missed::Nothing).into_iter().filter(|_| number == op::SET_WATCHES2);
-            for missed in [Missed::Data, Missed::Creation, Missed::Children].into_iter().chain(staying) {
+            let persistent = [PERSISTENT, RECURSIVE]
+                .map(RestoredWatch::Persistent)
+                .into_iter()
+                .filter(|_| number == op::SET_WATCHES2);
+            for missed in
+                [RestoredWatch::Data, RestoredWatch::Creation, RestoredWatch::Children].into_iter().chain(persistent)
+            {
                 watches.extend(r.list(|r| Ok((r.text()?.into(), missed)))?);
             }
-            Work::Read(Lookup::SetWatches { seen, watches })
+            DecodedRequest::Read(ReadRequest::SetWatches { seen, watches })
         }
         op::ADD_WATCH => match (r.text()?.into(), r.int()?) {
-            (path, 0) => Work::Read(Lookup::AddWatch(path, PERSISTENT)),
-            (path, 1) => Work::Read(Lookup::AddWatch(path, RECURSIVE)),
-            _ => Work::Answer(BAD_ARGUMENTS),
+            (path, 0) => DecodedRequest::Read(ReadRequest::AddWatch(path, PERSISTENT)),
+            (path, 1) => DecodedRequest::Read(ReadRequest::AddWatch(path, RECURSIVE)),
+            _ => DecodedRequest::Respond(BAD_ARGUMENTS),
         },
         op::CHECK_WATCHES | op::REMOVE_WATCHES => {
             let path = r.text()?.into();
@@ -221,11 +225,11 @@ pub(super) fn decode(number: i32, r: &mut Reader<'_>) -> Result<Work, Malformed>
                 5 => RECURSIVE,
                 _ => 0,
             };
-            Work::Read(Lookup::RemoveWatch { path, kinds, only_checks: number == op::CHECK_WATCHES })
+            DecodedRequest::Read(ReadRequest::RemoveWatch { path, kinds, only_checks: number == op::CHECK_WATCHES })
         }
-        op::RECONFIG | op::SASL => Work::Answer(UNIMPLEMENTED),
+        op::RECONFIG | op::SASL => DecodedRequest::Respond(UNIMPLEMENTED),
         // ZooKeeper closes the connection after a request that it does not know.
-        _ => Work::Refuse(UNIMPLEMENTED),
+        _ => DecodedRequest::Refuse(UNIMPLEMENTED),
     })
 }
 
@@ -234,13 +238,13 @@ fn create(number: i32, r: &mut Reader<'_>) -> Result<Option<TreeChange>, Malform
     let (path, data, acl, flags) = (r.text()?.into(), r.bytes()?.map(Into::into), r.acl()?, r.int()?);
     let ttl = if number == op::CREATE_TTL { r.long()? } else { 0 };
     let (lasts, is_sequential) = match flags {
-        0 | 2 => (Lasts::UntilDeleted, flags == 2),
-        1 | 3 => (Lasts::Session, flags == 3),
-        4 => (Lasts::Children, false),
-        5 | 6 if ttl > 0 => (Lasts::Unused(ttl as u64), flags == 6),
+        0 | 2 => (ZnodeLifetime::UntilDeleted, flags == 2),
+        1 | 3 => (ZnodeLifetime::Session, flags == 3),
+        4 => (ZnodeLifetime::Children, false),
+        5 | 6 if ttl > 0 => (ZnodeLifetime::Unused(ttl as u64), flags == 6),
         _ => return Ok(None),
     };
-    Ok(Some(TreeChange::Create(NewNode { path, data, acl, lasts, is_sequential })))
+    Ok(Some(TreeChange::Create(NewZnode { path, data, acl, lifetime: lasts, is_sequential })))
 }
 
 fn change(number: i32, r: &mut Reader<'_>) -> Result<TreeChange, Malformed> {
@@ -260,7 +264,7 @@ fn next_part(r: &mut Reader<'_>) -> Result<Option<i32>, Malformed> {
     Ok((!is_over).then_some(number))
 }
 
-fn multi(r: &mut Reader<'_>) -> Result<Work, Malformed> {
+fn multi(r: &mut Reader<'_>) -> Result<DecodedRequest, Malformed> {
     let (mut changes, mut numbers) = (Vec::new(), Vec::new());
     while let Some(number) = next_part(r)? {
         changes.push(match number {
@@ -269,10 +273,10 @@ fn multi(r: &mut Reader<'_>) -> Result<Work, Malformed> {
         });
         numbers.push(number);
     }
-    Ok(Work::Write(changes, Shape::Many(numbers)))
+    Ok(DecodedRequest::Write(changes, WriteKind::Many(numbers)))
 }
 
-fn multi_read(r: &mut Reader<'_>) -> Result<Lookup, Malformed> {
+fn multi_read(r: &mut Reader<'_>) -> Result<ReadRequest, Malformed> {
     let mut parts: Vec<(i32, Box<str>)> = Vec::new();
     while let Some(number) = next_part(r)? {
         if ![op::GET_DATA, op::GET_CHILDREN].contains(&number) {
@@ -283,7 +287,7 @@ fn multi_read(r: &mut Reader<'_>) -> Result<Lookup, Malformed> {
         r.flag()?;
         parts.push((number, path));
     }
-    Ok(Lookup::Many(parts))
+    Ok(ReadRequest::Many(parts))
 }
 
 /// The head of one part of a response: the number of its request, or a code that is the whole part.
@@ -302,7 +306,7 @@ pub(super) fn end_parts(out: &mut Vec<u8>) {
     out.int(-1);
 }
 
-impl Shape {
+impl WriteKind {
     /// The name of the write in the audit log.
     pub(super) fn call(&self) -> &'static str {
         match self {
@@ -315,30 +319,30 @@ impl Shape {
         }
     }
 
-    pub(super) fn answer(&self, reply: &TreeReply) -> Vec<u8> {
+    pub(super) fn encode_response(&self, reply: &TreeReply) -> Vec<u8> {
         match (self, reply) {
-            (Self::One(_), TreeReply::Failed { why, .. }) => answer(code(*why)),
+            (Self::One(_), TreeReply::Failed { reason, .. }) => code_only(code(*reason)),
             (Self::One(number), TreeReply::Done(results)) => {
-                let mut out = answer(0);
+                let mut out = code_only(0);
                 results.iter().for_each(|result| put_result(&mut out, *number, result));
                 out
             }
             (Self::Many(numbers), reply) => {
-                let mut out = answer(0);
-                for (place, number) in numbers.iter().enumerate() {
+                let mut out = code_only(0);
+                for (index, number) in numbers.iter().enumerate() {
                     // Clients know these two numbers for a created node.
                     let number =
                         if matches!(*number, op::CREATE_CONTAINER | op::CREATE_TTL) { op::CREATE2 } else { *number };
                     match reply {
                         TreeReply::Done(results) => {
                             put_part(&mut out, Ok(number));
-                            put_result(&mut out, number, &results[place]);
+                            put_result(&mut out, number, &results[index]);
                         }
-                        TreeReply::Failed { at, why } => {
+                        TreeReply::Failed { at, reason } => {
                             // Those before it would have worked, and those after it were not tried.
-                            let code = match place.cmp(&(*at as usize)) {
+                            let code = match index.cmp(&(*at as usize)) {
                                 std::cmp::Ordering::Less => 0,
-                                std::cmp::Ordering::Equal => code(*why),
+                                std::cmp::Ordering::Equal => code(*reason),
                                 std::cmp::Ordering::Greater => RUNTIME_INCONSISTENCY,
                             };
                             put_part(&mut out, Err(code));

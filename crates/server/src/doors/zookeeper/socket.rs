@@ -10,67 +10,67 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
 
 use super::jute::Malformed;
-use crate::core::handle::Failure;
-use crate::front::{OpenCall, Opened, Usage};
+use crate::core::handle::RequestError;
+use crate::front::{ConnectionUsage, MaybeTlsStream, OpenCall};
 
 /// How long a connection that ends may take to get its last answers.
-const GOODBYE: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The least room for one read.
 const READ_BYTES: usize = 4 << 10;
 
 /// Why a connection ends.
 #[derive(Debug)]
-pub(super) enum End {
+pub(super) enum CloseReason {
     /// The client has gone or asked for it, or its session has ended or moved.
     Normal,
     Malformed,
     /// This member cannot serve it now, so the client should try another.
-    Failed(Failure),
+    Failed(RequestError),
     /// For a reason that the operator should know.
     Refused(String),
 }
 
-impl From<io::Error> for End {
+impl From<io::Error> for CloseReason {
     fn from(_: io::Error) -> Self {
         Self::Normal
     }
 }
 
-impl From<Malformed> for End {
+impl From<Malformed> for CloseReason {
     fn from(_: Malformed) -> Self {
         Self::Malformed
     }
 }
 
-impl From<Failure> for End {
-    fn from(failure: Failure) -> Self {
+impl From<RequestError> for CloseReason {
+    fn from(failure: RequestError) -> Self {
         Self::Failed(failure)
     }
 }
 
 pub(super) struct Socket {
-    stream: Opened,
+    stream: MaybeTlsStream,
     /// What has arrived, and how much of it was taken.
     received: Vec<u8>,
-    taken: usize,
+    consumed: usize,
     /// What to send, and how much of it was sent.
     pub(super) out: Vec<u8>,
     sent: usize,
     /// TLS may still have bytes that were counted as sent.
     must_flush: bool,
-    usage: Arc<Usage>,
+    usage: Arc<ConnectionUsage>,
     /// Keeps the place of the connection while it is silent.
     in_use: Option<OpenCall>,
 }
 
 impl Socket {
-    pub(super) fn new(stream: Opened, usage: Arc<Usage>) -> Self {
+    pub(super) fn new(stream: MaybeTlsStream, usage: Arc<ConnectionUsage>) -> Self {
         let (received, out) = (Vec::new(), Vec::new());
-        Self { stream, received, taken: 0, out, sent: 0, must_flush: false, usage, in_use: None }
+        Self { stream, received, consumed: 0, out, sent: 0, must_flush: false, usage, in_use: None }
     }
 
     /// The first bytes of the connection, which stay in the buffer.
-    pub(super) async fn head(&mut self) -> Result<[u8; 4], End> {
+    pub(super) async fn head(&mut self) -> Result<[u8; 4], CloseReason> {
         loop {
             match self.received.first_chunk() {
                 Some(head) => return Ok(*head),
@@ -80,7 +80,7 @@ impl Socket {
     }
 
     /// Waits for the next frame.
-    pub(super) async fn frame(&mut self, max: usize) -> Result<&[u8], End> {
+    pub(super) async fn frame(&mut self, max: usize) -> Result<&[u8], CloseReason> {
         while self.frame_len(max)?.is_none() {
             self.exchange(true).await?;
         }
@@ -91,25 +91,25 @@ impl Socket {
     /// The next frame, if it has arrived.
     pub(super) fn try_frame(&mut self, max: usize) -> Result<Option<&[u8]>, Malformed> {
         let Some(len) = self.frame_len(max)? else { return Ok(None) };
-        self.taken += 4 + len;
-        Ok(Some(&self.received[self.taken - len..self.taken]))
+        self.consumed += 4 + len;
+        Ok(Some(&self.received[self.consumed - len..self.consumed]))
     }
 
     fn frame_len(&self, max: usize) -> Result<Option<usize>, Malformed> {
-        let Some((len, rest)) = self.received[self.taken..].split_first_chunk() else { return Ok(None) };
+        let Some((len, rest)) = self.received[self.consumed..].split_first_chunk() else { return Ok(None) };
         let len = usize::try_from(i32::from_be_bytes(*len)).ok().filter(|len| *len <= max).ok_or(Malformed)?;
         Ok((len <= rest.len()).then_some(len))
     }
 
     /// True if the client has sent more than was taken.
     pub(super) fn has_more(&self) -> bool {
-        self.taken < self.received.len()
+        self.consumed < self.received.len()
     }
 
     /// True if the client is known to have closed its end.
     pub(super) fn has_hung_up(&self) -> bool {
         // Asks the kernel, because the runtime may not have noticed yet.
-        let Opened::Plain(stream) = &self.stream else { return false };
+        let MaybeTlsStream::Plain(stream) = &self.stream else { return false };
         matches!(socket2::SockRef::from(stream).peek(&mut [std::mem::MaybeUninit::uninit()]), Ok(0))
     }
 
@@ -123,8 +123,8 @@ impl Socket {
     }
 
     /// Sends some bytes, or receives some if `may_read`. May be dropped and called again.
-    pub(super) async fn exchange(&mut self, may_read: bool) -> Result<(), End> {
-        drop_front(&mut self.received, &mut self.taken);
+    pub(super) async fn exchange(&mut self, may_read: bool) -> Result<(), CloseReason> {
+        discard_consumed(&mut self.received, &mut self.consumed);
         // The buffer grows with the bytes that really arrive, whatever length a frame claims.
         self.received.reserve(READ_BYTES);
         poll_fn(|cx| {
@@ -135,7 +135,7 @@ impl Socket {
                 return Poll::Pending;
             }
             let read = ready!(pin!(self.stream.read_buf(&mut self.received)).poll(cx))?;
-            Poll::Ready(if read == 0 { Err(End::Normal) } else { Ok(()) })
+            Poll::Ready(if read == 0 { Err(CloseReason::Normal) } else { Ok(()) })
         })
         .await
     }
@@ -145,7 +145,7 @@ impl Socket {
         if self.unsent() > 0 {
             self.sent += ready!(Pin::new(&mut self.stream).poll_write(cx, &self.out[self.sent..]))?;
             self.must_flush = true;
-            drop_front(&mut self.out, &mut self.sent);
+            discard_consumed(&mut self.out, &mut self.sent);
             return Poll::Ready(Ok(()));
         }
         if self.must_flush {
@@ -157,7 +157,7 @@ impl Socket {
 
     /// Sends what was answered before the end, if the client takes it soon.
     pub(super) async fn close(mut self) {
-        let goodbye = async {
+        let closing = async {
             self.stream.write_all(&self.out[self.sent..]).await?;
             self.stream.shutdown().await?;
             // Closing with unread bytes sends a reset, which may overtake the last response. For
@@ -165,12 +165,12 @@ impl Socket {
             tokio::io::copy(&mut self.stream, &mut tokio::io::sink()).await
         };
         // Boxed, so that the task of a connection stays small.
-        let _ = Box::pin(tokio::time::timeout(GOODBYE, goodbye)).await;
+        let _ = Box::pin(tokio::time::timeout(CLOSE_TIMEOUT, closing)).await;
     }
 }
 
 /// Drops the first `used` bytes once they are most of the buffer, and frees a large empty buffer.
-fn drop_front(buffer: &mut Vec<u8>, used: &mut usize) {
+fn discard_consumed(buffer: &mut Vec<u8>, used: &mut usize) {
     if *used >= buffer.len() / 2 {
         buffer.drain(..std::mem::take(used));
     }

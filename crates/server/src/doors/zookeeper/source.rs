@@ -22,7 +22,7 @@ use std::ops::Bound;
 use std::str::FromStr;
 use std::time::Duration;
 
-use tenure_machine::{AclEntry, LogTime, Node, Revision, Touched, WallTime, perms};
+use tenure_machine::{AclEntry, LogTime, Revision, WallTime, Znode, ZnodeChangeKind, perms};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -32,7 +32,7 @@ use super::requests::{AUTH_FAILED, NO_AUTH, NO_NODE, op};
 
 /// The number of nodes that are requested together. ZooKeeper slows down all its clients when a
 /// thousand requests are open.
-const AT_ONCE: usize = 200;
+const BATCH_SIZE: usize = 200;
 /// A comparison sends this many `multiRead` requests together, for about this many bytes each.
 const MULTI_READS: usize = 8;
 const MULTI_READ_BYTES: usize = 256 << 10;
@@ -44,7 +44,7 @@ const FRAME_MAX: usize = 512 << 20;
 const CHANGED_MAX: usize = 1_000_000;
 const SESSION_MS: i32 = 30_000;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long events collect between two readings. A busy node is read once in this time.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -55,7 +55,7 @@ const RECURSIVE: i32 = 1;
 const SESSION_EXPIRED: i32 = -112;
 const THROTTLED: i32 = -127;
 /// ZooKeeper's own nodes are here. They are not part of the data.
-const OWN: &str = "/zookeeper";
+const SYSTEM_ROOT: &str = "/zookeeper";
 const QUOTAS: &str = "/zookeeper/quota";
 
 #[derive(Debug, thiserror::Error)]
@@ -112,7 +112,7 @@ impl FromStr for Address {
             _ => Err(format!("`{text}` is not the address of a ZooKeeper")),
         };
         let hosts = hosts.split(',').map(str::trim).map(host).collect::<Result<_, _>>()?;
-        if is_own(root) || (root != "/" && root[1..].split('/').any(|name| matches!(name, "" | "." | ".."))) {
+        if is_system_path(root) || (root != "/" && root[1..].split('/').any(|name| matches!(name, "" | "." | ".."))) {
             return Err(format!("`{root}` is not a valid chroot"));
         }
         Ok(Self { hosts, root: root.into() })
@@ -122,7 +122,7 @@ impl FromStr for Address {
 /// The result of a copy.
 #[derive(Debug, Default)]
 pub struct Tree {
-    pub nodes: BTreeMap<Box<str>, Node>,
+    pub nodes: BTreeMap<Box<str>, Znode>,
     pub zxid: u64,
     /// The number of ephemeral nodes. They are left out, and their clients create them again.
     pub ephemeral: u64,
@@ -139,11 +139,11 @@ pub struct Tree {
 pub struct Mirror {
     address: Address,
     logins: Vec<String>,
-    connection: Connection,
+    connection: SourceConnection,
     /// Includes the ephemeral nodes, because their parents count them.
-    nodes: BTreeMap<Box<str>, Entry>,
+    nodes: BTreeMap<Box<str>, MirroredZnode>,
     /// The ancestors of a chroot. They are read only once.
-    ancestors: Vec<(Box<str>, Node)>,
+    ancestors: Vec<(Box<str>, Znode)>,
     /// Nodes to read, and nodes whose children must be listed.
     unread: Vec<Box<str>>,
     unlisted: Vec<Box<str>>,
@@ -154,8 +154,8 @@ pub struct Mirror {
     start: (u64, u64),
 }
 
-struct Entry {
-    node: Node,
+struct MirroredZnode {
+    node: Znode,
     /// How many of its children the copy has.
     known_children: u32,
 }
@@ -171,7 +171,7 @@ impl Mirror {
     /// Connects. Call [`Self::step`] until [`Self::is_complete`] to copy the tree. Each login is a
     /// user with a password, as in `addauth digest`.
     pub async fn open(address: Address, logins: Vec<String>) -> Result<Self, SourceError> {
-        let mut connection = Connection::open(&address, &logins, 0).await?;
+        let mut connection = SourceConnection::open(&address, &logins, 0).await?;
         let paths = std::iter::successors(parent_of(&address.root), |path| parent_of(path));
         let paths: Vec<Box<str>> = paths.map(Into::into).collect();
         let nodes = connection.nodes(&paths).await?;
@@ -193,7 +193,7 @@ impl Mirror {
     pub async fn reconnect(&mut self) -> Result<(), SourceError> {
         // The next host comes first, in case this one still accepts connections but does not work.
         self.address.hosts.rotate_left(1);
-        self.connection = Connection::open(&self.address, &self.logins, self.connection.zxid).await?;
+        self.connection = SourceConnection::open(&self.address, &self.logins, self.connection.zxid).await?;
         (self.unread, self.unlisted) = (vec![self.address.root.clone()], Vec::new());
         self.begin_comparison().await
     }
@@ -225,14 +225,15 @@ impl Mirror {
     /// If there is none, it waits briefly for more events.
     pub async fn step(&mut self) -> Result<(), SourceError> {
         self.read_changed().await?;
-        let some = |paths: &mut Vec<Box<str>>| paths.split_off(paths.len().saturating_sub(AT_ONCE));
+        let some = |paths: &mut Vec<Box<str>>| paths.split_off(paths.len().saturating_sub(BATCH_SIZE));
         if !self.unread.is_empty() {
             let paths = some(&mut self.unread);
             return self.read(paths).await;
         }
         if !self.unlisted.is_empty() {
             let children = self.connection.children(&some(&mut self.unlisted)).await?;
-            self.unread.extend(children.into_iter().filter(|path| !is_own(path) && !self.nodes.contains_key(path)));
+            self.unread
+                .extend(children.into_iter().filter(|path| !is_system_path(path) && !self.nodes.contains_key(path)));
             return Ok(());
         }
         match replace(&mut self.comparison, Comparison::Done) {
@@ -247,7 +248,7 @@ impl Mirror {
     pub async fn wait(&mut self) -> Result<(), SourceError> {
         tokio::time::sleep(PAUSE).await;
         self.connection.request(op::PING, &[]);
-        self.connection.answer().await.map(drop)
+        self.connection.response().await.map(drop)
     }
 
     /// Starts to compare every node. [`Self::step`] does the work.
@@ -271,8 +272,8 @@ impl Mirror {
     /// Takes the copy. Afterwards, only [`Self::wait`] and [`Self::close`] make sense.
     pub async fn take_tree(&mut self) -> Result<Tree, SourceError> {
         let mut tree = Tree { zxid: self.zxid(), ..Tree::default() };
-        let own = self.connection.own_nodes().await?;
-        tree.left_out = own.iter().filter_map(|path| left_out(path, &self.address.root)).collect();
+        let own = self.connection.system_znodes().await?;
+        tree.left_out = own.iter().filter_map(|path| describe_skipped(path, &self.address.root)).collect();
         let mut nodes = take(&mut self.ancestors);
         for (path, entry) in take(&mut self.nodes) {
             if is_ephemeral(&entry.node) {
@@ -293,15 +294,15 @@ impl Mirror {
     pub async fn close(mut self) -> Result<Option<Box<str>>, SourceError> {
         self.connection.sync().await?;
         self.connection.request(op::CLOSE, &[]);
-        self.connection.answer().await?;
+        self.connection.response().await?;
         // Only the ephemeral nodes are still here.
         Ok(self.connection.changed.into_keys().find(|path| !self.nodes.contains_key(path)))
     }
 
     async fn read_changed(&mut self) -> Result<(), SourceError> {
         let mut paths = BTreeSet::new();
-        for (path, came_or_went) in take(&mut self.connection.changed) {
-            if came_or_went && path != self.address.root {
+        for (path, created_or_deleted) in take(&mut self.connection.changed) {
+            if created_or_deleted && path != self.address.root {
                 paths.extend(parent_of(&path).map(Box::<str>::from));
             }
             paths.insert(path);
@@ -309,7 +310,7 @@ impl Mirror {
         // A parent comes before its children in this order.
         let mut paths = paths.into_iter().peekable();
         while paths.peek().is_some() {
-            self.read(paths.by_ref().take(AT_ONCE).collect()).await?;
+            self.read(paths.by_ref().take(BATCH_SIZE).collect()).await?;
         }
         Ok(())
     }
@@ -326,8 +327,8 @@ impl Mirror {
         Ok(())
     }
 
-    fn put(&mut self, path: Box<str>, node: Node) {
-        if let Some(Entry { node: old, .. }) = self.nodes.get_mut(&path) {
+    fn put(&mut self, path: Box<str>, node: Znode) {
+        if let Some(MirroredZnode { node: old, .. }) = self.nodes.get_mut(&path) {
             // These also change when a session ends. Any other child that comes or goes is counted
             // by itself.
             (old.children, old.children_changed) = (node.children, node.children_changed);
@@ -346,7 +347,7 @@ impl Mirror {
         self.changes += 1;
         // `/zookeeper` is a child of the root, but is not in the copy.
         let known_children = u32::from(&*path == "/");
-        self.nodes.insert(path, Entry { node, known_children });
+        self.nodes.insert(path, MirroredZnode { node, known_children });
     }
 
     /// Removes a node and everything below it.
@@ -372,13 +373,13 @@ impl Mirror {
     async fn compare(&mut self, from: Bound<Box<str>>) -> Result<(), SourceError> {
         // `multiRead` came with the same release as the watch.
         let is_multi = self.is_watching();
-        let (requests, bytes) = if is_multi { (MULTI_READS, MULTI_READ_BYTES) } else { (AT_ONCE, 0) };
+        let (requests, bytes) = if is_multi { (MULTI_READS, MULTI_READ_BYTES) } else { (BATCH_SIZE, 0) };
         let mut rest = self.nodes.range((from, Bound::Unbounded)).peekable();
         let mut groups = Vec::new();
         while groups.len() < requests && rest.peek().is_some() {
             let (mut group, mut body, mut size) = (Vec::new(), Vec::new(), 0);
             while size <= bytes
-                && let Some((path, Entry { node, .. })) = rest.next()
+                && let Some((path, MirroredZnode { node, .. })) = rest.next()
             {
                 if is_multi {
                     part_header(&mut body, op::GET_DATA, false);
@@ -400,7 +401,7 @@ impl Mirror {
         };
         let mut stat = Vec::new();
         for group in groups {
-            let (code, body) = self.connection.answer().await?;
+            let (code, body) = self.connection.response().await?;
             let r = &mut Reader(&body);
             for (path, node) in group {
                 let is_equal = code == 0 && (!is_multi || is_part_found(r)?) && {
@@ -426,7 +427,7 @@ impl Mirror {
 }
 
 /// One session at one server.
-struct Connection {
+struct SourceConnection {
     stream: BufReader<TcpStream>,
     /// Requests that are not sent yet.
     out: Vec<u8>,
@@ -437,7 +438,7 @@ struct Connection {
     changed: BTreeMap<Box<str>, bool>,
 }
 
-impl Connection {
+impl SourceConnection {
     /// Connects to the first host that answers. A server that has not reached `zxid` refuses, so a
     /// ZooKeeper that has lost its data cannot empty the copy.
     async fn open(address: &Address, logins: &[String], zxid: u64) -> Result<Self, SourceError> {
@@ -449,7 +450,7 @@ impl Connection {
                 body.text(&address.root);
                 body.int(RECURSIVE);
                 connection.request(op::ADD_WATCH, &body);
-                connection.is_watching = connection.answer().await?.0 == 0;
+                connection.is_watching = connection.response().await?.0 == 0;
                 // ZooKeeper closes the connection after a request that it does not know.
                 if connection.is_watching { Ok(connection) } else { Self::log_in(host, logins, zxid).await }
             };
@@ -484,7 +485,7 @@ impl Connection {
             body.text("digest");
             body.text(login);
             connection.request(op::AUTH, &body);
-            if connection.answer().await?.0 == AUTH_FAILED {
+            if connection.response().await?.0 == AUTH_FAILED {
                 return Err(SourceError::Login);
             }
         }
@@ -494,25 +495,25 @@ impl Connection {
     /// Brings the server up to date with its leader. All earlier events have arrived afterwards.
     async fn sync(&mut self) -> Result<(), SourceError> {
         self.request_for(op::SYNC, "/");
-        self.answer_for("/").await.map(drop)
+        self.response_for("/").await.map(drop)
     }
 
     /// Reads nodes. `None` stands for a node that does not exist.
-    async fn nodes(&mut self, paths: &[Box<str>]) -> Result<Vec<Option<Node>>, SourceError> {
+    async fn nodes(&mut self, paths: &[Box<str>]) -> Result<Vec<Option<Znode>>, SourceError> {
         for path in paths {
             self.request_for(op::GET_ACL, path);
             self.request_for(op::GET_DATA, path);
         }
         let mut nodes = Vec::with_capacity(paths.len());
         for path in paths {
-            let (Some(acl), Some(data)) = (self.answer_for(path).await?, self.answer_for(path).await?) else {
+            let (Some(acl), Some(data)) = (self.response_for(path).await?, self.response_for(path).await?) else {
                 nodes.push(None);
                 continue;
             };
             let (acl, data) = (&mut Reader(&acl), &mut Reader(&data));
             let (mut entries, earlier) = (acl.acl()?, node_of(acl)?);
             let bytes = data.bytes()?;
-            let mut node = Node { data: bytes.map(Into::into), ..node_of(data)? };
+            let mut node = Znode { data: bytes.map(Into::into), ..node_of(data)? };
             if is_hidden(&entries) && !is_ephemeral(&earlier) {
                 return Err(SourceError::HiddenAcl(path.clone()));
             }
@@ -534,7 +535,7 @@ impl Connection {
         }
         let mut children = Vec::new();
         for path in paths {
-            let Some(body) = self.answer_for(path).await? else { continue };
+            let Some(body) = self.response_for(path).await? else { continue };
             let parent = path.trim_end_matches('/');
             children.extend(Reader(&body).list(|r| Ok(format!("{parent}/{}", r.text()?).into_boxed_str()))?);
         }
@@ -542,8 +543,8 @@ impl Connection {
     }
 
     /// The nodes below `/zookeeper`, as far as the login may read them.
-    async fn own_nodes(&mut self) -> Result<BTreeSet<Box<str>>, SourceError> {
-        let (mut found, mut unlisted) = (BTreeSet::new(), vec![Box::<str>::from(OWN)]);
+    async fn system_znodes(&mut self) -> Result<BTreeSet<Box<str>>, SourceError> {
+        let (mut found, mut unlisted) = (BTreeSet::new(), vec![Box::<str>::from(SYSTEM_ROOT)]);
         while let Some(path) = unlisted.pop() {
             match self.children(std::slice::from_ref(&path)).await {
                 Err(SourceError::Unreadable(_)) => {}
@@ -572,23 +573,23 @@ impl Connection {
     }
 
     /// The next response, or `None` if the node does not exist.
-    async fn answer_for(&mut self, path: &str) -> Result<Option<Vec<u8>>, SourceError> {
-        match self.answer().await? {
+    async fn response_for(&mut self, path: &str) -> Result<Option<Vec<u8>>, SourceError> {
+        match self.response().await? {
             (0, body) => Ok(Some(body)),
             (NO_NODE, _) => Ok(None),
             (NO_AUTH, _) => Err(SourceError::Unreadable(path.into())),
             (code @ (SESSION_EXPIRED | THROTTLED), _) => {
-                Err(SourceError::Lost(format!("it answers with error {code}")))
+                Err(SourceError::Lost(format!("it responds with error {code}")))
             }
             (code, _) => Err(SourceError::Refused { path: path.into(), code }),
         }
     }
 
     /// The code and the body of the next response. Events before it are noted.
-    async fn answer(&mut self) -> Result<(i32, Vec<u8>), SourceError> {
+    async fn response(&mut self) -> Result<(i32, Vec<u8>), SourceError> {
         loop {
-            let silent = |_| SourceError::Lost(format!("no response for {} s", ANSWER_TIMEOUT.as_secs()));
-            let frame = timeout(ANSWER_TIMEOUT, self.frame(FRAME_MAX)).await.map_err(silent)??;
+            let silent = |_| SourceError::Lost(format!("no response for {} s", RESPONSE_TIMEOUT.as_secs()));
+            let frame = timeout(RESPONSE_TIMEOUT, self.frame(FRAME_MAX)).await.map_err(silent)??;
             let r = &mut Reader(&frame);
             let (xid, zxid, code) = (r.int()?, r.long()?, r.int()?);
             if xid != EVENT {
@@ -599,7 +600,7 @@ impl Connection {
             if self.changed.len() >= CHANGED_MAX {
                 return Err(SourceError::Lost("its nodes change faster than they can be read".to_owned()));
             }
-            if path.starts_with('/') && !is_own(path) {
+            if path.starts_with('/') && !is_system_path(path) {
                 *self.changed.entry(path.into()).or_default() |= kind != DATA_CHANGED;
             }
         }
@@ -631,13 +632,13 @@ fn is_part_found(r: &mut Reader<'_>) -> Result<bool, Malformed> {
 }
 
 /// Reads a stat. The node has no data and no ACL yet.
-fn node_of(r: &mut Reader<'_>) -> Result<Node, Malformed> {
+fn node_of(r: &mut Reader<'_>) -> Result<Znode, Malformed> {
     let (created, changed) = (Revision(r.long()? as u64), Revision(r.long()? as u64));
     let (created_at, changed_at) = (WallTime(r.long()? as u64), WallTime(r.long()? as u64));
     let (version, children_version, acl_version) = (r.int()?, r.int()?, r.int()?);
     let owner = r.long()? as u64;
     let (_len, children) = (r.int()?, r.int()?);
-    Ok(Node {
+    Ok(Znode {
         created,
         changed,
         children_changed: Revision(r.long()? as u64),
@@ -650,7 +651,7 @@ fn node_of(r: &mut Reader<'_>) -> Result<Node, Malformed> {
         children: children as u32,
         owner,
         until: LogTime(0),
-        touched: Touched::Created,
+        last_change: ZnodeChangeKind::Created,
         acl: Vec::new(),
         data: None,
     })
@@ -658,7 +659,7 @@ fn node_of(r: &mut Reader<'_>) -> Result<Node, Malformed> {
 
 /// A session id begins with the id of its server, so it can resemble the owner of a container or
 /// of a TTL node, which some servers show.
-fn is_ephemeral(node: &Node) -> bool {
+fn is_ephemeral(node: &Znode) -> bool {
     node.owner != 0 && node.owner != 1 << 63 && node.owner >> 40 != 0xff_0000
 }
 
@@ -671,16 +672,16 @@ fn is_hidden(acl: &[AclEntry]) -> bool {
 }
 
 /// Describes a node below `/zookeeper` if a client made it, and if it concerns the copy of `root`.
-fn left_out(path: &str, root: &str) -> Option<String> {
+fn describe_skipped(path: &str, root: &str) -> Option<String> {
     if is_within(path, QUOTAS) {
         let limited = path[QUOTAS.len()..].strip_suffix("/zookeeper_limits")?;
         return is_within(limited, root).then(|| format!("the quota of {limited}"));
     }
-    (root == "/" && path != OWN && path != "/zookeeper/config").then(|| format!("the node {path}"))
+    (root == "/" && path != SYSTEM_ROOT && path != "/zookeeper/config").then(|| format!("the node {path}"))
 }
 
-fn is_own(path: &str) -> bool {
-    is_within(path, OWN)
+fn is_system_path(path: &str) -> bool {
+    is_within(path, SYSTEM_ROOT)
 }
 
 /// Whether `path` is `root`, or below it.
@@ -697,7 +698,7 @@ fn parent_of(path: &str) -> Option<&str> {
 mod tests {
     use super::*;
 
-    fn blank() -> Node {
+    fn blank() -> Znode {
         node_of(&mut Reader(&[0; STAT_BYTES])).unwrap()
     }
 
@@ -714,7 +715,7 @@ mod tests {
     #[test]
     fn a_counter_survives_when_the_version_of_the_children_has_wrapped() {
         for creations in [3, (1 << 30) + 5, i32::MAX] {
-            let (node, mut stat) = (Node { creations, children: 3, ..blank() }, Vec::new());
+            let (node, mut stat) = (Znode { creations, children: 3, ..blank() }, Vec::new());
             stat.stat(&node);
             assert_eq!(node_of(&mut Reader(&stat)), Ok(node));
         }
@@ -723,10 +724,10 @@ mod tests {
     #[test]
     fn sessions_of_servers_with_high_ids_own_ephemeral_nodes() {
         for owner in [0x0100_0012_3456_0001, 0x8000_0012_3456_0001, 0xff00_0112_3456_0001] {
-            assert!(is_ephemeral(&Node { owner, ..blank() }), "{owner:x}");
+            assert!(is_ephemeral(&Znode { owner, ..blank() }), "{owner:x}");
         }
         for owner in [0, 1 << 63, 0xff00_0000_0000_1000] {
-            assert!(!is_ephemeral(&Node { owner, ..blank() }), "{owner:x}");
+            assert!(!is_ephemeral(&Znode { owner, ..blank() }), "{owner:x}");
         }
     }
 }

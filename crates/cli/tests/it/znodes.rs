@@ -1,0 +1,229 @@
+//! What operators see of ZooKeeper's clients: their nodes in the native API, and `tenure status`.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+
+use serde_json::{Value, json};
+
+use crate::common::{CommandOutput, LIMIT, Server, json, ok, tenure, wait_for};
+
+const EPHEMERAL: i32 = 1;
+/// Permissions, scheme and id.
+type Acl<'a> = (i32, &'a str, &'a str);
+const OPEN: Acl<'_> = (31, "world", "anyone");
+const SECRET: Acl<'_> = (31, "digest", "super:D/InIHSb7yEEbrWz8b9l71RjZJU=");
+
+/// Enough of a client of ZooKeeper to create and watch nodes.
+pub(crate) struct ZooKeeperClient {
+    stream: TcpStream,
+    pub(crate) timeout_ms: i32,
+    session: i64,
+}
+
+fn sized(bytes: &[u8]) -> Vec<u8> {
+    [&(bytes.len() as i32).to_be_bytes(), bytes].concat()
+}
+
+fn int(bytes: &[u8], at: usize) -> i32 {
+    i32::from_be_bytes(bytes[at..at + 4].try_into().unwrap())
+}
+
+impl ZooKeeperClient {
+    /// Asks for a timeout of ten minutes. `None` if the member closes the connection.
+    pub(crate) fn try_connect(address: &str) -> Option<Self> {
+        let stream = TcpStream::connect(address).ok()?;
+        stream.set_read_timeout(Some(LIMIT)).unwrap();
+        let mut client = Self { stream, timeout_ms: 0, session: 0 };
+        let hello = [&[0; 12][..], &600_000_i32.to_be_bytes(), &[0; 8], &sized(&[0; 16]), &[0]].concat();
+        client.stream.write_all(&sized(&hello)).ok()?;
+        let response = client.frame()?;
+        (client.timeout_ms, client.session) =
+            (int(&response, 4), i64::from_be_bytes(response[8..16].try_into().unwrap()));
+        Some(client)
+    }
+
+    pub(crate) fn connect(address: &str) -> Self {
+        let mut client = None;
+        wait_for("a session", || {
+            client = Self::try_connect(address);
+            client.is_some()
+        });
+        client.unwrap()
+    }
+
+    fn frame(&mut self) -> Option<Vec<u8>> {
+        let mut length = [0; 4];
+        self.stream.read_exact(&mut length).ok()?;
+        let mut frame = vec![0; usize::try_from(int(&length, 0)).ok().filter(|length| *length < 8 << 20)?];
+        self.stream.read_exact(&mut frame).ok().map(|()| frame)
+    }
+
+    fn send(&mut self, kind: i32, body: &[u8]) {
+        self.stream.write_all(&sized(&[&1_i32.to_be_bytes(), &kind.to_be_bytes(), body].concat())).unwrap();
+    }
+
+    /// The error code of the next response.
+    fn code(&mut self) -> i32 {
+        int(&self.frame().expect("the connection is open"), 12)
+    }
+
+    fn send_create(&mut self, path: &str, data: &[u8], (perms, scheme, id): Acl<'_>, flags: i32) {
+        let acl = [&1_i32.to_be_bytes()[..], &perms.to_be_bytes(), &sized(scheme.as_bytes()), &sized(id.as_bytes())];
+        self.send(1, &[sized(path.as_bytes()), sized(data), acl.concat(), flags.to_be_bytes().into()].concat());
+    }
+
+    pub(crate) fn create(&mut self, path: &str, data: &[u8]) -> i32 {
+        self.send_create(path, data, OPEN, 0);
+        self.code()
+    }
+
+    fn create_all(&mut self, paths: &[impl AsRef<str>], data: &[u8], acl: Acl<'_>, flags: i32) {
+        for paths in paths.chunks(500) {
+            paths.iter().for_each(|path| self.send_create(path.as_ref(), data, acl, flags));
+            paths.iter().for_each(|path| assert_eq!(self.code(), 0, "{}", path.as_ref()));
+        }
+    }
+
+    /// Sets a watch, too.
+    pub(crate) fn exists(&mut self, path: &str) -> bool {
+        self.send(3, &[sized(path.as_bytes()), vec![1]].concat());
+        self.code() == 0
+    }
+}
+
+/// A server, a ZooKeeper client of it, and the address of that port.
+pub(crate) fn start() -> (Server, ZooKeeperClient, String) {
+    let mut server =
+        Server::start(&["--zookeeper=127.0.0.1:0", "--zookeeper-max-session-timeout=10m", "--bcrypt-cost=4"]);
+    let address = server.logged_address("clients of ZooKeeper connect to ");
+    (server, ZooKeeperClient::connect(&address), address)
+}
+
+fn call(server: &Server, name: &str, request: Value) -> Value {
+    json(&server.address, &["call", name, &request.to_string()])
+}
+
+fn paths(list: &Value) -> Vec<String> {
+    list["nodes"].as_array().unwrap().iter().map(|node| node["path"].as_str().unwrap().to_owned()).collect()
+}
+
+#[test]
+fn a_long_list_of_children_is_read_and_deleted_in_pieces() {
+    let (server, mut client, _) = start();
+    // `-` sorts before `/`, so the nodes below `a` come between its siblings.
+    let mut children: Vec<String> = ["/big/a", "/big/a-b", "/big/a0"].map(str::to_owned).into();
+    children.extend((0..2_100).map(|n| format!("/big/n{n:04}")));
+    client.create_all(&["/big", "/big-2", "/big0"], b"", OPEN, 0);
+    client.create_all(&children, b"x", OPEN, 0);
+    client.create_all(&["/big/a/x", "/big/a/x/y", "/big/a-b/x", "/big/n0999/x"], b"", OPEN, 0);
+    let page =
+        |after: &Value, limit: u32| call(&server, "nodes", json!({"path": "/big", "after": after, "limit": limit}));
+    assert_eq!(paths(&page(&json!("a"), 2)), ["/big/a-b", "/big/a0"]);
+    let (mut listed, mut after) = (Vec::new(), json!(""));
+    for expected in [1_000, 1_000, 103] {
+        let page = page(&after, 1_000);
+        assert_eq!(paths(&page).len(), expected);
+        listed.extend(paths(&page));
+        after = page["next"].clone();
+    }
+    assert_eq!((listed, after), (children, json!("")));
+
+    let refused = server.post("/v1/nodes:delete", r#"{"path": "/big"}"#);
+    assert!(refused.status == 412 && refused.body.contains("`recursive`"), "{refused:?}");
+    assert!(client.exists("/big/a/x/y"));
+    for (deleted, more) in [("1000", true), ("1000", true), ("108", false), ("0", false)] {
+        let reply = call(&server, "nodes:delete", json!({"path": "/big", "recursive": true}));
+        assert_eq!((&reply["deleted"], &reply["more"]), (&json!(deleted), &json!(more)));
+    }
+    let event = client.frame().unwrap();
+    assert!(int(&event, 16) == 2 && event.ends_with(b"/big/a/x/y"), "{event:?}");
+    assert_eq!(paths(&call(&server, "nodes", json!({}))), ["/big-2", "/big0", "/zookeeper"]);
+    assert_eq!(call(&server, "nodes:get", json!({"path": "/"}))["node"]["children"], 3);
+
+    // Large nodes make a piece smaller.
+    client.create_all(&["/big0/1", "/big0/2", "/big0/3", "/big0/4", "/big0/5"], &vec![7; (1 << 20) - 100], OPEN, 0);
+    assert_eq!(call(&server, "nodes:delete", json!({"path": "/big0", "recursive": true}))["deleted"], "4");
+}
+
+#[test]
+fn status_and_sessions_show_the_clients_of_zookeeper() {
+    let (mut server, mut client, address) = start();
+    let at = &server.address.clone();
+    client.create_all(&["/leader"], b"web-1", OPEN, EPHEMERAL);
+    assert!(client.exists("/leader") && !client.exists("/other"));
+    let session = client.session.to_string();
+    let node: Value = serde_json::from_str(&server.get("/v1/nodes/leader").body).unwrap();
+    let node = &node["node"];
+    assert_eq!(
+        [&node["data"], &node["size"], &node["acl"][0], &node["session"]],
+        ["web-1", "5", "world:anyone:cdrwa", &session]
+    );
+    let owned = &call(&server, "sessions:get", json!({"id": session, "owned": true}))["session"]["owned"];
+    assert_eq!(*owned, json!([{"kind": "NODE", "name": "/leader", "token": node["create_revision"]}]));
+    let has_row = |row: &str| {
+        ok(at, &["status"]).lines().any(|line| line.split_whitespace().collect::<Vec<_>>().join(" ") == row)
+    };
+    wait_for("the figures in the status", || has_row(&format!("n0 {address} 1 2 5")));
+    server.stop();
+    server.start_again(&[]);
+    wait_for("the status without the port", || has_row("n0 no port 0 0 5"));
+    let unused = Server::start(&[]);
+    assert!(!ok(&unused.address, &["status"]).contains("ZOOKEEPER"));
+}
+
+#[test]
+fn an_acl_applies_to_the_native_api_unless_the_caller_manages_the_znode() {
+    let (server, mut client, _) = start();
+    let at = &server.address;
+    client.create_all(&["/app", "/app/open", "/other"], b"public", OPEN, 0);
+    // Every client may create children here, but not read or delete them.
+    client.create_all(&["/app/locked", "/lost"], b"hidden", (4, "world", "anyone"), 0);
+    client.create_all(&["/app/locked/key", "/lost/key"], b"hidden", SECRET, 0);
+    let password = server.directory.path().join("password");
+    std::fs::write(&password, "secret").unwrap();
+    let password = password.to_str().unwrap();
+    let ask = |user: &str, name: &str, request: Value| {
+        let login = if user.is_empty() { &[][..] } else { &["--user", user, "--password-file", password] };
+        tenure(at, &[&["call", name, &request.to_string()], login].concat())
+    };
+    let denied =
+        |said: CommandOutput, reason: &str| assert!(said.code != 0 && said.err.contains(reason), "{reason}: {said:?}");
+    let acl_holds = |user: &str| {
+        let list: Value = serde_json::from_str(&ask(user, "nodes", json!({"path": "/app"})).out).unwrap();
+        let [locked, open] = [0, 1].map(|at| &list["nodes"][at]);
+        assert!(locked["protected"] == true && locked["size"].is_null() && open["size"] == "6", "{list}");
+        denied(ask(user, "nodes:get", json!({"path": "/app/locked/key"})), "an ACL protects");
+        denied(ask(user, "nodes", json!({"path": "/app/locked"})), "an ACL protects");
+        denied(ask(user, "nodes:delete", json!({"path": "/app/locked", "recursive": true})), "an ACL protects");
+    };
+    acl_holds("");
+    // The refusal also undoes what came before in the same piece.
+    denied(ask("", "nodes:delete", json!({"path": "/app", "recursive": true})), "an ACL protects");
+    assert!(ask("", "nodes:get", json!({"path": "/app/open"})).out.contains("public"));
+    let unlocked = call(&server, "nodes:delete", json!({"path": "/lost", "recursive": true, "ignore_acl": true}));
+    assert_eq!(unlocked["deleted"], "2");
+
+    for (user, verbs) in [("dev", "read,write"), ("ops", "all")] {
+        ok(at, &["role", "add", user]);
+        ok(at, &["role", "grant", user, verbs, "nodes", "--prefix", "/app"]);
+    }
+    ok(at, &["role", "grant", "dev", "read,write", "nodes", "--name", "/other"]);
+    ok(at, &["role", "grant", "dev", "read", "nodes", "--name", "/"]);
+    for user in ["root", "dev", "ops"] {
+        call(&server, "users:add", json!({"name": user, "password": "secret", "roles": [user]}));
+    }
+    call(&server, "access:enable", json!({"observe": true}));
+    acl_holds("");
+    call(&server, "access:enable", json!({}));
+    acl_holds("dev");
+    denied(ask("", "nodes:get", json!({"path": "/app"})), "login");
+    assert_eq!(paths(&serde_json::from_str(&ask("dev", "nodes", json!({})).out).unwrap()), ["/app", "/other"]);
+    denied(ask("ops", "nodes:get", json!({"path": "/other"})), "may not read nodes");
+    denied(ask("dev", "nodes:delete", json!({"path": "/other", "recursive": true})), "everything below `/other/`");
+    let forced = json!({"path": "/app/locked", "recursive": true, "ignore_acl": true});
+    denied(ask("dev", "nodes:delete", forced.clone()), "may not manage nodes");
+    let read = ask("ops", "nodes:get", json!({"path": "/app/locked/key"}));
+    assert!(read.out.contains("hidden") && read.out.contains("\"digest:super:x:cdrwa\""), "{read:?}");
+    assert_eq!(ask("ops", "nodes:delete", forced).code, 0);
+    denied(ask("ops", "nodes:get", json!({"path": "/app/locked"})), "does not exist");
+}

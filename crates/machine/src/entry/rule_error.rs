@@ -1,0 +1,117 @@
+//! Refusals of the native primitives, and the checks that many requests share.
+
+use bytes::Bytes;
+
+use crate::entry::coded::{coded_enum, coded_struct};
+
+coded_enum! {
+    /// The stable code of a refusal.
+    #[derive(Copy, Eq)]
+    pub enum RuleErrorCode as "a refusal code" {
+        Conflict = 1,
+        Held = 2,
+        TimeoutWaiting = 3,
+        Cancelled = 4,
+        Deadlock = 5,
+        Fenced = 6,
+        SessionExpired = 7,
+        InFlight = 8,
+        Mismatch = 9,
+        NeedsReconcile = 10,
+        Compacted = 11,
+        TooLarge = 12,
+        Quota = 13,
+        RateLimited = 14,
+        NotFound = 15,
+        Invalid = 16,
+        Duplicate = 17,
+        ResultNotRetained = 18,
+        /// The caller is known, but lacks the right.
+        Denied = 19,
+        /// The caller has not logged in, but must.
+        Unauthenticated = 20,
+    }
+}
+
+coded_struct! {
+    /// Why an operation of a native primitive was refused, with the facts of the decision.
+    pub struct RuleError as "a refusal" {
+        pub code: RuleErrorCode,
+        /// A sentence for people.
+        pub reason: Box<str>,
+        /// In the order in which they were added. Numbers are decimal.
+        pub facts: Vec<(Box<str>, Box<str>)>,
+        /// Advice for a retry; zero if there is none.
+        pub retry_after_ms: u64,
+    }
+}
+
+impl RuleError {
+    pub fn new(code: RuleErrorCode, reason: impl Into<Box<str>>) -> Self {
+        Self { code, reason: reason.into(), facts: Vec::new(), retry_after_ms: 0 }
+    }
+
+    /// A field of a request is wrong.
+    pub fn invalid(field: &str, reason: impl Into<Box<str>>) -> Self {
+        Self::new(RuleErrorCode::Invalid, reason).fact("field", field)
+    }
+
+    /// The thing is not in the state that the caller expects.
+    pub(crate) fn conflict(name: &str, reason: impl Into<Box<str>>) -> Self {
+        Self::new(RuleErrorCode::Conflict, reason).fact("name", name)
+    }
+
+    pub fn not_found(subject: &str, name: &str) -> Self {
+        Self::new(RuleErrorCode::NotFound, format!("{subject} `{name}` does not exist")).fact("name", name)
+    }
+
+    /// Adds a fact, under the name that `errors.proto` has for it.
+    #[must_use]
+    pub fn fact(mut self, name: &str, value: impl ToString) -> Self {
+        self.facts.push((name.into(), value.to_string().into()));
+        self
+    }
+
+    #[must_use]
+    pub fn retry_after(mut self, ms: u64) -> Self {
+        self.retry_after_ms = ms;
+        self
+    }
+}
+
+/// Refuses a request unless `holds` is true of its field.
+pub(crate) fn ensure(holds: bool, field: &str, reason: &str) -> Result<(), RuleError> {
+    if holds { Ok(()) } else { Err(RuleError::invalid(field, reason)) }
+}
+
+/// Refuses zero as an optional token: it is usually a variable that was never set.
+pub fn check_token(field: &str, token: Option<u64>) -> Result<(), RuleError> {
+    ensure(token != Some(0), field, "a token must be greater than zero: leave it out to accept any token")
+}
+
+/// The bytes of a field that is given as text or as bytes.
+pub fn text_or_bytes_field<'a>(field: &str, text: &'a str, bytes: &'a [u8]) -> Result<&'a [u8], RuleError> {
+    match (text.is_empty(), bytes.is_empty()) {
+        (false, false) => Err(RuleError::invalid(field, format!("specify `{field}` or `{field}_bytes`, not both"))),
+        (true, _) => Ok(bytes),
+        (false, true) => Ok(text.as_bytes()),
+    }
+}
+
+/// Checks the length of a name.
+pub fn check_name(field: &str, name: &str) -> Result<(), RuleError> {
+    ensure((1..=1_024).contains(&name.len()), field, "a name must have 1 to 1,024 bytes")
+}
+
+/// Bytes as text, for messages.
+pub(crate) fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// Bytes as the fields of a message: text if they are UTF-8, or else bytes.
+pub(crate) fn text_or_bytes(bytes: &[u8]) -> (String, Bytes) {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => (text.to_owned(), Bytes::new()),
+        Err(_) => (String::new(), Bytes::copy_from_slice(bytes)),
+    }
+}

@@ -1,0 +1,60 @@
+//! The rights that callers need for calls that name several things.
+
+use tenure_wire::tenure::v1;
+
+use crate::entry::rule_error::RuleError;
+use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
+use crate::tables::permissions::Verb;
+use crate::tables::schema::Kind;
+
+impl Caller<'_> {
+    fn writes<'a>(&self, kind: Kind, names: impl IntoIterator<Item = &'a String>) -> Result<(), RuleError> {
+        names.into_iter().try_for_each(|name| self.may(kind, Verb::Write, NameSet::One(name.as_bytes())))
+    }
+}
+
+impl CheckPermissions for v1::LockAcquireManyRequest {
+    fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
+        caller.writes(Kind::Locks, self.locks.iter().map(|item| &item.name))
+    }
+}
+
+impl CheckPermissions for v1::ReceiveRequest {
+    fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
+        caller.writes(Kind::Queues, &self.queues)
+    }
+}
+
+impl CheckPermissions for v1::AckRequest {
+    fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
+        self.receipts.iter().try_for_each(|receipt| caller.job_named(Verb::Write, &receipt.id))?;
+        self.receive.as_ref().map_or(Ok(()), |receive| receive.check_permissions(caller))
+    }
+}
+
+impl CheckPermissions for v1::RedriveRequest {
+    fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
+        caller.may(Kind::Queues, Verb::Manage, NameSet::One(self.queue.as_bytes()))?;
+        caller.writes(Kind::Queues, Some(&self.to).filter(|to| !to.is_empty()))
+    }
+}
+
+/// Later ticks are not checked again: a schedule belongs to the cluster, as a queue does.
+impl CheckPermissions for v1::SchedulePutRequest {
+    fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
+        caller.writes(Kind::Schedules, [&self.name])?;
+        caller.writes(Kind::Queues, [&self.queue])
+    }
+}
+
+impl CheckPermissions for v1::UserGetRequest {
+    fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
+        caller.require_user(&self.name)
+    }
+}
+
+impl CheckPermissions for v1::RoleGetRequest {
+    fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
+        caller.has_role(&self.name)
+    }
+}

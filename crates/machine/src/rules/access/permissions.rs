@@ -1,0 +1,107 @@
+//! Rights: ranges of names, and what a role may do with the things that have these names.
+
+use tenure_wire::tenure::v1;
+
+use crate::entry::rule_error::{RuleError, ensure};
+use crate::tables::permissions::Verb;
+use crate::tables::schema::{KINDS, Kind, Permission};
+use crate::types::*;
+
+impl Permission {
+    /// Whether both rights are for the same things, even if the verbs differ.
+    pub(super) fn has_same_scope(&self, other: &Self) -> bool {
+        (self.namespace, self.kind, &self.key, &self.range_end)
+            == (other.namespace, other.kind, &other.key, &other.range_end)
+    }
+
+    /// The rights that a permission means: several for the kind `all`.
+    pub(super) fn read(message: &v1::Permission, namespace: NamespaceId) -> Result<Vec<Self>, RuleError> {
+        let kinds: Vec<Kind> = match &*message.kind {
+            "all" => KINDS.iter().map(|(kind, _)| *kind).filter(|kind| !kind.is_cluster_wide()).collect(),
+            name => KINDS.iter().filter(|(_, known)| *known == name).map(|(kind, _)| *kind).collect(),
+        };
+        ensure(!kinds.is_empty(), "permission.kind", &format!("the kind must be `all` or one of {}", kind_names()))?;
+        let (key, range_end): (Box<[u8]>, Box<[u8]>) = match (&*message.name, &*message.prefix) {
+            _ if !message.key.is_empty() => ((*message.key).into(), (*message.range_end).into()),
+            ("", "") => ([0].into(), [0].into()),
+            ("", prefix) => (prefix.as_bytes().into(), end_of_prefix(prefix.as_bytes())),
+            (name, "") => (name.as_bytes().into(), [].into()),
+            _ => return Err(RuleError::invalid("permission.name", "specify a name or a prefix, not both")),
+        };
+        let is_named = *key != [0] || *range_end != [0];
+        if kinds.iter().any(|kind| kind.is_cluster_wide()) {
+            ensure(!is_named, "permission.name", "this kind belongs to the whole cluster and has no names")?;
+            let reason = "this kind belongs to the whole cluster, not to a namespace";
+            ensure(namespace == NamespaceId::DEFAULT, "permission.namespace", reason)?;
+        }
+        let verbs = [(message.read, Verb::Read), (message.write, Verb::Write), (message.manage, Verb::Manage)];
+        let may = verbs.into_iter().filter(|(given, _)| *given).fold(0, |may, (_, verb)| may | verb as u8);
+        let permission = |kind| Self { namespace, kind, key: key.clone(), range_end: range_end.clone(), verbs: may };
+        Ok(kinds.into_iter().map(permission).collect())
+    }
+
+    pub(super) fn to_message(&self, namespace: String) -> v1::Permission {
+        let [read, write, manage] = Verb::ALL.map(|verb| self.verbs & verb as u8 != 0);
+        let mut message =
+            v1::Permission { kind: self.kind.name().to_owned(), read, write, manage, namespace, ..Default::default() };
+        let text = std::str::from_utf8(&self.key).ok();
+        match text {
+            _ if *self.key == [0] && *self.range_end == [0] => {}
+            Some(name) if self.range_end.is_empty() => message.name = name.to_owned(),
+            Some(prefix) if self.range_end == end_of_prefix(&self.key) => message.prefix = prefix.to_owned(),
+            _ => {
+                message.key = self.key.to_vec().into();
+                message.range_end = self.range_end.to_vec().into();
+            }
+        }
+        message
+    }
+}
+
+fn kind_names() -> String {
+    KINDS.map(|(_, name)| name).join(", ")
+}
+
+/// The first name after all that begin with the prefix, written as in etcd.
+pub(super) fn end_of_prefix(prefix: &[u8]) -> Box<[u8]> {
+    match prefix.iter().rposition(|byte| *byte != u8::MAX) {
+        Some(last) => {
+            let mut end = prefix[..=last].to_vec();
+            end[last] += 1;
+            end.into()
+        }
+        None => [0].into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn permissions_round_trip_through_messages() {
+        let given = [
+            v1::Permission { kind: "locks".into(), prefix: "jobs/".into(), write: true, ..Default::default() },
+            v1::Permission {
+                kind: "queues".into(),
+                name: "mails".into(),
+                read: true,
+                manage: true,
+                ..Default::default()
+            },
+            v1::Permission { kind: "keys".into(), read: true, ..Default::default() },
+        ];
+        for message in given {
+            let [permission] = &Permission::read(&message, NamespaceId::DEFAULT).unwrap()[..] else { panic!("one") };
+            assert_eq!(permission.to_message(String::new()), message);
+        }
+        let all = v1::Permission { kind: "all".into(), read: true, ..Default::default() };
+        assert_eq!(Permission::read(&all, NamespaceId::DEFAULT).unwrap().len(), 11);
+        for kind in ["", "lock", "Keys"] {
+            let wrong = v1::Permission { kind: kind.into(), ..Default::default() };
+            assert!(Permission::read(&wrong, NamespaceId::DEFAULT).is_err(), "{kind}");
+        }
+        let named = v1::Permission { kind: "members".into(), name: "n1".into(), ..Default::default() };
+        assert!(Permission::read(&named, NamespaceId::DEFAULT).is_err());
+    }
+}

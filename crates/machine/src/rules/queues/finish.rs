@@ -1,0 +1,528 @@
+//! The end of a delivery: the job is done, is delivered again, or is dead.
+
+use std::sync::Arc;
+
+use tenure_wire::tenure::v1;
+
+use crate::commit::Commit;
+use crate::entry::calls::{Call, CallReply};
+use crate::entry::codec;
+use crate::entry::command::{JobId, Receipt};
+use crate::entry::reply::Rejection;
+use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text_or_bytes_field};
+use crate::rules::calls::Rule;
+use crate::rules::queues::job::{DELAY_MAX_MS, JOBS_PER_CALL, check_visibility, job_id, max_attempts};
+use crate::rules::queues::receive::{COST, check_receive};
+use crate::state::Machine;
+use crate::tables::keys::Cost;
+use crate::tables::schema::{
+    CANCELLED, DEAD, DeliveryOutcome, JOB_STATES, Job, JobEnd, JobLease, JobState, ObjectKey, PastDelivery, Queue,
+};
+use crate::types::*;
+
+/// The pause before a job that was given back is delivered again. It doubles each time in a row, up
+/// to a minute.
+const RELEASE_PAUSE_FIRST_MS: u64 = 1_000;
+const RELEASE_PAUSE_MAX_MS: u64 = 60_000;
+/// How many past deliveries a job remembers.
+const PAST_MAX: usize = 32;
+/// The limit in bytes for a stored reason or error.
+const ERROR_BYTES_MAX: usize = 1_024;
+/// The size of a reply for a stale receipt.
+const ERROR_REPLY_BYTES: u64 = 512;
+/// The limit in bytes for a result and for a progress.
+const RESULT_MAX: usize = 16 << 10;
+
+impl Receipt {
+    fn new(field: &str, id: &str, token: u64) -> Result<Self, RuleError> {
+        ensure(token > 0, "token", "specify the token of the delivery")?;
+        Ok(Self { id: job_id(field, id)?, token: Revision(token) })
+    }
+}
+
+/// The end of a delivery that does not finish the job.
+struct DeliveryEnd<'a> {
+    how: DeliveryOutcome,
+    error: &'a str,
+    /// `None`: determined by the backoff.
+    delay_ms: Option<u64>,
+    dead: bool,
+}
+
+/// How a job is finished.
+#[derive(Clone, Copy)]
+pub(super) enum JobOutcome<'a> {
+    /// With its result.
+    Done(&'a [u8]),
+    Dead(&'a str),
+    Cancelled(&'a str),
+}
+
+impl Rule for v1::AckRequest {
+    const ONLY_FINALIZES: bool = true;
+
+    fn check(&self) -> Result<(), RuleError> {
+        let is_few = (1..=JOBS_PER_CALL).contains(&self.receipts.len());
+        ensure(is_few, "receipts", "a call must settle 1 to 100 receipts")?;
+        for receipt in &self.receipts {
+            Receipt::new("receipts.id", &receipt.id, receipt.token)?;
+            let result = text_or_bytes_field("receipts.result", &receipt.result, &receipt.result_bytes)?;
+            ensure(result.len() <= RESULT_MAX, "receipts.result", "a result can have at most 16,384 bytes")?;
+        }
+        self.receive.as_ref().map_or(Ok(()), |receive| check_receive("receive.", receive))
+    }
+
+    fn may_wait(&self) -> bool {
+        self.receive.as_ref().is_some_and(Rule::may_wait)
+    }
+
+    fn without_request_id(&mut self, remaining_ms: Option<u64>, random: u64) {
+        self.receive.iter_mut().for_each(|receive| receive.without_request_id(remaining_ms, random));
+    }
+
+    fn on_disconnect(&self) -> Option<Call> {
+        self.receive.as_ref()?.on_disconnect()
+    }
+
+    fn cost(&self, _: &Machine, _: NamespaceId) -> Cost {
+        // Each receipt may get an error as its reply.
+        let settled = ERROR_REPLY_BYTES * self.receipts.len() as u64;
+        let Cost { keys, bytes } = if self.receive.is_some() { COST } else { Cost { keys: 10, bytes: 0 } };
+        Cost { keys, bytes: bytes + settled }
+    }
+
+    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ReceiveReply, Rejection> {
+        let (mut settled, mut touched) = (Vec::with_capacity(self.receipts.len()), Vec::new());
+        let mut refused = None;
+        for receipt in &self.receipts {
+            let (again, error) = match commit.ack_job(receipt, &mut touched) {
+                Ok(again) => (again, None),
+                Err(refusal) if self.each => {
+                    let error = stale(&refusal);
+                    refused.get_or_insert(refusal);
+                    (false, Some(error))
+                }
+                Err(refusal) => return Err(refusal.into()),
+            };
+            settled.push(v1::SettledReceipt { id: receipt.id.clone(), again, error });
+        }
+        // No receipt was valid, and the call asked for nothing else.
+        if let (Some(refusal), None) = (refused, &self.receive)
+            && settled.iter().all(|settled| settled.error.is_some())
+        {
+            return Err(refusal.into());
+        }
+        touched.sort_unstable();
+        touched.dedup();
+        for (key, group) in &touched {
+            commit.serve_queue(key, group.as_deref());
+        }
+        match &self.receive {
+            Some(receive) => commit.receive_jobs(receive, settled, CallReply::JobAck),
+            None => Ok(v1::ReceiveReply { settled, ..Default::default() }),
+        }
+    }
+}
+
+/// Why one of several receipts had no effect. Only stale receipts are refused one by one.
+fn stale(refusal: &RuleError) -> v1::Error {
+    v1::Error {
+        code: "FENCED".to_owned(),
+        message: refusal.reason.to_string(),
+        outcome: v1::Outcome::NotApplied.into(),
+        facts: refusal.facts.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect(),
+        ..Default::default()
+    }
+}
+
+impl Rule for v1::NackRequest {
+    const ONLY_FINALIZES: bool = true;
+
+    fn check(&self) -> Result<(), RuleError> {
+        let is_soon = self.delay_ms.is_none_or(|ms| ms <= DELAY_MAX_MS);
+        ensure(is_soon, "delay_ms", "a delay can be at most 366 days")?;
+        Receipt::new("id", &self.id, self.token).map(drop)
+    }
+
+    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::MoveReply, Rejection> {
+        let receipt = Receipt::new("id", &self.id, self.token)?;
+        let (error, delay_ms, dead) = (truncate(&self.reason), self.delay_ms, self.dead);
+        commit.end_delivery(&receipt, DeliveryEnd { how: DeliveryOutcome::Failed, error, delay_ms, dead })
+    }
+}
+
+impl Rule for v1::JobReleaseRequest {
+    const ONLY_FINALIZES: bool = true;
+
+    fn check(&self) -> Result<(), RuleError> {
+        Receipt::new("id", &self.id, self.token).map(drop)
+    }
+
+    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::MoveReply, Rejection> {
+        let receipt = Receipt::new("id", &self.id, self.token)?;
+        // If the worker stops, that is not the job's fault, so the job is the next one to be
+        // delivered.
+        let delay_ms = self.stopping.then_some(0);
+        commit.end_delivery(&receipt, DeliveryEnd { how: DeliveryOutcome::Released, error: "", delay_ms, dead: false })
+    }
+}
+
+impl Rule for v1::JobHeartbeatRequest {
+    const ONLY_FINALIZES: bool = true;
+
+    fn check(&self) -> Result<(), RuleError> {
+        ensure(self.progress.len() <= RESULT_MAX, "progress", "a progress can have at most 16,384 bytes")?;
+        check_visibility("extend_ms", self.extend_ms)?;
+        Receipt::new("id", &self.id, self.token).map(drop)
+    }
+
+    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::JobHeartbeatReply, Rejection> {
+        let receipt = Receipt::new("id", &self.id, self.token)?;
+        let (job, lease) = commit.leased_job(&receipt)?;
+        let (mut job, mut lease) = (job.clone(), lease.clone());
+        let now = commit.m.stamp;
+        let extend_ms = self.extend_ms.unwrap_or(lease.visibility_ms);
+        lease.until = now.plus(extend_ms).min(lease.run_until);
+        if !self.progress.is_empty() {
+            lease.progress = self.progress.as_str().into();
+        }
+        let is_paused = commit.queue(&commit.queue_of(&job)).settings.paused();
+        let next = commit.jobs_of_queue(job.queue).and_then(|queued| queued.first_rank());
+        let reply = v1::JobHeartbeatReply {
+            remaining_ms: lease.until.0 - now.0,
+            cancel_requested: lease.cancel,
+            should_yield: next.is_some_and(|rank| rank < job.rank) || is_paused,
+            ..Default::default()
+        };
+        job.state = JobState::Leased(Arc::new(lease));
+        commit.put_object(&receipt.id.key(commit.txn.namespace), job);
+        Ok(reply)
+    }
+}
+
+impl Commit<'_> {
+    /// The job of a receipt, if the receipt is valid: its delivery is the newest one and still in
+    /// progress.
+    fn leased_job(&self, receipt: &Receipt) -> Result<(&Job, &JobLease), RuleError> {
+        let job = self.object::<Job>(&receipt.id.key(self.txn.namespace));
+        match job.map(|job| (job, &job.state)) {
+            // A commit gives a job one token, so it cannot take back what it delivers itself.
+            Some((job, JobState::Leased(lease)))
+                if job.token == receipt.token && job.token < self.at && lease.until > self.m.stamp =>
+            {
+                Ok((job, lease))
+            }
+            _ => Err(fenced(receipt, job, self.m.stamp)),
+        }
+    }
+
+    pub(super) fn queue_of(&self, job: &Job) -> ObjectKey {
+        self.m.objects.indexes.jobs.name(job.queue).cloned().expect("a queue lasts as long as its jobs")
+    }
+
+    /// A queue with jobs, or a new one.
+    pub(super) fn queue(&self, key: &ObjectKey) -> &Queue {
+        self.object(key).expect("a queue lasts as long as its jobs")
+    }
+
+    /// Acknowledges a job. Returns true if the same receipt had already done so. Adds queues and
+    /// groups where a job may have become ready to `touched`.
+    fn ack_job(
+        &mut self,
+        ack: &v1::JobReceipt,
+        touched: &mut Vec<(ObjectKey, Option<Arc<str>>)>,
+    ) -> Result<bool, RuleError> {
+        let receipt = Receipt::new("receipts.id", &ack.id, ack.token)?;
+        let result = text_or_bytes_field("receipts.result", &ack.result, &ack.result_bytes)?;
+        let known = self.object::<Job>(&receipt.id.key(self.txn.namespace));
+        if known.is_some_and(|job| matches!(job.state, JobState::Done(_)) && job.token == receipt.token) {
+            return Ok(true);
+        }
+        // A commit gives a job one token, so it cannot take back what it delivers itself.
+        let counts = |job: &&Job| job.awaits_ack(receipt.token) && job.token < self.at;
+        // The other operations of a transaction must not take effect after later jobs of the group.
+        let is_in_order = |job: &&Job| self.alone || !self.m.is_overtaken_in_group(job);
+        let found = known.filter(counts).filter(is_in_order).cloned();
+        let mut job = found.ok_or_else(|| fenced(&receipt, known, self.m.stamp))?;
+        let key = self.queue_of(&job);
+        let group = job.group().cloned();
+        let expired_at = forget_expiry(&mut job);
+        self.finish_job(&key, receipt.id, job, JobOutcome::Done(result));
+        self.trim_done(&key);
+        match expired_at {
+            Some(at) => self.retract_failure(&key, at),
+            None => self.count_for_breaker(&key, false),
+        }
+        touched.push((key, group));
+        Ok(false)
+    }
+
+    /// Finishes a job, and lets the next one of its group run.
+    pub(super) fn finish_job(&mut self, key: &ObjectKey, id: JobId, mut job: Job, outcome: JobOutcome<'_>) {
+        let settings = &self.queue(key).settings;
+        let at = self.m.stamp;
+        let kept_ms = match outcome {
+            JobOutcome::Dead(_) => settings.dead_retention_ms(),
+            _ => job.options.as_ref().and_then(|options| options.retention_ms).unwrap_or(settings.retention_ms()),
+        };
+        let remove_at = match outcome {
+            JobOutcome::Cancelled(_) => at.plus(kept_ms),
+            // The record must last as long as the window, or the key would be free too early.
+            JobOutcome::Done(_) | JobOutcome::Dead(_) => at.plus(kept_ms).max(job.window_end().unwrap_or(at)),
+        };
+        let end = |reason: &str, result: &[u8]| {
+            Arc::new(JobEnd { at, remove_at, reason: reason.into(), result: result.into() })
+        };
+        job.state = match outcome {
+            JobOutcome::Done(result) => JobState::Done(end("", result)),
+            JobOutcome::Dead(reason) => JobState::Dead(end(reason, b"")),
+            JobOutcome::Cancelled(reason) => JobState::Cancelled(end(reason, b"")),
+        };
+        if !matches!(outcome, JobOutcome::Dead(_)) {
+            job.payload = Arc::default();
+        }
+        let group = job.group().cloned();
+        let job_key = id.key(key.namespace());
+        if remove_at > at {
+            self.put_object(&job_key, job);
+        } else {
+            self.remove_object(&job_key);
+        }
+        if let Some(group) = group {
+            self.advance_group(key, &group, None);
+        }
+    }
+
+    /// Removes the oldest records of done jobs if there are too many. Up to two at a time, so that
+    /// a lowered limit is reached after a while.
+    fn trim_done(&mut self, key: &ObjectKey) {
+        for _ in 0..2 {
+            let queue = self.queue(key);
+            let (queued, max) = (self.jobs_of_queue(queue.number), queue.settings.done_max());
+            // A key that still keeps out others must stay.
+            let may_go = |id: &JobId| {
+                let job = self.object::<Job>(&id.key(key.namespace()));
+                job.is_some_and(|job| job.window_end().is_none_or(|end| end <= self.m.stamp))
+            };
+            let Some(id) = queued.and_then(|queued| queued.done_beyond(max).find(may_go)) else { return };
+            self.remove_object(&id.key(key.namespace()));
+        }
+    }
+
+    fn end_delivery(&mut self, receipt: &Receipt, end: DeliveryEnd<'_>) -> Result<v1::MoveReply, Rejection> {
+        let job = self.leased_job(receipt)?.0.clone();
+        let key = self.queue_of(&job);
+        let group = job.group().cloned();
+        let moved = self.requeue_or_finish(&key, receipt.id, job, end);
+        self.serve_queue(&key, group.as_deref());
+        Ok(moved)
+    }
+
+    /// Ends a delivery: the job is delivered again now or later, or is finished.
+    fn requeue_or_finish(&mut self, key: &ObjectKey, id: JobId, mut job: Job, end: DeliveryEnd<'_>) -> v1::MoveReply {
+        let JobState::Leased(lease) = &job.state else { return move_reply(job.state.index(), 0, job.attempt) };
+        let (is_cancelled, is_released) = (lease.cancel, end.how == DeliveryOutcome::Released);
+        let past = PastDelivery {
+            attempt: job.attempt,
+            token: job.token,
+            worker: lease.worker.clone(),
+            since: lease.since,
+            ended: self.m.stamp,
+            outcome: end.how,
+            error: end.error.into(),
+        };
+        record_delivery(&mut job, past);
+        if is_released {
+            job.attempt = job.attempt.saturating_sub(1);
+            // A stopping worker says nothing about the job.
+            job.release_count = job.release_count.saturating_add(u8::from(end.delay_ms.is_none()));
+        } else {
+            job.release_count = 0;
+            self.count_for_breaker(key, true);
+        }
+        let queue = self.queue(key);
+        // While the breaker is open, the job is not blamed for its failures.
+        let is_spent = job.attempt >= max_attempts(&job, &queue.settings) && queue.tripped.is_none();
+        let delay_ms = end.delay_ms.unwrap_or_else(|| match end.how {
+            DeliveryOutcome::Released => release_pause_ms(job.release_count),
+            DeliveryOutcome::Expired | DeliveryOutcome::Failed => backoff_ms(&queue.settings, id, job.attempt),
+        });
+        let attempt = job.attempt;
+        if is_cancelled {
+            self.finish_job(key, id, job, JobOutcome::Cancelled("cancelled while it ran"));
+            return move_reply(CANCELLED, 0, attempt);
+        }
+        if end.dead || (is_spent && !is_released) {
+            let reason = if end.dead { "rejected by its worker" } else { "all attempts were spent" };
+            self.finish_job(key, id, job, JobOutcome::Dead(reason));
+            return move_reply(DEAD, 0, attempt);
+        }
+        let group = job.group().cloned();
+        if let Some(group) = &group {
+            self.hold_later_job_in_group(key, job.queue, group, job.position_in_group(id));
+        }
+        job.state = match (delay_ms, &group) {
+            (0, None) => JobState::Ready(self.sequence_for_job(key, &job, true)),
+            // The group still counts this delivery.
+            (0, Some(_)) => JobState::Held,
+            (delay_ms, _) => JobState::Backoff(self.m.age().plus(delay_ms)),
+        };
+        let (job_key, mut state) = (id.key(key.namespace()), job.state.index());
+        self.put_object(&job_key, job);
+        if let Some(group) = &group {
+            self.advance_group(key, group, Some(id));
+            state = self.object::<Job>(&job_key).map_or(state, |job| job.state.index());
+        }
+        move_reply(state, delay_ms, attempt)
+    }
+
+    /// Handles a job whose time has come: the end of its delay, its visibility, its time to live or
+    /// its retention.
+    pub(crate) fn job_due(&mut self, job_key: &ObjectKey) {
+        let Some(mut job) = self.object::<Job>(job_key).cloned() else { return };
+        let (key, id) = (self.queue_of(&job), JobId::of_key(job_key));
+        let group = job.group().cloned();
+        match &job.state {
+            JobState::Dead(_) => {
+                self.remove_object(job_key);
+                // It may have blocked its group.
+                let Some(group) = &group else { return };
+                self.advance_group(&key, group, None);
+            }
+            state if state.finished().is_some() => return self.remove_object(job_key),
+            JobState::Leased(_) => {
+                let error = "its visibility was over";
+                self.requeue_or_finish(
+                    &key,
+                    id,
+                    job,
+                    DeliveryEnd { how: DeliveryOutcome::Expired, error, delay_ms: Some(0), dead: false },
+                );
+            }
+            _ if job.expires().is_some_and(|expires| expires <= self.m.age()) => {
+                let reason = "it was not delivered in its time to live";
+                self.finish_job(&key, id, job, JobOutcome::Dead(reason));
+            }
+            state => {
+                // A job that failed keeps its turn. A job that was given back lets the others go
+                // first.
+                let back = matches!(state, JobState::Backoff(_)) && job.release_count == 0;
+                job.state = self.open_job_state(&key, id, &job, back);
+                self.put_object(job_key, job);
+            }
+        }
+        self.serve_queue(&key, group.as_deref());
+    }
+}
+
+impl Job {
+    /// The newest delivery, if its visibility ended without a word from the worker.
+    fn expired_delivery(&self) -> Option<&PastDelivery> {
+        let past = self.past.as_ref()?.last()?;
+        (past.token == self.token && past.outcome == DeliveryOutcome::Expired).then_some(past)
+    }
+
+    /// Whether the delivery with this token can still finish the job. It may be late, as long as
+    /// its worker has not ended it, and the job was neither delivered again nor cancelled.
+    fn awaits_ack(&self, token: Revision) -> bool {
+        self.token == token
+            && match self.state {
+                JobState::Leased(_) => true,
+                JobState::Done(_) | JobState::Cancelled(_) => false,
+                _ => self.expired_delivery().is_some(),
+            }
+    }
+}
+
+impl Machine {
+    /// Refuses unless a transaction could acknowledge the job with this receipt.
+    pub(crate) fn check_receipt(&self, namespace: NamespaceId, receipt: &Receipt) -> Result<(), Rejection> {
+        match self.objects.get::<Job>(&receipt.id.key(namespace)) {
+            Some(job) if job.awaits_ack(receipt.token) && !self.is_overtaken_in_group(job) => Ok(()),
+            job => Err(fenced(receipt, job, self.stamp).into()),
+        }
+    }
+
+    /// Whether later jobs of its group may have run since the newest delivery of a job.
+    fn is_overtaken_in_group(&self, job: &Job) -> bool {
+        let queue = || self.objects.get::<Queue>(self.objects.indexes.jobs.name(job.queue)?);
+        job.group().is_some()
+            && match job.state {
+                JobState::Dead(_) => !queue().is_some_and(|queue| queue.settings.dead_blocks_group()),
+                // A redrive resets the attempts, and moves the job to the end of its group.
+                _ => job.attempt == 0,
+            }
+    }
+}
+
+fn fenced(receipt: &Receipt, job: Option<&Job>, now: LogTime) -> RuleError {
+    let (id, presented) = (receipt.id, receipt.token);
+    let start = format!("receipt {presented} of job {id} is stale");
+    let refusal = match job {
+        None => RuleError::new(RuleErrorCode::Fenced, format!("{start}: the job is gone")).fact("state", "gone"),
+        Some(job) => {
+            let (state, attempt) = (job.state.name(), job.attempt);
+            let reason = match &job.state {
+                JobState::Leased(lease) if lease.until <= now => format!("{start}: the visibility of the job is over"),
+                _ => format!("{start}: the job is {state}, its newest delivery is {} (attempt {attempt})", job.token),
+            };
+            RuleError::new(RuleErrorCode::Fenced, reason)
+                .fact("state", state)
+                .fact("attempt", attempt)
+                .fact("newest", job.token)
+                .fact("since_ms", now.0.saturating_sub(job.since().0))
+        }
+    };
+    refusal.fact("name", id).fact("presented", presented)
+}
+
+/// The reply to a call that moved a job. `state` is a position in `JOB_STATES`.
+pub(super) fn move_reply(state: usize, delay_ms: u64, attempt: u32) -> v1::MoveReply {
+    v1::MoveReply { state: JOB_STATES[state].to_owned(), delay_ms, attempt, ..Default::default() }
+}
+
+fn record_delivery(job: &mut Job, past: PastDelivery) {
+    let mut all = job.past.as_ref().map_or_else(Vec::new, |past| past.to_vec());
+    if all.len() == PAST_MAX {
+        all.remove(0);
+    }
+    all.push(past);
+    job.past = Some(Arc::new(all));
+}
+
+/// Removes an expired delivery from the history of a job, because it has succeeded after all.
+/// Returns when it expired.
+fn forget_expiry(job: &mut Job) -> Option<LogTime> {
+    let ended = job.expired_delivery()?.ended;
+    let mut past = Arc::unwrap_or_clone(job.past.take()?);
+    past.pop();
+    job.past = (!past.is_empty()).then(|| Arc::new(past));
+    Some(ended)
+}
+
+/// The pause after attempt `n` is `first * 2^(n-1)`, up to a limit. With jitter it is a random part
+/// of that, derived from the job and the attempt.
+fn backoff_ms(settings: &v1::QueueSettings, id: JobId, attempt: u32) -> u64 {
+    let doubled = settings.backoff_first_ms().saturating_mul(1 << attempt.saturating_sub(1).min(40));
+    let bound = doubled.min(settings.backoff_max_ms());
+    if !settings.jitter() || bound == 0 {
+        return bound;
+    }
+    let random = [u64::from(id.index), u64::from(attempt)].into_iter().fold(codec::mix(1, id.revision), codec::mix);
+    random % (bound + 1)
+}
+
+/// The pause after a job was given back `release_count` times in a row.
+fn release_pause_ms(returned: u8) -> u64 {
+    let doublings = returned.saturating_sub(1).min(10);
+    (RELEASE_PAUSE_FIRST_MS << doublings).min(RELEASE_PAUSE_MAX_MS)
+}
+
+/// The part of a text that is stored.
+pub(super) fn truncate(text: &str) -> &str {
+    let mut end = text.len().min(ERROR_BYTES_MAX);
+    while !text.is_char_boundary(end) {
+        end -= 1;
+    }
+    &text[..end]
+}

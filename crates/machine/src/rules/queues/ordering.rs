@@ -1,0 +1,191 @@
+//! Turns: which job may be delivered now, and which ones wait for others of their group or tenant.
+
+use std::sync::Arc;
+
+use crate::commit::Commit;
+use crate::entry::command::JobId;
+use crate::entry::rule_error::text;
+use crate::rules::queues::job::group_wait_key;
+use crate::tables::jobs::QueueJobs;
+use crate::tables::schema::{Job, JobState, LEASED, ObjectKey, Queue, READY};
+use crate::tables::waits::WaiterNumber;
+
+/// The distance between two turns of a tenant with weight one.
+const STEP: u64 = 1_000;
+/// How many deliveries in a row may pass over jobs of lower priorities.
+const PRIORITY_SKIPS_MAX: u32 = 20;
+
+impl Commit<'_> {
+    pub(super) fn jobs_of_queue(&self, number: u64) -> Option<&QueueJobs> {
+        self.m.objects.indexes.jobs.of_queue(number)
+    }
+
+    /// The jobs of a queue, if it can deliver any now.
+    fn open_queue(&self, key: &ObjectKey) -> Option<(&Queue, &QueueJobs)> {
+        let queue = self.object::<Queue>(key).filter(|queue| queue.is_open())?;
+        let queued = self.jobs_of_queue(queue.number)?;
+        let [cap, _] = queue.caps();
+        (cap == 0 || queued.counts[LEASED] < cap).then_some((queue, queued))
+    }
+
+    pub(super) fn has_ready_job(&self, key: &ObjectKey) -> bool {
+        self.open_queue(key).is_some_and(|(_, queued)| queued.counts[READY] > 0)
+    }
+
+    /// The next job to be delivered. If groups are given, only jobs of these groups count.
+    pub(super) fn next_job(&self, key: &ObjectKey, groups: &[String]) -> Option<JobId> {
+        let (queue, queued) = self.open_queue(key)?;
+        if groups.is_empty() {
+            let lower = (queue.lower_priority_skips >= PRIORITY_SKIPS_MAX).then(|| queued.oldest_lower_priority());
+            return lower.flatten().or_else(|| queued.next());
+        }
+        groups.iter().filter_map(|name| queued.group(name)?.first()).map(|(_, id)| id).find(|id| {
+            let job = self.object::<Job>(&id.key(key.namespace()));
+            job.is_some_and(|job| matches!(job.state, JobState::Ready(_)) && !queued.is_capped(job.tenant()))
+        })
+    }
+
+    /// Counts a delivery that passes over jobs of lower priorities.
+    pub(super) fn count_priority_skip(&mut self, key: &ObjectKey, rank: u8) {
+        let queue = self.queue(key);
+        let queued = self.jobs_of_queue(queue.number);
+        let ranks = queued.and_then(|queued| Some((queued.first_rank()?, queued.last_rank()?)));
+        let skips_lower = ranks.is_some_and(|(first, last)| first == rank && last > rank);
+        let lower_priority_skips = if skips_lower { queue.lower_priority_skips.saturating_add(1) } else { 0 };
+        if lower_priority_skips != queue.lower_priority_skips {
+            let queue = Queue { lower_priority_skips, ..queue.clone() };
+            self.put_object(key, queue);
+        }
+    }
+
+    // ---- Groups and tenants ----
+
+    /// The state of a job that only depends on its group and its turn. `at_head`: the job returns to
+    /// the front.
+    pub(super) fn open_job_state(&self, key: &ObjectKey, id: JobId, job: &Job, at_head: bool) -> JobState {
+        match job.group() {
+            Some(group) if !self.may_start_in_group(key, group, job.position_in_group(id)) => JobState::Held,
+            _ => JobState::Ready(self.sequence_for_job(key, job, at_head)),
+        }
+    }
+
+    /// Whether a job at this position of its group may run now.
+    fn may_start_in_group(&self, key: &ObjectKey, group: &str, order: JobId) -> bool {
+        let queue = self.queue(key);
+        let settings = &queue.settings;
+        let Some(group) = self.jobs_of_queue(queue.number).and_then(|queued| queued.group(group)) else { return true };
+        let is_blocked = settings.dead_blocks_group() && group.dead > 0;
+        let has_capacity = group.leased < settings.group_in_flight();
+        !is_blocked && has_capacity && group.first().is_none_or(|(first, _)| first >= order)
+    }
+
+    /// The turn of a job among the tenants: a step after the last job of its tenant, or else in the
+    /// current round. `at_head`: at the front.
+    pub(super) fn sequence_for_job(&self, key: &ObjectKey, job: &Job, at_head: bool) -> u64 {
+        let queue = self.queue(key);
+        let Some(queued) = self.jobs_of_queue(queue.number) else { return 0 };
+        let tenant = job.tenant();
+        let weight = tenant.and_then(|tenant| queue.settings.weights.get(&**tenant)).map_or(1, |weight| *weight);
+        match queued.last_sequence(job.rank, &tenant.cloned()) {
+            _ if at_head => queued.first_sequence(job.rank).unwrap_or(0),
+            Some(last) => last.saturating_add(STEP / u64::from(weight.max(1))),
+            None => queued.current_sequence(job.rank).unwrap_or(0),
+        }
+    }
+
+    /// Updates whether the first job of a group is ready. `at_head` is a job that returns to the
+    /// front.
+    pub(super) fn advance_group(&mut self, key: &ObjectKey, group: &str, at_head: Option<JobId>) {
+        let queue = self.queue(key);
+        let queued = self.jobs_of_queue(queue.number);
+        let head = queued.and_then(|queued| queued.group(group)).and_then(|group| group.first());
+        let Some((order, id)) = head else { return };
+        let job_key = id.key(key.namespace());
+        let Some(job) = self.object::<Job>(&job_key) else { return };
+        let state = match (&job.state, self.may_start_in_group(key, group, order)) {
+            (JobState::Held, true) => JobState::Ready(self.sequence_for_job(key, job, at_head == Some(id))),
+            (JobState::Ready(_), false) => JobState::Held,
+            _ => return,
+        };
+        let job = Job { state, ..job.clone() };
+        self.put_object(&job_key, job);
+    }
+
+    /// A job returns to its group. If another one was next after it, that one must wait again.
+    pub(super) fn hold_later_job_in_group(&mut self, key: &ObjectKey, number: u64, group: &str, order: JobId) {
+        let first = self.jobs_of_queue(number).and_then(|queued| queued.group(group)).and_then(|group| group.first());
+        let Some((_, id)) = first.filter(|(first, _)| *first > order) else { return };
+        let job_key = id.key(key.namespace());
+        if let Some(job) = self.object::<Job>(&job_key)
+            && matches!(job.state, JobState::Ready(_))
+        {
+            let job = Job { state: JobState::Held, ..job.clone() };
+            self.put_object(&job_key, job);
+        }
+    }
+
+    // ---- Receivers ----
+
+    /// Delivers ready jobs to waiting receivers, after a change of a queue and perhaps of one
+    /// group.
+    pub(super) fn serve_queue(&mut self, key: &ObjectKey, group: Option<&str>) {
+        match group {
+            None => self.serve_receivers(key, key),
+            Some(group) => {
+                // Serves first the receiver that came first, which is fair if one job has become
+                // ready.
+                let wait_key = group_wait_key(key, group);
+                let wants_group = self.m.waits.head(&wait_key);
+                let is_first =
+                    wants_group.is_some() && wants_group < self.m.waits.head(key).or(Some(WaiterNumber::MAX));
+                let order = if is_first { [&wait_key, key] } else { [key, &wait_key] };
+                order.into_iter().for_each(|wait_key| self.serve_receivers(key, wait_key));
+            }
+        }
+        // A free place under a cap can be used by any group.
+        let is_capped = self.object::<Queue>(key).is_some_and(|queue| queue.caps() != [0, 0]);
+        if is_capped && self.has_ready_job(key) {
+            for wait_key in self.m.waits.queues_below(key) {
+                self.serve_receivers(key, &wait_key);
+            }
+        }
+    }
+
+    pub(super) fn serve_group(&mut self, key: &ObjectKey, group: &str) {
+        let wait_key = group_wait_key(key, group);
+        if self.m.waits.head(&wait_key).is_some() {
+            self.serve_receivers(key, &wait_key);
+        }
+    }
+
+    /// Delivers ready jobs after a change of several groups.
+    pub(super) fn serve_groups<'g>(&mut self, key: &ObjectKey, groups: impl Iterator<Item = &'g Arc<str>> + Clone) {
+        groups.clone().for_each(|group| self.advance_group(key, group, None));
+        self.serve_queue(key, None);
+        groups.for_each(|group| self.serve_group(key, group));
+    }
+
+    /// Updates all groups after a change of the settings that decide when their jobs may start.
+    pub(super) fn advance_all_groups(&mut self, key: &ObjectKey) {
+        let queued = self.jobs_of_queue(self.queue(key).number);
+        let groups: Vec<Arc<str>> =
+            queued.into_iter().flat_map(QueueJobs::groups).map(|(name, _)| name.clone()).collect();
+        groups.iter().for_each(|group| self.advance_group(key, group, None));
+    }
+
+    /// Delivers ready jobs after a change that affects the whole queue.
+    pub(super) fn serve_whole_queue(&mut self, key: &ObjectKey) {
+        self.serve_queue(key, None);
+        let Some((_, queued)) = self.open_queue(key).filter(|(_, queued)| queued.counts[READY] > 0) else { return };
+        // Only groups with both jobs and receivers matter, and there may be many with one of them.
+        let mut wait_keys: Vec<ObjectKey> = if (queued.groups().len() as u64) < self.m.waits.len_below(key) {
+            queued.groups().map(|(group, _)| group_wait_key(key, group)).collect()
+        } else {
+            let has_jobs =
+                |wait_key: &ObjectKey| queued.group(&text(&wait_key.name()[key.name().len() + 1..])).is_some();
+            self.m.waits.queues_below(key).into_iter().filter(has_jobs).collect()
+        };
+        wait_keys.sort_unstable();
+        wait_keys.iter().for_each(|wait_key| self.serve_receivers(key, wait_key));
+    }
+}

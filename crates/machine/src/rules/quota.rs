@@ -1,0 +1,200 @@
+//! Room: what a namespace may use, and what is dropped before anything is refused.
+//!
+//! A transaction cannot take a namespace beyond its quota. What counts is the result, so replacing
+//! a value only needs room for the difference. Ending, deleting and releasing are never refused.
+//!
+//! Where a quota or the memory is short, finished work is dropped first, the oldest first:
+//!
+//! 1. records of finished jobs and of free locks
+//! 2. queues without jobs and with default settings
+//! 3. the bodies of answers that are remembered for retries
+//! 4. the replies of finished idempotency keys
+//!
+//! That something was done stays known, so nothing runs again. Old versions of keys do not count
+//! towards a quota; compaction drops them.
+//!
+//! All sums come from the log, so members agree on quotas. Memory limits are flags of each member:
+//! the leader applies its own, and proposes `Op::ReclaimMemory`.
+
+use tenure_wire::tenure::v1;
+
+use crate::commit::Commit;
+use crate::entry::command::Op;
+use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::state::{Machine, Memory};
+use crate::tables::requests::{REMEMBERED_BYTES, SERIES_BYTES};
+use crate::tables::schema::{DropRank, ObjectKey};
+use crate::types::*;
+
+/// How many things one commit drops. All other commits wait for it.
+const STEPS_MAX: usize = 4_096;
+/// What is kept of a request besides the body of its reply.
+const REQUEST_BYTES: u64 = REMEMBERED_BYTES as u64 + SERIES_BYTES + 64;
+
+/// Something that can be dropped.
+enum Droppable {
+    Object(ObjectKey),
+    /// The next job creates it again.
+    Queue(ObjectKey),
+    /// The body of the oldest remembered reply.
+    Body,
+}
+
+/// What a namespace uses. Old versions of keys do not count, because they are dropped when room is
+/// short.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    pub bytes: u64,
+    pub sessions: u64,
+    /// Jobs that are not finished.
+    pub jobs: u64,
+}
+
+impl Machine {
+    /// Jobs that are not finished.
+    pub fn open_jobs(&self, namespace: NamespaceId) -> u64 {
+        self.objects.indexes.jobs.open_in(namespace)
+    }
+
+    pub fn usage(&self, namespace: NamespaceId) -> Usage {
+        let tables: u64 = self.sizes().iter().map(|bytes| bytes.get(namespace)).sum();
+        let bytes = self.keys.bytes_in(namespace) + tables;
+        Usage { bytes, sessions: self.sessions.count_in(namespace), jobs: self.open_jobs(namespace) }
+    }
+
+    fn next_droppable(&self, namespace: NamespaceId) -> Option<Droppable> {
+        let object = |rank| self.objects.first_droppable(namespace, rank, self.stamp).cloned().map(Droppable::Object);
+        let queue = || self.objects.indexes.jobs.idle(namespace).cloned().map(Droppable::Queue);
+        let body = || self.requests.has_bodies(namespace).then_some(Droppable::Body);
+        object(DropRank::Record).or_else(queue).or_else(body).or_else(|| object(DropRank::Reply))
+    }
+
+    /// Namespaces where something may be dropped, the largest first.
+    fn namespaces_by_size(&self) -> Vec<NamespaceId> {
+        [self.objects.bytes.largest_first(), self.requests.bytes.largest_first()].concat()
+    }
+
+    /// The operation that a leader should propose to free the memory of finished work. History is
+    /// handled by compaction.
+    pub fn reclaim_due(&self) -> Option<Op> {
+        let Memory { used, history, .. } = self.memory();
+        let (lasting, full) = (used - history, self.memory_limits.reclaim_threshold()?);
+        let has_any =
+            || self.namespaces_by_size().into_iter().any(|namespace| self.next_droppable(namespace).is_some());
+        (lasting > full && has_any()).then(|| Op::ReclaimMemory { bytes: lasting - full + full / 32 })
+    }
+
+    /// Whether the leader should free memory at once, because writes may be refused soon.
+    pub fn is_low_on_memory(&self) -> bool {
+        self.memory_limits.reclaim_threshold().is_some_and(|full| self.memory().used > full)
+    }
+
+    /// Zero means no limit.
+    fn quota(&self, namespace: NamespaceId) -> v1::NamespaceQuota {
+        self.objects.indexes.access.namespaces.get(&namespace).map(|(_, quota)| *quota).unwrap_or_default()
+    }
+
+    /// What the namespace uses, if it can have a quota.
+    pub(crate) fn usage_under_quota(&self, namespace: NamespaceId) -> Option<Usage> {
+        self.objects.indexes.access.namespaces.contains_key(&namespace).then(|| self.usage(namespace))
+    }
+
+    /// Drops the bodies of older answers if a new one has taken the namespace beyond its quota.
+    pub(crate) fn trim_replies_to_quota(&mut self, namespace: NamespaceId) {
+        let max = self.quota(namespace).bytes;
+        while max > 0 && self.usage(namespace).bytes > max && self.requests.drop_body(namespace).is_some() {}
+    }
+}
+
+impl Commit<'_> {
+    /// Frees about `bytes` of finished work, in all namespaces.
+    pub(crate) fn reclaim_memory(&mut self, bytes: u64) {
+        let (mut freed, mut steps) = (0, STEPS_MAX);
+        for namespace in self.m.namespaces_by_size() {
+            freed += self.reclaim_memory_in(namespace, bytes.saturating_sub(freed), &mut steps);
+        }
+    }
+
+    /// The same in one namespace. Returns how many bytes were freed.
+    fn reclaim_memory_in(&mut self, namespace: NamespaceId, bytes: u64, steps: &mut usize) -> u64 {
+        let before = self.m.usage(namespace).bytes;
+        let freed = |m: &Machine| before.saturating_sub(m.usage(namespace).bytes);
+        while *steps > 0
+            && freed(self.m) < bytes
+            && let Some(next) = self.m.next_droppable(namespace)
+        {
+            *steps -= 1;
+            match next {
+                Droppable::Object(key) => self.drop_unneeded(&key),
+                Droppable::Queue(key) => self.set_object_silently(&key, None),
+                Droppable::Body => drop(self.m.requests.drop_body(namespace)),
+            }
+        }
+        freed(self.m)
+    }
+
+    /// Whether the quota of the transaction's namespace has room for `bytes` more, after finished
+    /// work was dropped if necessary.
+    pub(crate) fn has_quota_for(&mut self, bytes: u64) -> bool {
+        let namespace = self.txn.namespace;
+        let max = self.m.quota(namespace).bytes;
+        let needed = (self.m.usage(namespace).bytes + bytes).saturating_sub(max);
+        let mut steps = STEPS_MAX;
+        max == 0 || needed == 0 || self.reclaim_memory_in(namespace, needed, &mut steps) >= needed
+    }
+
+    /// Whether the transaction's namespace is over its quota now.
+    pub(crate) fn is_over_quota(&self) -> bool {
+        let max = self.m.quota(self.txn.namespace).bytes;
+        max > 0 && self.m.usage(self.txn.namespace).bytes > max
+    }
+
+    /// Refuses the transaction if it has taken its namespace beyond the quota. `before` is the
+    /// usage before it, and `ops` is what has run.
+    pub(crate) fn enforce_quota(&mut self, before: Usage, ops: &[Op]) -> Result<(), RuleError> {
+        let namespace = self.txn.namespace;
+        let (quota, now) = (self.m.quota(namespace), self.m.usage(namespace));
+        self.check_count("sessions", [before.sessions, now.sessions], quota.sessions)?;
+        self.check_count("unfinished jobs", [before.jobs, now.jobs], quota.jobs)?;
+        let is_remembered = self.txn.request.is_some_and(|request| !request.is_generated());
+        // Callers who only replace something may continue for a while with new request ids. Workers
+        // may wait for the very jobs that take the room.
+        let has_slack = now.bytes <= before.bytes || self.has_become_wait();
+        let slack = if has_slack { quota.bytes / 8 } else { 0 };
+        let added = if is_remembered { REQUEST_BYTES } else { 0 };
+        let excess = (now.bytes + added).saturating_sub(quota.bytes + slack);
+        let is_free = now.bytes + added <= before.bytes || self.only_frees(ops);
+        if quota.bytes == 0 || excess == 0 || is_free {
+            return Ok(());
+        }
+        let mut steps = STEPS_MAX;
+        if self.reclaim_memory_in(namespace, excess, &mut steps) >= excess {
+            return Ok(());
+        }
+        Err(self.over_quota("bytes of memory", quota.bytes).fact("used", before.bytes))
+    }
+
+    /// Refuses another unfinished job if the namespace has reached its limit.
+    pub(crate) fn check_job_quota(&self) -> Result<(), RuleError> {
+        let jobs = self.m.open_jobs(self.txn.namespace);
+        self.check_count("unfinished jobs", [jobs, jobs + 1], self.m.quota(self.txn.namespace).jobs)
+    }
+
+    fn check_count(&self, subject: &str, [before, now]: [u64; 2], max: u64) -> Result<(), RuleError> {
+        if max == 0 || now <= max || now <= before { Ok(()) } else { Err(self.over_quota(subject, max)) }
+    }
+
+    fn over_quota(&self, subject: &str, max: u64) -> RuleError {
+        let name = self.m.namespace_name(self.txn.namespace);
+        let reason = format!(
+            "namespace `{name}` has reached its limit of {max} {subject}: delete or release something, or raise the limit with `tenure call namespaces:configure`"
+        );
+        RuleError::new(RuleErrorCode::Quota, reason).fact("namespace", name).fact("limit", max)
+    }
+
+    /// Whether the operations only end, delete or release things.
+    fn only_frees(&self, ops: &[Op]) -> bool {
+        let only_reads = |op: &Op| matches!(op, Op::Range(_) | Op::Explain | Op::Require(_));
+        !self.has_become_wait() && !ops.iter().all(only_reads) && self.m.ops_growth(self.txn.namespace, ops) == 0
+    }
+}

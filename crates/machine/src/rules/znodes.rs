@@ -1,0 +1,217 @@
+//! The tree of `tree.rs` in the native API: operators read its nodes, and delete them in pieces.
+//!
+//! A caller needs Tenure's rights on `nodes`. It has no identity of ZooKeeper, so a node's ACL
+//! treats it as `world:anyone`. Only the right `manage` overrides an ACL. For reads, that right
+//! must have been granted: while access control is off, all callers have every right, and opening
+//! another port must not reveal what an ACL protects.
+
+use std::ops::Bound;
+
+use tenure_wire::tenure::v1;
+
+use crate::commit::Commit;
+use crate::entry::reply::Rejection;
+use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text, text_or_bytes};
+use crate::entry::tree::{AclEntry, Znode, ZnodeLifetime, perms};
+use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
+use crate::rules::calls::Rule;
+use crate::rules::pages::{page, page_limit};
+use crate::rules::reads::{QueryContext, Read};
+use crate::rules::tree::{BUILTIN_ZNODES, acl_allows, check_path, parent_of};
+use crate::state::Machine;
+use crate::tables::keys::Cost;
+use crate::tables::permissions::Verb;
+use crate::tables::schema::{AccessMode, Kind, ObjectKey, Tracked as _};
+use crate::types::*;
+
+/// One call deletes at most this many nodes, and stops at this many bytes in them and their
+/// parents: watchers get a copy of both.
+const BATCH_ZNODES: usize = 1_000;
+const BATCH_BYTES: u64 = 4 << 20;
+
+const NOT_A_PATH: &str = "this is not the path of a node, such as `/app/config`";
+
+impl Read for v1::NodeGetRequest {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::NodeGetReply, RuleError> {
+        let path = absolute(&self.path)?;
+        let node = readable(view, &path)?;
+        let (data, data_bytes) = text_or_bytes(node.data.as_deref().unwrap_or_default());
+        let node = v1::Node { data, data_bytes, ..to_message(path, node) };
+        Ok(v1::NodeGetReply { node: Some(node), ..Default::default() })
+    }
+}
+
+impl Read for v1::NodeListRequest {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::NodeListReply, RuleError> {
+        let (path, limit) = (absolute(&self.path)?, page_limit(self.limit)?);
+        // The root does not exist until the first client connects.
+        if let Err(refusal) = readable(view, &path)
+            && !(refusal.code == RuleErrorCode::NotFound && path == "/")
+        {
+            return Err(refusal);
+        }
+        let (prefix, caller) = (prefix_of(&path), view.caller());
+        let found = children(view, &prefix, &self.after).map(|(key, node)| {
+            let path = text(key.name());
+            let name = path[prefix.len()..].to_owned();
+            let listed = caller.sees(Kind::Znodes, key.name()).then(|| match acl_lets_read(view, &path, node) {
+                true => to_message(path, node),
+                false => v1::Node { path, protected: true, ..Default::default() },
+            });
+            (name, listed)
+        });
+        let (nodes, next) = page(found, limit);
+        Ok(v1::NodeListReply { nodes, next, ..Default::default() })
+    }
+}
+
+impl CheckPermissions for v1::NodeDeleteRequest {
+    fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
+        let verb = if self.ignore_acl { Verb::Manage } else { Verb::Write };
+        caller.may(Kind::Znodes, verb, NameSet::One(self.path.as_bytes()))?;
+        match self.recursive {
+            true => caller.may(Kind::Znodes, verb, NameSet::Prefix(prefix_of(&self.path).as_bytes())),
+            false => Ok(()),
+        }
+    }
+}
+
+impl Rule for v1::NodeDeleteRequest {
+    const ONLY_FINALIZES: bool = true;
+
+    fn check(&self) -> Result<(), RuleError> {
+        ensure(check_path(&self.path).is_ok(), "path", NOT_A_PATH)?;
+        ensure(BUILTIN_ZNODES.iter().all(|(fixed, _)| *fixed != self.path), "path", "this node always exists")
+    }
+
+    fn cost(&self, _: &Machine, _: NamespaceId) -> Cost {
+        Cost { keys: BATCH_ZNODES as u64, bytes: 8 << 10 }
+    }
+
+    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::NodeDeleteReply, Rejection> {
+        let key_of = |commit: &Commit<'_>, path: &str| commit.object_key::<Znode>(path.as_bytes());
+        let top = key_of(commit, &self.path);
+        let Some(node) = commit.object::<Znode>(&top) else { return Ok(v1::NodeDeleteReply::default()) };
+        if node.children > 0 && !self.recursive {
+            let reason = format!("node `{}` has children: set `recursive` to delete them too", self.path);
+            return Err(RuleError::conflict(&self.path, reason).fact("children", node.children).into());
+        }
+        // Refuse early, or the children would be gone before the last piece fails.
+        check_parent(self, commit, &top)?;
+        // In reverse order, children come before their parent. The next letter after `/` is `0`.
+        let below = key_of(commit, &prefix_of(&self.path))..key_of(commit, &format!("{}0", self.path));
+        let below = commit.m.objects.table.range(below).rev().map(|(key, _)| key.clone());
+        let batch: Vec<ObjectKey> = below.chain([top.clone()]).take(BATCH_ZNODES).collect();
+        let (mut deleted, mut bytes) = (0, 0);
+        for key in batch {
+            let nodes = [check_parent(self, commit, &key)?, commit.object::<Znode>(&key)];
+            bytes += nodes.into_iter().flatten().map(Znode::bytes).sum::<u64>();
+            commit.delete_znode(&key);
+            deleted += 1;
+            if bytes >= BATCH_BYTES {
+                break;
+            }
+        }
+        let more = commit.object::<Znode>(&top).is_some();
+        Ok(v1::NodeDeleteReply { deleted, more, ..Default::default() })
+    }
+}
+
+/// Returns the parent of a node, unless its ACL forbids the deletion.
+fn check_parent<'c>(
+    request: &v1::NodeDeleteRequest,
+    commit: &'c Commit<'_>,
+    key: &ObjectKey,
+) -> Result<Option<&'c Znode>, RuleError> {
+    let path = text(key.name());
+    let parent = parent_of(&path).ok().and_then(|parent| commit.m.object::<Znode>(key.namespace(), parent.as_bytes()));
+    if request.ignore_acl || parent.is_none_or(|parent| acl_allows(&parent.acl, &[], perms::DELETE)) {
+        return Ok(parent);
+    }
+    // Without the path of that node, whose name may be protected too.
+    let reason = format!("an ACL protects `{}` or a node below it: `ignore_acl` overrides it", request.path);
+    Err(RuleError::new(RuleErrorCode::Denied, reason).fact("name", &request.path))
+}
+
+/// Reads may leave out the first slash, because the path of a URL does.
+fn absolute(path: &str) -> Result<String, RuleError> {
+    let path = format!("/{}", path.strip_prefix('/').unwrap_or(path));
+    ensure(check_path(&path).is_ok(), "path", NOT_A_PATH).map(|()| path)
+}
+
+/// How the paths of all nodes below this one begin.
+fn prefix_of(path: &str) -> String {
+    format!("{}/", path.trim_end_matches('/'))
+}
+
+/// The node, if both the rights of the caller and the ACL allow reading it.
+fn readable<'a>(view: &QueryContext<'a>, path: &str) -> Result<&'a Znode, RuleError> {
+    view.caller().may(Kind::Znodes, Verb::Read, NameSet::One(path.as_bytes()))?;
+    let node = view.get::<Znode>("node", path)?;
+    if acl_lets_read(view, path, node) {
+        return Ok(node);
+    }
+    let reason =
+        format!("an ACL protects `{path}`: reading it needs access control, and the right to manage this node");
+    Err(RuleError::new(RuleErrorCode::Denied, reason).fact("name", path))
+}
+
+fn acl_lets_read(view: &QueryContext<'_>, path: &str, node: &Znode) -> bool {
+    let manages = || view.caller().may(Kind::Znodes, Verb::Manage, NameSet::One(path.as_bytes())).is_ok();
+    acl_allows(&node.acl, &[], perms::READ) || (view.machine.access_mode() == AccessMode::On && manages())
+}
+
+/// The children whose names come after `after`, in order.
+fn children<'a>(
+    view: &QueryContext<'a>,
+    prefix: &'a str,
+    after: &str,
+) -> impl Iterator<Item = (&'a ObjectKey, &'a Znode)> {
+    let (objects, namespace) = (&view.machine.objects, view.namespace);
+    let list = move |from: Bound<&[u8]>| objects.list::<Znode>(namespace, prefix.as_bytes(), from);
+    let mut rest = list(Bound::Excluded(format!("{prefix}{after}").as_bytes()));
+    std::iter::from_fn(move || {
+        loop {
+            let (key, node) = rest.next()?;
+            let slash = key.name()[prefix.len()..].iter().position(|byte| *byte == b'/');
+            let Some(slash) = slash else { return Some((key, node)) };
+            // Skips everything below this child.
+            rest = list(Bound::Included(&[&key.name()[..prefix.len() + slash], b"0"].concat()));
+        }
+    })
+}
+
+/// A node without its data.
+fn to_message(path: String, node: &Znode) -> v1::Node {
+    let lifetime = ZnodeLifetime::of_owner(node.owner);
+    let open = [AclEntry::anyone(perms::ALL)];
+    v1::Node {
+        path,
+        size: node.data.as_ref().map(|data| data.len() as u64),
+        children: node.children,
+        version: node.version,
+        acl_version: node.acl_version,
+        next_sequence: node.creations,
+        create_revision: node.created.0,
+        mod_revision: node.changed.0,
+        children_revision: node.children_changed.0,
+        created_ms: node.created_at.0,
+        changed_ms: node.changed_at.0,
+        session: node.session().map_or(0, |session| session.0),
+        container: lifetime == ZnodeLifetime::Children,
+        ttl_ms: if let ZnodeLifetime::Unused(ms) = lifetime { ms } else { 0 },
+        acl: (if node.acl.is_empty() { &open[..] } else { &node.acl }).iter().map(acl_text).collect(),
+        ..Default::default()
+    }
+}
+
+/// An entry as ZooKeeper's shell writes it, but without the hash of a password.
+fn acl_text(entry: &AclEntry) -> String {
+    use perms::{ADMIN, CREATE, DELETE, READ, WRITE};
+    let letters = [(CREATE, 'c'), (DELETE, 'd'), (READ, 'r'), (WRITE, 'w'), (ADMIN, 'a')];
+    let letters: String = letters.iter().filter(|(bit, _)| entry.perms & bit != 0).map(|(_, letter)| letter).collect();
+    match entry.id.split_once(':') {
+        Some((user, _)) if &*entry.scheme == "digest" => format!("digest:{user}:x:{letters}"),
+        _ => format!("{}:{}:{letters}", entry.scheme, entry.id),
+    }
+}

@@ -1,0 +1,95 @@
+//! Reads the parts of a snapshot that etcd has too, block by block, for callers without room for a
+//! second state.
+//!
+//! It returns every stored version of etcd's keys, every session, and every user and role. A
+//! damaged block is refused, but the caller must compare the checksums of the blocks.
+
+use std::sync::Arc;
+
+use crate::entry::codec::{DecodeError, Reader};
+use crate::entry::command::{OnExpire, SessionApi};
+use crate::entry::record::Record;
+use crate::state::Position;
+use crate::tables::blocks::Section;
+use crate::tables::schema::{Access, Object, Role, User};
+use crate::tables::{objects, sessions};
+use crate::types::*;
+
+/// A part of a block.
+#[derive(Debug)]
+pub enum SnapshotItem {
+    /// Always the first part.
+    State {
+        position: Position,
+        revision: Revision,
+        compacted: Revision,
+    },
+    /// A version of a key. `at` is the offset of its bytes in the block.
+    Key {
+        at: usize,
+        record: Record,
+    },
+    Session {
+        id: SessionId,
+        api: SessionApi,
+        ttl_ms: u64,
+        on_expire: OnExpire,
+    },
+    /// At most once, and only if users were ever changed.
+    Access(Arc<Access>),
+    User(String, Arc<User>),
+    Role(String, Arc<Role>),
+}
+
+impl SnapshotItem {
+    /// Calls `part` for each part of a block.
+    pub fn for_each(block: &[u8], mut part: impl FnMut(Self)) -> Result<(), DecodeError> {
+        let mut r = Reader::new(block);
+        match Section::read(&mut r)? {
+            Section::Header => {
+                const SUBJECT: &str = "a header";
+                let position = Position { index: Index(r.varint(SUBJECT)?), term: Term(r.varint(SUBJECT)?) };
+                let revision = Revision(r.varint(SUBJECT)?);
+                // Log time, clock, time without a leader, behaviour.
+                for _ in 0..4 {
+                    r.varint(SUBJECT)?;
+                }
+                // Cluster, issuer, checksum.
+                r.take(8 + 16 + 8, SUBJECT)?;
+                part(Self::State { position, revision, compacted: Revision(r.varint(SUBJECT)?) });
+            }
+            Section::Keys => {
+                let prefix = Key::new(Space::Keys, NamespaceId::DEFAULT, b"");
+                while !r.is_empty() {
+                    let bytes = r.bytes("a record")?;
+                    let record = Record::from_bytes(bytes).ok_or(DecodeError::Malformed { subject: "a record" })?;
+                    if record.key().starts_with(prefix.as_bytes()) {
+                        part(Self::Key { at: block.len() - r.remaining() - bytes.len(), record });
+                    }
+                }
+            }
+            Section::Sessions => {
+                while !r.is_empty() {
+                    let session = sessions::read(&mut r)?;
+                    let create = &session.attrs.create;
+                    let (id, api, ttl_ms, on_expire) = (create.id, create.api, create.ttl_ms, create.on_expire);
+                    part(Self::Session { id, api, ttl_ms, on_expire });
+                }
+            }
+            Section::Objects => {
+                while !r.is_empty() {
+                    let (key, object) = objects::read(&mut r)?;
+                    let name = || String::from_utf8_lossy(key.name()).into_owned();
+                    match object {
+                        Object::Access(access) => part(Self::Access(access)),
+                        Object::User(user) => part(Self::User(name(), user)),
+                        Object::Role(role) => part(Self::Role(name(), role)),
+                        _ => {}
+                    }
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,179 @@
+//! Decides when the driver serves requests that look at many keys.
+//!
+//! Each of them takes some milliseconds, and hundreds may come at once. So they wait here, and each
+//! round of the driver serves only a few, with small requests in between. A round looks at about
+//! [`KEYS_PER_ITERATION`] keys for them, or serves a single larger one. Users take turns. The reads of one
+//! user are served in order, and so are its changes.
+//!
+//! A small request may still wait for an earlier large one, but never for many.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use crate::limits::fair_queue::FairQueue;
+
+/// A request that looks at fewer keys is served at once.
+pub(crate) const EXPENSIVE_KEYS_MIN: u64 = 1_000;
+/// How many keys heavy requests may look at in one round. A single request may exceed this.
+const KEYS_PER_ITERATION: u64 = 20_000;
+/// How many keys are looked at in about a microsecond.
+const KEYS_PER_MICROSECOND: u64 = 10;
+/// The limit of waiting heavy changes.
+const WRITES_MAX: usize = 256;
+/// A change that is not answered after this time no longer delays others.
+const IN_FLIGHT_TIMEOUT_MS: u64 = 1_000;
+
+/// Reads of type `R` that wait for their turn.
+pub(crate) struct ExpensiveReads<R> {
+    waiting: FairQueue<Box<str>, (R, u64)>,
+    /// Keys that the reads of this round have looked at.
+    scanned: u64,
+}
+
+impl<R> Default for ExpensiveReads<R> {
+    fn default() -> Self {
+        Self { waiting: FairQueue::default(), scanned: 0 }
+    }
+}
+
+impl<R> ExpensiveReads<R> {
+    /// Returns the read if it may be served now. Otherwise keeps it for later.
+    pub(crate) fn add(&mut self, user: &str, read: R, keys: u64) -> Option<R> {
+        if self.waiting.is_empty() && fits(self.scanned, keys) {
+            self.scanned += keys;
+            return Some(read);
+        }
+        self.waiting.add(user.into(), 0, (read, keys), usize::MAX);
+        None
+    }
+
+    /// Counts the time of a read whose keys could not be counted before.
+    pub(crate) fn charge_time(&mut self, time: Duration) {
+        self.scanned += time.as_micros() as u64 * KEYS_PER_MICROSECOND;
+    }
+
+    /// Starts a new round.
+    pub(crate) fn next_iteration(&mut self) {
+        self.scanned = 0;
+    }
+
+    /// The next read, if this round may serve one more.
+    pub(crate) fn next(&mut self) -> Option<R> {
+        let (_, keys) = self.waiting.first()?;
+        if !fits(self.scanned, *keys) {
+            return None;
+        }
+        self.scanned += keys;
+        self.waiting.next().map(|(read, _)| read)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Removes everything that waits, when the driver ends.
+    pub(crate) fn take_all(&mut self) -> impl Iterator<Item = R> {
+        self.waiting.take_all().map(|(read, _)| read)
+    }
+}
+
+/// Waiting changes of type `W`, and the keys of the changes that run.
+pub(crate) struct ExpensiveWrites<W> {
+    waiting: FairQueue<Box<str>, (W, u64)>,
+    /// Changes that were started and not yet answered: ticket and number of keys.
+    in_flight: HashMap<u64, u64>,
+    in_flight_keys: u64,
+    started_at: u64,
+}
+
+impl<W> Default for ExpensiveWrites<W> {
+    fn default() -> Self {
+        Self { waiting: FairQueue::default(), in_flight: HashMap::new(), in_flight_keys: 0, started_at: 0 }
+    }
+}
+
+impl<W> ExpensiveWrites<W> {
+    /// Keeps a change until its turn comes. If too many wait, returns one of them: the last change
+    /// of the user with the most.
+    pub(crate) fn add(&mut self, user: &str, write: W, keys: u64) -> Result<(), W> {
+        let out = self.waiting.add(user.into(), 0, (write, keys), WRITES_MAX);
+        out.map_or(Ok(()), |(write, _)| Err(write))
+    }
+
+    /// The next change, if it may begin now, and how many keys it looks at.
+    pub(crate) fn next(&mut self, now: u64) -> Option<(W, u64)> {
+        if now > self.started_at + IN_FLIGHT_TIMEOUT_MS {
+            self.in_flight.clear();
+            self.in_flight_keys = 0;
+        }
+        let (_, keys) = self.waiting.first()?;
+        if fits(self.in_flight_keys, *keys) { self.waiting.next() } else { None }
+    }
+
+    pub(crate) fn started(&mut self, ticket: u64, keys: u64, now: u64) {
+        self.in_flight.insert(ticket, keys);
+        self.in_flight_keys += keys;
+        self.started_at = now;
+    }
+
+    pub(crate) fn completed(&mut self, ticket: u64) {
+        if !self.in_flight.is_empty()
+            && let Some(keys) = self.in_flight.remove(&ticket)
+        {
+            self.in_flight_keys -= keys;
+        }
+    }
+
+    /// True if a change could begin at once.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.waiting.first().is_some_and(|(_, keys)| fits(self.in_flight_keys, *keys))
+    }
+
+    /// Removes everything that waits, when the driver ends.
+    pub(crate) fn take_all(&mut self) -> impl Iterator<Item = W> {
+        self.waiting.take_all().map(|(write, _)| write)
+    }
+}
+
+fn fits(already: u64, more: u64) -> bool {
+    already == 0 || already + more <= KEYS_PER_ITERATION
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_iteration_serves_only_a_few_reads() {
+        let mut heavy = ExpensiveReads::<u32>::default();
+        assert_eq!(heavy.add("bob", 1, 15_000), Some(1));
+        assert_eq!(heavy.add("bob", 2, 200_000), None);
+        assert_eq!(heavy.add("bob", 3, 2_000), None, "earlier reads come first");
+        assert_eq!(heavy.next(), None);
+        heavy.next_iteration();
+        assert_eq!((heavy.next(), heavy.next()), (Some(2), None));
+        heavy.next_iteration();
+        assert_eq!((heavy.next(), heavy.next()), (Some(3), None));
+        assert!(heavy.is_empty());
+    }
+
+    #[test]
+    fn writes_wait_for_writes_in_flight() {
+        let mut heavy = ExpensiveWrites::<u32>::default();
+        for n in 0..WRITES_MAX as u32 {
+            heavy.add("bob", n, 15_000).unwrap();
+        }
+        assert_eq!(heavy.add("bob", 999, 15_000), Err(999));
+        assert_eq!(heavy.next(10), Some((0, 15_000)));
+        heavy.started(70, 15_000, 10);
+        assert!(!heavy.is_ready());
+        assert_eq!(heavy.next(11), None);
+        heavy.completed(71);
+        heavy.completed(70);
+        assert!(heavy.is_ready());
+        assert_eq!(heavy.next(12), Some((1, 15_000)));
+        heavy.started(72, 15_000, 12);
+        // Its reply never comes.
+        assert_eq!(heavy.next(13 + IN_FLIGHT_TIMEOUT_MS), Some((2, 15_000)));
+    }
+}

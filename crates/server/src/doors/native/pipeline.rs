@@ -1,0 +1,521 @@
+//! The pipeline: one stream with many requests in flight, several to a message.
+//!
+//! All requests that one read of the stream delivers go to the driver as one message, and the
+//! responses of one round of the driver go back as one message. Answers may come in any order. A
+//! refused request gets its own error and does not affect the others.
+//!
+//! Limits:
+//! - A stream has at most `OPEN_MAX` open requests. At the limit the server stops reading. A large
+//!   request counts as several, and so does one whose response may be large.
+//! - Requests that may wait for other clients are counted separately, up to `WAITS_MAX`. Further
+//!   ones are refused.
+//! - The memory of open requests is in the account, and nothing is read while answers are unread.
+//! - A request may be as large as a single call.
+//!
+//! When the client closes its side, the server answers what is open, except for requests that may
+//! wait, and then ends the stream.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use prost::Message as _;
+use slab::Slab;
+use tenure_machine::Op;
+use tenure_wire::tenure::v1;
+use tenure_wire::tenure::v1::reply::Result as ReplyResult;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use super::Routes;
+use super::waits::OpenWaits;
+use super::{
+    ApiError, Caller, PendingPlan, Plan, Plans, ResponseEncoder, catch_up, complete, is_change, is_unknown_namespace,
+    refuse,
+};
+use crate::Context;
+use crate::call::{FRAME_HEAD, Incoming, Outgoing, RequestMetadata, Status};
+use crate::core::handle::{Read, Request, RequestError};
+use crate::core::identity::LastContact;
+use crate::core::quorum_loss::Interruption;
+use crate::core::response_queue::{ResponseQueue, ResponseReceiver, StreamItem, Tag};
+use crate::doors::audited::PipelineAudit;
+use crate::doors::etcd::encode;
+use crate::doors::refusals;
+use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse};
+use crate::limits::reading::{LARGE, run_blocking};
+use crate::lock;
+
+/// Open requests of one stream, except for requests that may wait.
+const OPEN_MAX: usize = 4_096;
+/// Open requests that may wait: for locks, jobs, an attempt or a pool.
+const WAITS_MAX: usize = 10_000;
+/// This many keys in a response count as one more request.
+const KEYS_PER_SLOT: usize = 256;
+/// This many bytes of a request count as one more request.
+const BYTES_PER_SLOT: usize = 4 << 10;
+/// The account of a stream grows and shrinks in steps of this size.
+const BYTES_STEP: usize = 16 << 10;
+/// A transaction that returns ranges counts as this many requests.
+const LONG_TXN_SLOTS: usize = 256;
+/// Requests given to the driver in one message.
+const BATCH_MAX: usize = 1_024;
+/// A message of answers is sent when it has this size.
+const REPLIES_BYTES: usize = 1 << 20;
+
+pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
+    let plans = Arc::new(std::mem::take(&mut router.plans));
+    super::stream(router, context, "/tenure.v1.Pipeline/Stream", move |context, call, incoming, outgoing| {
+        stream(context, plans.clone(), call, incoming, outgoing)
+    });
+}
+
+/// What is needed for the response to an open request.
+struct OpenRequest {
+    id: u64,
+    finish: ResponseEncoder,
+    /// Set for a stale read, whose response says how old it may be.
+    stale: Option<LastContact>,
+    waits: bool,
+    /// How many requests it counts as.
+    slots: usize,
+    /// Its share of the message that it came in.
+    bytes: usize,
+}
+
+/// Counts the requests whose responses have not been sent, for the reading and the writing half.
+struct OpenRequests {
+    /// By their tags in the line.
+    sent: Mutex<Slab<OpenRequest>>,
+    requests: AtomicUsize,
+    waits: AtomicUsize,
+    slot_freed: tokio::sync::Notify,
+    bytes: OpenBytes,
+    /// Answers are waiting for the client to read them.
+    is_blocked: AtomicBool,
+    /// Cancels the remaining waits when the stream ends.
+    waiting: OpenWaits,
+    audited: Option<PipelineAudit>,
+}
+
+/// The bytes of all open requests and their entry in the account. The entry changes in large steps,
+/// so that most requests need not touch it.
+struct OpenBytes {
+    now: AtomicUsize,
+    counted: AtomicUsize,
+    permit: Mutex<MemoryPermit>,
+}
+
+impl OpenBytes {
+    fn new(budget: &Arc<ConnectionBudget>) -> Result<Self, BudgetExceeded> {
+        let permit = budget.reserve(MemoryUse::Request, BYTES_STEP)?;
+        Ok(Self { now: AtomicUsize::new(0), counted: AtomicUsize::new(BYTES_STEP), permit: Mutex::new(permit) })
+    }
+
+    fn add(&self, bytes: usize) -> Result<(), BudgetExceeded> {
+        let now = self.now.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        if now <= self.counted.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        self.count(now).inspect_err(|_| {
+            self.now.fetch_sub(bytes, Ordering::Relaxed);
+        })
+    }
+
+    fn remove(&self, bytes: usize) {
+        let now = self.now.fetch_sub(bytes, Ordering::Relaxed) - bytes;
+        if self.counted.load(Ordering::Relaxed) > 4 * (now + BYTES_STEP) {
+            // Shrinking cannot fail.
+            let _ = self.count(now);
+        }
+    }
+
+    fn count(&self, bytes: usize) -> Result<(), BudgetExceeded> {
+        let wanted = bytes.next_multiple_of(BYTES_STEP).max(BYTES_STEP);
+        lock(&self.permit).resize(wanted)?;
+        self.counted.store(wanted, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+impl OpenRequests {
+    fn new(context: &Context, budget: &Arc<ConnectionBudget>) -> Result<Self, BudgetExceeded> {
+        Ok(Self {
+            sent: Mutex::default(),
+            requests: AtomicUsize::new(0),
+            waits: AtomicUsize::new(0),
+            slot_freed: tokio::sync::Notify::new(),
+            bytes: OpenBytes::new(budget)?,
+            is_blocked: AtomicBool::new(false),
+            waiting: OpenWaits::of(context),
+            audited: context.audited.clone().map(PipelineAudit::new),
+        })
+    }
+
+    fn take(&self, tag: Tag) -> OpenRequest {
+        // The driver answers each request once, with its tag.
+        lock(&self.sent).remove(tag as usize)
+    }
+
+    fn has_capacity(&self) -> bool {
+        self.requests.load(Ordering::Relaxed) < OPEN_MAX
+    }
+
+    fn counter(&self, waits: bool) -> &AtomicUsize {
+        if waits { &self.waits } else { &self.requests }
+    }
+}
+
+async fn stream(
+    context: Context,
+    plans: Arc<Plans>,
+    call: RequestMetadata,
+    incoming: Incoming,
+    outgoing: Outgoing,
+) -> Result<(), Status> {
+    let open = OpenRequests::new(&context, &call.budget)?;
+    let receiver = ResponseReceiver::new(None);
+    // The deadline and the idempotency key of the stream do not apply to its requests.
+    let caller = Caller { address: call.peer.map(|peer| peer.ip()), ..Caller::default() };
+    drop(call);
+    let (pending, to_plan) = mpsc::unbounded_channel();
+    let queue = receiver.queue().clone();
+    let pipeline = Pipeline { context, plans, caller, queue, open, pending, outgoing };
+    tokio::select! {
+        ended = pipeline.read(incoming) => ended,
+        ended = pipeline.finish_plans(to_plan) => ended,
+        ended = pipeline.send_responses(receiver) => ended,
+    }
+}
+
+fn stopping(_: RequestError) -> Status {
+    refusals::STOPPED.into()
+}
+
+/// A request whose plan depends on the state, with its id and its bytes.
+type PendingRequest = (u64, usize, PendingPlan);
+
+/// One open stream, shared by the three parts of its task: `read`, `finish_plans` and
+/// `send_responses`.
+struct Pipeline {
+    context: Context,
+    plans: Arc<Plans>,
+    caller: Caller,
+    queue: Arc<ResponseQueue>,
+    open: OpenRequests,
+    pending: mpsc::UnboundedSender<PendingRequest>,
+    outgoing: Outgoing,
+}
+
+impl Pipeline {
+    /// Reads requests until the client has closed its side and has its responses.
+    async fn read(&self, mut incoming: Incoming) -> Result<(), Status> {
+        while let Some(message) = incoming.next().await {
+            let mut batch = RequestBatch::default();
+            batch.add(self, message?)?;
+            while batch.planned.len() < BATCH_MAX
+                && let Some(message) = incoming.try_next_ready()
+            {
+                batch.add(self, message?)?;
+            }
+            self.submit_all(batch).await?;
+        }
+        // Requests that may wait get no response any more.
+        while self.open.requests.load(Ordering::Relaxed) > 0 {
+            self.open.slot_freed.notified().await;
+        }
+        Ok(())
+    }
+
+    /// Gives requests to the driver, and waits for room where there are too many.
+    async fn submit_all(&self, batch: RequestBatch) -> Result<(), Status> {
+        let (mut planned, mut refused) = (batch.planned.into_iter(), batch.refused);
+        loop {
+            let mut requests = Vec::with_capacity(planned.len().min(OPEN_MAX));
+            while self.open.has_capacity()
+                && let Some((id, bytes, plan)) = planned.next()
+            {
+                if let Plan::Pending(plan) = plan {
+                    // `finish_plans` receives for as long as this runs, so sending cannot fail.
+                    self.open.requests.fetch_add(1, Ordering::Relaxed);
+                    drop(self.pending.send((id, bytes, plan)));
+                    continue;
+                }
+                match open_request(&self.context, &self.open, id, bytes, plan) {
+                    Ok(request) => requests.push(request),
+                    Err(error) => refused.push((id, error)),
+                }
+            }
+            if !refused.is_empty() {
+                self.refuse(std::mem::take(&mut refused)).await?;
+            }
+            if !requests.is_empty() {
+                self.context.request_all(&self.queue, requests).await.map_err(stopping)?;
+            }
+            while !self.open.has_capacity() || self.open.is_blocked.load(Ordering::Relaxed) {
+                self.open.slot_freed.notified().await;
+            }
+            if planned.len() == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn refuse(&self, refused: Vec<(u64, ApiError)>) -> Result<(), Status> {
+        let mut replies = ResponseFrame::new();
+        for (id, error) in refused {
+            replies.push(&self.open, id, Err(error));
+        }
+        self.outgoing.send_framed(replies.finish()).await.map_err(Status::from)
+    }
+
+    /// Makes the plans that depend on the state, without delaying other requests.
+    async fn finish_plans(&self, mut to_plan: mpsc::UnboundedReceiver<PendingRequest>) -> Result<(), Status> {
+        let mut plans = JoinSet::new();
+        loop {
+            let (id, bytes, planned) = tokio::select! {
+                Some((id, bytes, plan)) = to_plan.recv() => {
+                    plans.spawn(async move { (id, bytes, plan.await) });
+                    continue;
+                }
+                Some(planned) = plans.join_next() => planned.map_err(|_| Status::from(refusals::STOPPED))?,
+            };
+            let planned = planned.inspect_err(|_| self.open.bytes.remove(bytes));
+            match planned.and_then(|plan| open_request(&self.context, &self.open, id, bytes, plan)) {
+                Ok(request) => self.context.request_all(&self.queue, vec![request]).await.map_err(stopping)?,
+                Err(error) => self.refuse(vec![(id, error)]).await?,
+            }
+            // `begin` has counted the request again, or it has been refused.
+            self.open.requests.fetch_sub(1, Ordering::Relaxed);
+            self.open.slot_freed.notify_one();
+        }
+    }
+
+    /// Sends the responses of the driver to the client.
+    async fn send_responses(&self, mut receiver: ResponseReceiver) -> Result<(), Status> {
+        let mut interruption = Interruption::of(&self.context.handle);
+        loop {
+            tokio::select! {
+                biased;
+                () = receiver.ready() => send_ready_responses(&self.context, &self.open, &mut receiver, &self.outgoing).await?,
+                () = interruption.wait_for_shutdown() => return Err(refusals::STOPPED.into()),
+            }
+        }
+    }
+}
+
+/// Sends the responses of one round of the driver, in as few messages as their size allows.
+async fn send_ready_responses(
+    context: &Context,
+    open: &OpenRequests,
+    receiver: &mut ResponseReceiver,
+    outgoing: &Outgoing,
+) -> Result<(), Status> {
+    let (mut replies, mut completed) = (ResponseFrame::new(), [0; 2]);
+    while let Some((tag, item)) = receiver.try_next() {
+        let StreamItem::Reply(outcome) = item else { continue };
+        let OpenRequest { id, finish: encoder, stale, waits, slots, bytes } = open.take(tag);
+        completed[usize::from(waits)] += slots;
+        open.bytes.remove(bytes);
+        open.waiting.complete(id);
+        replies.push(open, id, complete(context, encoder, outcome, stale).await);
+        if replies.bytes.len() >= REPLIES_BYTES {
+            let full = std::mem::replace(&mut replies, ResponseFrame::new());
+            send(open, full.finish(), std::mem::take(&mut completed), outgoing).await?;
+        }
+    }
+    send(open, replies.finish(), completed, outgoing).await
+}
+
+/// Sends answers and then closes their requests: the stream may end when no request is open.
+/// `complete` has two numbers: requests that could not wait, and requests that could.
+async fn send(open: &OpenRequests, replies: Bytes, completed: [usize; 2], outgoing: &Outgoing) -> Result<(), Status> {
+    // Stops `submit_all` while this waits for the client.
+    open.is_blocked.store(true, Ordering::Relaxed);
+    outgoing.send_framed(replies).await?;
+    open.is_blocked.store(false, Ordering::Relaxed);
+    for (waits, count) in [false, true].into_iter().zip(completed) {
+        open.counter(waits).fetch_sub(count, Ordering::Relaxed);
+    }
+    open.slot_freed.notify_one();
+    Ok(())
+}
+
+/// One framed message of answers, under construction.
+struct ResponseFrame {
+    bytes: BytesMut,
+}
+
+impl ResponseFrame {
+    fn new() -> Self {
+        let mut bytes = BytesMut::with_capacity(4096);
+        bytes.put_bytes(0, FRAME_HEAD);
+        Self { bytes }
+    }
+
+    fn push(&mut self, open: &OpenRequests, id: u64, response: Result<Bytes, ApiError>) {
+        if let Some(audited) = &open.audited {
+            audited.end(id, response.clone());
+        }
+        let result = Some(response.map_or_else(|error| ReplyResult::Error(*error), ReplyResult::Message));
+        let reply = v1::Reply { id, result };
+        let len = reply.encoded_len();
+        self.bytes.reserve(len + 8);
+        encode::put_message_head(&mut self.bytes, 1, len);
+        // A `BytesMut` grows, so encoding cannot run out of room.
+        let encoded = reply.encode(&mut self.bytes);
+        debug_assert!(encoded.is_ok(), "a BytesMut grows on demand");
+    }
+
+    fn finish(mut self) -> Bytes {
+        let len = (self.bytes.len() - FRAME_HEAD) as u32;
+        self.bytes[1..FRAME_HEAD].copy_from_slice(&len.to_be_bytes());
+        self.bytes.freeze()
+    }
+}
+
+/// The requests that one read of the stream delivered.
+#[derive(Default)]
+struct RequestBatch {
+    /// With the id and the bytes of each.
+    planned: Vec<(u64, usize, Plan)>,
+    refused: Vec<(u64, ApiError)>,
+}
+
+impl RequestBatch {
+    fn add(&mut self, pipeline: &Pipeline, message: Bytes) -> Result<(), Status> {
+        let Pipeline { context, plans, caller, open, .. } = pipeline;
+        let (whole, sent) = (message.len(), message.clone());
+        let read = || v1::Requests::decode(message);
+        let message = if whole > LARGE { run_blocking(read) } else { read() };
+        let message = message.map_err(|error| Status::undecodable(&error))?;
+        let bytes = whole / message.requests.len().max(1);
+        if let Err(exceeded) = open.bytes.add(bytes * message.requests.len()) {
+            let error = || Box::new(refusals::budget_exceeded(&exceeded, refusals::CallKind::Change));
+            self.refused.extend(message.requests.iter().map(|request| (request.id, error())));
+            return Ok(());
+        }
+        self.planned.reserve(message.requests.len());
+        for request in message.requests {
+            let id = request.id;
+            let (len, max) = (request.body.len(), context.settings.max_request_bytes);
+            if len > max {
+                self.refused.push((id, Box::new(refusals::too_large(len, max))));
+                open.bytes.remove(bytes);
+                continue;
+            }
+            if let Some(audited) = &open.audited
+                && let Some((path, _)) = plans.get_key_value(&request.method[..])
+                && let Err(error) = audited.begin(id, path, request.body.clone())
+            {
+                open.bytes.remove(bytes);
+                self.refused.push((id, error));
+                continue;
+            }
+            match plan(context, plans, caller, request) {
+                Ok(plan) => self.planned.push((id, bytes, plan)),
+                Err(error) if is_unknown_namespace(&error) => {
+                    let plan = plan_later(context.clone(), plans.clone(), caller.clone(), sent.clone(), id);
+                    self.planned.push((id, bytes, Plan::Pending(Box::pin(plan))));
+                }
+                Err(error) => {
+                    open.bytes.remove(bytes);
+                    self.refused.push((id, error));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn open_request(
+    context: &Context,
+    open: &OpenRequests,
+    id: u64,
+    bytes: usize,
+    plan: Plan,
+) -> Result<(Tag, Request), ApiError> {
+    super::check_plan_rate_limit(context, &plan).inspect_err(|_| open.bytes.remove(bytes))?;
+    // A pending plan never results in another one.
+    let Plan::Ready(request, encoder) = plan else { return Err(super::wrong_reply_kind()) };
+    let waits = matches!(&request, Request::Write(txn) if txn.may_wait());
+    if waits && open.waits.load(Ordering::Relaxed) >= WAITS_MAX {
+        open.bytes.remove(bytes);
+        return Err(Box::new(refusals::native_failure(&RequestError::Overloaded, refusals::CallKind::Change)));
+    }
+    let slots = slots(&request) + bytes / BYTES_PER_SLOT;
+    open.counter(waits).fetch_add(slots, Ordering::Relaxed);
+    open.waiting.register(id, &request);
+    let stale = super::contact_of(context, &request);
+    let sent = OpenRequest { id, finish: encoder, stale, waits, slots, bytes };
+    let tag = lock(&open.sent).insert(sent);
+    Ok((tag as Tag, request))
+}
+
+/// How many requests one counts as, by the possible size of its response.
+fn slots(request: &Request) -> usize {
+    let returns_many = |op: &Op| match op {
+        Op::Range(range) => range.span.end.is_some(),
+        Op::Delete(delete) => delete.prev && delete.span.end.is_some(),
+        Op::Txn(_) => true,
+        _ => false,
+    };
+    match request {
+        Request::Read(Read::Range(range), _) => 1 + usize::try_from(range.limit).unwrap_or(0) / KEYS_PER_SLOT,
+        Request::Write(txn) if txn.then.iter().chain(&txn.otherwise).any(returns_many) => LONG_TXN_SLOTS,
+        _ => 1,
+    }
+}
+
+fn plan(context: &Context, plans: &Plans, caller: &Caller, request: v1::Request) -> Result<Plan, ApiError> {
+    let Some((path, plan)) = plans.get_key_value(&request.method[..]) else {
+        return Err(refuse("method", format!("`{}` cannot be sent on a pipeline", request.method)));
+    };
+    let with_outcome =
+        |error: ApiError| if is_change(path) { Box::new(refusals::with_change_outcome(*error)) } else { error };
+    plan(context, caller, request.body).map_err(with_outcome)
+}
+
+/// Plans the request `id` of a message after this member has caught up with the log: another member
+/// may have just created the namespace.
+async fn plan_later(
+    context: Context,
+    plans: Arc<Plans>,
+    caller: Caller,
+    sent: Bytes,
+    id: u64,
+) -> Result<Plan, ApiError> {
+    catch_up(&context).await?;
+    let requests = v1::Requests::decode(sent).map_err(|_| super::wrong_reply_kind())?.requests;
+    let request = requests.into_iter().find(|request| request.id == id).ok_or_else(super::wrong_reply_kind)?;
+    match plan(&context, &plans, &caller, request)? {
+        Plan::Pending(pending) => pending.await,
+        plan => Ok(plan),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::limits::memory_budget::MemoryBudget;
+
+    #[test]
+    fn open_requests_are_counted_in_steps() {
+        let account = MemoryBudget::new(1 << 20);
+        let open = OpenBytes::new(&account.connection_budget()).unwrap();
+        let counted = |expected| assert_eq!(account.used(), expected);
+        counted(BYTES_STEP);
+        open.add(BYTES_STEP).unwrap();
+        counted(BYTES_STEP);
+        open.add(10 * BYTES_STEP).unwrap();
+        counted(11 * BYTES_STEP);
+        // A refused request changes nothing.
+        assert!(open.add(1 << 20).is_err());
+        counted(11 * BYTES_STEP);
+        open.remove(10 * BYTES_STEP);
+        open.remove(BYTES_STEP);
+        counted(BYTES_STEP);
+        drop(open);
+        counted(0);
+    }
+}

@@ -1,0 +1,64 @@
+//! Counts request data that has arrived and that its streams have not read yet. `h2` keeps it, up
+//! to the windows of a connection.
+//!
+//! Only streams are counted, because a unary call drops whatever comes after its message.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use h2::{FlowControl, RecvStream};
+
+use crate::limits::memory_budget::ConnectionBudget;
+use crate::lock;
+
+/// The streams of one connection.
+#[derive(Debug, Default)]
+pub(crate) struct RecvBacklog {
+    streams: Mutex<TrackedStreams>,
+    count: AtomicUsize,
+}
+
+#[derive(Debug, Default)]
+struct TrackedStreams {
+    open: HashMap<u64, FlowControl>,
+    next: u64,
+}
+
+impl RecvBacklog {
+    /// Counts the unread data of a stream.
+    pub(crate) fn add(budget: &Arc<ConnectionBudget>, body: &mut RecvStream) -> RecvBacklogGuard {
+        let mut streams = lock(&budget.recv_backlog.streams);
+        streams.next += 1;
+        let number = streams.next;
+        streams.open.insert(number, body.flow_control().clone());
+        budget.recv_backlog.count.fetch_add(1, Ordering::Relaxed);
+        RecvBacklogGuard { budget: budget.clone(), number }
+    }
+
+    /// The number of streams.
+    pub(crate) fn streams(&self) -> usize {
+        self.count.load(Ordering::Relaxed)
+    }
+
+    /// Asks every stream, so do not call this often.
+    pub(crate) fn bytes(&self) -> usize {
+        lock(&self.streams).open.values().map(FlowControl::used_capacity).sum()
+    }
+}
+
+/// A stream that is counted until this is dropped.
+pub(crate) struct RecvBacklogGuard {
+    budget: Arc<ConnectionBudget>,
+    number: u64,
+}
+
+impl Drop for RecvBacklogGuard {
+    fn drop(&mut self) {
+        let backlog = &self.budget.recv_backlog;
+        backlog.count.fetch_sub(1, Ordering::Relaxed);
+        // Drop it now: `h2` keeps a stream for as long as anything refers to it.
+        let stream = lock(&backlog.streams).open.remove(&self.number);
+        drop(stream);
+    }
+}

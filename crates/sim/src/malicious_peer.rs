@@ -1,0 +1,317 @@
+//! Three members, and a peer that sends them anything that could do harm.
+//!
+//! - No message stops a member.
+//! - A stranger causes no loss of an acknowledged write. Neither does a peer that poses as a
+//!   member, as long as it does not take the lead or give votes. When it stops, the members serve
+//!   as before.
+//!
+//! A peer that poses as a member can take the lead and commit anything: see `member/guard.rs` in
+//! `tenure-replica`.
+
+use crate::disk::SimDisk;
+use crate::fuzz::{config, mutate};
+use crate::random::Random;
+use crate::trace::Counts;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use tenure_machine::*;
+use tenure_replica::{Completion, Config, Effects, Hello, Member, Millis, PeerRefusal, run_job};
+
+const SIZE: usize = 3;
+const ROUNDS: u64 = 40;
+/// How many real messages are kept, to derive false ones from them.
+const CAPTURED_MAX: usize = 200;
+
+/// The role in which the liar speaks, and how far it goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Attacker {
+    Outsider,
+    /// A member that disrupts.
+    Member,
+    /// A member that sends anything at all.
+    Unrestricted,
+}
+
+#[derive(Default)]
+struct Group {
+    members: Vec<Member<SimDisk>>,
+    disks: Vec<SimDisk>,
+    now: u64,
+    /// The newest real messages.
+    captured: VecDeque<Vec<u8>>,
+    open: BTreeMap<(usize, Ticket), Key>,
+    acknowledged: BTreeSet<Key>,
+    written: u64,
+}
+
+/// Sends the false messages of one seed to a small cluster.
+pub fn run(seed: u64, verbose: bool) -> Result<Counts, String> {
+    let mut random = Random::new(seed);
+    let attacker = [Attacker::Outsider, Attacker::Member, Attacker::Unrestricted][(seed % 3) as usize];
+    let mut group = Group::new(&mut random)?;
+    group.check_serves()?;
+    // It has the credentials of at most one member.
+    let impersonated = random.index(SIZE);
+    let mut counts = Counts::default();
+    for _ in 0..ROUNDS {
+        let at = random.index(SIZE);
+        group.write(at);
+        for _ in 0..random.between(1, 8) {
+            counts.add("false messages", 1);
+            group.send_forged(attacker, impersonated, &mut random, verbose)?;
+        }
+        for _ in 0..random.between(1, 20) {
+            group.step()?;
+        }
+    }
+    if attacker != Attacker::Unrestricted {
+        group.check_serves().map_err(|reason| format!("after false messages: {reason}"))?;
+        group.check_agreement()?;
+    }
+    counts.add("writes beside false messages", group.acknowledged.len() as u64);
+    Ok(counts)
+}
+
+impl Group {
+    fn new(random: &mut Random) -> Result<Self, String> {
+        let peers: Vec<_> = (1..=SIZE as u64).map(|id| (MemberId(id), format!("n{id}"), format!("n{id}:1"))).collect();
+        let (mut members, mut disks) = (Vec::new(), Vec::new());
+        for (id, name, _) in &peers {
+            let disk = SimDisk::new(random.fork());
+            let (member, name, peers) = (*id, name.clone(), peers.clone());
+            let config = Config { member, name, peers, snapshot_log_bytes: 16 << 10, ..config(random) };
+            members.push(Member::open(disk.clone(), config, Millis(0)).map_err(|e| e.to_string())?);
+            disks.push(disk);
+        }
+        Ok(Self { members, disks, ..Self::default() })
+    }
+
+    /// Lets ten milliseconds pass. Closed connections are opened again.
+    fn step(&mut self) -> Result<(), String> {
+        self.now += 10;
+        for at in 0..SIZE {
+            for to in (0..SIZE).filter(|to| *to != at) {
+                let hello = self.members[at].hello(0);
+                // The liar may have taken the place of this member, which is then refused until the
+                // liar is gone.
+                let _ = self.members[to].handle_hello(&hello, 0);
+            }
+        }
+        for _ in 0..3 {
+            let mut messages = Vec::new();
+            for at in 0..SIZE {
+                let mut out = Effects::default();
+                let member = &mut self.members[at];
+                member.set_wall(WallTime(1_700_000_000_000 + self.now));
+                member
+                    .poll(Millis(self.now), &mut out, &mut |to, _, bytes| messages.push((at, to, bytes)))
+                    .map_err(|fault| format!("n{} stops: {fault}", at + 1))?;
+                // The next step reconnects members that were disconnected.
+                let _ = member.take_invalid_senders();
+                for job in out.jobs.drain(..) {
+                    member.job_done(run_job(&mut self.disks[at], job));
+                }
+                for (ticket, completion) in out.completions {
+                    let Some(key) = self.open.remove(&(at, ticket)) else { continue };
+                    if matches!(completion, Completion::Done(Reply { result: Ok(_), .. })) {
+                        self.acknowledged.insert(key);
+                    }
+                }
+            }
+            for (from, to, bytes) in messages {
+                let position = usize::try_from(to.0).ok().and_then(|id| id.checked_sub(1));
+                let Some(member) = position.and_then(|position| self.members.get_mut(position)) else { continue };
+                member.receive(MemberId(from as u64 + 1), &bytes);
+                self.captured.push_back(bytes);
+                if self.captured.len() > CAPTURED_MAX {
+                    self.captured.pop_front();
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, at: usize) {
+        self.written += 1;
+        let key = Key::new(Space::Keys, NamespaceId::DEFAULT, format!("k{}", self.written).as_bytes());
+        let put = Put {
+            key: key.clone(),
+            value: vec![7; 300].into(),
+            session: SessionId(0),
+            prev: false,
+            keep_value: false,
+            keep_session: false,
+        };
+        // Without a leader it is refused, which is a reply too.
+        if let Ok(ticket) = self.members[at].submit(Txn::of(Op::Put(put))) {
+            self.open.insert((at, ticket), key);
+        }
+    }
+
+    /// Checks that a write at each member is acknowledged within half a minute.
+    fn check_serves(&mut self) -> Result<(), String> {
+        for at in 0..SIZE {
+            let until = self.now + 30_000;
+            let before = self.acknowledged.len();
+            while self.acknowledged.len() == before {
+                if self.now >= until {
+                    let status: Vec<_> = self.members.iter().map(Member::status).collect();
+                    return Err(format!("a write at n{} is not acknowledged: {status:?}", at + 1));
+                }
+                if self.open.keys().all(|(node, _)| *node != at) {
+                    self.write(at);
+                }
+                self.step()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_agreement(&mut self) -> Result<(), String> {
+        let until = self.now + 30_000;
+        let sum = |member: &Member<SimDisk>| (member.machine().position(), member.machine().checksum());
+        while self.members.iter().any(|member| sum(member) != sum(&self.members[0])) {
+            if self.now >= until {
+                return Err("the members do not come to agree".to_owned());
+            }
+            self.step()?;
+        }
+        match self.acknowledged.iter().find(|key| self.members[0].machine().get(key).is_none()) {
+            Some(key) => Err(format!("{key:?} was acknowledged and is lost")),
+            None => Ok(()),
+        }
+    }
+
+    fn send_forged(
+        &mut self,
+        attacker: Attacker,
+        impersonated: usize,
+        random: &mut Random,
+        verbose: bool,
+    ) -> Result<(), String> {
+        let to = (impersonated + 1 + random.index(SIZE - 1)) % SIZE;
+        let from = match attacker {
+            Attacker::Outsider => {
+                let from = MemberId(*random.pick(&[0, 9, 666, 667, u64::MAX]));
+                self.send_hello_as(to, from, random);
+                from
+            }
+            Attacker::Member | Attacker::Unrestricted => MemberId(impersonated as u64 + 1),
+        };
+        let refusal = PeerRefusal { fatal: true, reason: "refused by the attacker".to_owned() };
+        let bytes = match random.below(8) {
+            0 => {
+                // Now and then one member refuses another.
+                self.members[to].handle_refusal(from, &refusal);
+                return Ok(());
+            }
+            1 if attacker != Attacker::Member => {
+                let captured = self.captured.get(random.index(self.captured.len().max(1)));
+                captured.map(|bytes| mutate(bytes.clone(), random)).unwrap_or_default()
+            }
+            2 => {
+                // Any other type of message, with fields that may be valid or not.
+                let mut bytes = vec![random.between(2, 12) as u8];
+                for _ in 0..random.below(6) {
+                    put_varint(&mut bytes, self.boundary_value(to, random));
+                }
+                bytes
+            }
+            _ => self.forge_raft_message(attacker, from, to, random),
+        };
+        if verbose {
+            println!("{} ms: {from:?} to n{}: {bytes:?}", self.now, to + 1);
+        }
+        self.members[to].receive(from, &bytes);
+        Ok(())
+    }
+
+    fn send_hello_as(&mut self, to: usize, from: MemberId, random: &mut Random) {
+        let own = self.members[to].hello(0);
+        let hello = Hello {
+            member: from,
+            name: "evil".to_owned(),
+            boot: random.below(3),
+            storage: random.bytes(),
+            last_term: u64::MAX,
+            last_index: u64::MAX,
+            boots: u64::MAX,
+            addresses: vec!["n1:1".to_owned(), "evil:1".to_owned()],
+            found_at: "evil:1".to_owned(),
+            ..own
+        };
+        let _ = self.members[to].handle_hello(&hello, 0);
+    }
+
+    /// A number that has a meaning for that member, or one close to it.
+    fn boundary_value(&self, to: usize, random: &mut Random) -> u64 {
+        let status = self.members[to].status();
+        let near =
+            *random.pick(&[0, status.term, status.committed, status.last_index, status.first_index, 1 << 40, u64::MAX]);
+        match random.below(4) {
+            0 => near.wrapping_add(1),
+            1 => near.saturating_sub(1),
+            _ => near,
+        }
+    }
+
+    /// A message of consensus, field by field, in the encoding of `raft-proto`.
+    fn forge_raft_message(&self, attacker: Attacker, from: MemberId, to: usize, random: &mut Random) -> Vec<u8> {
+        const APPEND: u64 = 3;
+        const APPEND_RESPONSE: u64 = 4;
+        const SNAPSHOT: u64 = 7;
+        const HEARTBEAT: u64 = 8;
+        let status = self.members[to].status();
+        let any = attacker != Attacker::Member;
+        let kind = if any { random.below(20) } else { *random.pick(&[APPEND_RESPONSE, HEARTBEAT, 10, 13, 14, 15, 16]) };
+        let term = match random.below(6) {
+            0 => self.boundary_value(to, random),
+            1 => status.term + random.below(3_000),
+            2 => 1_700_000_000_000,
+            _ => status.term,
+        };
+        let mut bytes = vec![1, 1];
+        let head = [
+            kind,
+            to as u64 + 1,
+            from.0,
+            term,
+            self.boundary_value(to, random).min(term),
+            self.boundary_value(to, random),
+        ];
+        head.into_iter().for_each(|n| put_varint(&mut bytes, n));
+        // Entries.
+        let entries = if any && kind == APPEND { random.below(3) } else { 0 };
+        put_varint(&mut bytes, entries);
+        for n in 0..entries {
+            let index = if random.coin() { head[5].wrapping_add(n + 1) } else { self.boundary_value(to, random) };
+            [random.below(3), term, index, 0, 0].into_iter().for_each(|n| put_varint(&mut bytes, n));
+        }
+        // A disrupting member must not cause a false commit. A reply that rejects is not an
+        // acknowledgement.
+        let commit = if any || random.coin() { self.boundary_value(to, random) } else { 0 };
+        let is_harmless = commit <= status.committed || commit > status.last_index;
+        put_varint(&mut bytes, if any || is_harmless { commit } else { 0 });
+        put_varint(&mut bytes, 0);
+        // The snapshot: its data, its members, and its position.
+        if kind == SNAPSHOT {
+            bytes.extend([8, 200, 0, 0, 0, 0, 0, 0, 0, 3, 1, 2, 3, 0, 0, 0, 0]);
+        } else {
+            bytes.extend([0; 6]);
+        }
+        let position = if kind == SNAPSHOT { [self.boundary_value(to, random), status.term] } else { [0; 2] };
+        position.into_iter().for_each(|n| put_varint(&mut bytes, n));
+        put_varint(&mut bytes, random.below(10) / 9);
+        bytes.push(u8::from(!any || random.coin()));
+        put_varint(&mut bytes, self.boundary_value(to, random));
+        bytes.extend([0; 3]);
+        bytes
+    }
+}
+
+fn put_varint(out: &mut Vec<u8>, mut n: u64) {
+    while n >= 0x80 {
+        out.push(n as u8 | 0x80);
+        n >>= 7;
+    }
+    out.push(n as u8);
+}
