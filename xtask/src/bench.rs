@@ -15,7 +15,7 @@ pub(crate) const PROOFS: &[Suite] = &[
     BENCH.named("speed/cluster").with_args("--members 3 --cells put64,put256,get64"),
 ];
 
-/// Compares our clients with those of Redis.
+/// Compares our clients with the Redis clients.
 fn clients(t: &Runner, args: &[&str]) -> Result {
     let python = tools::own_python(t)?;
     t.run(&format!("{python}/bin/pip"), "install --quiet redis==8.2.1", &[])?;

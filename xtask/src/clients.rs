@@ -1,4 +1,4 @@
-//! The clients of this repository, and its web page.
+//! Test suites for this repository's clients and its web page.
 
 use crate::needs::{CHROMIUM, CURL, GO, IP, NGINX, NODE, POSTGRESQL, PYTHON, PYTHON_3_12};
 use crate::run::{Result, Runner, search_path};
@@ -21,7 +21,7 @@ pub(crate) const GO_CLIENT: Suite = suite("own-clients/go", &[GO, POSTGRESQL], "
 pub(crate) const CONFORMANCE: Suite =
     suite("own-clients/conformance", &[GO, PYTHON, NODE], "-selfcheck -table ../docs/clients.md", conformance);
 
-/// The own tests of each client, and the scenarios that all of them must pass.
+/// Each client's own tests, and the scenarios that all clients must pass.
 pub(crate) const OWN: &[Suite] = &[
     suite("own-clients/python", &[PYTHON, POSTGRESQL, CURL], "", |t, args| {
         let path = format!("{}/bin:{}", tools::own_python(t)?, search_path());
@@ -49,7 +49,7 @@ fn conformance(t: &Runner, args: &[&str]) -> Result {
     with_member(t, "tests")?.building().run(&program, "-build", args)
 }
 
-/// For suites that find the server in the variable `TENURE`.
+/// A runner for suites that find the server program in the variable `TENURE`.
 pub(crate) fn with_member(t: &Runner, directory: &str) -> Result<Runner> {
     Ok(t.in_directory(directory).with("TENURE", &ours(t, "tenure")?))
 }

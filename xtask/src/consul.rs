@@ -13,7 +13,7 @@ const PROMISES: Suite =
         pytest(&with_tenure(t)?, args)
     });
 
-/// These need neither the real Consul nor an application.
+/// The suites that need neither the real Consul nor an application.
 pub(crate) const TESTS: &[Suite] = &[GO_CLIENT, PROMISES];
 
 pub(crate) const PROOFS: &[Suite] = &[
@@ -58,7 +58,7 @@ fn with_tenure(t: &Runner) -> Result<Runner> {
     with_member(t, "tests/consul")
 }
 
-/// For suites that also start the real Consul.
+/// A runner for suites that also start the real Consul.
 fn with_consul(t: &Runner) -> Result<Runner> {
     Ok(with_tenure(t)?.with("CONSUL", &build_go(t, "tests/consul/real", "github.com/hashicorp/consul", "consul")?))
 }

@@ -55,7 +55,7 @@ pub(crate) const PROOFS: &[Suite] = &[
 
 const SECURE: &str = "-tls -users";
 
-/// Members need a secret to use TLS, as in production. Only these tests use this one.
+/// The cluster secret for these tests only. Members need one to use TLS, as in production.
 const TEST_SECRET: &str = "tenure-secret1-AM5qGXA7tr2BqHDhHwvoPH2iDDKk-knTk8jbCkrg269b2iRn";
 
 /// The command that starts a member. The suites fill in directory and port.
@@ -63,7 +63,7 @@ fn lone_member(t: &Runner) -> Result<String> {
     Ok(format!("{} serve --data-dir {{dir}} --listen 127.0.0.1:{{port}}", ours(t, "tenure")?))
 }
 
-/// For programs that start members: a lone one, or several that form a cluster.
+/// A runner for programs that start a single member or a cluster.
 fn with_members(t: &Runner) -> Result<Runner> {
     let command = format!("{} --name {{name}} --peer-listen 127.0.0.1:{{peer}} --cluster {{cluster}}", lone_member(t)?);
     Ok(t.with("SUBJECT_CMD", &command).with("TENURE_CLUSTER_SECRET", TEST_SECRET))
@@ -76,7 +76,7 @@ fn with_etcd(t: &Runner, program: &str, args: &[&str]) -> Result {
     t.run(&build_go(&t, "tests", &format!("./etcd/{program}"), program)?, "", args)
 }
 
-/// The tests that etcd's developers run for each change, with our program under the name of theirs.
+/// Runs etcd's own end-to-end tests, with `tenure` in place of the `etcd` binary.
 fn e2e(t: &Runner, args: &[&str]) -> Result {
     tools::etcd(t)?;
     let t = t.in_directory("tests/e2e").with("ETCD", &ours(t, "tenure")?).with("ETCD_TOOLS", &built(""));
@@ -103,7 +103,8 @@ impl ClientTests {
         Self { directory: format!("tests/clients/{directory}"), command }
     }
 
-    /// Runs them beside three members with TLS and users. `flags` are for `tests/clients/beside`.
+    /// Runs the tests against three members with TLS and users. `flags` are for
+    /// `tests/clients/beside`.
     fn run(&self, t: &Runner, flags: &str) -> Result {
         let command: Vec<&str> = self.command.iter().map(String::as_str).collect();
         beside(t, &self.directory, &format!("{SECURE} -members 3 {flags}"), &command)
@@ -155,8 +156,8 @@ fn application(t: &Runner, name: &str, args: &[&str]) -> Result {
     with_members(t)?.run(&build_go(t, "tests", &format!("./clients/{name}"), name)?, SECURE, args)
 }
 
-/// Runs a command beside members, which `tests/clients/beside` starts. The command finds them
-/// through the variables of etcdctl.
+/// Runs a command against members that `tests/clients/beside` starts. The command finds them
+/// through etcdctl's environment variables.
 fn beside(t: &Runner, directory: &str, flags: &str, command: &[&str]) -> Result {
     with_members(t)?.in_directory(directory).run(&build_go(t, "tests", "./clients/beside", "beside")?, flags, command)
 }

@@ -1,11 +1,11 @@
-//! Checks that files import only from their own layer or a lower one, and that circles of imports
-//! do not grow. Names that `lib.rs` exports again are not followed.
+//! Checks that files import only from their own layer or a lower one, and that import cycles do not
+//! grow. Re-exports from `lib.rs` are not followed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// For each crate: its layers of files and directories, how many imports may still lead to a higher
-/// layer, and how many files may need each other in a circle. The numbers may only fall.
+/// For each crate: its layers of files and directories, how many imports from a higher layer are
+/// still allowed, and how many files may form an import cycle. The numbers may only decrease.
 const CRATES: [(&str, &str, usize, usize); 4] =
     [("machine", MACHINE, 0, 0), ("server", SERVER, 0, 8), ("client", "", 0, 0), ("replica", "", 0, 8)];
 
@@ -14,7 +14,7 @@ const MACHINE: &str = "types entry < tables < state tallies commit < rules < \
 const SERVER: &str = "clock metrics limits config audit call sites schema shape reach < core peers certs backup < \
     access context < front < duties < doors < server startup import as_etcd";
 
-/// Returns the complaints. `files` are all files of the repository.
+/// Returns a message for each violation. `files` are all files of the repository.
 pub(crate) fn check(root: &Path, files: &[&str]) -> Vec<String> {
     let mut problems = Vec::new();
     for (name, layers, allowed, allowed_cycle) in CRATES {
@@ -47,7 +47,7 @@ pub(crate) fn check(root: &Path, files: &[&str]) -> Vec<String> {
 /// The lines and targets of a file's imports, in `use` lines and in expressions, outside of tests.
 fn imports<'a>(text: &str, file: &str, files: &BTreeSet<&'a str>) -> BTreeSet<(usize, &'a str)> {
     let is_end = |letter: char| !letter.is_alphanumeric() && letter != '_' && letter != ':';
-    // For each open brace, what is in front of it: `a::{b, c::{d}}` is `a::b` and `a::c::d`.
+    // The path prefix of each open brace: `a::{b, c::{d}}` is `a::b` and `a::c::d`.
     let (mut prefixes, mut before, mut found) = (Vec::new(), "", BTreeSet::new());
     let lines = text.lines().zip(1..).take_while(|(line, _)| *line != "mod tests {");
     for (line, number) in lines.filter(|(line, _)| !line.trim_start().starts_with("//")) {
@@ -87,7 +87,7 @@ fn target<'a>(path: &str, file: &str, files: &BTreeSet<&'a str>) -> Option<&'a s
     found.copied().filter(|found| *found != file)
 }
 
-/// The largest group of files that all need each other.
+/// The largest group of files that all import each other, directly or indirectly.
 fn largest_cycle<'a>(imports: &BTreeMap<&'a str, BTreeSet<(usize, &'a str)>>) -> Vec<&'a str> {
     let targets = imports.iter().map(|(file, imports)| (*file, imports.iter().map(|(_, target)| *target).collect()));
     let mut needs: BTreeMap<&str, BTreeSet<&str>> = targets.collect();

@@ -77,10 +77,11 @@ Proofs:
   zookeeper         more seeds and clients, Kafka, HBase, SolrCloud and ClickHouse while members are killed, and the load of both
   consul            more clients and applications of Consul while members are killed; the same requests and load on the real one";
 
-/// These come first, so that a small mistake is reported within a minute.
+/// The quick checks. They run first, so that a small mistake is reported within a minute.
 const CHECKS: [Suite; 3] = [rust::FORMAT, rust::TIDY, rust::DENY];
 
-/// Most tests wait for something most of the time, so several groups share even two cores.
+/// How many groups of suites run in parallel. Most tests spend their time waiting, so several
+/// groups fit even on two cores.
 const GROUPS_AT_ONCE: usize = 3;
 
 /// The suites that run the built programs. Long groups come first, so that all end at about the
@@ -163,7 +164,8 @@ fn test() -> ExitCode {
     session.run_all(&CHECKS, 1);
     let is_broken = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        // Downloads mostly wait, so they run beside the build. The suites report their failures.
+        // Downloads mostly wait for the network, so run them during the build. If one fails, the
+        // suite that needs it reports that.
         scope.spawn(|| {
             let t = Runner::with_prefix("[tools] ".to_owned());
             let downloads = tools::DOWNLOADS.iter().take_while(|_| !is_broken.load(Ordering::Relaxed));

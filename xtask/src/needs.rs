@@ -1,7 +1,7 @@
 //! What suites need from the system, and how to get it.
 //!
-//! System packages are the only thing that is installed as root, and a person at a terminal is
-//! asked first. Whatever is still missing afterwards only skips the suites that need it.
+//! Only system packages are installed as root, and at a terminal the user is asked first. If
+//! something is still missing afterwards, only the suites that need it are skipped.
 
 use crate::run::{Result, is_ci, once, search_path};
 use std::io::IsTerminal as _;
@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 /// A program or a privilege.
 #[derive(PartialEq)]
 pub(crate) struct Need {
-    /// As in `#[ignore = "needs PostgreSQL, curl"]`.
+    /// The name, as used in `#[ignore = "needs PostgreSQL, curl"]`.
     pub(crate) name: &'static str,
     /// The oldest version that works, if that matters.
     version: Option<&'static str>,
@@ -48,14 +48,15 @@ pub(crate) const PROTOC: Need = need(
     "protobuf-compiler libprotobuf-dev",
 );
 pub(crate) const PYTHON: Need = need("Python", "python3 -c 'import ensurepip'", "python3-venv");
-/// Django 6 needs it. The variable lets pyenv find a version that is installed but not selected.
+/// Django 6 needs Python 3.12. The variable lets pyenv find a version that is installed but not
+/// selected.
 pub(crate) const PYTHON_3_12: Need = need("Python 3.12", "PYENV_VERSION=3.12 python3.12 -c 'import ensurepip'", "");
 pub(crate) const REDIS: Need = need("Redis", "command -v redis-server", "redis-server");
 pub(crate) const ROOT: Need = need("root", "[ $(id -u) = 0 ]", "");
 pub(crate) const SYSTEMD: Need = need("systemd", "command -v systemd-analyze", "systemd");
 pub(crate) const XZ: Need = need("xz", "command -v xz", "xz-utils");
 
-/// What the ignored tests in Rust may name as their reason.
+/// The needs that an ignored Rust test may name as its reason.
 pub(crate) const OF_RUST_TESTS: &[Need] = &[
     CURL,
     FAKETIME,
@@ -63,7 +64,8 @@ pub(crate) const OF_RUST_TESTS: &[Need] = &[
     IP,
     POSTGRESQL,
     PYTHON,
-    // Only to keep plain `cargo test` short: such a test waits for a timer of the product.
+    // This need is always met. It keeps tests that wait for one of the product's timers out of
+    // plain `cargo test`.
     need("a minute", "true", ""),
     need("flock", "command -v flock", "util-linux"),
     need("jq", "command -v jq", "jq"),
@@ -84,7 +86,7 @@ impl Need {
         self.version.map_or(self.name.to_owned(), |version| format!("{} {version} or newer", self.name))
     }
 
-    /// Probes once, so do not call it before [`install`].
+    /// Whether the need is met. The result is cached, so do not call this before [`install`].
     pub(crate) fn is_met(&self) -> bool {
         once(self.probe, || self.probe().then_some(()).ok_or_else(String::new)).is_ok()
     }
@@ -110,7 +112,8 @@ pub(crate) fn parse(reason: &str) -> Result<Vec<&'static Need>> {
     })
 }
 
-/// Installs its arguments. A package that this system does not offer must not block the others.
+/// A shell script that installs the packages in its arguments. A package that this system does not
+/// offer must not block the rest.
 const INSTALL: &str = r#"apt-get update -qq
     offered=$(for package; do apt-get install -qq --simulate "$package" > /dev/null && echo "$package"; done)
     DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $offered"#;
@@ -126,7 +129,7 @@ pub(crate) fn install(needs: &[&Need]) {
     if missing.is_empty() {
         return;
     }
-    // The list must be beside the question, even if standard output goes to a file.
+    // Print the list to standard error, next to the prompt, even if standard output is redirected.
     eprintln!("These programs are missing. The Debian packages on the right provide them:");
     for need in &missing {
         eprintln!("  {:<18} {}", need.description(), need.packages);
@@ -147,7 +150,8 @@ pub(crate) fn install(needs: &[&Need]) {
     let words = ["sudo", "sh", "-c", INSTALL, "sh"];
     let words = if is_root { &words[1..] } else { &words[..] };
     let packages = missing.iter().flat_map(|need| need.packages.split(' '));
-    // What counts is the result: a package may also install well, and be too old.
+    // Ignore the exit code and probe again, because a package may install successfully and still be
+    // too old.
     let _ = Command::new(words[0]).args(&words[1..]).args(packages).status();
     if let Some(unmet) = unmet(missing) {
         eprintln!("Still missing, so install these in another way: {unmet}. Suites that need them are skipped.");

@@ -85,7 +85,7 @@ fn failed_test(line: &str) -> Option<FailedTest> {
     test(line.trim_start().strip_prefix("FAIL ")?, String::new())
 }
 
-/// Finds `SKIPPED [1] file.py:7: needs root`.
+/// Matches lines such as `SKIPPED [1] file.py:7: needs root`.
 fn is_skipped_by_pytest(line: &str) -> bool {
     line.starts_with("SKIPPED [") && line.contains(": needs ")
 }
@@ -113,7 +113,7 @@ fn totals(line: &str) -> Option<(u64, u64)> {
     }
 }
 
-/// One word for a shell.
+/// Quotes a word for the shell.
 pub(crate) fn quoted(word: &str) -> String {
     let is_plain = word.chars().all(|c| c.is_ascii_alphanumeric() || "_-./:=,".contains(c));
     if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }

@@ -15,7 +15,7 @@ const OUTPUT_LIMIT: Duration = Duration::from_secs(60);
 /// The flag that `cargo clippy -- -D warnings` passes to the compiler.
 const DENY_WARNINGS: &str = "-Dwarnings__CLIPPY_HACKERY__";
 
-/// The error says in one line what failed.
+/// A result whose error is a one-line description of the failure.
 pub(crate) type Result<T = ()> = std::result::Result<T, String>;
 
 /// The directory of the workspace.
@@ -77,14 +77,15 @@ impl Runner {
         runner
     }
 
-    /// For installing and building: the same output, but not the directory and the environment.
+    /// A runner for installing and building: it shares the output, but has the default directory
+    /// and environment.
     pub(crate) fn plain(&self) -> Self {
         Self { directory: String::new(), environment: Vec::new(), ..self.clone() }
     }
 
-    /// Compiles with clippy, so that its lints do not need a second build. In CI, incremental data
-    /// would never be used again. All builds must use the same settings, or each starts from the
-    /// beginning.
+    /// A runner that compiles with clippy, so that linting needs no second build. In CI it disables
+    /// incremental compilation, whose data would never be reused. All builds must use the same
+    /// settings, or each one starts from scratch.
     pub(crate) fn building(&self) -> Self {
         let runner = self.with("RUSTC_WORKSPACE_WRAPPER", "clippy-driver").with("CLIPPY_ARGS", DENY_WARNINGS);
         if is_ci() { runner.with("CARGO_INCREMENTAL", "0") } else { runner }
@@ -100,7 +101,8 @@ impl Runner {
     }
 
     pub(crate) fn print(&self, line: &str) {
-        // Tests only capture `println!`, which panics if a reader such as `head` has left.
+        // Tests only capture `println!`. Elsewhere avoid it, because it panics if a reader such as
+        // `head` has closed the pipe.
         if cfg!(test) {
             println!("{}{line}", self.prefix);
         } else {
@@ -119,12 +121,13 @@ impl Runner {
         let name = program.rsplit('/').next().unwrap_or(program);
         let mut command = Command::new(program);
         command.args(words.split_whitespace()).args(more).current_dir(root().join(&self.directory));
-        // `cargo run` describes xtask in these. Some build scripts watch them, and would run again.
+        // `cargo run` sets these variables to describe xtask. Remove them, because some build
+        // scripts watch them and would run again.
         let is_ours = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_ours)) {
             command.env_remove(name);
         }
-        // The suites look for our programs in `target`, and colours would hide the results.
+        // The suites expect our programs in `target`, and colours would hide the results.
         command.env("CARGO_TARGET_DIR", path("target")).env_remove("FORCE_COLOR").env_remove("PY_COLORS");
         command.env("PATH", search_path()).env("PYTHONUNBUFFERED", "1").envs(self.environment.iter().cloned());
         command.stdin(Stdio::null()).stdout(Stdio::piped());

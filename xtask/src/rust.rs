@@ -1,4 +1,4 @@
-//! The checks and tests of the code in Rust.
+//! The checks and tests of the Rust code.
 
 use crate::needs::{self, GIT, GO, OF_RUST_TESTS, PYTHON};
 use crate::run::{Result, Runner, path, root};

@@ -16,11 +16,11 @@ type Run = fn(&Runner, &[&str]) -> Result;
 #[derive(Clone, Copy)]
 pub(crate) struct Suite {
     pub(crate) name: &'static str,
-    /// Without one of these, the suite is skipped.
+    /// The suite is skipped if any of these needs is not met.
     pub(crate) needs: &'static [Need],
-    /// Only some of its tests need these. The suite skips those tests itself.
+    /// Needs of only some of the suite's tests. The suite skips those tests itself.
     pub(crate) wants: &'static [Need],
-    /// What `run` gets unless the command line has arguments.
+    /// The arguments for `run` if the command line has none.
     default_args: &'static str,
     environment: &'static [(&'static str, &'static str)],
     run: Run,
@@ -76,10 +76,10 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Gets what these suites need from the system.
+    /// Starts a run, and installs the system packages that these suites need.
     pub(crate) fn new(command: &'static str, suites: &[Suite]) -> Self {
         let began = Instant::now();
-        // No package helps a suite that lacks root.
+        // Install nothing for a suite that will be skipped because it needs root.
         let possible = suites.iter().filter(|suite| !suite.needs.contains(&ROOT) || ROOT.is_met());
         needs::install(&possible.flat_map(|suite| suite.needs.iter().chain(suite.wants)).collect::<Vec<_>>());
         Self { command, names: suites.iter().map(|suite| suite.name).collect(), began, finished: Mutex::default() }
@@ -145,7 +145,7 @@ impl Session {
 fn report(finished: &[SuiteReport], command: &str, time: Duration, is_ci: bool) -> (String, u64) {
     let mut text = String::new();
     let failures = || finished.iter().filter(|suite| suite.results.failed > 0);
-    // The output of a single suite is right above.
+    // If only one suite ran, its output is directly above, so do not repeat it.
     for suite in failures().filter(|_| finished.len() > 1) {
         let _ = writeln!(text, "\nThe end of {}:", suite.name);
         text.extend(suite.results.last_lines.iter().map(|line| format!("  | {line}\n")));

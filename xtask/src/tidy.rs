@@ -74,8 +74,8 @@ fn is_copied(name: &str) -> bool {
     ["/gen/", "proto/etcd", "proto/google"].iter().any(|part| name.contains(part))
 }
 
-/// What a line of a comment begins with in this file, if its width is checked. Comments in other
-/// languages contain code that looks like text.
+/// The comment marker of this file's language, if comment width is checked for it. Comments in
+/// other languages contain code that looks like text.
 fn comment_mark(name: &str) -> Option<&'static str> {
     match name.rsplit_once('.')?.1 {
         _ if is_copied(name) => None,

@@ -1,6 +1,6 @@
 //! Builds our programs, and downloads the tools of the suites with the package manager of each
-//! language. Nothing here needs root: it all goes into `target`, into `node_modules`, and into the
-//! caches of those package managers.
+//! language. Nothing here needs root: everything is installed into `target`, `node_modules`, and
+//! the caches of those package managers.
 //!
 //! Each function installs its tool if necessary, and returns its path.
 
@@ -65,7 +65,8 @@ pub(crate) fn built(name: &str) -> String {
     path(&format!("target/etcd/{name}"))
 }
 
-/// The real etcd, built from its Go module. `etcdctl` and `etcdutl` are beside it.
+/// The real etcd, built from its Go module. `etcdctl` and `etcdutl` are built into the same
+/// directory.
 pub(crate) fn etcd(t: &Runner) -> Result<String> {
     for name in ["etcdctl", "etcdutl"] {
         build_go(t, "tests", &format!("go.etcd.io/etcd/{name}/v3"), name)?;
@@ -73,7 +74,7 @@ pub(crate) fn etcd(t: &Runner) -> Result<String> {
     build_go(t, "tests", "go.etcd.io/etcd/server/v3", "etcd")
 }
 
-/// A public validator for OpenAPI documents. A generator for clients is beside it.
+/// A public validator for OpenAPI documents. A client generator is installed in the same directory.
 pub(crate) fn openapi_validator(t: &Runner) -> Result<String> {
     let packages = "openapi-spec-validator==0.9.0 openapi-python-client==0.29.1 ruff==0.17.8";
     Ok(python(t, "openapi", packages)? + "/bin/openapi-spec-validator")
@@ -99,8 +100,9 @@ pub(crate) fn page_tests(t: &Runner) -> Result<String> {
     pytest(t, "browser", "pytest-xdist==3.9.0 playwright==1.66.1 axe-playwright-python==0.1.8")
 }
 
-/// pytest with Python's client `etcd3`, and the newest packages that work with it. It asks for a
-/// newer `tenacity` than its lock can use, so its dependencies are listed here.
+/// pytest with the Python client `etcd3`, and the newest packages that work with it. `etcd3`
+/// requires a newer `tenacity` than its `Lock` class works with, so its dependencies are pinned
+/// here.
 pub(crate) fn etcd3(t: &Runner) -> Result<String> {
     let packages = "--no-deps etcd3==0.12.0 grpcio==1.86.1 protobuf==3.20.3 six==1.17.0 tenacity==5.1.5 \
                     typing_extensions==4.16.0 iniconfig==2.3.1 packaging==26.4 pluggy==1.7.0 pygments==2.21.0";
@@ -117,8 +119,9 @@ pub(crate) fn own_python(t: &Runner) -> Result<String> {
     python(t, "python", "--editable clients/python[test] Django==5.2.*")
 }
 
-/// The same with the other supported major version of each web framework. For `FastAPI`, which has
-/// none, this is the last version whose dependencies end before the response is sent.
+/// Like `own_python`, with the other supported major version of each web framework. `FastAPI` has
+/// no other major version, so this uses its last release that cleans up dependencies before the
+/// response is sent.
 pub(crate) fn other_frameworks(t: &Runner) -> Result<String> {
     let packages = "--editable clients/python[test-web] Django==6.* Flask==2.* Werkzeug==2.* fastapi==0.117.*";
     let t = t.plain().with("PYENV_VERSION", "3.12");
@@ -162,7 +165,8 @@ pub(crate) fn cargo_deny(t: &Runner) -> Result<String> {
         return Ok("cargo-deny".to_owned());
     }
     t.print("Installing cargo-deny into target/tools, which takes some minutes.");
-    // Without optimisations: it runs for a second, but would take minutes to optimise.
+    // Build cargo-deny without optimisations: it runs for a second, but would take minutes to
+    // optimise.
     let tools = path("target/tools/deny");
     t.run(env!("CARGO"), "install --quiet --debug --locked cargo-deny --root", &[&tools])?;
     Ok(tools + "/bin/cargo-deny")

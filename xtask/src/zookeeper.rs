@@ -15,7 +15,8 @@ const DIFF: Suite = suite("zookeeper/diff", &[PYTHON, JAVA], "--seeds 60", |t, a
 });
 const MOVE: Suite =
     suite("zookeeper/move", &[PYTHON, JAVA], "", |t, args| with_zookeeper(&with_tenure(t)?, "move.py", args));
-/// These modules call most functions of a client, and its recipes. Each process has three members.
+/// The kazoo test modules that cover most client functions and recipes. Each test process has three
+/// members.
 pub(crate) const KAZOO: Suite = suite(
     "zookeeper/kazoo",
     &[PYTHON],
@@ -39,7 +40,7 @@ pub(crate) const PROOFS: &[Suite] = &[
     suite("zookeeper/java", &[JAVA], "", |t, args| with_jars(t, "client")?.run("./suite.sh", "client", args)),
     suite("zookeeper/curator", &[JAVA], "", |t, args| with_jars(t, "curator")?.run("./suite.sh", "curator", args)),
     suite("zookeeper/go", &[GO, PYTHON], "", |t, args| with_tenure(t)?.run("./go/suite.sh", "", args)),
-    // The arguments of these are numbers of members.
+    // The arguments of the application suites are cluster sizes.
     suite("zookeeper/kafka", &[PYTHON, JAVA], "1 3", |t, args| each(&with_jars(t, "kafka")?, "kafka/kafka.py", args)),
     suite("zookeeper/kraft", &[PYTHON, JAVA], "3", |t, args| each(&with_jars(t, "kafka")?, "kafka/kraft.py", args)),
     suite("zookeeper/hbase", &[PYTHON, JAVA], "1 3", |t, args| each(&with_jars(t, "hbase")?, "hbase/hbase.py", args)),
@@ -64,7 +65,7 @@ fn with_zookeeper(t: &Runner, script: &str, args: &[&str]) -> Result {
     t.with("ZOOKEEPER", &jars(t, "client")?).run("python3", script, args)
 }
 
-/// The plugin prints the totals.
+/// Runs pytest with `kazoo_plugin`, which prints the totals.
 fn pytest(t: &Runner, words: &str, args: &[&str]) -> Result {
     t.run(&tools::kazoo(t)?, &format!("-q --disable-warnings -p no:cacheprovider -p kazoo_plugin {words}"), args)
 }

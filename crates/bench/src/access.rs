@@ -1,7 +1,8 @@
-//! `tenure-bench access`: what TLS and users cost a request.
+//! `tenure-bench access`: the per-request cost of TLS and authentication.
 //!
-//! Each client has a connection of its own, so requests share nothing. The doors take turns, and
-//! the table has the best round of each: other load on the machine can only slow a round down.
+//! Each client has its own connection, so requests share nothing. The setups are measured round
+//! robin, and the table shows the best round of each, because other load on the machine can only
+//! slow a round down.
 
 use crate::load::{Load, Rng, Target, closed_loop, key};
 use crate::measure::RunStats;
@@ -74,7 +75,7 @@ async fn serve(program: &Path, setup: Setup) -> Result<Server> {
     command.args(["serve", "--listen", &format!("127.0.0.1:{port}"), "--data-dir"]).arg(directory.path().join("data"));
     command.args(setup.tls.then_some("--auto-tls"));
     let server = Server::launch("tenure", command, directory, port).await?;
-    // It takes a moment until a new member leads.
+    // Wait until the new member has become leader.
     Client::with_options(endpoint(&server, setup), options(setup, false))?.put("ready", "").await?;
     if setup.users {
         let file = password.display().to_string();

@@ -1,8 +1,9 @@
 //! A cluster of Tenure or of etcd: starts it, adds members, moves the leader and waits until all
 //! members are up to date.
 //!
-//! Both kinds are driven by the etcd API; only joining differs. `Maintenance.Status` of a member
-//! has its leader and what it has applied; `/metrics` counts the changes of leader that it saw.
+//! Both kinds are controlled through the etcd API; only joining differs. A member's
+//! `Maintenance.Status` reports its leader and applied index, and `/metrics` counts the leader
+//! changes that it has seen.
 
 use crate::member::{Kind, Member, MemberAddress, Programs, initial_cluster_flags};
 use crate::rpc::Rpc;
@@ -20,14 +21,14 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two checks of a cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Members that started together. Dropping it ends them.
+/// Members that were started together. Dropping the cluster kills them.
 pub(crate) struct Cluster {
     pub(crate) kind: Kind,
     members: Vec<Member>,
 }
 
 impl Cluster {
-    /// Starts `members` at once and waits until each takes a write.
+    /// Starts `members` processes at once and waits until each accepts a write.
     pub(crate) async fn start(kind: Kind, programs: &Programs, members: usize) -> Result<Self> {
         let addresses: Vec<MemberAddress> = (0..members).map(MemberAddress::new).collect::<Result<_>>()?;
         let flags = initial_cluster_flags(kind, &addresses);
@@ -66,7 +67,7 @@ impl Cluster {
         self.members[member].wait_for_end().await
     }
 
-    /// Starts a member again that has ended, and waits until all members are up to date.
+    /// Restarts a member that has exited, and waits until all members are up to date.
     pub(crate) async fn restart(&mut self, member: usize) -> Result<()> {
         self.members[member].spawn_again(&[])?;
         self.wait_until_caught_up().await
@@ -119,7 +120,8 @@ impl Cluster {
         Ok(true)
     }
 
-    /// The changes of leader that each member has counted since its start, and the term.
+    /// Returns the number of leader changes that each member has seen since it started, and the
+    /// term.
     pub(crate) async fn elections(&self) -> Result<ElectionCounts> {
         let mut seen = Vec::new();
         let mut term = 0;
@@ -130,7 +132,7 @@ impl Cluster {
         Ok(ElectionCounts { seen, term })
     }
 
-    /// Asks the leader to hand over.
+    /// Asks the leader to transfer leadership.
     pub(crate) async fn move_leader(&self, from: usize, to: usize) -> Result<()> {
         let target_id = member_id(&status(&self.endpoint(to)).await?);
         let request = pb::MoveLeaderRequest { target_id };
@@ -149,7 +151,7 @@ impl Cluster {
         self.members.push(Member::spawn(self.kind, programs, address, flags)?);
         self.wait_for_newest(leader, learner).await?;
         let took = began.elapsed();
-        // Checks that it really has the data.
+        // Check that the new member really has the data.
         let (newest, old) =
             (count(&self.endpoint(self.members.len() - 1)).await?, count(&self.endpoint(leader)).await?);
         ensure!(newest == old, "the new member has {newest} keys and not {old}");
@@ -172,7 +174,8 @@ impl Cluster {
     async fn admit_to_etcd(&self, leader: usize, address: &MemberAddress) -> Result<Admission> {
         let request = pb::MemberAddRequest { peer_ur_ls: vec![format!("http://{}", address.peer())], is_learner: true };
         let first = Instant::now();
-        // A new cluster refuses for some seconds, until it has seen its members alive long enough.
+        // A new etcd cluster rejects the request for a few seconds, until its members have been up
+        // long enough.
         let (began, response) = loop {
             let began = Instant::now();
             match call(&self.endpoint(leader), &request).await {
@@ -194,8 +197,8 @@ impl Cluster {
         let newest = self.members.last_mut().context("no member")?;
         while began.elapsed() < limit {
             newest.check()?;
-            // The member must reach the leader's index of a moment ago: under load it can never
-            // have the newest.
+            // Compare with the leader's index from a moment ago: under load, the new member never
+            // has the very latest entry.
             let goal = status(&leader).await.map(|s| s.raft_index);
             tokio::time::sleep(POLL_INTERVAL).await;
             if let Some(id) = to_promote {
@@ -216,7 +219,7 @@ impl Cluster {
     }
 }
 
-/// The counters of elections at one moment.
+/// The election counters at one moment.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct ElectionCounts {
     seen: Vec<f64>,
@@ -224,16 +227,16 @@ pub(crate) struct ElectionCounts {
 }
 
 impl ElectionCounts {
-    /// The number of elections since `before`: the largest growth of any counter, because a member
-    /// may miss elections. The term grows with each.
+    /// The number of elections since `before`: the largest increase of the term or of any member's
+    /// counter, because a single member may miss elections.
     pub(crate) fn since(&self, before: &Self) -> f64 {
         let counted = self.seen.iter().zip(&before.seen).map(|(now, then)| now - then);
         counted.fold((self.term - before.term) as f64, f64::max)
     }
 }
 
-/// When the member was asked for, the id of the learner to promote (Tenure promotes by itself), and
-/// the flags for its start.
+/// When the new member was requested, the id of the learner to promote (Tenure promotes
+/// automatically), and the flags to start it with.
 type Admission = (Instant, Option<u64>, Vec<String>);
 
 async fn call<Q: Method>(endpoint: &str, request: &Q) -> Result<Q::Reply> {
@@ -249,7 +252,8 @@ fn member_id(status: &pb::StatusResponse) -> u64 {
     status.header.as_ref().map_or(0, |h| h.member_id)
 }
 
-/// The number of keys, by a linearizable read. It is stable: the load only changes existing keys.
+/// Counts the keys with a linearizable read. The count is stable, because the load only changes
+/// existing keys.
 async fn count(endpoint: &str) -> Result<i64> {
     let all = Bytes::from_static(&[0]);
     let request = pb::RangeRequest { key: all.clone(), range_end: all, count_only: true, ..Default::default() };
@@ -258,7 +262,7 @@ async fn count(endpoint: &str) -> Result<i64> {
 
 const LEADER_CHANGES: &str = "etcd_server_leader_changes_seen_total";
 
-/// The body of a page of plain HTTP.
+/// Fetches a page over plain HTTP and returns its body.
 async fn page(endpoint: &str, path: &str) -> Result<String> {
     let mut socket = TcpStream::connect(endpoint).await?;
     // With HTTP/1.0 the page ends with the connection and is not chunked.
@@ -276,7 +280,7 @@ fn metric(page: &str, name: &str) -> Result<f64> {
     Ok(value.with_context(|| format!("no metric {name}"))?.trim().parse()?)
 }
 
-/// The word behind `--join` in a printed command line.
+/// The word after `--join` in a printed command line.
 fn join_token(text: &str) -> Option<&str> {
     text.split_whitespace().skip_while(|word| *word != "--join").nth(1)
 }

@@ -1,9 +1,9 @@
-//! `tenure-bench gate`: the proxy of Tenure beside nginx, before the same application.
+//! `tenure-bench gate`: compares Tenure's proxy with nginx, in front of the same application.
 //!
-//! The application is another nginx that answers at once, so that the proxies are what is measured.
-//! nginx runs as most people have it, with connections to the application that it keeps open, and
-//! with a worker for each core. For requests with a key, a second nginx opens a new connection each
-//! time, as the gate must.
+//! The application is another nginx that responds immediately, so only the proxies are measured.
+//! nginx runs in its usual setup, with keep-alive connections to the application and one worker per
+//! core. For requests with a key, a second nginx opens a new connection each time, as the gate
+//! must.
 
 use crate::load::{Load, Target, closed_loop};
 use crate::measure::RunStats;
@@ -27,13 +27,13 @@ pub(crate) struct GateArgs {
     duration: Duration,
 }
 
-/// What each client sends.
+/// The kind of request that each client sends.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RequestKind {
     Get,
     /// A POST of 256 bytes.
     Post,
-    /// The same with a new key each time. nginx passes the key on.
+    /// A POST with a new idempotency key each time. nginx just forwards the key.
     KeyedPost,
 }
 
@@ -88,8 +88,8 @@ fn print(work: &str, proxy: &str, it: &RunStats) {
     );
 }
 
-/// An nginx that answers by itself, or passes everything on to `upstream`. If it `reuses` its
-/// connections, they stay open.
+/// Starts an nginx that responds itself, or proxies everything to `upstream`. With `reuses`, it
+/// keeps its upstream connections open.
 async fn nginx(name: &'static str, upstream: Option<u16>, reuses: bool) -> Result<Server> {
     let program = find("nginx").context("nginx is not installed: apt-get install nginx-light")?;
     let (directory, port) = (Directory::new(name)?, free_port()?);
@@ -187,8 +187,9 @@ impl Load for Http {
     }
 }
 
-/// How long the gate's own member took on average to sync its log, in milliseconds. A sync in a
-/// loop would take a half or less: a disk that has rested for a moment is slower.
+/// The average time that the gate's embedded member took to sync its log, in milliseconds. Syncing
+/// in a tight loop would measure half of that or less, because a disk is slower after a short idle
+/// period.
 async fn sync_time(records: u16) -> Result<f64> {
     let mut stream = TcpStream::connect(("127.0.0.1", records)).await?;
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n").await?;

@@ -1,7 +1,9 @@
-//! `tenure-bench languages`: our client for each language beside its usual client of Redis.
+//! `tenure-bench languages`: compares our client for each language with that language's usual Redis
+//! client.
 //!
-//! The programs are in the directories of the clients (`bench.py`, `bench.ts`, `cmd/bench`) and
-//! measure both in turn. This starts the two servers, each with a sync for every write.
+//! The benchmark programs are in the clients' directories (`bench.py`, `bench.ts`, `cmd/bench`),
+//! and each measures both clients. This module starts the two servers, both set to sync every
+//! write.
 
 use crate::member::{Directory, free_port};
 use crate::peers::servers::{Engine, Server};

@@ -13,7 +13,7 @@ use tenure_wire::etcd::v3lockpb;
 
 /// The servers, and how much load they get.
 pub(crate) struct Target {
-    /// One for each member. The clients are spread evenly over them.
+    /// One endpoint per member. The clients are spread evenly over them.
     pub(crate) endpoints: Vec<String>,
     /// The processes whose processor time is counted.
     pub(crate) pids: Vec<u32>,
@@ -30,7 +30,8 @@ impl Target {
     }
 }
 
-/// A cheap source of numbers (xorshift64*). With the same seed every server gets the same load.
+/// A cheap random number generator (xorshift64*). With the same seed, every server gets the same
+/// load.
 pub(crate) struct Rng(u64);
 
 impl Rng {
@@ -71,7 +72,7 @@ pub(crate) async fn closed_loop<C: Load>(target: &Target, clients: Vec<C>) -> Re
     Ok(closed_loop_during(target, clients, tokio::time::sleep(target.duration)).await?.0)
 }
 
-/// The same, measured for as long as `work` takes.
+/// Like `closed_loop`, but measures for as long as `work` runs.
 async fn closed_loop_during<C: Load, T>(
     target: &Target,
     clients: Vec<C>,
@@ -93,7 +94,8 @@ async fn closed_loop_during<C: Load, T>(
                     Err(e) => {
                         errors += 1;
                         last_error = Some(e);
-                        // A client that is refused must not take the processor from the server.
+                        // Back off, so that a rejected client does not take CPU time from the
+                        // server.
                         tokio::time::sleep(Duration::from_millis(5)).await;
                     }
                 }
@@ -153,7 +155,7 @@ pub(crate) async fn put(target: &Target) -> Result<RunStats> {
     Ok(put_during(target, tokio::time::sleep(target.duration)).await?.0)
 }
 
-/// The same, measured for as long as `work` takes.
+/// Like `put`, but measures for as long as `work` runs.
 pub(crate) async fn put_during<T>(target: &Target, work: impl Future<Output = T>) -> Result<(RunStats, T)> {
     let mut clients = Vec::new();
     for i in 0..target.clients {
@@ -217,7 +219,7 @@ pub(crate) async fn range(target: &Target, keys: u64) -> Result<RunStats> {
     Ok(stats)
 }
 
-/// Writes keys `0..keys`, a hundred to a transaction. Returns the seconds that it took.
+/// Writes keys `0..keys`, 100 per transaction. Returns the elapsed seconds.
 pub(crate) async fn fill(endpoint: &str, keys: u64, value_bytes: usize) -> Result<f64> {
     const CONNECTIONS: u64 = 16;
     let began = Instant::now();
@@ -321,7 +323,7 @@ impl RecipeMutex {
             return Ok(());
         }
         self.wait_for_predecessors(my_revision).await?;
-        // As the Go client does: the lease may have ended during the wait.
+        // Like etcd's Go client, check that the lease did not expire during the wait.
         let response = self.rpc.unary(&pb::RangeRequest { key: mine, ..Default::default() }).await?;
         ensure!(response.kvs.len() == 1, "the lease ended while waiting");
         Ok(())
@@ -423,8 +425,9 @@ pub(crate) fn prefix_end(prefix: &str) -> Bytes {
     end.into()
 }
 
-/// `watchers` watchers of one key on 100 connections. The next put is sent when all have got the
-/// event of the last. Each event counts as an operation; its latency runs from before the put.
+/// Runs `watchers` watchers of one key on 100 connections. The next put is sent once all of them
+/// have received the previous event. Each event counts as an operation, and its latency is measured
+/// from before the put.
 pub(crate) async fn watch_fan_out(target: &Target, watchers: usize) -> Result<RunStats> {
     let connections = 100.min(watchers);
     let received = Arc::new(AtomicU64::new(0));
@@ -452,7 +455,8 @@ pub(crate) async fn watch_fan_out(target: &Target, watchers: usize) -> Result<Ru
         let (received, all_received, sent_at, goal, mut stopping) =
             (received.clone(), all_received.clone(), sent_at.clone(), goal.clone(), stopping.clone());
         tasks.push(tokio::spawn(async move {
-            // Keeps both halves: if the sending half is dropped, the server ends the watches.
+            // Keep both halves of the stream: if the sending half is dropped, the server ends the
+            // watches.
             let mut stream = stream;
             let mut latencies = Histogram::new();
             loop {
@@ -492,8 +496,8 @@ pub(crate) async fn watch_fan_out(target: &Target, watchers: usize) -> Result<Ru
     Ok(stats)
 }
 
-/// `leases` live leases, each kept alive every 20 s, on a few streams. Each answered keep-alive
-/// counts as an operation.
+/// Keeps `leases` leases alive, each every 20 s, on a few streams. Each keep-alive response counts
+/// as an operation.
 pub(crate) async fn leases(target: &Target, leases: u64, ttl_seconds: i64) -> Result<RunStats> {
     let streams = 16;
     let renewed = Arc::new(AtomicU64::new(0));
@@ -529,7 +533,7 @@ pub(crate) async fn leases(target: &Target, leases: u64, ttl_seconds: i64) -> Re
                     }
                 }
             });
-            // Spread over 20 s in steps of 20 ms, the stream's own share of each.
+            // Spread this stream's keep-alives over 20 s, in steps of 20 ms.
             let per_step = (ids.len() / 1000).max(1);
             let mut next = s as usize * 7 % ids.len().max(1);
             let mut ticks = tokio::time::interval(Duration::from_millis(20));

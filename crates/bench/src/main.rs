@@ -1,17 +1,17 @@
-//! `tenure-bench` measures Tenure beside the real etcd, and beside PostgreSQL, Redis, beanstalkd
-//! and NATS. It is a tool for developers of Tenure; docs/performance.md has its tables.
+//! `tenure-bench` compares Tenure with etcd, PostgreSQL, Redis, beanstalkd and NATS. It is a tool
+//! for Tenure's developers; its tables are in docs/performance.md.
 //!
 //! **How it measures.** Each server runs alone while it is measured, with fsync on, in a temporary
 //! directory. Both sides get the same requests from one load generator on the same machine. The
-//! steadiest figure on a shared machine is the processor time of the server for each operation,
-//! which is read from its process.
+//! most stable measurement on a shared machine is the server's CPU time per operation, which is
+//! read from its process.
 //!
 //! **Limits.** Rates cannot be compared between machines or between runs.
 //!
-//! Two modules send load: `load` uses the etcd API, `native` the Rust client. The other modules
-//! make the tables: `one` and `three` beside etcd, for one and three members; `peers` beside the
-//! other servers; `gate` beside nginx; `access` for TLS and users; `languages` for the clients in
-//! other languages.
+//! Two modules generate load: `load` uses the etcd API, `native` the Rust client. The other modules
+//! produce the tables: `one` and `three` compare with etcd, for one and three members; `peers` with
+//! the other servers; `gate` with nginx; `access` measures TLS and authentication; `languages`
+//! measures the clients for other languages.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -39,7 +39,7 @@ use std::time::Duration;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Measure Tenure, alone or beside other servers
+/// Measure Tenure, alone or against other servers
 #[derive(Parser)]
 #[command(name = "tenure-bench", max_term_width = 110)]
 enum Command {
@@ -47,14 +47,14 @@ enum Command {
     Run(RunArgs),
     /// Run every workload on Tenure and on the real etcd, and print a Markdown table
     Compare(CompareArgs),
-    /// Measure queues, idempotency and locks beside PostgreSQL, Redis, beanstalkd and NATS, and
+    /// Measure queues, idempotency and locks against PostgreSQL, Redis, beanstalkd and NATS, and
     /// print a Markdown table
     Peers(peers::PeersArgs),
-    /// Measure `tenure gate` beside nginx with the same application, and print a Markdown table
+    /// Measure `tenure gate` against nginx with the same application, and print a Markdown table
     Gate(gate::GateArgs),
     /// Measure what TLS and users cost per request, and print a Markdown table
     Access(access::AccessArgs),
-    /// Measure our clients for other languages beside their Redis clients, and print a Markdown
+    /// Measure our clients for other languages against their Redis clients, and print a Markdown
     /// table
     Languages(languages::LanguagesArgs),
 }
@@ -69,7 +69,7 @@ enum Workload {
     Range,
     /// Acquire and release as etcd's Go client does it, each client its own lock
     Mutex,
-    /// The same, all clients on one lock
+    /// Like mutex, with all clients on one lock
     MutexHot,
     /// Watchers of one key
     Watch,
@@ -81,7 +81,7 @@ enum Workload {
     NativeGet,
     /// Native acquire and release, each caller its own lock
     NativeLock,
-    /// The same, all callers on one lock
+    /// Like native-lock, with all callers on one lock
     NativeLockHot,
 }
 
@@ -102,7 +102,7 @@ struct RunArgs {
     /// Bytes of each value
     #[arg(long, default_value_t = 256)]
     value_bytes: usize,
-    /// Different keys
+    /// Number of distinct keys
     #[arg(long, default_value_t = 10_000)]
     keys: u64,
     /// The process ids of the members, comma separated, to read their processor time

@@ -1,5 +1,5 @@
-//! The figures of a run: the latency of each operation, and the processor time and memory of the
-//! processes of the server.
+//! The statistics of a run: the latency of each operation, and the CPU time and memory of the
+//! server's processes.
 
 use anyhow::{Context as _, Result};
 use std::fmt;
@@ -36,7 +36,7 @@ impl Histogram {
         self.count
     }
 
-    /// The latency below which the share `q` of the samples lies, in milliseconds.
+    /// The `q`-quantile of the latencies, in milliseconds.
     pub(crate) fn percentile_ms(&self, q: f64) -> f64 {
         let wanted = (self.count as f64 * q).ceil() as u64;
         let mut seen = 0;
@@ -96,8 +96,8 @@ pub(crate) fn rss_mib(pid: u32) -> Result<f64> {
 pub(crate) struct RunStats {
     pub(crate) latencies: Histogram,
     pub(crate) seconds: f64,
-    /// The number of operations. It can exceed that of the latencies, for instance with the keys of
-    /// a range.
+    /// The number of operations. This can exceed the number of latency samples, for example when
+    /// each key of a range counts as an operation.
     pub(crate) operations: u64,
     pub(crate) server_cpu_seconds: Option<f64>,
     /// The most and the fewest operations of any client.
@@ -115,18 +115,18 @@ impl RunStats {
         self.server_cpu_seconds.unwrap_or(f64::NAN) * 1e6 / self.operations.max(1) as f64
     }
 
-    /// Operations for each second of processor time of the server.
+    /// Operations per second of server CPU time.
     pub(crate) fn per_cpu(&self) -> f64 {
         1e6 / self.server_us_per_op()
     }
 
-    /// Prints the figures to standard error, in one line.
+    /// Prints the statistics to standard error, on one line.
     pub(crate) fn printed(self, server: &str, work: &str) -> Self {
         eprintln!("{server} {work}: {self}");
         self
     }
 
-    /// The latency below which the share `q` of the operations lies, in milliseconds.
+    /// The `q`-quantile of the latencies, in milliseconds.
     pub(crate) fn p(&self, q: f64) -> f64 {
         self.latencies.percentile_ms(q)
     }

@@ -1,5 +1,5 @@
-//! A process of Tenure or etcd that is measured. It runs on free ports of loopback with its data in
-//! a temporary directory, and ends when it is dropped.
+//! A Tenure or etcd process under measurement. It listens on free loopback ports, keeps its data in
+//! a temporary directory, and is killed when dropped.
 
 use crate::measure::rss_mib;
 use crate::rpc::Rpc;
@@ -25,7 +25,7 @@ impl Kind {
     }
 }
 
-/// The program of each kind.
+/// The path of each server's executable.
 pub(crate) struct Programs {
     pub(crate) tenure: PathBuf,
     pub(crate) etcd: PathBuf,
@@ -53,7 +53,7 @@ impl MemberAddress {
         Ok(Self { name: format!("n{number}"), port: free_port()?, peer_port: free_port()? })
     }
 
-    /// The address for the other members.
+    /// The member's peer address.
     pub(crate) fn peer(&self) -> String {
         format!("127.0.0.1:{}", self.peer_port)
     }
@@ -78,7 +78,7 @@ pub(crate) struct Member {
     program: PathBuf,
     directory: Directory,
     address: MemberAddress,
-    /// The flags that say which cluster it belongs to.
+    /// The flags that specify which cluster the member belongs to.
     membership: Vec<String>,
     started: Instant,
     /// The time from the start of the process to its first acknowledged write, after
@@ -87,7 +87,7 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// Starts a cluster of one member, and waits until it takes a write.
+    /// Starts a single-member cluster, and waits until it accepts a write.
     pub(crate) async fn start(kind: Kind, programs: &Programs) -> Result<Self> {
         let address = MemberAddress::new(0)?;
         let membership = initial_cluster_flags(kind, std::slice::from_ref(&address));
@@ -129,8 +129,8 @@ impl Member {
         rss_mib(self.pid())
     }
 
-    /// Stops it with SIGTERM, starts it on the same directory with `flags` added, and waits until
-    /// it takes a write.
+    /// Stops the member with SIGTERM, restarts it on the same directory with `flags` added, and
+    /// waits until it accepts a write.
     pub(crate) async fn restart(&mut self, flags: &[&str]) -> Result<()> {
         self.signal(Signal::TERM)?;
         self.wait_for_end().await?;
@@ -222,8 +222,8 @@ async fn first_write(endpoint: &str) -> Result<()> {
     Ok(())
 }
 
-/// A free port below the range that the system uses for outgoing connections: one of those could
-/// take the port of a server while it is down.
+/// A free port below the ephemeral range. An outgoing connection could take an ephemeral port while
+/// the server is down.
 pub(crate) fn free_port() -> Result<u16> {
     for _ in 0..100 {
         let mut random = [0u8; 2];
@@ -236,7 +236,7 @@ pub(crate) fn free_port() -> Result<u16> {
     bail!("no free port was found")
 }
 
-/// A temporary directory, removed at the end.
+/// A temporary directory, removed on drop.
 pub(crate) struct Directory(PathBuf);
 
 impl Directory {

@@ -1,4 +1,4 @@
-//! One member of Tenure beside one of etcd: the first table of docs/performance.md.
+//! Compares one Tenure member with one etcd member: the first table of docs/performance.md.
 
 use crate::load::{self, Target};
 use crate::measure::cpu_seconds;
@@ -38,7 +38,7 @@ pub(crate) async fn run(programs: &Programs, duration: Duration, only: &[String]
     Ok(())
 }
 
-/// Measures on a fresh server of each kind. Tenure's figures come first, then etcd's.
+/// Runs `measure` on a fresh server of each kind. Returns Tenure's result first, then etcd's.
 async fn both<T>(programs: &Programs, mut measure: impl AsyncFnMut(&mut Member) -> Result<T>) -> Result<(T, T)> {
     let ours = measure(&mut Member::start(Kind::Tenure, programs).await?).await?;
     let theirs = measure(&mut Member::start(Kind::Etcd, programs).await?).await?;
@@ -100,7 +100,7 @@ async fn reads(table: &mut Table, programs: &Programs, duration: Duration) -> Re
     Ok(())
 }
 
-/// The native locks beside those of etcd: the recipe of its Go client, and its lock service.
+/// Compares native locks with etcd's two kinds: the recipe of its Go client, and its lock service.
 async fn locks(table: &mut Table, programs: &Programs, duration: Duration) -> Result<()> {
     let (ours, theirs) = both(programs, async |member| {
         let (name, one, many) = (member.name(), target(member, 1, duration), target(member, 64, duration));
@@ -167,7 +167,8 @@ async fn million(table: &mut Table, programs: &Programs, duration: Duration) -> 
     Ok(())
 }
 
-/// The slowest puts without snapshots, and while one snapshot of a million keys follows the other.
+/// Measures the slowest puts, first without snapshots and then during back-to-back snapshots of a
+/// million keys.
 async fn snapshot_under_load(table: &mut Table, member: &mut Member, duration: Duration) -> Result<()> {
     let duration = duration.max(Duration::from_secs(8));
     let usual = load::put(&target(member, 16, duration)).await?.printed("tenure", "put, 16 clients").p(0.999);
@@ -187,7 +188,7 @@ async fn empty(table: &mut Table, programs: &Programs) -> Result<()> {
     Ok(())
 }
 
-/// The start, the memory and the idle processor time of a server without data.
+/// Measures the startup time, memory and idle CPU time of an empty server.
 async fn empty_server(kind: Kind, programs: &Programs) -> Result<[f64; 3]> {
     let mut starts = Vec::new();
     for _ in 0..5 {

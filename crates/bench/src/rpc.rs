@@ -41,7 +41,7 @@ impl Rpc {
             .handshake(tcp)
             .await
             .with_context(|| format!("HTTP/2 handshake with {address}"))?;
-        // Ends with the last handle of the connection.
+        // The task ends when the last handle to the connection is dropped.
         tokio::spawn(async move {
             let _ = connection.await;
         });
@@ -61,7 +61,7 @@ impl Rpc {
         Q::Reply::decode(message).context("decoding the response")
     }
 
-    /// The same, without the work of decoding the response.
+    /// Like `unary`, but skips decoding the response.
     pub(crate) async fn undecoded<Q: Method>(&mut self, request: &Q) -> Result<Bytes> {
         let head = self.head(Q::PATH)?;
         std::future::poll_fn(|cx| self.send.poll_ready(cx)).await?;
@@ -157,7 +157,7 @@ fn check_status(headers: &http::HeaderMap) -> Result<()> {
     }
 }
 
-/// Encodes a message with the five bytes that gRPC puts before it.
+/// Encodes a message with gRPC's five-byte prefix.
 pub(crate) fn frame(message: &impl Message) -> Bytes {
     let len = message.encoded_len();
     let mut b = BytesMut::with_capacity(5 + len);

@@ -1,5 +1,5 @@
-//! The tables of docs/performance.md: a row for each figure, with Tenure's, etcd's, and the goal
-//! that the project has set for Tenure's.
+//! The tables of docs/performance.md. Each row has Tenure's result, etcd's result, and the
+//! project's goal for Tenure.
 
 /// Operations for each second of processor time of the server: the unit of most rows.
 pub(crate) const PER_CPU: &str = "op/server CPU s";
@@ -9,30 +9,30 @@ struct Row {
     unit: &'static str,
     tenure: f64,
     etcd: f64,
-    /// The goal for Tenure's figure, and whether it is met.
+    /// The goal for Tenure's result, and whether it is met.
     goal: Option<(String, bool)>,
 }
 
-/// Rows are printed to standard error as they come, and as a Markdown table at the end.
+/// Rows are printed to standard error as they are added, and as a Markdown table at the end.
 #[derive(Default)]
 pub(crate) struct Table {
     rows: Vec<Row>,
 }
 
 impl Table {
-    /// More is better. The goal is `factor` times etcd's figure.
+    /// Adds a row where higher is better. The goal is at least `factor` times etcd's result.
     pub(crate) fn at_least(&mut self, label: &str, unit: &'static str, tenure: f64, etcd: f64, factor: f64) {
         let met = tenure >= etcd * factor;
         self.push(Row { label: label.into(), unit, tenure, etcd, goal: Some((format!("at least {factor}x"), met)) });
     }
 
-    /// Less is better: the goal is at most `factor` times etcd's figure.
+    /// Adds a row where lower is better. The goal is at most `factor` times etcd's result.
     pub(crate) fn at_most(&mut self, label: &str, unit: &'static str, tenure: f64, etcd: f64, factor: f64) {
         let met = tenure <= etcd * factor;
         self.push(Row { label: label.into(), unit, tenure, etcd, goal: Some((format!("at most {factor}x"), met)) });
     }
 
-    /// The goal is at most `limit`, whatever etcd's figure is.
+    /// Adds a row whose goal is at most `limit`, regardless of etcd's result.
     pub(crate) fn below(&mut self, label: &str, unit: &'static str, tenure: f64, etcd: f64, limit: f64) {
         let met = tenure <= limit;
         let goal = Some((format!("at most {limit:.3} {unit}"), met));

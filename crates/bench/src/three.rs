@@ -1,5 +1,5 @@
-//! Three members of Tenure beside three of etcd: the cost of a majority, the time without a leader,
-//! and the time until a new member has caught up.
+//! Compares three-member clusters of Tenure and etcd: the cost of replication, the time without a
+//! leader, and the time until a new member has caught up.
 //!
 //! The clients are spread evenly over the members. Each has its own connection; native callers
 //! share one for each member. The processor time is that of all members together. Every cell starts
@@ -24,7 +24,7 @@ const MEMBERS: usize = 3;
 const GROWTH_CLIENTS: usize = 16;
 /// The [`Writer`] starts a put this often.
 const WRITE_INTERVAL: Duration = Duration::from_millis(4);
-/// It waits for a response for at most this time.
+/// How long the [`Writer`] waits for a response.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, clap::ValueEnum, PartialEq, Eq)]
@@ -33,13 +33,13 @@ enum Cell {
     Put64,
     /// Puts of 256 clients over the etcd API
     Put256,
-    /// Puts of 256 callers over the native stream, beside etcd's 256 clients
+    /// Puts of 256 callers over the native stream, against etcd's 256 clients
     Native,
     /// Linearizable gets of 64 clients over the etcd API
     Get64,
     /// From kill -9 of the leader to the next acknowledged write
     Failover,
-    /// Silence of writes while leadership is handed over
+    /// Longest gap between writes during a leadership transfer
     #[value(name = "handover")]
     LeadershipTransfer,
     /// A new member joins under a load of puts
@@ -54,7 +54,7 @@ pub(crate) struct Settings {
     /// With three members: run only these cells, comma separated
     #[arg(long, value_enum, value_delimiter = ',')]
     cells: Vec<Cell>,
-    /// With three members: how often to fail over and to hand over
+    /// With three members: how often to fail over and to transfer leadership
     #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
     /// With three members: how many keys a new member must catch up with
@@ -71,8 +71,8 @@ impl Settings {
     }
 }
 
-/// Measures one cell after the other. If a cell fails on one side, its figure is missing in the
-/// table, the other cells are still measured, and the result is an error.
+/// Measures the cells one by one. If a cell fails for one server, that result is missing from the
+/// table, the remaining cells are still measured, and an error is returned.
 pub(crate) async fn run(programs: &Programs, duration: Duration, settings: &Settings) -> Result<()> {
     let mut run = Run { programs, duration, settings, table: Table::default(), failed: false };
     for cell in <Cell as clap::ValueEnum>::value_variants() {
@@ -112,14 +112,14 @@ struct Run<'a> {
     failed: bool,
 }
 
-/// The result of a cell on each side; `None` if it failed.
+/// A cell's result for Tenure and for etcd; `None` where the measurement failed.
 struct Both<T> {
     tenure: Option<T>,
     etcd: Option<T>,
 }
 
 impl<T> Both<T> {
-    /// One figure of each side.
+    /// Extracts one metric from Tenure's and etcd's results.
     fn map(&self, metric: impl Fn(&T) -> f64) -> (f64, f64) {
         let of = |side: &Option<T>| side.as_ref().map_or(f64::NAN, &metric);
         (of(&self.tenure), of(&self.etcd))
@@ -127,7 +127,7 @@ impl<T> Both<T> {
 }
 
 impl Run<'_> {
-    /// Measures on a fresh cluster of each kind in turn.
+    /// Runs `measure` on a fresh Tenure cluster, then on a fresh etcd cluster.
     async fn both<T>(&mut self, cell: &str, measure: impl AsyncFn(&mut Cluster) -> Result<T>) -> Both<T> {
         let (mut tenure, mut etcd) = (None, None);
         for (kind, side) in [(Kind::Tenure, &mut tenure), (Kind::Etcd, &mut etcd)] {
@@ -146,7 +146,7 @@ impl Run<'_> {
         Both { tenure, etcd }
     }
 
-    /// Operations for each second of processor time, and their latencies, of a steady load.
+    /// Measures operations per CPU second, and latencies, under a steady load.
     async fn steady<F>(&mut self, name: &str, clients: usize, factor: f64, measure: F)
     where
         F: AsyncFn(Kind, &Target) -> Result<RunStats>,
@@ -251,7 +251,7 @@ impl Run<'_> {
     }
 }
 
-/// The number of different keys, except for growth.
+/// The number of distinct keys in all cells except growth.
 const KEYS: u64 = 10_000;
 
 /// Writes the keys and returns the target for the load.
@@ -271,8 +271,8 @@ fn ms(time: Duration) -> f64 {
 }
 
 /// Kills the leader with `kill -9`. Returns the milliseconds until the first acknowledgement of a
-/// write that was started after its end. The writer uses the two other members in turn. Then the
-/// killed member starts again.
+/// write that started after the process exited. The writer alternates between the two other
+/// members. Afterwards, the killed member is restarted.
 async fn kill_leader(cluster: &mut Cluster) -> Result<f64> {
     let leader = cluster.leader().await?;
     let mut survivors = cluster.endpoints();
@@ -289,7 +289,7 @@ async fn kill_leader(cluster: &mut Cluster) -> Result<f64> {
     Ok(ms(acknowledged - killed))
 }
 
-/// How a leader hands over.
+/// How a leadership transfer is triggered.
 #[derive(Clone, Copy)]
 enum TransferMethod {
     /// SIGTERM of the leader.
@@ -313,7 +313,7 @@ struct WriteGap {
     during: f64,
 }
 
-/// Hands over once, while a writer uses a member that keeps running.
+/// Transfers leadership once, while a writer uses a member that keeps running.
 async fn transfer_leadership(cluster: &mut Cluster, method: TransferMethod) -> Result<WriteGap> {
     let leader = cluster.leader().await?;
     let other = (leader + 1) % MEMBERS;
@@ -343,8 +343,8 @@ async fn transfer_leadership(cluster: &mut Cluster, method: TransferMethod) -> R
     Ok(WriteGap { before: ms(before), during: ms(during) })
 }
 
-/// Starts a put every [`WRITE_INTERVAL`], at each endpoint in turn. It does not wait for earlier puts, so a
-/// put that hangs does not hide the length of an outage.
+/// Starts a put every [`WRITE_INTERVAL`], round robin over the endpoints. It does not wait for
+/// earlier puts, so a hanging put does not hide the length of an outage.
 struct Writer {
     acks: mpsc::UnboundedReceiver<Ack>,
     task: tokio::task::JoinHandle<()>,
@@ -371,7 +371,7 @@ impl Writer {
                 tokio::spawn(async move {
                     let put = pb::PutRequest { key: key(n as u64).into(), value: "1".into(), ..Default::default() };
                     let begun = Instant::now();
-                    // A failed put is not acknowledged: it is part of the silence.
+                    // A failed put is not acknowledged, so it lengthens the measured gap.
                     if let Ok(Ok(_)) = tokio::time::timeout(WRITE_TIMEOUT, rpc.undecoded(&put)).await {
                         let _ = sender.send(Ack { begun, at: Instant::now() });
                     }
@@ -408,8 +408,8 @@ impl Drop for Writer {
     }
 }
 
-/// The longest time without an acknowledgement between `from` and `to`. If it started before
-/// `from`, it counts from its start.
+/// The longest time without an acknowledgement between `from` and `to`. A gap that started before
+/// `from` is measured from its start.
 fn longest_gap(acknowledged: &[Instant], from: Instant, to: Instant) -> Duration {
     let mut last = acknowledged.iter().copied().filter(|at| *at <= from).max().unwrap_or(from);
     let mut longest = Duration::ZERO;
@@ -433,12 +433,12 @@ mod tests {
             assert_eq!(longest_gap(&acks, at(from), at(to)), Duration::from_millis(expected));
         };
         check(&[10, 20, 30, 90, 100], 25, 105, 60);
-        // The gap in which `from` lies counts from its beginning.
+        // The gap that contains `from` is measured from its start.
         check(&[10, 90, 100], 25, 105, 80);
-        // Nothing after the last response is silence too.
+        // The time after the last acknowledgement is a gap too.
         check(&[10, 20, 30], 25, 500, 470);
         check(&[], 25, 500, 475);
-        // What lies outside does not count.
+        // Gaps outside the interval are ignored.
         check(&[10, 200, 210, 220, 900], 205, 225, 10);
     }
 }

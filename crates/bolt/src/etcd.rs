@@ -1,8 +1,8 @@
 //! The contents of etcd's database: the names of its buckets and items.
 //!
-//! A file written by [`write_before_keys`], the keys and [`write_after_keys`] is a snapshot for `etcdutl` and etcd. It
-//! contains nothing that is newer than 3.5, so older releases have no reason to refuse it. [`read`]
-//! returns the state with which an etcd of 3.4 to 3.7 would start.
+//! A file written by [`write_before_keys`], the keys and [`write_after_keys`] is a snapshot that
+//! `etcdutl` and etcd accept. The file uses no feature newer than etcd 3.5, so older releases have
+//! no reason to refuse it. [`read`] returns the state that etcd 3.4 to 3.7 would start with.
 //!
 //! Alarms, members and the version of the cluster are neither written nor read, because a restored
 //! cluster has its own.
@@ -23,7 +23,8 @@ const AUTH: &[u8] = b"auth";
 const ROLES: &[u8] = b"authRoles";
 const USERS: &[u8] = b"authUsers";
 
-/// The time of a change: the revision, and the position among the changes of that revision.
+/// Identifies a key change, like etcd's `main` and `sub` revision: the revision, and the position
+/// among the changes of that revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RevisionId {
     pub revision: u64,
@@ -33,9 +34,9 @@ pub struct RevisionId {
 /// Everything in a database except its keys.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Metadata {
-    /// `None` before the first compaction.
+    /// The compaction revision. `None` before the first compaction.
     pub compacted: Option<u64>,
-    /// The last applied entry of the log, and its term, which is 0 in files of etcd 3.4.
+    /// The index and term of the last applied log entry. The term is 0 in files from etcd 3.4.
     pub index: u64,
     pub term: u64,
     pub leases: Vec<Lease>,
@@ -46,10 +47,10 @@ pub struct Metadata {
 pub struct Lease {
     #[prost(int64, tag = "1")]
     pub id: i64,
-    /// As granted, in seconds.
+    /// The lease's time to live as granted, in seconds.
     #[prost(int64, tag = "2")]
     pub ttl: i64,
-    /// The remaining time from a checkpoint; 0 if there was none.
+    /// The lease's remaining time at its last checkpoint, or 0 if it has no checkpoint.
     #[prost(int64, tag = "3")]
     pub remaining_ttl: i64,
 }
@@ -63,12 +64,12 @@ pub struct Access {
     pub roles: Vec<Role>,
 }
 
-/// Writes everything before the keys. After it, each change of a key is an item, named by
-/// [`change_key`].
+/// Writes the buckets that precede the keys. Afterwards, write each key change as one item, named
+/// by [`change_key`].
 pub fn write_before_keys<W: Write>(file: &mut Writer<W>, access: &Access) -> io::Result<()> {
     file.bucket(b"alarm")?;
     file.bucket(AUTH)?;
-    // Without a revision there have never been any users.
+    // An auth revision of 0 means that no user has ever existed.
     if access.revision > 0 {
         file.item(b"authEnabled", &[u8::from(access.enabled)])?;
         file.item(b"authRevision", &access.revision.to_be_bytes())?;
@@ -93,7 +94,7 @@ pub fn write_before_keys<W: Write>(file: &mut Writer<W>, access: &Access) -> io:
 pub fn write_after_keys<W: Write>(file: &mut Writer<W>, metadata: &Metadata) -> io::Result<()> {
     file.bucket(LEASES)?;
     let mut leases: Vec<&Lease> = metadata.leases.iter().collect();
-    // In the order of their bytes, in which negative ids come last.
+    // Items must be sorted by their key bytes, which puts negative lease ids last.
     leases.sort_by_key(|lease| lease.id as u64);
     for lease in leases {
         file.item(&lease.id.to_be_bytes(), &lease.encode_to_vec())?;
@@ -111,7 +112,7 @@ pub fn write_after_keys<W: Write>(file: &mut Writer<W>, metadata: &Metadata) -> 
     file.item(b"term", &metadata.term.to_be_bytes())
 }
 
-/// The name of a change in the bucket of the keys.
+/// The item name under which etcd stores a key change in the `key` bucket.
 pub fn change_key(at: RevisionId, is_deletion: bool) -> Vec<u8> {
     let mut name = Vec::with_capacity(18);
     name.extend_from_slice(&at.revision.to_be_bytes());
@@ -123,8 +124,8 @@ pub fn change_key(at: RevisionId, is_deletion: bool) -> Vec<u8> {
     name
 }
 
-/// Reads the whole database. `change` gets each change of a key, in order. For a deletion (the
-/// flag) only the key is set.
+/// Reads the whole database, and calls `change` for each key change, in order. The boolean argument
+/// marks a deletion, for which only the key is set.
 pub fn read<R: Read + Seek>(
     file: &mut Reader<R>,
     mut change: impl FnMut(RevisionId, bool, KeyValue) -> Result<(), String>,
@@ -134,7 +135,7 @@ pub fn read<R: Read + Seek>(
         match name {
             b"consistent_index" => metadata.index = number(value)?,
             b"term" => metadata.term = number(value)?,
-            // A compaction that was only scheduled is completed when the server starts.
+            // etcd completes a scheduled compaction at startup, so treat it as finished.
             b"finishedCompactRev" | b"scheduledCompactRev" => {
                 let (at, _) = parse_revision(value)?;
                 metadata.compacted = metadata.compacted.max(Some(at.revision));

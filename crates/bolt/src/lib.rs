@@ -7,10 +7,10 @@
 //!
 //! # Guarantees
 //!
-//! [`Writer`] writes from front to back, keeps one page for each level of a tree, and knows in
-//! advance how long the file will be. [`Reader`] checks every offset and length before it uses it.
-//! A damaged file causes an [`Error`] that names the position, never a panic, an endless loop, or
-//! an allocation larger than the file.
+//! [`Writer`] writes sequentially, keeps one page in memory for each level of a tree, and computes
+//! the file length in advance. [`Reader`] checks every offset and length before using it. A damaged
+//! file causes an [`Error`] that names the position, never a panic, an endless loop, or an
+//! allocation larger than the file.
 //!
 //! # Limits
 //!
@@ -24,11 +24,11 @@
 //! of its elements (2), and the number of pages by which it overflows (4). All numbers are little
 //! endian.
 //!
-//! Pages 0 and 1 both say where the tree of buckets begins. The newer intact page counts. A leaf
-//! has elements of 16 bytes: flags, position, length of the key, length of the value. A branch has
-//! position, length of the key, and page. Positions are relative to the element itself. A value
-//! with the bucket flag is the number of the first page of another tree, or 0 followed by a small
-//! page.
+//! Pages 0 and 1 are meta pages, and both point to the root of the bucket tree. The newer intact
+//! one is used. A leaf has elements of 16 bytes: flags, position, key length, value length. A
+//! branch element has position, key length, and page number. Positions are relative to the element
+//! itself. A value with the bucket flag is the root page number of another tree, or 0 followed by a
+//! small inline page.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -42,7 +42,7 @@ pub use write::Writer;
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 
-/// The header of each page, and an element in it.
+/// The size in bytes of a page header, and of one element in a page.
 const HEAD: usize = 16;
 const ELEMENT: usize = 16;
 
@@ -54,10 +54,10 @@ const FREE: u16 = 0x10;
 /// The flag of a leaf element whose value is a bucket.
 const IS_BUCKET: u32 = 1;
 
-/// The length of page 0 or 1 after its header, without the checksum.
+/// The length of a meta page (page 0 or 1) after its header, without the checksum.
 const META_BYTES: usize = 56;
 
-/// FNV-1a of 64 bits, the checksum of pages 0 and 1.
+/// 64-bit FNV-1a, the checksum of the meta pages.
 fn checksum(bytes: &[u8]) -> u64 {
     let step = |sum: u64, byte: &u8| (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)

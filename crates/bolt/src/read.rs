@@ -4,7 +4,7 @@ use crate::{BRANCH, ELEMENT, HEAD, IS_BUCKET, LEAF, MAGIC, META_BYTES, VERSION, 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom};
 
-/// The smallest page size. Sizes are powers of two; sixteen are possible.
+/// The smallest page size. Page sizes are powers of two, so sixteen sizes are possible.
 const PAGE_MIN: u64 = 1 << 10;
 const PAGE_MAX: u64 = 1 << 25;
 /// The longest page including its overflow. A value in etcd is at most as long as a request.
@@ -17,10 +17,10 @@ const BUCKETS_MAX: usize = 4096;
 pub enum Error {
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// Not a database of bbolt, or one of another version.
+    /// The file is not a bbolt database, or uses another version of the format.
     #[error("{0}")]
     Foreign(&'static str),
-    /// Damage at this byte of the file.
+    /// The file is damaged at this byte offset.
     #[error("damaged at byte {offset}: {reason}")]
     Damaged { offset: u64, reason: String },
 }
@@ -37,7 +37,7 @@ pub struct Reader<R> {
 #[derive(Clone)]
 enum Bucket {
     Tree(u64),
-    /// A small bucket is a page inside the value.
+    /// A small bucket, whose only page is stored inline in the bucket's value.
     Inline {
         offset: u64,
         page: Vec<u8>,
@@ -51,7 +51,7 @@ struct Meta {
     transaction: u64,
 }
 
-/// The state of a walk through a tree, with limits that make sure that it ends.
+/// The state of a tree traversal, with limits that guarantee termination.
 struct Walk<'f> {
     last: Option<Vec<u8>>,
     pages_left: u64,
@@ -90,10 +90,9 @@ impl<R: Read + Seek> Reader<R> {
         Ok(reader)
     }
 
-    /// Calls `item` for each item of a bucket, in the order of their keys. A missing bucket counts
-    /// as empty.
+    /// Calls `item` for each item of a bucket, in key order. A missing bucket is treated as empty.
     ///
-    /// An error text of `item` is returned together with the position of the item.
+    /// If `item` returns an error message, it is reported together with the item's file offset.
     pub fn for_each(
         &mut self,
         bucket: &[u8],
@@ -208,8 +207,8 @@ fn element(page: &[u8], offset: u64, index: usize) -> Result<&[u8], Error> {
     page.get(at..at + ELEMENT).ok_or_else(|| damaged(offset, "a page counts more items than it has room for"))
 }
 
-/// The newer of the two meta pages that is intact. The second one follows the first page, whose
-/// size the first one states. If that is damaged, each size is tried.
+/// Returns the newer intact meta page. The offset of the second meta page is the page size, which
+/// is stored in the first. If the first is damaged, every possible page size is tried.
 fn find_meta(file: &mut (impl Read + Seek), bytes: u64) -> Result<Meta, Error> {
     let first = meta(file, 0, bytes)?;
     let sizes = match &first {

@@ -1,26 +1,27 @@
-//! Writes a whole file from front to back.
+//! Writes a whole bbolt file sequentially.
 
 use crate::{BRANCH, ELEMENT, FREE, HEAD, IS_BUCKET, LEAF, MAGIC, META, META_BYTES, VERSION, checksum};
 use std::io::{self, Write};
 
 const PAGE: usize = 4096;
-/// Two meta pages that say where the tree of buckets is, and an empty list of free pages.
+/// The number of the first data page, after the two meta pages and an empty freelist.
 const FIRST_DATA_PAGE: u64 = 3;
-/// bbolt refuses longer ones.
+/// bbolt refuses longer keys.
 const KEY_BYTES_MAX: usize = 32_768;
 const VALUE_BYTES_MAX: usize = (1 << 31) - 2;
-/// So that the buckets fit into a single page, the last of the file.
+/// Bucket names are limited so that all buckets fit into a single page, the last of the file.
 const NAME_BYTES_MAX: usize = 255;
 
-/// Writes buckets and their items, both in the order of their bytes.
+/// Writes buckets and their items, both sorted by their key bytes.
 ///
-/// The first page has the number of pages. So the same items are written twice: first to a writer
-/// from [`Writer::measuring`], which only needs the lengths of values, and then to the real one.
+/// The first page stores the total number of pages. So the same items are written twice: first to a
+/// writer from [`Writer::measuring`], which only needs the value lengths, and then to the real
+/// writer.
 pub struct Writer<W> {
-    /// `None` while it only measures.
+    /// The output. `None` in a writer that only measures the file length.
     out: Option<W>,
     next: u64,
-    /// The number of pages, as measured.
+    /// The total number of pages, from the measuring pass.
     pages: u64,
     bucket: Option<(Vec<u8>, Tree)>,
     buckets: Tree,
@@ -32,14 +33,14 @@ impl Writer<io::Sink> {
         Self { out: None, next: FIRST_DATA_PAGE, pages: 0, bucket: None, buckets: Tree::default() }
     }
 
-    /// An item whose value is not available yet.
+    /// Adds an item to the measurement by its value length alone, without the value.
     pub fn sized(&mut self, key: &[u8], value_bytes: usize) -> io::Result<()> {
         self.add(key, &[], value_bytes)
     }
 }
 
 impl<W: Write> Writer<W> {
-    /// Begins a file of this length, which another writer has measured.
+    /// Starts a file of `bytes` bytes, the length that a measuring writer has computed.
     pub fn new(mut out: W, bytes: u64) -> io::Result<Self> {
         let pages = bytes / PAGE as u64;
         if !bytes.is_multiple_of(PAGE as u64) || pages <= FIRST_DATA_PAGE {
@@ -67,12 +68,13 @@ impl<W: Write> Writer<W> {
         self.add(key, value, value.len())
     }
 
-    /// The output, to take out what was written so far; `None` while it only measures.
+    /// The output, so that the caller can drain what was written so far. `None` in a measuring
+    /// writer.
     pub fn out(&mut self) -> Option<&mut W> {
         self.out.as_mut()
     }
 
-    /// Completes the file and returns its length. Nothing may follow.
+    /// Completes the file and returns its length. Nothing may be written afterwards.
     pub fn finish(&mut self) -> io::Result<u64> {
         self.end_bucket()?;
         let mut buckets = std::mem::take(&mut self.buckets);
@@ -96,7 +98,7 @@ impl<W: Write> Writer<W> {
 
     fn add(&mut self, key: &[u8], value: &[u8], value_bytes: usize) -> io::Result<()> {
         let (name, mut tree) = self.bucket.take().ok_or_else(|| invalid_input("an item needs a bucket"))?;
-        // Only the length counts while the file is measured.
+        // The measuring pass needs only the value's length, so skip the copy.
         let value = if self.out.is_some() { value.to_vec() } else { Vec::new() };
         tree.add(self, Element { key: key.to_vec(), flags_or_page: 0, value, value_bytes })?;
         self.bucket = Some((name, tree));
@@ -121,8 +123,8 @@ fn invalid_input(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, reason)
 }
 
-/// A tree whose pages are written as soon as they are full. It keeps the current page of each
-/// level, leaves first.
+/// A B+ tree whose pages are written as soon as they are full. Only the current page of each level
+/// is in memory, leaf level first.
 #[derive(Default)]
 struct Tree {
     levels: Vec<Level>,
@@ -133,13 +135,13 @@ struct Tree {
 #[derive(Default)]
 struct Level {
     elements: Vec<Element>,
-    /// Without the header.
+    /// The size of the page's elements, without the page header.
     bytes: usize,
 }
 
 struct Element {
     key: Vec<u8>,
-    /// In a leaf, the flags. In a branch, the number of a page.
+    /// The element's flags in a leaf page, or the child's page number in a branch page.
     flags_or_page: u64,
     value: Vec<u8>,
     value_bytes: usize,
@@ -170,7 +172,7 @@ impl Tree {
 
     fn push<W: Write>(&mut self, out: &mut Writer<W>, depth: usize, element: Element) -> io::Result<()> {
         let bytes = ELEMENT + element.key.len() + element.value_bytes;
-        // A branch with a single child would lead to an endless tree.
+        // A branch page needs at least two children, or the tree would grow upwards forever.
         let needed = if depth == 0 { 1 } else { 2 };
         let level = &self.levels[depth];
         if level.elements.len() >= needed && HEAD + level.bytes + bytes > PAGE {
@@ -193,7 +195,7 @@ impl Tree {
         self.push(out, depth + 1, Element { key, flags_or_page: page, value: Vec::new(), value_bytes: 0 })
     }
 
-    /// Writes the remaining pages, and returns the page where the tree begins.
+    /// Writes the remaining pages, and returns the number of the root page.
     fn finish<W: Write>(&mut self, out: &mut Writer<W>) -> io::Result<u64> {
         let mut depth = 0;
         while depth + 1 < self.levels.len() {
@@ -212,7 +214,7 @@ fn page(number: u64, kind: u16, level: &Level) -> Vec<u8> {
     let mut page = Vec::with_capacity(level.pages() * PAGE);
     page.extend_from_slice(&number.to_le_bytes());
     page.extend_from_slice(&kind.to_le_bytes());
-    // A page of 4096 bytes has no room for more than 255.
+    // The cast is safe: a page of 4096 bytes holds at most 255 elements.
     page.extend_from_slice(&(level.elements.len() as u16).to_le_bytes());
     page.extend_from_slice(&(level.pages() as u32 - 1).to_le_bytes());
     // Positions are relative to the element itself.
@@ -244,8 +246,8 @@ fn meta_page(number: u64, pages: u64) -> Vec<u8> {
     for field in [MAGIC, VERSION, PAGE as u32, 0] {
         meta.extend_from_slice(&field.to_le_bytes());
     }
-    // The fields: the tree of buckets with an unused counter, the free pages, the end, the
-    // transaction.
+    // The meta fields: the root page of the bucket tree, an unused counter, the freelist page, the
+    // total number of pages, and the transaction id.
     for field in [pages - 1, 0, 2, pages, number] {
         meta.extend_from_slice(&field.to_le_bytes());
     }

@@ -73,8 +73,8 @@ fn input_that_does_not_fit_the_format_is_refused() {
     assert!(more.is_err(), "more than was measured");
 }
 
-/// Any bit may be wrong, and any part may be missing. That leads to an error or to other items,
-/// quickly.
+/// Any bit of a file may be flipped, and any part may be missing. Reading it must finish quickly,
+/// with an error or with different items.
 #[test]
 fn damaged_files_end_in_an_error() {
     let bytes = write(&[("a", items(5, 3, |_| 3)), ("b", items(700, 17, |i| i % 300))]);

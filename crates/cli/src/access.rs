@@ -1,4 +1,4 @@
-//! `tenure user`, `tenure role` and `tenure access`: manage who may do what.
+//! `tenure user`, `tenure role` and `tenure access`: manage users, roles and access control.
 //!
 //! A permission reads like a sentence: `tenure role grant billing write locks --prefix billing/`.
 //! Each grant adds to the permissions of the role.
@@ -21,7 +21,7 @@ use crate::output::{
 /// The name of the user and of the role that may do everything.
 const ROOT: &str = "root";
 
-/// The kinds of things with names. The argument `all` means all of these.
+/// The kinds of named objects. The argument `all` selects every kind in this list.
 const KINDS: [&str; 11] = [
     "keys",
     "locks",
@@ -35,7 +35,7 @@ const KINDS: [&str; 11] = [
     "sessions",
     "nodes",
 ];
-/// Kinds that belong to the whole cluster.
+/// The permission kinds that apply to the whole cluster instead of a namespace.
 const CLUSTER_KINDS: [&str; 3] = ["members", "backups", "history"];
 
 // ---- Users ----
@@ -87,7 +87,8 @@ enum UserCommand {
     Revoke { name: String, role: String },
 }
 
-/// The new password. The password of the caller comes before the command.
+/// Where the user's new password is read from. The caller's own `--password-file` must precede the
+/// subcommand.
 #[derive(Debug, Args)]
 struct NewPassword {
     /// File with the new password; `-` is standard input [default: ask for it]
@@ -226,13 +227,13 @@ struct PermissionArgs {
     /// read, write, manage or all; separate several with commas
     #[arg(value_name = "VERB,...", value_delimiter = ',', num_args = 1, action = ArgAction::Set, required = true)]
     verbs: Vec<Verb>,
-    /// Kind of the things; `all` means all kinds with names
+    /// Kind of object; `all` means all kinds of named objects
     #[arg(value_parser = PossibleValuesParser::new(KINDS.into_iter().chain(["all"]).chain(CLUSTER_KINDS)))]
     kind: String,
-    /// Only things whose names begin with this
+    /// Only objects whose names begin with this
     #[arg(id = "right_prefix", long = "prefix", value_name = "TEXT", conflicts_with = "right_name")]
     prefix: Option<String>,
-    /// Only the thing with this name
+    /// Only the object with this name
     #[arg(id = "right_name", long = "name", value_name = "NAME")]
     one: Option<String>,
 }
@@ -282,7 +283,7 @@ pub(crate) async fn role(common: &CommonArgs, args: RoleArgs) -> CommandResult {
             })
         }
         RoleCommand::Grant { name, permission } => {
-            // This fails with a good error if the role does not exist.
+            // Read the role first, to get a helpful error if it does not exist.
             read_permissions(&client, &name).await?;
             for new in permission.permissions(common) {
                 let grant = v1::RoleGrantRequest { name: name.clone(), permission: Some(new), request: None };
@@ -315,7 +316,7 @@ const PERMISSION_HEADINGS: &str = "MAY, KIND, NAMES, NAMESPACE";
 
 async fn show_role(client: &Client, name: &str) -> CommandResult {
     let permissions = read_permissions(client, name).await?;
-    // The role may have been read before.
+    // The role may have been read more than once, so use the latest response.
     show_document(name, take_latest_response::<v1::RoleGetReply>()?, || match permissions.is_empty() {
         true if name == ROOT => out!("role `{ROOT}` may do everything"),
         true => out!("role `{name}` has no permissions yet"),
@@ -424,7 +425,7 @@ pub(crate) async fn access(common: &CommonArgs, args: AccessArgs) -> CommandResu
     }
 }
 
-/// Refuses to turn access control on if no one could change users and roles afterwards.
+/// Refuses to enable access control if no user could change users and roles afterwards.
 async fn check_root(client: &Client, now: &v1::AccessStatusReply, observe: bool) -> Result<(), Failure> {
     let refuse = |reason: &str, remedy: &str| {
         let reason = format!("{reason}, so no one could change users and roles any more");
@@ -449,7 +450,8 @@ async fn check_root(client: &Client, now: &v1::AccessStatusReply, observe: bool)
 
 // ---- Shared by these commands ----
 
-/// Adds a hint about the existing names to a refusal.
+/// Converts a client error. If the user or role was not found, adds a hint on how to list the
+/// existing names.
 fn with_list_hint(error: Error, kind: &str) -> Failure {
     let is_missing = error.code() == Some(Code::NotFound);
     Failure::from(error)

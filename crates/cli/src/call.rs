@@ -1,7 +1,8 @@
 //! `tenure call`: makes any call of the HTTP API with the endpoints and the login of this command
 //! line, and prints the response. `tenure txn` does the same for a transaction, with a table.
 //!
-//! The calls and their fields come from the description of the API, so new calls need no code here.
+//! The calls and their fields are read from the API's protobuf descriptors, so new calls need no
+//! code here.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -15,7 +16,7 @@ use tenure_server::json::{self, MessageLayout};
 use crate::common::{CommandResult, CommonArgs, Failure, exit, payload, print_failure, read_file};
 use crate::output::{document_of, print_table, show_all, show_document, show_json};
 
-/// The field with the id of a request. All changes have it, and reads do not.
+/// The protobuf field number of the request id. Every write request has this field; reads do not.
 const REQUEST_FIELD: u32 = 15;
 
 #[derive(Debug, Args)]
@@ -34,13 +35,13 @@ pub(crate) struct CallArgs {
     request: String,
 }
 
-/// A call, and its name on the command line.
+/// An API method, and its name on the command line.
 struct Call {
     name: String,
     method: MethodDescriptor,
 }
 
-/// All calls of the native API that have one response, sorted by name.
+/// Returns all unary calls of the native API, sorted by name.
 fn calls() -> Vec<Call> {
     let pool = json::descriptors();
     let methods = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>());
@@ -51,8 +52,8 @@ fn calls() -> Vec<Call> {
     calls
 }
 
-/// The part of its HTTP path after `/v1/`. A path with a variable, such as `/v1/users/{name=**}`,
-/// gets the name of the method: `users:get`.
+/// Returns the command-line name of a method: the part of its HTTP path after `/v1/`. If the path
+/// has a variable, such as `/v1/users/{name=**}`, the method name is used instead: `users:get`.
 fn name_of(pool: &DescriptorPool, method: &MethodDescriptor) -> Option<String> {
     let http = pool.get_extension_by_name("google.api.http")?;
     let options = method.options();
@@ -83,7 +84,8 @@ pub(crate) async fn run(common: &CommonArgs, args: CallArgs) -> CommandResult {
 async fn invoke(common: &CommonArgs, name: &str, request: &[u8]) -> Result<Value, Failure> {
     let calls = calls();
     let Call { method, .. } = calls.iter().find(|call| call.name == name).ok_or_else(|| {
-        // Only for a typing error: `locks:delete` must not lead to `pools:delete`.
+        // Suggest a call only for a one-character typo: `locks:delete` must not suggest
+        // `pools:delete`.
         let best = calls.iter().map(|call| &call.name).find(|other| strsim::osa_distance(other, name) == 1);
         let hint = best.map_or("`tenure call` lists them".to_owned(), |best| format!("did you mean `{best}`?"));
         Failure::usage(format!("unknown call `{name}`")).hint(hint)
@@ -149,7 +151,8 @@ fn print(reply: &Value, succeeded: bool) {
     }
 }
 
-/// A row for each operation. Those of a nested list are numbered under its place.
+/// Appends a row for each operation. Operations in a nested list are numbered below their parent,
+/// such as `2.0`.
 fn collect_rows(rows: &mut Vec<Vec<String>>, path: &str, responses: &Value) {
     for (index, response) in responses.as_array().into_iter().flatten().enumerate() {
         let path = format!("{path}{index}");

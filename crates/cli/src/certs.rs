@@ -25,7 +25,7 @@ pub(crate) struct DataDirArg {
     data_dir: PathBuf,
 }
 
-/// Where the secret of the cluster is.
+/// Where the cluster secret is read from.
 #[derive(Debug, clap::Args)]
 pub(crate) struct SecretSource {
     #[command(flatten)]
@@ -154,7 +154,7 @@ impl IssueArgs {
         std::fs::create_dir_all(&self.out).map_err(|error| cannot_write(&self.out, &error))?;
         let path = |ending: &str| self.out.join(format!("{stem}{ending}"));
         let (cert, key, ca) = (path(".crt"), path(".key"), self.out.join("ca.crt"));
-        // The key comes first, so that a program that waits for the certificate finds both.
+        // Write the key first, so that a program that waits for the certificate finds both files.
         write(&key, &files.key, 0o600)?;
         write(&cert, &files.cert, 0o644)?;
         write(&ca, &files.ca, 0o644)?;
@@ -178,12 +178,13 @@ fn file_stem(name: &str) -> String {
     name.char_indices().map(word).collect()
 }
 
-/// Writes a file. A new one goes to the owner of its directory: the member may run as another user.
+/// Writes a file for a member to read. A new file gets the owner of its directory, because the
+/// member may run as another user.
 fn write_for_member(file: &Path, text: &str) -> Result<(), Failure> {
     let is_new = !file.exists();
     write(file, text, 0o600)?;
     if is_new && let Some(directory) = file.parent().and_then(|directory| std::fs::metadata(directory).ok()) {
-        // Only root can do this, and only root needs to.
+        // Only root can change the owner, and only root needs to, so errors are ignored.
         let _ = std::os::unix::fs::chown(file, Some(directory.uid()), Some(directory.gid()));
     }
     Ok(())

@@ -27,14 +27,15 @@ pub(crate) fn duration_ms(text: &str) -> Result<u64, String> {
     duration(text).map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Messages have text and other bytes in two fields. At most one is set.
+/// Messages carry a value in either a text field or a bytes field. Returns the one that is set.
 pub(crate) fn text_or_bytes<'a>(text: &'a str, bytes: &'a [u8]) -> &'a [u8] {
     if text.is_empty() { bytes } else { text.as_bytes() }
 }
 
 pub(crate) type CommandResult = Result<ExitCode, Failure>;
 
-/// Prints a line to standard output, for commands that do nothing else.
+/// Prints a line to standard output, and exits if the pipe is closed. Only for commands that have
+/// no other work to finish.
 macro_rules! out {
     () => { $crate::common::print_line(format_args!("")) };
     ($($text:tt)*) => { $crate::common::print_line(format_args!($($text)*)) };
@@ -127,7 +128,7 @@ pub(crate) fn escaped(text: &str, allowed: &[char]) -> String {
     text.chars().map(escape).collect()
 }
 
-/// The same for bytes. Invalid UTF-8 is escaped too, as in `\xff`.
+/// Like [`escaped`], but for bytes. Invalid UTF-8 is escaped too, as in `\xff`.
 pub(crate) fn readable(bytes: &[u8], allowed: &[char]) -> String {
     let rest = |bytes: &[u8]| bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>();
     bytes.utf8_chunks().map(|chunk| escaped(chunk.valid(), allowed) + &rest(chunk.invalid())).collect()
@@ -137,7 +138,7 @@ pub(crate) fn print_error_line(text: fmt::Arguments<'_>) {
     let _ = writeln!(std::io::stderr(), "{}", escaped(&text.to_string(), &['\n', '\t']));
 }
 
-/// Exit codes of the command's own failures, by the error codes of the protocol.
+/// The exit codes for failures of `tenure` itself. Most correspond to an error code of the API.
 pub(crate) mod exit {
     /// Any failure without its own code. Also a lock that is taken, as with `flock -n` and `-w`.
     pub(crate) const FAILURE: u8 = 1;
@@ -169,14 +170,14 @@ pub(crate) mod exit {
     pub(crate) const NO_SUCH_COMMAND: u8 = 127;
 }
 
-/// The failure when no endpoint answers. `reason` has the reason of each.
+/// Builds the failure for when no endpoint responds. `reason` has one entry for each endpoint.
 pub(crate) fn unreachable_failure(reason: &[String]) -> Failure {
     let reason = reason.join("; ");
     Failure::new(exit::UNAVAILABLE, format!("no member answers ({reason})")).hint_if(unreachable_hint(&reason))
 }
 
-/// Replaces the failure of a call if the server rejected this client's certificate. With TLS 1.3
-/// that shows only at the first call.
+/// Replaces the failure of a call if the server rejected this client's certificate. With TLS 1.3,
+/// the client notices the rejection only at its first call.
 pub(crate) fn explain_tls_failure(remote: &Remote, failure: Failure) -> Failure {
     let reason = remote.explain(failure.message.clone());
     if reason == failure.message {
@@ -210,7 +211,7 @@ impl Failure {
         self
     }
 
-    /// Replaces the hint if there is a new one.
+    /// Replaces the hint, unless `hint` is `None`.
     #[must_use]
     pub(crate) fn hint_if(self, hint: Option<impl Into<String>>) -> Self {
         match hint {
@@ -232,12 +233,12 @@ impl From<std::io::Error> for Failure {
     }
 }
 
-/// Unwraps the thing with this name, or fails because it does not exist.
+/// Unwraps the result of a lookup, or fails with an error that the named object does not exist.
 pub(crate) fn found<T>(found: Option<T>, kind: &str, name: impl fmt::Display) -> Result<T, Failure> {
     found.ok_or_else(|| Failure::new(exit::NOT_FOUND, format!("{kind} `{name}` does not exist")))
 }
 
-/// The response, or `None` if the thing does not exist.
+/// Converts a `NotFound` error into `None`.
 pub(crate) fn optional<T>(response: Result<T, Error>) -> Result<Option<T>, Error> {
     match response {
         Err(error) if error.code() == Some(Code::NotFound) => Ok(None),
@@ -278,7 +279,7 @@ fn exit_code_for_code(code: Code) -> u8 {
     }
 }
 
-/// What to do when no server can be reached. Some reasons need no hint.
+/// Returns the hint for when no server can be reached, or `None` if the reason explains itself.
 fn unreachable_hint(reason: &str) -> Option<&'static str> {
     if reason.contains("speaks plain text") {
         return None;
@@ -290,7 +291,7 @@ fn unreachable_hint(reason: &str) -> Option<&'static str> {
 const NOT_RUNNING: &str =
     "is `tenure serve` running there? Set --endpoints or TENURE_ENDPOINTS to the --listen address of the members";
 
-/// What to do when a server answers, but the TLS handshake fails.
+/// The hint for when a server is reachable, but the TLS handshake fails.
 pub(crate) const NO_CERTIFICATE: &str = "if the cluster makes its own certificates, run `tenure certs client NAME --data-dir DIR` on the machine of a member \
      to get new files for --cacert, --cert and --key; also check that the clocks agree";
 
@@ -325,7 +326,8 @@ fn hint_for(error: &Error) -> Option<String> {
     Some(hint.to_owned())
 }
 
-/// The failure of a request that carried the token of a lock.
+/// Converts the error of a request that carried a lock's fencing token, with a hint if the token
+/// was stale.
 pub(crate) fn fenced_by_lock(error: Error) -> Failure {
     let hint = error.problem().filter(|problem| problem.code == Code::Fenced).map(|problem| match problem.holder {
         Some(_) => "another owner has taken over: stop. This token will not become valid again",
@@ -341,7 +343,8 @@ pub(crate) fn report(failure: Failure) -> ExitCode {
     ExitCode::from(failure.exit)
 }
 
-/// Replaces the number of a live session in a failure by the process that owns it.
+/// Replaces the id of a live session in an error message with a description of the process that
+/// owns the session.
 pub(crate) async fn resolve_session_name(common: &CommonArgs, mut failure: Failure) -> Failure {
     let Some((before, number, after)) = find_session_id(&failure.message) else { return failure };
     let request = v1::SessionGetRequest { id: number, ..Default::default() };
@@ -358,7 +361,8 @@ pub(crate) fn print_deleted(existed: bool) {
     out!("{}", if existed { "deleted" } else { "there was none" });
 }
 
-/// The first `session NUMBER` in a text, with the text before and after it.
+/// Finds the first `session NUMBER` in a text. Returns the number, and the text before and after
+/// the match.
 fn find_session_id(text: &str) -> Option<(&str, u64, &str)> {
     text.match_indices("session ").find_map(|(at, word)| {
         let rest = &text[at + word.len()..];
@@ -378,7 +382,7 @@ pub(crate) fn hostname() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-/// The default of `--by`: host and process.
+/// The default value of `--by`: the host name and the process id.
 pub(crate) fn default_holder_name() -> String {
     format!("{}/{}", hostname(), std::process::id())
 }
@@ -388,7 +392,7 @@ pub(crate) fn quoted_bytes(word: &[u8]) -> String {
     std::str::from_utf8(word).map_or_else(|_| format!("$'{}'", readable(word, &[]).replace('\'', "\\'")), quoted)
 }
 
-/// The same for text.
+/// Quotes a string for a shell, in commands that people copy.
 pub(crate) fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "_-./:,=@%+".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
@@ -429,7 +433,8 @@ pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Parses one of a few words. Each choice is a word, its help and its value.
+/// Returns a parser that accepts one of a fixed set of words. Each choice is a word, its help text
+/// and its value.
 pub(crate) fn one_of<T: Clone + Send + Sync + 'static, const N: usize>(
     choices: [(&'static str, &'static str, T); N],
 ) -> impl TypedValueParser<Value = T> {
@@ -440,7 +445,7 @@ pub(crate) fn one_of<T: Clone + Send + Sync + 'static, const N: usize>(
     })
 }
 
-/// Builds a request from flags.
+/// Helpers for applying optional flags to a builder.
 pub(crate) trait BuilderExt: Sized {
     /// Calls `set` with each value of an option or a list.
     fn with<T>(self, given: impl IntoIterator<Item = T>, set: impl FnMut(Self, T) -> Self) -> Self {

@@ -1,11 +1,11 @@
-//! Completion in shells, and man pages. Both are generated from the command line.
+//! Shell completion and man pages. Both are generated from the clap definitions.
 //!
 //! The script that `tenure completion` prints is short: at each tab, the shell runs this program,
 //! and `clap_complete` returns what can follow. So new flags need no new script.
 //!
 //! Names of locks, queues and so on come from the server. This module runs the `list` commands with
 //! the connection flags of the unfinished line, by default for at most a second. If no server
-//! answers, there are no names, and no message that would disturb the line.
+//! responds, it offers no names and prints no error, which would disturb the line.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -18,13 +18,14 @@ use clap_complete::env::{CompleteEnv, Shells};
 use crate::common::{CommandResult, duration, print_raw};
 use crate::connection::{flags_for_completion, scale_timeout};
 
-/// The scripts set this variable to the name of their shell. `COMPLETE`, which other programs use,
-/// may already be set.
+/// The completion scripts set this variable to the name of their shell. The default, `COMPLETE`, is
+/// avoided because other programs may already have set it.
 const VARIABLE: &str = "_TENURE_COMPLETE";
 const TIMEOUT: &str = "TENURE_COMMAND_TIMEOUT";
 
-/// Values that are names on the server: the name of the value in the help, the commands that have
-/// it, and the command that lists the names. The first match counts.
+/// The arguments that are completed with names from the server. Each entry has the value name in
+/// the help, the commands that take the argument, and the command that lists the names. The first
+/// match wins.
 const NAMES: [(&str, &str, &str); 21] = [
     ("NAME", "lock, elect", "lock list PREFIX --limit 200"),
     ("KEY", "once", "once list PREFIX --scope= --limit 200"),
@@ -49,7 +50,7 @@ const NAMES: [(&str, &str, &str); 21] = [
     ("ROLE", "user", "role list PREFIX --limit 200"),
 ];
 
-/// If a shell has started this program for a completion, answers it and exits.
+/// If a shell has started this program to complete a line, prints the candidates and exits.
 pub(crate) fn complete_if_requested(cli: fn() -> clap::Command) {
     CompleteEnv::with_factory(|| with_name_completion(cli(), "")).var(VARIABLE).complete();
 }
@@ -61,7 +62,8 @@ pub(crate) fn print_script(shell: clap_complete::Shell) -> CommandResult {
     let writer = shells.completer(&shell.to_string()).expect("the argument accepts only shells with a completer");
     writer.write_registration(VARIABLE, "tenure", "tenure", "tenure", &mut script)?;
     if shell == clap_complete::Shell::Zsh {
-        // In a directory of `fpath`, the file is the function itself, and is read at the first tab.
+        // When the script is installed in zsh's `fpath`, it is the body of the completion function,
+        // and is loaded on the first completion.
         script.extend(b"[[ ${funcstack[1]} != _tenure ]] || _clap_dynamic_completer_tenure \"$@\"\n");
     }
     print_raw(&script);
@@ -75,7 +77,8 @@ pub(crate) fn write_man_pages(cli: clap::Command, directory: &Path) -> CommandRe
     Ok(ExitCode::SUCCESS)
 }
 
-/// Adds completion by the server to each value that is a name. `path` leads to this command.
+/// Adds completion with names from the server to the arguments in [`NAMES`]. `path` is the
+/// subcommand path of `command`.
 fn with_name_completion(command: clap::Command, path: &str) -> clap::Command {
     let command = command.mut_subcommands(|inner| {
         let path = format!("{path} {}", inner.get_name());
@@ -118,14 +121,14 @@ fn names(list: &str, prefix: &OsStr) -> Vec<CompletionCandidate> {
     fitting.map(CompletionCandidate::new).collect()
 }
 
-/// The timeout of a tab, from that of other commands.
+/// Derives the timeout of a completion from the command timeout.
 fn time_limit(command_timeout: &str) -> String {
     let limit = scale_timeout(Duration::from_millis(800), duration(command_timeout).unwrap_or_default());
     format!("{}ms", limit.as_millis())
 }
 
-/// Whether a shell reads the name as one plain word. Other users may have chosen it, and `$(...)`
-/// in a line would run.
+/// Whether a shell parses the name as one literal word. Another user may have chosen the name, and
+/// the shell would execute a `$(...)` in it.
 fn is_plain(name: &str) -> bool {
     !name.starts_with('-') && name.chars().all(|c| c.is_alphanumeric() || "-_./:=,@+%".contains(c))
 }

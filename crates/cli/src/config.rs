@@ -5,7 +5,7 @@
 //!
 //! `tenure config run KEY --file FILE -- command` keeps the settings of a program in a file. The
 //! newest published version is written before the command starts. After a change the file is
-//! replaced atomically, and the command gets a signal or is restarted. If no server answers at the
+//! replaced atomically, and the command gets a signal or is restarted. If no server responds at the
 //! start, the command starts with the existing file, which has the last known good settings.
 //! Instances do not all change at the same moment.
 
@@ -206,7 +206,7 @@ impl VersionCondition {
     }
 }
 
-/// Who makes a change, and why. For people.
+/// The author and the reason of a change, as shown in the history.
 #[derive(Debug, Args)]
 pub(crate) struct ChangeNote {
     /// Who makes the change
@@ -218,7 +218,7 @@ pub(crate) struct ChangeNote {
     reason: String,
 }
 
-/// The instance that reads. It may get a candidate.
+/// Identifies the reading instance, which determines whether it gets the candidate version.
 #[derive(Debug, Args)]
 pub(crate) struct Instance {
     /// Print the version for this instance; use any text that identifies it
@@ -230,7 +230,8 @@ pub(crate) struct Instance {
 }
 
 impl Instance {
-    /// Reads this version, or by default that of the instance. Returns `None` if it does not exist.
+    /// Reads `version`, or by default the version that this instance gets. Returns `None` if it
+    /// does not exist.
     async fn read(&self, client: &Client, key: &str, version: Option<u64>) -> Result<Option<v1::ConfigVersion>, Error> {
         let labels = self.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let (key, instance) = (key.to_owned(), self.instance.clone());
@@ -389,7 +390,8 @@ async fn watch(watching: WatchConfig, key: &str, limit: Option<u64>) -> CommandR
                     }
                 })?;
             }
-            // The server may not have sent this event, but only left out the key after a reconnect.
+            // Build the response here, because the client may have inferred the deletion from a key
+            // that was missing after a reconnect.
             ConfigEvent::Deleted(key) => {
                 let version = Some(v1::ConfigVersion { key: key.clone(), deleted: true, ..Default::default() });
                 let reply = v1::ConfigWatchReply { r#type: Type::Deleted.into(), version, ..Default::default() };
@@ -403,13 +405,14 @@ async fn watch(watching: WatchConfig, key: &str, limit: Option<u64>) -> CommandR
     Ok(ExitCode::SUCCESS)
 }
 
-/// Removes the position from which a new watch could continue. This watch continues by itself.
+/// Removes the `resume` position from an event. Users do not need it, because this watch resumes by
+/// itself.
 fn without_position(mut event: serde_json::Value) -> serde_json::Value {
     event.as_object_mut().and_then(|fields| fields.remove("resume"));
     event
 }
 
-/// Adds a hint about configuration to a refusal.
+/// Converts a client error, with a hint for version conflicts and invalid media types.
 fn config_failure(key: &str, error: Error) -> Failure {
     let hint = match error.code() {
         Some(Code::Conflict) => {
@@ -431,7 +434,7 @@ fn not_found(key: &str, version: Option<u64>) -> Failure {
     Failure::new(exit::NOT_FOUND, message)
 }
 
-/// Parses a percentage into a share of 10,000.
+/// Parses a percentage into basis points (parts of 10,000).
 fn parse_percentage(text: &str) -> Result<u32, String> {
     let percent: Option<f64> = text.trim_end_matches('%').parse().ok().filter(|number| (0.0..=100.0).contains(number));
     // The range is limited, so the cast never truncates.
@@ -471,7 +474,7 @@ async fn run_command(common: &CommonArgs, args: RunArgs) -> CommandResult {
     }
 }
 
-/// Stores the settings before the command starts.
+/// Writes the settings to the file before the command starts.
 async fn write_initial_settings(client: &Client, args: &RunArgs) -> Result<(), Failure> {
     let file = args.file.display();
     match args.instance.read(client, &args.key, None).await {
@@ -511,7 +514,8 @@ async fn run_once(
     let (mut is_ending, mut is_watching) = (false, true);
     loop {
         let event = tokio::select! {
-            // First, because its first poll opens the connection that signals go through.
+            // Poll the command first, because its first poll opens the connection through which
+            // signals are forwarded.
             biased;
             ended = &mut running => {
                 let ended = ended?;

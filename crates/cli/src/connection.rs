@@ -1,10 +1,10 @@
-//! Which servers a command talks to, and as whom.
+//! Selects the servers that a command connects to, and the user that it authenticates as.
 //!
-//! Flags, variables and contexts decide this. A context is a named set of connection flags with its
-//! login, which `tenure context` and `tenure login` store in a file. A flag wins over a variable,
-//! and both win over the context in use. A context that `--context` names wins over variables,
-//! because they may be for another cluster. Commands that need no server, or run one themselves,
-//! ignore contexts.
+//! Flags, environment variables and contexts determine both. A context is a named set of connection
+//! flags with its login, which `tenure context` and `tenure login` store in a file. A flag
+//! overrides a variable, and both override the current context. A context selected with `--context`
+//! overrides variables, because they may be meant for another cluster. Commands that need no
+//! server, or run one themselves, ignore contexts.
 //!
 //! How secrets are protected:
 //! - Passwords come from the terminal or from files, never from the value of a flag, because every
@@ -82,11 +82,11 @@ pub(crate) struct CommonArgs {
     pub(crate) insecure_transport: Option<bool>,
     #[command(flatten)]
     pub(crate) identity: Identity,
-    /// The connection flags and variables of this command, by the names of the flags.
+    /// The connection flags and variables that were set explicitly, keyed by flag name.
     #[arg(skip)]
     pub(crate) given: BTreeMap<String, FlagValue>,
     /// Whether the command line or the environment names the endpoints, or a context that has them.
-    /// A context that is merely in use does not count.
+    /// False if the endpoints only come from the current context.
     #[arg(skip)]
     pub(crate) endpoints_given: bool,
 }
@@ -106,7 +106,7 @@ pub(crate) struct Identity {
     /// Use this context; `tenure context list` shows them
     #[arg(id = "connection_context", long = "context", env = "TENURE_CONTEXT", value_name = "NAME")]
     context: Option<String>,
-    /// The login, from a context or from the directory of a member.
+    /// The login token, from a context or from a member's data directory.
     #[arg(skip)]
     pub(crate) token: Option<String>,
 }
@@ -118,10 +118,10 @@ pub(crate) struct FlagValue {
     is_flag: bool,
 }
 
-/// The connection flags, as every command has them.
+/// Returns the connection flags that are added to every command.
 pub(crate) fn flags() -> Vec<Arg> {
     let all = CommonArgs::augment_args(Command::new("tenure"));
-    // This one is refused, with advice on what to use instead.
+    // `--password` exists only so that it can be refused with advice on what to use instead.
     let password = Arg::new(PASSWORD).long("password").hide(true).num_args(0..=1);
     let all = all.get_arguments().cloned().chain([password]);
     all.map(|flag| flag.help_heading(HEADING).hide_env_values(true)).collect()
@@ -192,13 +192,13 @@ pub(crate) fn scale_timeout(limit: Duration, command_timeout: Duration) -> Durat
 
 // ---- From flags, variables and a context to a connection ----
 
-/// Commands that use no server, or only one of their own. `migrate` connects to an etcd, which must
-/// not get the login.
+/// The commands that ignore contexts, because they use no server or start their own. `migrate`
+/// connects to an etcd server, which must not receive the login.
 const WITHOUT_CONTEXT: &str =
     "serve, log, restore, migrate, guard, tour, simulate, completion, man-pages, options, help, context, certs";
 const LOGIN_FLAGS: [&str; 2] = ["user", "password-file"];
 
-/// Reads the connection flags, and adds what the context sets.
+/// Reads the connection flags and variables, and merges them with the context.
 pub(crate) fn read(matches: &ArgMatches) -> Result<CommonArgs, Failure> {
     let command = matches.subcommand_name().unwrap_or_default();
     let mut given = explicit_flags(matches)?;
@@ -231,7 +231,7 @@ pub(crate) fn read(matches: &ArgMatches) -> Result<CommonArgs, Failure> {
     // The command line was checked before, so only the context can have an invalid value.
     let mut common = CommonArgs::parse(&flags).map_err(|error| wrong(error.to_string()))?;
     let identity = &mut common.identity;
-    // An empty value removes what the context sets.
+    // An empty value overrides the context's value and leaves the setting unset.
     for value in [&mut identity.namespace, &mut identity.user, &mut identity.password_file] {
         value.take_if(|text| text.is_empty());
     }
@@ -265,14 +265,14 @@ fn merge(
         flags.remove("password-file");
     }
     if is_named {
-        // The context wins over variables. If they name other servers, their user and namespace are
-        // for those servers.
+        // An explicitly named context overrides variables. If the variables name other servers, the
+        // user and namespace in the variables are meant for those servers and are ignored too.
         let endpoints = given.get("endpoints").filter(|it| !it.is_flag && flags.contains_key("endpoints"));
         let are_elsewhere = endpoints.is_some_and(|it| !context.has_endpoints(&it.value));
         let is_elsewhere = |flag: &str| are_elsewhere && (flag == "namespace" || LOGIN_FLAGS.contains(&flag));
         given.retain(|flag, it| it.is_flag || !(flags.contains_key(flag) || is_elsewhere(flag)));
     }
-    // What is left in `given` wins over the context.
+    // The flags and variables that remain in `given` override the context.
     if let Some(others) = given.get("endpoints").filter(|it| !context.has_endpoints(&it.value)) {
         let has_login = token.is_some() || flags.contains_key("password-file");
         if has_login && !given.contains_key("user") {
@@ -290,13 +290,15 @@ fn merge(
 }
 
 impl CommonArgs {
-    /// For a command line that has no connection flags.
+    /// Reads the connection settings from environment variables, for a command line that has no
+    /// connection flags.
     pub(crate) fn from_env() -> Result<Self, Failure> {
         let matches = ignore_unusable_variables(with_flags(Command::new("tenure"))).try_get_matches_from(["tenure"]);
         read(&matches.map_err(|error| Failure::usage(error.to_string()))?)
     }
 
-    /// Parses the flags and nothing else: variables were read before.
+    /// Parses merged flags. Ignores environment variables, because they have already been merged
+    /// in.
     fn parse(flags: &BTreeMap<String, String>) -> Result<Self, clap::Error> {
         let command = Self::augment_args(Command::new("tenure").no_binary_name(true));
         let command = command.mut_args(|flag| flag.env(None::<&'static str>));
@@ -355,14 +357,14 @@ impl CommonArgs {
         })
     }
 
-    /// Stretches a short time limit by the factor by which `--command-timeout` exceeds its default.
-    /// Otherwise a slow server would not get the last request of a command, such as a release.
+    /// Scales a short timeout by the factor by which `--command-timeout` exceeds its default.
+    /// Without this, a slow server would miss the last request of a command, such as a release.
     pub(crate) fn scale_timeout(&self, limit: Duration) -> Duration {
         scale_timeout(limit, self.command_timeout)
     }
 
-    /// A client for a command that does one thing. Its first request fails quickly if it reaches no
-    /// server or no majority. Later requests are retried until the command timeout, because then
+    /// Returns a client for a one-shot command. Its first request fails quickly if it reaches no
+    /// server or no majority. Later requests are retried until the command timeout, because by then
     /// there is a result to deliver.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
         let options = self.options()?.on_outage(report_outage).on_response(record_response);
@@ -379,13 +381,13 @@ impl CommonArgs {
         )?)
     }
 
-    /// A client for a process that serves others. It does not report outages, because the callers
-    /// see them in their own responses.
+    /// Returns a client for a process that serves other programs. It does not report outages,
+    /// because those programs see them in their responses.
     pub(crate) fn quiet_client(&self, endpoints: &[String]) -> Result<Client, Failure> {
         Ok(Client::with_options(endpoints, self.options()?)?)
     }
 
-    /// The login of this command as a token of Consul's API.
+    /// Returns the login of this command as a token for Consul's API.
     pub(crate) fn consul_token(&self) -> Result<Option<String>, Failure> {
         match &self.identity {
             Identity { token: None, user: Some(user), .. } => {
@@ -420,10 +422,10 @@ impl CommonArgs {
             Some(file) if Path::new(file).is_file() => Some(file.clone()),
             _ => locked(&CACHED_PASSWORD).as_ref().and_then(|known| known.file.clone()),
         };
-        // A user name is of no use without the password.
+        // Pass the user name only if it was set explicitly or the child can read the password.
         let user = user.as_ref().filter(|_| self.given.contains_key("user") || password_file.is_some());
-        // An empty flag may have removed the namespace of the context: the child must not use that
-        // one.
+        // An empty flag may have cleared the context's namespace. Set the namespace explicitly, so
+        // that the child does not fall back to the context's.
         let namespace = namespace.clone().or_else(|| context.as_ref().map(|_| "default".to_owned()));
         let path = |file: &Option<PathBuf>| file.clone().map(PathBuf::into_os_string);
         let switch = |value: Option<bool>| value.map(|value| value.to_string().into());
@@ -467,15 +469,16 @@ fn report_outage(reason: Option<&str>) {
 struct CachedPassword {
     user: String,
     password: String,
-    /// The path of a file in memory with the password, for child processes. Only this user can open
-    /// it, and it disappears with this process.
+    /// The path of an in-memory file from which child processes read the password. Only this user
+    /// can open the file, and it disappears when this process exits.
     file: Option<String>,
 }
 
 static CACHED_PASSWORD: Mutex<Option<CachedPassword>> = Mutex::new(None);
 
 impl Identity {
-    /// The password of an existing user. It is read or asked for only once.
+    /// Returns the password of an existing user. The file is read, or the prompt displayed, only
+    /// once.
     pub(crate) fn password(&self, user: &str) -> Result<String, Failure> {
         let mut cached = locked(&CACHED_PASSWORD);
         if let Some(cached) = cached.as_ref().filter(|cached| cached.user == user) {
@@ -517,7 +520,7 @@ fn read_password_file(path: &Path) -> Result<String, Failure> {
     }
 }
 
-/// A new password: from a file, or typed twice.
+/// Reads a new password from a file, or prompts for it twice.
 pub(crate) fn new_password(user: &str, file: Option<&Path>) -> Result<String, Failure> {
     if let Some(file) = file {
         return read_password_file(file);
@@ -535,8 +538,8 @@ pub(crate) fn new_password(user: &str, file: Option<&Path>) -> Result<String, Fa
     Err(Failure::usage("the passwords did not match; nothing was changed"))
 }
 
-/// Asks at the terminal itself, because standard input may be a file. A secret is not shown while
-/// it is typed.
+/// Prompts on `/dev/tty`, because standard input may be redirected. Echo is turned off for a
+/// secret.
 fn prompt(question: &str, is_secret: bool) -> Result<String, Failure> {
     const INTERRUPT: u8 = 3;
     const QUIT: u8 = 28;
@@ -547,15 +550,16 @@ fn prompt(question: &str, is_secret: bool) -> Result<String, Failure> {
     let before = tcgetattr(&terminal).map_err(io::Error::from)?;
     let mut modes = before.clone();
     if is_secret {
-        // The signal of Ctrl-C would end this process and leave the terminal without an echo, so
-        // the key only ends the line.
+        // SIGINT from Ctrl-C would kill this process and leave echo turned off. So disable signals,
+        // and let the key end the line instead.
         modes.local_modes -= LocalModes::ECHO | LocalModes::ISIG;
         modes.special_codes[SpecialCodeIndex::VEOL] = INTERRUPT;
         modes.special_codes[SpecialCodeIndex::VEOL2] = QUIT;
         // Backspace removes a whole character.
         modes.input_modes |= InputModes::IUTF8;
     }
-    // This comes before the question, so that a quick reply is neither echoed nor discarded.
+    // Change the terminal modes before printing the prompt, so that fast input is neither echoed
+    // nor discarded.
     tcsetattr(&terminal, OptionalActions::Flush, &modes).map_err(io::Error::from)?;
     let mut typed = [0; 4_096];
     // A terminal returns one line at a time.
@@ -572,29 +576,29 @@ fn prompt(question: &str, is_secret: bool) -> Result<String, Failure> {
     String::from_utf8(line.to_vec()).map_err(|_| Failure::usage("the input is not valid UTF-8"))
 }
 
-// ---- Commands in messages ----
+// ---- Commands that are suggested in messages ----
 
 /// `tenure` with the connection flags of this command line.
 static COMMAND_PREFIX: OnceLock<String> = OnceLock::new();
-/// The same, with only the flags that a login needs.
+/// `tenure` with only the connection flags that a login needs.
 static LOGIN_COMMAND_PREFIX: OnceLock<String> = OnceLock::new();
 /// Why the login of the context in use was not sent, and how to log in.
 static WITHHELD_LOGIN_HINT: OnceLock<String> = OnceLock::new();
 
-/// The beginning of a printed command that people copy. It repeats the connection flags, because
-/// the command would otherwise act in another namespace or cluster.
+/// Returns the start of a suggested command that people copy. It repeats the connection flags,
+/// because the command would otherwise act in another namespace or cluster.
 pub(crate) fn command_prefix() -> &'static str {
     COMMAND_PREFIX.get().map_or("tenure", String::as_str)
 }
 
-/// The same for a printed `login`. Without the flags, the password would go to the cluster of
-/// another context.
+/// Like [`command_prefix`], but for a suggested `login`. Without the flags, the password would be
+/// sent to the cluster of another context.
 pub(crate) fn login_command_prefix() -> &'static str {
     LOGIN_COMMAND_PREFIX.get().map_or("tenure", String::as_str)
 }
 
-/// Stores the connection flags for [`command_prefix`] and [`login_command_prefix`]. Variables are left out, because
-/// the next command sees them too.
+/// Stores the connection flags for [`command_prefix`] and [`login_command_prefix`]. Variables are
+/// omitted, because the next command inherits them anyway.
 fn set_command_prefixes(context: Option<&FlagValue>, has_context: bool, given: &BTreeMap<String, FlagValue>) {
     let context = context.map_or_else(String::new, |name| format!(" --context={}", quoted(&name.value)));
     let command = |is_repeated: &dyn Fn(&str) -> bool| {
@@ -610,7 +614,7 @@ fn set_command_prefixes(context: Option<&FlagValue>, has_context: bool, given: &
         LOGIN_COMMAND_PREFIX.set(command(&|flag| !has_context && flag != "namespace" && STORED_FLAGS.contains(&flag)));
 }
 
-/// What to do when the server does not know the caller, or the caller lacks a permission.
+/// Returns the hint for a caller that is not authenticated or lacks a permission.
 pub(crate) fn hint(problem: &Problem) -> Option<String> {
     let fact = |name: &str| problem.facts.get(name).filter(|value| !value.is_empty());
     if problem.code == Code::Unauthenticated {
@@ -632,9 +636,9 @@ pub(crate) fn hint(problem: &Problem) -> Option<String> {
     Some(format!("an administrator can allow it: `tenure role grant ROLE {right}{names}{namespace}`"))
 }
 
-// ---- The file of contexts ----
+// ---- The contexts file ----
 
-/// The connection flags of a context by their names, and its login.
+/// A stored context: its connection flags, keyed by name, and its login.
 #[derive(Clone, Default, Deserialize, Serialize)]
 struct Context {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -652,12 +656,13 @@ impl Context {
         self.flags.get("endpoints").map_or(ENDPOINT, String::as_str)
     }
 
-    /// Whether all these endpoints belong to this context. Its login is sent to no others.
+    /// Whether all of the `given` endpoints belong to this context. The context's login is never
+    /// sent to other endpoints.
     fn has_endpoints(&self, given: &str) -> bool {
         fn address(endpoint: &str) -> &str {
             endpoint.split_once("://").map_or(endpoint, |(_, address)| address)
         }
-        // One of the two may leave out the scheme.
+        // Either endpoint may omit the scheme.
         let is_same = |one: &str, other: &str| one == other || address(one) == other || one == address(other);
         let [own, given] = [self.endpoints(), given].map(|all| all.replace("localhost:", "127.0.0.1:"));
         given.split(',').all(|one| own.split(',').any(|own| is_same(one.trim(), own.trim())))
@@ -837,7 +842,7 @@ pub(crate) struct LoginArgs {
 
 /// The name of a context that was created without one.
 const DEFAULT: &str = "default";
-/// A login ends after this much time without a command: a working day.
+/// A login expires after this much time without a command, which covers a working day.
 const LOGIN_IDLE_TIMEOUT: Duration = Duration::from_secs(12 * 3_600);
 /// The connection flags that `tenure login` stores in the context.
 const STORED_FLAGS: [&str; 7] =
@@ -855,7 +860,8 @@ pub(crate) async fn log_in(common: &CommonArgs, args: LoginArgs) -> CommandResul
     identity.password_file.take_if(|_| !is_own);
     let ttl_ms = Some(LOGIN_IDLE_TIMEOUT.as_millis() as u64);
     let request = v1::LoginRequest { user: user.clone(), password: identity.password(&user)?, ttl_ms };
-    // The server's message says what was wrong. The usual hint would be to log in.
+    // The server's message already explains the failure. Skip the usual hint, which would be to log
+    // in.
     let reply = client.read(request).await.map_err(|error| match error.code() {
         Some(Code::Unauthenticated) => Failure::new(exit::DENIED, error.to_string()),
         _ => error.into(),
@@ -877,8 +883,8 @@ pub(crate) async fn log_in(common: &CommonArgs, args: LoginArgs) -> CommandResul
     contexts.current.get_or_insert_with(|| name.clone());
     contexts.write()?;
     out!("{user} is logged in. The login is stored in context `{name}`.");
-    // The namespace may be left from an earlier login: without this line, names would seem to be
-    // missing.
+    // Print the namespace, because it may remain from an earlier login. Otherwise the user's
+    // objects would seem to be missing.
     if let Some(namespace) = namespace {
         out!("Its commands use namespace `{namespace}`; -n selects another one.");
     }
@@ -888,8 +894,8 @@ pub(crate) async fn log_in(common: &CommonArgs, args: LoginArgs) -> CommandResul
     Ok(ExitCode::SUCCESS)
 }
 
-/// Ends the login on the servers and deletes it here. If no server answers, it is only deleted
-/// here.
+/// Revokes the login on the servers and deletes it locally. If no server responds, it is only
+/// deleted locally.
 pub(crate) async fn log_out(common: &CommonArgs) -> CommandResult {
     let mut contexts = Contexts::read()?;
     let name = common.identity.context.clone().unwrap_or_else(|| DEFAULT.to_owned());
@@ -899,7 +905,7 @@ pub(crate) async fn log_out(common: &CommonArgs) -> CommandResult {
         return Ok(ExitCode::SUCCESS);
     };
     contexts.write()?;
-    // The command line may name other endpoints.
+    // Send the token to the context's endpoints, even if the command line names others.
     let endpoints = endpoints.split(',').map(str::to_owned).collect();
     let identity = Identity { token: Some(token), ..Identity::default() };
     let mut own = CommonArgs { endpoints, identity, ..common.clone() };
@@ -915,7 +921,8 @@ pub(crate) async fn log_out(common: &CommonArgs) -> CommandResult {
 
 // ---- Acting as a member ----
 
-/// Acting as a member on this machine. Anyone who can read its data directory may do everything.
+/// The flag for acting as a member on this machine. Anyone who can read a member's data directory
+/// has all permissions.
 #[derive(Debug, Args)]
 pub(crate) struct AsMember {
     /// Act as the member with this data directory, without a login
@@ -953,16 +960,16 @@ impl AsMember {
     }
 }
 
-// ---- Variables that are not for this program ----
+// ---- Ignored environment variables ----
 
 const PREFIX: &str = "TENURE_";
-/// The variables that are not the value of a flag: this program sets them for the commands that it
-/// runs, or reads them itself.
+/// The `TENURE_` variables that do not belong to a flag: this program sets them for the commands
+/// that it runs, or reads them directly.
 const WITHOUT_FLAG: &str = "ATTEMPT BINARY CLUSTER_SECRET CONTEXTS DEADLINE_MS FILE GROUP INSTANCE INSTANCE_ISSUER \
     INSTANCE_TOKEN ISSUER JOB JOB_ISSUER JOB_TOKEN KEY LOCK MAX_ATTEMPTS ONCE_ATTEMPT ONCE_ISSUER ONCE_TOKEN POOL \
     QUANTITY QUEUE RESERVATION RESERVATION_ISSUER RESERVATION_TOKEN SERVICE SESSION SLOTS TENANT TOKEN";
 
-/// The variables of all flags.
+/// Returns the environment variables of all flags of a command and its subcommands.
 fn variables_of(command: &Command) -> BTreeSet<String> {
     let own = command.get_arguments().filter_map(|arg| arg.get_env()?.to_str().map(str::to_owned));
     own.chain(command.get_subcommands().flat_map(variables_of)).collect()
@@ -970,8 +977,8 @@ fn variables_of(command: &Command) -> BTreeSet<String> {
 
 /// Warnings about variables that are ignored. Their values may be secrets, so they are left out.
 ///
-/// Kubernetes sets some for each service. Those of a service named `tenure` look like ours, such as
-/// `TENURE_PORT=tcp://10.0.0.1:2379`.
+/// Kubernetes sets variables for each service. Those of a service named `tenure` have our prefix,
+/// such as `TENURE_PORT=tcp://10.0.0.1:2379`.
 pub(crate) fn variable_warnings() -> Vec<String> {
     let own = std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
     let own: BTreeMap<String, OsString> = own.filter(|(name, _)| name.starts_with(PREFIX)).collect();
@@ -1007,7 +1014,7 @@ fn is_service_link(value: &OsStr) -> bool {
     ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.as_encoded_bytes().starts_with(scheme.as_bytes()))
 }
 
-/// Lets flags ignore variables that are empty or hold the address of a service of Kubernetes.
+/// Makes flags ignore variables that are empty or hold the address of a Kubernetes service.
 pub(crate) fn ignore_unusable_variables(command: Command) -> Command {
     let is_useless =
         |variable: &OsStr| std::env::var_os(variable).is_some_and(|it| it.is_empty() || is_service_link(&it));

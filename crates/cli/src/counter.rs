@@ -101,7 +101,8 @@ pub(crate) async fn run(common: &CommonArgs, command: CounterCommand) -> Command
             let exit_code = list!(client, CounterListRequest { prefix: prefix } => counters, limit, "COUNTER, VALUE", |it| {
                 row![it.name, it.value]
             })?;
-            // Users of `counter next` would miss its sequences here.
+            // Users of `counter next` would expect its sequences in this list, so point them to
+            // `sequence list`.
             let sequences = v1::SequenceListRequest { prefix, limit: Some(1), ..Default::default() };
             if !client.read(sequences).await?.sequences.is_empty() {
                 err!("note: `{} sequence list` lists the sequences", command_prefix());

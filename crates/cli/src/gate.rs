@@ -1,8 +1,8 @@
 //! `tenure gate`: a reverse proxy that runs each request with an idempotency key once, and the
 //! commands that settle requests with an unknown outcome.
 //!
-//! The gate keeps its keys in the server that other commands use, or in its own member inside this
-//! process. The proxy itself is the crate `tenure-gate`.
+//! The gate stores its idempotency records in the server that other commands use, or in a member
+//! embedded in this process. The proxy itself is the crate `tenure-gate`.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -29,11 +29,12 @@ use crate::serve;
 
 /// The service name under which gates with shared records find each other.
 const SERVICE: &str = "tenure-gate";
-/// The directory of a gate's own member.
+/// The default data directory of a gate's embedded member.
 const DIRECTORY: &str = "tenure-gate";
-/// In a gate's directory: the servers that keep its keys, if it has no member of its own.
+/// The file in a gate's directory that lists the servers which store its records. Only used if the
+/// gate has no embedded member.
 const SERVERS_FILE: &str = "servers";
-/// Metadata in the registry of a gate that runs the member with the records.
+/// The registry metadata key that marks a gate whose embedded member stores the records.
 const OWNS_RECORDS: &str = "owns-records";
 /// The state of a request with an unknown outcome.
 const UNKNOWN: &str = "needs-reconcile";
@@ -113,7 +114,7 @@ enum GateCommand {
     },
 }
 
-/// Selects requests.
+/// The flags that select which requests a subcommand applies to.
 #[derive(Debug, Default, Args)]
 struct RequestFilter {
     /// Idempotency key [default: every key]
@@ -121,7 +122,7 @@ struct RequestFilter {
     /// Method and path; `*` matches any text
     #[arg(long, value_name = "ROUTE", value_parser = |text: &str| Pattern::try_from(text.to_owned()))]
     route: Option<Pattern>,
-    /// Only requests that the application answered with this status
+    /// Only requests for which the application returned this status
     #[arg(id = "answered", long = "answered", value_name = "STATUS")]
     response_status: Option<String>,
     /// Only requests that arrived within this time
@@ -166,7 +167,7 @@ fn serve_gate(common: &CommonArgs, args: &GateArgs) -> CommandResult {
     serve::prepare_process(&serve::embedded_member_args(args.directory(), "127.0.0.1:0", args.insecure)?)?;
     let runtime = serve::runtime()?;
     let ended = runtime.block_on(async {
-        // This comes first, because a ready gate may be stopped immediately.
+        // Install the signal handler first, because the gate may be stopped as soon as it is ready.
         let mut terminate = tokio::signal::unix::signal(SignalKind::terminate())?;
         let (gate, member, registered) = tokio::select! {
             running = start(common, args, upstream, settings) => running?,
@@ -200,7 +201,8 @@ fn serve_gate(common: &CommonArgs, args: &GateArgs) -> CommandResult {
     ended
 }
 
-/// Starts the gate, its own member if it needs one, and its registration.
+/// Starts and registers the gate. Also starts an embedded member if no other server stores the
+/// records.
 async fn start(
     common: &CommonArgs,
     args: &GateArgs,
@@ -261,7 +263,7 @@ async fn start(
         false => format!("shared with the gates {}", others.join(", ")),
     };
     let mut out = std::io::stdout();
-    // The gate continues even if nothing reads this.
+    // The gate keeps running even if standard output is closed.
     let _ = writeln!(
         out,
         "gate: http://{address}\nupstream: http://{authority}\nrecords: {records} ({kept}; {shared})\npages: http://{pages_address}"
@@ -280,7 +282,7 @@ fn has_files(directory: &Path) -> bool {
     std::fs::read_dir(directory).is_ok_and(|mut found| found.next().is_some())
 }
 
-/// The servers that keep the keys, or `None` if the gate runs its own member.
+/// Returns the servers that store the records, or `None` if the gate runs an embedded member.
 ///
 /// Without a flag these are the servers that every other command uses, so that `gate list` finds
 /// the keys. The choice is stored in the gate's directory. Otherwise the gate would start its own
@@ -296,8 +298,8 @@ async fn find_record_servers(common: &CommonArgs, args: &GateArgs) -> Result<Opt
     if args.data_dir.is_some() || args.records_listen.is_some() || has_files(args.directory()) {
         return Ok(None);
     }
-    // If no server answers, or only after a login, the gate runs its own member. It also does so if
-    // the server belongs to another gate, because that server ends with its gate.
+    // Run an embedded member if no server responds, or if the server requires a login. Also do so
+    // if the server is embedded in another gate, because it stops with that gate.
     let Ok(found) = common.client()?.registry().find(SERVICE).await else { return Ok(None) };
     if found.instances.iter().any(|gate| gate.meta.contains_key(OWNS_RECORDS)) {
         return Ok(None);
@@ -308,7 +310,7 @@ async fn find_record_servers(common: &CommonArgs, args: &GateArgs) -> Result<Opt
     Ok(Some(common.endpoints.clone()))
 }
 
-/// The beginning of a printed command, with all flags that it needs to find the records.
+/// Returns the start of a suggested command, with all the flags that it needs to find the records.
 fn command_for(common: &CommonArgs, records: &str, is_own: bool) -> Result<String, Failure> {
     let is_usual = !common.endpoints_given && records == common.endpoints.join(",");
     if !is_own {
@@ -346,8 +348,8 @@ async fn start_embedded_member(args: &GateArgs) -> Result<Server, Failure> {
     })
 }
 
-/// Registers this gate, and returns the others that share its keys. The gate works even if this
-/// fails.
+/// Registers this gate, and returns the other gates that share its records. The gate works even if
+/// registration fails.
 async fn register_and_find_peers(
     client: &Client,
     address: SocketAddr,
@@ -448,7 +450,8 @@ async fn run_subcommand(common: &CommonArgs, verb: GateCommand) -> CommandResult
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints which gates keep their keys here, because the user's gate may keep them elsewhere.
+/// Prints which gates store their records in this cluster, because the user's gate may use another
+/// one.
 async fn print_owners(common: &CommonArgs, client: &Client) {
     let Ok(found) = client.registry().find(SERVICE).await else { return };
     let services: BTreeSet<&str> =
@@ -461,7 +464,8 @@ async fn print_owners(common: &CommonArgs, client: &Client) {
     err!("{owners} at {here}. Any other gate prints the right address in its line `records:`; use it with --endpoints");
 }
 
-/// The requests in a state (empty: in any), each with the status that the application answered.
+/// Lists the requests in `state`, or in any state if it is empty. Each is paired with the status of
+/// the application's response.
 async fn list_requests(
     client: &Client,
     filter: &RequestFilter,
@@ -502,8 +506,8 @@ async fn list_requests(
     Ok(open)
 }
 
-/// The gate keeps a second record for many requests, to recognise a retry with other credentials.
-/// That record has no method and path.
+/// Whether a record represents a request. For many requests the gate stores a second record, to
+/// recognise a retry with other credentials. That record has no method and path.
 fn is_request(record: &IdempotencyRecord) -> bool {
     !record.note.is_empty()
 }

@@ -93,7 +93,8 @@ pub(crate) fn run(command: GuardCommand) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The tokens of the commands that this one runs under: variable, value and issuer.
+/// Returns the tokens that enclosing `tenure` commands put in the environment, as variable name,
+/// token and issuer.
 fn inherited_tokens() -> impl Iterator<Item = (&'static str, u64, String)> {
     Grant::ALL.into_iter().filter_map(|grant| {
         let (token, issuer) = grant.variables();
@@ -101,7 +102,8 @@ fn inherited_tokens() -> impl Iterator<Item = (&'static str, u64, String)> {
     })
 }
 
-/// Only a lock excludes other writers, so no other token is used unless the user names it.
+/// The error for a missing token. Only a lock excludes other writers, so other tokens are used only
+/// if the user names them.
 fn no_token() -> Failure {
     let flags: Vec<String> = inherited_tokens().map(|(variable, ..)| format!("--token \"${variable}\"")).collect();
     let flags = if flags.is_empty() { "--token N".to_owned() } else { flags.join(" or ") };
@@ -126,8 +128,8 @@ fn write_file(args: &FileArgs) -> CommandResult {
         (_, true) => files::raise(&args.path, token),
         _ => files::write(&args.path, token, &content),
     };
-    // The inherited issuer is only sent to a file that has one. Storing it unasked would lock out
-    // the writers that know only the number.
+    // Use the inherited issuer only if the file already has an issuer. Storing it by default would
+    // lock out writers that only pass the token number.
     let inherited = inherited_tokens().find(|(_, value, _)| *value == number && args.issuer.is_none());
     let done = apply(token).or_else(|error| {
         match (&error.problem, inherited.and_then(|(.., issuer)| token.of_issuer(&issuer).ok())) {

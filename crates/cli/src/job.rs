@@ -17,8 +17,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tenure job cancel 5-0
   tenure job delete 5-0";
 
-/// In the order in which a job usually passes them. A list reads one state after the other, and so
-/// also finds a job that moves on in the meantime.
+/// The job states, in the order in which a job usually passes through them. A listing reads the
+/// states in this order, so it also finds a job that advances in the meantime.
 pub(crate) const STATES: [&str; 8] = ["scheduled", "held", "backoff", "ready", "leased", "dead", "cancelled", "done"];
 
 #[derive(Debug, Subcommand)]
@@ -137,7 +137,8 @@ pub(crate) async fn list(client: &Client, args: JobListArgs) -> CommandResult {
             let listed = found.len() as u64;
             jobs.extend(found);
             total += count;
-            // Ready jobs have only one page. The second count rules out jobs that just left.
+            // Only one page of ready jobs can be listed. Count again before reporting a truncated
+            // list, because jobs may just have been taken.
             if state == "ready" && jobs.len() < limit && listed < count {
                 let ready = queue::read(client, &queue.name).await?.ready;
                 truncated.extend((listed < ready).then_some((&queue.name, listed, ready)));

@@ -42,7 +42,7 @@ pub(crate) enum KvCommand {
     Delete(DeleteArgs),
 }
 
-/// The selected keys.
+/// The key or range of keys that a command applies to.
 #[derive(Debug, clap::Args)]
 struct KeyRangeArgs {
     key: OsString,
@@ -88,7 +88,7 @@ pub(crate) struct GetArgs {
     stale: bool,
 }
 
-/// Parses the end of a range. An empty one would have another meaning.
+/// Parses the end of a range. An empty end is refused, because it has a special meaning in the API.
 pub(crate) fn range_end() -> impl TypedValueParser<Value = OsString> {
     OsStringValueParser::new().try_map(|end| if end.is_empty() { Err("it is empty: leave it out") } else { Ok(end) })
 }
@@ -166,8 +166,8 @@ fn lock_proof(text: &str) -> Result<LockProof, String> {
     })
 }
 
-/// Returns the session of the `tenure lock` that runs this command, if the proof belongs to its
-/// grant, or else 0.
+/// Returns the session of the enclosing `tenure lock` if its lock name and token match, or 0
+/// otherwise.
 fn inherited_session(name: &str, token: &str) -> u64 {
     let is = |variable: &str, value: &str| std::env::var(variable).is_ok_and(|of_lock| of_lock == value);
     let session = std::env::var("TENURE_SESSION").ok().filter(|_| is("TENURE_LOCK", name) && is("TENURE_TOKEN", token));
@@ -187,7 +187,7 @@ pub(crate) async fn get(common: &CommonArgs, args: GetArgs) -> CommandResult {
     let client = common.client()?;
     let (key, end, prefix) = args.span.bytes();
     let one = !prefix && end.is_none();
-    // The next possible key has an additional zero byte.
+    // To read a single key, end the range at the next possible key, which has a zero byte appended.
     let end = end.or_else(|| one.then(|| [&key[..], &[0]].concat()));
     let range = client.range(key.clone()).set_if(args.revision > 0, |range| range.at(args.revision));
     let range = range
@@ -285,7 +285,7 @@ pub(crate) async fn put(common: &CommonArgs, args: PutArgs) -> CommandResult {
 pub(crate) async fn delete(common: &CommonArgs, args: DeleteArgs) -> CommandResult {
     let client = common.client()?;
     let (key, range_end, prefix) = args.span.bytes();
-    // In a script, the key may be a variable that is not set.
+    // Require confirmation, because an empty key may come from an unset variable in a script.
     if prefix && key.is_empty() && !args.yes {
         return Err(Failure::usage("this deletes all keys, and cannot be undone").hint("add --yes to do it"));
     }

@@ -1,8 +1,8 @@
 //! The program `tenure`: the server, and all commands.
 //!
 //! Related commands share a file, such as `lock` and `elect`. All use `connection.rs` (endpoints
-//! and logins), `common.rs` (messages and exit codes), `output.rs` (output) and `supervise` (which
-//! runs the commands of `lock`, `once`, `queue work` and others). The flags use the words of
+//! and logins), `common.rs` (messages and exit codes), `output.rs` (output formats) and `supervise`
+//! (which runs the commands of `lock`, `once`, `queue work` and others). The flags use the words of
 //! `docs/glossary.md`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -117,7 +117,7 @@ enum CliCommand {
     /// Show and end the sessions of clients
     #[command(subcommand, after_help = session::EXAMPLES)]
     Session(session::SessionCommand),
-    /// List, read and delete the nodes of ZooKeeper clients
+    /// List, read and delete the znodes of ZooKeeper clients
     #[command(subcommand)]
     Znode(znode::ZnodeCommand),
     /// Change keys, jobs, counters and more in one step
@@ -254,7 +254,8 @@ pub fn main() -> ExitCode {
     done.unwrap_or_else(common::report)
 }
 
-/// Adds `--output` to the commands that print a response. `path` leads to this one.
+/// Adds `--output` to the commands that print a response. `path` is the subcommand path of
+/// `command`.
 fn with_output(command: clap::Command, path: &str) -> clap::Command {
     let prints = !command.has_subcommands() || command.is_args_conflicts_with_subcommands_set();
     let command = command.mut_subcommands(|inner| {
@@ -265,13 +266,13 @@ fn with_output(command: clap::Command, path: &str) -> clap::Command {
     if !prints {
         return command;
     }
-    // `tenure lock -o` has the meaning of flock(1).
+    // In `tenure lock`, `-o` means `--close`, as in flock(1).
     let has_short = command.get_arguments().any(|own| own.get_short() == Some('o'));
     let command = OutputArg::augment_args(command);
     if has_short { command.mut_arg("output", |output| output.short(None)) } else { command }
 }
 
-/// The command line, with its commands in groups.
+/// Builds the complete clap command, whose help lists the subcommands in groups.
 pub fn command_line() -> clap::Command {
     let cli = with_shared_flags(Cli::command());
     let about = |name: &str| match cli.find_subcommand(name).and_then(clap::Command::get_about) {
@@ -286,10 +287,10 @@ pub fn command_line() -> clap::Command {
     cli.help_template(format!("{{about}}\n\nUsage: tenure COMMAND\n\n{groups}{EXAMPLES}\n"))
 }
 
-/// Only the commands that the arguments name. Adding the shared flags to all of them would take
-/// longer than most commands run.
+/// Builds a clap command with only the subcommands that the arguments name. Adding the shared flags
+/// to all subcommands would take longer than most commands run.
 fn command_line_for(all: &[OsString]) -> clap::Command {
-    // `Cli::command` builds all commands, which would take a fifth of the start of a member.
+    // `Cli::command` builds all subcommands, which would take a fifth of a member's startup time.
     let cli = match all.get(1).is_some_and(|word| word == "serve") {
         true => clap::Command::new("tenure").subcommand(serve::ServeCommand::augment_args(clap::Command::new("serve"))),
         false => Cli::command(),
@@ -311,7 +312,7 @@ fn with_shared_flags(cli: clap::Command) -> clap::Command {
 fn parse() -> Result<(CommonArgs, CliCommand), Failure> {
     let all: Vec<OsString> = std::env::args_os().collect();
     let mut cli = command_line_for(&all);
-    // Help and errors need all commands.
+    // Rendering help or an error needs the complete command line.
     let matches = cli.try_get_matches_from_mut(&all).unwrap_or_else(|_| matches(&all));
     let common = connection::read(&matches)?;
     let matches = serve::merge_config_file(&all, &matches)?.map_or(matches, |more| self::matches(&more));
@@ -326,7 +327,7 @@ fn parse() -> Result<(CommonArgs, CliCommand), Failure> {
     Ok((common, command))
 }
 
-/// The help of the command in the arguments. With `-h` it is brief.
+/// Renders the help of the command that the arguments name. With `-h`, the help is brief.
 fn help(all: &[OsString]) -> String {
     let mut command = command_line();
     command.build();
@@ -596,7 +597,7 @@ mod tests {
     #[test]
     fn every_command_is_tested_in_every_format() {
         let script = include_str!("../tests/it/formats.txt");
-        // These need another member, a file, users or a ZooKeeper client, or never end.
+        // These commands need another member, a file, users or a ZooKeeper client, or never exit.
         let elsewhere = [
             "member",
             "snapshot",

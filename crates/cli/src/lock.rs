@@ -38,9 +38,9 @@ use crate::zero::ZeroIsAValue;
 
 /// How long to wait for a server to release the lock or the session after the command.
 pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same after a signal, when a person may be waiting.
+/// The shorter release timeout after a signal, when a person may be waiting.
 const RELEASE_TIMEOUT_AFTER_SIGNAL: Duration = Duration::from_millis(600);
-/// How long to wait for the end of the session. Usually it holds nothing any more.
+/// How long to wait for a server to end the session. By then the session usually holds nothing.
 const SESSION_END_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Run a command while holding a lock; the short flags are those of flock(1)
@@ -99,7 +99,8 @@ pub(crate) struct LockArgs {
     /// Keep the lock at least this long, even if the command ends sooner
     #[arg(long, value_name = "DURATION", value_parser = duration, add = ZeroIsAValue)]
     min_hold: Option<Duration>,
-    /// The same as the verb `list`. This and the next flags work with any name, even a verb
+    /// The same as the verb `list`. This flag and the following ones work with any name, even a
+    /// verb
     #[arg(long, hide = true, conflicts_with_all = ["show", "force_release", "resize"])]
     list: bool,
     #[arg(long, hide = true, conflicts_with_all = ["force_release", "resize"])]
@@ -205,8 +206,8 @@ impl LockArgs {
         self.name.as_deref().unwrap_or_default()
     }
 
-    /// Without a command, `-o` sets the output format and not flock's `--close`. The format was
-    /// then parsed as the name or as a command.
+    /// Without a command, `-o` sets the output format instead of flock's `--close`. clap has then
+    /// parsed the format as the lock name or as a command, so it is extracted from there.
     fn read_format(&mut self) -> Result<(), Failure> {
         if self.close {
             let at = self.command.iter().rposition(|word| parse_format(word).is_some());
@@ -359,8 +360,8 @@ pub(crate) async fn elect(common: &CommonArgs, args: ElectArgs) -> CommandResult
     locked.run(common, |session| session.lock(name).value(args.value.clone()).priority(args.priority)).await
 }
 
-/// The beginning of a command line, as people on other machines see it. Passwords are masked where
-/// they can be recognised.
+/// Returns the start of a command line, for display to users on other machines. Passwords are
+/// masked where they can be recognised.
 fn redacted_command(command: &[OsString]) -> String {
     const SECRETS: [&str; 4] = ["password", "passwd", "secret", "token"];
     let is_secret = |name: &str| SECRETS.iter().any(|secret| name.to_lowercase().contains(secret));
@@ -431,7 +432,7 @@ async fn release_after_command(
 struct LockedCommand<'a> {
     name: &'a str,
     hold: &'a HoldArgs,
-    /// `None` waits without a limit.
+    /// How long to wait for the lock. `None` means no limit.
     wait: Option<Duration>,
     leftovers: Leftovers,
     /// Ask the command to stop when a waiter has a higher priority.
@@ -440,8 +441,8 @@ struct LockedCommand<'a> {
 }
 
 impl LockedCommand<'_> {
-    /// Runs it under a session that ends with it. Other waiters can see the host, the process and
-    /// the command.
+    /// Runs the command under a session that ends when the command does. The session's metadata
+    /// shows other waiters the host, the process and the command.
     async fn run(&self, common: &CommonArgs, acquire: impl for<'s> Fn(&'s Session) -> Acquire<'s>) -> CommandResult {
         self.hold.check()?;
         let mut signals = Signals::catch()?;
@@ -454,15 +455,15 @@ impl LockedCommand<'_> {
             self.run_under(common, guard, &mut signals).await
         };
         let done = work.await;
-        // If this message is lost, the session ends after its TTL.
+        // If this request is lost, the session expires after its TTL.
         let _ = timeout(common.scale_timeout(SESSION_END_TIMEOUT), session.end()).await;
         done
     }
 
     async fn take(&self, acquire: Acquire<'_>, session: &Session) -> Result<LockGuard, Failure> {
         let acquire = match self.wait {
-            // A request without a wait is answered at once. So the client soon tries another
-            // member.
+            // The server responds to a request without a wait immediately, so the client can soon
+            // fail over to another member.
             _ if self.hold.nonblock => acquire,
             Some(wait) if wait.is_zero() => acquire,
             Some(wait) => acquire.wait(wait),
@@ -494,7 +495,7 @@ impl LockedCommand<'_> {
             (Some((owner_text, held_ms)), _) => {
                 format!("lock `{name}` is {owner_text} for {}", format_duration_ms(held_ms))
             }
-            // It was released at this moment.
+            // The lock has just been released.
             (None, _) => error.to_string(),
         };
         let hint = format!("`{} lock get {}` shows more; {wait}", command_prefix(), quoted(name));
@@ -523,7 +524,8 @@ impl LockedCommand<'_> {
             std::future::pending::<Infallible>().await
         };
         let ended = tokio::select! {
-            // First, because its first poll opens the connection that signals go through.
+            // Poll the command first, because its first poll opens the connection through which
+            // signals are forwarded.
             biased;
             ended = signals.forward_during(command.run()) => ended?,
             never = yielding, if self.yields => match never {},
@@ -537,7 +539,8 @@ impl LockedCommand<'_> {
 async fn wait_status(client: &Client, name: &str, session: u64) -> Option<WaitStatus> {
     let info = client.lock_info(name).await.ok()?;
     let position = info.waiters.iter().find(|waiter| waiter.session == session).map(|waiter| waiter.position);
-    // The request has not reached the queue yet. A line without the position would stay in a log.
+    // The request has not reached the queue yet. Report nothing, because a line without the
+    // position would remain in logs.
     if position.is_none() && info.waiters.len() as u64 == info.waiter_count {
         return None;
     }
@@ -569,18 +572,20 @@ fn and_others(info: &v1::Lock) -> String {
 
 // ---- Showing and changing locks ----
 
-/// `command` is `lock` or `elect`, for hints.
+/// Runs a subcommand that `lock` and `elect` share. `command` is `lock` or `elect`, and is used in
+/// hints.
 async fn run_verb(client: &Client, command: &str, verb: LockVerb) -> CommandResult {
     match verb {
         LockVerb::List(ListArgs { prefix, limit }) => {
             list!(client, LockListRequest { prefix: prefix } => locks, limit, "LOCK, TOKEN, HELD, WAITING, HOLDER", row)
         }
         LockVerb::Get { name } => show_lock(client, &name).await,
-        // The holder may still be working, so the user must name the grant that they mean.
+        // The holder may still be working, so the user must identify the grant by its token.
         LockVerb::Release { name, token: None, .. } => {
             let info = client.lock_info(&name).await?;
             let Some(((holders, _), first)) = describe_holders(&info).zip(info.holders.first()) else {
-                // A failure, because the user may have meant to run `name` under a lock "release".
+                // Fail, because the user may have meant to run the command `name` under a lock
+                // called "release".
                 let free = Failure::new(exit::NOT_FOUND, format!("lock `{name}` is not held"));
                 return Err(free.hint(verb_as_name_hint(command, "release")));
             };
@@ -698,8 +703,8 @@ fn mode(mode: v1::LockMode) -> String {
     format!("{mode:?}").to_lowercase()
 }
 
-/// The name of an owner, for people. Clients use the name of the process and a random suffix, which
-/// is left out here.
+/// Returns an owner id for display. Clients build it from the process name and a random suffix,
+/// which is removed here.
 fn owner(name: &str) -> &str {
     let is_random = |text: &str| text.len() >= 16 && text.chars().all(|c| c.is_ascii_hexdigit() || c == '-');
     match name.rsplit_once('/') {

@@ -2,7 +2,7 @@
 //! cannot apply.
 //!
 //! An entry must be skipped on every member or on none: otherwise, members refuse to connect to
-//! each other. So `skip` prints the command to run on the others.
+//! each other. So `skip` prints the command to run on the other members.
 
 use crate::common::{CommandResult, Failure, exit};
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use tenure_machine::{Batch, Key, Op, Txn};
 use tenure_replica::LogEntry;
 use tenure_server::{DirectoryError, LogError, StoppedLog};
 
-/// The most transactions to show, and the most bytes of each.
+/// The limits of `log show`: how many transactions it prints, and how many bytes of each.
 const PRINTED_TXNS_MAX: usize = 20;
 const PRINTED_BYTES_MAX: usize = 600;
 
@@ -75,7 +75,7 @@ fn log_failure(error: LogError) -> Failure {
     Failure::new(exit::FAILURE, error.to_string()).hint_if(hint)
 }
 
-/// The entry; `None` if the log ends before it.
+/// Reads the entry at `index`. Returns `None` if the log ends before that index.
 fn find(log: &mut StoppedLog, index: u64) -> Result<Option<LogEntry>, Failure> {
     let found = log.entry(index).map_err(log_failure)?;
     if found.entry.is_none() && index <= found.last {
@@ -137,7 +137,7 @@ fn describe(txn: &Txn) -> String {
 }
 
 fn describe_ops(ops: &[Op]) -> String {
-    // A key without its space and namespace.
+    // Prints a key without its key space and namespace prefix.
     let name = |key: &Key| key.as_bytes().get(Key::PREFIX..).unwrap_or_default().escape_ascii().to_string();
     let describe = |op: &Op| match op {
         Op::Put(put) => format!("put {}: {}", name(&put.key), put.value.escape_ascii()),

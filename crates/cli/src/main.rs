@@ -1,7 +1,7 @@
-//! The program `tenure`. Its code is in `lib.rs`, because cargo compiles a library at the same time
-//! as the libraries that it uses, but a program only after them.
+//! The `tenure` binary. Its code is in `lib.rs`, because cargo can compile a library in parallel
+//! with its dependencies, but a binary only after them.
 
-/// The system's allocator needs a quarter more processor time per request.
+/// The system allocator needs 25% more CPU time per request than mimalloc.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

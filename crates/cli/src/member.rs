@@ -1,4 +1,4 @@
-//! `tenure member`: shows and changes who belongs to the cluster.
+//! `tenure member`: shows and changes the cluster's membership.
 //!
 //! Members are named by their name or id, as `tenure member list` shows them. A command that adds a
 //! member prints the command line that starts it.
@@ -18,7 +18,8 @@ use crate::common::{CommandResult, CommonArgs, Failure, exit, explain_tls_failur
 use crate::connection::command_prefix;
 use crate::output::{LimitArg, list, record_response, replace_response, report_limit, show, show_fields};
 
-/// The server waits a few seconds for a change to complete. This is slightly longer.
+/// The extra request timeout for membership changes. It is slightly longer than the few seconds
+/// that the server waits for a change to complete.
 const SERVER_WAIT: Duration = Duration::from_secs(6);
 
 #[derive(Debug, Subcommand)]
@@ -82,7 +83,7 @@ pub(crate) enum MemberCommand {
     /// Write it to a file that only its owner can read, and give the file to each member: `tenure
     /// serve --cluster-secret-file FILE`.
     Secret,
-    /// Hand leadership to a member, or to any other voter
+    /// Transfer leadership to a member, or to any other voter
     MoveLeader {
         #[arg(value_name = "ID|NAME")]
         member: Option<String>,
@@ -119,7 +120,8 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
         }
         MemberCommand::Get { member } => {
             let member = find(common, &member).await?;
-            // The API has no call for one member, but this reply has the right form.
+            // The API has no call that returns one member, but `MemberUpdateReply` has the right
+            // shape for printing.
             replace_response(&v1::MemberUpdateReply { member: Some(member.clone()) });
             show_fields::<v1::MemberUpdateReply>(member.name)
         }
@@ -204,8 +206,8 @@ fn status_failure(status: &tonic::Status) -> Failure {
         Code::InvalidArgument => Failure::usage(message),
         Code::FailedPrecondition => Failure::new(exit::CONFLICT, message),
         Code::ResourceExhausted => Failure::new(exit::QUOTA, message),
-        // The request may have removed the member that received it, which then ends before it
-        // answers.
+        // The request may have removed the member that received it, which then exits before it
+        // responds.
         Code::Unknown => Failure::new(exit::UNAVAILABLE, format!("the connection ended without a response: {message}"))
             .hint("the change may have been made: check with `tenure member list`, and use another member with --endpoints"),
         Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded => Failure::new(exit::UNAVAILABLE, message)
@@ -228,7 +230,7 @@ fn find_in(members: &[Member], text: &str) -> Result<Member, Failure> {
     })
 }
 
-/// The role of a member, and the change of it that is under way.
+/// Describes the role of a member, including a pending role change.
 pub(crate) fn role(member: &Member) -> String {
     use v1::MemberRole::{Learner, Outside, Voter};
     let is = match member.role() {
@@ -246,7 +248,7 @@ pub(crate) fn role(member: &Member) -> String {
     }
 }
 
-/// The flags for the client port of a new member, which must be as strict as that of the others.
+/// The client port flags for a new member, whose security must match that of the existing members.
 fn client_flags(common: &CommonArgs, peer: &str) -> &'static str {
     let by_tls = matches!(common.tls(), Ok(Some(_))) || common.endpoints.iter().any(|it| it.starts_with("https://"));
     match by_tls {
@@ -263,8 +265,8 @@ fn serve_command(member: &Member, token: &str, peer_tls: bool, clients: &str) ->
     let host = peer.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
     let is_free = |address: &str| address != peer && TcpListener::bind(address).is_ok();
     let is_local = is_free(&format!("{host}:0"));
-    // Another member on this machine has the default port. The new port is derived from the peer
-    // port, so that members that are added together get different ones.
+    // On this machine, another member already uses the default port. The new port is derived from
+    // the peer port, so that members added at the same time get different ports.
     let peer_port = peer.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok()).unwrap_or(2380);
     let mut ports = (1..600).map(|n| peer_port.checked_add(100 * n).unwrap_or(peer_port - 100 * (n % 100 + 1)));
     let port = if is_local { ports.find(|port| is_free(&format!("{host}:{port}"))) } else { None };

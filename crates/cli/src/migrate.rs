@@ -7,7 +7,8 @@
 //!
 //! With `--follow` the copy keeps applying changes from a watch. The user decides when to switch:
 //! when no client writes to the old cluster any more, Ctrl-C ends the copy. It then catches up,
-//! copies the current leases or compares every node, and checks that nothing has changed meanwhile.
+//! copies the current leases or compares every znode, and checks that nothing has changed
+//! meanwhile.
 
 use std::fs::{self, File, OpenOptions};
 use std::path::Path;
@@ -29,13 +30,13 @@ use crate::output::show_document;
 use crate::signals::mark_handled;
 use crate::snapshot::{NewMemberArgs, backup_failure, connect_to_etcd, fetch_for_etcd, hex, with_timeout};
 
-/// The longest pause between two changes while the copy catches up.
+/// How long the copy waits for the next change while it catches up.
 const CATCH_UP_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the switch waits for a moment without writes.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_secs(1);
 const REPORT_EVERY: Duration = Duration::from_secs(10);
-/// How often the copy is compacted like the etcd.
+/// How often the copy is compacted to the source etcd's compaction revision.
 const COMPACT_EVERY: Duration = Duration::from_secs(60);
 /// How often the copy of a ZooKeeper is compared, to find the changes that fire no event.
 const COMPARE_EVERY: Duration = Duration::from_secs(60);
@@ -53,7 +54,7 @@ pub(crate) enum MigrateCommand {
     /// Create the data directory of a new member from a running etcd or its snapshot, with history
     /// and leases
     FromEtcd(FromEtcdArgs),
-    /// Create the data directory of a new member from the nodes of a running ZooKeeper
+    /// Create the data directory of a new member from the znodes of a running ZooKeeper
     FromZookeeper(FromZookeeperArgs),
     /// Copy the keys and external nodes of a running Consul into a running Tenure
     FromConsul(crate::consul::migrate::FromConsulArgs),
@@ -70,7 +71,7 @@ pub(crate) struct FromZookeeperArgs {
     /// Keep copying changes until Ctrl-C; stop the clients of the ZooKeeper first
     #[arg(long)]
     follow: bool,
-    /// Log in as with `addauth digest`, to read nodes with restricted access; repeatable
+    /// Log in as with `addauth digest`, to read znodes with restricted access; repeatable
     #[arg(long, env = "TENURE_ZOOKEEPER_LOGIN", hide_env_values = true, value_name = "USER:PASSWORD")]
     login: Vec<String>,
 }
@@ -137,8 +138,8 @@ async fn from_etcd(common: &CommonArgs, args: FromEtcdArgs) -> CommandResult {
     bootstrap_from_etcd(copy, &args, source_sum)
 }
 
-/// Writes the directory and prints a summary. `source_sum` is the checksum of the source, if it was
-/// compared.
+/// Writes the data directory and prints a summary. `source_sum` is the checksum of the source, if
+/// it was compared.
 fn bootstrap_from_etcd(copy: ImportedState, args: &FromEtcdArgs, source_sum: Option<Checksum>) -> CommandResult {
     let (revision, compacted, versions, leases) = (copy.revision(), copy.compacted(), copy.versions(), copy.leases());
     let (orphans, users, left_out) = (copy.orphans, copy.users(), copy.left_out.clone());
@@ -188,7 +189,7 @@ fn import_failure(error: ImportError) -> Failure {
     }
 }
 
-/// Checks the directory before the copy begins, because that may take an hour.
+/// Checks that the directory is empty before the copy starts, because copying may take an hour.
 fn check_empty(data_dir: &Path) -> Result<(), Failure> {
     match fs::read_dir(data_dir) {
         Ok(mut entries) => match entries.find_map(|entry| entry.ok().filter(|it| it.file_name() != "lost+found")) {
@@ -206,14 +207,14 @@ fn check_empty(data_dir: &Path) -> Result<(), Failure> {
     }
 }
 
-/// From now on, Ctrl-C starts the switch instead of ending the program.
+/// Installs a SIGINT handler, so that Ctrl-C starts the switch instead of ending the program.
 fn interrupts() -> Result<Signal, Failure> {
     let interrupts = signal(SignalKind::interrupt())?;
     mark_handled(&[rustix::process::Signal::INT]);
     Ok(interrupts)
 }
 
-/// Announces the switch, and returns if the user cancels it.
+/// Announces the switch, and resolves to a failure if the user cancels it with a second Ctrl-C.
 async fn second_interrupt(interrupts: &mut Signal) -> Failure {
     err!("catching up; press Ctrl-C again to cancel");
     interrupts.recv().await;
@@ -240,8 +241,8 @@ impl EtcdSource {
         connect_to_etcd(&self.common).await.map_err(|failure| Failure { hint: None, ..failure })
     }
 
-    /// Fetches a snapshot and reads it. Its file and a new directory are unlinked immediately, so
-    /// that nothing is left behind after a crash.
+    /// Fetches a snapshot and imports it. The temporary file, and the directory if it is new, are
+    /// unlinked immediately, so that a crash leaves nothing behind.
     async fn copy(&self, data_dir: &Path) -> Result<ImportedState, Failure> {
         let unwritable = |error| Failure::new(exit::FAILURE, format!("{}: {error}", data_dir.display()));
         let connected = self.connect().await?;
@@ -331,12 +332,12 @@ impl EtcdSource {
             key: ALL_KEYS.into(),
             range_end: ALL_KEYS.into(),
             start_revision: from as i64,
-            // Otherwise a response could exceed the size limit.
+            // Without fragmentation, a response could exceed the message size limit.
             fragment: true,
             ..Default::default()
         };
         let request = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) };
-        // The watch ends when the stream of requests ends, so this one never does.
+        // The watch ends when the request stream ends, so keep the stream open forever.
         let requests = tokio_stream::once(request).chain(tokio_stream::pending());
         let responses =
             grpc::exchange(channel, &proof, requests).await.map_err(|status| status.message().to_owned())?;
@@ -446,7 +447,7 @@ impl EtcdSource {
             }
             while let Some(response) = requests.join_next().await {
                 let lease = response.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))??;
-                // A lease that has ended meanwhile has -1.
+                // A lease that has ended since it was listed reports a TTL of -1.
                 if lease.granted_ttl > 0 {
                     leases.push((lease.id, lease.granted_ttl));
                 }
@@ -488,15 +489,15 @@ impl EtcdSource {
     }
 }
 
-/// As the start of a range: the first key. As its end: no limit.
+/// In etcd's API, this value means the first key as the start of a range, and no limit as its end.
 const ALL_KEYS: &[u8] = &[0];
 
 async fn request_with_timeout<T>(work: impl Future<Output = Result<T, Status>>) -> Result<T, Failure> {
-    // The hint is about saving a backup.
+    // Drop the hint, which only applies to saving a backup.
     with_timeout(work).await.map_err(|failure| Failure { hint: None, ..failure })
 }
 
-/// Like [`request_with_timeout`], but returns `None` if the call was refused with this code.
+/// Like [`request_with_timeout`], but returns `None` if the call fails with `code`.
 async fn request_optional<T>(work: impl Future<Output = Result<T, Status>>, code: Code) -> Result<Option<T>, Failure> {
     let work = async {
         match work.await {
@@ -508,10 +509,10 @@ async fn request_optional<T>(work: impl Future<Output = Result<T, Status>>, code
     request_with_timeout(work).await
 }
 
-/// A watch of everything.
+/// A watch of all keys in the source etcd.
 struct ChangeStream {
     responses: Streaming<pb::WatchResponse>,
-    /// The first events of a revision that arrives in pieces. It must be applied as a whole.
+    /// The events received so far for a fragmented revision, which must be applied as a whole.
     pending_events: Vec<tenure_wire::etcd::mvccpb::Event>,
 }
 
@@ -564,7 +565,7 @@ async fn from_zookeeper(args: FromZookeeperArgs) -> CommandResult {
     bootstrap_from_zookeeper(mirror, tree, &args).await
 }
 
-/// Reads every node once.
+/// Reads every znode once.
 async fn copy_zookeeper(mirror: &mut Mirror) -> Result<(), Failure> {
     let (mut reported, mut waited) = (Instant::now(), Duration::ZERO);
     while !mirror.is_complete() {
@@ -623,7 +624,7 @@ async fn follow_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
                 mirror.step().await
             };
             if let Err(error) = stepped {
-                // The wait is limited only once the clients are stopped.
+                // The reconnect timeout starts only after the user has requested the switch.
                 let started = std::sync::OnceLock::new();
                 let is_late = || started.get_or_init(Instant::now).elapsed() >= QUIESCE_TIMEOUT;
                 reconnect(mirror, error, || switch_wanted.load(Ordering::Relaxed) && is_late()).await?;
@@ -646,7 +647,7 @@ async fn follow_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
     }
 }
 
-/// Compares all nodes until no client has written during a comparison.
+/// Compares all znodes repeatedly, until one comparison sees no concurrent writes.
 async fn cut_over_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
     let started = Instant::now();
     let (mut comparisons, mut losses) = (0, 0);
@@ -690,7 +691,7 @@ async fn bootstrap_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZoo
         let (data_dir, name, cluster_token) = (data_dir.clone(), name.clone(), cluster_token.clone());
         move || ImportedState::of_nodes(nodes, zxid).create_cluster(&data_dir, &name, &cluster_token)
     });
-    // The watch continues meanwhile, to notice clients that were not stopped.
+    // Keep watching while the directory is written, to detect clients that were not stopped.
     let mut is_connected = true;
     while is_connected && !writing.is_finished() {
         is_connected = mirror.wait().await.is_ok();

@@ -108,7 +108,7 @@ pub(crate) async fn run(common: &CommonArgs, args: NamespaceArgs) -> CommandResu
     }
 }
 
-/// The usage and the limits, for people.
+/// Builds the table row with a namespace's usage and limits.
 fn row(it: &v1::Namespace) -> Vec<String> {
     let quota = it.quota.unwrap_or_default();
     let of =

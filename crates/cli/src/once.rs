@@ -1,12 +1,12 @@
 //! `tenure once`: runs a command once per key, and replays its output and exit code.
 //!
-//! The command starts only if it gets an attempt. Its output and exit code are sent until a server
-//! has stored them, and later runs of the key print them. If the command or its machine dies, it
-//! is unknown whether the work was done, and `--on-death` decides what the next run does. A command
-//! that could not start leaves no record.
+//! The command starts only if it is granted an attempt. Storing its output and exit code is retried
+//! until a server has them, and later runs of the key print them. If the command or its machine
+//! dies, it is unknown whether the work was done, and `--on-death` decides what the next run does.
+//! A command that could not start leaves no record.
 //!
-//! Without a command, it shows the record. Marking a key as done needs a flag, because the command
-//! of a script may be an empty variable.
+//! Without a command, `tenure once` shows the record. Marking a key as done needs a flag, because
+//! the command in a script may be an empty variable.
 //!
 //! TENURE_KEY contains a key for other systems, so that they can detect a second attempt.
 
@@ -118,7 +118,7 @@ pub(crate) struct OnceArgs {
 
 #[derive(Debug, Args)]
 struct ScopeArg {
-    /// Keeps equal keys of different callers or services apart
+    /// Separates equal keys of different callers or services
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
     scope: String,
 }
@@ -289,7 +289,7 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
     }
 }
 
-// ---- What is printed ----
+// ---- Output ----
 
 fn row(it: &v1::IdempotencyRecord) -> Vec<String> {
     let (since, left) = (
@@ -346,9 +346,10 @@ fn report_repeat(note: &str, since_ms: u64, failed: bool, unconfirmed: bool, qui
     }
 }
 
-// ---- A command ----
+// ---- Running a command ----
 
-/// Begins the work of a key. While it waits for another attempt, it shows that attempt.
+/// Requests an attempt for a key. While it waits for another attempt to finish, it displays that
+/// attempt.
 async fn begin(records: &Idempotent, key: &str, quiet: bool) -> Result<BeginOutcome, Error> {
     let reason = || async {
         let record = records.get(key).await.ok().filter(|record| record.state == "running" && !quiet)?;
@@ -363,7 +364,8 @@ fn stored_exit(status: u64, failed: bool) -> u8 {
     u8::try_from(status).ok().filter(|code| *code != 0 || !failed).unwrap_or(exit::FAILURE)
 }
 
-/// The status of finished work whose output is not stored, and whether it failed.
+/// If the error reports finished work whose output was not stored, returns the status of that work
+/// and whether it failed.
 fn stored_without_output(error: &Error) -> Option<(u64, bool)> {
     let problem = error.problem().filter(|problem| problem.code == Code::ResultNotRetained)?;
     Some((problem.number("status")?, problem.facts.get("state").is_some_and(|state| state == "failed")))
@@ -390,7 +392,7 @@ fn finish_without_attempt(error: Error, key: &str, scope: &str, needs_output: bo
 fn replay(replay: &Replay, quiet: bool) -> CommandResult {
     report_repeat(&replay.note, replay.finished.as_millis() as u64, replay.failed, replay.unconfirmed, quiet);
     let StoredResult { status, headers, body, .. } = &replay.result;
-    // A program that stores a value sets its type. The output of a command has none.
+    // Results that programs store have a content type. The output of a command has none.
     let content_type = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("content-type"));
     if !quiet && !body.is_empty() {
         let mut out = std::io::stdout();
@@ -399,7 +401,8 @@ fn replay(replay: &Replay, quiet: bool) -> CommandResult {
         } else {
             let is_json = content_type.is_some_and(|(_, value)| value.starts_with("application/json"));
             let line_end: &[u8] = if is_json && !body.ends_with(b"\n") { b"\n" } else { b"" };
-            // If no process reads the output, the exit code is still correct.
+            // Ignore write errors, so that the exit code is correct even if standard output is
+            // closed.
             let _ = out.write_all(&[body, line_end].concat()).and_then(|()| out.flush());
         }
     }
@@ -450,12 +453,13 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
     }
     let without_fingerprint = records.clone();
     let records = records.set_if(!args.any_command, |it| it.fingerprint(Fingerprint::of(words)));
-    // Without a wait, a slow server would make this run report that it waits for its own attempt.
+    // Without `--wait`, print no waiting message: on a slow server, it would describe this run's
+    // own attempt.
     let quiet = args.quiet || args.wait.is_zero();
     let begin = async || {
         let begun = begin(&records, key, quiet).await;
         let is_mismatch = begun.as_ref().is_err_and(|error| error.code() == Some(Code::Mismatch));
-        // `--mark-done` or a program may have stored the record, without a command to compare.
+        // A record stored by `--mark-done` or by a program has no command fingerprint to compare.
         let is_mark = |record: v1::IdempotencyRecord| record.fingerprint.is_none() && record.result.is_some();
         if is_mismatch && records.get(key).await.is_ok_and(is_mark) {
             return begin(&without_fingerprint, key, quiet).await;
@@ -464,7 +468,7 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
     };
     let mut signals = Signals::catch()?;
     let begun = match args.wait.is_zero() {
-        // Do not stop here at a signal: the response comes soon, and may be a grant, which must be
+        // Do not stop on a signal here: the response arrives soon, and may be a grant that must be
         // released.
         true => begin().await,
         false => signals.or_terminate(begin()).await?,

@@ -1,8 +1,8 @@
-//! How answers are printed: as tables for people, and for programs in the format of the HTTP API.
+//! Prints responses: as tables for people, and in the format of the HTTP API for programs.
 //!
-//! The client library passes every response to [`record_response`] as the server sent it. A command
-//! names the message that it shows, and prints the table itself. JSON and YAML are made from the
-//! description of the message, so they always have the same fields as `/v1`.
+//! The client library passes every response to [`record_response`], encoded as the server sent it.
+//! A command selects the message type to show, and prints the table itself. JSON and YAML are
+//! generated from the message descriptor, so they always have the same fields as `/v1`.
 
 use std::fmt;
 use std::process::ExitCode;
@@ -20,7 +20,7 @@ use unicode_width::UnicodeWidthStr as _;
 use crate::common::{CommandResult, Failure, escaped, exit, locked, print_raw, readable};
 use crate::zero::ZeroIsAValue;
 
-/// The format of printed answers.
+/// The output format that `--output` selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OutputFormat {
     /// For people
@@ -35,8 +35,8 @@ pub(crate) enum OutputFormat {
     Name,
 }
 
-// The flag of every command that prints a response. `main.rs` adds it to them. A doc comment here
-// would replace the description of each command.
+// The flag of every command that prints a response. `lib.rs` adds it to those commands. A doc
+// comment here would replace the description of each command.
 #[derive(Debug, clap::Args)]
 pub(crate) struct OutputArg {
     /// How to print the response: table, json, yaml, jsonl or name
@@ -44,7 +44,7 @@ pub(crate) struct OutputArg {
     output: OutputFormat,
 }
 
-/// The arguments of `list` for things with names.
+/// The arguments of `list` for named objects.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {
     /// Only names that begin with this
@@ -55,7 +55,7 @@ pub(crate) struct ListArgs {
     pub(crate) limit: Option<usize>,
 }
 
-/// The argument of `list` for things without names.
+/// The argument of `list` for objects without names.
 #[derive(Debug, clap::Args)]
 pub(crate) struct LimitArg {
     /// At most this many
@@ -82,42 +82,43 @@ pub(crate) fn apply_output_flag(matches: &clap::ArgMatches) {
     }
 }
 
-/// The names of the messages, and their encoded bytes.
+/// Pairs of a message type name and an encoded response of that type.
 type RecordedResponses = Vec<(&'static str, Vec<u8>)>;
 
-/// The responses that were received and not shown yet. `None` if this command shows none.
+/// The responses that have been received but not printed yet. `None` if recording is turned off.
 static RESPONSES: Mutex<Option<RecordedResponses>> = Mutex::new(Some(Vec::new()));
 
-/// Stores a response until it is shown.
+/// Stores a response until the command prints it.
 pub(crate) fn record_response(message: &'static str, response: Vec<u8>) {
     if let Some(responses) = &mut *locked(&RESPONSES) {
         responses.push((message, response));
     }
 }
 
-/// Stores a response that the command has put together, in place of the received ones.
+/// Replaces the recorded responses of type `A` with a response that the command has assembled.
 pub(crate) fn replace_response<A: Message + Name>(response: &A) {
     take_responses(A::NAME);
     record_response(A::NAME, response.encode_to_vec());
 }
 
-/// Stores no responses from now on, because this command may run for months.
+/// Stops recording responses. Commands that may run for months would otherwise accumulate them.
 pub(crate) fn stop_recording() {
     *locked(&RESPONSES) = None;
 }
 
-/// Takes the responses of one kind, and drops the others: they belong to preparatory calls.
+/// Removes and returns the recorded responses of one message type. Responses of other types belong
+/// to preparatory calls and are dropped.
 fn take_responses(message: &str) -> Vec<Vec<u8>> {
     let all = locked(&RESPONSES).as_mut().map(std::mem::take).unwrap_or_default();
     all.into_iter().filter(|(kind, _)| *kind == message).map(|(_, response)| response).collect()
 }
 
-/// Shows the response `A` about one thing. `-o name` prints `name`.
+/// Prints the recorded response `A`, which describes a single object. `-o name` prints `name`.
 pub(crate) fn show<A: Message + Name>(name: impl fmt::Display, table: impl FnOnce()) -> CommandResult {
     show_value(name, take_response::<A>, table)
 }
 
-/// The same for a document that the command makes itself.
+/// Like [`show`], but for a JSON document that the command builds itself.
 pub(crate) fn show_document(name: impl fmt::Display, document: Value, table: impl FnOnce()) -> CommandResult {
     show_value(name, || Ok(document), table)
 }
@@ -129,7 +130,7 @@ pub(crate) fn show_fields<A: Message + Name>(name: impl fmt::Display) -> Command
     show_document(name, response, || print_fields(&entries))
 }
 
-/// Names and values for people. The fields of inner messages are included.
+/// Flattens a message, including its nested messages, into human-readable names and values.
 fn fields(kind: &MessageDescriptor, message: &Value) -> Vec<(String, String)> {
     let mut all = Vec::new();
     for field in kind.fields().filter(|field| field.name() != "header") {
@@ -180,13 +181,14 @@ fn show_value(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Shows a response without a table or a name: then it is printed as JSON.
+/// Prints a response that has no table or name form. Those two formats fall back to JSON.
 pub(crate) fn show_json(response: &Value) -> CommandResult {
     print(response);
     Ok(ExitCode::SUCCESS)
 }
 
-/// Shows documents that the command makes itself. Their field `by` has the name.
+/// Prints a list of documents that the command builds itself. `-o name` prints the field `by` of
+/// each document.
 pub(crate) fn show_all(by: &str, documents: &[Value], table: impl FnOnce()) -> CommandResult {
     match output_format() {
         OutputFormat::Table => table(),
@@ -226,8 +228,8 @@ pub(crate) fn list<A: Message + Name, T>(
     list_names::<A>(&names, || print_table(headings, rows))
 }
 
-/// Shows the items of the response `A`, which may have had several pages. `names` has the names of
-/// the items to show.
+/// Prints the items of the list response `A`, which may span several pages. `names` contains the
+/// names of the items to print.
 pub(crate) fn list_names<A: Message + Name>(names: &[impl AsRef<[u8]>], table: impl FnOnce()) -> CommandResult {
     match output_format() {
         OutputFormat::Table => table(),
@@ -248,7 +250,7 @@ pub(crate) fn list_names<A: Message + Name>(names: &[impl AsRef<[u8]>], table: i
     Ok(ExitCode::SUCCESS)
 }
 
-/// Says that `--limit` has left items out of a list.
+/// Prints a note if `--limit` has truncated a list.
 pub(crate) fn report_limit(printed: usize, has_more: bool) {
     if has_more {
         err!("note: --limit ends the list after {printed}, but there are more");
@@ -269,23 +271,24 @@ fn print(document: &Value) {
     }
 }
 
-/// The response `A`. All pages of a list become one response.
+/// Takes the recorded response `A` as JSON. All pages of a list are merged into one response.
 pub(crate) fn take_response<A: Message + Name>() -> Result<Value, Failure> {
     value_of::<A>(&take_responses(A::NAME))
 }
 
-/// The newest response `A` of a stream.
+/// Takes the most recently recorded response `A` as JSON, such as the latest message of a stream.
 pub(crate) fn take_latest_response<A: Message + Name>() -> Result<Value, Failure> {
     let all = take_responses(A::NAME);
     value_of::<A>(&all[all.len().saturating_sub(1)..])
 }
 
-/// A message in the JSON of the HTTP API. Several messages are the pages of one list.
+/// Converts an encoded message to the JSON of the HTTP API. Several messages are merged as the
+/// pages of one list.
 pub(crate) fn value_of<A: Message + Name>(pages: &[Vec<u8>]) -> Result<Value, Failure> {
     document_of(&descriptor::<A>()?, pages)
 }
 
-/// The same for a message that is known by its description.
+/// Like [`value_of`], but takes a message descriptor instead of a type.
 pub(crate) fn document_of(kind: &MessageDescriptor, pages: &[Vec<u8>]) -> Result<Value, Failure> {
     let decode = |bytes: &[u8]| DynamicMessage::decode(kind.clone(), bytes).map_err(|error| render_failure(&error));
     // Decoding several messages as one merges them: lists are joined, and other fields have their
@@ -311,7 +314,7 @@ fn render_failure(error: &dyn fmt::Display) -> Failure {
 
 // ---- YAML ----
 
-/// A document as YAML. A text that YAML could read as another type is quoted as in JSON.
+/// Renders a document as YAML. Strings that YAML could parse as another type are quoted as in JSON.
 pub(crate) fn yaml(value: &Value) -> String {
     let mut text = String::new();
     write_yaml(&mut text, value, 0);
@@ -348,7 +351,7 @@ fn scalar(word: &str) -> String {
     if is_plain { word.to_owned() } else { Value::from(word).to_string() }
 }
 
-// ---- For people ----
+// ---- Human-readable output ----
 
 /// Prints a table. The headings are separated by commas.
 pub(crate) fn print_table(headings: &str, rows: impl IntoIterator<Item = Vec<String>>) {
@@ -380,7 +383,7 @@ pub(crate) fn print_fields<N: AsRef<str>>(entries: &[(N, String)]) {
     }
 }
 
-/// A paragraph for a terminal of 80 columns, with `indent` in front of each line.
+/// Wraps a paragraph to 80 columns, and prefixes each line with `indent`.
 pub(crate) fn wrapped(indent: &str, text: &str) -> String {
     const WIDTH: usize = 80;
     let (mut all, mut line) = (String::new(), indent.to_owned());
@@ -402,7 +405,7 @@ pub(crate) fn single_line(text: &str) -> String {
     escaped(text, &[])
 }
 
-/// The beginning of a value, on one line.
+/// Returns at most the first 80 characters of a value, escaped to fit on one line.
 pub(crate) fn preview(bytes: &[u8]) -> String {
     const CHARS: usize = 80;
     let text = readable(&bytes[..bytes.len().min(CHARS * 4)], &[]);
@@ -412,7 +415,7 @@ pub(crate) fn preview(bytes: &[u8]) -> String {
     text.chars().take(CHARS - 3).chain("...".chars()).collect()
 }
 
-/// A duration in its one or two largest units.
+/// Formats a duration with its one or two largest units, such as `3m20s`.
 pub(crate) fn format_duration(time: Duration) -> String {
     let seconds = time.as_secs();
     let two = |large: u64, unit: &str, small: u64, rest: &str| match small {
@@ -430,12 +433,12 @@ pub(crate) fn format_duration(time: Duration) -> String {
     }
 }
 
-/// The same for a number of milliseconds.
+/// Like [`format_duration`], but takes milliseconds.
 pub(crate) fn format_duration_ms(ms: u64) -> String {
     format_duration(Duration::from_millis(ms))
 }
 
-/// A time in milliseconds since 1970, in the format of RFC 3339.
+/// Formats a Unix time in milliseconds as RFC 3339.
 pub(crate) fn format_timestamp(unix_ms: u64) -> String {
     let at = i64::try_from(unix_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     at.map_or_else(|| "?".to_owned(), |at| at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())

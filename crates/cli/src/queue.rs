@@ -4,8 +4,8 @@
 //! `work` passes the payload of a job on standard input, and its id and token in the environment.
 //! While the command runs, the delivery is extended. If the delivery is lost or the job is
 //! cancelled, the command is stopped. Exit code 0 acknowledges the job, 75 (EX_TEMPFAIL) releases
-//! it, and any other is a failed attempt. The worker repeats this report until a server answers. If
-//! the command cannot be started, the worker ends, and no job loses an attempt.
+//! it, and any other is a failed attempt. The worker retries reporting the result until a server
+//! responds. If the command cannot be started, the worker exits, and no job loses an attempt.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
@@ -38,11 +38,11 @@ use crate::zero::ZeroIsAValue;
 
 /// With this exit code, the job is tried again without losing an attempt.
 const TEMPFAIL: i32 = 75;
-/// If a command fails, this much of the end of its standard error is the reason.
+/// If a command fails, the last this many bytes of its standard error are stored as the reason.
 const REASON_BYTES: usize = 500;
 /// How long a command may take to end after it was asked to stop. Includes the time to kill it.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
-/// Longer than any job runs.
+/// A deadline that is further away than any job runs.
 const FOREVER: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -141,7 +141,7 @@ pub(crate) struct EnqueueArgs {
     job: JobArgs,
 }
 
-/// The options of a job, which schedules have, too.
+/// The job options that `queue put` and `schedule put` share.
 #[derive(Debug, Args)]
 struct JobArgs {
     /// Ready after this time; in a schedule, after each tick
@@ -153,7 +153,7 @@ struct JobArgs {
     /// Jobs of a group run in order
     #[arg(long, default_value = "", hide_default_value = true)]
     group: String,
-    /// Tenants take turns
+    /// Tenants are served round robin
     #[arg(long, default_value = "", hide_default_value = true)]
     tenant: String,
     /// Dead after this many attempts [default: the setting of the queue]
@@ -313,14 +313,15 @@ pub(crate) async fn read(client: &Client, name: &str) -> Result<v1::Queue, tenur
 }
 
 async fn set_paused(client: &Client, name: &str, paused: bool) -> CommandResult {
-    // Otherwise, a typing error would create a queue, and leave the real one unchanged.
+    // Check that the queue exists. Otherwise, a typo would create a new queue and leave the real
+    // one unchanged.
     read(client, name).await?;
     let settings = Some(v1::QueueSettings { paused: Some(paused), ..Default::default() });
     client.change(v1::QueueConfigureRequest { queue: name.to_owned(), settings, ..Default::default() }).await?;
     show::<v1::QueueConfigureReply>(name, || out!("{}", if paused { "paused" } else { "resumed" }))
 }
 
-/// Purges in as many calls as it takes, and returns their sum.
+/// Purges a queue in as many calls as needed, and returns the combined result.
 async fn purge(client: &Client, name: &str, states: Vec<String>, remove: bool) -> Result<v1::SweepReply, Failure> {
     let (queue, confirm) = (name.to_owned(), name.to_owned());
     let request = v1::PurgeRequest { queue, confirm, states, remove, ..Default::default() };
@@ -328,7 +329,8 @@ async fn purge(client: &Client, name: &str, states: Vec<String>, remove: bool) -
     loop {
         let part = client.change(request.clone()).await?;
         count += part.count;
-        // Every call begins with the jobs that the one before has skipped.
+        // Each call starts with the jobs that the previous call skipped, so stop when a call purges
+        // nothing.
         if part.next.is_empty() || part.count == 0 {
             let all = v1::SweepReply { count, ..part };
             replace_response(&all);
@@ -623,8 +625,8 @@ struct JobRunner {
 }
 
 impl JobRunner {
-    /// Runs the command, and returns what happens to the job. An error means that the command has
-    /// not run.
+    /// Runs the command for one job. The inner result is the outcome to report for the job. The
+    /// outer error means that the command has not run.
     async fn once(&self, job: &Arc<Delivery>) -> Result<Result<(), JobFailure>, Failure> {
         let stderr_tail = Arc::new(Mutex::new(Vec::new()));
         let tail = stderr_tail.clone();
@@ -637,7 +639,7 @@ impl JobRunner {
         let ended = command.run().await?;
         let name = format!("job {} (attempt {} of {})", job.id(), job.attempt(), job.max_attempts());
         let failed = |reason: &dyn std::fmt::Display| {
-            // Its standard error has already been printed.
+            // Log only the reason, because the command's standard error has already been printed.
             err!("{name} failed: {reason}");
             Err(JobFailure::retry(format!("{reason}: {}", String::from_utf8_lossy(&locked(&stderr_tail)).trim())))
         };
@@ -655,7 +657,8 @@ impl JobRunner {
 
     fn command(&self, job: &Arc<Delivery>) -> supervise::Command {
         let (delivery, started, timeout) = (job.clone(), BootTime::now(), self.timeout);
-        // This worker may itself be the command of a job, whose headers and trace do not apply.
+        // This worker may itself run as the command of an outer job. Do not pass on that job's
+        // headers and trace.
         let is_nested = std::env::var_os("TENURE_JOB").is_some();
         let command = supervise::Command::new(&self.common, &self.command)
             .without_env(|name| name.starts_with("TENURE_HEADER_") || (is_nested && name == "TRACEPARENT"))
@@ -676,7 +679,7 @@ impl JobRunner {
         command.with_lease(move || {
             let is_too_long = |timeout: &Duration| BootTime::now().since(started) >= *timeout;
             if delivery.check().is_err() {
-                // First, because there is no time for a graceful stop.
+                // Check for a lost delivery first, because it leaves no time for a graceful stop.
                 LeaseStatus::of(delivery.check(), delivery.deadline())
             } else if delivery.is_cancel_requested() {
                 LeaseStatus::StopRequested("the job was cancelled".to_owned())

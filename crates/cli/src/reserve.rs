@@ -2,7 +2,7 @@
 //!
 //! The hold is extended while the command runs. If the command succeeds, the hold is confirmed,
 //! except with `--give-back`. If it fails, the hold is cancelled. If the hold is lost, the command
-//! is stopped, even if no server answers (`supervise`).
+//! is stopped, even if no server responds (see `supervise`).
 //!
 //! Without a command, the caller has to confirm the hold before it expires.
 
@@ -129,7 +129,7 @@ pub(crate) async fn run(common: &CommonArgs, args: ReserveArgs) -> CommandResult
     show::<v1::ReservationReply>(hold.id, || out!("hold {} is {}", hold.id, pool::state(hold.state())))
 }
 
-// ---- A hold, and a command under it ----
+// ---- Taking a hold, and running a command under it ----
 
 async fn take_hold(common: &CommonArgs, client: &Client, take: &ReserveArgs) -> CommandResult {
     let (Some(pool), Some(quantity)) = (&take.pool, take.quantity) else {
@@ -163,14 +163,14 @@ async fn take_hold(common: &CommonArgs, client: &Client, take: &ReserveArgs) -> 
     run_under(common, client, take, hold, &mut signals).await
 }
 
-/// Returns this failure, but first cancels the wait. Otherwise, it would block the next waiters,
-/// and could then get units that no one uses.
+/// Cancels the pending wait, and then returns `stopped`. An abandoned wait would block later
+/// waiters, and could be granted units that are never used.
 async fn cancel_wait(common: &CommonArgs, client: &Client, stopped: Failure) -> Failure {
     let _ = timeout(common.scale_timeout(RELEASE_TIMEOUT), client.reservations_returned()).await;
     stopped
 }
 
-/// Why there are not enough units.
+/// Describes the state of the pool while the command waits for units.
 async fn wait_status(client: &Client, pool: &str) -> Option<WaitStatus> {
     let request = v1::PoolGetRequest { name: pool.to_owned(), limit: Some(1_000), ..Default::default() };
     let info = client.read(request).await.ok()?;
@@ -263,7 +263,8 @@ async fn cancel_hold(hold: Reservation) {
     }
 }
 
-/// Extends the hold while this runs, and updates `lease`.
+/// Extends the hold periodically until the future is dropped, and stores the new deadline in
+/// `lease`.
 async fn extend(hold: &mut Reservation, length: Duration, lease: &Mutex<LeaseStatus>) -> Infallible {
     loop {
         tokio::time::sleep((length / 3).min(EXTEND_EVERY)).await;
@@ -273,7 +274,7 @@ async fn extend(hold: &mut Reservation, length: Duration, lease: &Mutex<LeaseSta
                 *locked(lease) = LeaseStatus::Lost(error.to_string());
                 return std::future::pending().await;
             }
-            // It is unknown whether the hold is lost. The next try or the deadline decides.
+            // The hold may or may not be lost. The next attempt or the deadline decides.
             Err(_) => {}
         }
     }

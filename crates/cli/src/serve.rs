@@ -49,7 +49,8 @@ pub(crate) struct ServeCommand {
     settings: ServeArgs,
 }
 
-/// The settings that could give a `--dev` server the data of a real one.
+/// The settings that `--dev` refuses or ignores, because they could give it the data of a real
+/// server.
 const NOT_WITH_DEV: [&str; 4] = ["config", "data_dir", "cluster", "join"];
 
 #[derive(Clone, Debug, clap::Args)]
@@ -86,14 +87,13 @@ pub(crate) struct ServeArgs {
     consul: Option<String>,
     /// Address for DNS questions about services and nodes, such as 127.0.0.1:8600
     ///
-    /// It needs no login: everyone who reaches it can look up the services of the default
-    /// namespace.
+    /// It needs no login: anyone who reaches it can look up the services of the default namespace.
     #[arg(long, env = "TENURE_DNS", value_name = "HOST:PORT")]
     dns: Option<String>,
     /// Name of the datacenter, for clients of Consul and in DNS; use the same on all members
     #[arg(long, env = "TENURE_CONSUL_DATACENTER", default_value = "dc1", value_name = "NAME")]
     consul_datacenter: String,
-    /// Answer every blocking query of Consul's clients within this time
+    /// Respond to every blocking query of Consul's clients within this time
     #[arg(long, env = "TENURE_CONSUL_MAX_WAIT", default_value = "10m", value_parser = duration, value_name = "DURATION")]
     consul_max_wait: Duration,
     /// Address that clients should use [default: the listen address]
@@ -193,7 +193,7 @@ pub(crate) struct ServeArgs {
     /// Size of the state above which it may not grow. Deleting, releasing and renewing still work
     #[arg(long, env = "TENURE_MEMORY_HARD_LIMIT", default_value = "4GiB", value_parser = bytes, value_name = "SIZE")]
     memory_hard_limit: u64,
-    /// Most memory for open requests, answers and the backlogs of watchers, in addition to the
+    /// Most memory for open requests, responses and the backlogs of watchers, in addition to the
     /// state
     #[arg(long, env = "TENURE_MEMORY_BUFFER_LIMIT", default_value = "512MiB", value_parser = bytes, value_name = "SIZE")]
     memory_buffer_limit: u64,
@@ -283,7 +283,8 @@ pub(crate) struct ServeArgs {
 pub(crate) fn merge_config_file(all: &[OsString], matches: &ArgMatches) -> Result<Option<Vec<OsString>>, Failure> {
     let Some(("serve", serve)) = matches.subcommand() else { return Ok(None) };
     if serve.get_flag("dev") {
-        // clap's own check for conflicts would refuse the variables too.
+        // Check the conflicts by hand, because clap's check would also refuse values from
+        // environment variables.
         let Some(id) = NOT_WITH_DEV.iter().find(|id| serve.value_source(id) == Some(ValueSource::CommandLine)) else {
             return Ok(None);
         };
@@ -319,8 +320,8 @@ pub(crate) fn merge_config_file(all: &[OsString], matches: &ArgMatches) -> Resul
     Ok(Some(all))
 }
 
-/// The settings of a member that another command runs in its own process. The variables of `tenure
-/// serve` apply.
+/// Returns the settings of a member that another command embeds in its process. The environment
+/// variables of `tenure serve` apply.
 pub(crate) fn embedded_member_args(data_dir: &Path, listen: &str, insecure: bool) -> Result<ServeArgs, Failure> {
     let mut words: Vec<OsString> = ["serve", "--listen", listen, "--data-dir"].map(Into::into).into();
     words.push(data_dir.into());
@@ -353,7 +354,8 @@ pub(crate) fn with_defaults(defaults: &[(&str, String)], flags: &[OsString]) -> 
         return Err(Failure::usage("--config only works with `tenure serve`").hint("pass its settings as flags"));
     }
     for (flag, value) in defaults {
-        // A member that joins gets the list of members from the others.
+        // Skip the default `--cluster` with `--join`, because a joining member gets the member list
+        // from the cluster.
         if !(is_given(&flag.replace('-', "_")) || (*flag == "cluster" && is_given("join"))) {
             words.push(if value.is_empty() { format!("--{flag}") } else { format!("--{flag}={value}") }.into());
         }
@@ -367,13 +369,14 @@ pub(crate) fn prepare_process(args: &ServeArgs) -> Result<(), Failure> {
     prepare_system()
 }
 
-/// The same without logging.
+/// Like [`prepare_process`], but does not initialise logging.
 pub(crate) fn prepare_system() -> Result<(), Failure> {
-    // Huge pages double the memory of an empty member, and make it grow in steps. Redis and others
-    // advise against them too. A kernel without them refuses, which has the same effect.
+    // Transparent huge pages double the memory of an empty member, and make it grow in steps. Redis
+    // and others advise against them too. The call fails on a kernel without huge pages, which is
+    // fine.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
-    // Sockets and files need descriptors. Most systems allow a process 1,024, and more if it asks.
-    // If the system refuses, the server works with the old limit.
+    // Raise the file descriptor limit to its maximum, because the soft limit is 1,024 on most
+    // systems. If that fails, the server works with the old limit.
     let maximum = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let signals = [Signal::TERM, Signal::INT];
@@ -410,7 +413,7 @@ fn run_dev(args: &ServeArgs) -> CommandResult {
     })
 }
 
-/// A data directory that is deleted however the member stops.
+/// Creates a temporary data directory that is deleted however the member stops.
 pub(crate) fn temp_data() -> Result<TempData, Failure> {
     let signals: Vec<Signal> =
         crate::supervise::signals_to_catch().filter(|it| [Signal::HUP, Signal::QUIT].contains(it)).collect();
@@ -422,7 +425,7 @@ pub(crate) fn temp_data() -> Result<TempData, Failure> {
     })
 }
 
-/// The same after [`prepare_process`].
+/// Runs a member in a process for which [`prepare_process`] has already been called.
 pub(crate) fn run_prepared(config: Config, args: &ServeArgs) -> CommandResult {
     connection::variable_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
     if args.unsafe_no_fsync {
@@ -431,14 +434,15 @@ pub(crate) fn run_prepared(config: Config, args: &ServeArgs) -> CommandResult {
     run_member(config, async |server: &Server| announce(server, args).await)
 }
 
-/// The runtime beside a member. It has one thread less than there are cores, because the driver has
-/// its own. More only add wake-ups.
+/// Builds the tokio runtime of a member. It has one thread fewer than there are cores, because the
+/// driver has its own thread. More threads only add wake-ups.
 pub(crate) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().saturating_sub(1)).max(1);
     tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()
 }
 
-/// Runs a member until a signal or a fault. `announce` runs beside it, and may take long.
+/// Runs a member until a signal or a fault. `announce` runs concurrently with the member, and may
+/// take a long time.
 pub(crate) fn run_member(config: Config, announce: impl AsyncFnOnce(&Server)) -> CommandResult {
     let runtime = runtime()?;
     let ended = runtime.block_on(async {
@@ -446,8 +450,8 @@ pub(crate) fn run_member(config: Config, announce: impl AsyncFnOnce(&Server)) ->
             server = Server::start(config) => server.map_err(start_failure)?,
             () = STOP.notified() => return Ok(ExitCode::SUCCESS),
         };
-        // The member is loaded and listens. Do not wait for a majority here: systemd would then
-        // never finish starting the first member of a new cluster.
+        // The member has loaded its state and is listening. Do not wait for a majority here:
+        // systemd would then never finish starting the first member of a new cluster.
         notify_systemd("READY=1");
         let announced = async {
             announce(&server).await;
@@ -470,7 +474,7 @@ pub(crate) fn run_member(config: Config, announce: impl AsyncFnOnce(&Server)) ->
     ended
 }
 
-/// Reports the state of this process, if systemd waits for it (sd_notify(3)).
+/// Reports the state of this process to systemd, if `NOTIFY_SOCKET` is set (sd_notify(3)).
 fn notify_systemd(state: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let address = match socket.as_encoded_bytes().strip_prefix(b"@") {
@@ -487,7 +491,8 @@ fn notify_systemd(state: &str) {
 /// seconds.
 const STOP_TIMEOUT: Duration = Duration::from_secs(9);
 
-/// Stops the member of this process. It remembers a request that comes before the member starts.
+/// Notified to stop the member of this process. A notification before the member starts is not
+/// lost.
 static STOP: Notify = Notify::const_new();
 static STOP_REASON: OnceLock<&str> = OnceLock::new();
 
@@ -499,19 +504,19 @@ fn stop_on_signal(signal: Signal) {
     });
 }
 
-/// Asks the member to stop, and ends the process some time later, even if all its other threads are
-/// stuck. No acknowledged write is lost, as after `kill -9`.
+/// Asks the member to stop, and exits the process after [`STOP_TIMEOUT`] even if all other threads
+/// are stuck. As with `kill -9`, no acknowledged write is lost.
 fn stop_member(reason: &'static str) {
     STOP_REASON.get_or_init(|| reason);
     STOP.notify_one();
     std::thread::sleep(STOP_TIMEOUT);
-    // Writing to standard error may block.
+    // Log from another thread, because writing to standard error may block.
     std::thread::spawn(|| tracing::error!("the stop took too long: ending at once"));
     std::thread::sleep(Duration::from_millis(100));
     std::process::exit(exit::FAILURE.into());
 }
 
-/// The settings of a member. Most of them have the name of their flag.
+/// Builds the member's configuration from the flags. Most fields have the same name as their flag.
 pub(crate) fn config(args: ServeArgs) -> Result<Config, Failure> {
     let (cluster_secret, peer_tls) = (read_cluster_secret(args.cluster_secret_file.as_deref())?, peer_tls(&args));
     let (client_tls, fsync, active_checks) = (client_tls(&args)?, !args.unsafe_no_fsync, !args.no_active_checks);
@@ -576,8 +581,8 @@ fn client_tls(args: &ServeArgs) -> Result<Option<TlsSettings>, Failure> {
         .hint("add --cert-file FILE and --key-file FILE, or --auto-tls"))
 }
 
-/// Writes an event on one line. Names in it come from callers: a line break in one could fake a log
-/// line, and a control character could move the cursor.
+/// Formats a log event on one line. Events contain names that callers choose: a line break in a
+/// name could forge a log line, and a control character could move the cursor.
 struct OneLine(DefaultFields);
 
 impl<'w> FormatFields<'w> for OneLine {
@@ -672,7 +677,8 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
 fn exit_code_for(error: &StartError) -> u8 {
     let has_port = |address: &str| address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     match error {
-        // The name may resolve a moment later, and systemd does not restart a service after USAGE.
+        // The host name may resolve a moment later, so do not exit with `USAGE`, after which
+        // systemd does not restart the service.
         StartError::Address { address, .. } if has_port(address) => exit::FAILURE,
         StartError::Address { .. }
         | StartError::NotLoopback { .. }

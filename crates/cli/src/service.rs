@@ -27,7 +27,7 @@ use crate::supervise::{self, Signals};
 use crate::watch::open_with_retries;
 use crate::zero::ZeroIsAValue;
 
-/// Pause between two tries to register a command that is already running.
+/// The pause between attempts to register an instance whose command is already running.
 const REGISTER_EVERY: Duration = Duration::from_secs(1);
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -67,8 +67,8 @@ pub(crate) enum ServiceCommand {
     /// Register an instance while a command runs
     ///
     /// The registration is removed when the command ends or is asked to stop. Without a check, this
-    /// program sends the heartbeats. If no server answers, the command still starts, and is
-    /// registered as soon as one answers.
+    /// program sends the heartbeats. If no server responds, the command still starts, and is
+    /// registered as soon as one does.
     #[command(after_help = format!("The command finds in its environment TENURE_SERVICE, TENURE_INSTANCE, \
 TENURE_INSTANCE_TOKEN, TENURE_INSTANCE_ISSUER and TENURE_ENDPOINTS. Token and issuer are empty if \
 no server responded at the start.\n\n{}", supervise::SUPERVISION_HELP))]
@@ -209,8 +209,8 @@ pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> Command
         ServiceCommand::Run { service, instance, address, spec, command } => {
             let instance = instance.unwrap_or_else(|| format!("{}:{}", hostname(), spec.port));
             let check = spec.check();
-            // This is allowed, because an address may contain everything. But usually, the flag was
-            // forgotten.
+            // A missing port is allowed, because the address may be complete without one. But
+            // usually the user forgot `--port`, so warn.
             if spec.port == 0 {
                 err!("warning: callers get `{address}` without a port: set --port");
             }
@@ -226,8 +226,8 @@ pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> Command
                 }
                 registered => Some(registered.map_err(|error| service_failure(&service, error))?),
             };
-            // Only after the response. Otherwise, the instance could be registered, and no one
-            // would remove it.
+            // Check for a signal only after the response. Otherwise, the instance could be
+            // registered and never removed.
             if let Err(stopped) = signals.or_terminate(std::future::ready(())).await {
                 if let Some(registered) = registered {
                     let _ = timeout(common.scale_timeout(RELEASE_TIMEOUT), spawn_deregister(registered)).await;
@@ -240,7 +240,8 @@ pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> Command
             let (token, issuer) = supervise::Grant::Instance.variables();
             let command = match &registered {
                 Some(registered) => command.token(supervise::Grant::Instance, registered.token(), &client),
-                // Otherwise it could inherit the token of an outer `service run`.
+                // Clear the variables, so that the command does not inherit the token of an outer
+                // `service run`.
                 None => command.env(token, "").env(issuer, ""),
             };
             run_registered(common, &registry, registered, register, command, &mut signals).await
@@ -270,7 +271,7 @@ async fn delete(client: &Client, service: &str, instance: Option<String>) -> Com
     show::<v1::ServiceDeregisterReply>(service, || print_deleted(existed))
 }
 
-/// Adds a hint about services to a refusal.
+/// Converts a client error, with a hint if the instance is registered by another owner.
 fn service_failure(service: &str, error: Error) -> Failure {
     let hint = match error.code() {
         Some(Code::Held) => "choose another --instance, or replace the other one with --replace TOKEN".to_owned(),
@@ -283,7 +284,7 @@ fn service_failure(service: &str, error: Error) -> Failure {
 }
 
 impl InstanceFilter {
-    /// Whether the user has not chosen a health, and so gets only the instances that can be called.
+    /// Whether no health filter was given, in which case only callable instances are listed.
     fn is_default(&self) -> bool {
         !self.all && self.health.is_empty()
     }
@@ -325,7 +326,7 @@ async fn watch(registry: &Registry, filter: &InstanceFilter) -> CommandResult {
     let mut cache = open_with_retries(follow).await?;
     loop {
         if output_format() != OutputFormat::Table {
-            // Programs get the response to a new call.
+            // Machine-readable formats print a complete response, so query the service again.
             open_with_retries(|| filter.find(registry)).await?;
         }
         show_change(&filter.service, take_response::<v1::ServiceGetReply>, || print_instances(&cache.now()))?;
@@ -336,8 +337,8 @@ async fn watch(registry: &Registry, filter: &InstanceFilter) -> CommandResult {
     }
 }
 
-/// Runs a command, and keeps its registration. `register` is called later if no server has answered
-/// yet.
+/// Runs a command, and keeps its instance registered. If the instance is not registered yet because
+/// no server has responded, `register` is retried.
 async fn run_registered(
     common: &CommonArgs,
     registry: &Registry,
@@ -356,8 +357,8 @@ async fn run_registered(
             ended = &mut running => break ended,
             signal = signals.next() => {
                 supervise::forward_signal(signal);
-                // Remove the registration while the command stops, because a server that does not
-                // answer must not delay this.
+                // Deregister concurrently with stopping the command, so that an unresponsive server
+                // cannot delay the stop.
                 if [Signal::TERM, Signal::INT, Signal::QUIT].contains(&signal) {
                     is_missing = false;
                     deregistration = deregistration.or(registered.take().map(spawn_deregister));
@@ -381,7 +382,8 @@ async fn run_registered(
         }
     };
     let removal = async {
-        // The server may have registered the instance already, and only the response is missing.
+        // Wait for a registration that is in flight, because the server may already have applied
+        // it.
         let response = |cx: &mut Context<'_>| match registering.as_mut().poll(cx) {
             Poll::Pending if is_in_flight.get() => Poll::Pending,
             Poll::Pending => Poll::Ready(None),
@@ -404,7 +406,7 @@ fn is_outage(error: &Error) -> bool {
     exit_code_for(error) == exit::UNAVAILABLE
 }
 
-/// Registers as soon as a server answers. `is_in_flight` is true while a request is under way.
+/// Registers as soon as a server responds. `is_in_flight` is true while a request is outstanding.
 async fn register_later(
     register: impl AsyncFn() -> Result<Registration, Error>,
     is_in_flight: &Cell<bool>,

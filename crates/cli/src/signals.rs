@@ -1,8 +1,10 @@
-//! Signals to commands that run no other program. For the others see `supervise`.
+//! Signal handling for commands that run no other program. `supervise` handles signals for the
+//! rest.
 //!
-//! Most commands do not handle signals, so the system ends them. The first process of a container
-//! is an exception: it never gets a signal that it does not handle, and `docker stop` waits for its
-//! timeout. So [`handle_signals_as_pid1`] handles the signals that a command does not handle itself.
+//! Most commands install no signal handlers, so the default action ends them. The first process of
+//! a container (PID 1) is an exception: it never receives a signal that it does not handle, so
+//! `docker stop` would wait for its timeout. [`handle_signals_as_pid1`] therefore handles the
+//! signals that a command does not handle itself.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,7 +14,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::common::Failure;
 use crate::supervise::signal_exit_code;
 
-/// The signals that this command handles itself, as bits.
+/// A bit mask of the signals that this command handles itself.
 static HANDLED: AtomicU64 = AtomicU64::new(0);
 
 fn bit(signal: Signal) -> u64 {
@@ -24,8 +26,8 @@ pub(crate) fn mark_handled(signals: &[Signal]) {
     HANDLED.fetch_or(signals.iter().copied().map(bit).sum(), Ordering::Relaxed);
 }
 
-/// Calls `handler` for each of these signals, on a thread of its own. The handlers are installed when
-/// this returns.
+/// Calls `handler` on a dedicated thread whenever one of `signals` arrives. The handlers are
+/// installed by the time this function returns.
 pub(crate) fn on_signals(signals: &[Signal], handler: fn(Signal)) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     for &number in signals {

@@ -29,7 +29,7 @@ pub(crate) struct SimulateArgs {
     /// Number of members, up to 5
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=5))]
     members: u8,
-    /// Fault to inject; several take turns
+    /// Fault to inject; several are injected round robin
     #[arg(long = "fault", value_name = "FAULT", value_parser = faults(), default_values = ["crash", "partition", "pause"])]
     faults: Vec<Option<Fault>>,
     /// How long to inject faults, in simulated time
@@ -59,7 +59,7 @@ fn faults() -> impl TypedValueParser<Value = Option<Fault>> {
 }
 
 pub(crate) fn run(args: SimulateArgs) -> CommandResult {
-    // A short number is easy to type.
+    // Keep the seed short, so that it is easy to type.
     let seed = args.seed.unwrap_or_else(|| RandomState::new().build_hasher().finish() % 1_000_000);
     if args.length > LENGTH_MAX {
         return Err(Failure::usage(format!("--length is at most {}", format_duration(LENGTH_MAX))));
@@ -143,7 +143,7 @@ fn scene(members: usize, moments: &[TimelineEvent]) -> Scene {
         let lane = scene.lane(&if *subject == Subject::All { Subject::Network } else { *subject }.to_string());
         let (kind, tone) = match event_kind {
             EventKind::Leads { .. } => (Kind::State, Tone::Held),
-            // It still believes that it leads, until another member contradicts it.
+            // A resumed leader still believes that it leads, until another member contradicts it.
             EventKind::Resumes if leads[lane] => (Kind::State, Tone::Held),
             EventKind::Starts
             | EventKind::Resumes
@@ -165,7 +165,7 @@ fn scene(members: usize, moments: &[TimelineEvent]) -> Scene {
             leads[lane] = tone == Tone::Held;
         }
         let text = match event_kind {
-            // The picture has no room for the reason.
+            // The reason is too long for the picture.
             EventKind::Stops(_) => "stops".to_owned(),
             _ => event_kind.to_string(),
         };

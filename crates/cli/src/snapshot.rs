@@ -22,8 +22,8 @@ use tonic::Code;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 
-/// How long to wait for the next piece. A member writes its snapshot to disk before it sends the
-/// first one, and the disk may be slow.
+/// How long to wait for the next chunk of a snapshot. A member writes its snapshot to disk before
+/// it sends the first chunk, and the disk may be slow.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, clap::Subcommand)]
@@ -82,8 +82,8 @@ async fn rotation_pattern(common: &CommonArgs, format: Format) -> Result<String,
     Ok(format!("{format}-{cluster:016x}-%Y%m%dT%H%M%SZ"))
 }
 
-/// Keeps `new` and the newest `others`, and deletes the rest. If the clock was set back, `new` may
-/// have the oldest name.
+/// Deletes old backups, keeping `new` and the newest `others`. `new` is exempt because it may have
+/// the oldest name if the clock was set back.
 fn delete_older(directory: &Path, names: &str, new: &Path, others: usize) -> Result<(), Failure> {
     let wrong = |path: &Path, error| Failure::new(exit::FAILURE, format!("{}: {error}", path.display()));
     let files = std::fs::read_dir(directory).map_err(|error| wrong(directory, error))?;
@@ -94,7 +94,7 @@ fn delete_older(directory: &Path, names: &str, new: &Path, others: usize) -> Res
     let mut old: Vec<PathBuf> = files.filter_map(|file| Some(file.ok()?.path())).filter(is_by_time).collect();
     old.sort_unstable_by(|a, b| b.cmp(a));
     old.iter().skip(others).try_for_each(|file| match std::fs::remove_file(file) {
-        // Another machine that saves this cluster was faster.
+        // Another machine that backs up this cluster has already deleted the file.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         removed => removed.map_err(|error| wrong(file, error)),
     })
@@ -109,7 +109,7 @@ async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> 
             let bytes = fetch(channel, &proof, &mut new, stale, unwritable).await;
             (new, bytes.map_err(|failure| explain_tls_failure(&remote, failure))?)
         }
-        // This may also be a real etcd.
+        // With this format, the server may also be a real etcd.
         Format::Etcd => {
             let connected = connect_to_etcd(common).await?;
             let mut new = NewFile::create(file).map_err(unwritable)?;
@@ -135,7 +135,8 @@ async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> 
                 out!("saved {bytes} bytes into {}, for `etcdutl snapshot restore`", file.display());
             })
         }
-        // The backup itself may have gone to standard output.
+        // Print to standard error, because the backup itself may have been written to standard
+        // output.
         None => {
             err!("saved {bytes} bytes");
             Ok(ExitCode::SUCCESS)
@@ -219,7 +220,7 @@ fn status_failure(status: &tonic::Status) -> Failure {
     if let Some(denial) = grpc::denial(status) {
         return denial.into();
     }
-    // The response of an etcd with authentication to a call without a login.
+    // An etcd with authentication enabled returns this error for a call without a login.
     if status.message().ends_with("user name is empty") {
         return Failure::new(exit::DENIED, "this cluster requires a login: specify a user")
             .hint("--user root asks for the password of root, and --password-file FILE reads it from a file");
@@ -319,7 +320,7 @@ pub(crate) struct RestoreArgs {
     revision: Option<u64>,
 }
 
-/// The member whose directory is made.
+/// The flags that describe the member whose data directory is created.
 #[derive(Debug, clap::Args)]
 pub(crate) struct NewMemberArgs {
     /// Directory of the new member; it must be empty or not exist
@@ -336,7 +337,7 @@ pub(crate) struct NewMemberArgs {
 const DEFAULT_TOKEN: &str = "tenure-cluster";
 
 impl NewMemberArgs {
-    /// Prints the next commands.
+    /// Prints the commands that start the member and grow its cluster.
     pub(crate) fn print_next_steps(&self) {
         let Self { data_dir, name, cluster_token } = self;
         let token = match cluster_token.as_str() {

@@ -1,7 +1,7 @@
 //! `tenure status`: the state of the cluster and of each member, at a glance.
 //!
 //! It queries every endpoint, and every member that the responses mention. If a member does not
-//! answer, its row shows what another member knows about it. Without a majority the first line
+//! respond, its row shows what another member reports about it. Without a majority the first line
 //! reports that, and the exit code is the same as without a server.
 
 use crate::common::{CommandResult, CommonArgs, Failure, exit, quoted, unreachable_failure};
@@ -14,19 +14,20 @@ use std::time::Duration;
 use tenure_client::{AuthToken, TlsOptions, grpc};
 use tenure_wire::tenure::v1::{self, StatusGetReply, StatusGetRequest};
 
-/// The time limit for members that are not on the command line.
+/// The timeout for querying members that are not among the given endpoints.
 const OTHERS_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The response of one endpoint.
 struct Probe {
     endpoint: String,
-    /// Empty if no member knows it.
+    /// The name of the member at the endpoint. Empty if it is unknown.
     name: String,
     response: Result<StatusGetReply, String>,
 }
 
 pub(crate) async fn run(common: &CommonArgs) -> CommandResult {
-    // Without a majority a login is impossible, but members may still answer: continue without it.
+    // Logging in needs a majority, but members may still report their status, so continue without a
+    // login.
     let proof = match tokio::time::timeout(common.command_timeout, common.credentials()).await {
         Ok(Err(failure)) if failure.exit != exit::UNAVAILABLE => return Err(failure),
         proof => proof.ok().and_then(Result::ok).flatten(),
@@ -41,7 +42,7 @@ pub(crate) async fn run(common: &CommonArgs) -> CommandResult {
             .filter(|member| !responses(&all).any(|response| response.member_id == member.id))
             .filter_map(|member| Some((member.client_urls.first()?.clone(), member.name.clone())))
             .collect();
-        // An endpoint that did not answer may be the address of a known member.
+        // An endpoint that did not respond may be the address of a known member.
         for (url, name) in &others {
             let probe = all
                 .iter_mut()
@@ -95,15 +96,16 @@ fn responses(all: &[Probe]) -> impl Iterator<Item = &StatusGetReply> {
     all.iter().filter_map(|probe| probe.response.as_ref().ok())
 }
 
-/// The best answer: one with a majority, then that of a leader, then the newest term.
+/// Selects the most reliable response. Prefers a member with a majority, then the leader, then the
+/// newest term.
 fn best_view(all: &[Probe]) -> Option<&StatusGetReply> {
     let rank = |s: &&StatusGetReply| (s.has_majority, s.leader == s.member_id, s.raft_term, s.applied_index);
     responses(all).max_by_key(rank)
 }
 
 fn print(view: &StatusGetReply, all: &[Probe]) {
-    // This happens if a member was started on an empty directory without `--join`. It may even have
-    // the same id.
+    // A member belongs to another cluster if it was started on an empty directory without `--join`.
+    // It may even have the same member id.
     let is_other = |response: &StatusGetReply| ![0, view.cluster_id].contains(&response.cluster_id);
     let response_of =
         |member: &v1::Member| responses(all).find(|response| response.member_id == member.id && !is_other(response));
@@ -131,7 +133,7 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     out!("release {}{others}, rules of version {}{transport}", view.version, view.behaviour_version);
     out!();
     let rows = members.iter().map(|member| row(member, response_of(member), all));
-    // No wider than 80 columns. The rest is in `-o json`.
+    // Keep the table within 80 columns. `-o json` has the remaining fields.
     print_table("NAME, ENDPOINT, ROLE, STATE, LAG, MEMORY, DISK FREE, UPTIME", rows);
     let ports = members.iter().filter_map(|member| Some((&member.name, response_of(member)?.zookeeper.as_ref()?)));
     print_zookeeper(&ports.collect::<Vec<_>>());
@@ -155,7 +157,7 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     }
 }
 
-/// A row for each member that has answered, if ZooKeeper's protocol is in use.
+/// Prints a row for each member that responded, if the ZooKeeper protocol is in use.
 fn print_zookeeper(members: &[(&String, &v1::ZookeeperStatus)]) {
     if members.is_empty() {
         return;
@@ -170,7 +172,7 @@ fn print_zookeeper(members: &[(&String, &v1::ZookeeperStatus)]) {
 
 /// A row for each member that has a port for Consul's clients or for DNS.
 fn print_consul(members: &[(&String, &v1::ConsulStatus)]) {
-    /// An application that needs this many is probably leaving them behind.
+    /// An application with this many sessions without a TTL is probably leaking them.
     const MANY_SESSIONS: u64 = 1_000;
     let with_port = || members.iter().filter(|(_, it)| !it.address.is_empty() || !it.dns_address.is_empty());
     if with_port().next().is_some() {
@@ -188,8 +190,8 @@ fn print_consul(members: &[(&String, &v1::ConsulStatus)]) {
     }
 }
 
-/// The voters that do not serve, sorted by name. `answers` returns whether a member has answered
-/// and is not cut off.
+/// Returns the voters that are down, sorted by name. `is_serving` returns whether a member has
+/// responded and is not cut off from the majority.
 fn down_voters(view: &StatusGetReply, is_serving: impl Fn(&v1::Member) -> bool) -> Vec<&v1::Member> {
     let is_down =
         |member: &&v1::Member| member.role() == v1::MemberRole::Voter && !is_serving(member) && !member.connected;
@@ -198,7 +200,7 @@ fn down_voters(view: &StatusGetReply, is_serving: impl Fn(&v1::Member) -> bool) 
     down
 }
 
-/// How to bring back the members that are down.
+/// Returns a hint on how to restore the members that are down.
 fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> {
     let first = down.first()?;
     let names = down.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(" and ");

@@ -12,12 +12,14 @@ use rustix::fs::{FlockOperation, flock};
 use tempfile::TempDir;
 
 const PREFIX: &str = "tenure-dev-";
-/// The member locks its data directory itself, so that is one level below ours.
+/// The name of the member's data directory inside ours. It is a subdirectory, because the member
+/// takes its own lock on its data directory.
 const DATA: &str = "data";
-/// Created once the lock is held. A directory without it is still new, or a user made it.
+/// The marker file that is created once the lock is held. A directory without it is still being set
+/// up, or was made by a user.
 const MARKER: &str = "delete-when-unlocked";
 
-/// Deletes the directory when it is dropped.
+/// A locked temporary directory, which is deleted on drop.
 pub(crate) struct TempData {
     directory: TempDir,
     _lock: File,
@@ -27,7 +29,7 @@ impl TempData {
     pub(crate) fn create() -> io::Result<Self> {
         for entry in fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten() {
             if entry.file_name().as_encoded_bytes().starts_with(PREFIX.as_bytes()) {
-                // This fails for the directory of a running server.
+                // Deletion fails, as intended, for the directory of a running server.
                 let _ = delete_if_abandoned(&entry.path());
             }
         }

@@ -75,7 +75,8 @@ pub(crate) async fn run(args: TourArgs) -> CommandResult {
         done = run_once(args) => done,
         code = wait_for_termination() => {
             clean_up();
-            // A thread may still read the terminal, and the runtime would wait for it.
+            // Exit directly, because a thread may still be reading the terminal, and the runtime
+            // would wait for it.
             std::process::exit(code.into())
         }
     }
@@ -86,7 +87,7 @@ async fn run_once(args: TourArgs) -> CommandResult {
         return quiz().await;
     }
     if let Some(file) = &args.html {
-        // This comes before the stories are played, because that takes a while.
+        // Check that the file is writable before playing the stories, which takes a while.
         let opened = std::fs::OpenOptions::new().create(true).append(true).open(file);
         opened.map_err(|error| Failure::usage(format!("cannot write {}: {error}", file.display())))?;
     }
@@ -198,7 +199,7 @@ fn colours() -> Colours {
 
 /// Prints lines with colours, which `out!` would escape.
 fn print(lines: impl Display) {
-    // The reader may have gone.
+    // Ignore write errors, because the pipe may be closed.
     let _ = writeln!(std::io::stdout(), "{lines}");
 }
 
@@ -260,7 +261,8 @@ async fn quiz() -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Reads the number of a response, and returns its index; `None` at the end of the input.
+/// Reads the number of the user's choice, and returns its index. Returns `None` at the end of the
+/// input.
 fn choose(choices: usize) -> Result<Option<usize>, Failure> {
     loop {
         let mut out = std::io::stdout();

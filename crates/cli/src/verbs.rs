@@ -1,10 +1,11 @@
 //! Verbs: the same aliases for every kind of object, and hints for wrong guesses.
 //!
-//! People guess commands, and copy the hints. So a hint stays with the kind of object that
-//! the line names: `tenure schedule drop x` must never lead to `tenure del x`, which deletes a key.
+//! Users guess commands and copy the hints. So a hint always suggests a command for the kind of
+//! object that the user named: `tenure schedule drop x` must never lead to `tenure del x`, which
+//! deletes a key.
 //!
-//! Some commands take a name where others take a verb, as in `tenure lock NAME COMMAND`. There, a
-//! word that people use as a verb is a name only after `--`.
+//! Some commands take a name where others take a verb, as in `tenure lock NAME COMMAND`. In those
+//! commands, a word that is commonly used as a verb is accepted as a name only after `--`.
 
 use std::ffi::OsString;
 
@@ -24,7 +25,8 @@ const NAME_COMMANDS: [(&str, &str); 5] = [
     ("gate", "URL"),
 ];
 
-/// Verbs that people guess, and our verbs with the same meaning. The first that exists is meant.
+/// Verbs that users guess, paired with our verbs of the same meaning. The first of our verbs that
+/// the command has is suggested.
 const SYNONYMS: [(&str, &str); 7] = [
     ("status state info inspect describe view read cat check history stats holders waiters who", "get"),
     ("all keys", "list"),
@@ -35,7 +37,7 @@ const SYNONYMS: [(&str, &str); 7] = [
     ("unpause enable continue", "resume"),
 ];
 
-/// More words that are not taken for a name. None of our verbs means the same everywhere.
+/// Further verbs that are not accepted as a name. They have no synonym that fits all commands.
 const OTHER_VERBS: &str = "abort acquire begin campaign cancel claim clear commit complete confirm done end exec \
     expire extend fail finish help hold kill mark mark-done observe pause proclaim purge put reconcile refresh renew \
     reset resize resume retry revoke run set settle start stop take try wait watch";
@@ -76,7 +78,7 @@ const HINTS: [(&str, &str, &str); 29] = [
     ("user", "login logout", "`tenure login` and `tenure logout` are commands of their own"),
 ];
 
-/// Gives `list`, `get` and `delete` of a command their aliases.
+/// Adds the standard aliases to the `list`, `get` and `delete` subcommands of a command.
 pub(crate) fn with_aliases(command: Command) -> Command {
     command.mut_subcommands(|verb| {
         let names: Vec<&str> = verb.get_all_aliases().chain([verb.get_name()]).collect();
@@ -90,7 +92,7 @@ fn contains(words: &str, word: &str) -> bool {
     words.split(' ').any(|one| one == word)
 }
 
-/// The verb of `command` that `word` is, or means.
+/// Returns the subcommand of `command` that matches `word` directly or as a synonym.
 fn resolve_verb<'a>(command: &Command, word: &'a str) -> Option<&'a str> {
     let synonyms = SYNONYMS.iter().filter(|(words, _)| contains(words, word)).flat_map(|(_, verbs)| verbs.split(' '));
     std::iter::once(word).chain(synonyms).find(|verb| command.find_subcommand(verb).is_some())
@@ -102,7 +104,7 @@ fn kind_named<'a>(cli: &'a Command, word: &str) -> Option<&'a Command> {
     command.filter(|command| command.find_subcommand("list").is_some())
 }
 
-/// The arguments of this process, which hints repeat with a correction. All flags stay, because
+/// The arguments of this process, which hints repeat with a correction. All flags are kept, because
 /// they may select the cluster and the namespace.
 struct CommandLine(Vec<String>);
 
@@ -122,7 +124,7 @@ impl CommandLine {
         format!("tenure {}", words.into_iter().map(quoted).collect::<Vec<_>>().join(" "))
     }
 
-    /// What to do about a `word` that was meant as a verb of `command`.
+    /// Returns the hint for a `word` that the user meant as a subcommand of `command`.
     fn hint(&self, written: [&str; 2], command: &Command, word: &str) -> String {
         let name = command.get_name();
         if let Some(hint) = explanation(name, word) {
@@ -142,12 +144,12 @@ fn explanation(command: &str, word: &str) -> Option<&'static str> {
     HINTS.iter().find(|(of, words, _)| *of == command && contains(words, word)).map(|(.., hint)| *hint)
 }
 
-/// How to use a verb as a name.
+/// Returns the hint on how to use a verb as a name.
 pub(crate) fn verb_as_name_hint(command: &str, word: &str) -> String {
     format!("if `{word}` is a name, put the flags first, then `--`: `tenure {command} -- {word} ...`")
 }
 
-// ---- Lines that can be parsed, but mean something else ----
+// ---- Command lines that parse, but do not mean what the user intended ----
 
 /// Fails if a verb would be taken for a name or a program, or a kind of object for a key. `cli`
 /// only needs the commands that the line names.
@@ -176,7 +178,8 @@ pub(crate) fn refuse_ambiguous(cli: &Command, matches: &ArgMatches, all: &[OsStr
             .hint(format!("{}\nhint: {range}", line.hint([verb, first], kind, verb))));
     }
 
-    // Elsewhere, `rm a b` deletes these two and not everything between them.
+    // In other programs, `rm a b` deletes two items and not the range between them, so require `--`
+    // for a range.
     let deletes_keys =
         name == "del" || name == "kv" && verb.is_some_and(|verb| ["del", "delete"].contains(&verb.get_name()));
     if let (true, [_, end]) = (deletes_keys, &values[..]) {
@@ -196,7 +199,7 @@ pub(crate) fn refuse_ambiguous(cli: &Command, matches: &ArgMatches, all: &[OsStr
         return Ok(());
     }
 
-    // These flags say what to do, so the argument can only be a name.
+    // These flags select the action, so the argument can only be a name.
     let is_set = |flag: &&str| matches.try_get_one::<bool>(flag).is_ok_and(|value| value == Some(&true));
     if !takes_a_name || ["list", "show", "force_release"].iter().any(is_set) {
         return Ok(());
@@ -226,9 +229,10 @@ fn is_program(name: &str) -> bool {
     std::env::var_os("PATH").is_none_or(|path| std::env::split_paths(&path).any(|it| it.join(name).is_file()))
 }
 
-// ---- Lines that cannot be parsed ----
+// ---- Command lines that do not parse ----
 
-/// A hint for an error of clap. Without one, the error itself suggests a command.
+/// Returns a hint for a clap error. If it returns `None`, clap's own error is printed, possibly
+/// with a suggested command.
 pub(crate) fn suggest(cli: &Command, error: &mut clap::Error, all: &[OsString]) -> Option<String> {
     let line = CommandLine::new(all);
     let text = |kind| match error.get(kind) {
@@ -264,7 +268,7 @@ pub(crate) fn suggest(cli: &Command, error: &mut clap::Error, all: &[OsString]) 
     if let Some(hint) = explanation(if is_root { "" } else { command.get_name() }, &wrong) {
         return Some(hint.to_owned());
     }
-    // clap's own suggestions go too far: it offers `pause` for `unpause`.
+    // clap's own suggestions are too loose: it offers `pause` for `unpause`.
     let is_meant = |name: &&str| strsim::osa_distance(name, &wrong) == 1 || wrong.len() > 2 && name.starts_with(&wrong);
     let similar: Vec<String> =
         command.get_subcommands().map(Command::get_name).filter(is_meant).map(Into::into).collect();

@@ -1,4 +1,5 @@
-//! Shows what a command waits for: the current holder, how long it has held it, and the queue.
+//! Displays what a command is waiting for: the current holder, how long it has been the holder, and
+//! the queue.
 //!
 //! On a terminal this is one line that is updated in place. In the background nothing is printed,
 //! because the user may be typing. Elsewhere there is one line at the start, and another one when
@@ -13,23 +14,25 @@ use tokio::time::{Instant, sleep};
 use crate::output::{format_duration, single_line};
 use crate::supervise::is_in_background;
 
-/// Shorter waits show nothing.
+/// Nothing is displayed for a wait that is shorter than this.
 const INITIAL_DELAY: Duration = Duration::from_millis(400);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The shortest time between two lines where a line cannot be overwritten.
+/// The minimum time between two status lines when they cannot be overwritten, as in a log file.
 const MIN_LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What a command waits for.
 pub(crate) struct WaitStatus {
     /// The current holder. When it changes, a new line is printed.
     pub(crate) holder: String,
-    /// How long it has been held, by the server's clock, which may be slightly behind.
+    /// How long the holder has held the resource, by the server's clock, which may be slightly
+    /// behind.
     pub(crate) since: Option<Duration>,
     /// Details that change more often, such as the position in the queue.
     pub(crate) detail: String,
 }
 
-/// Runs `work`. Until it is done, calls `fetch_status` every second, and shows the reason for the wait.
+/// Runs `work`. Until it is done, calls `fetch_status` every second, and displays the reason for
+/// the wait.
 pub(crate) async fn with_wait_status<T, Fut: Future<Output = Option<WaitStatus>>>(
     label: &str,
     work: impl Future<Output = T>,
@@ -68,7 +71,7 @@ struct WaitLine {
     holder: Option<String>,
     /// When the last line was printed.
     at: Instant,
-    /// When the holder got it.
+    /// When the current holder acquired the resource.
     held_since: Option<Instant>,
 }
 
@@ -81,14 +84,15 @@ impl WaitLine {
             self.held_since = None;
         }
         let held_since = reason.since.and_then(|since| Instant::now().checked_sub(since));
-        // The earliest time of all answers, so that the duration never decreases.
+        // Keep the earliest start time of all responses, so that the displayed duration never
+        // decreases.
         self.held_since = self.held_since.min(held_since).or(self.held_since).or(held_since);
         let since = self
             .held_since
             .map_or_else(String::new, |held_since| format!(" for {}", format_duration(held_since.elapsed())));
         let text = single_line(&format!("waiting for {label}: {}{since}{}", reason.holder, reason.detail));
         if self.live {
-            // Without line wrapping, a long line can be overwritten.
+            // Disable line wrapping, so that even a long line can be overwritten.
             let _ = write!(std::io::stderr(), "\r\x1b[2K\x1b[?7l{text}\x1b[?7h");
             self.is_visible = true;
         } else if self.holder.as_ref() != Some(&reason.holder)

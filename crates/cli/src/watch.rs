@@ -1,4 +1,4 @@
-//! `tenure watch`: prints changes of keys, locks and other things. If the connection breaks, no
+//! `tenure watch`: prints changes of keys, locks and other objects. If the connection breaks, no
 //! change is lost or repeated.
 
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ pub(crate) struct WatchArgs {
     /// End of the range; this key is not included
     #[arg(conflicts_with = "kind", value_parser = range_end())]
     range_end: Option<OsString>,
-    /// Watch things other than keys: session, lock, config, service and so on, or any
+    /// Watch objects other than keys: session, lock, config, service and so on, or any
     #[arg(long)]
     kind: Option<String>,
     /// Watch everything that begins with KEY
@@ -84,7 +84,7 @@ pub(crate) async fn open_with_retries<T, Fut: Future<Output = Result<T, Error>>>
     }
 }
 
-/// Prints the state of one thing, and each of its changes.
+/// Prints the state of one object, and each of its changes.
 pub(crate) async fn watch_object(common: &CommonArgs, kind: &str, name: &str) -> CommandResult {
     let client = common.retrying_client()?;
     let mut watch = open_with_retries(|| async { client.watch_objects(kind).name(name).snapshot().await }).await?;
@@ -165,7 +165,7 @@ fn print(event: &WatchEvent) -> Result<(), Failure> {
     })
 }
 
-/// Removes the fields from which a new watch could continue. This watch continues by itself.
+/// Removes the fields that are only needed to resume a watch. This watch resumes by itself.
 fn without_position(mut event: Value) -> Value {
     let is_key = event["kind"] == "";
     if let Some(fields) = event.as_object_mut() {

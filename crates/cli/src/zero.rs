@@ -64,7 +64,7 @@ fn check(arg: &Arg, matches: &ArgMatches) -> Result<(), Failure> {
     })
 }
 
-/// Whether an argument of this type has such a value.
+/// Whether the argument `id` has type `T` and a value that satisfies the predicate.
 fn has<T: Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str, is: impl Fn(&T) -> bool) -> bool {
     matches.try_get_many(id).is_ok_and(|values| values.is_some_and(|mut values| values.any(is)))
 }

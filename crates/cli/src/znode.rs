@@ -1,4 +1,4 @@
-//! `tenure znode`: lists, reads and deletes the nodes that ZooKeeper clients create.
+//! `tenure znode`: lists, reads and deletes the znodes that ZooKeeper clients create.
 
 use clap::Subcommand;
 use tenure_wire::tenure::v1;

@@ -1,5 +1,5 @@
-//! The driver of this client for the conformance suite of all clients. It reads one call in each
-//! line of JSON, runs it at once, and writes a line when it has ended.
+//! This client's driver for the conformance suite that all clients share. It reads one call per
+//! line of JSON, starts it immediately, and writes a line when the call has finished.
 //! `tests/conformance/README.md` lists the calls.
 //!
 //! `TENURE_ENDPOINTS` contains the addresses of the members.
@@ -52,7 +52,7 @@ struct Driver {
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
     let driver = Arc::new(Driver { client: client(ClientOptions::default())?, made: Mutex::default() });
-    // This thread only reads: calls run on those of tokio.
+    // This thread only reads input; the calls run on tokio's threads.
     for line in std::io::stdin().lines() {
         let call: Value = serde_json::from_str(&line?)?;
         let driver = Arc::clone(&driver);
@@ -209,7 +209,7 @@ impl Driver {
             },
             "work.stop" => {
                 let Handle::Work(worker) = self.take(call)? else { return Err("it is not a worker".into()) };
-                // It may have already ended.
+                // The worker may have stopped already.
                 let _ = worker.stop.send(());
                 worker.running.await??;
                 Ok(json!({"bodies": *worker.bodies.lock().expect("no panic")}))

@@ -1,8 +1,9 @@
 //! Requests whose caller may be dropped before the response: for locks, reservations, attempts and
 //! jobs.
 //!
-//! An unnoticed grant would keep others waiting until its lease ends. So if the caller is dropped,
-//! its request continues in the background, and what it was granted is given back.
+//! A grant that goes unnoticed would keep other callers waiting until its lease expires. So if the
+//! caller is dropped, its request continues in the background, and anything it was granted is
+//! released.
 
 use std::future::{Future, ready};
 use std::time::Duration;
@@ -13,10 +14,10 @@ use tokio::time::timeout;
 use crate::client::{Client, retry_until_response};
 use crate::error::{Error, Outcome};
 
-/// How long to try to undo a grant. After that, its lease ends it.
+/// How long to keep trying to undo a grant. After that, the grant expires with its lease.
 const UNDO_MAX: Duration = Duration::from_secs(30);
 
-/// A request, and what to do with the rest of it if it is dropped.
+/// An in-flight request, and the callback that takes it over if the caller is dropped.
 struct PendingRequest<T, G: FnOnce(BoxFuture<'static, T>)>(Option<(BoxFuture<'static, T>, G)>);
 
 impl<T, G: FnOnce(BoxFuture<'static, T>)> Drop for PendingRequest<T, G> {
@@ -27,8 +28,8 @@ impl<T, G: FnOnce(BoxFuture<'static, T>)> Drop for PendingRequest<T, G> {
     }
 }
 
-/// Makes a request. If the caller is dropped before the response, `finish` gets the rest of the
-/// request, and runs in the background.
+/// Awaits a request. If the caller is dropped before the response arrives, the pending request is
+/// passed to `finish`, which runs in the background.
 pub async fn finish_if_dropped<T, F>(
     client: &Client,
     request: impl Future<Output = T> + Send + 'static,
@@ -44,8 +45,8 @@ where
     response
 }
 
-/// Makes a request that may grant something. If the caller is dropped before the response, or the
-/// response is lost, `on_lost` gets the request, and runs in the background.
+/// Awaits a request that may grant something. If the caller is dropped before the response arrives,
+/// or the response is lost, the request is passed to `on_lost`, which runs in the background.
 pub(crate) async fn undo_if_lost<T, F>(
     client: &Client,
     request: impl Future<Output = Result<T, Error>> + Send + 'static,
@@ -64,7 +65,8 @@ where
     result
 }
 
-/// Repeats a call that undoes a grant, or finds one whose response was lost, until it is answered.
+/// Retries a call that undoes a grant, or that finds a grant whose response was lost, until it gets
+/// a response or [`UNDO_MAX`] has passed.
 pub(crate) async fn undo<T, Fut>(call: impl FnMut() -> Fut) -> Option<T>
 where
     Fut: Future<Output = Result<T, Error>>,

@@ -1,7 +1,8 @@
 //! The client: it chooses endpoints, numbers its requests, and decides which failures to retry.
 //!
-//! All tries of a change have the same request id, so it happens at most once. If a change was sent
-//! but never answered, the call ends with [`Error::Unknown`] instead of a plain failure.
+//! All tries of a change use the same request id, so the change is applied at most once. If a
+//! change was sent but no response arrived, the call ends with [`Error::Unknown`] instead of a
+//! plain failure.
 //!
 //! The server remembers the responses to a series of requests for ten minutes after the last one,
 //! unless the client acknowledges them. So no call is retried for longer than [`RETRY_MAX`], which
@@ -42,14 +43,15 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// With [`ClientOptions::fail_fast`], how long to wait for a server that refuses connections: it
 /// may be starting.
 const FAIL_FAST_REFUSED: Duration = Duration::from_millis(250);
-/// The same without a majority: an election usually takes less time.
+/// With [`ClientOptions::fail_fast`], how long to wait for a cluster without a leader. An election
+/// usually takes less.
 const FAIL_FAST_LEADERLESS: Duration = Duration::from_millis(750);
 
-/// These fields have the same number in every request: the namespace, and the request id of a
-/// change.
+/// Protobuf field numbers that are the same in every request: the namespace, and the request id of
+/// a change.
 const NAMESPACE_FIELD: u32 = 14;
 const REQUEST_FIELD: u32 = 15;
-/// How often to repeat a call because its login has expired.
+/// The maximum number of times that one call logs in again after its token has expired.
 const LOGINS_MAX: u32 = 4;
 /// The largest number of sessions and locks that a client watches; see `hints.rs`.
 const WATCHED_MAX: usize = 64;
@@ -100,16 +102,18 @@ setters! { impl ClientOptions;
     /// only `https://` endpoints use TLS, with the certificate authorities of the system.
     fn tls(it, tls: TlsOptions) { it.tls = Some(tls) }
 
-    /// Until the first response, calls fail quickly if all endpoints refuse connections or the
-    /// cluster has no majority, instead of retrying until the timeout. For commands on a terminal.
+    /// Until the first response arrives, makes calls fail quickly if all endpoints refuse
+    /// connections or the cluster has no majority, instead of retrying until the timeout. Meant for
+    /// interactive commands.
     fn fail_fast(it) { it.fail_fast = true }
 
-    /// Called with every response to a call and every message of a watch: its name in `tenure.v1`,
-    /// and its encoded bytes. For programs that print answers unchanged.
+    /// Sets a callback for every response and every watch message. It receives the message's name
+    /// in `tenure.v1` and its encoded bytes. Meant for programs that print responses unchanged.
     fn on_response(it, listener: fn(&'static str, Vec<u8>)) { it.on_response = Some(listener) }
 
-    /// Called with the reason if no server has answered for a second, and with `None` when one
-    /// answers again. For programs that keep trying. Workers then do not log outages themselves.
+    /// Sets a callback that receives the reason when no server has responded for a second, and
+    /// `None` when a server responds again. Meant for programs that keep retrying. If it is set,
+    /// workers do not log outages themselves.
     fn on_outage(it, listener: fn(Option<&str>)) { it.on_outage = Some(listener) }
 
     /// The user of this client, if the service has users. The client logs in before its first call,
@@ -161,19 +165,19 @@ struct ClientInner {
     options: ClientOptions,
     pipeline: Pipeline,
     request_ids: RequestIds,
-    /// For calls that may wait for others.
+    /// Request ids for calls that may block, such as waiting for a lock.
     wait_ids: RequestIds,
     /// The endpoints. Their channels are for calls that do not use the pipeline, such as lists and
     /// watches. They connect when they are first used.
     members: Vec<(Remote, Channel)>,
-    /// The member that answered last.
+    /// The index of the member that responded last.
     last_member: AtomicUsize,
-    /// Whether any call has been answered.
+    /// Whether any call has received a response yet.
     has_response: AtomicBool,
     outage: Outage,
     watch_permits: Semaphore,
     credentials: Credentials,
-    /// Each task that may have to return a reservation has a receiver of this.
+    /// Each background task that may have to cancel a reservation holds a receiver of this channel.
     returning: watch::Sender<()>,
     /// The runtime on which the connections run.
     runtime: Handle,
@@ -244,13 +248,13 @@ impl Client {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Waits until all reservations whose callers were dropped have been returned. That happens in
-    /// the background, so wait for it before the process ends.
+    /// Waits until all reservations whose callers were dropped have been cancelled. That happens in
+    /// the background, so call this before the process exits.
     pub async fn reservations_returned(&self) {
         self.inner.returning.closed().await;
     }
 
-    /// While the receiver exists, [`Client::reservations_returned`] waits.
+    /// Returns a guard that keeps [`Client::reservations_returned`] waiting until it is dropped.
     pub(crate) fn returning(&self) -> watch::Receiver<()> {
         self.inner.returning.subscribe()
     }
@@ -279,18 +283,18 @@ impl Client {
         self.inner.options.timeout
     }
 
-    /// All members with their numbers, starting with the last one to answer.
+    /// All members with their indexes, starting with the member that responded last.
     pub(crate) fn members_in_order(&self) -> impl Iterator<Item = (usize, &(Remote, Channel))> {
         let (first, members) = (self.inner.last_member.load(Ordering::Relaxed), &self.inner.members);
         (first..first + members.len()).map(|number| number % members.len()).map(|number| (number, &members[number]))
     }
 
-    /// Remembers that this member answered: the next call begins with it.
+    /// Records that this member responded, so that the next call tries it first.
     pub(crate) fn set_last_member(&self, number: usize) {
         self.inner.last_member.store(number, Ordering::Relaxed);
     }
 
-    /// Remembers that no endpoint has answered.
+    /// Records that no endpoint has responded.
     pub(crate) fn record_outage(&self, reason: &str) {
         self.inner.outage.record_failure(reason);
     }
@@ -300,14 +304,14 @@ impl Client {
         self.inner.outage.unreported()
     }
 
-    /// Remembers that an endpoint has answered.
+    /// Records that an endpoint has responded, which ends any outage.
     pub(crate) fn record_response(&self) {
         self.inner.has_response.store(true, Ordering::Relaxed);
         self.inner.outage.record_success();
     }
 
-    /// When to give up a call that began at `began` and has always failed: at `until`, or sooner
-    /// with [`ClientOptions::fail_fast`].
+    /// When to give up on a call that started at `began` and has failed on every try: at `until`,
+    /// or sooner with [`ClientOptions::fail_fast`].
     fn give_up_at(&self, began: Instant, until: Instant, leaderless: bool) -> Instant {
         if !self.should_fail_fast() {
             return until;
@@ -315,13 +319,13 @@ impl Client {
         until.min(began + if leaderless { FAIL_FAST_LEADERLESS } else { FAIL_FAST_REFUSED })
     }
 
-    /// Whether a try that began then, and got no response, has timed out. Its member may only be
-    /// busy, so that is not a reason to fail fast.
+    /// Whether a try that started at `began` and got no response took at least the connect timeout.
+    /// The member may only be busy, so that is not a reason to fail fast.
     fn is_slow(&self, began: Instant) -> bool {
         began.elapsed() >= self.inner.options.connect_timeout
     }
 
-    /// Whether to fail fast, because no server has ever answered.
+    /// Whether to fail fast, because no server has ever responded.
     fn should_fail_fast(&self) -> bool {
         self.inner.options.fail_fast && !self.inner.has_response.load(Ordering::Relaxed)
     }
@@ -378,12 +382,13 @@ impl Client {
                 }
                 _ => return refused,
             };
-            // A new password ends all logins at once. So even the newer login, or the next
+            // A password change invalidates all tokens at once. So even a newer token, or the next
             // connection, may have to be replaced.
             logins += 1;
             let is_newest = credentials.is_newest(&login);
             let renewed = match credentials.renew(&login).await {
-                // This login may have failed just before the new password was set.
+                // The newer login may have failed just before the new password was set, so log in
+                // once more.
                 Err(_) if !is_newest => credentials.renew(&credentials.current()).await?,
                 renewed => renewed?,
             };
@@ -444,7 +449,7 @@ impl Client {
         self.log_in(Instant::now() + self.timeout()).await
     }
 
-    /// Repeats `call_member` while no member can be reached or none has a majority.
+    /// Retries `attempt` while no member can be reached or none has a majority.
     async fn while_unavailable<T, Fut>(&self, until: Instant, attempt: impl Fn() -> Fut) -> Result<T, Error>
     where
         Fut: Future<Output = Result<T, Error>>,
@@ -518,12 +523,13 @@ impl Client {
                 }
             }
             self.record_outage(&tries.reason);
-            // If the change may have been applied, use the whole time: only a response shows the
-            // outcome.
+            // If the change may have been applied, retry until the deadline, because only a
+            // response reveals the outcome.
             let unclear = tries.sent && plan.changes;
             let until =
                 if unclear || is_slow { plan.until } else { self.give_up_at(began, plan.until, tries.refusals > 0) };
-            // A try with too little time would turn a known outcome into an unknown one.
+            // Do not start a try with too little time left: if it timed out, a known outcome would
+            // become unknown.
             let least = if unclear { Duration::ZERO } else { self.timeout() / 10 };
             let next = Instant::now() + tries.pause;
             if next >= until || next + least >= plan.until || (plan.sent_once && tries.sent) {
@@ -547,7 +553,8 @@ impl Client {
         self.change_as(&self.request_id()?, self.plan::<Q>(), request).await
     }
 
-    /// Like `change`, but with an id from the caller, who must keep it until the call is over.
+    /// Like `change`, but with a request id from the caller, which must keep the id until the call
+    /// is over.
     pub(crate) async fn change_as<Q: Method>(
         &self,
         id: &RequestId,
@@ -560,8 +567,8 @@ impl Client {
         self.by_path::<Q>(plan, body).await
     }
 
-    /// Like `change`, but with the id in the request. If it has none, a retry counts as a new
-    /// request.
+    /// Like `change`, but uses the id that is already in the request. If there is none, a retry
+    /// counts as a new request.
     pub(crate) async fn change_raw<Q: Method>(&self, plan: CallPlan, request: Q) -> Result<Q::Reply, Error> {
         self.by_path::<Q>(plan, self.with_namespace(request).to_bytes()).await
     }
@@ -577,20 +584,20 @@ impl Client {
         self.inner.request_ids.next()
     }
 
-    /// Like `request_id`, for a change that may wait for others. While it waits, the server must
-    /// remember all later responses of its series, so waits have short series of their own.
+    /// Like `request_id`, for a change that may block. While it is blocked, the server must
+    /// remember all later responses of its series, so such changes use separate, short series.
     pub(crate) fn wait_id(&self) -> Result<RequestId, Error> {
         self.inner.wait_ids.next()
     }
 
-    /// A plan for a call that may wait: `wait` is added to the timeout.
+    /// The deadline and retry settings for a call that may block: `wait` is added to the timeout.
     pub(crate) fn waiting_plan<Q: Method>(&self, wait: Duration) -> CallPlan {
         // A longer wait might overflow the clock.
         let wait = wait.min(Duration::from_secs(100 * 365 * 24 * 3_600));
         CallPlan { until: Instant::now() + wait + self.timeout(), try_timeout: None, ..self.plan::<Q>() }
     }
 
-    /// A plan for a change, with the timeout of the client.
+    /// The deadline and retry settings for a change, based on the client's timeout.
     pub(crate) fn plan<Q: Method>(&self) -> CallPlan {
         let timeout = self.inner.options.timeout;
         let name = Q::PATH.strip_prefix("/tenure.v1.").unwrap_or(Q::PATH);
@@ -603,10 +610,10 @@ impl Client {
         }
     }
 
-    /// Makes any call of the API that only reads. Tries each endpoint until one answers.
+    /// Makes any call of the API that only reads. Tries each endpoint until one responds.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if no endpoint answers, and the refusals of the call.
+    /// [`Error::Unavailable`] if no endpoint responds, and the refusals of the call.
     pub async fn read<Q: Method>(&self, request: Q) -> Result<Q::Reply, Error> {
         let request = Bytes::from(self.with_namespace(request).to_bytes());
         let attempt = |channel| {
@@ -637,10 +644,12 @@ impl Client {
         changes: bool,
         wait: Duration,
     ) -> Result<Bytes, Error> {
-        // If a field appears twice, the last one counts.
+        // In protobuf, the last occurrence of a field wins, so the request can override these
+        // defaults.
         let mut body = Vec::new();
         prost::encoding::string::encode(NAMESPACE_FIELD, &self.inner.options.namespace, &mut body);
-        // Without an id, the server ends the wait of a caller that has gone.
+        // A waiting call gets no request id, so that the server ends the wait when the caller
+        // disconnects.
         let id = if changes && wait.is_zero() { Some(self.request_id()?) } else { None };
         if let Some(id) = &id {
             prost::encoding::message::encode(REQUEST_FIELD, &id.meta(), &mut body);
@@ -650,7 +659,8 @@ impl Client {
             let attempt = |channel: Channel| {
                 let request = request.clone();
                 async move {
-                    // Not every response has the cluster in the same place.
+                    // The cluster id is not in the same field of every response, so fetch it
+                    // separately.
                     match tokio::join!(self.call_member(channel.clone(), path, request), self.wrong_cluster(channel)) {
                         (_, Some(reason)) => Err(Error::Unavailable { reason }),
                         (response, None) => response,
@@ -663,7 +673,7 @@ impl Client {
         self.call(plan, path, request).await
     }
 
-    /// Asks the members in turn until one answers.
+    /// Tries the members round robin until one responds.
     async fn first_response<T, Fut>(&self, attempt: impl Fn(Channel) -> Fut) -> Result<T, Error>
     where
         Fut: Future<Output = Result<T, Error>>,
@@ -673,7 +683,7 @@ impl Client {
         self.while_unavailable(until, || self.try_each_member(until, &attempt)).await
     }
 
-    /// Asks each member once, until one answers.
+    /// Tries each member at most once, until one responds.
     async fn try_each_member<T, Fut>(&self, until: Instant, attempt: &impl Fn(Channel) -> Fut) -> Result<T, Error>
     where
         Fut: Future<Output = Result<T, Error>>,
@@ -746,7 +756,7 @@ impl Client {
     /// compared, so a resource can remember whose tokens it accepts.
     ///
     /// # Errors
-    /// If no member answers.
+    /// If no member responds.
     pub async fn issuer(&self) -> Result<String, Error> {
         Ok(self.read(v1::StatusGetRequest {}).await?.issuer_id)
     }
@@ -760,8 +770,8 @@ impl Client {
     }
 }
 
-/// Repeats a call until it is answered, even if no member answers for a long time. The call must be
-/// safe to repeat.
+/// Retries a call until it gets a definite response, however long the members are unavailable. The
+/// call must be safe to repeat.
 pub async fn retry_until_response<T, F, Fut>(mut call: F) -> Result<T, Error>
 where
     F: FnMut() -> Fut,
@@ -781,17 +791,17 @@ where
     }
 }
 
-/// A third of the timeout, so that one silent member does not use up all of it.
+/// A third of the timeout, so that one unresponsive member cannot use up all of it.
 fn third(timeout: Duration) -> Duration {
     (timeout / 3).max(Duration::from_millis(300))
 }
 
-/// How to make a call.
+/// The deadline and retry settings of one call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CallPlan {
     /// The name of the call, for errors.
     pub(crate) name: &'static str,
-    /// If a change gets no response, its outcome is unknown.
+    /// Whether the call changes state. If a change gets no response, its outcome is unknown.
     pub(crate) changes: bool,
     pub(crate) until: Instant,
     /// How long to wait for the response to one try. `None` if the response may take the whole
@@ -804,9 +814,10 @@ pub(crate) struct CallPlan {
 /// The outcomes of the tries of one call.
 struct RetryState {
     plan: CallPlan,
-    /// A try was sent but not answered, or its outcome is unknown: the change may have happened.
+    /// Whether the change may have been applied: a try was sent but got no response, or its outcome
+    /// is unknown.
     sent: bool,
-    /// How often a server answered that it has no majority.
+    /// How many tries a server refused because it has no majority.
     refusals: usize,
     /// How many tries got no response in time.
     timeouts: usize,
@@ -820,15 +831,16 @@ impl RetryState {
         self.reason = reason;
     }
 
-    /// Keeps an earlier reason, which names the members.
+    /// Records a try that was never sent. Keeps an earlier failure reason, because that names the
+    /// members.
     fn not_sent(&mut self, reason: &str) {
         if self.reason.is_empty() {
             reason.clone_into(&mut self.reason);
         }
     }
 
-    /// Whether to try another member without a pause: each one gets a try before the call may fail
-    /// fast.
+    /// Whether to try another member without pausing. Every member gets one try before the call may
+    /// fail fast.
     fn may_try_another(&self, members: usize) -> bool {
         let is_over = (self.plan.sent_once && self.sent) || Instant::now() >= self.plan.until;
         self.refusals + self.timeouts < members && !is_over
@@ -845,9 +857,9 @@ impl RetryState {
         true
     }
 
-    /// The server refused this try. If an earlier one with the same id had been applied, the server
-    /// would have returned its remembered response. So the refusal holds for all tries, unless the
-    /// server may have forgotten that answer.
+    /// Builds the error for a try that the server refused. If an earlier try with the same id had
+    /// been applied, the server would have returned its remembered response. So the refusal covers
+    /// all tries, unless the server may have forgotten that response.
     fn refused(&self, mut problem: Problem) -> Error {
         if self.sent && self.plan.changes && hides_earlier_tries(problem.code) {
             problem.outcome = Outcome::Unknown;
@@ -869,13 +881,14 @@ impl RetryState {
     fn next_pause(&mut self) -> Duration {
         let pause = self.pause;
         self.pause = (pause * 2).min(BACKOFF_MAX);
-        // Up to a quarter less, so that callers that failed together do not retry together.
+        // Shorten the pause by up to a quarter, so that callers that failed together do not retry
+        // together.
         pause - pause / 4 * u32::from(jitter()) / 255
     }
 }
 
-/// Refusals that a server may send without checking whether it knows the request id, or after it
-/// has forgotten it.
+/// Whether a refusal with this code leaves the outcome of earlier tries unknown. A server may send
+/// these codes without looking up the request id, or after it has forgotten the id.
 pub(crate) fn hides_earlier_tries(code: Code) -> bool {
     matches!(code, Code::SessionExpired | Code::RateLimited | Code::Quota)
 }
@@ -895,7 +908,8 @@ fn remote(text: &str, options: &ClientOptions) -> Result<Remote, Error> {
     }))
 }
 
-/// Whether another member, or the same one later, may answer.
+/// Whether the error is temporary, so that another member, or the same member later, may serve the
+/// call.
 fn is_unavailable(error: &Error) -> bool {
     matches!(error, Error::Unavailable { .. }) || error.code() == Some(Code::NoQuorum)
 }

@@ -37,7 +37,7 @@ impl BootTime {
         Self(self.0.saturating_add(by))
     }
 
-    /// This moment in milliseconds since 1970, converted with the current wall clock. For people,
+    /// This moment in milliseconds since 1970, converted with the current wall clock. For display,
     /// and for other processes on this machine.
     #[must_use]
     pub fn unix_ms(self) -> u64 {

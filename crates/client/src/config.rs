@@ -78,7 +78,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// If no member answers.
+    /// If no member responds.
     pub async fn read_config(&self, key: impl Into<String>) -> Result<Option<ConfigVersion>, Error> {
         let reply = self.read(v1::ConfigGetRequest { key: key.into(), ..Default::default() }).await;
         not_found_as_none(reply.map(|reply| reply.version.map(ConfigVersion::from)))
@@ -148,7 +148,8 @@ setters! { impl WatchConfig;
     /// Watches all keys that begin with the given one.
     fn prefix(it) { it.request.prefix = true }
 
-    /// The name of the instance. Without a name and labels, the events have the current versions.
+    /// The name of the instance. Without a name or labels, the watch reports the current versions
+    /// and no candidates.
     fn instance(it, instance: impl Into<String>) { it.request.instance = instance.into() }
 
     /// A label of the instance.
@@ -245,8 +246,8 @@ pub struct FollowConfig {
 }
 
 setters! { impl FollowConfig;
-    /// The name of this instance. It decides whether the instance gets a candidate, so it must stay
-    /// the same.
+    /// The name of this instance. The name determines whether the instance gets a candidate
+    /// version, so it must be stable.
     fn instance(it, instance: impl Into<String>) { it.request.instance = instance.into() }
 
     /// A label of this instance, for roll-outs by label.
@@ -263,7 +264,7 @@ setters! { impl FollowConfig;
 }
 
 impl FollowConfig {
-    /// Loads the value from the service, or from the disk if the service does not answer in time.
+    /// Loads the value from the service, or from the disk if the service does not respond in time.
     /// `read` converts the content into the application's own type, or returns `None` if it is not
     /// valid.
     ///
@@ -400,7 +401,7 @@ async fn keep_updated<T, R>(
             }
         }
         let stale = match &progress {
-            // It will report the current state.
+            // After a reset, the stream reports the current state again, so wait for that.
             Ok(Some(Type::Reset)) => continue,
             Ok(None) if !watch.stream.is_lost() => continue,
             Ok(Some(_)) => watch.known.is_empty() || !is_valid,
@@ -408,7 +409,7 @@ async fn keep_updated<T, R>(
         };
         sender.send_if_modified(|current| std::mem::replace(&mut current.stale, stale) != stale);
         if let Err(error) = progress {
-            // The service may have the key again later.
+            // Keep retrying, because the key may exist again later.
             tracing::warn!(%error, key = watch.stream.request.key, "cannot watch a configuration");
             sleep(RETRY_DELAY).await;
         }

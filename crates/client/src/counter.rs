@@ -1,7 +1,8 @@
 //! Counters and sequences.
 //!
-//! An addition happens at most once, even if its response is lost. Each number of a sequence goes
-//! to only one caller. There may be gaps, because the numbers of a process that died are lost.
+//! An addition is applied at most once, even if its response is lost. Each number of a sequence is
+//! given to only one caller. There may be gaps, because the unused numbers of a process that died
+//! are lost.
 
 use std::ops::RangeInclusive;
 

@@ -1,8 +1,8 @@
 //! Logs the client in, and provides the token for each call.
 //!
-//! All callers share one login, which continues even if one of them gives up. A token is replaced
-//! after half of its lifetime. So when a member fails, the others accept the token at once, and no
-//! renewal of a session waits for a login.
+//! All callers share one login request, which continues even if a caller gives up. A token is
+//! replaced after half of its lifetime. So when a member fails, the remaining members accept the
+//! token at once, and a session renewal never waits for a login.
 //!
 //! If access control is off, calls work without a login, but the client checks again from time to
 //! time. So it is logged in soon after access control is turned on.
@@ -25,7 +25,8 @@ use crate::error::{Code, Error, read_error};
 use crate::grpc::{self, AuthToken};
 use crate::remote::Remote;
 
-/// How long one member may take. Checking a password takes time, and others may be waiting.
+/// How long to wait for one member's response to a login. Checking a password is slow, and other
+/// logins may be queued.
 const TRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to retry a login if members ask the client to wait.
 const LOGIN_MAX: Duration = Duration::from_secs(30);
@@ -38,7 +39,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub(crate) enum Password {
     Text(String),
-    /// Read at each login, so it may change.
+    /// A password file. It is read at each login, so the password may change.
     File(PathBuf),
 }
 
@@ -75,11 +76,11 @@ impl fmt::Debug for LoginOptions {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Login {
     pub(crate) proof: AuthToken,
-    /// How many logins came before.
+    /// The number of earlier login attempts, which identifies this login.
     number: u64,
 }
 
-/// Shared by all connections of a client.
+/// A client's login state, shared by all of its connections.
 #[derive(Clone)]
 pub(crate) struct Credentials(Arc<CredentialsInner>);
 
@@ -144,15 +145,15 @@ impl Credentials {
         self.current().number == login.number
     }
 
-    /// Logs in again after `refused` was refused. Returns false if this client has no password, or
-    /// needs none.
+    /// Logs in again after the login `refused` was rejected. Returns false if this client has no
+    /// password, or needs none.
     pub(crate) async fn renew(&self, refused: &Login) -> Result<bool, Error> {
         Ok(self.can_log_in() && self.0.wait_for_login_after(refused.number).await?.proof.is_some())
     }
 }
 
 impl CredentialsInner {
-    /// Waits for the first login after this number.
+    /// Waits for the first login whose number is greater than `number`, and starts it if necessary.
     async fn wait_for_login_after(self: &Arc<Self>, number: u64) -> Result<Login, Error> {
         let mut states = self.state.subscribe();
         if states.borrow().login.number <= number {
@@ -217,14 +218,15 @@ impl CredentialsInner {
                     None => {}
                 }
             }
-            // If members do not answer, the callers retry.
+            // If no member responded, return the error: the callers do their own retries.
             let Some(pause) = pause.filter(|pause| Instant::now() + *pause < until) else { return Err(last) };
             sleep(pause).await;
         }
     }
 }
 
-/// A wrong password only matters if access control is on. The mode `observe` refuses nothing.
+/// Whether the cluster enforces access control, so that a wrong password matters. The mode
+/// `observe` rejects nothing.
 async fn enforces_permissions(channel: &Channel) -> bool {
     let status = grpc::call(channel.clone(), &None, v1::AccessStatusRequest::default());
     !matches!(timeout(TRY_TIMEOUT, status).await, Ok(Ok(now)) if now.mode != "on")
@@ -246,8 +248,8 @@ impl LoginState {
             }
             Err(error) => {
                 tracing::debug!(%error, "the login failed");
-                // The old token may still be valid, so try again later. After a refusal, that would
-                // not help.
+                // The old token may still be valid, so retry the login later, unless the server
+                // refused it.
                 self.due = error.problem().is_none().then(|| now + RECHECK_INTERVAL);
                 self.failed = Some(error);
             }

@@ -1,7 +1,7 @@
 //! Macros and conversions for the types of this library.
 //!
 //! Most types are either a call with settings that runs when it is awaited, or a copy of a message
-//! of the service with better types. These macros write the repeated parts.
+//! of the service with better types. These macros generate the boilerplate.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -128,12 +128,13 @@ impl<W, T: FromWire<W>> FromWire<Vec<W>> for Vec<T> {
     }
 }
 
-/// Text and other bytes are sent in two fields. At most one is set.
+/// Merges the two fields in which a value is sent, one for text and one for other bytes. At most
+/// one is set.
 pub(crate) fn either(text: String, bytes: Bytes) -> Bytes {
     if text.is_empty() { bytes } else { text.into() }
 }
 
-/// Zero means `None`.
+/// Converts zero, which means "not set", to `None`.
 pub(crate) fn unless_zero(ms: u64) -> Option<u64> {
     Some(ms).filter(|ms| *ms > 0)
 }

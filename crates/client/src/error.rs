@@ -1,9 +1,9 @@
-//! The errors of calls, and what they say about the outcome.
+//! The errors of calls, and what they imply about the outcome.
 //!
 //! A change succeeds, or fails in one of three ways: the server refused it, no server applied it,
-//! or its outcome is *unknown*, because it was sent but not answered. Only an unknown outcome needs
-//! care. If you repeat the call, that is a *new* request, so the change may happen twice. Read the
-//! current state to find out what happened.
+//! or its outcome is *unknown*, because it was sent but no response arrived. Only an unknown
+//! outcome needs care. Repeating the call makes a *new* request, so the change may happen twice.
+//! Read the current state to find out what happened.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,15 +18,16 @@ use crate::record::Record;
 /// The error of a call.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
-    /// The server refused the request. Nothing changed, unless [`Error::outcome`] says otherwise.
+    /// The server refused the request. Nothing changed, unless [`Error::outcome`] reports
+    /// otherwise.
     #[error("{0}")]
     Refused(Box<Problem>),
-    /// The request was sent, but no response came. It may have happened, or may still happen.
+    /// The request was sent, but no response arrived. It may have been applied, or may still be.
     #[error("no response to `{request}`, its outcome is unknown: {reason}")]
     Unknown {
         /// The name of the call.
         request: &'static str,
-        /// What happened instead of a response.
+        /// Why no response arrived.
         reason: String,
     },
     /// The members were reached, but could not apply the request. Nothing changed.
@@ -40,7 +41,7 @@ pub enum Error {
     /// No endpoint could be reached, so the request was never sent.
     #[error("could not connect: {reason}")]
     Unavailable {
-        /// What happened at each endpoint.
+        /// The connection failure of each endpoint.
         reason: String,
     },
     /// The session of this call is lost. Nothing was sent.
@@ -54,15 +55,15 @@ pub enum Error {
     Protocol(String),
 }
 
-/// What is known about a request that failed.
+/// Whether a failed request was applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Outcome {
-    /// It changed nothing.
+    /// The request changed nothing.
     #[default]
     NotApplied,
-    /// It may have happened.
+    /// The request may have been applied.
     Unknown,
-    /// It happened, but its response is no longer stored.
+    /// The request was applied, but its response is no longer stored.
     Applied,
 }
 
@@ -79,7 +80,7 @@ impl Error {
         }
     }
 
-    /// Whether anything has changed.
+    /// Whether the failed request was applied.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
         match self {
@@ -103,7 +104,7 @@ impl Error {
         self.problem().map(|problem| problem.code)
     }
 
-    /// The refusal with its facts.
+    /// The server's refusal with its details, if this is [`Error::Refused`].
     #[must_use]
     pub fn problem(&self) -> Option<&Problem> {
         match self {
@@ -119,18 +120,19 @@ impl From<prost::DecodeError> for Error {
     }
 }
 
-/// A refusal by the server, with its facts.
+/// A refusal by the server, with its details.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Problem {
     /// The kind of the refusal.
     pub code: Code,
-    /// An explanation for people.
+    /// A human-readable explanation.
     pub message: String,
     /// Whether the same request may succeed later.
     pub retryable: bool,
-    /// What is known about the request. If a retry is refused, an earlier try may have happened.
+    /// Whether the request was applied. If a retry is refused, an earlier try may have been
+    /// applied.
     pub outcome: Outcome,
-    /// When to retry, if the server knows it.
+    /// How long to wait before a retry, if the server suggests a delay.
     pub retry_after: Option<Duration>,
     /// The current holder of the lock.
     pub holder: Option<Holder>,
@@ -139,7 +141,7 @@ pub struct Problem {
     /// The current state of the key after a conflict, so that the caller can merge without another
     /// read.
     pub current: Option<Record>,
-    /// All facts, under the names of the server.
+    /// All details of the refusal, as named by the server.
     pub facts: BTreeMap<String, String>,
 }
 
@@ -200,7 +202,7 @@ pub(crate) fn problem_of(status: &tonic::Status) -> Option<Problem> {
     v1::Error::decode(ours.value.as_slice()).ok().map(Problem::from)
 }
 
-/// Turns the refusal `NOT_FOUND` of a read into `None`.
+/// Converts a read's `NOT_FOUND` refusal into `None`.
 pub(crate) fn not_found_as_none<T>(read: Result<Option<T>, Error>) -> Result<Option<T>, Error> {
     match read {
         Err(error) if error.code() == Some(Code::NotFound) => Ok(None),
@@ -208,7 +210,7 @@ pub(crate) fn not_found_as_none<T>(read: Result<Option<T>, Error>) -> Result<Opt
     }
 }
 
-/// The error of a call that only reads, so its outcome does not matter.
+/// Converts a gRPC status into the error of a read, for which an unknown outcome does not matter.
 pub(crate) fn read_error(status: &tonic::Status) -> Error {
     if let Some(problem) = problem_of(status) {
         return Error::Refused(Box::new(problem));
@@ -255,7 +257,7 @@ pub struct Holder {
     pub token: u64,
     /// The session that holds it.
     pub session: u64,
-    /// The owner, as the holder has named it.
+    /// The owner name that the holder chose.
     pub owner: String,
 }
 
@@ -298,9 +300,9 @@ codes! {
     Mismatch = "MISMATCH",
     /// An earlier attempt may have done its work: a person has to decide.
     NeedsReconcile = "NEEDS_RECONCILE",
-    /// It has already happened.
+    /// The operation has already been done.
     Duplicate = "DUPLICATE",
-    /// It has already happened, and its result is no longer stored.
+    /// The operation has already been done, and its result is no longer stored.
     ResultNotRetained = "RESULT_NOT_RETAINED",
     /// The revision is no longer stored.
     Compacted = "COMPACTED",
@@ -316,7 +318,7 @@ codes! {
     Unauthenticated = "UNAUTHENTICATED",
     /// The caller does not have the permission.
     Denied = "DENIED",
-    /// It does not exist.
+    /// The requested object does not exist.
     NotFound = "NOT_FOUND",
     /// The request is invalid.
     Invalid = "INVALID",

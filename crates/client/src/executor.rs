@@ -1,12 +1,12 @@
 //! Runs a connection and everything that uses it in one task.
 //!
-//! Everything that `work` spawns through the executor is polled by the task of `work`. If one part
-//! makes another one ready, that one runs in the same turn. With a task for each part, a response
-//! would pass the scheduler five times before the next request is sent, and a runtime with several
-//! threads would wake another thread each time. That took a quarter of the processor time of a
-//! single caller.
+//! Every subtask that `work` spawns through the executor is polled by the same task as `work`. If
+//! one subtask wakes another, that subtask runs in the same poll. With a tokio task for each, a
+//! response would pass through the scheduler five times before the next request is sent, and a
+//! multi-threaded runtime would wake another thread each time. That cost a single caller a quarter
+//! of its CPU time.
 //!
-//! Long computations need their own task, because the parts do not run in parallel.
+//! Long computations need their own task, because subtasks do not run in parallel.
 
 use std::future::Future;
 use std::pin::pin;
@@ -19,13 +19,13 @@ use tokio::sync::mpsc;
 
 type Subtask = BoxFuture<'static, ()>;
 
-/// Spawns parts into the task that runs [`in_one_task`].
+/// Spawns subtasks into the task that runs [`in_one_task`].
 #[derive(Clone, Debug)]
 pub(crate) struct Spawner(mpsc::UnboundedSender<Subtask>);
 
 impl hyper::rt::Executor<Subtask> for Spawner {
     fn execute(&self, subtask: Subtask) {
-        // After the task has ended, no part is needed.
+        // Sending fails only after the task has ended, when the subtask is no longer needed.
         let _ = self.0.send(subtask);
     }
 }
@@ -35,7 +35,7 @@ pub(crate) fn spawner() -> (Spawner, mpsc::UnboundedReceiver<Subtask>) {
     (Spawner(spawn), spawned)
 }
 
-/// Runs `work` and everything that it has spawned to the end.
+/// Runs `work` and all subtasks that it spawns to completion.
 pub(crate) async fn in_one_task(work: impl Future<Output = ()>, mut spawned: mpsc::UnboundedReceiver<Subtask>) {
     let mut work = pin!(futures_util::future::maybe_done(work));
     let mut subtasks = FuturesUnordered::new();
@@ -44,7 +44,7 @@ pub(crate) async fn in_one_task(work: impl Future<Output = ()>, mut spawned: mps
         let is_done = work.as_mut().poll(cx).is_ready();
         while let Poll::Ready(Some(subtask)) = spawned.poll_recv(cx) {
             subtasks.push(subtask);
-            // It runs only when it is polled, and nothing else wakes this task.
+            // The new subtask has not been polled yet, so nothing else would wake this task.
             cx.waker().wake_by_ref();
         }
         if is_done && subtasks.is_empty() { Poll::Ready(()) } else { Poll::Pending }

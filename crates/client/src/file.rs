@@ -1,10 +1,10 @@
-//! Writes files with data of the service: backups, and the last good value of a configuration.
+//! Writes files atomically: backups, and the last good value of a configuration.
 //!
-//! A regular file gets its name only after it is complete and on disk. Until then, an older file
-//! with this name stays. A file that is replaced keeps its permissions and, as far as this process
-//! may set them, its owner and group. Only the owner can read a file that did not exist. A link is
-//! followed, and its target is replaced. Pipes, devices and terminals are written directly, so what
-//! they got before a failure cannot be taken back.
+//! A regular file gets its final name only after it is complete and on disk. Until then, an older
+//! file with that name is untouched. A replaced file keeps its permissions and, as far as this
+//! process may set them, its owner and group. A new file is readable only by its owner. Symbolic
+//! links are followed, and their target is replaced. Pipes, devices and terminals are written
+//! directly, so data written to them before a failure cannot be undone.
 
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Write};
@@ -12,9 +12,9 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Unfinished files end like this, after the name of the file and a number.
+/// The suffix of temporary files, which follows the final name and a number.
 const TEMP_SUFFIX: &str = ".part";
-/// The longest chain of links.
+/// The maximum number of symbolic links to follow.
 const LINKS_MAX: usize = 40;
 
 /// A file that is being written. If it is dropped before [`Self::commit`], it is deleted.
@@ -58,18 +58,19 @@ impl NewFile {
         Ok(Self { file, names: Some((temp_path, target)) })
     }
 
-    /// The path of the unfinished file. `None` if it cannot be read again.
+    /// The path of the temporary file. `None` if the output is not a regular file and so cannot be
+    /// read back.
     pub fn temp_path(&self) -> Option<&Path> {
         self.names.as_ref().map(|(temp_path, _)| &**temp_path)
     }
 
-    /// Syncs the file to disk, and gives it its name.
+    /// Syncs the file to disk, and renames it to its final name.
     pub fn commit(mut self) -> io::Result<()> {
         self.file.flush()?;
         if let Some((_, target)) = &self.names {
             copy_access(target, &self.file)?;
         }
-        // Some devices do not support this.
+        // Some devices do not support syncing, so the result only matters for regular files.
         let synced = self.file.sync_all();
         let Some((temp_path, target)) = &self.names else { return Ok(()) };
         synced?;
@@ -102,7 +103,8 @@ impl Drop for NewFile {
 fn copy_access(old_path: &Path, new: &File) -> io::Result<()> {
     const STICKY: u32 = 0o1000;
     let Ok(old) = fs::metadata(old_path) else { return Ok(()) };
-    // In a directory such as /tmp, anyone could have created the file, in order to read a backup.
+    // In a directory such as /tmp, anyone could have created the old file in order to read a
+    // backup, so do not copy its owner.
     let directory = fs::metadata(directory_of(old_path))?;
     if directory.mode() & STICKY != 0 && ![directory.uid(), new.metadata()?.uid()].contains(&old.uid()) {
         return Ok(());
@@ -113,7 +115,7 @@ fn copy_access(old_path: &Path, new: &File) -> io::Result<()> {
     let mode = match (has_owner, has_group) {
         (true, true) => old.mode() & 0o7777,
         (false, true) => old.mode() & 0o777,
-        // The group of this process gets only what all users had.
+        // The file keeps this process's group, which gets only the permissions that all users had.
         (_, false) => (old.mode() & 0o707) | ((old.mode() & 0o007) << 3),
     };
     #[cfg(target_os = "linux")]
@@ -157,7 +159,7 @@ fn create_temp(target: &Path) -> io::Result<(File, PathBuf)> {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
             opened => opened?,
         };
-        // Another process may have removed it, because it was not locked yet.
+        // Another process may have removed the temporary file as stale before it was locked.
         let is_ours = !matches!(file.try_lock(), Err(TryLockError::WouldBlock));
         if is_ours && fs::metadata(&temp_path).is_ok() {
             return Ok((file, temp_path));
@@ -165,7 +167,7 @@ fn create_temp(target: &Path) -> io::Result<(File, PathBuf)> {
     }
 }
 
-/// Removes unfinished versions of this file that killed processes have left. Their locks are free.
+/// Removes temporary files that killed processes left behind. Such files are no longer locked.
 fn remove_stale_temp_files(target: &Path) {
     let Some(name) = target.file_name().and_then(|name| name.to_str()) else { return };
     let Ok(entries) = fs::read_dir(directory_of(target)) else { return };
@@ -228,7 +230,7 @@ mod tests {
         let file = directory.join("settings");
         let access = || fs::metadata(&file).map(|it| (it.mode(), it.uid(), it.gid())).unwrap();
         fs::write(&file, "old").unwrap();
-        // Only root can do this.
+        // Only root can change the owner, so ignore a failure.
         let _ = chown(&file, Some(65_534), Some(65_534));
         for mode in [0o644, 0o440, 0o2750] {
             fs::set_permissions(&file, Permissions::from_mode(mode)).unwrap();

@@ -1,4 +1,4 @@
-//! Calls over one gRPC channel. A request knows the path of its method and the type of its reply.
+//! Calls over one gRPC channel. Each request type defines its method path and its reply type.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use tenure_wire::{Method, Plain as _};
@@ -107,7 +107,7 @@ pub async fn exchange<Q: Method + 'static>(
     replies.map(tonic::Response::into_inner)
 }
 
-/// The error with its facts, if the status refuses the login or the permission of the caller.
+/// Returns the detailed error if the status is an authentication or permission failure.
 pub fn denial(status: &Status) -> Option<Error> {
     Some(read_error(status)).filter(|error| matches!(error.code(), Some(Code::Unauthenticated | Code::Denied)))
 }

@@ -4,8 +4,8 @@
 //! detect that an operator released a lock by force. So the client watches its sessions and locks,
 //! except very short ones. Each change is only a hint to read the current state.
 //!
-//! A client watches only some of its sessions and locks at once ([`Client::watch_permit`]). It
-//! detects the end of the others with the next renewal, or when it releases them.
+//! A client watches only a limited number of sessions and locks ([`Client::watch_permit`]). It
+//! notices the loss of an unwatched one at the next renewal, or when it releases it.
 
 use std::time::Duration;
 
@@ -18,12 +18,12 @@ use crate::watch::ObjectWatch;
 
 /// Sessions and locks that end within this time are not watched.
 const WATCH_DELAY: Duration = Duration::from_millis(300);
-/// After changes within this time, the state is read only once.
+/// Changes within this interval cause only one read of the state.
 const DEBOUNCE: Duration = Duration::from_millis(150);
 /// Pause between two tries to open the watch.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// The same if this client has no permission to watch. It works without, and each try adds a
-/// refusal to logs.
+/// The pause between tries if this client has no permission to watch. The client works without the
+/// watch, and each try adds a refusal to the logs.
 const DENIED_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// Reports when to read the state of a session or lock again.
@@ -40,8 +40,8 @@ impl<'a> Hints<'a> {
         Self { client, kind, name: name.into(), permit: None, changes: None }
     }
 
-    /// Waits for the next reason to read the state: a change, or a new watch, which has missed
-    /// earlier changes.
+    /// Waits until the state should be read again: after a change, or after opening a new watch,
+    /// which may have missed changes.
     pub(crate) async fn next(&mut self) {
         if self.permit.is_none() {
             sleep(WATCH_DELAY).await;

@@ -46,7 +46,7 @@ use crate::pipeline::SPLIT_BRAIN;
 
 /// The header with the key.
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// `true` in a response that was stored earlier.
+/// Set to `true` in a replayed response.
 pub const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 /// In a response of the service: `final` stores it whatever its status is, and `retryable` frees
 /// the key. The client does not receive this header.
@@ -100,7 +100,7 @@ const LOGINS: [&str; 9] =
 const LOGIN_WORDS: [&str; 10] =
     ["login", "log_in", "log-in", "wp-login", "signin", "sign_in", "sign-in", "oauth", "oauth2", "openid-connect"];
 
-/// The printable characters that [`escape`] escapes.
+/// The printable characters that [`escape`] encodes.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 
 /// Names the rules for fingerprints, which are the same in all languages. Fingerprints of different
@@ -110,7 +110,7 @@ pub const ALGORITHM: &str = "sha256-http-1";
 /// each time a page is loaded.
 const FORGERY_TOKENS: [&str; 6] =
     ["csrfmiddlewaretoken", "authenticity_token", "_token", "__RequestVerificationToken", "_csrf", "csrf_token"];
-/// From here on, a 64-bit float cannot represent all integers.
+/// 2^53: above this value, a 64-bit float cannot represent every integer.
 const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
 /// The longest scope of a record.
 const SCOPE_BYTES_MAX: usize = 1_024;
@@ -125,18 +125,19 @@ const GUESTS: [&str; 5] = ["guest", "anonymous", "anonymoususer", "nobody", "vis
 /// How deep arrays and objects may be nested. Deeper documents are compared byte by byte.
 const DEPTH_MAX: usize = 100;
 
-/// How a response ends the attempt.
+/// How a response ends the attempt of its idempotency key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The response is stored and replayed.
     Store,
     /// Nothing was done: the key is free, even for a different request.
     Release,
-    /// It is unknown what was done.
+    /// It is unknown whether the request took effect.
     Ambiguous,
 }
 
-/// Decides by the status, unless the response has the header [`IDEMPOTENCY_OUTCOME`].
+/// Maps the status of a response to a verdict. Not used if the response has the header
+/// [`IDEMPOTENCY_OUTCOME`].
 pub type StatusPolicy = fn(StatusCode) -> Verdict;
 
 /// 2xx, 3xx and 4xx are stored. Some statuses free the key instead, because nothing was done and a
@@ -158,7 +159,8 @@ pub fn keep_errors(status: StatusCode) -> Verdict {
     if status == StatusCode::INTERNAL_SERVER_ERROR { Verdict::Store } else { standard(status) }
 }
 
-/// Only 2xx is stored. After 408 and 5xx, it is unknown what was done. All others free the key.
+/// Only 2xx is stored. After 408 and 5xx, it is unknown what was done. All other statuses free the
+/// key.
 #[must_use]
 pub fn success_only(status: StatusCode) -> Verdict {
     match status.as_u16() {
@@ -168,15 +170,15 @@ pub fn success_only(status: StatusCode) -> Verdict {
     }
 }
 
-/// Decides about a response without the header [`IDEMPOTENCY_OUTCOME`].
+/// Returns the verdict for a response without the header [`IDEMPOTENCY_OUTCOME`].
 #[must_use]
 pub fn verdict(policy: StatusPolicy, status: StatusCode, has_forgery_token: bool) -> Verdict {
-    // If the CSRF token is too old, Rails answers with 422 and ASP.NET with 400. The page then
+    // If the CSRF token is too old, Rails responds with 422 and ASP.NET with 400. The page then
     // sends the same request with a new token.
     if has_forgery_token && [400, 422].contains(&status.as_u16()) { Verdict::Release } else { policy(status) }
 }
 
-/// The HTTP status that fits the result of a gRPC call. gRPC always uses 200 itself.
+/// The HTTP status that corresponds to a gRPC status. gRPC itself always responds with 200.
 #[must_use]
 pub fn call_status(headers: &HeaderMap) -> Option<StatusCode> {
     let status = match headers.get("grpc-status")?.as_bytes() {
@@ -218,7 +220,7 @@ pub fn leads_to_login(response: &http::response::Parts) -> bool {
     path.split(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c)).any(|word| LOGIN_WORDS.contains(&word))
 }
 
-/// Removes the header [`IDEMPOTENCY_OUTCOME`] from a response, and returns what it says.
+/// Removes the header [`IDEMPOTENCY_OUTCOME`] from a response, and returns its verdict.
 pub fn take_outcome_header(headers: &mut HeaderMap) -> Option<Verdict> {
     match headers.remove(IDEMPOTENCY_OUTCOME)?.as_bytes() {
         b"final" => Some(Verdict::Store),
@@ -230,7 +232,7 @@ pub fn take_outcome_header(headers: &mut HeaderMap) -> Option<Verdict> {
 /// Returns the key from a header, with or without quotes, or `None` if the header is missing.
 ///
 /// # Errors
-/// A sentence that says what is wrong with the key.
+/// A message that explains what is wrong with the key.
 pub fn key_in(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, &'static str> {
     let mut values = headers.get_all(name).iter();
     let Some(value) = values.next() else { return Ok(None) };
@@ -246,6 +248,8 @@ pub fn key_in(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, 
     Ok(Some(key))
 }
 
+/// Checks that an idempotency key is well-formed.
+///
 /// # Errors
 /// The key is empty, too long or not printable, or looks like a missing value ([`is_placeholder`]).
 pub fn check_key(key: &str) -> Result<(), &'static str> {
@@ -259,8 +263,8 @@ pub fn check_key(key: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Checks the key of a caller without a login. All of them share one scope, so their keys must be
-/// random.
+/// Checks the key of an anonymous caller. All anonymous callers share one scope, so their keys must
+/// be random.
 ///
 /// # Errors
 /// The key is too short, or has fewer than four different letters and digits.
@@ -315,13 +319,13 @@ pub fn scope(service: &str, caller: &str, method: &str, path: &str) -> String {
     if scope.len() <= SCOPE_BYTES_MAX { scope } else { format!("sha256:{:x}", Sha256::digest(scope)) }
 }
 
-/// Printable text without spaces, different for different bytes.
+/// Percent-encodes bytes as printable text without spaces. Different inputs give different outputs.
 fn escape(bytes: &[u8]) -> String {
     percent_encode(bytes, ESCAPED).to_string()
 }
 
-/// The service that a `Host` header names. `localhost` and addresses do not count, because they can
-/// differ between the processes of a service.
+/// The service that a `Host` header names. `localhost` and IP addresses are ignored, because they
+/// can differ between the processes of a service.
 #[must_use]
 pub fn service_of_host(host: &str) -> Option<String> {
     let host = host.trim();
@@ -417,7 +421,7 @@ impl Retry {
     }
 }
 
-/// A response in place of the service's, as problem+json (RFC 9457).
+/// An error response that is sent instead of the service's, as problem+json (RFC 9457).
 #[derive(Clone, Debug)]
 pub struct Refusal {
     /// The status of the response.
@@ -513,9 +517,11 @@ impl Refusal {
             }
             Some(Code::Invalid) => Self::malformed(error.to_string()),
             code => {
-                // The client must not see the addresses and names of this network.
+                // Only log the details: the HTTP client must not see internal addresses and host
+                // names.
                 tracing::warn!(%error, "a request is refused because its key cannot be checked");
-                // An earlier try may have done its work.
+                // The messages speak only of this try, because an earlier try may have done its
+                // work.
                 Self::unavailable(match code {
                     _ if error.reason().contains(SPLIT_BRAIN) => {
                         "the stored keys were deleted or replaced, so earlier requests could run again: \
@@ -530,7 +536,7 @@ impl Refusal {
         }
     }
 
-    /// The response.
+    /// Builds the problem+json response.
     #[must_use]
     pub fn into_response<B: From<Bytes>>(self) -> Response<B> {
         let family = if self.kind.contains(':') { "urn:tenure:" } else { PROBLEM_TYPES };
@@ -585,7 +591,7 @@ pub fn fingerprint(parts: &Parts, headers: &[HeaderName], body: &Bytes, without:
         };
         parts_of(media, body).map(|parts| form(parts.into_iter().map(field), without))
     } else {
-        // Many clients send JSON without its content type: `curl -d` always says that it is a form.
+        // Many clients send JSON with the wrong content type: `curl -d` always declares a form.
         let is_json = kind.contains("json") || matches!(body.trim_ascii_start().first(), Some(b'{' | b'['));
         let json = is_json.then(|| json(body, without)).flatten().map(String::into_bytes);
         json.or_else(|| {
@@ -615,7 +621,7 @@ struct FormField {
     name: Vec<u8>,
     /// The name of the file. Empty for other fields.
     file: Vec<u8>,
-    /// The SHA-256 of its value.
+    /// The SHA-256 of the field's value.
     digest: Vec<u8>,
 }
 
@@ -805,7 +811,8 @@ impl JsonCanonicalizer<'_> {
             self.take(b',');
         }
         fields.sort_by(|a, b| a.0.encode_utf16().cmp(b.0.encode_utf16()));
-        // Services do not agree on which of two values of the same name to use.
+        // Services disagree on which value of a duplicate name to use, so there is no canonical
+        // form.
         if fields.windows(2).any(|pair| pair[0].0 == pair[1].0) {
             return None;
         }
@@ -983,7 +990,7 @@ mod tests {
         assert_eq!(success_only(StatusCode::NOT_FOUND), Verdict::Release);
     }
 
-    /// The request may come from anyone.
+    /// The request may come from an untrusted client.
     #[test]
     fn a_refusal_does_not_leak_network_addresses() {
         let reason = "10.0.0.7:2379: connection refused";

@@ -1,9 +1,9 @@
 //! Idempotency records: do the work of a key once, and get its stored result afterwards.
 //!
-//! At most one caller at a time gets an attempt at a key, in all processes. The others get the
-//! stored result, or learn that the work is running. Heartbeats keep the attempt alive until its
-//! [`Attempt`] and all clones are dropped. If the caller of [`Idempotent::begin`] is dropped before
-//! the grant arrives, the attempt is taken back.
+//! Across all processes, at most one caller at a time gets an attempt at a key. Other callers get
+//! the stored result, or learn that the work is running. Heartbeats keep the attempt alive until
+//! its [`Attempt`] and all clones are dropped. If the caller of [`Idempotent::begin`] is dropped
+//! before the grant arrives, the attempt is undone.
 //!
 //! If an attempt dies, it is unknown whether the work was done, and [`Idempotent::on_death`]
 //! decides what the next caller gets. With [`OnDeath::Retry`], an attempt whose process freezes for
@@ -33,7 +33,7 @@ use crate::lease::{LeaseTiming, LostReason};
 use crate::once_key::check_once_key;
 use crate::requests::{RequestId, random_name};
 
-/// The largest body that is stored. Of a larger one, a replay has only the size and a digest.
+/// The largest body that is stored. For a larger body, a replay has only the size and a digest.
 pub const BODY_BYTES_MAX: usize = 256 << 10;
 /// The longest [retention](Idempotent::retention): 100 years.
 pub const FOREVER: Duration = Duration::from_millis(3_155_760_000_000);
@@ -71,7 +71,7 @@ mirror! {
         /// Names the algorithm and its version. Fingerprints of different algorithms cannot be
         /// compared, and count as different requests.
         pub algorithm: String,
-        /// 1 to 64 bytes.
+        /// The digest of the request, 1 to 64 bytes.
         pub digest: Vec<u8>,
     }
 }
@@ -96,9 +96,10 @@ mirror! {
     pub struct StoredResult from wire: v1::IdempotencyResult {
         /// The caller's own number, such as an HTTP status or an exit code.
         pub status: u32,
-        /// At most 1,000 headers of 64 KiB together.
+        /// The headers: at most 1,000, and at most 64 KiB in total.
         pub headers: Vec<(String, String)>,
-        /// Of a body larger than [`BODY_BYTES_MAX`], only the size and a digest are stored.
+        /// The body. If it is larger than [`BODY_BYTES_MAX`], only its size and a digest are
+        /// stored.
         pub body: Bytes = either(wire.body, wire.body_bytes),
         /// The size and the SHA-256 of a body that was not stored.
         pub not_retained: Option<v1::IdempotencyBodyLost>,
@@ -119,13 +120,14 @@ impl StoredResult {
         Self { body: body.into(), ..Self::default() }
     }
 
-    /// Sets the number.
+    /// Sets the status, such as an HTTP status or an exit code.
     #[must_use]
     pub fn status(self, status: u32) -> Self {
         Self { status, ..self }
     }
 
-    /// The result without its headers and body, which cannot be stored.
+    /// A copy without headers and with only the body's size and digest, for a result that cannot be
+    /// stored in full.
     pub(crate) fn without_content(&self) -> Self {
         let not_retained = self.not_retained.clone().or_else(|| Some(size_and_digest(&self.body)));
         let Self { status, replaceable, .. } = *self;
@@ -186,9 +188,9 @@ mirror! {
     /// A point from which the next attempt can continue.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Checkpoint from wire: v1::IdempotencyCheckpoint {
-        /// 1 to 255 bytes.
+        /// The checkpoint's name, 1 to 255 bytes.
         pub name: String,
-        /// At most 16 KiB.
+        /// The checkpoint's data, at most 16 KiB.
         pub data: Bytes = either(wire.data, wire.data_bytes),
     }
 }
@@ -208,13 +210,13 @@ mirror! {
     /// An attempt of another caller.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct InFlight from flight: v1::IdempotencyInFlight {
-        /// Its token.
+        /// The attempt's token.
         pub attempt: u64,
-        /// Its number; the first is 1.
+        /// The attempt's number, starting at 1.
         pub attempt_no: u32,
-        /// How long it has been running.
+        /// How long the attempt has been running.
         pub running: Duration = flight.running_ms,
-        /// The remaining time of its lease.
+        /// The remaining time of the attempt's lease.
         pub lease_remaining: Duration = flight.lease_left_ms,
         /// When to try again.
         pub retry_after: Duration = flight.retry_after_ms,
@@ -223,15 +225,15 @@ mirror! {
     /// A stored result.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Replay from replay: v1::IdempotencyReplay {
-        /// The same bytes as the first time.
+        /// The stored result, byte for byte.
         pub result: StoredResult = replay.result.unwrap_or_default(),
         /// The work failed permanently.
         pub failed: bool,
-        /// The attempt that finished it.
+        /// The token of the attempt that finished the work.
         pub attempt: u64,
-        /// Its number.
+        /// The number of the attempt that finished the work.
         pub attempt_no: u32,
-        /// How long ago it finished.
+        /// How long ago the work finished.
         pub finished: Duration = replay.finished_ms,
         /// How long ago the first attempt began.
         pub first_seen: Duration = replay.first_seen_ms,
@@ -272,7 +274,7 @@ impl fmt::Display for InFlight {
 #[derive(Clone, Debug)]
 pub struct Idempotent {
     client: Client,
-    /// The request without its key.
+    /// A template for begin requests, without the key.
     pub(crate) request: v1::IdempotencyBeginRequest,
 }
 
@@ -332,7 +334,7 @@ pub enum RunError {
     Failed {
         /// The status of the stored result, such as an exit code.
         status: u32,
-        /// Its body. `None` if it was not retained.
+        /// The body of the stored result. `None` if it was not retained.
         output: Option<Bytes>,
         /// The failure was stored earlier, and nothing ran now.
         replayed: bool,
@@ -347,7 +349,8 @@ pub enum RunError {
 }
 
 impl RunError {
-    /// A failure remains a failure after its output is gone.
+    /// Converts an error from `begin`. Work that failed permanently is still reported as failed
+    /// after its output has expired.
     fn of_begin(error: Error) -> Self {
         let is_failure = |problem: &&Problem| {
             problem.code == Code::ResultNotRetained && problem.facts.get("failed").is_some_and(|it| it == "true")
@@ -388,7 +391,7 @@ setters! { impl Idempotent;
     /// stored. After the retention of the result, callers get [`Code::ResultNotRetained`].
     fn key_retention(it, retention: Duration) { it.request.key_retention_ms = millis(retention) }
 
-    /// What the request is or who sent it, for people who read lists: at most 256 bytes.
+    /// A human-readable description of the request or its sender, for listings. At most 256 bytes.
     fn note(it, note: impl Into<String>) { it.request.note = note.into() }
 
     /// How long to wait while another caller does the work, at most a day. By default, calls do not
@@ -415,7 +418,7 @@ impl Idempotent {
         if begin.wait_ms == 0 { self.begin_at_once(begin).await } else { self.begin_or_wait(begin).await }
     }
 
-    /// Begins under a request id: if the response is lost, the same request gets it again.
+    /// Begins without waiting. The call has a request id, so a retry recovers a lost response.
     async fn begin_at_once(&self, begin: v1::IdempotencyBeginRequest) -> Result<BeginOutcome, Error> {
         let (records, id) = (self.clone(), Arc::new(self.client.request_id()?));
         let send = move || {
@@ -436,9 +439,9 @@ impl Idempotent {
         undo_if_lost(&self.client, beginning, undo_begin).await
     }
 
-    /// Begins under the name of a waiter, with which the wait can be taken back. It has no request
-    /// id, so the service also takes it back when the connection ends: a process that is killed
-    /// while it waits gets no attempt. If a response is lost, a new wait begins.
+    /// Begins as a named waiter, so that the wait can be cancelled by name. The call has no request
+    /// id, so the service also cancels the wait when the connection closes: a process that is
+    /// killed while waiting gets no attempt. If a response is lost, a new wait starts.
     async fn begin_or_wait(&self, mut begin: v1::IdempotencyBeginRequest) -> Result<BeginOutcome, Error> {
         let end = Instant::now() + Duration::from_millis(begin.wait_ms);
         loop {
@@ -446,7 +449,7 @@ impl Idempotent {
             begin.wait_ms = millis(end.saturating_duration_since(Instant::now()));
             let (client, scope, key, waiter) =
                 (self.client.clone(), begin.scope.clone(), begin.key.clone(), begin.waiter.clone());
-            // If the waiter was granted an attempt meanwhile, that is undone.
+            // Cancelling the wait also undoes an attempt that was granted in the meantime.
             let undo_begin = |_| async move {
                 let leave = v1::IdempotencyLeaveRequest { scope, key, waiter, ..Default::default() };
                 undo(|| client.change_raw(client.plan::<v1::IdempotencyLeaveRequest>(), leave.clone())).await;
@@ -488,7 +491,7 @@ impl Idempotent {
         started
     }
 
-    /// Keeps an attempt alive from now on.
+    /// Starts sending heartbeats for a granted attempt.
     async fn start(&self, key: &str, sent: BootTime, granted: v1::IdempotencyGranted) -> Result<Attempt, Error> {
         let known = if granted.more_checkpoints { self.get(key).await?.checkpoints } else { granted.checkpoints };
         let (may_repeat, ttl) =
@@ -604,8 +607,8 @@ impl Idempotent {
     /// ```
     ///
     /// # Errors
-    /// Those of [`Idempotent::begin`] and [`check_once_key`]; [`Code::InFlight`] if an attempt is
-    /// running.
+    /// The errors of [`Idempotent::begin`] and [`check_once_key`], and [`Code::InFlight`] if an
+    /// attempt is running.
     pub async fn store(&self, key: impl fmt::Display, result: StoredResult) -> Result<v1::IdempotencyOnceReply, Error> {
         let key = key.to_string();
         check_once_key(&key)?;
@@ -691,7 +694,7 @@ struct AttemptInner {
 
 #[derive(Debug, Default)]
 struct AttemptState {
-    /// The refusal of a heartbeat: the attempt is over.
+    /// Set when a heartbeat was refused because the attempt is over.
     fenced: Option<Problem>,
     /// Another attempt may follow once the lease is over.
     may_repeat: bool,
@@ -707,7 +710,7 @@ impl Attempt {
         self.inner.token
     }
 
-    /// 1 for the first attempt.
+    /// The attempt's number, starting at 1.
     #[must_use]
     pub fn number(&self) -> u32 {
         self.inner.number
@@ -752,7 +755,7 @@ impl Attempt {
             if let Some(problem) = &state.borrow_and_update().fenced {
                 return problem.clone();
             }
-            // The sender lives as long as `self`.
+            // The sender lives as long as `self`, so this cannot fail.
             let _ = state.changed().await;
         }
     }
@@ -810,8 +813,8 @@ impl Attempt {
     /// Ends the attempt with its result.
     ///
     /// # Errors
-    /// [`Code::Fenced`]: another attempt has replaced this one, and its result counts. After
-    /// [`Error::Unknown`], call this again.
+    /// [`Code::Fenced`] if another attempt has replaced this one; only that attempt's result is
+    /// stored. After [`Error::Unknown`], call this again.
     pub async fn complete(&self, result: &StoredResult) -> Result<(), Error> {
         self.inner.client.change(self.completion(result)).await.map(drop)
     }
@@ -837,7 +840,7 @@ impl Attempt {
         }
     }
 
-    /// Like [`Attempt::finish`], but retries until a member answers.
+    /// Like [`Attempt::finish`], but retries until a member responds.
     ///
     /// # Errors
     /// [`Code::Fenced`].
@@ -914,8 +917,8 @@ impl AttemptInner {
     }
 }
 
-/// Sends three heartbeats per lease until the attempt is over. A heartbeat that fails is repeated:
-/// even a late one counts if no other attempt has replaced this one.
+/// Sends three heartbeats per lease until the attempt is over. Failed heartbeats are retried,
+/// because even a late heartbeat is accepted unless another attempt has replaced this one.
 async fn keep_alive(inner: Arc<AttemptInner>, mut ttl: Duration) {
     loop {
         sleep(ttl.max(TTL_MIN) / 3).await;

@@ -18,11 +18,11 @@ use crate::lock::LockGuard;
 use crate::record::Record;
 use crate::requests::jitter;
 
-/// How often an update is tried.
+/// The maximum number of tries of [`Client::update`].
 const UPDATE_TRIES: u64 = 40;
 
-/// Proves with a change that the caller holds a lock. Create it from a [`LockGuard`], or from a
-/// name and a token. Shared locks and permits also need the session, which a guard contains.
+/// Attached to a change to prove that the caller holds a lock. Create it from a [`LockGuard`], or
+/// from a name and a token. Shared locks and permits also need the session, which a guard contains.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockProof {
     /// The name of the lock.
@@ -192,21 +192,21 @@ setters! { impl Put<'_>;
     /// Deletes the key when this session ends.
     fn session(it, session: u64) { it.request.session = session }
 
-    /// Only while this lock is held under this token. Otherwise, the call is refused with
+    /// Writes only if this lock is held under this token. Otherwise, the call is refused with
     /// [`Code::Fenced`](crate::Code::Fenced).
     fn require_lock(it, proof: impl Into<LockProof>) { it.request.require_locks.push(proof.into().into()) }
 
-    /// Only if the key does not exist. Otherwise, the call is refused with
+    /// Writes only if the key does not exist. Otherwise, the call is refused with
     /// [`Code::Conflict`](crate::Code::Conflict) and the current record.
     fn expect_absent(it) { it.request.expect = expect(Fact::Absent(true)) }
 
-    /// Only if the key has this version.
+    /// Writes only if the key has this version.
     fn expect_version(it, version: u64) { it.request.expect = expect(Fact::Version(version)) }
 
-    /// Only if the last change of the key has this revision.
+    /// Writes only if the last change of the key has this revision.
     fn expect_mod_revision(it, revision: u64) { it.request.expect = expect(Fact::ModRevision(revision)) }
 
-    /// Only if the key has this value.
+    /// Writes only if the key has this value.
     fn expect_value(it, value: impl Into<Bytes>) { it.request.expect = expect(Fact::ValueBytes(value.into())) }
 
     /// Returns the previous record.
@@ -247,17 +247,17 @@ setters! { impl Delete<'_>;
     /// Deletes all keys that begin with the given one, which may be empty.
     fn prefix(it) { it.request.prefix = true }
 
-    /// Deletes all keys before this one.
+    /// Deletes the keys from the given key up to, but not including, `end`.
     fn until(it, end: impl Into<Bytes>) { it.request.end_bytes = end.into() }
 
-    /// Only while this lock is held under this token. Otherwise, the call is refused with
+    /// Deletes only if this lock is held under this token. Otherwise, the call is refused with
     /// [`Code::Fenced`](crate::Code::Fenced).
     fn require_lock(it, proof: impl Into<LockProof>) { it.request.require_locks.push(proof.into().into()) }
 
-    /// Only if the key has this version. Not for ranges.
+    /// Deletes only if the key has this version. Not for ranges.
     fn expect_version(it, version: u64) { it.request.expect = expect(Fact::Version(version)) }
 
-    /// Only if the last change of the key has this revision. Not for ranges.
+    /// Deletes only if the last change of the key has this revision. Not for ranges.
     fn expect_mod_revision(it, revision: u64) { it.request.expect = expect(Fact::ModRevision(revision)) }
 
     /// Returns the deleted records.
@@ -276,7 +276,7 @@ awaitable!(Delete<'a> => Result<DeleteReply, Error>);
 #[derive(Clone, Debug)]
 pub struct Range<'a> {
     client: &'a Client,
-    /// All settings. The methods set the common ones.
+    /// The full request. The builder methods set the common fields.
     pub request: v1::RangeRequest,
 }
 
@@ -292,9 +292,9 @@ mirror! {
         pub count: u64,
         /// The start of the next page. Empty if this is the last one.
         pub next: Bytes,
-        /// For a read that may be [`stale`](Range::stale): its largest possible age, without the
-        /// travel time of the response. `None` if unknown, because the member has reached no other
-        /// since it started. Zero for other reads.
+        /// For a [`stale`](Range::stale) read, an upper bound on the age of the data, not counting
+        /// network delay. `None` if unknown, because the member has not reached any peer since it
+        /// started. Zero for other reads.
         pub age: Option<Duration> =
             Some(reply.header.map_or(0, |header| header.stale_ms)).filter(|ms| *ms != u64::MAX),
     }
@@ -304,7 +304,7 @@ setters! { impl Range<'_>;
     /// Lists all keys that begin with the given one.
     fn prefix(it) { it.request.prefix = true }
 
-    /// Lists all keys before this one.
+    /// Lists the keys from the given key up to, but not including, `end`.
     fn until(it, end: impl Into<Bytes>) { it.request.end_bytes = end.into() }
 
     /// The largest number of keys on a page. Default: 1,000.
@@ -313,16 +313,16 @@ setters! { impl Range<'_>;
     /// Reads the keys as they were at this revision.
     fn at(it, revision: u64) { it.request.revision = Some(revision) }
 
-    /// Leaves the values out.
+    /// Omits the values.
     fn keys_only(it) { it.request.keys_only = true }
 
-    /// Only counts.
+    /// Returns only the number of keys.
     fn count_only(it) { it.request.count_only = true }
 
     /// Reads from any member, which may be behind.
     fn stale(it) { it.request.stale = true }
 
-    /// Continues after a page. Use its `next`.
+    /// Continues after an earlier page. Pass that page's `next`.
     fn resume(it, next: Bytes) { it.request.resume = next }
 }
 

@@ -75,7 +75,7 @@ pub struct LeaseTiming {
 
 /// The smallest margin, so that a short TTL still leaves time to stop.
 const MARGIN_MIN: Duration = Duration::from_millis(200);
-/// The largest difference between the speeds of the two clocks: one part in this many.
+/// The maximum drift between the client's and the server's clock: one part in `DRIFT`.
 const DRIFT: u32 = 100;
 
 impl LeaseTiming {
@@ -162,7 +162,7 @@ impl Lease {
         self.sent
     }
 
-    /// The state at `now`. Remembers a loss.
+    /// Returns the state at `now`. Once the lease is lost, it stays lost.
     pub fn state(&mut self, now: BootTime) -> LeaseState {
         if self.lost.is_none() && now >= self.deadline() {
             self.lost = Some(LostReason::DeadlinePassed { after: now.since(self.sent) });
@@ -201,7 +201,7 @@ impl Lease {
         self.state(now)
     }
 
-    /// Ends the lease for another reason than time.
+    /// Marks the lease as lost for a reason other than its deadline.
     pub fn end(&mut self, reason: LostReason) {
         self.lost.get_or_insert(reason);
     }
@@ -243,7 +243,7 @@ mod tests {
     fn the_deadline_is_send_time_plus_ttl_minus_drift_and_margin() {
         // 15 s: 1 % drift is 150 ms, the margin a tenth.
         assert_eq!(lease(15_000, 1_000).deadline(), at(1_000 + 15_000 - 150 - 1_500));
-        // 1 s: the margin is the smallest one.
+        // 1 s: the minimum margin applies.
         assert_eq!(lease(1_000, 0).deadline(), at(1_000 - 10 - 200));
     }
 

@@ -4,10 +4,11 @@
 //!
 //! - **Changes happen at most once.** All tries of a call have the same request id, so the server
 //!   ignores repetitions.
-//! - **Errors say what is known** ([`Error`]): the service refused the call, did not apply it, was
-//!   unavailable, or the outcome is unknown.
-//! - **A [`Session`] knows when it ends.** Its deadline counts from the last successful renewal,
-//!   even if no server can be reached, and even while the machine is suspended ([`lease`]).
+//! - **Errors report what is known** ([`Error`]): the service refused the call, did not apply it,
+//!   was unavailable, or the outcome is unknown.
+//! - **A [`Session`] detects its own expiry.** Its deadline is computed from the last successful
+//!   renewal, even if no server can be reached, and even while the machine is suspended
+//!   ([`lease`]).
 //! - **A [`Watch`] reconnects** without losing or repeating events. It reports an error if the
 //!   history that it needs was compacted.
 //!

@@ -79,19 +79,19 @@ pub struct Acquire<'a> {
     session: &'a Session,
     names: Vec<String>,
     many: bool,
-    /// All settings. The methods set the common ones.
+    /// The full request. The builder methods set the common fields.
     pub request: v1::LockAcquireRequest,
 }
 
 setters! { impl Acquire<'_>;
-    /// Waits in the queue for at most this long.
+    /// Waits in the lock's queue for at most `wait`.
     fn wait(it, wait: Duration) { it.request.wait = Some(Wait::WaitMs(millis(wait))) }
 
     /// Waits in the queue until the session ends.
     fn wait_for_ever(it) { it.request.wait = Some(Wait::Forever(true)) }
 
-    /// The name of the owner, for people and for the detection of deadlocks. By default, each guard
-    /// is its own owner, so that two tasks under one session exclude each other.
+    /// The owner's name, for display and for deadlock detection. By default, each guard is its own
+    /// owner, so that two tasks under one session exclude each other.
     fn owner(it, owner: impl Into<String>) { it.request.owner_id = owner.into() }
 
     /// Shares the lock with other readers. New readers wait if a writer is waiting.
@@ -184,8 +184,8 @@ impl<'a> Acquire<'a> {
         let client = session.client();
         let id = if request.wait.is_some() { client.wait_id()? } else { client.request_id()? };
         if request.owner_id.is_empty() {
-            // A unique owner. The events of the lock show it for days after the session has ended,
-            // so it contains the host and the process.
+            // Generate a unique owner name. Lock events show it for days after the session has
+            // ended, so include the host and the process id.
             let uname = rustix::system::uname();
             let host = uname.nodename().to_string_lossy();
             request.owner_id = format!("{host}/{}/{}", std::process::id(), random_name()?);
@@ -202,7 +202,7 @@ impl<'a> Acquire<'a> {
         };
         let grant = undo_if_lost(client, acquiring, |acquiring| cancel_or_release(waiter.clone(), acquiring)).await?;
         let guard = LockGuard::new(session, &waiter, grant);
-        // This process may have been frozen for longer than the lease.
+        // Check the new guard, because this process may have been frozen for longer than the lease.
         guard.check()?;
         Ok(guard)
     }
@@ -214,9 +214,9 @@ awaitable!(Acquire<'a> => Result<LockGuard, Error>);
 struct Waiter {
     core: Arc<SessionCore>,
     names: Vec<String>,
-    /// The request for the first lock. The others have the same settings.
+    /// The request for the first lock. The remaining locks use the same settings.
     request: v1::LockAcquireRequest,
-    /// Open until the last try.
+    /// Keeps the request id open until the last try.
     _id: RequestId,
 }
 
@@ -280,7 +280,7 @@ async fn cancel_or_release(waiter: Arc<Waiter>, acquiring: BoxFuture<'static, Re
 async fn cancel(waiter: &Waiter) -> Option<u64> {
     let cancelling = async {
         match retry_until_response(|| cancel_once(waiter)).await {
-            // The request itself may arrive after the first cancellation.
+            // The cancellation may have overtaken the acquire request, so try once more.
             Err(error) if error.code() == Some(Code::NotFound) => {
                 sleep(RETRY_DELAY).await;
                 retry_until_response(|| cancel_once(waiter)).await
@@ -358,7 +358,7 @@ impl PendingRelease {
                     }
                     at += 1;
                 }
-                // It is released, or was no longer held.
+                // The lock is released, or was no longer held.
                 _ => drop(self.remaining.remove(at)),
             }
             result = result.and(tried);
@@ -393,9 +393,9 @@ pub struct LockGuard {
     names: Vec<String>,
     grant: v1::LockAcquireReply,
     release: PendingRelease,
-    /// An operator has taken one of the locks away.
+    /// Becomes true when an operator has released one of the locks by force.
     is_revoked: watch::Receiver<bool>,
-    /// Watches each lock until this is dropped.
+    /// The tasks that watch each lock until the guard is dropped.
     _watchers: JoinSet<()>,
 }
 
@@ -413,7 +413,8 @@ impl LockGuard {
     fn new(session: &Session, waiter: &Waiter, grant: v1::LockAcquireReply) -> Self {
         let ((revoked, is_revoked), mut watchers) = (watch::channel(false), JoinSet::new());
         for name in waiter.names.clone() {
-            // Not the session itself, which must end when its last owner is dropped.
+            // Do not clone the session into the task: the session must end when its last owner is
+            // dropped.
             let (client, session, token, revoked) =
                 (session.client().clone(), session.id(), grant.token, revoked.clone());
             watchers.spawn(async move {
@@ -448,7 +449,7 @@ impl LockGuard {
         &self.names
     }
 
-    /// The numbers of its permits, from 0. For the checks of tokens, each permit is its own
+    /// The numbers of the held permits, starting at 0. For fencing, each permit is a separate
     /// resource: `name/slot`.
     #[must_use]
     pub fn slots(&self) -> &[u32] {
@@ -557,7 +558,7 @@ impl Drop for LockGuard {
     }
 }
 
-/// Whether the grant still holds the lock. True if the service does not answer.
+/// Whether the grant still holds the lock. True if the service does not respond.
 async fn is_held(client: &Client, name: &str, token: u64, session: u64) -> bool {
     let is_ours = |holder: &v1::LockHolder| (holder.token, holder.session) == (token, session) && holder.depth > 0;
     match client.lock_info(name).await {
@@ -569,8 +570,8 @@ async fn is_held(client: &Client, name: &str, token: u64, session: u64) -> bool 
 }
 
 impl Client {
-    /// Returns the holders of a lock with the values that they publish, and its waiters. A holder
-    /// with `kept_ms` has lost the lock, and only its delay still blocks it.
+    /// Returns a lock's holders, with the values that they publish, and its waiters. A holder with
+    /// `kept_ms` has lost the lock, which stays blocked only by that holder's lock delay.
     ///
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
@@ -582,7 +583,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// If no member answers.
+    /// If no member responds.
     pub async fn lock_info(&self, name: impl Into<String>) -> Result<v1::Lock, Error> {
         let request = v1::LockGetRequest { name: name.into(), ..Default::default() };
         Ok(self.read(request).await?.lock.unwrap_or_default())

@@ -1,9 +1,10 @@
 //! Keys of work that runs once, and the mistakes that programs make when they build them.
 //!
 //! A key that contains a missing value is the same for all work, so only the first job runs. A key
-//! that contains an address or the order of a set differs in each process, so the work runs again.
-//! Neither fails by itself, so such keys are refused before they are sent. All clients share the
-//! rule, and test it with `once_keys` in `tests/conformance/idempotency.json`.
+//! that contains a memory address or an unordered set differs in each process, so the work runs
+//! again. Neither mistake causes an error by itself, so such keys are refused before they are sent.
+//! All clients share this rule, and test it with `once_keys` in
+//! `tests/conformance/idempotency.json`.
 
 use crate::error::Error;
 
@@ -14,7 +15,7 @@ use crate::error::Error;
 /// that other systems have chosen.
 ///
 /// # Errors
-/// [`Error::Invalid`], which says what is likely wrong.
+/// [`Error::Invalid`], which explains what is likely wrong.
 pub fn check_once_key(key: &str) -> Result<(), Error> {
     mistake_in(key).map_or(Ok(()), |reason| Err(Error::Invalid(reason)))
 }
@@ -24,7 +25,7 @@ fn mistake_in(key: &str) -> Option<String> {
         return Some("the key is empty: is a variable not set?".to_owned());
     }
     let mut fields = key.split(',').filter_map(|field| field.split_once('='));
-    // Base64 can also end with `=`.
+    // Check the field name too, because a Base64 key can also end with `=`.
     let is_name = |name: &str| name.chars().all(|c| c.is_ascii_lowercase() || "_-. ".contains(c));
     if let Some((name, _)) = fields.find(|(name, value)| value.trim().is_empty() && is_name(name)) {
         return Some(format!("the field `{}` of the key has no value: is a variable not set?", name.trim()));
@@ -39,7 +40,7 @@ fn mistake_in(key: &str) -> Option<String> {
     let words: Vec<&str> =
         key.split(|c: char| c.is_ascii() && !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
 
-    // A migration may be called `email-not-null`.
+    // Allow "not null": a migration may be called `email-not-null`.
     let is_missing = |(before, word): &(&&str, &&str)| {
         matches!(**word, "undefined" | "None" | "NaN") || **word == "null" && **before != "not"
     };

@@ -1,4 +1,4 @@
-//! Detects outages, for programs whose users must know why nothing happens.
+//! Detects outages, so that programs can show their users why nothing is happening.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -33,12 +33,13 @@ impl Outage {
         Self { listener, reported_after: REPORTED_AFTER, current: Mutex::new(None), reason: watch::Sender::default() }
     }
 
-    /// The outages that no listener reports.
+    /// Subscribes to the reason for the current outage. It is only set if the client has no
+    /// listener.
     pub(crate) fn unreported(&self) -> watch::Receiver<Option<String>> {
         self.reason.subscribe()
     }
 
-    /// No endpoint has answered a request.
+    /// Records that no endpoint responded to a request.
     pub(crate) fn record_failure(&self, reason: &str) {
         let Some(listener) = self.listener else {
             self.reason.send_replace(Some(reason.to_owned()));
@@ -52,7 +53,7 @@ impl Outage {
         }
     }
 
-    /// An endpoint has answered.
+    /// Records that an endpoint responded, which ends the outage.
     pub(crate) fn record_success(&self) {
         let Some(listener) = self.listener else {
             self.reason.send_if_modified(|reason| reason.take().is_some());

@@ -2,10 +2,10 @@
 //!
 //! Requests that arrive while a message is being written are sent together in the next one. Each
 //! caller learns what happened: it gets a response, or its request was never sent, or the
-//! connection broke after it was sent. Nothing is repeated here, because only `client.rs` knows the
-//! request ids.
+//! connection broke after it was sent. This module never retries, because request ids are managed
+//! in `client.rs`.
 //!
-//! If a request times out and nothing else arrives, the connection is given up. Once the client has
+//! If a request times out and nothing else arrives, the connection is closed. Once the client has
 //! chosen a cluster, it ignores members of other clusters.
 //!
 //! A member in the same process is called directly instead, on the task of the caller.
@@ -31,27 +31,29 @@ use crate::executor::{in_one_task, spawner};
 use crate::grpc;
 use crate::remote::Remote;
 
-/// Open requests that do not wait for a lock. The server stops reading at 4,096.
+/// The maximum number of in-flight requests, not counting requests that wait for a lock. The server
+/// stops reading at 4,096.
 const OPEN_MAX: usize = 4_000;
-/// Requests that are waiting to be sent.
+/// The maximum number of requests queued for sending.
 const QUEUE_MAX: usize = 4_096;
-/// The size at which a message is sent. The server accepts 4 MiB.
+/// The maximum size of a batch of requests. The server accepts 4 MiB.
 const MESSAGE_BYTES: usize = 1 << 20;
-/// Requests in one message.
+/// The maximum number of requests in one message.
 const MESSAGE_REQUESTS: usize = 1_024;
-/// The longest time to wait for an endpoint, in connect timeouts.
+/// The longest time to wait for an endpoint, as a multiple of the connect timeout.
 const CONNECT_TIMEOUT_FACTOR_MAX: u32 = 8;
 
-/// The error if two endpoints serve different clusters, and what to do.
+/// The explanation and advice that are added to the error if two endpoints serve different
+/// clusters.
 pub(crate) const SPLIT_BRAIN: &str = "two clusters have two owners of one lock. Stop that member and add it with \
                                 `tenure member replace`. If the whole cluster is new, restart this program";
 
 /// Why a request got no response.
 #[derive(Clone, Debug)]
 pub(crate) enum SendError {
-    /// It never left this process.
+    /// The request never left this process.
     NotSent(String),
-    /// The connection broke after it was sent.
+    /// The connection broke after the request was sent.
     Broken(String),
     /// The members refuse this client. If the request was sent, its outcome is unknown.
     Refused(Box<Problem>),
@@ -82,7 +84,7 @@ impl From<SendError> for Error {
 pub(crate) struct Call {
     pub(crate) path: &'static str,
     pub(crate) body: Bytes,
-    /// Whether it may wait for other callers, as for a lock.
+    /// Whether the request may block on other callers, as a lock request does.
     pub(crate) waits: bool,
 }
 
@@ -97,12 +99,12 @@ pub(crate) struct CallResponse {
 enum Command {
     // Boxed, so that the other commands stay small.
     Call(Box<PendingCall>),
-    /// Answers as soon as there is a connection.
+    /// Replies as soon as a connection is established.
     Probe(oneshot::Sender<Result<(), SendError>>),
-    /// A request that was sent at this moment has timed out. Give the connection up, unless
-    /// something else has arrived since.
+    /// A request that was sent at this time has timed out. Close the connection, unless something
+    /// else has arrived since.
     Suspect(Instant),
-    /// The member at the other end of this connection cannot serve: use another one.
+    /// The member on this connection cannot serve requests: switch to another member.
     Disconnect(u64),
 }
 
@@ -124,7 +126,7 @@ impl std::fmt::Debug for InProcess {
     }
 }
 
-/// The handle of the callers.
+/// The handle through which callers use the shared connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Pipeline {
     commands: mpsc::Sender<Command>,
@@ -132,14 +134,14 @@ pub(crate) struct Pipeline {
     in_process: Option<InProcess>,
 }
 
-/// What the callers know about the connection.
+/// Connection state that the connection task shares with the callers.
 #[derive(Debug, Default)]
 struct ConnectionInfo {
     /// The id of the cluster that this client uses. 0 if it has not connected yet.
     cluster: AtomicU64,
     /// The issuer of the fencing tokens, as the member reported it when the connection was opened.
     issuer: Mutex<String>,
-    /// Counts the beginnings and ends of connections. Odd while there is a connection.
+    /// Incremented on every connect and disconnect, so it is odd while connected.
     epoch: AtomicU64,
 }
 
@@ -175,13 +177,14 @@ impl Pipeline {
         self.info.cluster.load(Ordering::Relaxed)
     }
 
-    /// A moment for [`Self::was_disconnected_since`].
+    /// The current connection epoch, to pass to [`Self::was_disconnected_since`] later.
     pub(crate) fn epoch(&self) -> u64 {
         self.info.epoch.load(Ordering::SeqCst)
     }
 
-    /// Whether there has been no connection since `epoch`. Then requests that were made since, and
-    /// whose callers have given up, were not sent and never will be.
+    /// Whether the pipeline has been disconnected the whole time since `since_epoch`. If so,
+    /// requests that were made since then, and whose callers have given up, were not sent and never
+    /// will be.
     pub(crate) fn was_disconnected_since(&self, since_epoch: u64) -> bool {
         // The caller first gives up, and then checks for a connection. The connection task first
         // marks the connection, and then checks whether the caller has given up. So at least one of
@@ -211,7 +214,7 @@ impl Pipeline {
         outcome.await.unwrap_or_else(|_| Err(stopped()))
     }
 
-    /// Reports that a request has timed out, which was sent at `sent`.
+    /// Reports that a request sent at `sent` has timed out.
     pub(crate) fn suspect(&self, sent: Instant) {
         // If the queue is full, the connection is busy. The next timeout reports it again.
         let _ = self.commands.try_send(Command::Suspect(sent));
@@ -236,8 +239,8 @@ struct Dispatcher {
     links: u64,
     info: Arc<ConnectionInfo>,
     connect_timeout: Duration,
-    /// How long each endpoint may take to connect. It doubles if all of them were too slow. On a
-    /// slow network, the client would otherwise never connect.
+    /// The current connect timeout for each endpoint. It doubles if all endpoints were too slow;
+    /// otherwise the client would never connect on a slow network.
     current_timeout: Duration,
     credentials: Credentials,
 }
@@ -299,7 +302,7 @@ impl Dispatcher {
                         self.next += 1;
                         continue;
                     }
-                    // They are equal, unless one is unknown.
+                    // The two cluster ids are equal, unless one is unknown (0).
                     self.info.cluster.store(ours.max(link.cluster), Ordering::Relaxed);
                     link.issuer.clone_into(&mut self.info.issuer.lock().unwrap_or_else(PoisonError::into_inner));
                     self.links += 1;
@@ -307,7 +310,7 @@ impl Dispatcher {
                     tracing::debug!(endpoint, link = self.links, "connected");
                     return Ok(link);
                 }
-                // The other members would refuse it, too.
+                // The other members would refuse this client too.
                 Ok(Err(Error::Refused(problem))) => return Err(SendError::Refused(problem)),
                 Ok(Err(error)) => failures.push(format!("{endpoint}: {}", error.reason())),
                 Err(_) => {
@@ -323,14 +326,14 @@ impl Dispatcher {
         Err(SendError::NotSent(failures.join("; ")))
     }
 
-    /// Sends requests and receives answers until the connection ends. Commands that are still in
+    /// Sends requests and receives responses until the connection ends. Commands that are still in
     /// `waiting` were never sent.
     async fn drive(&mut self, mut link: Link, waiting: &mut Vec<Command>) {
         let mut state = ConnectionState::new(self.links);
         let mut denial = None;
         let reason = loop {
-            // The client has logged in since. While no request is open, it can reconnect with its
-            // login.
+            // The client may have logged in after this connection was opened. If no request is in
+            // flight, reconnect with the token.
             let needs_login = !link.is_authenticated && state.open.is_empty() && !waiting.is_empty();
             if needs_login && self.credentials.current().proof.is_some() {
                 return;
@@ -340,7 +343,8 @@ impl Dispatcher {
             }
             let has_capacity = state.open.len() - state.waits < OPEN_MAX;
             tokio::select! {
-                // If the stream is closed, the replies say why: it may have been refused.
+                // If the stream is closed, the reply side reports the reason, which may be a
+                // refusal.
                 Ok(permit) = link.requests.reserve(), if !state.unsent.is_empty() => {
                     permit.send(v1::Requests { requests: state.next_message() });
                 }
@@ -381,7 +385,7 @@ struct ConnectionState {
     open: HashMap<u64, (bool, oneshot::Sender<Result<CallResponse, SendError>>)>,
     /// Number of open requests that wait for a lock.
     waits: usize,
-    /// Requests with a number that are not in a message yet.
+    /// Requests that have an id but have not been sent yet.
     unsent: Vec<v1::Request>,
     /// Number of callers that got a response with the last message.
     woken: usize,
@@ -400,8 +404,8 @@ impl ConnectionState {
         }
     }
 
-    /// Processes commands. Returns an error if the connection must be given up. Calls that arrived
-    /// with that command stay in the list, and use the next connection.
+    /// Processes commands. Returns an error if a command requires closing the connection. Calls
+    /// that arrived together with that command stay in the list, and use the next connection.
     fn handle_commands(&mut self, commands: &mut Vec<Command>) -> Result<(), String> {
         let reason = commands.iter().find_map(|command| match command {
             Command::Suspect(sent) if self.last_reply < *sent => Some("no response in time"),
@@ -500,8 +504,8 @@ pub(crate) fn wrong_cluster(cluster: u64, ours: u64) -> Option<String> {
     (!is_ours).then(|| format!("it serves another cluster ({cluster}, and not {ours}): {SPLIT_BRAIN}"))
 }
 
-/// Chooses the cluster that most endpoints serve. A member that lost its data may answer first, and
-/// have its own cluster. Returns 0 if no endpoint answers.
+/// Chooses the cluster that most endpoints serve, because the first member to respond may have lost
+/// its data and formed its own cluster. Returns 0 if no endpoint responds.
 async fn choose_cluster(remotes: &[Remote], credentials: &Credentials, limit: Duration) -> Result<u64, String> {
     let mut opening: FuturesUnordered<_> =
         remotes.iter().map(|remote| timeout(limit, open(remote, credentials))).collect();
@@ -526,7 +530,7 @@ async fn open(remote: &Remote, credentials: &Credentials) -> Result<Link, Error>
     let channel = remote.connect().await.map_err(|reason| Error::Unavailable { reason })?;
     let (requests, outgoing) = mpsc::channel(4);
     let proof = credentials.current().proof;
-    // At the same time, so that it takes no longer.
+    // Open the stream and fetch the status concurrently, to avoid an extra round trip.
     let (opened, status) = tokio::join!(
         grpc::exchange(channel.clone(), &proof, ReceiverStream::new(outgoing)),
         grpc::call(channel, &proof, v1::StatusGetRequest {}),

@@ -1,7 +1,8 @@
 //! Queues of jobs.
 //!
 //! [`Client::queue`] returns a queue, which accepts jobs. A job is received as a [`Delivery`], and
-//! must be settled before its deadline. A worker (`worker.rs`) does this automatically.
+//! must be acknowledged or failed before its deadline. A worker (`worker.rs`) does this
+//! automatically.
 //!
 //! The deadline counts from when the call that received the job was sent, on a clock that includes
 //! suspension. After it, [`Delivery::check`] fails, even if the server would still accept the
@@ -62,7 +63,7 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// Its name.
+    /// The queue's name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
@@ -148,7 +149,7 @@ impl NewJob {
 #[derive(Clone, Debug)]
 pub struct Receive {
     client: Client,
-    /// All settings. The methods set the common ones.
+    /// The full request. The builder methods set the common fields.
     pub request: v1::ReceiveRequest,
     acks: Vec<v1::JobReceipt>,
 }
@@ -165,7 +166,7 @@ setters! { impl Receive;
     /// How long each delivery lasts without a heartbeat.
     fn visibility(it, visibility: Duration) { it.request.visibility_ms = Some(millis(visibility)) }
 
-    /// The name of the worker, for people.
+    /// The worker's name, for display.
     fn worker(it, worker: impl Into<String>) { it.request.worker = worker.into() }
 
     /// Acknowledges a delivery in the same commit. If it is no longer valid, the call fails with
@@ -178,8 +179,8 @@ impl Receive {
         let client = &self.client;
         let plan = client.waiting_plan::<v1::ReceiveRequest>(Duration::from_millis(self.request.wait_ms));
         let sent = BootTime::now();
-        // This has no request id, because the server would remember the response for minutes. If a
-        // response is lost, its jobs are delivered again after their visibility.
+        // Send no request id, because the server would remember the response for minutes. If a
+        // response is lost, its jobs are redelivered after their visibility timeout.
         let reply = if self.acks.is_empty() {
             client.change_raw(plan, self.request).await?
         } else {
@@ -200,7 +201,8 @@ impl IntoFuture for Receive {
         if self.request.wait_ms == 0 {
             return Box::pin(self.send());
         }
-        // Otherwise, the server would choose another name for each try of this call.
+        // Name the receiver here; otherwise the server would choose a different name for each try
+        // of this call.
         if self.request.receiver.is_empty()
             && let Ok(receiver) = random_name()
         {
@@ -214,8 +216,8 @@ impl IntoFuture for Receive {
     }
 }
 
-/// Ends a wait at the server, because the connection stays open. Jobs that were already delivered
-/// are released.
+/// Cancels a dropped caller's wait on the server, which cannot notice the drop because the
+/// connection stays open. Jobs that were already delivered are released.
 async fn abandon_receive(
     client: Client,
     receiver: String,
@@ -231,7 +233,7 @@ async fn abandon_receive(
     }
 }
 
-/// Ends the wait of a receiver, which then gets its response.
+/// Cancels a receiver's wait, so that its pending call returns.
 pub(crate) async fn cancel_wait(client: &Client, receiver: &str) -> Result<v1::LeaveReply, Error> {
     let request = v1::LeaveRequest { receiver: receiver.to_owned(), ..Default::default() };
     client.change_raw(client.plan::<v1::LeaveRequest>(), request).await
@@ -311,7 +313,7 @@ impl Delivery {
         &self.job.tenant
     }
 
-    /// Its headers.
+    /// The job's headers.
     #[must_use]
     pub fn headers(&self) -> &BTreeMap<String, String> {
         &self.job.headers
@@ -387,7 +389,7 @@ impl Delivery {
         v1::JobReceipt { id: self.job.id.clone(), token: self.job.token, ..Default::default() }
     }
 
-    /// Acknowledges the job: it is done. This counts even after the deadline, unless the job was
+    /// Acknowledges that the job is done. This succeeds even after the deadline, unless the job was
     /// delivered again.
     ///
     /// # Errors
@@ -403,7 +405,7 @@ impl Delivery {
     /// The errors of [`Delivery::ack`].
     pub async fn ack_with(&self, result: &[u8]) -> Result<(), Error> {
         let request = self.acknowledgement(result.to_vec().into());
-        // This needs no request id, because repeating an ack succeeds.
+        // An ack needs no request id, because repeating it succeeds.
         self.client.change_raw(self.client.plan::<v1::AckRequest>(), request).await.map(drop)
     }
 
@@ -412,8 +414,8 @@ impl Delivery {
         v1::AckRequest { receipts: vec![receipt], ..Default::default() }
     }
 
-    /// Reports that the attempt has failed, and what happens to the job. A text is the reason for
-    /// another attempt after the backoff of the queue.
+    /// Reports that the attempt has failed, and what should happen to the job. Passing a string
+    /// requests a retry after the queue's backoff, with the string as the reason.
     ///
     /// # Errors
     /// FENCED if another delivery has replaced this one, and the errors of every change.
@@ -433,8 +435,8 @@ impl Delivery {
     }
 }
 
-/// What happens to a job whose attempt has failed. Texts and errors mean another attempt after the
-/// backoff of the queue. The job stores the error with its causes.
+/// A failed attempt, and what should happen to its job. Strings and errors convert to a retry after
+/// the queue's backoff. The job stores the error with its causes.
 #[derive(Clone, Debug)]
 pub struct JobFailure {
     /// `None` if the job is only released.
@@ -453,13 +455,13 @@ pub(crate) enum JobAction {
 }
 
 impl JobFailure {
-    /// Another attempt after the backoff of the queue.
+    /// Retries the job after the queue's backoff.
     #[must_use]
     pub fn retry(reason: impl Into<Box<DynError>>) -> Self {
         Self { error: Some(reason.into().into()), action: JobAction::Retry(None) }
     }
 
-    /// Another attempt after this time.
+    /// Retries the job after `delay`.
     #[must_use]
     pub fn retry_in(delay: Duration, reason: impl Into<Box<DynError>>) -> Self {
         Self { error: Some(reason.into().into()), action: JobAction::Retry(Some(delay)) }
@@ -471,8 +473,8 @@ impl JobFailure {
         Self { error: Some(reason.into().into()), action: JobAction::Reject }
     }
 
-    /// The job cannot be done now. It goes behind the others, after a pause that grows each time.
-    /// This does not count as an attempt.
+    /// The job cannot be done now. It is queued behind the other jobs, after a pause that grows
+    /// each time. This does not count as an attempt.
     #[must_use]
     pub fn release() -> Self {
         Self { error: None, action: JobAction::Release }
@@ -496,8 +498,8 @@ impl JobFailure {
         reason
     }
 
-    /// Whether the handler has decided what happens to the job. Other failures may be a result of
-    /// being stopped.
+    /// Whether the handler explicitly chose what happens to the job. A plain error may only be a
+    /// side effect of stopping the handler.
     pub(crate) fn is_explicit(&self) -> bool {
         !matches!(self.action, JobAction::Retry(None))
     }

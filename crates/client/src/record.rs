@@ -11,15 +11,15 @@ mirror! {
     pub struct Record from record: v1::Record {
         /// The key.
         pub key: Bytes = either(record.key, record.key_bytes),
-        /// Its value. Empty if only keys were requested.
+        /// The value. Empty if only keys were requested.
         pub value: Bytes = either(record.value, record.value_bytes),
         /// The revision at which the key was created.
         pub create_revision: u64,
         /// The revision of its last change.
         pub mod_revision: u64,
-        /// The number of changes since the key was created, which counts as 1.
+        /// The key's version: 1 when it is created, and incremented by each change.
         pub version: u64,
-        /// The session that the key ends with, or 0.
+        /// The session whose end deletes the key, or 0.
         pub session: u64,
     }
 }

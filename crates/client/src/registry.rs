@@ -1,10 +1,10 @@
 //! The registry of services: register an instance of this process, find instances, and keep them in
 //! a local cache.
 //!
-//! A registration is kept by heartbeats, which are sent at a third of the TTL. If an operator
-//! removes it, it is created again, unless another process has taken its place
-//! ([`Registration::replaced`]). If a cache loses its stream, it keeps its instances, reconnects and
-//! catches up.
+//! A registration is kept alive by heartbeats, which are sent every third of the TTL. If an
+//! operator removes it, it is created again, unless another process has replaced it
+//! ([`Registration::replaced`]). If a cache loses its stream, it keeps its instances, reconnects
+//! and catches up.
 //!
 //! An instance that is passing may still fail. So callers need timeouts, and another instance to
 //! try.
@@ -57,10 +57,10 @@ setters! { impl ServiceCheck;
     /// How long a check may take: 5 s by default.
     fn timeout(it, timeout: Duration) { it.0.timeout_ms = Some(millis(timeout)) }
 
-    /// Default: 3.
+    /// How many consecutive checks must fail before the instance is critical. Default: 3.
     fn failures_before_critical(it, failures: u32) { it.0.failures_before_critical = Some(failures) }
 
-    /// Default: 1.
+    /// How many consecutive checks must succeed before the instance is passing. Default: 1.
     fn success_before_passing(it, successes: u32) { it.0.success_before_passing = Some(successes) }
 }
 
@@ -99,38 +99,39 @@ mirror! {
     /// One instance of a service.
     #[derive(Clone, Debug, PartialEq)]
     pub struct ServiceInstance from wire: v1::ServiceInstance {
-        /// Its id.
+        /// The instance's id.
         pub instance: String,
         /// The token of the registration.
         pub token: u64,
-        /// Its address.
+        /// The instance's address.
         pub address: String,
-        /// Its port. Zero if the address contains everything.
+        /// The instance's port. Zero if the address is complete without one.
         pub port: u32,
-        /// Its tags, for filters.
+        /// The instance's tags, for filtering.
         pub tags: Vec<String>,
-        /// Its metadata.
+        /// The instance's metadata.
         pub meta: BTreeMap<String, String>,
-        /// Its share of the callers, relative to the other instances.
+        /// The instance's share of the traffic, relative to the other instances.
         pub weight: u32,
-        /// Its health.
+        /// The instance's health.
         pub health: Health,
-        /// The reason for its health.
+        /// The reason for the instance's health status.
         pub why: String,
-        /// It is critical, but the guard of the service keeps it in answers.
+        /// The instance is critical, but is still returned because too many instances became
+        /// critical at the same time.
         pub kept: bool,
-        /// The session with which its registration ends, or zero.
+        /// The session whose end removes the registration, or zero.
         pub session: u64,
-        /// The revision of its last change.
+        /// The revision of the instance's last change.
         pub revision: u64,
-        /// The machine that registered it. Empty if unknown.
+        /// The machine that registered the instance. Empty if unknown.
         pub host: String,
     }
 }
 
 impl FromWire<i32> for Health {
     fn from_wire(wire: i32) -> Self {
-        // Newer services may have more.
+        // A newer server may send health values that this client does not know.
         Self::try_from(wire).unwrap_or_default()
     }
 }
@@ -153,7 +154,7 @@ mirror! {
     pub struct ServiceInstances from reply: v1::ServiceGetReply {
         /// The revision of the last change. It only grows.
         pub index: u64,
-        /// Too many instances became critical at the same time, so the guard keeps them in answers.
+        /// Too many instances became critical at the same time, so the service still returns them.
         pub guarded: bool,
         /// The instances, by id.
         pub instances: Vec<ServiceInstance>,
@@ -292,17 +293,17 @@ setters! { impl RegisterInstance<'_>;
         it.request.meta.insert(key.into(), value.into());
     }
 
-    /// Its share of the callers, relative to the other instances. Default: 1.
+    /// The instance's share of the traffic, relative to the other instances. Default: 1.
     fn weight(it, weight: u32) { it.request.weight = Some(weight) }
 
     /// The registration ends with this session.
     fn session(it, session: &Session) { it.request.session = session.id() }
 
-    /// How the service checks its health.
+    /// How the service checks the instance's health.
     fn check(it, check: ServiceCheck) { it.request.check = Some(check.0) }
 
     /// Removes the registration after the instance has been critical for this time: 10 minutes by
-    /// default, at least one.
+    /// default, at least 1 minute.
     fn deregister_critical_after(it, after: Duration) {
         it.request.deregister_critical_after_ms = Some(millis(after));
     }
@@ -318,7 +319,8 @@ impl RegisterInstance<'_> {
             request.check = Some(ServiceCheck::ttl(TTL_DEFAULT).0);
         }
         let reply = client.change(request.clone()).await?;
-        // Only the first registration may replace another one.
+        // Only the first registration may replace another process's, so clear the token for
+        // re-registrations.
         request.replace_token = None;
         let ttl = request.check.as_ref().and_then(|check| match check.kind {
             Some(v1::service_check::Kind::TtlMs(ms)) => Some(Duration::from_millis(ms)),
@@ -357,9 +359,9 @@ struct RegistrationCore {
     /// The health that heartbeats send.
     health: watch::Sender<(Health, String)>,
     replaced: watch::Sender<bool>,
-    /// The request id of a repeated registration without a response, and when it was sent. A retry
-    /// with this id gets the first response. Without it, the registration would look like one of
-    /// another process.
+    /// The request id and send time of a re-registration that has not received a response. A retry
+    /// with this id gets the original response. Without it, our own registration would appear to
+    /// belong to another process.
     pending_request: Mutex<Option<(Arc<RequestId>, Instant)>>,
 }
 
@@ -380,7 +382,7 @@ impl Registration {
         &self.core.request.service
     }
 
-    /// Its id.
+    /// The instance's id.
     #[must_use]
     pub fn instance(&self) -> &str {
         &self.core.request.instance
@@ -424,7 +426,8 @@ impl Registration {
         }
     }
 
-    /// Keeps the registration when this is dropped. Its check or its session ends it.
+    /// Leaves the registration in place when this handle is dropped, until its check or its session
+    /// ends it.
     pub fn leave_on_drop(&self) {
         self.leave_on_drop.store(true, Ordering::Relaxed);
     }
@@ -501,7 +504,7 @@ impl RegistrationCore {
         let is_first = earlier.is_none();
         let id = earlier.map_or_else(|| self.client.request_id().map(Arc::new), Ok)?;
         if is_first {
-            // Store it before sending, because this future may be dropped.
+            // Store the request id before sending, because this future may be dropped.
             self.set_pending_request(Some((id.clone(), Instant::now())));
         }
         let plan = self.client.plan::<v1::ServiceRegisterRequest>();
@@ -524,7 +527,8 @@ impl RegistrationCore {
         }
     }
 
-    /// Repeats a registration without a response. Returns false if another process has replaced it.
+    /// Retries a re-registration whose response was lost, if there is one. Returns false if another
+    /// process has replaced the registration.
     async fn resolve_pending(&self) -> Result<bool, Error> {
         if self.pending_request().is_some() { self.reregister().await } else { Ok(true) }
     }
@@ -652,7 +656,7 @@ pub struct ServiceCache {
 }
 
 impl ServiceCache {
-    /// The instances. If no member can be reached, they may be outdated.
+    /// The cached instances. They may be outdated if no member can be reached.
     #[must_use]
     pub fn now(&self) -> Arc<ServiceInstances> {
         self.now.borrow().clone()
@@ -661,7 +665,7 @@ impl ServiceCache {
     /// Waits for a change since the last call of this function.
     pub async fn changed(&mut self) {
         if self.now.changed().await.is_err() {
-            // The task only ends with this cache.
+            // The update task only ends when this cache is dropped.
             std::future::pending().await
         }
     }

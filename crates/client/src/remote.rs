@@ -3,7 +3,7 @@
 //! An endpoint with `https://` always uses TLS, and so does one without a scheme if [`TlsOptions`]
 //! are set. The certificate of the server must contain the host of the endpoint. Certificate files
 //! are read again for each connection, so renewed ones are used without a restart. If TLS fails,
-//! the error says what to do.
+//! the error explains what to do.
 
 use std::future::Future;
 use std::io::{self, IoSlice};
@@ -70,8 +70,8 @@ pub struct Remote {
 struct Tls {
     options: TlsOptions,
     name: ServerName<'static>,
-    /// Why the last connection ended, if TLS knows the cause. With TLS 1.3, a server refuses a
-    /// client certificate only after the client has sent something.
+    /// The TLS error that ended the last connection, if any. With TLS 1.3, a server rejects a
+    /// client certificate only after the client has sent data.
     last_error: Arc<Mutex<Option<String>>>,
 }
 
@@ -116,7 +116,7 @@ impl Remote {
         Self { endpoint: change(self.endpoint), ..self }
     }
 
-    /// `host:port`.
+    /// The server's address, as `host:port`.
     pub fn authority(&self) -> String {
         self.endpoint.uri().authority().map_or_else(String::new, ToString::to_string)
     }
@@ -129,8 +129,10 @@ impl Remote {
         }
     }
 
+    /// Connects to the server.
+    ///
     /// # Errors
-    /// An error text for people.
+    /// A human-readable message.
     pub async fn connect(&self) -> Result<Channel, String> {
         let connected = match &self.tls {
             None => self.endpoint.connect().await,
@@ -139,12 +141,12 @@ impl Remote {
         connected.map_err(|error| self.explain(root_cause(&error)))
     }
 
-    /// The address, and why a call failed.
+    /// Formats a failed call as the server's address and the reason.
     pub(crate) fn failure(&self, reason: String) -> String {
         format!("{}: {}", self.authority(), self.explain(reason))
     }
 
-    /// Returns the cause that TLS knows for the end of the last connection, or else `why`.
+    /// Returns the TLS error that ended the last connection, or `reason` if there was none.
     pub fn explain(&self, reason: String) -> String {
         let Some(tls) = &self.tls else { return reason };
         match lock(&tls.last_error).take() {
@@ -231,8 +233,8 @@ impl Tls {
                     .to_owned()
             }
             TlsError::InvalidCertificate(CertificateError::NotValidForNameContext { expected, presented }) => {
-                // They look like `DnsName("a.example")`. Members of a cluster also have an internal
-                // name, which is a URL.
+                // The presented names look like `DnsName("a.example")`. Cluster members also have
+                // an internal name, which is a URL and is omitted here.
                 let names = presented.iter().filter(|name| !name.contains("://"));
                 let names: Vec<&str> =
                     names.map(|name| name.split('(').next_back().unwrap_or(name).trim_matches(['"', ')'])).collect();
@@ -251,7 +253,7 @@ impl Tls {
                 | CertificateError::NotValidYet
                 | CertificateError::NotValidYetContext { .. },
             ) => format!("the server's certificate is not valid now: {clocks}"),
-            // `rustls` has no variant for this.
+            // `rustls` has no error variant for an unsupported certificate version.
             TlsError::InvalidCertificate(CertificateError::Other(cause))
                 if cause.to_string().contains("UnsupportedCertVersion") =>
             {
@@ -278,7 +280,7 @@ impl Tls {
     }
 }
 
-/// A connection that remembers why TLS has ended it.
+/// A TLS stream that records the TLS error that ended it.
 struct ErrorRecordingStream {
     stream: TlsStream<TcpStream>,
     tls: Tls,

@@ -1,5 +1,5 @@
-//! Request ids, under which the server remembers its responses. So it answers a retry without
-//! repeating the change.
+//! Request ids. The server remembers its response under each id, so it can respond to a retry
+//! without repeating the change.
 //!
 //! A client numbers its changes in series. No id is used for two requests. Each request contains
 //! `acked_below`: the server may forget the responses to all requests with lower numbers. So
@@ -18,11 +18,12 @@ use crate::error::Error;
 /// default limit of the server.
 pub(crate) const OPEN_MAX: usize = 1_000;
 
-/// The same for requests that wait. The server remembers all answers after the oldest open one, so
-/// each long wait costs it up to this many responses.
+/// The largest distance between the oldest and the newest open request in a series of waiting
+/// requests. The server remembers all responses after the oldest open request, so each long wait
+/// costs it up to this many responses.
 pub(crate) const WAITS_SPAN: usize = 64;
 
-/// The numbers of one series.
+/// The sequence numbers of one series: the next number, and the open requests.
 #[derive(Debug)]
 struct SeqWindow {
     next: u64,
@@ -58,8 +59,9 @@ impl SeqWindow {
     }
 }
 
-/// Creates the request ids of a client. With each change, the client reports which answers it has,
-/// so the server can forget them. Answers to random ids would be remembered for ten minutes.
+/// Creates a client's request ids. With each change, the client reports which responses it has
+/// received, so that the server can forget them. Responses to random ids would be remembered for
+/// ten minutes.
 #[derive(Debug)]
 pub(crate) struct RequestIds {
     span: usize,

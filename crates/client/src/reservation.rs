@@ -60,7 +60,7 @@ setters! { impl Reserve<'_>;
     /// default.
     fn hold(it, hold: Duration) { it.request.hold_ms = Some(millis(hold)) }
 
-    /// Waits in the queue for at most this long, up to a day.
+    /// Waits in the pool's queue for at most `wait`, up to a day.
     fn wait(it, wait: Duration) {
         it.wait = wait.min(WAIT_MAX);
         it.request.wait = Some(Wait::WaitMs(millis(it.wait)));
@@ -69,7 +69,7 @@ setters! { impl Reserve<'_>;
     /// If this session ends, the hold or the wait is cancelled.
     fn session(it, session: &Session) { it.request.session = session.id() }
 
-    /// The name of the owner, for people.
+    /// The owner's name, for display.
     fn owner(it, owner: impl Into<String>) { it.request.owner_id = owner.into() }
 }
 
@@ -88,7 +88,7 @@ impl<'a> Reserve<'a> {
         let first_sent = BootTime::now();
         let (sender, sent) = (client.clone(), request.clone());
         let reserving = async move { sender.change_raw(plan, sent).await };
-        // The id stays open until the last try.
+        // Keep the request id open until the last try.
         let (canceller, open) = (client.clone(), Arc::new((id, client.returning())));
         let give_up = |_| async move {
             undo(|| cancel(&canceller, &request)).await;
@@ -110,10 +110,11 @@ async fn cancel(client: &Client, request: &v1::ReserveRequest) -> Result<(), Err
     if client.change(leave).await.is_ok_and(|reply| reply.waiters > 0) {
         return Ok(());
     }
-    // The request was granted or refused, or has not arrived. Repeating it under the same id shows
-    // the response. A grant is then cancelled.
+    // The request was granted or refused, or has not arrived yet. Repeat it under the same id to
+    // get its response, and cancel the hold if it was granted.
     let grant = match client.change_raw(client.plan::<v1::ReserveRequest>(), request.clone()).await {
-        // These errors are retryable, but there is nothing to cancel.
+        // `HELD` and `TIMEOUT_WAITING` are retryable, but they mean that there is no hold to
+        // cancel.
         Err(error) if matches!(error.code(), Some(Code::Held | Code::TimeoutWaiting)) => return Ok(()),
         grant => grant?,
     };
@@ -186,7 +187,7 @@ impl Reservation {
     /// Extends the hold, which then lasts at least `hold` from now on.
     ///
     /// # Errors
-    /// [`Code::Fenced`] if it has ended.
+    /// [`Code::Fenced`] if the hold has ended.
     pub async fn extend(&mut self, hold: Duration) -> Result<(), Error> {
         let (sent, pool, hold_ms) = (BootTime::now(), self.grant.pool.clone(), Some(millis(hold)));
         let (id, token) = (self.grant.id, self.grant.token);
@@ -199,7 +200,7 @@ impl Reservation {
     /// cancelled: repeat this with [`v1::ReservationConfirmRequest`].
     ///
     /// # Errors
-    /// [`Code::Fenced`] if it has ended. Others may have its units.
+    /// [`Code::Fenced`] if the hold has ended. Other callers may have taken its units.
     pub async fn confirm(mut self) -> Result<(), Error> {
         self.resolved = true;
         self.client.change(self.confirmation()).await.map(drop)

@@ -26,15 +26,15 @@ use crate::hints::Hints;
 use crate::lease::{Lease, LeaseState, LeaseTiming, LostReason};
 use crate::requests::jitter;
 
-/// The longest sleep. Timers stop while the machine is suspended, so this limits how late the
-/// session notices it.
+/// The longest sleep between checks of the deadline. Timers stop while the machine is suspended, so
+/// this limits how late the session notices an expiry after resuming.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// A call that creates a session; see [`Client::session`].
 #[derive(Clone, Debug)]
 pub struct CreateSession<'a> {
     client: &'a Client,
-    /// All settings. The methods set the common ones.
+    /// The full request. The builder methods set the common fields.
     pub request: v1::SessionCreateRequest,
     margin: Option<Duration>,
 }
@@ -64,7 +64,7 @@ setters! { impl CreateSession<'_>;
     /// TTL, but at least 200 ms. At most half of the TTL.
     fn margin(it, margin: Duration) { it.margin = Some(margin) }
 
-    /// A name for people, such as the host or the process.
+    /// A display name, such as the host or the process.
     fn name(it, name: impl Into<String>) { it.request.name = name.into() }
 
     /// Metadata that is shown with the locks of the session, such as a host, a process or a trace
@@ -97,7 +97,7 @@ pub struct Session {
     owner: Arc<SessionOwner>,
 }
 
-/// Only the clones have this, so its drop means that the session is no longer used.
+/// Shared only by the clones of a [`Session`], so it is dropped when the session is no longer used.
 struct SessionOwner {
     core: Arc<SessionCore>,
     _keep_alive_task: AbortOnDropHandle<()>,
@@ -146,7 +146,7 @@ impl Session {
         session.check().map(|()| session.clone())
     }
 
-    /// The id.
+    /// The session's id.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.core().id
@@ -249,7 +249,7 @@ impl Drop for SessionOwner {
 }
 
 impl SessionCore {
-    // The lock is safe to use after a panic, because no change is left half-done.
+    // The mutex is safe to use after a panic, because no change is left half-done.
     fn lease(&self) -> MutexGuard<'_, Lease> {
         self.lease.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -355,7 +355,7 @@ async fn renew_forever(core: &SessionCore) {
             Ok(Err(error)) if matches!(error.code(), Some(Code::SessionExpired | Code::NotFound)) => {
                 return core.end(LostReason::EndedByServer);
             }
-            // Even if the login was refused: it may work again before the session ends.
+            // Retry even if the login was refused: it may work again before the session expires.
             Ok(Err(error)) => {
                 tracing::debug!(session = core.id, %error, "renewal failed");
                 sleep((timing.ttl() / 30).clamp(Duration::from_millis(20), Duration::from_millis(500))).await;

@@ -19,16 +19,16 @@ use crate::grpc;
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// How long one member may take to open a stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Watches of changes send a sign of life every 5 s. After this much silence, the stream counts as
-/// lost.
+/// Watches of changes send a keep-alive message every 5 s. After this much silence, the stream is
+/// considered lost.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
 
 /// The request of a stream that reconnects.
 pub(crate) trait ResumableRequest: Method + Clone + 'static {
     /// Whether a member sends the first message at once. If it does not, another member is tried.
     const RESPONDS_IMMEDIATELY: bool = true;
-    /// Whether the messages are changes, and not the current state. Such a stream regularly sends a
-    /// sign of life.
+    /// Whether the messages are changes rather than the current state. Such a stream regularly
+    /// sends keep-alive messages.
     const SENDS_CHANGES: bool = false;
 
     /// Makes the next stream continue after this message. By default, it starts with the current
@@ -44,7 +44,7 @@ impl ResumableRequest for v1::WatchRequest {
     fn continue_after(&mut self, reply: &v1::WatchReply) {
         if !reply.resume.is_empty() {
             self.resume.clone_from(&reply.resume);
-            // This was only the start of the first stream. `resume` is newer.
+            // `revision` only applies to the first stream. Later streams continue from `resume`.
             self.revision = None;
         }
     }
@@ -73,7 +73,7 @@ pub(crate) struct ResumableStream<Q: ResumableRequest> {
     responses: Option<tonic::Streaming<Q::Reply>>,
     /// Failed tries to open the stream since the last message.
     tries: u32,
-    /// The client has logged in again since the last message.
+    /// Whether the client has logged in again since the last message.
     has_new_login: bool,
     /// The login with which the last stream was opened.
     login: Login,
@@ -204,7 +204,7 @@ impl<Q: ResumableRequest> ResumableStream<Q> {
                 self.has_new_login = is_new && is_newest;
                 is_new
             }
-            // No member answers now. The next try will log in again.
+            // No member is reachable now. The next try will log in again.
             Err(error) => matches!(error, Error::Unavailable { .. }),
         }
     }

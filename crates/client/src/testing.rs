@@ -11,8 +11,8 @@
 //! the `TENURE_*` variables of the developer, and ends with its test, even if the test is killed.
 //! For a child process, set `TENURE_ENDPOINTS` to [`TestServer::endpoint`].
 //!
-//! The program is `TENURE_BINARY`, else a `tenure` that Cargo has built beside the test, else
-//! `tenure` on the `PATH`.
+//! The server program is `TENURE_BINARY` if that is set, otherwise a `tenure` that Cargo has built
+//! in the same target directory, otherwise `tenure` on the `PATH`.
 
 use std::env;
 use std::path::PathBuf;
@@ -54,7 +54,8 @@ impl TestServer {
         let mut process = started.unwrap_or_else(|error| {
             panic!("cannot run `{}`: {error}. Install Tenure, or set TENURE_BINARY to its path", program.display())
         });
-        // Unlike inherited output, this is only shown if the test fails.
+        // Forward the log with `eprintln!`, which unlike inherited output is only shown if the test
+        // fails.
         let mut log = BufReader::new(process.stderr.take().expect("it is piped")).lines();
         let logging = tokio::spawn(async move {
             while let Ok(Some(line)) = log.next_line().await {

@@ -116,7 +116,8 @@ pub struct IdempotencyLayer {
     ignored_fields: Vec<String>,
     headers: Vec<HeaderName>,
     not_stored_headers: Vec<HeaderName>,
-    /// Shared by all routes, because a preflight request takes another route than its POST.
+    /// The CORS cache is shared by all routes, because a preflight request takes a different route
+    /// than its POST.
     cors: Arc<CorsCache>,
 }
 
@@ -152,8 +153,8 @@ impl IdempotencyLayer {
 }
 
 setters! { impl IdempotencyLayer;
-    /// Whether POST and PATCH need a key. Otherwise, they run without one as if there were no
-    /// layer. Default: true.
+    /// Whether POST and PATCH require a key. If not, requests without a key bypass the layer.
+    /// Default: true.
     fn required(it, required: bool) { it.required = required }
 
     /// Whether paths such as `/login` or `/oauth/token` are treated like all others. By default
@@ -166,7 +167,7 @@ setters! { impl IdempotencyLayer;
     /// addresses the name of this program.
     fn service(it, name: impl Into<String>) { it.service = Some(name.into()) }
 
-    /// Decides which responses are stored: [`standard`] by default.
+    /// Sets the function that decides which responses are stored: [`standard`] by default.
     fn status_policy(it, status_policy: StatusPolicy) { it.status_policy = status_policy }
 
     /// How long a response is stored: 1 minute to 100 years, 24 hours by default.
@@ -329,15 +330,16 @@ async fn begin(
         Ok((scope_of(settings, parts, &key)?, key, read(&mut body, settings.request_bytes_max).await?))
     };
     let (scope, key, content) = read.await.map_err(|refusal| {
-        // Otherwise the connection would be reset while the client is still sending, and the client
-        // would not get the refusal.
+        // Drain the body. Otherwise the connection would be reset while the client is still
+        // sending, and the client would not get the refusal.
         tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, async move { while let Some(Ok(_)) = body.frame().await {} }));
         refuse(refusal)
     })?;
     let print = fingerprint(parts, &settings.headers, &content, &settings.ignored_fields);
     let records = settings.records.clone().scope(scope).fingerprint(print);
     let begun = match records.begin(&key).await {
-        // Set the wait only now. In the first call, it would also be spent on an outage.
+        // Only wait once the key is known to be in flight. In the first call, the wait would also
+        // be spent on an outage.
         Ok(BeginOutcome::InFlight(_)) if !settings.wait.is_zero() => records.wait(settings.wait).begin(&key).await,
         begun => begun,
     };
@@ -381,7 +383,8 @@ fn refuse(refusal: Refusal) -> Response<BoxBody> {
 
 /// Returns the key, or `None` if the request has none and does not need one.
 fn key_of(settings: &IdempotencyLayer, parts: &Parts) -> Result<Option<String>, Refusal> {
-    // An outer layer may have begun the key. This one would then wait for its own request.
+    // An outer idempotency layer may have begun the key already. This layer would then wait for its
+    // own request.
     let is_begun = parts.extensions.get::<Attempt>().is_some();
     if parts.method.is_safe() || is_begun || (!settings.protects_logins && is_login(parts.uri.path())) {
         return Ok(None);

@@ -80,7 +80,7 @@ impl From<Fact> for Check {
 }
 
 impl Check {
-    /// The key has this version. 0: it does not exist.
+    /// The key has this version. Version 0 means that the key does not exist.
     #[must_use]
     pub fn key_at(key: impl Into<Bytes>, version: u64) -> Self {
         Self::key(key.into(), v1::compare::Fact::Version(version))
@@ -108,13 +108,13 @@ impl Check {
         Fact::LockHeld(proof.into().into()).into()
     }
 
-    /// This is the newest delivery of its job, and it has not ended.
+    /// The delivery is the newest one of its job, and has not ended.
     #[must_use]
     pub fn receipt_valid(job: &Delivery) -> Self {
         Fact::ReceiptValid(v1::ReceiptRef { id: job.id().to_owned(), token: job.token() }).into()
     }
 
-    /// This is the newest attempt at its key, and it has not ended.
+    /// The attempt is the newest one at its key, and has not ended.
     #[must_use]
     pub fn attempt_valid(attempt: &Attempt) -> Self {
         let (scope, key, attempt) = (attempt.scope().to_owned(), attempt.key().to_owned(), attempt.token());
@@ -149,7 +149,8 @@ impl Check {
         Fact::NotDone(v1::IdempotencyKey { scope: records.request.scope.clone(), key: key.to_owned() }).into()
     }
 
-    /// Negates the condition. Not for keys: they have a [relation](v1::compare::Relation).
+    /// Negates the condition. Key conditions cannot be negated; use their
+    /// [relation](v1::compare::Relation) instead.
     #[must_use]
     pub fn negated(mut self) -> Self {
         self.wire.not = !self.wire.not;

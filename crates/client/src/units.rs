@@ -7,7 +7,7 @@ use std::time::Duration;
 /// duration between zero and a millisecond becomes a millisecond.
 ///
 /// # Errors
-/// A sentence that says how to write a duration.
+/// A message that explains how to write a duration.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let seconds = text.parse().ok().or_else(|| seconds(text));
     match seconds.map(Duration::try_from_secs_f64) {
@@ -43,7 +43,7 @@ fn seconds(mut text: &str) -> Option<f64> {
 /// Parses a size such as `64MiB`, `1536KiB` or a number of bytes.
 ///
 /// # Errors
-/// A sentence that says how to write a size.
+/// A message that explains how to write a size.
 pub fn bytes(text: &str) -> Result<u64, String> {
     let wrong = || format!("`{text}` is not a size: write 64MiB, 3GiB or a number of bytes");
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());

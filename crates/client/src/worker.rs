@@ -2,8 +2,9 @@
 //!
 //! - It extends the delivery while the handler runs, and drops the handler if the delivery is lost
 //!   or the job is cancelled.
-//! - It repeats its report until a member answers. It acknowledges a job that succeeded even if the
-//!   delivery is lost, because that still counts unless the job was delivered again.
+//! - It retries its report until a member responds. It acknowledges a job that succeeded even if
+//!   the delivery is lost, because the server still accepts that unless the job was delivered
+//!   again.
 //! - It logs errors and panics of the handler, and the start and end of an outage, with `tracing`.
 //! - To stop, it takes no new jobs, waits for the running ones, and then returns.
 
@@ -103,7 +104,7 @@ impl fmt::Debug for Work {
     }
 }
 
-/// What a worker has done.
+/// The number of jobs that a worker has processed, by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WorkStats {
     /// Jobs whose handler succeeded, and whose acknowledgement was accepted.
@@ -128,7 +129,7 @@ setters! { impl Work;
     /// How many jobs to run at the same time. Default: 1.
     fn concurrency(it, concurrency: usize) { it.concurrency = concurrency.max(1) }
 
-    /// The name of the worker, for people.
+    /// The worker's name, for display.
     fn worker(it, worker: impl Into<String>) { it.receive.request.worker = worker.into() }
 
     /// How long a delivery lasts after the last heartbeat, instead of the setting of the job or its
@@ -171,8 +172,8 @@ impl Work {
     /// time may be changed.
     ///
     /// # Errors
-    /// Refusals that will not go away, for example because the name of the queue is invalid. All
-    /// jobs are settled first.
+    /// Permanent refusals, for example because the queue name is invalid. The outcomes of all
+    /// running jobs are reported first.
     pub async fn run_under(self, stopped: watch::Receiver<Option<Instant>>) -> Result<WorkStats, Error> {
         let _outages = AbortOnDropHandle::new(tokio::spawn(log_outages(self.queue.clone())));
         let work = Arc::new(self);
@@ -201,11 +202,11 @@ impl Work {
         let mut done = WorkStats::default();
         let mut pause = PAUSE_MIN;
         let mut receive = self.receive.clone();
-        // A new call replaces one whose response was lost.
+        // Use one receiver name, so that a new call replaces a call whose response was lost.
         receive.request.receiver = random_name()?;
         // The next call acknowledges this job.
         let mut finished: Option<Arc<Delivery>> = None;
-        // Without a sender, nothing could stop the worker any more.
+        // Also stop if the sender was dropped, because nothing could stop the worker any more.
         while stopped.borrow().is_none() && stopped.has_changed().is_ok() {
             let call = match &finished {
                 Some(job) => receive.clone().ack(job),
@@ -303,8 +304,8 @@ impl Work {
         matches!(self.until_reported(job, stopped, || job.nack(failed.clone())).await, Some(Ok(())))
     }
 
-    /// Repeats a report until the service answers, and extends the delivery meanwhile. Returns
-    /// `None` if a stopping worker has no more time.
+    /// Retries a report until the service responds, and extends the delivery meanwhile. Returns
+    /// `None` if a stopping worker has run out of time.
     async fn until_reported<F, Fut>(
         &self,
         job: &Delivery,
@@ -317,7 +318,7 @@ impl Work {
     {
         let end = async {
             out_of_time(stopped).await;
-            // There is always time for one call.
+            // Even after the grace period, allow time for one call.
             sleep(self.queue.client.timeout()).await;
         };
         let outcome = tokio::select! {
@@ -350,8 +351,8 @@ impl Work {
             outcome = heartbeat_loop(job) => outcome,
             () = out_of_time(stopped) => JobOutcome::OutOfGrace,
         };
-        // After the deadline, a handler with a stop time may still report a success: the ack counts
-        // unless the job was delivered again.
+        // After the deadline, a handler with a stop time may still report a success: the ack is
+        // accepted unless the job was delivered again.
         if matches!(outcome, JobOutcome::Lost) && (job.check().is_ok() || self.stop_time.is_zero()) {
             // If the process was paused, whatever the handler awaits may be ready too. Let the
             // runtime notice that first.
@@ -374,12 +375,13 @@ impl Work {
         };
         match stopping {
             Ok(Ok(Ok(()))) => return JobOutcome::Done,
-            // The decision of the handler counts, even though it had to stop.
+            // Respect the handler's explicit decision, even though it had to stop.
             Ok(Ok(Err(failed))) if failed.is_explicit() => return JobOutcome::Failed(failed),
             Ok(_) => return outcome,
             Err(_) => {}
         }
-        // It continues until its next `.await`. No other worker gets the job before that.
+        // An aborted handler runs until its next `.await`. Wait for that, so that no other worker
+        // gets the job earlier.
         running.abort();
         match timeout(job.deadline().since(BootTime::now()), &mut running).await {
             Ok(Err(error)) if error.is_cancelled() => outcome,
@@ -425,15 +427,15 @@ fn message(panic: &(dyn Any + Send)) -> &str {
     formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
 }
 
-/// Logs the start and the end of each outage. A call that waits for jobs would only fail after its
-/// whole wait.
+/// Logs the start and the end of each outage. The worker's own receive call cannot do that, because
+/// it would only fail after its whole wait.
 async fn log_outages(queue: Queue) {
     let mut outages = queue.client.unreported_outages();
     while let Ok(reason) = outages.wait_for(Option::is_some).await.map(|reason| reason.clone().unwrap_or_default()) {
         tracing::warn!(queue = queue.name, reason, "a worker cannot reach a server, and keeps trying");
         while outages.borrow().is_some() {
-            // On an empty queue, the worker's own call would get no response for 20 s. A refusal
-            // ends the outage too.
+            // Probe with a read, because on an empty queue the worker's own call gets no response
+            // for 20 s. A refusal ends the outage too.
             let _ = queue.client.read(v1::QueueGetRequest { name: queue.name.clone(), ..Default::default() }).await;
             let _ = timeout(Duration::from_secs(1), outages.wait_for(Option::is_none)).await;
         }
@@ -455,7 +457,7 @@ async fn out_of_time(stopped: &mut StopSignal) {
         };
         match later {
             Ok(Ok(())) => {}
-            // The sender is gone, so the time cannot change.
+            // The sender was dropped, so the stop time cannot change any more.
             Ok(Err(_)) => return tokio::time::sleep_until(end.unwrap_or_else(Instant::now)).await,
             Err(_) => return,
         }
@@ -514,7 +516,7 @@ async fn heartbeat_loop(job: &Delivery) -> JobOutcome {
         match timeout(timing.try_timeout().max(Duration::from_millis(300)), job.heartbeat("")).await {
             Ok(Ok(())) if job.is_cancel_requested() => return JobOutcome::Cancelled,
             Ok(Err(error)) if error.code() == Some(Code::Fenced) => return JobOutcome::Lost,
-            // Try again later. The deadline stays the same.
+            // Retry the heartbeat later. The deadline stays the same.
             Ok(_) | Err(_) => {}
         }
     }

@@ -1,4 +1,5 @@
-//! Tests what the client reports if a service loses answers, breaks streams, is silent or replays.
+//! Tests what the client reports if a service loses responses, breaks streams, is silent or
+//! replays.
 //!
 //! The service is a script on a bare HTTP/2 connection, so each fault happens exactly where the
 //! test needs it.
@@ -21,7 +22,7 @@ use tenure_wire::tenure::v1;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 
-/// Ends a test that hangs.
+/// The timeout that ends a hanging test.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout of a call that must succeed at its first try.
 const LONG_MS: u64 = 60_000;
@@ -33,7 +34,7 @@ const TTL: Duration = Duration::from_millis(TTL_MS);
 
 macro_rules! calls {
     ($($name:ident($request:ident, $reply:ident);)*) => {
-        /// A request, decoded if the scripts look into it.
+        /// A request, decoded if the scripts inspect it.
         #[derive(Debug)]
         #[allow(dead_code, reason = "of some requests, only the kind matters")]
         enum Call {
@@ -81,7 +82,7 @@ calls! {
 /// What the scripted service does with a request.
 enum Action {
     Respond(Reply),
-    /// Answers after this time.
+    /// Responds after this delay.
     Late(Duration, Reply),
     Silence,
     /// Closes the connection without a response.
@@ -163,7 +164,7 @@ fn next_message(buffer: &mut BytesMut) -> Option<Bytes> {
 
 fn respond(send: &Mutex<h2::SendStream<Bytes>>, id: u64, reply: Reply) {
     let replies = v1::Replies { replies: vec![v1::Reply { id, result: Some(reply.into()) }] };
-    // The connection may be gone by then.
+    // Ignore a failure: the connection may have closed by now.
     let _ = send.lock().unwrap().send_data(frame(&replies), false);
 }
 
@@ -175,7 +176,7 @@ fn frame(message: &impl Message) -> Bytes {
     frame.freeze()
 }
 
-/// A frozen member: the system accepts connections for it, but it never answers.
+/// A frozen member: the system accepts connections for it, but it never responds.
 async fn frozen() -> (SocketAddr, TcpListener) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     (listener.local_addr().unwrap(), listener)
@@ -279,7 +280,8 @@ async fn a_stream_that_is_refused_at_once_reports_the_refusal() {
             tokio::spawn(async move {
                 let mut connection = h2::server::handshake(socket).await.unwrap();
                 while let Some(Ok((request, mut respond))) = connection.accept().await {
-                    // The client sends its request when it also has the response about the status.
+                    // The client sends its request only after it has also received the status
+                    // response.
                     let delay = if request.uri().path().ends_with("/Stream") { 0 } else { 20 };
                     tokio::spawn(async move {
                         tokio::time::sleep(Duration::from_millis(delay)).await;
@@ -397,7 +399,7 @@ async fn a_network_slower_than_the_connect_timeout_gets_more_time() {
         while let Ok((socket, _)) = listener.accept().await {
             let script: Script = Arc::new(Mutex::new(|_: Call| Action::Respond(put_reply(7, false))));
             tokio::spawn(async move {
-                // The slow network.
+                // Simulate a slow network.
                 tokio::time::sleep(Duration::from_millis(300)).await;
                 connection(socket, script).await;
             });
@@ -435,7 +437,7 @@ async fn a_refusal_carries_its_details() {
 #[tokio::test]
 async fn many_callers_share_a_stream_and_each_gets_its_own_response() {
     let address = serve(|call| match call {
-        // Answers out of order. Each response contains its key.
+        // Respond out of order. Each response contains its key.
         Call::Get(get) => {
             let number: u64 = std::str::from_utf8(&get.key_bytes).unwrap().parse().unwrap();
             let record = v1::Record { key: number.to_string(), mod_revision: number, ..Default::default() };
@@ -651,7 +653,7 @@ async fn each_guard_of_a_session_has_its_own_owner() {
     }
     let owners = owners.lock().unwrap();
     assert_eq!(owners.len(), 2);
-    // After a process has ended, only this identifies it in the events of the lock.
+    // After a process has ended, only the owner name identifies it in the lock's events.
     let process = format!("/{}/", std::process::id());
     assert!(owners.iter().all(|owner| owner.contains(&process)), "{owners:?}");
 }

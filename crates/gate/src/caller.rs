@@ -5,8 +5,8 @@
 //!
 //! - The *name* comes from the credentials: the user of a Basic login, the issuer and subject of a
 //!   JWT, or a header from a proxy. A key belongs to a name.
-//! - The *proof* is a digest of the credentials. A stored response only goes to a caller with the
-//!   proof of the first request, or to a caller that the application has just accepted
+//! - The *proof* is a digest of the credentials. A stored response is only sent to a caller with
+//!   the proof of the first request, or to a caller that the application has just accepted
 //!   ([`check`](crate::config::Route::check)).
 //!
 //! An opaque token, an API key or a session cookie contains no name, so the token itself identifies
@@ -99,7 +99,8 @@ impl Caller {
                 let cookie = cookies(headers, |given| given == name);
                 return Self::new(cookie.is_empty().then(|| GUEST.to_owned()), cookie.as_bytes());
             }
-            // Each try may have a new signature, and the response is not confidential.
+            // Webhooks share one caller: each try may have a new signature, and the response is not
+            // confidential.
             None if route.profile == Profile::Webhook => return Self::new(Some("webhook".to_owned()), b""),
             Some(config::CallerSource::Check(_)) | None => {}
         }
@@ -131,8 +132,8 @@ impl Caller {
     }
 }
 
-/// Splits a query into the parameters that count for the request, and the credentials. Parameters
-/// in `ignored` are dropped.
+/// Splits a query into the parameters that identify the request, and the credentials. Parameters in
+/// `ignored` are dropped.
 pub(crate) fn split_query(query: &str, ignored: &[String]) -> (String, String) {
     let (mut counted, mut credentials) = (Vec::new(), Vec::new());
     for parameter in query.split('&') {

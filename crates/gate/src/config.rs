@@ -1,9 +1,9 @@
 //! The settings file of the gate, and the defaults without it.
 //!
 //! The file is TOML. Settings at the top apply to all requests. Each `[[route]]` overrides some of
-//! them for the requests that match its `match`. The first matching route counts.
+//! them for the requests that match its `match`. The first matching route applies.
 //!
-//! A setting without an effect is refused, because its author would rely on it.
+//! A setting that would have no effect is rejected, because its author would otherwise rely on it.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -61,7 +61,7 @@ pub struct Route {
     /// The method and the path, such as `POST /orders*`.
     #[serde(rename = "match")]
     pub pattern: Pattern,
-    /// Which answers are stored, and whether a repeat waits.
+    /// Which responses are stored, and whether a repeat waits.
     pub profile: Profile,
     /// Whether to refuse requests without a key. This applies to POST, PATCH and the method in
     /// `match`.
@@ -91,7 +91,8 @@ pub struct Route {
     /// What may differ when a request is sent again: fields of the body, and with a leading `?`
     /// parameters of the query.
     pub ignore_fields: Vec<String>,
-    /// A path that the application answers with 2xx while the caller may still read its responses.
+    /// A request to which the application responds with 2xx as long as the caller may read its
+    /// stored responses.
     pub check: Option<Check>,
     /// Whether a stored response sets its cookies again.
     pub keep_cookies: bool,
@@ -107,8 +108,8 @@ pub struct Route {
     /// How long a client waits for the application.
     #[serde(deserialize_with = "a_duration")]
     pub timeout: Duration,
-    /// The resource for a `Fencing-Token` without one. `{1}` is replaced by the text that the first
-    /// `*` in `match` stands for.
+    /// The resource for a `Fencing-Token` that names none. `{1}` is replaced by the text that the
+    /// first `*` in `match` matched.
     pub fence: Option<String>,
 }
 
@@ -141,7 +142,8 @@ impl Default for Route {
 
 impl Route {
     pub(crate) fn wait(&self) -> Duration {
-        // A client that waits gets its response. After a 409 it would have to try again.
+        // Waiting is the default, because the client then gets its response instead of a 409 and
+        // another retry.
         let waits = matches!(self.profile, Profile::Standard | Profile::Webhook);
         let usual = if waits { WAIT } else { Duration::ZERO };
         self.wait.unwrap_or(usual)
@@ -160,7 +162,8 @@ impl Route {
         if may_repeat { OnDeath::Retry } else { OnDeath::Ask }
     }
 
-    /// True if the settings for keys apply to a method. The pattern may match others too.
+    /// True if this route's key settings apply to a method. The pattern may match other methods
+    /// too.
     pub(crate) fn is_for(&self, method: &Method) -> bool {
         [Method::POST, Method::PATCH].contains(method) || self.pattern.method.as_ref() == Some(method)
     }
@@ -174,7 +177,8 @@ impl Route {
         self.ignore_key.unwrap_or_else(|| !self.required && is_login(path))
     }
 
-    /// Refuses settings without an effect. `given` has the settings of this route alone.
+    /// Rejects settings that have no effect. `given` contains only the settings of this route,
+    /// without inherited ones.
     fn check_effects(&self, given: &toml::Table) -> Result<(), String> {
         let none = |name: &str, reason: &str| Err(format!("`{name}` has no effect {reason}: remove one of them"));
         let names = || given.keys().filter(|name| !["match", "timeout", "ignore_key"].contains(&name.as_str()));
@@ -215,7 +219,7 @@ impl Route {
     }
 }
 
-/// The behaviour of known services.
+/// A preset for which responses are stored and whether a repeat waits, modelled on known services.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub enum Profile {
     /// Stores every response, unless it means that nothing was done. A repeat waits.
@@ -244,7 +248,7 @@ pub enum Store {
     /// The whole response.
     #[serde(rename = "answer")]
     Response,
-    /// Only the status, because the rest is secret.
+    /// Only the status, for routes whose responses are secret.
     Status,
 }
 
@@ -252,9 +256,9 @@ pub enum Store {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnUnknown {
-    /// Refuse it until an operator or a hook has settled the outcome.
+    /// Refuse the repeat until an operator or a hook has settled the outcome.
     Ask,
-    /// Run it. The application may do the work twice.
+    /// Run the repeat. The application may do the work twice.
     Retry,
 }
 
@@ -262,9 +266,9 @@ pub enum OnUnknown {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub enum KeyLocation {
-    /// In a header.
+    /// The key is in this header.
     Header(HeaderName),
-    /// In a JSON body, at this pointer (RFC 6901), or in a form.
+    /// The key is in a JSON body, at this pointer (RFC 6901), or in a form field.
     Body(String),
 }
 
@@ -385,11 +389,11 @@ impl Pattern {
     fn covers(&self, other: &Self) -> bool {
         let method = self.method.as_ref().or(other.method.as_ref()).unwrap_or(&Method::POST);
         let has_method = self.method.is_none() || self.method == other.method;
-        // Only a star matches a star.
+        // Match the other pattern's text literally, so that its `*` can only be matched by a `*`.
         has_method && self.captures(method, &other.pieces.join("*")).is_some()
     }
 
-    /// If the request matches, returns the texts that the stars stand for. `path` must be a
+    /// If the request matches, returns the text that each `*` matched. `path` must come from
     /// [`normalize_path`].
     #[must_use]
     pub fn captures<'a>(&self, method: &Method, path: &'a str) -> Option<Vec<&'a str>> {
@@ -475,7 +479,7 @@ impl Settings {
         Ok(Self { upstream, trusted_proxies, documentation, routes })
     }
 
-    /// The route for a request, and the texts that its stars stand for.
+    /// The route for a request, and the text that each `*` in its pattern matched.
     pub(crate) fn route<'a>(&self, method: &Method, path: &'a str) -> (&Arc<Route>, Vec<&'a str>) {
         let found = self.routes.iter().find_map(|route| Some((route, route.pattern.captures(method, path)?)));
         found.expect("the last route matches every request")
@@ -505,7 +509,7 @@ fn parse_route(table: toml::Table) -> Result<Route, String> {
     Ok(route)
 }
 
-/// Replaces `{1}` and so on in a name by the texts that the stars of its route stand for.
+/// Replaces `{1}`, `{2}` and so on in a name with the text that each `*` of its route matched.
 pub(crate) fn fill_in(name: &str, stars: &[&str]) -> String {
     let numbered = stars.iter().enumerate();
     numbered.fold(name.to_owned(), |name, (number, star)| name.replace(&format!("{{{}}}", number + 1), star))

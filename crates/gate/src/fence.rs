@@ -68,8 +68,8 @@ pub(crate) fn token_in(headers: &HeaderMap, resource: Option<String>) -> Result<
 }
 
 impl Fences {
-    /// Waits for the turn of a request and checks its token. The next request for the same resource
-    /// waits until the returned guard is dropped.
+    /// Waits for earlier requests for the same resource, then checks the token. The next request
+    /// for that resource waits until the returned guard is dropped.
     pub(crate) async fn admit(
         &self,
         client: &Client,

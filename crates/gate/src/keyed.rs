@@ -22,8 +22,9 @@
 //! A key belongs to a service, a caller, a method and a path. So two services can use the same
 //! records, and a service can forward the key that it received to another one.
 //!
-//! The stored fingerprint has two parts: a digest of the content, and the proof of the caller
-//! ([`Caller`]). So the gate can distinguish a different request from a different caller.
+//! The stored fingerprint has two parts: a digest of the content, and a digest of the caller's
+//! credentials ([`Caller`]). So the gate can distinguish a different request from a different
+//! caller.
 //!
 //! A caller with an opaque token has no name, and its token may change before the next try. So its
 //! record belongs to the content. If the content is repeated under the same key with another token,
@@ -31,9 +32,9 @@
 //! that the same token uses the key for different content.
 //!
 //! A visitor may log in before the next try, and an app may switch from a JWT to a cookie. So
-//! callers with a name, and callers without credentials, also leave a second record in the place
-//! where the record of an opaque token would be. It is the same for all callers with names, and
-//! another one for visitors.
+//! callers with a name, and callers without credentials, also write a second record, in the scope
+//! that a caller with an opaque token would use. Its fingerprint is the same for all named callers,
+//! and different for visitors.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -80,7 +81,8 @@ const OPERATIONS: [&str; 5] =
 pub(crate) const OMITTED: HeaderName = HeaderName::from_static("idempotency-omitted");
 /// The time until which a repeat is safe.
 pub(crate) const EXPIRES: HeaderName = HeaderName::from_static("idempotency-key-expires");
-/// The checkpoint with the response of the application to a request whose outcome is unknown.
+/// The name of the checkpoint that stores the application's response to a request whose outcome is
+/// unknown.
 pub const RESPONSE_CHECKPOINT: &str = "answer";
 /// The scopes of all records of a gate start with this.
 pub const SCOPE_PREFIX: &str = "gate ";
@@ -89,13 +91,13 @@ pub const SCOPE_PREFIX: &str = "gate ";
 const RUN_MAX: Duration = Duration::from_secs(3_600);
 /// How long a client may pause inside a body.
 const BODY_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// How long a response is held back, so that it can be stored before it is sent. A slower answer is
-/// streamed.
+/// How long a response is held back, so that it can be stored before it is sent. A slower response
+/// is streamed.
 const HOLD: Duration = Duration::from_secs(1);
 /// How long a client waits if the records cannot be reached.
 const STORE_WAIT: Duration = Duration::from_secs(5);
 
-/// The maximum size of a response to `check` and of a hook.
+/// The maximum size of a response to a `check` request or from a `settle` hook.
 const SHORT_RESPONSE_MAX: usize = 1 << 20;
 /// Larger bodies are compared byte by byte, unless they are forms.
 const COMPARED_BYTES_MAX: u64 = 16 << 20;
@@ -120,14 +122,14 @@ pub(crate) struct KeyedRequest {
     /// The fingerprint of the content, without the caller.
     content: Fingerprint,
     records: Idempotent,
-    /// Detects the same request from another kind of caller, or a different request with the same
-    /// token.
+    /// A second record, which detects the same request from another kind of caller, or a different
+    /// request with the same token.
     second: Option<Idempotent>,
     /// The resource and the fencing token of the request.
     pub(crate) fence: Option<(String, u64)>,
 }
 
-/// The right to run a request.
+/// The granted attempts under which a request runs.
 struct Run {
     attempt: Attempt,
     /// The attempt of the second record. It is never completed, because it only marks the key.
@@ -165,8 +167,8 @@ impl GateState {
         let path = whole.path();
         let counted = if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") };
         parts.uri = counted.parse().unwrap_or(parts.uri);
-        // A provider may change everything except the id of an event between tries. It sends an
-        // event to each registered URL, so the whole URL counts.
+        // A webhook provider may change everything except the event id between tries. It sends an
+        // event to each registered URL, so the whole URL is part of the scope.
         let is_event = route.profile == config::Profile::Webhook;
         let address = if is_event { counted } else { path.to_owned() };
         let content = match is_event {
@@ -230,7 +232,7 @@ impl GateState {
             .idempotent(owner)
             .fingerprint(with_proof(&content, &caller))
             .note(&note[..note.floor_char_boundary(NOTE_BYTES_MAX)]);
-        // The records notice a killed gate after this time.
+        // If the gate is killed, its attempts expire after this time.
         let records = records.attempt_ttl(Duration::from_secs(15));
         let records = records.on_death(route.on_death());
         let records = records.retention(route.retention).key_retention(route.key_retention);
@@ -290,8 +292,8 @@ impl GateState {
         }
     }
 
-    /// Returns a body in memory for comparing it, with its share of the memory. For a very large
-    /// body it returns the digest.
+    /// Loads a body into memory for fingerprinting, and returns it with a permit for that memory.
+    /// For a very large body, returns its digest instead.
     async fn text(
         &self,
         route: &Route,
@@ -352,11 +354,11 @@ impl GateState {
         let (mut is_accepted, mut has_waited) = (false, keyed.route.wait().is_zero());
         let (first, second, key) = (records.clone(), keyed.second.clone(), keyed.key.clone());
         let beginning = async move {
-            // Begin both at the same time, so that they share a sync of the disk.
+            // Begin both records concurrently, so that they share one disk sync.
             let second = async { if let Some(second) = &second { Some(second.begin(&key).await) } else { None } };
             tokio::join!(first.begin(&key), second)
         };
-        // If the client disconnects, the attempts are given back.
+        // If the client disconnects, undo the attempts.
         let (begun, second) = finish_if_dropped(&self.client, beginning, |beginning| async {
             let (first, second) = beginning.await;
             for begun in [Some(first), second].into_iter().flatten().flatten() {
@@ -383,7 +385,8 @@ impl GateState {
             let is_same_request = has_name && error.code() == Some(Code::Mismatch);
             return Err(self.refuse(if is_same_request { caller_unsure(keyed) } else { Refusal::of(&error) }));
         }
-        // Each round learns something new. A record may disappear between two calls.
+        // Each iteration resolves one obstacle, and a record may disappear between two calls, so
+        // allow several.
         let mut first = Some(begun);
         for _ in 0..6 {
             let begun = match first.take() {
@@ -401,8 +404,8 @@ impl GateState {
                     return Err(self.refuse(Refusal::unavailable(REPLACED)));
                 }
                 Ok(BeginOutcome::InFlight(_)) if !has_waited => {
-                    // Set the wait only now. In the first call, it would also be spent if the
-                    // records cannot be reached.
+                    // Only wait once the key is known to be in flight. In the first call, the wait
+                    // would also be spent on an outage.
                     records = records.wait(keyed.route.wait());
                     has_waited = true;
                     continue;
@@ -462,7 +465,7 @@ impl GateState {
         *request.method_mut() = check.method.clone();
         *request.uri_mut() = check.path.parse().expect("the settings were checked");
         *request.headers_mut() = parts.headers.clone();
-        // The conditions apply to the original request, not to this read.
+        // These headers apply to the original request, not to the `check` request.
         let of_request = ["content-length", "content-type", "content-encoding", "accept-encoding", "range"];
         let conditions = ["if-match", "if-none-match", "if-modified-since", "if-unmodified-since", "if-range"];
         for name in of_request.into_iter().chain(conditions).chain(HIDDEN_KEYS) {
@@ -588,7 +591,7 @@ impl GateState {
             is_fenced = run.end(AttemptEnd::Result(StoredResult { body, not_retained, ..head })).await;
         }
         if let Some(relay) = relay {
-            // The client sees the end of the response after it was stored.
+            // Let the client see the end of the response only now that it is stored.
             relay.finish(end).await;
         } else if let Some(reply) = reply {
             // Send the response even if storing it takes too long. The request has run, and after
@@ -658,7 +661,7 @@ impl GateState {
         };
         match records.reconcile(&keyed.key, attempt, decision).await {
             Ok(()) => true,
-            // Another decision was faster.
+            // These errors mean that another decision came first.
             Err(error) => matches!(error.code(), Some(Code::Conflict | Code::Fenced | Code::NotFound | Code::InFlight)),
         }
     }
@@ -675,12 +678,13 @@ impl GateState {
         }
     }
 
-    /// The error for a request that the application did not answer.
+    /// The error for a request that got no response from the application.
     pub(crate) fn upstream_refusal(&self, failure: &Failure) -> Refusal {
         tracing::warn!(%failure, "no response from the application");
         let refuse = |kind, retry, reason: String| Refusal::new(StatusCode::BAD_GATEWAY, kind, retry, reason);
         match failure {
-            // The failure has the address of the application, which clients must not see.
+            // Do not include the failure's text: it contains the application's address, which
+            // clients must not see.
             Failure::NotSent(_) => {
                 let reason = "the application cannot be reached, so it has not received this request";
                 refuse("upstream-unreachable", Retry::SameKey, reason.to_owned())
@@ -795,7 +799,7 @@ fn key_in_body(parts: &Parts, body: &[u8], pointer: &str) -> Result<Option<Strin
             form_field(media.unwrap_or_default(), body, &pointer[1..])
         }
     };
-    // As in a header, spaces around a key do not count.
+    // As in a header, spaces around a key are ignored.
     let Some(key) = key.map(|key| key.trim().to_owned()) else { return Ok(None) };
     tenure_client::http::check_key(&key).map_err(|reason| format!("`{pointer}`: {reason}"))?;
     Ok(Some(key))
@@ -819,7 +823,7 @@ fn in_json(mut value: &RawValue, pointer: &str) -> Option<String> {
     }
 }
 
-/// Asks a hook for the outcome of a request. It returns `None` if it does not know.
+/// Asks a `settle` hook for the outcome of a request. Returns `None` if the hook cannot decide.
 async fn hook(url: &str, facts: &serde_json::Value) -> Result<Option<Decision>, String> {
     let hook = Arc::new(Upstream::new(url)?);
     let body = Bytes::from(facts.to_string());

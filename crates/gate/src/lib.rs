@@ -55,7 +55,7 @@ const STOP_LIMIT: Duration = Duration::from_secs(8);
 /// The pause after a connection could not be accepted, for example because of too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// What a gate needs to start.
+/// The listeners, connections and settings with which a gate starts.
 #[derive(Debug)]
 pub struct Config {
     /// Accepts the connections of clients.
@@ -81,7 +81,7 @@ pub struct Config {
 pub struct Gate {
     address: SocketAddr,
     stop: watch::Sender<bool>,
-    /// Closed when no request is running any more.
+    /// Closed once no request is running.
     idle: mpsc::Receiver<std::convert::Infallible>,
     tasks: JoinSet<()>,
 }

@@ -16,27 +16,27 @@ macro_rules! outcomes {
 }
 
 outcomes! {
-    /// It had no key.
+    /// The request had no key.
     Passed = "passed",
-    /// It ran, and its response is stored.
+    /// The request ran, and its response is stored.
     Executed = "ran",
-    /// It got a stored response.
+    /// The request got a stored response.
     Replayed = "replayed",
     /// The application did nothing, and the key is free.
     Released = "released",
-    /// It is unknown whether it ran.
+    /// It is unknown whether the request ran.
     Unknown = "unknown",
-    /// The first request with its key is still running.
+    /// The first request with the same key is still running.
     InFlight = "in_flight",
-    /// Its key was used for a different request.
+    /// The key was used for a different request.
     Mismatch = "mismatch",
-    /// The outcome of an earlier request with its key is unknown.
+    /// The outcome of an earlier request with the same key is unknown.
     Undecided = "undecided",
-    /// Its fencing token is stale.
+    /// The request's fencing token is stale.
     Fenced = "fenced",
     /// The records or the application could not be reached.
     Unavailable = "unavailable",
-    /// It was invalid.
+    /// The request was invalid.
     Refused = "refused",
 }
 

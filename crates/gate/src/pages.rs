@@ -1,5 +1,5 @@
-//! The pages of the gate. They have their own port, because the application may have a `/metrics`
-//! too.
+//! The gate's metrics and health endpoints. They have their own port, because the application may
+//! have a `/metrics` too.
 
 use std::convert::Infallible;
 use std::sync::Arc;

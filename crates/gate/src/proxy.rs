@@ -48,10 +48,11 @@ use crate::upstream::{
     Progress, Reuse, Upstream, UpstreamRequestBody, UpstreamResponseBody, drain, is_grpc, with_idle_timeout,
 };
 
-/// How long a client may take for the head of a request, and how long its connection may be idle.
+/// How long a client may take to send the head of a request, and how long its connection may be
+/// idle.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(75);
-/// The same for proxies. Load balancers keep idle connections for up to ten minutes. If the gate
-/// closed one first, a request could be lost.
+/// The head timeout for trusted proxies. Load balancers keep idle connections for up to ten
+/// minutes. If the gate closed one first, a request could be lost.
 const PROXY_HEAD_TIMEOUT: Duration = Duration::from_secs(620);
 const HEADERS_MAX: usize = 256;
 /// Bodies up to this size are read completely before they are forwarded.
@@ -65,7 +66,7 @@ const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
-/// Headers that belong to a single connection.
+/// Hop-by-hop headers, which belong to a single connection.
 const HOP_BY_HOP: [HeaderName; 6] = [
     CONNECTION,
     HeaderName::from_static("keep-alive"),
@@ -84,7 +85,7 @@ pub(crate) struct GateState {
     pub(crate) fences: Fences,
     pub(crate) tokens: TokenTracker,
     pub(crate) metrics: Metrics,
-    /// Files for large bodies.
+    /// The directory for the temporary files of large bodies.
     pub(crate) spool_dir: Arc<SpoolDir>,
     /// Memory for comparing large bodies, in KiB.
     pub(crate) reading: Semaphore,
@@ -96,7 +97,7 @@ pub(crate) struct GateState {
     pub(crate) busy: mpsc::Sender<Infallible>,
 }
 
-/// The settings, and what follows from them.
+/// The settings, and the header names derived from them.
 #[derive(Debug)]
 pub(crate) struct Routes {
     settings: Settings,
@@ -187,7 +188,7 @@ impl GateState {
             without_own_names(&mut parts.headers);
         }
         let may_change = !parts.method.is_safe();
-        // Remember the page that sent the request, in case the gate refuses it.
+        // Remember the origin of a browser request, to add CORS headers if the gate refuses it.
         let page = parts.headers.get(ORIGIN).filter(|_| may_change).cloned();
         let page =
             page.map(|origin| (origin, parts.method.clone(), parts.uri.clone(), parts.headers.get(HOST).cloned()));
@@ -270,8 +271,8 @@ impl GateState {
         self.forward_fenced(parts, body, upgrade, fence).await
     }
 
-    /// Refuses a request whose body has not been read. If the response comes before the end of a
-    /// short body, some HTTP/2 clients, such as curl, only report a broken stream.
+    /// Refuses a request whose body has not been read. Reads a short body first: if the response
+    /// arrives before its end, some HTTP/2 clients, such as curl, only report a broken stream.
     async fn refuse_unread(&self, body: Option<Incoming>, refusal: Refusal) -> Response<ResponseBody> {
         if let Some(mut body) = body {
             let _ = timeout(UNREAD_WAIT, Limited::new(&mut body, SMALL_BODY_BYTES as usize).collect()).await;
@@ -285,7 +286,8 @@ impl GateState {
         refusal.into_response()
     }
 
-    /// Forwards a request. If it has a fencing token, it waits for its turn.
+    /// Forwards a request. If it has a fencing token, it first waits for earlier requests for the
+    /// same resource.
     async fn forward_fenced(
         self: &Arc<Self>,
         parts: Parts,
@@ -296,8 +298,8 @@ impl GateState {
         if fence.is_none() {
             return self.forward(parts, body, upgrade).await;
         }
-        // This runs in its own task, because the turn lasts until the application has answered,
-        // even if the client disconnects.
+        // This runs in its own task, because the resource must stay locked until the application
+        // has responded, even if the client disconnects.
         let gate = self.clone();
         let passing = tokio::spawn(async move {
             match gate.fences.admit(&gate.client, fence.as_ref()).await {
@@ -421,7 +423,7 @@ impl GateState {
     }
 }
 
-/// Turns an error into a gRPC error, because gRPC clients cannot read others.
+/// Converts an error response into a gRPC error, the only kind that gRPC clients can read.
 async fn to_grpc_error(response: Response<ResponseBody>) -> Response<ResponseBody> {
     let (mut parts, body) = response.into_parts();
     let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
@@ -451,7 +453,7 @@ async fn to_grpc_error(response: Response<ResponseBody>) -> Response<ResponseBod
 fn bad_request(reason: &str) -> Response<ResponseBody> {
     let refusal = Refusal::new(StatusCode::BAD_REQUEST, "request-malformed", Retry::NewKey, reason);
     let mut response: Response<ResponseBody> = refusal.into_response();
-    // It is unclear where the next request would start.
+    // Close the connection, because it is unclear where the next request would start.
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     response
 }
@@ -487,12 +489,12 @@ fn without_hops_in(headers: &mut HeaderMap, kept: impl Fn(&HeaderName) -> bool) 
 }
 
 pub(crate) fn without_hops<B>(mut response: Response<B>) -> Response<B> {
-    // The chunks determine the length of a chunked answer.
+    // The length of a chunked response is determined by its chunks.
     if response.headers().contains_key(TRANSFER_ENCODING) {
         response.headers_mut().remove(CONTENT_LENGTH);
     }
     without_hops_in(response.headers_mut(), |_| false);
-    // Only the gate may set this.
+    // Only the gate may set this header.
     response.headers_mut().remove(IDEMPOTENCY_RETRY);
     response
 }
@@ -512,8 +514,8 @@ fn normalize(parts: &mut Parts, upgrade: Option<&HeaderValue>, routes: &Routes) 
     if hosts.next().is_some() {
         return Err("a request must have only one `Host`");
     }
-    // A host in the request target overrides the header (RFC 9112, 3.2.2). HTTP/2 only has the
-    // former.
+    // A host in the request target overrides the `Host` header (RFC 9112, 3.2.2). HTTP/2 only has
+    // the one in the target.
     let host = match parts.uri.authority() {
         Some(authority) => Some(HeaderValue::from_str(authority.as_str()).map_err(|_| "the host is malformed")?),
         None => host,
@@ -539,7 +541,7 @@ fn normalize(parts: &mut Parts, upgrade: Option<&HeaderValue>, routes: &Routes) 
         let cookies = HeaderValue::from_bytes(&cookies.join(&b"; "[..])).map_err(|_| "a cookie is malformed")?;
         parts.headers.insert(COOKIE, cookies);
     }
-    // Only the gate may set this.
+    // Only the gate may set this header.
     parts.headers.remove(TENURE_KEY);
     let wants_trailers = names_in(&parts.headers, &TE).iter().any(|name| name == "trailers");
     without_hops_in(&mut parts.headers, |name| routes.is_protected(name));
@@ -559,7 +561,7 @@ fn normalize(parts: &mut Parts, upgrade: Option<&HeaderValue>, routes: &Routes) 
     Ok(())
 }
 
-/// Adds the `X-Forwarded-` headers. Those from an untrusted client are replaced.
+/// Adds the `X-Forwarded-` headers, replacing any that an untrusted client sent.
 fn forwarded(headers: &mut HeaderMap, peer: IpAddr, is_trusted: bool) {
     if !is_trusted {
         [FORWARDED, FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PROTO].iter().for_each(|name| drop(headers.remove(name)));
@@ -580,7 +582,7 @@ fn forwarded(headers: &mut HeaderMap, peer: IpAddr, is_trusted: bool) {
     }
 }
 
-/// The header with the key. `X-Idempotency-Key` is accepted in place of the usual header.
+/// The header with the key. `X-Idempotency-Key` is accepted instead of the usual header.
 fn key_header<'a>(name: &'a HeaderName, headers: &HeaderMap) -> &'a HeaderName {
     let is_older = *name == IDEMPOTENCY_KEY && !headers.contains_key(name);
     if is_older { &X_IDEMPOTENCY_KEY } else { name }
@@ -652,7 +654,7 @@ impl Body for ResponseBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::App(body) => body.size_hint(),
-            // If there is a length, some clients do not read the trailers.
+            // Give no length if there are trailers, because some clients would then not read them.
             Self::Buffered { buffered, rest: None } if buffered.iter().all(Frame::is_data) => {
                 SizeHint::with_exact(buffered.iter().filter_map(Frame::data_ref).map(|data| data.len() as u64).sum())
             }

@@ -36,7 +36,8 @@ pub(crate) struct TokenTracker {
 }
 
 impl TokenTracker {
-    /// Read this before requesting an attempt.
+    /// The newest token seen so far. Read it before requesting an attempt, and pass it to
+    /// `observe`.
     pub(crate) fn newest(&self) -> Option<NewestToken> {
         *self.newest.lock().unwrap_or_else(PoisonError::into_inner)
     }

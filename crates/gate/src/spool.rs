@@ -32,7 +32,7 @@ const RESPONSE_BYTES_MAX: u64 = 1 << 30;
 /// How much is read from a file at once.
 const CHUNK_BYTES: u64 = 64 << 10;
 
-/// The directory for the files, and how much space they use.
+/// The directory for the temporary files, and how much space they use.
 #[derive(Debug)]
 pub(crate) struct SpoolDir {
     directory: PathBuf,
@@ -59,7 +59,7 @@ impl SpoolDir {
     }
 }
 
-/// A file without a name.
+/// An unnamed temporary file that holds part of a body.
 #[derive(Debug)]
 pub(crate) struct SpoolFile {
     file: File,
@@ -183,7 +183,8 @@ impl Spool {
 pub(crate) struct Relay {
     spool_dir: Arc<SpoolDir>,
     to_client: mpsc::Sender<Result<Frame<Bytes>, BoxError>>,
-    /// The waiting parts, in this order: `first`, the file from `read` on, and `last`.
+    /// The buffered frames are sent in this order: `first`, the file from offset `read`, and
+    /// `last`.
     first: VecDeque<Frame<Bytes>>,
     first_bytes: usize,
     spilled: Option<SpoolFile>,
@@ -192,7 +193,7 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    /// Also returns the frames for the client.
+    /// Creates a relay, and the receiver from which the client gets the frames.
     pub(crate) fn new(spool_dir: &Arc<SpoolDir>) -> (Self, mpsc::Receiver<Result<Frame<Bytes>, BoxError>>) {
         let (to_client, frames) = mpsc::channel(1);
         let (first, last) = (VecDeque::new(), VecDeque::new());
@@ -257,7 +258,8 @@ impl Relay {
             // Copy the data, because the frame may keep a much larger buffer in memory.
             return self.first.push_back(Frame::data(Bytes::copy_from_slice(data)));
         }
-        // If it cannot be kept, the application waits until the client has read up to here.
+        // If the data cannot be written to the file, the application waits until the client has
+        // read up to this frame.
         if self.spill(data).is_err() {
             self.last.push_back(frame);
         }

@@ -16,13 +16,13 @@
 //!
 //! # Protocols
 //!
-//! The gate starts with HTTP/1.1. An application that only supports HTTP/2 answers with an HTTP/2
+//! The gate starts with HTTP/1.1. An application that only supports HTTP/2 responds with an HTTP/2
 //! frame, and has not processed the request. So the gate sends the same request again with HTTP/2,
-//! and continues with it. gRPC calls always use HTTP/2.
+//! and keeps using it. gRPC calls always use HTTP/2.
 //!
 //! # Bodies
 //!
-//! Both directions are streamed. If the application answers before it has read the whole request,
+//! Both directions are streamed. If the application responds before it has read the whole request,
 //! the gate still reads the rest from the client. Otherwise the client would get an error while
 //! sending, and not see the response.
 
@@ -62,7 +62,7 @@ pub(crate) const HEADERS_MAX: usize = 1_000;
 pub(crate) const HEAD_BYTES_MAX: usize = 1 << 20;
 /// How much is read from the application at once.
 const READ_BYTES_MAX: u64 = 64 << 10;
-/// How long to read the rest of a request that was answered early.
+/// How long to keep reading the rest of a request after an early response.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 type Sender = http1::SendRequest<UpstreamRequestBody>;
@@ -108,9 +108,9 @@ pub(crate) enum Failure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reuse {
     Never,
-    /// For requests that change something.
+    /// Only recently used connections, for requests that change something.
     Recent,
-    /// For requests that may be sent again.
+    /// Any idle connection, for requests that may be sent again.
     Any,
 }
 
@@ -157,8 +157,8 @@ impl Upstream {
         }
     }
 
-    /// Connects to the first address of the name that answers. A machine that is off never answers,
-    /// so each address only gets a part of the time.
+    /// Connects to the first of the host's addresses that accepts. A machine that is off never
+    /// responds, so each address only gets a share of the timeout.
     async fn connect_tcp(&self) -> io::Result<TcpStream> {
         let addresses: Vec<SocketAddr> = lookup_host((self.host.as_str(), self.port)).await?.collect();
         let Some((last, others)) = addresses.split_last() else {
@@ -225,7 +225,7 @@ impl Upstream {
             }
             return None;
         }
-        // The newest is the last.
+        // Try the most recently used connection first.
         while let Some((sender, since)) = idle.pop() {
             let unused = since.elapsed();
             if unused < IDLE_TIME_MAX && !sender.is_closed() {
@@ -587,7 +587,7 @@ impl TolerantStream {
 impl AsyncRead for TolerantStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        // hyper grows its buffer to the size of a single read.
+        // Limit the size of each read, because hyper grows its buffer to match it.
         self.stream.set_limit(READ_BYTES_MAX);
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         if let Some(first) = buf.filled().get(before) {

@@ -14,7 +14,7 @@ pub trait Dialect: Database {
     const INSTALL: &'static str;
     #[doc(hidden)]
     const BEGIN: &'static str;
-    /// Fails if the transaction has ended.
+    /// A statement that fails if the transaction has already ended.
     #[doc(hidden)]
     const WHOLE: &'static str;
     #[doc(hidden)]
@@ -77,7 +77,7 @@ pub enum Value<'a> {
     Number(Option<i64>),
 }
 
-/// The functions whose code is the same for each database. `$persistent` says whether the
+/// Generates the functions that are the same for each database. `$persistent` sets whether the
 /// connection keeps prepared statements. `$own` translates a statement for the database.
 macro_rules! functions {
     ($database:ty, persistent: $persistent:literal, own: $own:expr) => {
@@ -149,7 +149,8 @@ impl Dialect for sqlx::Postgres {
         error.try_downcast_ref::<sqlx::postgres::PgDatabaseError>()?.hint()
     }
 
-    // With PgBouncer, the next statement may use a connection without the prepared statement.
+    // Do not keep prepared statements: with PgBouncer, the next statement may use another
+    // connection.
     functions!(sqlx::Postgres, persistent: false, own: std::convert::identity);
 }
 

@@ -140,7 +140,7 @@ pub enum Refusal {
 pub struct Error {
     /// The path that the caller used.
     pub path: PathBuf,
-    /// What is wrong.
+    /// The cause of the failure.
     pub problem: Problem,
 }
 
@@ -151,7 +151,7 @@ impl Error {
     }
 }
 
-/// What can be wrong with a guarded file.
+/// Why a guarded file could not be written.
 #[derive(Debug, thiserror::Error)]
 pub enum Problem {
     /// The token may not write here.
@@ -261,7 +261,7 @@ impl FenceDirectory {
                 return Err(Problem::Network);
             }
             let lock = wait_for(lock)?;
-            // The lock belongs to the directory itself. Another directory may have its name by now.
+            // The lock belongs to the directory's inode, so check that the path still refers to it.
             if is_same(&lock, &directory) {
                 return Ok(Self { file, directory, lock });
             }
@@ -325,7 +325,8 @@ impl FenceDirectory {
             // Only root may set the owner, but every member of a group may set that group.
             let _ = fchown(&file, Some(old.uid()), None);
             let _ = fchown(&file, None, Some(old.gid()));
-            // This comes last, because a change of the owner clears the setuid and setgid bits.
+            // Set the permissions last, because a change of the owner clears the setuid and setgid
+            // bits.
             file.set_permissions(old.permissions())?;
         }
         file.write_all(content)?;
@@ -333,8 +334,8 @@ impl FenceDirectory {
     }
 }
 
-/// `flock` has no timeout, so a thread waits. After the timeout, the thread stays until it gets the
-/// lock, and releases it at once.
+/// Takes the lock, with a timeout. `flock` has none, so a helper thread waits. After the timeout,
+/// the thread stays until it gets the lock, and releases it at once.
 fn wait_for(lock: File) -> Result<File, Problem> {
     let waiting = lock.try_clone()?;
     let (send, locked) = mpsc::channel();

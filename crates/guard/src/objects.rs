@@ -77,7 +77,7 @@ const CONFLICT_RETRIES: u32 = 10;
 pub struct Error {
     /// The object.
     pub path: Path,
-    /// What is wrong.
+    /// The cause of the failure.
     pub problem: ObjectProblem,
 }
 
@@ -88,7 +88,7 @@ impl Error {
     }
 }
 
-/// What can be wrong with a guarded object.
+/// Why a guarded object could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum ObjectProblem {
     /// The token may not write here. Nothing was written.
@@ -108,7 +108,7 @@ pub enum ObjectProblem {
     Store(#[from] object_store::Error),
 }
 
-/// A store with guarded objects. Clones share the result of the test.
+/// A store with guarded objects. Clones share the result of the test for conditional writes.
 #[derive(Clone, Debug)]
 pub struct GuardedStore {
     store: Arc<dyn ObjectStore>,
@@ -251,7 +251,7 @@ impl GuardedStore {
     async fn test_conditions(&self, probe: &Path) -> Result<Etags, ObjectProblem> {
         let (mut etags, mut refusals) = (Etags::Quoted, 0);
         loop {
-            // If the probe does not exist, all of these try to create it.
+            // If the probe does not exist, all of the concurrent writes try to create it.
             let (known, _) = self.get_version(probe).await?;
             let is_new = known.version.is_none();
             let mut winners = 0;
@@ -265,7 +265,7 @@ impl GuardedStore {
             }
             let (now, content) = self.get_version(probe).await?;
             let is_changed = now.fence != known.fence;
-            // Another process may have run the same test and won. The content says which form of
+            // Another process may have run the same test and won. The content shows which form of
             // ETags it used.
             if !is_new && (winners == 1 || is_changed && content.starts_with(format!("{etags:?}").as_bytes())) {
                 break;

@@ -3,9 +3,9 @@
 //! A pack creates tables, and functions that use them. The comment at its top has statements that
 //! do the same without functions, for roles that may not create any.
 //!
-//! Later versions only add things: tables, columns and the arguments of functions stay. So programs
-//! can keep running while a newer pack is installed. Installing an older pack does not change a
-//! newer one.
+//! Later versions only add to a pack: existing tables, columns and function arguments stay. So
+//! programs can keep running while a newer pack is installed. Installing an older pack does not
+//! change a newer one.
 
 /// The databases that have a pack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ impl Pack {
             Self::Postgres => concat!(
                 include_str!("../sql/postgres.sql"),
                 "do $pack$ begin\nperform pg_advisory_xact_lock(7305808868281148777);\n",
-                // A role without the right to create tables cannot even use `if not exists`.
+                // A role without permission to create tables cannot even use `if not exists`.
                 "if to_regclass(quote_ident(current_schema()) || '.tenure_relay') is not null then\n",
                 // After restoring a dump of the tables, the functions are missing. After renaming
                 // the schema, they still use the old name.

@@ -49,7 +49,7 @@ pub enum Error {
     OtherIssuer {
         /// The issuer of the service that got earlier messages.
         remembered: String,
-        /// The issuer of the service that answered.
+        /// The issuer of the service that responded.
         met: String,
     },
     /// The database returned an error, or could not be reached.
@@ -128,8 +128,8 @@ impl<DB: Dialect> Relay<DB> {
         }
     }
 
-    /// Sends all rows that are committed now. Later rows are left for the next sweep. Otherwise
-    /// this might never end, and never return to rows that were skipped or committed late.
+    /// Sends all rows that are committed now. Later rows are left for the next sweep; otherwise the
+    /// sweep might never end, and never return to rows that were skipped or committed late.
     ///
     /// # Errors
     /// See [`Error`]. Rows that were not sent are still in the outbox.
@@ -160,12 +160,13 @@ impl<DB: Dialect> Relay<DB> {
         }
     }
 
-    /// Fails if this relay cannot delete or mark rows, because it lacks the rights or the database
+    /// Fails if this relay cannot delete or mark rows, because it lacks permission or the database
     /// is a replica. Otherwise it would send each message again and again, and a queue only
     /// remembers a key for 7 days.
     async fn check_permissions(&self) -> Result<(), Error> {
         let mut tx = Tx::begin(&self.pool).await?;
-        // This condition is never true. It uses the key, because MySQL may refuse others.
+        // The condition matches no row. It uses the primary key, because MySQL may refuse other
+        // conditions.
         tx.execute("delete from tenure_outbox where id = 0 and id = 1", &[]).await?;
         tx.execute("update tenure_outbox set refused = null where id = 0 and id = 1", &[]).await?;
         Ok(tx.commit().await?)
@@ -173,7 +174,7 @@ impl<DB: Dialect> Relay<DB> {
 
     /// The next rows, in the order of their ids. So skipped rows do not block later ones.
     async fn page(&self, after: i64, newest: i64) -> Result<Vec<Message>, Error> {
-        // The column has another name than `id`. Otherwise PostgreSQL would sort by its text.
+        // The cast column must not be named `id`, or PostgreSQL would sort by its text.
         let select = "select cast(id as char(20)) as id_text, dedup_key, queue, payload from tenure_outbox
             where refused is null and id > $1 and id <= $2 order by id limit 100";
         let rows = self.read(select, &[Value::Number(Some(after)), Value::Number(Some(newest))]).await?;
@@ -253,7 +254,7 @@ impl<DB: Dialect> Relay<DB> {
     }
 
     async fn read(&self, sql: &'static str, values: &[Value<'_>]) -> Result<Vec<Vec<Option<String>>>, Error> {
-        // This needs a transaction, because with PgBouncer a single statement may take two steps.
+        // Read in a transaction, because with PgBouncer a single statement may take two steps.
         let mut tx = self.pool.begin().await.map_err(tx::Error::from)?;
         let rows = DB::fetch(&mut tx, sql, values).await.map_err(tx::error::<DB>)?;
         tx.commit().await.map_err(tx::Error::from)?;
@@ -264,7 +265,7 @@ impl<DB: Dialect> Relay<DB> {
 fn outcome(enqueued: Result<(), ClientError>) -> Outcome {
     match enqueued {
         Ok(()) => Outcome::Sent,
-        // These errors concern the relay, not the message: missing rights, or an unknown namespace.
+        // These errors concern the relay, not the message: missing permissions, or an unknown namespace.
         Err(error) if matches!(error.code(), Some(Code::Unauthenticated | Code::Denied | Code::NotFound)) => {
             Outcome::Deferred(error)
         }

@@ -79,8 +79,8 @@ impl<DB: Dialect> Tx<DB> {
     /// - PostgreSQL: waits at most 5 s for each lock.
     /// - MySQL and MariaDB: READ COMMITTED, so that reads after the fence see what the last holder
     ///   wrote.
-    /// - SQLite: waits for its turn to write, and sets `synchronous = full`, so that a commit
-    ///   survives a power cut.
+    /// - SQLite: waits for the write lock, and sets `synchronous = full`, so that a commit survives
+    ///   a power cut.
     ///
     /// # Errors
     /// [`Error::Blocked`], or an error of the database.
@@ -148,8 +148,8 @@ impl<DB: Dialect> Tx<DB> {
     }
 
     /// Returns the stored response to a request, or `None` the first time. Then do the work, and
-    /// store the [`Tx::store_response`] in this transaction. `request` identifies the request: use its body
-    /// or a digest of it.
+    /// call [`Tx::store_response`] in this transaction. `request` identifies the request: use its
+    /// body or a digest of it.
     ///
     /// # Errors
     /// [`Error::Mismatch`] if the key was used for a different request, or the same as

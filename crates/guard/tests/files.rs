@@ -285,7 +285,7 @@ fn a_damaged_token_is_not_treated_as_zero() {
     assert_eq!(guarded.content(), "34");
 }
 
-/// On a full disk, a leftover file would keep it full.
+/// A leftover temporary file would keep a full disk full.
 #[test]
 fn a_write_that_fails_leaves_nothing_behind() {
     let guarded = Guarded::new();

@@ -281,17 +281,17 @@ async fn a_token_that_is_raised_over_the_same_content_shuts_out_the_older_one() 
 /// Faults of a store, or of the connection to it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
-    /// It writes, and the connection breaks before the response.
+    /// The store writes the object, and the connection breaks before the response.
     LosesResponses,
-    /// The same, and the client resends the request automatically.
+    /// Like `LosesResponses`, but the client resends the request automatically.
     LosesResponsesAndRetries,
     IgnoresIfNoneMatch,
     IgnoresIfMatch,
-    /// It compares the ETag first, and writes later without checking again.
+    /// The store compares the ETag first, and writes later without checking again.
     Races,
     RefusesQuotes,
     RefusesAllEtags,
-    /// It answers every second write with 409, like S3 during another request.
+    /// The store rejects every second write with 409, like S3 during another request.
     Conflicts,
     /// Another client deletes the object just before the first write.
     Deletes,
@@ -354,7 +354,8 @@ impl ObjectStore for Faulty {
         }
         let put = self.s3.put_opts(path, payload.clone(), options.clone()).await;
         match fault {
-            // A store with this fault would fail the test, so it has no fault for the probe.
+            // Spare the probe, because a store with this fault would fail the test for conditional
+            // writes.
             _ if is_probe => put,
             Fault::LosesResponses => {
                 put?;
@@ -447,7 +448,7 @@ async fn unquoted_etags_are_used_if_the_store_needs_them() {
     assert_eq!(new.read().await.unwrap(), "old");
 }
 
-/// All of them test the store with the same probe, and then open the same object.
+/// All workers test the store with the same probe, and then open the same object.
 #[tokio::test]
 async fn many_workers_may_begin_at_the_same_moment() {
     let path = fresh();

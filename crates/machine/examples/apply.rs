@@ -1,7 +1,8 @@
-//! What an entry costs: encoding, reading and applying, one transaction per entry and 64 per entry.
+//! Measures the cost of encoding, decoding and applying an entry, with one transaction per entry
+//! and with 64.
 //!
-//! `cargo run --release -p tenure-machine --example apply`. CPU time of the thread, so that a busy
-//! machine does not matter (Linux only).
+//! Run it with `cargo run --release -p tenure-machine --example apply`. It measures the thread's
+//! CPU time, so other load on the machine does not matter (Linux only).
 
 use tenure_machine::*;
 

@@ -1,7 +1,7 @@
 //! The state machine: takes one entry of the log, and returns changes and replies.
 //!
-//! An entry carries a batch of transactions. Before they run, every wait, lock and object whose
-//! time has come by the entry's stamp is handled. Then each transaction runs:
+//! An entry carries a batch of transactions. Before they run, the machine handles every wait, lock
+//! and object whose deadline is at or before the entry's log time. Then each transaction runs:
 //!
 //! 1. A repeated request gets its first reply.
 //! 2. Requirements and compares, nested ones too, are decided before the first operation.
@@ -9,15 +9,16 @@
 //!    transaction is undone. The one exception is a single call that extends the retention of an
 //!    idempotency record.
 //!
-//! A transaction that changes something takes one revision, however many operations it has. Any
-//! other takes none. Changes leave in the order of (revision, index), and before the replies.
+//! A transaction that changes the state takes one revision, however many operations it has. A
+//! transaction that changes nothing takes no revision. Changes are emitted in (revision, index)
+//! order, and before the replies.
 //!
 //! The leader regularly proposes the checksum of its state (`Op::Checksum`, see `history.rs`). A
 //! member whose own checksum at that index differs stops with a `Fault`, and so does a member that
 //! cannot understand an entry. After a fault the machine must not be used.
 //!
 //! The memory limits of members are checked before proposing (`admit`), not here. The quotas of
-//! namespaces are part of the state, and are checked here: see `quota.rs`.
+//! namespaces are part of the state, and are checked here: see `rules/quota.rs`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -40,10 +41,11 @@ use crate::tables::schema::{LockEventKind, ObjectKey};
 use crate::tables::waits::{WaitTarget, Waiter, WaiterNumber};
 use crate::types::*;
 
-/// How many due locks, and how many due objects, an entry handles.
+/// The maximum number of expired lock deadlines, and of expired object deadlines, that one entry
+/// handles.
 const DUE_PER_ENTRY: usize = 1_000;
 
-/// Why a member must stop: if it continued, its state would differ from that of the others.
+/// Why a member must stop: if it continued, its state would differ from that of the other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The entry follows rules that this release does not support.
@@ -77,7 +79,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// The fault of an entry that could not be read.
+    /// Converts the decoding error of a log entry into a fault.
     pub fn unreadable(index: Index, error: DecodeError) -> Self {
         match error {
             DecodeError::UnknownFormat { subject, format } => {
@@ -118,7 +120,8 @@ impl fmt::Display for Fault {
 impl std::error::Error for Fault {}
 
 impl Machine {
-    /// Acts like a release that supports behaviour versions up to this one, for tests of upgrades.
+    /// Makes the machine act like a release that supports behaviour versions only up to
+    /// `behaviour`, for upgrade tests.
     pub fn set_supported_behaviour(&mut self, behaviour: u16) {
         self.supported_behaviour = behaviour;
     }
@@ -128,8 +131,8 @@ impl Machine {
         self.position = at;
     }
 
-    /// Advances past an entry that an operator has had every member skip. The event changes the
-    /// checksum, so that a member that applied the entry is detected.
+    /// Advances past an entry that an operator has ordered all members to skip. Skipping changes
+    /// the checksum, so a member that applied the entry is detected.
     pub fn skip_by_operator(&mut self, at: Position) {
         self.position = at;
         self.sums.event([sum_event::ENTRY_SKIPPED, at.index.0, at.term.0]);
@@ -173,8 +176,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Ends the waits of callers who have lost the permission. They may have blocked others, who
-    /// are served then.
+    /// Ends the waits of callers that have lost their permission, then serves the waiters that were
+    /// queued behind them.
     fn end_denied_waits(&mut self, out: &mut ApplyOutput) {
         let mut queues = BTreeSet::new();
         for (number, refusal) in self.denied_waits() {
@@ -208,7 +211,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Checks system operations that this member may have to stop at.
+    /// Returns a fault if a system operation needs an unsupported behaviour version, or carries a
+    /// checksum that differs from this member's.
     fn check_system(&self, txn: &Txn) -> Result<(), Fault> {
         let index = self.position.index;
         for op in txn.then.iter().chain(&txn.otherwise) {
@@ -220,7 +224,7 @@ impl Machine {
                         known: self.supported_behaviour,
                     });
                 }
-                // If the raise will be refused because of this very member, the member need not
+                // If the raise will be refused because this member is too old, the member need not
                 // stop.
                 Op::RaiseBehaviour { to }
                     if *to > self.supported_behaviour && self.members.check_behaviour(*to).is_ok() =>
@@ -239,7 +243,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Ends the waits that have timed out. They may have blocked others, who are served then.
+    /// Ends the waits that have timed out, then serves the waiters that were queued behind them.
     fn end_due_waits(&mut self, out: &mut ApplyOutput) {
         let mut queues = BTreeSet::new();
         while let Some(number) = self.waits.due(self.stamp) {
@@ -253,9 +257,9 @@ impl Machine {
         }
     }
 
-    /// Handles locks and objects whose time has come, each in a commit of its own, so that it can
-    /// get a token of its own. The number per entry is limited. The others stay due, and
-    /// `next_deadline` returns their time.
+    /// Handles locks and objects whose deadline has passed. Each gets a separate commit, and thus a
+    /// separate token. At most `DUE_PER_ENTRY` of each are handled; the rest stay due, and
+    /// `next_deadline` reports them.
     fn run_due(&mut self, out: &mut ApplyOutput) {
         for _ in 0..DUE_PER_ENTRY {
             let Some(key) = self.locks.first_due(self.stamp) else { break };
@@ -283,7 +287,7 @@ impl Machine {
         let own = match &waiter.target {
             WaitTarget::Lock(_) => None,
             WaitTarget::Call(logged) => logged.call.timeout_reply(self, waiter).map(|it| it.map(Into::into)),
-            // An empty delivery is not an error.
+            // A receive that times out returns an empty list of jobs, not an error.
             WaitTarget::Receive(waiting) => Some(Ok(waiting.reply_with(Vec::new(), waited_ms))),
         };
         if let Some(reply) = own {
@@ -300,10 +304,10 @@ impl Machine {
         Err(refusal.fact("waited_ms", waited_ms).into())
     }
 
-    /// Read up the request, runs the transaction, and remembers its reply. `None` if the reply
-    /// comes later.
+    /// Looks up the request id, runs the transaction if the id is new, and remembers the reply.
+    /// Returns `None` if the transaction waits and gets its reply later.
     fn apply_txn(&mut self, txn: &Txn, ticket: Ticket, out: &mut ApplyOutput) -> Option<Reply> {
-        // An id that the server has drawn only names a wait. No client retries with it.
+        // A server-generated request id only identifies a wait. No client retries with it.
         let Some(request) = txn.request.as_ref().filter(|request| !request.is_generated()) else {
             if let Err(denied) = self.authorize(txn) {
                 return Some(self.reply(Err(denied)));
@@ -340,7 +344,7 @@ impl Machine {
                 return None;
             }
         }
-        // The refusal is not remembered: the caller may get the right, and retry.
+        // A denial is not remembered: the caller may be granted the permission and retry.
         if let Err(denied) = self.authorize(txn) {
             return Some(self.reply(Err(denied)));
         }
@@ -356,7 +360,7 @@ impl Machine {
                 None
             }
             TxnOutcome::Replied(result) => {
-                // A refusal for lack of room is not remembered, because the retry may find room.
+                // A quota error is not remembered, because a retry may fit within the quota.
                 let is_over_quota =
                     matches!(&result, Err(Rejection::Refused(reason)) if reason.code == RuleErrorCode::Quota);
                 let reply = self.reply(result);
@@ -411,7 +415,7 @@ impl Machine {
             },
             Err(rejection) => {
                 commit.undo();
-                // A call has counted its own.
+                // Native calls update the metric of stale tokens themselves.
                 if let (Rejection::Fenced { .. }, [op, ..]) = (&rejection, ops)
                     && !matches!(op, Op::Call(_))
                 {
@@ -429,7 +433,7 @@ enum TxnOutcome {
 }
 
 impl Commit<'_> {
-    /// Ends a wait that has timed out. Returns its queues.
+    /// Ends a wait that has timed out. Returns the wait queues that it was in.
     fn time_out(&mut self, number: WaiterNumber) -> Vec<ObjectKey> {
         let waiter = self.m.waits.get(number).expect("only a present wait is due").clone();
         for (lock, _) in waiter.lock_items() {
@@ -440,7 +444,8 @@ impl Commit<'_> {
         waiter.on
     }
 
-    /// Runs the operations of a transaction that were decided on. `top`: it is not nested.
+    /// Runs the operations of the branch that the compares selected. `top` is false for a nested
+    /// transaction.
     fn run(&mut self, branch: Branch<'_>, top: bool) -> Result<TxnReply, Rejection> {
         let Branch { succeeded, ops, nested, failed } = branch;
         let alone = top && ops.len() == 1;
@@ -487,7 +492,7 @@ impl Commit<'_> {
                 self.apply_probe(probed);
                 Ok(OpReply::Done)
             }
-            // These operations cannot be undone.
+            // The remaining operations cannot be undone, so each must be alone in its transaction.
             _ if !alone => Err(Rejection::invalid("a system operation must be the only one of its transaction")),
             Op::Compact { revision } => self.compact(*revision),
             Op::Genesis { cluster, issuer, behaviour } => self.genesis(*cluster, *issuer, *behaviour),

@@ -18,10 +18,10 @@ use crate::tables::sessions::{Session, SessionAttrs};
 use crate::tables::waits::{WaitTarget, Waiter, WaiterNumber};
 use crate::types::*;
 
-/// A wait that an operation asks for.
+/// The parameters of a wait that an operation starts.
 pub(crate) struct NewWaiter {
     pub(crate) on: Vec<ObjectKey>,
-    /// Lower ones are served first.
+    /// Waiters with a lower rank are served first.
     pub(crate) rank: i64,
     /// Zero if the wait does not depend on a session.
     pub(crate) session: SessionId,
@@ -30,7 +30,7 @@ pub(crate) struct NewWaiter {
     pub(crate) target: WaitTarget,
 }
 
-/// Events that enter the checksum beside changes. The numbers never change.
+/// Events that are included in the checksum in addition to changes. The numbers never change.
 pub(crate) mod sum_event {
     pub(crate) const WAIT_ENDED: u64 = 1;
     pub(crate) const WAIT_BEGAN: u64 = 2;
@@ -72,7 +72,7 @@ impl Undo {
     }
 }
 
-/// A point within a transaction.
+/// A point within a transaction to which changes of objects can be rolled back.
 pub(crate) struct Savepoint {
     steps: usize,
     changes: usize,
@@ -90,7 +90,7 @@ pub(crate) struct Commit<'a> {
     succeeded: bool,
     /// The revision before the transaction.
     pub(crate) base: Revision,
-    /// The revision that it takes if it changes anything.
+    /// The revision that the transaction takes if it changes anything.
     pub(crate) at: Revision,
     /// The number of changes so far.
     index: u32,
@@ -98,29 +98,32 @@ pub(crate) struct Commit<'a> {
     changes_before: usize,
     events_before: usize,
     undo: Vec<Undo>,
-    /// Waits that it ends, with their replies.
+    /// The waits that the transaction has ended, with their replies.
     ended_waits: Vec<(WaiterNumber, Waiter, Result<OpReply, Rejection>)>,
     pub(crate) ended: Vec<SessionId>,
-    /// What got a token in this commit. A token is the revision, so nothing can get two.
+    /// The sessions that were created in this commit. A token is the revision, so no session or
+    /// lock can get two tokens in one commit.
     pub(crate) created: Vec<SessionId>,
     granted: BTreeSet<ObjectKey>,
     /// The locks of `granted` that were granted exclusively.
     granted_exclusively: BTreeSet<ObjectKey>,
-    /// Wide locks that it has changed. Their watchers get one change, with the final state.
+    /// The wide locks that the transaction has changed. Watchers get one change for each, with its
+    /// final state.
     pub(crate) touched: BTreeSet<ObjectKey>,
-    /// Permits that it has granted, by their slots.
+    /// The semaphore permits that the transaction has granted, by lock and slot.
     pub(crate) granted_slots: BTreeSet<(ObjectKey, u32)>,
-    /// The wait that the transaction became.
+    /// The wait that the transaction has started, if any.
     new_wait: Option<WaiterNumber>,
-    /// Whether the current operation is the only one: only then may it wait.
+    /// Whether the current operation is the only one of its transaction. Only such an operation may
+    /// wait.
     pub(crate) alone: bool,
-    /// The changes so far stay even if the operation is refused. Only for one that is `alone`.
+    /// Keeps the changes so far even if the operation is refused. Only valid while `alone` is set.
     pub(crate) keeps_changes: bool,
     /// What the server added to the current call.
     pub(crate) server_input: ServerInput,
     /// Objects that got this revision as a token.
     tokens_issued: BTreeSet<ObjectKey>,
-    /// Why the second list runs, until an operation reports it.
+    /// The failed compare that selected the `otherwise` branch, until `Op::Explain` takes it.
     pub(crate) failed: Option<Box<FailedCompare>>,
 }
 
@@ -162,7 +165,7 @@ impl<'a> Commit<'a> {
         }
     }
 
-    /// Makes the changes final. Returns the wait if the transaction became one.
+    /// Makes the changes final. Returns the waiter number if the transaction has started a wait.
     pub(crate) fn finish(mut self) -> Option<WaiterNumber> {
         while let Some(lock) = self.touched.pop_first() {
             self.push_lock_change(&lock);
@@ -222,12 +225,12 @@ impl<'a> Commit<'a> {
         self.out.sessions.truncate(self.events_before);
     }
 
-    /// The point up to which [`Self::undo_objects`] can go back.
+    /// Returns a savepoint to which [`Self::undo_objects`] can roll back.
     pub(crate) fn savepoint(&self) -> Savepoint {
         Savepoint { steps: self.undo.len(), changes: self.out.changes.len(), index: self.index }
     }
 
-    /// Undoes everything since the mark, if only objects have changed.
+    /// Undoes all changes since the savepoint. Panics if anything other than objects has changed.
     pub(crate) fn undo_objects(&mut self, since: &Savepoint) {
         for step in self.undo.drain(since.steps..).rev() {
             assert!(matches!(step, Undo::Object(..)), "only changes of objects can be undone alone");
@@ -293,19 +296,19 @@ impl<'a> Commit<'a> {
         self.m.session_in(self.txn.namespace, id)
     }
 
-    /// A live session that is to own something.
+    /// Looks up the session that will own a lock, key or object. Fails if the session has ended.
     pub(crate) fn live_session(&self, id: SessionId) -> Result<&Session, Rejection> {
         self.session(id).ok_or(Rejection::SessionExpired { session: id })
     }
 
-    /// The facts of a session that gets something. It may belong to another namespace than the
-    /// transaction, because it has waited.
+    /// The attributes of a session that receives a grant. If the session has been waiting, it may
+    /// belong to a different namespace than this transaction.
     pub(crate) fn session_attrs(&self, id: SessionId) -> Result<&SessionAttrs, Rejection> {
         let session = self.m.sessions.get(id).ok_or(Rejection::SessionExpired { session: id })?;
         Ok(&session.attrs)
     }
 
-    /// Turns the current operation into a wait. Its caller is answered when the wait ends. The
+    /// Turns the current operation into a wait. The caller gets its reply when the wait ends. The
     /// operation must be `alone`.
     pub(crate) fn wait(&mut self, new: NewWaiter) {
         assert!(self.alone, "only the one operation of a transaction may wait");
@@ -349,7 +352,8 @@ impl<'a> Commit<'a> {
         }
     }
 
-    /// The waits of a session in one queue, or only that of `request`.
+    /// The waits of a session in one wait queue. With `request`, only the wait with that request
+    /// id.
     pub(crate) fn waits_in(
         &self,
         queue: &ObjectKey,
@@ -379,7 +383,8 @@ impl<'a> Commit<'a> {
         self.undo.push(Undo::LockHold(key.clone(), at, old.map(Box::new)));
     }
 
-    /// Adds an event to those of a lock in place. Returns the event if the lock has none yet.
+    /// Appends an event to a lock's event history in place. Fails, and returns the event, if the
+    /// lock has no history yet.
     pub(crate) fn push_lock_event(&mut self, key: &ObjectKey, event: LockEvent) -> Result<(), LockEvent> {
         let removed = self.m.objects.push_lock_event(key, event)?;
         self.undo.push(Undo::LockEvent(key.clone(), removed.map(Box::new)));
@@ -388,7 +393,7 @@ impl<'a> Commit<'a> {
 
     /// Sends the new state of a lock to watchers.
     fn push_lock_change(&mut self, key: &ObjectKey) {
-        // The grant of a plain lock has already done so.
+        // For a plain lock, the grant has already sent the change.
         if matches!(self.m.locks.get(key), Some(Lock::Plain(_))) {
             return;
         }
@@ -400,8 +405,8 @@ impl<'a> Commit<'a> {
         self.push_change(Change { record, before: None });
     }
 
-    /// Notes that this revision becomes a token of the lock. That can happen once, except for
-    /// holders who share the lock.
+    /// Records that this revision is issued as a token of the lock. A commit can do that only once,
+    /// except for shared holds.
     pub(crate) fn record_grant(&mut self, key: &ObjectKey, alone: bool) -> Result<(), Rejection> {
         if self.granted_exclusively.contains(key) || (alone && self.granted.contains(key)) {
             return Err(Rejection::invalid(format!("a transaction can grant lock `{}` only once", text(key.name()))));
@@ -415,7 +420,7 @@ impl<'a> Commit<'a> {
         self.out.changes.push(change);
     }
 
-    /// Adds the earlier version to the newest change of a record.
+    /// Attaches the previous version of a record to the newest change of that record.
     pub(crate) fn add_before(&mut self, before: Record) {
         let mut changes = self.out.changes[self.changes_before..].iter_mut().rev();
         if let Some(change) = changes.find(|change| change.record.key() == before.key()) {
@@ -430,7 +435,7 @@ impl<'a> Commit<'a> {
         JobId { revision: self.at.0, index: self.index }
     }
 
-    /// An object of the transaction's namespace, by kind and name.
+    /// The key of the object with this kind and name in the transaction's namespace.
     pub(crate) fn object_key<T: Stored>(&self, name: &[u8]) -> ObjectKey {
         ObjectKey::of::<T>(self.txn.namespace, name)
     }
@@ -455,8 +460,8 @@ impl<'a> Commit<'a> {
         let old = self.m.objects.set(key, new.clone());
         if is_watched(key.kind()) {
             let record = objects::record(key, new.as_ref(), self.at, index);
-            // Watchers get the whole object, so they do not need the earlier version. Only for a
-            // deleted node, it says who may know.
+            // Watchers get the whole object, so they do not need the previous version. The
+            // exception is a deleted znode, whose old ACL decides who may see the deletion.
             let removed = old.as_ref().filter(|old| new.is_none() && matches!(old, Object::Znode(_)));
             let before = removed.map(|removed| objects::record(key, Some(removed), self.at, index));
             self.out.changes.push(Change { record, before });
@@ -470,7 +475,8 @@ impl<'a> Commit<'a> {
         self.undo.push(Undo::Object(key.clone(), old));
     }
 
-    /// Notes that this revision becomes a token of the object. That can happen once.
+    /// Issues this revision as a token of the object. A commit can do that only once for each
+    /// object.
     pub(crate) fn issue_token(&mut self, key: &ObjectKey) -> Result<Revision, Rejection> {
         if self.tokens_issued.contains(key) {
             // The name of an idempotency record begins with its scope.

@@ -1,12 +1,12 @@
 //! Creates the state of a new cluster from another server's keys, leases, users and roles, or from
-//! the nodes of a ZooKeeper.
+//! ZooKeeper's znodes.
 //!
 //! Each key keeps its value, its versions and its revisions, and the next change gets the next
 //! revision. Whatever is older than the compacted revision is left out. A lease gets its full time
 //! again when the first leader serves.
 //!
-//! Locks of the other server are ordinary keys, and stay that. Their tokens mean nothing to the
-//! locks here.
+//! The other server's locks are ordinary keys, and are imported as such. Their tokens are unrelated
+//! to Tenure's locks.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +34,7 @@ pub struct Import {
     pub access: Option<Access>,
     pub users: BTreeMap<String, User>,
     pub roles: BTreeMap<String, Role>,
-    /// By path. Call [`Self::complete_tree`] when they are complete.
+    /// The znodes by path. Call [`Self::complete_tree`] after adding the last one.
     pub znodes: BTreeMap<Box<str>, Znode>,
     pub revision: Revision,
     /// Zero before the first compaction.
@@ -62,7 +62,7 @@ impl Import {
         self.records.reverse();
     }
 
-    /// Adds the nodes that always exist, and counts the children of each.
+    /// Adds the built-in znodes, and counts the children of each znode.
     pub fn complete_tree(&mut self) {
         for (path, node) in builtin_znodes() {
             self.znodes.entry(path.into()).or_insert(node);
@@ -105,7 +105,8 @@ impl Import {
 }
 
 impl Machine {
-    /// The lease of every live key must exist.
+    /// Builds a state from imported data. Fails if a live key refers to a lease that does not
+    /// exist.
     pub fn import(mut import: Import) -> Result<Self, Rejection> {
         if import.cluster == 0 || import.position.index.0 == 0 || import.position.term.0 == 0 {
             return Err(Rejection::invalid("specify the cluster id and the log position"));

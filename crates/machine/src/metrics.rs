@@ -1,7 +1,8 @@
-//! Tallies: counts of events since this member started, for metrics.
+//! Metrics: counts of events since this member started.
 //!
-//! No decision depends on them, and they are in no snapshot and no checksum. They differ between
-//! members: after loading a snapshot, a member has not applied the entries before it.
+//! No decision depends on the metrics, and they are in neither snapshots nor the checksum. They
+//! differ between members: after loading a snapshot, a member has not applied the entries before
+//! it.
 
 use crate::entry::calls::CallReply;
 use crate::entry::reply::{OpReply, Rejection};
@@ -16,10 +17,10 @@ pub const WAIT_BOUNDS_MS: [u64; 11] = [1, 5, 10, 50, 100, 500, 1_000, 5_000, 10_
 /// The outcomes of attempts to begin a request with an idempotency key.
 pub const BEGIN_OUTCOMES: [&str; 5] = ["granted", "replay", "in_flight", "mismatch", "reconcile"];
 
-/// What a stale token may have been of.
+/// The kinds of objects that a stale token can belong to.
 pub const FENCED_KINDS: [&str; 7] = ["lock", "requirement", "job", "attempt", "reservation", "instance", "other"];
 
-/// How long served callers have waited.
+/// A histogram of how long callers waited before they were served.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WaitHistogram {
     pub counts: [u64; WAIT_BOUNDS_MS.len() + 1],
@@ -28,19 +29,19 @@ pub struct WaitHistogram {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MachineMetrics {
-    /// Stale tokens, by what they belong to.
+    /// The number of stale tokens, by the kind of object that they belong to.
     pub fenced: BTreeMap<&'static str, u64>,
-    /// By the position of the outcome in `BEGIN_OUTCOMES`.
+    /// The number of idempotency `begin` calls by outcome, indexed like `BEGIN_OUTCOMES`.
     pub begins: [u64; BEGIN_OUTCOMES.len()],
     /// Deliveries of jobs, and how many of them were not the first one.
     pub deliveries: u64,
     pub redeliveries: u64,
-    /// For locks, by log time.
+    /// How long callers waited for locks, in log time.
     pub lock_waits: WaitHistogram,
 }
 
 impl MachineMetrics {
-    /// Counts a refused call. `token_kind`: what its tokens belong to.
+    /// Counts a refused call. `token_kind` is the kind of object that the call's tokens belong to.
     pub(crate) fn record_rejection(&mut self, token_kind: &'static str, rejection: &Rejection) {
         match rejection.cause() {
             Rejection::Fenced { .. } => self.record_fenced(token_kind),
@@ -58,7 +59,7 @@ impl MachineMetrics {
         *self.fenced.entry(kind).or_default() += 1;
     }
 
-    /// Counts a reply, at once or after a wait.
+    /// Counts a successful reply, whether it was immediate or followed a wait.
     pub(crate) fn record_reply(&mut self, reply: &OpReply) {
         let OpReply::Call(call_reply) = reply else { return };
         match &**call_reply {

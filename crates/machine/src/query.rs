@@ -1,5 +1,5 @@
-//! Everything that needs no entry of the log: reads, the views of the APIs, and the checks before
-//! proposing.
+//! Everything that needs no log entry: reads, the accessors that the APIs use, and the checks
+//! before proposing.
 //!
 //! A read changes nothing and only sees whole commits. The state may be behind: for a linearizable
 //! read, the caller does a read index first.
@@ -28,7 +28,7 @@ use crate::tables::schema::{LockEvent, LockEvents, Object, ObjectKey, Pool, Stor
 use crate::tables::sessions::{ResourceKind, Session, SessionInfo, SessionResource};
 use crate::types::*;
 
-/// The number of things in the state.
+/// Counts of the keys, sessions, locks, waiters and requests in the state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Live keys.
@@ -59,8 +59,8 @@ impl fmt::Display for Overload {
 impl std::error::Error for Overload {}
 
 impl Txn {
-    /// Whether it only has ranges, nested ones included, so that it need not go through the log.
-    /// With a request id it must, because its reply is remembered.
+    /// Whether the transaction, including nested ones, only has ranges, and so can bypass the log.
+    /// A transaction with a request id never can, because its reply must be remembered.
     pub fn is_read_only(&self) -> bool {
         self.request.is_none() && ops_read_only(&self.then) && ops_read_only(&self.otherwise)
     }
@@ -85,7 +85,7 @@ fn ops_read_only(ops: &[Op]) -> bool {
     })
 }
 
-/// The position of the machine.
+/// The revisions, identity and checksum of the machine.
 impl Machine {
     /// The lowest readable revision of the default namespace. Zero before the first compaction.
     pub fn compacted(&self) -> Revision {
@@ -103,8 +103,9 @@ impl Machine {
         self.keys.compacted_anywhere()
     }
 
-    /// Whether the behaviour version is about to rise, or this member has yet to register what it
-    /// supports. Until then a new cluster refuses calls that all of its members support.
+    /// Whether the behaviour version is about to rise, or this member has yet to register the
+    /// version that it supports. While this is true, a new cluster refuses calls that all of its
+    /// members support.
     pub fn awaits_behaviour(&self, member: MemberId) -> bool {
         let has_registered = self.member(member).is_some_and(MemberRecord::has_registered);
         let counted = self.members().filter(|m| m.is_live() && (m.has_registered() || m.role == MemberRole::Voter));
@@ -169,7 +170,7 @@ impl Machine {
     }
 
     /// A page of the keys of a span, after the key `after`, at a revision that is not compacted.
-    /// The second part is where the next page starts, if there may be one.
+    /// Also returns where the next page starts, if there may be one.
     pub fn range_slice(
         &self,
         span: &Span,
@@ -201,26 +202,26 @@ impl Machine {
     }
 }
 
-/// For the APIs.
+/// Accessors for the APIs.
 impl Machine {
     /// A live session.
     pub fn session(&self, id: SessionId) -> Option<SessionInfo> {
         self.sessions.get(id).map(|session| self.session_info(session))
     }
 
-    /// Every session with its token, its time to live, and what the last checkpoint left of that. A
-    /// new leader starts its deadlines from this.
+    /// Every session with its token, its time to live, and its remaining time at the last
+    /// checkpoint. A new leader initializes its session deadlines from this.
     pub fn session_times(&self) -> impl Iterator<Item = (SessionId, SessionToken, u64, Option<u64>)> {
         let all = self.sessions.table.iter();
         all.map(|(id, session)| (*id, session.attrs.token, session.attrs.create.ttl_ms, session.remaining_ms))
     }
 
-    /// Its attached keys, in key order.
+    /// The keys attached to a session, in key order.
     pub fn session_keys(&self, id: SessionId) -> Vec<Key> {
         self.sessions.keys(id).cloned().collect()
     }
 
-    /// The other things that a session holds, and what it waits for.
+    /// The locks, reservations, instances, znodes and waits of a session.
     pub fn session_resources(&self, id: SessionId) -> Vec<SessionResource> {
         // Each grant is listed, because a session may hold several permits of a lock.
         let locks = self.locks.locks_of(id).into_iter().flat_map(|key| {
@@ -272,7 +273,8 @@ impl Machine {
         self.lock_with_max_waiters(ns, name, usize::MAX)
     }
 
-    /// The same with no more than `waiters_max` of its waiters: there may be very many.
+    /// Like [`Self::lock`], but lists at most `waiters_max` waiters, because there may be very
+    /// many.
     pub fn lock_with_max_waiters(&self, ns: NamespaceId, name: &[u8], waiters_max: usize) -> Option<LockInfo> {
         self.lock_info(&lock_key(ns, name), waiters_max)
     }
@@ -317,13 +319,13 @@ impl Machine {
         events.map(|events| events.recent(self.stamp).cloned().collect()).unwrap_or_default()
     }
 
-    /// When a revision was made, by the clock of the leader at that time. `None` if this member has
-    /// not applied it, or has dropped the time.
+    /// When a revision was committed, by the clock of the leader at that time. `None` if this
+    /// member has not applied the revision, or no longer keeps its time.
     pub fn time_of(&self, revision: Revision) -> Option<WallTime> {
         self.times.of(revision)
     }
 
-    /// What this member has counted since it started.
+    /// The metrics that this member has collected since it started.
     pub fn metrics(&self) -> &MachineMetrics {
         &self.metrics
     }
@@ -358,7 +360,7 @@ impl Machine {
         found.map(|(key, object)| (key.name().into(), object)).collect()
     }
 
-    /// Runs a transaction of Consul whose operations only read.
+    /// Runs a read-only Consul transaction.
     pub fn read_consul_txn(
         &self,
         principal: PrincipalRef<'_>,
@@ -368,7 +370,7 @@ impl Machine {
         self.consul_read_txn(ops)
     }
 
-    /// The number of things in the state.
+    /// Counts the keys, sessions, locks, waiters and requests in the state.
     pub fn counts(&self) -> Counts {
         let keys = self.keys.memory();
         Counts {
@@ -382,7 +384,7 @@ impl Machine {
     }
 }
 
-/// What a session holds of an object that names it.
+/// Describes an object that belongs to a session as a resource of that session.
 fn held_by(key: &ObjectKey, object: &Object) -> Option<SessionResource> {
     let slashed = |key: &ObjectKey| key.name().iter().map(|&byte| if byte == 0 { b'/' } else { byte }).collect();
     let (kind, name, token) = match object {
@@ -396,9 +398,9 @@ fn held_by(key: &ObjectKey, object: &Object) -> Option<SessionResource> {
 
 /// For callers whose entries this member never applied, because it loaded a snapshot instead.
 impl Machine {
-    /// The remembered reply to a request, marked as repeated. `digest` is that of the transaction;
-    /// a different one is answered with a mismatch. `None` if nothing is remembered, or if the
-    /// request still waits (see `waiting_tickets`).
+    /// The remembered reply to a request, marked as replayed. If `digest` differs from that of the
+    /// remembered transaction, the reply is a mismatch error. `None` if nothing is remembered, or
+    /// if the request still waits (see `waiting_tickets`).
     pub fn remembered_reply(&self, principal: &str, request: &RequestId, digest: [u8; 16]) -> Option<Reply> {
         match self.requests.find(principal, request, digest, self.stamp)? {
             Lookup::Replied(reply) => Some(reply),
@@ -483,28 +485,28 @@ impl Machine {
         !branch.ops.iter().any(adds) && branch.nested.iter().all(|branch| self.branch_adds_nothing(namespace, branch))
     }
 
-    /// The earliest log time at which something is due. The leader must propose an entry then.
-    /// `leaderless_ms` is the value that this entry will have.
+    /// The earliest log time at which a wait, lock or object is due. The leader must propose an
+    /// entry then. `leaderless_ms` is the value that this entry will have.
     pub fn next_deadline(&self, leaderless_ms: u64) -> Option<LogTime> {
         let (waits, objects) = (self.waits.next_deadline(), self.objects.next_deadline(leaderless_ms));
         waits.into_iter().chain(objects).chain(self.locks.next_deadline()).min()
     }
 
-    /// The earliest time of day at which something is due. The leader must propose an entry when
-    /// its clock reaches it.
+    /// The earliest time of day at which an object is due. The leader must propose an entry when
+    /// its clock reaches that time.
     pub fn next_wall_deadline(&self) -> Option<WallTime> {
         self.objects.next_time()
     }
 
     /// The compaction that a leader should propose now. It covers everything that is older than
     /// `keep_ms` and below the newest `keep_revisions`. If history takes more than its share of the
-    /// memory limit, the oldest part of it goes in any case.
+    /// memory limit, its oldest part is compacted regardless.
     pub fn autocompact(&self, keep_ms: u64, keep_revisions: u64, history_share_percent: u64) -> Option<Op> {
         let old = self.compactable_by_age(keep_ms, keep_revisions).filter(|to| *to > self.keys.compacted());
         let old = old.and_then(|to| i64::try_from(to.0).ok());
         match (old, self.compactable_by_memory(history_share_percent)) {
             (Some(old), Some(Op::Compact { revision })) => Some(Op::Compact { revision: revision.max(old) }),
-            // The rest may be due once the old part is gone.
+            // Compact by age first. Compaction for memory is proposed later if it is still needed.
             (Some(old), _) => Some(Op::Compact { revision: old }),
             (None, by_memory) => by_memory,
         }
@@ -516,10 +518,11 @@ impl Machine {
         self.marks.find(stamp, revision)
     }
 
-    /// Compacts history if it takes more than its share, or if growth would soon be refused because
-    /// of it. This assumes that history is spread evenly over the revisions. But all of it may
-    /// depend on the newest revision, for example after everything was deleted. So at least one
-    /// revision goes, or half of them if memory is short, and the leader asks again.
+    /// The compaction that is needed because history exceeds its share of memory, or would soon
+    /// cause writes to be refused. The estimate assumes that history is spread evenly over the
+    /// revisions. But all of it may depend on the newest revision, for example after everything was
+    /// deleted. So at least one revision is compacted, or half of them if memory is short, and the
+    /// leader calls this again.
     ///
     /// If several namespaces have history, only the largest one is cut.
     fn compactable_by_memory(&self, percent: u64) -> Option<Op> {
@@ -573,7 +576,7 @@ impl Machine {
     /// An upper bound of the bytes that operations add. Operations that free something count as
     /// zero, although they leave tombstones.
     pub(crate) fn ops_growth(&self, namespace: NamespaceId, ops: &[Op]) -> u64 {
-        /// For each thing, besides keys, values and names.
+        /// The overhead of each key, besides the bytes of key and value.
         const ITEM_BYTES: u64 = 512;
         let growth = ops.iter().map(|op| match op {
             Op::Put(p) => ITEM_BYTES + (2 * p.key.as_bytes().len() + p.value.len()) as u64,
@@ -589,7 +592,7 @@ impl Machine {
     }
 }
 
-/// For the APIs and for the leader.
+/// The member table, for the APIs and the leader.
 impl Machine {
     /// Every member that ever was in the cluster, in the order of ids, removed ones included.
     pub fn members(&self) -> impl Iterator<Item = &MemberRecord> {
@@ -600,15 +603,15 @@ impl Machine {
         self.members.get(id)
     }
 
-    /// Counts the changes of the table. Changes that only raise `seen` do not count. The count is
-    /// part of the state.
+    /// The number of changes of the member table, except those that only raise `seen`. The number
+    /// is part of the replicated state.
     pub fn members_version(&self) -> u64 {
         self.members.version()
     }
 
-    /// What a member should be in the configuration, given who votes in it: its role, or `Removed`
-    /// once its replacement votes. (The leader then removes it from the table too, with
-    /// `Op::MemberRemove`.)
+    /// The role that a member should have in the Raft configuration, given the current voters: its
+    /// recorded role, or `Removed` once its replacement votes. (The leader then removes it from the
+    /// table too, with `Op::MemberRemove`.)
     pub fn desired_role(&self, id: MemberId, votes: impl Fn(MemberId) -> bool) -> MemberRole {
         let replaced = self.members().any(|m| m.replaces == Some(id) && m.role == MemberRole::Voter && votes(m.id));
         match self.member(id) {

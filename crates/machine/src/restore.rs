@@ -13,7 +13,7 @@
 //!
 //! Other numbers that are issued once skip ahead in the same way: those of sequences, of versions
 //! and schemas of configurations, of reservations, and the access revision. The gap is 2^20 for
-//! each second since the backup. It also applies to things that are created later.
+//! each second since the backup. It also applies to objects that are created later.
 //!
 //! # Limits
 //!
@@ -28,12 +28,13 @@ use crate::tables::history::{ChangeRing, CompactionMarks};
 use crate::tables::schema::{Config, Object, Pool, Stored};
 use crate::types::*;
 
-/// Below this limit, numbers are exact in JSON.
+/// Revisions stay below this limit, so that they are exact as JSON numbers.
 const REVISION_END: u64 = 1 << 53;
 
 /// 2020-01-01, where the revisions of restored states begin to count.
 const EPOCH_UNIX_MS: u64 = 1_577_836_800_000;
-/// The smallest gap, because the clocks of the backup and the restore may differ.
+/// The smallest gap in issued numbers. A minimum is needed because the clocks at backup and restore
+/// may differ.
 const GAP_MIN: u64 = 1_000;
 
 /// The revision of a state that is restored at this time: 2^20 for each second since 2020, and zero
@@ -77,7 +78,7 @@ impl Machine {
         Ok(self.position)
     }
 
-    /// Skips `gap` of all numbers that are issued only once.
+    /// Advances every counter that issues unique numbers by `gap`.
     fn leave_gap(&mut self, gap: u64) {
         self.gap = self.gap.saturating_add(gap);
         let numbered = self.objects.table.iter().filter_map(|(key, object)| {

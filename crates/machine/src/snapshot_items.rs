@@ -1,5 +1,5 @@
-//! Reads the parts of a snapshot that etcd has too, block by block, for callers without room for a
-//! second state.
+//! Streams the etcd-compatible parts of a snapshot, block by block, for callers that lack the
+//! memory to load a second state.
 //!
 //! It returns every stored version of etcd's keys, every session, and every user and role. A
 //! damaged block is refused, but the caller must compare the checksums of the blocks.
@@ -15,10 +15,10 @@ use crate::tables::schema::{Access, Object, Role, User};
 use crate::tables::{objects, sessions};
 use crate::types::*;
 
-/// A part of a block.
+/// One item in a snapshot block.
 #[derive(Debug)]
 pub enum SnapshotItem {
-    /// Always the first part.
+    /// The snapshot's header. Always the first item.
     State {
         position: Position,
         revision: Revision,
@@ -35,14 +35,14 @@ pub enum SnapshotItem {
         ttl_ms: u64,
         on_expire: OnExpire,
     },
-    /// At most once, and only if users were ever changed.
+    /// The access control settings. Appears at most once, and only if users were ever changed.
     Access(Arc<Access>),
     User(String, Arc<User>),
     Role(String, Arc<Role>),
 }
 
 impl SnapshotItem {
-    /// Calls `part` for each part of a block.
+    /// Calls `part` for each item in a block.
     pub fn for_each(block: &[u8], mut part: impl FnMut(Self)) -> Result<(), DecodeError> {
         let mut r = Reader::new(block);
         match Section::read(&mut r)? {
@@ -50,11 +50,11 @@ impl SnapshotItem {
                 const SUBJECT: &str = "a header";
                 let position = Position { index: Index(r.varint(SUBJECT)?), term: Term(r.varint(SUBJECT)?) };
                 let revision = Revision(r.varint(SUBJECT)?);
-                // Log time, clock, time without a leader, behaviour.
+                // Skip log time, wall time, time without a leader, and behaviour version.
                 for _ in 0..4 {
                     r.varint(SUBJECT)?;
                 }
-                // Cluster, issuer, checksum.
+                // Skip cluster id, issuer and checksum.
                 r.take(8 + 16 + 8, SUBJECT)?;
                 part(Self::State { position, revision, compacted: Revision(r.varint(SUBJECT)?) });
             }

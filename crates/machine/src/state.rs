@@ -48,8 +48,8 @@ pub struct MemoryLimits {
 }
 
 impl MemoryLimits {
-    /// Above this, finished work should be dropped, before growth is refused. `None` without a
-    /// limit.
+    /// The usage above which finished work should be dropped, before writes have to be refused.
+    /// `None` without a limit.
     pub(crate) fn reclaim_threshold(&self) -> Option<u64> {
         [self.soft, self.hard - self.hard / 8].into_iter().filter(|limit| *limit > 0).min()
     }
@@ -58,7 +58,7 @@ impl MemoryLimits {
 /// Accounted memory, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
-    /// Everything.
+    /// The total.
     pub used: u64,
     /// What compaction could free: old versions of keys, and the ring of changes.
     pub history: u64,
@@ -78,10 +78,10 @@ pub struct Machine {
     pub(crate) behaviour: u16,
     pub(crate) cluster: u64,
     pub(crate) issuer: [u8; 16],
-    /// By the number of the limit, minus one.
+    /// The values of the limits, indexed by the limit's number minus one.
     pub(crate) limits: [u64; Limit::ALL.len()],
-    /// How many numbers restores have skipped. Counters of new things start after them: see
-    /// `restore.rs`.
+    /// How many numbers all restores together have skipped. The counters of new objects start after
+    /// this value: see `restore.rs`.
     pub(crate) gap: u64,
     /// etcd's compacted revision, which is -1 before the first compaction and can become 0.
     pub(crate) compact_floor: i64,
@@ -100,7 +100,8 @@ pub struct Machine {
     pub(crate) sums: Checksums,
     /// What searches for deadlocks have cost in the current entry: see `deadlocks.rs`.
     pub(crate) deadlock_search_cost: (Index, usize),
-    // Belongs to this member, not to the state: `apply` reads nothing below.
+    // The fields below are local to this member and not replicated. They never affect the result of
+    // `apply`.
     pub(crate) memory_limits: MemoryLimits,
     pub(crate) snapshot: Option<RunningSnapshot>,
     pub(crate) lock_counts: LockCounts,

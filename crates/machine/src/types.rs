@@ -45,18 +45,18 @@ number!(
     Term
 );
 number!(
-    /// Milliseconds of log time. The leader stamps it into entries. It never goes back, and stands
-    /// still without a leader.
+    /// Milliseconds of log time. The leader writes it into each entry. It never goes back, and does
+    /// not advance while there is no leader.
     LogTime
 );
 number!(
-    /// Milliseconds since 1970 by the leader's clock. It can go back, so it only decides about
-    /// times of day that a caller has named.
+    /// Milliseconds since 1970 by the leader's clock. It can go back, so it is only used for
+    /// deadlines that a caller has given as a time of day.
     WallTime
 );
 number!(
-    /// Log time plus the time without a leader. Lifetimes of data and delays are measured by it, so
-    /// that an outage counts.
+    /// The age of the store: log time plus the time without a leader. Lifetimes of data and delays
+    /// are measured by it, so that they keep running during an outage.
     Age
 );
 number!(
@@ -89,8 +89,8 @@ impl Revision {
     }
 }
 
-/// Identifies one life of a session: the revision that created it or, for an etcd lease, which
-/// takes no revision, the log index.
+/// Identifies one incarnation of a session: the revision that created it or, for an etcd lease,
+/// which takes no revision, the log index.
 pub type SessionToken = u64;
 
 /// The number of a namespace. `NamespaceId::DEFAULT` always exists.
@@ -99,7 +99,7 @@ pub struct NamespaceId(pub u32);
 
 impl NamespaceId {
     pub const DEFAULT: Self = Self(0);
-    /// For what belongs to no namespace: users, roles and the names of namespaces.
+    /// The namespace of cluster-wide objects: users, roles and the namespaces themselves.
     pub(crate) const SYSTEM: Self = Self(u32::MAX);
 }
 
@@ -139,7 +139,7 @@ pub enum Space {
 pub struct Key(Box<[u8]>);
 
 impl Key {
-    /// Bytes before the name.
+    /// The number of bytes before the name.
     pub const PREFIX: usize = 5;
 
     pub fn new(space: Space, namespace: NamespaceId, name: &[u8]) -> Self {

@@ -1,9 +1,9 @@
-//! The native space as its watchers see it: each thing as the record that its last change put into
-//! the ring.
+//! The native space as its watchers see it: each object, lock or session as the record that its
+//! last change put into the ring.
 //!
-//! A watch starts with pages of what exists. All things of a page are from one moment, and the
-//! pages follow one order. A thing in a page has the same value as in its last change. Only the
-//! revision is missing for objects, which do not store it: it is 0.
+//! A watch starts with pages of the existing state. All records of a page are from one moment, and
+//! the pages follow one order. A record in a page has the same value as in its last change. Only
+//! the revision of objects is 0, because they do not store it.
 //!
 //! Kinds that are not watched are in no page, and neither are etcd's leases. Busy kinds only appear
 //! if the span names their kind.
@@ -25,9 +25,9 @@ use crate::types::*;
 #[derive(Clone, Debug, PartialEq)]
 pub enum WatchedValue {
     Session(Box<SessionCreate>),
-    /// Held by one owner, which may publish a value.
+    /// A lock that is held by one owner, which may publish a value.
     Lock(Holder, Option<PublishedValue>),
-    /// Held by readers or in permits, or kept from others for a while.
+    /// A lock that is held by readers or through permits, or that is in a lock delay.
     SharedLock(SharedLock),
     Object(Object),
 }
@@ -35,15 +35,15 @@ pub enum WatchedValue {
 /// A lock with several holders, or with a number of permits.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SharedLock {
-    /// Zero if it has none.
+    /// The number of permits, or zero if the lock is not a semaphore.
     pub permits: u32,
-    /// The number of holds, including ended ones while a delay keeps the lock back.
+    /// The number of holds, including ended holds that are still in their lock delay.
     pub holds: u64,
     pub newest: Option<Holder>,
 }
 
 impl WatchedValue {
-    /// Decodes a record. `None` for the end of a thing, and for malformed bytes.
+    /// Decodes a record. `None` for a tombstone, and for malformed bytes.
     pub fn of(record: &Record) -> Option<Self> {
         let value = record.value();
         let (&format, rest) = value.split_first()?;
@@ -80,8 +80,8 @@ impl Machine {
         self.ring.floor()
     }
 
-    /// A page of the things of a span, after the key `after`. The second part is where the next
-    /// page begins, if there may be one. Objects come first, then locks, then sessions.
+    /// A page of the records of a span, after the key `after`. Also returns where the next page
+    /// begins, if there may be one. Objects come first, then locks, then sessions.
     pub fn native_slice(&self, span: &Span, after: Option<&Key>, max: usize) -> (Vec<Record>, Option<Key>) {
         let phase = after.and_then(|key| kind_of(key.as_bytes()));
         let is_object = !matches!(phase, Some(SESSIONS | LOCKS));

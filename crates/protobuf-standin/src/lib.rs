@@ -8,17 +8,17 @@ use std::fmt;
 
 /// A value with a written encoding.
 pub trait Message {
-    /// The length of what `write_to_bytes` returns. `raft` limits its messages by it.
+    /// The length of the output of `write_to_bytes`. `raft` uses it to limit the size of messages.
     fn compute_size(&self) -> u32;
 
     fn write_to_bytes(&self) -> Result<Vec<u8>, ProtobufError>;
 
-    /// Replaces the value with the decoded one. No bytes at all are the default value.
+    /// Replaces the value with the decoded one. Empty input decodes to the default value.
     fn merge_from_bytes(&mut self, bytes: &[u8]) -> Result<(), ProtobufError>;
 }
 
-/// The bytes are not an encoded value. They may come from another member or from a disk, so
-/// decoding trusts nothing.
+/// The input is not a valid encoding. Input may come from another member or from disk, so decoding
+/// validates everything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProtobufError;
 

@@ -9,7 +9,7 @@ pub trait ConfChangeI {
 
     fn as_v2(&self) -> Cow<'_, ConfChangeV2>;
 
-    /// The older form, if the change was written in it.
+    /// The change as a version 1 `ConfChange`, or `None` if it was created as version 2.
     fn as_v1(&self) -> Option<Cow<'_, ConfChange>>;
 }
 
@@ -45,7 +45,7 @@ impl ConfChangeI for ConfChangeV2 {
 impl ConfChangeV2 {
     /// Whether this change needs a joint configuration and, if so, whether that ends automatically.
     ///
-    /// A single change is safe without one; several at once are not.
+    /// A single change is safe without a joint configuration; several changes at once are not.
     pub fn enter_joint(&self) -> Option<bool> {
         if self.transition == ConfChangeTransition::Auto && self.changes.len() <= 1 {
             return None;
@@ -60,7 +60,7 @@ impl ConfChangeV2 {
 }
 
 impl<V: Into<Vec<u64>>, L: Into<Vec<u64>>> From<(V, L)> for ConfState {
-    /// Voters and learners.
+    /// Builds a configuration from its voters and learners.
     fn from((voters, learners): (V, L)) -> Self {
         Self { voters: voters.into(), learners: learners.into(), ..Self::default() }
     }
@@ -70,7 +70,7 @@ pub fn new_conf_change_single(node_id: u64, change_type: ConfChangeType) -> Conf
     ConfChangeSingle { change_type, node_id }
 }
 
-/// Whether both name the same members in the same roles, in any order.
+/// Whether two configurations have the same members in the same roles, in any order.
 pub fn conf_state_eq(a: &ConfState, b: &ConfState) -> bool {
     fn sorted(ids: &[u64]) -> Vec<u64> {
         let mut ids = ids.to_vec();

@@ -7,7 +7,7 @@ use crate::wire::{self, Field};
 use bytes::Bytes;
 use protobuf::{Message as Encoded, ProtobufError};
 
-/// An enum with stored numbers.
+/// Defines an enum whose variants are encoded as fixed numbers.
 macro_rules! numbered {
     ($(#[$doc:meta])* $name:ident { $($variant:ident = $number:literal),+ $(,)? }) => {
         $(#[$doc])*
@@ -36,8 +36,8 @@ macro_rules! numbered {
     };
 }
 
-/// A getter and a setter: numbers are given by value, the rest by reference and with `mut_` and
-/// `take_` too.
+/// Defines a field's getter and setter. Numbers are returned by value. Other types are returned by
+/// reference, and also get `mut_` and `take_` accessors.
 macro_rules! accessors {
     (copy $name:ident: $type:ty, $get:ident $set:ident) => {
         pub fn $get(&self) -> $type {
@@ -67,7 +67,8 @@ macro_rules! accessors {
     };
 }
 
-/// A struct, its accessors, its place inside others and its encoding on its own.
+/// Defines a message struct with its accessors, and its encoding both as a nested field and as a
+/// top-level value.
 macro_rules! message {
     ($(#[$doc:meta])* $name:ident { $($kind:ident $field:ident: $type:ty, $($accessor:ident)+;)+ }) => {
         $(#[$doc])*
@@ -170,7 +171,7 @@ message!(Snapshot {
 });
 
 impl Snapshot {
-    /// A snapshot that covers no entry stands for "none".
+    /// Whether this snapshot covers no entry, which `raft` uses to mean "no snapshot".
     pub fn is_empty(&self) -> bool {
         self.metadata.index == 0
     }
@@ -207,7 +208,7 @@ message!(ConfChangeSingle {
 });
 
 message!(
-    /// The older form, of one change.
+    /// The version 1 configuration change, which adds or removes a single node.
     ConfChange {
         copy change_type: ConfChangeType, get_change_type set_change_type;
         copy node_id: u64, get_node_id set_node_id;
@@ -270,8 +271,8 @@ mod tests {
         }
     }
 
-    /// The bytes are what they were, they come back as the value, and no shorter piece is taken for
-    /// one.
+    /// Checks that a value encodes to its golden bytes and decodes again, and that no truncated
+    /// encoding is accepted.
     fn check<T: Encoded + Default + PartialEq + std::fmt::Debug>(value: &T, golden: &str) {
         let bytes = value.write_to_bytes().unwrap();
         assert_eq!(bytes.iter().map(|b| format!("{b:02x}")).collect::<String>(), golden);
@@ -312,7 +313,7 @@ mod tests {
     fn invalid_bytes_are_refused() {
         let unknown_version = &[2][..];
         let unknown_type = &[1, 3];
-        // A length far above what follows reserves nothing.
+        // A length field that far exceeds the remaining input must not allocate memory.
         let wrong_length = &[1, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0x0f];
         let too_large = &[1, 0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 2, 0, 0, 0];
         for bytes in [unknown_version, unknown_type, wrong_length, too_large] {

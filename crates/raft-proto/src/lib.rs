@@ -18,7 +18,7 @@ pub use confchange::{ConfChangeI, conf_state_eq, new_conf_change_single};
 pub use wire::{put_varint, take_varint};
 
 pub mod prelude {
-    //! What `raft` re-exports.
+    //! The types that the `raft` crate re-exports.
     pub use crate::eraftpb::{
         ConfChange, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType,
         HardState, Message, MessageType, Snapshot, SnapshotMetadata,

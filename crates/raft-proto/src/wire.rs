@@ -14,7 +14,7 @@ pub(crate) const VERSION: u8 = 1;
 pub(crate) trait Field: Sized {
     fn size(&self) -> usize;
     fn put(&self, out: &mut Vec<u8>);
-    /// `None`: the bytes are not a value of this type.
+    /// Decodes the field. Returns `None` if the bytes are not a valid value of this type.
     fn take(from: &mut &[u8]) -> Option<Self>;
 }
 
@@ -42,13 +42,14 @@ pub fn put_varint(out: &mut Vec<u8>, mut n: u64) {
     out.push(n as u8);
 }
 
-/// Takes a number from the front of `from`. `None`: it is cut off, or does not fit into 64 bits.
+/// Decodes a LEB128 number from the start of `from`. Returns `None` if it is truncated or does not
+/// fit into 64 bits.
 pub fn take_varint(from: &mut &[u8]) -> Option<u64> {
     let mut n = 0;
     for shift in (0..64).step_by(7) {
         let (&byte, rest) = from.split_first()?;
         *from = rest;
-        // The tenth byte has room for one bit.
+        // Only the lowest bit of the tenth byte fits into 64 bits.
         if shift == 63 && byte > 1 {
             return None;
         }
@@ -62,7 +63,7 @@ pub fn take_varint(from: &mut &[u8]) -> Option<u64> {
 
 impl Field for u64 {
     fn size(&self) -> usize {
-        // Seven bits a byte, and one byte for zero.
+        // LEB128 stores seven bits per byte, and needs one byte for zero.
         (64 - (self | 1).leading_zeros() as usize).div_ceil(7)
     }
 

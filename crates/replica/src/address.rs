@@ -1,4 +1,5 @@
-//! Decides which addresses are useful to others, by their text alone: no names are resolved.
+//! Decides whether other machines can connect to an address, by its text alone: no names are
+//! resolved.
 
 use std::net::IpAddr;
 

@@ -3,7 +3,7 @@
 //!
 //! # Restoring
 //!
-//! The new member is the only one of its cluster, and serves the state of the backup at
+//! The restored member forms a single-member cluster, and serves the backup's state at
 //! `RestoreOptions::revision`. `Machine::restore` explains what the jump to that revision means.
 //!
 //! A backup is read whole before anything is written, and only into an empty directory. The
@@ -11,9 +11,9 @@
 //!
 //! # Limits
 //!
-//! The same backup may be restored more than once. Unless one of the two is a clone, they share
-//! their issuer. Then only the times of the restores keep their tokens apart, and only while one of
-//! the two serves.
+//! The same backup may be restored more than once. Unless one of two such clusters is a clone, they
+//! share an issuer id. Then only the different restore times keep their fencing tokens distinct,
+//! and only while just one of the two clusters is serving.
 
 use crate::disk::{Disk, rename_synced};
 use crate::fault::{IoContext, OpenError};
@@ -25,7 +25,7 @@ use sha2::Digest as _;
 use std::{fmt, io};
 use tenure_machine::{Index, Machine, MemberId, Position, Rejection, Revision, Term};
 
-/// The same as in `Config::alone`.
+/// The same segment sizes as in `Config::alone`.
 const SIZES: SegmentSizes = SegmentSizes { first_segment: 1 << 20, segment: 16 << 20 };
 const DIGEST_BYTES: usize = 1 << 20;
 
@@ -35,21 +35,22 @@ pub struct Backup {
     /// SHA-256 of the file, as other programs compute it.
     pub digest: [u8; 32],
     pub position: Position,
-    /// The configuration at that position.
+    /// The Raft configuration (voters and learners) at the backup's log position.
     pub voters: Vec<MemberId>,
     pub learners: Vec<MemberId>,
     pub machine: Machine,
 }
 
-/// What the new member is to be.
+/// The identity and first revision of the member that a restore creates.
 pub struct RestoreOptions {
     pub member: MemberId,
     pub name: String,
     pub cluster_token: String,
     pub revision: Revision,
-    /// The cluster id and issuer of a clone. `None`: the new cluster replaces that of the backup.
+    /// The cluster id and issuer of a clone. `None` if the new cluster replaces the original
+    /// cluster.
     pub identity: Option<(u64, [u8; 16])>,
-    /// Random bytes.
+    /// The storage id of the new data directory: random bytes.
     pub storage: [u8; 16],
 }
 
@@ -68,7 +69,7 @@ pub enum BackupError {
         offset: u64,
         reason: String,
     },
-    /// Nothing was written.
+    /// The restore was refused before anything was written.
     Refused {
         reason: String,
     },
@@ -76,7 +77,7 @@ pub enum BackupError {
     NotEmpty {
         file: String,
     },
-    /// The directory was partly written. No member starts with it.
+    /// Writing the data directory failed partway. No member will start from it.
     Directory(OpenError),
 }
 
@@ -103,8 +104,8 @@ impl fmt::Display for BackupError {
 
 impl std::error::Error for BackupError {}
 
-/// Passes each block of a snapshot file with its offset to `block`, after checking it, for readers
-/// that do not need the whole state. An error of `block` is reported as damage.
+/// Verifies each block of a snapshot file and passes it to `block` with its offset, for readers
+/// that do not need the whole state. An error from `block` is reported as damage.
 pub fn read_blocks(
     disk: &mut dyn Disk,
     file: &str,
@@ -136,7 +137,8 @@ impl Backup {
         Ok(Self { bytes, digest, position: machine.position(), voters, learners, machine })
     }
 
-    /// Makes the directory of a lone member. Returns the position where its log begins.
+    /// Creates the data directory of a single-member cluster from the backup. Returns the position
+    /// where its log begins.
     pub fn restore(mut self, directory: &mut dyn Disk, restore: &RestoreOptions) -> Result<Position, BackupError> {
         let position = self.machine.restore(restore.revision, restore.identity).map_err(|rejection| {
             let reason = match rejection {
@@ -151,8 +153,8 @@ impl Backup {
     }
 }
 
-/// Makes the directory of a lone member from an imported state. Revision and ids are those of the
-/// state.
+/// Creates the data directory of a single-member cluster from an imported state, keeping that
+/// state's revision and ids.
 pub fn create_from_import(
     directory: &mut dyn Disk,
     machine: &mut Machine,
@@ -179,7 +181,8 @@ fn digest(disk: &mut dyn Disk, file: &str, bytes: u64) -> io::Result<[u8; 32]> {
     Ok(sum.finalize().into())
 }
 
-/// Writes the state, then the log, then the identity: no member starts without it.
+/// Writes the snapshot, then the log, and the identity file last, because no member starts without
+/// an identity file.
 fn write_directory(directory: &mut dyn Disk, machine: &mut Machine, restore: &RestoreOptions) -> Result<(), OpenError> {
     let identity = Identity {
         cluster: restore.cluster_token.clone(),
@@ -283,7 +286,8 @@ mod tests {
         }
     }
 
-    /// A key, a session and a lock that it holds, with the token of the lock.
+    /// Creates a backup with a key, a session and a lock held by that session. Also returns the
+    /// lock's token.
     fn saved() -> (MemoryDisk, String, u64) {
         let mut old = SingleMember::start(MemoryDisk::new(), 1);
         old.run(Op::SessionCreate(SessionCreate {

@@ -1,20 +1,21 @@
-//! The member's own time: what the driver's clock showed while the member ran.
+//! The member's clock: the driver's monotonic time, minus the periods in which the member was not
+//! running.
 //!
-//! # Why a clock of its own
+//! # Why the member needs its own clock
 //!
-//! Sessions end, and elections begin, after some time without a message. A process that was
+//! Sessions expire, and elections start, after some time without a message. A process that was
 //! stopped, or a machine that was suspended, received no messages either, and clients could not
 //! renew their sessions meanwhile. So a gap between two polls that is longer than the election
-//! timeout is not counted at all. The driver polls more often than that: `Effects::wake_at` says
-//! when.
+//! timeout is not counted at all. The driver polls more often than that, at the time given by
+//! `Effects::wake_at`.
 //!
-//! Counted time never goes back. The time of day is separate: the driver sets it, right or wrong,
-//! and it only decides about times of day that callers name.
+//! The member's clock never runs backwards. Wall-clock time is separate: the driver sets it, it may
+//! be wrong, and it is only compared with dates that callers specify.
 
 use tenure_machine::WallTime;
 
-/// Milliseconds of a monotonic clock that does not count suspension. Only differences have a
-/// meaning.
+/// Milliseconds on a monotonic clock that stops during system suspend. Only differences are
+/// meaningful.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Millis(pub u64);
 
@@ -26,16 +27,16 @@ impl Millis {
 
 #[derive(Debug)]
 pub(crate) struct Clock {
-    /// What the driver's clock showed last.
+    /// The latest reading of the driver's clock.
     pub(crate) last: Millis,
-    /// Counted milliseconds since the member was opened.
+    /// Milliseconds since the member was opened, excluding long gaps between polls.
     pub(crate) elapsed: u64,
     gap_max_ms: u64,
-    /// The time that was not counted.
+    /// The total length of the gaps between polls that were excluded from `elapsed`.
     pub(crate) missed: u64,
     tick_ms: u64,
     since_tick: u64,
-    /// The time of day, as the driver last set it.
+    /// The wall-clock time, as last set by the driver.
     pub(crate) wall: WallTime,
 }
 
@@ -45,7 +46,7 @@ impl Clock {
         Self { last: now, elapsed: 0, gap_max_ms, missed: 0, tick_ms, since_tick: 0, wall }
     }
 
-    /// Returns the number of consensus ticks that are due.
+    /// Advances the clock to `now`, and returns the number of Raft ticks that are due.
     pub(crate) fn advance(&mut self, now: Millis) -> u64 {
         let passed = now.0.saturating_sub(self.last.0);
         self.last = self.last.max(now);
@@ -65,7 +66,8 @@ impl Clock {
         if passed > self.gap_max_ms { self.elapsed } else { self.elapsed + passed }
     }
 
-    /// When the driver's clock will reach this moment, unless a gap comes first.
+    /// Converts a time on the member's clock to the driver's clock, assuming that no gap occurs
+    /// before then.
     pub(crate) fn driver_time_at(&self, elapsed: u64) -> Millis {
         self.last.plus(elapsed.saturating_sub(self.elapsed))
     }

@@ -1,10 +1,12 @@
-//! The settings of a member. Apply does not read them, so members may have different values.
+//! The settings of a member. The state machine does not read them when it applies entries, so
+//! members may have different values.
 
 use crate::skipped_entries::{ApplyObserver, NoopObserver};
 use std::sync::Arc;
 use tenure_machine::{MemberId, MemoryLimits};
 
-/// The largest transaction that any configuration allows. Blocks of a snapshot can hold it.
+/// The upper bound on the configurable transaction size. A snapshot block can hold a transaction of
+/// this size.
 pub(crate) const REQUEST_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Clone, Debug)]
@@ -13,11 +15,11 @@ pub struct Config {
     pub name: String,
     /// The name of the cluster, from the flags. A data directory of another cluster is refused.
     pub cluster_token: String,
-    /// All members of a new cluster, including this one: id, name, address. Empty for a member
-    /// alone.
+    /// All members of a new cluster, including this one: id, name, address. Empty for a
+    /// single-member cluster.
     pub peers: Vec<(MemberId, String, String)>,
-    /// The port where this member listens for others. If the address in `peers` is wrong, they try
-    /// this port at the address from which it connects. Zero turns that off.
+    /// The peer port of this member. If its address in `peers` is wrong, other members try this
+    /// port at the IP address that it connects from. Zero disables that fallback.
     pub peer_port: u16,
     /// Set for a new member of a running cluster. Then `peers` has only this member.
     pub join: Option<Join>,
@@ -25,24 +27,26 @@ pub struct Config {
     pub peers_authenticated: bool,
     /// The URLs that are published to clients.
     pub clients: Vec<String>,
-    /// The newest behaviour version that this release knows. Tests set less to play an older
+    /// The newest behaviour version that this release supports. Tests lower it to simulate an older
     /// release.
     pub behaviour: u16,
     pub release: String,
     #[doc(hidden)]
     pub sabotage: Option<Sabotage>,
     pub tick_ms: u64,
-    /// A follower may stand for election after this many ticks without a message from the leader.
+    /// A follower may start an election after this many ticks without a message from the leader.
     pub election_ticks: usize,
     pub heartbeat_ticks: usize,
-    /// For the jitter of elections.
+    /// Seeds the jitter of election timeouts.
     pub seed: u64,
-    /// Random for each start, so that no reply reaches a caller of an earlier life.
+    /// A random id for each process start, so that replies to requests from before a restart never
+    /// reach a new caller.
     pub boot: u64,
     /// Random bytes: the storage id of a new directory, and the issuer id of a new cluster.
     pub random: [u8; 32],
 
-    /// Each start fills a segment of this length with zeros before it answers.
+    /// The size of the first log segment, which each start fills with zeros before serving
+    /// requests.
     pub first_segment_bytes: u64,
     pub segment_bytes: u64,
     /// A snapshot is written after this many bytes of log.
@@ -51,29 +55,31 @@ pub struct Config {
     pub max_batch_bytes: usize,
     /// The largest transaction that is accepted.
     pub max_request_bytes: usize,
-    /// How many transactions may wait for the next poll, and their bytes.
+    /// The maximum number and total size of transactions queued for the next poll.
     pub max_queued: usize,
     pub max_queued_bytes: usize,
-    /// With less free space than this, only requests are accepted that free some.
+    /// With less free disk space than this, the member only accepts requests that free space.
     pub disk_reserve_bytes: u64,
     pub memory: MemoryLimits,
-    /// `None`: history is compacted only when a client asks for it.
+    /// The policy for compacting history. With `None`, history is compacted only at a client's
+    /// request.
     pub autocompact: Option<AutoCompact>,
-    /// Called for each entry that is applied.
+    /// Notified before and after each log entry is applied.
     pub apply_observer: Arc<dyn ApplyObserver>,
 }
 
-/// What a new member knows about the cluster that it joins, from its join token.
+/// The cluster that a new member joins, as described by its join token.
 #[derive(Clone, Debug)]
 pub struct Join {
-    /// Zero: any cluster that accepts the token.
+    /// The id of the cluster to join. Zero means any cluster that accepts the token.
     pub cluster: u64,
     pub secret: [u8; 16],
-    /// Some members: id, name, address. A member with several addresses is listed several times.
+    /// Known members of the cluster: id, name, address. A member with several addresses is listed
+    /// several times.
     pub peers: Vec<(MemberId, String, String)>,
 }
 
-/// Rules that a simulated member breaks on purpose, to test that the checks find it.
+/// Bugs that a simulated member has on purpose, to test that the simulator's checks detect them.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sabotage {
@@ -86,8 +92,8 @@ pub enum Sabotage {
     ForgetVote,
 }
 
-/// How much history to keep: what is younger than `keep_ms` or among the newest `keep_revisions`,
-/// as long as it uses no more than its share of memory.
+/// How much key history to keep: versions younger than `keep_ms` or among the newest
+/// `keep_revisions`, as long as history stays within its share of memory.
 #[derive(Clone, Copy, Debug)]
 pub struct AutoCompact {
     pub keep_ms: u64,
@@ -102,7 +108,7 @@ impl Default for AutoCompact {
 }
 
 impl Config {
-    /// One member on its own, with the default sizes.
+    /// The configuration of a single-member cluster, with the default sizes.
     pub fn alone(member: MemberId, name: &str, boot: u64, random: [u8; 32]) -> Self {
         Self {
             member,
@@ -146,7 +152,7 @@ impl Config {
         Some(&*own.2).filter(|address| !address.is_empty())
     }
 
-    /// The first voters. A member that joins learns them from a snapshot.
+    /// The initial voters. Empty for a joining member, which gets them from a snapshot.
     pub(crate) fn voters(&self) -> Vec<u64> {
         if self.join.is_some() {
             return Vec::new();

@@ -1,7 +1,7 @@
 //! The data directory, reduced to the few calls that a member makes.
 //!
-//! Nothing above this trait touches a file. So the simulator can lose, tear, refuse and flip
-//! anything.
+//! The rest of the crate accesses files only through this trait. So the simulator can lose, tear,
+//! fail or corrupt any write.
 //!
 //! # Assumptions about a disk
 //!
@@ -16,31 +16,31 @@ use std::io;
 #[cfg(test)]
 pub(crate) use tests::MemoryDisk;
 
-/// No file that `read_if_exists` reads is longer.
+/// The maximum size of a file that `read_if_exists` reads.
 const SMALL_FILE_BYTES: usize = 1 << 20;
 
 /// A directory of plain files. Names contain no separators.
 pub trait Disk: Send {
     fn list(&mut self) -> io::Result<Vec<String>>;
     fn len(&mut self, name: &str) -> io::Result<u64>;
-    /// Returns fewer bytes at the end of the file.
+    /// Reads `len` bytes at `offset`, or fewer if the file ends first.
     fn read(&mut self, name: &str, offset: u64, len: usize) -> io::Result<Vec<u8>>;
     /// Creates a new file with this many zeros, which are not synced. It is an error if the file
     /// exists.
     fn create(&mut self, name: &str, zeros: u64) -> io::Result<()>;
     /// Overwrites bytes. The file grows if necessary.
     fn write(&mut self, name: &str, offset: u64, data: &[u8]) -> io::Result<()>;
-    /// Makes the file's bytes durable. After an error it is unknown which are, and a retry proves
-    /// nothing.
+    /// Makes the file's bytes durable. After an error it is unknown which bytes are durable, and a
+    /// successful retry proves nothing.
     fn sync(&mut self, name: &str) -> io::Result<()>;
-    /// Replaces `to` if it exists.
+    /// Renames a file, replacing `to` if it exists.
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()>;
     fn remove(&mut self, name: &str) -> io::Result<()>;
     /// Makes new names, renames and removals durable.
     fn sync_directory(&mut self) -> io::Result<()>;
     /// How many bytes can still be added to files.
     fn free_bytes(&mut self) -> io::Result<u64>;
-    /// How many more bytes can be written because they are reserved for this directory.
+    /// Disk space reserved for this directory, which can be written in addition to `free_bytes`.
     fn reserved_bytes(&mut self) -> u64 {
         0
     }
@@ -59,7 +59,7 @@ pub(crate) fn remove_if_exists(disk: &mut dyn Disk, name: &str) -> io::Result<()
     }
 }
 
-/// The content of a small file, if there is one.
+/// Reads a small file. Returns `None` if it does not exist.
 pub(crate) fn read_if_exists(disk: &mut dyn Disk, name: &str) -> Result<Option<Vec<u8>>, DiskError> {
     match disk.read(name, 0, SMALL_FILE_BYTES) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -79,8 +79,8 @@ mod tests {
     use std::collections::BTreeMap;
     use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-    /// A directory in memory. Clones share it, as a member and the worker that runs its jobs share
-    /// a real one.
+    /// An in-memory directory. Clones share the same files, just as a member and its job worker
+    /// share a real directory.
     ///
     /// A crash undoes whole writes that were not synced; names are durable at once. The faulty disk
     /// of the simulator is stricter.
@@ -167,12 +167,12 @@ mod tests {
             self.directory().capacity = bytes;
         }
 
-        /// From now on every sync fails, or none.
+        /// Sets whether all later syncs fail.
         pub(crate) fn fail_syncs(&self, fail: bool) {
             self.directory().fail_syncs = fail;
         }
 
-        /// The bytes of a file, to read or to damage.
+        /// Gives `edit` access to the bytes of a file, to inspect or corrupt them.
         pub(crate) fn edit<R>(&self, name: &str, edit: impl FnOnce(&mut Vec<u8>) -> R) -> Option<R> {
             self.directory().files.get_mut(name).map(|f| edit(&mut f.data))
         }

@@ -1,4 +1,4 @@
-//! What a member returns: answers, changes, messages, jobs, and its status.
+//! The outputs of a member: request completions, changes, messages, jobs, and its status.
 
 use crate::clock::Millis;
 use crate::job::Job;
@@ -6,40 +6,43 @@ use crate::peer::PeerStats;
 use std::fmt;
 use tenure_machine::{Change, MemberId, MemberRecord, Overload, Rejection, Reply, SessionId, SessionToken, Ticket};
 
-/// The results of one poll. The caller hands the changes to watchers before it sends the replies,
-/// and empties the lists.
+/// The results of one poll. The driver must deliver the changes to watchers before it sends the
+/// replies, and must empty the lists.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// In (revision, index) order.
+    /// The applied changes, in (revision, index) order.
     pub changes: Vec<Change>,
     pub completions: Vec<(Ticket, Completion)>,
-    /// The whole state was replaced by a snapshot of another member. `changes` do not say what
-    /// happened in between, so watchers must be brought up to date from the state.
+    /// The whole state was replaced by another member's snapshot. `changes` does not cover the
+    /// skipped entries, so watchers must catch up from the state.
     pub restored: bool,
-    /// Jobs to run in order, on another thread than the member.
+    /// Disk jobs that the driver must run in order, on a separate thread.
     pub jobs: Vec<Job>,
-    /// When to poll again at the latest. Poll sooner if something arrives.
+    /// The latest time for the next poll. The driver should poll sooner if an event arrives.
     pub wake_at: Option<Millis>,
 }
 
-/// Proof that `Member::handle_messages` has begun a round, which `Member::work` then finishes.
+/// Proof that `Member::handle_messages` has started a poll, which `Member::propose_and_apply` then
+/// finishes.
 #[derive(Debug)]
 #[must_use]
 pub struct PollToken {
     pub(crate) at: Millis,
-    /// Consensus ticks that were due.
+    /// The number of Raft ticks that were due at the start of the poll.
     pub(crate) ticks: u64,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Completion {
-    /// Committed, on disk and applied, or refused by apply.
+    /// The transaction is committed, on disk and applied. The state machine's reply may be a
+    /// rejection.
     Done(Reply),
     /// Neither success nor failure: leadership was lost while the request was in progress.
     Unknown,
-    /// It was not applied and will not be.
+    /// The request was not applied and never will be.
     Refused(AdmissionError),
-    /// `Member::machine` now contains every write that was answered before this read arrived.
+    /// A linearizable read may run: `Member::machine` now contains every write that was
+    /// acknowledged before the read arrived.
     ReadReady,
     Renewed(Result<Renewal, Rejection>),
 }
@@ -51,16 +54,16 @@ pub struct Renewal {
     pub ttl_ms: u64,
 }
 
-/// Why a request was not accepted. Nothing of it was or will be done.
+/// Why a member did not accept a request. The request had no effect and never will.
 #[derive(Clone, Debug, PartialEq)]
 pub enum AdmissionError {
-    /// More requests wait for the next poll than is allowed.
+    /// Too many requests are queued for the next poll.
     Overloaded,
-    /// This member knows no leader that a majority follows.
+    /// This member has no contact with a leader that a majority follows.
     NoQuorum,
     Memory(Overload),
-    /// The transaction costs more than one transaction may. Apply would refuse it with the same
-    /// message.
+    /// The transaction exceeds the cost limit for one transaction. The state machine would reject
+    /// it with the same message.
     TooExpensive(Box<Rejection>),
     DiskFull,
     TooLarge {
@@ -103,18 +106,21 @@ pub enum Role {
 /// A problem that an operator should know about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Alarm {
-    /// Writes that need space are refused until there is room again. Then the alarm ends by itself.
+    /// The disk is nearly full, so writes that need space are refused. The alarm clears once enough
+    /// space is free.
     DiskFull { free: u64, reserve: u64 },
-    /// The job will be retried. Meanwhile the log grows.
+    /// A background disk job failed and will be retried. Meanwhile the log keeps growing.
     JobFailed { job: &'static str, reason: String },
-    /// An older snapshot was loaded, or none, with the log since then. Ends with the next snapshot.
+    /// A snapshot file is damaged, so the state was rebuilt from an older snapshot (or none) and
+    /// the log. The alarm clears with the next snapshot.
     SnapshotDamaged { file: String, offset: u64, reason: String },
-    /// The end of the log was cut off: a write that a crash had interrupted, or a flipped bit in
-    /// the last batch.
+    /// The end of the log was truncated at startup, because of a write that a crash interrupted or
+    /// a flipped bit in the last batch.
     TornTail { file: String, offset: u64 },
-    /// The clock of another member differs by this much. That only affects times that people read.
+    /// Another member's clock differs from ours by `ms`. This only affects times that are displayed
+    /// to people.
     ClockSkew { member: String, ms: i64 },
-    /// This member and another cannot talk to each other, and why.
+    /// This member cannot communicate with a peer, for the given reason.
     Peer { member: String, reason: String },
 }
 
@@ -160,7 +166,7 @@ fn size(bytes: u64) -> String {
 pub struct Status {
     pub member: MemberId,
     pub name: String,
-    /// Zero until the first entry is applied.
+    /// The cluster id. Zero until the first entry is applied.
     pub cluster: u64,
     pub issuer: [u8; 16],
     pub storage: [u8; 16],
@@ -173,13 +179,13 @@ pub struct Status {
     pub last_index: u64,
     pub voters: Vec<MemberId>,
     pub learners: Vec<MemberId>,
-    /// All members in the table, including this one.
+    /// All members in the membership table, including this one.
     pub members: Vec<PeerStatus>,
-    /// Whether there was contact with a majority within an election timeout, as far as this member
-    /// can know.
+    /// Whether this member was in contact with a majority within the last election timeout,
+    /// directly or through its leader.
     pub has_quorum_contact: bool,
     pub transferring_leadership: bool,
-    /// The snapshot that is being fetched: how many bytes have arrived, and its length.
+    /// The progress of a snapshot download: bytes received, and total length.
     pub snapshot_progress: Option<(u64, u64)>,
     pub disk_free: u64,
     pub log_file_bytes: u64,
@@ -187,29 +193,31 @@ pub struct Status {
     pub snapshot_index: u64,
     pub snapshot_bytes: u64,
     pub snapshot_running: bool,
-    /// Transactions that wait for the next poll, and entries that are proposed but not decided.
+    /// The number of transactions queued for the next poll, and of entries proposed but not yet
+    /// applied.
     pub queued: usize,
     pub proposed: usize,
-    /// Callers that wait for a reply, including waits for locks.
+    /// The number of callers waiting for a reply, including lock waiters.
     pub waiting: usize,
     pub leader_changes: u64,
-    /// Messages that no correct member would send.
+    /// The number of invalid peer messages received, which no correct member would send.
     pub refused_messages: u64,
     pub alarms: Vec<Alarm>,
 }
 
-/// Another member, or this one, as this member sees it.
+/// The status of one cluster member, as seen from this member.
 #[derive(Clone, Debug)]
 pub struct PeerStatus {
-    /// The role that it should have. `Status::voters` and `Status::learners` have the current
-    /// roles.
+    /// The member's row in the membership table, with its desired role. `Status::voters` and
+    /// `Status::learners` have the current roles.
     pub record: MemberRecord,
-    /// Whether it is connected, and has sent something lately.
+    /// Whether the peer is connected and has sent a message recently.
     pub is_connected: bool,
     pub last_contact_ms: Option<u64>,
-    /// Up to which index its log equals the leader's. Only the leader knows.
+    /// The highest index up to which the peer's log matches the leader's. Only available on the
+    /// leader.
     pub matched: Option<u64>,
-    /// What it last reported about itself.
+    /// The stats that the peer last reported about itself.
     pub stats: Option<PeerStats>,
     pub skew_ms: i64,
 }

@@ -1,10 +1,10 @@
-//! Why a member does not start, and why it stops.
+//! Errors that prevent a member from starting, and faults that stop a running member.
 
 use std::fmt;
 use std::io;
 
-/// Why a directory was not opened. Nothing in it was changed, except for files of an interrupted
-/// start.
+/// Why a data directory could not be opened. The directory is unchanged, except for files left by
+/// an interrupted start.
 #[derive(Debug)]
 pub enum OpenError {
     /// The directory holds a format that this release does not read.
@@ -22,8 +22,8 @@ pub enum OpenError {
         wanted: u64,
         wanted_name: String,
     },
-    /// Bytes that were once durable are gone or altered. With such a hole the member must not
-    /// serve, vote or lead.
+    /// Data that was once durable is missing or corrupt. With such a gap in its log, the member
+    /// must not serve, vote or lead.
     Damaged {
         file: String,
         offset: u64,
@@ -78,12 +78,12 @@ impl fmt::Display for OpenError {
 
 impl std::error::Error for OpenError {}
 
-/// A failed call of the disk. It becomes an `OpenError` or a `Fault`.
+/// A failed disk operation, which converts into an `OpenError` or a `Fault`.
 #[derive(Debug)]
 pub(crate) struct DiskError(&'static str, String, io::Error);
 
 pub(crate) trait IoContext<T> {
-    /// Adds what was being done, as in "cannot {doing} {file}".
+    /// Adds the operation and file name to an IO error, as in "cannot {operation} {file}".
     fn during(self, operation: &'static str, file: &str) -> Result<T, DiskError>;
 }
 
@@ -105,10 +105,11 @@ impl From<DiskError> for Fault {
     }
 }
 
-/// Why a member stopped. It must not be used again: what is in memory may be ahead of the disk.
+/// Why a member stopped. The member must not be used again, because its memory may be ahead of its
+/// disk.
 #[derive(Debug)]
 pub enum Fault {
-    /// The log could not be written, or a sync failed. Then it is unknown what is on disk.
+    /// A log write or sync failed, so the contents of the disk are unknown.
     Disk {
         operation: &'static str,
         file: String,
@@ -124,11 +125,11 @@ pub enum Fault {
     Consensus {
         reason: String,
     },
-    /// The other members do not accept this directory as that of a member, or no longer.
+    /// The other members reject this data directory: it is not, or is no longer, a member's.
     Expelled {
         reason: String,
     },
-    /// The member had stopped before.
+    /// The member was used again after an earlier fault.
     Stopped,
 }
 

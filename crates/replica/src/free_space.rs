@@ -1,13 +1,13 @@
-//! How much of the disk is free, estimated between two queries.
+//! Estimates the free disk space between two queries of the file system.
 //!
 //! # How it is counted
 //!
-//! Each query is a system call, so a member makes one about once a second. In between it subtracts
-//! what it has written since, and what running jobs may write. So even a fast disk does not run
-//! full between two queries.
+//! Each query is a system call, so a member makes one about once a second. In between, the member
+//! subtracts the bytes that it has written and the bytes that running jobs may write. So even a
+//! fast disk cannot fill up between two queries.
 //!
-//! Below the reserve only requests are accepted that free space. The reserve is there for what the
-//! member itself has to write: terms, votes and changes of the members.
+//! When free space falls below the reserve, the member only accepts requests that free space. The
+//! reserve is for the member's own writes: terms, votes and membership changes.
 //!
 //! # Limits
 //!
@@ -17,30 +17,29 @@
 use crate::disk::Disk;
 use crate::job::Job;
 
-/// How often the member queries the disk. It does so at once if little seems to be left after its
-/// own writes.
+/// How often the member queries the free disk space. It queries immediately if its own writes make
+/// the disk seem full.
 pub(crate) const REFRESH_MS: u64 = 1_000;
-/// What stays free of the disk, or of the files of the log, for what the member itself has to
-/// write.
+/// Space on the disk or in the log files that always stays free for the member's own writes.
 const MIN_FREE_BYTES: u64 = 4 << 20;
 
 #[derive(Debug)]
 pub(crate) struct FreeSpace {
-    /// With less than this free, only requests are accepted that free some.
+    /// With less free space than this, only requests that free space are accepted.
     reserve: u64,
     /// The free bytes at the last query.
     measured: u64,
-    /// Bytes that the disk reserves for this member beyond that.
+    /// Space that the disk reserves for this member, in addition to the free bytes.
     preallocated: u64,
-    /// Written since the last query.
+    /// Bytes written since the last free-space query.
     written: u64,
-    /// How much the running jobs may write.
+    /// The most bytes that the running jobs may still write.
     pending_jobs: u64,
     refresh_at: u64,
 }
 
 impl FreeSpace {
-    /// Before the first query there is room for everything.
+    /// Assumes unlimited free space until the first query.
     pub(crate) fn unknown(reserve: u64) -> Self {
         Self { reserve, measured: u64::MAX, preallocated: 0, written: 0, pending_jobs: 0, refresh_at: 0 }
     }
@@ -49,20 +48,20 @@ impl FreeSpace {
         self.measured.saturating_sub(self.written).saturating_sub(self.pending_jobs)
     }
 
-    /// Whether there is too little for anything that grows. Queued requests count as far as the
-    /// files of the log have to grow for them.
+    /// Whether free space is too low for requests that grow the state. Queued requests are
+    /// subtracted only to the extent that the log files must grow for them.
     pub(crate) fn is_full(&self, queued: usize, log_capacity: u64) -> bool {
         let growth = (queued as u64).saturating_sub(log_capacity);
         self.free().saturating_sub(growth) < self.reserve
     }
 
-    /// Whether this many bytes fit, even if they use up the reserve: that is its purpose.
+    /// Whether `bytes` fit on the disk if the reserve may be used.
     pub(crate) fn has_space_for(&self, bytes: u64, log_capacity: u64) -> bool {
         let last = MIN_FREE_BYTES.min(self.reserve);
         self.free().saturating_add(log_capacity).saturating_add(self.preallocated) > bytes.saturating_add(last)
     }
 
-    /// Queries the disk if it is time, or if it seems full because of what was written since.
+    /// Queries the free space if a query is due, or if recent writes make the disk seem full.
     pub(crate) fn refresh(&mut self, disk: &mut dyn Disk, now: u64, is_full: bool) {
         if now < self.refresh_at && !(is_full && self.written > 0) {
             return;
@@ -83,7 +82,7 @@ impl FreeSpace {
         self.pending_jobs += job.bytes();
     }
 
-    /// Even a failed job may have written something.
+    /// Counts a finished job's bytes as written, because even a failed job may have written some.
     pub(crate) fn job_finished(&mut self, job: &Job) {
         let bytes = job.bytes();
         assert!(bytes <= self.pending_jobs, "a job ended that did not begin: {job:?}");

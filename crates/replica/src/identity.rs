@@ -5,8 +5,8 @@
 //! storage id is random for each directory, so a wiped directory gets a new one. The file is
 //! written last when a directory is created, so a directory that has it also has a log.
 //!
-//! A copy of the directory has the same identity. `member/registration.rs` explains how an older copy
-//! is detected.
+//! A copy of the directory has the same identity. `member/registration.rs` explains how an older
+//! copy is detected.
 
 use crate::disk::{Disk, read_if_exists, rename_synced};
 use crate::fault::{DiskError, IoContext, OpenError};
@@ -14,7 +14,7 @@ use tenure_machine::MemberId;
 
 pub(crate) const FILE: &str = "identity";
 pub(crate) const TEMPORARY: &str = "identity.tmp";
-/// Has the number of the last start that was refused.
+/// The file that stores the number of the last start that the cluster refused.
 pub(crate) const REFUSED_START_FILE: &str = "turned-away";
 const FIRST_LINE: &str = "tenure member directory, format ";
 const FORMAT: u32 = 1;
@@ -29,8 +29,8 @@ pub(crate) struct Identity {
     pub(crate) storage: [u8; 16],
 }
 
-/// If the directory belongs to a member of this name: the id of the member and its cluster token.
-/// So a member that has joined with a token needs none for later starts.
+/// Returns the member id and cluster token if the directory belongs to a member called `name`. This
+/// lets a member that joined with a token restart without it.
 pub fn owner_of(disk: &mut dyn Disk, name: &str) -> Result<Option<(MemberId, String)>, OpenError> {
     let owner = read_identity(disk)?.filter(|owner| owner.name == name.escape_default().to_string());
     Ok(owner.map(|owner| (MemberId(owner.member), owner.cluster)))
@@ -47,7 +47,8 @@ fn read_identity(disk: &mut dyn Disk) -> Result<Option<Identity>, OpenError> {
 }
 
 impl Identity {
-    /// Reads the identity without checking whose it is. Its texts are escaped, as in the file.
+    /// Parses an identity file without checking which member it belongs to. Strings stay escaped,
+    /// as in the file.
     pub(crate) fn read(bytes: &[u8]) -> Result<Self, OpenError> {
         let other = |reason: &str| OpenError::OtherFormat { file: FILE.to_owned(), reason: reason.to_owned() };
         let text = std::str::from_utf8(bytes).map_err(|_| other("it is not text"))?;
@@ -80,7 +81,7 @@ impl Identity {
         ))
     }
 
-    /// Reads the identity, and refuses that of another member.
+    /// Parses an identity file, and fails if it belongs to another cluster or member.
     pub(crate) fn check(bytes: &[u8], cluster: &str, member: u64, name: &str) -> Result<Self, OpenError> {
         let found = Self::read(bytes)?;
         if found.cluster != cluster.escape_default().to_string() {
@@ -101,38 +102,38 @@ impl Identity {
         Ok(write_atomically(disk, FILE, &self.encode())?)
     }
 
-    /// The seed for the checksums of this directory's records, so that bytes of another directory,
-    /// or bytes that a client has chosen, do not pass for a record.
+    /// The checksum seed for this directory's log records. The seed prevents bytes from another
+    /// directory, or bytes chosen by a client, from passing as a record.
     pub(crate) fn seed(&self) -> u32 {
         crc32c::crc32c(&self.storage)
     }
 
-    /// A hash of the cluster token, for headers.
+    /// A hash of the cluster token, stored in log segment headers.
     pub(crate) fn cluster_hash(&self) -> u64 {
-        // FNV-1a. It only has to distinguish names.
+        // FNV-1a is enough here: the hash only has to distinguish cluster names.
         self.cluster.bytes().fold(0xcbf2_9ce4_8422_2325, |h, b| (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3))
     }
 }
 
-/// Adds the last line of a text file: the CRC32C of the others.
+/// Appends a final line with the CRC32C of the preceding text.
 pub(crate) fn with_checksum(text: String) -> Vec<u8> {
     let crc = crc32c::crc32c(text.as_bytes());
     format!("{text}crc32c {crc:08x}\n").into_bytes()
 }
 
-/// The lines before the last one, if their checksum is right.
+/// Verifies and strips the final checksum line. Returns `None` if the checksum is wrong.
 pub(crate) fn without_checksum(text: &str) -> Option<&str> {
     let (lines, crc) = text.split_at(text.rfind("crc32c ")?);
     let crc = u32::from_str_radix(crc.strip_prefix("crc32c ")?.trim_end(), 16).ok()?;
     (crc32c::crc32c(lines.as_bytes()) == crc).then_some(lines)
 }
 
-/// The error for a text file with a checksum.
+/// The error for a checksummed text file whose contents or checksum are invalid.
 pub(crate) fn damaged(file: &str) -> OpenError {
     OpenError::Damaged { file: file.to_owned(), offset: 0, reason: "its lines or its checksum are wrong".to_owned() }
 }
 
-/// Writes a small file, completely or not at all.
+/// Writes a small file atomically.
 pub(crate) fn write_atomically(disk: &mut dyn Disk, name: &str, bytes: &[u8]) -> Result<(), DiskError> {
     disk.create(TEMPORARY, 0).during("create", name)?;
     disk.write(TEMPORARY, 0, bytes).during("write", name)?;

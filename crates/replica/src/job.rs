@@ -1,8 +1,9 @@
-//! Slow disk work on which no reply waits, done beside the member.
+//! Background jobs: slow disk work that no reply waits for.
 //!
 //! The member returns jobs, and the driver runs them in order on another thread, with its own
-//! handle of the directory. Then it hands back the results. A job touches only files that the
-//! member does not write meanwhile, and a failed one leaves nothing behind that counts.
+//! handle to the directory. The driver then passes the results back to the member. A job only
+//! touches files that the member is not writing, and a failed job leaves nothing behind that the
+//! member relies on.
 
 use crate::disk::{Disk, remove_if_exists, rename_synced};
 use crate::log::segment_file;
@@ -11,20 +12,20 @@ use std::io;
 use tenure_machine::MemberId;
 
 pub(crate) const PREPARE_TEMPORARY: &str = "prepare.tmp";
-/// Files are written and synced in pieces, so that the log's own syncs do not wait behind all of
-/// them.
+/// Large files are written and synced in pieces, so that a log sync never waits behind a whole
+/// file.
 const ZEROS_AT_ONCE: u64 = 1 << 20;
 const SYNC_BYTES: u64 = 4 << 20;
 
 #[derive(Debug)]
 pub enum Job {
-    /// Makes the next segment, from a spare file if there is one.
+    /// Creates the next log segment, reusing a spare file if there is one.
     PrepareSegment {
         id: u64,
         bytes: u64,
         spare: Option<String>,
     },
-    /// Keeps a segment that is no longer needed as a spare file.
+    /// Keeps an obsolete log segment as a spare file for reuse.
     RecycleSegment {
         name: String,
         spare: String,
@@ -44,8 +45,8 @@ pub enum Job {
         offset: u64,
         bytes: Vec<u8>,
     },
-    /// Syncs the snapshot that was fetched, checks every block, and loads the state. Then the file
-    /// gets a name that the next start recognises.
+    /// Syncs a fetched snapshot, verifies every block, and loads the state. Then renames the file
+    /// so that the next start recognises it.
     LoadSnapshot {
         number: u64,
         index: u64,
@@ -63,7 +64,7 @@ pub enum Job {
 }
 
 impl Job {
-    /// How many bytes it may add to the directory.
+    /// The most bytes that the job may add to the data directory.
     pub(crate) fn bytes(&self) -> u64 {
         match self {
             Self::PrepareSegment { bytes, spare: None, .. } => *bytes,
@@ -77,7 +78,7 @@ impl Job {
     }
 }
 
-/// A finished job, with what it has read or why it failed.
+/// A finished job, with its output or the reason why it failed.
 pub struct JobResult {
     pub(crate) job: Job,
     pub(crate) result: Result<JobOutput, String>,
@@ -140,7 +141,7 @@ fn run(disk: &mut dyn Disk, job: &Job) -> io::Result<JobOutput> {
     Ok(JobOutput::None)
 }
 
-/// Creates the file of a segment, with zeros that are synced.
+/// Creates a log segment file, filled with zeros and synced.
 fn fill(disk: &mut dyn Disk, bytes: u64) -> io::Result<()> {
     remove_if_exists(disk, PREPARE_TEMPORARY)?;
     disk.create(PREPARE_TEMPORARY, 0)?;
@@ -151,7 +152,7 @@ fn fill(disk: &mut dyn Disk, bytes: u64) -> io::Result<()> {
         let written =
             disk.write(PREPARE_TEMPORARY, at, &zeros[..piece as usize]).and_then(|()| disk.sync(PREPARE_TEMPORARY));
         if let Err(error) = written {
-            // A half-filled file would only use up the space that is missing.
+            // Remove the partial file, which would only waste space on a disk that may be full.
             disk.remove(PREPARE_TEMPORARY)?;
             return Err(error);
         }

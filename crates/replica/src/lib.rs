@@ -9,8 +9,8 @@
 //!
 //! # Guarantees
 //!
-//! A reply leaves only when what it says is decided and on disk. It survives any crash, or the
-//! member names the damaged file and refuses to start.
+//! A reply is sent only after its outcome is committed and on disk. That outcome survives any
+//! crash; otherwise the member names the damaged file and refuses to start.
 //!
 //! A caller that gets no reply, or `Unknown`, does not know the outcome. With a request id it can
 //! retry, and nothing is done twice.
@@ -19,10 +19,10 @@
 //!
 //! The directory has one owner at a time, jobs run in order, and the process stops after a `Fault`.
 //!
-//! # Where to read on
+//! # Where to start reading
 //!
-//! `member/mod.rs` is the main loop. `log.rs` and `snapshot.rs` are the two kinds of files,
-//! `sessions.rs` the deadlines that a leader keeps. Only this crate uses the consensus library.
+//! `member/mod.rs` is the main loop. `log.rs` and `snapshot.rs` implement the two kinds of files,
+//! and `sessions.rs` the leader's session deadlines. Only this crate uses the consensus library.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod address;

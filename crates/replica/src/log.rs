@@ -1,35 +1,36 @@
-//! The log on disk: entries, committed or not, and the state that consensus must not forget.
+//! The on-disk Raft log: committed and uncommitted entries, the hard state and the configuration.
 //!
 //! # One write and one sync
 //!
-//! Everything that waits is written with one write and one sync. The files, called segments, are
-//! filled with zeros in advance or reused, so a write never makes a file longer, and the sync only
-//! has to write its bytes. Jobs create and rename the files ahead of time. If the next segment is
-//! not ready, the last one grows: first the file, then a record of the new length, then the waiting
-//! records.
+//! All pending records are written with one write and one sync. The log files, called segments, are
+//! preallocated with zeros or reused, so a write never extends a file, and the sync only has to
+//! flush the data. Background jobs create and rename the files ahead of time. If the next segment
+//! is not ready, the current one grows in three steps: first the file, then a record of the new
+//! length, then the pending records.
 //!
-//! # What a start finds
+//! # Recovery
 //!
-//! Each record says how far its segment was known to be synced when it was written. A segment's
-//! header is written only after all segments before it were synced. So a start can distinguish two
-//! cases:
+//! Each record stores the offset up to which its segment was synced when the record was written. A
+//! segment's header is written only after all earlier segments were synced. So recovery can
+//! distinguish two cases:
 //!
-//! - A bad record without proof that it was ever synced: a crash has torn the last write, which is
-//!   cut off.
-//! - A bad record that a later one proves to have been synced: damage, which the start reports with
-//!   its position.
+//! - A bad record with no proof that it was ever synced: a crash tore the last write, which is
+//!   truncated.
+//! - A bad record that a later record proves was synced: corruption, which is reported with its
+//!   position.
 //!
-//! A start never appends to bytes that it only read, because they may never have reached the disk.
-//! It copies everything unproven to a new segment and syncs it there. So nothing that was cut off
-//! can reappear.
+//! Recovery never appends after bytes that it has only read, because they may never have reached
+//! the disk. It copies all unproven records to a new segment and syncs them there. So truncated
+//! data can never reappear.
 //!
-//! A segment is at least as long as its header or its last record of a growth says. A shorter one
-//! was truncated by something else, and is refused.
+//! A segment is at least as long as the length in its header or its last `Grown` record. A shorter
+//! file was truncated by another program, and is refused.
 //!
 //! # Limits
 //!
-//! A flipped bit in the very last batch looks like a torn write, until a later record says that the
-//! batch was synced. `append_sync_marker` writes one when the log is quiet.
+//! A flipped bit in the very last batch is indistinguishable from a torn write, until a later
+//! record proves that the batch was synced. `append_sync_marker` writes such a record when the log
+//! is idle.
 
 use crate::disk::{Disk, parse_file_number, remove_if_exists};
 use crate::fault::{DiskError, Fault, IoContext, OpenError};
@@ -41,20 +42,21 @@ use bytes::{Buf as _, Bytes};
 use raft::eraftpb::{ConfState, Entry, HardState};
 use std::collections::{BTreeSet, VecDeque};
 
-/// When it is opened, a log up to this length is copied completely, and its old segments are
-/// removed.
+/// At startup, a log up to this size is copied completely into a new segment, and its old segments
+/// are removed.
 const COPY_WHOLE_BYTES: usize = 256 << 10;
-/// The length of a first segment when the disk is nearly full. Each start makes one.
+/// The size of the segment that each start creates, if the disk is nearly full.
 const SMALL_SEGMENT_BYTES: u64 = 64 << 10;
-/// The positions of entries are recorded this often, to find an old one without reading everything.
+/// An entry's file offset is indexed once per this many bytes, to find old entries without reading
+/// the whole log.
 const MARK_EVERY_BYTES: u32 = 64 << 10;
 /// How many old segments are kept for reuse.
 const SPARES_MAX: usize = 2;
-/// A segment grows in steps of this, or of the length of a whole segment if that is less, so it
-/// seldom has to grow.
+/// A segment grows by this many bytes at a time, or by the segment size if that is smaller, so that
+/// growing is rare.
 const GROW_BYTES: u64 = 1 << 20;
-/// The length of the record of a growth. Each segment keeps this much room at its end, so that the
-/// record lies in bytes that the file is known to have.
+/// The size of a `Grown` record. Each segment keeps this many bytes free at its end, so that the
+/// record always lies within the file's known length.
 const GROWN_BYTES: u64 = (RECORD_HEADER + 8) as u64;
 
 pub(crate) fn segment_file(id: u64) -> String {
@@ -66,12 +68,12 @@ fn spare_file(segment: &str) -> String {
     segment.replace("log-", "spare-")
 }
 
-/// Whether this is a file of a log, in use or spare.
+/// Whether `name` is a log segment, either in use or spare.
 pub(crate) fn is_log_file(name: &str) -> bool {
     parse_file_number(name, "log-").or_else(|| parse_file_number(name, "spare-")).is_some()
 }
 
-/// Whether a file of the log has any record of the directory that its header names.
+/// Whether a log segment contains any record written by the data directory that its header names.
 pub(crate) fn holds_records(disk: &mut dyn Disk, name: &str) -> Result<bool, OpenError> {
     let Some(id) = parse_file_number(name, "log-") else { return Ok(false) };
     let data = read_file(disk, id)?;
@@ -96,18 +98,18 @@ impl SegmentSizes {
 #[derive(Debug)]
 struct Segment {
     id: u64,
-    /// The first entry that it or a later segment can have.
+    /// The lowest entry index that this segment or a later one can contain.
     first_index: u64,
     /// The length of the file.
     len: u64,
-    /// Where its records end. All of them are synced.
+    /// The offset where the segment's records end. Everything before it is synced.
     end: u32,
-    /// The first entry of some records, and where the record begins.
+    /// A sparse index of the segment: the first entry index of a record, and the record's offset.
     marks: Vec<(u64, u32)>,
 }
 
 impl Segment {
-    /// Remembers where an entry is, unless the last such position is close.
+    /// Adds an entry's offset to the sparse index, unless the previous indexed offset is close.
     fn mark(&mut self, entry: u64, offset: u32) {
         if self.marks.last().is_none_or(|&(_, last)| offset - last >= MARK_EVERY_BYTES) {
             self.marks.push((entry, offset));
@@ -118,7 +120,7 @@ impl Segment {
 /// A record that waits to be written.
 struct PendingRecord {
     kind: RecordKind,
-    /// Where it begins in `Log::pending`.
+    /// The record's start offset in `Log::pending`.
     start: usize,
     first_entry: Option<u64>,
 }
@@ -127,25 +129,25 @@ struct PendingRecord {
 pub(crate) struct Log {
     identity: Identity,
     sizes: SegmentSizes,
-    /// Oldest first, and never empty. The last one is being written.
+    /// The segments, oldest first. Never empty; the last one is being written.
     segments: VecDeque<Segment>,
-    /// How far the last segment is synced according to a record on disk.
+    /// The offset up to which a record on disk proves that the last segment is synced.
     proven: u32,
-    /// The next segment, ready to be written, and the length of its file.
+    /// The id and file length of the next segment, once it is ready for writing.
     prepared: Option<(u64, u64)>,
     preparing: bool,
     spares: BTreeSet<String>,
     next_id: u64,
-    /// Rises with each start, because every start begins a new segment.
+    /// A number that increases with each start: the id of the segment that the start created.
     pub(crate) life: u64,
-    /// Room for a header, then the records that wait to be written.
+    /// The write buffer: space for a segment header, followed by the pending records.
     pending: Vec<u8>,
     pending_records: Vec<PendingRecord>,
     hard_state: HardState,
     /// The commit index on disk.
     durable_commit: u64,
     conf: (u64, ConfState),
-    /// The last entry on disk, and the last one including waiting entries.
+    /// The index and term of the last entry on disk, and of the last entry including pending ones.
     last: (u64, u64),
     pending_last: (u64, u64),
     pub(crate) bytes_written: u64,
@@ -156,15 +158,15 @@ pub(crate) fn log_bytes(entry: &Entry) -> u64 {
     entry.data.len() as u64 + 64
 }
 
-/// The contents of a log.
+/// The contents of the log, as read at startup.
 #[derive(Debug, Default)]
 pub(crate) struct RecoveredLog {
     pub(crate) hard_state: HardState,
     pub(crate) conf: (u64, ConfState),
-    /// The entry before the first, and its term.
+    /// The index and term of the entry just before the first one in the log.
     pub(crate) before: (u64, u64),
     pub(crate) entries: Vec<Entry>,
-    /// Where the torn end of an interrupted write was cut off.
+    /// The file and offset at which a torn write was truncated, if any.
     pub(crate) torn: Option<(String, u64)>,
 }
 
@@ -185,7 +187,7 @@ impl RecoveredLog {
         self.entries.truncate(keep);
     }
 
-    /// Applies a record. `None`: it does not follow from the records before it.
+    /// Replays one record. Returns `None` if it is inconsistent with the preceding records.
     fn replay(&mut self, record: &Record) -> Option<()> {
         match record.kind {
             RecordKind::Entries => {
@@ -215,7 +217,7 @@ impl RecoveredLog {
 
     fn push(&mut self, entry: Entry) -> Option<()> {
         if entry.index <= self.before.0 {
-            // The log already begins after it.
+            // The entry precedes the start of the log, so it was already compacted.
             return Some(());
         }
         if entry.index <= self.last().0 {
@@ -278,7 +280,7 @@ impl Log {
         LogFiles::find(disk, identity)?.read(disk, identity).map(|(recovered, ..)| recovered)
     }
 
-    /// A log with these contents, and without a segment so far.
+    /// Creates a log with the given contents that has no segment yet.
     fn new(identity: &Identity, sizes: SegmentSizes, next_id: u64, contents: &RecoveredLog) -> Self {
         Self {
             identity: identity.clone(),
@@ -328,9 +330,9 @@ impl Log {
         Ok(Vec::new())
     }
 
-    /// Creates a segment with `records`. Its header is written when they are synced, and makes it
-    /// part of the log. The file gets its name when all its bytes are on disk, so a file of the log
-    /// is never shorter than its original length.
+    /// Creates a segment that contains `records`. The header, which makes the segment part of the
+    /// log, is written after the records are synced. The file gets its final name only when all its
+    /// bytes are on disk, so a log file is never shorter than its original length.
     fn start_segment(
         &mut self,
         disk: &mut dyn Disk,
@@ -371,8 +373,8 @@ impl Log {
             segment: id,
             previous: previous.0,
             previous_end: previous.1,
-            // Not the newest commit index: the entries up to it may be torn while the header is
-            // intact.
+            // Store the durable commit index, not the newest: the entries up to the newest may be
+            // torn while the header is intact.
             hard_state: HardState { commit: self.durable_commit, ..self.hard_state.clone() },
             first_index: before.0 + 1,
             before_term: before.1,
@@ -398,7 +400,7 @@ impl Log {
         Ok(disk.sync_directory().during("sync the directory of", "the log")?)
     }
 
-    // Records to write. They do not count before `flush` has returned.
+    // Appending records. They are not durable until `flush` returns.
 
     pub(crate) fn entries(&mut self, entries: &[Entry]) {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return };
@@ -427,8 +429,8 @@ impl Log {
         });
     }
 
-    /// The commit index is written with the next record of entries. Losing it before that does no
-    /// harm.
+    /// Records the commit index, which is written with the next entries record. Losing it in a
+    /// crash before then is harmless.
     pub(crate) fn commit(&mut self, index: u64) {
         self.hard_state.commit = self.hard_state.commit.max(index);
     }
@@ -438,8 +440,8 @@ impl Log {
         self.put(RecordKind::ConfState, |out| record::put_conf_state(out, index, conf));
     }
 
-    /// A snapshot from another member replaces everything up to `index`. Later entries no longer
-    /// count.
+    /// Replaces the log up to `index` with a snapshot from another member, and discards all later
+    /// entries.
     pub(crate) fn reset(&mut self, index: u64, term: u64, conf: &ConfState) {
         let commit = self.hard_state.commit;
         assert!(index >= commit, "a snapshot of entry {index} would undo what is committed up to {commit}");
@@ -453,8 +455,8 @@ impl Log {
         self.put(RecordKind::Compact, |out| record::put_numbers(out, &[index, term]));
     }
 
-    /// Whether the last batch is on disk but no record confirms that yet, or other records wait to
-    /// be written.
+    /// Whether a sync marker should be written: no record proves yet that the last batch was
+    /// synced, or other records are pending.
     pub(crate) fn needs_sync_marker(&self) -> bool {
         self.proven < self.newest().end || !self.pending_records.is_empty()
     }
@@ -469,8 +471,8 @@ impl Log {
         self.pending_records.push(PendingRecord { kind, start, first_entry });
     }
 
-    /// Writes and syncs everything that waits: one write, one sync. After an error the member must
-    /// stop, because it is unknown what is on disk.
+    /// Writes and syncs all pending records with one write and one sync. After an error the member
+    /// must stop, because the contents of the disk are unknown.
     pub(crate) fn flush(&mut self, disk: &mut dyn Disk) -> Result<(), Fault> {
         if self.pending_records.is_empty() {
             return Ok(());
@@ -489,7 +491,7 @@ impl Log {
         write_synced(disk, &segment_file(id), u64::from(start), bytes)?;
         self.bytes_written += bytes.len() as u64;
         let end = start + bytes.len() as u32;
-        // A mark has no content, so no other record has to prove it.
+        // A sync marker carries no data, so no later record needs to prove that it was synced.
         let only_marks = self.pending_records.iter().all(|record| record.kind == RecordKind::Synced);
         self.proven = if only_marks { end } else { start };
         self.durable_commit = self.hard_state.commit;
@@ -498,7 +500,8 @@ impl Log {
         Ok(())
     }
 
-    /// The waiting records are on disk, in the last segment from `first_record` to `end`.
+    /// Updates the bookkeeping after the pending records were written to the last segment, from
+    /// offset `first_record` to `end`.
     fn record_written(&mut self, first_record: u32, end: u32) {
         let segment = self.newest_mut();
         let (id, len) = (segment.id, segment.len);
@@ -530,13 +533,13 @@ impl Log {
         self.segments.back_mut().expect("a log always has a segment")
     }
 
-    /// Whether the waiting records fit into a file of `len` bytes after `end`, with the record of a
-    /// growth behind them.
+    /// Whether the pending records, followed by a `Grown` record, fit after offset `end` in a file
+    /// of `len` bytes.
     fn fits(&self, end: u32, len: u64) -> bool {
         u64::from(end) + (self.pending.len() - HEADER_BYTES) as u64 + GROWN_BYTES <= len
     }
 
-    /// Lengthens the last segment if the waiting records do not fit.
+    /// Extends the last segment if the pending records do not fit.
     fn grow_if_needed(&mut self, disk: &mut dyn Disk) -> Result<(), Fault> {
         let &Segment { id, end, len, .. } = self.newest();
         if self.fits(end, len) {
@@ -544,8 +547,8 @@ impl Log {
         }
         let file = segment_file(id);
         let grown = self.lengthen(disk, &file, len, end + GROWN_BYTES as u32)?;
-        // Only after the file is longer, and before anything is written to the new part: a start
-        // that finds such bytes must find this record first.
+        // Write the `Grown` record after extending the file, and before writing to the new part:
+        // recovery must find this record before any data in that part.
         let mut record = Vec::new();
         record::put_record(&mut record, RecordKind::Grown, |out| record::put_numbers(out, &[grown]));
         record::seal(&mut record, self.identity.seed(), id, end, end);
@@ -558,8 +561,8 @@ impl Log {
         Ok(())
     }
 
-    /// Fills a file with zeros until the waiting records fit after `end`, syncs it, and returns its
-    /// length.
+    /// Extends a file with zeros until the pending records fit after `end`, syncs it, and returns
+    /// its new length.
     fn lengthen(&mut self, disk: &mut dyn Disk, file: &str, len: u64, end: u32) -> Result<u64, Fault> {
         let zeros = vec![0; self.sizes.growth() as usize];
         let mut at = len;
@@ -571,19 +574,20 @@ impl Log {
         Ok(at)
     }
 
-    /// The prepared segment, if the waiting records go there.
+    /// Takes the prepared segment if the pending records should be written to it.
     fn next_segment(&mut self) -> Option<(u64, u64)> {
         let segment = self.newest();
         let fits = self.fits(segment.end, segment.len);
-        // Entries that replace older ones stay in the same segment, because the header of the next
-        // one names the entry before it. So does a snapshot that ends before the log does.
+        // Entries that overwrite older ones stay in the current segment, because the next segment's
+        // header names the last entry before it. The same applies to a snapshot that ends before
+        // the log does.
         let replaces = |record: &PendingRecord| record.first_entry.is_some_and(|first| first <= self.last.0);
         let goes_back = self.pending_last.0 < self.last.0 || self.pending_records.iter().any(replaces);
         if fits || goes_back { None } else { self.prepared.take() }
     }
 
-    /// Switches to the next segment. Its header is written together with the waiting records,
-    /// because everything before it is already synced.
+    /// Switches to the next segment. Its header can be written together with the pending records,
+    /// because all earlier segments are already synced.
     fn rotate(&mut self, disk: &mut dyn Disk, (id, len): (u64, u64)) -> Result<(), Fault> {
         let previous = (self.newest().id, self.newest().end);
         let len = self.lengthen(disk, &segment_file(id), len, HEADER_BYTES as u32)?;
@@ -596,7 +600,7 @@ impl Log {
 
     // Jobs.
 
-    /// The job that prepares the next segment. Due when the last one is half full.
+    /// Returns the job that prepares the next segment, once the current segment is half full.
     pub(crate) fn prepare(&mut self) -> Option<Job> {
         let segment = self.newest();
         if self.preparing || self.prepared.is_some() || u64::from(segment.end) * 2 < segment.len {
@@ -608,7 +612,8 @@ impl Log {
         Some(Job::PrepareSegment { id, bytes: self.sizes.segment, spare: self.spares.pop_first() })
     }
 
-    /// A failed job is retried with another number.
+    /// Records the result of a job that prepared a segment. A failed job is retried with a new
+    /// segment id.
     pub(crate) fn prepared(&mut self, id: u64, bytes: u64, done: bool) {
         self.preparing = false;
         let last = self.newest().id;
@@ -618,7 +623,8 @@ impl Log {
         }
     }
 
-    /// The jobs that remove segments without any entry from `keep_from` on, oldest first.
+    /// Returns jobs that remove or recycle the segments whose entries all precede `keep_from`,
+    /// oldest first.
     pub(crate) fn release(&mut self, keep_from: u64) -> Vec<Job> {
         assert!(keep_from <= self.last.0 + 1, "entries from {keep_from} on are to stay, the last is {}", self.last.0);
         let mut jobs = Vec::new();
@@ -640,7 +646,7 @@ impl Log {
         self.spares.insert(spare);
     }
 
-    /// The last entry that is synced.
+    /// The index of the last synced entry.
     pub(crate) fn last(&self) -> u64 {
         self.last.0
     }
@@ -654,14 +660,14 @@ impl Log {
         self.segments.iter().map(|s| s.len).sum::<u64>() + self.prepared.map_or(0, |(_, len)| len)
     }
 
-    /// How much can be written before a file has to grow.
+    /// How many bytes can be appended before a log file has to grow.
     pub(crate) fn spare_capacity(&self) -> u64 {
         let last = self.newest();
         last.len.saturating_sub(u64::from(last.end) + GROWN_BYTES) + self.prepared.map_or(0, |(_, len)| len)
     }
 
-    /// Reads back the entries from `low` to before `high`. Stops where the disk has no entry of the
-    /// term that `term_of` returns.
+    /// Reads entries `low..high` back from disk. Stops at the first index for which the disk has no
+    /// entry with the term that `term_of` returns.
     pub(crate) fn read(
         &self,
         disk: &mut dyn Disk,
@@ -670,7 +676,7 @@ impl Log {
         max_bytes: usize,
         term_of: impl Fn(u64) -> Option<u64>,
     ) -> Result<Vec<Entry>, Fault> {
-        // Begin at the last marked position that is not after `low`.
+        // Start at the last indexed offset that is not after entry `low`.
         let marked = self.segments.iter().enumerate().rev().find_map(|(position, segment)| {
             let (_, offset) = segment.marks.iter().rev().find(|(first, _)| *first <= low)?;
             Some((position, *offset as usize))
@@ -723,13 +729,13 @@ struct LogFiles {
     chain: Vec<SegmentHeader>,
     /// Files that do not belong to the log.
     unused: Vec<String>,
-    /// No file has this number or a higher one.
+    /// An unused segment id, higher than that of any existing file.
     next_id: u64,
 }
 
 impl LogFiles {
-    /// The log is the newest segment and all that it continues: each header names the segment
-    /// before it.
+    /// Finds the segments of the log by starting at the newest and following the chain of headers.
+    /// Each header names the previous segment.
     fn find(disk: &mut dyn Disk, identity: &Identity) -> Result<Self, OpenError> {
         let names = disk.list().during("list", ".")?;
         let mut ids: Vec<u64> = names.iter().filter_map(|n| parse_file_number(n, "log-")).collect();
@@ -738,8 +744,8 @@ impl LogFiles {
         let mut previous = None;
         for &id in ids.iter().rev() {
             match read_header(disk, id, identity)? {
-                // No segment has the number zero. So if a segment continues none, all older ones
-                // are unused.
+                // Segment ids start at 1. So once a header names 0 as its predecessor, all older
+                // files are unused.
                 _ if previous.is_some_and(|previous| previous != id) => unused.push(segment_file(id)),
                 Some(header) => {
                     previous = Some(header.previous);
@@ -753,7 +759,7 @@ impl LogFiles {
             }
         }
         if chain.is_empty() {
-            // A directory with an identity once had a log.
+            // A directory with an identity file always had a log, so the log was lost.
             return Err(match ids.last() {
                 Some(newest) => no_header(*newest, "is missing, and no other segment of the log has one"),
                 None => OpenError::Damaged {
@@ -774,8 +780,7 @@ impl LogFiles {
         Ok(Self { chain, unused, next_id: highest + 1 })
     }
 
-    /// Returns the contents of the files, and the records at the end that are not known to be on
-    /// disk.
+    /// Reads all segments. Also returns the trailing records that are not proven to be synced.
     fn read(
         &self,
         disk: &mut dyn Disk,
@@ -798,7 +803,7 @@ impl LogFiles {
         Ok((recovered, segments, tail))
     }
 
-    /// Removes unused files if the disk has too little room for the segment that each start
+    /// Removes unused files while the disk has too little space for the segment that each start
     /// creates.
     fn free_disk_space(&mut self, disk: &mut dyn Disk, bytes: u64) -> Result<(), OpenError> {
         while disk.free_bytes().is_ok_and(|free| free < bytes) {
@@ -830,7 +835,8 @@ impl LogFiles {
     }
 }
 
-/// `None`: the file does not begin with a header of this segment.
+/// Reads a segment's header. Returns `None` if the file does not begin with a valid header for this
+/// segment id.
 fn read_header(disk: &mut dyn Disk, id: u64, identity: &Identity) -> Result<Option<SegmentHeader>, OpenError> {
     let file = segment_file(id);
     let bytes = disk.read(&file, 0, HEADER_BYTES).during("read", &file)?;
@@ -849,8 +855,8 @@ fn no_header(id: u64, reason: &str) -> OpenError {
     OpenError::Damaged { file: segment_file(id), offset: 0, reason: format!("the header of this segment {reason}") }
 }
 
-/// A segment without a header was never used, or its first write was torn. But if it has an intact
-/// record, or is too short, its header was damaged later.
+/// Checks that a segment without a header was never used, or had its first write torn. If it has an
+/// intact record or is too short, its header was damaged later, which is an error.
 fn check_unused(disk: &mut dyn Disk, identity: &Identity, id: u64) -> Result<(), OpenError> {
     let data = read_file(disk, id)?;
     if data.len() < HEADER_BYTES {
@@ -873,14 +879,15 @@ fn read_file(disk: &mut dyn Disk, id: u64) -> Result<Bytes, OpenError> {
     Ok(disk.read(&file, 0, len as usize).during("read", &file)?.into())
 }
 
-/// How far this segment was synced, according to records at or after `from`.
+/// The offset up to which this segment was synced, according to records at or after `from`.
 fn proof_after(data: &Bytes, from: usize, identity: &Identity, id: u64) -> u32 {
     let offsets = (from.next_multiple_of(ALIGN).max(HEADER_BYTES)..data.len()).step_by(ALIGN);
     offsets.filter_map(|at| record::record_at(data, at, identity.seed(), id)).map(|r| r.synced).max().unwrap_or(0)
 }
 
-/// Replays one segment. `closed` is where it ends according to the next segment. The last segment
-/// ends at the first bad record. Also returns its records that no later record proves to be synced.
+/// Replays one segment. `closed` is its end offset according to the next segment's header; the last
+/// segment ends at the first bad record. Also returns the records that no later record proves were
+/// synced.
 fn read_segment(
     disk: &mut dyn Disk,
     identity: &Identity,
@@ -912,7 +919,8 @@ fn read_segment(
             let [bytes] = record::take_numbers(&record.body).ok_or_else(|| damaged(at, "this growth has no length"))?;
             file_bytes = bytes;
         } else if closed.is_none() {
-            // The record of a growth is not copied: it only applies to this file.
+            // `Grown` records are not copied to the new segment, because they only apply to this
+            // file.
             records.push((at, record));
         }
         at = next;
@@ -934,8 +942,9 @@ fn read_segment(
     Ok((segment, unproven.collect()))
 }
 
-/// Whether there is a torn or damaged record of this segment where its records end. Its number may
-/// have the flipped bit. An intact record of an older segment, in a reused file, does not count.
+/// Whether a torn or damaged record of this segment follows its last valid record. The flipped bit
+/// may be in the record's segment id. An intact record of an older segment, left in a reused file,
+/// is ignored.
 fn torn(data: &Bytes, at: usize, seed: u32, id: u64) -> bool {
     let Some(header) = data.get(at..at + RECORD_HEADER) else { return false };
     let found = (&header[8..]).get_u64_le();
@@ -1034,7 +1043,7 @@ mod tests {
         }
     }
 
-    /// A log whose newest segment has grown, during its only write if `at_once`.
+    /// Creates a log whose newest segment has grown. With `at_once`, it grew during its only write.
     fn grown(at_once: bool) -> (MemoryDisk, String, u64) {
         let mut disk = MemoryDisk::new();
         let mut log = new_log(&mut disk);
@@ -1099,7 +1108,8 @@ mod tests {
             let mut log = new_log(&mut disk);
             write(&mut log, &mut disk, &[entry(1, 1, 100)]);
             log.entries(&[entry(2, 1, 6_000)]);
-            // The steps: the file, its record, the batch.
+            // A segment grows in three steps: extend the file, write the `Grown` record, write the
+            // batch.
             let done = match steps {
                 0 => log.lengthen(&mut disk, &segment_file(1), SIZES.first_segment, 4_300).map(drop),
                 1 => log.grow_if_needed(&mut disk),

@@ -1,10 +1,9 @@
-//! The messages between members: the hello of a connection, and what follows it.
+//! The messages between members: the `Hello` that opens a connection, and everything after it.
 //!
 //! # Messages may be lost
 //!
 //! The protocol does not rely on a message arriving, arriving once, or arriving in order. A message
-//! that must not take effect twice carries the boot of the member that it is for, and a number that
-//! only rises.
+//! that must not take effect twice carries the receiver's boot id and a strictly increasing number.
 //!
 //! # Encoding
 //!
@@ -16,8 +15,8 @@ use raft_proto::{put_varint, take_varint};
 use std::fmt;
 use tenure_machine::{MemberId, SessionId, SessionToken};
 
-/// The connection for a message. Pieces of snapshots have their own, so that they never delay a
-/// heartbeat.
+/// Which of a peer's two connections carries a message. Snapshot pieces have their own connection,
+/// so that they never delay a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
     Messages,
@@ -28,32 +27,32 @@ pub enum Lane {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Hello {
     pub cluster_token: String,
-    /// Zero: it has no state yet.
+    /// The sender's cluster id, or zero if it has no state yet.
     pub cluster: u64,
     pub member: MemberId,
     pub name: String,
-    /// Random for each start.
+    /// The sender's boot id, which is random for each process start.
     pub boot: u64,
-    /// Random for each directory.
+    /// The storage id of the sender's data directory, which is random for each directory.
     pub storage: [u8; 16],
-    /// Rises with each start of the directory.
+    /// The sender's start number, which increases with each start of its data directory.
     pub boots: u64,
-    /// The last entry of its log.
+    /// The term and index of the sender's last log entry.
     pub last_term: u64,
     pub last_index: u64,
     pub behaviour: u16,
     pub release: String,
-    /// Unix time, used only for a warning.
+    /// The sender's Unix time, used only to warn about clock skew.
     pub wall_ms: u64,
-    /// The secret from the join token of a new member. Zeros: none.
+    /// The secret from a new member's join token, or all zeros if there is none.
     pub join: [u8; 16],
-    /// Addresses of the sender, best first, for members that do not know them.
+    /// The sender's own addresses, best first, for peers that do not have them yet.
     pub addresses: Vec<String>,
-    /// The port where the sender listens, at the address that the receiver sees. Zero: unknown.
+    /// The sender's peer port, at the IP address that the receiver sees. Zero if unknown.
     pub port: u16,
     /// The address at which the sender reached the receiver. Empty in a reply.
     pub found_at: String,
-    /// Entries of the log that the sender leaves out, with their terms.
+    /// The index and term of each log entry that the sender skips.
     pub skipped_entries: Vec<(u64, u64)>,
 }
 
@@ -72,7 +71,7 @@ impl Hello {
         out
     }
 
-    /// A later release may add fields at the end. They are ignored.
+    /// Decodes a `Hello`. Trailing bytes are ignored, so that a later release can add fields.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let from = &mut &*bytes;
         if u64::take(from)? < HELLO_VERSION {
@@ -82,10 +81,10 @@ impl Hello {
     }
 }
 
-/// Why a member refuses to talk to another, and what helps.
+/// Why a member refuses a peer's connection, and how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerRefusal {
-    /// The refused member must stop: with this directory it cannot be a member.
+    /// Whether the refused member must stop, because it cannot be a member with its data directory.
     pub fatal: bool,
     pub reason: String,
 }
@@ -108,7 +107,7 @@ impl fmt::Display for PeerRefusal {
     }
 }
 
-/// What members regularly report about themselves to each other.
+/// The stats that each member regularly sends to its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerStats {
     pub applied: u64,
@@ -118,21 +117,22 @@ pub struct PeerStats {
     pub log_bytes: u64,
     pub memory: u64,
     pub alarms: Vec<String>,
-    /// The members of the cluster, for a member that was away.
+    /// The ids of all members, so that a peer that was offline learns of new ones.
     pub members: Vec<u64>,
 }
 
-/// Why a forwarded request was not accepted. Nothing of it was or will be done.
+/// Why a forwarded request was not accepted. The request had no effect and never will.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum ForwardRefusal {
-    /// This member does not lead, or is handing over. The request should go to the next leader.
+    /// This member is not the leader, or is transferring leadership. The request should be sent to
+    /// the next leader.
     NotLeader = 1,
     Overloaded = 2,
     Memory = 3,
     DiskFull = 4,
     Stopping = 5,
-    /// It would cost more than one transaction may.
+    /// The request exceeds the cost limit for one transaction.
     TooExpensive = 6,
 }
 
@@ -145,11 +145,11 @@ pub(crate) enum RenewalReply {
     },
     /// The session has ended.
     Ended,
-    /// This member cannot answer.
+    /// This member cannot confirm the renewal.
     Refused,
 }
 
-/// Declares the messages: the byte that each begins with, and its fields in their order.
+/// Declares the peer messages: the type byte of each, and its fields in encoding order.
 macro_rules! messages {
     ($($(#[$doc:meta])* $kind:literal $name:ident { $($field:ident: $type:ty),* })*) => {
         #[derive(Clone, Debug, PartialEq)]
@@ -181,16 +181,18 @@ macro_rules! messages {
     };
 }
 
-// `to_boot` is the boot of the receiver for which a message is meant.
+// `to_boot` is the boot id of the receiver's incarnation that a message is meant for.
 messages! {
     /// A message of the consensus library.
     1 Raft { bytes: &'a [u8] }
-    /// Transactions of the sender's callers, as an encoded batch. Its origin says where they wait.
+    /// Transactions from the sender's callers, as an encoded batch. The batch's origin identifies
+    /// the waiting callers.
     2 Forward { to_boot: u64, batch: &'a [u8] }
     3 ForwardRefusal { to_boot: u64, number: u64, reason: ForwardRefusal }
-    /// Requests an index up to which the sender's reads must wait.
+    /// Requests the index that the sender must apply before it serves its pending reads.
     4 GetReadIndex { to_boot: u64, number: u64 }
-    /// The reply. `None`: this member cannot answer.
+    /// The response to `GetReadIndex`. The index is `None` if the sender cannot confirm its
+    /// leadership.
     5 ReadIndex { to_boot: u64, number: u64, index: Option<u64> }
     /// Renewals: the number of the ticket, the session, and its incarnation (0: any).
     6 Renew { to_boot: u64, renewals: Vec<(u64, SessionId, SessionToken)> }
@@ -203,19 +205,19 @@ messages! {
     /// The sender cannot receive the snapshot now.
     11 CannotFetch { index: u64 }
     12 Stats { stats: PeerStats }
-    /// Asks the leader of this term to hand leadership to a member.
+    /// Asks the leader of this term to transfer leadership to a member.
     13 TransferLeadership { term: u64, to: MemberId }
 }
 
-/// The kind of a heartbeat.
+/// Whether a heartbeat message is a request or a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeartbeatKind {
-    /// A request, which must be answered.
+    /// A heartbeat request, which the receiver must respond to.
     Request,
     Response,
 }
 
-/// Whether an encoded message is a heartbeat. Looks only at its first bytes.
+/// The kind of heartbeat that an encoded message is, if any. Inspects only the first bytes.
 pub fn heartbeat_kind(message: &[u8]) -> Option<HeartbeatKind> {
     // A message of the consensus library begins with the version of its encoding and its type.
     match message {
@@ -225,7 +227,7 @@ pub fn heartbeat_kind(message: &[u8]) -> Option<HeartbeatKind> {
     }
 }
 
-/// A type that messages consist of.
+/// A type that can be encoded as a field of a peer message.
 trait Field<'a>: Sized {
     /// How many elements a list of this type may have.
     const LIST_MAX: usize = 0;
@@ -234,7 +236,7 @@ trait Field<'a>: Sized {
     fn take(from: &mut &'a [u8]) -> Option<Self>;
 }
 
-/// Declares the fields of a structure in their order.
+/// Implements `Field` for structs, encoding their fields in the listed order.
 macro_rules! fields {
     ($($name:ident { $($field:ident),* })*) => {
         $(impl Field<'_> for $name {
@@ -258,7 +260,7 @@ fields! {
     PeerRefusal { fatal, reason }
 }
 
-/// Numbers, and types that are encoded as one.
+/// Implements `Field` for types that are encoded as a single number.
 macro_rules! numbers {
     ($($type:ty: $max:expr, $put:expr, $take:expr;)*) => {
         $(impl Field<'_> for $type {
@@ -343,7 +345,7 @@ impl Field<'_> for [u8; 16] {
     }
 }
 
-/// The rest of a message.
+/// A byte slice takes up the rest of the message, so it has no length prefix.
 impl<'a> Field<'a> for &'a [u8] {
     fn put(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(self);
@@ -366,7 +368,8 @@ impl Field<'_> for String {
         let len = usize::try_from(take_varint(from)?).ok().filter(|len| *len <= TEXT_MAX)?;
         let (text, rest) = from.split_at_checked(len)?;
         *from = rest;
-        // Texts are shown to people and written to logs, so they must not contain line ends.
+        // Replace control characters such as newlines, because these strings are displayed and
+        // logged.
         let text = std::str::from_utf8(text).ok()?;
         Some(text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect())
     }
@@ -378,7 +381,7 @@ impl<'a, T: Field<'a>> Field<'a> for Vec<T> {
         self.iter().for_each(|item| item.put(out));
     }
 
-    /// Does not reserve memory, because the length may be wrong.
+    /// Decodes a list without preallocating, because the length prefix is untrusted.
     fn take(from: &mut &'a [u8]) -> Option<Self> {
         let len = take_varint(from).filter(|len| *len <= T::LIST_MAX as u64)?;
         (0..len).map(|_| T::take(from)).collect()
@@ -473,7 +476,8 @@ mod tests {
         for message in messages() {
             let bytes = message.encode();
             assert_eq!(PeerMessage::decode(&bytes), Some(message.clone()));
-            // The frame ends a piece, a batch and a message of the library.
+            // These messages end in a byte slice without a length prefix, so only the frame
+            // delimits them.
             let open =
                 matches!(message, PeerMessage::Raft { .. } | PeerMessage::Forward { .. } | PeerMessage::Piece { .. });
             assert_eq!(PeerMessage::decode(&[&bytes[..], &[0]].concat()).is_none(), !open, "{message:?}");

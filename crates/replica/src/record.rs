@@ -1,5 +1,5 @@
-//! The bytes of the log: the header of a segment and the records after it. docs/formats.md shows
-//! them.
+//! The on-disk format of the log: segment headers and records. docs/formats.md describes the
+//! layout.
 //!
 //! A record is recognised only at the position, in the segment and in the directory for which it
 //! was written. So neither leftovers of a reused file nor bytes in a client's value can pass for a
@@ -18,12 +18,12 @@ pub(crate) const RECORD_HEADER: usize = 32;
 pub(crate) const ALIGN: usize = 8;
 pub(crate) const MAGIC: [u8; 8] = *b"TENURELG";
 pub(crate) const FORMAT: u16 = 1;
-/// The parts of a record of entries, and of each entry in it, that have a fixed length.
+/// The sizes of the fixed-length headers of an entries record, and of each entry in it.
 const ENTRIES_HEADER: usize = 20;
 const ENTRY_HEADER: usize = 17;
-/// The part of a segment's header between its checksum and the configuration.
+/// The size of a segment header's fields between the checksum and the configuration.
 const HEADER_FIELDS: usize = 104;
-/// Each record names its group. So far there is only one.
+/// The Raft group id, which is stored in each record. So far there is only one group.
 const GROUP: u32 = 0;
 
 /// The type of a record. The numbers are stored and never change.
@@ -32,14 +32,14 @@ const GROUP: u32 = 0;
 pub(crate) enum RecordKind {
     Entries = 1,
     HardState = 2,
-    /// Entries from an index on no longer count.
+    /// Discards all entries from an index on.
     Truncate = 3,
     /// Entries up to an index are covered by a snapshot.
     Compact = 4,
     ConfState = 5,
-    /// Only says that the log was synced up to here.
+    /// A sync marker: it has no data, and only proves that the log was synced up to here.
     Synced = 6,
-    /// The file has been made longer, to this length.
+    /// Records the new length of a segment file that was extended.
     Grown = 7,
 }
 
@@ -54,7 +54,7 @@ impl RecordKind {
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
     pub(crate) kind: RecordKind,
-    /// How far its segment was known to be synced when the record was written.
+    /// The offset up to which the segment was known to be synced when the record was written.
     pub(crate) synced: u32,
     pub(crate) body: Bytes,
 }
@@ -94,7 +94,8 @@ fn checksum(record: &[u8], len: usize, seed: u32) -> u32 {
     crc32c::crc32c_append(length, &record[8..RECORD_HEADER + len])
 }
 
-/// The record at `offset` of a segment, if one was written there in this life of the file.
+/// Decodes the record at `offset` of a segment. Returns `None` for invalid data, including
+/// leftovers from before the file was reused.
 pub(crate) fn record_at(segment: &Bytes, offset: usize, seed: u32, id: u64) -> Option<Record> {
     let body = offset + RECORD_HEADER;
     let mut header = segment.get(offset..body)?;
@@ -124,7 +125,8 @@ pub(crate) fn put_entries(out: &mut Vec<u8>, commit: u64, entries: &[Entry]) {
     }
 }
 
-/// Returns the commit index that was known then, and the entries. Their data share the body.
+/// Decodes an entries record into the commit index at the time of writing and the entries. The
+/// entries' data share the body's buffer.
 pub(crate) fn take_entries(body: &Bytes) -> Option<(u64, Vec<Entry>)> {
     let mut rest = body.clone();
     if rest.len() < ENTRIES_HEADER {
@@ -165,7 +167,7 @@ pub(crate) fn take_numbers<const N: usize>(mut body: &[u8]) -> Option<[u64; N]> 
     (body.len() == 8 * N).then(|| std::array::from_fn(|_| body.get_u64_le()))
 }
 
-/// The applied index and the configuration at that index.
+/// Encodes an applied index and the Raft configuration at that index.
 pub(crate) fn put_conf_state(out: &mut Vec<u8>, index: u64, conf: &ConfState) {
     out.put_u64_le(index);
     // Writing plain structs into memory cannot fail.
@@ -179,19 +181,21 @@ pub(crate) fn take_conf_state(body: &[u8]) -> Option<(u64, ConfState)> {
     Some((u64::from_le_bytes(*index), conf))
 }
 
-/// The beginning of a segment. It has everything that a start needs from older segments, so they
-/// can be removed.
+/// The header of a log segment. It repeats everything that recovery needs from older segments, so
+/// that they can be removed.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct SegmentHeader {
     pub(crate) cluster: u64,
     pub(crate) member: u64,
     pub(crate) storage: [u8; 16],
     pub(crate) segment: u64,
-    /// The segment before this one, and where its records end. Zero: no older segment is needed.
+    /// The id of the previous segment, and the offset where its records end. Zero if no older
+    /// segment is needed.
     pub(crate) previous: u64,
     pub(crate) previous_end: u32,
     pub(crate) hard_state: HardState,
-    /// The first entry that can follow, and the term of the one before it.
+    /// The index of the first entry that can follow this header, and the term of the entry before
+    /// it.
     pub(crate) first_index: u64,
     pub(crate) before_term: u64,
     /// The length that the file had on disk before this header was written. A shorter file was
@@ -202,7 +206,7 @@ pub(crate) struct SegmentHeader {
 }
 
 impl SegmentHeader {
-    /// Exactly `HEADER_BYTES`.
+    /// Encodes the header, padded to exactly `HEADER_BYTES`.
     pub(crate) fn encode(&self) -> Vec<u8> {
         assert!(self.previous < self.segment, "segment {} would continue segment {}", self.segment, self.previous);
         let mut out = Vec::with_capacity(HEADER_BYTES);
@@ -215,7 +219,8 @@ impl SegmentHeader {
         put_numbers(&mut out, &[self.hard_state.term, self.hard_state.vote, self.hard_state.commit]);
         put_numbers(&mut out, &[self.first_index, self.before_term, self.file_bytes]);
         put_conf_state(&mut out, self.conf_index, &self.conf_state);
-        // A configuration names a handful of members. Some four hundred would not fit.
+        // A real configuration has a handful of members; about four hundred would overflow the
+        // header.
         assert!(out.len() <= HEADER_BYTES, "the configuration does not fit into a segment's header");
         let len = out.len() as u32;
         out[12..16].copy_from_slice(&len.to_le_bytes());
@@ -225,17 +230,18 @@ impl SegmentHeader {
         out
     }
 
-    /// `None`: these bytes are not a header, or not a complete one. The error is the number of a
-    /// format that this release does not know.
+    /// Decodes a header. Returns `Ok(None)` if the bytes are not a complete header, and the format
+    /// number as the error if this release does not support it.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Option<Self>, u16> {
         if !bytes.starts_with(&MAGIC) || bytes.len() < 20 {
             return Ok(None);
         }
         let mut head = &bytes[MAGIC.len()..];
         let (format, _, len, crc) = (head.get_u16_le(), head.get_u16_le(), head.get_u32_le(), head.get_u32_le());
-        // The length may be wrong, for example in a file of our magic and zeros.
+        // The length field is untrusted: the file may contain only the magic followed by zeros.
         let body = bytes.get(20..len as usize).filter(|_| len as usize <= HEADER_BYTES);
-        // The checksum includes the format, or a torn write could look like a newer release.
+        // The checksum covers the format number, so that a torn write is not mistaken for a newer
+        // format.
         match body.filter(|body| crc32c::crc32c(body) ^ u32::from(format ^ FORMAT) == crc) {
             Some(_) if format != FORMAT => Err(format),
             body => Ok(body.and_then(Self::take)),

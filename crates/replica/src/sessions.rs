@@ -1,31 +1,32 @@
-//! The deadlines of sessions. Only the leader keeps them, and apply never sees them.
+//! Session deadlines. Only the leader keeps them, and the state machine never sees them.
 //!
 //! # Renewals are not logged
 //!
-//! There are too many. The leader keeps each deadline in memory and moves it with every renewal.
-//! When one has passed, the leader proposes an entry that ends the session. A session never ends
-//! before its time to live has passed since the last accepted renewal, on the leader's own clock.
+//! Renewals are too frequent to log. The leader keeps each deadline in memory and extends it with
+//! every renewal. When a deadline has passed, the leader proposes an entry that ends the session. A
+//! session never ends before its time to live has passed since the last accepted renewal, on the
+//! leader's own clock.
 //!
 //! # A renewal while its session is ending
 //!
-//! Once the end is proposed, it is open whether it will be committed. A renewal that arrives then
-//! waits for the outcome.
+//! A proposed expiry may or may not be committed. A renewal that arrives meanwhile waits for the
+//! outcome.
 //!
 //! # A new leader
 //!
 //! A new leader has no deadlines, so it gives every session its full time to live. With that alone,
-//! long sessions could live on for hours. So the leader writes their remaining time to the log now
-//! and then: a checkpoint. A new leader starts from it. A renewal makes the checkpoint wrong, so it
-//! is answered only after an entry has cleared the checkpoint.
+//! long sessions could outlive their deadline by hours. So the leader periodically writes their
+//! remaining time to the log, as a checkpoint that a new leader starts from. A renewal invalidates
+//! the checkpoint, so it succeeds only after an entry has cleared the checkpoint.
 //!
 //! # Dropped proposals
 //!
-//! The consensus library may drop a proposal when too much is undecided. So everything that was
-//! proposed and has not been applied is proposed again every [`RETRY_MS`].
+//! The consensus library may drop a proposal when too much is uncommitted. So every proposal that
+//! has not been applied is repeated every [`RETRY_MS`].
 //!
 //! # Limits
 //!
-//! A dead session may outlive its time: each change of the leader adds up to one full time to live.
+//! A dead session may outlive its deadline: each leader change adds up to one full time to live.
 
 use crate::peer::RenewalReply;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,12 +35,13 @@ use tenure_machine::{NEVER_EXPIRES_MS, Op, SessionEvent, SessionId, SessionToken
 /// How often the remaining time of a session is written to the log, if its time to live is longer.
 pub(crate) const CHECKPOINT_EVERY_MS: u64 = 300_000;
 
-/// How long to wait for a proposal to be applied before it is repeated. Repeating does no harm: an
-/// expiry names its incarnation, and a checkpoint is cleared before the renewals that wait for it
-/// are answered.
+/// How long to wait for a proposal to be applied before repeating it. Repeating is harmless: an
+/// expiry names the session's incarnation, and a checkpoint is cleared before the renewals that
+/// wait for it succeed.
 const RETRY_MS: u64 = 5_000;
 
-/// Answers a renewal that waited for the log: where its caller waits, the session, and the reply.
+/// The result of a renewal that waited for a log entry: the caller's ticket, the session, and the
+/// reply.
 pub(crate) type RenewalCompletion = (Ticket, SessionId, RenewalReply);
 
 #[derive(Debug)]
@@ -47,11 +49,12 @@ struct Session {
     token: SessionToken,
     ttl_ms: u64,
     deadline: u64,
-    /// When to check it again: at the deadline at the latest, or when a proposal must be repeated.
+    /// When to check this session next: at its deadline at the latest, or when a proposal must be
+    /// repeated.
     check_at: u64,
     checkpoint_at: u64,
     state: SessionState,
-    /// Renewals that wait for the log.
+    /// Renewals that wait for a proposed expiry or checkpoint clearing to be applied.
     waiting: Vec<Ticket>,
 }
 
@@ -67,12 +70,14 @@ enum SessionState {
 #[derive(Debug, Default)]
 pub(crate) struct SessionDeadlines {
     sessions: BTreeMap<SessionId, Session>,
-    /// One position for each session. A renewal does not move it: `due` does when its time comes.
+    /// One item per session, ordered by next check time. Renewals do not update the queue; `due`
+    /// reschedules a session when it checks it.
     queue: BTreeSet<(u64, SessionId)>,
 }
 
 impl SessionDeadlines {
-    /// Starts the deadline of a session: of all of them at a new leader, later of each new one.
+    /// Starts tracking a session's deadline. A new leader calls this for every session, and later
+    /// for each new one.
     pub(crate) fn start(&mut self, now: u64, id: SessionId, token: SessionToken, ttl_ms: u64, checkpoint: Option<u64>) {
         let remaining = checkpoint.map_or(ttl_ms, |c| c.min(ttl_ms));
         let deadline = now.saturating_add(remaining);
@@ -86,8 +91,8 @@ impl SessionDeadlines {
         self.queue.insert((check_at, id));
     }
 
-    /// Renews a session. A majority has confirmed the leader since the renewal arrived. `None`: the
-    /// reply follows with an event of the log.
+    /// Renews a session. A majority must have confirmed the leader since the renewal arrived.
+    /// Returns `None` if the reply has to wait for a log entry.
     pub(crate) fn renew(&mut self, now: u64, id: SessionId, ticket: Ticket) -> Option<RenewalReply> {
         let Some(session) = self.sessions.get_mut(&id) else { return Some(RenewalReply::Ended) };
         if session.state == SessionState::Live {
@@ -121,7 +126,8 @@ impl SessionDeadlines {
             let Some(session) = self.sessions.get_mut(&id) else { continue };
             let (token, retry_at) = (session.token, now + RETRY_MS);
             session.check_at = if session.state == SessionState::Clearing {
-                // A renewal waits for the clearing, so the session does not end.
+                // A renewal is waiting for the checkpoint to be cleared, so do not expire the
+                // session.
                 due.push(Op::SessionCheckpoint { session: id, token, remaining_ms: None });
                 retry_at
             } else if session.deadline <= now {
@@ -131,8 +137,8 @@ impl SessionDeadlines {
             } else {
                 if session.checkpoint_at <= now {
                     session.checkpoint_at = now + CHECKPOINT_EVERY_MS;
-                    // From now on, not from when it is applied: a renewal in between must put the
-                    // clearing behind it in the log.
+                    // Mark the session as checkpointed now, not when the entry is applied: a
+                    // renewal in between must append its clearing entry after this one.
                     session.state = SessionState::Checkpointed;
                     let remaining_ms = Some(session.deadline - now);
                     due.push(Op::SessionCheckpoint { session: id, token, remaining_ms });
@@ -149,7 +155,8 @@ impl SessionDeadlines {
         self.queue.first().map(|&(at, _)| at)
     }
 
-    /// The log has changed a session. Returns the renewals that can be answered now.
+    /// Handles a session change from an applied entry. Returns the renewals that can be completed
+    /// now.
     pub(crate) fn handle_event(&mut self, now: u64, handle_event: &SessionEvent) -> Vec<RenewalCompletion> {
         match *handle_event {
             SessionEvent::Created { id, token, ttl_ms } => {
@@ -185,7 +192,8 @@ impl SessionDeadlines {
         session.waiting.into_iter().map(|ticket| (ticket, id, RenewalReply::Ended)).collect()
     }
 
-    /// The expiry had no effect, or the checkpoint is cleared. So the renewals that waited succeed.
+    /// Completes the waiting renewals successfully, after an expiry had no effect or a checkpoint
+    /// was cleared.
     fn resumed(&mut self, now: u64, id: SessionId, token: SessionToken, from: SessionState) -> Vec<RenewalCompletion> {
         let Some(session) = self.of(id, token).filter(|session| session.state == from) else { return Vec::new() };
         session.state = SessionState::Live;
@@ -201,7 +209,7 @@ impl SessionDeadlines {
         self.sessions.get(&id).map(|session| session.deadline.saturating_sub(now))
     }
 
-    /// This member no longer leads, and cannot answer the renewals that waited.
+    /// Drops all deadlines when this member stops leading, and refuses the waiting renewals.
     pub(crate) fn clear(&mut self) -> Vec<RenewalCompletion> {
         self.queue.clear();
         let sessions = std::mem::take(&mut self.sessions).into_iter();
@@ -221,7 +229,8 @@ impl Session {
     }
 }
 
-/// Short sessions need no checkpoint, and neither do endless ones.
+/// When a session's next checkpoint is due. Short sessions and sessions that never expire need
+/// none.
 fn next_checkpoint(now: u64, remaining_ms: u64) -> u64 {
     if remaining_ms > CHECKPOINT_EVERY_MS && remaining_ms < NEVER_EXPIRES_MS {
         now + CHECKPOINT_EVERY_MS
@@ -317,8 +326,8 @@ mod tests {
             d.due(300_000, TERM, 9),
             [Op::SessionCheckpoint { session: S, token: 5, remaining_ms: Some(400_000) }]
         );
-        // If it were answered before the checkpoint is applied, a failover would cut the renewed
-        // time short.
+        // If the renewal succeeded before the checkpoint is applied, a failover would cut the
+        // renewed time short.
         assert_eq!(d.renew(300_000, S, ticket(1)), None);
         assert_eq!(d.due(600_000, TERM, 9), [CLEAR], "no checkpoint over a clearing");
     }

@@ -1,17 +1,17 @@
-//! Entries that this member leaves out, because they cannot be applied.
+//! Log entries that this member skips, because they cannot be applied.
 //!
 //! # Why
 //!
-//! An entry that crashes the process crashes it at every start, and does so at every member. An
-//! operator can name such an entry (`tenure log skip`). It stays in the log, and counts as an entry
-//! that changes nothing, not even log time.
+//! An entry that crashes the process does so at every start, and on every member. An operator can
+//! skip such an entry with `tenure log skip`. The entry stays in the log, but changes nothing, not
+//! even log time.
 //!
 //! # All members or none
 //!
-//! Members that leave out different entries have different states. So they refuse to connect to
-//! each other, and each reports why (`Member::greet`). The running checksum of the state includes
-//! which entries were left out, so it would differ in any case. An entry is named together with its
-//! term, so another one in its position is applied.
+//! Members that skip different entries have different states. So they refuse to connect to each
+//! other, and each reports why (`Member::greet`). The running checksum of the state covers the
+//! skipped entries, so it would differ in any case. An entry is identified by index and term, so a
+//! different entry at the same index is still applied.
 //!
 //! # Limits
 //!
@@ -29,10 +29,10 @@ use tenure_machine::{Batch, Op};
 
 pub(crate) const FILE: &str = "left-out";
 const FIRST_LINE: &str = "tenure entries left out, format 1";
-/// The maximum number of entries that a member leaves out.
+/// The maximum number of entries that a member can skip.
 pub(crate) const MAX: usize = 1_000;
 
-/// The terms of the entries, by index.
+/// The terms of the skipped entries, by index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SkippedEntries(pub(crate) BTreeMap<u64, u64>);
 
@@ -77,15 +77,16 @@ pub struct LogEntry {
     /// Encoded transactions; empty for an entry without any.
     pub data: Bytes,
     pub changes_members: bool,
-    /// The newest snapshot includes its effect.
+    /// Whether the newest snapshot already includes this entry's effect.
     pub is_in_snapshot: bool,
     pub is_skipped: bool,
 }
 
-/// The contents of the log in a directory that no member is using.
+/// The result of looking up an entry in the log of a stopped member.
 #[derive(Clone, Debug)]
 pub struct LogLookup {
-    /// The first and the last entry. If there is none, `first` is larger.
+    /// The indexes of the first and last log entry. If the log is empty, `first` is greater than
+    /// `last`.
     pub first: u64,
     pub last: u64,
     pub entry: Option<LogEntry>,
@@ -108,7 +109,7 @@ pub fn find_entry(disk: &mut dyn Disk, index: u64) -> Result<LogLookup, OpenErro
     Ok(LogLookup { first: recovered.before.0 + 1, last: recovered.last().0, entry })
 }
 
-/// Returns the reason if an entry cannot be left out.
+/// Returns the reason why an entry must not be skipped, or `None` if it may be.
 pub fn unskippable_reason(entry: &LogEntry) -> Option<&'static str> {
     if entry.changes_members {
         return Some("it changes the members of the cluster");
@@ -119,7 +120,7 @@ pub fn unskippable_reason(entry: &LogEntry) -> Option<&'static str> {
     if entry.data.is_empty() {
         return Some("it changes nothing");
     }
-    // An entry that cannot be decoded has nothing that must stay.
+    // An entry that cannot be decoded may always be skipped.
     let batch = Batch::decode(&entry.data).ok()?;
     let mut ops = batch.txns.iter().flat_map(|txn| &txn.then);
     ops.find_map(|op| match op {
@@ -133,7 +134,7 @@ pub fn unskippable_reason(entry: &LogEntry) -> Option<&'static str> {
     })
 }
 
-/// From its next start on, the member that owns the directory leaves the entry out.
+/// Makes the member that owns the directory skip an entry, from its next start on.
 pub fn skip_entry(disk: &mut dyn Disk, index: u64, term: u64) -> Result<(), OpenError> {
     let mut skipped = SkippedEntries::read(disk)?;
     if skipped.0.len() >= MAX && !skipped.0.contains_key(&index) {
@@ -143,22 +144,23 @@ pub fn skip_entry(disk: &mut dyn Disk, index: u64, term: u64) -> Result<(), Open
     skipped.store(disk)
 }
 
-/// Whether the member leaves this entry out.
+/// Whether the member that owns the directory skips the entry at `index`.
 pub fn is_skipped(disk: &mut dyn Disk, index: u64) -> Result<bool, OpenError> {
     Ok(SkippedEntries::read(disk)?.0.contains_key(&index))
 }
 
-/// Called for each entry that is applied: for metrics, and to find the entry that crashed a
+/// Observes each entry that is applied, to record metrics and to identify an entry that crashes the
 /// process.
 pub trait ApplyObserver: std::fmt::Debug + Send + Sync {
-    /// `is_replay`: the entry was in the log when the member started, so it may have been tried before.
+    /// Called before an entry is applied. `is_replay` is true if the entry was already in the log
+    /// at startup, so it may have been tried before.
     fn on_start(&self, index: u64, is_replay: bool, data: &[u8]);
     fn on_finish(&self, index: u64);
-    /// No entry is being applied for now.
+    /// Called when the member has no more entries to apply for now.
     fn on_idle(&self);
 }
 
-/// Does nothing.
+/// An observer that ignores all entries.
 #[derive(Debug)]
 pub(crate) struct NoopObserver;
 

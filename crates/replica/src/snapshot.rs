@@ -24,19 +24,19 @@ use raft::eraftpb::ConfState;
 use std::io;
 use tenure_machine::{Machine, SnapshotLoader};
 
-/// This member's snapshot while it is written, and another member's while it is fetched.
+/// The temporary file names for writing this member's snapshot, and for fetching another member's.
 pub(crate) const TEMPORARY: &str = "snapshot.tmp";
 pub(crate) const INCOMING: &str = "incoming.tmp";
-/// How long the blocks should be that the machine produces.
+/// The target size of the snapshot blocks that the state machine produces.
 pub(crate) const BLOCK_BYTES: usize = 128 << 10;
-/// The longest block that is written and read. A block ends after the record that fills it, and the
-/// largest record has two values, each from a request of its own.
+/// The maximum size of a snapshot block. A block ends after the record that fills it, and the
+/// largest record has two values, each from a separate request.
 const BLOCK_BYTES_MAX: usize = 2 * REQUEST_BYTES_MAX + (32 << 20);
 const MAGIC: [u8; 8] = *b"TENURESN";
 const FORMAT: u16 = 1;
-/// The trailer's numbers.
+/// The size of the four numbers in the trailer.
 const TOTALS_BYTES: usize = 32;
-/// Length and checksum, before each block.
+/// The size of the length and checksum that precede each block.
 pub(crate) const BLOCK_HEAD: u64 = 8;
 
 pub(crate) fn file(index: u64) -> String {
@@ -47,7 +47,7 @@ pub(crate) fn index_of(name: &str) -> Option<u64> {
     parse_file_number(name, "snapshot-")
 }
 
-/// The name of a snapshot that was fetched completely. The log does not continue from it yet.
+/// The file name of a snapshot that was fetched completely but is not installed yet.
 pub(crate) fn fetched_file(index: u64) -> String {
     format!("taken-{index:016x}")
 }
@@ -56,7 +56,7 @@ pub(crate) fn fetched_index(name: &str) -> Option<u64> {
     parse_file_number(name, "taken-")
 }
 
-/// A state, with the header of its file.
+/// A state machine loaded from a snapshot file, with the file's header.
 pub(crate) type LoadedSnapshot = Box<(SnapshotMeta, Machine)>;
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -97,7 +97,8 @@ impl Writer {
         Self { meta, offset: 0, blocks: 0, bytes: 0 }
     }
 
-    /// The error is the length of a block that is too long for a reader.
+    /// Encodes a block, and returns its file offset and bytes. Fails with the block's length if it
+    /// is too long for a reader.
     pub(crate) fn block(&mut self, block: &[u8]) -> Result<(u64, Vec<u8>), usize> {
         assert!(!block.is_empty(), "block {} is empty, which a reader takes for the trailer", self.blocks);
         if block.len() > BLOCK_BYTES_MAX {
@@ -225,7 +226,7 @@ fn read_meta(file: &mut Source<'_>) -> Result<SnapshotMeta, LoadError> {
     Ok(SnapshotMeta { cluster, index, term, conf: take_conf_state(conf).ok_or_else(damaged)? })
 }
 
-/// A file that is read from front to back in large pieces.
+/// A snapshot file that is read sequentially, in large buffered pieces.
 struct Source<'a> {
     disk: &'a mut dyn Disk,
     name: &'a str,
@@ -240,7 +241,8 @@ impl Source<'_> {
 
     fn take(&mut self, len: usize) -> Result<Bytes, LoadError> {
         if self.buffer.len() < len {
-            // No more than the file has, so a wrong length allocates no memory.
+            // Read no more than the file contains, so that a corrupt length cannot cause a huge
+            // allocation.
             let piece = (len.max(Self::PIECE) as u64).min(self.len - self.at) as usize;
             self.buffer = self.disk.read(self.name, self.at, piece).map_err(LoadError::Io)?.into();
             if self.buffer.len() < len {

@@ -1,8 +1,9 @@
 //! The log in memory, as the consensus library reads it.
 //!
-//! Memory has the newest entries: all that are not applied, and what slow peers are likely to need.
-//! Of older entries only the terms are kept, as runs. If the library needs an older entry, it gets
-//! "temporarily unavailable"; the member then reads the entry back from the files and hands it in.
+//! The newest entries are cached in memory: all unapplied entries, and applied entries that slow
+//! peers are likely to need. For older entries only the terms are kept, run-length encoded. If the
+//! library needs an older entry, it gets "temporarily unavailable"; the member then reads the entry
+//! from disk and passes it in.
 //!
 //! The member writes entries and hard state to `log.rs` in the same step in which it puts them
 //! here.
@@ -17,9 +18,10 @@ use std::collections::VecDeque;
 
 pub(crate) struct Store {
     pub(crate) hard_state: HardState,
-    /// The members, and the entry that changed them last. Zero: they are those of the first start.
+    /// The index of the last configuration change, and the resulting configuration. Index zero
+    /// means the initial configuration.
     pub(crate) conf: (u64, ConfState),
-    /// The entry before the first, and its term.
+    /// The index and term of the entry just before the first one in the log.
     before: (u64, u64),
     /// The first index of each term, and the term.
     terms: VecDeque<(u64, u64)>,
@@ -27,17 +29,17 @@ pub(crate) struct Store {
     /// The newest entries, up to `last`.
     cached: VecDeque<Entry>,
     cached_bytes: usize,
-    /// Older entries that were read back.
+    /// Older entries that were read back from disk for a slow peer.
     fetched: Vec<Entry>,
-    /// Entries that the library waits for.
+    /// Entry ranges that the Raft library needs and that must be read from disk.
     wanted: RefCell<Vec<EntryRequest>>,
     /// The newest snapshot, for members that are too far behind.
     pub(crate) newest: Option<SnapshotOffer>,
-    /// The library needs a newer snapshot than there is.
+    /// Set when the Raft library needs a newer snapshot than the newest existing one.
     pub(crate) wants_snapshot: Cell<bool>,
 }
 
-/// All members of a configuration. During a change that includes the previous voters.
+/// All members of a configuration, including the outgoing voters of a joint configuration.
 pub(crate) fn all_members(conf: &ConfState) -> impl Iterator<Item = u64> {
     conf.voters.iter().chain(&conf.learners).chain(&conf.voters_outgoing).copied()
 }
@@ -117,7 +119,7 @@ impl Store {
         self.fetched.clear();
     }
 
-    /// Entries up to `index` are in a snapshot and will not be needed.
+    /// Discards the entries up to `index`, which a snapshot covers.
     pub(crate) fn compact(&mut self, index: u64) {
         let Some(term) = self.term_of(index) else { return };
         while self.cached.front().is_some_and(|e| e.index <= index) {
@@ -129,7 +131,7 @@ impl Store {
         self.before = (index, term);
     }
 
-    /// A snapshot replaces everything up to its entry, and nothing follows it.
+    /// Resets the log to an installed snapshot, with no entries after it.
     pub(crate) fn reset(&mut self, index: u64, term: u64, conf: ConfState) {
         self.before = (index, term);
         self.last = index;
@@ -164,8 +166,8 @@ impl Store {
         self.terms.get(run.checked_sub(1)?).map(|&(_, term)| term)
     }
 
-    /// The last entry up to `index` whose term is not above `term`. The library would search entry
-    /// by entry.
+    /// The last index up to `index` whose term is at most `term`. Faster than the Raft library,
+    /// which would search entry by entry.
     pub(crate) fn last_of(&self, index: u64, term: u64) -> u64 {
         let run = self.terms.partition_point(|&(first, _)| first <= index);
         let mut last = index;
@@ -216,9 +218,9 @@ impl Storage for Store {
         max: impl Into<Option<u64>>,
         context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        // A member with an empty log has joined later. It does not know the first configuration, so
-        // it must begin with a snapshot. While the members are those of the first start, all know
-        // it.
+        // A member with an empty log joined later and lacks the initial configuration, so it must
+        // start from a snapshot. That is unnecessary while the configuration has never changed,
+        // because all initial members have it.
         let joined_later = low == 1 && context.can_async() && self.conf.0 > 0;
         if low < self.first_index() || joined_later {
             return Err(StorageError::Compacted.into());
@@ -250,8 +252,9 @@ impl Storage for Store {
         Ok(self.last)
     }
 
-    /// Returns only the length of the file; the receiver fetches it. Snapshots from before `to` was
-    /// a member are not offered, because it would refuse them.
+    /// Returns a snapshot whose data is only the file length; the receiver fetches the file
+    /// separately. Snapshots from before `to` became a member are not offered, because it would
+    /// refuse them.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let fits = |offer: &&SnapshotOffer| {
             let conf = &offer.meta.conf.1;

@@ -1,10 +1,10 @@
-//! Runs the parts of one task until none of them can continue.
+//! Polls the parts of one task in a loop until none of them can make progress.
 //!
-//! A connection of `h2` wakes its task for every frame that is queued. Each time, the scheduler
-//! would cost as much as the frame, and might wake another thread. So a wake-up that arrives while
-//! the task is being polled starts another round of the same turn instead. The number of rounds is
-//! limited, so that other tasks of the thread get their turn. The order of the parts is not
-//! defined.
+//! An `h2` connection wakes its task for every frame that is queued. Going through the scheduler
+//! each time would cost as much as the frame itself, and might wake another thread. So a wake-up
+//! that arrives while the task is being polled starts another iteration of the loop instead. The
+//! number of iterations is limited, so that other tasks on the thread are not starved. The order of
+//! the parts is not defined.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -15,20 +15,20 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::task::AtomicWaker;
 
-/// The most rounds in one turn.
+/// The maximum number of iterations before the loop yields to the scheduler.
 const ITERATIONS_MAX: usize = 16;
 
-/// Calls `poll` until it is ready. Within a turn, it is called again as long as something that it
-/// did has woken it.
+/// Calls `poll` until it returns `Ready`. If the task is woken while `poll` runs, `poll` is called
+/// again immediately, without going through the scheduler.
 ///
 /// ```
 /// use std::task::Poll;
 ///
 /// # futures_util::future::FutureExt::now_or_never(async {
 /// let mut left = 3;
-/// let countdown = tenure_rounds::rounds(|cx| {
+/// let countdown = tenure_rounds::poll_loop(|cx| {
 ///     left -= 1;
-///     // As a channel does that has got something for the other half of this task.
+///     // Wake this task, as a channel would after receiving a message for it.
 ///     cx.waker().wake_by_ref();
 ///     if left == 0 { Poll::Ready(()) } else { Poll::Pending }
 /// });
@@ -70,7 +70,8 @@ impl LoopWaker {
         self.state.store(INSIDE, Ordering::SeqCst);
     }
 
-    /// Returns `false` if a wake-up arrived since `enter`: then there is more to do.
+    /// Ends an iteration. Returns `false` if a wake-up arrived since `enter`, so the loop must run
+    /// again.
     fn leave(&self) -> bool {
         self.state.compare_exchange(INSIDE, OUTSIDE, Ordering::SeqCst, Ordering::SeqCst).is_ok()
     }

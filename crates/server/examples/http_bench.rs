@@ -1,13 +1,14 @@
-//! Measures the processor time of the front alone, for each put of 256 bytes.
+//! Measures the CPU time that the HTTP server alone spends on each put of 256 bytes.
 //!
 //! `cargo run --release -p tenure-server --example front_bench -- [seconds]`
 //!
 //! The clients run in a separate process. Each has one open request, and sends an HTTP/2 PING with
 //! it, as Go's gRPC client does. The processor time of the server comes from `/proc/self/stat`.
 //!
-//! - `echo` answers at once.
-//! - `driver` passes requests to a thread that answers each batch after 200 us, in place of a disk.
-//! - `hyper` serves the same requests with the general stack.
+//! - `echo` responds at once.
+//! - `driver` passes requests to a thread that replies to each batch after 200 us, to simulate a
+//!   disk sync.
+//! - `hyper` serves the same requests with the general-purpose stack.
 #![allow(clippy::unwrap_used)]
 
 use std::io::{BufRead, BufReader, Write};
@@ -57,7 +58,7 @@ fn reply(message: Bytes) -> Result<Bytes, Status> {
 
 type Job = (Bytes, oneshot::Sender<Result<Bytes, Status>>);
 
-/// A thread that takes all waiting requests as one batch, pauses, and answers.
+/// Starts a thread that takes all waiting requests as one batch, pauses, and replies.
 fn driver() -> mpsc::Sender<Job> {
     let (sender, mut receiver) = mpsc::channel::<Job>(4096);
     std::thread::spawn(move || {
@@ -90,7 +91,7 @@ fn router(mode: &str) -> Router {
     router
 }
 
-/// The same calls behind hyper.
+/// Serves the same calls with hyper.
 async fn serve_hyper(listener: TcpListener, router: Router) {
     use http_body_util::{BodyExt, StreamBody};
     let router = Arc::new(router);
@@ -175,7 +176,7 @@ async fn one_client(address: SocketAddr, until: Instant) -> Vec<Duration> {
             .header("user-agent", "bench")
             .body(())
             .unwrap();
-        // As with Go's client, the PING is sent with the request. Only one may be open.
+        // As with Go's client, the PING is sent with the request. Only one PING may be outstanding.
         std::future::poll_fn(|cx| {
             let _ = pings.poll_pong(cx);
             std::task::Poll::Ready(())
@@ -203,7 +204,7 @@ fn runtime(kind: &str) -> tokio::runtime::Runtime {
     builder.enable_all().build().unwrap()
 }
 
-/// One line of the table.
+/// Runs one configuration and prints its row of the table.
 fn measure(stack: &'static str, mode: &str, threads: &str, hold: Duration, connections: usize, seconds: &str) {
     let runtime = runtime(threads);
     let router = router(mode);
@@ -255,8 +256,8 @@ fn main() {
         return;
     }
     let seconds = arguments.first().map_or("3", String::as_str);
-    // One line again and again, for a profiler: seconds, stack, mode, threads, held us,
-    // connections.
+    // Repeats one configuration, for a profiler. The arguments are: seconds, stack, mode, threads,
+    // PING delay in us, connections.
     if let [_, stack, mode, threads, held, connections] = &arguments[..] {
         let stack = if stack == "hyper" { "hyper" } else { "tenure" };
         let held = Duration::from_micros(held.parse().unwrap());

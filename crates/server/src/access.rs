@@ -1,20 +1,21 @@
-//! Identifies callers, and checks what they need before a call begins.
+//! Authenticates callers, and checks their permissions before a call starts.
 //!
-//! A caller is known by a token, by name and password, or by the common name of its certificate.
-//! What it sends with the call takes precedence over the certificate.
+//! A caller is identified by a token, by name and password, or by the common name of its
+//! certificate. Credentials sent with the call take precedence over the certificate.
 //!
-//! - Only members of this cluster can make valid tokens. A token becomes invalid when its user is
-//!   deleted, gets another password or logs out.
-//! - A stream ends within a round of the driver when its caller is no longer valid.
-//! - Passwords are checked one after another on a thread of their own, so that a thousand logins do
-//!   not delay a renewal. If too many are waiting, the rest must try again later.
+//! - Only members of this cluster can issue valid tokens. A token becomes invalid when its user is
+//!   deleted, gets a new password or logs out.
+//! - A stream ends within one driver iteration after its caller's credentials become invalid.
+//! - Passwords are checked sequentially on a dedicated thread, so that a thousand logins do not
+//!   delay a session renewal. If too many checks are queued, further callers must retry later.
 //!
-//! The state machine decides what a caller may do (`machine/rules/access`), where the log is
-//! applied or where a read finds its state. Only calls that do neither are checked here.
+//! The state machine authorizes requests (`machine/rules/access`) when it applies the log or serves
+//! a read. This module only authorizes calls that do neither.
 //!
 //! A member learns of a new password or a logout at another member some milliseconds later, or much
-//! later if it is cut off. Until then it answers stale reads under the old login, but nothing else:
-//! changes are checked again where the log is applied, and everything else needs the newest state.
+//! later if it is partitioned. Until then it accepts the old login for stale reads, but for nothing
+//! else: writes are checked again when the log is applied, and all other calls need the newest
+//! state.
 
 mod jwt;
 mod passwords;
@@ -41,7 +42,7 @@ pub(crate) use passwords::Passwords;
 use tokens::LoginToken;
 pub(crate) use tokens::Tokens;
 
-/// What logins need, shared by all calls.
+/// The authentication state that all calls share: tokens, passwords and the admin token.
 #[derive(Debug)]
 pub(crate) struct Logins {
     pub(crate) tokens: Tokens,
@@ -50,8 +51,8 @@ pub(crate) struct Logins {
     admin: Vec<u8>,
 }
 
-/// Anyone who can read the data directory may do everything, so a lost password does not lock the
-/// operator out.
+/// The file in the data directory that holds the admin token. Anyone who can read it has full
+/// access, so a lost password does not lock the operator out.
 const ADMIN_FILE: &str = "admin.token";
 /// How long a call waits to learn whether access control is still off. Stale reads must work
 /// without a majority, so the call continues after this time.
@@ -64,7 +65,7 @@ impl Logins {
         getrandom::fill(&mut token).map_err(io::Error::other)?;
         let token: String = token.iter().map(|byte| format!("{byte:02x}")).collect();
         let path = config.data_dir.join(ADMIN_FILE);
-        // The file of an earlier start may have other rights.
+        // A file left by an earlier start may have different permissions, so remove it.
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -75,32 +76,32 @@ impl Logins {
         file.write_all(format!("{token}\n{scheme}{}\n", SocketAddr::new(ip, address.port())).as_bytes())?;
         let passwords = Passwords::new(config.bcrypt_cost);
         let admin = passwords.digest("", &token);
-        // `check` has refused invalid keys.
+        // The startup checks have already rejected invalid keys.
         let jwt = Jwt::of(&config.auth_token).map_err(io::Error::other)?;
         Ok(Self { tokens: Tokens::new(config.auth_token_ttl, jwt), passwords, admin })
     }
 }
 
-/// Why a caller was not accepted.
+/// Why authentication or authorization of a caller failed.
 #[derive(Debug)]
 pub(crate) enum AuthError {
-    /// It calls from another machine, and cannot be identified while access control is off.
+    /// The caller is on another machine, and cannot be identified while access control is off.
     RemoteCaller,
     /// A token that is not from this cluster, has expired, or whose user has changed.
     Token,
     /// A wrong name or password.
     Password,
-    /// Too many logins are waiting, so this one must try again later.
+    /// Too many logins are queued, so the caller must retry later.
     Busy,
-    /// Another system issues the tokens: this member can only check them.
+    /// Another system issues the tokens: this member can only verify them.
     NoSigner,
-    /// It is known, but may not do this.
+    /// The caller is authenticated, but lacks the permission.
     Refused(RuleError),
     Failed(RequestError),
 }
 
 impl AuthError {
-    /// The sentence for the caller.
+    /// The error message for the caller.
     pub(crate) fn message(&self) -> &str {
         match self {
             Self::RemoteCaller => {
@@ -118,18 +119,18 @@ impl AuthError {
     }
 }
 
-/// What a call needs that the state machine does not check.
+/// The permission that a call requires in addition to the state machine's own checks.
 #[derive(Clone, Copy)]
 enum RequiredAccess {
-    /// The state machine checks the transaction or the read, or everyone may do this.
+    /// No check here: the state machine authorizes the request, or the call is open to everyone.
     Nothing,
-    /// The caller must have identified itself.
+    /// The caller must be authenticated.
     Login,
     Manage(Kind),
     Read(Kind),
 }
 
-/// Found by the path of the call. Calls that are not listed need the role `root`.
+/// Returns the access that the call at `path` requires. Unlisted calls need the role `root`.
 fn required_access(path: &str) -> Option<RequiredAccess> {
     if Call::PATHS.iter().any(|(known, _)| *known == path) || Query::PATHS.contains(&path) {
         return Some(RequiredAccess::Nothing);
@@ -140,9 +141,9 @@ fn required_access(path: &str) -> Option<RequiredAccess> {
         | ("tenure.v1.Kv" | "tenure.v1.Txns" | "tenure.v1.Watches", _)
         | ("tenure.v1.Configs" | "tenure.v1.Services", "Watch")
         | ("tenure.v1.Access", "Login")
-        // Users and roles are checked like those of the native API.
+        // The state machine authorizes calls on users and roles, as for the native API.
         | ("etcdserverpb.Auth", _) => RequiredAccess::Nothing,
-        // Everything else that these calls do is checked later.
+        // These calls only need a login here; any further permission is checked later.
         ("etcdserverpb.Lease" | "v3lockpb.Lock" | "v3electionpb.Election", _)
         | ("etcdserverpb.Maintenance", "Status" | "Alarm")
         | ("etcdserverpb.Cluster", "MemberList")
@@ -161,18 +162,20 @@ fn credentials(call: &RequestMetadata) -> Option<&HeaderValue> {
 }
 
 impl Context {
-    /// The same context for the work of this member.
+    /// Returns this context with the member itself as the principal, for internal requests.
     pub(crate) fn into_member(mut self) -> Self {
         self.handle.principal = Principal::Member;
         self
     }
 
-    /// The same context for the caller of a call, if the caller is valid and may begin the call.
+    /// Authenticates and authorizes the caller of a call, and returns this context with the caller
+    /// as the principal.
     pub(crate) async fn admit(mut self, call: &RequestMetadata, path: &'static str) -> Result<Self, AuthError> {
         self.audited.clone_from(&call.audit_entry);
         self.peer = call.peer;
-        // The caller may have logged in at a member that already knows that access control is on.
-        // Taken for anonymous here, it would be refused as soon as this member learns that, too.
+        // The caller may have logged in at a member that has already enabled access control. If
+        // this member treated the caller as anonymous, it would refuse the caller as soon as it
+        // caught up.
         if self.access.borrow().mode == AccessMode::Off && credentials(call).is_some() {
             let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.catch_up()).await;
         }
@@ -187,8 +190,8 @@ impl Context {
             }
             return Ok(self);
         }
-        // A caller that logs in may still send an old token, and no caller is refused while rights
-        // are only observed.
+        // A login request may still carry an old token, and no caller is refused while access
+        // control is in observe mode.
         let is_lenient = mode == AccessMode::Observe
             || ["/etcdserverpb.Auth/Authenticate", "/tenure.v1.Access/Login"].contains(&path);
         self.handle.principal = match self.identify(call).await {
@@ -223,8 +226,8 @@ impl Context {
             }
             None => view.machine.require_root(view.asker),
         };
-        // Calls outside of the log are checked only here, so this needs the newest state. But
-        // status and backup must work without a majority, too.
+        // Calls that bypass the log are authorized only here, so the check needs the newest state.
+        // But status and backup calls must also work without a majority.
         let authorized = match required {
             Some(RequiredAccess::Login) => self.query(true, authorize).await,
             Some(RequiredAccess::Read(_)) => match self.query(false, authorize).await {
@@ -236,8 +239,8 @@ impl Context {
         authorized.map_err(AuthError::Failed)?.map_err(AuthError::Refused)
     }
 
-    /// The namespaces whose metrics a caller may see; `None` if it may see those of the whole
-    /// cluster. Without access control or namespaces everyone may, as in etcd.
+    /// The namespaces whose metrics a caller may see; `None` if it may see the metrics of the whole
+    /// cluster. Without access control or namespaces, all metrics are public, as in etcd.
     pub(crate) async fn visible_namespaces(&self, call: &RequestMetadata) -> Result<Option<Vec<Box<str>>>, AuthError> {
         let access = self.access.borrow().clone();
         if access.mode != AccessMode::On || access.namespaces.is_empty() {
@@ -281,7 +284,7 @@ impl Context {
         if let Some(principal) = self.logged_in(rest) {
             return Ok(principal);
         }
-        // Another member may know a user that this one does not know yet.
+        // The token may belong to a new user that has not been replicated to this member yet.
         self.catch_up().await?;
         self.logged_in(rest).ok_or(AuthError::Token)
     }
@@ -302,7 +305,7 @@ impl Context {
         tokens::keys(&access.token_key, self.settings.peer_tls.get().map(|tls| &**tls))
     }
 
-    /// Waits until this member knows everything that was decided before now.
+    /// Waits until this member has applied everything that was committed before this call.
     pub(crate) async fn catch_up(&self) -> Result<(), AuthError> {
         self.query(false, |_| ()).await.map_err(AuthError::Failed)
     }
@@ -316,14 +319,15 @@ impl Context {
         self.settings.logins.passwords.check(claim, user, password).await
     }
 
-    /// The hash of a new password, for callers that may change users. It takes as long as a login.
+    /// Hashes a new password, if the caller may change users. Hashing takes as long as a login.
     pub(crate) async fn hash_password(&self, password: String, seed: [u8; 16]) -> Result<String, AuthError> {
         let authorized = self.query(false, |view: &View<'_>| view.machine.require_root(view.asker));
         authorized.await.map_err(AuthError::Failed)?.map_err(AuthError::Refused)?;
         self.settings.logins.passwords.hash(password, seed).await
     }
 
-    /// A token for a user whose password was right. It continues `login`, or begins a new one.
+    /// Issues a token for a user whose password was verified. The token continues `login`, or
+    /// starts a new login.
     pub(crate) async fn issue_token(
         &self,
         name: &str,
@@ -333,8 +337,8 @@ impl Context {
     ) -> Result<String, AuthError> {
         let login = login.map_or_else(getrandom::u64, Ok).map_err(|_| AuthError::Busy)?;
         if let Some(jwt) = self.settings.logins.tokens.jwt() {
-            // This must not be the newest revision: the password may have changed since it was
-            // checked.
+            // Use `since` and not the newest revision: the password may have changed since it was
+            // verified.
             return jwt.issue(name, since, login, ttl).ok_or(AuthError::NoSigner);
         }
         if self.access.borrow().token_key.is_empty() {
@@ -342,7 +346,7 @@ impl Context {
             getrandom::fill(&mut key).map_err(|_| AuthError::Busy)?;
             let member = self.clone().into_member();
             member.write(Txn::of(Op::SetTokenKey { key: key.into() })).await.map_err(AuthError::Failed)?;
-            // The driver publishes the key before the response, or together with it.
+            // The driver publishes the token key no later than it replies to this read.
             self.catch_up().await?;
         }
         let access = self.access.borrow().clone();
@@ -351,7 +355,7 @@ impl Context {
         Ok(self.settings.logins.tokens.issue(name, since, login, ttl, key))
     }
 
-    /// The user of the call and the proof of its identity, which a certificate does not have.
+    /// The calling user and the proof of its identity. Callers with a certificate have no proof.
     pub(crate) fn caller(&self) -> Option<(Box<str>, Option<LoginProof>)> {
         let Principal::User(user) = &self.principal else { return None };
         Some((user.name.clone(), user.proof))
@@ -366,7 +370,7 @@ impl Context {
         self.clone().into_member().write(Txn::of(end)).await.map(drop).map_err(AuthError::Failed)
     }
 
-    /// Returns when the caller is no longer valid.
+    /// Completes when the caller's credentials become invalid.
     pub(crate) async fn invalidated(&self) {
         let mut access = self.access.subscribe();
         let principal = self.principal.clone();
@@ -375,8 +379,8 @@ impl Context {
         }
     }
 
-    /// Counts a request to a namespace. If it exceeds the rate, returns the rate and how long to
-    /// wait.
+    /// Counts a request against a namespace's rate limit. If the limit is exceeded, returns the
+    /// limit and how long to wait.
     pub(crate) fn check_rate(&self, namespace: NamespaceId) -> Result<(), (u64, Duration)> {
         if namespace == NamespaceId::DEFAULT {
             return Ok(());
@@ -385,7 +389,8 @@ impl Context {
         self.settings.rates.take(namespace, rate, Instant::now()).map_err(|early| (rate, early))
     }
 
-    /// The id of a namespace. `None` if it does not exist, or if the caller has no right in it.
+    /// The id of a namespace. `None` if it does not exist, or if the caller has no permission in
+    /// it.
     pub(crate) fn namespace_id(&self, name: &str) -> Option<NamespaceId> {
         if name.is_empty() || name == "default" {
             return Some(NamespaceId::DEFAULT);

@@ -1,9 +1,9 @@
-//! Where this member listens, and which addresses clients and other members get for it.
+//! The addresses on which this member listens, and the addresses that it advertises to clients and
+//! peers.
 //!
 //! `0.0.0.0`, `[::]` and port 0 are never advertised. A member that listens on all interfaces
-//! advertises the address from which this machine speaks to others, unless a flag names another
-//! one. Behind an address translation that is wrong: there, use `--advertise` and
-//! `--peer-advertise`.
+//! advertises this machine's outbound source address, unless a flag names another one. Behind NAT
+//! that address is wrong: use `--advertise` and `--peer-advertise` there.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
@@ -27,11 +27,11 @@ pub(crate) fn resolve(listen: &str) -> Result<SocketAddr, StartError> {
     found.next().ok_or_else(|| wrong("the name has no address".to_owned()))
 }
 
-/// The error names `flag`, which chooses another address.
+/// Listens on `address`. An error names `flag`, with which the operator can choose another address.
 pub(crate) fn listen(address: SocketAddr, flag: &'static str) -> Result<TcpListener, StartError> {
     let bound = || {
         let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        // A restarted server can use the port again at once.
+        // Let a restarted server reuse the port at once.
         socket.set_reuseaddr(true)?;
         socket.bind(address)?;
         socket.listen(BACKLOG)
@@ -42,20 +42,20 @@ pub(crate) fn listen(address: SocketAddr, flag: &'static str) -> Result<TcpListe
     })
 }
 
-/// The URL for clients.
+/// The URL that is advertised to clients.
 pub(crate) fn client_url(config: &Config, address: SocketAddr) -> String {
     let advertised = config.advertise.clone().unwrap_or_else(|| external_address(address).to_string());
     if advertised.contains("://") { advertised } else { format!("{}://{advertised}", scheme(config)) }
 }
 
-/// The scheme in that URL. While other machines may use both, existing clients continue with plain
-/// text.
+/// The scheme of the advertised client URL. It stays `http` while other machines may use both TLS
+/// and plain text, so that existing clients keep working.
 fn scheme(config: &Config) -> &'static str {
     let is_migrating = config.insecure && !config.data_dir.join(TLS_ONLY_FILE).exists();
     if config.client_tls.is_some() && !is_migrating { "https" } else { "http" }
 }
 
-/// The names and addresses by which clients reach the port, for its certificate.
+/// The host names and addresses for the client port's certificate.
 pub(crate) fn certificate_hosts(config: &Config, address: SocketAddr, own_peer: &str) -> Vec<String> {
     let mut names = own_names(config, own_peer);
     let here = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
@@ -82,7 +82,7 @@ pub(crate) fn own_names(config: &Config, own_peer: &str) -> Vec<String> {
     let flags = flags.into_iter().flatten().map(String::as_str).chain([own_peer]);
     names.extend(flags.map(|address| host_of(strip_scheme(address).trim_end_matches('/')).to_owned()));
     let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    // Without this file there are no search domains.
+    // If `/etc/resolv.conf` is missing, there are no search domains.
     let resolver = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     names.extend(search_domains(&resolver).map(|domain| format!("{machine}.{domain}")));
     names.push(machine);
@@ -90,7 +90,8 @@ pub(crate) fn own_names(config: &Config, own_peer: &str) -> Vec<String> {
     names
 }
 
-/// The domains in which the system looks up names without a dot. The machine is in one of them.
+/// The resolver's search domains, which complete names without a dot. This machine is in one of
+/// them.
 fn search_domains(resolver: &str) -> impl Iterator<Item = &str> {
     let lines = resolver.lines().map(str::split_ascii_whitespace);
     let search = lines.filter_map(|mut words| matches!(words.next(), Some("search" | "domain")).then_some(words));
@@ -103,7 +104,7 @@ pub(crate) fn client_urls(config: &Config, address: SocketAddr) -> Vec<String> {
     std::iter::once(client_url(config, address)).chain(more).collect()
 }
 
-/// The address for other members, unless `--cluster` names it.
+/// The address that is advertised to peers, unless `--cluster` names it.
 pub(crate) fn peer_address(config: &Config) -> Result<String, StartError> {
     if let Some(advertised) = &config.peer_advertise {
         return Ok(strip_scheme(advertised).to_owned());
@@ -121,9 +122,9 @@ fn external_address(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(own_ip(address.is_ipv6()), address.port())
 }
 
-/// The address from which this machine speaks to other networks, or loopback if there is none.
+/// This machine's source address for outbound traffic, or loopback if it has none.
 fn own_ip(v6: bool) -> IpAddr {
-    // Addresses that are reserved for documents, so no machine has them.
+    // These addresses are reserved for documentation, so no machine has them.
     let by_v4 = || source_for(Ipv4Addr::new(192, 0, 2, 1).into());
     let by_v6 = || source_for(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into());
     // `[::]` accepts IPv4 too, and is often used on machines without IPv6.
@@ -131,7 +132,7 @@ fn own_ip(v6: bool) -> IpAddr {
     ip.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
 }
 
-/// The address from which this machine speaks to another one. No packet is sent: the system only
+/// This machine's source address for traffic to `target`. No packet is sent: the kernel only
 /// chooses a route.
 pub fn source_for(target: IpAddr) -> io::Result<IpAddr> {
     let any = if target.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -154,7 +155,8 @@ pub(crate) fn check_advertised(flag: &str, address: Option<&String>) -> Result<(
     Err(StartError::Setting(reason))
 }
 
-/// Refuses to start a member of a group that only its own machine can reach.
+/// Refuses to start a member that listens for peers only on loopback, if it has peers on other
+/// machines.
 pub(crate) fn check_reachable(
     config: &Config,
     own: &str,

@@ -1,8 +1,9 @@
 //! How a member differs when it was started with etcd's flags (`tenure etcd`).
 //!
-//! Two differences concern trust. In etcd, the scheme of a peer URL decides whether members speak
-//! TLS, so a member with `http://` there makes no secret of its own. And a new member gets no
-//! token: it asks the members in `--initial-cluster` which member it is (`peers/invite.rs`).
+//! Two differences concern trust. In etcd, the scheme of a peer URL decides whether members use
+//! TLS, so a member with an `http://` peer URL generates no cluster secret. And a new member has no
+//! join token, so it requests its identity from the members in `--initial-cluster`
+//! (`peers/invite.rs`).
 
 use tokio::net::TcpListener;
 
@@ -12,8 +13,8 @@ use crate::peers::join_token::JoinToken;
 use crate::startup::check_clients;
 use crate::{Config, StartError, advertise};
 
-/// Opens the additional ports: those for clients, and those for metrics, which reveal nothing about
-/// the member's data.
+/// Opens the additional client ports and metrics ports. The metrics ports reveal nothing about the
+/// member's data.
 pub(crate) fn listeners(config: &Config) -> Result<(Vec<TcpListener>, Vec<TcpListener>), StartError> {
     let Some(etcd) = &config.as_etcd else { return Ok((Vec::new(), Vec::new())) };
     let for_clients = |address: &String| {
@@ -27,7 +28,7 @@ pub(crate) fn listeners(config: &Config) -> Result<(Vec<TcpListener>, Vec<TcpLis
 }
 
 /// Determines which member this is. In etcd, only the flags of the first start decide that; later
-/// ones may have another name or token.
+/// starts may pass a different name or token.
 pub(crate) async fn resolve_identity(config: &mut Config, disk: &mut FsDisk) -> Result<(), StartError> {
     let Some(etcd) = &config.as_etcd else { return Ok(()) };
     if let Some((name, token)) = tenure_replica::read_name(disk)? {

@@ -1,4 +1,4 @@
-//! The audit log: who changed what and when, who logged in, and who was refused.
+//! The audit log, which records changes, logins and refusals, each with its caller and time.
 //!
 //! When a call ends, it becomes one line of JSON at the member that received it. A line contains
 //! the names that the call is about, and never a value, payload, password or token: only the fields
@@ -6,14 +6,14 @@
 //!
 //! # How it works
 //!
-//! `doors/audited.rs` wraps every method of the APIs, so it sees gRPC and JSON calls at a single
-//! place. Without an audit log, calls do no extra work. Each request of a pipeline has its own
-//! line. Lines wait in a queue, and a separate thread writes them.
+//! `doors/audited.rs` wraps every API method, so it sees both gRPC and JSON calls. Without an audit
+//! log, calls do no extra work. Each request of a pipeline has its own line. Lines wait in a queue,
+//! and a separate thread writes them.
 //!
 //! # What you can rely on
 //!
 //! - No call waits for the log. If the queue is full, lines are lost and counted, and the log later
-//!   says how many are missing.
+//!   reports how many are missing.
 //! - With `--audit-required`, changes are refused while the log cannot be written. Reads, logins
 //!   and renewals continue.
 //! - The file may be renamed or truncated while it is written. No line is split between two files.
@@ -47,37 +47,37 @@ use crate::limits::network;
 use crate::lock;
 use crate::metrics::{Counter, Exposition};
 
-/// The limit of lines that wait.
+/// The maximum total size of the lines that wait to be written.
 const QUEUE_BYTES_MAX: usize = 8 << 20;
 /// The pause before a failed write is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How often an idle thread checks whether the file was renamed.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// A write that takes longer counts as failed.
+/// A write to the log file that takes longer than this counts as failed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a stop waits for the last lines.
+/// How long shutdown waits for the last lines to be written.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The limits for the names in a line, for all together and for each: of a call, and of a refused
-/// call.
+/// Size limits for the names in one line, as (total, per name). Refused calls have lower limits.
 const NAMES_BYTES: (usize, usize) = (16 << 10, 1 << 10);
 const REFUSED_NAMES_BYTES: (usize, usize) = (256, 128);
 /// The period in which refusals are counted.
 const WINDOW: Duration = Duration::from_secs(10);
-/// The refusals that get lines of their own in this time: for a user, and for a network of
-/// unidentified callers.
+/// How many refusals are logged individually in each window: per user, and per network of
+/// unauthenticated callers.
 const USER_LINES: u64 = 100;
 const ANONYMOUS_LINES: u64 = 10;
-/// Above this number, all further networks are counted together.
+/// The maximum number of networks whose refusals are counted separately. Further networks share one
+/// count.
 const NETWORKS_MAX: usize = 1_000;
 const PIPELINE: &str = "/tenure.v1.Pipeline/Stream";
-/// The limit for nested transactions.
+/// The maximum nesting depth to which a message is searched for names.
 const DEPTH: usize = 64;
 
 /// The fields that are logged, in all messages. No other field is ever read.
 const NAMES: &str = "ID end end_bytes id ids instance key key_bytes kind lease name name_bytes names namespace path \
     peer pool prefix queue queues range_end reason role roles scope service session user";
-/// Calls that only read or keep something alive, by the last part of their path. Calls of native
-/// primitives are known by their kind.
+/// The methods that only read or keep something alive, by the last part of their path. Calls of
+/// native primitives are classified by the state machine's list of calls.
 const READS: &str = "AuthStatus Get Hash HashKV Heartbeat KeepAlive Leader LeaseKeepAlive LeaseLeases LeaseTimeToLive \
     List MemberList Observe Poll Range Renew RoleGet RoleList Status Stream UserGet UserList Watch";
 
@@ -88,7 +88,7 @@ enum AuditCategory {
     Login,
     /// Always logged, although it is not a change: backups, logouts and alarms.
     Notable,
-    /// Logged with `--audit-reads`, or if it is refused. Also a call that keeps something alive.
+    /// A read or a keepalive. Logged only with `--audit-reads`, or if it is refused.
     Read,
 }
 
@@ -124,7 +124,7 @@ pub(crate) struct Audit {
     is_required: bool,
     queue: Mutex<LineQueue>,
     wake: Condvar,
-    /// The thread has ended.
+    /// Notified when the writer thread has ended.
     done: Notify,
     lines: Counter,
     lost: Counter,
@@ -134,15 +134,15 @@ pub(crate) struct Audit {
 struct LineQueue {
     lines: VecDeque<Vec<u8>>,
     bytes: usize,
-    /// Lost lines that the log has not mentioned yet.
+    /// The number of lost lines that have not been reported in the log yet.
     lost: u64,
     /// The last write failed.
     is_failing: bool,
-    /// Since when the thread has been writing.
+    /// When the write in progress started, if any.
     busy: Option<Instant>,
     is_ending: bool,
     refusals: HashMap<RefusedCaller, RefusalWindow>,
-    /// When the thread last looked for windows that are over.
+    /// When the writer thread last checked for expired refusal windows.
     windows_checked_at: Option<Instant>,
 }
 
@@ -153,10 +153,10 @@ type RefusedCaller = (Option<Arc<str>>, Option<IpAddr>);
 #[derive(Debug)]
 struct RefusalWindow {
     started: Instant,
-    /// The same time, for the log.
+    /// The start of the window, formatted for the log.
     since: Value,
     count: u64,
-    /// Refusals without a line of their own.
+    /// The number of refusals that were counted but not logged individually.
     omitted: u64,
 }
 
@@ -174,8 +174,8 @@ impl LineQueue {
 }
 
 impl Audit {
-    /// Opens the log, if there is one. Also returns the work of its thread. The error is a message
-    /// for the operator.
+    /// Opens the audit log, if one is configured. Also returns the function that the writer thread
+    /// must run. The error is a message for the operator.
     pub(crate) fn open(config: &Config) -> Result<Option<(Arc<Self>, impl FnOnce() + Send + use<>)>, String> {
         let Some(path) = &config.audit_log else { return Ok(None) };
         let audit = Arc::new(Self {
@@ -190,15 +190,15 @@ impl Audit {
             lines: Counter::default(),
             lost: Counter::default(),
         });
-        // Opening a pipe waits for a process that reads it, so the thread does that.
+        // Opening a pipe blocks until it has a reader, so the writer thread opens it later.
         let is_pipe = std::fs::metadata(path).is_ok_and(|found| found.file_type().is_fifo());
         let mut file = if is_pipe { None } else { Some(open(path).map_err(|error| cannot_open(path, &error))?) };
         if !audit.is_stderr() {
-            // Programs that rotate logs send SIGHUP, which would end the process. The thread
-            // follows the name of the file without it.
+            // Log rotation tools send SIGHUP, which would end the process. The writer thread
+            // detects a renamed file without the signal.
             let _ = signal(SignalKind::hangup());
         }
-        // The thread ends if the server does not start.
+        // A weak reference lets the writer thread end if the server fails to start.
         let log = Arc::downgrade(&audit);
         let write_lines = move || {
             while let Some(log) = log.upgrade()
@@ -210,7 +210,7 @@ impl Audit {
         Ok(Some((audit, write_lines)))
     }
 
-    /// An entry for a call that begins. `request` is its message, unless it is a stream.
+    /// Creates the audit entry for a new call. `request` is its message, unless it is a stream.
     pub(crate) fn new_entry(
         self: &Arc<Self>,
         path: &'static str,
@@ -228,7 +228,7 @@ impl Audit {
         }
     }
 
-    /// Writes the remaining lines, if there is time.
+    /// Waits a limited time for the remaining lines to be written.
     pub(crate) async fn finish(&self) {
         lock(&self.queue).is_ending = true;
         self.wake.notify_one();
@@ -245,7 +245,8 @@ impl Audit {
         out.gauge("tenure_audit_writable", help, &[], f64::from(u8::from(lock(&self.queue).is_writable())));
     }
 
-    /// The server's log goes there, too. While it blocks, no problem can be reported.
+    /// True if the audit log goes to standard error. The server log does too, so while it blocks,
+    /// problems cannot be reported.
     fn is_stderr(&self) -> bool {
         self.path.as_os_str() == "-"
     }
@@ -275,7 +276,7 @@ impl Audit {
         }
     }
 
-    /// Adds a line that says how many are missing here.
+    /// If lines were lost, adds a line that reports how many.
     fn report_lost(&self, queue: &mut LineQueue) {
         if queue.lost > 0 {
             let lost = std::mem::take(&mut queue.lost);
@@ -283,7 +284,7 @@ impl Audit {
         }
     }
 
-    /// Counts a refusal. Returns true if it gets a line of its own.
+    /// Counts a refusal. Returns true if it should be logged individually.
     fn count_refusal(&self, mut caller: RefusedCaller) -> bool {
         let mut queue = lock(&self.queue);
         let max = if caller.0.is_some() { USER_LINES } else { ANONYMOUS_LINES };
@@ -298,8 +299,8 @@ impl Audit {
         has_line
     }
 
-    /// Ends the counts of refusals whose time is over, and at the end all of them. Adds a line for
-    /// each that left out some.
+    /// Closes the expired refusal windows, or all windows at shutdown. Adds a summary line for each
+    /// window that omitted refusals.
     fn end_windows(&self, queue: &mut LineQueue) {
         let is_ending = queue.is_ending;
         let is_over = |refusals: &RefusalWindow| is_ending || refusals.started.elapsed() >= WINDOW;
@@ -317,15 +318,15 @@ impl Audit {
         }
     }
 
-    /// The next line for the thread. Waits for a moment if there is none, and then returns an empty
-    /// one. `None` at the end.
+    /// Returns the next line for the writer thread, an empty line if none arrives within a short
+    /// wait, or `None` at shutdown.
     fn next(&self) -> Option<Vec<u8>> {
         let queue = lock(&self.queue);
         let pause = if queue.is_failing { RETRY_INTERVAL } else { IDLE_INTERVAL };
         let waits = |queue: &mut LineQueue| !queue.is_ending && (queue.is_failing || queue.lines.is_empty());
         let waited = self.wake.wait_timeout_while(queue, pause, waits);
         let mut queue = waited.unwrap_or_else(PoisonError::into_inner).0;
-        // A busy log is never empty here.
+        // The queue of a busy log is never empty, so also check the windows periodically.
         if queue.lines.is_empty() || queue.windows_checked_at.is_none_or(|at| at.elapsed() >= IDLE_INTERVAL) {
             queue.windows_checked_at = Some(Instant::now());
             self.end_windows(&mut queue);
@@ -343,7 +344,7 @@ impl Audit {
         Some(line)
     }
 
-    /// Records how a write ended. A line that was not written comes next again.
+    /// Records the result of a write. A line that was not written returns to the head of the queue.
     fn finish_write(&self, result: io::Result<()>, line: Vec<u8>) {
         let mut queue = lock(&self.queue);
         queue.busy = None;
@@ -380,8 +381,8 @@ fn open(path: &Path) -> io::Result<File> {
         return Ok(io::stderr().as_fd().try_clone_to_owned()?.into());
     }
     let mut file = File::options().append(true).create(true).mode(0o600).open(path)?;
-    // A crash may have cut the last line. If the new line does not fit on the disk, only the next
-    // line is damaged.
+    // A crash may have truncated the last line, so terminate it. If the newline does not fit on the
+    // disk, only the next line is damaged.
     if ends_within_a_line(path).unwrap_or(false) {
         let _ = file.write_all(b"\n");
     }
@@ -402,7 +403,7 @@ fn ends_within_a_line(path: &Path) -> io::Result<bool> {
         return Ok(false);
     }
     let mut file = File::open(path)?;
-    // This fails if the file is empty.
+    // Seeking fails if the file is empty.
     file.seek(io::SeekFrom::End(-1))?;
     let mut last = [0];
     file.read_exact(&mut last)?;
@@ -425,13 +426,14 @@ fn write(file: &mut Option<File>, path: &Path, line: &[u8]) -> io::Result<()> {
     let before = file.metadata()?.len();
     let written = file.write_all(line);
     if written.is_err() && !is_stderr {
-        // A full disk may have cut the line, which will be written again.
+        // A full disk may have left a partial line. Remove it, because the line will be written
+        // again.
         let _ = file.set_len(before);
     }
     written
 }
 
-/// What is known about a call, for its line.
+/// Collects the details of one call for its line in the audit log.
 #[derive(Debug)]
 pub(crate) struct AuditEntry {
     audit: Arc<Audit>,
@@ -449,13 +451,13 @@ struct AuditCaller {
     identity: Option<(Option<Arc<str>>, &'static str)>,
     /// The name that an unidentified caller claims to have.
     claimed: Option<String>,
-    /// It has proved its identity, or did not have to.
+    /// The caller was authenticated, or needed no authentication.
     is_admitted: bool,
 }
 
 impl AuditEntry {
-    /// Records who calls: the user, if there is one, and how the caller was identified.
-    /// `is_admitted`: it has proved its identity, or did not have to.
+    /// Records the caller's user, if any, and how the caller was identified. `is_admitted` means
+    /// that the caller was authenticated, or needed no authentication.
     pub(crate) fn set_identity(&self, identity: Option<(Option<&str>, &'static str)>, is_admitted: bool) {
         let mut caller = lock(&self.caller);
         caller.identity = identity.map(|(user, known_by)| (user.map(Into::into), known_by));
@@ -494,8 +496,8 @@ impl AuditEntry {
         self.audit.path.display()
     }
 
-    /// Writes the line of a call that has ended with a gRPC code. `response` is the start of its
-    /// response, with the whole header.
+    /// Writes the line of a call that has ended with a gRPC code. `response` is the start of the
+    /// encoded response, including the whole header.
     pub(crate) fn end(&self, code: &str, is_refused: bool, response: &[u8]) {
         if !self.is_logged(is_refused) {
             return;
@@ -509,7 +511,7 @@ impl AuditEntry {
         });
     }
 
-    /// The same for a call that has no protobuf message, and is about these paths of nodes.
+    /// Like `end`, for a call that has no protobuf message and affects the given znode paths.
     pub(crate) fn end_with_paths(&self, code: &str, is_refused: bool, revision: Option<u64>, paths: &[Box<str>]) {
         if self.is_logged(is_refused) {
             self.write(code, is_refused, revision, |names| {
@@ -530,7 +532,7 @@ impl AuditEntry {
         });
     }
 
-    /// Of the request and of the response.
+    /// The message descriptors of the call's request and response.
     fn shapes(&self) -> Option<(&'static MessageLayout, &'static MessageLayout)> {
         let (service, method) = self.path.strip_prefix('/')?.split_once('/')?;
         let method = descriptors().get_service_by_name(service)?.methods().find(|known| known.name() == method)?;
@@ -575,14 +577,14 @@ impl AuditEntry {
     }
 }
 
-/// What a call is about.
+/// The names of the keys and objects that a call refers to.
 #[derive(Default)]
 struct LoggedNames {
     found: BTreeMap<String, Vec<String>>,
     bytes: usize,
-    /// The limits for all names together, and for each.
+    /// The size limits for names, as (total, per name).
     limits: (usize, usize),
-    /// Names for which there was no room.
+    /// The number of names that were omitted because of the size limit.
     omitted: usize,
     /// The id of the request.
     request: Option<String>,
@@ -599,7 +601,7 @@ impl LoggedNames {
                 (FieldType::Message(inner), RawValue::Bytes(content)) if depth > 0 => {
                     match inner.layout().name.as_str() {
                         "tenure.v1.RequestMeta" => self.request = request_id(content),
-                        // Its path is part of a URL, which may contain a secret.
+                        // The path of an HTTP probe is part of a URL, which may contain a secret.
                         "tenure.v1.HttpProbe" => {}
                         _ => self.collect(inner.layout(), content, depth - 1),
                     }
@@ -616,7 +618,7 @@ impl LoggedNames {
 
     fn put(&mut self, field: &str, name: &[u8]) {
         let (all_max, one_max) = self.limits;
-        // Of two fields for the same name, one is empty.
+        // A name may have a text field and a bytes field, and one of the two is empty.
         if name.is_empty() {
             return;
         }
@@ -635,7 +637,7 @@ impl LoggedNames {
     }
 }
 
-/// The beginning of a name, with a mark if it was cut.
+/// Truncates a name to `max` bytes, and appends an ellipsis if it was longer.
 fn truncate_name(name: &[u8], max: usize) -> String {
     let mut text = String::from_utf8_lossy(&name[..name.len().min(max)]).into_owned();
     if name.len() > max {
@@ -658,7 +660,8 @@ fn request_id(meta: &[u8]) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// The server ignores unknown fields, so it would run this call.
+    /// The server ignores unknown fields and runs the call, so the audit log must still find its
+    /// names.
     #[test]
     fn an_unknown_field_hides_no_name() {
         let put = tenure_wire::etcd::etcdserverpb::PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec();

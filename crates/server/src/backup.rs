@@ -1,5 +1,5 @@
-//! Backups without a server: reads a backup file, and makes the directory of a new lone member from
-//! it.
+//! Offline backup handling: reads a backup file, and restores it into the data directory of a new
+//! single-member cluster.
 //!
 //! The first revision of a restored state is derived from the clock, but only if the clock is not
 //! behind the time of the backup. Otherwise the caller must choose a revision. The state has no
@@ -26,13 +26,13 @@ pub struct RestoreConfig {
     /// The name of the new member, as `serve` will use it.
     pub name: String,
     pub cluster_token: String,
-    /// Make new ids for cluster and issuer, instead of those of the backup.
+    /// Generate new cluster and issuer ids, instead of keeping the backup's ids.
     pub clone: bool,
     /// The first revision. `None` derives it from the clock.
     pub revision: Option<u64>,
 }
 
-/// The new member.
+/// Describes the member that a restore has created.
 #[derive(Clone, Debug)]
 pub struct RestoredMember {
     pub member: MemberId,
@@ -119,8 +119,8 @@ fn revision_from_clock(file: &Path, backup: Revision) -> Result<Revision, Restor
     Ok(by_clock)
 }
 
-/// Call this before anything is written: the directory may belong to another program.
-/// Subdirectories count, too.
+/// Fails unless the directory is empty or missing; subdirectories count as content. Call this
+/// before writing anything, because the directory may belong to another program.
 pub(crate) fn check_empty(directory: &Path) -> Result<(), RestoreError> {
     let entries = match std::fs::read_dir(directory) {
         Ok(entries) => entries,
@@ -129,7 +129,7 @@ pub(crate) fn check_empty(directory: &Path) -> Result<(), RestoreError> {
     };
     for entry in entries {
         let name = entry.map_err(|error| DirectoryError::Access(directory.to_owned(), error))?.file_name();
-        // An empty volume has this directory.
+        // A freshly formatted volume contains `lost+found`.
         if name != "lost+found" {
             let file = directory.join(name).display().to_string();
             return Err(RestoreError::Backup(BackupError::NotEmpty { file }));
@@ -149,7 +149,7 @@ pub(crate) fn cluster_id() -> Result<u64, RestoreError> {
     Ok(u64::from_le_bytes(random()?).max(1))
 }
 
-/// A single file. All writes are refused.
+/// A `Disk` that consists of a single file, and refuses all writes.
 pub(crate) enum ReadOnlyDisk {
     File(File),
     /// The content of a pipe, which can be read only once and in order. The state has to fit into

@@ -1,13 +1,13 @@
 //! The common form of all calls, for gRPC, etcd's JSON and the native JSON.
 //!
-//! A service is written once, against encoded protobuf messages. The front (`front/`) and the
-//! transcoder (`transcode.rs`) feed these types and drain them. Nothing here touches a socket.
+//! A service is written once, against encoded protobuf messages. The HTTP server (`doors/http`) and
+//! the transcoder (`transcode.rs`) feed and drain these types. Nothing here touches a socket.
 //!
-//! - [`Incoming`] reads only what the service asks for, and only then lets the peer send more. A
-//!   message that has started must be complete within a time limit.
+//! - [`Incoming`] reads only what the service asks for, and only then lets the peer send more. Once
+//!   a message has started to arrive, it must be complete within a time limit.
 //! - [`Outgoing`] is a bounded queue: a sender waits while it is full. So a slow reader costs a
 //!   limited amount of memory and delays no other caller.
-//! - The account of the connection counts the memory of both, except for small messages.
+//! - Both charge their memory to the connection budget, except for small messages.
 //!
 //! When the caller disconnects, the future of its call is dropped and all clones of its `Outgoing`
 //! are closed. The call may still take effect, because a proposed change is not undone.
@@ -33,11 +33,11 @@ use crate::lock;
 /// The protocol of a call. A service only needs it where the protocols differ in behaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
-    /// gRPC, both protocols.
+    /// gRPC, for both the etcd API and the native API.
     Grpc,
-    /// `/v3/*`, as etcd's gateway.
+    /// JSON under `/v3/*`, compatible with etcd's gRPC gateway.
     EtcdJson,
-    /// `/v1/*`.
+    /// JSON under `/v1/*`, the native API.
     NativeJson,
 }
 
@@ -47,16 +47,16 @@ pub struct RequestMetadata {
     pub encoding: Encoding,
     /// gRPC metadata, or the HTTP headers.
     pub metadata: http::HeaderMap,
-    /// Absent for a call made in process.
+    /// The client's address. `None` for an in-process call.
     pub peer: Option<SocketAddr>,
-    /// The common name of the certificate that the caller has proved to own, over TLS.
+    /// The common name of the verified TLS client certificate.
     pub(crate) client_cn: Option<Arc<str>>,
-    /// The account of the connection.
+    /// The connection's memory budget.
     pub(crate) budget: Arc<ConnectionBudget>,
-    /// The entry of the call in the audit log.
+    /// The call's audit log entry.
     pub(crate) audit_entry: Option<Arc<AuditEntry>>,
-    /// From `grpc-timeout`. The front enforces it. A service may use it to refuse a call that
-    /// cannot finish in time.
+    /// The deadline from the `grpc-timeout` header, which the HTTP server enforces. A service may
+    /// use it to refuse a call that cannot finish in time.
     pub deadline: Option<tokio::time::Instant>,
 }
 
@@ -191,7 +191,8 @@ impl Status {
         Self { code, message: message.into(), details: Bytes::new(), problem: None }
     }
 
-    /// There is no memory for the response. A change must not look like a refused one.
+    /// The status for a response that exceeds the memory budget. A write has already taken effect,
+    /// so it is reported as `Unknown` rather than as rejected.
     pub(crate) fn no_memory_for_response(exceeded: BudgetExceeded, is_read: bool) -> Self {
         if is_read {
             return exceeded.into();
@@ -238,7 +239,7 @@ impl fmt::Display for Status {
 
 impl std::error::Error for Status {}
 
-/// The caller uses too much memory.
+/// Reports that the caller has exceeded its memory budget.
 impl From<BudgetExceeded> for Status {
     fn from(exceeded: BudgetExceeded) -> Self {
         Self::new(Code::ResourceExhausted, exceeded.to_string())
@@ -251,7 +252,8 @@ impl From<ResponsePermitError> for Status {
     }
 }
 
-/// The error if there are too many large responses. The call itself was carried out.
+/// The error for a call that was executed, but whose response was dropped because too many large
+/// responses are in flight.
 pub(crate) fn response_not_sent() -> Status {
     let reason = "the call was carried out, but its response was not sent: there are too many large responses at once";
     Status::new(Code::Unknown, reason)
@@ -264,29 +266,29 @@ pub enum UnaryResponse {
     Chunked(Box<dyn ChunkedResponse>),
 }
 
-/// A response with a long list. It is encoded piece by piece, while its caller reads it.
+/// A response with a long list, encoded chunk by chunk as the client reads it.
 pub trait ChunkedResponse: Send {
     /// True for the response to a range read.
     fn is_range(&self) -> bool;
 
-    /// The length of the message.
+    /// The length of the whole encoded message, in bytes.
     fn message_len(&self) -> usize;
 
-    /// The message without its list, and the field number of the list. Call this before the first
-    /// piece.
+    /// The message without its list, and the field number of the list. Call this before taking the
+    /// first chunk.
     fn without_list(&self) -> (Bytes, u32);
 
-    /// Updates the account with the records that only this list keeps in memory. Call this
-    /// regularly while the response waits.
+    /// Charges the memory budget for the records that only this list keeps alive. Call this
+    /// regularly while the response waits to be read.
     fn recount(&mut self) -> Result<(), BudgetExceeded>;
 
-    /// The next piece of the message, or `None` after the last.
+    /// The next chunk of the encoded message, or `None` after the last.
     fn next_chunk(&mut self) -> Option<Bytes>;
 
-    /// The length of everything that [`Self::next_json`] returns.
+    /// The total length of all chunks that [`Self::next_json`] returns.
     fn json_len(&self) -> usize;
 
-    /// The next piece of the list as JSON, without its brackets, or `None` after the last.
+    /// The next chunk of the list as JSON, without its brackets, or `None` after the last.
     fn next_json(&mut self, is_first: bool) -> Option<Bytes>;
 }
 
@@ -297,7 +299,7 @@ impl From<Bytes> for UnaryResponse {
 }
 
 impl UnaryResponse {
-    /// The length of the message.
+    /// The length of the encoded message, in bytes.
     pub(crate) fn len(&self) -> usize {
         match self {
             Self::Whole(message) => message.len(),
@@ -385,7 +387,7 @@ impl Router {
         assert!(before.is_none(), "method {path} is mounted twice");
     }
 
-    /// Replaces every method by `wrapper` of it.
+    /// Replaces every method with the result of calling `wrapper` on it.
     pub(crate) fn wrap(&mut self, wrapper: impl Fn(&'static str, Method) -> Method) {
         self.methods = self.methods.drain().map(|(path, method)| (path, wrapper(path, method))).collect();
     }
@@ -413,14 +415,14 @@ impl Router {
     }
 }
 
-/// The size of the frame head in front of each gRPC message: a flag and the length.
+/// The size of the prefix of each gRPC message: a compression flag and the length.
 pub const FRAME_HEAD: usize = 5;
 
 /// Appends `message` with its gRPC frame head.
 pub fn frame(message: &[u8], out: &mut BytesMut) {
     out.reserve(FRAME_HEAD + message.len());
     out.put_u8(0);
-    // The memory limits keep answers far below 4 GiB.
+    // The memory limits keep responses far below 4 GiB.
     out.put_u32(u32::try_from(message.len()).unwrap_or(u32::MAX));
     out.put_slice(message);
 }
@@ -431,12 +433,12 @@ pub fn frame_message<M: prost::Message>(message: &M, out: &mut BytesMut) {
     out.reserve(FRAME_HEAD + len);
     out.put_u8(0);
     out.put_u32(u32::try_from(len).unwrap_or(u32::MAX));
-    // A `BytesMut` grows, so encoding cannot run out of room.
+    // A `BytesMut` grows on demand, so encoding cannot fail.
     let encoded = message.encode(out);
     debug_assert!(encoded.is_ok(), "a BytesMut grows on demand");
 }
 
-/// Cuts a byte stream into gRPC messages and refuses what is malformed, compressed or too large.
+/// Splits a byte stream into gRPC messages, and rejects malformed, compressed or oversized ones.
 #[derive(Debug)]
 pub(crate) struct Deframer {
     buffer: BytesMut,
@@ -500,12 +502,12 @@ impl Deframer {
         Ok(Some(len))
     }
 
-    /// False in the middle of a message, where the stream must not end.
+    /// Whether no message is partly received. The stream may only end at such a point.
     pub(crate) fn is_between_messages(&self) -> bool {
         self.buffer.is_empty() && self.chunk.is_empty()
     }
 
-    /// The number of bytes of an incomplete message.
+    /// The number of buffered bytes that belong to an incomplete message.
     fn incomplete_bytes(&self) -> usize {
         self.buffer.len() + self.chunk.len()
     }
@@ -525,15 +527,16 @@ enum IncomingSource {
     Messages(MessageStream),
 }
 
-/// Smaller messages are not counted on their own: `front/http2.rs` counts something for each call.
+/// Messages up to this size are not charged to the memory budget, because `http/http2.rs` already
+/// charges a fixed amount for each call.
 const UNCOUNTED_BYTES: usize = 4 << 10;
 
-/// Messages as they arrive over HTTP/2.
+/// Reads gRPC messages from an HTTP/2 stream.
 struct H2Reader {
     stream: h2::RecvStream,
     deframer: Deframer,
     budget: Arc<ConnectionBudget>,
-    /// Memory for the incomplete message, or for the last returned one.
+    /// The memory permit for the incomplete message, or for the last message returned.
     permit: Option<MemoryPermit>,
     /// How long a message may take from its start to its end. A unary message starts with the
     /// headers of its call.
@@ -584,7 +587,7 @@ impl Incoming {
         }
     }
 
-    /// Stops reading, and drops whatever still arrives. Returns the memory of the last message.
+    /// Stops reading, and discards any further data. Returns the memory permit of the last message.
     pub(crate) fn close(self) -> Option<MemoryPermit> {
         match self.source {
             IncomingSource::H2(reader) => reader.permit,
@@ -646,7 +649,7 @@ impl H2Reader {
     fn poll_incomplete(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         let incomplete_bytes = self.deframer.incomplete_bytes();
         if incomplete_bytes == 0 && !self.is_unary {
-            // A stream may be silent for as long as it likes.
+            // A streaming call may be idle between messages indefinitely.
             self.permit = None;
             return Poll::Pending;
         }
@@ -662,8 +665,8 @@ impl H2Reader {
     }
 }
 
-/// Adjusts `permit` to `bytes` of a request. Few bytes are not counted, and a growing request is
-/// counted in large steps.
+/// Resizes `permit` to cover `bytes` of a request. Small requests are not charged, and a growing
+/// request is charged in large steps.
 pub(crate) fn reserve_for_request(
     permit: &mut Option<MemoryPermit>,
     budget: &Arc<ConnectionBudget>,
@@ -728,22 +731,22 @@ pub(crate) fn read_failed(error: &h2::Error) -> Status {
 #[error("the caller has disconnected")]
 pub struct Closed;
 
-/// No client gets this status, but the metrics count it.
+/// The client has disconnected and never receives this status, but the metrics count it.
 impl From<Closed> for Status {
     fn from(_: Closed) -> Self {
         Self::new(Code::Cancelled, "context canceled")
     }
 }
 
-/// The queue of a stream may hold this many bytes without counting them in the account.
+/// A stream's queue may hold this many bytes before it is charged to the memory budget.
 const OUTGOING_UNCOUNTED_BYTES: usize = 8 << 10;
-/// Senders for which the account had no room try again after this time.
+/// How long a sender waits before it retries a failed memory reservation.
 const RESERVE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// A buffer of small messages is sent when it reaches this size.
 const BATCH_BYTES: usize = 64 << 10;
 
-/// The messages to the caller: a queue with a limit in bytes, which the front drains as the caller
-/// reads. Clones share the queue.
+/// The messages to the caller: a queue with a byte limit, which the HTTP server drains as the
+/// caller reads. Clones share the queue.
 #[derive(Clone)]
 pub struct Outgoing {
     shared: Arc<OutgoingShared>,
@@ -751,7 +754,7 @@ pub struct Outgoing {
 
 struct OutgoingShared {
     bytes_max: usize,
-    /// The account of the connection.
+    /// The connection's memory budget.
     budget: Arc<ConnectionBudget>,
     state: Mutex<OutgoingState>,
 }
@@ -761,15 +764,15 @@ struct OutgoingState {
     /// Framed messages. A buffer may have several.
     queue: VecDeque<Bytes>,
     bytes: usize,
-    /// The entry in the account, above `OUTGOING_UNCOUNTED_BYTES` bytes.
+    /// The memory permit for the queue, once it exceeds `OUTGOING_UNCOUNTED_BYTES`.
     permit: Option<MemoryPermit>,
-    /// A sender waits because the account had no room.
+    /// Whether a sender is waiting because the memory budget was exhausted.
     is_waiting_for_memory: bool,
     is_resumable: bool,
     closed: bool,
-    /// Wakes the front when there is something to send.
+    /// Wakes the HTTP server when there is data to send.
     reader: Option<Waker>,
-    /// Senders that wait for room or for the end of the stream, by number.
+    /// The senders that wait for queue capacity or for the end of the stream, each with its id.
     waiting: Vec<(u64, Waker)>,
     next_waiter: u64,
 }
@@ -824,7 +827,7 @@ impl OutgoingState {
     }
 }
 
-/// The front's end of an [`Outgoing`]. Dropping it closes the queue.
+/// The receiving end of an [`Outgoing`], owned by the HTTP server. Dropping it closes the queue.
 pub(crate) struct OutgoingReader {
     shared: Arc<OutgoingShared>,
 }
@@ -871,24 +874,24 @@ impl Outgoing {
         self.push(frames.clone()).map(|()| true)
     }
 
-    /// For watches: if the caller does not read, this stream only remembers its position in the
-    /// history. So the front may keep it for longer than other unread streams.
+    /// Marks a watch stream. While its caller does not read, such a stream only holds a position in
+    /// the history, so the HTTP server may keep it open longer than other stalled streams.
     pub(crate) fn mark_resumable(&self) {
         self.shared.lock().is_resumable = true;
     }
 
-    /// The account of the connection.
+    /// The connection's memory budget.
     pub(crate) fn budget(&self) -> &Arc<ConnectionBudget> {
         &self.shared.budget
     }
 
-    /// Waits until the account has room for a message of about `bytes`. Call this before making the
-    /// message. Small ones need no room.
+    /// Waits until memory for a message of about `bytes` can be reserved. Call this before building
+    /// the message. Returns `None` for small messages, which are not charged.
     pub(crate) async fn reserve(&self, bytes: usize) -> Option<MemoryPermit> {
         reserve(&self.shared.budget, bytes).await
     }
 
-    /// Sends a message. `reserve` is held until its bytes have been sent.
+    /// Sends a message, and holds the `memory` permit until its bytes have been written.
     pub(crate) async fn send_message<M: prost::Message>(
         &self,
         message: M,
@@ -900,7 +903,8 @@ impl Outgoing {
         self.send_framed(attach_permit(frames.freeze(), memory)).await
     }
 
-    /// Sends a piece of a very long response. The piece is counted until it has been sent.
+    /// Sends one chunk of a very long response. The chunk is charged to the memory budget until it
+    /// has been written.
     pub(crate) async fn send_chunk(&self, frames: Bytes) -> Result<(), Status> {
         let frames = match self.reserve(frames.len()).await {
             None => frames,
@@ -951,17 +955,17 @@ impl<'a> MessageBatcher<'a> {
         Self { outgoing, buffer: BytesMut::new() }
     }
 
-    /// Waits for room for a message made from `bytes` of the state, and for its encoding. Pass the
-    /// result to [`Self::put`].
+    /// Reserves memory for a message built from `bytes` of the state, and for its encoding. Pass
+    /// the permit to [`Self::put`].
     pub(crate) async fn reserve(&mut self, bytes: usize) -> Result<Option<MemoryPermit>, Closed> {
         if bytes >= SMALL {
-            // The messages in the buffer must not wait for this.
+            // Flush first, so that buffered messages are not delayed while we wait for memory.
             self.flush().await?;
         }
         Ok(self.outgoing.reserve(2 * bytes).await)
     }
 
-    /// Adds a message. `reserve` is held until its bytes have been sent.
+    /// Adds a message, and holds the `memory` permit until its bytes have been written.
     pub(crate) async fn put<M: prost::Message>(
         &mut self,
         message: M,
@@ -983,7 +987,7 @@ impl<'a> MessageBatcher<'a> {
     }
 }
 
-/// Waits until the account has room for `bytes`. Few bytes need no room.
+/// Waits until `bytes` can be reserved. Returns `None` for small amounts, which are not charged.
 pub(crate) async fn reserve(budget: &Arc<ConnectionBudget>, bytes: usize) -> Option<MemoryPermit> {
     loop {
         match try_reserve(budget, bytes) {
@@ -997,15 +1001,16 @@ fn try_reserve(budget: &Arc<ConnectionBudget>, bytes: usize) -> Result<Option<Me
     if bytes < SMALL { Ok(None) } else { budget.reserve(MemoryUse::Watch, bytes).map(Some) }
 }
 
-/// Ties `reserve` to the bytes that were made, so that both are released together.
+/// Attaches the `memory` permit to `bytes`, so that both are released together.
 pub(crate) fn attach_permit(bytes: Bytes, memory: Option<MemoryPermit>) -> Bytes {
     let Some(mut permit) = memory else { return bytes };
-    // This is usually less than before. If it is more, the difference is small and may fail.
+    // The permit usually shrinks. If it has to grow, the difference is small, so a failure is
+    // ignored.
     let _ = permit.resize(bytes.len());
     Bytes::from_owner(BudgetedBytes { bytes, _permit: permit })
 }
 
-/// Bytes with their entry in the account.
+/// A buffer together with the memory permit that covers it.
 struct BudgetedBytes {
     bytes: Bytes,
     _permit: MemoryPermit,
@@ -1045,7 +1050,8 @@ impl Drop for OutgoingWaiter<'_> {
 }
 
 impl OutgoingReader {
-    /// The next buffer of framed messages. This never returns an end: a call ends with its future.
+    /// The next buffer of framed messages. The queue has no end marker: a call ends when its future
+    /// completes.
     pub(crate) fn poll_take(&mut self, cx: &Context<'_>) -> Poll<Bytes> {
         let mut state = self.shared.lock();
         match state.queue.pop_front() {
@@ -1068,7 +1074,8 @@ impl OutgoingReader {
         self.shared.lock().is_resumable
     }
 
-    /// The next buffer if it is ready and not longer than `len_max`, for joining small ones.
+    /// The next buffer, if one is ready and at most `len_max` bytes long. Used to coalesce small
+    /// buffers.
     pub(crate) fn try_take_below(&mut self, len_max: usize) -> Option<Bytes> {
         let mut state = self.shared.lock();
         let frames = state.queue.pop_front_if(|frames| frames.len() <= len_max)?;

@@ -2,7 +2,7 @@
 //!
 //! A computer's clock can be wrong for a while: a person sets it, or a time server fails. A job
 //! that ran too early cannot be undone. So after a jump, the new time is used only once the clock
-//! has kept to it for [`JUMP_ACCEPTED_AFTER`]. Until then, the time of day continues from its old value.
+//! has kept it for [`JUMP_ACCEPTED_AFTER`]. Until then, the time continues from its old value.
 //!
 //! A clock that was wrong when the server started, or stays wrong for longer, is not detected.
 
@@ -11,12 +11,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tenure_machine::WallTime;
 use tenure_replica::Millis;
 
-/// In milliseconds.
+/// How long a clock jump must last before the new time is used, in milliseconds.
 const JUMP_ACCEPTED_AFTER: u64 = 10_000;
-/// A smaller difference is not a jump: clocks are corrected by this much all the time.
+/// A difference of up to this many milliseconds is a routine clock correction, and not a jump.
 const JUMP_THRESHOLD: u64 = 1_000;
 
-/// Milliseconds of a monotonic clock that stands still while the computer is suspended.
+/// Milliseconds of a monotonic clock that pauses while the computer is suspended.
 pub(crate) fn now() -> Millis {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     Millis(time.tv_sec as u64 * 1000 + time.tv_nsec as u64 / 1_000_000)
@@ -28,7 +28,7 @@ pub(crate) struct WallClock {
     clock: fn() -> u64,
     /// How far the time of day is ahead of the monotonic clock.
     ahead: Option<i64>,
-    /// How far it would be ahead after a jump, and since when.
+    /// A jump that is not accepted yet: the new value of `ahead`, and when the jump was first seen.
     jump: Option<(i64, u64)>,
 }
 
@@ -76,7 +76,7 @@ mod tests {
         };
         check(5_000, 2 * YEAR, 2 * YEAR);
         check(6_000, 2 * YEAR + 1_400, 2 * YEAR + 1_400);
-        // For a short time, ahead or back.
+        // Brief jumps, forward or backward, are ignored.
         check(7_000, 3 * YEAR, 2 * YEAR + 2_400);
         check(10_000, 3 * YEAR + 3_000, 2 * YEAR + 5_400);
         check(11_000, 2 * YEAR + 6_400, 2 * YEAR + 6_400);

@@ -15,7 +15,7 @@ use crate::clock;
 pub(crate) const DEFAULT_CLUSTER_TOKEN: &str = "tenure-cluster";
 /// A message may exceed the request limit by this much, as in etcd.
 pub(crate) const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
-/// A file in the data directory: the certificates that were revoked.
+/// The name of the certificate revocation list in the data directory.
 pub const REVOKED_FILE: &str = "revoked.crl";
 /// While this file is in the data directory, clients cannot speak plain text.
 pub const TLS_ONLY_FILE: &str = "tls-only";
@@ -29,34 +29,36 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// Where clients connect; port 0 lets the system choose.
     pub listen: String,
-    /// Where clients of ZooKeeper connect.
+    /// The listen address for ZooKeeper clients.
     pub zookeeper: Option<String>,
-    /// The range of session timeouts that clients of ZooKeeper get.
+    /// The range of session timeouts that ZooKeeper clients can negotiate.
     pub zookeeper_min_session_timeout: Duration,
     pub zookeeper_max_session_timeout: Duration,
-    /// Connections to that port from one address. `None`: as many as the port has places.
+    /// The maximum number of ZooKeeper connections from one address. With `None`, only the port's
+    /// connection limit applies.
     pub zookeeper_max_client_connections: Option<NonZeroU32>,
-    /// Where clients of Consul connect, and where DNS is served.
+    /// The listen addresses for Consul's HTTP API and for DNS.
     pub consul: Option<String>,
     pub dns: Option<String>,
     pub consul_datacenter: String,
-    /// Every blocking query is answered within this time.
+    /// The longest time for which a Consul blocking query may wait.
     pub consul_max_wait: Duration,
     /// The id and the metadata of this member's node, from Consul's configuration file.
     pub consul_node_id: Option<String>,
     pub consul_node_meta: BTreeMap<String, String>,
-    /// The address for clients; the listen address if `None`.
+    /// The address advertised to clients; the listen address if `None`.
     pub advertise: Option<String>,
-    /// Where other members connect. The port is opened once there are any.
+    /// The listen address for peers. The port is opened once the cluster has other members.
     pub peer_listen: String,
-    /// The address for other members; the one in `cluster` or the listen address if `None`.
+    /// The address advertised to peers; the one in `cluster` or the listen address if `None`.
     pub peer_advertise: Option<String>,
-    /// The output of `tenure member secret`. All members of a cluster need the same, and speak TLS.
+    /// The output of `tenure member secret`, which enables peer TLS. All members need the same
+    /// secret.
     pub cluster_secret: Option<String>,
     /// The operator's certificates for connections between members, instead of a secret.
     pub peer_tls: Option<TlsFiles>,
-    /// TLS for the client port. What follows from other settings (`plain_text`, `tls_only`, the
-    /// revocation list of the data directory) is added at the start.
+    /// TLS for the client port. The derived fields (`plain_text`, `tls_only` and the data
+    /// directory's revocation list) are filled in at startup.
     pub client_tls: Option<TlsSettings>,
     /// The output of `tenure member add`: this is a new member of a running cluster.
     pub join: Option<String>,
@@ -66,22 +68,24 @@ pub struct Config {
     pub cluster_token: String,
     /// Further names by which browsers may call this member: `name`, `.domain` or `*`.
     pub allowed_hosts: Vec<String>,
-    /// Allow plain text with other machines, on both ports. It allows nothing else.
+    /// Allow plain text with other machines, on the client and peer ports. Relaxes no other check.
     pub insecure: bool,
     pub memory_soft_limit: u64,
     pub memory_hard_limit: u64,
     pub max_request_bytes: u64,
     pub max_txn_ops: u64,
-    /// The keys that one transaction may look at, and the bytes of its response.
+    /// The maximum number of keys that one transaction may scan, and the maximum size of its
+    /// response.
     pub max_txn_keys: u64,
     pub max_txn_response_bytes: u64,
-    /// Open watches and long polls of all clients, including those of etcd.
+    /// The maximum number of open watches and long polls across all clients, including etcd
+    /// clients.
     pub max_watch_streams: u64,
     /// The kind of login tokens: `simple`, or `jwt` with options as in etcd.
     pub auth_token: String,
     /// A token expires when it was not used for this long.
     pub auth_token_ttl: Duration,
-    /// The cost of checking a new password: each step doubles the time.
+    /// The bcrypt cost of new passwords: each step doubles the time to check one.
     pub bcrypt_cost: u32,
     /// The file of the audit log; `-` is standard error.
     pub audit_log: Option<PathBuf>,
@@ -92,11 +96,11 @@ pub struct Config {
     pub tick: Duration,
     pub election_timeout: Duration,
     pub heartbeat: Duration,
-    /// A snapshot is taken after this much log.
+    /// A snapshot is taken after this many bytes were written to the log.
     pub snapshot_log_bytes: u64,
     /// Writes are refused while the disk has less free space than this.
     pub disk_reserve: u64,
-    /// If this is off, acknowledged writes are lost when the machine crashes.
+    /// Sync writes to disk. Without it, acknowledged writes are lost when the machine crashes.
     pub fsync: bool,
     /// History is kept for at least this time and this number of revisions, as long as it takes at
     /// most this share of the memory.
@@ -111,7 +115,7 @@ pub struct Config {
     /// Returns milliseconds since 1970. Tests use a wrong clock.
     pub clock: fn() -> u64,
     pub http: HttpConfig,
-    /// `None` for `tenure serve`.
+    /// The settings of `tenure etcd`; `None` for `tenure serve`.
     pub as_etcd: Option<AsEtcd>,
     pub as_zookeeper: Option<AsZooKeeper>,
 }
@@ -177,7 +181,7 @@ impl Default for Config {
     }
 }
 
-/// Limits of the front. Each is a flag or a constant; none is part of the replicated state.
+/// Limits of the HTTP server. Each is a flag or a constant; none is part of the replicated state.
 #[derive(Clone, Debug)]
 pub struct HttpConfig {
     /// The largest request of the etcd API. etcd's own limit is 1.5 MiB plus 512 KiB.
@@ -189,41 +193,42 @@ pub struct HttpConfig {
     /// Host names by which browsers may call this member, besides the names that no attacker can
     /// own; see `origin_check.rs`.
     pub allowed_hosts: Vec<String>,
-    /// Open connections of all ports. A further one gets the place of an idle one, or waits.
+    /// The maximum number of open connections across all ports. A further connection evicts an idle
+    /// one, or waits.
     pub connections_max: usize,
-    /// Open calls of one connection.
+    /// The maximum number of concurrent calls on one connection.
     pub streams_max: u32,
     /// HTTP/2 windows: how much a client may send before the services have read it.
     pub stream_window: u32,
     pub connection_window: u32,
-    /// The size of the headers of one request.
+    /// The maximum size of one request's headers.
     pub header_bytes_max: u32,
-    /// A response stream accepts messages while less than this is unread.
+    /// A response stream accepts messages while fewer than this many bytes are unread.
     pub outgoing_bytes_max: usize,
-    /// A caller that takes no byte of its response for this long loses its stream, or its
-    /// connection.
+    /// If a caller reads no byte of its response for this long, its stream or connection is closed.
     pub unread_timeout: Duration,
-    /// From the headers of a request to its last byte. For a stream, from the first to the last
-    /// byte of each message.
+    /// The time allowed from a request's headers to its last byte. For a stream, the time from the
+    /// first to the last byte of each message.
     pub request_timeout: Duration,
-    /// From the start of a connection to the headers of its first request (HTTP/1.1: of every
-    /// request).
+    /// The time allowed from the start of a connection to the headers of its first request (with
+    /// HTTP/1.1, of every request).
     pub header_timeout: Duration,
     /// A connection that is silent for this long gets a ping. If it is still silent after
     /// `keepalive_timeout`, it is closed.
     pub keepalive_interval: Duration,
     pub keepalive_timeout: Duration,
-    /// How long calls may continue after the stop.
+    /// How long calls may continue after shutdown begins.
     pub stop_grace: Duration,
     /// How long a PING acknowledgement may be delayed, to send it together with the response. Zero
     /// turns this off.
     pub ping_hold: Duration,
-    /// Answers the requests below `/tour/`. The program supplies it, because the tour needs this
-    /// crate.
+    /// Handles the requests below `/tour/`. The binary supplies the hook, because the tour crate
+    /// depends on this crate.
     pub tour: Option<TourHook>,
 }
 
-/// Takes the method, the path below `/tour/`, and whether the caller may start a story.
+/// Serves a tour request, given the method, the path below `/tour/`, and whether the caller may
+/// start a story.
 pub type TourHook = fn(&http::Method, &str, bool) -> http::Response<TourBody>;
 pub type TourBody = http_body_util::combinators::UnsyncBoxBody<bytes::Bytes, std::convert::Infallible>;
 
@@ -240,8 +245,8 @@ impl Default for HttpConfig {
             connection_window: 16 << 20,
             header_bytes_max: 32 << 10,
             outgoing_bytes_max: 1 << 20,
-            // The server writes to an open page every five seconds. If the browser has vanished,
-            // its connection must end within thirty.
+            // The server writes to an open web page every five seconds. If the browser has
+            // disappeared, its connection must be closed within thirty seconds.
             unread_timeout: Duration::from_secs(20),
             request_timeout: Duration::from_secs(30),
             header_timeout: Duration::from_secs(10),
@@ -259,24 +264,24 @@ impl Default for HttpConfig {
 /// The TLS settings of the client port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsSettings {
-    /// Certificate and key; `None`: the cluster's own authority makes them.
+    /// Certificate and key files. With `None`, the cluster's built-in authority issues them.
     pub pair: Option<(PathBuf, PathBuf)>,
     /// Authorities that sign certificates of callers.
     pub trusted_ca: Option<PathBuf>,
     /// A list of revoked certificates.
     pub crl: Option<PathBuf>,
-    /// Another one, which may not exist.
+    /// The data directory's own revocation list. The file may not exist.
     pub own_crl: PathBuf,
     /// Callers need a certificate.
     pub client_cert_auth: bool,
-    /// The lowest and the highest version. `None` allows all that are safe.
+    /// The lowest and the highest TLS version. `None` allows all safe versions.
     pub min_version: Option<TlsVersion>,
     pub max_version: Option<TlsVersion>,
     /// Cipher suites of TLS 1.2, by their names. Empty allows all that are safe.
     pub cipher_suites: Vec<String>,
     /// Accept plain text on the same port, too.
     pub plain_text: bool,
-    /// While this file exists, plain text is refused, whatever `plain_text` says.
+    /// While this file exists, plain text is refused, regardless of `plain_text`.
     pub tls_only: PathBuf,
 }
 
@@ -299,7 +304,7 @@ impl FromStr for TlsVersion {
 }
 
 impl TlsSettings {
-    /// True if callers must show a certificate.
+    /// True if callers must present a client certificate.
     pub(crate) fn needs_certificate(&self) -> bool {
         // Naming an authority means that its certificates are required, as in etcd.
         self.client_cert_auth || self.trusted_ca.is_some()
@@ -325,28 +330,30 @@ pub struct AsEtcd {
     pub listen_metrics: Vec<String>,
     /// More URLs for clients, besides [`Config::advertise`].
     pub advertise_more: Vec<String>,
-    /// Clients on other machines may speak plain text. `Config::insecure` may be meant for members
-    /// only.
+    /// Clients on other machines may use plain text. Separate from `Config::insecure`, which may
+    /// have been set only for peers.
     pub plain_clients: bool,
-    /// Members speak plain text, so a lone one makes no secret.
+    /// Peers use plain text, so a single member generates no cluster secret.
     pub plain_peers: bool,
-    /// This member was added at another one, and has no join token.
+    /// This member was added through etcd's member API, and has no join token.
     pub is_added: bool,
     /// Members can be changed only after the existing ones have been connected for a while.
     pub strict_reconfig: bool,
-    /// What compacts history; `None` if only clients do.
+    /// The automatic compaction policy; `None` if only clients compact history.
     pub compaction: Option<Compaction>,
 }
 
-/// What ZooKeeper's configuration file decides instead of [`Config::insecure`]: who may use the
-/// port for its clients, and that members without certificates or a secret speak plain text.
+/// Settings from ZooKeeper's configuration file that replace [`Config::insecure`]. They control
+/// access to the ZooKeeper client port, and let peers without certificates or a secret use plain
+/// text.
 #[derive(Clone, Copy, Debug)]
 pub struct AsZooKeeper {
-    /// That port accepts plain text from every machine. Otherwise it accepts none.
+    /// If true, the ZooKeeper client port accepts plain text from every machine; otherwise from
+    /// none.
     pub plain_clients: bool,
 }
 
-/// How `--auto-compaction-mode` counts.
+/// The retention policy that `--auto-compaction-mode` selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compaction {
     /// Keeps changes that are younger than this.
@@ -362,7 +369,7 @@ pub(crate) fn accepts_plain_text(config: &Config, address: SocketAddr) -> bool {
     address.ip().is_loopback() || (config.insecure && is_requested)
 }
 
-/// The same for the port of ZooKeeper's clients, at this address.
+/// True if ZooKeeper clients may use plain text on the port at `address`.
 pub(crate) fn zookeeper_accepts_plain_text(config: &Config, address: SocketAddr) -> bool {
     config.as_zookeeper.map_or_else(|| accepts_plain_text(config, address), |file| file.plain_clients)
 }
@@ -373,13 +380,13 @@ pub(crate) fn is_tls_only(config: &Config, address: SocketAddr) -> bool {
 }
 
 /// True if callers from other machines are served only while access control is on, because nothing
-/// else identifies them. etcd accepts anyone who speaks TLS, and leaves the rest to its users.
+/// else identifies them. In etcd mode, any TLS client is accepted, as etcd does.
 pub(crate) fn needs_users(config: &Config, address: SocketAddr) -> bool {
     let needs_certificate = config.client_tls.as_ref().is_some_and(TlsSettings::needs_certificate);
     !(accepts_plain_text(config, address) || needs_certificate || config.as_etcd.is_some())
 }
 
-/// The TLS settings of a port for clients, completed with what follows from others.
+/// The TLS settings of a client port, with the derived fields filled in.
 pub(crate) fn client_tls(config: &Config, plain_text: bool) -> Option<TlsSettings> {
     let mut settings = config.client_tls.clone()?;
     settings.plain_text = plain_text;
@@ -393,8 +400,8 @@ pub(crate) fn strip_scheme(address: &str) -> &str {
     address.strip_prefix("http://").or_else(|| address.strip_prefix("https://")).unwrap_or(address)
 }
 
-/// An id that is derived from name and token, so that all members of a static start compute the
-/// same (FNV-1a; never zero).
+/// Derives a member id from name and token, so that all members of a statically configured cluster
+/// compute the same id (FNV-1a; never zero).
 pub(crate) fn member_id(name: &str, token: &str) -> MemberId {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
     for byte in token.bytes().chain([0]).chain(name.bytes()) {

@@ -24,7 +24,7 @@ use crate::peers::{PeerTls, Peers};
 /// The memory of an open stream: its task, its state in HTTP/2, and small unread responses.
 const STREAM_BYTES: usize = 16 << 10;
 
-/// What every service needs.
+/// The context of a call: the driver handle, the settings, the peers and the caller's details.
 #[derive(Clone)]
 pub(crate) struct Context {
     pub(crate) peers: Arc<OnceLock<Peers>>,
@@ -32,7 +32,7 @@ pub(crate) struct Context {
     pub(crate) settings: Arc<Settings>,
     /// The audit entry of the call that this context is for.
     pub(crate) audited: Option<Arc<AuditEntry>>,
-    /// The address of its caller.
+    /// The caller's network address.
     pub(crate) peer: Option<SocketAddr>,
 }
 
@@ -44,22 +44,22 @@ impl std::ops::Deref for Context {
     }
 }
 
-/// The place of an open stream or long poll that watches. It is given back at the end.
+/// The permit for an open watch stream or long poll. Dropping it frees the watch slot.
 pub(crate) struct StreamPermit {
     _slot: WatchSlot,
-    /// The memory that a stream takes even when it is silent, and for a few unread responses.
+    /// Memory reserved for the stream's fixed overhead and a few unread responses.
     _memory: Option<MemoryPermit>,
 }
 
-/// Why a stream or long poll gets no place.
+/// Why a watch stream or long poll was refused a permit.
 pub(crate) enum StreamPermitError {
     Memory(BudgetExceeded),
     Streams(WatchLimitExceeded),
 }
 
 impl Context {
-    /// Takes a place for a stream or long poll that watches, through any API. `budget` is that of
-    /// the stream's connection; a long poll does not need it.
+    /// Acquires a permit for a watch stream or long poll, for any API. `budget` is the memory
+    /// budget of the stream's connection; a long poll needs none.
     pub(crate) fn acquire_stream_permit(
         &self,
         budget: Option<&Arc<ConnectionBudget>>,
@@ -72,7 +72,8 @@ impl Context {
         Ok(StreamPermit { _slot: slot.map_err(StreamPermitError::Streams)?, _memory: memory })
     }
 
-    /// True if this member follows or is a leader with recent contact: within an election timeout.
+    /// True if this member, as follower or leader, had contact with the cluster within the last
+    /// election timeout.
     pub(crate) fn has_leader(&self) -> bool {
         !self.is_stopping() && self.identity.contact().age_ms() < self.settings.election_ms
     }
@@ -91,9 +92,9 @@ pub(crate) struct Settings {
     pub(crate) clock: fn() -> u64,
     pub(crate) client_urls: Vec<String>,
     pub(crate) peer_urls: Vec<String>,
-    /// Where it listens for other members, once there are any.
+    /// The listen address for peers, used once the cluster has other members.
     pub(crate) peer_listen: Option<SocketAddr>,
-    /// How members identify each other. Empty if they speak plain text, and until a new member has
+    /// The peer TLS configuration. Unset if peers use plain text, and until a new member has
     /// received the secret.
     pub(crate) peer_tls: OnceLock<Arc<PeerTls>>,
     pub(crate) data_dir: PathBuf,
@@ -137,7 +138,8 @@ pub(crate) fn settings(
     let peer_listen = advertise::resolve(&config.peer_listen).ok();
     let own_ports = [address.port(), peer_listen.map_or(0, |address| address.port())];
     let election_ms = config.election_timeout.as_millis() as u64;
-    // These ports may face other machines even if Tenure's own does not.
+    // The ZooKeeper and Consul ports may be reachable from other machines even if the client port
+    // is not.
     let zookeeper = config.zookeeper.iter().filter(|_| config.as_zookeeper.is_none());
     let others = zookeeper.chain(&config.consul).filter_map(|address| advertise::resolve(address).ok());
     Settings {
@@ -151,7 +153,7 @@ pub(crate) fn settings(
         data_dir: config.data_dir.clone(),
         max_request_bytes: config.max_request_bytes as usize,
         max_txn_ops: config.max_txn_ops as usize,
-        // `check` has refused invalid networks.
+        // The startup checks have already rejected invalid networks.
         probe_targets: ProbePolicy::new(&config.check_networks, own_ports).unwrap_or_default(),
         watch_streams: WatchSlots::new(config.max_watch_streams as usize),
         memory_hard_limit: config.memory_hard_limit,
@@ -175,7 +177,8 @@ pub(crate) fn settings(
     }
 }
 
-/// Limits that apply reads are part of the state. If a flag has another value, this proposes it.
+/// Proposes the transaction limits from the flags if they differ from the replicated state.
+/// Applying the log depends on these limits, so they are part of the state.
 pub(crate) async fn propose_limits(context: &Context, config: &Config) -> Result<(), RequestError> {
     let wanted = [
         (Limit::TxnOps, config.max_txn_ops),

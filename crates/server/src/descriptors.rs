@@ -1,5 +1,5 @@
-//! The fields of each message, looked up once. JSON and the audit log use them to work on encoded
-//! messages.
+//! The field layout of each protobuf message, computed once from the descriptors. The JSON
+//! converter and the audit log use it to work directly on encoded messages.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -7,14 +7,14 @@ use std::sync::LazyLock;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost_reflect::{DescriptorPool, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor};
 
-/// The description of all APIs.
+/// The protobuf descriptors of all APIs.
 pub fn descriptors() -> &'static DescriptorPool {
     static POOL: LazyLock<DescriptorPool> =
         LazyLock::new(|| DescriptorPool::decode(tenure_wire::DESCRIPTORS).expect("the descriptors are generated"));
     &POOL
 }
 
-/// Our messages, sorted by name.
+/// The layouts of all messages except Google's, sorted by name.
 static LAYOUTS: LazyLock<Vec<MessageLayout>> = LazyLock::new(|| {
     let mut all: Vec<_> =
         descriptors().all_messages().filter(|kind| !kind.full_name().starts_with("google.")).collect();
@@ -26,27 +26,28 @@ static LAYOUTS: LazyLock<Vec<MessageLayout>> = LazyLock::new(|| {
 /// The fields of a message.
 pub struct MessageLayout {
     pub(crate) name: String,
-    /// In the order of their numbers.
+    /// The fields, in the order of their numbers.
     pub(crate) fields: Vec<Field>,
-    /// False for the messages of etcd.
+    /// Whether the message belongs to the native API rather than to etcd's.
     pub(crate) is_native: bool,
 }
 
 pub(crate) struct Field {
     pub(crate) name: String,
-    /// The other way to write it, such as `ttlMs` for `ttl_ms`.
+    /// The camel-case name of the field, such as `ttlMs` for `ttl_ms`.
     pub(crate) json_name: String,
     pub(crate) number: u32,
     pub(crate) kind: FieldType,
     pub(crate) form: Cardinality,
-    /// The members of a `oneof` share this: the number of the first.
+    /// Identifies the field's `oneof`, if any, by the number of its first member.
     pub(crate) oneof: Option<u32>,
-    /// The number of the field with the same value as bytes, or as a string.
+    /// The number of the twin field that holds the same value as bytes or as a string, such as
+    /// `key_bytes` for `key`.
     pub(crate) twin: Option<u32>,
     pub(crate) is_never_empty: bool,
 }
 
-/// The types that our protocols use.
+/// The protobuf field types that the APIs use.
 pub(crate) enum FieldType {
     Bool,
     Int32,
@@ -60,7 +61,8 @@ pub(crate) enum FieldType {
     Message(MessageIndex),
 }
 
-/// A message inside another. Messages may contain each other, so this is not a reference.
+/// The type of a nested message, as an index. It cannot be a reference, because messages may
+/// contain each other.
 #[derive(Clone, Copy)]
 pub(crate) struct MessageIndex(usize);
 
@@ -72,11 +74,11 @@ impl MessageIndex {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cardinality {
-    /// Zero is the same as absent.
+    /// A field without presence: its default value is the same as being absent.
     Plain,
     Optional,
     List,
-    /// A list of messages with the fields `key` and `value`. All our keys are strings.
+    /// A list of messages with the fields `key` and `value`. All map keys in the APIs are strings.
     Map,
 }
 
@@ -113,10 +115,10 @@ impl MessageLayout {
         Self { name, fields: kind.fields().map(field).collect(), is_native }
     }
 
-    /// The shape of a message, such as `tenure.v1.PutRequest`.
+    /// The layout of a message, such as `tenure.v1.PutRequest`.
     ///
     /// # Panics
-    /// If our protocols have no such message.
+    /// If the APIs have no message with this name.
     pub fn named(name: &str) -> &'static Self {
         &LAYOUTS[LAYOUTS.binary_search_by(|layout| (*layout.name).cmp(name)).expect("the name is from the descriptors")]
     }
@@ -125,13 +127,13 @@ impl MessageLayout {
         self.fields.iter().any(|field| field.name == name)
     }
 
-    /// A number or a boolean in an encoded message, such as `header.revision`. `None` if it is
-    /// absent.
+    /// Reads a number or a boolean at a dotted path, such as `header.revision`, from an encoded
+    /// message. `None` if it is absent.
     pub fn number(&self, message: &[u8], path: &str) -> Option<u64> {
         if let RawValue::Number(number) = self.get(message, path)? { Some(number) } else { None }
     }
 
-    /// The same for a string.
+    /// Reads a string at a dotted path from an encoded message. `None` if it is absent.
     pub(crate) fn text<'m>(&self, message: &'m [u8], path: &str) -> Option<&'m [u8]> {
         if let RawValue::Bytes(text) = self.get(message, path)? { Some(text) } else { None }
     }
@@ -147,14 +149,15 @@ impl MessageLayout {
     }
 }
 
-/// The value of a field as it is encoded.
+/// The value of a field in its wire encoding.
 #[derive(Clone, Copy)]
 pub(crate) enum RawValue<'m> {
     Number(u64),
     Bytes(&'m [u8]),
 }
 
-/// Takes a field from the start of a message. At an invalid one, the message stays unchanged.
+/// Takes the next field from the start of a message. If the field is invalid, returns `None` and
+/// leaves the message unchanged.
 pub(crate) fn next_field<'m>(message: &mut &'m [u8]) -> Option<(u32, RawValue<'m>)> {
     let mut rest = Some(*message).filter(|rest| !rest.is_empty())?;
     loop {
@@ -166,7 +169,7 @@ pub(crate) fn next_field<'m>(message: &mut &'m [u8]) -> Option<(u32, RawValue<'m
                 let len = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
                 RawValue::Bytes(rest.split_off(..len)?)
             }
-            // Our protocols have no such fields, but a caller may add unknown ones.
+            // The APIs use none of these wire types, but a caller may add unknown fields.
             WireType::ThirtyTwoBit | WireType::StartGroup | WireType::EndGroup => {
                 skip_field(wire_type, number, &mut rest, DecodeContext::default()).ok()?;
                 continue;
@@ -177,7 +180,8 @@ pub(crate) fn next_field<'m>(message: &mut &'m [u8]) -> Option<(u32, RawValue<'m
     }
 }
 
-/// The field with the same value as bytes, or as a string.
+/// The twin of a field: the field that holds the same value as bytes or as a string, such as
+/// `key_bytes` for `key`.
 pub(crate) fn twin(field: &FieldDescriptor) -> Option<FieldDescriptor> {
     let (name, kind) = match field.kind() {
         Kind::String if !field.is_list() => (format!("{}_bytes", field.name()), Kind::Bytes),
@@ -187,9 +191,9 @@ pub(crate) fn twin(field: &FieldDescriptor) -> Option<FieldDescriptor> {
     field.parent_message().get_field_by_name(&name).filter(|twin| twin.kind() == kind)
 }
 
-/// Strings that must not be empty, because leaving them out has another meaning. An empty one
-/// usually comes from a variable that was not set. It would disable the deduplication of a job, or
-/// put a key into the namespace `default`.
+/// Whether a string field must not be empty, because omitting it has a different meaning. An empty
+/// string usually comes from an unset variable. It would disable the deduplication of a job, or put
+/// a key into the namespace `default`.
 pub(crate) fn is_never_empty(field: &FieldDescriptor) -> bool {
     match field.parent_message().name() {
         "NewJob" => matches!(field.name(), "dedup_key" | "group" | "tenant"),

@@ -1,13 +1,15 @@
-//! Makes the directory of a new member from the state of an etcd, or from the nodes of a ZooKeeper.
+//! Creates the data directory of a new member from the state of an etcd, or from the znodes of a
+//! ZooKeeper.
 //!
 //! - Keys, values, versions, revisions, history, leases, users with their passwords, and roles stay
 //!   the same, and the next change gets the next revision.
-//! - Leases run only once the new member serves, and each has its whole time then.
-//! - A file that was truncated or changed is refused, because its hash is wrong.
-//! - The result is read again and compared. No member starts with an incomplete directory.
+//! - Lease timers start only when the new member starts serving, each with its full TTL.
+//! - A truncated or modified file is rejected, because its hash is wrong.
+//! - The result is read back and compared with the source. No member starts with an incomplete
+//!   directory.
 //!
 //! Files without a hash, such as a copy of `member/snap/db`, may lack the newest changes, which are
-//! in the log of that member.
+//! only in that etcd member's log.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,7 +18,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use prost::Message as _;
-// Clients wait for these sums at the switch, and `sha2` is slower without SHA instructions.
+// Uses `ring` because clients wait for these checksums during the cutover, and `sha2` is slower
+// without SHA instructions.
 use ring::digest::{Context, SHA256};
 use tenure_bolt::Reader;
 use tenure_bolt::etcd::{self, RevisionId};
@@ -32,7 +35,8 @@ use crate::backup::{self, RestoreError};
 use crate::core::disk_fs::FsDisk;
 use crate::member_id;
 
-/// etcd adds a SHA-256 after the pages of a snapshot. Their size is a multiple of `PAGE_MULTIPLE`.
+/// etcd appends a SHA-256 hash to the pages of a snapshot, whose total size is a multiple of
+/// `PAGE_MULTIPLE`.
 const HASH_BYTES: u64 = 32;
 const PAGE_MULTIPLE: u64 = 512;
 
@@ -54,7 +58,7 @@ pub enum ImportError {
     Directory(#[from] RestoreError),
 }
 
-/// The number of keys or nodes, and a SHA-256 over all that belongs to them.
+/// The number of keys or znodes, and a SHA-256 over their contents and metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Checksum {
     pub keys: u64,
@@ -94,19 +98,19 @@ impl ChecksumBuilder {
     }
 }
 
-/// What was imported so far.
+/// The state that has been imported so far.
 #[derive(Default)]
 pub struct ImportedState {
     state: Import,
     /// The newest change: its revision, and its position within the revision.
     newest: RevisionId,
-    /// Users and roles whose names are not allowed here.
+    /// The users and roles that were skipped because Tenure does not allow their names.
     pub left_out: Vec<String>,
-    /// Keys with a lease that does not exist. They stay forever, as in etcd.
+    /// The number of keys whose lease does not exist. Such keys never expire, as in etcd.
     pub orphans: u64,
 }
 
-/// The new member.
+/// The identity of the new cluster and its first member, and the checksum of the imported data.
 #[derive(Debug)]
 pub struct NewCluster {
     pub member: MemberId,
@@ -133,7 +137,7 @@ pub fn check(file: &mut File, path: &Path) -> Result<u64, ImportError> {
 /// or with a wrong one.
 pub fn read(mut file: File, path: &Path, unhashed: bool) -> Result<ImportedState, ImportError> {
     let length = match check(&mut file, path) {
-        // Data after the pages is ignored.
+        // Without a valid hash, use the whole file. Any data after the pages is ignored.
         Err(ImportError::NoHash(_) | ImportError::WrongHash(_)) if unhashed => {
             file.metadata().map_err(|error| ImportError::Unreadable { path: path.to_owned(), error })?.len()
         }
@@ -149,7 +153,7 @@ pub fn read(mut file: File, path: &Path, unhashed: bool) -> Result<ImportedState
         state.leases.insert(SessionId(lease.id as u64), (lease.ttl.max(1) as u64).saturating_mul(1000));
     }
     state.revision = state.revision.max(Revision(compacted.max(1)));
-    // Indexes continue to rise, too: clients may compare them with indexes from etcd.
+    // Keep the Raft index increasing too, because clients may compare it with indexes from etcd.
     let index = Index(metadata.index.max(state.revision.0));
     state.position = Position { index, term: Term(metadata.term.max(1)) };
     state.compact(Revision(compacted));
@@ -157,7 +161,7 @@ pub fn read(mut file: File, path: &Path, unhashed: bool) -> Result<ImportedState
     Ok(imported)
 }
 
-/// The name of a user or a role, or the escaped name if it is not allowed here.
+/// Validates the name of a user or a role. The error is the escaped name.
 fn name_of(name: &[u8]) -> Result<String, String> {
     match std::str::from_utf8(name) {
         Ok(text) if (1..=255).contains(&text.len()) && !text.contains(char::is_control) => Ok(text.to_owned()),
@@ -184,7 +188,7 @@ fn role_of(role: &authpb::Role) -> Role {
             Ok(Type::Read) => read,
             Ok(Type::Write) => write,
             Ok(Type::Readwrite) => read | write,
-            // A type from a later release gives no right here.
+            // An unknown permission type from a later etcd release grants nothing.
             Err(_) => 0,
         };
         let (key, range_end) = (permission.key[..].into(), permission.range_end[..].into());
@@ -210,7 +214,7 @@ fn hash_matches(file: &mut File, length: u64) -> io::Result<bool> {
 }
 
 impl ImportedState {
-    /// The nodes of a ZooKeeper, by path. A zxid becomes a revision.
+    /// Imports the znodes of a ZooKeeper, by path. A zxid becomes a revision.
     pub fn of_nodes(nodes: BTreeMap<Box<str>, Znode>, zxid: u64) -> Self {
         let revision = Revision(zxid.max(1));
         let position = Position { index: Index(revision.0), term: Term(1) };
@@ -243,7 +247,8 @@ impl ImportedState {
         self.state.users.len()
     }
 
-    /// Increases with each change of users and roles. Without any it is 1, as in etcd.
+    /// The auth revision, which increases with each change of users or roles. It starts at 1, as in
+    /// etcd.
     pub fn access_revision(&self) -> u64 {
         self.state.access.as_ref().map_or(1, |access| access.revision)
     }
@@ -317,18 +322,18 @@ impl ImportedState {
         Ok(())
     }
 
-    /// Sorts everything. Call this before [`Self::sum`].
+    /// Sorts the records and detaches keys from missing leases. Call this before [`Self::sum`].
     pub fn finalize(&mut self) {
         self.state.compact(Revision(0));
         self.orphans = self.state.release_orphans();
     }
 
-    /// The sum of the current keys and nodes.
+    /// The checksum of the current keys and znodes.
     pub fn sum(&self) -> Checksum {
         sum(self.state.live(), self.state.znodes.iter().map(|(path, node)| (&**path, node)))
     }
 
-    /// A key as it will be here: without its lease if that does not exist.
+    /// A key in the form in which it is imported: without its lease, if that lease does not exist.
     pub fn as_imported(&self, mut key: KeyValue) -> KeyValue {
         if !self.state.leases.contains_key(&SessionId(key.lease as u64)) {
             key.lease = 0;
@@ -336,7 +341,8 @@ impl ImportedState {
         key
     }
 
-    /// Makes the directory for the first member of a new cluster. Call [`Self::finalize`] first.
+    /// Creates the data directory for the first member of a new cluster. Call [`Self::finalize`]
+    /// first.
     pub fn create_cluster(
         mut self,
         data_dir: &Path,
@@ -387,7 +393,7 @@ fn load(directory: &mut FsDisk, file: &str) -> Result<Machine, BackupError> {
 
 fn sum_of(machine: &Machine) -> Checksum {
     let span = Span {
-        // No key is empty, so this is the first one.
+        // Keys are never empty, so this is the smallest key.
         start: Key::new(Space::Keys, NamespaceId::DEFAULT, &[0]),
         end: Some(Key::end_of(Space::Keys, NamespaceId::DEFAULT)),
     };

@@ -1,15 +1,16 @@
 //! One member of Tenure with everything around it: sockets, disk, clock, the driver's thread and
 //! the APIs.
 //!
-//! A call takes this way: the front (`front/`) passes its bytes to a door (`doors/`), which makes a
-//! transaction or a read of them. The driver (`core/`) owns the member, carries out its effects,
-//! and answers in batches.
+//! The path of a call: the listener (`front/`) passes its bytes to an API (`doors/`), which
+//! converts them into a transaction or a read. The driver (`core/`) owns the member, carries out
+//! its effects, and replies in batches.
 //!
-//! - `Server::start` returns when a lone member answers, which means that it has applied an entry
-//!   of its own term. A member of a group reports this with `/readyz`.
-//! - What was acknowledged is applied and, unless `fsync` is off, on disk.
-//! - If a server cannot start, the error is one sentence that says what to do.
-//! - `stop` answers open calls, or reports that their outcome is unknown, and closes the data
+//! - For a single member, `Server::start` returns when the member can serve requests, which means
+//!   that it has applied an entry of its own term. A member of a larger cluster reports this with
+//!   `/readyz`.
+//! - An acknowledged write is applied and, unless `fsync` is off, on disk.
+//! - If a server cannot start, the error is one sentence that includes the remedy.
+//! - `stop` responds to open calls, or reports that their outcome is unknown, and closes the data
 //!   directory.
 //! - A second server on the same directory is refused.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -59,7 +60,7 @@ pub use crate::peers::join_token::join_needs_tls;
 pub use crate::server::Server;
 pub use crate::startup::StartError;
 
-/// What `tenure agent` needs of Consul's API.
+/// The parts of the Consul API that `tenure agent` needs.
 pub mod consul {
     pub use crate::advertise::source_for;
     pub use crate::doors::consul::dns::{DnsListener, Resolver, Transport};
@@ -67,7 +68,7 @@ pub mod consul {
     pub use crate::duties::probes::{ProbeRunner, ProbedCheck, Reporter};
     pub use tenure_machine::consul::CheckResult;
 
-    /// Opens the port that a flag names.
+    /// Listens on `address`. `flag` is the command-line flag that error messages name.
     ///
     /// # Errors
     /// If the address is not valid or not free.
@@ -76,8 +77,7 @@ pub mod consul {
     }
 }
 
-/// Locks a mutex, even if a thread has panicked while it had the lock. No data here is left half
-/// changed then.
+/// Locks a mutex, ignoring poisoning. In this crate, a panic never leaves locked data half updated.
 pub(crate) fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

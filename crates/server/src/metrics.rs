@@ -1,8 +1,8 @@
 //! Writes metrics in the text format of Prometheus.
 //!
-//! Each component keeps its own atomic counters, and a page collects them one after another, so its
-//! values are not from the same instant. Metrics that etcd has too use its names, so that existing
-//! dashboards work.
+//! Each component keeps its own atomic counters, and the metrics page reads them one after another,
+//! so its values are not from the same instant. Metrics that also exist in etcd use etcd's names,
+//! so that existing dashboards work.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ pub(crate) struct WatchMetrics {
     pub(crate) events: AtomicU64,
 }
 
-/// Where this member serves clients of Consul, and DNS.
+/// The addresses on which this member serves Consul clients and DNS.
 #[derive(Debug, Default)]
 pub(crate) struct ConsulMetrics {
     pub(crate) address: std::sync::OnceLock<std::net::SocketAddr>,
@@ -35,14 +35,14 @@ impl ConsulMetrics {
 /// Counters of the port for ZooKeeper's clients.
 #[derive(Debug, Default)]
 pub(crate) struct ZooKeeperMetrics {
-    /// Not set if there is no such port.
+    /// The port's address; unset if the port is disabled.
     pub(crate) address: OnceLock<SocketAddr>,
     /// Connections with a session.
     pub(crate) connections: Counter,
     /// Connections that were closed because their address has too many.
     pub(crate) refused_connections: Counter,
     pub(crate) received: Counter,
-    /// Answers and events.
+    /// Responses and watch events sent.
     pub(crate) sent: Counter,
     /// The time from requests to their responses, in microseconds: the sum and the longest.
     pub(crate) latency: Counter,
@@ -61,7 +61,8 @@ pub(crate) struct ScheduleMetrics {
 #[derive(Default)]
 pub struct Exposition {
     text: String,
-    /// The name of the last head. All samples of a name must follow one head.
+    /// The metric whose `HELP` and `TYPE` lines were written last. All samples of a metric must
+    /// follow one such header.
     last: &'static str,
 }
 
@@ -121,7 +122,7 @@ impl Exposition {
         if separator == ',' {
             self.text.push('}');
         }
-        // `{}` never prints an exponent, so the result is valid here.
+        // `{}` never prints an exponent, so the result is valid in the Prometheus format.
         let _ = writeln!(self.text, " {value}");
     }
 }
@@ -146,7 +147,7 @@ impl Counter {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// For counters that are used as a gauge.
+    /// Subtracts `n`, for counters that are used as a gauge.
     pub fn sub(&self, n: u64) {
         self.0.fetch_sub(n, Ordering::Relaxed);
     }
@@ -190,8 +191,8 @@ pub(crate) fn process(out: &mut Exposition) {
     let ticks = rustix::param::clock_ticks_per_second() as f64;
     let page = rustix::param::page_size() as f64;
     if let Some(fields) = stat_fields() {
-        // Numbered from the state, the third field of proc(5): utime 14, stime 15, starttime 22,
-        // vsize 23, rss 24.
+        // `fields` starts at the process state, which is field 3 in proc(5). The fields used are
+        // utime 14, stime 15, starttime 22, vsize 23 and rss 24.
         let field = |number: usize| fields.get(number - 3).and_then(|text| text.parse::<f64>().ok()).unwrap_or(0.0);
         let cpu = (field(14) + field(15)) / ticks;
         out.counter("process_cpu_seconds_total", "Total user and system CPU time spent in seconds.", &[], cpu);

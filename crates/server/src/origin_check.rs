@@ -1,14 +1,14 @@
-//! Decides which pages in a browser may call this member.
+//! Decides which web pages may call this member from a browser.
 //!
 //! A browser lets every page send requests to all addresses that its machine can reach, even to a
 //! member that only listens on loopback. Two checks prevent this:
 //!
-//! - Requests from pages of other sites are refused. Their `Origin` or `Sec-Fetch-Site` headers
-//!   reveal them. Following a link to the member is allowed.
-//! - `Host` must be an address or a name that no attacker can own. This stops DNS rebinding, where
-//!   an attacker points a name of their own at this member. Names are allowed if they have no dot,
-//!   end in a reserved top-level domain, are known from the flags or the system of the member, or
-//!   are listed in `--allowed-hosts`.
+//! - Cross-site requests are rejected, based on their `Origin` and `Sec-Fetch-Site` headers.
+//!   Following a link to the member is allowed.
+//! - `Host` must be an IP address or a name that no attacker can own. This stops DNS rebinding,
+//!   where an attacker points their own name at this member. A name is allowed if it has no dot,
+//!   ends in a reserved top-level domain, is known from the member's flags or its host, or is
+//!   listed in `--allowed-hosts`.
 //!
 //! gRPC requests are not checked: browsers only send HTTP/2 over TLS, and gRPC clients may put any
 //! name into `:authority`.
@@ -22,10 +22,11 @@ use http::{Method, Request};
 /// Kubernetes uses for its services. `cluster.local` is covered by `local`.
 const RESERVED_DOMAINS: [&str; 6] = ["localhost", "local", "internal", "home.arpa", "test", "svc"];
 
-/// The names under which a browser may call this member, besides addresses and reserved names.
+/// The host names under which a browser may call this member, besides IP addresses and reserved
+/// names.
 #[derive(Debug, Default)]
 pub struct OriginCheck {
-    /// A leading dot means the domain and all names in it.
+    /// The allowed names. A leading dot allows the domain and all its subdomains.
     names: Vec<String>,
     /// Set by `*`: the operator allows any name.
     any: bool,
@@ -39,7 +40,7 @@ impl OriginCheck {
     /// Checks whether a page may send this request.
     ///
     /// # Errors
-    /// The reason for the refusal, for the response.
+    /// The reason for the rejection, to be sent in the response.
     pub fn check<B>(&self, request: &Request<B>) -> Result<(), String> {
         let headers = request.headers();
         let authority = request.uri().authority().map(|authority| authority.as_str());
@@ -60,10 +61,11 @@ impl OriginCheck {
         if is_cross_site(request.method(), headers) {
             return Err("requests from pages of other sites are refused".to_owned());
         }
-        // A proxy may have changed `Host`, so that it differs from `Origin`. `Sec-Fetch-Site` still
-        // has the comparison of the browser, and pages cannot set it.
+        // A proxy may have rewritten `Host`, so that it differs from `Origin`. `Sec-Fetch-Site`
+        // still has the browser's own comparison, and pages cannot set it.
         let is_own = headers.get("sec-fetch-site").is_some_and(|site| site == "same-origin");
-        // The files of the web page are public. The page can then show why its calls are refused.
+        // The files of the web page are public, so that the page can load and show why its calls
+        // are rejected.
         let is_file = is_web_ui_path(request.uri().path());
         if !is_own && !is_file && origin.is_some_and(is_foreign) {
             return Err("requests from pages of other sites are refused: if there is a proxy in between, let it \
@@ -129,7 +131,7 @@ pub(crate) fn is_web_ui_path(path: &str) -> bool {
     path == "/" || path.starts_with("/ui/")
 }
 
-/// True for pages that show the state of the member, but no data.
+/// Whether `path` is a version or health page, which exposes no stored data.
 pub(crate) fn is_probe(path: &str) -> bool {
     path == "/version" || is_health(path)
 }

@@ -63,7 +63,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts a member and waits until it answers. Needs a tokio runtime.
+    /// Starts a member, and waits until it can serve requests. Needs a tokio runtime.
     ///
     /// This is not an `async fn`, because every crate that awaits one compiles its code: the
     /// command line and each test would compile the whole server again.
@@ -128,7 +128,8 @@ impl Server {
         let driver = Arc::new(driver);
         let context =
             Context { peers: peers.clone(), handle: driver.handle.clone(), settings, audited: None, peer: None };
-        // `internal` is for the work of this member itself. The doors identify each caller.
+        // `internal` is the context for the member's own requests. The APIs authenticate each
+        // caller separately.
         let (context, internal) = (context.clone(), context.into_member());
         let connecting = maintain_peers(config.clone(), own_id, peer_listener, trust, wanted, internal.clone());
         let mut tasks = vec![tokio::spawn(connecting)];
@@ -141,7 +142,7 @@ impl Server {
                 tracing::warn!(?failure, "could not set the transaction limits");
             }
         } else {
-            // A member of a group starts at once, and becomes ready later.
+            // A member of a multi-member cluster starts at once, and becomes ready later.
             let (context, config) = (internal.clone(), config.clone());
             tasks.push(tokio::spawn(async move {
                 if is_ready.await.is_err() {
@@ -200,7 +201,7 @@ impl Server {
             serving.push(async move { http.serve(listener, stopped).await }.boxed());
         }
         if let Some((address, listener)) = zookeeper {
-            // Its own address decides whether this port accepts plain text.
+            // The ZooKeeper port's own address decides whether it accepts plain text.
             let plain_text = zookeeper_accepts_plain_text(&config, address);
             let zookeeper_tls = listener_tls(&config, address, plain_text, &own_peer, &context.settings, is_joining)?;
             let protocol = Arc::new(ZooKeeperApi::new(pages.port(zookeeper_tls), address, context.clone(), &config));
@@ -212,13 +213,14 @@ impl Server {
         Ok(Self { address, driver, peers, tasks, stop_listeners, listeners, audit, services })
     }
 
-    /// Where clients connect.
+    /// The address of the client port.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// A function that makes unary calls of the native API without a connection, on the task that
-    /// awaits them. It takes the path of a method and the encoded request. The caller has no login.
+    /// Returns a function that makes unary calls of the native API without a connection, on the
+    /// task that awaits them. It takes the path of a method and the encoded request. The calls are
+    /// anonymous.
     pub fn in_process(
         &self,
     ) -> impl Fn(&str, Bytes) -> BoxFuture<'static, Result<Bytes, v1::Error>> + Send + Sync + use<> {
@@ -229,8 +231,8 @@ impl Server {
         }
     }
 
-    /// Waits until this member has joined, follows a leader, and uses the same rules as all others:
-    /// the same condition as for `/readyz`.
+    /// Waits until this member has joined, follows a leader, and uses the same behaviour version as
+    /// all others: the same condition as for `/readyz`.
     pub async fn ready(&self) {
         let settled = |view: &View<'_>| !view.machine.awaits_behaviour(MemberId(view.identity.member()));
         while !matches!(self.driver.handle.query(false, settled).await, Ok(true)) {
@@ -248,9 +250,9 @@ impl Server {
         self.driver.ended().await
     }
 
-    /// Lets calls finish, then closes the directory. It can be called again.
+    /// Lets calls finish, then closes the data directory. Calling it again is harmless.
     pub async fn stop(&self) {
-        // Hand over leadership first, so that the next requests find a leader.
+        // Transfer leadership first, so that the next requests find a leader.
         self.driver.begin_stop().await;
         if let Some(stop) = self.stop_listeners.lock().await.take() {
             let _ = stop.send(());
@@ -316,7 +318,7 @@ fn listener_tls(
     ListenerTls::new(tls, hosts, secrets, is_joining).map(Some).map_err(StartError::ClientTls)
 }
 
-/// All services.
+/// Builds the HTTP server with the etcd and native services.
 fn http_server(
     config: &Config,
     own_peer: &str,
@@ -372,8 +374,8 @@ fn listen_for_peers(config: &Config, is_secure: bool) -> Result<TcpListener, Sta
     advertise::listen(peer_listen_address(config, is_secure)?, "--peer-listen")
 }
 
-/// Connects to the other members. It listens for them only once there are any, because a lone
-/// member needs no second port.
+/// Maintains the connections to peers. The peer port is opened only once there are peers, because a
+/// single member needs no second port.
 async fn maintain_peers(
     config: Config,
     own_id: MemberId,

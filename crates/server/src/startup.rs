@@ -17,7 +17,7 @@ use crate::limits::probe_targets::ProbePolicy;
 use crate::peers::join_token::JoinToken;
 use crate::{advertise, origin_check};
 
-/// Why a server did not start. Each message says what to do.
+/// Why a server did not start. Each message includes the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error("`{address}` is not an address to listen on, such as 127.0.0.1:2379: {reason}")]
@@ -92,8 +92,8 @@ pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> 
     if config.max_txn_keys == 0 || config.max_txn_response_bytes == 0 {
         return wrong("--max-txn-keys and --max-txn-answer-bytes must be at least 1");
     }
-    // An event may have two values, needs three times its size until it is sent, and a single
-    // connection gets only half of the memory.
+    // A watch event may hold two values, needs three times its size until it is sent, and a single
+    // connection gets only half of the memory budget.
     if config.http.buffer_bytes_max < 16 * config.max_request_bytes as usize {
         return wrong("--memory-buffer-limit must be at least sixteen times --max-request-bytes");
     }
@@ -144,7 +144,7 @@ pub(crate) fn check_clients(config: &Config, address: SocketAddr) -> Result<(), 
     }
 }
 
-/// The members of a static start: id, name and address.
+/// The members of a statically configured cluster: id, name and address.
 pub(crate) fn static_members(config: &Config) -> Result<Vec<(MemberId, String, String)>, StartError> {
     let wrong = |reason: String| StartError::Cluster(reason);
     let mut members: Vec<(MemberId, String, String)> = Vec::new();
@@ -184,7 +184,7 @@ pub(crate) fn static_members(config: &Config) -> Result<Vec<(MemberId, String, S
     Ok(members)
 }
 
-/// `is_secure`: members speak TLS.
+/// The peer listen address, if it is allowed. `is_secure` means that peers use TLS.
 pub(crate) fn peer_listen_address(config: &Config, is_secure: bool) -> Result<SocketAddr, StartError> {
     let address = advertise::resolve(&config.peer_listen)?;
     if !address.ip().is_loopback() && !is_secure && !config.insecure && config.as_zookeeper.is_none() {
@@ -193,8 +193,8 @@ pub(crate) fn peer_listen_address(config: &Config, is_secure: bool) -> Result<So
     Ok(address)
 }
 
-/// The settings of the replica. Flags, join token and data directory say which member of which
-/// cluster it is.
+/// The settings of the replica. The flags, the join token and the data directory determine its
+/// member id and cluster.
 pub(crate) fn member_config(
     config: &Config,
     disk: &mut FsDisk,
@@ -213,7 +213,8 @@ pub(crate) fn member_config(
         (own, cluster_token) = (token.member, token.cluster_token);
     } else {
         peers = static_members(config)?;
-        // A directory keeps the id that it was made with. Its state knows the other members.
+        // A data directory keeps the member id that it was created with. Its state lists the other
+        // members.
         if let Some((id, token)) = known.filter(|(id, _)| *id != own) {
             peers.clear();
             own = id;
@@ -241,7 +242,7 @@ pub(crate) fn member_config(
         seed: number()?,
         snapshot_log_bytes: config.snapshot_log_bytes,
         disk_reserve_bytes: config.disk_reserve,
-        // The doors check the size of requests as they arrive; stored keys are a little longer.
+        // The APIs check the size of requests as they arrive; stored keys are a little longer.
         max_request_bytes: (config.max_request_bytes as usize + MESSAGE_OVERHEAD_BYTES).min(64 << 20),
         memory: MemoryLimits { soft: config.memory_soft_limit, hard: config.memory_hard_limit },
         autocompact: autocompact(config),
@@ -249,7 +250,8 @@ pub(crate) fn member_config(
     })
 }
 
-/// etcd never compacts because memory is short: it refuses writes then.
+/// The automatic compaction policy. In etcd mode, memory pressure never triggers compaction: writes
+/// are refused instead.
 fn autocompact(config: &Config) -> Option<AutoCompact> {
     let keep = |history: Duration, keep_revisions, history_share_percent| AutoCompact {
         keep_ms: history.as_millis() as u64,
@@ -260,13 +262,13 @@ fn autocompact(config: &Config) -> Option<AutoCompact> {
         None => Some(keep(config.history, config.history_revisions, config.history_share_percent)),
         Some(None) => None,
         Some(Some(Compaction::Periodic(history))) => Some(keep(history, 0, 100)),
-        // As often as etcd: clients that read pages or reconnect rely on that.
+        // Compact only as often as etcd does: clients that read pages or reconnect rely on that.
         Some(Some(Compaction::Revisions(revisions))) => Some(keep(Duration::from_secs(300), revisions, 100)),
     }
 }
 
-/// The number of client connections that leaves file descriptors for everything else: files, other
-/// members, health checks.
+/// Caps the number of client connections, to leave file descriptors for files, peers and health
+/// checks.
 pub(crate) fn max_client_connections(wanted: usize) -> usize {
     const RESERVED_FDS: u64 = 384;
     let Some(files) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current else { return wanted };

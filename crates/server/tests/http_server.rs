@@ -1,6 +1,6 @@
-//! Tests the front with real clients and raw sockets, and with a small fake service.
+//! Tests the HTTP server with real clients and raw sockets, against a small fake service.
 //!
-//! Each test runs its own front on a free loopback port.
+//! Each test runs its own server on a free loopback port.
 #![allow(clippy::unwrap_used)]
 
 #[path = "it/caller.rs"]
@@ -28,7 +28,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, oneshot};
 
-/// Ends a test that hangs.
+/// The timeout that ends a hanging test.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -36,7 +36,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 #[derive(Default)]
 struct ServiceProbe {
-    /// A put of the key `never` has arrived.
+    /// Notified when a put of the key `never` has arrived.
     is_waiting: Notify,
     dropped: AtomicU64,
     flooded: AtomicU64,
@@ -154,7 +154,7 @@ fn services(seen: &Arc<ServiceProbe>) -> Router {
         while let Some(message) = incoming.next().await {
             let mut next = Some(message);
             let mut ttl = 0;
-            // Messages that arrived together are answered together.
+            // Messages that arrived together get their responses together.
             while let Some(message) = next {
                 let request =
                     pb::LeaseKeepAliveRequest::decode(message?).map_err(|error| Status::undecodable(&error))?;
@@ -349,7 +349,7 @@ async fn until(description: &str, mut holds: impl AsyncFnMut() -> bool) {
 /// Sends bytes on a new connection, and returns what arrives until the server closes it.
 async fn until_closed(server: &TestServer, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(server.address).await.unwrap();
-    // A server with a short timeout may have closed it already.
+    // A server with a short timeout may have closed the connection already.
     let _ = stream.write_all(bytes).await;
     let mut response = Vec::new();
     let end = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut response)).await;
@@ -512,15 +512,16 @@ async fn a_slow_reader_is_bounded_and_delays_no_other_call() {
     let (response, mut send) = client.send_request(grpc_request("/etcdserverpb.Watch/Watch"), false).unwrap();
     send.send_data(framed(&create_of("flood")), false).unwrap();
     let response = response.await.unwrap();
-    // The client reads nothing. So the sender stops when its own limit, the window of the client
-    // and the buffer of the stream are used up.
+    // The client reads nothing. So the sender stops once its queue, the client's window and the
+    // stream's send buffer are full.
     let flooded = || server.seen.flooded.load(Ordering::SeqCst);
     until("the flood begins", async || flooded() > 512 << 10).await;
     let mut before = 0;
     while before != flooded() {
         before = flooded();
         assert!(before < 2 << 20, "{before} bytes were accepted for a reader that does not read");
-        // Other calls on the connection are answered meanwhile, and give the sender many turns.
+        // Other calls on the connection still get responses, and each gives the sender a chance to
+        // run.
         for _ in 0..20 {
             let reply = call(&mut client, grpc_request("/etcdserverpb.KV/Put"), framed(&put_of("k"))).await;
             assert_eq!(reply.status().0, "0");
@@ -573,8 +574,8 @@ async fn only_a_client_that_responds_to_pings_stays_connected() {
     };
     let server = start_with(config, true).await;
     let mut client = h2_client(server.address).await;
-    // The other client must be pinged later than this one, so that its end shows that the time of
-    // both is over.
+    // Connect the silent client later than the responsive one, so that its disconnection proves
+    // that both ping timeouts have passed.
     tokio::time::sleep(Duration::from_millis(90)).await;
     until_closed(&server, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await;
     let reply = call(&mut client, grpc_request("/etcdserverpb.KV/Put"), framed(&put_of("k"))).await;
@@ -855,8 +856,8 @@ async fn openapi_describes_the_native_api() {
     let is_required = |schema: &str, field: &str| {
         schemas[schema]["required"].as_array().is_some_and(|all| all.iter().any(|name| name == field))
     };
-    // Answers always have their numbers, but messages only if they are set. Requests may leave out
-    // both.
+    // Numeric fields are always present in responses, but message fields only if they are set.
+    // Requests may omit both.
     assert!(is_required("LockAcquireReply", "token") && !is_required("LockAcquireReply", "header"));
     assert!(!is_required("LockAcquireRequest", "name"));
     assert!(is_required("IdempotencyResultOutput", "status") && !is_required("IdempotencyResult", "status"));
@@ -909,7 +910,7 @@ fn unfinished() -> Bytes {
     whole.slice(..whole.len() - 1)
 }
 
-/// The bytes of requests in the account.
+/// The bytes of requests that are charged to the memory budget.
 async fn counted(address: SocketAddr) -> f64 {
     let (_, _, page) = http1(address, "GET", "/metrics", "", "").await;
     let line = page.lines().find_map(|line| line.strip_prefix("tenure_buffer_bytes{what=\"request\"} ")).unwrap();
@@ -971,7 +972,7 @@ async fn unfinished_requests_are_bounded_and_leave_memory_for_others() {
         begun.push((tokio::spawn(response), send));
     }
     until("some are refused", async || begun.iter().any(|(response, _)| response.is_finished())).await;
-    // Another connection still has room, and the accepted requests can be completed.
+    // Another connection still gets memory, and the accepted requests can be completed.
     let mut other = h2_client(server.address).await;
     let request = pb::PutRequest { key: "k".into(), value: vec![b'x'; 1 << 20].into(), ..Default::default() };
     let reply = call(&mut other, grpc_request("/etcdserverpb.KV/Put"), framed(&request)).await;
@@ -1032,7 +1033,8 @@ async fn unconsumed_request_data_is_counted() {
     let connection = tokio::spawn(connection);
     let mut client: SendRequest<Bytes> = client.ready().await.unwrap();
     let mut open = Vec::new();
-    // Each call sends answers that are never read, and reads nothing itself meanwhile.
+    // Each call sends responses that are never read, and meanwhile consumes none of its own
+    // requests.
     for _ in 0..8 {
         let Ok((response, mut send)) = client.send_request(grpc_request("/etcdserverpb.Watch/Watch"), false) else {
             break;

@@ -2,11 +2,11 @@
 //!
 //! # Faults
 //!
-//! - Synced data survives a loss of power. Unsynced writes are kept, dropped, torn at sectors of
-//!   512 bytes, and kept out of order. Changes of names without a later `sync_directory` are lost
-//!   or kept one by one.
-//! - On demand it fails calls, fills up, loses pages in a failed sync, flips bits while the member
-//!   is down, and dies at a chosen call.
+//! - Synced data survives a power loss. Unsynced writes may be kept, dropped, torn at 512-byte
+//!   sectors, or kept out of order. Creations, renames and removals without a later
+//!   `sync_directory` are each lost or kept independently.
+//! - On demand the disk fails calls, fills up, loses pages in a failed sync, flips bits while the
+//!   member is down, and loses power at a chosen call.
 //!
 //! A killed process and a loss of power differ. After a kill, a later read finds every write,
 //! although it may never have reached the platter. So bytes that are read at recovery prove
@@ -34,11 +34,11 @@ pub struct SimDisk(Arc<Mutex<Directory>>);
 
 #[derive(Clone, Default)]
 struct Directory {
-    /// Files by identity. A name refers to one of them, and a file without a name is lost.
+    /// Files by inode number. A name refers to one file, and a file without a name is dropped.
     files: BTreeMap<u64, File>,
     names: BTreeMap<String, u64>,
     durable_names: BTreeMap<String, u64>,
-    /// Changes of names since the last `sync_directory`, oldest first.
+    /// Creations, renames and removals since the last `sync_directory`, oldest first.
     pending_names: Vec<NameChange>,
     next_file: u64,
     random: Random,
@@ -46,24 +46,24 @@ struct Directory {
     bug: Option<DiskBug>,
     /// How many bytes all files may have together. `None`: unlimited.
     capacity: Option<u64>,
-    /// The number of calls so far. Crashes are placed by it.
+    /// The number of disk calls so far, used to schedule a power loss at a given call.
     calls: u64,
     die_at: Option<u64>,
     dead: bool,
     counts: Counts,
-    /// The newest write to the log: its file and where it began.
+    /// The file name and offset of the newest write to the log.
     last_write: Option<(String, u64)>,
-    /// By segment of the log: where the writes began that are not synced yet, and where those began
-    /// that the last sync covered.
+    /// For each log segment: the offset of its first unsynced write, and the offset of the first
+    /// write that its last sync covered.
     unsynced_from: BTreeMap<String, u64>,
     synced: BTreeMap<String, u64>,
 }
 
 #[derive(Clone, Default)]
 struct File {
-    /// What a read returns.
+    /// The file's contents as reads see them, including unsynced writes.
     current: Vec<u8>,
-    /// What is on the platter.
+    /// The file's contents that would survive a power loss.
     durable: Vec<u8>,
     /// Offsets and data of the writes since the last sync, oldest first.
     pending: Vec<(u64, Vec<u8>)>,
@@ -76,7 +76,7 @@ enum NameChange {
     Unlink { name: String },
 }
 
-/// How often calls fail, per 10,000.
+/// The probability that each kind of disk call fails, per 10,000 calls.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FaultRates {
     pub write: u64,
@@ -85,18 +85,18 @@ pub struct FaultRates {
     pub read: u64,
 }
 
-/// A broken guarantee of the disk, to test that the checks notice.
+/// A way in which the disk breaks its guarantees on purpose, to test that the checks notice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskBug {
-    /// Reports a file as synced without doing it.
+    /// Reports a file sync as successful without performing it.
     Sync,
-    /// Reports names as synced without doing it.
+    /// Reports a directory sync as successful without performing it.
     SyncDirectory,
     /// Loses a sector of a synced file at a loss of power.
     LoseSector,
 }
 
-/// A flipped bit, to report it and to flip it back.
+/// The location of a flipped bit, kept for error reports and to flip it back.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BitFlip {
     pub name: String,
@@ -109,8 +109,8 @@ impl SimDisk {
         Self(Arc::new(Mutex::new(Directory { random, ..Directory::default() })))
     }
 
-    /// A separate directory with the same content and the same future, but without faults or a
-    /// planned death.
+    /// An independent copy of the directory with the same contents and random state, but without
+    /// injected faults or a scheduled power loss.
     pub fn copy(&self) -> Self {
         let directory = self.directory().clone();
         let faults = FaultRates::default();
@@ -131,13 +131,13 @@ impl SimDisk {
         directory.capacity = more.map(|more| directory.used() + more);
     }
 
-    /// Dies after this many more calls.
+    /// Schedules a power loss after this many more disk calls. `None` cancels it.
     pub fn die_after(&self, calls: Option<u64>) {
         let mut directory = self.directory();
         directory.die_at = calls.map(|n| directory.calls + n);
     }
 
-    /// Whether the planned death has come: every call fails until the power returns.
+    /// Whether the scheduled power loss has happened. If so, every call fails until power returns.
     pub fn is_dead(&self) -> bool {
         self.directory().dead
     }
@@ -146,32 +146,32 @@ impl SimDisk {
         self.directory().counts.clone()
     }
 
-    /// The newest write to the log: its file and where it began.
+    /// The file name and offset of the newest write to the log.
     pub fn last_log_write(&self) -> Option<(String, u64)> {
         self.directory().last_write.clone()
     }
 
-    /// Whether a position belongs to what the last sync of its log segment made durable. No later
-    /// record on the disk may confirm that sync yet.
+    /// Whether a flipped bit lies in the last synced batch of its log segment. No later record on
+    /// disk may have confirmed that sync yet.
     pub fn is_in_last_batch(&self, flip: &BitFlip) -> bool {
         // A segment that was never synced may still be on disk, and no record confirms it.
         self.directory().synced.get(&flip.name).is_none_or(|start| flip.offset >= *start)
     }
 
-    /// The process is gone, but the machine still runs: everything written can be read, and may
-    /// still be lost.
+    /// Simulates a killed process on a machine that keeps running: all writes stay readable, but
+    /// unsynced ones may still be lost later.
     pub fn process_killed(&self) {
         let mut directory = self.directory();
         directory.dead = false;
         directory.die_at = None;
     }
 
-    /// The power was lost and has returned. Decides which unsynced writes survive.
+    /// Simulates a power loss and restart, choosing at random which unsynced writes survive.
     pub fn power_lost(&self) {
         self.directory().lose_power();
     }
 
-    /// Flips one bit of a file. `None` if there are no bytes.
+    /// Flips one random bit of a random file. Returns `None` if all files are empty.
     pub fn flip(&self, random: &mut Random) -> Option<BitFlip> {
         let names = self.names();
         let full: Vec<_> = names.into_iter().filter(|n| self.content(n).is_some_and(|c| !c.is_empty())).collect();
@@ -189,7 +189,7 @@ impl SimDisk {
         Some(flip)
     }
 
-    /// Flipping twice restores the bit.
+    /// Flips the given bit. Applying the same flip twice restores it.
     pub fn apply_flip(&self, flip: &BitFlip) {
         let mut directory = self.directory();
         let Some(&id) = directory.names.get(&flip.name) else { return };
@@ -211,7 +211,7 @@ impl SimDisk {
         directory.names.get(name).and_then(|id| directory.files.get(id)).map(|f| f.current.clone())
     }
 
-    /// Replaces a file without the member's knowledge, on the platter too.
+    /// Durably replaces a file's contents, bypassing the member.
     pub fn overwrite(&self, name: &str, content: Vec<u8>) {
         let mut directory = self.directory();
         let id = match directory.names.get(name) {
@@ -230,10 +230,10 @@ impl SimDisk {
 }
 
 impl Directory {
-    /// Counts one call. Fails if the machine is dead.
+    /// Counts one disk call, and fails if the power is off.
     ///
-    /// `Ok(true)`: the machine dies in this call, which therefore fails. A write has taken effect
-    /// by then, a read or a sync has not.
+    /// Returns `Ok(true)` if the power fails during this call, which must then return an error. A
+    /// write has taken effect by then; a read or a sync has not.
     fn step(&mut self) -> io::Result<bool> {
         if self.dead {
             return Err(power_lost_error());
@@ -243,7 +243,7 @@ impl Directory {
         Ok(self.dead)
     }
 
-    /// Fails with this chance.
+    /// Injects an IO error with a probability of `chance` in 10,000.
     fn fault(&mut self, operation: &str, chance: u64) -> io::Result<()> {
         if chance > 0 && self.random.chance(chance, 10_000) {
             self.counts.add("disk errors", 1);
@@ -336,12 +336,12 @@ impl Directory {
 
 /// Which unsynced changes survive a loss of power.
 enum SurvivalPolicy {
-    /// This many from the beginning, as with a journal that writes in order. The last one may be
+    /// The first `n` changes survive, as with a journal that writes in order. The last one may be
     /// torn.
     First(usize),
-    /// Each is decided separately.
+    /// Each change survives or is lost independently.
     Each,
-    /// Each sector is decided separately.
+    /// Each sector of each write survives or is lost independently.
     Sectors,
 }
 
@@ -376,7 +376,7 @@ impl File {
         }
     }
 
-    /// Decides which unsynced writes are on the platter.
+    /// Chooses at random which unsynced writes become durable, and drops the rest.
     fn resolve_unsynced(&mut self, random: &mut Random, counts: &mut Counts) {
         let pieces = std::mem::take(&mut self.pending);
         let keep = SurvivalPolicy::draw(random, pieces.len());
@@ -436,13 +436,13 @@ fn power_lost_error() -> io::Error {
 }
 
 impl SimDisk {
-    /// A call that only reads, or that has no effect unless it is completed.
+    /// Runs a disk call that only reads, or that has no effect if the power fails during it.
     fn access<T>(&self, access: impl FnOnce(&mut Directory) -> io::Result<T>) -> io::Result<T> {
         let mut directory = self.directory();
         if directory.step()? { Err(power_lost_error()) } else { access(&mut directory) }
     }
 
-    /// A call that changes names.
+    /// Runs a disk call that creates, renames or removes a file.
     fn change(&self, operation: &str, change: impl FnOnce(&mut Directory) -> io::Result<()>) -> io::Result<()> {
         let directory = &mut *self.directory();
         let last = directory.step()?;
@@ -489,7 +489,7 @@ impl Disk for SimDisk {
         let grows = end.saturating_sub(directory.file(name)?.current.len() as u64);
         directory.check_capacity(grows)?;
         if let Err(error) = directory.fault("write", directory.faults.write) {
-            // A failed write may have written a part.
+            // A failed write may still have written part of its data.
             let part = directory.random.index(data.len() + 1);
             directory.file(name)?.write(offset, &data[..part]);
             return Err(error);
@@ -505,8 +505,8 @@ impl Disk for SimDisk {
     fn sync(&mut self, name: &str) -> io::Result<()> {
         self.access(|directory| {
             if let Err(error) = directory.fault("sync", directory.faults.sync) {
-                // The system drops pages that it could not write. They can be read until they leave
-                // memory, and a later sync succeeds without them.
+                // After a failed sync, the kernel drops the pages that it could not write. They
+                // stay readable until they are evicted, and a later sync succeeds without them.
                 let id = directory.id(name)?;
                 let file = directory.files.get_mut(&id).expect("a name points at a file");
                 file.resolve_unsynced(&mut directory.random, &mut directory.counts);

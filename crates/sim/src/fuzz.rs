@@ -1,9 +1,9 @@
-//! Mutated bytes for every decoder. No decoder may panic, use unlimited memory, or accept bytes
-//! that do not survive another round of encoding and decoding.
+//! Fuzzes every decoder with mutated bytes. No decoder may panic, use unlimited memory, or accept
+//! input that does not survive an encode and decode round trip.
 //!
-//! Each run starts from valid bytes and changes a few of them, so that it gets past the first
-//! check. Data directories are mutated as a whole and opened. `malicious_peer.rs` does the same with
-//! messages between members.
+//! Each run starts from valid bytes and changes a few of them, so that the input gets past the
+//! first check. Data directories are mutated as a whole and opened. `malicious_peer.rs` does the
+//! same with messages between members.
 
 use crate::disk::SimDisk;
 use crate::lists;
@@ -60,7 +60,7 @@ pub(crate) fn mutate(mut bytes: Vec<u8>, random: &mut Random) -> Vec<u8> {
             2 if at < bytes.len() => {
                 bytes.remove(at);
             }
-            // Decoders trust lengths.
+            // Insert boundary values, to catch decoders that trust length fields.
             3 if at < bytes.len() => bytes[at] = *random.pick(&[0, 1, 0x7f, 0x80, 0xff]),
             4 => {
                 let end = (at + random.below(12) as usize).min(bytes.len());
@@ -87,7 +87,8 @@ fn load_mutated(blocks: &[Vec<u8>], random: &mut Random) {
     }
 }
 
-/// A member receives hellos from anyone who can reach its port. They must not stop it.
+/// Checks that a mutated `Hello` does not stop a member, since anyone who can reach its port may
+/// send one.
 fn send_mutated_hellos(random: &mut Random) -> Result<(), String> {
     let peers = (1..=3).map(|id| (MemberId(id), format!("n{id}"), format!("n{id}:1"))).collect();
     let config = Config { peers, ..config(random) };
@@ -111,11 +112,11 @@ fn open_mutated(seed: u64, random: &mut Random, verbose: bool) -> Result<(), Str
     let disk = SimDisk::new(random.fork());
     let mut member = open(disk.clone(), random).map_err(|e| e.to_string())?;
     for (now, (_, batch)) in (1..).zip(lists::log(seed, 30)) {
-        // Other members would have to answer.
+        // Skip operations that would need responses from other members.
         let is_alone =
             |op: &Op| matches!(op, Op::Put(_) | Op::Delete(_) | Op::Txn(_) | Op::SessionCreate(_) | Op::Call(_));
         for txn in batch.txns.into_iter().filter(|txn| txn.then.iter().all(is_alone)) {
-            // A refusal does not matter: this only fills the directory.
+            // Ignore refusals: these transactions only serve to fill the directory with data.
             let _ = member.submit(txn);
         }
         let mut out = Effects::default();

@@ -2,13 +2,12 @@
 //!
 //! # What is here
 //!
-//! - `world` simulates a cluster of one to five members, the network between them and their
-//!   clients, while everything goes wrong that can. `disk` is the data directory of each member.
-//!   `oracle` has the checks.
+//! - `world` simulates a cluster of one to five members, their network and their clients, under
+//!   every kind of fault. `disk` is the data directory of each member. `oracle` has the checks.
 //! - `lists` applies random log entries to the state machine and to `model`, a naive second
 //!   implementation.
-//! - `fuzz` mutates bytes for every decoder. `malicious_peer` sends members messages that no correct member
-//!   sends.
+//! - `fuzz` mutates bytes for every decoder. `malicious_peer` sends members messages that no
+//!   correct member sends.
 //!
 //! A run is a function of its seed: a test runs some seeds twice and compares every byte.
 //! A failure is one line with the seed, the commit and the command that reproduces it.

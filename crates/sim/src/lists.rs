@@ -1,13 +1,13 @@
 //! Applies random entries to the machine and to the naive model, and compares every reply and the
 //! whole state.
 //!
-//! A list of entries is drawn from its seed. Each entry is drawn with the model's state in view, so
-//! that tokens and sessions are mostly valid. Some lists have small limits, and some are mostly
-//! about members.
+//! A list of entries is generated from a seed. The generator reads the model's state, so that
+//! tokens and sessions are mostly valid. Some lists have small limits, and some consist mostly of
+//! membership changes.
 //!
-//! The entries are encoded and decoded, and compaction is done in slices of any size. Now and then
+//! The entries are encoded and decoded, and compaction runs in slices of random size. Occasionally
 //! the machine is replaced by one loaded from its snapshot, which was taken while more entries were
-//! applied. A list that shows a difference is shortened before it is reported.
+//! applied. A failing list is shrunk before it is reported.
 
 use crate::model::{ExpectedResults, Model};
 use crate::oracle::state;
@@ -18,22 +18,23 @@ use tenure_machine::*;
 
 const NS: NamespaceId = NamespaceId::DEFAULT;
 
-/// A state this small never has this many blocks, even if they were one byte long.
+/// A limit that detects an endless snapshot. The small test state never needs this many blocks,
+/// even at one byte each.
 const BLOCKS_MAX: usize = 20_000;
 
 pub type Entry = (Position, Batch);
 
-/// Draws entries, using a model that has applied the earlier ones.
+/// Generates random log entries, using a model that has applied the earlier ones.
 struct EntryGenerator {
     random: Random,
     model: Model,
     at: Position,
     stamp: LogTime,
     ticket: u64,
-    /// Earlier requests, to be repeated.
+    /// Earlier requests with a request id, kept to be retried.
     earlier_requests: Vec<Txn>,
     next_uuid: u8,
-    /// How many of sixteen operations are about members.
+    /// How many of every sixteen transactions are membership changes.
     member_weight: u64,
 }
 
@@ -57,7 +58,7 @@ struct ListRun {
     verbose: bool,
 }
 
-/// Runs one list. The error says what differed.
+/// Runs one list of entries. The error describes how the machine differed from the model.
 pub fn run(seed: u64, verbose: bool) -> Result<Counts, String> {
     let mut random = Random::new(seed);
     let entries = random.between(20, 120);
@@ -65,7 +66,8 @@ pub fn run(seed: u64, verbose: bool) -> Result<Counts, String> {
     let mut list = ListRun { generator, machine: Machine::new(), done: Vec::new(), counts, verbose };
     match list.play(entries) {
         Ok(()) => Ok(list.counts),
-        // The entries alone may not reproduce a problem of snapshots or compaction.
+        // Replaying the entries alone may not reproduce a snapshot or compaction bug; then report
+        // the original error.
         Err(reason) => Err(match shrink(list.done) {
             Some((log, same)) => format!("{same}\nafter {log:#?}"),
             None => reason,
@@ -73,7 +75,8 @@ pub fn run(seed: u64, verbose: bool) -> Result<Counts, String> {
     }
 }
 
-/// A shorter list that still differs from the model, with its error.
+/// Shrinks a failing list, and returns it with its error. Returns `None` if the failure does not
+/// reproduce.
 fn shrink(mut log: Vec<Entry>) -> Option<(Vec<Entry>, String)> {
     let mut reason = compare_all(&log).err()?;
     for n in (0..log.len()).rev() {
@@ -267,7 +270,8 @@ impl EntryGenerator {
         (0..self.random.below(6)).map(|_| self.txn()).collect()
     }
 
-    /// An entry with these transactions, and the results of the model.
+    /// Builds the next entry from these transactions, and returns it with the model's expected
+    /// results.
     fn entry(&mut self, txns: Vec<Txn>) -> (Position, Batch, ExpectedResults) {
         self.at.index.0 += self.random.between(1, 2);
         self.at.term.0 += u64::from(self.random.chance(1, 40));
@@ -479,8 +483,8 @@ impl EntryGenerator {
         let made = self.random.chance(1, 5).then(|| self.create());
         let name = if self.random.chance(2, 3) { "x".to_owned() } else { self.lock_name() };
         let wait = match self.random.below(5) {
-            // All wait for the same lock, so that no waits form a cycle: the model does not search
-            // for one. The worlds cover that.
+            // Only lock `x` has waiters, so that waits never form a cycle, which the model does not
+            // detect. The cluster simulations cover deadlocks.
             _ if name != "x" => Wait::None,
             0 => Wait::None,
             1 => Wait::Forever,
@@ -527,7 +531,8 @@ impl EntryGenerator {
             };
             txn.then.push(op);
         }
-        // Some write a key twice, or contain an operation that must be alone.
+        // Make some transactions invalid: write a key twice, or add an operation that must be the
+        // only one.
         match self.random.below(12) {
             0 | 1 => txn.then.push(Op::Put(self.put(4))),
             2 => {
@@ -584,8 +589,8 @@ fn compare<T: PartialEq + std::fmt::Debug>(label: &str, got: &T, wanted: &T) -> 
     if got == wanted { Ok(()) } else { Err(format!("{label}:\ngot    {got:?}\nwanted {wanted:?}")) }
 }
 
-/// Equality, except for the texts and numbers of refusals that the model does not reproduce, and
-/// for the position of an operation.
+/// Compares two replies, ignoring the rejection texts and numbers that the model does not
+/// reproduce, and the index of the failed operation.
 fn equal(wanted: &Reply, got: &Reply) -> bool {
     let (Err(want), Err(reason)) = (&wanted.result, &got.result) else { return wanted == got };
     let reason = reason.cause();
@@ -611,7 +616,7 @@ mod tests {
         for seed in 0..300 {
             all.merge(&run(seed, false).unwrap_or_else(|reason| panic!("list {seed}: {reason}")));
         }
-        // The lists reach the cases that they are meant for.
+        // Check that the generated lists actually reach the cases that they are meant to cover.
         assert!(all.sum("transactions") > 10_000 && all.sum("members") > 1_000, "{all:?}");
         assert!(["granted later", "replayed", "limited", "snapshots"].iter().all(|it| all.sum(it) > 100), "{all:?}");
     }

@@ -55,7 +55,7 @@ enum Case {
     Consul,
 }
 
-/// How many seeds CI runs: always the same ones, and new ones after each change of the project.
+/// For each case, how many fixed seeds CI runs, and how many seeds that change with each commit.
 const CI: [(Case, u64, u64); 9] = [
     (Case::Member, 200, 50),
     (Case::Crash, 250, 0),
@@ -108,7 +108,7 @@ impl Case {
     }
 }
 
-/// The beginning and the end of a long error: its subject, and what was expected.
+/// Shortens a long error to its beginning and end, which hold its subject and the expected value.
 fn shortened(reason: &str) -> String {
     let chars: Vec<char> = reason.chars().collect();
     match chars.len() {
@@ -117,7 +117,7 @@ fn shortened(reason: &str) -> String {
     }
 }
 
-/// The start of the hash of a git object.
+/// The abbreviated hash of a git object.
 fn git_hash(object: &str) -> String {
     let out = std::process::Command::new("git").args(["rev-parse", "--short=12", object]).output();
     out.map_or_else(|_| "unknown".to_owned(), |out| String::from_utf8_lossy(&out.stdout).trim().to_owned())
@@ -131,7 +131,8 @@ struct Summary {
 }
 
 impl Summary {
-    /// Seeds are independent, so each thread takes the next one.
+    /// Runs the seeds in parallel. They are independent, so each thread takes the next unclaimed
+    /// one.
     fn run(&mut self, case: Case, seeds: Range<u64>, verbose: bool) {
         let (next, summary) = (AtomicU64::new(seeds.start), Mutex::new(self));
         let work = || {
@@ -159,11 +160,12 @@ impl Summary {
 fn main() -> ExitCode {
     let Args { case, seed, seeds, from, trace } = Args::parse();
     if !trace {
-        // A panic is a failure with a seed. Its own report would only clutter the output.
+        // Silence the panic hook: panics are caught and reported as failures with their seed.
         std::panic::set_hook(Box::new(|_| {}));
     }
     let (mut summary, began) = (Summary::default(), Instant::now());
-    // The same files get the same seeds, so a second run has the same result.
+    // Derive the changing seeds from the git tree hash, so that rerunning the same commit gives the
+    // same result.
     let fresh = u64::from_str_radix(&git_hash("HEAD^{tree}"), 16).unwrap_or(1 << 48);
     for (one, always, new) in CI.into_iter().filter(|(one, ..)| case == Case::Ci || *one == case) {
         match (seed, seeds) {

@@ -1,12 +1,12 @@
-//! Three members, and a peer that sends them anything that could do harm.
+//! Runs three members against a malicious peer that sends them forged messages, and checks that:
 //!
 //! - No message stops a member.
-//! - A stranger causes no loss of an acknowledged write. Neither does a peer that poses as a
-//!   member, as long as it does not take the lead or give votes. When it stops, the members serve
-//!   as before.
+//! - An outsider cannot cause the loss of an acknowledged write. Neither can a peer that
+//!   impersonates a member, as long as it does not become leader or vote. When the attack stops,
+//!   the members serve as before.
 //!
-//! A peer that poses as a member can take the lead and commit anything: see `member/guard.rs` in
-//! `tenure-replica`.
+//! A peer that impersonates a member can become leader and commit anything: see `member/guard.rs`
+//! in `tenure-replica`.
 
 use crate::disk::SimDisk;
 use crate::fuzz::{config, mutate};
@@ -18,16 +18,16 @@ use tenure_replica::{Completion, Config, Effects, Hello, Member, Millis, PeerRef
 
 const SIZE: usize = 3;
 const ROUNDS: u64 = 40;
-/// How many real messages are kept, to derive false ones from them.
+/// How many real messages are captured, to derive forged ones from them.
 const CAPTURED_MAX: usize = 200;
 
-/// The role in which the liar speaks, and how far it goes.
+/// The identity that the malicious peer claims, and which messages it may send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Attacker {
     Outsider,
-    /// A member that disrupts.
+    /// Impersonates a member and disrupts the cluster, but does not become leader or vote.
     Member,
-    /// A member that sends anything at all.
+    /// Impersonates a member and sends arbitrary messages.
     Unrestricted,
 }
 
@@ -36,20 +36,20 @@ struct Group {
     members: Vec<Member<SimDisk>>,
     disks: Vec<SimDisk>,
     now: u64,
-    /// The newest real messages.
+    /// The most recent real messages between the members.
     captured: VecDeque<Vec<u8>>,
     open: BTreeMap<(usize, Ticket), Key>,
     acknowledged: BTreeSet<Key>,
     written: u64,
 }
 
-/// Sends the false messages of one seed to a small cluster.
+/// Runs one seed: sends forged messages to a three-member cluster.
 pub fn run(seed: u64, verbose: bool) -> Result<Counts, String> {
     let mut random = Random::new(seed);
     let attacker = [Attacker::Outsider, Attacker::Member, Attacker::Unrestricted][(seed % 3) as usize];
     let mut group = Group::new(&mut random)?;
     group.check_serves()?;
-    // It has the credentials of at most one member.
+    // The attacker has the credentials of at most one member.
     let impersonated = random.index(SIZE);
     let mut counts = Counts::default();
     for _ in 0..ROUNDS {
@@ -91,8 +91,8 @@ impl Group {
         for at in 0..SIZE {
             for to in (0..SIZE).filter(|to| *to != at) {
                 let hello = self.members[at].hello(0);
-                // The liar may have taken the place of this member, which is then refused until the
-                // liar is gone.
+                // Ignore refusals: the attacker may be impersonating this member, which is then
+                // refused until the attack ends.
                 let _ = self.members[to].handle_hello(&hello, 0);
             }
         }
@@ -141,7 +141,7 @@ impl Group {
             keep_value: false,
             keep_session: false,
         };
-        // Without a leader it is refused, which is a reply too.
+        // The write may be refused while there is no leader, which is acceptable.
         if let Ok(ticket) = self.members[at].submit(Txn::of(Op::Put(put))) {
             self.open.insert((at, ticket), key);
         }
@@ -200,7 +200,7 @@ impl Group {
         let refusal = PeerRefusal { fatal: true, reason: "refused by the attacker".to_owned() };
         let bytes = match random.below(8) {
             0 => {
-                // Now and then one member refuses another.
+                // Occasionally, pretend that the sender has refused this member's `Hello`.
                 self.members[to].handle_refusal(from, &refusal);
                 return Ok(());
             }
@@ -242,7 +242,8 @@ impl Group {
         let _ = self.members[to].handle_hello(&hello, 0);
     }
 
-    /// A number that has a meaning for that member, or one close to it.
+    /// A number equal or close to a value that matters to the member, such as its term or commit
+    /// index.
     fn boundary_value(&self, to: usize, random: &mut Random) -> u64 {
         let status = self.members[to].status();
         let near =
@@ -254,7 +255,7 @@ impl Group {
         }
     }
 
-    /// A message of consensus, field by field, in the encoding of `raft-proto`.
+    /// Builds a forged Raft message field by field, in the encoding of `raft-proto`.
     fn forge_raft_message(&self, attacker: Attacker, from: MemberId, to: usize, random: &mut Random) -> Vec<u8> {
         const APPEND: u64 = 3;
         const APPEND_RESPONSE: u64 = 4;
@@ -286,8 +287,8 @@ impl Group {
             let index = if random.coin() { head[5].wrapping_add(n + 1) } else { self.boundary_value(to, random) };
             [random.below(3), term, index, 0, 0].into_iter().for_each(|n| put_varint(&mut bytes, n));
         }
-        // A disrupting member must not cause a false commit. A reply that rejects is not an
-        // acknowledgement.
+        // A disrupting member must not cause a false commit, so it only sends harmless commit
+        // indexes, and its append responses always reject.
         let commit = if any || random.coin() { self.boundary_value(to, random) } else { 0 };
         let is_harmless = commit <= status.committed || commit > status.last_index;
         put_varint(&mut bytes, if any || is_harmless { commit } else { 0 });

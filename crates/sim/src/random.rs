@@ -39,7 +39,7 @@ impl Random {
         u64::from(self.u32()) << 32 | u64::from(self.u32())
     }
 
-    /// Below `n`, which must be at least one.
+    /// A random number in `0..n`. `n` must be at least one.
     pub fn below(&mut self, n: u64) -> u64 {
         assert!(n > 0, "nothing is below zero");
         // The bias of the remainder is too small to matter in a simulation.
@@ -50,7 +50,7 @@ impl Random {
         self.below(len as u64) as usize
     }
 
-    /// Both ends included.
+    /// A random number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
@@ -68,7 +68,7 @@ impl Random {
         &of[self.index(of.len())]
     }
 
-    /// An index, drawn by weight. The sum must be positive.
+    /// A random index into `weights`, chosen in proportion to its weight. The sum must be positive.
     pub fn weighted(&mut self, weights: &[u64]) -> usize {
         let mut left = self.below(weights.iter().sum());
         for (i, &weight) in weights.iter().enumerate() {

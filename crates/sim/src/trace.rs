@@ -1,4 +1,4 @@
-//! What is recorded about a run: lines that are hashed and, on request, printed, and counts.
+//! The record of a run: trace lines, which are hashed and optionally printed, and counters.
 
 use std::collections::BTreeMap;
 
@@ -29,21 +29,22 @@ impl Trace {
         }
     }
 
-    /// Adds an event that is too frequent for a line of its own.
+    /// Hashes an event without printing it, for events that are too frequent for a trace line.
     pub fn numbers(&mut self, numbers: &[u64]) {
         for number in numbers {
             self.hash = (self.hash ^ number).wrapping_mul(0x0100_0000_01b3).rotate_left(29);
         }
     }
 
-    /// Equal for equal seeds; otherwise the run is not deterministic.
+    /// The hash of the trace. Two runs of the same seed must have the same hash, or the simulation
+    /// is not deterministic.
     pub fn hash(&self) -> u64 {
         self.hash
     }
 }
 
-/// How often something happened, and the highest values of other measurements. Over many runs, they
-/// show that the runs reach the cases that they are meant for.
+/// Event counters, and the maximum values of measurements. Over many runs, they show that the
+/// simulation reaches the cases that it is meant to cover.
 #[derive(Clone, Debug, Default)]
 pub struct Counts {
     sums: BTreeMap<&'static str, u64>,

@@ -1,6 +1,6 @@
 //! Writes the stories as one HTML page, and as the chapters of `docs/tour/`.
 //!
-//! Pages need no script. Without their style, texts and pictures are still complete.
+//! Pages need no script, and their texts and pictures are complete even without the style sheet.
 
 use std::fmt::Write as _;
 
@@ -49,7 +49,7 @@ pub fn heading(act: &Act) -> &'static str {
 pub fn page(runs: &[StoryRun]) -> String {
     let mut html = head("What goes wrong when programs run at the same time");
     html.push_str("<p>Each story was run for real: first without the mechanism that prevents the failure, then with it.</p>\n<ul>\n");
-    // Writing to a `String` cannot fail; so below.
+    // Writing to a `String` cannot fail, so the results of `writeln!` are ignored.
     for StoryRun { story, .. } in runs {
         let _ = writeln!(html, "<li><a href=\"#{}\">{}</a></li>", story.name, escaped(story.title));
     }

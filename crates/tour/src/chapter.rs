@@ -7,7 +7,7 @@ use crate::{Act, ActFuture, ActRun, Stage, Story};
 
 /// A story: the texts of its chapter, and what its acts do.
 pub struct Chapter {
-    /// As in `tenure tour lost-reply`.
+    /// The story's name, as in `tenure tour lost-reply`.
     pub name: &'static str,
     pub title: &'static str,
     /// The situation, in two or three sentences for a reader who has never met it.
@@ -15,15 +15,15 @@ pub struct Chapter {
     pub acts: Vec<Act>,
     /// The one rule to remember.
     pub rule: &'static str,
-    /// Commands that do the same, each beginning with `tenure `.
+    /// Commands that let the reader try the mechanism, each beginning with `tenure `.
     pub commands: Vec<&'static str>,
-    /// A few lines of Rust, SQL or HTTP that do it in a program; may be empty.
+    /// A few lines of Rust, SQL or HTTP that use the mechanism in a program. May be empty.
     pub code: &'static str,
     text: &'static str,
 }
 
 impl Chapter {
-    /// Reads a chapter. `plays` are its acts, in the same order.
+    /// Parses a chapter. `plays` are the functions that run its acts, in order.
     pub(crate) fn read(name: &'static str, text: &'static str, plays: &[fn(Stage) -> ActFuture]) -> Self {
         let sections: Vec<&str> = text.split("\n## ").collect();
         let [opening, acts @ .., rule] = &*sections else { panic!("docs/tour/{name}.md has no sections") };

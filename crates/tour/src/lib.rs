@@ -5,9 +5,9 @@
 //! recorded or faked: each act has a member of its own ([`stage`]), and the printed and drawn steps
 //! really happened ([`scene`]). Stories wait for events, not for time.
 //!
-//! An act without the mechanism must do damage. If it does not, it is repeated; after the third
-//! time that is an error, because it would show nothing. Stories that last for days set the clock
-//! themselves, and mention that.
+//! An act without the mechanism must do damage. If it does not, it is repeated, and after the third
+//! try that is an error, because the act would demonstrate nothing. Stories that span days set the
+//! clock themselves, and mention that.
 //!
 //! The texts of a story are in its chapter of `docs/tour` ([`Chapter`]).
 
@@ -39,7 +39,8 @@ pub type Story = LazyLock<Chapter>;
 pub type ActFuture = Pin<Box<dyn Future<Output = Result<Ending>> + Send>>;
 
 pub struct Act {
-    /// Whether the mechanism is used. Without it there must be damage, with it none.
+    /// Whether the act uses the protective mechanism. Without it there must be damage; with it
+    /// there must be none.
     pub guarded: bool,
     /// What the act does, in a sentence.
     pub description: &'static str,
@@ -89,10 +90,10 @@ pub struct ActRun {
     pub took: Duration,
 }
 
-/// How often an act is tried until it does the expected damage.
+/// How many times an act is tried until it does the expected damage.
 const TRIES: u32 = 3;
 
-/// Runs one act on a member of its own.
+/// Runs one act on a fresh member.
 ///
 /// # Errors
 /// If the act cannot run, or does not show what it should.
@@ -129,7 +130,7 @@ pub enum Progress<'a> {
 /// Runs all acts of a story, one after the other.
 ///
 /// # Errors
-/// As [`play`].
+/// The errors of [`play`].
 pub async fn run_story(
     story: &'static Story,
     listener: Listener,

@@ -1,16 +1,16 @@
-//! Ten short questions, each answered by an experiment.
+//! A quiz of ten short questions, each settled by an experiment.
 //!
-//! The user predicts the response. Then the story of the question runs, and shows it.
+//! The user predicts the result. Then the question's story runs and demonstrates it.
 
 pub struct Question {
     pub question: &'static str,
-    /// The possible answers, two to four.
+    /// The two to four choices.
     pub choices: &'static [&'static str],
-    /// The index of the right one in `choices`.
+    /// The index of the correct choice.
     pub correct: usize,
-    /// Why it is right.
+    /// Why that choice is correct.
     pub explanation: &'static str,
-    /// The name of the story that shows it.
+    /// The name of the story that demonstrates it.
     pub story: &'static str,
 }
 

@@ -15,9 +15,9 @@ pub enum Tone {
     Held,
     Waiting,
     Done,
-    /// The actor has ended, is frozen, or is away.
+    /// The actor has ended, is frozen, or is unreachable.
     Over,
-    /// Damage.
+    /// The step does damage.
     Wrong,
 }
 
@@ -33,7 +33,7 @@ impl Tone {
         }
     }
 
-    /// The same without colours.
+    /// A symbol that conveys the tone without colours.
     pub fn sign(self) -> char {
         match self {
             Self::Plain => '·',
@@ -58,7 +58,7 @@ pub enum Kind {
 
 #[derive(Clone, Debug)]
 pub struct Step {
-    /// Since the scene began.
+    /// Microseconds since the scene began.
     pub at_us: u64,
     pub lane: usize,
     pub kind: Kind,
@@ -85,7 +85,7 @@ impl Scene {
         })
     }
 
-    /// What a step did, and to which lane.
+    /// Describes a step as text, including the lane that it points to.
     pub fn describe_step(&self, step: &Step) -> String {
         let to = match step.kind {
             Kind::Mark { to: Some(to) } => format!(" → {}", self.lanes[to]),

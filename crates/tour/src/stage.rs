@@ -71,7 +71,7 @@ impl Stage {
             data_dir: directory.path().join("data"),
             listen: "127.0.0.1:0".to_owned(),
             peer_listen: peer_address.to_string(),
-            // Short, so that a lease can last only one second.
+            // Short timers, so that a lease can be as short as one second.
             tick: Duration::from_millis(20),
             election_timeout: Duration::from_millis(200),
             heartbeat: Duration::from_millis(20),
@@ -128,7 +128,7 @@ impl Stage {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
                 runtime.block_on(async { work(client(&stage.inner.member)?).await })
             };
-            // If the act was given up, the receiver is gone.
+            // Sending fails if the act was cancelled.
             let _ = done.send(run());
         })?;
         result.await.context("a process of the story has panicked")?
@@ -174,8 +174,8 @@ impl Lane {
         self.stage.add(self.number, Kind::Mark { to: None }, tone, text.into());
     }
 
-    /// Records something that goes from here to another lane: a request, a response, a write.
-    /// If the next step is a [`mark`](Self::mark) there, it is drawn as the effect.
+    /// Records a message from this lane to another: a request, a response or a write. If the next
+    /// step is a [`mark`](Self::mark) in that lane, it is drawn as the effect.
     pub fn sends(&self, to: &Self, tone: Tone, text: impl Into<String>) {
         self.stage.add(self.number, Kind::Mark { to: Some(to.number) }, tone, text.into());
     }

@@ -50,7 +50,7 @@ pub fn escaped(text: &str) -> String {
             '<' => out.push_str("&lt;"),
             '>' => out.push_str("&gt;"),
             '"' => out.push_str("&quot;"),
-            // XML cannot represent the others.
+            // XML cannot represent control characters.
             char if char.is_control() => out.push(' '),
             char => out.push(char),
         }
@@ -58,7 +58,7 @@ pub fn escaped(text: &str) -> String {
     out
 }
 
-/// The same for several lines. Line ends are kept.
+/// Like [`escaped`], but keeps line breaks.
 pub fn escaped_lines(text: &str) -> String {
     text.split('\n').map(escaped).collect::<Vec<_>>().join("\n")
 }
@@ -136,7 +136,7 @@ pub fn draw(scene: &Scene, title: &str) -> String {
 <rect class="paper" width="100%" height="100%" rx="10" fill="#ffffff"/>
 "##
     );
-    // Writing to a `String` cannot fail; so below.
+    // Writing to a `String` cannot fail, so the results of `write!` are ignored.
     for lane in 0..scene.lanes.len() {
         let (y, end) = (top_of(lane) + BAR, right - 12.0);
         let _ = writeln!(svg, r##"<line x1="{NAMES}" y1="{y}" x2="{end:.0}" y2="{y}" stroke="#e4e7eb"/>"##);
@@ -167,7 +167,7 @@ pub fn draw(scene: &Scene, title: &str) -> String {
             svg += "</g>\n";
         }
     }
-    // These come after the bars, so that an arrow stays visible where it passes one.
+    // Draw marks and arrows after the bars, so that an arrow stays visible where it crosses a bar.
     for (number, step) in scene.steps.iter().enumerate().filter(|(_, step)| step.kind != Kind::State) {
         svg += &group(number);
         if let Some(to) = target(step) {
@@ -194,7 +194,7 @@ fn top_of(lane: usize) -> f64 {
     TOP + LANE * lane as f64
 }
 
-/// `is_inside`: its text fits into it.
+/// Draws the bar of a state. `is_inside` is true if the text fits into the bar.
 fn bar(svg: &mut String, step: &Step, from: f64, to: f64, is_inside: bool) {
     let (fill, ink) = colours(step.tone);
     let (top, long) = (top_of(step.lane), (to - from - 2.0).max(2.0));

@@ -82,7 +82,7 @@ pub fn question(number: usize, question: &Question) -> String {
     text
 }
 
-/// Writes the parts that have a colour, if colours are wanted.
+/// Renders coloured text, or plain text if the flag is false.
 #[derive(Clone, Copy)]
 pub struct Colours(pub bool);
 
@@ -114,7 +114,7 @@ impl Colours {
         text
     }
 
-    /// A story that has ended, from its title to its commands.
+    /// Renders a finished story, from its title to its commands.
     pub fn story(self, run: &StoryRun, address: &str) -> String {
         let mut lines = vec![opening(run.story)];
         for played in &run.acts {

@@ -33,8 +33,8 @@ fn fits_a_terminal(text: &str) {
     text.lines().for_each(|line| assert!(line.chars().count() <= 80, "too long: {line}"));
 }
 
-/// No arrow crosses a word, and a refusal that prevents damage is called a protection.
-/// `tests/page/test_tour.py` measures the pictures with a real font.
+/// Checks that no arrow crosses a word, and that a refusal that prevents damage is labelled as a
+/// protection. `tests/page/test_tour.py` measures the pictures with a real font.
 fn has_clear_words(scene: &Scene) {
     let picture = svg::draw(scene, "");
     let numbers = |text: &str| -> Vec<f64> { text.split(['"', ' ', 'V', 'L']).flat_map(str::parse::<f64>).collect() };

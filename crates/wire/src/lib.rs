@@ -6,8 +6,8 @@
 //! [`DESCRIPTORS`] describes every type here and has the HTTP annotations, from which the JSON APIs
 //! are made.
 //!
-//! There are no generated clients and servers: a request knows its [`Method`], and both sides call
-//! by its path.
+//! There are no generated clients and servers: each request type implements [`Method`], and both
+//! sides call by its path.
 //!
 //! `cargo xtask codegen` writes everything in `gen`; `cargo xtask codegen --check` fails if a file
 //! is stale.
@@ -75,7 +75,7 @@ pub trait Method: Plain {
 
 /// The reply of a method.
 pub trait ReplyMessage: Plain + prost::Name {
-    /// The cluster that answered; 0 if the reply does not say.
+    /// The id of the cluster that responded, or 0 if the reply has no header.
     fn cluster_id(&self) -> u64 {
         0
     }
@@ -221,9 +221,9 @@ mod tests {
         assert_eq!((more.len(), post.as_str()), (1, Some("/v3/kv/lease/revoke")));
     }
 
-    /// `POST /v1/<things>:<verb>` with everything in the body, or `GET /v1/<things>...` without a
-    /// body. A read of something other than the thing itself, such as its history, has a name after
-    /// a colon.
+    /// Paths are `POST /v1/<objects>:<verb>` with everything in the body, or `GET /v1/<objects>...`
+    /// without a body. A read of something other than the object itself, such as its history, has a
+    /// name after a colon.
     #[test]
     fn native_paths_follow_the_convention() {
         let pool = pool();

@@ -26,7 +26,8 @@ const DESCRIPTORS: &str = "descriptors.bin";
 const DESCRIPTIONS: &str = "descriptions.txt";
 /// The package whose comments are included.
 const DESCRIBED: &str = "tenure.v1";
-/// Generated for the HTTP annotations, but only the descriptors need it.
+/// A file that is generated for the HTTP annotations and then dropped, because only the descriptors
+/// need them.
 const UNWANTED: &str = "google.api.rs";
 
 /// The contents of files, by name.
@@ -110,7 +111,8 @@ fn descriptions(set: &FileDescriptorSet) -> String {
 /// Writes a line for each request, with the path of its method and the type of the reply, and a
 /// line for each reply, with its name. The macros are in `crates/wire/src/lib.rs`.
 struct Methods {
-    /// Full names of the messages with a field `namespace`, and of those with a `header`.
+    /// Full names of the messages that have a `namespace` field, and of the messages that have a
+    /// `header`.
     in_namespace: BTreeSet<String>,
     with_header: BTreeSet<String>,
     /// Messages that are already written. A request type that two methods share belongs to the

@@ -1,5 +1,5 @@
-//! Small clients for the peers, with no more than the workloads need. Each caller has its own
-//! connection, except with [`RedisShared`].
+//! Minimal clients for the other servers. Each caller has its own connection, except with
+//! [`RedisShared`].
 
 use super::servers::Server;
 use crate::load::{Load, Rng};
@@ -33,7 +33,7 @@ impl LineStream {
 }
 
 impl<S: AsyncRead + Unpin> LineStream<S> {
-    /// The next line, without its end.
+    /// Reads the next line, without its line ending.
     async fn line(&mut self) -> Result<&str> {
         self.line.clear();
         ensure!(self.stream.read_until(b'\n', &mut self.line).await? > 0, "the server closed the connection");
@@ -173,7 +173,7 @@ impl Load for RedisQueue {
     }
 }
 
-/// A worker that acknowledges the last job, adds a new one and asks for the next in one write.
+/// A worker that acknowledges the last job, adds a new one and requests the next, all in one write.
 pub(crate) struct PipelinedWorker<Q> {
     queue: Q,
     done: Option<Vec<u8>>,
@@ -214,7 +214,7 @@ fn first_id(response: &Resp) -> Option<&[u8]> {
     Some(id)
 }
 
-/// SET NX GET: inserts a value or returns the existing one. Each key is asked for twice.
+/// SET NX GET: inserts a value or returns the existing one. Each key is requested twice.
 pub(crate) struct RedisOnce {
     redis: Redis,
     keys: KeySequence,
@@ -297,7 +297,7 @@ impl Load for RedisSharedOnce {
     }
 }
 
-/// Adds `count` jobs to a stream, or as many keys with results, a thousand in a write.
+/// Adds `count` jobs to a stream, or `count` keys with results, 1,000 per write.
 pub(super) async fn fill_redis(server: &Server, count: u64, stream: bool) -> Result<()> {
     let mut redis = Redis(LineStream::connect(server).await?);
     for thousand in 0..count / 1000 {
@@ -317,7 +317,7 @@ pub(super) async fn fill_redis(server: &Server, count: u64, stream: bool) -> Res
     Ok(())
 }
 
-/// The keys of one caller. Each comes twice in a row.
+/// Generates one caller's keys. Each key appears twice in a row.
 pub(crate) struct KeySequence {
     caller: usize,
     requests: u64,
@@ -328,7 +328,7 @@ impl KeySequence {
         Self { caller, requests: 0 }
     }
 
-    /// The key, and whether it is asked for the first time.
+    /// Returns the next key, and whether this is its first use.
     pub(crate) fn next(&mut self) -> (String, bool) {
         let key = format!("bench/{}/{:012}", self.caller, self.requests / 2);
         self.requests += 1;
@@ -336,7 +336,7 @@ impl KeySequence {
     }
 }
 
-/// SET NX PX, with a new try after 1 to 9 ms. Compare and delete releases it.
+/// A Redis lock: SET NX PX, retried after 1 to 9 ms, and released by compare-and-delete.
 pub(crate) struct RedisLock {
     redis: Redis,
     numbers: Rng,
@@ -369,7 +369,7 @@ impl Load for RedisLock {
 
 // ---- beanstalkd ----
 
-/// put, reserve, delete.
+/// A beanstalkd worker: put, reserve, delete.
 pub(crate) struct BeanstalkQueue {
     line: LineStream,
     job: Vec<u8>,
@@ -473,7 +473,8 @@ impl NatsQueue {
         Ok(queue)
     }
 
-    /// Publishes and waits for one response. Returns the subject for a reply to it, and its body.
+    /// Publishes a message and waits for one response. Returns the response's reply subject and
+    /// body.
     async fn request(&mut self, subject: &str, body: &[u8]) -> Result<(String, Vec<u8>)> {
         let mut b = format!("PUB {subject} {} {}\r\n", self.inbox, body.len()).into_bytes();
         b.extend_from_slice(body);
@@ -516,7 +517,7 @@ impl Load for NatsQueue {
 
 async fn postgres(server: &Server) -> Result<tokio_postgres::Client> {
     let address = format!("host=127.0.0.1 port={} user=bench dbname=postgres", server.port);
-    // It listens a moment before it accepts connections.
+    // PostgreSQL opens its port shortly before it is ready for connections, so retry.
     for _ in 0..200 {
         if let Ok((client, connection)) = tokio_postgres::connect(&address, tokio_postgres::NoTls).await {
             tokio::spawn(connection);
@@ -559,7 +560,7 @@ impl PostgresQueue {
 impl Load for PostgresQueue {
     async fn operate(&mut self) -> Result<()> {
         self.client.execute(&self.insert, &[&self.job]).await?;
-        // Another worker may have locked the only job that is left.
+        // Another worker may have locked the only remaining job.
         while self.client.query_opt(&self.take, &[]).await?.is_none() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -567,7 +568,7 @@ impl Load for PostgresQueue {
     }
 }
 
-/// INSERT ON CONFLICT DO NOTHING, then SELECT if the key existed. Each key is asked for twice.
+/// INSERT ON CONFLICT DO NOTHING, then SELECT if the key existed. Each key is requested twice.
 pub(crate) struct PostgresOnce {
     client: tokio_postgres::Client,
     insert: tokio_postgres::Statement,
@@ -598,7 +599,7 @@ impl Load for PostgresOnce {
     }
 }
 
-/// An advisory lock of the connection: in memory only.
+/// A session-level advisory lock, which PostgreSQL keeps only in memory.
 pub(crate) struct PostgresLock {
     client: tokio_postgres::Client,
     lock: tokio_postgres::Statement,

@@ -1,9 +1,9 @@
 //! `tenure-bench peers`: queues, idempotency and locks on Tenure and on the servers that people use
 //! for them today.
 //!
-//! Each server runs with the strictest durability that it has. NATS cannot sync every write and is
-//! marked for that. The processor time is that of all processes of the server. The flags of the
-//! peers are in `servers.rs`; they may be tuned further.
+//! Each server runs with its strictest durability setting. NATS cannot sync every write, and the
+//! table notes that. CPU time covers all of a server's processes. The other servers' flags are in
+//! `servers.rs`; they could be tuned further.
 
 mod clients;
 mod scale;
@@ -49,12 +49,12 @@ struct Work {
 enum WorkKind {
     /// Enqueue, receive and acknowledge a job of 256 bytes, one request after the other.
     Queue,
-    /// The same, but requests that need no earlier response are sent together.
+    /// Like `Queue`, but requests that need no earlier response are sent together.
     QueuePipelined,
     /// Tenure begins and completes a record. The peers insert a key or return the existing one;
-    /// each key is asked for twice.
+    /// each key is requested twice.
     Once,
-    /// The same, all callers over one connection.
+    /// Like `Once`, with all callers on one connection.
     OnceShared,
     /// Acquire and release one lock that all callers share.
     Lock,
@@ -211,6 +211,6 @@ where
     for i in 0..callers {
         clients.push(connect(i).await?);
     }
-    // Only now: PostgreSQL has a process for each connection.
+    // List the processes only after connecting, because PostgreSQL starts one per connection.
     closed_loop(&target(server.pids()?, callers, duration), clients).await
 }

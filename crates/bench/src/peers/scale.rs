@@ -1,9 +1,9 @@
-//! `tenure-bench peers --scale`: how much memory a million things need, and whether renewals have
-//! to wait while a million leases end.
+//! `tenure-bench peers --scale`: how much memory a million objects need, and whether renewals are
+//! delayed while a million leases expire.
 //!
-//! Memory is the growth of the resident set while the things are created. Redis gets the same
-//! bytes. The renewals run at the same rate before, while and after the leases end. That part has
-//! no comparison, because none of the other servers has sessions.
+//! Memory is the growth of the resident set while the objects are created. Redis stores the same
+//! bytes. The renewals run at the same rate before, while and after the leases expire. That part
+//! has no comparison, because none of the other servers has sessions.
 
 use super::clients;
 use super::servers::{Engine, Server};
@@ -20,7 +20,7 @@ use tenure_wire::Method;
 use tenure_wire::etcd::etcdserverpb as pb;
 use tenure_wire::tenure::v1;
 
-/// Requests in flight while things are made.
+/// The number of requests in flight while objects are created.
 const MAX_IN_FLIGHT: u64 = 256;
 /// Sessions that are renewed every 20 ms, each on its own connection.
 const RENEWERS: usize = 16;
@@ -89,11 +89,12 @@ async fn make<Q: Method + 'static>(
     .await
 }
 
-/// Lets all leases end in one second while a few sessions are renewed.
+/// Lets all leases expire within one second while a few sessions are renewed.
 async fn storm(programs: &Programs, leases: u64) -> Result<()> {
     let member = Member::start(Kind::Tenure, programs).await?;
     let endpoint = member.endpoint();
-    // Late enough for all leases to be granted before. Leases of etcd last whole seconds.
+    // The common expiry time, late enough for all leases to be granted first. etcd lease TTLs are
+    // whole seconds.
     let end = Instant::now() + Duration::from_secs(30 + leases / 8_000);
     make(&endpoint, leases, move || {
         let ttl = end.saturating_duration_since(Instant::now()).as_secs() as i64;

@@ -69,7 +69,7 @@ pub(crate) struct Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // The workers of nginx continue without their parent.
+        // Kill the children too, because nginx workers outlive their parent.
         for pid in self.pids().unwrap_or_default() {
             if let Some(pid) = rustix::process::Pid::from_raw(pid as i32) {
                 let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
@@ -149,7 +149,8 @@ fn parent_of(pid: u32) -> Option<u32> {
     stat.rsplit(')').next()?.split_whitespace().nth(1)?.parse().ok()
 }
 
-/// Creates a new database. PostgreSQL refuses to run as root, so it then runs as another user.
+/// Creates a new database. PostgreSQL refuses to run as root, so under root it runs as another
+/// user.
 fn postgres(command: &mut Command, program: &Path, directory: &Directory, data: &Path, port: u16) -> Result<()> {
     const UNPRIVILEGED: u32 = 65_534;
     let is_root = rustix::process::geteuid().is_root();

@@ -61,8 +61,8 @@ impl Load for OnceCaller {
     }
 }
 
-/// Begins and completes a new key, in two commits; the insert of the other servers is one. With
-/// `shared`, all callers use one connection.
+/// Begins and completes a new key. That takes two commits, where the other servers' insert takes
+/// one. With `shared`, all callers use one connection.
 pub(crate) async fn once(target: &Target, shared: bool) -> Result<RunStats> {
     let mut callers = Vec::new();
     let first = Client::connect([target.endpoint(0)]).await?;

@@ -1,7 +1,7 @@
 //! `tenure agent`: serves Consul's API and DNS to the programs of one machine.
 //!
-//! It keeps nothing. Every request goes to a member, with the name of this node. The agent only
-//! renews the session of its node, and runs the probes of that node's checks.
+//! The agent is stateless: it forwards every request to a member, together with the name of this
+//! node. It also renews the node's session, and runs the probes for the node's checks.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -31,10 +31,10 @@ use crate::common::{CommandResult, Failure, hostname, parse_pair};
 use crate::connection::CommonArgs;
 use crate::serve;
 
-/// The session of a node lasts 20 s.
+/// How often the agent renews the node's session, which lasts 20 s.
 const RENEW_EVERY: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(250);
-/// The limits of open connections, and of the time and the size of a request.
+/// Limits on the number of open connections, and on the duration and size of a request.
 const CONNECTIONS_MAX: usize = 20_000;
 const IDLE: Duration = Duration::from_secs(600);
 const BODY_TIME: Duration = Duration::from_secs(30);
@@ -73,7 +73,7 @@ pub(crate) struct AgentArgs {
 
 struct Agent {
     members: MemberPool,
-    /// `Ok` once the node is registered. Until then, why it is not.
+    /// `Ok` once the node is registered. Until then, the reason why registration has not succeeded.
     attached: watch::Sender<Result<(), String>>,
 }
 
@@ -106,7 +106,8 @@ pub(crate) async fn run(common: &CommonArgs, args: AgentArgs) -> CommandResult {
         _ = terminate.recv() => {}
         _ = tokio::signal::ctrl_c() => {}
     }
-    // The node stays for the time of its session, so that a restart has no effect.
+    // Do not deregister. The node remains until its session expires, so restarting the agent has no
+    // effect.
     Ok(ExitCode::SUCCESS)
 }
 
@@ -147,7 +148,8 @@ impl Agent {
         Ok(())
     }
 
-    /// Follows the checks of this node. They continue while no member answers.
+    /// Watches this node's checks and runs their probes. The probes keep running while no member
+    /// responds.
     async fn run_probes(self: &Arc<Self>, node: &str) {
         let reporter = self.clone();
         let mut probes = ProbeRunner::of_agent(Arc::new(move |ProbedCheck { id, token, result, .. }| {
@@ -195,7 +197,7 @@ impl Agent {
                 sleep(RETRY).await;
                 continue;
             };
-            // This fails only if the socket is closed already.
+            // Setting TCP_NODELAY fails only if the socket is already closed.
             let _ = stream.set_nodelay(true);
             let agent = self.clone();
             let service = hyper::service::service_fn(move |request| {

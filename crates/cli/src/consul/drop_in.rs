@@ -1,8 +1,9 @@
-//! This program under the name `consul`: `consul agent` starts a member or an agent with Consul's
-//! configuration, and `consul version` names the release that is followed.
+//! A drop-in replacement for the `consul` binary. `consul agent` starts a member or an agent from
+//! Consul's configuration, and `consul version` prints the Consul release that Tenure is compatible
+//! with.
 //!
-//! Settings without an effect are listed once in the log. A setting that would protect something is
-//! never ignored: the start is refused.
+//! Settings without an effect are listed once in the log. A security setting is never ignored: the
+//! process refuses to start.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -19,7 +20,7 @@ use crate::common::{CommandResult, Failure, hostname};
 use crate::connection::CommonArgs;
 use crate::serve;
 
-/// Flags with a value, and the keys of the file that they set.
+/// The flags that take a value, each with the configuration key that it sets.
 const FLAGS: [(&str, &str); 15] = [
     ("advertise", "advertise_addr"),
     ("bind", "bind_addr"),
@@ -68,7 +69,7 @@ pub(crate) fn run_if_named(all: &[OsString]) -> Option<CommandResult> {
     })
 }
 
-/// The settings that were not taken yet, by their paths, such as `ports.http`.
+/// The Consul settings that have not been consumed yet, keyed by path, such as `ports.http`.
 #[derive(Default)]
 struct ConsulConfig(BTreeMap<String, Value>);
 
@@ -127,7 +128,7 @@ impl ConsulConfig {
         }
     }
 
-    /// An empty text counts as missing.
+    /// Removes a setting and returns its value. An empty string is treated as missing.
     fn take(&mut self, key: &str) -> Option<String> {
         let value = self.0.remove(key)?;
         Some(value.as_str().map_or_else(|| value.to_string(), str::to_owned)).filter(|text| !text.is_empty())
@@ -137,7 +138,8 @@ impl ConsulConfig {
         self.take(key).is_some_and(|value| value == "true")
     }
 
-    /// The address of `http` or `dns`. `None` if its port is turned off.
+    /// Removes the settings of the `http` or `dns` listener, and returns its address. `None` if its
+    /// port is disabled.
     fn address(&mut self, setting: &str, host: &str, port: &str) -> Option<String> {
         let host = self.take(&format!("addresses.{setting}")).unwrap_or(host.to_owned());
         let port = self.take(&format!("ports.{setting}")).unwrap_or(port.to_owned());
@@ -193,7 +195,8 @@ fn start(mut settings: ConsulConfig) -> CommandResult {
     let (is_dev, is_server) = (settings.is_on("dev"), settings.is_on("server"));
     let has_servers = settings.0.get("retry_join").and_then(Value::as_array).is_some_and(|all| !all.is_empty());
     if !is_dev && !is_server && has_servers {
-        // The ports in this list are those of Consul's gossip.
+        // The addresses in `retry_join` have Consul's gossip port, so replace it with the HTTP
+        // port.
         let servers = settings.0.remove("retry_join").unwrap_or_default();
         let hosts = servers.as_array().into_iter().flatten().filter_map(Value::as_str);
         let join = hosts.map(|it| join_host_port(it.strip_suffix(":8301").unwrap_or(it), "8500")).collect();
@@ -205,11 +208,11 @@ fn start(mut settings: ConsulConfig) -> CommandResult {
         let args = AgentArgs { join, name: Some(name), advertise, consul: http, dns, node_meta, deregister_after };
         return crate::block_on(agent::run(&CommonArgs::from_env()?, args));
     }
-    // As in Consul, `-dev` keeps nothing.
+    // As in Consul, `-dev` does not persist any data.
     let temp_data = is_dev.then(serve::temp_data).transpose()?;
     let directory = settings.take("data_dir").or(temp_data.as_ref().map(|data| data.path().display().to_string()));
     let directory = directory.ok_or_else(|| Failure::usage("specify `data_dir`, or -dev"))?;
-    // Tenure's own port can do much more, so it stays on this machine.
+    // Tenure's client port exposes much more than Consul's API, so bind it to loopback only.
     let own_port = settings.take("ports.grpc").filter(|port| port != "-1");
     let own_port = own_port.unwrap_or(if has_own_ports { "0" } else { "2379" }.to_owned());
     let mut flags = vec![

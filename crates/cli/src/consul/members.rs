@@ -1,4 +1,4 @@
-//! Sends requests of Consul's API to whichever member answers.
+//! Sends Consul API requests to the first member that responds.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -17,19 +17,20 @@ use tonic::transport::Channel;
 use crate::common::{Failure, locked};
 use crate::connection::CommonArgs;
 
-/// A member that does not answer a ping is given up after twice this time. So the holder of a lock
-/// learns that its machine is cut off long before its session ends.
+/// The interval of HTTP/2 pings. An unresponsive member is abandoned after twice this time, so a
+/// lock holder learns that its machine is cut off long before its session ends.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const TOKEN_HEADER: &str = "x-consul-token";
 
 /// Connections to members, over HTTP/2. Both of a member's ports accept these requests.
 pub(super) struct MemberPool {
     tls: Option<TlsOptions>,
-    /// Empty for requests that are not those of an agent.
+    /// The name of the agent's node. Empty if the requests are not sent by an agent.
     node: HeaderValue,
-    /// For requests without a token of their own.
+    /// The default token, for requests that do not carry one.
     token: Option<HeaderValue>,
-    /// The member that has answered last comes first.
+    /// The known members, in the order in which they are tried. The member that responded last is
+    /// first.
     known: Mutex<Vec<(Remote, Channel)>>,
 }
 
@@ -45,7 +46,7 @@ impl MemberPool {
         Ok(members)
     }
 
-    /// Has no effect if the member is known.
+    /// Adds a member, unless it is already known.
     pub(super) fn add(&self, address: &str) -> Result<(), Failure> {
         let remote = Remote::new(address, self.tls.as_ref())?.with(|it| {
             it.connect_timeout(PING_INTERVAL)
@@ -61,8 +62,8 @@ impl MemberPool {
         Ok(())
     }
 
-    /// Tries one member after the other, as long as the request cannot have had an effect. The
-    /// error is a sentence.
+    /// Sends a request, and fails over to the next member as long as a retry cannot apply the
+    /// request twice. The error is a human-readable message.
     pub(super) async fn send(
         &self,
         (method, path): (&Method, &str),
@@ -92,13 +93,13 @@ impl MemberPool {
                 }
                 Err((failed, _)) => reason.push(format!("{}: {}", remote.authority(), remote.explain(failed))),
             }
-            // It becomes the last choice.
+            // Move the failed member to the end of the list.
             locked(&self.known).sort_by_key(|(other, _)| other.authority() == remote.authority());
         }
         Err(format!("{NO_LEADER}: no member with a majority answers ({})", reason.join("; ")))
     }
 
-    /// The body of a response with status 200.
+    /// Sends a request and returns the response body. Any status other than 200 is an error.
     pub(super) async fn call(&self, method: Method, path: &str, body: impl Into<Bytes>) -> Result<Bytes, String> {
         let (head, body) = self.send((&method, path), HeaderMap::new(), body.into()).await?.into_parts();
         let body = body.collect().await.map_err(|error| error.message().to_owned())?.to_bytes();
@@ -115,7 +116,8 @@ impl MemberPool {
     }
 }
 
-/// The error says whether the request may have had an effect.
+/// Sends a request to one member. The flag in the error is true if the request may have taken
+/// effect.
 async fn exchange(mut channel: Channel, request: Request<Body>) -> Result<Response<Body>, (String, bool)> {
     let failed = |error: tonic::transport::Error| {
         let causes = || std::iter::successors(Some(&error as &dyn std::error::Error), |cause| cause.source());
@@ -135,7 +137,7 @@ async fn exchange(mut channel: Channel, request: Request<Body>) -> Result<Respon
     }
 }
 
-/// A name as a part of a path.
+/// Percent-encodes a name for use as a segment of a URL path.
 pub(super) fn percent_encode(name: &str) -> String {
     let encode =
         |byte: u8| if byte.is_ascii_alphanumeric() { char::from(byte).to_string() } else { format!("%{byte:02X}") };

@@ -1,7 +1,7 @@
 //! `tenure migrate from-consul`: copies keys and external nodes from a running Consul into a
 //! running Tenure, and compares both afterwards.
 //!
-//! It only writes, and writing the same again changes nothing. So it can be run many times: first
+//! The migration never deletes, and its writes are idempotent. So it can be run many times: first
 //! while the clients still use Consul, and again after they have stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,13 +20,13 @@ use crate::common::{CommandResult, Failure, exit};
 use crate::connection::CommonArgs;
 use crate::output::{show_document, single_line};
 
-/// A transaction has at most this many keys, and stops growing at this size.
+/// The limits of one transaction: its number of keys, and the size after which no key is added.
 const BATCH_KEYS: usize = 128;
 const BATCH_BYTES: usize = 512 << 10;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
-/// The report names this many of each kind.
+/// The report lists at most this many names of each kind.
 const NAMES_LISTED: usize = 5;
-/// What is compared of a node, a service and a check.
+/// The fields of a node, a service and a check that are compared after the copy.
 const NODE_FIELDS: [&str; 4] = ["ID", "Address", "TaggedAddresses", "Meta"];
 const SERVICE_FIELDS: [&str; 7] = ["Service", "Kind", "Tags", "Address", "Port", "Meta", "Weights"];
 const CHECK_FIELDS: [&str; 5] = ["Name", "Status", "Notes", "Output", "ServiceID"];
@@ -41,13 +41,13 @@ pub(crate) struct FromConsulArgs {
     source: String,
 }
 
-/// What is copied, by name.
+/// The keys and nodes that are copied, keyed by name.
 #[derive(Default)]
 struct ConsulData {
     keys: BTreeMap<String, Value>,
-    /// Each with its services and its checks.
+    /// The external nodes, each with its services and checks.
     nodes: BTreeMap<String, (Value, Vec<Value>, Vec<Value>)>,
-    /// Nodes that have an agent, and their services as `NODE/ID`.
+    /// The services on nodes that run an agent, as `NODE/ID`. They are not copied.
     agent_services: Vec<String>,
 }
 
@@ -60,7 +60,7 @@ pub(crate) async fn run(common: &CommonArgs, FromConsulArgs { source }: FromCons
     let tenure = MemberPool::new(common, &common.endpoints, "")?;
     let at_tenure = |reason: String| Failure::new(exit::FAILURE, format!("Tenure: {reason}"));
     let from_tenure = async |path: &str| match tenure.json(Method::GET, path, &Value::Null).await {
-        // That is a list without keys.
+        // Listing a prefix without keys fails with an empty body.
         Err(reason) if reason.is_empty() => Ok(Value::Null),
         response => response.map_err(at_tenure),
     };
@@ -148,7 +148,7 @@ async fn write(tenure: &MemberPool, contents: &ConsulData) -> Result<(), String>
     Ok(())
 }
 
-/// The names of what the copy lacks, or has in another form.
+/// Returns the names of the keys and nodes that are missing or different in the copy.
 fn differences(source: &ConsulData, copy: &ConsulData) -> Vec<String> {
     let is_empty = |value: &Value| [Value::Null, json!(""), json!([]), json!({})].contains(value);
     let agree = |one: &Value, other: &Value, fields: &[&str]| {
@@ -178,7 +178,7 @@ fn items(list: Value) -> Vec<Value> {
     if let Value::Array(items) = list { items } else { Vec::new() }
 }
 
-/// Their number, and the first few.
+/// Formats the number of names, followed by the first few.
 fn names(all: &[String]) -> String {
     let first = single_line(&all[..all.len().min(NAMES_LISTED)].join(", "));
     match all.len() {
@@ -187,7 +187,7 @@ fn names(all: &[String]) -> String {
     }
 }
 
-/// Reads from the Consul. What does not exist is `null`.
+/// Sends a GET request to the source Consul. Returns `null` if the resource does not exist.
 async fn get(address: &str, path: &str) -> Result<Value, Failure> {
     let exchange = async {
         let stream = TokioIo::new(TcpStream::connect(address).await?);

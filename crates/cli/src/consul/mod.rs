@@ -1,5 +1,5 @@
-//! Commands for people who come from Consul: `tenure agent`, `tenure migrate from-consul`, and this
-//! program under the name `consul`.
+//! Commands for Consul users: `tenure agent`, `tenure migrate from-consul`, and the behaviour of
+//! this binary when it is invoked as `consul`.
 
 pub(crate) mod agent;
 pub(crate) mod drop_in;

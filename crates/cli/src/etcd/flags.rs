@@ -1,7 +1,7 @@
-//! Every flag of etcd 3.7 with its effect here, and the flags of 3.5 that kubeadm writes.
+//! Every etcd 3.7 flag with its effect in Tenure, plus the etcd 3.5 flags that kubeadm writes.
 //!
-//! No flag of etcd is unknown: it works, or it has no effect and the log explains why, or the start
-//! is refused with the reason. COMPAT.md has the same list.
+//! Every etcd flag is recognised. It either works, or is ignored with an explanation in the log, or
+//! makes the start fail with a reason. COMPAT.md has the same list.
 
 use std::sync::LazyLock;
 
@@ -9,19 +9,19 @@ use FlagSupport::{Forwarded, Ignored, Only, Translated};
 
 #[derive(Clone, Copy)]
 pub(super) enum FlagSupport {
-    /// `tenure serve` has this flag too.
+    /// The flag is passed on to `tenure serve`, which has a flag of the same name.
     Forwarded,
-    /// `settings.rs` handles it.
+    /// `settings.rs` translates the flag into Tenure's configuration.
     Translated,
-    /// It has no effect, for this reason.
+    /// The flag has no effect, for the given reason.
     Ignored(&'static str),
-    /// Only this value is allowed, for this reason.
+    /// Only the given value is allowed, for the given reason.
     Only(&'static str, &'static str),
 }
 
 pub(super) struct Flag {
     pub(super) name: &'static str,
-    /// `--flag` alone means `--flag=true`. Other flags need a value.
+    /// Whether `--flag` alone means `--flag=true`. Other flags need a value.
     pub(super) is_switch: bool,
     pub(super) support: FlagSupport,
 }
@@ -41,7 +41,7 @@ const SWITCHES: &str = "auto-tls client-cert-auth cluster-active-size cluster-re
     peer-heartbeat-interval peer-skip-client-san-verification pre-vote retry-interval snapshot \
     socket-reuse-address socket-reuse-port strict-reconfig-check unsafe-no-fsync v version vv";
 
-/// Flags with the same effect.
+/// All flags, grouped by how they are supported.
 const GROUPS: &[(&str, FlagSupport)] = &[
     (
         "name data-dir heartbeat-interval election-timeout listen-peer-urls listen-client-urls listen-client-http-urls \
@@ -85,7 +85,7 @@ const GROUPS: &[(&str, FlagSupport)] = &[
         "enable-log-rotation",
         Only("false", "a log file grows: write to standard error, or let logrotate copy and truncate the file"),
     ),
-    // These have no effect.
+    // These flags have no effect.
     ("wal-dir", Ignored("the log is in --data-dir")),
     (
         "snapshot-count snapshot-catchup-entries max-snapshots max-wals",
@@ -148,13 +148,15 @@ const GROUPS: &[(&str, FlagSupport)] = &[
     ),
 ];
 
-/// Finds a flag. Most experimental flags of etcd 3.5 have lost that word in their name.
+/// Finds a flag by name. Also tries the name without `experimental-`, because most experimental
+/// flags of etcd 3.5 have since dropped that prefix.
 pub(super) fn find(name: &str) -> Option<&'static Flag> {
     let exact = |name: &str| FLAGS.iter().find(|flag| flag.name == name);
     exact(name).or_else(|| exact(name.strip_prefix("experimental-")?))
 }
 
-/// The flag for a key in one of the two TLS groups of the settings file.
+/// Returns the flag that corresponds to a key in one of the two TLS sections of etcd's
+/// configuration file.
 pub(super) fn find_in_group(group: &str, key: &str) -> Option<&'static str> {
     let prefix = match group {
         "client-transport-security" => "",

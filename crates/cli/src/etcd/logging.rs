@@ -14,7 +14,7 @@ use tracing_subscriber::registry::LookupSpan;
 use super::settings::EtcdFlags;
 use crate::common::Failure;
 
-/// Sets up the log by `--log-level`, `--log-format` and `--log-outputs`.
+/// Initialises logging from `--log-level`, `--log-format` and `--log-outputs`.
 pub(super) fn init(given: &EtcdFlags) -> Result<(), Failure> {
     let level = match given.get("log-level").unwrap_or("info") {
         "debug" => Level::DEBUG,
@@ -51,7 +51,7 @@ pub(super) fn init(given: &EtcdFlags) -> Result<(), Failure> {
 
 fn open_output(name: &str) -> Result<BoxMakeWriter, Failure> {
     match name {
-        // The journal reads standard error.
+        // systemd's journal captures standard error.
         "default" | "stderr" | "systemd/journal" => Ok(BoxMakeWriter::new(std::io::stderr)),
         "stdout" => Ok(BoxMakeWriter::new(std::io::stdout)),
         file => match OpenOptions::new().create(true).append(true).open(file) {
@@ -83,7 +83,7 @@ where
             Level::DEBUG | Level::TRACE => "debug",
         };
         let time = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
-        // The directory and the file, as in etcd.
+        // Like etcd, report only the last directory and the file name of the caller.
         let file = metadata.file().unwrap_or_default();
         let start = file.rmatch_indices('/').nth(1).map_or(0, |(at, _)| at + 1);
         let caller = format!("{}:{}", &file[start..], metadata.line().unwrap_or_default());

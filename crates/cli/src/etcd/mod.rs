@@ -1,12 +1,12 @@
 //! `tenure etcd`, or this program under the name `etcd`: starts a member with etcd's own flags,
 //! variables or settings file.
 //!
-//! A command line of etcd 3.7 starts a member that serves the same clients, or it is refused with
-//! the reason. Flags without an effect are listed once in the log. Log lines have etcd's format,
-//! and `ready to serve client requests` appears when this member follows a leader and answers.
+//! An etcd 3.7 command line either starts a member that serves the same clients, or is refused with
+//! a reason. Flags without an effect are listed once in the log. Log lines have etcd's format, and
+//! `ready to serve client requests` appears when this member follows a leader and serves requests.
 //!
-//! `ETCD_` variables apply only here. `TENURE_` variables set what etcd has no flag for, such as
-//! the secret of the cluster.
+//! `ETCD_` variables apply only to this command. `TENURE_` variables configure what etcd has no
+//! flag for, such as the cluster secret.
 //!
 //! etcd's data directory cannot be used: `tenure migrate` copies the keys.
 
@@ -42,7 +42,7 @@ pub(crate) fn run(words: &[OsString]) -> CommandResult {
         return Ok(std::process::ExitCode::SUCCESS);
     }
     if given.is_on("version", false)? {
-        // Tools read the first line.
+        // Tools parse the first line, so it must match etcd's.
         out!("etcd Version: {ETCD_VERSION}");
         out!("Served by: Tenure {}", env!("CARGO_PKG_VERSION"));
         out!("OS/Arch: {}/{}", std::env::consts::OS, std::env::consts::ARCH);
@@ -72,7 +72,7 @@ pub(crate) fn run(words: &[OsString]) -> CommandResult {
     serve::run_member(config, ready).map_err(translate_flag_names)
 }
 
-/// Replaces the flags of `serve` in a failure by those of etcd.
+/// Replaces the names of `tenure serve` flags in an error with their etcd equivalents.
 fn translate_flag_names(mut failure: Failure) -> Failure {
     const WORDS: [(&str, &str); 7] = [
         ("--peer-listen HOST:PORT", "--listen-peer-urls URL"),

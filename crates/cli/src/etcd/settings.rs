@@ -1,4 +1,5 @@
-//! Turns etcd's flags, variables or settings file into the settings of a member.
+//! Translates etcd's flags, environment variables or configuration file into a member's
+//! configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -12,7 +13,7 @@ use super::yaml;
 use crate::common::{Failure, duration};
 use crate::serve;
 
-/// etcd's default, which differs from that of `serve`.
+/// etcd's default storage quota, which differs from the default of `tenure serve`.
 const DEFAULT_QUOTA: u64 = 2 << 30;
 const ELECTION_MS_MAX: u64 = 50_000;
 /// The value for a negative quota: a limit that is never reached.
@@ -21,17 +22,17 @@ const NO_QUOTA: u64 = 1 << 60;
 const CLIENT_TLS_FLAGS: &str = "cert-file key-file client-cert-auth trusted-ca-file client-crl-file auto-tls \
     tls-min-version tls-max-version cipher-suites";
 
-/// Flags by name, with their values as text.
+/// The etcd flags that were set, with their unparsed values.
 #[derive(Debug, Default)]
 pub(super) struct EtcdFlags {
     values: BTreeMap<&'static str, String>,
-    /// Warnings to log as soon as there is a log.
+    /// Warnings to emit once logging is initialised.
     pub(super) warnings: Vec<String>,
 }
 
 impl EtcdFlags {
-    /// Parses the arguments as Go's `flag` package does: with one dash or two, with `=` or a second
-    /// word. The last value of a flag wins.
+    /// Parses the arguments as Go's `flag` package does: a flag has one dash or two, and its value
+    /// follows `=` or is the next argument. The last value of a flag wins.
     pub(super) fn from_args(words: &[OsString]) -> Result<Self, Failure> {
         let mut given = Self::default();
         let mut words = words.iter().map(|word| word.to_string_lossy().into_owned());
@@ -55,8 +56,8 @@ impl EtcdFlags {
         Ok(given)
     }
 
-    /// Adds the variables. As in etcd, it is an error to set a flag and its variable, and an
-    /// unknown variable only causes a warning.
+    /// Adds the `ETCD_` environment variables. As in etcd, setting both a flag and its variable is
+    /// an error, and an unknown variable only causes a warning.
     pub(super) fn add_variables(&mut self, all: impl Iterator<Item = (String, String)>) -> Result<(), Failure> {
         let by_flags: BTreeSet<&str> = self.values.keys().copied().collect();
         for (variable, value) in all.filter(|(name, _)| name.starts_with("ETCD_")) {
@@ -162,8 +163,8 @@ fn addresses(urls: &[Url]) -> Vec<String> {
     urls.iter().map(|url| url.address.clone()).collect()
 }
 
-/// Returns the settings of a member, and lines for the log: flags without an effect, and other
-/// things that an operator should know.
+/// Returns the member's configuration, and notes to log for the operator, such as flags that have
+/// no effect.
 pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Failure> {
     let mut notes = given.warnings.clone();
     let name = given.get("name").unwrap_or("default");
@@ -193,7 +194,7 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
     }
 
     // Either all ports of a member accept plain text from other machines, or none does. So a single
-    // plain URL would let everyone bypass the certificates.
+    // plain URL would let any client bypass the certificates.
     let http = given.urls("listen-client-http-urls", "")?;
     let is_open = |(_, url): &(&str, &Url)| !url.is_tls && !is_loopback(&url.address);
     let has_any = |files: [&str; 2]| files.iter().any(|flag| given.get(flag).is_some_and(|file| !file.is_empty()));
@@ -209,7 +210,8 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
         return Err(Failure::usage(reason).hint("write https:// there, or leave the certificates out"));
     }
 
-    // The flags that `serve` has too are parsed by it, so that both check them in the same way.
+    // Flags that `tenure serve` also has are passed to its parser, so that both commands validate
+    // them in the same way.
     let mut words: Vec<String> = vec!["serve".to_owned()];
     let mut set = |flag: &str, value: &str| words.push(format!("--{flag}={value}"));
     set("name", name);
@@ -377,7 +379,8 @@ fn compaction(given: &EtcdFlags) -> Result<Option<Compaction>, Failure> {
     }
 }
 
-/// A duration in Go's format. In the settings file it may also be a plain number of nanoseconds.
+/// Parses a duration in Go's format. In the configuration file it may also be a plain number of
+/// nanoseconds.
 fn parse_duration(flag: &str, text: &str) -> Result<Duration, Failure> {
     if let Ok(nanos) = text.parse() {
         return Ok(Duration::from_nanos(nanos));
@@ -480,18 +483,18 @@ mod tests {
         ] {
             assert!(error_for(words).contains(expected), "{words:?}: {}", error_for(words));
         }
-        // Plain text on this machine alone opens no other door, and needs no certificate.
+        // Plain text on loopback alone exposes no other port, and needs no certificate.
         let urls = ["--listen-client-urls=https://0.0.0.0:1,http://127.0.0.1:2", "--advertise-client-urls=https://a:1"];
         let (beside, _) = config_for(&[&["--auto-tls"][..], &urls].concat()).unwrap();
         assert!(!beside.as_etcd.unwrap().plain_clients);
         let (other, _) = config_for(&["--listen-client-http-urls=http://0.0.0.0:1"]).unwrap();
         assert!(other.as_etcd.unwrap().plain_clients);
         assert!(config_for(&["--cert-file=/c", "--key-file=/k"]).is_ok());
-        // The defaults may be written out.
+        // Default values may be set explicitly.
         assert!(config_for(&["--force-new-cluster=false", "--cors=*", "--discovery-srv=", "--logger=zap"]).is_ok());
     }
 
-    /// As kubeadm writes them for etcd 3.5.
+    /// The flags that kubeadm writes for etcd 3.5.
     #[test]
     fn etcd_3_5_flags_are_accepted() {
         let words = [

@@ -1,8 +1,8 @@
 //! Reads the part of YAML that etcd's settings files use: `key: value` lines, and one level of
 //! groups and lists below a key.
 //!
-//! Other YAML, such as block texts, anchors, tags and maps in braces, is refused, and the error
-//! names the line.
+//! Other YAML, such as block scalars, anchors, tags and flow mappings, is refused with an error
+//! that names the line.
 
 /// One setting. `group` is empty outside of groups, and the items of a list are joined with commas.
 #[derive(Debug, PartialEq)]
@@ -57,7 +57,8 @@ pub(super) fn read(text: &str) -> Result<Vec<YamlSetting>, String> {
     Ok(lines)
 }
 
-/// The lines with their numbers and without comments. A list in brackets becomes a single line.
+/// Returns the lines with their numbers and without comments. A multi-line list in brackets is
+/// joined into one line.
 fn logical_lines(text: &str) -> Vec<(usize, String)> {
     let mut lines: Vec<(usize, String)> = Vec::new();
     let mut is_open = false;

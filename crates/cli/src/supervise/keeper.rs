@@ -1,15 +1,17 @@
 //! The keeper: a process between the supervisor and the command. It outlives the supervisor long
 //! enough to kill everything that the command has started.
 //!
-//! Its standard input is one end of a socket. The supervisor sends the command line and the
-//! command's own standard input, and then orders. The keeper sends reports. The socket closes when
-//! the supervisor ends. If a process below the keeper loses its parent, it becomes a child of the
-//! keeper. So when the keeper has no children, nothing is left.
+//! The keeper's standard input is one end of a socket. Over it, the supervisor sends the command
+//! line and the command's own standard input, followed by one-byte orders. The keeper sends
+//! [`KeeperEvent`]s. The socket closes when the supervisor exits. The keeper is a subreaper: a
+//! descendant that loses its parent becomes its child. So when the keeper has no children, all of
+//! the command's processes have exited.
 //!
 //! The command has its own process group, so that a signal to the supervisor's group reaches it
 //! only once. But a terminal stops a process that reads from it, unless its group is in the
-//! foreground. So when the command wants to read, the keeper puts its group into the foreground, as
-//! a shell does, and takes the terminal back when the command stops or ends.
+//! foreground. So when the command tries to read, the keeper moves the command's group into the
+//! foreground, as a shell does, and restores the previous foreground group when the command stops
+//! or exits.
 
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
@@ -41,16 +43,17 @@ use super::signals_to_catch;
 /// `tenure` or for the command must not match the keeper.
 pub(super) const NAME: &str = "keeper-of-";
 
-/// An order is one byte: the number of a signal for the command's group. With this bit the signal
-/// is for everything that the command has started.
+/// An order is one byte: the number of a signal to send to the command's process group. This flag
+/// sends the signal to every process that the command has started instead.
 pub(super) const ALL_DESCENDANTS: u8 = 0x80;
-/// With this bit it is for everything outside the group, which has already received the signal.
+/// The order flag that sends the signal only to processes outside the command's group, for when the
+/// group has already received it.
 pub(super) const OUTSIDE_GROUP: u8 = 0x40;
-/// With this bit it is for the command's own process alone.
+/// The order flag that sends the signal only to the command's own process.
 pub(super) const COMMAND_ONLY: u8 = 0x20;
-/// Kills everything that the command has started, until nothing is left.
+/// The order to kill every process that the command has started, repeatedly until none remains.
 pub(super) const KILL_ALL: u8 = ALL_DESCENDANTS | 9;
-/// The keeper ends, and everything else continues.
+/// The order for the keeper to exit and leave all other processes running.
 pub(super) const DETACH: u8 = 0;
 
 pub(super) fn order(signal: Signal) -> u8 {
@@ -60,19 +63,19 @@ pub(super) fn order(signal: Signal) -> u8 {
 /// How often to check the terminal while the command waits for it.
 const TERMINAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What the keeper reports.
+/// An event that the keeper reports to the supervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KeeperEvent {
-    /// The command runs as this process.
+    /// The command has started, with this process id.
     Started(i32),
-    /// It cannot be started, by this error of the system.
+    /// The command could not be started, with this `errno`.
     NotStarted(i32),
-    /// It was stopped by this signal without an order: it waits for the terminal, or the user has
-    /// typed Ctrl-Z there.
+    /// The command was stopped by this signal without an order: it is waiting for the terminal, or
+    /// the user has typed Ctrl-Z.
     Stopped(i32),
-    /// It has ended with this status.
+    /// The command has exited with this wait status.
     Ended(i32),
-    /// Everything that it started has ended too.
+    /// Every process that the command started has exited too.
     Empty,
 }
 
@@ -104,8 +107,9 @@ impl KeeperEvent {
     }
 }
 
-/// Sends the command line and its standard input. The keeper's own arguments do not have the
-/// command line, because a search for the command must not find the keeper.
+/// Sends the command line and the command's standard input to the keeper. The command line is not
+/// passed in the keeper's arguments, because a process search for the command must not match the
+/// keeper.
 pub(super) fn send_command(
     mut socket: &UnixStream,
     words: &[OsString],
@@ -154,14 +158,14 @@ pub(crate) fn run_if_keeper() -> Option<ExitCode> {
         return None;
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    // After any error the supervisor sees the end of the socket.
+    // Errors need no report, because the supervisor sees the socket close.
     let state = runtime.and_then(|runtime| runtime.block_on(run_keeper()));
     Some(if state.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 async fn run_keeper() -> io::Result<()> {
-    // These signals are caught and ignored. A service manager sends TERM to every process, and this
-    // one must end last.
+    // Catch and ignore these signals. A service manager sends TERM to every process, and the keeper
+    // must exit last.
     let _caught: Vec<_> = signals_to_catch().map(|number| signal(SignalKind::from_raw(number.as_raw()))).collect();
     let mut child_changed = signal(SignalKind::child())?;
     let _ = rustix::thread::set_name(c"keeper");
@@ -215,7 +219,8 @@ async fn run_keeper() -> io::Result<()> {
                 _ => is_killing = true,
             },
             _ = child_changed.recv() => {}
-            // Repeat this until no process is left: one may have started another meanwhile.
+            // Keep killing until no process remains, because a process may have forked in the
+            // meantime.
             () = tokio::time::sleep(Duration::from_millis(10)), if is_killing => {}
             () = tokio::time::sleep(TERMINAL_POLL_INTERVAL), if state.waits_for_terminal => {}
         }
@@ -247,7 +252,7 @@ struct KeeperState {
     is_stop_ordered: bool,
     /// The terminal, if the command may use it.
     terminal: Option<fs::File>,
-    /// The group that gets the terminal back from the command.
+    /// The process group to return to the foreground when the command no longer needs the terminal.
     previous_foreground: Option<Pid>,
     waits_for_terminal: bool,
     socket: UnixStream,
@@ -255,11 +260,12 @@ struct KeeperState {
 
 impl KeeperState {
     fn report(&self, event: KeeperEvent) {
-        // If the supervisor has ended, the next read from the socket shows it.
+        // Ignore write errors: if the supervisor has exited, the next read from the socket detects
+        // it.
         let _ = (&self.socket).write_all(&event.bytes());
     }
 
-    /// Collects the processes that have ended, and reports the command.
+    /// Reaps the processes that have exited, and reports changes in the command's state.
     fn reap(&mut self) {
         const ANY_CHANGE: WaitIdOptions = WaitIdOptions::EXITED
             .union(WaitIdOptions::STOPPED)
@@ -267,8 +273,8 @@ impl KeeperState {
             .union(WaitIdOptions::NOHANG);
         while !self.is_empty {
             if self.previous_foreground.is_some() {
-                // This must come before `wait`: a group disappears when its last process is
-                // collected, and then the terminal cannot be taken back from it.
+                // Restore the foreground group before `wait`. A process group disappears when its
+                // last process is reaped, and the terminal cannot be taken from it afterwards.
                 match waitid(WaitId::Pid(self.command), ANY_CHANGE) {
                     Ok(Some(_)) => self.restore_foreground(),
                     _ => return,
@@ -293,7 +299,8 @@ impl KeeperState {
         }
     }
 
-    /// Handles a stop of the command. If it only needs the terminal, it gets that and continues.
+    /// Handles a stop of the command. If the command only needs the terminal, moves it into the
+    /// foreground and continues it.
     fn handle_stop(&mut self, signal: i32) {
         if [Signal::TTIN, Signal::TTOU].map(Signal::as_raw).contains(&signal) {
             self.waits_for_terminal = self.terminal.is_some();
@@ -329,8 +336,8 @@ impl KeeperState {
         }
     }
 
-    /// Puts a group into the foreground. The system stops a process that tries this from the
-    /// background, so this process joins the foreground group for a moment.
+    /// Moves a process group into the foreground. The kernel stops a background process that tries
+    /// this, so this process briefly joins the current foreground group.
     fn set_foreground(&self, to: Pid) -> bool {
         let Some(terminal) = &self.terminal else { return false };
         let given = tcgetpgrp(terminal)
@@ -340,7 +347,8 @@ impl KeeperState {
         given.is_ok()
     }
 
-    /// Sends the signal. It is not a failure if the receiver has just ended.
+    /// Sends the signal that an order specifies. Errors are ignored, because the target may just
+    /// have exited.
     fn execute(&mut self, order: u8) {
         let Some(signal) = Signal::from_named_raw(i32::from(order & !(ALL_DESCENDANTS | OUTSIDE_GROUP | COMMAND_ONLY)))
         else {
@@ -411,8 +419,9 @@ pub(super) fn parent_of(pid: Pid) -> Option<Pid> {
     Pid::from_raw(process_ids(pid)?.parent)
 }
 
-/// Process numbers. A process outside of this PID namespace, such as the shell that started a
-/// container, has the number 0. `getpgid` and `getsid` of rustix panic for it.
+/// The parent, process group and session ids of a process. A process outside of this PID namespace,
+/// such as the shell that started a container, has the id 0, for which rustix's `getpgid` and
+/// `getsid` panic.
 pub(super) struct ProcessIds {
     pub(super) parent: i32,
     pub(super) group: i32,
@@ -420,7 +429,8 @@ pub(super) struct ProcessIds {
 }
 
 pub(super) fn process_ids(pid: Pid) -> Option<ProcessIds> {
-    // `4711 (any name) S 4710 4711 4700 ...`
+    // The format is `4711 (any name) S 4710 4711 4700 ...`: pid, name, state, parent, group,
+    // session.
     let stat = fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
     let name_end = stat.iter().rposition(|&byte| byte == b')')?;
     let mut fields = std::str::from_utf8(&stat[name_end + 1..]).ok()?.split_whitespace().skip(1);

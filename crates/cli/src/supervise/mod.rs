@@ -2,19 +2,19 @@
 //! `elect`, `once`, `reserve`, `service run`, `config run` and `queue work` use it.
 //!
 //! The supervisor (this program) starts a keeper (this program again), and the keeper starts the
-//! command in its own process group. A thread of the supervisor, the warden, checks the clock and
-//! the lease at least five times a second, and orders the keeper to send signals.
+//! command in its own process group. A watchdog thread in the supervisor checks the clock and the
+//! lease at least five times a second, and orders the keeper to send signals.
 //!
-//! A socket connects the two. If the supervisor dies, even by SIGKILL, the keeper sees the end of
-//! the socket and kills the command with everything that it has started. The keeper is a subreaper:
-//! a process that leaves the group, or whose parent has ended, is still a descendant of the keeper
-//! and is found in /proc.
+//! A socket connects the supervisor and the keeper. If the supervisor dies, even by SIGKILL, the
+//! keeper sees the socket close and kills the command with everything that it has started. The
+//! keeper is a subreaper: a process that leaves the group, or whose parent has ended, is still a
+//! descendant of the keeper and is found in /proc.
 //!
 //! What callers can rely on:
 //! - Nothing that the command has started outlives the supervisor or the lease, unless the command
 //!   ends by itself and [`Leftovers`] lets it continue.
 //! - The command is warned before its deadline and killed at the deadline, even if no server
-//!   answers. After a freeze of the supervisor, this happens before anything else.
+//!   responds. After a freeze of the supervisor, this happens before anything else.
 //! - A signal to the supervisor reaches the command once.
 //! - If [`Command::run`] returns an error, the command has not run, and the caller can release the
 //!   lease.
@@ -60,20 +60,21 @@ use crate::signals::mark_handled;
 
 pub(crate) use self::keeper::run_if_keeper;
 
-/// The longest time between two checks of the lease. Timers stand still while the machine is
-/// suspended, so a kill may come this late after it wakes up.
+/// The longest time between two checks of the lease. Timers do not advance while the machine is
+/// suspended, so a kill may be this late after it resumes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a command that is asked to stop may take, unless its deadline comes first.
 const GRACE: Duration = Duration::from_secs(5);
-/// The shortest and the longest time before the deadline at which a command is warned that its
-/// lease cannot be renewed. In between, it is a tenth of the lease.
+/// The bounds on how long before the deadline a command is warned that its lease cannot be renewed.
+/// Within these bounds, the lead time is a tenth of the lease.
 const WARNING_LEAD_RANGE: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(10)];
 /// After a signal to stop: how long the processes that the command has started may outlive it.
 const LEFTOVER_GRACE: Duration = Duration::from_secs(30);
-/// A keeper that takes longer to kill everything counts as stopped.
+/// If the keeper takes longer than this to kill all processes, it is considered stuck and is killed
+/// too.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Output is read to its end. If nothing arrives for this long after the command has ended, an
-/// escaped process still has the pipe open.
+/// How long to wait for more output after the command has exited. If nothing arrives in this time,
+/// reading stops, because an escaped process is keeping the pipe open.
 const OUTPUT_IDLE_TIMEOUT: Duration = Duration::from_millis(300);
 /// After Ctrl-Z: how long programs have to restore the terminal.
 const TERMINAL_TIME: Duration = Duration::from_millis(100);
@@ -82,18 +83,19 @@ const REPORT_WAIT_AFTER: Duration = Duration::from_secs(1);
 /// The time between two attempts to report how a command ended.
 const REPORT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// For the help of every command that runs another program.
+/// The help paragraph for every command that runs another program.
 pub(crate) const SUPERVISION_HELP: &str = "The command and everything that it starts end with this program, even if it is killed. This needs \
 /proc, and does not reach processes of other users (sudo).";
 
-/// For the help of commands that use [`Leftovers::Finish`].
+/// The help paragraph for commands that use [`Leftovers::Finish`].
 pub(crate) const BACKGROUND_HELP: &str = "After a success, the work is done only when the processes that the command left in the \
 background have ended too. A daemon with its own session and output keeps running.";
 
-// ---- What callers use ----
+// ---- The interface for commands ----
 
-/// A kind of grant. Each has its own variables, so that a nested command cannot put its token next
-/// to the name of an outer grant: a newer token would let a stale lock holder pass a guard.
+/// A kind of grant that has a fencing token. Each kind has its own environment variables, so that a
+/// nested command cannot pair its token with the name of an outer grant: a newer token would let a
+/// stale lock holder pass a guard.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Grant {
     Lock,
@@ -106,7 +108,8 @@ pub(crate) enum Grant {
 impl Grant {
     pub(crate) const ALL: [Self; 5] = [Self::Lock, Self::Once, Self::Job, Self::Reservation, Self::Instance];
 
-    /// The variables with its token and the token's issuer.
+    /// Returns the names of the environment variables for the grant's token and for the token's
+    /// issuer.
     pub(crate) fn variables(self) -> (&'static str, &'static str) {
         match self {
             Self::Lock => ("TENURE_TOKEN", "TENURE_ISSUER"),
@@ -121,19 +124,20 @@ impl Grant {
 /// Whether the command may still run.
 #[derive(Clone, Debug)]
 pub(crate) enum LeaseStatus {
-    /// It may run, and nothing ends it.
+    /// The command may run without a deadline.
     Unlimited,
-    /// It may run until this deadline. A renewal extends it.
+    /// The command may run until this deadline. A renewal extends the deadline.
     Until(BootTime),
-    /// It should end, for this reason. It is asked to stop, and killed a few seconds later.
+    /// The command should end, for this reason. It is asked to stop, and killed a few seconds
+    /// later.
     StopRequested(String),
-    /// It must not run any more, for this reason. It is killed at once.
+    /// The command must not run any more, for this reason. It is killed at once.
     Lost(String),
 }
 
 impl LeaseStatus {
-    /// The standing of something that the client library checks by the clock of this machine: a
-    /// session, a guard, a delivery or an attempt.
+    /// Derives the status from the client library's local check of a session, a lock guard, a
+    /// delivery or an attempt.
     pub(crate) fn of(check: Result<(), Error>, deadline: BootTime) -> Self {
         match check {
             Ok(()) => Self::Until(deadline),
@@ -147,26 +151,28 @@ impl LeaseStatus {
 /// to stop, they are ended in any case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Leftovers {
-    /// They are ended too, in any group or session, as with a systemd service.
+    /// Terminate the remaining processes, in any group or session, as systemd does for a service.
     End,
-    /// This program waits for those in the command's group, as flock(1) does. Others continue.
+    /// Wait for the processes in the command's group, as flock(1) does. Other processes keep
+    /// running.
     Await,
-    /// For work that is recorded as done. After a success, this program waits for the processes in
-    /// its session, and for all that write to tapped output, because a closed pipe would kill
-    /// them. Others continue. After a failure, all are ended.
+    /// For work that is recorded as done. After a success, wait for the processes in this program's
+    /// session, and for all that write to tapped output, because a closed pipe would kill them.
+    /// Other processes keep running. After a failure, terminate all of them.
     Finish,
-    /// They continue.
+    /// Leave all remaining processes running.
     Leave,
 }
 
 /// How a command ended.
 #[derive(Debug)]
 pub(crate) struct CommandExit {
-    /// If a signal to this program ended work that the command left behind, this is that signal.
+    /// The command's exit status. If a signal to this program ended background work that the
+    /// command left behind, the status is that signal instead.
     pub(crate) status: ExitStatus,
-    /// Why it was stopped, if it did not end by itself.
+    /// Why the command was stopped, if it did not end by itself.
     pub(crate) stopped: Option<String>,
-    /// Whether this program has passed on a signal that asked it to end.
+    /// Whether this program has forwarded a termination signal to the command.
     pub(crate) is_interrupted: bool,
 }
 
@@ -179,13 +185,13 @@ impl CommandExit {
         }
     }
 
-    /// The result of this program if it adds nothing to that of the command.
+    /// Returns the command's exit code as the result of this program.
     pub(crate) fn exit_result(&self) -> CommandResult {
         Ok(ExitCode::from(self.code()))
     }
 
-    /// Whether a signal ended it, or the program that its shell ran. Then it is unknown how much of
-    /// its work is done.
+    /// Whether a signal killed the command, or the program that its shell ran. It is then unknown
+    /// how much of the work was done.
     pub(crate) fn was_killed(&self) -> bool {
         was_killed(self.status)
     }
@@ -202,11 +208,11 @@ pub(crate) struct Command {
     words: Vec<OsString>,
     keeper: std::process::Command,
     lease_status: Box<dyn Fn() -> LeaseStatus + Send>,
-    /// How long before its deadline it is warned, instead of a tenth of the lease.
+    /// How long before its deadline the command is warned. The default is a tenth of the lease.
     pub(crate) grace: Option<Duration>,
-    /// The signal that asks it to stop.
+    /// The signal that asks the command to stop.
     pub(crate) warning: Signal,
-    /// Whether it gets the terminal when it reads from it.
+    /// Whether the command is moved into the foreground when it reads from the terminal.
     has_terminal: bool,
     pub(crate) leftovers: Leftovers,
     input: Option<Vec<u8>>,
@@ -217,7 +223,8 @@ impl Command {
     /// A command from a program and its arguments. Its environment has the connection flags of this
     /// program, such as TENURE_ENDPOINTS.
     pub(crate) fn new(common: &CommonArgs, words: &[OsString]) -> Self {
-        // This is the same version of the program, even after an upgrade has replaced its file.
+        // `/proc/self/exe` is the running version of the program, even after an upgrade has
+        // replaced its file.
         let mut keeper = std::process::Command::new("/proc/self/exe");
         // The keeper has its own group, so that a KILL for the supervisor's group spares it.
         keeper.arg0(format!("{}{}", keeper::NAME, std::process::id())).process_group(0);
@@ -235,13 +242,13 @@ impl Command {
         }
     }
 
-    /// Sets a variable in its environment.
+    /// Sets a variable in the command's environment.
     pub(crate) fn env(mut self, name: impl AsRef<OsStr>, value: impl AsRef<OsStr>) -> Self {
         self.keeper.env(name, value);
         self
     }
 
-    /// Removes variables that it would inherit.
+    /// Removes matching variables from the environment that the command would inherit.
     pub(crate) fn without_env(mut self, is_removed: impl Fn(&str) -> bool) -> Self {
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(&is_removed)) {
             self.keeper.env_remove(name);
@@ -249,8 +256,8 @@ impl Command {
         self
     }
 
-    /// Passes it the fencing token and the token's issuer, because tokens of two clusters cannot be
-    /// compared. `client` is the client that got the token.
+    /// Passes the fencing token to the command. Also passes the token's issuer, because tokens of
+    /// two clusters cannot be compared. `client` is the client that got the token.
     pub(crate) fn token(self, grant: Grant, token: u64, client: &Client) -> Self {
         let (token_variable, issuer_variable) = grant.variables();
         self.env(token_variable, token.to_string()).env(issuer_variable, client.issuer_of_tokens())
@@ -263,13 +270,13 @@ impl Command {
         self
     }
 
-    /// Counts what it leaves in the background as part of its work: see [`Leftovers::Finish`].
+    /// Treats the command's background processes as part of its work: see [`Leftovers::Finish`].
     pub(crate) fn finishing_leftovers(self) -> Self {
         Self { leftovers: Leftovers::Finish, ..self }
     }
 
-    /// Sets its standard input, and gives it no terminal. By default it reads the standard input of
-    /// this program.
+    /// Sets the command's standard input, and denies it the terminal. By default the command reads
+    /// the standard input of this program.
     pub(crate) fn input(self, bytes: impl Into<Vec<u8>>) -> Self {
         Self { input: Some(bytes.into()), has_terminal: false, ..self }
     }
@@ -282,15 +289,16 @@ impl Command {
         self
     }
 
-    /// The same for standard error.
+    /// Like [`Command::tap_stdout`], but for standard error.
     pub(crate) fn tap_stderr(mut self, tap: impl FnMut(&[u8]) + Send + 'static) -> Self {
         self.taps[1] = Some(Box::new(tap));
         self.keeper.stderr(Stdio::piped());
         self
     }
 
-    /// Runs it to its end. Use [`Signals::pass_on`] to pass signals on to it meanwhile. Dropping
-    /// the future kills everything that the command has started, before the drop returns.
+    /// Runs the command to completion. Use [`Signals::forward_during`] to forward signals to it
+    /// meanwhile. Dropping the future kills everything that the command has started, before the
+    /// drop returns.
     ///
     /// # Errors
     ///
@@ -321,7 +329,7 @@ impl Command {
 
 struct KillOnDrop {
     socket: Arc<KeeperSocket>,
-    /// Closed when the warden has ended.
+    /// A channel that is closed when the watchdog thread has exited.
     watchdog_exited: mpsc::Receiver<()>,
 }
 
@@ -340,7 +348,7 @@ fn cannot_start(error: io::Error) -> Failure {
 /// Writes a line to standard error from another thread, because a full pipe must not block the
 /// supervisor.
 pub(crate) fn print_nonblocking(line: String) {
-    // Without a thread the line is lost.
+    // If the thread cannot be spawned, the line is lost.
     let _ = thread::Builder::new().name("stderr".to_owned()).spawn(move || err!("{line}"));
 }
 
@@ -380,7 +388,7 @@ impl Signals {
         Ok(Self(receiver))
     }
 
-    /// The next signal. Use [`pass_on`] to send it to the commands.
+    /// Waits for the next signal. Use [`forward_signal`] to send it to the commands.
     pub(crate) async fn next(&mut self) -> Signal {
         match self.0.recv().await {
             Some(signal) => signal,
@@ -388,7 +396,8 @@ impl Signals {
         }
     }
 
-    /// The next signal that would end a program. Others are handled here.
+    /// Waits for the next signal that would terminate a program. Job control and resize signals are
+    /// forwarded meanwhile.
     async fn next_terminating(&mut self) -> Signal {
         loop {
             match self.next().await {
@@ -398,10 +407,11 @@ impl Signals {
         }
     }
 
-    /// Runs `work` that comes before a command, such as waiting for a lock.
+    /// Runs `work` that precedes a command, such as waiting for a lock, unless a terminating signal
+    /// arrives first.
     ///
     /// # Errors
-    /// A signal came first. The failure has no message, and the exit code of that signal.
+    /// A signal arrived first. The failure has no message, and has the exit code for that signal.
     pub(crate) async fn or_terminate<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Failure> {
         tokio::select! {
             biased;
@@ -410,13 +420,13 @@ impl Signals {
         }
     }
 
-    /// Runs `work` that runs commands, and passes all signals on to them.
+    /// Runs `work`, which runs commands, and forwards all signals to those commands meanwhile.
     pub(crate) async fn forward_during<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
             tokio::select! {
-                // This comes first, because its first poll opens the connection that signals go
-                // through.
+                // Poll `work` first, because its first poll opens the connection through which
+                // signals are forwarded.
                 biased;
                 done = &mut work => return done,
                 signal = self.next() => forward_signal(signal),
@@ -425,11 +435,12 @@ impl Signals {
     }
 }
 
-/// Reports to a server how a command ended, and retries until a server answers, because unreported
+/// Reports to a server how a command ended, and retries until a server responds, because unreported
 /// work may be done a second time. A signal ends the retries.
 ///
 /// # Errors
-/// The refusal of a server. After a signal, the last failure with `hint`.
+/// A server rejected the report, or a signal ended the retries. In the latter case, the failure is
+/// the last error with `hint` added.
 pub(crate) async fn report_with_retries<T>(
     signals: &mut Signals,
     hint: &str,
@@ -478,8 +489,8 @@ pub(crate) fn forward_signal(signal: Signal) {
     }
 }
 
-/// Sends every running command the signal to reload its settings. Its children do not get it,
-/// because it would end most programs.
+/// Sends every running command the signal to reload its settings. A command's children do not
+/// receive the signal, because it would terminate most programs.
 pub(crate) fn signal_reload(signal: Signal) {
     for socket in locked(&RUNNING).iter() {
         socket.order(COMMAND_ONLY | order(signal));
@@ -523,7 +534,7 @@ pub(crate) fn signals_to_catch() -> impl Iterator<Item = Signal> {
 /// The supervisor's end of the socket to one keeper.
 struct KeeperSocket {
     stream: UnixStream,
-    /// Orders that are held back until the keeper has its command line; `None` after that.
+    /// Orders that are queued until the keeper has received its command line; `None` after that.
     early: Mutex<Option<Vec<u8>>>,
     is_cancelled: AtomicBool,
     /// The last signal that asked the command to end.
@@ -555,7 +566,7 @@ impl KeeperSocket {
     fn order(&self, order: u8) {
         match &mut *locked(&self.early) {
             Some(early) => early.push(order),
-            // If the keeper has ended, so has the command.
+            // Ignore write errors: if the keeper has exited, so has the command.
             None => drop((&self.stream).write_all(&[order])),
         }
     }
@@ -563,7 +574,8 @@ impl KeeperSocket {
     fn signal(&self, signal: Signal) {
         let is_terminating = [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT].contains(&signal);
         if is_terminating {
-            // Stored first, because the command may end before this thread continues.
+            // Store the signal before sending it, because the command may exit before this thread
+            // continues.
             self.end_signal.store(signal.as_raw(), Ordering::Relaxed);
         }
         self.order(order(signal));
@@ -583,7 +595,8 @@ impl KeeperSocket {
         self.stream.set_read_timeout(Some(limit.max(Duration::from_millis(1))))?;
         let mut event = [0; KeeperEvent::BYTES];
         match (&self.stream).read(&mut event) {
-            // The keeper writes each report at once, so it also arrives as a whole.
+            // The keeper writes each event with a single write, so a partial read means that the
+            // socket was closed.
             Ok(KeeperEvent::BYTES) => KeeperEvent::read(event).map(Some),
             Ok(_) => Err(ErrorKind::UnexpectedEof.into()),
             Err(error) => match error.kind() {
@@ -594,13 +607,14 @@ impl KeeperSocket {
     }
 }
 
-// ---- The warden, in the supervisor ----
+// ---- The watchdog thread of the supervisor ----
 
-/// How far the end of the command has progressed.
+/// How far the watchdog has progressed in stopping the command.
 #[derive(Clone, Copy)]
 enum StopState {
     Running,
-    /// It was asked to stop, and is killed at this time, or when its lease ends.
+    /// The command was asked to stop. It is killed at this time, or with `None` when its lease
+    /// ends.
     Stopping(Option<BootTime>),
     Killed(BootTime),
 }
@@ -615,14 +629,14 @@ struct Watchdog<'a> {
     group: Option<Pid>,
     status: Option<ExitStatus>,
     wait_is_reported: bool,
-    /// Since when it has waited for the work that a successful command left behind.
+    /// When the watchdog started to wait for the background work of a successful command.
     finishing: Option<BootTime>,
-    /// The descriptors of the keeper that lead to a tap.
+    /// The keeper's file descriptors (1 or 2) whose output is tapped.
     tapped: Vec<usize>,
 }
 
 fn watch(mut command: Command, socket: &KeeperSocket, theirs: UnixStream) -> Result<CommandExit, Failure> {
-    // There may have been a pause since the grant.
+    // Check the lease before starting, because the process may have been paused since the grant.
     let lease = match (command.lease_status)() {
         LeaseStatus::Lost(reason) | LeaseStatus::StopRequested(reason) => {
             socket.close();
@@ -649,7 +663,7 @@ fn watch(mut command: Command, socket: &KeeperSocket, theirs: UnixStream) -> Res
         tapped,
     };
     let watched = watchdog.watch();
-    // The leftover work may have ended at the signal before the warden saw that signal.
+    // A signal may have ended the background work before the watchdog noticed that signal.
     watchdog.record_interrupted_work();
     socket.close();
     // The keeper ends when the socket is closed.
@@ -663,17 +677,18 @@ fn watch(mut command: Command, socket: &KeeperSocket, theirs: UnixStream) -> Res
 fn start(command: &mut Command, socket: &KeeperSocket, theirs: UnixStream) -> io::Result<(Child, Vec<Pump>)> {
     command.keeper.stdin(OwnedFd::from(theirs));
     let mut keeper = {
-        // Under the lock, because `kill_orphans` kills all children that are not known keepers.
+        // Spawn while holding the lock, because `kill_orphans` kills all children that are not
+        // known keepers.
         let _running = locked(&RUNNING);
         let keeper = command.keeper.spawn()?;
         socket.keeper.store(Pid::from_child(&keeper).as_raw_pid(), Ordering::Relaxed);
         keeper
     };
-    // Only the keeper may hold that end of the socket: with a copy here, its death would go
-    // unnoticed.
+    // Drop our copy of the keeper's end of the socket. Otherwise the keeper's death would not close
+    // the socket, and would go unnoticed.
     command.keeper.stdin(Stdio::null());
     let prepared = prepare_pipes(command, &mut keeper);
-    // This comes last, because from here on the command may run.
+    // Send the command line last, because the command may run as soon as it is sent.
     let own_input = io::stdin();
     let sent = prepared.and_then(|(pumps, input)| {
         let input = input.as_ref().map_or(own_input.as_fd(), AsFd::as_fd);
@@ -691,7 +706,7 @@ fn start(command: &mut Command, socket: &KeeperSocket, theirs: UnixStream) -> io
     }
 }
 
-/// Starts the threads that pass on the output, and the input if it is not that of this program.
+/// Starts the threads that copy the command's tapped output, and its input if one was set.
 fn prepare_pipes(command: &mut Command, keeper: &mut Child) -> io::Result<(Vec<Pump>, Option<io::PipeReader>)> {
     let mut pumps = Vec::new();
     let [stdout, stderr] = command.taps.each_mut().map(Option::take);
@@ -712,8 +727,9 @@ impl Watchdog<'_> {
     /// Runs until nothing is left to supervise.
     fn watch(&mut self) -> Result<(), Failure> {
         loop {
-            // The check comes first in every turn, so that it is the first action after a freeze.
-            // But work that has finished meanwhile must be reported as done, not as stopped.
+            // Check the lease first in every iteration, so that the check is the first action after
+            // a freeze. But work that has finished meanwhile must be reported as done, not as
+            // stopped.
             let may_have_finished = self.command.leftovers == Leftovers::Finish && self.socket.has_event();
             let pause = if may_have_finished { Duration::ZERO } else { self.check() };
             if self.status.is_some() && self.is_done() {
@@ -820,13 +836,14 @@ impl Watchdog<'_> {
     fn is_interrupted(&self) -> bool {
         match self.socket.end_signal.load(Ordering::Relaxed) {
             0 => false,
-            // Many programs reload their settings at this signal.
+            // SIGHUP is an interruption only if it killed the command, because many programs reload
+            // their settings on it.
             signal if signal == Signal::HUP.as_raw() => self.status.is_some_and(was_killed),
             _ => true,
         }
     }
 
-    /// The command has ended. Processes that it has started may still run.
+    /// Applies the [`Leftovers`] policy to the processes that remain after the command has exited.
     fn end_leftovers(&mut self) {
         let (to, grace) = match self.command.leftovers {
             _ if self.is_interrupted() || self.stopped.is_some() => (OUTSIDE_GROUP, LEFTOVER_GRACE),
@@ -850,7 +867,8 @@ impl Watchdog<'_> {
         }
     }
 
-    /// If a signal came while leftover work was running, the success of the command does not count.
+    /// If a signal arrived while background work was running, replaces the command's successful
+    /// status with that signal. Returns whether it did.
     fn record_interrupted_work(&mut self) -> bool {
         let signal = self.socket.end_signal.load(Ordering::Relaxed);
         let is_interrupted = self.finishing.is_some() && signal != 0;
@@ -864,9 +882,9 @@ impl Watchdog<'_> {
         self.group.is_some_and(|group| test_kill_process_group(group).is_ok())
     }
 
-    /// Whether a leftover process is not a daemon: it is still in our session, as under timeout(1),
-    /// or its standard output or error leads to a tap. The end of the pipe cannot show the latter,
-    /// because the keeper has it open too.
+    /// Whether any remaining process is still attached, and so is not a daemon: it is in our
+    /// session, as under timeout(1), or its standard output or error is tapped. End of file on the
+    /// pipe cannot detect the latter, because the keeper has the pipe open too.
     fn has_attached_process(&self) -> bool {
         let target = |process: Pid, descriptor: usize| {
             fs::read_link(format!("/proc/{}/fd/{descriptor}", process.as_raw_pid())).ok()
@@ -885,10 +903,11 @@ impl Watchdog<'_> {
     fn is_done(&mut self) -> bool {
         let is_interrupted = self.record_interrupted_work();
         match self.command.leftovers {
-            // The keeper reports when they have ended.
+            // The keeper reports when all remaining processes have exited.
             Leftovers::End => return false,
             Leftovers::Finish if is_interrupted || self.stopped.is_some() => {
-                // A shell starts background processes with SIGINT ignored, so they need this.
+                // A shell starts background processes with SIGINT ignored, so they must be
+                // terminated explicitly.
                 self.terminate_leftovers(ALL_DESCENDANTS, GRACE);
                 return false;
             }
@@ -913,11 +932,12 @@ impl Watchdog<'_> {
         true
     }
 
-    /// The keeper was killed, and this process has inherited its children.
+    /// Kills the processes that this process has inherited after the keeper was killed.
     fn kill_orphans(&mut self) -> Result<(), Failure> {
         let signal = self.keeper.wait().ok().and_then(|status| status.signal()).unwrap_or(0);
         if CAUGHT.map(Signal::as_raw).contains(&signal) {
-            // The keeper handles these signals from before it starts the command.
+            // The keeper catches these signals before it starts the command, so the command cannot
+            // have run.
             return Err(Failure::new(signal_exit_code(signal), "a signal came before the command was started"));
         }
         if self.status.is_none() || self.finishing.is_some() {
@@ -964,10 +984,10 @@ pub(crate) fn shell_hint(words: &[OsString]) -> Option<String> {
     Some(format!("to run a whole line, use a shell: sh -c {}", quoted(line)))
 }
 
-/// Passes output on without delay.
+/// A thread that copies the command's output to its destination and to a tap, without delay.
 struct Pump {
     thread: thread::JoinHandle<()>,
-    /// Closed when the command has ended.
+    /// A pipe that is closed to notify the thread that the command has ended.
     running: io::PipeWriter,
 }
 
@@ -996,9 +1016,9 @@ impl Pump {
         Ok(Self { thread, running })
     }
 
-    /// Waits until `from` can be read. Returns false if it stays silent after the command's end.
-    /// Only the reading thread can decide this: to any other, a thread that gets no processor looks
-    /// like a silent pipe.
+    /// Waits until `from` is readable. Returns false if it stays silent after the command has
+    /// ended. Only the reading thread can detect this: other threads cannot distinguish a silent
+    /// pipe from a reader that is starved of CPU time.
     fn has_more(from: &impl AsFd, ended: &io::PipeReader) -> io::Result<bool> {
         let mut pipes = [PollFd::new(from, PollFlags::IN), PollFd::new(ended, PollFlags::IN)];
         poll(&mut pipes, None)?;
@@ -1027,7 +1047,7 @@ mod tests {
     #[test]
     fn a_command_is_warned_before_its_deadline_and_killed_at_it() {
         const HOUR: Duration = Duration::from_secs(3_600);
-        // This line has no keeper, so it collects the orders.
+        // No keeper is connected to this socket, so the orders stay queued.
         let socket = KeeperSocket::open(UnixStream::pair().unwrap().0);
         let mut command = Command {
             words: Vec::new(),

@@ -4,8 +4,9 @@
 //! runs it, and the response is a line of JSON for each event, with the picture so far.
 //!
 //! Each story runs in a child process, so it shares no memory, log, metrics or signals with a real
-//! member, and its panic cannot stop one. The child ends and removes its directory when its input
-//! is closed: if the browser leaves, the time is up, or this process dies.
+//! member, and its panic cannot stop a member. The child exits and removes its directory when its
+//! standard input is closed: when the browser disconnects, the time limit expires, or this process
+//! dies.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -34,7 +35,7 @@ use super::print;
 use crate::common::{CommandResult, Failure};
 use crate::signals::wait_for_termination;
 
-/// The longest story takes about ten seconds.
+/// The time limit of a story. The longest story takes about ten seconds.
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 /// How long a child may take to clean up before it is killed.
 const GRACE: Duration = Duration::from_secs(10);
@@ -81,8 +82,8 @@ pub(super) async fn serve(listen: SocketAddr) -> CommandResult {
     }
 }
 
-/// Answers a request for a path below the root of the tour. The caller has checked its host and
-/// origin.
+/// Handles a request for a path below the root of the tour. The caller has checked the request's
+/// host and origin.
 pub(crate) fn handle(method: &Method, path: &str, may_run: bool) -> Response<TourBody> {
     let is_read = matches!(*method, Method::GET | Method::HEAD);
     match (FILES.iter().find(|(name, ..)| *name == path), tenure_tour::find(path)) {
@@ -113,7 +114,7 @@ fn response_with(kind: &'static str, body: TourBody) -> Response<TourBody> {
         ("content-security-policy", POLICY),
         ("referrer-policy", "no-referrer"),
         ("x-content-type-options", "nosniff"),
-        // Otherwise nginx holds the steps back until the story has ended.
+        // Without this header, nginx buffers the events until the story has ended.
         ("x-accel-buffering", "no"),
     ] {
         response.headers_mut().insert(name, HeaderValue::from_static(value));
@@ -145,14 +146,14 @@ fn start(story: &'static Story) -> Response<TourBody> {
     let Ok(permit) = STORY_SLOT.try_acquire() else {
         return refuse(StatusCode::CONFLICT, "Another story is running. Try again in a few seconds.");
     };
-    // A story has a few dozen events.
+    // An unbounded channel is safe, because a story has only a few dozen events.
     let (lines, receiver) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         if let Err(error) = relay(story, &lines).await {
             let _ = lines.send(json!({ "error": format!("The story could not run: {error}.") }).to_string());
         }
-        // The turn is free before the response ends, so the caller can start the next story at
-        // once.
+        // Release the permit before the response ends, so that the caller can start the next story
+        // at once.
         drop(permit);
     });
     let frames = UnboundedReceiverStream::new(receiver).map(|line| Ok(Frame::data(Bytes::from(line + "\n"))));
@@ -161,10 +162,10 @@ fn start(story: &'static Story) -> Response<TourBody> {
 
 /// Runs a story in a child, and sends what it prints to `lines`.
 async fn relay(story: &'static Story, lines: &mpsc::UnboundedSender<String>) -> anyhow::Result<()> {
-    // This is the running program, even after an upgrade has replaced its file.
+    // `/proc/self/exe` is the running program, even after an upgrade has replaced its file.
     let mut command = Command::new("/proc/self/exe");
     command.arg0("tenure").args(["tour", story.name, "--events"]).process_group(0);
-    // The other variables may hold the secrets of a member.
+    // Pass only `PATH` and `TMPDIR`, because other variables may hold the secrets of a member.
     command.env_clear().envs(std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "TMPDIR"));
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
     let mut printed = BufReader::new(child.stdout.take().expect("it is piped")).lines();
@@ -190,7 +191,7 @@ async fn relay(story: &'static Story, lines: &mpsc::UnboundedSender<String>) -> 
 /// Plays a story, and prints its events until it ends or the input is closed.
 pub(super) async fn print_events(story: &'static Story) {
     let (close, closed) = oneshot::channel();
-    // The runtime would wait for a blocking task, but not for a thread.
+    // Use a plain thread, because the runtime would wait for a blocking task at shutdown.
     std::thread::spawn(|| close.send(std::io::copy(&mut std::io::stdin(), &mut std::io::sink())));
     let on_step = |scene: &Scene| {
         let step = scene.steps.len() - 1;

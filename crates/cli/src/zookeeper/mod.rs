@@ -4,10 +4,11 @@
 //! The file becomes flags of `tenure serve`. The member serves the same clients as ZooKeeper would,
 //! or the file is refused with the reason. Keys without an effect are listed once in the log.
 //!
-//! `clientPort` is how ZooKeeper allows plain text, as `http://` is in etcd. That does not extend
-//! to Tenure's own port, which can do much more: it stays on this machine unless a flag moves it.
+//! Setting `clientPort` is how ZooKeeper allows plain text, like `http://` in etcd. That does not
+//! extend to Tenure's own client port, which exposes much more: it stays on loopback unless a flag
+//! moves it.
 //!
-//! ZooKeeper's data files cannot be used: `tenure migrate` copies the nodes.
+//! ZooKeeper's data files cannot be used: `tenure migrate` copies the znodes.
 
 mod properties;
 mod settings;
@@ -49,7 +50,7 @@ pub(crate) fn run_if_script(all: &[OsString]) -> Option<CommandResult> {
 }
 
 pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult {
-    // ZooKeeper's script passes them to Java in this order.
+    // ZooKeeper's start script passes these variables to Java in this order.
     let jvm_flags = ["SERVER_JVMFLAGS", "JVMFLAGS"].map(|name| std::env::var(name).unwrap_or_default()).join(" ");
     let settings =
         ZooCfg::read(&file, &jvm_flags).map_err(|reason| Failure::usage(format!("{}: {reason}", file.display())))?;
@@ -57,8 +58,8 @@ pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult
     serve::prepare_process(&args)?;
     let mut config = serve::config(args.clone())?;
     config.as_zookeeper = Some(AsZooKeeper { plain_clients: settings.plain_clients });
-    // `identity` is the file that makes a directory a member's. A member that joins gets the nodes
-    // from the others.
+    // A member's data directory always contains the file `identity`. A joining member needs no
+    // data, because it gets the znodes from the cluster.
     let is_empty = config.join.is_none() && !config.data_dir.join("identity").exists();
     if let Some(directory) = settings.directories.iter().find(|directory| is_empty && has_zookeeper_data(directory)) {
         let reason =
@@ -85,7 +86,7 @@ fn has_zookeeper_data(directory: &Path) -> bool {
     let is_data = |name: &str| name.starts_with("snapshot.") || name.starts_with("log.");
     match std::fs::read_dir(directory.join("version-2")) {
         Ok(files) => files.flatten().any(|file| is_data(&file.file_name().to_string_lossy())),
-        // The directory may belong to ZooKeeper's user.
+        // An unreadable directory may belong to ZooKeeper's user, so assume that it has data.
         Err(error) => error.kind() == std::io::ErrorKind::PermissionDenied,
     }
 }

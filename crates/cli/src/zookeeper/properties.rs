@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 pub(super) type Properties = BTreeMap<String, String>;
 
-/// Keys and values are trimmed, as in ZooKeeper. The last value of a key wins.
+/// Parses a properties file. Keys and values are trimmed, as in ZooKeeper. The last value of a key
+/// wins.
 pub(super) fn parse(text: &str) -> Result<Properties, String> {
     let mut properties = Properties::new();
     let mut lines = text.lines().map(str::trim_start).zip(1..);

@@ -1,7 +1,7 @@
 //! Turns the keys of `zoo.cfg` into flags of `tenure serve`.
 //!
-//! Each key that acts is taken out of the list, so the rest are those without an effect. Errors are
-//! messages for the operator.
+//! Each supported key is removed as it is translated, so the remaining keys are those without an
+//! effect. Errors are messages for the operator.
 
 use std::path::{Path, PathBuf};
 
@@ -9,15 +9,16 @@ use tenure_server::{Config, is_loopback};
 
 use super::properties::{self, Properties};
 
-/// ZooKeeper's default.
+/// ZooKeeper's default `tickTime`.
 const TICK_MS: u64 = 3_000;
 /// The largest request that the default of `--memory-buffer-limit` allows.
 const REQUEST_BYTES_MAX: u64 = 32 << 20;
 const MAX_BUFFER: &str = "jute.maxbuffer";
 
 const NO_SASL: &str = "SASL and Kerberos are not supported; use client certificates or digest ACLs";
-/// Keys that protect something, by how they begin, with the values that need no support. Ignoring
-/// them would let in clients that ZooKeeper keeps out, or the other way round.
+/// Security settings that are refused: the key prefixes, the values that are harmless, and the
+/// reason. Ignoring these settings would admit clients that ZooKeeper rejects, or the other way
+/// round.
 const REFUSED: [(&str, &[&str], &str); 10] = [
     (
         "requireClientAuthScheme sessionRequireClientSASLAuth quorum.auth.enableSasl quorum.auth.serverRequireSasl \
@@ -88,7 +89,7 @@ impl ZooCfg {
         settings.keys.retain(|_, value| !value.is_empty());
         settings.check_refused()?;
         let data_dir = PathBuf::from(settings.keys.remove("dataDir").ok_or("dataDir is not set")?);
-        // A directory of its own, because a member owns every file in its directory.
+        // Use a subdirectory, because a member owns every file in its data directory.
         settings.set("data-dir", data_dir.join("tenure").display());
         let client = settings.members(&data_dir)?;
         settings.client_port(client)?;
@@ -98,7 +99,7 @@ impl ZooCfg {
         Ok(settings)
     }
 
-    /// What the operator should know about a member with these settings.
+    /// Returns the warnings to log for a member with these settings.
     pub(super) fn notes(&self, config: &Config) -> Vec<String> {
         let mut notes = self.notes.clone();
         if !self.keys.is_empty() {
@@ -139,13 +140,15 @@ impl ZooCfg {
         self.keys.remove(key).map(parse).transpose()
     }
 
-    /// ZooKeeper treats the key `NAME` like `-Dzookeeper.NAME`, and the file wins.
+    /// Merges the JVM's system properties into the keys. ZooKeeper treats `-Dzookeeper.NAME` like
+    /// the key `NAME`, and the file takes precedence.
     fn add_system_properties(&mut self, jvm_flags: &str) {
         let mut properties = Properties::new();
         let words = jvm_flags.split_whitespace().map(|word| word.trim_matches(['"', '\'']));
         for (name, value) in words.filter_map(|word| word.strip_prefix("-D")?.split_once('=')) {
             match name.strip_prefix("zookeeper.") {
-                // Test harnesses set it for every server. Without it, no client gains access.
+                // Test harnesses set this property for every server, so only warn. Ignoring it
+                // gives no client more access.
                 Some("DigestAuthenticationProvider.superDigest") => {
                     self.notes.push(format!("-D{name} has no effect: ACLs apply to the super user too"));
                 }
@@ -165,7 +168,7 @@ impl ZooCfg {
             for (keys, harmless, reason) in REFUSED {
                 let is_harmless = harmless.iter().any(|it| value.to_lowercase().ends_with(&it.to_lowercase()));
                 if !is_harmless && keys.split(' ').any(|start| key.starts_with(start)) {
-                    // Without the value, which may be a password.
+                    // Omit the value, which may be a password.
                     return Err(format!("{key} is refused: {reason}"));
                 }
             }
@@ -258,7 +261,7 @@ impl ZooCfg {
         Ok(())
     }
 
-    /// The port under this key, with the host under the same key plus `Address`.
+    /// Returns the address made of the port in `key` and the host in the key `{key}Address`.
     fn address(&mut self, key: &str) -> Result<Option<String>, String> {
         let host = self.keys.remove(&format!("{key}Address"));
         Ok(match (self.number::<u16>(key)?, host) {
@@ -360,7 +363,7 @@ fn read_properties(file: &Path) -> Result<Properties, String> {
 mod tests {
     use super::*;
 
-    /// The settings of server 2. Spaces separate the lines.
+    /// Parses a configuration as server 2. In `lines`, spaces separate the lines.
     fn settings(lines: &str, jvm_flags: &str) -> Result<ZooCfg, String> {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("myid"), "2\n").unwrap();
@@ -368,7 +371,7 @@ mod tests {
         ZooCfg::of(properties::parse(&text).unwrap(), jvm_flags)
     }
 
-    /// `-FLAG` is a flag that must not be set.
+    /// In the expected flags, `-FLAG` means that the flag must not be set.
     #[test]
     fn keys_become_flags() {
         for (lines, expected) in [

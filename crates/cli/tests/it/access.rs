@@ -17,7 +17,8 @@ use tokio::time::timeout;
 
 use crate::common::{COMMAND_TIMEOUT, CommandOutput, LIMIT, Server, TENURE, http, isolated, run, wait_for};
 
-/// Passwords are hashed with low priority, which takes long on a busy machine.
+/// Lowers the bcrypt cost. Passwords are hashed with low priority, which takes long on a busy
+/// machine.
 const CHEAP_HASHES: &str = "--bcrypt-cost=4";
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -67,7 +68,7 @@ impl<'a> Person<'a> {
         );
     }
 
-    /// Runs a command at a terminal, where questions can be answered.
+    /// Runs a command at a terminal, where the test can respond to prompts.
     fn at_terminal(&self, args: &str) -> Terminal {
         Terminal::run(self.command("script").args(["-qec", &format!("{TENURE} {args}"), "/dev/null"]))
     }
@@ -135,7 +136,7 @@ impl Terminal {
         Self { process, output_text, reader }
     }
 
-    /// Waits for a question, and types a line.
+    /// Waits for a prompt, and types a line.
     fn respond(&mut self, question: &str, line: &str) {
         wait_for(question, || self.output_text.lock().unwrap().ends_with(question));
         self.process.stdin.as_mut().unwrap().write_all(line.as_bytes()).unwrap();
@@ -211,7 +212,7 @@ fn a_refusal_names_the_missing_permission() {
     admin.enable_access_control();
     admin.ok(&["role", "add", "app"]);
     admin.ok(&["role", "grant", "app", "read", "keys", "--prefix", "config/"]);
-    // A grant adds to the existing rights.
+    // A grant adds to the existing permissions.
     let table = admin.ok(&["role", "grant", "app", "write", "keys", "--prefix", "config/"]);
     assert!(table.contains("read,write  keys  config/*  default"), "{table}");
     admin.ok(&["role", "grant", "app", "read,write", "locks", "--name", "nightly"]);
@@ -351,14 +352,14 @@ fn contexts_supply_defaults_for_flags() {
     assert_eq!((run(&["get", "a"]).code, run(&["options"]).code), (64, 0), "help needs no context");
 }
 
-/// Another server could use it to act as this user.
+/// Another server could use the login to act as this user.
 #[test]
 fn a_login_is_sent_only_to_the_endpoints_of_its_context() {
     let (server, other) = (Server::start(&[CHEAP_HASHES]), Server::start(&[CHEAP_HASHES]));
     let (admin, stranger) = (Person::new(&server), Person::new(&other));
     admin.enable_access_control();
     stranger.enable_access_control();
-    // A server that received the login would answer that it is not valid.
+    // A server that received the login would reject it as invalid.
     let is_withheld = |output: &CommandOutput| {
         let hint = format!("hint: the login of context `default` is sent only to {}.", server.address);
         assert!(output.code == 77 && output.err.contains("requires a login"), "{}", output.err);
@@ -388,7 +389,7 @@ fn a_login_is_sent_only_to_the_endpoints_of_its_context() {
     is_withheld(&run_command(elsewhere().args(["put", "a", "1"]), ""));
 }
 
-/// Otherwise the password would go to another cluster.
+/// A suggested `login` must name the same cluster, or the password would be sent to another one.
 #[test]
 fn a_proposed_login_is_at_the_same_cluster() {
     let server = Server::start(&[CHEAP_HASHES]);
@@ -447,7 +448,7 @@ fn the_password_file_of_a_context_is_not_used_for_another_user() {
     }
 }
 
-/// The etcd does not get the login either.
+/// The login of the current context is not sent to the source etcd.
 #[test]
 fn a_copy_from_an_etcd_with_users_needs_a_user_of_the_etcd() {
     let (server, etcd) = (Server::start(&[CHEAP_HASHES]), Server::start(&[CHEAP_HASHES]));
@@ -489,7 +490,7 @@ fn teams_share_a_cluster() {
     admin.ok(&delete);
 }
 
-/// The complete page would show a team the activity of others.
+/// The complete metrics page would reveal the activity of other teams.
 #[test]
 fn a_team_sees_only_the_metrics_of_its_namespaces() {
     let server = Server::start(&[CHEAP_HASHES]);

@@ -54,7 +54,8 @@ fn acquire(server: &Server, name: &str, session: &str) -> u64 {
     number(&post(server, "/v1/locks:acquire", &format!(r#"{{"name":"{name}","session":"{session}"}}"#)), "token")
 }
 
-/// A server with a key, a session and a lock, its backup, the session and the token.
+/// Starts a server with a key, a session and a lock, and backs it up. Returns the server, the
+/// backup, the session and the token.
 fn saved() -> (Server, PathBuf, String, u64) {
     let server = Server::start(&[]);
     ok(&server.address, &["put", "a", "1"]);
@@ -300,7 +301,7 @@ fn a_restored_member_grows_and_the_last_one_left_is_saved_without_a_majority() {
     let join = serde_json::from_str::<Value>(&output).unwrap()["join_token"].as_str().unwrap().to_owned();
     let second = Server::start(&["--name", "s", "--peer-listen", &peer, "--join", &join, STABLE_LEADER]);
     wait_for("a second voter", || {
-        // The other is the leader.
+        // Wait until the second member is listed as a voter; the first is listed as the leader.
         ok(&second.address, &["member", "list"]).contains(" voter ")
     });
     ok(&second.address, &["put", "b", "2"]);
@@ -332,7 +333,7 @@ fn a_directory_keeps_the_newest_backups_and_all_other_files() {
         format!("{own}-20200102T030000Z"),
         format!("{own}-20200101T030000Z.zst"),
         format!("{own}-monday"),
-        // These are from another cluster, and in etcd's format.
+        // These backups belong to another cluster, or are in etcd's format.
         format!("tenure-{:016x}-20200101T030000Z", cluster ^ 1),
         format!("etcd-{cluster:016x}-20200101T030000Z"),
     ];

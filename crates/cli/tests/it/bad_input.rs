@@ -38,7 +38,7 @@ async fn etcd_kv(server: &Server) -> EtcdKv {
 }
 
 fn etcd_put(key: &[u8], value: impl Into<Vec<u8>>) -> etcd::PutRequest {
-    // The fields are bytes of one kind or another; `into` fits both.
+    // `into` converts to the fields' type, whether that is `Vec<u8>` or `Bytes`.
     etcd::PutRequest { key: key.to_vec().into(), value: value.into().into(), ..Default::default() }
 }
 
@@ -65,8 +65,8 @@ async fn oversize_requests_are_refused_by_every_api() {
     let before = state(&mut kv).await;
     let large = "x".repeat(OVER);
 
-    // Between the limit of a request and that of a message, etcd itself refuses. Above that, the
-    // transport does.
+    // The etcd API refuses a request that is above the request limit but below the message limit.
+    // Above the message limit, the transport refuses it.
     let above_request = kv.call(etcd_put(b"k", vec![b'x'; 1600 << 10])).await.unwrap_err();
     assert_eq!(
         (above_request.code(), above_request.message()),
@@ -317,7 +317,8 @@ fn closed_after(address: &str, label: &str, sent: &[u8]) -> Duration {
     began.elapsed()
 }
 
-/// This waits for the server's fixed timeouts: ten seconds for a head, and thirty for a body.
+/// This test waits for the server's fixed timeouts: ten seconds for a request head, and thirty for
+/// a body.
 #[test]
 fn stalled_connections_are_closed_and_delay_no_one() {
     let server = Server::start(&[]);

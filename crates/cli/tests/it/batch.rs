@@ -1,4 +1,4 @@
-//! `POST /v1/batch`: each call is answered as if it had come alone.
+//! `POST /v1/batch`: each call gets the same response as if it had been sent alone.
 
 use serde_json::{Value, json};
 
@@ -101,9 +101,11 @@ fn an_invalid_batch_runs_nothing() {
 fn the_changes_of_a_batch_share_a_sync() {
     let server = Server::start(&[]);
     let syncs = || metric(&server.address, "etcd_disk_wal_fsync_duration_seconds_count");
-    // A lone caller runs the core itself, which could give each of its changes a turn.
+    // A single caller runs the driver on its own thread, which could process each change in a
+    // separate iteration.
     (0..20).for_each(|_| drop(batch(&server, json!([put("a")]))));
-    // A batch whose thread is descheduled halfway needs more syncs, so this waits for a series.
+    // A batch whose thread is descheduled halfway needs more syncs, so wait for a series of batches
+    // that need few.
     let needs_few = |_| {
         let before = syncs();
         assert_eq!(statuses(&batch(&server, vec![put("a"); 20].into())), [200; 20]);

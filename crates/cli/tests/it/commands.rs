@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use crate::common::{Server, TENURE, isolated, json, ok, tenure, tenure_with_input, wait_for};
 use serde_json::Value;
 
-/// This happens in a script whose variable is not set.
+/// An empty prefix comes from an unset variable in a script.
 #[test]
 fn an_empty_prefix_deletes_nothing_unless_it_is_confirmed() {
     let server = Server::start(&[]);

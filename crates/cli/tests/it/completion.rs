@@ -54,11 +54,11 @@ fn completion_offers_commands_flags_and_names() {
 
 #[test]
 fn completion_without_a_server_is_quick_and_silent() {
-    // This server accepts connections, but never answers.
+    // This server accepts connections, but never responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     for endpoint in ["127.0.0.1:1".to_owned(), silent.local_addr().unwrap().to_string()] {
         let asked = Instant::now();
-        // A tab has its own time limit. If it used the one in the line, it would hang.
+        // Completion has its own timeout. It would hang if it used the timeout in the line.
         let words = offered(&endpoint, "5s", "tenure --command-timeout 1h queue work ");
         assert!(!words.iter().any(|word| !word.starts_with('-')));
         assert_fast("a tab", asked.elapsed(), Duration::from_secs(4));

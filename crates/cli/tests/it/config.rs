@@ -161,7 +161,7 @@ async fn the_client_runs_on_the_last_known_good() {
     until(&mut limit, 20, false).await;
     let promote = v1::ConfigPromoteRequest { key: "limit".to_owned(), version: 2, ..Default::default() };
     client.change(promote).await.unwrap();
-    // What cannot be read is never taken in.
+    // The client never adopts a version that it cannot parse.
     publish("none", None).await;
     until(&mut limit, 20, true).await;
     publish("30", None).await;

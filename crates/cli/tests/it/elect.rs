@@ -18,7 +18,7 @@ fn value(server: &Server) -> Value {
 fn a_command_runs_while_elected() {
     let server = Server::start(&[]);
     let at = &server.address;
-    // Its writes are guarded as under any lock.
+    // The leader's writes are fenced as under any lock.
     let script = "echo $TENURE_LOCK; tenure put k v --require-lock $TENURE_LOCK:$TENURE_TOKEN; exit 7";
     let script = script.replace("tenure", TENURE);
     let done = tenure(at, &["elect", "e", "--value", "one", "--", "sh", "-c", &script]);
@@ -74,7 +74,7 @@ fn watchers_see_each_leader_and_each_value() {
         let line = lines.next().unwrap();
         assert!(line.contains(&format!("token=\"{token}\" value=\"{value}\"")), "{line}");
     }
-    // The end of the session ends the lead.
+    // Ending the session ends the leadership.
     assert_eq!(post("/v1/sessions:end", &format!(r#"{{"id":"{session}"}}"#)).0, 200);
     assert!(lines.next().unwrap().starts_with("DELETE"));
     let (status, fenced) = post("/v1/locks:publish", &publish);

@@ -22,9 +22,9 @@ fn flags(name: &str, client: &str, peer: &str, cluster: &str, state: &str) -> Ve
         format!("--initial-cluster={cluster}"),
         format!("--initial-cluster-state={state}"),
         "--initial-cluster-token=tests".to_owned(),
-        // As `STABLE_LEADER`.
+        // The same election timeout as `STABLE_LEADER`.
         "--election-timeout=5000".to_owned(),
-        // This allows adding members immediately.
+        // Disabling this check allows adding members immediately.
         "--strict-reconfig-check=false".to_owned(),
     ]
 }
@@ -135,8 +135,8 @@ const DASHBOARDS: &[(&str, &str, &[&str])] = &[
     ("process_resident_memory_bytes", "gauge", &[]),
 ];
 
-/// They also use `etcd_disk_backend_commit_duration_seconds`, which does not exist here. COMPAT.md
-/// explains it.
+/// The dashboards also use `etcd_disk_backend_commit_duration_seconds`, which Tenure does not have.
+/// COMPAT.md explains why.
 fn public_dashboards_and_alerts_have_their_metrics(members: &[Member]) {
     // Some metrics exist only on the leader, and only after the first response to a heartbeat.
     let all = || members.iter().map(|member| member.server.get("/metrics").body).collect::<String>();
@@ -210,7 +210,7 @@ fn a_full_quota_raises_the_alarm_until_space_is_freed() {
     ];
     let mut server = Server::begin_as_etcd(&client, &flags);
     server.await_ready();
-    // "k", and 4 KiB.
+    // Writes the key "k" with a value of 4 KiB.
     let put = || server.post("/v3/kv/put", format!("{{\"key\":\"aw==\",\"value\":\"{}\"}}", "AAAA".repeat(1365)));
     let alarms = || server.post("/v3/maintenance/alarm", "{}").body;
     assert!(!alarms().contains("NOSPACE"));

@@ -31,7 +31,8 @@ const ENDLESS: [&str; 4] = [" watch ", " queue work ", " serve", " gate http"];
 /// Other programs that examples use.
 const PROGRAMS: [&str; 4] = ["psql", "mysql", "sqlite3", "make-report"];
 
-/// What the examples of a command expect to exist. A line `A=>B` of its output replaces A in them.
+/// The setup script that creates what the examples of a command expect. A line `A=>B` in the
+/// script's output replaces A with B in the examples.
 const SETUP: [(&str, &str); 11] = [
     ("get, kv get", "tenure put config/colour green"),
     ("queue work", "tenure queue put mails x"),
@@ -76,7 +77,7 @@ fn every_example_in_the_help_runs() {
     });
 }
 
-/// The examples of a printed help text, so that a line that was wrapped fails.
+/// Extracts the examples from a rendered help text, so that an example that was wrapped fails.
 fn examples(help: &str) -> Vec<String> {
     let mut all = Vec::new();
     for paragraph in help.split("\n\n").filter(|paragraph| !paragraph.starts_with("Usage:")) {
@@ -118,7 +119,7 @@ fn run_all(path: &str, examples: &[String]) {
     for example in examples {
         shell.create_files(example);
         let mut line = replacements.iter().fold(example.clone(), |line, (from, to)| line.replace(from, to));
-        // It has no terminal at which it could ask.
+        // The command has no terminal at which it could prompt for a password.
         if ["user add", "user password"].iter().any(|it| line.contains(it)) && !line.contains("--no-password") {
             line += " --password-file password";
         }

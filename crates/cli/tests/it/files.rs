@@ -43,7 +43,7 @@ fn a_file_that_is_replaced_keeps_its_mode_and_owner() {
         fs::remove_file(&link).unwrap();
         fs::write(&file, "").unwrap();
         symlink(&file, &link).unwrap();
-        // Only root can do this.
+        // Only root can change the owner, so errors are ignored.
         let _ = chown(&file, Some(65_534), Some(65_533));
         fs::set_permissions(&file, Permissions::from_mode(0o2750)).unwrap();
         let before = access(&file);

@@ -1,4 +1,5 @@
-//! Every command that prints a response supports every format, and programs can parse theirs.
+//! Every command that prints a response supports every format, and the machine-readable formats can
+//! be parsed.
 
 use std::collections::BTreeMap;
 

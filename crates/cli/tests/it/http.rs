@@ -2,7 +2,7 @@
 //! requests, and bad input for every call.
 //!
 //! - `h1`: every call refuses unknown fields and parameters, wrong types and unknown namespaces. It
-//!   never answers with an internal error, and bad input changes nothing. The calls come from the
+//!   never responds with an internal error, and bad input changes nothing. The calls come from the
 //!   description, so new ones are tested automatically. `transports.rs` tests the other APIs.
 //! - `h2`: `/openapi.json` is a valid document.
 //! - `h3`: the commands in docs/http.md have the responses that the page shows.
@@ -36,7 +36,7 @@ impl Call {
         !self.operation["requestBody"].is_null()
     }
 
-    /// The fields of its message.
+    /// The fields of the call's request message.
     fn fields<'d>(&'d self, document: &'d Value) -> &'d Value {
         let content = &self.operation["requestBody"]["content"]["application/json"];
         let Some(reference) = content["schema"]["$ref"].as_str() else { return &content["schema"]["properties"] };
@@ -133,7 +133,8 @@ fn h1_misplaced_parameters_are_refused() {
     let whole = |verb: &str, path: &str, headers: &str, body: &str| exchange(&server, verb, path, headers, body).0;
     assert_eq!(whole("PUT", "/v1/kv/d", "", r#"{"key":"d","value":"1"}"#), 200);
     let before = revision(&server);
-    // A condition in the wrong place would have no effect, and a name in two places is ambiguous.
+    // A condition in the wrong part of a request would have no effect, and a name that is given
+    // twice is ambiguous.
     assert_eq!(whole("DELETE", "/v1/kv/d", "", r#"{"expect":{"version":"33"}}"#), 400);
     assert_eq!(whole("PUT", "/v1/kv/d?expect.version=77", "", r#"{"value":"2"}"#), 400);
     assert_eq!(whole("PUT", "/v1/kv/d", "", r#"{"key":"other","value":"2"}"#), 400);
@@ -283,7 +284,7 @@ fn examples(page: &str) -> (Vec<Example<'_>>, &str) {
     (examples, rest)
 }
 
-/// Formats answers for the page: wrapped, and without the repeated headers.
+/// Formats responses for the page: wrapped, and without the repeated headers.
 fn formatted(out: &str, with_header: bool) -> String {
     let values: Result<Vec<Json>, _> = serde_json::Deserializer::from_str(out).into_iter().collect();
     let Ok(mut values) = values else { return out.trim_end().to_owned() };
@@ -412,7 +413,7 @@ fn masked(response: &str) -> String {
         values.iter_mut().for_each(|value| mask("", value));
         return json!(values).to_string();
     }
-    // These are events: a name, usually followed by JSON.
+    // The output is a stream of server-sent events: each line has a name, usually followed by JSON.
     let line = |line: &str| match line.split_once(": ") {
         Some((name, data)) if data.starts_with('{') => format!("{name}: {}\n", masked(data)),
         Some((name, _)) => format!("{name}:\n"),
@@ -454,7 +455,7 @@ fn h5_the_documented_claims_hold() {
 
 struct Claims<'s> {
     server: &'s Server,
-    /// Values from answers, by their names in the claim.
+    /// Values captured from responses, keyed by their names in the claim.
     known: BTreeMap<String, Value>,
     called: BTreeSet<(String, String)>,
     waiting: VecDeque<std::thread::JoinHandle<(u16, Vec<Value>)>>,

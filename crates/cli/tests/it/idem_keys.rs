@@ -56,7 +56,7 @@ const STORE_WAIT: Duration = Duration::from_secs(5);
 /// Whether a response has taken [`STORE_WAIT`].
 static HAS_STALLED: AtomicBool = AtomicBool::new(false);
 
-/// Sends a request once. Only after a stall, it repeats it while its key is in flight.
+/// Sends a request. Retries it while its key is in flight, but only if a response has stalled.
 async fn send_retrying(
     address: &str,
     method: &'static str,
@@ -195,7 +195,7 @@ async fn a_service_runs_each_key_once() {
     assert_eq!((first.status, first.body.len()), (200, 300_000));
     let second = send_retrying(&address, "POST", "/large", "idempotency-key: big\r\n", "").await;
     assert_eq!((second.status, &*kind(&second)), (409, "result-not-retained"));
-    // The same applies to large headers.
+    // A response whose headers are too large to store is also sent only once.
     let first = send_retrying(&address, "POST", "/linked", "idempotency-key: links\r\n", "").await;
     assert_eq!((first.status, &*first.body), (200, "made"));
     let second = send_retrying(&address, "POST", "/linked", "idempotency-key: links\r\n", "").await;
@@ -215,7 +215,7 @@ async fn without_the_service_nothing_runs() {
     assert_eq!(send_retrying(&address, "GET", "/free", "", "").await.body, "free");
 }
 
-/// Otherwise its log lines could not be assigned to a request.
+/// Outside of the request's span, the service's log lines could not be attributed to a request.
 #[tokio::test]
 async fn a_service_runs_in_the_span_of_its_request() {
     let server = Server::start(&[]);

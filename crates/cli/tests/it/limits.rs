@@ -175,7 +175,8 @@ mod arriving {
         let watch = "GET /v1/configs:watch?key=a HTTP/1.1\r\nhost: x\r\naccept: text/event-stream\r\n\r\n";
         let open: Vec<_> =
             [begin, watch, "GET /", ""].iter().cycle().take(40).map(|text| send(&server, text)).collect();
-        // A server that waited for them would end with a failure after its limit for a stop.
+        // A server that waited for these callers would exceed its shutdown timeout, and exit with a
+        // failure.
         server.stop();
         drop(open);
     }
@@ -215,7 +216,7 @@ mod arriving {
     }
 }
 
-/// Outgoing data: answers to clients that do not read.
+/// Outgoing data: responses to clients that do not read.
 mod leaving {
     use std::io::{Read as _, Write as _};
     use std::net::TcpStream;
@@ -508,7 +509,7 @@ mod watchers {
             () = endless => {}
             stalled = tokio::time::timeout(LIMIT, stalled) => stalled.expect("the server stops reading"),
         }
-        // It continues when the responses are read.
+        // The server resumes reading requests when the responses are read.
         assert!(watch.read::<pb::WatchResponse>().await.created);
         for _ in 0..20_000 {
             assert_eq!(watch.read::<pb::WatchResponse>().await.watch_id, -1);
@@ -560,7 +561,7 @@ mod memory {
     use crate::common::{Server, metric, wait_for};
     use serde_json::{Value, json};
 
-    /// Creates small things of every kind. Each needs more memory than its contents.
+    /// Creates small objects of every kind. Each needs more memory than its contents.
     fn create_objects(server: &Server, numbers: std::ops::Range<usize>) {
         let sorts: [&dyn Fn(usize) -> Value; 6] = [
             &|n| json!({ "put": { "key": format!("k{n}"), "value": "v" } }),

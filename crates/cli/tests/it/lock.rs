@@ -119,7 +119,7 @@ fn a_frozen_owners_guarded_write_is_refused() {
     let child = pid(&server.await_file("pid.a"));
     frozen.signal(Signal::STOP);
     kill_process_group(child, Signal::STOP).unwrap();
-    // In the demo below, the session expires instead.
+    // End the session by hand. In the demo test below, it expires instead.
     assert!(server.tenure(&["session", "end", &server.read("session.a")]).output().unwrap().status.success());
 
     // The new owner still holds the lock when the old one wakes up.
@@ -264,8 +264,8 @@ fn without_a_server_the_command_is_warned_and_then_killed_before_the_lease_ends(
     server.kill();
     let lease_end = SystemTime::UNIX_EPOCH.elapsed().unwrap() + Duration::from_secs(8);
     assert_eq!(job.wait(), Some(76));
-    // The last renewal was sent before the server was killed. Of its 8 s, 7.12 s can be used. At
-    // its end the program also tries to end the session.
+    // The last renewal was sent before the server was killed. Of the 8 s TTL, the client uses 7.12
+    // s. Before it exits, the program also tries to end the session.
     assert_fast("the end", killed_at.elapsed(), Duration::from_millis(7_120 + 300 + 500));
     assert!(job.stderr().contains("was lost while the command ran"));
     assert!(!is_alive(&parent) && !is_alive(&child));
@@ -450,7 +450,8 @@ fn a_longer_command_timeout_gives_the_release_more_time() {
     server.await_file("up");
     server.0.freeze();
     job.signal(Signal::TERM);
-    // This delay is the fault. With the default timeout, the program would give up after 0.9 s.
+    // This delay is the injected fault. With the default timeout, the program would give up after
+    // 0.9 s.
     std::thread::sleep(Duration::from_millis(1_200));
     server.0.thaw();
     assert_eq!(job.wait(), Some(143));

@@ -50,7 +50,8 @@ impl Member {
     }
 }
 
-/// The default. The first election comes sooner than with [`STABLE_LEADER`], but others may follow.
+/// The default election timeout. The first election comes sooner than with [`STABLE_LEADER`], but
+/// more elections may follow.
 const QUICK_ELECTION: &str = "--election-timeout=1s";
 
 /// Starts three members with their own flags, without waiting for them. Also returns the value of
@@ -74,7 +75,8 @@ fn three() -> (Vec<Member>, String) {
     ready(begin_three(QUICK_ELECTION, |_| Vec::new()))
 }
 
-/// The same with [`STABLE_LEADER`] and `flags`.
+/// Starts three ready members with [`STABLE_LEADER`] and `flags`. Also returns the value of their
+/// `--cluster` flag.
 pub(crate) fn stable_three(flags: &[&str]) -> (Vec<Member>, String) {
     ready(begin_three(STABLE_LEADER, |_| flags.to_vec()))
 }
@@ -331,7 +333,7 @@ fn one_grows_to_three_and_shrinks_again() {
     assert!(code == 1 && log.contains("member `n3` was removed from the cluster"), "{code}: {log}");
     assert_eq!(tenure(&endpoint, &["member", "remove", "n3"]).code, 19);
 
-    // The leader can be removed too, and hands over first.
+    // The leader can be removed too, and transfers leadership first.
     let gone = leader(&endpoint);
     let stays = if gone == "n0" { others[0].address() } else { &endpoint };
     ok(stays, &["member", "remove", &gone]);
@@ -366,7 +368,7 @@ fn a_mistyped_address_costs_no_majority() {
     wait_for("the address to be corrected", || peer_of(&endpoint, "n1") == right);
     ok(&both, &["put", "a", "2"]);
 
-    // It restarts with the flags of its first start, but on another port.
+    // The new member restarts with the flags of its first start, but on another port.
     new.server.kill();
     new.peer = free_address();
     new.begin_again(&["--join", &token]);
@@ -419,7 +421,7 @@ fn endpoints_of_two_clusters_are_reported() {
     assert!(!ok(&one.address, &["status"]).contains("ANOTHER"));
 }
 
-/// This happens to two servers on one machine with the default `--peer-listen`.
+/// The peer port is taken if two servers on one machine use the default `--peer-listen`.
 #[test]
 fn a_member_without_a_peer_port_cannot_add_members() {
     let port = free_address();
@@ -461,7 +463,7 @@ fn two_of_three_serve_everything_and_name_the_missing_member() {
     ok(third.address(), &["counter", "add", "c", "1"]);
 }
 
-/// More than any disk has, so that it counts as full immediately.
+/// A disk reserve that is larger than any disk, so that the disk counts as full immediately.
 const ALL: &str = "1000000GiB";
 
 #[test]
@@ -469,7 +471,7 @@ fn a_full_follower_passes_requests_on() {
     let (members, _) =
         ready(begin_three(STABLE_LEADER, |n| vec!["--disk-reserve", if n == 0 { ALL } else { "64MiB" }]));
     let full = members[0].address().to_owned();
-    // A leader without space hands over to a member that has some.
+    // A leader without disk space transfers leadership to a member that has some.
     wait_for("another to lead", || leader(&full) != "n0");
     ok(&full, &["put", "a", "1"]);
     ok(&full, &["lock", "l", "--", "true"]);
@@ -540,7 +542,7 @@ fn a_dead_member_is_replaced_by_one_command_and_does_not_come_back() {
     new.server.await_ready();
     assert_eq!(ok(new.address(), &["get", "k"]), "v");
 
-    // It restarts without the token, because its directory has its identity.
+    // The new member restarts without the token, because its directory stores its identity.
     new.server.stop();
     new.begin_again(&[]);
     new.server.await_ready();
@@ -565,7 +567,8 @@ fn a_dead_member_is_replaced_by_one_command_and_does_not_come_back() {
     assert_eq!(ok(&endpoint, &["get", "k"]), "v");
 }
 
-/// A member without the others still answers stale reads, and reports how old the data may be.
+/// A member that is cut off from the cluster still serves stale reads, and reports how old the data
+/// may be.
 #[test]
 fn a_stale_read_reports_its_age() {
     let (mut members, _) = stable_three(&[]);
@@ -591,7 +594,7 @@ fn a_stale_read_reports_its_age() {
     });
     let killed = std::time::Instant::now();
     wait_for("the majority to be missed", || tenure(alone.address(), &["get", "k"]).code == 69);
-    // The age is an upper bound, which grows with the clock while no other member answers.
+    // The age is an upper bound, which grows with the clock while no other member responds.
     let elapsed = u64::try_from(killed.elapsed().as_millis()).unwrap();
     let (first, second) = (age(), age());
     assert!(first + 500 >= elapsed && second >= first, "{first} and {second} ms, {elapsed} ms after the others ended");
@@ -612,7 +615,7 @@ fn a_stale_read_reports_its_age() {
     });
 }
 
-// How members recognise each other.
+// ---- Authentication between members ----
 
 /// A file with a new secret, as an operator makes it.
 fn secret_in(directory: &std::path::Path) -> String {
@@ -641,7 +644,7 @@ fn one_secret_makes_three_members_speak_tls() {
     members[1].begin_again(&[]);
     members[1].server.await_ready();
     assert_eq!(ok(members[1].address(), &["get", "k"]), "v");
-    // Only its owner can read it, and no backup has it.
+    // Only its owner can read the stored secret, and backups do not contain it.
     let kept = members[1].server.data.join("cluster-secret");
     let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&kept).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o600);
@@ -663,7 +666,8 @@ fn one_secret_makes_three_members_speak_tls() {
     assert!(code == 1 && log.matches("was removed from the cluster").count() >= 2, "{code}: {log}");
 }
 
-/// This happens when a pod is replaced: the others only know its old address.
+/// A member's address changes when its pod is replaced, and the other members only know the old
+/// address.
 #[test]
 fn a_member_restarts_at_another_address() {
     let directory = tempfile::tempdir().unwrap();

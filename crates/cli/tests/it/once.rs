@@ -83,7 +83,8 @@ fn the_fields_of_a_key_may_be_in_any_order() {
     assert_eq!(keys, ["type=mail,user=1", "type=mail,user=2"]);
 }
 
-/// This happens in a script whose variable is not set. All of its work would have the same key.
+/// A field is empty if a script's variable is not set. All of the script's work would then have the
+/// same key.
 #[test]
 fn a_field_without_a_value_is_refused() {
     let server = Server::start(&[]);
@@ -257,7 +258,8 @@ fn work_whose_outcome_is_unknown_is_not_repeated() {
     assert_eq!(again("report", &["--on-death", "retry"]).out, "again\n");
 }
 
-/// Otherwise they would decide about a record with the same key in another namespace or scope.
+/// The printed commands must repeat the namespace and the scope, or they would reconcile another
+/// record with the same key.
 #[test]
 fn the_commands_that_decide_work_as_they_are_printed() {
     let server = Server::start(&[]);

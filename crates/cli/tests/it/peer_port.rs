@@ -107,7 +107,7 @@ fn no_message_ends_a_member() {
         let (mut stream, kind, body) = send_hello(member, &stranger, &[]);
         assert_eq!(kind, REFUSED);
         assert!(PeerRefusal::decode(&body).unwrap().reason.contains("is not a member of this cluster"));
-        // It has hung up, or will.
+        // The member has closed the connection or is about to, so the write may fail.
         let _ = stream.write_all(&frame(REFUSED, &refusal.encode()));
     }
 
@@ -130,7 +130,8 @@ fn no_message_ends_a_member() {
     };
     for at in [0, 2] {
         for forged_message in lies(ids[at]) {
-            // The lie comes with the hello, because the real member soon takes its connection back.
+            // Send the forged message together with the hello, because the real member soon
+            // reconnects and replaces this connection.
             let (mut stream, kind, body) = send_hello(&members[at], &impostor, &forged_message);
             assert_eq!(kind, WELCOME, "{:?}", PeerRefusal::decode(&body));
             // The member closes or resets the connection.
@@ -144,7 +145,7 @@ fn no_message_ends_a_member() {
     members[0].server.await_log("sent an impossible message: its term is not possible");
     wait_for("the metric", || {
         let metrics = members[0].server.get("/metrics").body;
-        // After an election, the lies of the old term are ignored and not counted.
+        // After an election, forged messages of the old term are ignored and not counted.
         let total = metrics.lines().find_map(|line| line.strip_prefix("tenure_peer_messages_impossible_total "));
         total.is_some_and(|total| (2..=5).contains(&total.parse::<u64>().unwrap()))
     });

@@ -61,8 +61,8 @@ fn a_waiting_receiver_gets_the_next_job_and_a_killed_one_gets_none() {
     ok(at, &["queue", "configure", "q"]);
     let mut stays = waiting(at, "q");
     wait_for("the receiver", || receivers(&server) == 1);
-    // The receiver is killed, and its wait ends with its connection. If it only timed out, the
-    // earlier wait would be over, too.
+    // The receiver is killed, and its wait must end with its connection. If the wait merely timed
+    // out, the earlier receiver's wait would have ended too.
     let gone = waiting(at, "q");
     wait_for("the second receiver", || receivers(&server) == 2);
     drop(gone);
@@ -125,7 +125,8 @@ fn a_worker_runs_a_command_for_each_job_and_stops_in_order() {
         "read -r line; [ \"$line\" = fail ] && {{ echo broken >&2; exit 3; }}; echo \"$line $TENURE_ATTEMPT\" >> {}",
         out.display()
     );
-    // If the waits of the worker only timed out, this earlier one would be over, too.
+    // This earlier wait is a canary: if the worker's waits merely timed out, it would have ended
+    // too.
     ok(at, &["queue", "configure", "canary"]);
     let _canary = waiting(at, "canary");
     wait_for("the canary", || receivers_of(&server, "canary") == 1);
@@ -293,7 +294,8 @@ fn a_killed_worker_takes_its_command_with_it_and_a_killed_server_no_result() {
     let script = format!("echo $$ >> {}; until [ -e {} ]; do sleep 0.05; done", began.display(), go.display());
     ok(&at, &["queue", "configure", "q", "--backoff", "0", "--max-attempts", "100"]);
     ok(&at, &["queue", "put", "q", "one"]);
-    // On a busy machine it may lose the job and run it again, so the runs are counted afterwards.
+    // On a busy machine the worker may lose the job and run it again, so the runs are counted
+    // afterwards.
     let first = worker(&at, &["--visibility", "3s", "--", "sh", "-c", &script]);
     wait_for("the command", || lines(&began) > 0);
     drop(first);
@@ -304,13 +306,14 @@ fn a_killed_worker_takes_its_command_with_it_and_a_killed_server_no_result() {
     wait_for("the command again", || lines(&began) > runs);
     server.kill();
     std::fs::write(&go, "").unwrap();
-    // This outage is the fault: it is longer than the delivery and than the time limit of a call.
+    // This outage is the injected fault: it is longer than the delivery and than the time limit of
+    // a call.
     std::thread::sleep(SHORT_LEASE + Duration::from_millis(500));
     second.await_stderr("no server takes requests");
     server.start_again(&[]);
     wait_for("the ack", || count(&at, "done") == 1);
     assert_eq!(lines(&began), runs + 1, "it did not run again");
-    // The ack also waits for the next job, so its response comes only with that.
+    // The ack is combined with a wait for the next job, so its response arrives only with that job.
     ok(&at, &["queue", "put", "q", "two"]);
     second.await_stderr("takes requests again");
     second.signal(Signal::TERM);
@@ -517,7 +520,7 @@ async fn a_job_is_released_when_its_handler_has_ended() {
         let (taking, finished) = (taking.clone(), finished.clone());
         async move {
             taking.send(job).unwrap();
-            // This blocks only its own thread.
+            // The handler blocks only its own thread.
             let _ = tokio::task::block_in_place(|| finished.lock().unwrap().recv());
             std::future::pending::<Result<(), JobFailure>>().await
         }
@@ -541,7 +544,7 @@ async fn a_receive_that_is_dropped_waits_no_more() {
     let queue = client.queue("q");
     set_up(&client, v1::QueueSettings::default()).await;
     let receive = || tokio::spawn(queue.receive().wait(WAIT_MAX).into_future());
-    // If the dropped wait only timed out, this earlier one would be over, too.
+    // This earlier wait is a canary: if the dropped wait merely timed out, it would have ended too.
     let stays = receive();
     until("the first one waits", async || counts(&client).await.receivers == 1).await;
     let dropped = receive();

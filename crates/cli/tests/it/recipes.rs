@@ -257,7 +257,8 @@ impl Computer {
 
 impl Drop for Computer {
     fn drop(&mut self) {
-        // This closes the input of the first process. The system kills all others when that ends.
+        // Waiting closes the input of the namespace's first process. When that exits, the kernel
+        // kills all other processes.
         let _ = self.init.wait();
     }
 }
@@ -286,7 +287,7 @@ impl Terminal {
             }
             assert_eq!(expected.next(), None, "{commands}\ndid not print this line");
         }
-        // This never ends if the page leaves a job running.
+        // This loop never ends if the page leaves a job running.
         self.run("while jobs > ~/jobs; [ -s ~/jobs ]; do sleep 0.1; done");
     }
 

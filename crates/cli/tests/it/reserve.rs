@@ -65,7 +65,8 @@ fn a_command_confirms_by_its_success_and_a_waiter_is_served_by_a_failure() {
     ok(at, &["reserve", "create", "slots", "2"]);
     ok(at, &["reserve", "create", "canary", "1"]);
     let shell = |ttl, script: &str| tenure(at, &["reserve", "slots", "2", "--ttl", ttl, "--", "sh", "-c", script]);
-    // It waits for the end of a later hold with the same TTL, so its own hold must be extended.
+    // The command waits for the end of a later hold with the same TTL, so its own hold must be
+    // extended.
     let canary = format!("{TENURE} reserve canary 1 --ttl {SHORT_TTL} --wait 1h > /dev/null");
     let failed = shell(SHORT_TTL, &format!("{canary} && {canary} && echo $TENURE_POOL $TENURE_QUANTITY; exit 7"));
     assert_eq!((failed.code, failed.out.trim()), (7, "slots 2"));
@@ -79,7 +80,7 @@ fn a_command_confirms_by_its_success_and_a_waiter_is_served_by_a_failure() {
     assert_eq!(pool(at, "slots")["pool"]["available"], "2");
 }
 
-/// Otherwise the wait would block others, and then hold units that no one uses.
+/// An abandoned wait would block other waiters, and then hold units that are never used.
 #[test]
 fn an_interrupted_wait_has_left_the_list_when_the_command_ends() {
     let server = Server::start(&[]);
@@ -162,7 +163,7 @@ fn a_command_does_not_outlive_a_hold_that_cannot_be_extended() {
     let mut server = Server::start(&[]);
     ok(&server.address, &["reserve", "create", "p", "1"]);
     let started = server.directory.path().join("started");
-    // It ignores the warning.
+    // The command ignores the warning.
     let script = "trap '' TERM; : > started; exec sleep 600";
     let mut run = tenure_at(&server.address);
     run.args(["reserve", "p", "1", "--ttl", SHORT_TTL, "--", "sh", "-c", script]).current_dir(server.directory.path());

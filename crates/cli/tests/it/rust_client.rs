@@ -40,8 +40,8 @@ pub(crate) async fn outlives_its_lease(records: &Idempotent, key: &str) {
     .await;
 }
 
-/// A server remembers at most 500,000 answers, for ten minutes. If each change of a client took one
-/// of them, the client would soon be refused.
+/// A server remembers at most 500,000 responses, for ten minutes. If each change of a client needed
+/// one of these entries, the client would soon be refused.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_busy_client_leaves_little_to_remember() {
     let server = Server::start(&[]);
@@ -89,7 +89,7 @@ async fn waits_sessions_and_the_rest_leave_little_to_remember() {
         );
     }
     // There were 180 waits and 480 other requests. The server only keeps the long wait, the rest of
-    // its series, and answers that are not yet acknowledged.
+    // its series, and responses that are not yet acknowledged.
     few_are_kept(&server, 64 + 20).await;
     held.release().await.unwrap();
     within_limit(waiting).await.unwrap().unwrap().release().await.unwrap();
@@ -181,7 +181,8 @@ async fn an_unclaimed_grant_is_released() {
     let is_reserved = async || client.read(pool.clone()).await.unwrap().pool.unwrap().held > 0;
     let is_running = async || records.get("key").await.is_ok_and(|record| record.state == "running");
     until("granted", async || is_held().await && is_led().await && is_reserved().await && is_running().await).await;
-    // The response to a later change arrives after theirs, on the same stream.
+    // The response to a later change arrives after the responses to the calls above, on the same
+    // stream.
     client.put("marker", "x").await.unwrap();
     drop((lock, campaign, hold, begin));
     until("the lock is free", async || !is_held().await).await;
@@ -267,7 +268,7 @@ async fn switchable_proxy(server: String) -> (String, watch::Sender<bool>) {
 async fn a_failed_release_continues_in_the_background() {
     let server = Server::start(&[]);
     let (address, is_up) = switchable_proxy(server.address.clone()).await;
-    // It has the default timeout, which the healthy calls must meet.
+    // This client has the default timeout, which the healthy calls must meet.
     let (client, direct) = (Client::with_options([address], ClientOptions::default()).unwrap(), connect(&server));
     let session = client.session().ttl(HOUR).await.unwrap();
     let (failing, left) = (session.lock("failing").await.unwrap(), session.lock("left").await.unwrap());
@@ -276,7 +277,8 @@ async fn a_failed_release_continues_in_the_background() {
     until("the connections are closed", async || is_up.receiver_count() == 1).await;
     drop(start(left.release()).await);
     drop(dropped);
-    // This comes last, so that the outage outlasts the timeouts of the other two releases as well.
+    // Release this lock last, so that the outage outlasts the timeouts of the other two releases as
+    // well.
     failing.release().await.unwrap_err();
     is_up.send_replace(true);
     for name in ["failing", "left", "dropped"] {

@@ -113,7 +113,8 @@ fn a_thousand_simultaneous_connections_are_accepted() {
     let count = ALL.min(queue * 9 / 10);
     let server = Server::start(&[]);
     server.freeze();
-    // The system accepts connections for a stopped server while the queue has room. Others hang.
+    // The kernel accepts connections for a stopped server until the accept queue is full. Further
+    // connections hang.
     let address = server.address.parse().unwrap();
     let connect = |n| TcpStream::connect_timeout(&address, LIMIT).unwrap_or_else(|e| panic!("connection {n}: {e}"));
     let _open: Vec<_> = (0..count).map(connect).collect();
@@ -121,7 +122,7 @@ fn a_thousand_simultaneous_connections_are_accepted() {
     wait_for("all to be accepted", || server.open_files() > count);
 }
 
-/// `systemctl start` waits for this.
+/// `systemctl start` waits for the member's readiness notification.
 #[test]
 fn the_first_of_three_members_is_ready_without_the_others() {
     let (directory, socket) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());

@@ -13,7 +13,7 @@ use crate::supervise::{Process, is_alive, tenure_at};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-/// An HTTP server that answers every request with a status that can be changed.
+/// An HTTP server that responds to every request with a status that can be changed.
 struct Web {
     address: String,
     status: Arc<AtomicU16>,
@@ -189,7 +189,8 @@ fn a_member_without_active_checks_probes_nothing() {
     let web = Web::start();
     let at = server.address.as_str();
     post(&server, "register", &probed("web", &web));
-    // Another member probes an instance twice that was registered later.
+    // As a canary, wait until another member has twice probed an instance that was registered
+    // later.
     let (probing, canary) = (Server::start(&[]), Web::start());
     post(&probing, "register", &probed("web", &canary));
     canary.await_more_probes(2);
@@ -305,7 +306,7 @@ fn over_http_with_a_long_poll_and_events() {
     };
     assert_eq!(register("x", json!({ "service": "canary" })).status, 200);
     await_streams(1);
-    // If the second poll only timed out, this earlier one would be over, too.
+    // This earlier poll is a canary: if the second poll merely timed out, it would have ended too.
     let canary = poll("canary");
     await_streams(2);
     let waiting = poll("api");
@@ -381,7 +382,7 @@ fn a_registered_command() {
     assert_eq!(health(at, "job", "j"), "absent");
 }
 
-/// It would seem healthy, but no caller could reach it.
+/// An instance without a port would seem healthy, but no caller could reach it.
 #[test]
 fn a_command_without_a_port_is_registered_with_a_warning() {
     let server = Server::start(&[]);
@@ -463,7 +464,8 @@ fn both_hosts_learn_that_they_have_registered_the_same_id() {
     assert_eq!(refused.code, 1, "{}", refused.err);
     assert!(refused.err.contains(" s ago by host `elsewhere`, at 10.0.0.9:9"), "{}", refused.err);
     post(&server, "deregister", &json!({ "service": "job", "instance": "j" }));
-    // The same the other way round, until the other one uses force.
+    // With the roles reversed, the second registration is refused too, until it forces a
+    // replacement.
     let long = run_job(at, "exec sleep 600");
     wait_for_health(at, "job", "j", "passing");
     let (status, held) = elsewhere(json!({}));
@@ -519,7 +521,7 @@ async fn until(cache: &mut tenure_client::ServiceCache, expected: &[(&str, u64)]
 }
 
 /// The client registers an instance again that was removed, or whose session has ended. Its cache
-/// keeps the last known instances while no server answers.
+/// keeps the last known instances while no server responds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_registration_is_restored_and_a_cache_survives_an_outage() {
     let mut server = Server::start(&[]);

@@ -1,5 +1,5 @@
-//! Streams and waits at a member that has lost the others: they end with an error in every API, and
-//! our clients continue at another member.
+//! Streams and waits at a member that is cut off from the cluster: they end with an error in every
+//! API, and our clients continue at another member.
 
 use std::fs;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -62,8 +62,8 @@ struct Group {
 
 impl Group {
     fn start() -> Self {
-        // It listens on 127.0.0.2, because the others would find it at 127.0.0.1 even if the wire
-        // is cut.
+        // The first member listens on 127.0.0.2, because the other members would find it at
+        // 127.0.0.1 even after the proxy is cut.
         let real = free_address().replace("127.0.0.1", "127.0.0.2");
         let wire = CuttableProxy::to(real.clone());
         let (second, third) = (free_address(), free_address());

@@ -97,8 +97,8 @@ pub(crate) fn is_alive(pid: &str) -> bool {
 
 // ---- The supervisor ----
 
-/// Each way to run a command, up to the `--`. `queue work` is separate, because it gives its job
-/// back when it ends.
+/// Each way to run a command, up to the `--`. `queue work` is separate, because it releases its job
+/// when it ends.
 const COMMANDS: [&[&str]; 5] = [
     &["lock", "l", "--ttl", "1h"],
     &["elect", "e", "--ttl", "1h"],
@@ -199,7 +199,8 @@ fn with_pool() -> Server {
 /// A stopped supervisor cannot end commands whose lease has expired.
 #[test]
 fn v2_ctrl_z_stops_what_ignores_it() {
-    // It waits with a built-in command: a shell that is inside `vfork` is never shown as stopped.
+    // The script waits with a built-in command, because a shell that is inside `vfork` never
+    // appears as stopped.
     const SCRIPT: &str = "
         trap '' TSTP
         setsid sh -c 'echo $$ > outside; exec sleep 600' &
@@ -239,7 +240,7 @@ fn v1_nothing_outlives_its_supervisor() {
     }
 }
 
-/// `kill -9 -- -GROUP` and `timeout -s KILL` do this.
+/// `kill -9 -- -GROUP` and `timeout -s KILL` kill the supervisor's whole process group.
 #[test]
 fn v1_nothing_outlives_a_group_that_is_killed_as_a_whole() {
     let server = Server::start(&[]);
@@ -298,7 +299,8 @@ fn type_into(run: &Run, line: &str, typed: &str) -> (Process, std::process::Chil
     (terminal, keys)
 }
 
-/// `sudo` and `ssh` ask for passwords like this. The next program gets the terminal back.
+/// `sudo` and `ssh` prompt for passwords by reading from the terminal. Afterwards, the next program
+/// must get the terminal back.
 #[test]
 #[ignore = "needs script"]
 fn v6_a_command_can_ask_a_question() {
@@ -333,7 +335,7 @@ fn v6_ctrl_c_ends_a_command_that_has_asked() {
     assert_eq!(terminal.wait(), Some(130));
 }
 
-/// The user may be typing there.
+/// The user may be typing at the terminal while the command waits in the background.
 #[test]
 #[ignore = "needs script"]
 fn a_command_that_waits_in_the_background_writes_nothing_to_the_terminal() {
@@ -382,8 +384,8 @@ fn ctrl_z_stops_a_command_in_a_container() {
     assert_eq!(Process::start(container(&run).args(["bash", "-c", &script]).stdin(Stdio::null())).wait(), Some(0));
 }
 
-/// `docker stop` sends SIGTERM to the first process of a container. The system does not end that
-/// one.
+/// `docker stop` sends SIGTERM to the first process of a container, which the kernel does not
+/// terminate by default.
 #[test]
 #[ignore = "needs user namespaces"]
 fn sigterm_ends_the_first_process_of_a_container() {
@@ -580,7 +582,7 @@ fn what_a_command_leaves_behind_keeps_nothing_open() {
     }
 }
 
-/// The server accepts connections, but does not answer.
+/// The server accepts connections, but does not respond.
 #[test]
 fn v2_a_frozen_server_ends_the_command_with_its_lease() {
     let server = with_pool();
@@ -601,7 +603,8 @@ fn v2_a_frozen_server_ends_the_command_with_its_lease() {
     for ((words, _run, mut supervisor), family) in runs.into_iter().zip(families) {
         wait_for_end_of(&family, &format!("the end of what {words:?} ran"));
         if words[0] == "once" {
-            // It ends after it has reported that its work may be half done.
+            // The supervisor exits only after it has reported to the server that its work may be
+            // half done.
             server.thaw();
         }
         assert_eq!(supervisor.wait(), Some(76), "{words:?}");
@@ -613,7 +616,7 @@ fn a_service_gets_the_signal_to_stop_without_a_server() {
     let server = Server::start(&[]);
     let run = Run::new(&server);
     let script = "trap 'echo x > stopped; exit 0' TERM; echo x > up; while :; do sleep 0.02; done";
-    // The first one would hang if it waited for the server before it passed the signal on.
+    // This supervisor would hang if it waited for the server before it forwarded the signal.
     let mut patient = Process::start(run.command(SERVICE, script).env("TENURE_COMMAND_TIMEOUT", "1h"));
     run.await_file("up");
     let other = Run::new(&server);
@@ -631,7 +634,7 @@ fn a_service_gets_the_signal_to_stop_without_a_server() {
     assert_eq!(patient.wait(), Some(0));
 }
 
-/// Long before the next renewal, which is due after a third of the ttl.
+/// The command must be stopped long before the next renewal, which is due after a third of the TTL.
 #[test]
 fn a_lock_that_is_taken_away_stops_its_command_within_a_second() {
     for how in ["force", "session"] {
@@ -688,7 +691,8 @@ fn a_command_that_is_never_retried_outlives_an_outage() {
     run.await_file("up");
     let directory = run.directory;
     server.kill();
-    // It prints this when its heartbeats have failed for a second, so its lease has ended.
+    // The supervisor prints this when its heartbeats have failed for a second, so its lease has
+    // ended.
     supervisor.await_stderr("no server takes requests");
     server.start_again(&[]);
     fs::write(directory.path().join("go"), "x").unwrap();

@@ -38,12 +38,12 @@ fn openssl(args: &[&str]) {
     assert!(succeeded, "openssl {args:?}: {output}");
 }
 
-/// Status and body.
+/// Runs `curl`, and returns the status and the body.
 fn curl(args: &[&str]) -> (u32, String) {
     curl_by("curl", &[], args)
 }
 
-/// The same for a `program` that runs `curl` if its arguments begin with `prefix`.
+/// Like [`curl`], but through a `program` that runs `curl` if its arguments begin with `prefix`.
 fn curl_by(program: &str, prefix: &[&str], args: &[&str]) -> (u32, String) {
     let (succeeded, output) = run(program, &[prefix, &["-q", "-sS", "-w", "\n%{http_code}"], args].concat(), "");
     let (body, code) = output.rsplit_once('\n').unwrap_or(("", &output));
@@ -134,7 +134,8 @@ fn words<'a>(parts: &[&'a [String]]) -> Vec<&'a str> {
     parts.iter().flat_map(|part| part.iter()).map(String::as_str).collect()
 }
 
-/// The status of a request in plain text. Open connections end without one when plain text ends.
+/// The status of a plain text request. `None` if the connection is closed without a response, as
+/// when plain text is turned off.
 fn plain_status(address: &str) -> Option<u16> {
     http(address, "GET", "/health", "", b"").ok().map(|response| response.status)
 }
@@ -683,7 +684,7 @@ fn three_members_move_to_tls_while_clients_write() {
             output.contains("3 of 3 voters are up") && output.contains("members speak TLS")
         });
     }
-    // This survives a restart, and members without the secret are now refused.
+    // The TLS-only setting survives a restart, and members without the secret are now refused.
     members[2].server.stop();
     let data = members[2].server.data.clone();
     fs::remove_file(data.join("cluster-secret")).unwrap();

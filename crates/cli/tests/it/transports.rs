@@ -23,7 +23,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::tokio_stream;
 use tonic::transport::Channel;
 
-/// Messages as bytes.
+/// A gRPC codec that passes messages through as bytes.
 #[derive(Clone, Default)]
 struct RawCodec;
 
@@ -295,7 +295,7 @@ async fn f4_unknown_protobuf_fields_are_ignored() {
     }
 }
 
-/// Creates things in every state. Returns their ids and tokens under the names with `$` that the
+/// Creates objects in every state. Returns their ids and tokens, keyed by the `$` names that the
 /// table uses.
 fn create_objects(transports: &Transports) -> BTreeMap<&'static str, String> {
     let text = |value: &Value| value.as_str().unwrap_or_else(|| panic!("{value}")).to_owned();
@@ -450,7 +450,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     ("Txns.Run", r#"{"requires":[{"not_done":{"key":"done"}}],"then":[{"put":{"key":"k","value":"x"}}]}"#, "CONFLICT"),
 ];
 
-/// Fields that have an expectation of the caller.
+/// The request fields with which a caller states an expectation, such as a token.
 const EXPECTATIONS: [&str; 9] = [
     "token",
     "expected_token",

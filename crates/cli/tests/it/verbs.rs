@@ -1,5 +1,5 @@
-//! The command line does what its words say: every kind of object has the same verbs, a wrong guess
-//! changes nothing, and a list hides nothing.
+//! The command line is predictable: every kind of object has the same verbs, a wrong guess changes
+//! nothing, and a list hides nothing.
 
 use serde_json::json;
 
@@ -74,7 +74,7 @@ fn delete_removes_the_object_and_nothing_else() {
 
 #[test]
 fn a_wrong_guess_is_refused_with_the_right_command() {
-    // No server answers, so exit code 64 also shows that no request was sent.
+    // No server is running, so exit code 64 also shows that no request was sent.
     for (line, hint) in [
         ("lock status x", "`tenure lock get x`"),
         ("lock unlock x", "`tenure lock release x`"),
@@ -94,7 +94,7 @@ fn a_wrong_guess_is_refused_with_the_right_command() {
         ("reserve cancel x 2", "--token"),
         ("reserve release 2", "`tenure reserve cancel 2`"),
         ("gate status", "`tenure gate get`"),
-        // These would be a range of keys.
+        // These command lines would otherwise delete a range of keys.
         ("delete queue reports", "`tenure queue delete reports`"),
         ("-n team rm jobs x", "`tenure -n team job rm x`"),
         ("get schedule x", "`tenure schedule get x`"),

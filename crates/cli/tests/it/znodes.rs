@@ -1,4 +1,4 @@
-//! What operators see of ZooKeeper's clients: their nodes in the native API, and `tenure status`.
+//! What operators see of ZooKeeper clients: their znodes in the native API, and `tenure status`.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -13,7 +13,7 @@ type Acl<'a> = (i32, &'a str, &'a str);
 const OPEN: Acl<'_> = (31, "world", "anyone");
 const SECRET: Acl<'_> = (31, "digest", "super:D/InIHSb7yEEbrWz8b9l71RjZJU=");
 
-/// Enough of a client of ZooKeeper to create and watch nodes.
+/// A minimal ZooKeeper client that can create and watch znodes.
 pub(crate) struct ZooKeeperClient {
     stream: TcpStream,
     pub(crate) timeout_ms: i32,
@@ -29,7 +29,8 @@ fn int(bytes: &[u8], at: usize) -> i32 {
 }
 
 impl ZooKeeperClient {
-    /// Asks for a timeout of ten minutes. `None` if the member closes the connection.
+    /// Connects with a requested session timeout of ten minutes. Returns `None` if the member
+    /// closes the connection.
     pub(crate) fn try_connect(address: &str) -> Option<Self> {
         let stream = TcpStream::connect(address).ok()?;
         stream.set_read_timeout(Some(LIMIT)).unwrap();
@@ -84,7 +85,7 @@ impl ZooKeeperClient {
         }
     }
 
-    /// Sets a watch, too.
+    /// Checks whether a znode exists, and sets a watch on it.
     pub(crate) fn exists(&mut self, path: &str) -> bool {
         self.send(3, &[sized(path.as_bytes()), vec![1]].concat());
         self.code() == 0
@@ -110,7 +111,7 @@ fn paths(list: &Value) -> Vec<String> {
 #[test]
 fn a_long_list_of_children_is_read_and_deleted_in_pieces() {
     let (server, mut client, _) = start();
-    // `-` sorts before `/`, so the nodes below `a` come between its siblings.
+    // `-` sorts before `/`, so the znodes below `a` come between its siblings.
     let mut children: Vec<String> = ["/big/a", "/big/a-b", "/big/a0"].map(str::to_owned).into();
     children.extend((0..2_100).map(|n| format!("/big/n{n:04}")));
     client.create_all(&["/big", "/big-2", "/big0"], b"", OPEN, 0);
@@ -140,7 +141,7 @@ fn a_long_list_of_children_is_read_and_deleted_in_pieces() {
     assert_eq!(paths(&call(&server, "nodes", json!({}))), ["/big-2", "/big0", "/zookeeper"]);
     assert_eq!(call(&server, "nodes:get", json!({"path": "/"}))["node"]["children"], 3);
 
-    // Large nodes make a piece smaller.
+    // Large znodes reduce the number that one call deletes.
     client.create_all(&["/big0/1", "/big0/2", "/big0/3", "/big0/4", "/big0/5"], &vec![7; (1 << 20) - 100], OPEN, 0);
     assert_eq!(call(&server, "nodes:delete", json!({"path": "/big0", "recursive": true}))["deleted"], "4");
 }
@@ -197,7 +198,7 @@ fn an_acl_applies_to_the_native_api_unless_the_caller_manages_the_znode() {
         denied(ask(user, "nodes:delete", json!({"path": "/app/locked", "recursive": true})), "an ACL protects");
     };
     acl_holds("");
-    // The refusal also undoes what came before in the same piece.
+    // The refusal also undoes the earlier deletions of the same call.
     denied(ask("", "nodes:delete", json!({"path": "/app", "recursive": true})), "an ACL protects");
     assert!(ask("", "nodes:get", json!({"path": "/app/open"})).out.contains("public"));
     let unlocked = call(&server, "nodes:delete", json!({"path": "/lost", "recursive": true, "ignore_acl": true}));

@@ -49,7 +49,7 @@ fn the_sample_file_starts_a_member_that_says_what_it_did() {
     assert!(code == 64 && reason.contains("0.0.0.0:0 can be reached from other machines"), "{reason}");
 }
 
-/// As the tests of go-zookeeper start them.
+/// Starts the members in the same way as the tests of go-zookeeper.
 #[test]
 fn three_members_share_a_machine_under_the_name_of_the_script() {
     let clients = [(); 3].map(|()| free_address());
@@ -96,7 +96,7 @@ fn the_data_of_a_zookeeper_is_not_silently_left_behind() {
     let hint = format!("tenure migrate from-zookeeper HOST:PORT --data-dir {}/tenure --name n7\n", path.display());
     assert!(code == 64 && reason.contains(&hint) && !path.join("tenure").exists(), "{reason}");
 
-    // Another member stands for the ZooKeeper.
+    // Another Tenure member acts as the source ZooKeeper.
     let (_source, mut client, source) = crate::znodes::start();
     assert_eq!(client.create("/moved", b""), 0);
     let data = path.join("tenure");
@@ -105,7 +105,7 @@ fn the_data_of_a_zookeeper_is_not_silently_left_behind() {
     let mut server = Server::begin_by(&mut command(path), directory, &own);
     server.await_ready();
     assert!(ZooKeeperClient::connect(&clients).exists("/moved"));
-    // The copy is a cluster of its own, and has no business with the other servers of the file.
+    // The copy is a separate cluster, and must not contact the other servers in the file.
     server.stop();
     other.set_nonblocking(true).unwrap();
     assert!(other.accept().is_err());

@@ -1,9 +1,10 @@
-//! CORS headers for replays and refusals, if the CORS layer is inside the layer for keys.
+//! CORS headers for replays and refusals, for when the CORS layer is inside the idempotency layer.
 //!
-//! The inner service never sees such a request. It cannot be asked either, because axum would run
-//! the handler for any method. So this remembers what the service has allowed in other responses. A
-//! browser sends a preflight request before it sends a key to another origin, but perhaps to
-//! another process. So CORS works best as the outer layer, where this module has nothing to do.
+//! The inner service never sees a request that is replayed or refused. It cannot be probed either,
+//! because axum would run the handler for any method. So this module remembers what the service has
+//! allowed in other responses. A browser sends a preflight request before it sends a key to another
+//! origin, but perhaps to another process. CORS therefore works best as the outer layer, where this
+//! module has nothing to do.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,7 +14,7 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderValue, Method, request::Parts};
 
-/// A full cache is emptied, because clients choose the origins and paths.
+/// The cache is cleared at this size, because clients control the origins and paths.
 const ENTRIES_MAX: usize = 1_024;
 
 /// The CORS headers of the inner service, by origin and path.
@@ -57,7 +58,8 @@ impl CorsEntry {
         }
         let names = [ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_EXPOSE_HEADERS];
         let cors = response.iter().filter(|(name, _)| names.contains(name));
-        // Only responses to the request itself expose headers, so a preflight must not erase them.
+        // Only responses to the actual request list exposed headers, so a preflight must not erase
+        // them.
         let cors: HeaderMap = cors.map(|(name, value)| (name.clone(), value.clone())).collect();
         cache.entry(key.clone()).or_default().extend(cors);
     }

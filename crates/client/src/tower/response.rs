@@ -5,7 +5,7 @@
 //! the same one when it retries.
 //!
 //! An outer layer may still fail to commit, and replace a success with an error. So a success is
-//! only stored once the router or the server has looked at its body, or if the client is gone.
+//! only stored once the router or the server has used its body, or the client has disconnected.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
@@ -51,8 +51,8 @@ where
 #[derive(Debug, Default)]
 pub struct ResponseBody {
     body: BoxBody,
-    /// Gets a message if the body is dropped before any use. The first use closes it instead. Even
-    /// the size counts as a use, because a server never polls an empty body.
+    /// Signalled if the body is dropped without being used; the first use drops the sender instead.
+    /// Even reading the size counts as a use, because a server never polls an empty body.
     on_discard: Mutex<Option<oneshot::Sender<()>>>,
 }
 
@@ -115,7 +115,8 @@ enum AttemptEnd {
 struct RecordedBody {
     sink: BodySink,
     trailers: HeaderMap,
-    /// The frames by which the client would recognize the end.
+    /// The final frames, held back so that the client does not see the end before the response is
+    /// stored.
     last: Vec<Frame<Bytes>>,
 }
 
@@ -136,7 +137,8 @@ impl Recorder {
             ..StoredResult::default()
         };
         let (on_discard, discarded) = oneshot::channel();
-        // An outer layer may replace a refusal with an error page: no commit depends on it.
+        // An outer layer may replace a client error with an error page. That is harmless, because
+        // no commit depends on it.
         let on_discard = (stated.is_none() && !head.replaceable).then_some(on_discard);
         let (to_client, frames) = mpsc::unbounded_channel();
         let remaining = body.size_hint().exact();
@@ -185,7 +187,8 @@ impl Recorder {
         head.headers.extend(stored_trailers(&content.trailers));
         let StoredResult { body, not_retained, .. } = content.sink.finish();
         let is_superseded = self.end(AttemptEnd::Stored(StoredResult { body, not_retained, ..head })).await;
-        // After a broken body the client retries, and gets the response that counts.
+        // If this attempt was replaced, break the body, so that the client retries and gets the
+        // stored response.
         if is_superseded { Err(SUPERSEDED.into()) } else { Ok(content.last) }
     }
 
@@ -210,8 +213,9 @@ impl Recorder {
         self.end(AttemptEnd::Unknown).await;
     }
 
-    /// Returns true if another attempt has replaced this one. This retries until the end is stored,
-    /// but the client waits only for a short time: an error would make it repeat the request.
+    /// Ends the attempt, and returns true if another attempt has replaced it. The call is retried
+    /// in the background until it succeeds. The HTTP client only waits briefly for that, and gets
+    /// no error, which would make it repeat the request.
     async fn end(&self, ending: AttemptEnd) -> bool {
         let attempt = self.attempt.clone();
         let storing = async move {
@@ -230,7 +234,7 @@ impl Recorder {
     }
 }
 
-/// What a poll of the body returns, and its share of the buffer.
+/// The result of polling the body, with the permit for its buffer space.
 type Message = (Option<Result<Frame<Bytes>, BoxError>>, Option<OwnedSemaphorePermit>);
 
 /// Reads a body to its end, and sends all but its last frames to the client.
@@ -239,7 +243,7 @@ async fn relay(
     length: Option<u64>,
     to_client: &mpsc::UnboundedSender<Message>,
 ) -> Result<RecordedBody, BoxError> {
-    // Any body that can be stored fits, so a slow client does not delay the retries.
+    // Any body that can be stored fits into the buffer, so a slow client does not delay retries.
     let buffer = Arc::new(Semaphore::new(BODY_BYTES_MAX));
     let (mut content, mut size) = (RecordedBody::default(), 0);
     loop {
@@ -255,7 +259,7 @@ async fn relay(
             content.last.push(frame);
         } else {
             let permit = buffer.clone().acquire_many_owned(data.len().clamp(1, BODY_BYTES_MAX) as u32).await;
-            // If the client is gone, its retry gets the body.
+            // If the client has disconnected, its retry gets the stored body.
             let _ = to_client.send((Some(Ok(frame)), permit.ok()));
         }
     }

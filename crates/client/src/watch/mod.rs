@@ -25,16 +25,16 @@ use crate::stream::ResumableStream;
 /// What happened to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventKind {
-    /// It was written.
+    /// The key was written.
     Put,
-    /// It was deleted, by a call or with its session.
+    /// The key was deleted, by a call or because its session ended.
     Delete,
 }
 
 /// One change of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchEvent {
-    /// What happened.
+    /// Whether the key was written or deleted.
     pub kind: EventKind,
     /// The new record. After a deletion, it only contains the key and the revision.
     pub record: Record,
@@ -74,7 +74,7 @@ setters! { impl WatchKeys<'_>;
     /// Watches all keys that begin with the given one.
     fn prefix(it) { it.request.prefix = true }
 
-    /// Watches all keys before this one.
+    /// Watches the keys from the given key up to, but not including, `end`.
     fn until(it, end: impl Into<Bytes>) { it.request.end_bytes = end.into() }
 
     /// Begins with the changes of this revision instead of the next change. Refused if it is higher

@@ -17,31 +17,31 @@ use crate::error::Code;
 use crate::error::Error;
 use crate::stream::{ResumableStream, compacted_error};
 
-/// The state of a session, a lock or another thing.
+/// The state of a session, a lock or another object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
-    /// `session`, `lock` and so on.
+    /// The object's kind: `session`, `lock` and so on.
     pub kind: String,
-    /// Its name. For a session, the id in decimal.
+    /// The object's name. For a session, the id in decimal.
     pub name: Vec<u8>,
-    /// The revision of its last change, or of the snapshot if that is unknown.
+    /// The revision of the object's last change, or of the snapshot if that is unknown.
     pub revision: u64,
-    /// Its state, with the names of its primitive. Empty if it was deleted.
+    /// The object's state, with the field names of its primitive. Empty if it was deleted.
     pub facts: BTreeMap<String, String>,
-    /// Its previous state, if it was requested.
+    /// The object's previous state, if it was requested.
     pub prev: BTreeMap<String, String>,
 }
 
-/// An event of a watch of things.
+/// An event of an object watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ObjectEvent {
-    /// It existed when the watch began.
+    /// The object existed when the watch began.
     Snapshot(Object),
     /// The snapshot is complete: the events so far are the state at this revision.
     Synced(u64),
-    /// It was created or changed.
+    /// The object was created or changed.
     Put(Object),
-    /// It was deleted.
+    /// The object was deleted.
     Delete(Object),
     /// Changes were missed: forget the state, because a new snapshot follows.
     Resync,
@@ -55,7 +55,7 @@ pub struct WatchObjects<'a> {
 }
 
 impl Client {
-    /// Watches all things of a kind: `session`, `lock`, `config`, `service` and others, or `any`
+    /// Watches all objects of a kind: `session`, `lock`, `config`, `service` and others, or `any`
     /// for all of them.
     ///
     /// ```no_run
@@ -77,13 +77,13 @@ impl Client {
 }
 
 setters! { impl WatchObjects<'_>;
-    /// Only the thing with this name.
+    /// Watches only the object with this name.
     fn name(it, name: impl Into<String>) {
         it.request.name = name.into();
         it.request.prefix = false;
     }
 
-    /// Only things whose names begin with `prefix`.
+    /// Watches only objects whose names begin with `prefix`.
     fn prefix(it, prefix: impl Into<String>) {
         it.request.name = prefix.into();
         it.request.prefix = true;

@@ -82,7 +82,7 @@ async fn the_highest_token_wins<DB: TestDialect>() {
         let error = line.try_run(&with(&fence_statement, &resource, "33, null, null")).await.unwrap_err();
         assert!(error.contains("stale") || error.contains("more than 1 row"), "{error}");
     }
-    // The same with `Tx`, whose error also says what is wrong.
+    // Check the same through `Tx`, whose error also explains what is wrong.
     let issuer = |digit: &str| Token::new(40).of_issuer(&digit.repeat(32)).unwrap();
     let fence = async |token| Tx::begin(&home.pool).await?.fence("helper", token).await?.commit().await;
     fence(Token::new(34)).await.unwrap();
@@ -391,13 +391,14 @@ async fn text_is_no_higher_than_a_number<DB: TestDialect>() {
         let done = line.try_run(&fence.replace("34", text)).await;
         assert!(done.is_err(), "{text} passed");
     }
-    // The same for operation numbers. A name as bytes would be another resource.
+    // Text must not pass as an operation number either. A name given as bytes would be another
+    // resource.
     for (right, wrong) in [("34, null", "34, '9x'"), ("'reports/nightly', 34", "x'6162', 9")] {
         let done = line.try_run(&fence.replace(right, wrong)).await;
         assert!(done.is_err(), "{wrong} passed");
     }
     assert_eq!(line.query_column("select typeof(token) || token from tenure_fence").await, ["integer10"]);
-    // The same for a token in the row itself.
+    // Text must not pass as a token stored in the row either.
     line.run("create table page (id int, body text, fence_token bigint)").await;
     line.run("insert into page values (1, 'old', 10)").await;
     let done = line.try_run(&statement(DB::PACK, "row").replace("(34", "('9'")).await;

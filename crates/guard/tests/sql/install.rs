@@ -105,7 +105,7 @@ async fn programs_go_on_while_the_pack_is_upgraded<DB: TestDialect>() {
 async fn an_upgrade_waits_for_no_transaction<DB: TestDialect>() {
     let home = home::<DB>().await;
     if DB::KIND == "postgres" {
-        // Now there is something to install.
+        // Drop a function, so that the installation has work to do.
         home.connect().await.run("drop function tenure_once").await;
     }
     let frozen = Tx::begin(&home.pool).await.unwrap().fence("r", Token::new(1)).await.unwrap();
@@ -205,7 +205,8 @@ async fn installing_again_repairs_the_functions<DB: TestDialect>() {
     }
 }
 
-/// Programs install their pack when they start.
+/// Programs install their pack at every start, even under a role without permission to create
+/// anything.
 async fn a_role_that_may_create_nothing_installs_again<DB: TestDialect>() {
     let home = home::<DB>().await;
     let name = home.url.rsplit_once('/').unwrap().1;
@@ -216,7 +217,7 @@ async fn a_role_that_may_create_nothing_installs_again<DB: TestDialect>() {
     Tx::begin(&pool).await.unwrap().fence("r", Token::new(1)).await.unwrap().commit().await.unwrap();
 }
 
-/// The second pack would not have the keys of the first, and the card would be charged again.
+/// A second pack would not have the keys of the first, so work such as a payment would run again.
 async fn a_role_with_a_schema_of_its_own_installs_no_second_pack<DB: TestDialect>() {
     let home = home::<DB>().await;
     let name = home.url.rsplit_once('/').unwrap().1;

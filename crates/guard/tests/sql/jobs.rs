@@ -25,7 +25,8 @@ pub(crate) async fn work<DB: TestDialect>(url: &str, endpoint: &str, pause: &str
             pause_at("reached")
         }
     };
-    // Only a job that will not be acknowledged has to return to the queue soon.
+    // Use a short visibility timeout only for a job that will not be acknowledged and must be
+    // redelivered.
     let acknowledges = ["acknowledged", "never"].contains(&pause);
     let visibility = Duration::from_secs(if acknowledges { 3_600 } else { 2 });
     loop {

@@ -16,7 +16,7 @@ mod worker;
 use std::future::Future;
 use std::time::{Duration, Instant};
 
-/// The limit of every wait. It only ends a test that hangs.
+/// The timeout of every wait. It only serves to end a hanging test.
 const LIMIT: Duration = Duration::from_secs(60);
 
 const WORKER_ENTRY: &str = "fences::a_worker_that_is_frozen_before_its_transaction_is_refused::sqlite";

@@ -206,7 +206,8 @@ async fn a_missing_namespace_refuses_no_message<DB: TestDialect>() {
     assert_eq!(relay(&home, &tenure).sweep().await.unwrap().sent, 1);
 }
 
-/// Otherwise its messages would be sent again and again, and become new jobs after 7 days.
+/// A relay that cannot delete rows would send them again and again, and they would become new jobs
+/// after 7 days.
 async fn a_relay_that_may_not_delete_sends_nothing<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     let name = home.url.rsplit_once('/').unwrap().1;
@@ -233,7 +234,7 @@ async fn a_copy_of_the_database_sends_nothing<DB: TestDialect>() {
     relay(&home, &production).sweep().await.unwrap();
     post(&home, "two").await;
     let Err(Error::OtherIssuer { met, .. }) = relay(&home, &staging).sweep().await else { panic!("it was sent") };
-    // The program stops and names the flag that allows it.
+    // The relay exits, and names the flag that allows sending anyway.
     let mut program = Program::start(&home, &staging);
     let stderr = std::io::read_to_string(program.0.stderr.take().unwrap()).unwrap();
     assert!(stderr.contains(&format!("--allow {met}")), "{stderr}");

@@ -16,7 +16,7 @@ use crate::{LIMIT, wait_for};
 /// A database that tests can start.
 pub(crate) trait TestDialect: Dialect {
     const PACK: Pack;
-    /// Its name in the tasks of workers.
+    /// The database's name in worker task arguments.
     const KIND: &'static str;
 
     /// The address of a new, empty database.
@@ -77,7 +77,7 @@ impl<DB: TestDialect> TestDatabase<DB> {
                 "select 'yes' from information_schema.processlist
                  where db = database() and id <> connection_id() and info like 'insert%'"
             }
-            // SQLite does not list its waiters, so a later writer stands for the statement.
+            // SQLite does not list its waiters, so check that a second writer is blocked instead.
             _ => {
                 line.run("pragma busy_timeout = 50").await;
                 let error = line.try_run("begin immediate").await.unwrap_err();
@@ -211,7 +211,7 @@ impl Tenure {
 pub(crate) async fn tenure() -> Tenure {
     let mut start = Command::new(tenure_program());
     let directory = directory("tenure");
-    // It accepts plain text too.
+    // With `--auto-tls`, the server accepts plain text too.
     start.args(["serve", "--auto-tls", "--listen", "127.0.0.1:0", "--data-dir"]).arg(directory.join("data"));
     let server = Server::start(start, "KILL", directory, 0);
     let address = || {

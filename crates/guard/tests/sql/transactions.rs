@@ -202,7 +202,7 @@ async fn names_that_differ_in_one_byte_are_different<DB: TestDialect>() {
         }
     }
     if DB::KIND == "mysql" {
-        // The same for names and numbers that a procedure call would truncate.
+        // Names and numbers that a procedure call would truncate are refused too.
         for (values, refusal) in [
             ("repeat('r', 4000), 1, null, null", "tenure_resource_is_too_long"),
             ("'r', 99999999999999999999, null, null", "tenure_token_is_too_large"),

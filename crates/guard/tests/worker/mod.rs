@@ -55,7 +55,7 @@ impl Worker {
     }
 }
 
-/// Works like `kill -9`, even for a frozen worker.
+/// Kills the worker like `kill -9`, even if it is frozen.
 impl Drop for Worker {
     fn drop(&mut self) {
         let _ = self.process.kill();

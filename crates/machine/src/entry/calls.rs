@@ -1,5 +1,5 @@
-//! The list of all calls, and what is made of it: the messages that the log carries, and their
-//! replies.
+//! The list of all native API calls, and the enums that are generated from it: the requests that
+//! the log carries, and their replies.
 //!
 //! A caller sends a message of `tenure.v1`. The log carries that same message, and the rule that
 //! applies it returns the message of the reply. Nothing is copied into other types on the way, so a
@@ -19,9 +19,10 @@ use crate::entry::codec::{DecodeError, Reader, Write};
 use crate::entry::coded::{Coded, read_message};
 use crate::types::SessionId;
 
-/// Passes the list of changes to another macro. The numbers are stored and never change. A call
-/// `in_transactions` has the same name in `TxnOp` and `TxnAnswer`. After the number comes the right
-/// that a caller needs: see `check_right!` in `rules/access/checks.rs`.
+/// Passes the list of write calls to another macro. The numbers are stored and never change. A call
+/// under `in_transactions` has the same name in the protobuf messages for a transaction's
+/// operations and replies. The number is followed by the permission that a caller needs: see
+/// `check_permission!` in `rules/access/checks.rs`.
 macro_rules! list_of_changes {
     ($then:ident) => {
         $then! {
@@ -75,7 +76,8 @@ macro_rules! list_of_changes {
             }
             alone {
                 ReservationGiveUp(ReservationGiveUpRequest) = 19: write Pools pool;
-                // `once` in a transaction is this call with operations of its own.
+                // A transaction's `once` is decoded into this call, followed by the operations that
+                // it guards.
                 IdempotencyOnce(IdempotencyOnceRequest) = 58: write Idempotency scope;
                 IdempotencyLeave(IdempotencyLeaveRequest) = 56: write Idempotency scope;
                 JobLeave(LeaveRequest) = 67: user;
@@ -107,7 +109,7 @@ macro_rules! list_of_changes {
     };
 }
 
-/// Passes the list of reads to another macro, each with the right that a caller needs.
+/// Passes the list of read calls to another macro, each with the permission that a caller needs.
 macro_rules! list_of_reads {
     ($then:ident) => {
         $then! {
@@ -132,7 +134,8 @@ macro_rules! list_of_reads {
             ConfigList(ConfigListRequest): list;
             LockGet(LockGetRequest): read Locks name;
             LockList(LockListRequest): list;
-            // These check the right for the path once they have completed it.
+            // The znode reads check the permission themselves, after they have resolved the full
+            // path.
             NodeGet(NodeGetRequest): user;
             NodeList(NodeListRequest): user;
             AccessStatus(AccessStatusRequest): anyone;
@@ -148,18 +151,18 @@ macro_rules! list_of_reads {
 
 pub(crate) use {list_of_changes, list_of_reads};
 
-/// What all changes share. It is not part of the call in the log.
+/// The fields that all write calls share. They are removed from the message before it is logged.
 pub struct CallEnvelope {
     pub namespace: String,
     pub request: Option<v1::RequestMeta>,
 }
 
-/// A message that is a call.
+/// A request message of a write call.
 pub trait CallMessage {
-    /// Separates the call from what all calls share.
+    /// Splits the message into the call and the fields that all calls share.
     fn split_envelope(self) -> (Call, CallEnvelope);
 
-    /// The call with an unchanged message.
+    /// Wraps the message in a `Call`, without removing the shared fields.
     fn into_call(self) -> Call;
 }
 
@@ -171,7 +174,8 @@ macro_rules! declare_changes {
         declare_changes!(@all $($name($request) = $number;)* $($alone($alone_request) = $alone_number;)*);
 
         impl Call {
-            /// The call that an operation of a transaction stands for, if it is a call.
+            /// Converts an operation of a transaction into a call. Returns the operation if it is
+            /// not a call.
             pub fn of_txn(op: v1::txn_op::Op) -> Result<(Self, CallEnvelope), Box<v1::txn_op::Op>> {
                 match op {
                     $(v1::txn_op::Op::$name(it) => Ok(it.split_envelope()),)*
@@ -181,7 +185,8 @@ macro_rules! declare_changes {
         }
 
         impl CallReply {
-            /// The reply in a transaction. `None` if the call cannot be part of one.
+            /// Converts the reply into its form inside a transaction's reply. `None` if the call
+            /// cannot be part of a transaction.
             pub fn into_txn(self) -> Option<v1::txn_answer::Answer> {
                 match self {
                     $(Self::$name(it) => Some(v1::txn_answer::Answer::$name(it)),)*
@@ -191,11 +196,11 @@ macro_rules! declare_changes {
         }
     };
     (@all $($name:ident($request:ident) = $number:literal;)*) => {
-        /// A change that a caller asks for: its message, without namespace and request id.
+        /// A write call of the native API: the caller's message, without namespace and request id.
         #[derive(Clone, Debug, PartialEq)]
         pub enum Call { $($name(v1::$request),)* }
 
-        /// The message of the reply, without header.
+        /// The reply message of a write call, without its header.
         #[derive(Clone, Debug, PartialEq)]
         pub enum CallReply { $($name(<v1::$request as Method>::Reply),)* }
 
@@ -217,7 +222,7 @@ macro_rules! declare_changes {
         }
 
         impl CallReply {
-            /// The bytes of the reply.
+            /// Encodes the reply with the given header.
             pub fn encode(&self, header: &v1::Header) -> Bytes {
                 match self { $(Self::$name(it) => with_header(header, it),)* }
             }
@@ -270,10 +275,10 @@ list_of_changes!(declare_changes);
 
 macro_rules! declare_reads {
     ($($name:ident($request:ident): $($right:ident)*;)*) => {
-        /// A message that reads the state.
+        /// A read call of the native API.
         pub enum Query { $($name(v1::$request),)* }
 
-        /// Its reply, without header.
+        /// The reply message of a read call, without its header.
         pub enum QueryReply { $($name(<v1::$request as Method>::Reply),)* }
 
         impl Query {
@@ -291,14 +296,14 @@ macro_rules! declare_reads {
                 match self { $(Self::$name(it) => Method::namespace(it),)* }
             }
 
-            /// Whether the member may answer from its own state, which may be behind.
+            /// Whether the member may serve the read from its local state, which may be stale.
             pub fn is_stale(&self) -> bool {
                 match self { $(Self::$name(it) => it.stale,)* }
             }
         }
 
         impl QueryReply {
-            /// The bytes of the reply.
+            /// Encodes the reply with the given header.
             pub fn encode(&self, header: &v1::Header) -> Bytes {
                 match self { $(Self::$name(it) => with_header(header, it),)* }
             }
@@ -308,10 +313,11 @@ macro_rules! declare_reads {
 
 list_of_reads!(declare_reads);
 
-/// The bytes of a reply. The header is field 1 of every reply, so it can come first.
+/// Encodes a reply with its header. The header is field 1 of every reply, so it can be written
+/// first.
 #[inline(never)]
 fn with_header(header: &v1::Header, reply: &impl Plain) -> Bytes {
-    /// Field 1, with a length.
+    /// The protobuf tag of field 1, length-delimited.
     const HEADER: u8 = 1 << 3 | 2;
     let mut b = Vec::with_capacity(header.encoded_len() + reply.encoded_len() + 8);
     b.push(HEADER);
@@ -329,11 +335,11 @@ fn write_message(b: &mut Vec<u8>, number: u64, message: &impl Plain) {
 }
 
 impl CallReply {
-    /// The session under which the caller now holds something, and the field for its remaining
-    /// time, which only the leader knows.
+    /// If the reply grants a lock: the holder's session, and the field for that session's remaining
+    /// time, which only the leader can fill in.
     pub fn held_session(self: &mut Arc<Self>) -> Option<(SessionId, &mut u64)> {
         use v1::lock_cancel_reply::Result::Granted;
-        // It may be large, and all who waited for it share it.
+        // Avoid `make_mut` for this reply: it may be large, and all of its waiters share it.
         if matches!(**self, Self::IdempotencyBegin(_)) {
             return None;
         }

@@ -1,5 +1,5 @@
-//! Checks of a transaction that need no state except the limit of operations: etcd's checks, in
-//! etcd's order and with etcd's gaps.
+//! Stateless validation of a transaction; only the limit on operations comes from the state. These
+//! are etcd's checks, in etcd's order and with etcd's omissions.
 //!
 //! Clients can see the difference, so a transaction is refused for an empty key, too many
 //! operations or a key that is written twice exactly when real etcd refuses it. That includes two
@@ -11,16 +11,16 @@ use crate::entry::reply::Rejection;
 use crate::types::*;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The number of operations and compares in all levels that is always allowed. etcd limits each
-/// level by itself, so 128 per list allow 79,507 in all.
+/// The total number of operations and compares, over all nesting levels, that is always allowed.
+/// etcd only limits each level separately, so its limit of 128 per list allows 79,507 in total.
 const OPS_OF_ALL_LEVELS: u64 = 4_096;
-/// The limit is at least this multiple of `Limit::TxnOps`, because a flat transaction has three
-/// full lists.
+/// The limit on the total is at least this multiple of `Limit::TxnOps`, because a flat transaction
+/// can have three full lists.
 const FULL_LISTS: u64 = 4;
 
-/// All checks of a whole transaction.
+/// Runs all stateless checks on a transaction.
 pub(crate) fn check(txn: &Txn, ops_max: u64) -> Result<(), Rejection> {
-    // Requirements are in both lists, because either may run.
+    // Requirements are copied into both branches, because either may run. Count them once.
     let required = txn.requires.len() + required(&txn.then).max(required(&txn.otherwise));
     let ops = required.max(lists_max(&txn.compares, &txn.then, &txn.otherwise));
     check_lists(&txn.compares, &txn.then, &txn.otherwise, ops as u64, ops_max)?;
@@ -92,7 +92,8 @@ pub(crate) fn check_key(key: &Key) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// A single operation cannot overlap with itself. Most transactions have only one.
+/// Whether two of the operations could write the same key. Most transactions have a single
+/// operation, and can skip the overlap check.
 fn may_overlap(ops: &[Op]) -> bool {
     match ops {
         [] => false,
@@ -108,7 +109,7 @@ struct WriteSet<'a> {
     deletes: Deletes<'a>,
 }
 
-/// Refuses a list that writes a key twice.
+/// Collects the keys that a list of operations writes. Fails if a key is written twice.
 fn write_set<'a>(ops: &'a [Op]) -> Result<WriteSet<'a>, Rejection> {
     let mut all = WriteSet::default();
     for op in ops {
@@ -157,7 +158,7 @@ impl<'a> WriteSet<'a> {
 #[derive(Default)]
 struct Deletes<'a> {
     points: BTreeSet<&'a [u8]>,
-    /// From start to end, without overlaps.
+    /// Deleted ranges as a map from start to end, without overlaps.
     ranges: BTreeMap<&'a [u8], &'a [u8]>,
 }
 
@@ -166,7 +167,7 @@ impl<'a> Deletes<'a> {
         let start = span.start.as_bytes();
         match span.end.as_ref().map(Key::as_bytes) {
             None => drop(self.points.insert(start)),
-            // In etcd's check, "from this key on" ends before every key.
+            // etcd's check treats an open-ended range ("from this key on") as empty.
             Some(end) if end.len() <= Key::PREFIX || end <= start => {}
             Some(end) => self.add_range(start, end),
         }

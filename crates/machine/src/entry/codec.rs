@@ -47,13 +47,13 @@ impl std::error::Error for DecodeError {}
 
 type DecodeResult<T> = Result<T, DecodeError>;
 
-/// Writing: plain functions of a growing buffer.
+/// Appends encoded values to a buffer.
 pub(crate) trait Write {
     fn varint(&mut self, n: u64);
     fn signed(&mut self, n: i64);
     fn bytes(&mut self, bytes: &[u8]);
     fn flag(&mut self, flag: bool);
-    /// 0, or 1 and the bytes.
+    /// Writes 0 for `None`, or 1 followed by the value.
     fn option<T>(&mut self, value: Option<T>, write: impl FnOnce(&mut Self, T));
     fn list<T>(&mut self, items: &[T], write: impl FnMut(&mut Self, &T));
 }
@@ -97,7 +97,8 @@ impl Write for Vec<u8> {
     }
 }
 
-/// Reading. Every function is given the name of what it reads, and none reads past the end.
+/// Decodes values from a byte slice, and never reads past its end. Every method takes the name of
+/// the value that it reads, for error messages.
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
     depth: usize,
@@ -112,17 +113,17 @@ impl<'a> Reader<'a> {
         self.rest.is_empty()
     }
 
-    /// Bytes that are still to be read.
+    /// The number of unread bytes.
     pub(crate) fn remaining(&self) -> usize {
         self.rest.len()
     }
 
-    /// All must have been read.
+    /// Fails if any bytes are left unread.
     pub(crate) fn finish(&self, subject: &'static str) -> DecodeResult<()> {
         if self.rest.is_empty() { Ok(()) } else { Err(DecodeError::Malformed { subject }) }
     }
 
-    /// Reads a format version. Any other than this one is refused.
+    /// Reads a format version, and fails unless it equals `known`.
     pub(crate) fn format(&mut self, known: u8, subject: &'static str) -> DecodeResult<()> {
         let format = self.byte(subject)?;
         if format == known { Ok(()) } else { Err(DecodeError::UnknownFormat { subject, format }) }
@@ -151,8 +152,8 @@ impl<'a> Reader<'a> {
         let mut n = u64::from(first & 0x7f);
         for shift in (7..64).step_by(7) {
             let byte = self.byte(subject)?;
-            // The tenth byte has room for one bit only. A last byte of zero would be a second
-            // encoding of the same number.
+            // The tenth byte can only hold one bit. A last byte of zero would be a second encoding
+            // of the same number.
             if (shift == 63 && byte > 1) || byte == 0 {
                 return Err(DecodeError::Malformed { subject });
             }
@@ -278,7 +279,7 @@ pub(crate) fn fold(seed: u64, bytes: &[u8]) -> u64 {
 
 pub(crate) fn mix(h: u64, word: u64) -> u64 {
     let product = u128::from(h ^ word) * 0x9e37_79b9_7f4a_7c15_u128;
-    // Without this sum, a product of zero (when h equals the word) would erase everything before
-    // it.
+    // Without the addition, a product of zero (when `h` equals `word`) would erase all earlier
+    // input.
     ((product as u64) ^ ((product >> 64) as u64)).wrapping_add(word.rotate_left(32)) ^ h.rotate_left(17)
 }

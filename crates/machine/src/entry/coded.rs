@@ -1,5 +1,5 @@
-//! Encodings by declaration: a structure is written as its fields in order, and an enum as the
-//! number of its variant and what that contains.
+//! Macros that derive an encoding from a declaration: a struct is written as its fields in order,
+//! and an enum as its variant number followed by the variant's fields.
 //!
 //! A type that is declared here has exactly one encoding, by the rules of `codec.rs`. The numbers
 //! of variants are in the declaration and never change. A new field needs a new variant, or a new
@@ -14,13 +14,13 @@ use std::sync::Arc;
 use tenure_wire::Plain;
 use tenure_wire::tenure::v1;
 
-/// A type with an encoding.
+/// A type with a stable binary encoding.
 pub(crate) trait Coded: Sized {
     fn write(&self, b: &mut Vec<u8>);
     fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError>;
 }
 
-/// A structure that is written as its fields, in order.
+/// Declares a struct that is encoded as its fields, in order.
 macro_rules! coded_struct {
     ($(#[$meta:meta])* $vis:vis struct $name:ident as $subject:literal { $($(#[$field_meta:meta])* $field_vis:vis $field:ident: $kind:ty,)* }) => {
         $(#[$meta])*
@@ -39,7 +39,7 @@ macro_rules! coded_struct {
     };
 }
 
-/// An enum that is written as the number of its variant and what that contains.
+/// Declares an enum that is encoded as its variant number, followed by the variant's fields.
 macro_rules! coded_enum {
     ($(#[$meta:meta])* $vis:vis enum $name:ident as $subject:literal {
         $($(#[$variant_meta:meta])* $variant:ident
@@ -77,7 +77,8 @@ macro_rules! coded_enum {
     };
 }
 
-/// A name, once for each kind that a variant holds.
+/// Expands to `$name`. `coded_enum!` uses it to bind a variable only in variants that have a tuple
+/// field.
 macro_rules! bound {
     ($name:ident, $kind:ty) => {
         $name
@@ -86,7 +87,7 @@ macro_rules! bound {
 
 pub(crate) use {bound, coded_enum, coded_struct};
 
-/// Types that `codec.rs` itself writes and reads.
+/// Implements `Coded` for the primitive types that `codec.rs` handles.
 macro_rules! coded_by_codec {
     ($($kind:ty: |$it:ident, $b:ident| $write:expr, |$r:ident, $subject:ident| $read:expr;)*) => {
         $(impl Coded for $kind {
@@ -120,7 +121,7 @@ fn narrow<A, B: TryFrom<A>>(number: A, subject: &'static str) -> Result<B, Decod
     B::try_from(number).map_err(|_| DecodeError::Malformed { subject })
 }
 
-/// Enums of messages, written as their numbers.
+/// Implements `Coded` for protobuf enums, which are written as their numbers.
 macro_rules! coded_message_enums {
     ($($name:ty)*) => {
         $(impl Coded for $name {
@@ -138,7 +139,7 @@ macro_rules! coded_message_enums {
 
 coded_message_enums!(v1::Health v1::OnDeath v1::hold::State);
 
-/// Messages that are stored, written as their length and their bytes.
+/// Implements `Coded` for stored protobuf messages, which are written with a length prefix.
 macro_rules! coded_messages {
     ($($name:ident)*) => {
         $(impl Coded for v1::$name {
@@ -159,8 +160,8 @@ coded_messages!(
     ServiceInstance
 );
 
-/// If the decoded message is shorter than the bytes, these have a field of a later release.
-/// `number` is that of the call.
+/// Reads a protobuf message. If re-encoding it would be shorter than the input, the input has a
+/// field from a later release, and is refused. `number` identifies the call in that error.
 #[inline(never)]
 pub(crate) fn read_message<M: Plain>(r: &mut Reader<'_>, subject: &'static str, number: u64) -> Result<M, DecodeError> {
     let bytes = r.bytes(subject)?;

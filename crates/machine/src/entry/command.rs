@@ -13,7 +13,7 @@ use crate::types::*;
 use std::fmt;
 use tenure_wire::tenure::v1::{self, Health};
 
-/// The principal of members' own work. No user can have this name.
+/// The principal of transactions that members propose for themselves. No user can have this name.
 pub const SYSTEM: &str = "\0";
 /// The time to live of a session that never expires.
 pub const NEVER_EXPIRES_MS: u64 = 1 << 50;
@@ -31,10 +31,10 @@ coded_struct! {
         pub stamp: LogTime,
         /// The time of day by the leader's clock.
         pub wall: WallTime,
-        /// How long the cluster has been without a leader since its first entry, as far as clocks
-        /// can tell. Together with log time this is the age of the store.
+        /// How long the cluster has been without a leader since its first entry, estimated from the
+        /// members' clocks. Log time plus this value is the age of the store.
         pub leaderless_ms: u64,
-        /// Where the callers wait.
+        /// The member at which the callers of these transactions wait for their replies.
         pub origin: Origin,
         pub txns: Vec<Txn>,
     }
@@ -56,13 +56,13 @@ impl Batch {
 }
 
 coded_struct! {
-    /// Where the callers of a batch wait. The caller of `txns[i]` has the ticket `first + i`, at
-    /// this boot of this member.
+    /// The member at which the callers of a batch wait. The caller of `txns[i]` has the ticket
+    /// number `first + i`, within this boot of this member.
     #[derive(Copy, Default, Eq, PartialOrd, Ord)]
     pub struct Origin as "an origin" {
         pub member: MemberId,
-        /// Drawn at each start of the member, so that a reply never reaches a caller of an
-        /// earlier boot.
+        /// Chosen at random at each start of the member, so that a reply is never delivered to a
+        /// caller of an earlier boot.
         pub boot: u64,
         pub first: u64,
     }
@@ -85,7 +85,8 @@ coded_struct! {
     pub struct Txn as "a transaction" {
         /// The user, as the API has identified it. Empty without a login. See `rules/access`.
         pub principal: Box<str>,
-        /// `None` if the proof cannot end before the transaction is applied, such as a certificate.
+        /// The login to check again at apply. `None` if the credential cannot be revoked before
+        /// then, as with a certificate.
         pub proof: Option<LoginProof>,
         pub namespace: NamespaceId,
         /// With an id, a retry by the same user gets the first reply; see `requests.rs`.
@@ -99,14 +100,14 @@ coded_struct! {
 }
 
 coded_struct! {
-    /// How a caller has logged in. The member that accepted the proof may not know yet that it has
-    /// ended, so it is checked again where the log is applied.
+    /// Identifies a caller's login. The member that accepted the login may not have applied a
+    /// logout or password change yet, so the login is checked again when the log is applied.
     #[derive(Copy, Eq)]
     pub struct LoginProof as "a proof" {
         /// The access revision when the login began. If the user's password has changed since, the
         /// proof is invalid.
         pub since: u64,
-        /// The login of a token, which ends when the user logs out.
+        /// For a token: the id of its login, which ends when the user logs out.
         pub login: Option<u64>,
     }
 }
@@ -117,7 +118,7 @@ impl Txn {
         Self { then: vec![op], ..Self::default() }
     }
 
-    /// A transaction that a member proposes for itself. It may do everything.
+    /// A transaction that a member proposes for itself. It bypasses access control.
     pub fn of_member(op: Op) -> Self {
         Self { principal: SYSTEM.into(), ..Self::of(op) }
     }
@@ -127,9 +128,9 @@ impl Txn {
         self.write(out);
     }
 
-    /// Identifies the content of a request. A retry has the same digest, so the request id is not
-    /// part of it. What the server adds at each try, such as the schema that has checked a content,
-    /// is not part of it either.
+    /// Identifies the content of a request. A retry must have the same digest, so the digest
+    /// excludes the request id. It also excludes the `ServerInput`, which may differ between
+    /// attempts, such as the schema that a configuration was validated with.
     ///
     /// This is not a cryptographic hash. A collision can only harm the caller itself, because
     /// remembered requests are looked up by user and id first.
@@ -160,12 +161,12 @@ fn ops_depth(ops: &[Op]) -> usize {
     nested.max().unwrap_or(0)
 }
 
-/// Written into a digest before a call and before a nested transaction. No operation has these
-/// numbers.
+/// Tags that precede a call and a nested transaction in the input of a digest. No operation has
+/// these numbers.
 const CALL_MARK: u8 = 255;
 const TXN_MARK: u8 = 254;
 
-/// Writes operations without what the server has added.
+/// Writes compares and operations without their `ServerInput`.
 fn write_caller_input(b: &mut Vec<u8>, compares: &Vec<Compare>, then: &[Op], otherwise: &[Op]) {
     compares.write(b);
     for ops in [then, otherwise] {
@@ -228,7 +229,7 @@ coded_enum! {
         ModRevision(i64) = 2,
         Value(Box<[u8]>) = 3,
         Lease(i64) = 4,
-        /// Something other than keys. The span is ignored.
+        /// A condition on state other than keys. The span is ignored.
         Condition(Box<Condition>) = 5,
     }
 }
@@ -251,23 +252,25 @@ coded_enum! {
         SessionAlive(SessionId) = 1,
         /// The lock is held under exactly this token.
         LockHeld(HeldLock) = 2,
-        /// The work of this key is not done, is not running, and has no attempt that may have done
-        /// it.
+        /// The work for this idempotency key is not done and not running, and no earlier attempt
+        /// may have done it.
         NotDone(RecordName) = 3,
-        /// The receipt is of the newest delivery of its job, which is still in progress.
+        /// The receipt belongs to the newest delivery of its job, and that delivery is still in
+        /// progress.
         ReceiptValid(Receipt) = 5,
         /// The attempt is the newest one of its idempotency record, and has not ended.
         AttemptValid(HeldAttempt) = 6,
         /// The counter is within bounds. A missing counter counts as zero.
         CounterWithin(CounterWithin) = 7,
-        /// This is the current version of a configuration; zero: there is none.
+        /// The configuration is at this version. Zero means that it has no current version.
         ConfigAt(v1::ConfigAt) = 9,
-        /// The instance is registered, under this token and with one of these healths if they are
-        /// given.
+        /// The service instance is registered. If a token or a list of health states is given, the
+        /// instance must match them.
         Registered(v1::RegisteredInstance) = 10,
-        /// This was the last change of the schedule. Zero: it does not exist.
+        /// The schedule was last changed at this revision. Zero means that it does not exist.
         ScheduleAt(v1::ScheduleAt) = 11,
-        /// One of these holds. It is what the next operation expects of its key.
+        /// At least one of these compares holds. Expresses what the next operation expects of its
+        /// key.
         KeyIs(Vec<Compare>) = 12,
     }
 }
@@ -282,7 +285,7 @@ coded_struct! {
 }
 
 coded_struct! {
-    /// A record in the namespace of the transaction.
+    /// The name of an idempotency record in the transaction's namespace.
     #[derive(Eq)]
     pub struct RecordName as "the name of a record" {
         pub scope: Box<str>,
@@ -340,33 +343,33 @@ coded_enum! {
         } = 5,
 
         SessionCreate(SessionCreate) = 16,
-        /// Ends a session at the request of its owner or an operator. With a token, only that life
-        /// of the session.
+        /// Ends a session at the request of its owner or an operator. With a token, it ends only
+        /// that incarnation of the session.
         SessionEnd {
             session: SessionId,
             token: Option<SessionToken>,
         } = 17,
-        /// Proposed by the leader after a session's deadline. Ignored if that life of the session
-        /// has ended, or if the entry has another term.
+        /// Proposed by the leader after a session's deadline. Ignored if that incarnation of the
+        /// session has ended, or if the entry has a different term.
         SessionExpire {
             session: SessionId,
             token: SessionToken,
             term: Term,
         } = 18,
-        /// How much of a session's time is left, so that a new leader does not give it the full
-        /// time again. `None` clears it.
+        /// Records a session's remaining time, so that a new leader does not restart its full time
+        /// to live. `None` clears the checkpoint.
         SessionCheckpoint {
             session: SessionId,
             token: SessionToken,
             remaining_ms: Option<u64>,
         } = 19,
 
-        /// A client of the tree connects to its session, which has this secret. From now on its
-        /// older connection cannot write. The reply has the token of the new connection.
+        /// Connects a ZooKeeper client to its session, if the secret matches. From now on the
+        /// session's older connection cannot write. The reply has the token of the new connection.
         ///
-        /// A member that has stalled may send this after the client has given up on it and gone
-        /// to another one. So the session stays where it is, and the token is 0, if the client
-        /// has not seen its newest connection.
+        /// A stalled member may propose this after the client has already moved to another member.
+        /// So if the client has not seen the session's newest connection, the session does not
+        /// move, and the token is 0.
         TreeConnect {
             session: SessionId,
             secret: [u8; 16],
@@ -374,10 +377,11 @@ coded_enum! {
             seen: Revision,
         } = 20,
         Tree(Box<TreeWrite>) = 21,
-        /// A write of Consul's clients. It must be the only operation.
+        /// A write from the Consul API. It must be the only operation of its transaction.
         Consul(consul::ConsulWrite) = 22,
 
-        /// Returns the compare that failed. Only as the first operation of a second list.
+        /// Returns the compare that failed. Only valid as the first operation of an `otherwise`
+        /// branch.
         Explain = 48,
         /// Refuses the transaction unless the condition holds.
         Require(Box<Condition>) = 52,
@@ -385,10 +389,10 @@ coded_enum! {
         Call(Box<LoggedCall>) = 49,
         /// The result of a probe of a service instance, proposed by the leader.
         Probed(Box<ProbeResult>) = 50,
-        /// A schedule is due, as the leader has found.
+        /// Proposed by the leader when a schedule is due.
         Tick(Box<ScheduleTick>) = 51,
 
-        /// The first entry of a cluster: its identity, drawn by the first leader, and its initial
+        /// The first entry of a cluster: its identity, chosen at random by the first leader, and its initial
         /// behaviour version.
         Genesis {
             cluster: u64,
@@ -404,8 +408,8 @@ coded_enum! {
             limit: Limit,
             value: u64,
         } = 242,
-        /// The key that signs the tokens of users, drawn by the first member that needs it. A
-        /// second one has no effect.
+        /// Sets the key that signs login tokens, generated by the first member that needs it. Has
+        /// no effect if a key is already set.
         SetTokenKey {
             key: Box<[u8]>,
         } = 244,
@@ -415,7 +419,8 @@ coded_enum! {
             namespace: NamespaceId,
             revision: Revision,
         } = 247,
-        /// Memory is short: frees about this many bytes that are no longer needed. See `quota.rs`.
+        /// Frees about this many bytes of data that is no longer needed, because memory is short.
+        /// See `rules/quota.rs`.
         ReclaimMemory {
             bytes: u64,
         } = 246,
@@ -423,11 +428,11 @@ coded_enum! {
         EndLogin {
             user: Box<str>,
             login: u64,
-            /// How long a token of the login would still be valid otherwise.
+            /// How long the login's tokens would have stayed valid without the logout.
             for_ms: u64,
         } = 245,
-        /// The leader's checksum after an entry that all members have applied. A member whose own
-        /// differs stops.
+        /// The leader's checksum after an entry that all members have applied. A member whose
+        /// checksum differs stops.
         Checksum {
             at: Index,
             sum: u64,
@@ -439,12 +444,12 @@ coded_enum! {
             name: Box<str>,
             /// `host:port` for other members.
             peer: Box<str>,
-            /// `Learner` or `Voter`. The leader makes it a voter once it has caught up.
+            /// `Learner` or `Voter`. The leader makes the member a voter once it has caught up.
             role: MemberRole,
             /// The member to remove in the same configuration change that makes this one a voter.
             replaces: Option<MemberId>,
-            /// SHA-256 of the secret with which it may join. All zeros for a member of a static
-            /// start.
+            /// SHA-256 of the member's join secret. All zeros for a member of a statically
+            /// configured cluster.
             join: [u8; 32],
         } = 224,
         /// Turns a learner into a voter.
@@ -465,22 +470,23 @@ coded_enum! {
             /// As in `MemberAdd`.
             join: [u8; 32],
         } = 230,
-        /// What a member registers at each start.
+        /// Registers a member's storage id, addresses and release. Proposed at each start.
         MemberRegister {
             id: MemberId,
-            /// Drawn for each new data directory. Never all zeros.
+            /// A random id, generated for each new data directory. Never all zeros.
             storage: [u8; 16],
-            /// How often that directory was started, including this start.
+            /// How often a member has started with this data directory, including this start.
             boots: u64,
-            /// Empty to keep the address of the table.
+            /// The peer address. Empty to keep the address in the member table.
             peer: Box<str>,
             /// URLs for clients.
             clients: Vec<Box<str>>,
-            /// The newest behaviour version that its release supports.
+            /// The newest behaviour version that the member's release supports.
             behaviour: u16,
             release: Box<str>,
         } = 228,
-        /// The log of the member is known to reach this index. Lower ones have no effect.
+        /// Records that the member's log has reached this index. An index below the recorded one
+        /// has no effect.
         MemberSeen {
             id: MemberId,
             index: Index,
@@ -489,11 +495,12 @@ coded_enum! {
 }
 
 impl Op {
-    /// Whether the caller wrote this operation. Others were added when its request was decoded.
+    /// Whether the caller wrote this operation, as opposed to the server adding it when it decoded
+    /// the request.
     pub(crate) fn is_from_caller(&self) -> bool {
         match self {
             Self::Explain | Self::Require(_) => false,
-            // The record of a `once` belongs to the operations after it.
+            // The server adds this call for a `once`, which only guards the operations after it.
             Self::Call(logged) => !matches!(logged.server_input, ServerInput::WasDone(_)),
             _ => true,
         }
@@ -504,7 +511,7 @@ impl Op {
 #[derive(Clone, Debug, PartialEq)]
 pub struct LoggedCall {
     pub call: Call,
-    /// A retry may carry something else here, so it is not part of the digest.
+    /// The server's input may differ in a retry, so it is not part of the digest.
     pub server_input: ServerInput,
 }
 
@@ -514,13 +521,14 @@ pub enum ServerInput {
     Nothing,
     /// The session that the call creates for its caller.
     Session(SessionId),
-    /// The schema that satisfies the new content of a configuration, or the version that satisfies
-    /// its new schema. Never zero: `Nothing` if there is none.
+    /// For new configuration content, the number of the schema that it was validated with. For a
+    /// new schema, the configuration version that was validated against it. Never zero: without a
+    /// validation, the input is `Nothing`.
     CheckedWith(u64),
     /// Whether the record of a `once` was done before the first operation of its transaction.
     WasDone(bool),
-    /// Memory is short, so the body of the result is not stored. Bodies are dropped before keys,
-    /// because without room for new keys no work could run.
+    /// Memory is short, so the body of the idempotency result is not stored. Bodies are dropped
+    /// before new keys are refused, because no work can run without a new key.
     WithoutBody,
 }
 
@@ -529,18 +537,18 @@ impl ServerInput {
         if with == 0 { Self::Nothing } else { Self::CheckedWith(with) }
     }
 
-    /// Zero if there is none.
+    /// The number in `CheckedWith`, or zero for any other variant.
     pub(crate) fn checked_with(self) -> u64 {
         if let Self::CheckedWith(number) = self { number } else { 0 }
     }
 
-    /// Zero if there is none.
+    /// The id in `Session`, or zero for any other variant.
     pub fn session(self) -> SessionId {
         if let Self::Session(session) = self { session } else { SessionId(0) }
     }
 }
 
-/// The log has one number for what was added. The call says what it means.
+/// The server's input is logged as a single number, whose meaning depends on the call.
 impl Coded for LoggedCall {
     fn write(&self, b: &mut Vec<u8>) {
         self.call.write(b);
@@ -582,7 +590,7 @@ impl<M: CallMessage> From<M> for Op {
 }
 
 coded_struct! {
-    /// The result of a probe that changes a health. Only the leader proposes it.
+    /// The result of a probe that changes an instance's health. Only the leader proposes it.
     ///
     /// It has no effect if the term has changed, or if the instance was registered again since the
     /// probe.
@@ -599,7 +607,7 @@ coded_struct! {
 }
 
 coded_struct! {
-    /// A proposal for an instant of the calendar that has come. Only the leader makes it.
+    /// A tick of a schedule that has become due. Only the leader proposes it.
     #[derive(Eq)]
     pub struct ScheduleTick as "a tick" {
         pub name: Box<str>,
@@ -608,10 +616,10 @@ coded_struct! {
         /// The last tick of the schedule that the leader read.
         pub seen: u64,
         pub at: u64,
-        /// Whether to enqueue the job. Otherwise the tick is skipped, or the calendar counts from
-        /// it.
+        /// Whether to enqueue the job. If false, the tick is skipped, or only sets the time from
+        /// which the calendar counts.
         pub run: bool,
-        /// The tick after it.
+        /// The time of the following tick.
         pub next: u64,
     }
 }
@@ -628,8 +636,8 @@ coded_struct! {
     pub struct Put as "a put" {
         pub key: Key,
         pub value: Box<[u8]>,
-        /// Attaches the key to this session (etcd lease). Zero: to none. A signed number in etcd;
-        /// unknown ids are refused.
+        /// Attaches the key to this session (etcd lease), or to no session if zero. The id is a
+        /// signed number in etcd. Unknown ids are refused.
         pub session: SessionId,
         pub prev: bool,
         /// Keeps the current value (etcd's ignore_value). Refused if the key does not exist.
@@ -704,7 +712,7 @@ coded_enum! {
 }
 
 coded_enum! {
-    /// The API that created a session. It determines the token.
+    /// The API that created a session. It determines how the session's token is assigned.
     #[derive(Copy, Eq)]
     pub enum SessionApi as "a session API" {
         /// An etcd lease. It takes no revision, and its token is the log index.
@@ -726,11 +734,11 @@ coded_enum! {
 
 coded_struct! {
     pub struct SessionCreate as "a session" {
-        /// Drawn by the proposer or chosen by the caller. Refused while a session with this id is
-        /// live.
+        /// Generated by the proposer or chosen by the caller. Refused while a session with this id
+        /// is live.
         pub id: SessionId,
         pub api: SessionApi,
-        /// The granted time. The proposer has already brought it into the allowed range.
+        /// The granted time to live. The proposer has already clamped it to the allowed range.
         pub ttl_ms: u64,
         pub on_expire: OnExpire,
         pub name: Box<str>,
@@ -763,7 +771,8 @@ impl fmt::Display for MemberRole {
     }
 }
 
-/// Limits that apply reads. The numbers are stored and never change.
+/// Cluster-wide limits that are enforced when the log is applied. The numbers are stored and never
+/// change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Limit {
@@ -771,13 +780,13 @@ pub enum Limit {
     TxnOps = 1,
     /// Waiters for one lock.
     LockWaiters = 2,
-    /// Things that one native session may own.
+    /// Keys, locks, waits and other resources that one native session may own.
     SessionResources = 3,
-    /// Open remembered requests of one session, and of one series.
+    /// Unacknowledged remembered requests of one session, and of one series.
     SessionRequests = 4,
     /// All remembered one-shot requests and series together.
     OneShotRequests = 5,
-    /// Changes kept for spaces without history.
+    /// Changes kept in the ring buffer, for watchers of spaces that have no history.
     RingChanges = 6,
     /// Keys that one transaction may read: see `budget.rs`.
     TxnKeys = 7,

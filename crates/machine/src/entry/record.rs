@@ -21,7 +21,7 @@ const CHECKED: &str = "records are checked when they are made or loaded";
 #[derive(Clone, PartialEq, Eq)]
 pub struct Record(Arc<[u8]>);
 
-/// The numbers of a record.
+/// The metadata of a record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Meta {
     pub tombstone: bool,
@@ -84,7 +84,7 @@ impl Record {
         &self.0[4..4 + len]
     }
 
-    /// The key as the API of its space names it.
+    /// The key as its API shows it, without space and namespace.
     pub fn name(&self) -> &[u8] {
         &self.key()[Key::PREFIX..]
     }
@@ -116,7 +116,7 @@ impl Record {
         self.parts().1
     }
 
-    /// Numbers, tail and value in one pass.
+    /// Decodes metadata, tail and value in one pass.
     pub fn parts(&self) -> (Meta, &[u8], &[u8]) {
         let (flags, rest) = self.0[4 + self.key().len()..].split_first().expect(CHECKED);
         let mut r = Reader::new(rest);
@@ -169,7 +169,7 @@ mod tests {
         let record = Record::new(key.as_bytes(), meta, b"t", b"value");
         let bytes = record.as_bytes();
         assert_eq!(Record::from_bytes(bytes), Some(record.clone()));
-        // Extends each number in turn by an empty group of bits, which does not change its value.
+        // Pads one number at a time with an empty group of bits, which does not change its value.
         let mut at = 4 + record.key().len() + 1;
         for number in 0..6 {
             while bytes[at] & 0x80 != 0 {

@@ -1,5 +1,5 @@
 //! The replies of the state machine. A rejection is also a reply: it is equal on every member, is
-//! remembered, and carries its facts.
+//! remembered for retries, and carries the values that caused it.
 
 use crate::entry::calls::CallReply;
 use crate::entry::codec::{DecodeError, Reader, Write as _};
@@ -56,7 +56,7 @@ impl Coded for Result<TxnReply, Rejection> {
 
 coded_struct! {
     pub struct TxnReply as "a reply" {
-        /// Which list ran.
+        /// True if the `then` branch ran, false for the `otherwise` branch.
         pub succeeded: bool,
         pub results: Vec<OpReply>,
     }
@@ -84,7 +84,7 @@ coded_enum! {
         Consul(consul::ConsulReply) = 19,
         /// The compare that failed.
         Failed(Box<FailedCompare>) = 48,
-        /// The reply to a call of the native API: the message of its reply.
+        /// The reply message of a native API call.
         Call(Arc<CallReply>) = 49,
         /// The result of a tick of a schedule.
         Ticked(TickOutcome) = 50,
@@ -98,8 +98,8 @@ coded_enum! {
 }
 
 impl OpReply {
-    /// Whether it changed nothing and only repeats the state, so that a retry can read the state
-    /// again.
+    /// Whether the operation changed nothing and the reply only repeats stored state, so that a
+    /// retry can simply read that state again.
     pub(crate) fn repeats_state(&self) -> bool {
         use tenure_wire::tenure::v1::idempotency_begin_reply::Result::Replay;
         let Self::Call(reply) = self else { return false };
@@ -116,9 +116,9 @@ impl From<CallReply> for OpReply {
 coded_struct! {
     /// A compare that did not hold.
     pub struct FailedCompare as "a failed compare" {
-        /// Its index in the list of compares.
+        /// The index of the failed compare in the transaction's list of compares.
         pub index: u32,
-        /// A sentence for people.
+        /// A human-readable message.
         pub reason: Box<str>,
         pub facts: Vec<(Box<str>, Box<str>)>,
         /// For a compare of keys: the first key for which it did not hold. `None` if that key does
@@ -131,9 +131,9 @@ coded_enum! {
     /// The result of a proposed tick.
     #[derive(Eq)]
     pub enum TickOutcome as "what became of a tick" {
-        /// It belongs to an earlier plan, or was already done.
+        /// The tick belongs to an earlier version of the schedule, or was already handled.
         Stale = 1,
-        /// It was done, or skipped as proposed.
+        /// The job was enqueued, or the tick was skipped as proposed.
         Accepted = 2,
         /// The queue refused the job. The tick is still due.
         Refused(Box<str>) = 3,
@@ -153,7 +153,7 @@ coded_struct! {
 }
 
 coded_struct! {
-    /// The current holder of a lock, for refusals.
+    /// The current holder of a lock, as reported in errors.
     #[derive(Eq)]
     pub struct Holder as "a holder" {
         pub token: Revision,
@@ -164,7 +164,7 @@ coded_struct! {
 }
 
 coded_struct! {
-    /// A member: what it should be, and what it has registered.
+    /// A member of the cluster: its intended role, and the details that it has registered.
     #[derive(Eq)]
     pub struct MemberRecord as "a member" {
         pub id: MemberId,
@@ -177,16 +177,18 @@ coded_struct! {
         pub role: MemberRole,
         /// The member that is removed by the same configuration change that makes this one a voter.
         pub replaces: Option<MemberId>,
-        /// The id of its data directory. All zeros until it first starts.
+        /// The id of the member's data directory. All zeros until the member first starts.
         pub storage: [u8; 16],
-        /// How often that directory was started.
+        /// How often the member has started with that data directory.
         pub boots: u64,
-        /// The highest log index that its log is known to have reached.
+        /// The highest index that the member's log is known to have reached.
         pub seen: Index,
-        /// The newest behaviour version that its release supports. Zero until it registers.
+        /// The newest behaviour version that the member's release supports. Zero until the member
+        /// registers.
         pub behaviour: u16,
         pub release: Box<str>,
-        /// SHA-256 of the secret with which it may join. All zeros for a member of a static start.
+        /// SHA-256 of the member's join secret. All zeros for a member of a statically configured
+        /// cluster.
         pub join: [u8; 32],
     }
 }
@@ -196,7 +198,7 @@ impl MemberRecord {
         self.role != MemberRole::Removed
     }
 
-    /// Whether it has ever started and registered.
+    /// Whether the member has ever started and registered.
     pub fn has_registered(&self) -> bool {
         self.storage != [0; 16]
     }
@@ -243,7 +245,7 @@ coded_enum! {
         } = 11,
         /// The request id was first used for a different request.
         Mismatch = 12,
-        /// Others hold the lock, or wait before this caller.
+        /// The lock is held by another owner, or other waiters are ahead of this caller.
         Held {
             name: Box<[u8]>,
             holder: Holder,
@@ -280,14 +282,14 @@ coded_enum! {
         } = 19,
         /// Refused by a native primitive, with its own code and facts.
         Refused(Box<RuleError>) = 25,
-        /// One of several operations was refused. `position` is its index, counted from 0, as a path
-        /// through nested lists. `reason` is never another `At`.
+        /// One of several operations was refused. `position` is its zero-based index, or a path of
+        /// indexes for nested transactions. `reason` is never another `At`.
         At {
             position: Box<str>,
             reason: Box<Rejection>,
         } = 26,
-        /// The key exists, and is not as an operation expects. If `value_size` is set, the value
-        /// was left out to save memory.
+        /// The key exists, but does not match what an operation expects. If `value_size` is set,
+        /// the value was omitted to save memory.
         KeyConflict {
             current: Record,
             value_size: Option<u64>,
@@ -296,8 +298,8 @@ coded_enum! {
         NotYetSupported {
             behaviour: u16,
         } = 20,
-        /// This member has the id, the name or the peer address. The id of a removed member is
-        /// never used again.
+        /// An existing member already has the id, the name or the peer address. The id of a removed
+        /// member is never used again.
         MemberExists {
             id: MemberId,
             name: Box<str>,
@@ -308,8 +310,8 @@ coded_enum! {
         MemberRemoved {
             id: MemberId,
         } = 22,
-        /// The member first started with another data directory, and this one lacks what that one
-        /// has acknowledged.
+        /// The member first started with a different data directory, so the current directory lacks
+        /// entries that the member has acknowledged.
         OtherStorage {
             id: MemberId,
         } = 23,
@@ -347,7 +349,7 @@ impl Rejection {
     }
 }
 
-/// The state of a key, for a caller that expected another one.
+/// Describes the version of a key, for the error of a failed compare.
 pub(crate) fn describe_key(record: &Record) -> String {
     let meta = record.meta();
     format!("key `{}` is at version {}, changed at {}", text(record.name()), meta.version, meta.mod_revision)
@@ -359,7 +361,7 @@ impl From<RuleError> for Rejection {
     }
 }
 
-/// The names of things in refusals. The position in this list is stored: only append to it.
+/// The subjects of rejections. A subject is stored as its index in this list, so only append to it.
 const NAMES: [&str; 12] = [
     name::OTHER,
     name::WAITERS,
@@ -375,7 +377,7 @@ const NAMES: [&str; 12] = [
     name::OWN_REQUESTS,
 ];
 
-/// The subject of a refusal, for `Quota`, `RateLimited` and `NotFound`.
+/// The subjects of `Quota`, `RateLimited` and `NotFound` rejections.
 pub(crate) mod name {
     pub(crate) const OTHER: &str = "objects";
     pub(crate) const WAITERS: &str = "waiters of one lock";
@@ -391,7 +393,7 @@ pub(crate) mod name {
     pub(crate) const OWN_REQUESTS: &str = "remembered requests of one user";
 }
 
-/// The subject of a refusal, for `Quota`, `RateLimited` and `NotFound`.
+/// Encodes the subject of a rejection as its index in `NAMES`.
 impl Coded for &'static str {
     fn write(&self, b: &mut Vec<u8>) {
         b.push(NAMES.iter().position(|n| n == self).unwrap_or(0) as u8);
@@ -443,7 +445,7 @@ impl fmt::Display for Rejection {
                 write!(f, "token {presented} of lock `{}` is stale", text(name))?;
                 match holder {
                     Some(h) => write!(f, ": session {} holds it under token {}", h.session, h.token),
-                    // A free lock is not remembered, so its newest token is usually unknown.
+                    // A free lock is not stored, so its newest token is usually unknown.
                     None if newest.0 == 0 => write!(f, ": the lock is free"),
                     None => write!(f, ": the lock is free, its newest token was {newest}"),
                 }
@@ -484,7 +486,7 @@ impl fmt::Display for Rejection {
     }
 }
 
-/// What the log did to a session, for the leader, who keeps the deadlines.
+/// A change to a session, reported to the leader, which tracks session deadlines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SessionEvent {
     Created {
@@ -520,8 +522,8 @@ pub struct Change {
 /// replies.
 #[derive(Debug, Default)]
 pub struct ApplyOutput {
-    /// If set, only callers of this member in this boot get replies. Others are computed only if
-    /// they are remembered.
+    /// If set, only callers at this member and boot get replies. Replies for other callers are
+    /// computed only if they must be remembered for retries.
     pub callers: Option<(MemberId, u64)>,
     /// In (revision, index) order.
     pub changes: Vec<Change>,

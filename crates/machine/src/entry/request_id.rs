@@ -6,26 +6,27 @@ use crate::entry::coded::coded_enum;
 use crate::entry::rule_error::{RuleError, ensure};
 use crate::types::SessionId;
 
-/// The first half of the request ids that the server draws for callers without one.
+/// The first half of the request ids that the server generates for callers that sent none.
 const GENERATED_PREFIX: [u8; 8] = *b"unheard.";
 
 coded_enum! {
-    /// The id of a request that changes something, so that a retry is answered and not repeated.
+    /// The id of a write request. A retry with the same id gets the first reply and does not run
+    /// again.
     #[derive(Copy, Eq, PartialOrd, Ord)]
     pub enum RequestId as "a request id" {
-        /// Remembered while the session lives. Answers below `acked_below` have arrived and are
-        /// forgotten.
+        /// Remembered while the session lives. The client has received the replies below
+        /// `acked_below`, so they are forgotten.
         Session { session: SessionId, seq: u64, acked_below: u64 } = 1,
         /// Remembered for ten minutes of log time.
         Uuid([u8; 16]) = 2,
-        /// A number in a series that a client has drawn at random. Remembered until it is below
+        /// A number in a series that a client has chosen at random. Remembered until it is below
         /// `acked_below`, or until the series was not used for ten minutes of log time.
         Series { series: u64, seq: u64, acked_below: u64 } = 3,
     }
 }
 
 impl RequestId {
-    /// An id that no client sends, for a wait whose caller gave none.
+    /// A server-generated id for a wait whose caller sent none. No client sends such an id.
     pub(crate) fn generated(number: u64) -> Self {
         let mut id = [0; 16];
         id[..8].copy_from_slice(&GENERATED_PREFIX);
@@ -33,13 +34,13 @@ impl RequestId {
         Self::Uuid(id)
     }
 
-    /// Whether the server has drawn it. No client retries with such an id.
+    /// Whether the server generated this id. No client retries with such an id.
     pub(crate) fn is_generated(&self) -> bool {
         matches!(self, Self::Uuid(id) if id.starts_with(&GENERATED_PREFIX))
     }
 }
 
-/// The request id in a message.
+/// Extracts the request id from a message's metadata.
 pub fn request_id(meta: Option<&v1::RequestMeta>) -> Result<Option<RequestId>, RuleError> {
     use v1::request_meta::Id;
     Ok(Some(match meta.and_then(|meta| meta.id.as_ref()) {
@@ -86,13 +87,13 @@ pub fn uuid(text: &str) -> Result<RequestId, RuleError> {
     if digits == 32 { Ok(RequestId::Uuid(uuid)) } else { Err(wrong()) }
 }
 
-/// The session id in a field. Zero means none.
+/// Validates the session id in a request field. Zero means no session.
 pub fn session_id(field: &str, id: u64) -> Result<SessionId, RuleError> {
     ensure(id >> 63 == 0, field, "a session id must be below 2^63").map(|()| SessionId(id))
 }
 
-/// The id of something that a request creates. It is derived from the request id, so that a retry
-/// gets the same one.
+/// Derives an id for an object that a request creates from the request id, so that a retry gets the
+/// same id.
 pub fn derive_id(request: &RequestId) -> u64 {
     let parts: [u64; 2] = match request {
         RequestId::Uuid(uuid) => {

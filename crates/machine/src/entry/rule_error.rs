@@ -1,11 +1,11 @@
-//! Refusals of the native primitives, and the checks that many requests share.
+//! The errors of the native primitives, and validation helpers that many requests share.
 
 use bytes::Bytes;
 
 use crate::entry::coded::{coded_enum, coded_struct};
 
 coded_enum! {
-    /// The stable code of a refusal.
+    /// The stable code of a `RuleError`.
     #[derive(Copy, Eq)]
     pub enum RuleErrorCode as "a refusal code" {
         Conflict = 1,
@@ -26,7 +26,7 @@ coded_enum! {
         Invalid = 16,
         Duplicate = 17,
         ResultNotRetained = 18,
-        /// The caller is known, but lacks the right.
+        /// The caller is authenticated, but lacks the permission.
         Denied = 19,
         /// The caller has not logged in, but must.
         Unauthenticated = 20,
@@ -34,14 +34,15 @@ coded_enum! {
 }
 
 coded_struct! {
-    /// Why an operation of a native primitive was refused, with the facts of the decision.
+    /// Why an operation of a native primitive was refused, with the values that led to the
+    /// decision.
     pub struct RuleError as "a refusal" {
         pub code: RuleErrorCode,
-        /// A sentence for people.
+        /// A human-readable message.
         pub reason: Box<str>,
-        /// In the order in which they were added. Numbers are decimal.
+        /// Name-value pairs, in the order in which they were added. Numbers are decimal.
         pub facts: Vec<(Box<str>, Box<str>)>,
-        /// Advice for a retry; zero if there is none.
+        /// How long the client should wait before a retry; zero if unspecified.
         pub retry_after_ms: u64,
     }
 }
@@ -51,12 +52,12 @@ impl RuleError {
         Self { code, reason: reason.into(), facts: Vec::new(), retry_after_ms: 0 }
     }
 
-    /// A field of a request is wrong.
+    /// An error for an invalid field of a request.
     pub fn invalid(field: &str, reason: impl Into<Box<str>>) -> Self {
         Self::new(RuleErrorCode::Invalid, reason).fact("field", field)
     }
 
-    /// The thing is not in the state that the caller expects.
+    /// An error for an object that is not in the state that the caller expects.
     pub(crate) fn conflict(name: &str, reason: impl Into<Box<str>>) -> Self {
         Self::new(RuleErrorCode::Conflict, reason).fact("name", name)
     }
@@ -79,7 +80,7 @@ impl RuleError {
     }
 }
 
-/// Refuses a request unless `holds` is true of its field.
+/// Returns an `Invalid` error for `field` unless `holds` is true.
 pub(crate) fn ensure(holds: bool, field: &str, reason: &str) -> Result<(), RuleError> {
     if holds { Ok(()) } else { Err(RuleError::invalid(field, reason)) }
 }

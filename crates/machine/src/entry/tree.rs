@@ -1,4 +1,4 @@
-//! Changes of the tree that ZooKeeper's clients share, and their replies.
+//! Writes to the znode tree of the ZooKeeper API, and their replies.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ pub mod perms {
 }
 
 coded_struct! {
-    /// What one identity may do with a node.
+    /// The permissions of one identity on a znode.
     #[derive(Eq)]
     pub struct AclEntry as "an entry of an ACL" {
         pub perms: u32,
@@ -33,7 +33,7 @@ impl AclEntry {
 }
 
 coded_enum! {
-    /// What the newest change of a node was.
+    /// The kind of the newest change of a znode.
     #[derive(Copy, Eq)]
     pub enum ZnodeChangeKind as "a change of a node" {
         Created = 0,
@@ -46,50 +46,53 @@ coded_enum! {
 
 coded_struct! {
     pub struct Znode as "a node" {
-        /// The revisions that created it, changed its data, and created or deleted a child.
+        /// The revisions at which the znode was created, its data last changed, and a child was
+        /// last created or deleted.
         pub created: Revision,
         pub changed: Revision,
         pub children_changed: Revision,
         pub created_at: WallTime,
         pub changed_at: WallTime,
-        /// These count changes of the data and of the ACL, and wrap around.
+        /// The number of changes of the data and of the ACL. Both counters wrap around.
         pub version: i32,
         pub acl_version: i32,
-        /// Counts the children that were ever created. It is the number of the next sequential one.
+        /// The number of children that were ever created, which is also the suffix of the next
+        /// sequential child.
         pub creations: i32,
         pub children: u32,
-        /// The session on which it depends. Otherwise it says how the node ends, as ZooKeeper
-        /// does: a container and a time to live have special values.
+        /// ZooKeeper's `ephemeralOwner`: the session of an ephemeral znode, or a special value for
+        /// a container or a znode with a time to live.
         pub owner: u64,
-        /// When it is deleted, if nothing happens until then. Zero: never.
+        /// When the znode will be deleted, unless it changes before then. Zero means never.
         pub until: LogTime,
         pub last_change: ZnodeChangeKind,
         /// Empty if all clients may do everything.
         pub acl: Vec<AclEntry>,
-        /// `None` is not the same as no bytes.
+        /// Null data (`None`) is distinct from empty data.
         pub data: Option<Arc<[u8]>>,
     }
 }
 
 impl Znode {
-    /// Equal nodes have equal bytes.
+    /// Encodes the znode. Equal znodes have equal bytes.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         Coded::write(self, &mut bytes);
         bytes
     }
 
-    /// The session that it depends on.
+    /// The session that owns the znode, if it is ephemeral.
     pub fn session(&self) -> Option<SessionId> {
         (self.owner != 0 && self.owner >> 63 == 0).then_some(SessionId(self.owner))
     }
 }
 
-/// How a client has proved who it is: a scheme and an id, such as `ip` and `10.0.0.7`.
+/// An authenticated identity of a ZooKeeper client: a scheme and an id, such as `ip` and
+/// `10.0.0.7`.
 pub type Identity = (Box<str>, Box<str>);
 
 coded_struct! {
-    /// Changes that a client asks for together: all of them are made, or none.
+    /// Changes that a client requests together. Either all of them are applied, or none.
     pub struct TreeWrite as "a write to the tree" {
         pub session: SessionId,
         /// The connection that the session had when this was sent: see [`Op::TreeConnect`]. Only
@@ -97,8 +100,8 @@ coded_struct! {
         ///
         /// [`Op::TreeConnect`]: crate::Op::TreeConnect
         pub connection: Revision,
-        /// Counts the writes of the connection, from 0. If one is lost on the way to the leader,
-        /// those after it are refused.
+        /// The sequence number of this write on its connection, from 0. If a write is lost on the
+        /// way to the leader, all later writes are refused.
         pub number: u64,
         pub identities: Vec<Identity>,
         pub changes: Vec<TreeChange>,
@@ -111,7 +114,7 @@ coded_enum! {
         Delete { path: Box<str>, version: i32 } = 2,
         SetData { path: Box<str>, data: Option<Arc<[u8]>>, version: i32 } = 3,
         SetAcl { path: Box<str>, acl: Vec<AclEntry>, version: i32 } = 4,
-        /// Fails unless the node has this version.
+        /// Fails unless the znode has this version.
         Check { path: Box<str>, version: i32 } = 5,
     }
 }
@@ -127,7 +130,7 @@ impl TreeChange {
         }
     }
 
-    /// The bytes of its path, data and ACL.
+    /// The size of the change's path, data and ACL, in bytes.
     fn bytes(&self) -> usize {
         let (data, acl) = match self {
             Self::Create(new) => (new.data.as_deref(), &new.acl[..]),
@@ -141,14 +144,16 @@ impl TreeChange {
 }
 
 impl TreeWrite {
-    /// An estimate of the bytes that it adds to the state. Zero if it only deletes or checks.
+    /// An estimate of the bytes that the write adds to the state. Zero if it only deletes or
+    /// checks.
     pub fn growth(&self) -> u64 {
         let grows = |change: &&TreeChange| !matches!(change, TreeChange::Delete { .. } | TreeChange::Check { .. });
         self.changes.iter().filter(grows).map(|change| (1_024 + change.path().len() + change.bytes()) as u64).sum()
     }
 
-    /// Roughly the bytes that it takes in the log. The changes never weigh more than in the
-    /// client's request, so a request within the limit is not refused later.
+    /// The approximate size of the write in the log, in bytes. The changes never count for more
+    /// than they took in the client's request, so a request within the size limit is not refused
+    /// later.
     pub fn weight(&self) -> usize {
         let identities: usize = self.identities.iter().map(|(scheme, id)| scheme.len() + id.len()).sum();
         identities + self.changes.iter().map(|change| 16 + change.bytes()).sum::<usize>()
@@ -158,38 +163,40 @@ impl TreeWrite {
 coded_struct! {
     pub struct NewZnode as "a new node" {
         pub path: Box<str>,
-        /// `None` is not the same as no bytes.
+        /// Null data (`None`) is distinct from empty data.
         pub data: Option<Arc<[u8]>>,
         pub acl: Vec<AclEntry>,
         pub lifetime: ZnodeLifetime,
-        /// Appends the next number of the parent to the path.
+        /// Appends the parent's next sequence number to the path.
         pub is_sequential: bool,
     }
 }
 
 coded_enum! {
-    /// How long a node lasts.
+    /// How long a znode lives.
     #[derive(Copy, Eq)]
     pub enum ZnodeLifetime as "a lifetime" {
         UntilDeleted = 0,
-        /// As long as the session that creates it.
+        /// An ephemeral znode, deleted when the session that created it ends.
         Session = 1,
-        /// A container: it goes some time after its last child.
+        /// A container, deleted some time after its last child.
         Children = 2,
-        /// Until it had no child and was not written for this many milliseconds.
+        /// A TTL znode, deleted once it has had no children and no writes for this many
+        /// milliseconds.
         Unused(u64) = 3,
     }
 }
 
-/// The owner of a container.
+/// The `ephemeralOwner` value of a container znode.
 const CONTAINER: u64 = 1 << 63;
-/// The first byte of the owner of a node with a time to live, which is in the last five.
+/// The first byte of the `ephemeralOwner` value of a TTL znode. The last five bytes hold the time
+/// to live.
 const TTL: u64 = 0xff << 56;
 /// The longest time to live, in milliseconds.
 pub(crate) const TTL_MAX_MS: u64 = (1 << 40) - 1;
 
 impl ZnodeLifetime {
-    /// The owner of such a node, as ZooKeeper's clients see it.
+    /// The `ephemeralOwner` that ZooKeeper clients see for a znode with this lifetime.
     pub(crate) fn owner(self, session: SessionId) -> u64 {
         match self {
             Self::UntilDeleted => 0,
@@ -228,9 +235,9 @@ coded_enum! {
 coded_enum! {
     /// The reply to a [`TreeWrite`].
     pub enum TreeReply as "a reply of the tree" {
-        /// For each change its result.
+        /// One result for each change.
         Done(Vec<TreeResult>) = 1,
-        /// Nothing was changed, because of this change.
+        /// The change at index `at` failed, so nothing was changed.
         Failed { at: u32, reason: ZnodeError } = 2,
     }
 }
@@ -238,9 +245,9 @@ coded_enum! {
 coded_enum! {
     pub enum TreeResult as "a result of the tree" {
         Created { path: Box<str>, node: Arc<Znode> } = 1,
-        /// The node after the change.
+        /// The znode after the change.
         Set(Arc<Znode>) = 2,
-        /// A node was deleted or checked.
+        /// A znode was deleted or checked.
         Done = 3,
     }
 }

@@ -1,4 +1,4 @@
-//! How long a caller waits for what it cannot have at once.
+//! How long a caller waits for a lock or reservation that is not available at once.
 
 use tenure_wire::tenure::v1;
 
@@ -37,11 +37,11 @@ impl From<Wait> for Option<v1::lock_acquire_request::Wait> {
     }
 }
 
-/// A message with the field `wait`, whose caller may wait.
+/// A request message with a `wait` field.
 pub trait CanWait {
     fn waits(&self) -> Wait;
 
-    /// Ends the wait with the deadline of its call.
+    /// Shortens the wait so that it ends no later than the call's deadline.
     fn wait_at_most(&mut self, remaining_ms: Option<u64>);
 
     fn check_wait(&self) -> Result<(), RuleError> {

@@ -10,8 +10,8 @@
 //! budget is spent. It is an upper bound. Both lists of a transaction count, though only one will
 //! run.
 //!
-//! A deletion by itself is never refused. Each of its keys was put before, and a client must be
-//! able to delete them all. A range outside of transactions is not refused either.
+//! A transaction that consists of one delete is never refused, because a client must be able to
+//! delete all keys that it has put. A range outside of transactions is not refused either.
 
 use std::collections::BTreeMap;
 
@@ -23,13 +23,13 @@ use crate::state::Machine;
 use crate::tables::keys::{Cost, RECORD_OVERHEAD};
 use crate::types::*;
 
-/// Transactions with no more compares and operations on single keys than this are not counted.
-/// Nearly all are this small.
+/// The cost is not estimated for transactions with at most this many compares and operations, all
+/// on single keys. Nearly all transactions are this small.
 const SMALL: usize = 8;
 /// Comparing this many bytes of a value costs as much as finding the next key.
 const VALUE_BYTES: u64 = 1_024;
 
-/// Below this level of nesting, a reply counts several times.
+/// A reply's size counts once more for every this many levels of nesting.
 const CHEAP_LEVELS: u64 = 8;
 
 impl Machine {
@@ -117,7 +117,7 @@ impl<'a> Budget<'a> {
             CompareTarget::Value(value) => 1 + value.len() as u64 / VALUE_BYTES,
             _ => 1,
         };
-        // An explanation reads the keys again, and puts one of them into the reply.
+        // `Op::Explain` reads the keys again, and puts one of them into the reply.
         let keys = count.max(1).saturating_mul(each) * (1 + u64::from(explains));
         self.spend(Cost { keys, bytes: largest })
     }

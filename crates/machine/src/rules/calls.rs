@@ -1,11 +1,11 @@
-//! Changes: how a message gets to its rule.
+//! Dispatches each write call to its rule.
 //!
 //! # The path of a change
 //!
 //! 1. The server decodes the message ([`Call::read`]), and takes out what all calls share: the
 //!    namespace and the request id.
-//! 2. Before the log, [`Rule::normalize`] brings the request into its one form, and [`Rule::check`]
-//!    refuses what is wrong in any state.
+//! 2. Before the call is proposed, [`Rule::normalize`] converts the request to its canonical form,
+//!    and [`Rule::check`] refuses requests that are invalid in any state.
 //! 3. Each member applies the call: it checks again, then runs [`Rule::run`]. The reply is
 //!    remembered under the request id, and the server adds its header.
 //!
@@ -30,34 +30,34 @@ use crate::tables::keys::Cost;
 use crate::tables::waits::Waiter;
 use crate::types::*;
 
-/// A message that asks for a change, with its rule.
+/// The rule of a write call, implemented for its request message.
 pub(crate) trait Rule: Method {
-    /// It only ends or keeps what exists, so it must work even when there is hardly any room.
+    /// Whether the call only finishes or renews existing work, and so must be accepted even when
+    /// memory or quota is nearly exhausted.
     const ONLY_FINALIZES: bool = false;
 
-    /// The behaviour version from which all members know the call.
+    /// The behaviour version that introduced the call.
     const SINCE: u16 = 1;
 
-    /// Brings the request into the form that the log carries, before [`Self::check`]. Whatever can
-    /// be written in several ways gets one form, so that a retry is the same request. The result
-    /// must depend on the message alone.
+    /// Converts the request to the canonical form that the log carries, so that a retry has the
+    /// same digest. Runs before [`Self::check`]. The result must depend on the message alone.
     fn normalize(&mut self) -> Result<(), RuleError> {
         Ok(())
     }
 
-    /// Refuses what is wrong in any state.
+    /// Refuses a request that is invalid in any state.
     fn check(&self) -> Result<(), RuleError> {
         Ok(())
     }
 
-    /// An upper bound of the bytes that it adds to the state; zero for calls that only free
-    /// something.
+    /// An upper bound of the bytes that the call adds to the state; zero for calls that only free
+    /// memory.
     fn growth(&self) -> u64 {
         if Self::ONLY_FINALIZES { 0 } else { 512 + 2 * self.encoded_len() as u64 }
     }
 
-    /// Whether, in the current state, it would only return a stored reply. That takes no room, so
-    /// it must work even when memory is full.
+    /// Whether, in the current state, the call would only return a stored reply. That needs no
+    /// memory, so the call must be accepted even when memory is full.
     fn adds_nothing(&self, _: &Machine, _: NamespaceId) -> bool {
         self.growth() == 0
     }
@@ -67,32 +67,34 @@ pub(crate) trait Rule: Method {
         false
     }
 
-    /// Adapts a call without a request id, which cannot be retried for its reply. The wait must
-    /// then end with the deadline of the call, and needs a name by which it can be cancelled.
+    /// Adapts a call without a request id, whose caller cannot retry to get the reply. Its wait
+    /// must end at the call's deadline, and needs a name by which it can be cancelled.
     /// `remaining_ms` is the time until the deadline.
     fn without_request_id(&mut self, _remaining_ms: Option<u64>, _random: u64) {}
 
-    /// What to do if the caller disconnects before it is answered.
+    /// The call to propose if the caller disconnects before it gets the reply.
     fn on_disconnect(&self) -> Option<Call> {
         None
     }
 
-    /// The reply to a waiter that has timed out. `None`: TIMEOUT_WAITING.
+    /// The reply to a waiter that has timed out. `None` selects the default `TIMEOUT_WAITING`
+    /// error.
     fn timeout_reply(&self, _: &Machine, _: &Waiter) -> Option<Result<Self::Reply, Rejection>> {
         None
     }
 
-    /// An upper bound of what it reads and returns, for the budget of a transaction.
+    /// An upper bound of the keys that the call reads and the bytes that it returns, for the budget
+    /// of a transaction.
     fn cost(&self, _: &Machine, _: NamespaceId) -> Cost {
         Cost { keys: 10, bytes: 8 << 10 }
     }
 
-    /// The rule.
+    /// Applies the call to the state and returns its reply.
     fn run(&self, commit: &mut Commit<'_>) -> Result<Self::Reply, Rejection>;
 }
 
-// These are separate functions for each call. Otherwise the compiler inlines all rules into the
-// function that chooses among them, and takes minutes for it.
+// The following wrappers keep each rule in a separate function. Without them the compiler inlines
+// all rules into the dispatching function, which takes minutes.
 
 #[inline(never)]
 fn prepare<R: Rule>(call: &mut R) -> Result<(), RuleError> {
@@ -119,8 +121,8 @@ macro_rules! connect_rules {
     };
     (@all $($name:ident($request:ident) = $number:literal: $($right:ident)*;)*) => {
         impl Call {
-            /// Brings the request into the form that the log carries, and refuses what is wrong in
-            /// any state.
+            /// Converts the request to its canonical form, and refuses it if it is invalid in any
+            /// state.
             pub fn prepare(&mut self) -> Result<(), RuleError> {
                 match self { $(Self::$name(it) => prepare(it),)* }
             }
@@ -134,7 +136,7 @@ macro_rules! connect_rules {
                 match self { $(Self::$name(it) => it.without_request_id(remaining_ms, drawn),)* }
             }
 
-            /// Refuses callers who lack the right.
+            /// Refuses callers that lack the permission for this call.
             pub(crate) fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
                 match self { $(Self::$name(_it) => check_permission!(caller, _it, $($right)*),)* }
             }
@@ -196,7 +198,8 @@ impl Commit<'_> {
 }
 
 impl Call {
-    /// What its tokens belong to, for the metric of stale tokens.
+    /// The kind of object that the call's tokens belong to, as a label for the metric of stale
+    /// tokens.
     fn token_kind(&self) -> &'static str {
         match self.path().split('/').nth(1) {
             Some("tenure.v1.Locks") => "lock",
@@ -208,8 +211,8 @@ impl Call {
         }
     }
 
-    /// A request id for a wait whose caller gave none. The session may outlive the caller and have
-    /// other waits for the same thing, so this id says which wait to cancel.
+    /// A request id for a wait whose caller sent none. The session may outlive the caller and have
+    /// other waits for the same lock or pool, so this id identifies the wait to cancel.
     pub fn generated_id(&self, random: u64) -> Option<RequestId> {
         let may_outlive = match self {
             Self::LockAcquire(it) => it.session != 0,
@@ -222,8 +225,8 @@ impl Call {
 }
 
 impl Txn {
-    /// The behaviour version that a member needs to read it. It must not be proposed below that, or
-    /// older members would stop at the entry.
+    /// The behaviour version that a member needs to read the transaction. Proposing it before the
+    /// cluster has reached that version would stop older members.
     pub fn behaviour_needed(&self) -> u16 {
         behaviour_needed(&self.then).max(behaviour_needed(&self.otherwise))
     }
@@ -237,8 +240,8 @@ impl Txn {
         }
     }
 
-    /// What to do if the caller disconnects before it is answered. `None`: nothing, because it does
-    /// not wait, or because it may retry under its request id.
+    /// The transaction to propose if the caller disconnects before it gets the reply. `None` if the
+    /// call does not wait, or if the caller may retry with its request id.
     pub fn disconnect_txn(&self) -> Option<Self> {
         let [Op::Call(logged)] = &self.then[..] else { return None };
         let op = match self.request {
@@ -271,7 +274,8 @@ impl LoggedCall {
         };
         Some(match &self.call {
             Call::LockAcquire(it) => cancel(&it.name, it.session).into(),
-            // It is one wait in the queues of all locks.
+            // The wait is in the queues of all requested locks, so cancelling it for the first lock
+            // is enough.
             Call::LockAcquireMany(it) => cancel(&it.locks.first()?.name, it.session).into(),
             Call::Reserve(it) => {
                 let pool = it.pool.clone();
@@ -281,7 +285,7 @@ impl LoggedCall {
         })
     }
 
-    /// What to do if the caller disconnects before it is answered.
+    /// The operation to propose if the caller disconnects before it gets the reply.
     fn on_disconnect(&self) -> Option<Op> {
         match self.server_input {
             // The call would have created this session for itself, and no one else knows it.

@@ -1,13 +1,13 @@
-//! Conditions of a transaction on things other than keys, and what a caller learns when one does
-//! not hold.
+//! Transaction conditions on state other than keys, and the errors that a caller gets when a
+//! condition does not hold.
 //!
 //! A condition can be a compare or a requirement. Compares are all decided before the first
 //! operation. A requirement refuses the whole transaction, with the code and the facts of the
 //! primitive that it is about. A caller can ask which compare failed first, and what the state was
 //! at that moment.
 //!
-//! The modules of the primitives decide what is held, alive or valid. There are no rules of their
-//! own here.
+//! Each primitive's module defines when its lock is held, its session alive or its token valid.
+//! This module only dispatches to them.
 
 use std::cmp::Ordering;
 
@@ -25,7 +25,7 @@ use crate::tables::schema::Counter;
 use crate::types::*;
 
 impl Condition {
-    /// Refuses what is wrong in any state.
+    /// Refuses a condition that is invalid in any state.
     pub fn check(&self) -> Result<(), RuleError> {
         match self {
             Self::Registered(instance) => check_registered(instance),
@@ -36,17 +36,18 @@ impl Condition {
     }
 }
 
-/// The list of operations of a transaction that runs.
+/// The list of operations that a transaction's compares have selected.
 pub(crate) struct Branch<'t> {
     pub(crate) succeeded: bool,
     pub(crate) ops: &'t [Op],
-    /// Those of the nested transactions in `ops`, in their order.
+    /// The selected branches of the nested transactions in `ops`, in order.
     pub(crate) nested: Vec<Branch<'t>>,
-    /// The compare that did not hold, if the list explains it.
+    /// The compare that did not hold, if the branch starts with `Op::Explain`.
     pub(crate) failed: Option<Box<FailedCompare>>,
 }
 
-/// Adds the index of the refused operation. One in a nested list already has an index there.
+/// Adds the index of the refused operation to a rejection. For a nested transaction, the index is
+/// prepended to the existing path.
 pub(crate) fn add_position(rejection: Rejection, ops: &[Op], at: usize) -> Rejection {
     let is_of_next = matches!(&ops[at], Op::Require(condition) if matches!(**condition, Condition::KeyIs(_)));
     if !ops[at].is_from_caller() && !is_of_next {
@@ -145,7 +146,7 @@ impl Machine {
         self.check_condition(namespace, condition).is_ok()
     }
 
-    /// Refuses unless the condition holds, with the facts of the state.
+    /// Refuses unless the condition holds. The error describes the actual state.
     fn check_condition(&self, namespace: NamespaceId, condition: &Condition) -> Result<(), Rejection> {
         match condition {
             Condition::SessionAlive(id) => match self.session_in(namespace, *id) {
@@ -219,7 +220,7 @@ fn out_of_bounds(bounds: &CounterWithin, value: i64) -> Rejection {
     RuleError::new(RuleErrorCode::Conflict, reason).fact("name", name).fact("value", value).into()
 }
 
-/// The facts of a refusal, for a failed compare.
+/// Extracts the facts of a rejection, for the description of a failed compare.
 fn facts_of(rejection: Rejection) -> Vec<(Box<str>, Box<str>)> {
     let fact = |name: &str, value: String| (name.into(), value.into());
     match rejection {
@@ -252,7 +253,7 @@ fn satisfies(compare: &Compare, meta: &Meta, value: Option<&[u8]>) -> bool {
             Some(value) => value.cmp(expected),
             None => return false,
         },
-        // Conditions are decided before, without any keys.
+        // Conditions are evaluated earlier, in `compare`, and never against a key.
         CompareTarget::Condition(_) => return false,
     };
     match compare.relation {

@@ -16,9 +16,9 @@
 //!
 //! # Roll-outs
 //!
-//! A candidate goes to some of the instances before it becomes the current version. Which ones
-//! depends only on the key, the candidate and the instance. An instance that has the candidate
-//! keeps it while the share grows.
+//! A candidate version is served to some of the instances before it becomes the current version.
+//! The selection depends only on the key, the candidate and the instance. An instance that has the
+//! candidate keeps it while the share grows.
 
 use prost::Message;
 use sha2::{Digest, Sha256};
@@ -51,7 +51,7 @@ const VERSIONS_MAX: usize = 50;
 const VERSIONS_BYTES_MAX: u64 = 1 << 20;
 /// Separates the key from the number of a version.
 const SEPARATOR: u8 = 0;
-/// What a key or a version takes besides texts and contents.
+/// The accounted overhead of a key or a version, besides its texts and content.
 const OVERHEAD_BYTES: u64 = 1_024;
 
 impl Config {
@@ -60,7 +60,8 @@ impl Config {
         Self { revision, skipped_up_to: gap, newest_schema: gap, ..Self::default() }
     }
 
-    /// The same key after a gap in the numbers: see `restore.rs`.
+    /// Returns the configuration with its version and schema numbers advanced by `gap`: see
+    /// `restore.rs`.
     pub(crate) fn after_gap(self, gap: u64) -> Self {
         let (passed_over, newest_schema) = (self.newest.max(self.skipped_up_to) + gap, self.newest_schema + gap);
         Self { skipped_up_to: passed_over, newest_schema, ..self }
@@ -74,8 +75,8 @@ impl Config {
             pairs.find(|(own, _)| *own == name).map(|(_, value)| value)
         };
         let is_known = !instance.is_empty() || !labels.is_empty();
-        // Instances without an id look the same, so they all count as the last one: they only get a
-        // full share.
+        // Instances without an id cannot be distinguished, so they all get the last position, and
+        // only receive the candidate at a share of 100 percent.
         let position = |number| if instance.is_empty() { ROLLOUT_ALL - 1 } else { bucket(key, number, instance) };
         let staged = self.candidate.as_ref().filter(|ConfigCandidate { version, rollout }| {
             is_known
@@ -134,7 +135,7 @@ fn bucket(key: &str, version: u64, instance: &str) -> u32 {
 
 // ---- Changes ----
 
-/// Who creates a new version, why, and which version it follows.
+/// The fields that requests for a new version share: key, author, comment and expected version.
 struct ChangeInfo<'a> {
     key: &'a str,
     author: &'a str,
@@ -325,13 +326,14 @@ impl Commit<'_> {
         (object_key, config)
     }
 
-    /// A key that exists, or is only marked as deleted.
+    /// Looks up a configuration that exists, or is only marked as deleted.
     fn existing_config(&self, key: &str) -> Result<(ObjectKey, Config), RuleError> {
         let (object_key, config) = self.config(key);
         Ok((object_key, config.ok_or_else(|| missing(key))?))
     }
 
-    /// Takes the candidate out of a key. It must have this number.
+    /// Takes the candidate out of a copy of the configuration. Fails unless the candidate has this
+    /// number.
     fn take_candidate(&self, key: &str, number: u64) -> Result<(ObjectKey, Config, ConfigVersion), RuleError> {
         let (object_key, mut config) = self.existing_config(key)?;
         match config.candidate.take_if(|candidate| candidate.version.number == number) {
@@ -346,7 +348,8 @@ impl Commit<'_> {
         }
     }
 
-    /// Stores a key after a change that was about `version`.
+    /// Stores a changed configuration, and returns the reply. `version` is the version that the
+    /// change concerned.
     fn put_config(&mut self, object_key: &ObjectKey, version: u64, config: Config) -> v1::ConfigChangeReply {
         let reply = v1::ConfigChangeReply {
             version,
@@ -406,7 +409,8 @@ impl Commit<'_> {
     fn prune_old_versions(&mut self, key: &str, config: &mut Config) {
         let in_use = [config.current_number(), config.newest];
         let mut bytes: u64 = config.kept.iter().map(|(_, size)| size).sum();
-        // Old versions make room, so that a new one is not refused.
+        // Also drop old versions while the namespace is over its quota, so that the new version is
+        // not refused.
         while config.kept.len() > VERSIONS_MAX || bytes > VERSIONS_BYTES_MAX || self.is_over_quota() {
             let oldest = config.kept.iter().position(|(number, _)| !in_use.contains(number));
             let Some(oldest) = oldest else { return };
@@ -447,7 +451,7 @@ impl Machine {
         self.object(ns, &version_name(key, number))
     }
 
-    /// Refuses unless this is the current version.
+    /// Refuses unless the configuration is at the expected version.
     pub(crate) fn check_config_at(&self, namespace: NamespaceId, at: &v1::ConfigAt) -> Result<(), RuleError> {
         match self.object::<Config>(namespace, at.key.as_bytes()) {
             config if config.map_or(0, Config::current_number) == at.version => Ok(()),
@@ -516,13 +520,14 @@ impl Read for v1::ConfigListRequest {
     }
 }
 
-/// A key that exists, or is only marked as deleted. `version` is the requested one.
+/// Looks up a configuration that exists, or is only marked as deleted. `version` is the requested
+/// version, for the error.
 fn existing_config<'a>(view: &QueryContext<'a>, key: &str, version: u64) -> Result<&'a Config, RuleError> {
     let found = view.machine.object::<Config>(view.namespace, key.as_bytes());
     found.ok_or_else(|| missing(key).fact("version", version))
 }
 
-// ---- Checks and refusals ----
+// ---- Validation and errors ----
 
 pub fn check_config_key(field: &str, key: &str) -> Result<(), RuleError> {
     let is_key = (1..=KEY_BYTES_MAX).contains(&key.len()) && !key.as_bytes().contains(&SEPARATOR);
@@ -586,7 +591,7 @@ fn not_kept(key: &str, number: u64) -> RuleError {
     RuleError::new(RuleErrorCode::NotFound, reason).fact("name", key).fact("version", number)
 }
 
-/// Refuses because the caller expects another version than the current one.
+/// The error for a caller that expects a version other than the current one.
 fn unexpected(key: &str, config: &Config) -> RuleError {
     let reason = match config.current_number() {
         0 => format!("configuration `{key}` does not exist"),

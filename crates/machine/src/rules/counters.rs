@@ -4,7 +4,7 @@
 //! # Counters
 //!
 //! An addition happens as a whole or not at all. It is refused if the sum is outside the given
-//! bounds or beyond 64 bits, and the refusal has the current value. Each counter has the revision
+//! bounds or beyond 64 bits, and the error contains the current value. Each counter has the revision
 //! of its last change. Revisions are never used again, so a compare cannot mistake a new counter
 //! for a deleted one of the same name.
 //!
@@ -113,7 +113,7 @@ impl Counter {
 }
 
 impl Sequence {
-    /// The same sequence after a gap: see `restore.rs`.
+    /// Returns the sequence advanced by `gap`: see `restore.rs`.
     pub(crate) fn after_gap(self, gap: u64) -> Self {
         Self { next: self.next.saturating_add(gap).min(SEQUENCE_MAX), ..self }
     }

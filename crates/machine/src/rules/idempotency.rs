@@ -1,39 +1,39 @@
-//! Idempotency records: one key, one execution, and its result for every caller that asks again.
+//! Idempotency records: the work for a key runs once, and every retry gets its result.
 //!
 //! The first caller that begins a key gets an attempt, does the work, and completes the attempt
 //! with a result. Callers that begin the key meanwhile wait or get `in_flight`. Later callers get
 //! the stored result until its retention ends, counted in log time from the completion.
 //!
 //! The token of an attempt is the revision of the commit that granted it. Only the newest attempt
-//! can send heartbeats, store checkpoints, complete or fail. All others are fenced.
+//! can send heartbeats, store checkpoints, complete or fail. Older attempts are fenced.
 //!
 //! # Retention
 //!
 //! A later caller that sets a longer retention extends the record, in any state. That holds even if
-//! the call is refused because of this state, but not for a different request. No caller can
-//! shorten a retention: someone else may rely on it.
+//! the call is refused because of the record's state, but not if the caller's request is a
+//! different one. No caller can shorten a retention, because another caller may rely on it.
 //!
-//! # Work inside the service
+//! # Work inside Tenure
 //!
 //! `Once` stores a finished record without an attempt. In a transaction it comes before the
 //! operations that belong to it, and they run only if the record is new.
 //!
 //! # An attempt that dies
 //!
-//! When the lease of an attempt expires, it is unknown whether the work was done. Its `on_death`
-//! decides: `ASK` refuses later callers until someone checks and decides, `RETRY` gives the next
-//! caller that also says `RETRY` a new attempt with the checkpoints, and `SKIP` counts the work as
-//! done. Until something replaces the old attempt, it can still complete.
+//! When the lease of an attempt expires, it is unknown whether the work was done. The attempt's
+//! `on_death` decides: `ASK` refuses later callers until the record is reconciled, `RETRY` gives
+//! the next caller that also sets `RETRY` a new attempt with the checkpoints, and `SKIP` counts the
+//! work as done. Until a new attempt or a result replaces the old attempt, it can still complete.
 //!
 //! # Corrections
 //!
-//! A result may allow another request under the same key, such as a corrected order. The first
-//! result remains until the other request has its own. A repeat of the first request gets it, and
-//! it is restored if nothing of the correction ran.
+//! A result may allow a different request under the same key, such as a corrected order. The first
+//! result remains until the correction has a result. A retry of the first request still gets the
+//! first result, which is also restored if the correction did nothing.
 //!
 //! # Results that are not stored
 //!
-//! Of a body above 256 KiB only the size and the SHA-256 enter the log. A key can also be
+//! For a body above 256 KiB, only the size and the SHA-256 enter the log. A key can also be
 //! remembered for longer than its result. Later callers are refused then: the work must not run
 //! again.
 //!
@@ -73,7 +73,7 @@ use crate::types::*;
 
 /// The largest body that is stored.
 const BODY_BYTES: usize = 256 << 10;
-/// As many as an HTTP server may send.
+/// The maximum number of headers in a result: as many as an HTTP server may send.
 const HEADERS: usize = 1_000;
 const HEADER_BYTES: usize = 64 << 10;
 const NOTE_BYTES: usize = 256;
@@ -85,17 +85,17 @@ const LEASE_DEFAULT_MS: u64 = 60_000;
 const RETENTION_MS: std::ops::RangeInclusive<u64> = 60 * 1_000..=36_525 * 24 * 60 * 60 * 1_000;
 const RETENTION_DEFAULT_MS: u64 = 30 * 24 * 60 * 60 * 1_000;
 const REASON_BYTES: usize = 1_024;
-/// As [`IdempotencyRecord::state_at`] names them.
+/// The names of the states that [`IdempotencyRecord::state_at`] returns.
 const STATES: [&str; 7] = ["running", "abandoned", "needs-reconcile", "skipped", "released", "completed", "failed"];
-/// Callers that wait longer have usually left.
+/// The longest wait. A caller that has waited longer has usually disconnected.
 const WAIT_MS: u64 = 24 * 60 * 60 * 1_000;
-/// The shortest and the longest time after which a caller should ask again.
+/// The bounds of the retry delay that is suggested to a caller.
 const RETRY_MS: (u64, u64) = (100, 5_000);
 /// The largest size of the checkpoints in a grant. With them, the reply is still small enough to
 /// be remembered for a retry.
 const GRANTED_CHECKPOINTS_BYTES: usize = 8 << 10;
-/// This part of a result is accepted even if memory is full. Without the result, the work would run
-/// again.
+/// This many bytes of a result are accepted even if memory is full. Without the result, the work
+/// would run again.
 const RESULT_BYTES_ALWAYS_ACCEPTED: u64 = 16 << 10;
 
 impl RecordName {
@@ -148,7 +148,7 @@ impl Rule for Begin {
     fn adds_nothing(&self, machine: &Machine, namespace: NamespaceId) -> bool {
         let record = machine.idempotency_record(namespace, &RecordName::new(&self.scope, &self.key));
         record.is_some_and(|record| {
-            // Another request may begin a correction.
+            // A different request may start a correction, which adds state.
             let begins = record.fingerprint_mismatch(self).is_some() && record.is_replaceable();
             match record.phase() {
                 None => !begins,
@@ -264,7 +264,7 @@ impl Rule for v1::IdempotencyOnceRequest {
         let already_done = record.is_some_and(|record| record.is_claimed(now));
         if commit.server_input == ServerInput::WasDone(!already_done) {
             // An earlier operation of the same transaction has changed the record since the
-            // decision.
+            // compares were evaluated.
             return Err(Rejection::invalid(format!("a transaction can use the key `{}` only once", self.key)));
         }
         if let Some(refusal) = record.and_then(|record| record.fingerprint_mismatch(&begin)) {
@@ -296,7 +296,8 @@ impl Rule for v1::IdempotencyOnceRequest {
     }
 }
 
-/// A record that is stored at once is an attempt that ends in the same commit.
+/// Converts a `once` into a `begin`: it is handled as an attempt that starts and ends in the same
+/// commit.
 fn begin_of_once(once: &v1::IdempotencyOnceRequest) -> Begin {
     Begin {
         scope: once.scope.clone(),
@@ -541,7 +542,8 @@ impl Rule for v1::IdempotencyReconcileRequest {
             RecordState::Open(open) if open.phase == AttemptPhase::Running => {
                 return Err(running(name, &record, now));
             }
-            // The attempt was already decided on. To change the decision, leave out `attempt`.
+            // The attempt was already reconciled. To change that decision, the caller must omit
+            // `attempt`.
             RecordState::Open(open) if open.lease_ms == 0 && self.attempt.is_some() => {
                 if let Some(Decision::Release(_)) = self.decision {
                     return Ok(v1::IdempotencyReconcileReply::default());
@@ -687,8 +689,8 @@ fn check_result(field: &str, result: &v1::IdempotencyResult) -> Result<(), RuleE
     }
 }
 
-/// Moves a text to `body`, whichever field it came in. Replaces a body that is too large by its
-/// size and digest.
+/// Moves a UTF-8 body to `body`, whichever field it was sent in. Replaces a body that is too large
+/// by its size and digest.
 fn normalize_result(field: &str, result: &mut v1::IdempotencyResult) -> Result<(), RuleError> {
     if !result.body.is_empty() && !result.body_bytes.is_empty() {
         let reason = "specify `body` or `body_bytes`, not both";
@@ -824,7 +826,8 @@ impl IdempotencyRecord {
         }
     }
 
-    /// The time until the lease ends or the record expires; zero if it stays until someone decides.
+    /// The time until the lease ends or the record expires; zero if the record stays until it is
+    /// reconciled.
     pub fn remaining_ms(&self, now: LogTime) -> u64 {
         self.deadline().map_or(0, |deadline| deadline.0.saturating_sub(now.0))
     }
@@ -836,8 +839,8 @@ impl IdempotencyRecord {
         }
     }
 
-    /// Refuses a caller whose request may be a different one. A caller without a fingerprint is not
-    /// checked.
+    /// The error for a caller whose request may differ from the recorded one, according to their
+    /// fingerprints. A caller without a fingerprint is not checked.
     fn fingerprint_mismatch(&self, begin: &Begin) -> Option<Rejection> {
         begin.fingerprint.as_ref()?;
         let stored = self.fingerprint();
@@ -880,7 +883,8 @@ impl IdempotencyRecord {
             RecordState::Done(done) => (done.at, 0),
         };
         let running_ms = now.0.saturating_sub(began.0);
-        // The time that it has been running, but not beyond the end of the lease.
+        // Suggest waiting as long as the attempt has already run, but not beyond the end of its
+        // lease.
         let retry_after_ms = running_ms.clamp(RETRY_MS.0, RETRY_MS.1).min(lease_left_ms.max(RETRY_MS.0));
         let (attempt, attempt_no) = (self.attempt.0, self.number);
         v1::IdempotencyInFlight {
@@ -893,7 +897,7 @@ impl IdempotencyRecord {
         }
     }
 
-    /// Without checkpoints and result.
+    /// Converts the record to a message, without checkpoints and result.
     fn to_message(&self, scope: &str, key: &str, now: LogTime) -> v1::IdempotencyRecord {
         let (since, on_death) = match &self.state {
             RecordState::Open(open) => (open.began, open.on_death),
@@ -918,7 +922,7 @@ impl IdempotencyRecord {
         }
     }
 
-    /// Adds the facts of the record to a refusal.
+    /// Adds the record's name, state and attempt to an error.
     fn add_details(&self, refusal: RuleError, key: &str, now: LogTime) -> RuleError {
         let refusal = refusal.fact("name", key).fact("state", self.state_at(now).unwrap_or("absent"));
         refusal.fact("attempt", self.attempt).fact("attempt_no", self.number)
@@ -938,7 +942,7 @@ impl Checkpoint {
     }
 }
 
-/// The call of a waiter for the end of an attempt.
+/// The `begin` request of a caller that waits for an attempt to end.
 fn begin_of(waiter: &Waiter) -> Option<&Begin> {
     match waiter.call() {
         Some(Call::IdempotencyBegin(begin)) => Some(begin),
@@ -948,7 +952,7 @@ fn begin_of(waiter: &Waiter) -> Option<&Begin> {
 
 impl Commit<'_> {
     pub(crate) fn idempotency_record_due(&mut self, key: &ObjectKey) {
-        // A commit of its own gives each token only once, so this cannot be refused.
+        // This runs in a separate commit that has issued no token yet, so it should not fail.
         if self.expire_record(key).is_err() {
             self.remove_object(key);
         }
@@ -962,7 +966,7 @@ impl Commit<'_> {
         self.set_object_silently(key, Some(IdempotencyRecord { state, ..record }.into_object()));
     }
 
-    /// The key of a record. If its deadline has passed, handles that first.
+    /// The object key of a record. If the record's deadline has passed, handles the expiry first.
     fn idempotency_key(&mut self, scope: &str, key: &str) -> Result<ObjectKey, Rejection> {
         let key = self.object_key::<IdempotencyRecord>(&object_name(scope, key));
         let deadline = self.object::<IdempotencyRecord>(&key).and_then(Tracked::deadline);
@@ -989,8 +993,8 @@ impl Commit<'_> {
         true
     }
 
-    /// Extends a record for the waiters that get its outcome, and returns it. The record that they
-    /// extended when they came may have been removed since.
+    /// Applies the retentions of the waiters that get a record's outcome, and returns the record.
+    /// The record that they extended on arrival may have been removed since.
     fn extend_for_waiters(&mut self, key: &ObjectKey, waiters: &[(WaiterNumber, Begin)]) -> IdempotencyRecord {
         for (_, begin) in waiters {
             self.extend_retention(key, begin);
@@ -1113,8 +1117,8 @@ impl Commit<'_> {
         }
     }
 
-    /// Returns the result without its body, if the body does not fit. Without the result, the work
-    /// would run again.
+    /// Returns the result without its body if the body does not fit in memory or quota. The result
+    /// itself is always stored, or the work would run again.
     fn strip_body_if_full(&mut self, result: &v1::IdempotencyResult, is_short: bool) -> Option<v1::IdempotencyResult> {
         let body = body_of(result).len();
         let is_spared = body > SMALL_BODY_BYTES && (is_short || !self.has_quota_for(body as u64));
@@ -1160,7 +1164,8 @@ impl Commit<'_> {
         let waiters = self.waiting_begins(key);
         let record = self.extend_for_waiters(key, &waiters);
         if let Some((_, begin)) = waiters.first() {
-            // They share one reply: there may be thousands of them, and the result may be large.
+            // All waiters share one reply: there may be thousands of them, and the result may be
+            // large.
             let replay = replay(&begin.key, &record, &done, now);
             let reply = replay.map(|it| OpReply::from(CallReply::IdempotencyBegin(begin_reply(begin, it))));
             waiters.iter().for_each(|(number, _)| self.end_wait(*number, reply.clone()));
@@ -1169,7 +1174,7 @@ impl Commit<'_> {
     }
 
     /// Ends an attempt without a result. The first waiter that may repeat the work gets the next
-    /// attempt. If there is none, all waiters are refused until someone decides.
+    /// attempt. If there is none, all waiters are refused until the record is reconciled.
     fn stop_attempt(
         &mut self,
         key: &ObjectKey,
@@ -1227,8 +1232,8 @@ impl Commit<'_> {
         self.stop_attempt(key, record, open, before.phase)
     }
 
-    /// Ends a request without a result. The key becomes free, or gets back the result that the
-    /// request was to correct. Waiters get that result, or begin the next correction.
+    /// Ends a request without a result. The key becomes free, or reverts to the result that the
+    /// request was correcting. Waiters get that result, or start the next correction.
     fn forget_attempts(&mut self, key: &ObjectKey, corrects: Option<Arc<IdempotencyRecord>>) -> Result<(), Rejection> {
         let now = self.m.stamp;
         let Some(first) = corrects.filter(|first| first.state_at(now).is_some()) else {
@@ -1281,10 +1286,11 @@ impl Commit<'_> {
         Ok(())
     }
 
-    /// A caller has disconnected before it was answered. Ends its wait, or undoes the attempt that
-    /// it was granted meanwhile. Returns whether there was either.
+    /// Handles a caller that disconnected before it got its reply. Ends its wait, or undoes the
+    /// attempt that it was granted meanwhile. Returns whether there was such a wait or attempt.
     fn cancel_waiter(&mut self, key: &ObjectKey, waiter: &str) -> Result<bool, Rejection> {
-        // The name of the caller is the owner of its wait, so it is found at once among thousands.
+        // Waits are indexed by owner, which here is the caller's `waiter` name, so this needs no
+        // scan.
         let of_caller = self.m.waits.of_owner_in(key, &OwnerKey::new(waiter.as_bytes(), SessionId(0)));
         if let Some(number) = of_caller.first().copied()
             && let Some(begin) = self.m.waits.get(number).and_then(begin_of)
@@ -1315,7 +1321,8 @@ impl Commit<'_> {
         self.end_wait(number, result.map(|result| CallReply::IdempotencyBegin(begin_reply(begin, result)).into()));
     }
 
-    /// Grants the next attempt to the first waiter that `may` accepts. The others continue to wait.
+    /// Grants the next attempt to the first waiter that `may` accepts. The other waiters continue
+    /// to wait.
     fn grant_first_attempt(&mut self, key: &ObjectKey, may: fn(&Begin) -> bool) -> Result<bool, Rejection> {
         let found = {
             let waiters = self.m.waits.queue(key);
@@ -1350,8 +1357,8 @@ fn begin_reply(begin: &Begin, result: BeginResult) -> v1::IdempotencyBeginReply 
     v1::IdempotencyBeginReply { result: Some(result), warning: warning.to_owned(), ..Default::default() }
 }
 
-/// Whether someone else may use this key by accident. Estimates its randomness from its length and
-/// from the number of different characters in it. Less than 64 bits are too few.
+/// Whether another client may use this key by accident. Estimates the key's entropy from its length
+/// and its number of distinct characters. Less than 64 bits is too little.
 fn is_predictable(key: &str) -> bool {
     let mut seen = [false; 256];
     key.bytes().for_each(|b| seen[usize::from(b)] = true);
@@ -1359,7 +1366,8 @@ fn is_predictable(key: &str) -> bool {
     kinds.checked_pow(key.len() as u32).is_some()
 }
 
-/// The stored result. If it was not kept, this is a refusal, because the work must not run again.
+/// Replays the stored result. If it was not retained, returns an error, because the work must not
+/// run again.
 fn replay(key: &str, record: &IdempotencyRecord, done: &DoneRecord, now: LogTime) -> Result<BeginResult, Rejection> {
     let result = done.result();
     if let Some(lost) = &result.not_retained {

@@ -32,7 +32,8 @@ impl Commit<'_> {
         Ok(OpReply::Put { prev: before.filter(|_| put.prev) })
     }
 
-    /// Checks the limit of things that a native session owns. Leases have no limit, as in etcd.
+    /// Checks the limit on the resources of a native session before a key is attached. Leases have
+    /// no limit, as in etcd.
     fn check_attach(&self, owner: SessionId, key: &[u8]) -> Result<(), Rejection> {
         let is_native = owner != SessionId(0) && self.m.sessions.get(owner).is_some_and(Session::is_native);
         if !is_native || self.m.keys.get(key).is_some_and(|r| r.meta().owner == owner) {

@@ -1,7 +1,7 @@
-//! What happens to an object without a request for it: its time has come, its session has ended, a
-//! waiter for it has gone, or room is short.
+//! Changes of objects that no request asks for: a deadline has passed, a session has ended, a
+//! waiter was removed, or memory is short.
 //!
-//! `schema.rs` declares when that is.
+//! `tables/schema.rs` declares each object's deadlines and session.
 
 use crate::commit::Commit;
 use crate::entry::consul::{CatalogCheck, CatalogNode, ConsulKey, ConsulSession, LockDelay};
@@ -14,8 +14,8 @@ use crate::tables::schema::{
 };
 
 impl Commit<'_> {
-    /// The deadline, the age or the time of day of an object has come. Afterwards the object must
-    /// have another one, or be gone.
+    /// Handles an object whose deadline, in log time, store age or time of day, has passed.
+    /// Afterwards the object must have a later deadline or none, or be removed.
     pub(crate) fn object_due(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         match key.kind() {
             CatalogCheck::KIND => self.check_due(key)?,
@@ -36,7 +36,7 @@ impl Commit<'_> {
         Ok(())
     }
 
-    /// The session on which an object depends has ended.
+    /// Handles an object whose session has ended.
     pub(crate) fn session_of_object_ended(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         match key.kind() {
             CatalogNode::KIND => self.agent_session_ended(key)?,
@@ -50,7 +50,7 @@ impl Commit<'_> {
         Ok(())
     }
 
-    /// A waiter has timed out or lost its session. It may have blocked others, who are served now.
+    /// Serves the waiters that were queued behind a waiter that has timed out or lost its session.
     pub(crate) fn waiter_removed(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         match key.kind() {
             LOCKS => self.serve_lock_waiters([key.clone()])?,
@@ -61,7 +61,7 @@ impl Commit<'_> {
     }
 
     /// Drops an object, or the part of it that is no longer needed. Afterwards `droppable` must
-    /// return `None`, or something later.
+    /// return `None`, or a later time.
     pub(crate) fn drop_unneeded(&mut self, key: &ObjectKey) {
         match key.kind() {
             IdempotencyRecord::KIND => self.drop_idempotency_result(key),

@@ -1,4 +1,4 @@
-//! How lists are cut into pages.
+//! Pagination of lists.
 
 use std::ops::Bound;
 
@@ -11,7 +11,7 @@ const PAGE_DEFAULT: usize = 100;
 const PAGE_MAX: u32 = 1_000;
 /// A page ends when it reaches this many bytes.
 const PAGE_BYTES: usize = 1 << 20;
-/// A page ends after examining this many things.
+/// A page ends after examining this many items.
 const EXAMINED_MAX: usize = 5_000;
 
 /// The number of entries of a page, from the `limit` of a request.
@@ -19,23 +19,23 @@ pub fn page_limit(limit: Option<u32>) -> Result<usize, RuleError> {
     limit_of("limit", limit, PAGE_DEFAULT)
 }
 
-/// The same for a field with another name or another default.
+/// Like [`page_limit`], for a field with a different name or default.
 pub(crate) fn limit_of(field: &str, limit: Option<u32>, default: usize) -> Result<usize, RuleError> {
     let Some(limit) = limit else { return Ok(default) };
     let is_page = (1..=PAGE_MAX).contains(&limit);
     ensure(is_page, field, &format!("`{field}` must be between 1 and {PAGE_MAX}")).map(|()| limit as usize)
 }
 
-/// Where a page begins that comes after this name. Empty for the first page.
+/// The start bound of the page that follows this name. An empty name selects the first page.
 pub(crate) fn start_after(name: &[u8]) -> Bound<&[u8]> {
     if name.is_empty() { Bound::Unbounded } else { Bound::Excluded(name) }
 }
 
-/// A page of a list, and where the next page begins. That is empty on the last page.
+/// Returns a page of a list, and the cursor of the next page, which is empty on the last page.
 ///
-/// `found` has the place of each thing, and its message if it is listed. Because matches may be
-/// rare, the page also ends after examining [`EXAMINED_MAX`] things. So it can be empty although
-/// there are more pages.
+/// `found` yields each item's cursor, and its message if the item is to be listed. Because matches
+/// may be rare, the page also ends after examining [`EXAMINED_MAX`] items. So a page can be empty
+/// although there are more pages.
 pub(crate) fn page<M: Message, N: Default>(found: impl IntoIterator<Item = (N, Option<M>)>, max: usize) -> (Vec<M>, N) {
     let (mut page, mut bytes, mut last) = (Vec::new(), 0, N::default());
     for (count, (cursor, listed)) in found.into_iter().enumerate() {
@@ -74,7 +74,8 @@ mod tests {
         check(0, 1, (0, 0));
     }
 
-    /// A page only points to a next one if that has an entry, unless finding out would take long.
+    /// A page only has a next cursor if the next page has an entry, unless finding that out would
+    /// take too long.
     #[test]
     fn a_page_examines_a_limited_number_of_items() {
         let find = |wanted: u64, after: u64| {

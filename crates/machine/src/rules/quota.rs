@@ -1,17 +1,18 @@
-//! Room: what a namespace may use, and what is dropped before anything is refused.
+//! Quotas: what a namespace may use, and what is dropped before a request is refused.
 //!
-//! A transaction cannot take a namespace beyond its quota. What counts is the result, so replacing
-//! a value only needs room for the difference. Ending, deleting and releasing are never refused.
+//! A transaction cannot take a namespace beyond its quota. Only the resulting usage matters, so
+//! replacing a value only needs quota for the difference. Ending, deleting and releasing are never
+//! refused.
 //!
-//! Where a quota or the memory is short, finished work is dropped first, the oldest first:
+//! When quota or memory is short, finished work is dropped first, the oldest first:
 //!
 //! 1. records of finished jobs and of free locks
 //! 2. queues without jobs and with default settings
-//! 3. the bodies of answers that are remembered for retries
+//! 3. the bodies of replies that are remembered for retries
 //! 4. the replies of finished idempotency keys
 //!
-//! That something was done stays known, so nothing runs again. Old versions of keys do not count
-//! towards a quota; compaction drops them.
+//! The fact that the work was done is kept, so nothing runs again. Old versions of keys do not
+//! count towards a quota; compaction drops them.
 //!
 //! All sums come from the log, so members agree on quotas. Memory limits are flags of each member:
 //! the leader applies its own, and proposes `Op::ReclaimMemory`.
@@ -26,22 +27,22 @@ use crate::tables::requests::{REMEMBERED_BYTES, SERIES_BYTES};
 use crate::tables::schema::{DropRank, ObjectKey};
 use crate::types::*;
 
-/// How many things one commit drops. All other commits wait for it.
+/// The maximum number of items that one commit drops, because all other commits wait for it.
 const STEPS_MAX: usize = 4_096;
-/// What is kept of a request besides the body of its reply.
+/// The size of a remembered request without the body of its reply.
 const REQUEST_BYTES: u64 = REMEMBERED_BYTES as u64 + SERIES_BYTES + 64;
 
-/// Something that can be dropped.
+/// An item that can be dropped to free memory.
 enum Droppable {
     Object(ObjectKey),
-    /// The next job creates it again.
+    /// An empty queue with default settings. The next enqueue creates it again.
     Queue(ObjectKey),
     /// The body of the oldest remembered reply.
     Body,
 }
 
-/// What a namespace uses. Old versions of keys do not count, because they are dropped when room is
-/// short.
+/// What a namespace uses. Old versions of keys do not count, because they are dropped when memory
+/// is short.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     pub bytes: u64,
@@ -89,7 +90,7 @@ impl Machine {
         self.memory_limits.reclaim_threshold().is_some_and(|full| self.memory().used > full)
     }
 
-    /// Zero means no limit.
+    /// The quota of a namespace. A field of zero means no limit.
     fn quota(&self, namespace: NamespaceId) -> v1::NamespaceQuota {
         self.objects.indexes.access.namespaces.get(&namespace).map(|(_, quota)| *quota).unwrap_or_default()
     }
@@ -99,7 +100,8 @@ impl Machine {
         self.objects.indexes.access.namespaces.contains_key(&namespace).then(|| self.usage(namespace))
     }
 
-    /// Drops the bodies of older answers if a new one has taken the namespace beyond its quota.
+    /// Drops the bodies of older remembered replies if a new reply has taken the namespace beyond
+    /// its quota.
     pub(crate) fn trim_replies_to_quota(&mut self, namespace: NamespaceId) {
         let max = self.quota(namespace).bytes;
         while max > 0 && self.usage(namespace).bytes > max && self.requests.drop_body(namespace).is_some() {}
@@ -115,7 +117,7 @@ impl Commit<'_> {
         }
     }
 
-    /// The same in one namespace. Returns how many bytes were freed.
+    /// Frees about `bytes` of finished work in one namespace. Returns how many bytes were freed.
     fn reclaim_memory_in(&mut self, namespace: NamespaceId, bytes: u64, steps: &mut usize) -> u64 {
         let before = self.m.usage(namespace).bytes;
         let freed = |m: &Machine| before.saturating_sub(m.usage(namespace).bytes);
@@ -133,8 +135,8 @@ impl Commit<'_> {
         freed(self.m)
     }
 
-    /// Whether the quota of the transaction's namespace has room for `bytes` more, after finished
-    /// work was dropped if necessary.
+    /// Whether `bytes` more fit into the quota of the transaction's namespace. Drops finished work
+    /// if necessary.
     pub(crate) fn has_quota_for(&mut self, bytes: u64) -> bool {
         let namespace = self.txn.namespace;
         let max = self.m.quota(namespace).bytes;
@@ -150,15 +152,16 @@ impl Commit<'_> {
     }
 
     /// Refuses the transaction if it has taken its namespace beyond the quota. `before` is the
-    /// usage before it, and `ops` is what has run.
+    /// usage before the transaction, and `ops` are the operations that it has run.
     pub(crate) fn enforce_quota(&mut self, before: Usage, ops: &[Op]) -> Result<(), RuleError> {
         let namespace = self.txn.namespace;
         let (quota, now) = (self.m.quota(namespace), self.m.usage(namespace));
         self.check_count("sessions", [before.sessions, now.sessions], quota.sessions)?;
         self.check_count("unfinished jobs", [before.jobs, now.jobs], quota.jobs)?;
         let is_remembered = self.txn.request.is_some_and(|request| !request.is_generated());
-        // Callers who only replace something may continue for a while with new request ids. Workers
-        // may wait for the very jobs that take the room.
+        // Allow an extra eighth of the quota for callers that only replace data, whose request ids
+        // still take memory, and for waits: a worker may be waiting for the very jobs that fill the
+        // quota.
         let has_slack = now.bytes <= before.bytes || self.has_become_wait();
         let slack = if has_slack { quota.bytes / 8 } else { 0 };
         let added = if is_remembered { REQUEST_BYTES } else { 0 };
@@ -192,7 +195,7 @@ impl Commit<'_> {
         RuleError::new(RuleErrorCode::Quota, reason).fact("namespace", name).fact("limit", max)
     }
 
-    /// Whether the operations only end, delete or release things.
+    /// Whether the operations only end, delete or release data.
     fn only_frees(&self, ops: &[Op]) -> bool {
         let only_reads = |op: &Op| matches!(op, Op::Range(_) | Op::Explain | Op::Require(_));
         !self.has_become_wait() && !ops.iter().all(only_reads) && self.m.ops_growth(self.txn.namespace, ops) == 0

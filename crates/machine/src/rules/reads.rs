@@ -1,4 +1,4 @@
-//! Reads: how a message that asks for the state gets to its rule.
+//! Dispatches each read call to its rule.
 
 use std::ops::Bound;
 
@@ -13,18 +13,19 @@ use crate::state::Machine;
 use crate::tables::schema::{Kind, ObjectKey, Stored};
 use crate::types::*;
 
-/// A message that reads the state, with its rule.
+/// The rule of a read call, implemented for its request message.
 pub(crate) trait Read: Method {
     fn read(&self, view: &QueryContext<'_>) -> Result<Self::Reply, RuleError>;
 }
 
-/// A separate function for each read, for the reason in `calls.rs`.
+/// Keeps each read in a separate function. Inlining all of them would slow down compilation, as in
+/// `calls.rs`.
 #[inline(never)]
 fn read<R: Read>(request: &R, view: &QueryContext<'_>) -> Result<R::Reply, RuleError> {
     request.read(view)
 }
 
-/// What a read has access to.
+/// The state, the time and the caller that a read runs with.
 pub struct QueryContext<'a> {
     pub machine: &'a Machine,
     pub namespace: NamespaceId,
@@ -38,7 +39,8 @@ pub struct QueryContext<'a> {
 }
 
 impl<'a> QueryContext<'a> {
-    /// The view of a member that knows neither the time of day nor the remaining time of sessions.
+    /// A context for the member's own reads, without the time of day or the remaining time of
+    /// sessions.
     pub fn new(machine: &'a Machine, namespace: NamespaceId) -> Self {
         Self {
             machine,
@@ -60,7 +62,7 @@ impl<'a> QueryContext<'a> {
         self.machine.caller(self.principal, self.namespace)
     }
 
-    /// The name of the caller, unless it is a member.
+    /// The caller's user name. `None` for a member, or if the caller's login has ended.
     pub(crate) fn user_name(&self) -> Option<&'a str> {
         match self.principal {
             PrincipalRef::Member | PrincipalRef::LoggedOut => None,
@@ -68,7 +70,7 @@ impl<'a> QueryContext<'a> {
         }
     }
 
-    /// The same view of what belongs to no namespace.
+    /// The same context for objects that belong to no namespace, such as users.
     pub(crate) fn cluster_scope(&self) -> Self {
         Self { namespace: NamespaceId::SYSTEM, ..*self }
     }
@@ -92,7 +94,8 @@ impl<'a> QueryContext<'a> {
         let walk = move |from: Bound<&[u8]>| objects.list::<T>(namespace, prefix, from);
         match Kind::of_letter(T::KIND) {
             Some(kind) => Box::new(self.caller().visible(kind, start_after(after), walk, |(key, _)| key.name())),
-            // Things that belong to no namespace are checked as a whole, before.
+            // Objects that belong to no namespace are not filtered: the whole list was authorized
+            // earlier.
             None => Box::new(walk(start_after(after))),
         }
     }
@@ -114,7 +117,7 @@ impl<'a> QueryContext<'a> {
 macro_rules! connect_reads {
     ($($name:ident($request:ident): $($right:ident)*;)*) => {
         impl Query {
-            /// Answers the read, if the caller has the right.
+            /// Runs the read, if the caller has the permission.
             pub fn run(&self, view: &QueryContext<'_>) -> Result<QueryReply, RuleError> {
                 let caller = &view.caller();
                 match self { $(Self::$name(_it) => check_permission!(caller, _it, $($right)*),)* }?;

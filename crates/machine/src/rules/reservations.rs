@@ -1,4 +1,5 @@
-//! Reservations: pools of something countable, such as seats or stock, and holds on parts of them.
+//! Reservations: pools of countable units, such as seats or stock, and holds on some of these
+//! units.
 //!
 //! # Pools
 //!
@@ -6,8 +7,8 @@
 //!
 //! # Holds
 //!
-//! A hold ends when its time or its session ends, or when it is cancelled. Its units then go back
-//! to the pool. A confirmed hold takes its units out of the pool until they are returned.
+//! A hold ends when it expires, when its session ends, or when it is cancelled. Its units then
+//! return to the pool. A confirmed hold takes its units out of the pool until they are returned.
 //!
 //! Later calls name a hold by its number and its token. The end of a hold is remembered for a
 //! minute, so that a repeated call succeeds again.
@@ -76,7 +77,7 @@ impl Pool {
         }
     }
 
-    /// The same with the waiters.
+    /// Converts the pool to a message that includes its waiter count and longest wait.
     fn to_message_with_waiters(self, view: &QueryContext<'_>, name: &str) -> v1::Pool {
         let (waits, key) = (&view.machine.waits, ObjectKey::of::<Self>(view.namespace, name.as_bytes()));
         let waited_ms = waits.since(&key).map_or(0, |since| view.now().0.saturating_sub(since.0));
@@ -87,7 +88,7 @@ impl Pool {
         v1::PoolReply { pool: Some(self.to_message(name, 0)), ..Default::default() }
     }
 
-    /// A refusal with the state of the pool.
+    /// An error that includes the state of the pool.
     fn refuse(&self, code: RuleErrorCode, name: &str, reason: String) -> RuleError {
         let refusal = RuleError::new(code, reason).fact("name", name).fact("capacity", self.capacity);
         refusal.fact("available", self.available()).fact("held", self.held).fact("confirmed", self.confirmed)
@@ -262,7 +263,7 @@ impl Rule for v1::ReserveRequest {
             deadline: self.waits().deadline(commit.m.stamp),
             target: Call::Reserve(self.clone()).into(),
         });
-        // The reply comes when the wait ends.
+        // This is a placeholder. The real reply is sent when the wait ends.
         Ok(v1::ReserveReply::default())
     }
 }
@@ -301,7 +302,7 @@ impl Rule for v1::ReservationCancelRequest {
         let at = HoldRef::new(&self.pool, self.id, self.token);
         let (key, hold, pool) = commit.find_hold(at)?;
         match hold.state {
-            // It has already given its units back.
+            // The hold's units are already back in the pool.
             HoldState::Cancelled | HoldState::Expired => Ok(commit.hold_reply(at, &hold, pool)),
             HoldState::Confirmed => {
                 let reason = format!(
@@ -374,7 +375,7 @@ fn wait_request_id(request: &v1::ReservationGiveUpRequest) -> Result<RequestId, 
 }
 
 impl Commit<'_> {
-    /// A hold has expired, or the record of its end is no longer needed.
+    /// Handles a hold that has expired, or an ended hold whose record is no longer needed.
     pub(crate) fn hold_due(&mut self, key: &ObjectKey) {
         match self.object::<Hold>(key).map(|hold| hold.state) {
             Some(HoldState::Held) => self.release_hold(key, HoldState::Expired),
@@ -611,7 +612,7 @@ impl Machine {
         )
     }
 
-    /// The holds of a pool after the number `after`: active ones, and those whose end is still
+    /// The holds of a pool after the number `after`: active holds, and ended holds that are still
     /// remembered.
     pub fn pool_holds(&self, ns: NamespaceId, pool: &str, after: u64) -> impl Iterator<Item = v1::Hold> {
         let from = ObjectKey::of::<Hold>(ns, &hold_name(pool, after));

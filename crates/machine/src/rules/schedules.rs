@@ -36,8 +36,8 @@ use crate::state::Machine;
 use crate::tables::schema::{ObjectKey, Schedule, TickFailure, plan_bytes};
 use crate::types::*;
 
-/// The limit in bytes. The name is part of the key that keeps the jobs of a schedule from
-/// overlapping.
+/// The byte limit for a schedule's name, which is part of the deduplication key that keeps its jobs
+/// from overlapping.
 const NAME_MAX: usize = 240;
 /// The limit in bytes for a calendar, and for the name of a time zone.
 const CALENDAR_MAX: usize = 255;
@@ -108,7 +108,8 @@ impl Rule for v1::SchedulePutRequest {
         let schedule = match found {
             Some(old) if old.plan == plan => return Ok(reply(old.changed)),
             Some(old) => {
-                // The same calendar continues. A different one begins from now.
+                // With an unchanged calendar, the next tick is kept. A different calendar starts
+                // from now.
                 let is_same = old.plan.calendar == plan.calendar && old.plan.time_zone == plan.time_zone;
                 let next = old.next.filter(|_| is_same);
                 Schedule { plan, changed, next, tick_failure: None, ..old }
@@ -198,7 +199,7 @@ impl Commit<'_> {
 
     pub(crate) fn tick(&mut self, tick: &ScheduleTick) -> TickOutcome {
         let Ok((key, schedule)) = self.schedule(&tick.name) else { return TickOutcome::Stale };
-        // The proposer may have lost the lead, and another leader may have done the tick.
+        // The proposer may have lost leadership, and another leader may have run the tick.
         let is_new = schedule.last == tick.seen && !(tick.run && tick.at == schedule.last);
         if schedule.changed != tick.changed || schedule.paused || !is_new || tick.next <= tick.at {
             return TickOutcome::Stale;
@@ -210,7 +211,7 @@ impl Commit<'_> {
                 Ok(job) => Schedule { tick_failure: None, ..moved.with_job(&job) },
                 Err(RuleError { reason, .. }) => {
                     let tick_failure = Some(TickFailure { at: tick.at, reason: reason.clone() });
-                    // Stored only once, even if the tick is proposed again and again.
+                    // Store the failure only once, even if the tick is proposed repeatedly.
                     if schedule.tick_failure != tick_failure {
                         self.put_object(&key, Schedule { tick_failure, ..schedule });
                     }
@@ -255,7 +256,8 @@ pub(crate) fn check_name(field: &str, name: &str) -> Result<(), RuleError> {
     ensure((1..=NAME_MAX).contains(&name.len()), field, "the name of a schedule must have 1 to 240 bytes")
 }
 
-/// Refuses unless this was the last change. Zero: unless the schedule does not exist.
+/// Refuses unless the schedule was last changed at revision `expected`. Zero expects that the
+/// schedule does not exist.
 fn check_expected(name: &str, expected: u64, found: Option<&Schedule>) -> Result<(), RuleError> {
     let revision = found.map_or(0, |schedule| schedule.changed.0);
     if expected == revision {
@@ -319,7 +321,7 @@ impl Schedule {
     }
 }
 
-/// A schedule whose next tick has come, for the leader.
+/// A schedule whose next tick is due, for the leader.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DueSchedule {
     pub namespace: NamespaceId,
@@ -328,7 +330,7 @@ pub struct DueSchedule {
 }
 
 impl Machine {
-    /// Refuses unless this was the last change of the schedule.
+    /// Refuses unless the schedule was last changed at the expected revision.
     pub(crate) fn check_schedule_at(&self, namespace: NamespaceId, at: &v1::ScheduleAt) -> Result<(), RuleError> {
         check_expected(&at.name, at.revision, self.object(namespace, at.name.as_bytes()))
     }
@@ -361,7 +363,8 @@ impl Machine {
     /// The first tick after this instant of the leader's clock.
     pub fn next_schedule(&self, now: u64) -> Option<u64> {
         let due = &self.objects.indexes.schedules.due;
-        // No key sorts after all others, so the search begins at the next instant.
+        // Start at the next instant with the smallest key, because no largest key exists to start
+        // after.
         let first = (now.checked_add(1)?, ObjectKey::of::<Schedule>(NamespaceId(0), b""));
         due.range(first..).next().map(|(at, _)| *at)
     }

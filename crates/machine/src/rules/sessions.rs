@@ -130,7 +130,7 @@ impl Commit<'_> {
             }
         }
         let dropped = self.drop_holds_of(id)?;
-        // Its waits may have blocked others, who are served now.
+        // The session's waits may have blocked other waiters, which are served now.
         let (locks, others): (Vec<_>, Vec<_>) = left.into_iter().partition(|key| key.kind() == LOCKS);
         self.serve_lock_waiters(dropped.into_iter().chain(locks))?;
         for object in self.m.objects.of_session(id) {
@@ -160,7 +160,7 @@ impl Commit<'_> {
         self.put_key(key, value, tail, SessionId(0));
     }
 
-    /// Checks that a session may own `more` things.
+    /// Checks that a session may own `more` additional resources.
     pub(crate) fn check_session_limit(&self, owner: SessionId, more: u64) -> Result<(), Rejection> {
         let limit = self.m.limit(Limit::SessionResources);
         let m = &self.m;
@@ -180,7 +180,7 @@ impl Commit<'_> {
     ) -> Result<SessionId, Rejection> {
         let Some(create) = create else {
             let session = self.live_session(id)?;
-            // Many of these can end in one commit, which can grant a lock only once.
+            // Many Consul sessions can end in one commit, but a commit can grant a lock only once.
             if session.attrs.create.alias.is_some_and(|bytes| Uuid { bytes }.session() == id) {
                 return Err(Rejection::invalid("a session of Consul's API can only lock keys of that API"));
             }

@@ -1,10 +1,10 @@
-//! The tree of nodes that ZooKeeper's clients share.
+//! The znode tree of the ZooKeeper API.
 //!
-//! A node has data, an ACL, and three counters. One commit changes a node and its parent. Nodes
-//! that depend on a session end with it, all in the same commit.
+//! A znode has data, an ACL, and three counters. One commit changes a znode and its parent.
+//! Ephemeral znodes are deleted in the commit that ends their session.
 //!
-//! A change that fails is a reply and not a refusal: the next write of the connection must know
-//! that this one has had its turn. Everything that a write changed before it failed is undone.
+//! A failed change is a normal reply and not a rejection, because the connection's write sequence
+//! number must still advance. Everything that a write changed before it failed is undone.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -22,19 +22,20 @@ use crate::tables::schema::{Object, ObjectKey, Stored as _};
 use crate::tables::sessions::Session;
 use crate::types::*;
 
-/// A container goes this long after its last child.
+/// A container is deleted this long after its last child.
 const CONTAINER_MS: u64 = 60_000;
-/// The nodes that always exist, with the number of their children.
+/// The znodes that always exist, with the number of their children.
 pub(crate) const BUILTIN_ZNODES: [(&str, u32); 4] = [("/", 1), ("/zookeeper", 2), (CONFIG, 0), (QUOTAS, 0)];
-/// Curator switches to the addresses in this node, so it stays empty.
+/// Curator switches to the server addresses in this znode, so it stays empty.
 const CONFIG: &str = "/zookeeper/config";
-/// ZooKeeper's tools put quotas below this node.
+/// ZooKeeper's tools put quotas below this znode.
 const QUOTAS: &str = "/zookeeper/quota";
-/// The limit of an ACL, about 300 entries. Each change of a node or of its children copies it.
+/// The size limit of an ACL, about 300 entries. Each change of a znode or of its children copies
+/// the ACL.
 const ACL_BYTES_MAX: usize = 16 << 10;
 
 impl Commit<'_> {
-    /// Creates the nodes that always exist.
+    /// Creates the znodes that always exist.
     fn create_builtin_znodes(&mut self) {
         if self.m.object::<Znode>(self.txn.namespace, b"/").is_some() {
             return;
@@ -44,7 +45,8 @@ impl Commit<'_> {
         }
     }
 
-    /// A client of the tree has connected. From now on, its older connection cannot write.
+    /// Moves a ZooKeeper session to a new connection. From now on, the older connection cannot
+    /// write.
     pub(crate) fn tree_connect(
         &mut self,
         id: SessionId,
@@ -60,7 +62,8 @@ impl Commit<'_> {
             return Ok(OpReply::SessionCreated { id, token: 0, ttl_ms });
         }
         let moved = Session { connection: (self.at, 0), ..session.clone() };
-        // The older connection watches the session.
+        // Emit a change of the session, which the older connection watches to learn that it was
+        // replaced.
         let index = self.next_index();
         self.push_change(Change { record: moved.record_at(self.at, index), before: None });
         self.set_session(id, Some(moved));
@@ -90,7 +93,8 @@ impl Commit<'_> {
         Ok(OpReply::Tree(TreeReply::Done(results)))
     }
 
-    /// The outer error refuses the whole write.
+    /// Applies one change. The inner error is a ZooKeeper error for the client; the outer error
+    /// rejects the whole write.
     fn tree_change(
         &mut self,
         write: &TreeWrite,
@@ -143,14 +147,15 @@ impl Commit<'_> {
         })
     }
 
-    /// Checks a creation, in the order in which ZooKeeper does. Returns the path of the new node,
-    /// and that of its parent.
+    /// Validates a create request, with the checks in ZooKeeper's order. Returns the path of the
+    /// new znode, the path of its parent, and the znode.
     fn new_znode(&self, write: &TreeWrite, new: &NewZnode) -> Result<(Box<str>, Box<str>, Znode), ZnodeError> {
         if matches!(new.lifetime, ZnodeLifetime::Unused(ms) if !(1..=TTL_MAX_MS).contains(&ms)) {
             return Err(ZnodeError::BadArguments);
         }
         let parent_path = parent_of(&new.path)?;
-        // A quota that limits nothing would be worse than none.
+        // ZooKeeper's quotas are not enforced, so refuse to create them rather than ignore them
+        // silently.
         if parent_path.starts_with(QUOTAS) {
             return Err(ZnodeError::Unimplemented);
         }
@@ -218,8 +223,7 @@ impl Commit<'_> {
         node
     }
 
-    /// Deletes a node without children: at a request, at the end of its session, or when its time
-    /// has come.
+    /// Deletes a znode without children: on request, at the end of its session, or when it expires.
     pub(crate) fn delete_znode(&mut self, key: &ObjectKey) {
         self.remove_object(key);
         let path = String::from_utf8_lossy(key.name()).into_owned();
@@ -243,7 +247,7 @@ impl Commit<'_> {
     }
 }
 
-/// The nodes that always exist, with their paths.
+/// The znodes that always exist, with their paths.
 pub(crate) fn builtin_znodes() -> impl Iterator<Item = (&'static str, Znode)> {
     BUILTIN_ZNODES.into_iter().map(|(path, children)| {
         let node = Znode {
@@ -266,7 +270,8 @@ pub(crate) fn builtin_znodes() -> impl Iterator<Item = (&'static str, Znode)> {
     })
 }
 
-/// When a node is deleted, if nothing happens until then.
+/// When a TTL znode or a container will be deleted, unless it changes before then. Zero means
+/// never.
 pub(crate) fn expiry_of(now: LogTime, node: &Znode, children: u32) -> LogTime {
     match ZnodeLifetime::of_owner(node.owner) {
         ZnodeLifetime::Unused(ms) if children == 0 => now.plus(ms),
@@ -275,7 +280,8 @@ pub(crate) fn expiry_of(now: LogTime, node: &Znode, children: u32) -> LogTime {
     }
 }
 
-/// The next version, if the current one is as expected. -1 expects nothing, so no node has it.
+/// The next version, if the current one is as expected. An expected version of -1 matches any, so
+/// the counter skips -1.
 fn next_version(version: i32, expected: i32) -> Result<i32, ZnodeError> {
     if expected != -1 && expected != version {
         return Err(ZnodeError::BadVersion);
@@ -291,7 +297,7 @@ pub(crate) fn parent_of(path: &str) -> Result<&str, ZnodeError> {
     }
 }
 
-/// Refuses what is not the path of a node.
+/// Refuses a string that is not a valid znode path.
 pub(crate) fn check_path(path: &str) -> Result<(), ZnodeError> {
     let is_name = |name: &str| !matches!(name, "" | "." | "..");
     let is_allowed = |letter: char| !matches!(letter, '\0'..='\u{1f}' | '\u{7f}'..='\u{9f}' | '\u{e000}'..='\u{f8ff}' | '\u{fff0}'..='\u{ffff}');
@@ -302,7 +308,8 @@ pub(crate) fn check_path(path: &str) -> Result<(), ZnodeError> {
     }
 }
 
-/// The ACL that a node gets. `auth` stands for the identities that the client has proved.
+/// The ACL to store for a znode. The scheme `auth` expands to the client's authenticated
+/// identities.
 fn acl_of(requested: &[AclEntry], identities: &[Identity]) -> Result<Vec<AclEntry>, ZnodeError> {
     let (mut acl, mut known, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
     for AclEntry { perms, scheme, id } in requested {
@@ -333,7 +340,7 @@ fn acl_of(requested: &[AclEntry], identities: &[Identity]) -> Result<Vec<AclEntr
     }
 }
 
-/// An address and the number of bits that count, as in `10.0.0.0/8`.
+/// Parses an address with an optional prefix length, such as `10.0.0.0/8`.
 fn network(text: &str) -> Option<(std::net::IpAddr, u32)> {
     let (address, bits) = text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
     let address: std::net::IpAddr = address.parse().ok()?;
@@ -367,9 +374,9 @@ fn check_acl(node: &Znode, identities: &[Identity], permissions: u32) -> Result<
     if acl_allows(&node.acl, identities, permissions) { Ok(()) } else { Err(ZnodeError::NoAuth) }
 }
 
-/// What ZooKeeper's clients read. No call here needs an entry of the log.
+/// Reads for the ZooKeeper API. None of them needs a log entry.
 impl Machine {
-    /// A node that a client with these identities may use.
+    /// Looks up a znode, and checks that a client with these identities has one of the permissions.
     pub fn znode(&self, path: &str, identities: &[Identity], permissions: u32) -> Result<&Arc<Znode>, ZnodeError> {
         let key = ObjectKey::of::<Znode>(NamespaceId::DEFAULT, path.as_bytes());
         let Some(Object::Znode(node)) = self.objects.any(&key) else { return Err(ZnodeError::NoNode) };
@@ -379,12 +386,12 @@ impl Machine {
         Ok(node)
     }
 
-    /// The number of nodes, including the root and ZooKeeper's own. Zero until the tree is used.
+    /// The number of znodes, including the root and ZooKeeper's own. Zero until the tree is used.
     pub fn znode_count(&self) -> u64 {
         self.objects.indexes.znodes
     }
 
-    /// The names of the children of a node, in order.
+    /// The names of the children of a znode, in order.
     pub fn znode_children(&self, path: &str) -> Vec<&str> {
         let prefix = if path == "/" { "/".to_owned() } else { format!("{path}/") };
         let mut names = Vec::new();
@@ -396,7 +403,7 @@ impl Machine {
                 let name = &key.name()[prefix.len()..];
                 match name.iter().position(|byte| *byte == b'/') {
                     None => names.extend(std::str::from_utf8(name)),
-                    // Skips everything below this child. The next letter after `/` is `0`.
+                    // Skips everything below this child. The next character after `/` is `0`.
                     Some(end) => {
                         from = Bound::Included([prefix.as_bytes(), &name[..end], b"0"].concat());
                         continue 'seek;
@@ -407,7 +414,7 @@ impl Machine {
         }
     }
 
-    /// The paths of the nodes below a path, each with its node.
+    /// The znodes below a path, each with its path.
     pub fn znodes_below<'a>(&'a self, path: &str) -> impl Iterator<Item = (&'a str, &'a Znode)> {
         let prefix = if path == "/" { "/".to_owned() } else { format!("{path}/") };
         let list = self.objects.list::<Znode>(NamespaceId::DEFAULT, b"/", Bound::Excluded(prefix.as_bytes()));
@@ -415,7 +422,7 @@ impl Machine {
         list.map(move |(key, node)| (path(key), node)).take_while(move |(path, _)| path.starts_with(&prefix))
     }
 
-    /// The paths of the nodes that depend on a session.
+    /// The paths of a session's ephemeral znodes.
     pub fn ephemeral_znodes(&self, session: SessionId) -> Vec<String> {
         let keys = self.objects.of_session(session).into_iter().filter(|key| key.kind() == Znode::KIND);
         keys.map(|key| String::from_utf8_lossy(key.name()).into_owned()).collect()

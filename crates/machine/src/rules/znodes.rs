@@ -1,9 +1,10 @@
-//! The tree of `tree.rs` in the native API: operators read its nodes, and delete them in pieces.
+//! The native API's calls for the znode tree of `tree.rs`: operators read znodes, and delete them
+//! in batches.
 //!
-//! A caller needs Tenure's rights on `nodes`. It has no identity of ZooKeeper, so a node's ACL
-//! treats it as `world:anyone`. Only the right `manage` overrides an ACL. For reads, that right
-//! must have been granted: while access control is off, all callers have every right, and opening
-//! another port must not reveal what an ACL protects.
+//! A caller needs Tenure's permissions on `nodes`. It has no ZooKeeper identity, so a znode's ACL
+//! treats it as `world:anyone`. Only the `manage` permission overrides an ACL. For reads, that
+//! permission must have been granted explicitly: while access control is off, all callers have
+//! every permission, and opening another port must not reveal what an ACL protects.
 
 use std::ops::Bound;
 
@@ -24,8 +25,8 @@ use crate::tables::permissions::Verb;
 use crate::tables::schema::{AccessMode, Kind, ObjectKey, Tracked as _};
 use crate::types::*;
 
-/// One call deletes at most this many nodes, and stops at this many bytes in them and their
-/// parents: watchers get a copy of both.
+/// One call deletes at most this many znodes, and stops at this many bytes in them and their
+/// parents, because watchers get a copy of both.
 const BATCH_ZNODES: usize = 1_000;
 const BATCH_BYTES: u64 = 4 << 20;
 
@@ -96,9 +97,10 @@ impl Rule for v1::NodeDeleteRequest {
             let reason = format!("node `{}` has children: set `recursive` to delete them too", self.path);
             return Err(RuleError::conflict(&self.path, reason).fact("children", node.children).into());
         }
-        // Refuse early, or the children would be gone before the last piece fails.
+        // Check the parent's ACL first, or the children would already be deleted when the last
+        // batch fails.
         check_parent(self, commit, &top)?;
-        // In reverse order, children come before their parent. The next letter after `/` is `0`.
+        // In reverse order, children come before their parent. The next character after `/` is `0`.
         let below = key_of(commit, &prefix_of(&self.path))..key_of(commit, &format!("{}0", self.path));
         let below = commit.m.objects.table.range(below).rev().map(|(key, _)| key.clone());
         let batch: Vec<ObjectKey> = below.chain([top.clone()]).take(BATCH_ZNODES).collect();
@@ -117,7 +119,7 @@ impl Rule for v1::NodeDeleteRequest {
     }
 }
 
-/// Returns the parent of a node, unless its ACL forbids the deletion.
+/// Returns the parent of a znode, unless the parent's ACL forbids the deletion.
 fn check_parent<'c>(
     request: &v1::NodeDeleteRequest,
     commit: &'c Commit<'_>,
@@ -128,7 +130,7 @@ fn check_parent<'c>(
     if request.ignore_acl || parent.is_none_or(|parent| acl_allows(&parent.acl, &[], perms::DELETE)) {
         return Ok(parent);
     }
-    // Without the path of that node, whose name may be protected too.
+    // The error omits the path of the protected znode, whose name may be confidential too.
     let reason = format!("an ACL protects `{}` or a node below it: `ignore_acl` overrides it", request.path);
     Err(RuleError::new(RuleErrorCode::Denied, reason).fact("name", &request.path))
 }
@@ -139,12 +141,12 @@ fn absolute(path: &str) -> Result<String, RuleError> {
     ensure(check_path(&path).is_ok(), "path", NOT_A_PATH).map(|()| path)
 }
 
-/// How the paths of all nodes below this one begin.
+/// The common prefix of the paths of all znodes below this one.
 fn prefix_of(path: &str) -> String {
     format!("{}/", path.trim_end_matches('/'))
 }
 
-/// The node, if both the rights of the caller and the ACL allow reading it.
+/// Looks up a znode, if both the caller's permissions and the ACL allow reading it.
 fn readable<'a>(view: &QueryContext<'a>, path: &str) -> Result<&'a Znode, RuleError> {
     view.caller().may(Kind::Znodes, Verb::Read, NameSet::One(path.as_bytes()))?;
     let node = view.get::<Znode>("node", path)?;
@@ -181,7 +183,7 @@ fn children<'a>(
     })
 }
 
-/// A node without its data.
+/// Converts a znode to a message, without its data.
 fn to_message(path: String, node: &Znode) -> v1::Node {
     let lifetime = ZnodeLifetime::of_owner(node.owner);
     let open = [AclEntry::anyone(perms::ALL)];

@@ -1,5 +1,5 @@
-//! The keys of all namespaces. Each namespace has its own history, so that one which changes a lot
-//! loses its own old versions, and not those of others.
+//! The keys of all namespaces. Each namespace has its own history, so a namespace that changes a
+//! lot loses only its own old versions.
 //!
 //! A compaction applies to every namespace, a cut to one. Both come from the log, so members agree
 //! on what can be read. A span of keys never leaves the namespace of its first key.
@@ -14,7 +14,7 @@ use crate::types::*;
 #[derive(Default)]
 pub(crate) struct AllKeys {
     by_namespace: Map<NamespaceId, KeyStore>,
-    /// Stands for every namespace that has neither keys nor history.
+    /// The store that is returned for every namespace that has neither keys nor history.
     empty: KeyStore,
     /// The newest revision that changed keys, and the namespaces where it did, for a rollback.
     newest: (Revision, Vec<NamespaceId>),
@@ -147,8 +147,8 @@ impl AllKeys {
         all.filter(|(_, compacted)| *compacted > self.compacted()).collect()
     }
 
-    /// The namespace with the largest history, and the bytes of that. `None` if no other namespace
-    /// has a history.
+    /// The namespace with the largest history, and that history's size in bytes. `None` if no other
+    /// namespace has any history.
     pub(crate) fn largest_history(&self) -> Option<(NamespaceId, u64)> {
         let all = self.by_namespace.iter().map(|(namespace, keys)| (keys.memory().history, *namespace));
         let (history, namespace) = all.max()?;
@@ -182,7 +182,7 @@ impl AllKeys {
             }
             let keys = self.by_namespace.get(&namespace);
             if keys.is_some_and(KeyStore::has_reclaimable) {
-                // A snapshot still needs it.
+                // A running snapshot still needs the compacted versions.
                 return false;
             }
             self.reclaiming.remove(&namespace);

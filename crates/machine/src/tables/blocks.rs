@@ -1,4 +1,5 @@
-//! The blocks of a snapshot: a format version, a section, and the contents of that.
+//! The blocks of a snapshot. Each has a format version, a section number, and that section's
+//! contents.
 
 use crate::entry::codec::{DecodeError, Reader};
 use crate::entry::reply::Change;
@@ -8,8 +9,8 @@ use crate::types::*;
 /// The format version of a block.
 pub(crate) const BLOCK_FORMAT: u8 = 1;
 
-/// The contents of a block. The numbers are stored and never change. They are not the order of the
-/// blocks.
+/// The section of the snapshot that a block belongs to. The numbers are stored and never change.
+/// `Section::ALL`, not the numbers, defines the order of the blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Section {

@@ -12,8 +12,8 @@ const CHUNK: usize = 1024;
 
 #[derive(Default)]
 pub(crate) struct ChangeLog {
-    // All chunks are full, except the first, which has lost `popped` changes from its front, and the
-    // last. No chunk is empty.
+    // All chunks are full, except the last chunk, and the first, from which `popped` changes were
+    // removed. No chunk is empty.
     chunks: VecDeque<VecDeque<Record>>,
     popped: usize,
     len: usize,

@@ -1,4 +1,4 @@
-//! Counts of things by a key, and sums by namespace. The indexes of all tables use them.
+//! Counts by key, and sums by namespace. The indexes of all tables use them.
 
 use std::borrow::Borrow;
 use std::ops::RangeFrom;
@@ -6,14 +6,14 @@ use std::ops::RangeFrom;
 use crate::tables::steps::Map;
 use crate::types::NamespaceId;
 
-/// Takes from a count what was added to it before. A count that wrapped around would be part of the
+/// Subtracts from a count, and panics on underflow. A count that wrapped around would corrupt the
 /// state of every member.
 #[track_caller]
 pub(crate) fn subtract(count: &mut u64, less: u64) {
     *count = count.checked_sub(less).expect("no more is taken from a count than was added");
 }
 
-/// A count for each key. A key without things takes no memory.
+/// A count for each key. A key with a count of zero takes no memory.
 #[derive(Debug)]
 pub(crate) struct CountBy<K>(Map<K, u64>);
 

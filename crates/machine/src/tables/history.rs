@@ -1,5 +1,5 @@
-//! What the past needs beside the history of the keys: recent changes of the native space, which
-//! has no history of its own, the times at which revisions were made, and the running checksum.
+//! History other than that of the keys: recent changes of the native space, which has no versions,
+//! the times at which revisions were committed, and the running checksum.
 //!
 //! The ring holds every change from its floor on. Its size is limited both by changes and by bytes.
 //!
@@ -22,7 +22,7 @@ pub(crate) struct ChangeRing {
     bytes_max: u64,
 }
 
-/// A change in the ring, beside its records.
+/// The overhead of a change in the ring, besides its records.
 const CHANGE_BYTES: usize = 96;
 /// The limit in bytes, whatever the number of changes: a ring of large objects must not take the
 /// memory of live data.
@@ -125,11 +125,11 @@ pub(crate) struct CompactionMarks {
 
 const MARK_EVERY_MS: u64 = 60_000;
 const MARK_EVERY_REVISIONS: u64 = 1_000;
-/// At this number every second mark is dropped. Compaction then takes larger steps.
+/// At this number of marks, every second mark is dropped. Compaction then takes larger steps.
 const MARKS_MAX: usize = 8_192;
 
 impl CompactionMarks {
-    /// Called after every entry.
+    /// Adds a mark if enough time or revisions have passed. Called after every entry.
     pub(crate) fn record(&mut self, stamp: LogTime, revision: Revision) {
         if let Some(&(at, newest)) = self.marks.back() {
             assert!(at <= stamp && newest <= revision, "{stamp} and {revision} come after {at} and {newest}");
@@ -172,21 +172,23 @@ impl CompactionMarks {
 
 /// When the newest revisions were made, by the clocks of the leaders.
 ///
-/// It is in no snapshot: a member only knows the times of what it has applied since it started.
+/// The times are not in snapshots: a member only has those of the entries that it has applied since
+/// it started.
 #[derive(Default)]
 pub(crate) struct RevisionTimes {
-    /// The first revision with each time.
+    /// For each recorded time, the first revision that has it.
     times: VecDeque<(Revision, WallTime)>,
 }
 
-/// No caller needs more precision. So the list covers at least the newest two hours.
+/// The resolution of the recorded times. No caller needs more, and with it the list covers at least
+/// the last two hours.
 const TIME_STEP_MS: u64 = 500;
 const TIMES_MAX: usize = 16_384;
 
 impl RevisionTimes {
     /// Called after every entry that made revisions; `first` is the first of them.
     pub(crate) fn record(&mut self, first: Revision, wall: WallTime) {
-        // The clock can go back when another member takes the lead.
+        // The clock can go back when the leader changes.
         if self.times.back().is_some_and(|(_, at)| at.0.abs_diff(wall.0) < TIME_STEP_MS) {
             return;
         }
@@ -209,14 +211,14 @@ impl RevisionTimes {
 /// member that started from a later snapshot does not know that index and skips the comparison. But
 /// the snapshot contained the checksum, so the next comparison covers the skipped changes too.
 ///
-/// A comparison shows that members differ, not which one is wrong. If it is the leader, the others
-/// stop. That is better than to continue with different states.
+/// A comparison shows that members differ, not which one is wrong. If the leader is wrong, the
+/// followers stop. That is better than continuing with different states.
 pub(crate) struct Checksums {
     now: u64,
     /// (index, checksum after it), for the entries that changed it.
     recent: VecDeque<(Index, u64)>,
-    /// Index, time and checksum of the last comparison. Only `due` reads it, so it is in no
-    /// snapshot.
+    /// Index, time and checksum of the last comparison. Only `due` reads it, so it is not in
+    /// snapshots.
     compared: (Index, LogTime, u64),
 }
 
@@ -240,7 +242,8 @@ impl Checksums {
         self.now = codec::fold(self.now, change.record.as_bytes());
     }
 
-    /// Adds something that is not a change of a key, such as a session or a waiter.
+    /// Adds an event that is not a change of a key, such as a new session or waiter, to the
+    /// checksum.
     pub(crate) fn event(&mut self, parts: [u64; 3]) {
         let mut bytes = Vec::with_capacity(30);
         for part in parts {
@@ -249,7 +252,7 @@ impl Checksums {
         self.now = codec::fold(self.now, &bytes);
     }
 
-    /// Called after every entry.
+    /// Remembers the checksum at this index, if it has changed. Called after every entry.
     pub(crate) fn record(&mut self, at: Index) {
         assert!(self.recent.back().is_none_or(|(last, _)| *last <= at), "entry {at} comes after a later one");
         if self.recent.back().is_none_or(|(_, sum)| *sum != self.now) {
@@ -266,7 +269,7 @@ impl Checksums {
         next.checked_sub(1).map(|i| self.recent[i].1)
     }
 
-    /// Notes a comparison that was applied at this entry.
+    /// Records that a checksum comparison was applied at this entry.
     pub(crate) fn record_comparison(&mut self, index: Index, stamp: LogTime) {
         self.compared = (index, stamp, self.now);
     }

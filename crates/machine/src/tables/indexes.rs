@@ -20,7 +20,7 @@ pub(crate) struct Indexes {
     pub(crate) jobs: JobIndex,
     pub(crate) lock_events: LockEventIndex,
     pub(crate) schedules: ScheduleIndex,
-    /// The number of nodes in the tree.
+    /// The number of znodes.
     pub(crate) znodes: u64,
 }
 
@@ -63,25 +63,25 @@ impl Indexes {
     }
 }
 
-/// What Consul's clients share.
+/// Indexes of Consul's catalog and sessions.
 #[derive(Default)]
 pub(crate) struct CatalogIndex {
     pub(crate) checks: u64,
-    /// By the name of the node, in lower case.
+    /// The Consul sessions of each node, by the node's name in lower case.
     pub(crate) sessions: Map<Box<str>, NodeSessions>,
-    /// The nodes that have sessions without a TTL, by the number of those.
+    /// The nodes that have sessions without a TTL, ordered by the number of such sessions.
     pub(crate) by_sessions_without_ttl: Set<(u64, Box<str>)>,
 }
 
 #[derive(Default)]
 pub(crate) struct NodeSessions {
     pub(crate) ids: Set<SessionId>,
-    /// How many of them have no TTL.
+    /// How many of the node's sessions have no TTL.
     without_ttl: u64,
 }
 
 impl CatalogIndex {
-    /// A session never changes: it only comes and goes.
+    /// Updates the index when a Consul session is created or removed. Sessions are never modified.
     fn update_session(&mut self, (old, new): (Option<&ConsulSession>, Option<&ConsulSession>)) {
         let Some(session) = new.or(old) else { return };
         let node: Box<str> = session.node.to_ascii_lowercase().into();
@@ -103,7 +103,8 @@ impl CatalogIndex {
     }
 }
 
-/// All events of locks: in each namespace roughly in the order of the newest events.
+/// An index of the event lists of all locks, by namespace, and roughly by the age of each list's
+/// newest event.
 #[derive(Default)]
 pub(crate) struct LockEventIndex {
     by_age: Set<(NamespaceId, LogTime, ObjectKey)>,
@@ -131,7 +132,7 @@ impl LockEventIndex {
         self.bytes.total()
     }
 
-    /// The events to remove first: the oldest ones of the namespace with the most.
+    /// The event list to remove first: the oldest one in the namespace with the most event bytes.
     pub(crate) fn first(&self) -> Option<&ObjectKey> {
         let most = self.bytes.largest()?;
         self.by_age.range((most, LogTime(0), ObjectKey::first())..).next().map(|(.., key)| key)
@@ -144,7 +145,7 @@ pub(crate) type HealthCounts = [u64; 5];
 /// The instances of services.
 #[derive(Default)]
 pub(crate) struct InstanceIndex {
-    /// By the key of the service.
+    /// Health counts and failures, by the key of the service.
     services: Map<ObjectKey, ServiceInstances>,
     /// Services of the default namespace whose names have capitals, by their names in lower case.
     /// DNS ignores case.
@@ -154,8 +155,8 @@ pub(crate) struct InstanceIndex {
     by_host: Set<(u64, ObjectKey)>,
     /// Instances that a member probes.
     pub(crate) probed: Set<ObjectKey>,
-    /// Rises when one of them changes, for the task that runs the probes here. Not part of the
-    /// state.
+    /// Rises whenever a probed instance changes, so that this member's probe task can reload them.
+    /// Not part of the replicated state.
     pub(crate) probes_version: u64,
 }
 
@@ -233,9 +234,9 @@ fn host_digest(host: &str) -> u64 {
 /// Schedules that are not paused.
 #[derive(Default)]
 pub(crate) struct ScheduleIndex {
-    /// By the time when they are due.
+    /// Schedules by the time when they are due.
     pub(crate) due: Set<(u64, ObjectKey)>,
-    /// By their last ticks.
+    /// Schedules by the time of their last tick.
     pub(crate) last: Set<(u64, ObjectKey)>,
 }
 

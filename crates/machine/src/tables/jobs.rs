@@ -1,11 +1,11 @@
-//! What is derived from all stored jobs: which job is next, which ones wait behind it, and which
-//! keys are taken.
+//! Indexes that are derived from the stored jobs: which job is next, which jobs wait behind it, and
+//! which deduplication keys are in use.
 //!
 //! Finding the next job of a queue takes logarithmic time, however many jobs are scheduled, held or
-//! capped. Each job is in one order of its queue at a time; a done one is in two.
+//! capped. Each job is in one ordered index of its queue at a time; a done job is in two.
 //!
-//! The table of objects reports every change of jobs and queues, and also its undoing. The result
-//! does not depend on the order in which they are loaded.
+//! The object table reports every change of jobs and queues, including undone ones. The indexes do
+//! not depend on the order in which jobs and queues are loaded.
 
 use crate::entry::command::JobId;
 use crate::tables::counts::{ByNamespace, CountBy, subtract};
@@ -15,16 +15,17 @@ use crate::types::{LogTime, NamespaceId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// `None` stands for all jobs without a tenant. They are one tenant together, without a cap.
+/// The tenant of a job. All jobs without a tenant count as the tenant `None`, which has no
+/// in-flight cap.
 pub(crate) type Tenant = Option<Arc<str>>;
 
 #[derive(Default)]
 pub(crate) struct JobIndex {
-    /// By the number of the queue.
+    /// The jobs of each queue, by the queue's number.
     queues: Map<u64, QueueJobs>,
     /// The queues by number.
     names: Map<u64, ObjectKey>,
-    /// Keys that may keep out other jobs.
+    /// The deduplication keys that may reject other jobs, with queue number and job id.
     unique: Set<(u64, Arc<str>, JobId)>,
     /// The number of jobs in all queues, by the position of their state in `JOB_STATES`.
     counts: [u64; 8],
@@ -32,26 +33,26 @@ pub(crate) struct JobIndex {
     open: ByNamespace,
     /// The first job of each rank of each tenant in all queues, with the number of its queue.
     heads: Set<(JobId, u64)>,
-    /// The size of the orders of tenants and groups in all queues.
+    /// The size of the per-tenant and per-group indexes in all queues.
     pub(crate) bytes: ByNamespace,
     /// Queues without jobs and with default settings. They can be removed, because the next job
     /// creates them again.
     idle: Set<(NamespaceId, u64)>,
 }
 
-/// The size of an order of a tenant or a group.
+/// The fixed size of the index of one tenant or one group.
 const SUBQUEUE_BYTES: u64 = 440;
 
 /// The jobs of one queue.
 #[derive(Default)]
 pub(crate) struct QueueJobs {
-    /// By the position of the state in `JOB_STATES`.
+    /// The number of jobs in each state, indexed like `JOB_STATES`.
     pub(crate) counts: [u64; 8],
     /// How many done jobs may be trimmed.
     done_free: u64,
     /// The first job of each rank of each tenant, in the order of delivery.
     heads: Heads,
-    /// The same for tenants that have reached their cap.
+    /// Like `heads`, for tenants that have reached their in-flight cap.
     capped: Heads,
     ready: Map<(u8, Tenant), Set<(u64, JobId)>>,
     /// The number of deliveries in progress for each tenant.
@@ -59,20 +60,22 @@ pub(crate) struct QueueJobs {
     cap: u64,
     /// Whether the queue has default settings.
     has_default_settings: bool,
-    /// Jobs that are not ready, by the position of their state.
+    /// Jobs that are not ready, by the index of their state.
     others: Set<(u8, JobId)>,
-    /// Done jobs by the time when they ended. A job may have taken longer than thousands after it.
+    /// Done jobs by the time when they ended. That order can differ from id order, because a slow
+    /// job may end after thousands of later ones.
     ended: Set<(u8, LogTime, JobId)>,
     groups: Map<Arc<str>, Group>,
 }
 
 type Head = (u8, u64, JobId, Tenant);
 
-/// First jobs of tenants.
+/// The first ready job of each tenant and rank.
 #[derive(Default)]
 struct Heads {
     by_sequence: Set<Head>,
-    /// By rank and id. Jobs without a tenant are left out, so that most queues do not pay for this.
+    /// The same jobs by rank and id. Jobs without a tenant are left out, so that most queues do not
+    /// pay for this index.
     by_age: Set<(u8, JobId)>,
 }
 
@@ -100,7 +103,8 @@ impl Heads {
 
 /// The rank of the lowest priority.
 const LAST_RANK: u8 = 15;
-/// Done jobs that can be trimmed. Deduplication still needs the other ones.
+/// Index tags for done jobs: `DONE_FREE` jobs can be trimmed, while deduplication still needs
+/// `DONE_KEPT` jobs.
 const DONE_FREE: u8 = DONE as u8;
 const DONE_KEPT: u8 = 8;
 
@@ -124,7 +128,8 @@ impl Group {
     }
 }
 
-/// Which order a job is in: its turn among the ready jobs, or the number of another order.
+/// Which index a job is in: the ready jobs, with its sequence number, or another index, with that
+/// index's tag.
 #[derive(PartialEq)]
 enum JobSlot {
     Ready(u64),
@@ -156,12 +161,13 @@ impl JobIndex {
         self.counts
     }
 
-    /// The job of any queue that has probably been ready longest, judged by its id, and its queue.
+    /// The job of any queue that has probably been ready longest, going by its id, and that job's
+    /// queue.
     pub(crate) fn oldest_ready(&self) -> Option<(JobId, &ObjectKey)> {
         self.heads.iter().find_map(|(id, queue)| Some((*id, self.names.get(queue)?)))
     }
 
-    /// A queue of a namespace that can be removed unnoticed.
+    /// An empty queue with default settings in this namespace. Removing it is invisible to callers.
     pub(crate) fn idle(&self, namespace: NamespaceId) -> Option<&ObjectKey> {
         let (_, number) = self.idle.range((namespace, 0)..=(namespace, u64::MAX)).next()?;
         self.names.get(number)
@@ -199,14 +205,15 @@ impl JobIndex {
         self.names.get(&queue)
     }
 
-    /// Jobs with this key that may keep out others, the newest first.
+    /// The jobs that may hold this deduplication key in a queue, the newest first.
     pub(crate) fn with_key(&self, queue: u64, key: &Arc<str>) -> impl Iterator<Item = JobId> {
         let first = JobId { revision: 0, index: 0 };
         let last = JobId { revision: u64::MAX, index: u32::MAX };
         self.unique.range((queue, key.clone(), first)..=(queue, key.clone(), last)).rev().map(|(_, _, id)| *id)
     }
 
-    /// `has_default_settings`: the queue has default settings.
+    /// Updates the index after a queue was added, changed or removed (`key` is `None`). `cap` is
+    /// its in-flight limit per tenant.
     pub(crate) fn update_queue(&mut self, number: u64, key: Option<&ObjectKey>, cap: u64, has_default_settings: bool) {
         match key {
             Some(key) => drop(self.names.insert(number, key.clone())),
@@ -270,7 +277,7 @@ impl JobIndex {
     }
 }
 
-/// Whether both jobs are in the same place of the same order.
+/// Whether both jobs have the same position in the same index.
 fn same_slot(a: &Job, b: Option<&Job>) -> bool {
     b.is_some_and(|b| a.queue == b.queue && a.rank == b.rank && slot(a) == slot(b))
 }
@@ -280,7 +287,7 @@ impl QueueJobs {
         self.counts.iter().all(|count| *count == 0)
     }
 
-    /// The size of the orders of tenants and groups, without the jobs.
+    /// The size of the per-tenant and per-group indexes, without the jobs.
     fn bytes(&self) -> u64 {
         SUBQUEUE_BYTES * (self.ready.len() + self.groups.len()) as u64
     }
@@ -300,7 +307,7 @@ impl QueueJobs {
         self.heads.by_sequence.last().map(|(rank, ..)| *rank)
     }
 
-    /// The oldest of the jobs that higher priorities are delivered before.
+    /// The oldest deliverable job with a lower priority than the next job.
     pub(crate) fn oldest_lower_priority(&self) -> Option<JobId> {
         let first = self.first_rank()?;
         (first + 1..=LAST_RANK)
@@ -321,23 +328,24 @@ impl QueueJobs {
         self.groups.iter()
     }
 
-    /// The earliest turn among the ready jobs of a rank.
+    /// The lowest sequence number among the ready jobs of a rank.
     pub(crate) fn first_sequence(&self, rank: u8) -> Option<u64> {
         first_head(&self.heads, rank).into_iter().chain(first_head(&self.capped, rank)).min()
     }
 
-    /// The turn of the next delivery of a rank. Jobs that a cap holds back have old turns, so they
-    /// only count if there are no others.
+    /// The sequence number of the next delivery of a rank. Jobs that a cap holds back have old
+    /// numbers, so they are only considered if there are no other jobs.
     pub(crate) fn current_sequence(&self, rank: u8) -> Option<u64> {
         first_head(&self.heads, rank).or_else(|| first_head(&self.capped, rank))
     }
 
-    /// The latest turn among a tenant's ready jobs of a rank.
+    /// The highest sequence number among a tenant's ready jobs of a rank.
     pub(crate) fn last_sequence(&self, rank: u8, tenant: &Tenant) -> Option<u64> {
         self.ready.get(&(rank, tenant.clone()))?.last().map(|(sequence, _)| *sequence)
     }
 
-    /// Jobs of one state after `after`. Ready ones come by rank and turn, others by id.
+    /// Jobs of one state after `after`. Ready jobs are ordered by rank, tenant and sequence number,
+    /// all others by id.
     pub(crate) fn of_state(&self, state: usize, after: Option<JobId>) -> Box<dyn Iterator<Item = JobId> + '_> {
         let from = after.unwrap_or(JobId { revision: 0, index: 0 });
         let of = move |tag: u8| {
@@ -351,8 +359,8 @@ impl QueueJobs {
         }
     }
 
-    /// Done jobs to remove if there are more than `max`: the oldest without a window, and the
-    /// oldest with one. The caller must check whether that window has ended.
+    /// Done jobs to remove if there are more than `max`: the oldest without a deduplication window,
+    /// and the oldest with one. The caller must check whether that window has ended.
     pub(crate) fn done_beyond(&self, max: u64) -> impl Iterator<Item = JobId> {
         let kept = self.counts[DONE] - self.done_free;
         let oldest = |tag: u8, count: u64| {
@@ -362,7 +370,7 @@ impl QueueJobs {
         [oldest(DONE_FREE, self.done_free), oldest(DONE_KEPT, kept)].into_iter().flatten()
     }
 
-    /// The job that has probably been ready longest, judged by the ids of the first jobs.
+    /// The job that has probably been ready longest, going by the id of each tenant's first job.
     pub(crate) fn oldest_ready(&self) -> Option<JobId> {
         let oldest = |rank| [self.first_without_tenant(rank), self.heads.oldest(rank), self.capped.oldest(rank)];
         (0..=LAST_RANK).flat_map(oldest).flatten().min()
@@ -492,7 +500,8 @@ impl QueueJobs {
         }
     }
 
-    /// Moves the first jobs of a tenant after it has reached or left its cap.
+    /// Moves the first jobs of a tenant between `heads` and `capped`, after it has reached or
+    /// dropped below its cap.
     fn move_tenant(&mut self, tenant: &Tenant, was_capped: bool) {
         let (from, to) = match was_capped {
             true => (&mut self.capped, &mut self.heads),
@@ -522,7 +531,7 @@ impl QueueJobs {
     }
 }
 
-/// Updates the first jobs of all queues.
+/// Updates the index of first jobs across all queues.
 fn move_in_all(all: &mut Set<(JobId, u64)>, queue: u64, before: Option<(u64, JobId)>, after: Option<(u64, JobId)>) {
     if before != after {
         if let Some((_, id)) = before {

@@ -11,7 +11,7 @@
 //!
 //! A read at any revision that is not compacted sees exactly the keys of that moment. Compaction
 //! takes effect for all readers at once, while `maintain` frees the memory in slices; no reply
-//! depends on how far it has come. A snapshot shows the state at its pinned revision, although
+//! depends on its progress. A snapshot shows the state at its pinned revision, although
 //! changes continue between its slices.
 //!
 //! `apply.rs` and its rules check everything about writes: sessions, compares, that a transaction
@@ -29,12 +29,12 @@ use crate::tables::ordered::{ChunkedList, ItemPosition};
 use crate::types::*;
 use std::cmp::Ordering;
 
-/// How many changes one slice of a catch-up examines, so that a narrow watch over a long log does
-/// not block others.
+/// How many changes one slice of a watch's catch-up examines, so that a narrow watch over a long
+/// log does not block other requests.
 const CHANGES_SCANNED_MAX: usize = if cfg!(test) { 16 } else { 16_384 };
 
-/// How many versions one slice of a snapshot examines, for the same reason: it also passes versions
-/// that compaction covers.
+/// How many versions one slice of a snapshot examines. The byte limit is not enough to bound the
+/// work, because the slice skips compacted versions.
 const VERSIONS_EXAMINED_MAX: usize = if cfg!(test) { 16 } else { 65_536 };
 
 /// Counting this many keys of a span costs as much as examining one.
@@ -43,7 +43,7 @@ const COUNTED_AT_ONCE: u64 = 4_096;
 /// Sorting this many bytes of values costs as much as examining one key.
 const SORTED_BYTES: u64 = 64;
 
-/// A larger buffer is freed after the record that needed it.
+/// A scratch buffer larger than this is freed after the record that needed it.
 const SCRATCH_KEPT_MAX: usize = 64 << 10;
 
 /// Bytes of a reply for each record, besides the record itself.
@@ -80,8 +80,8 @@ pub(crate) struct KeyStore {
     current: ChunkedList<Record>,
     past: ChunkedList<Record>,
     log: ChangeLog,
-    /// How many changes at the front of the log, all of the compacted revision itself, no longer
-    /// have the versions that they superseded.
+    /// How many changes at the start of the log, all of the compacted revision itself, have had
+    /// their superseded versions dropped.
     swept: usize,
     compacted: Revision,
     pinned: Option<Pin>,
@@ -95,8 +95,8 @@ pub(crate) struct KeyStore {
     delete_hint: Option<DeleteHint>,
 }
 
-/// Where the last deletion was. The deletions of a revision usually follow one another, and then
-/// need no search.
+/// The list positions of the last deletion. The deletions of a revision usually follow one another,
+/// and then need no search.
 #[derive(Clone, Copy)]
 struct DeleteHint {
     at: Revision,
@@ -107,7 +107,8 @@ struct DeleteHint {
 #[derive(Clone, Copy)]
 struct Pin {
     at: Revision,
-    /// Later compactions do not change the snapshot.
+    /// The compacted revision when the snapshot began. Later compactions do not affect the
+    /// snapshot.
     compacted: Revision,
 }
 
@@ -295,9 +296,8 @@ impl KeyStore {
         Ok(range.finish(records, count))
     }
 
-    /// A page of the keys at a revision, after the key `after`. The second part is where the next
-    /// page starts, if there may be one. The caller must make sure that the revision is not
-    /// compacted.
+    /// A page of the keys at a revision, after the key `after`. Also returns where the next page
+    /// starts, if there may be one. The caller must make sure that the revision is not compacted.
     pub(crate) fn range_slice(
         &self,
         span: &Span,
@@ -311,7 +311,8 @@ impl KeyStore {
         (records, resume)
     }
 
-    /// The revision that a request means, if it can be read. The compacted revision itself can be.
+    /// Resolves the revision of a request, and fails if it cannot be read. The compacted revision
+    /// itself is readable.
     pub(crate) fn readable(&self, revision: i64, now: Revision) -> Result<Revision, Rejection> {
         match u64::try_from(revision).unwrap_or(0) {
             0 => Ok(now),
@@ -372,7 +373,7 @@ impl KeyStore {
         live as u64 + deleted - created
     }
 
-    /// Whether nothing changed after `at`, so that the live keys are the reply.
+    /// Whether nothing changed after `at`, so that a read at `at` can use the live keys.
     fn is_newest(&self, at: Revision) -> bool {
         self.log.last().is_none_or(|r| r.mod_revision() <= at)
     }
@@ -439,8 +440,8 @@ impl KeyStore {
         (count, largest.unwrap_or(0) as u64)
     }
 
-    /// An upper bound of what answering a range costs. If it examines more than `keys_max` keys,
-    /// the bytes are not counted.
+    /// An upper bound of the cost of a range read. If it examines more than `keys_max` keys, the
+    /// bytes are not counted.
     pub(crate) fn range_cost(&self, range: &Range, now: Revision, keys_max: u64) -> Cost {
         // A revision that cannot be read is refused later.
         let Ok(at) = self.readable(range.revision, now) else { return Cost::default() };
@@ -537,7 +538,7 @@ impl<'a> VersionsAt<'a> {
     }
 }
 
-/// What a range does with the records of its span, for callers who collect them in slices.
+/// The filtering, sorting and limiting of a range, for callers that collect its records in slices.
 impl Range {
     /// How many records must be read before filters, order and limit apply. One more than the limit
     /// shows that there are more.
@@ -656,9 +657,9 @@ impl KeyStore {
         self.pinned.is_none() && self.has_reclaimable()
     }
 
-    /// Handles the oldest change that compaction covers. A change below the compacted revision
-    /// leaves the log together with the version that it superseded. A change of that revision
-    /// itself can still be watched: it stays, and only the superseded version goes.
+    /// Handles the oldest change that compaction covers. A change below the compacted revision is
+    /// removed from the log together with the version that it superseded. A change of that revision
+    /// itself can still be watched: it stays, and only the superseded version is dropped.
     fn drop_one(&mut self) -> bool {
         if self.pinned.is_some() {
             return false;
@@ -679,8 +680,8 @@ impl KeyStore {
         true
     }
 
-    /// Drops the versions of a key before `order`. Usually that is one, because earlier ones went
-    /// with the changes that superseded them.
+    /// Drops the versions of a key before `order`. Usually that is one version, because earlier
+    /// versions were dropped with the changes that superseded them.
     fn drop_past(&mut self, key: &[u8], order: (Revision, u32)) {
         let mut position = self.past.seek(|r| r.key() < key);
         while self.past.at(position).is_some_and(|r| r.key() == key && r.order() < order) {
@@ -757,7 +758,7 @@ impl KeyStore {
     }
 }
 
-/// A slice of changes while it is collected.
+/// Collects a slice of changes.
 struct SliceBuilder {
     changes: Vec<Change>,
     bytes: usize,

@@ -1,8 +1,8 @@
-//! The table of locks: who holds them, and which ones a delay keeps back.
+//! The lock table: the holders of each lock, and the locks that are in a lock delay.
 //!
-//! A lock is only in the table while it is held or kept back. A free lock needs no record: the next
-//! token is a revision, so it is larger than all earlier ones. As a consequence, an error about a
-//! free lock cannot name the newest token.
+//! A lock is only in the table while it is held or in a lock delay. A free lock needs no record:
+//! the next token is a revision, so it is larger than all earlier ones. As a consequence, an error
+//! about a free lock cannot name the newest token.
 //!
 //! Most locks have one exclusive holder without options. They are stored as [`Lock::Plain`], which
 //! is small. All others are [`Lock::Wide`]. Its holds are changed one by one, so each reader costs
@@ -40,11 +40,11 @@ coded_enum! {
     /// How a lock is held or wanted.
     #[derive(Copy, Eq)]
     pub enum HoldMode as "a lock mode" {
-        /// By one holder only.
+        /// A single holder, with no other holders at the same time.
         Exclusive = 1,
-        /// Together with other readers.
+        /// A read lock, shared with other readers.
         Shared = 2,
-        /// Together with others, while there are permits.
+        /// A semaphore, shared with other holders while permits are available.
         Permits(Permits) = 3,
     }
 }
@@ -57,8 +57,8 @@ pub struct LockInfo {
     pub holder: Option<Holder>,
     /// The newest token of the lock, which is that of its newest holder.
     pub newest: Revision,
-    /// The oldest thousand holds, oldest first. Holds that have ended count while a delay keeps the
-    /// lock back.
+    /// The oldest thousand holds, oldest first. Includes ended holds that are still in their lock
+    /// delay.
     pub holds: Vec<HoldInfo>,
     pub hold_count: u64,
     /// Zero for a lock without permits.
@@ -74,13 +74,13 @@ pub struct LockInfo {
 pub struct HoldInfo {
     pub holder: Holder,
     pub mode: HoldMode,
-    /// The slots of its permits.
+    /// The slots of the holder's permits.
     pub slots: Vec<u32>,
-    /// How often the owner must release it.
+    /// How often the owner must release the lock: the depth of a reentrant hold.
     pub depth: u32,
     pub delay_ms: u64,
     pub min_hold_ms: u64,
-    /// The hold has ended, but a delay keeps the lock back until this time.
+    /// Set if the hold has ended, but its lock delay blocks the lock until this time.
     pub delay_until: Option<LogTime>,
     pub priority: i64,
     pub published: Option<PublishedValue>,
@@ -93,7 +93,7 @@ pub struct WaiterInfo {
     /// Empty if the session is the owner.
     pub owner: Box<[u8]>,
     pub since: LogTime,
-    /// `None`: it waits for ever.
+    /// `None` if the wait has no time limit.
     pub deadline: Option<LogTime>,
     pub mode: HoldMode,
     pub priority: i64,
@@ -117,7 +117,8 @@ pub(crate) fn read_key(r: &mut Reader<'_>) -> Result<ObjectKey, DecodeError> {
     }
 }
 
-/// Who waits or holds, in the search for deadlocks: the named owner, or else the session.
+/// The identity of a holder or waiter in deadlock detection: its owner id, or its session if it has
+/// no owner id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum OwnerKey {
     Named(Box<[u8]>),
@@ -144,12 +145,12 @@ impl OwnerKey {
     }
 }
 
-/// A digest of an owner: the name, or else the session.
+/// A digest of an owner's id, or of its session if it has no owner id.
 pub(crate) fn owner_digest(namespace: NamespaceId, owner: &[u8], session: SessionId) -> u64 {
     if owner.is_empty() { codec::mix(1, session.0) } else { codec::fold(u64::from(namespace.0), owner) }
 }
 
-/// A lock that is held or kept back.
+/// A lock that is held, or in a lock delay.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Lock {
     /// One exclusive holder without options.
@@ -169,7 +170,8 @@ pub(crate) struct PlainLock {
 pub(crate) struct WideLock {
     pub(crate) shape: LockShape,
     pub(crate) holds: Map<HoldKey, LockHold>,
-    // Derived from `holds`, so that one of thousands can be changed without looking at the others:
+    // The fields below are derived from `holds`, so that changing one of thousands of holds needs
+    // no scan.
     /// The free slots below the highest one in use.
     free: Set<u32>,
     /// This slot and all higher ones are free.
@@ -177,10 +179,10 @@ pub(crate) struct WideLock {
     /// The number of slots in use.
     taken: u64,
     pub(crate) live: Set<HoldKey>,
-    /// By the digests of the owners.
+    /// The holds, by the digests of their owners.
     owners: Set<(u64, HoldKey)>,
     sessions: Set<(SessionId, HoldKey)>,
-    /// When delays change or end.
+    /// The ended holds, by the time when their lock delay changes or ends.
     ends: Set<(LogTime, HoldKey)>,
 }
 
@@ -202,17 +204,18 @@ coded_struct! {
     pub(crate) struct LockHold as "a hold" {
         pub(crate) holder: Holder,
         pub(crate) mode: HoldMode,
-        /// The slots of its permits, in ascending order.
+        /// The slots of the hold's permits, in ascending order.
         pub(crate) slots: Vec<u32>,
         pub(crate) depth: u32,
-        /// How long the lock is kept from others after this hold was lost.
+        /// The lock delay: how long other owners cannot get the lock after this hold was lost.
         pub(crate) delay_ms: u64,
-        /// How long the lock is kept from others after it was granted, even if it is released
+        /// How long the lock stays unavailable after it was granted, even if it is released
         /// earlier.
         pub(crate) min_hold_ms: u64,
-        /// The hold has ended, and only keeps others away.
+        /// Set if the hold has ended, and only blocks other owners for the rest of its delay.
         pub(crate) delay: Option<HoldDelay>,
-        /// As of a waiter. The holder should yield to a waiter with a lower rank.
+        /// The rank that the holder had as a waiter. The holder should yield to a waiter with a
+        /// lower rank.
         pub(crate) rank: i64,
         pub(crate) published: Option<PublishedValue>,
     }
@@ -223,7 +226,7 @@ coded_struct! {
     #[derive(Eq)]
     pub struct PublishedValue as "a published value" {
         pub value: Arc<[u8]>,
-        /// The commit that published it.
+        /// The revision that published the value.
         pub at: Revision,
     }
 }
@@ -232,7 +235,7 @@ coded_struct! {
     #[derive(Copy)]
     pub(crate) struct HoldDelay as "a delay" {
         pub(crate) until: LogTime,
-        /// The owner can return at once.
+        /// Whether the previous owner can reacquire the lock during the delay.
         pub(crate) may_reacquire: bool,
     }
 }
@@ -251,13 +254,14 @@ impl LockHold {
         self.holder.since.plus(self.min_hold_ms)
     }
 
-    /// When a delay changes next: first its owner can return, then it ends.
+    /// When the hold's delay changes next: first its owner becomes able to reacquire it, then the
+    /// delay ends.
     fn due_at(&self) -> Option<LogTime> {
         let delay = self.delay?;
         Some(if delay.may_reacquire { delay.until } else { delay.until.min(self.min_hold_until()) })
     }
 
-    /// Whether the hold has ended and its owner, which must be this one, can return to it.
+    /// Whether the hold has ended, belongs to `owner`, and can be reacquired by that owner.
     pub(crate) fn is_reacquirable_by(&self, owner: &OwnerKey) -> bool {
         self.delay.is_some_and(|delay| delay.may_reacquire) && owner.is(&self.holder)
     }
@@ -283,7 +287,7 @@ impl LockHold {
 }
 
 impl PlainLock {
-    /// The same as a hold of a wide lock.
+    /// Converts the plain lock's holder to a hold of a wide lock.
     pub(crate) fn hold(&self) -> LockHold {
         LockHold {
             holder: self.holder.clone(),
@@ -315,9 +319,9 @@ impl PlainLock {
 }
 
 impl WideLock {
-    /// The record for watchers of the native space after a change. An exclusive holder looks like
-    /// that of a plain lock. Otherwise the record contains the number of permits, the number of
-    /// holds including delays, and the newest holder.
+    /// The record for watchers of the native space after a change. An exclusive holder is encoded
+    /// like the holder of a plain lock. Otherwise the record contains the number of permits, the
+    /// number of holds including delays, and the newest holder.
     pub(crate) fn record(&self, key: &ObjectKey, at: Revision, index: u32) -> Record {
         let mut meta = Meta { mod_revision: at, index, create_revision: at, version: 1, ..Meta::default() };
         let mut value = Vec::new();
@@ -358,7 +362,7 @@ impl WideLock {
         all.map(|(_, hold)| hold).filter(|hold| hold.is_live())
     }
 
-    /// The holds of an owner, and its delays.
+    /// The holds of an owner, including ended holds that are in their delay.
     pub(crate) fn of_owner<'a>(&'a self, owner: &'a OwnerKey) -> impl Iterator<Item = (HoldKey, &'a LockHold)> {
         let digest = owner.digest();
         let all = self.owners.range((digest, FIRST_HOLD)..=(digest, LAST_HOLD));
@@ -370,7 +374,7 @@ impl WideLock {
         self.found(all.map(|(_, at)| *at))
     }
 
-    /// The delays that change or end until `now`.
+    /// The holds whose delay changes or ends at or before `now`.
     pub(crate) fn due(&self, now: LogTime) -> impl Iterator<Item = (HoldKey, &LockHold)> {
         self.found(self.ends.range(..=(now, LAST_HOLD)).map(|(_, at)| *at))
     }
@@ -459,7 +463,7 @@ impl Lock {
         }
     }
 
-    /// Whether this session holds the lock under this token. Zero stands for any session.
+    /// Whether this session holds the lock under this token. A session of zero matches any session.
     pub(crate) fn is_held_under(&self, token: Revision, session: SessionId) -> bool {
         let is_meant = |holder: &Holder| session == SessionId(0) || holder.session == session;
         match self {
@@ -538,14 +542,15 @@ pub(crate) enum HoldLocation {
 
 /// The accounted size of a held lock with its index entries, without names.
 const LOCK_BYTES: usize = 286;
-/// The same for one of several holds.
+/// The accounted size of one hold of a wide lock.
 const HOLD_BYTES: usize = 500;
-/// The same for one permit, free or in use.
+/// The accounted size of one permit, free or in use.
 const SLOT_BYTES: u64 = 12;
 /// The format versions of a stored lock.
 pub(crate) const PLAIN_FORMAT: u8 = 1;
 pub(crate) const WIDE_FORMAT: u8 = 2;
-/// Only for watchers: an exclusive holder with its published value.
+/// The format of an exclusive holder with a published value. It is only used in records for
+/// watchers.
 pub(crate) const PUBLISHED_FORMAT: u8 = 3;
 
 #[derive(Default)]
@@ -554,16 +559,16 @@ pub(crate) struct Locks {
     index: LockIndex,
 }
 
-/// Derived from the table.
+/// Indexes that are derived from the lock table.
 #[derive(Default)]
 struct LockIndex {
     /// The number of holds that a session has of a lock.
     by_holder: CountBy<(SessionId, ObjectKey)>,
     counts: CountBy<SessionId>,
-    /// The number of holds that an owner has of a lock, by a digest of the owner. It is enough to
-    /// rule out a deadlock.
+    /// The number of holds that an owner has of a lock, by a digest of the owner. A digest is
+    /// enough to rule out a deadlock.
     owners: CountBy<(u64, ObjectKey)>,
-    /// When delays change or end.
+    /// The times at which lock delays change or end.
     deadlines: Set<(LogTime, ObjectKey, HoldKey)>,
     /// How many holds have a priority below the normal one.
     low_priority: u64,
@@ -727,7 +732,7 @@ impl Locks {
         self.index.deadlines.first().map(|(time, ..)| *time)
     }
 
-    /// A lock whose delay changes or ends until `now`.
+    /// A lock whose delay changes or ends at or before `now`.
     pub(crate) fn first_due(&self, now: LogTime) -> Option<ObjectKey> {
         self.index.deadlines.first().filter(|(time, ..)| *time <= now).map(|(_, key, _)| key.clone())
     }

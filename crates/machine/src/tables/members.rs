@@ -1,9 +1,9 @@
 //! The table of members: who belongs to the cluster, where to reach them, and which data directory
 //! each one had when it last started.
 //!
-//! Operators change this table. The leader then changes the configuration of the consensus to
-//! match, one step at a time; `Machine::desired_role` returns what each member should be. Until
-//! then a voter of this table may not vote yet.
+//! Operators change this table. The leader then changes the Raft configuration to match, one step
+//! at a time; `Machine::desired_role` returns the role that each member should have. Until then a
+//! voter of this table may not be a Raft voter yet.
 //!
 //! These rules hold for every change:
 //!
@@ -16,8 +16,8 @@
 //! - A member whose release does not support the cluster's behaviour version is refused. The
 //!   version is only raised when every live member that has started supports it.
 //!
-//! For this a member draws a storage id for each new directory, and durably counts its starts
-//! there, before it registers.
+//! To make these checks possible, a member generates a random storage id for each new data
+//! directory, and durably counts its starts there, before it registers.
 //!
 //! An operation on members must be the only one of its transaction. It takes no revision and makes
 //! no change that watchers see, but it is remembered like any request and enters the running
@@ -219,13 +219,13 @@ impl Members {
                 new.behaviour
             )));
         }
-        // The address is not compared with those of others: machines that restart may have swapped
-        // theirs, and they register one after the other.
+        // The peer address is not checked for uniqueness: machines that restart may have swapped
+        // addresses, and they register one after the other.
         Ok(())
     }
 
-    /// Refuses to lose the last voter. A voter that has never started cannot keep the cluster
-    /// alive, so it does not count if `record` has started.
+    /// Refuses to remove or replace the last voter. A voter that has never started cannot keep the
+    /// cluster alive, so it does not count if `record` has started.
     fn check_not_last(&self, record: &MemberRecord, how: &str) -> Result<(), Rejection> {
         let others = || self.all().filter(|m| m.role == MemberRole::Voter && m.id != record.id);
         if record.role != MemberRole::Voter || others().any(|m| m.has_registered() || !record.has_registered()) {
@@ -235,7 +235,7 @@ impl Members {
         Err(Rejection::invalid(format!("member {} is {role}, so it cannot be {how}: add another first", label(record))))
     }
 
-    /// Why the behaviour version cannot be raised to `to` yet.
+    /// Fails unless every live member that has started supports behaviour version `to`.
     pub(crate) fn check_behaviour(&self, to: u16) -> Result<(), Rejection> {
         let unable = self.all().find(|m| m.is_live() && m.has_registered() && m.behaviour < to);
         let Some(member) = unable else { return Ok(()) };
@@ -283,8 +283,8 @@ impl Members {
         self.version += u64::from(!same);
     }
 
-    /// The section of a snapshot. It is empty for a table that was never changed, as in directories
-    /// that are older than this table.
+    /// Encodes the table as a snapshot section. The section is empty if the table was never
+    /// changed, as in data directories from before this table existed.
     pub(crate) fn section(&self) -> Vec<u8> {
         if self.version == 0 {
             return Vec::new();
@@ -306,7 +306,7 @@ impl Members {
             return Err(DecodeError::Malformed { subject: SUBJECT });
         }
         for record in r.list(SUBJECT, read)? {
-            // In order, and each once.
+            // Records must be sorted by id, without duplicates.
             if members.records.last_key_value().is_some_and(|(last, _)| *last >= record.id) {
                 return Err(DecodeError::Malformed { subject: SUBJECT });
             }

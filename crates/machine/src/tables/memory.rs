@@ -2,7 +2,7 @@
 //!
 //! An accounted size is a sum over the contents, so members with equal contents have equal sizes,
 //! and tests can recount them. It differs from the resident memory, because an allocator rounds
-//! sizes and keeps freed pages. The constants were measured with 40,000 things of each kind. The
+//! sizes and keeps freed pages. The constants were measured with 40,000 objects of each kind. The
 //! test `limits::memory` of the command line checks that the two are within a quarter of each
 //! other.
 
@@ -11,8 +11,8 @@ use crate::types::Revision;
 
 /// Added to the bytes of a record: the two counters of its `Arc` (16 bytes), the rounding of the
 /// allocator for small sizes (8), and what 40,000 small keys were measured to take beyond that
-/// (24). The rounding of larger records is proportional: the size classes of mimalloc are 12 to 25%
-/// apart, so half of that is lost on average. `record_bytes` adds a sixteenth for it.
+/// (24). The rounding of larger records is proportional: mimalloc's size classes differ by 12 to
+/// 25%, so half of that is lost on average. `record_bytes` adds a sixteenth for it.
 pub(crate) const RECORD: u64 = 16 + 8 + 24;
 
 /// The slot of a record in the current or the past keys: a pointer and a length (16 bytes), in
@@ -28,7 +28,7 @@ pub(crate) fn record_bytes(record: &Record) -> u64 {
     len + len / 16 + RECORD
 }
 
-/// What the keys take.
+/// The counts and the accounted memory of the key store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct KeysMemory {
     /// Keys that exist now.

@@ -1,5 +1,5 @@
-//! Objects: what the native primitives beside sessions and locks store, in one table, by kind,
-//! namespace and name. The kinds are in `schema.rs`.
+//! The object table, which stores the state of all primitives except sessions and locks, by kind,
+//! namespace and name. The kinds are declared in `schema.rs`.
 //!
 //! All indexes are derived from the table. `set` returns the old object, so that a refused
 //! transaction can put it back.
@@ -18,9 +18,9 @@ use std::sync::Arc;
 
 /// The format version of a stored object.
 const OBJECT_FORMAT: u8 = 1;
-/// An object with its slot in the table, without key and contents.
+/// The overhead of an object and its table slot, without key and contents.
 const OBJECT_BYTES: u64 = 140;
-/// An entry in one of the indexes.
+/// The size of an entry in one of the indexes.
 const INDEXED_BYTES: u64 = 48;
 
 impl Object {
@@ -74,7 +74,7 @@ impl Objects {
         let drop_order = |object: &Object| object.tracked().droppable().map(|(rank, since)| (namespace, rank, since));
         if let Some(new) = &new {
             self.bytes.add(namespace, bytes(key, new));
-            // Shares the key of the table.
+            // Reuse the table's copy of the key, so that the indexes share its allocation.
             let key = || self.table.key(key).unwrap_or(key).clone();
             let tracked = new.tracked();
             self.deadlines.extend(tracked.deadline().map(|deadline| (deadline, key())));
@@ -96,8 +96,8 @@ impl Objects {
         old
     }
 
-    /// Adds an event to those of a lock, in place: neither deadline nor sessions change. Returns
-    /// the event if the lock has none yet.
+    /// Appends an event to a lock's event list in place, which changes neither deadline nor
+    /// session. Fails, and returns the event, if the lock has no event list yet.
     pub(crate) fn push_lock_event(
         &mut self,
         key: &ObjectKey,
@@ -143,7 +143,7 @@ impl Objects {
         self.by_session.range(from..).take_while(|(s, _)| *s == session).map(|(_, key)| key.clone()).collect()
     }
 
-    /// As a session's limit counts them.
+    /// The number of objects that count towards a session's limit.
     pub(crate) fn session_count(&self, session: SessionId) -> u64 {
         self.session_counts.get(&session)
     }
@@ -158,7 +158,7 @@ impl Objects {
         self.times.first().map(|(time, _)| *time)
     }
 
-    /// The first object whose time has come.
+    /// The first object whose deadline has passed.
     pub(crate) fn first_due(&self, now: LogTime, age: Age, wall: WallTime) -> Option<ObjectKey> {
         fn first<T: Copy + Ord>(times: &Set<(T, ObjectKey)>, now: T) -> Option<ObjectKey> {
             times.first().filter(|(at, _)| *at <= now).map(|(_, key)| key.clone())
@@ -176,7 +176,7 @@ impl Objects {
         self.list_shared::<T>(namespace, prefix, from).map(|(key, object)| (key, &**object))
     }
 
-    /// The same for readers that keep the objects.
+    /// Like [`Self::list`], but yields `Arc`s, for readers that keep the objects.
     pub(crate) fn list_shared<'a, 'p, T: Stored + 'a>(
         &'a self,
         namespace: NamespaceId,
@@ -218,10 +218,11 @@ fn bytes(key: &ObjectKey, object: &Object) -> u64 {
     OBJECT_BYTES + key.as_bytes().len() as u64 + it.bytes() + indexed * INDEXED_BYTES
 }
 
-/// What the checksum takes in for a changed object.
+/// The values that are added to the running checksum for a changed object.
 pub(crate) fn checksum_parts(key: &ObjectKey, object: Option<&Object>) -> [u64; 2] {
     let digest = |object: &Object| {
-        // Without the number of the kind, which is in the key.
+        // Skip the encoding's first byte, the kind number, because the key already contains the
+        // kind.
         let digest = object.tracked().digest().unwrap_or_else(|| codec::fold(0, &encoded(object)[1..]));
         digest.max(1)
     };

@@ -91,7 +91,7 @@ impl<T> ChunkedList<T> {
         self.parts(from, to).inspect(|slice| steps::count(slice.len()))
     }
 
-    /// The same without counting steps.
+    /// Like `slices`, but without counting steps.
     fn parts(&self, from: ItemPosition, to: ItemPosition) -> impl DoubleEndedIterator<Item = &[T]> {
         // If `to` is the end, its chunk does not exist and adds nothing.
         (from.chunk..=to.chunk.max(from.chunk)).filter_map(move |i| {

@@ -1,5 +1,5 @@
-//! The rights of users: for each kind of thing and verb, the ranges of names that they cover.
-//! Derived from users, roles and namespaces, so that a check needs one lookup.
+//! An index of each user's permissions: for each kind and verb, the ranges of names that they
+//! cover. It is derived from users, roles and namespaces, so that a check needs one lookup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,19 +10,19 @@ use crate::entry::command::LoginProof;
 use crate::tables::schema::{Access, AccessMode, Kind, Logouts, Namespace, ObjectKey, Permission, ROOT, Role, User};
 use crate::types::*;
 
-/// What a caller wants to do with a thing.
+/// What a caller wants to do with a key or an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Verb {
     Read = 1,
     Write = 2,
-    /// Take it from others, or change its settings.
+    /// Take an object away from its holder, or change its settings.
     Manage = 4,
 }
 
 impl Verb {
     pub(crate) const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Manage];
-    /// The verbs that etcd's clients know.
+    /// The verbs that etcd has.
     pub(crate) const ETCD_VERBS: u8 = Self::Read as u8 | Self::Write as u8;
 
     pub fn name(self) -> &'static str {
@@ -34,7 +34,7 @@ impl Verb {
     }
 }
 
-/// Names and limits by number.
+/// The name and quota of each namespace, by id.
 pub(crate) type Namespaces = BTreeMap<NamespaceId, (Box<str>, v1::NamespaceQuota)>;
 
 #[derive(Default)]
@@ -45,12 +45,12 @@ pub(crate) struct AccessIndex {
     /// Logins that were ended.
     pub(crate) ended: Arc<BTreeSet<u64>>,
     pub(crate) namespaces: Namespaces,
-    /// Since the transactions of the current entry began.
+    /// What has changed since the transactions of the current entry began.
     pub(crate) changed: AccessChanges,
     roles: BTreeMap<Box<str>, Vec<Permission>>,
 }
 
-/// Which callers may have lost a right or a login.
+/// The callers that may have lost a permission or a login.
 #[derive(Default)]
 pub(crate) struct AccessChanges {
     /// The mode has changed, which affects all callers.
@@ -58,11 +58,11 @@ pub(crate) struct AccessChanges {
     pub(crate) users: BTreeSet<Box<str>>,
 }
 
-/// What a check needs to know of a user.
+/// The data that is needed to authorize a user.
 #[derive(Clone, Debug, Default)]
 pub struct UserAuth {
     pub since: u64,
-    /// The rights of all roles together.
+    /// The combined permissions of all of the user's roles.
     pub permissions: Arc<PermissionSet>,
     roles: Vec<Box<str>>,
 }
@@ -135,11 +135,12 @@ impl AccessIndex {
     }
 }
 
-/// The end of a range of names. `None`: it has no end.
+/// The end of a range of names, or `None` if the range is unbounded.
 type RangeEnd = Option<Box<[u8]>>;
 type Ranges = Vec<(Box<[u8]>, RangeEnd)>;
 
-/// All rights of a user: for each kind and verb, the covered ranges, in order and without overlaps.
+/// All permissions of a user: for each kind and verb, the covered ranges, sorted and without
+/// overlaps.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PermissionSet {
     pub is_root: bool,
@@ -183,7 +184,7 @@ impl PermissionSet {
         }
     }
 
-    /// Whether the user has no rights.
+    /// Whether the user has no permissions.
     pub fn is_empty(&self) -> bool {
         !self.is_root && self.ranges.is_empty()
     }
@@ -199,12 +200,12 @@ impl PermissionSet {
         self.is_root || self.ranges.contains_key(&of)
     }
 
-    /// The namespaces in which there is any right.
+    /// The namespaces in which the user has any permission.
     pub(crate) fn namespaces(&self) -> impl Iterator<Item = NamespaceId> {
         self.ranges.keys().map(|(namespace, ..)| *namespace)
     }
 
-    /// Whether there is any right in a namespace.
+    /// Whether the user has any permission in a namespace.
     pub fn any_in(&self, namespace: NamespaceId) -> bool {
         self.is_root
             || self.ranges.range((namespace, Kind::Keys, Verb::Read)..).next().is_some_and(|(of, _)| of.0 == namespace)
@@ -238,7 +239,7 @@ mod tests {
         Permission { namespace: NamespaceId::DEFAULT, kind: Kind::Keys, key, range_end, verbs: may }
     }
 
-    /// As etcd merges the rights of several roles.
+    /// etcd merges the permissions of several roles in the same way.
     #[test]
     fn adjacent_ranges_are_merged() {
         let all = [permission("a", "c", 1), permission("c", "e", 1), permission("k", "", 1), permission("x", "\0", 2)];

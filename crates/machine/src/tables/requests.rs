@@ -6,19 +6,19 @@
 //! - numbered under a session: until the session ends
 //! - numbered in a series, without a session: until ten minutes after the series was last used
 //!
-//! Answers to numbered requests also go as soon as the client acknowledges them; such a number is
-//! refused from then on. A different request under a known id is refused too.
+//! Replies to numbered requests are also dropped as soon as the client acknowledges them; such a
+//! number is refused from then on. A different request under a known id is refused too.
 //!
 //! Nothing is forgotten early. When the table is full, new ids are refused before they run. A user
-//! may only take a place while more places are free than the user has, so one user cannot take them
-//! all.
+//! may only take a slot while more slots are free than that user already has, so one user cannot
+//! take them all.
 //!
 //! Limits:
 //!
-//! - Of a reply above `BODY_BYTES_MAX` only the outcome is kept. A reply that only repeats the
+//! - For a reply above `BODY_BYTES_MAX`, only the outcome is kept. A reply that only repeats the
 //!   state, such as the replay of an idempotency record, is not kept at all: the retry reads the
 //!   state again.
-//! - Where memory or a quota is short, the oldest bodies go first: see `drop_body`.
+//! - When memory or a quota is short, the oldest bodies are dropped first: see `drop_body`.
 //! - A refusal for lack of quota is not remembered, so the same request can succeed later.
 //! - A client that creates a session again under an old id also starts its request numbers again.
 //!   (Ids are random unless the client chooses one.)
@@ -37,26 +37,27 @@ use crate::types::*;
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
-/// The fact that marks a refusal which leaves open whether the request was done.
+/// The name and value of the fact that marks an error after which it is unknown whether the request
+/// was applied.
 const REPLY_FACT: &str = "answer";
 const FORGOTTEN: &str = "forgotten";
 
 /// How long the reply to a one-shot request is kept, in log time. Clients stop retrying after half
 /// of it.
 pub(crate) const KEPT_MS: u64 = 10 * 60 * 1000;
-/// Of an encoded reply above this only the outcome is kept.
+/// For an encoded reply larger than this, only the outcome is kept.
 pub(crate) const BODY_BYTES_MAX: usize = 16 << 10;
-/// A smaller reply is never reduced to its outcome.
+/// A reply smaller than this is never reduced to its outcome.
 const BODY_BYTES_MIN: usize = 512;
 /// How many old replies an entry drops, beside two for each of its transactions, so that no single
 /// entry does all the work. The same number applies to series, each counted with its requests.
 const DROPPED_PER_ENTRY: usize = 256;
 
-/// A one-shot id, with the user that made it.
+/// A one-shot request id, with the user who sent it.
 pub(crate) type OneShotId = (Box<str>, [u8; 16]);
-/// A number under a session.
+/// A session and a request number within it.
 pub(crate) type SessionRequestId = (SessionId, u64);
-/// A series, with the user that made it.
+/// The id of a series, with the user who started it.
 pub(crate) type SeriesId = (u64, Box<str>);
 
 coded_struct! {
@@ -64,22 +65,22 @@ coded_struct! {
     pub(crate) struct Series as "a series of requests" {
         /// Identifies the series in the table of its requests.
         number: u64,
-        /// The namespace of its first request.
+        /// The namespace of the series' first request.
         namespace: NamespaceId,
-        /// Answers to requests below this number were received.
+        /// The client has received the replies to requests below this number.
         acked: u64,
-        /// When a request of the series last came or was answered, to a second.
+        /// When a request of the series last arrived or got its reply, accurate to a second.
         used: LogTime,
     }
 }
 
-/// A request of a series: the number of the series, and its own.
+/// A request in a series: the number of the series, and the request's number within it.
 pub(crate) type SeriesRequestId = (u64, u64);
 
 coded_struct! {
     /// What is known of one request.
     pub(crate) struct RememberedRequest as "a remembered request" {
-        /// The namespace of the request. Its memory counts there.
+        /// The namespace of the request, whose quota its memory counts towards.
         namespace: NamespaceId,
         digest: [u8; 16],
         state: RequestState,
@@ -88,11 +89,11 @@ coded_struct! {
 
 coded_enum! {
     enum RequestState as "a remembered request" {
-        /// It waits, for a lock for example; the reply comes later.
+        /// The request is waiting, for a lock for example, and gets its reply later.
         Waiting(WaiterNumber) = 0,
         Replied {
             at: LogTime,
-            /// The position in the order of answers, in which one-shot requests are dropped.
+            /// The position in the order of replies, in which one-shot requests are dropped.
             order: u64,
             reply: Box<[u8]>,
         } = 1,
@@ -108,7 +109,7 @@ pub(crate) enum RequestKey {
 }
 
 impl RequestKey {
-    /// The bytes of the user's name, in the table and in the order of answers.
+    /// The bytes of the user's name, which is stored both in the table and in `drop_order`.
     fn bytes(&self) -> u64 {
         match self {
             Self::OneShot((principal, _)) => 2 * principal.len() as u64,
@@ -120,21 +121,21 @@ impl RequestKey {
 /// What the table knows about a request before it runs.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Lookup {
-    /// Unknown: it may run.
+    /// The request is unknown, so it may run.
     New,
-    /// It has run, with this reply.
+    /// The request has already run, with this reply.
     Replied(Reply),
-    /// It waits, as this waiter.
+    /// The request is still waiting, as this waiter.
     Waiting(WaiterNumber),
-    /// It must not run.
+    /// The request must not run.
     Refused(Rejection),
 }
 
-/// A remembered request with its slots, without principal and reply.
+/// The overhead of a remembered request and its slots, without principal and reply.
 pub(crate) const REMEMBERED_BYTES: usize = 168;
-/// The entry of a body in the order in which bodies are dropped.
+/// The size of an entry in the index of droppable bodies.
 const BODY_INDEX_BYTES: usize = 96;
-/// A series without its requests, in its table and in the order of use.
+/// The size of a series without its requests, in its table and in the index by last use.
 pub(crate) const SERIES_BYTES: u64 = 200;
 /// The time of last use is only updated at this interval.
 const USED_AGAIN_MS: u64 = 1000;
@@ -148,8 +149,8 @@ pub(crate) struct Requests {
     /// Per session, the number below which requests are acknowledged.
     pub(crate) acked: SnapMap<SessionId, u64>,
     pub(crate) next_order: u64,
-    /// One-shot requests in the order of their replies. An entry whose request has gone, or was
-    /// answered again, is skipped.
+    /// One-shot requests in the order of their replies. An entry is skipped if its request was
+    /// removed, or has got a newer reply.
     drop_order: StepCounter<VecDeque<(u64, OneShotId)>>,
     pub(crate) series: SnapMap<SeriesId, Series>,
     pub(crate) in_series: SnapMap<SeriesRequestId, RememberedRequest>,
@@ -160,7 +161,7 @@ pub(crate) struct Requests {
     /// How many requests of each session, and of each series, are kept.
     by_session: CountBy<SessionId>,
     by_series: CountBy<u64>,
-    /// Answers whose bodies can be dropped, by namespace and then by age.
+    /// Replies whose bodies can be dropped, by namespace and then by age.
     bodies: Set<(NamespaceId, u64, RequestKey)>,
     pub(crate) bytes: ByNamespace,
 }
@@ -182,7 +183,7 @@ impl Requests {
         }
     }
 
-    /// Replaces what is known of a request. After `None` a retry runs again.
+    /// Puts, replaces or removes a remembered request. After a removal, a retry runs again.
     pub(crate) fn set(&mut self, key: RequestKey, new: Option<RememberedRequest>) {
         if let Some(new) = &new {
             self.bytes.add(new.namespace, key.bytes() + new.bytes());
@@ -258,7 +259,7 @@ impl Requests {
         Some(freed)
     }
 
-    /// Drops answers that have expired, a bounded number per entry.
+    /// Drops replies that have expired, a bounded number per entry.
     pub(crate) fn drop_old(&mut self, now: LogTime, txns: usize) {
         for _ in 0..DROPPED_PER_ENTRY + 2 * txns {
             if !self.drop_oldest(now) {
@@ -273,8 +274,8 @@ impl Requests {
         }
     }
 
-    /// Drops the least recently used series if it has expired, and returns how many of its requests
-    /// went with it. A series with a waiting request is kept for another period.
+    /// Drops the least recently used series if it has expired, and returns how many requests were
+    /// dropped with it. A series with a waiting request is kept for another period.
     fn drop_unused(&mut self, now: LogTime) -> Option<usize> {
         let (used, id) = self.by_use.first().filter(|(used, _)| used.plus(KEPT_MS + USED_AGAIN_MS) <= now)?;
         let (used, id) = (*used, id.clone());
@@ -303,8 +304,9 @@ impl Requests {
         true
     }
 
-    /// The oldest reply. Entries whose request has already gone are skipped without counting: a
-    /// table loaded from a snapshot has none, and must drop the same replies at the same entry.
+    /// The oldest one-shot reply. Stale entries of `drop_order` are skipped without counting
+    /// towards the limit per entry: a table loaded from a snapshot has none, and must drop the same
+    /// replies at the same log entry.
     fn oldest(&mut self) -> Option<(&OneShotId, LogTime)> {
         while let Some((order, id)) = self.drop_order.front() {
             match self.one_shot.get(id).and_then(RememberedRequest::replied_at) {
@@ -332,7 +334,7 @@ impl Requests {
                 let key = RequestKey::OneShot((principal.into(), uuid));
                 match self.get(&key) {
                     Some(r) if !r.is_expired(now) => return r.lookup(digest),
-                    // It has expired but was not dropped yet: treat it as gone.
+                    // The request has expired but was not dropped yet, so treat it as unknown.
                     Some(_) => self.set(key, None),
                     None => {}
                 }
@@ -368,8 +370,8 @@ impl Requests {
         };
         match self.get(&key) {
             Some(r) => r.lookup(digest),
-            // Its reply was received, so this copy was late on the network. It must not run a
-            // second time.
+            // The client has acknowledged the reply, so this is a delayed duplicate. It must not
+            // run a second time.
             None if is_acked => Lookup::Refused(acknowledged(request)),
             None if open >= max_open => {
                 Lookup::Refused(Rejection::RateLimited { subject: name::SESSION_REQUESTS, limit: max_open })
@@ -378,7 +380,7 @@ impl Requests {
         }
     }
 
-    /// Restores the order of answers after everything was loaded.
+    /// Restores the order of replies after a snapshot was loaded.
     pub(crate) fn finish_load(&mut self) {
         self.drop_order.make_contiguous().sort_unstable_by_key(|(order, _)| *order);
     }
@@ -387,7 +389,7 @@ impl Requests {
         (self.one_shot.len() + self.series.len()) as u64
     }
 
-    /// Makes a place for another one-shot request or series, dropping expired ones if necessary.
+    /// Frees a slot for another one-shot request or series, dropping expired ones if necessary.
     fn reserve_slot(&mut self, principal: &str, now: LogTime, max: u64) -> Result<(), Rejection> {
         while let Some((subject, limit)) = self.full(principal, max) {
             if !self.drop_oldest(now) && self.drop_unused(now).is_none() {
@@ -397,8 +399,8 @@ impl Requests {
         Ok(())
     }
 
-    /// The limit that is reached, if any. It is the table's, or the user's own. Without access
-    /// control callers have no name, so only the limit of the table applies.
+    /// The limit that has been reached, if any: the table's, or the user's. Without access control
+    /// callers have no name, so only the table's limit applies.
     fn full(&self, principal: &str, max: u64) -> Option<(&'static str, u64)> {
         let free = max.saturating_sub(self.kept());
         let own = self.by_user.get(principal);
@@ -418,7 +420,7 @@ impl Requests {
         }
     }
 
-    /// Notes that a series is in use, at most once a second.
+    /// Updates the time at which a series was last used, at most once a second.
     fn use_series(&mut self, id: &SeriesId, now: LogTime) {
         let Some(used) = self.series.get(id).map(|series| series.used) else { return };
         if used.plus(USED_AGAIN_MS) > now {
@@ -461,12 +463,12 @@ impl Requests {
         self.known(principal, request).filter(|r| !is_one_shot || !r.is_expired(now)).map(|r| r.lookup(digest))
     }
 
-    /// What is known of a request, even if it has expired.
+    /// The remembered request, even if it has expired.
     fn known(&self, principal: &str, request: &RequestId) -> Option<&RememberedRequest> {
         self.get(&self.key_of(principal, request)?)
     }
 
-    /// `None` for a request of an unknown series.
+    /// The table key of a request. `None` for a request of an unknown series.
     fn key_of(&self, principal: &str, request: &RequestId) -> Option<RequestKey> {
         Some(match *request {
             RequestId::Uuid(uuid) => RequestKey::OneShot((principal.into(), uuid)),
@@ -550,20 +552,20 @@ fn acknowledged(request: &RequestId) -> Rejection {
     forgotten(RuleErrorCode::Invalid, reason).into()
 }
 
-/// Refuses a request that may have been done, but whose reply is lost.
+/// The error for a request that may have been applied, but whose reply is lost.
 fn forgotten(code: RuleErrorCode, reason: String) -> RuleError {
     RuleError::new(code, reason).fact(REPLY_FACT, FORGOTTEN)
 }
 
-/// Refuses a request under a session that has ended.
+/// The error for a request under a session that has ended.
 pub fn forgotten_with_session(session: SessionId) -> Rejection {
     let reason = format!("session {session} has ended, so the responses to its requests are forgotten");
     forgotten(RuleErrorCode::SessionExpired, reason).fact("session", session).into()
 }
 
 impl Rejection {
-    /// Whether the request may have been done before its reply was forgotten. After any other
-    /// refusal it was not done.
+    /// Whether the request may have been applied before its reply was forgotten. After any other
+    /// rejection it was not applied.
     pub fn is_outcome_unknown(&self) -> bool {
         let Self::Refused(refusal) = self.cause() else { return false };
         refusal.facts.iter().any(|(name, value)| (&**name, &**value) == (REPLY_FACT, FORGOTTEN))
@@ -589,7 +591,7 @@ impl RememberedRequest {
         (REMEMBERED_BYTES + reply + if self.body().is_some() { BODY_INDEX_BYTES } else { 0 }) as u64
     }
 
-    /// The position in the order of answers, if the body can be dropped.
+    /// The reply's position in the order of replies, if its body can be dropped.
     fn body(&self) -> Option<u64> {
         match &self.state {
             RequestState::Replied { order, reply, .. } if reply.len() > BODY_BYTES_MIN && has_body(reply) => {
@@ -603,7 +605,7 @@ impl RememberedRequest {
         self.replied_at().is_some_and(|(at, _)| at.plus(KEPT_MS) <= now)
     }
 
-    /// When it was answered, and its position in the order of answers.
+    /// When the request got its reply, and that reply's position in the order of replies.
     fn replied_at(&self) -> Option<(LogTime, u64)> {
         match self.state {
             RequestState::Replied { at, order, .. } => Some((at, order)),
@@ -651,7 +653,7 @@ fn retained(reply: &Reply) -> Option<Box<[u8]>> {
     Some(bytes.into())
 }
 
-/// A reply without its body. A refusal only loses the value of a conflicting key.
+/// Encodes a reply without its body. A rejection only loses the value of a conflicting key.
 fn outcome(reply: &Reply) -> Box<[u8]> {
     let result = match &reply.result {
         Ok(whole) => Ok(TxnReply { succeeded: whole.succeeded, results: vec![OpReply::ResultNotRetained] }),
@@ -671,7 +673,8 @@ fn has_body(reply: &[u8]) -> bool {
     is_done(reply) || Reply::decode(reply).is_ok_and(has_value)
 }
 
-/// Whether a remembered reply is a success: the flag behind format, revision and `replayed`.
+/// Whether an encoded reply is a success. Reads only the flag after format, revision and
+/// `replayed`.
 fn is_done(reply: &[u8]) -> bool {
     const SUBJECT: &str = "a reply";
     let mut r = Reader::new(reply);

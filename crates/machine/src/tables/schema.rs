@@ -1,11 +1,11 @@
-//! The schema of the native primitives: what they store, under which letter, and when each thing
-//! needs attention.
+//! The schema of the native primitives: what they store, under which key letter, and when each
+//! object is due.
 //!
 //! Everything here is in snapshots. The declarations determine the bytes (see `entry/coded.rs`), so
 //! letters, numbers and the order of fields never change.
 //!
-//! This file has no rules, only what follows from a single object. What happens to an object when
-//! its time has come is in `rules/lifecycle.rs`.
+//! This file has no rules, only what can be computed from a single object. `rules/lifecycle.rs`
+//! handles objects whose deadline has passed.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -29,20 +29,20 @@ use crate::entry::tree::{AclEntry, Znode};
 use crate::types::*;
 pub use v1::hold::State as HoldState;
 
-/// The letters of the kinds that are not objects.
+/// The key letters of sessions and locks, which are not stored as objects.
 pub const SESSIONS: u8 = b's';
 pub const LOCKS: u8 = b'l';
 
 /// Whether watchers of the native space see the changes of a kind.
 #[derive(PartialEq)]
 enum WatchMode {
-    /// It is large or very numerous.
+    /// The kind is not watched, because its objects are large or very numerous.
     No,
     Yes,
-    /// They do, but it changes so often that it would drive the changes of all other kinds out of
-    /// the ring. Busy kinds share a ring of their own.
+    /// The kind is watched, but changes so often that it would evict the changes of all other kinds
+    /// from the ring buffer. Busy kinds share a separate ring buffer.
     Busy,
-    /// They only learn that it has changed, and there is no history.
+    /// Watchers only learn that an object has changed. No history is kept.
     Signal,
 }
 
@@ -86,7 +86,8 @@ macro_rules! kinds {
                 match self { $(Self::$kind(_) => $letter,)* }
             }
 
-            /// What watchers see: a node can have a megabyte of data, and changes with each child.
+            /// The object as watchers see it. A znode's data is omitted, because it can be a
+            /// megabyte, and the znode changes with each child.
             pub(crate) fn for_watchers(&self) -> Self {
                 match self {
                     Self::Znode(node) => Znode { data: None, ..(**node).clone() }.into_object(),
@@ -154,7 +155,7 @@ pub(crate) fn is_signal(kind: u8) -> bool {
     watch_mode(kind) == WatchMode::Signal
 }
 
-/// Whether the changes of a kind are kept. Clients of the tree never ask for history.
+/// Whether the changes of a kind are kept. ZooKeeper clients never ask for history.
 pub(crate) fn has_history(kind: u8) -> bool {
     kind != Znode::KIND && !is_signal(kind)
 }
@@ -164,7 +165,7 @@ pub fn kind_of(key: &[u8]) -> Option<u8> {
     key.get(Key::PREFIX).copied()
 }
 
-/// A kind of object, for readers.
+/// A type that is stored in the object table.
 pub trait Stored: Sized {
     /// The letter of the kind in keys. Never changes.
     const KIND: u8;
@@ -179,49 +180,51 @@ pub trait Stored: Sized {
     fn into_object(self) -> Object;
 }
 
-/// What the table tracks of an object: its size, and the times and the session that concern it.
+/// The properties of an object that the object table indexes: its size, its deadlines and its
+/// session.
 pub(crate) trait Tracked {
-    /// Its accounted bytes, without the key and a fixed part.
+    /// The object's accounted size in bytes, without the key and a fixed overhead.
     fn bytes(&self) -> u64 {
         0
     }
 
-    /// The log time at which it needs attention.
+    /// The log time at which the object is due.
     fn deadline(&self) -> Option<LogTime> {
         None
     }
 
-    /// The same as an age of the store: for delays and lifetimes in which an outage counts.
+    /// The store age at which the object is due, for delays and lifetimes that keep running during
+    /// an outage.
     fn due_age(&self) -> Option<Age> {
         None
     }
 
-    /// The same as a time of day.
+    /// The time of day at which the object is due.
     fn due_time(&self) -> Option<WallTime> {
         None
     }
 
-    /// The session on which it depends.
+    /// The session that the object depends on.
     fn session(&self) -> Option<SessionId> {
         None
     }
 
-    /// Since when the object, or a part of it, is no longer needed. Where room is short that is
-    /// dropped, lower ranks first.
+    /// Since when the object, or a part of it, is no longer needed. Such data is dropped when
+    /// memory is short, lower ranks first.
     fn droppable(&self) -> Option<(DropRank, LogTime)> {
         None
     }
 
-    /// Represents its state in the running checksum. `None`: its encoding does.
+    /// A digest of the object for the running checksum. If `None`, the object's encoding is hashed.
     fn digest(&self) -> Option<u64> {
         None
     }
 }
 
-/// The order in which things are dropped where room is short.
+/// The order in which data is dropped when memory is short.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum DropRank {
-    /// A record of something that is over.
+    /// A record of past activity, such as a finished job.
     Record,
     /// A reply that a client may still retry for.
     Reply,
@@ -246,18 +249,18 @@ impl ObjectKey {
         Self(bytes.into())
     }
 
-    /// From the key under which watchers see the object.
+    /// Wraps a key of the native space, as watchers see it.
     pub(crate) fn from_native(key: &[u8]) -> Self {
         Self(key.into())
     }
 
-    /// Sorts before all others, as the begin of a range.
+    /// A key that sorts before all other keys, for use as the start of a range.
     pub(crate) fn first() -> Self {
         static FIRST: LazyLock<ObjectKey> = LazyLock::new(|| ObjectKey(Arc::from(&b""[..])));
         FIRST.clone()
     }
 
-    /// The key of something that belongs to no namespace, such as a user.
+    /// The key of an object that belongs to no namespace, such as a user.
     pub(crate) fn global<T: Stored>(name: &str) -> Self {
         Self::of::<T>(NamespaceId::SYSTEM, name.as_bytes())
     }
@@ -271,7 +274,7 @@ impl ObjectKey {
         Self::new(T::KIND, namespace, name)
     }
 
-    /// Where a list of the names that begin with `prefix` starts, if it continues from a name.
+    /// The start bound for listing the names that begin with `prefix`, continuing from `from`.
     pub(crate) fn start(kind: u8, namespace: NamespaceId, prefix: &[u8], from: Bound<&[u8]>) -> Bound<Self> {
         match from {
             Bound::Excluded(name) if name >= prefix => Bound::Excluded(Self::new(kind, namespace, name)),
@@ -280,7 +283,7 @@ impl ObjectKey {
         }
     }
 
-    /// Whether it has this kind and namespace, and a name that begins with `prefix`.
+    /// Whether the key has this kind and namespace, and a name that begins with `prefix`.
     pub(crate) fn is_among(&self, kind: u8, namespace: NamespaceId, prefix: &[u8]) -> bool {
         self.kind() == kind && self.namespace() == namespace && self.name().starts_with(prefix)
     }
@@ -356,17 +359,18 @@ coded_struct! {
         pub confirmed: u64,
         /// The number of the newest hold.
         pub granted: u64,
-        /// The revision that created it.
+        /// The revision that created the pool.
         pub created: Revision,
     }
 }
 
 coded_struct! {
-    /// A hold on a part of a pool. After its end it stays for a while as a record of that.
+    /// A hold on some units of a pool. After the hold ends, it is kept for a while as a record of
+    /// the outcome.
     pub struct Hold as "a hold" {
         pub token: Revision,
         pub quantity: u64,
-        /// Zero if it does not depend on a session.
+        /// Zero if the hold does not depend on a session.
         pub session: SessionId,
         pub owner: Box<str>,
         pub since: LogTime,
@@ -396,7 +400,7 @@ pub(crate) fn pool_of(hold: &ObjectKey) -> ObjectKey {
     ObjectKey::of::<Pool>(hold.namespace(), &name[..name.len().saturating_sub(1 + size_of::<u64>())])
 }
 
-/// The name of a hold for people: `pool/id`.
+/// The human-readable name of a hold: `pool/id`.
 pub(crate) fn hold_path(hold: &ObjectKey) -> Vec<u8> {
     [pool_of(hold).name(), b"/", hold_number(hold).to_string().as_bytes()].concat()
 }
@@ -423,17 +427,17 @@ coded_struct! {
     #[derive(Default)]
     pub struct ConfigVersion as "a version of a configuration" {
         pub number: u64,
-        /// The revision of the commit that created it.
+        /// The revision of the commit that created this version.
         pub revision: Revision,
         pub author: Box<str>,
         pub comment: Box<str>,
-        /// The leader's clock at that time, in milliseconds since 1970. For people.
+        /// The leader's clock at that commit, in milliseconds since 1970. Informational only.
         pub time_ms: u64,
-        /// The number of the schema that it was checked with. Zero if there was none.
+        /// The number of the schema that this version was validated with, or zero.
         pub schema: u64,
-        /// The version that it is a copy of, or zero.
+        /// The version that this one was copied from, or zero.
         pub copy_of: u64,
-        /// Whether it marks a deletion.
+        /// Whether this version marks a deletion.
         pub deleted: bool,
         pub media: Box<str>,
         /// SHA-256 of the content.
@@ -460,8 +464,8 @@ coded_struct! {
 }
 
 coded_struct! {
-    /// The current state of a key, which watchers get as a whole. Older versions are separate
-    /// objects.
+    /// The current state of a configuration key, which watchers get as a whole. Older versions are
+    /// separate objects.
     #[derive(Default)]
     pub struct Config as "a configuration" {
         /// The revision of the newest change.
@@ -513,11 +517,12 @@ const DONE_BYTES: usize = 48;
 const CHECKPOINT_SLOT: usize = 72;
 
 coded_struct! {
-    /// One key of a scope. The first attempt creates it. It is removed when its retention is over.
+    /// The record of one idempotency key in a scope. The first attempt creates it. It is removed
+    /// when its retention is over.
     pub struct IdempotencyRecord as "an idempotency record" {
         /// The newest attempt.
         pub attempt: Revision,
-        /// Its number; the first is 1.
+        /// The number of the newest attempt, counting from 1.
         pub number: u32,
         /// When the first attempt began, and its token. The effect key is derived from the token.
         pub first: LogTime,
@@ -526,11 +531,12 @@ coded_struct! {
         /// If this is longer than `retention_ms`, the record remains for that time without its
         /// result.
         pub(crate) key_retention_ms: u64,
-        /// A description for people.
+        /// A human-readable description.
         pub(crate) note: Box<str>,
         /// The bytes of a `v1::Fingerprint`, or none.
         pub(crate) fingerprint: Box<[u8]>,
-        /// The user who last decided about an attempt that died. Empty without access control.
+        /// The user who last reconciled an attempt whose lease expired. Empty without access
+        /// control.
         pub(crate) decided_by: Option<Box<str>>,
         pub state: RecordState,
     }
@@ -549,22 +555,23 @@ coded_struct! {
         pub(crate) phase: AttemptPhase,
         /// When this attempt began.
         pub(crate) began: LogTime,
-        /// Zero after a decision that the work may run again.
+        /// The lease duration. Zero after a reconciliation has allowed the work to run again.
         pub(crate) lease_ms: u64,
-        /// While it is running: the end of the lease. Later: the end of the record.
+        /// While the attempt is running, the end of its lease. Afterwards, when the record expires.
         pub(crate) until: LogTime,
         /// What happens if this attempt dies.
         pub(crate) on_death: OnDeath,
-        /// Its worker reported that the outcome is unknown: only its result still counts.
+        /// The worker reported that the outcome is unknown. From then on, only a result is accepted
+        /// from this attempt.
         pub(crate) given_up: bool,
         /// Oldest first, one for each name.
         pub(crate) checkpoints: Vec<Checkpoint>,
-        /// The caller that may not have received the grant of this attempt yet. Empty if it has, or
-        /// if it has a request id.
+        /// The name of the caller that may not have received the grant of this attempt yet. Empty
+        /// if the grant has arrived, or if the caller has a request id.
         pub(crate) waiter: Box<str>,
         /// The state before this attempt. `None`: there was no record.
         pub(crate) before: Option<PreviousAttempt>,
-        /// The result of another request, which this one corrects.
+        /// The finished record of a different request, which this attempt corrects.
         pub(crate) corrects: Option<Arc<IdempotencyRecord>>,
     }
 }
@@ -645,8 +652,8 @@ impl Tracked for IdempotencyRecord {
     fn digest(&self) -> Option<u64> {
         Some(match &self.state {
             RecordState::Open(open) => {
-                // To hash all checkpoints at each heartbeat would be slow. Their total size stands
-                // for them.
+                // Hashing all checkpoints at each heartbeat would be slow, so only their total size
+                // is hashed.
                 let mut b = Vec::with_capacity(64);
                 (self.attempt, open.until).write(&mut b);
                 b.push(open.phase as u8);
@@ -670,24 +677,25 @@ impl Tracked for IdempotencyRecord {
 coded_struct! {
     /// One registered instance.
     pub struct Instance as "an instance" {
-        /// The registration, with defaults filled in. Fields of the message that do not come from
-        /// it are empty: `shown` fills them.
+        /// The registration, with defaults filled in. Message fields that are not part of the
+        /// registration are empty, and are filled in when the instance is read.
         pub spec: Box<v1::ServiceInstance>,
         /// The revision of the registration.
         pub token: Revision,
         /// The revision of the last change.
         pub revision: Revision,
         pub registered: LogTime,
-        /// Its health by its check, without draining.
+        /// The health that the instance's check reports, ignoring draining.
         pub checked: Health,
-        /// Why it has this health.
+        /// Why the instance has this health.
         pub reason: Box<str>,
-        /// Since when it has this health.
+        /// Since when the instance has had this health.
         pub since: LogTime,
-        /// Whether it was up before it became critical. Otherwise it does not count as a failure.
+        /// Whether the instance was up before it became critical. Only then does it count as a
+        /// failure for the guard.
         pub was_up: bool,
         pub draining: bool,
-        /// When it will be deregistered.
+        /// When the instance will be deregistered.
         pub deregister_at: Option<LogTime>,
     }
 }
@@ -697,16 +705,16 @@ coded_struct! {
     pub struct Service as "a service" {
         /// The revision of the last change among its instances.
         pub index: Revision,
-        /// If more than this percentage of instances fails together, answers keep them. Zero:
-        /// never.
+        /// If more than this percentage of instances fails together, lookups keep returning them.
+        /// Zero disables the guard.
         pub guard_percent: u32,
-        /// While the guard keeps instances: the time from which failed ones are kept, and when that
-        /// began.
+        /// While the guard is active: the earliest failure time for which instances are kept, and
+        /// when the guard became active.
         pub guarded: Option<(LogTime, LogTime)>,
         /// When a service without instances is forgotten.
         pub remove_at: Option<LogTime>,
-        /// Instances that were drained when their session or their time ended, oldest first, each
-        /// with the time when that is forgotten. If they register again, they are still drained.
+        /// Instances that were drained when their session or their TTL ended, oldest first, each
+        /// with the time when the entry expires. If they register again, they are still drained.
         pub drained: Vec<(Box<str>, LogTime)>,
     }
 }
@@ -740,18 +748,18 @@ impl Instance {
         if self.draining && self.checked != Health::Critical { Health::Draining } else { self.checked }
     }
 
-    /// Whether it is the copy of a service in Consul's catalog. Every other instance has a session,
-    /// a check, or a time at which it leaves.
+    /// Whether the instance mirrors a service in Consul's catalog. Every other instance has a
+    /// session, a check, or a deregistration time.
     pub fn is_mirrored(&self) -> bool {
         self.spec.session == 0 && self.spec.check.is_none() && self.deregister_at.is_none()
     }
 
-    /// The name of its node for Consul's clients.
+    /// The name of the instance's node in the Consul API.
     pub(crate) fn host(&self) -> &str {
         if self.spec.host.is_empty() { &self.spec.address } else { &self.spec.host }
     }
 
-    /// When it became critical, if it was up before.
+    /// When the instance became critical, if it was up before.
     pub(crate) fn failed_at(&self) -> Option<LogTime> {
         (self.checked == Health::Critical && self.was_up).then_some(self.since)
     }
@@ -789,7 +797,7 @@ impl Tracked for CheckDeadline {
     }
 }
 
-/// The TTL of its heartbeats, if it sends any.
+/// The TTL of an instance's heartbeats, if it has a TTL check.
 pub(crate) fn ttl_of(spec: &v1::ServiceInstance) -> Option<u64> {
     match spec.check.as_ref()?.kind {
         Some(CheckKind::TtlMs(ms)) => Some(ms),
@@ -797,7 +805,7 @@ pub(crate) fn ttl_of(spec: &v1::ServiceInstance) -> Option<u64> {
     }
 }
 
-/// Whether the leader probes it.
+/// Whether the leader probes the instance.
 pub(crate) fn is_probed(spec: &v1::ServiceInstance) -> bool {
     spec.check.is_some() && ttl_of(spec).is_none()
 }
@@ -811,15 +819,15 @@ coded_struct! {
         /// are empty: `to_message` fills them.
         pub plan: Arc<v1::Schedule>,
         pub paused: bool,
-        /// The commit that put, paused or resumed it.
+        /// The revision that last put, paused or resumed the schedule.
         pub changed: Revision,
         /// The last tick that was done or skipped, or the instant from which the calendar counts.
         pub last: u64,
         /// The next tick. `None`: the leader has to compute it, counting from now.
         pub next: Option<u64>,
-        /// How many jobs it has enqueued.
+        /// How many jobs the schedule has enqueued.
         pub enqueued: u64,
-        /// The id of the newest of them.
+        /// The id of the newest job that the schedule has enqueued.
         pub job_id: Box<str>,
         /// The newest tick that the queue refused, until it accepts one.
         pub tick_failure: Option<TickFailure>,
@@ -829,15 +837,15 @@ coded_struct! {
 coded_struct! {
     #[derive(Eq)]
     pub struct TickFailure as "a refused tick" {
-        /// The tick.
+        /// The time of the refused tick.
         pub at: u64,
         pub reason: Box<str>,
     }
 }
 
 impl Schedule {
-    /// When the leader should handle it: at its next tick, or at once (0). `None` while it is
-    /// paused.
+    /// When the leader should handle the schedule: at its next tick, or at once (0). `None` while
+    /// the schedule is paused.
     pub(crate) fn due(&self) -> Option<u64> {
         (!self.paused).then(|| self.next.unwrap_or(0))
     }
@@ -858,7 +866,7 @@ pub(crate) fn plan_bytes(plan: &v1::Schedule) -> u64 {
 // ---- Queues ----
 
 coded_struct! {
-    /// What a breaker has counted in its current window.
+    /// The counts of a queue's circuit breaker in its current window.
     #[derive(Default)]
     pub struct BreakerStats as "breaker stats" {
         pub since: LogTime,
@@ -867,17 +875,18 @@ coded_struct! {
     }
 }
 
-/// The size of a queue's orders once it has a job: each begins with a node for eleven entries.
+/// The size of a queue's indexes once it has a job: each B-tree starts with a node for eleven
+/// entries.
 const QUEUE_INDEX_BYTES: u64 = 1_500;
 
 coded_struct! {
     /// A queue, under its name. Its jobs are separate objects.
     pub struct Queue as "a queue" {
-        /// The number by which jobs refer to it. It is not used again while they exist.
+        /// The number by which jobs refer to the queue. It is not reused while such jobs exist.
         pub number: u64,
         pub settings: v1::QueueSettings,
         pub breaker_stats: BreakerStats,
-        /// While its breaker is open: when it closes again.
+        /// While the queue's circuit breaker is open: when it closes again.
         pub tripped: Option<LogTime>,
         /// How many deliveries in a row have passed over a job of a lower priority.
         pub lower_priority_skips: u32,
@@ -898,14 +907,15 @@ impl Tracked for Queue {
 // ---- Jobs ----
 
 coded_enum! {
-    /// How long the key of a job keeps out others with the same key.
+    /// How long a job's deduplication key rejects other jobs with the same key.
     #[derive(Copy, Eq)]
     pub enum DedupScope as "a scope of deduplication" {
-        /// Until it is done, dead or cancelled, however long that takes.
+        /// Until the job is done, dead or cancelled, however long that takes.
         UntilDone = 1,
-        /// For this many milliseconds from its enqueue, unless an operator discards the job.
+        /// For this many milliseconds after the job was enqueued, unless an operator discards the
+        /// job.
         Window(u64) = 2,
-        /// Until it is delivered for the first time.
+        /// Until the job is delivered for the first time.
         UntilStarted = 3,
     }
 }
@@ -922,7 +932,7 @@ coded_struct! {
     /// The optional settings of a job. Zero and empty mean the setting of the queue.
     #[derive(Default)]
     pub struct JobOptions as "terms of a job" {
-        /// Tenants take turns.
+        /// Tenants are served round robin.
         pub tenant: Option<Arc<str>>,
         /// Jobs of a group run in the order in which they were enqueued.
         pub group: Option<Arc<str>>,
@@ -945,7 +955,7 @@ coded_struct! {
     pub struct JobLease as "a delivery" {
         pub worker: Box<str>,
         pub since: LogTime,
-        /// The end of its visibility.
+        /// When the visibility timeout ends.
         pub until: LogTime,
         /// Heartbeats cannot extend the visibility beyond this time.
         pub run_until: LogTime,
@@ -962,11 +972,11 @@ coded_struct! {
     /// The end of a job.
     pub struct JobEnd as "a finished job" {
         pub at: LogTime,
-        /// When its record is removed.
+        /// When the job's record is removed.
         pub remove_at: LogTime,
-        /// The reason, if it is dead or cancelled.
+        /// The reason, if the job is dead or cancelled.
         pub reason: Box<str>,
-        /// The result, if it is done.
+        /// The result, if the job is done.
         pub result: Box<[u8]>,
     }
 }
@@ -985,11 +995,11 @@ coded_enum! {
     pub enum JobState as "a state of a job" {
         /// Enqueued for later.
         Scheduled(DueTime) = 1,
-        /// It was given back or has failed, and waits until it is delivered again.
+        /// The job was released or has failed, and waits to be delivered again.
         Backoff(Age) = 2,
-        /// Others of its group come first.
+        /// The job waits for earlier jobs of its group.
         Held = 3,
-        /// Ready for delivery, with its turn among the tenants.
+        /// Ready for delivery. The number is the job's position in the round robin of tenants.
         Ready(u64) = 4,
         Leased(Arc<JobLease>) = 5,
         Done(Arc<JobEnd>) = 6,
@@ -1000,7 +1010,7 @@ coded_enum! {
 
 /// The names of the states, in the order of their numbers.
 pub const JOB_STATES: [&str; 8] = ["scheduled", "backoff", "held", "ready", "leased", "done", "dead", "cancelled"];
-/// Positions in this list.
+/// Indexes into `JOB_STATES`.
 pub(crate) const READY: usize = 3;
 pub(crate) const LEASED: usize = 4;
 pub(crate) const DONE: usize = 5;
@@ -1008,7 +1018,7 @@ pub(crate) const DEAD: usize = 6;
 pub(crate) const CANCELLED: usize = 7;
 
 impl JobState {
-    /// Its number minus one: the position of its name in `JOB_STATES`.
+    /// The index of the state's name in `JOB_STATES`, which is the state's number minus one.
     pub fn index(&self) -> usize {
         match self {
             Self::Scheduled(_) => 0,
@@ -1026,7 +1036,7 @@ impl JobState {
         JOB_STATES[self.index()]
     }
 
-    /// Whether it waits for its first or for another delivery.
+    /// Whether the job waits for a delivery.
     pub fn is_pending(&self) -> bool {
         self.index() <= READY
     }
@@ -1043,11 +1053,11 @@ coded_enum! {
     /// How a delivery ended, if the job did not end with it.
     #[derive(Copy, Eq)]
     pub enum DeliveryOutcome as "an end of a delivery" {
-        /// Its visibility ended.
+        /// The visibility timeout ended.
         Expired = 1,
         /// The worker reported a failure.
         Failed = 2,
-        /// The worker gave the job back, which does not count as an attempt.
+        /// The worker released the job, which does not count as an attempt.
         Released = 3,
     }
 }
@@ -1094,26 +1104,26 @@ impl JobId {
 coded_struct! {
     /// A job, stored under its id.
     pub struct Job as "a job" {
-        /// The number of its queue.
+        /// The number of the job's queue.
         pub queue: u64,
         /// Empty once the job is done or cancelled.
         pub payload: Arc<[u8]>,
-        /// 7 minus its priority: lower ranks are delivered first.
+        /// 7 minus the job's priority: lower ranks are delivered first.
         pub rank: u8,
-        /// The number of deliveries that count.
+        /// The number of deliveries that count as attempts.
         pub attempt: u32,
         /// The token of the newest delivery. Zero if there was none.
         pub token: Revision,
         pub enqueued: LogTime,
-        /// The age of the store when it was enqueued.
+        /// The age of the store when the job was enqueued.
         pub enqueued_age: Age,
-        /// How many times in a row workers have given it back.
+        /// How many times in a row workers have released the job.
         pub release_count: u8,
         pub state: JobState,
         pub options: Option<Arc<JobOptions>>,
         /// Past deliveries, the newest last. The number is limited.
         pub past: Option<Arc<Vec<PastDelivery>>>,
-        /// Its position in the order of its group, if that is not its id because it was redriven.
+        /// The job's position in its group, if a redrive has made that differ from its id.
         pub order: Option<Box<JobId>>,
     }
 }
@@ -1135,7 +1145,7 @@ impl Job {
         self.options.as_ref()?.dedup.as_ref()
     }
 
-    /// When its key stops keeping out others, if that depends on time.
+    /// When the job's deduplication window ends, if it has one.
     pub(crate) fn window_end(&self) -> Option<LogTime> {
         match self.dedup()?.scope {
             DedupScope::Window(ms) => Some(self.enqueued.plus(ms)),
@@ -1143,7 +1153,8 @@ impl Job {
         }
     }
 
-    /// Whether its key may keep out others. A window may have ended.
+    /// Whether the job's deduplication key may reject other jobs. Does not check whether a window
+    /// has ended.
     pub(crate) fn is_unique(&self) -> bool {
         match self.dedup().map(|dedup| dedup.scope) {
             None => false,
@@ -1153,14 +1164,14 @@ impl Job {
         }
     }
 
-    /// When it becomes a dead letter, unless it is delivered before.
+    /// When the job becomes a dead letter, unless it is delivered before.
     pub(crate) fn expires(&self) -> Option<Age> {
         let ttl_ms = self.options.as_ref().map_or(0, |options| options.ttl_ms);
         let waits = self.state.is_pending() && self.token.0 == 0;
         (ttl_ms > 0 && waits).then(|| self.enqueued_age.plus(ttl_ms))
     }
 
-    /// Its position in the order of its group: its id, unless it was redriven.
+    /// The job's position in its group: its id, unless it was redriven.
     pub(crate) fn position_in_group(&self, id: JobId) -> JobId {
         self.order.as_deref().copied().unwrap_or(id)
     }
@@ -1170,7 +1181,7 @@ impl Job {
         self.past.as_ref().and_then(|past| past.last()).map_or("", |past| &past.error)
     }
 
-    /// Since when it is in its state, as far as that is known.
+    /// Since when the job has been in its current state, as far as that is known.
     pub fn since(&self) -> LogTime {
         match &self.state {
             JobState::Leased(lease) => lease.since,
@@ -1180,12 +1191,12 @@ impl Job {
     }
 }
 
-/// The size of terms without their texts.
+/// The size of a job's options without their strings.
 const OPTIONS_BYTES: usize = 224;
 const PAST_BYTES: usize = 96;
-/// An entry in the order of the queue.
+/// The size of an entry in one of the queue's indexes.
 const INDEX_ENTRY_BYTES: usize = 40;
-/// The allocation of a payload, and the entries of the job in the orders of its queue.
+/// The overhead of a payload's allocation, and of the job's entries in its queue's indexes.
 const PAYLOAD_BYTES: usize = 112;
 
 impl JobOptions {
@@ -1232,13 +1243,14 @@ impl Tracked for Job {
         }
     }
 
-    /// The record of a job that is done or cancelled, once its key no longer keeps out others.
+    /// A done or cancelled job can be dropped once its deduplication window has ended.
     fn droppable(&self) -> Option<(DropRank, LogTime)> {
         let (JobState::Done(end) | JobState::Cancelled(end)) = &self.state else { return None };
         Some((DropRank::Record, self.window_end().map_or(end.at, |window| window.max(end.at))))
     }
 
-    /// Covers the numbers that later decisions depend on. The rest came with the entry.
+    /// Hashes only the numbers that later decisions depend on. The other fields are copied from the
+    /// log entry.
     fn digest(&self) -> Option<u64> {
         let state = match &self.state {
             JobState::Scheduled(DueTime::After(Age(at)) | DueTime::At(WallTime(at))) | JobState::Backoff(Age(at)) => {
@@ -1264,14 +1276,14 @@ pub(crate) fn job_growth(new: &v1::NewJob) -> u64 {
 // ---- The events of locks ----
 
 coded_enum! {
-    /// What happened.
+    /// The kind of an event in a lock's history.
     #[derive(Copy, Eq)]
     pub enum LockEventKind as "a kind of lock event" {
         Granted = 1,
         Released = 2,
         /// The session of the holder ended.
         Lost = 3,
-        /// An operator released it.
+        /// An operator released the lock.
         ForceReleased = 4,
         /// A wait reached its deadline.
         TimedOut = 5,
@@ -1279,7 +1291,7 @@ coded_enum! {
         Cancelled = 6,
         /// A wait was ended to break a deadlock.
         Deadlock = 7,
-        /// A delay that kept the lock back is over.
+        /// The lock delay has ended, so the lock can be granted again.
         DelayOver = 8,
         /// The number of permits has changed.
         Resized = 9,
@@ -1287,7 +1299,7 @@ coded_enum! {
 }
 
 coded_struct! {
-    /// One event.
+    /// One event in a lock's history.
     pub struct LockEvent as "a lock event" {
         pub kind: LockEventKind,
         pub at: LogTime,
@@ -1298,9 +1310,9 @@ coded_struct! {
         pub owner: Box<[u8]>,
         /// How long the lock was held or waited for.
         pub after_ms: u64,
-        /// If an operator did it: who and why.
+        /// For an operator's action: the operator and the reason.
         pub detail: Box<str>,
-        /// The time of day, for people. `at` does not count the time without a leader.
+        /// The time of day, for display. `at` is log time, which excludes time without a leader.
         pub(crate) wall: WallTime,
         /// `None` if nothing is known about the session.
         pub(crate) actor: Option<Box<Actor>>,
@@ -1308,7 +1320,8 @@ coded_struct! {
 }
 
 coded_struct! {
-    /// Who had a session. Events keep a copy, because people ask after the session has ended.
+    /// The host, command and user of a session. Events keep a copy, because they are read after the
+    /// session has ended.
     pub(crate) struct Actor as "an actor" {
         pub(crate) host: Box<str>,
         pub(crate) command: Box<str>,
@@ -1322,7 +1335,7 @@ const LOCK_EVENTS_MAX: usize = 128;
 pub(crate) const LOCK_EVENTS_KEPT_MS: u64 = 7 * 24 * 3_600_000;
 /// The accounted size of an event without its texts.
 const EVENT_BYTES: usize = 96;
-/// The same for its actor.
+/// The accounted size of an event's actor without its texts.
 const ACTOR_BYTES: usize = 96;
 
 coded_struct! {
@@ -1401,7 +1414,7 @@ impl Tracked for LockEvents {
     }
 }
 
-// ---- The tree of ZooKeeper's clients ----
+// ---- ZooKeeper's znodes ----
 
 impl Tracked for Znode {
     fn bytes(&self) -> u64 {
@@ -1417,7 +1430,8 @@ impl Tracked for Znode {
         self.session()
     }
 
-    /// Covers the numbers that later decisions depend on. The rest came with the entry.
+    /// Hashes only the numbers that later decisions depend on. The other fields are copied from the
+    /// log entry.
     fn digest(&self) -> Option<u64> {
         let data = self.data.as_ref().map_or(0, |data| 1 + data.len() as u64);
         let counts = [self.version, self.acl_version, self.creations].map(|count| count as u32 as u64);
@@ -1427,7 +1441,7 @@ impl Tracked for Znode {
     }
 }
 
-// ---- What Consul's clients share ----
+// ---- Consul's keys, sessions and catalog ----
 
 /// The memory of an object that consists of small texts.
 fn bytes_of_texts<T: Coded>(object: &T) -> u64 {
@@ -1451,7 +1465,7 @@ impl Tracked for ConsulKey {
         self.is_deleted.then_some((DropRank::Record, LogTime(0)))
     }
 
-    /// The value came with the entry.
+    /// The value is copied from the log entry, so only its length is hashed.
     fn digest(&self) -> Option<u64> {
         let (holder, until) = (self.session().map_or(0, |id| id.0), self.until.map_or(0, |age| age.0));
         let words = [self.flags, self.lock_index, holder, self.created.0, self.modified.0, until];
@@ -1566,26 +1580,26 @@ coded_struct! {
 }
 
 coded_enum! {
-    /// The kind of things that a right is for. The numbers are stored and never change.
+    /// The kind of resource that a permission applies to. The numbers are stored and never change.
     #[derive(Copy, Eq, PartialOrd, Ord, Hash)]
     pub enum Kind as "a resource kind" {
         Keys = 1,
         Locks = 2,
-        /// Sequences too.
+        /// Includes sequences.
         Counters = 4,
         Pools = 5,
-        /// By scope.
+        /// Idempotency records, named by their scope.
         Idempotency = 7,
         /// Includes their jobs.
         Queues = 8,
         Schedules = 9,
         Configs = 10,
         Services = 11,
-        /// Sessions of other users. Every user has its own without a right.
+        /// Sessions of other users. Users need no permission for their own sessions.
         Sessions = 12,
-        /// The nodes that ZooKeeper's clients share.
+        /// The znodes of the ZooKeeper API.
         Znodes = 13,
-        // These belong to the whole cluster and have no names.
+        // The following kinds belong to the whole cluster and have no names.
         Members = 32,
         Backups = 33,
         /// Compaction.
@@ -1619,7 +1633,7 @@ impl Kind {
         self >= Self::Members
     }
 
-    /// The kind of what the native space stores under a letter; see `tables/objects.rs`.
+    /// The permission kind for a key letter of the native space; see `kinds!` above.
     pub fn of_letter(letter: u8) -> Option<Self> {
         Some(match letter {
             b'l' | b'v' => Self::Locks,
@@ -1638,15 +1652,15 @@ impl Kind {
 }
 
 coded_struct! {
-    /// A right for a range of names, written as in etcd: an empty end means one name, and an end of
-    /// one zero byte means all names from the first on.
+    /// A permission for a range of names, written as in etcd: an empty end means one name, and an
+    /// end of one zero byte means all names from the first on.
     #[derive(Eq, PartialOrd, Ord)]
     pub struct Permission as "a permission" {
         pub namespace: NamespaceId,
         pub kind: Kind,
         pub key: Box<[u8]>,
         pub range_end: Box<[u8]>,
-        /// The numbers of its verbs, combined.
+        /// The allowed verbs, as a bit mask.
         pub verbs: u8,
     }
 }
@@ -1665,8 +1679,8 @@ coded_struct! {
 }
 
 impl Access {
-    /// The same with a gap in the revisions. The old cluster may have signed tokens after the
-    /// backup, and they must not look newer than a password that is set from now on.
+    /// Returns a copy whose revision is advanced by `gap`. The old cluster may have signed tokens
+    /// after the backup, and they must not appear newer than a password that is set from now on.
     pub(crate) fn after_gap(&self, gap: u64) -> Self {
         Self { revision: self.revision.saturating_add(gap), ..self.clone() }
     }
@@ -1680,14 +1694,14 @@ impl Tracked for Access {
 
 impl Tracked for User {
     fn bytes(&self) -> u64 {
-        // The index has a copy.
+        // Counted twice, because the access index has a copy.
         2 * (self.password.len() + self.roles.iter().map(|role| role.len() + 32).sum::<usize>()) as u64
     }
 }
 
 impl Tracked for Logouts {
     fn bytes(&self) -> u64 {
-        // The index has a copy.
+        // Counted twice, because the access index has a copy.
         2 * 16 * self.ended.len() as u64
     }
 }

@@ -4,10 +4,10 @@
 //! A session ends only by a log entry, in one commit with everything that it owns, however much
 //! that is. Only the leader knows when a session expires: renewals move the deadline and are not
 //! logged. The leader then proposes the expiry, which has no effect if the session has ended
-//! meanwhile, or if another member leads.
+//! meanwhile, or if the leader has changed.
 //!
-//! An id can be used again after its session has ended. Id and token together name one life of a
-//! session.
+//! An id can be used again after its session has ended. Id and token together identify one
+//! incarnation of a session.
 //!
 //! `Commit` reports every change of a key's owner to this table (`attach`, `detach`).
 
@@ -41,25 +41,26 @@ pub struct SessionInfo {
     pub name: Box<str>,
     pub metadata: Vec<(Box<str>, Box<str>)>,
     pub created: LogTime,
-    /// What was left of its time at the last checkpoint. `None`: a new leader gives it the full
-    /// time.
+    /// The session's remaining time at the last checkpoint. If `None`, a new leader restarts the
+    /// full time to live.
     pub remaining_ms: Option<u64>,
     /// The number of attached keys.
     pub keys: u64,
     /// The number of held locks.
     pub locks: u64,
-    /// The number of other things that it holds, and of its waits.
+    /// The number of objects that the session holds, plus the number of its waits.
     pub others: u64,
 }
 
-/// Something other than a key that a session owns. It is released, or ends, with the session.
+/// A resource other than a key that a session owns. It is released or removed when the session
+/// ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionResource {
     pub kind: ResourceKind,
-    /// The key that access rights are checked for.
+    /// The key against which permissions are checked.
     pub key: Key,
     pub name: Vec<u8>,
-    /// The token under which it is held; 0 for a wait.
+    /// The token under which the resource is held; 0 for a wait.
     pub token: Revision,
 }
 
@@ -72,7 +73,7 @@ pub enum ResourceKind {
     Instance,
     LockWait,
     ReservationWait,
-    /// An ephemeral node, named by its path.
+    /// An ephemeral znode, named by its path.
     Znode,
 }
 
@@ -83,19 +84,20 @@ pub(crate) struct Session {
     pub(crate) remaining_ms: Option<u64>,
     /// The newest releases, oldest first, so that a repeated one gets the first reply.
     pub(crate) released: Vec<(ObjectKey, Revision)>,
-    /// For clients of the tree: the newest connection, and the number of its next write.
+    /// For a ZooKeeper session: its newest connection, and the sequence number of that connection's
+    /// next write.
     pub(crate) connection: (Revision, u64),
 }
 
 coded_struct! {
-    /// What never changes during the life of a session.
+    /// The attributes that never change during the life of a session.
     pub(crate) struct SessionAttrs as "a session" {
         pub(crate) create: SessionCreate,
         pub(crate) token: SessionToken,
-        /// The index of its creation among the changes of that revision.
+        /// The index of the session's creation among the changes of its revision.
         pub(crate) index: u32,
         pub(crate) created: LogTime,
-        /// The user who created it. Empty if it was created without a login.
+        /// The user who created the session. Empty if it was created without a login.
         pub(crate) principal: Box<str>,
         pub(crate) namespace: NamespaceId,
     }
@@ -127,7 +129,7 @@ impl Session {
         self.record_at(Revision(self.attrs.token), self.attrs.index)
     }
 
-    /// The same after a later change.
+    /// Like [`Self::record`], for a later change of the session.
     pub(crate) fn record_at(&self, at: Revision, index: u32) -> Record {
         let create = &self.attrs.create;
         let meta = Meta {
@@ -143,7 +145,7 @@ impl Session {
         Record::new(self.native_key().as_bytes(), meta, b"", &value)
     }
 
-    /// The key under which watchers of the namespace see it: `s` and its id.
+    /// The key under which watchers of the namespace see the session: `s` and its id.
     pub(crate) fn native_key(&self) -> Key {
         let mut name = *b"s\0\0\0\0\0\0\0\0";
         name[1..].copy_from_slice(&self.attrs.create.id.0.to_be_bytes());
@@ -159,21 +161,22 @@ impl Session {
 }
 
 impl SessionCreate {
-    /// An upper bound of the bytes that it adds, including what watchers see.
+    /// An upper bound of the bytes that the session adds to the state, including its change for
+    /// watchers.
     pub(crate) fn growth(&self) -> u64 {
         let metadata: usize = self.metadata.iter().map(|(k, v)| 2 * (k.len() + v.len()) + 96).sum();
         (2 * SESSION_BYTES + 384 + 2 * self.name.len() + metadata) as u64
     }
 }
 
-/// A session with its slot in the table, its shared facts and its acknowledged request number,
-/// without the parts that grow.
+/// The fixed size of a session: its table slot, its shared attributes and its acknowledged request
+/// number.
 const SESSION_BYTES: usize = 492;
-/// An attached key in the index, beside its bytes.
+/// The index overhead of an attached key, besides the key's bytes.
 const ATTACHED_BYTES: usize = 64;
 /// The format version of a stored session.
 const SESSION_FORMAT: u8 = 1;
-/// The same for a session of the tree, once it has written or connected again.
+/// The format version of a ZooKeeper session that has written or reconnected.
 const TREE_FORMAT: u8 = 2;
 
 #[derive(Default)]
@@ -182,7 +185,8 @@ pub(crate) struct Sessions {
     /// Which keys each session owns. Derived from the keys.
     attached: Set<(SessionId, Key)>,
     attached_counts: CountBy<SessionId>,
-    /// An attached key counts in its own namespace.
+    /// Accounted bytes by namespace. An attached key counts in the key's namespace, not the
+    /// session's.
     pub(crate) bytes: ByNamespace,
     by_namespace: Set<(NamespaceId, SessionId)>,
     /// Sessions by the user who created them.
@@ -282,7 +286,7 @@ impl Sessions {
     }
 }
 
-/// The token of the session is that of its first connection.
+/// A session's first connection has the session's token, and starts at write number 0.
 fn first_connection(attrs: &SessionAttrs) -> (Revision, u64) {
     (Revision(attrs.token), 0)
 }

@@ -37,7 +37,7 @@ impl<K: Ord + Clone, V: Clone> SnapMap<K, V> {
         self.map.get(key)
     }
 
-    /// The key that the map holds, for sharing.
+    /// Returns the map's own copy of the key, so that callers can share its allocation.
     pub(crate) fn key(&self, key: &K) -> Option<&K> {
         self.map.get_key_value(key).map(|(held, _)| held)
     }
@@ -107,7 +107,7 @@ impl<K: Ord + Clone, V: Clone> SnapMap<K, V> {
         while slice.len() < max {
             let from = snapshot.written.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
             let now = self.map.range((from, Bound::Unbounded)).next();
-            // Everything that was written has left `old_values`.
+            // Entries that were already written have been removed from `old_values`.
             let old = snapshot.old_values.first_key_value();
             let (key, value) = match (now, old) {
                 (None, None) => {
@@ -135,7 +135,7 @@ impl<K: Ord + Clone, V: Clone> SnapMap<K, V> {
     }
 }
 
-/// The start and the early end of a snapshot, for tables of any type.
+/// Starts and aborts the snapshot of a table, whatever its key and value types.
 pub(crate) trait SnapTable {
     /// Starts a snapshot of the current entries.
     fn begin(&mut self);

@@ -32,7 +32,8 @@ pub(crate) fn count(_steps: usize) {
 pub(crate) type Map<K, V> = StepCounter<BTreeMap<K, V>>;
 pub(crate) type Set<T> = StepCounter<BTreeSet<T>>;
 
-/// A collection whose scans count. Its methods hide those of the same name in the collection.
+/// A collection whose scans are counted as steps. Its methods shadow the collection's methods of
+/// the same name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StepCounter<C>(C);
 

@@ -1,9 +1,9 @@
-//! Queues of waiters. They are part of the state, so a caller keeps its place when another member
-//! starts to lead.
+//! Wait queues. They are part of the replicated state, so a caller keeps its position when the
+//! leader changes.
 //!
-//! A queue is served by rank, then in the order of arrival. The numbers of arrival are never used
-//! twice. A wait ends when it gets what it asked for, when its session ends, or at the first entry
-//! whose stamp reaches its deadline: then it ends before the transactions of that entry.
+//! A queue is served by rank, then in the order of arrival. Waiter numbers are never used twice. A
+//! wait ends when it is granted, when its session ends, or at the first entry whose log time
+//! reaches its deadline. In that last case it ends before the transactions of that entry.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -25,13 +25,13 @@ use crate::tables::snapmap::SnapMap;
 use crate::tables::steps::{Map, Set};
 use crate::types::*;
 
-/// The order of arrival, over all queues. Never used twice.
+/// A waiter's number, in order of arrival across all queues. Never used twice.
 pub(crate) type WaiterNumber = u64;
 
 coded_struct! {
     /// A caller's request that was neither granted nor refused yet.
     pub(crate) struct Waiter as "a waiter" {
-        /// The queues in which it waits. Usually there is one.
+        /// The queues in which the waiter waits. Usually there is one.
         pub(crate) on: Vec<ObjectKey>,
         /// Lower ranks are served first, and equal ones in the order of arrival.
         pub(crate) rank: i64,
@@ -39,14 +39,14 @@ coded_struct! {
         pub(crate) session: SessionId,
         pub(crate) owner: Box<[u8]>,
         pub(crate) since: LogTime,
-        /// `None`: it waits for ever.
+        /// `None` if the wait has no time limit.
         pub(crate) deadline: Option<LogTime>,
         /// Every caller that sent this request, the newest last. All of them get the reply.
         pub(crate) callers: Vec<Ticket>,
         pub(crate) principal: Box<str>,
         pub(crate) proof: Option<LoginProof>,
         pub(crate) request: Option<RequestId>,
-        /// Which list of the transaction the operation was in.
+        /// True if the operation was in the transaction's `then` branch.
         pub(crate) succeeded: bool,
         pub(crate) target: WaitTarget,
     }
@@ -55,7 +55,7 @@ coded_struct! {
 coded_enum! {
     /// What a waiter asks for.
     pub(crate) enum WaitTarget as "a wait" {
-        /// Locks. Their names are the queues.
+        /// One or more locks. Their keys are the waiter's queues.
         Lock(Box<AcquireOptions>) = 1,
         /// A call, in the namespace of its transaction.
         Call(Box<LoggedCall>) = 2,
@@ -68,11 +68,11 @@ coded_enum! {
     /// Which wait ends if a new one would close a cycle.
     #[derive(Copy, Eq)]
     pub enum OnDeadlock as "a policy of deadlocks" {
-        /// The new one.
+        /// The new wait ends.
         Newcomer = 1,
-        /// The one with the lowest priority in the cycle; among equal ones, the newest.
+        /// The wait with the lowest priority in the cycle ends; among equal priorities, the newest.
         LowestPriority = 2,
-        /// The one whose owner has held or waited for the shortest time.
+        /// The wait ends whose owner has held or waited for the shortest time.
         Youngest = 3,
     }
 }
@@ -80,23 +80,23 @@ coded_enum! {
 coded_struct! {
     /// The options of an acquire, as waiters store them. The names of the locks are the queues.
     pub(crate) struct AcquireOptions as "an acquire" {
-        /// Sorted by the names of the locks.
+        /// The mode for each lock, in the order of the locks' names.
         pub(crate) modes: Vec<HoldMode>,
         /// The owner can acquire the lock again while it holds it, and must release it as often.
         pub(crate) reentrant: bool,
         pub(crate) delay_ms: u64,
         pub(crate) min_hold_ms: u64,
         pub(crate) on_deadlock: OnDeadlock,
-        /// It is an acquire of several locks, which has its own reply message.
+        /// Whether the call is `LockAcquireMany`, which has a different reply message.
         pub(crate) many: bool,
         /// The value that the holder publishes; empty if there is none.
         pub(crate) value: Arc<[u8]>,
     }
 }
 
-/// An acquire: who wants which locks, and how.
+/// A request for locks: its owner, the locks with their modes, and its options.
 pub(crate) struct Acquire {
-    /// Sorted by name.
+    /// The locks with their modes, sorted by name.
     pub(crate) items: Vec<(ObjectKey, HoldMode)>,
     pub(crate) session: SessionId,
     pub(crate) owner: Box<[u8]>,
@@ -127,13 +127,14 @@ coded_struct! {
     /// A receive that waits for a job.
     pub(crate) struct WaitingReceive as "a waiting receive" {
         pub(crate) receive: v1::ReceiveRequest,
-        /// The reply so far. An ack that also receives has already settled its receipts.
+        /// The partial reply. An ack that also receives has already put the results of its receipts
+        /// here.
         pub(crate) reply: CallReply,
     }
 }
 
 impl WaitingReceive {
-    /// Its size, which is mostly names.
+    /// The accounted size of the waiting receive, which is mostly names.
     pub(crate) fn bytes(&self) -> usize {
         self.receive.encoded_len() + 32 * (self.receive.queues.len() + self.receive.groups.len())
     }
@@ -174,13 +175,13 @@ impl Waiter {
         })
     }
 
-    /// The locks that it waits for, with their modes. Empty if it waits for something else.
+    /// The locks that the waiter waits for, with their modes. Empty if it does not wait for locks.
     pub(crate) fn lock_items(&self) -> Vec<(ObjectKey, HoldMode)> {
         let WaitTarget::Lock(options) = &self.target else { return Vec::new() };
         self.on.iter().cloned().zip(options.modes.iter().copied()).collect()
     }
 
-    /// The mode in which it wants this lock.
+    /// The mode in which the waiter wants this lock.
     pub(crate) fn mode_of(&self, lock: &ObjectKey) -> Option<HoldMode> {
         let WaitTarget::Lock(options) = &self.target else { return None };
         self.on.iter().position(|on| on == lock).map(|at| options.modes[at])
@@ -217,7 +218,7 @@ impl Waiter {
     }
 }
 
-/// A waiter with its slots in the table and the indexes, without names.
+/// The overhead of a waiter and its slots in the table and the indexes, without names.
 const WAITER_BYTES: usize = 640;
 /// How many callers of one request can wait together. A client that reconnects again and again
 /// leaves one caller each time.
@@ -234,8 +235,8 @@ struct WaitQueue {
     owners: Set<(OwnerKey, WaiterNumber)>,
     sessions: Set<(SessionId, WaiterNumber)>,
     requests: Set<(RequestId, WaiterNumber)>,
-    /// For locks: the same positions, grouped by what matters to the search for deadlocks. Waiters
-    /// of one group differ only in who is ahead of them.
+    /// For locks: the queue positions, grouped by the properties that deadlock detection depends
+    /// on. Waiters of one group differ only in their position.
     groups: Map<u32, Set<WaiterPosition>>,
 }
 
@@ -248,7 +249,8 @@ fn without_ack(request: RequestId) -> RequestId {
     }
 }
 
-/// The group of waiters whose owner also waits for something else. Each of them is examined.
+/// The group of waiters whose owner also waits in another queue. Deadlock detection examines each
+/// of them.
 const BUSY: u32 = u32::MAX;
 
 /// The group of a waiter whose owner waits for nothing else.
@@ -265,7 +267,7 @@ fn user_digest(user: &str) -> Option<u64> {
     (!user.is_empty()).then(|| codec::fold(0, user.as_bytes()))
 }
 
-/// The queue of jobs, if this is where receivers wait for one of its groups.
+/// The key of the job queue, if `key` is the wait queue for one of that job queue's groups.
 fn queue_of_group(key: &ObjectKey) -> Option<ObjectKey> {
     if key.kind() != <schema::Queue as schema::Stored>::KIND {
         return None;
@@ -294,16 +296,16 @@ pub(crate) struct Waits {
     pub(crate) next: WaiterNumber,
     // Derived from the table:
     by_session: Set<(SessionId, WaiterNumber)>,
-    /// The digest comes first, so that a lookup needs no copy of the name.
+    /// Waits by owner. The owner's digest comes first, so that a lookup needs no copy of the name.
     by_owner: Set<(u64, OwnerKey, WaiterNumber)>,
-    /// By the digest of the user. Callers without a user are left out.
+    /// Waits by the digest of their user. Callers without a user are left out.
     by_user: Set<(u64, WaiterNumber)>,
     queues: Map<ObjectKey, WaitQueue>,
     /// How many receivers wait for groups, by their queue of jobs.
     of_groups: CountBy<ObjectKey>,
     deadlines: Set<(LogTime, WaiterNumber)>,
     counts: CountBy<SessionId>,
-    /// How many waiters wait for several things at once.
+    /// How many waiters wait in several queues at once.
     multi_queue_waiters: u64,
     /// How many waiters have a priority above the normal one.
     high_priority: u64,
@@ -332,8 +334,8 @@ impl Waits {
         old
     }
 
-    /// Adds a caller to a waiting request. If there are too many, removes and returns the oldest,
-    /// who must get a reply.
+    /// Adds a caller to a waiting request. If there are too many, removes and returns the oldest
+    /// caller, which must then get a reply.
     pub(crate) fn join(&mut self, number: WaiterNumber, caller: Ticket) -> Option<Ticket> {
         let callers = &mut self.table.get_mut(&number)?.callers;
         callers.push(caller);
@@ -420,8 +422,8 @@ impl Waits {
         self.waits_of(owner).take(2).any(|other| other != number)
     }
 
-    /// Moves the only wait of an owner to another group, because the owner is about to wait for a
-    /// second thing (`busy`), or has just stopped doing so.
+    /// Moves the only wait of an owner to another group, because the owner is about to start a
+    /// second wait (`busy`), or has just ended one.
     fn regroup_last_wait(&mut self, owner: &OwnerKey, busy: bool) {
         let numbers: [Option<WaiterNumber>; 2] = {
             let mut all = self.waits_of(owner);
@@ -445,7 +447,7 @@ impl Waits {
         self.queues.get(key).map_or(0, |q| q.order.len() as u64)
     }
 
-    /// Since when the longest wait in the queue lasts.
+    /// When the oldest wait in the queue began.
     pub(crate) fn since(&self, key: &ObjectKey) -> Option<LogTime> {
         let order = &self.queues.get(key)?.order;
         // Within a rank the first one is the oldest.
@@ -454,8 +456,8 @@ impl Waits {
         Some(self.table.get(&firsts.map(|(_, number)| number).min()?)?.since)
     }
 
-    /// Everything of one kind that has waiters and a name that begins with `prefix`, from a name
-    /// on, in the order of names.
+    /// The keys of one kind that have waiters and a name that begins with `prefix`, from a name on,
+    /// in name order.
     pub(crate) fn waited_for<'a>(
         &'a self,
         namespace: NamespaceId,
@@ -509,9 +511,9 @@ impl Waits {
         self.queues.get(key).and_then(|q| q.order.last()).is_some_and(|(last, _)| *last > rank)
     }
 
-    /// Some of the waiters for a lock between two positions, in order. They are enough to find out
-    /// whether any of them waits for `target`: of thousands whose owners wait for nothing else, one
-    /// is enough.
+    /// A sample of the waiters for a lock between two positions, in order. The sample is enough to
+    /// find out whether any waiter in that range waits for `target`: among thousands of waiters
+    /// whose owners wait for nothing else, one is representative.
     pub(crate) fn ahead(
         &self,
         key: &ObjectKey,
@@ -523,7 +525,7 @@ impl Waits {
         let Some(queue) = self.queues.get(key).filter(|_| from < to) else { return Vec::new() };
         let mut positions: Vec<WaiterPosition> = Vec::new();
         for (group, all) in queue.groups.iter() {
-            // Two, because one may belong to the target itself.
+            // Take two waiters from each group, because one may belong to the target itself.
             positions.extend(all.range(from..to).take(if *group == BUSY { max } else { 2 }));
         }
         let own = queue.owners.range((target.clone(), 0)..).take_while(|(owner, _)| owner == target);
@@ -542,8 +544,7 @@ impl Waits {
         first.is_some_and(|(of, ..)| *of == digest)
     }
 
-    /// Whether any waiter waits for several things at once. Then a queue can have waiters although
-    /// nothing holds what it is for.
+    /// Whether any waiter waits in several queues at once. Only then can a free lock have waiters.
     pub(crate) fn any_multi_queue_waiter(&self) -> bool {
         self.multi_queue_waiters > 0
     }
@@ -594,8 +595,8 @@ impl Waits {
         self.waits_of(owner).filter(is_here).collect()
     }
 
-    /// The number that counts towards the limit of a session: each wait as much as what it asks
-    /// for.
+    /// How much a session's waits count towards its limit: each wait counts once for each queue
+    /// that it is in.
     pub(crate) fn count(&self, session: SessionId) -> u64 {
         self.counts.get(&session)
     }
@@ -624,7 +625,7 @@ pub(crate) fn read(r: &mut Reader<'_>) -> Result<(WaiterNumber, Waiter), DecodeE
     let waiter = Waiter::read(r, SUBJECT)?;
     let has_modes = |options: &AcquireOptions| options.modes.len() == waiter.on.len();
     let is_valid = !matches!(&waiter.target, WaitTarget::Lock(options) if !has_modes(options));
-    // Each queue once, in order.
+    // The queues must be sorted, without duplicates.
     if waiter.on.is_empty() || !waiter.on.is_sorted_by(|a, b| a < b) || !is_valid {
         return Err(DecodeError::Malformed { subject: SUBJECT });
     }

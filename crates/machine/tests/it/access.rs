@@ -1,4 +1,4 @@
-//! Users, rights and namespaces, checked where the log is applied.
+//! Tests of users, permissions and namespaces, which are checked when the log is applied.
 
 use tenure_machine::*;
 
@@ -9,7 +9,7 @@ struct Log {
 }
 
 impl Log {
-    /// Access control is on, and `root` may do everything.
+    /// A log with access control turned on, where `root` may do everything.
     fn with_users() -> Self {
         let mut log = Self { machine: Machine::new(), index: 0 };
         log.add_user("root", "root");
@@ -41,8 +41,8 @@ impl Log {
         self.call("root", add).unwrap();
     }
 
-    /// Acquires a lock under the session of the namespace, which is 7 in `default`. While it waits,
-    /// the list is empty.
+    /// Acquires a lock under the namespace's session, which is 7 in `default`. Returns no reply if
+    /// the acquire has to wait.
     fn lock(&mut self, user: &str, namespace: NamespaceId, name: &str, owner: &str) -> Vec<(Ticket, Reply)> {
         let ask = v1::LockAcquireRequest {
             name: name.into(),
@@ -107,7 +107,8 @@ fn is_denied(result: Result<TxnReply, Rejection>) -> bool {
 fn a_user_without_permissions_can_call_nothing() {
     let mut log = Log::with_users();
     log.add_user("eve", "");
-    // These calls name nothing here, so there is nothing to check. See below for calls with names.
+    // These calls name no object in an empty request, so there is nothing to check. They are tested
+    // with names below.
     let name_several = ["Receive", "Ack", "Leave", "Nack", "Release", "Heartbeat", "Cancel"];
     let name_several = name_several.map(|name| format!("Queues/{name}"));
     for &(path, number) in Call::PATHS {
@@ -141,7 +142,7 @@ fn a_user_without_permissions_can_call_nothing() {
     }
 }
 
-/// etcd's rules for keys: each operation needs its right, whichever list runs.
+/// etcd's rules for keys: each operation needs its permission, whichever branch runs.
 #[test]
 fn each_operation_needs_its_permission() {
     let mut log = Log::with_users();
@@ -300,8 +301,8 @@ fn a_lease_expires_without_a_user() {
     assert!(log.apply(&user, txn).is_ok());
 }
 
-/// A waiter is refused in the commit that takes its right away. A waiter that still has the right
-/// gets the lock under its own name, however old its token is by then.
+/// A waiter is refused in the commit that revokes its permission. A waiter that still has the
+/// permission gets the lock under its own name, however old its token is by then.
 #[test]
 fn a_wait_ends_when_its_permission_is_revoked() {
     let mut log = Log::with_users();
@@ -327,8 +328,8 @@ fn a_wait_ends_when_its_permission_is_revoked() {
     assert!(replies.into_iter().any(|(_, reply)| is_denied(reply.result)));
 }
 
-/// While a caller waits for two locks, others do not get the free one. When the wait ends, they get
-/// that lock.
+/// While a caller waits for two locks, later callers do not get the free one. When that wait ends,
+/// they get the free lock.
 #[test]
 fn a_revoked_wait_unblocks_later_waiters() {
     let mut log = Log::with_users();
@@ -354,8 +355,8 @@ fn a_revoked_wait_unblocks_later_waiters() {
     assert!(log.machine.is_held(NamespaceId::DEFAULT, b"b"));
 }
 
-/// A denial is not remembered: once the right is granted, the same request runs. A request that has
-/// run gets its reply again, even if its caller has lost the right since.
+/// A denial is not remembered: once the permission is granted, the same request runs. A request
+/// that has run gets its reply again, even if its caller has since lost the permission.
 #[test]
 fn a_denied_request_can_be_retried() {
     let mut log = Log::with_users();
@@ -394,8 +395,8 @@ fn requests_are_numbered_under_the_own_session_only() {
     assert_eq!(log.machine.memory().used, memory);
 }
 
-/// The server draws ids for waits whose callers gave none. If each were remembered for ten minutes,
-/// they would soon fill the table.
+/// The server generates ids for waits whose callers sent none. If each were remembered for ten
+/// minutes, they would soon fill the table.
 #[test]
 fn a_generated_request_id_is_not_remembered() {
     let mut log = Log::with_users();
@@ -410,7 +411,7 @@ fn a_generated_request_id_is_not_remembered() {
     }
 }
 
-/// Everyone who may read a thing sees its token. That is not enough to take the thing.
+/// Every reader of a lock or hold sees its token. The token alone must not be enough to release it.
 #[test]
 fn a_token_cannot_release_another_users_hold() {
     let mut log = Log::with_users();
@@ -492,7 +493,7 @@ fn a_grant_takes_nothing_away() {
     assert!(verbs(&log).is_empty());
 }
 
-/// Otherwise no one could log in as an administrator again.
+/// Without the `root` user and role, no one could log in as an administrator again.
 #[test]
 fn root_cannot_be_removed_while_access_control_is_on() {
     let mut log = Log::with_users();
@@ -510,7 +511,7 @@ fn root_cannot_be_removed_while_access_control_is_on() {
     assert_eq!(code(log.call("", v1::AccessEnableRequest::default())), Some(RuleErrorCode::Conflict));
 }
 
-/// Rights belong to a namespace, and things in one cannot be reached from another.
+/// Permissions belong to a namespace, and objects in one namespace cannot be reached from another.
 #[test]
 fn permissions_are_per_namespace() {
     let mut log = Log::with_users();
@@ -635,7 +636,7 @@ fn a_namespace_enforces_its_quota() {
     log.apply("root", put_in(namespace, "k", 12_000)).unwrap();
     assert!(is_over(log.apply("root", put_in(namespace, "other", 12_000))));
     assert_eq!(log.machine.get(&Key::new(Space::Keys, namespace, b"other")), None);
-    // A replacement only needs room for the difference.
+    // A replacement only needs quota for the difference.
     log.apply("root", put_in(namespace, "k", 12_500)).unwrap();
     assert!(is_over(log.apply("root", in_a(enqueue("q", 3)))));
     log.apply("root", in_a(enqueue("q", 2))).unwrap();
@@ -676,7 +677,7 @@ fn workers_wait_in_a_full_namespace() {
     assert!((2..100).any(|n| !waits(&mut log, n)), "there is a limit of these, too");
 }
 
-/// Old versions of a configuration are kept for a rollback while there is room.
+/// Old versions of a configuration are kept for a rollback only while they fit into the quota.
 #[test]
 fn publishing_at_the_quota_evicts_old_versions() {
     let mut log = Log::with_users();
@@ -690,7 +691,8 @@ fn publishing_at_the_quota_evicts_old_versions() {
     assert!(!kept(1) && kept(19) && kept(20));
 }
 
-/// Each was admitted when there was room for one.
+/// Each enqueue was admitted while the quota had capacity for one more job, but they are applied
+/// together.
 #[test]
 fn jobs_in_one_entry_respect_the_namespace_quota() {
     let mut log = Log::with_users();
@@ -707,7 +709,7 @@ fn jobs_in_one_entry_respect_the_namespace_quota() {
 fn all_stored_data_counts_towards_its_namespace() {
     let mut log = Log::with_users();
     let namespace = team(&mut log, v1::NamespaceQuota::default());
-    // `u32::MAX` has the users and roles.
+    // The system namespace, `u32::MAX`, contains the users and roles.
     let others = [NamespaceId::DEFAULT, NamespaceId(u32::MAX)];
     let used = others.map(|id| log.machine.usage(id).bytes);
     let acquire = |owner: &str| v1::LockAcquireRequest {
@@ -755,8 +757,8 @@ fn all_stored_data_counts_towards_its_namespace() {
     }
 }
 
-/// A conflict returns the value of its key. That needs the right to read it, and a large value is
-/// not remembered for retries.
+/// A conflict returns the value of its key. That needs the permission to read it, and a large value
+/// is not remembered for retries.
 #[test]
 fn the_value_in_a_conflict_is_protected_and_not_remembered() {
     let mut log = Log::with_users();
@@ -835,7 +837,7 @@ fn a_busy_namespace_loses_only_its_own_history() {
     assert_eq!(loaded.memory().used, log.machine.memory().used);
 }
 
-/// A queue that was dropped for lack of room is created again by the next job, and a waiting worker
+/// A queue that was dropped to free memory is created again by the next job, and a waiting worker
 /// gets that job.
 #[test]
 fn a_receiver_outlives_an_empty_queue() {
@@ -855,7 +857,7 @@ fn a_receiver_outlives_an_empty_queue() {
     assert_eq!(log.all("root", vec![Txn::of(enqueue("q", 1))]).len(), 2, "the receiver is answered, too");
 }
 
-/// Users cannot leave anything behind in a namespace where they have no right.
+/// Users cannot store anything in a namespace where they have no permission.
 #[test]
 fn sessions_and_series_need_a_permission_in_their_namespace() {
     let mut log = Log::with_users();
@@ -870,7 +872,7 @@ fn sessions_and_series_need_a_permission_in_their_namespace() {
     }
     assert_eq!(log.machine.usage(NamespaceId::DEFAULT), used);
     log.apply("ann", Txn { namespace, ..Txn::of(session()) }).unwrap();
-    // As in etcd, users without any rights may create leases.
+    // As in etcd, users without any permissions may create leases.
     log.add_user("eve", "");
     let Op::SessionCreate(session) = session() else { unreachable!() };
     let lease = Op::SessionCreate(SessionCreate { id: SessionId(8), api: SessionApi::Etcd, ..session });
@@ -878,7 +880,7 @@ fn sessions_and_series_need_a_permission_in_their_namespace() {
     log.call("eve", lease).unwrap();
 }
 
-/// A request that was refused for lack of room can succeed later, under the same id.
+/// A request that was refused by a quota can succeed later, under the same id.
 #[test]
 fn a_request_over_quota_can_be_retried() {
     let mut log = Log::with_users();
@@ -922,7 +924,7 @@ fn history_does_not_prevent_deleting_a_namespace() {
     log.call("root", delete()).unwrap();
 }
 
-/// Lists contain exactly what the caller may see. Thousands of things that it may not see do not
+/// Lists contain exactly what the caller may see. Thousands of objects that it may not see do not
 /// cost extra pages.
 #[test]
 fn lists_contain_only_readable_objects() {
@@ -963,11 +965,11 @@ fn lists_contain_only_readable_objects() {
     }
 }
 
-/// The position where a list continues contains a name.
+/// The cursor of the next page contains a name, which must not be one that the caller may not read.
 #[test]
 fn the_page_cursor_reveals_no_hidden_name() {
     let mut log = Log::with_users();
-    // The second right begins among the records of a scope that it does not cover.
+    // The second permission begins among the records of a scope that it does not cover.
     log.add_role("app", vec![may("idempotency", "app", "read"), may("idempotency", "a\0b", "read")]);
     log.add_user("bob", "app");
     for scope in ["a", "app", "other"] {
@@ -1013,7 +1015,7 @@ fn ended_logins_are_forgotten_in_time() {
     assert!(later > since && ended.is_empty(), "all logins of the user have ended");
 }
 
-/// A snapshot contains all of it.
+/// A snapshot contains all of the access control state.
 #[test]
 fn users_survive_a_snapshot() {
     let mut log = Log::with_users();

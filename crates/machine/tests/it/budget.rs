@@ -1,4 +1,4 @@
-//! The cost of transactions of all shapes: see `src/entry/budget.rs`.
+//! The cost of transactions of all shapes: see `src/rules/budget.rs`.
 
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "a test may look at the clock")]
 
@@ -74,7 +74,7 @@ impl Log {
     }
 }
 
-/// The flag in the facts of a refusal.
+/// The name of the command-line flag in the facts of a budget error.
 fn flag(reply: Result<impl std::fmt::Debug, Rejection>) -> String {
     match reply.unwrap_err() {
         Rejection::Refused(refusal) => {
@@ -107,13 +107,13 @@ fn nested_ranges_are_refused() {
     assert_eq!(flag(log.machine.cost(&bomb)), "--max-txn-answer-bytes");
     assert_eq!(flag(log.machine.read_txn(&bomb)), "--max-txn-answer-bytes");
     assert_eq!(flag(log.apply(&bomb).result), "--max-txn-answer-bytes");
-    // The same with single keys.
+    // The limit also applies to reads of single keys.
     let single = Op::Range(Range::of(Span::one(key("k000001"))));
     let bomb = txn(vec![nested(vec![single; 60]); 60]);
     assert_eq!(flag(log.apply(&bomb).result), "--max-txn-answer-bytes");
 }
 
-/// The ranges of a transaction see its own puts, and these count.
+/// The ranges of a transaction see its own puts, which count towards the budget.
 #[test]
 fn ranges_over_own_puts_count() {
     let mut log = Log::default();
@@ -143,7 +143,7 @@ fn no_reply_is_built_without_a_waiting_caller() {
 
 // ---- Any transaction ----
 
-/// With few keys, so that operations overlap.
+/// A key name from a small set, so that operations overlap.
 fn name() -> impl Strategy<Value = String> {
     (0..40u32).prop_map(|n| format!("k{n:06}"))
 }

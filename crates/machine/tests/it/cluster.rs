@@ -68,7 +68,7 @@ fn acquire(name: &str, session: u64) -> Op {
     }))
 }
 
-/// The number of live members is limited, and that of removed ones is not. All of them are
+/// The number of live members is limited, but not that of removed members. The memory of both is
 /// accounted.
 #[test]
 fn live_members_are_limited() {
@@ -89,8 +89,8 @@ fn live_members_are_limited() {
     assert_eq!(log.reloaded().machine.memory(), log.machine.memory());
 }
 
-/// What each member should be, given who votes: a replaced member goes once its replacement votes,
-/// not before.
+/// The desired role of each member, given the voters: a replaced member is removed once its
+/// replacement votes, not before.
 #[test]
 fn a_replaced_member_stays_until_its_replacement_votes() {
     let mut log = Log::new();
@@ -134,15 +134,15 @@ fn an_older_release_is_waited_for() {
     new.apply(Op::RaiseBehaviour { to: 2 });
     let fault = old.try_apply(Op::RaiseBehaviour { to: 2 }).unwrap_err();
     assert!(matches!(fault, Fault::UnknownBehaviour { behaviour: 2, known: 1, .. }), "{fault}");
-    // It does not continue from a state with the new rules either, whatever the proposer knew of
-    // it.
+    // An older member also stops if the state already uses the new rules, whatever behaviour
+    // version the entry has.
     new.machine.set_supported_behaviour(1);
     let fault = new.entry(1, vec![Txn::of(put(1))]).unwrap_err();
     assert!(matches!(fault, Fault::UnknownBehaviour { behaviour: 2, known: 1, .. }), "{fault}");
 }
 
-/// A comparison is due after a thousand entries or a minute with changes, and detects a member
-/// whose state differs.
+/// A checksum comparison is due after a thousand entries or a minute with changes, and detects a
+/// member whose state differs.
 #[test]
 fn comparisons_are_due_from_time_to_time() {
     let (mut leader, mut other) = (Log::new(), Log::new());
@@ -229,7 +229,7 @@ fn one_backup_restored_twice_gives_no_token_twice() {
     assert_eq!(identities, [(4, 7), (4, 7), (4, 7), (5, 8)]);
 }
 
-/// An expired answer is not returned, even if it was not dropped yet.
+/// An expired reply is not returned, even if it was not dropped yet.
 #[test]
 fn an_expired_reply_is_not_returned() {
     let mut log = Log::new();

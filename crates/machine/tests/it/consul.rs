@@ -30,7 +30,7 @@ impl Store {
         applied.replies.pop().map(|(_, reply)| reply.result.map(|mut txn| txn.results.remove(0)))
     }
 
-    /// Returns whether its condition was met.
+    /// Applies a write, and returns whether its precondition was met.
     fn write(&mut self, op: ConsulOp) -> bool {
         self.apply(Some(tenure_machine::Op::Consul(ConsulWrite::of(op)))).unwrap().unwrap()
             != OpReply::Consul(consul::ConsulReply::PreconditionFailed)
@@ -45,7 +45,7 @@ impl Store {
         self.machine.catalog_check("n", "c").map(|check| check.result.status)
     }
 
-    /// Has something of every kind: a held key, a tombstone, a delay, a service, an event.
+    /// A store with an object of every kind: a held key, a tombstone, a delay, a service, an event.
     pub(crate) fn populated() -> Self {
         let mut store = Self::new();
         ops().into_iter().for_each(|op| assert!(store.write(op)));

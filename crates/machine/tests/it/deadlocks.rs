@@ -43,7 +43,7 @@ impl World {
         (self.random >> 33) % n
     }
 
-    /// The reply, unless it comes later.
+    /// Runs an operation, and returns its reply, or `None` if it waits.
     fn run(&mut self, op: impl Into<Op>) -> Option<Result<TxnReply, Rejection>> {
         self.index += 1;
         let origin = Origin { member: MemberId(1), boot: 1, first: self.index };
@@ -105,8 +105,8 @@ impl World {
     }
 }
 
-/// The owners that a waiter at this position waits for: those ahead of it, and those whose hold is
-/// in its way.
+/// The owners that a waiter at this position waits for: the waiters ahead of it, and the holders
+/// that conflict with it.
 fn blockers(lock: &LockInfo, position: usize, owner: &[u8], mode: HoldMode) -> BTreeSet<Vec<u8>> {
     let ahead = lock.waiters[..position].iter().map(|waiter| waiter.owner.to_vec());
     let in_the_way = |hold: &&HoldInfo| (hold.mode, mode) != (HoldMode::Shared, HoldMode::Shared);

@@ -305,7 +305,7 @@ fn everything() -> Machine {
     machine
 }
 
-/// The same with a table of members, which earlier releases did not have.
+/// Like `everything`, with a member table, which earlier releases did not have.
 fn with_members() -> Machine {
     let mut machine = everything();
     let ops = [
@@ -324,7 +324,7 @@ fn with_members() -> Machine {
     machine
 }
 
-/// The same with requests in a series.
+/// Like `everything`, with requests in a series.
 fn with_series() -> Machine {
     let mut machine = everything();
     let in_series = |seq| Some(RequestId::Series { series: 9, seq, acked_below: 2 });
@@ -415,8 +415,8 @@ fn a_snapshot_of_everything_loads() {
     assert_eq!(loaded.next_deadline(0), Some(LogTime(1500)));
 }
 
-/// A directory that is older than the table of members has no such block, and one without members
-/// still writes none.
+/// A data directory from before the member table existed has no members block, and a state without
+/// members still writes none.
 #[test]
 fn a_snapshot_with_members_loads() {
     let mut machine = with_members();

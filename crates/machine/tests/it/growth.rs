@@ -1,4 +1,4 @@
-//! The cost of an operation must not grow with the number of waiters, holders or things, because an
+//! The cost of an operation must not grow with the number of waiters, holders or objects, because an
 //! entry delays all callers of a member.
 //!
 //! Each load runs in two sizes, the second ten times the first. If the test measures the whole
@@ -11,7 +11,7 @@
 
 use tenure_machine::*;
 
-/// The sizes. A session owns at most 10,000 things.
+/// The two load sizes. A session owns at most 10,000 resources.
 const SMALL: u64 = 300;
 const LARGE: u64 = 10 * SMALL;
 /// How much more than proportional the CPU time of the large load may be, because maps are deeper
@@ -114,7 +114,7 @@ pub(crate) fn checks_time_limits() -> bool {
 
 /// The CPU time of this thread in nanoseconds.
 fn cpu() -> u64 {
-    // The system updates the value when it switches to another thread.
+    // The kernel updates the thread's CPU time when it switches to another thread.
     std::thread::yield_now();
     let stats = std::fs::read_to_string("/proc/thread-self/schedstat").expect("Linux reports the CPU time of threads");
     stats.split(' ').next().unwrap().parse().unwrap()
@@ -283,7 +283,7 @@ fn queues_are_made_by_the_thousand() {
                 world.entry(vec![Txn { then, ..Txn::default() }]);
             }
             assert_eq!(world.machine.job_counts().states.iter().sum::<u64>(), n);
-            // All of them are due at once.
+            // All of the jobs are due at once.
             world.clock += 1;
             while world.machine.next_deadline(0).is_some_and(|due| due.0 <= world.clock) {
                 world.entry(Vec::new());
@@ -342,7 +342,8 @@ fn callers_of_an_attempt_and_of_a_pool_give_up() {
 #[test]
 fn instances_of_a_guarded_service_lose_their_sessions() {
     // At each change, the guard counts the recent failures one by one: see `failures_since`. That
-    // is quadratic, and only bounded by the limit of 10,000 instances. Nothing else may be.
+    // is quadratic, and only bounded by the limit of 10,000 instances. No other step may be
+    // quadratic.
     check_except(
         "instances",
         10,

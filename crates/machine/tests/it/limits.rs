@@ -87,7 +87,7 @@ fn a_full_member_admits_replacements() {
     }
 }
 
-/// If history takes more than its share, the oldest part goes, whatever its age.
+/// If history takes more than its share of memory, the oldest part is compacted, whatever its age.
 #[test]
 fn history_is_compacted_by_its_share_of_memory() {
     let mut log = Log::new();
@@ -154,7 +154,7 @@ fn remembered_replies_count_as_memory() {
 }
 
 /// Finished work is dropped before a write is refused: records of finished jobs, their queues,
-/// events of free locks, and answers that are kept for retries.
+/// events of free locks, and replies that are kept for retries.
 #[test]
 fn finished_work_is_dropped_when_memory_is_short() {
     let job = || v1::NewJob { payload: "x".repeat(2_000), ..Default::default() };
@@ -290,8 +290,8 @@ fn native_changes_come_in_slices() {
     assert!(slices > 5);
 }
 
-/// Calls that end or keep something work even when there is hardly any room. Otherwise an instance
-/// that cannot send its heartbeat would be deregistered.
+/// Calls that finish or renew existing work are admitted even when memory is nearly full. Otherwise
+/// an instance that cannot send its heartbeat would be deregistered.
 #[test]
 fn heartbeats_are_admitted_when_memory_is_nearly_full() {
     assert!(Call::ServiceHeartbeat(Default::default()).only_finalizes());
@@ -386,7 +386,8 @@ fn call_reply(result: &Result<TxnReply, Rejection>) -> CallReply {
     CallReply::clone(&reply)
 }
 
-/// More deliveries end at once than one entry handles. The others are over all the same.
+/// More deliveries expire at once than one entry handles. The unhandled deliveries still count as
+/// expired.
 #[test]
 fn an_expired_delivery_is_stale_before_it_is_handled() {
     const LONG_MS: u64 = 12 * 3_600_000;
@@ -422,7 +423,7 @@ fn an_expired_delivery_is_stale_before_it_is_handled() {
     let nack = Txn::of(v1::NackRequest { id: id.clone(), token, ..Default::default() }.into());
     let receipts = vec![v1::JobReceipt { id, token, ..Default::default() }];
     let ack = Txn::of(v1::AckRequest { receipts, ..Default::default() }.into());
-    // 1,000 of the 1,100 deliveries are handled before these.
+    // 1,000 of the 1,100 expired deliveries are handled before these transactions run.
     let replies = apply(LONG_MS + 5, vec![beat, nack, required, ack]);
     for reply in &replies[..2] {
         let refused = reply.as_ref().unwrap_err().to_string();

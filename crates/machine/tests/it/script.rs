@@ -26,7 +26,7 @@ fn scripts() {
     run_all("scripts", Script::default);
 }
 
-/// The primitives. The scripts of each begin with its prefix.
+/// Runs the scripts of the native primitives. Each script's name begins with its primitive.
 #[test]
 fn native_scripts() {
     run_all("scripts/native", Script::native);

@@ -1,6 +1,6 @@
 //! The work of a call depends on what it asks for, and not on what exists.
 //!
-//! One state has very many things of every kind. Every call runs against it, and its steps in the
+//! One state has very many objects of every kind. Every call runs against it, and its steps in the
 //! tables are counted: see `src/tables/steps.rs`. No bound depends on the size, and the size is
 //! above all of them, so a scan fails the test. So does a new call without a case here.
 //!
@@ -17,32 +17,33 @@ use tenure_wire::Method;
 
 use crate::script::meta;
 
-/// How many things of each kind the state has by default.
+/// How many objects of each kind the state has by default.
 const OBJECTS: u64 = 15_000;
 /// The limit for the holders and the waiters of one lock, and for the instances of one service.
 const CROWD_MAX: u64 = 10_000;
 
-/// The bound for a call about one thing.
+/// The step bound for a call about one object.
 const FEW: usize = 60;
-/// For a page of 100 things.
+/// The step bound for a page of 100 objects.
 const PAGE: usize = 500;
-/// For a call that moves or returns up to 1,000 things.
+/// The step bound for a call that moves or returns up to 1,000 objects.
 const BATCH: usize = 4_000;
-/// For a list with a filter: it ends after examining 5,000 things.
+/// The step bound for a list with a filter, which ends after examining 5,000 objects.
 const EXAMINED: usize = 5_000 + FEW;
-/// For a redrive, which examines 10,000 dead jobs, and for all instances of a service.
+/// The step bound for a redrive, which examines 10,000 dead jobs, and for all instances of a
+/// service.
 const CROWD: usize = 10_000 + FEW;
 
-/// May do everything in the default namespace, and has created all things there.
+/// A user who may do everything in the default namespace, and has created all objects there.
 const WORKER: &str = "worker";
-/// May read one name, which comes after all others.
+/// A user who may read one name, which sorts after all others.
 const GUEST: &str = "guest";
 const DEFAULT: NamespaceId = NamespaceId::DEFAULT;
 /// An empty namespace.
 const TEAM: NamespaceId = NamespaceId(1);
 /// The session of the calls that are counted.
 const OWN: u64 = 1;
-/// The session of a client of the tree.
+/// The session of a ZooKeeper client.
 const OF_TREE: SessionId = SessionId(2);
 const HOUR_MS: u64 = 3_600_000;
 
@@ -121,7 +122,7 @@ impl World {
         w
     }
 
-    /// Adds one thing of every kind, and one to each thing that contains many.
+    /// Adds one object of every kind, and one item to each object that contains many.
     fn add_objects(&mut self, i: u64) {
         let (name, id) = (&*nth(i), session_of(i));
         self.run(session(id));
@@ -199,7 +200,7 @@ impl World {
         Op::Tree(Box::new(TreeWrite { session: OF_TREE, connection, number, identities, changes }))
     }
 
-    /// The token of what the last change has granted.
+    /// The token that the last change has granted.
     fn token(&self) -> u64 {
         self.machine.revision().0
     }
@@ -248,8 +249,8 @@ impl World {
         Some(reply)
     }
 
-    /// Counts a call of the list of reads: for a caller with all rights, for one with almost none,
-    /// and in another namespace. Only the first one must succeed.
+    /// Counts a read call three times: for a caller with all permissions, for a caller with almost
+    /// none, and in another namespace. Only the first must succeed.
     #[track_caller]
     fn read<M: Method + prost::Message + Debug>(&mut self, bound: usize, message: M) {
         self.covered.insert(M::PATH);
@@ -396,7 +397,7 @@ fn counters_and_pools(w: &mut World) {
     w.call(FEW, m!(ReservationExtendRequest, pool: "stock", id: id, token: token, hold_ms: HOUR_MS));
     w.call(FEW, m!(ReservationConfirmRequest, pool: "stock", id: id, token: token));
     w.call(FEW, m!(PoolReturnRequest, name: "stock", quantity: 1u64));
-    // The first one waits. The second one has its units already.
+    // The reserve on the first pool waits. The reserve on the second pool is granted at once.
     for pool in [name, "stock"] {
         let request = meta(w.request());
         w.call(FEW, reserve(pool));
@@ -574,7 +575,8 @@ fn access(w: &mut World) {
 
 // ---- Messages ----
 
-/// The name of a thing. These come before the other names, so they fill the first page of a list.
+/// The name of the nth object. These names sort before all others, so they fill the first page of a
+/// list.
 fn nth(i: u64) -> String {
     format!("e{i:07}")
 }

@@ -1,5 +1,5 @@
-//! The tree of ZooKeeper's clients. `tests/zookeeper` compares it with ZooKeeper itself; here are
-//! the promises that no client can test.
+//! Tests of the znode tree. `tests/zookeeper` compares it with ZooKeeper itself; here are the
+//! promises that no client can test.
 
 use tenure_machine::*;
 
@@ -61,8 +61,8 @@ impl Tree {
     }
 }
 
-/// If a write is lost on its way, none after it may take effect. The same holds for whatever an
-/// older connection still had on its way.
+/// If a write is lost in transit, no later write may take effect. Neither may writes that an older
+/// connection still had in flight.
 #[test]
 fn writes_of_a_connection_keep_their_order() {
     let mut tree = Tree::new();
@@ -70,9 +70,9 @@ fn writes_of_a_connection_keep_their_order() {
     let node = |path| vec![create(path, ZnodeLifetime::UntilDeleted)];
     let done = tree.apply(vec![
         Tree::write(5, first, 0, node("/a")),
-        // A write that fails has had its turn.
+        // A write that fails still uses up its sequence number.
         Tree::write(5, first, 1, node("/a")),
-        // The third one is lost.
+        // The third write is lost.
         Tree::write(5, first, 3, node("/b")),
         Tree::write(5, first, 2, node("/c")),
     ]);
@@ -182,7 +182,7 @@ fn unused_ttl_znodes_and_empty_containers_expire() {
     assert_eq!(tree.machine.znode_children("/"), ["never-used", "zookeeper"]);
 }
 
-/// The names of children come in order, however many nodes are below them.
+/// The names of children come in order, however many znodes are below them.
 #[test]
 fn children_are_found_among_their_own_children() {
     let mut tree = Tree::new();

@@ -2,14 +2,14 @@
 //!
 //! # What it adds
 //!
-//! The library draws the jitter of its elections from the operating system, at every change of its
-//! role. Here it is computed from the seed, the member and the term, so that one seed gives one
-//! history, and members do not ask for votes at the same time. Each call that may change the role
-//! replaces the library's jitter at once.
+//! The library draws a random election timeout from the operating system at every role change. This
+//! wrapper computes the jitter from the seed, the member and the term instead, so that one seed
+//! gives one history, and members do not campaign at the same time. Each call that may change the
+//! role overwrites the library's timeout immediately.
 //!
-//! It also has names for what the rest of the crate needs to know: who leads, who votes, how far
-//! the log is committed. Only `guard.rs` and the loop of `Member::handle_ready` look deeper into
-//! the library.
+//! The wrapper also has accessors for the Raft state that the rest of the crate needs: the leader,
+//! the voters and the commit index. Only `guard.rs` and the loop in `Member::handle_ready` use the
+//! library directly.
 //!
 //! # Limits
 //!
@@ -42,8 +42,8 @@ impl Consensus {
             max_size_per_msg: MESSAGE_BYTES,
             check_quorum: true,
             pre_vote: true,
-            // Above what may wait in the queue, so that a lone member never drops a request that it
-            // accepted.
+            // Larger than the request queue, so that a single-member cluster never drops a request
+            // that it accepted.
             max_uncommitted_size: (2 * config.max_queued_bytes as u64).max(2 * MESSAGE_BYTES),
             max_committed_size_per_ready: 16 << 20,
             ..raft::Config::default()
@@ -53,7 +53,7 @@ impl Consensus {
             RawNode::new(&options, store, &logger).map_err(|e| OpenError::Consensus { reason: e.to_string() })?;
         let (own, seed, election_ticks) = (config.member, config.seed, config.election_ticks);
         let mut consensus = Self { node, own, seed, election_ticks };
-        // The library has already drawn one in its constructor.
+        // Replace the random election timeout that the library drew in its constructor.
         consensus.node.raft.set_randomized_election_timeout(election_ticks);
         Ok(consensus)
     }
@@ -80,7 +80,8 @@ impl Consensus {
         Some(self.node.raft.leader_id).filter(|id| *id != raft::INVALID_ID).map(MemberId)
     }
 
-    /// Whether this member leads according to the library. `Member::lead` follows a moment later.
+    /// Whether the Raft library considers this member the leader. `Member::lead` is updated shortly
+    /// afterwards.
     pub(super) fn leads(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
@@ -89,7 +90,7 @@ impl Consensus {
         self.node.raft.raft_log.committed
     }
 
-    /// The configuration by which votes are counted.
+    /// The current Raft configuration, which determines whose votes are counted.
     pub(super) fn conf(&self) -> &ConfState {
         &self.store().conf.1
     }
@@ -109,8 +110,8 @@ impl Consensus {
         all_members(self.conf()).any(|named| named == id.0)
     }
 
-    /// Whether everything that the library has accepted is on disk. Only then may a member stand
-    /// for election.
+    /// Whether everything that the Raft library has accepted is on disk. A member may only campaign
+    /// when this is true.
     pub(super) fn is_persisted(&self) -> bool {
         let log = &self.node.raft.raft_log;
         log.unstable_entries().is_empty() && log.unstable_snapshot().is_none()
@@ -120,31 +121,32 @@ impl Consensus {
         self.node.raft.lead_transferee.is_some()
     }
 
-    /// What a leader knows about the log of another member.
+    /// The leader's replication progress for another member.
     pub(super) fn progress(&self, id: MemberId) -> Option<&Progress> {
         self.node.raft.prs().get(id.0)
     }
 
-    /// Up to which index the log of another member equals the leader's.
+    /// The highest index up to which another member's log matches the leader's.
     pub(super) fn matched(&self, id: MemberId) -> u64 {
         self.progress(id).map_or(0, |progress| progress.matched)
     }
 
-    /// Members that were offered a snapshot and have not installed it yet, with its index.
+    /// The members that were offered a snapshot and have not installed it yet, each with the
+    /// snapshot's index.
     pub(super) fn offered_snapshots(&self) -> Vec<(MemberId, u64)> {
         let offered = self.node.raft.prs().iter().filter(|(_, p)| p.state == ProgressState::Snapshot);
         offered.map(|(id, p)| (MemberId(*id), p.pending_snapshot)).collect()
     }
 
-    // Calls that may change its role.
+    // Calls that may change the member's Raft role.
 
     pub(super) fn tick(&mut self) {
         self.node.tick();
         self.set_jitter();
     }
 
-    /// The library refuses messages of an older term, or from a member that was removed. They have
-    /// no effect.
+    /// Passes a peer's message to the Raft library. Errors are ignored: they mean that the message
+    /// is from an older term or a removed member, and had no effect.
     pub(super) fn step(&mut self, message: Message) {
         let _ = self.node.step(message);
         self.set_jitter();
@@ -161,20 +163,22 @@ impl Consensus {
         self.set_jitter();
     }
 
-    /// Reports the fate of a snapshot: the library waits for that after each offer.
+    /// Reports whether a snapshot transfer succeeded. The Raft library waits for this after each
+    /// snapshot offer.
     pub(super) fn report_snapshot(&mut self, to: MemberId, status: SnapshotStatus) {
         self.node.report_snapshot(to.0, status);
         self.set_jitter();
     }
 
-    /// The connection to a member is closed, and with it any transfer of a snapshot.
+    /// Reports that the connection to a member has closed, which also fails any snapshot transfer
+    /// to it.
     pub(super) fn unreachable(&mut self, id: MemberId) {
         self.node.report_unreachable(id.0);
         self.report_snapshot(id, SnapshotStatus::Failure);
     }
 
-    /// Applies a committed change of the configuration. `None`: it is impossible. Then it changes
-    /// nothing at any member, because all have the same configuration before it.
+    /// Applies a committed configuration change. Returns `None` if the change is invalid. Such a
+    /// change has no effect on any member, because all had the same configuration before it.
     pub(super) fn apply_change(&mut self, entry: &Entry) -> Result<Option<ConfState>, Fault> {
         let unreadable =
             |_| Fault::Consensus { reason: format!("entry {} is not a change of the members", entry.index) };
@@ -189,23 +193,24 @@ impl Consensus {
         };
         let Ok(mut conf) = self.node.apply_conf_change(&change) else { return Ok(None) };
         self.set_jitter();
-        // The order of the library's sets depends on their history.
+        // Sort the ids, because the iteration order of the library's sets depends on their history.
         for ids in [&mut conf.voters, &mut conf.learners, &mut conf.voters_outgoing, &mut conf.learners_next] {
             ids.sort_unstable();
         }
         Ok(Some(conf))
     }
 
-    /// Only ticks read the jitter, so it is enough to replace it after each call.
+    /// Overwrites the library's random election timeout. Only ticks read the timeout, so doing this
+    /// after each call is enough.
     fn set_jitter(&mut self) {
         let jitter = jitter(self.seed, self.own.0, &self.conf().voters, self.term(), self.election_ticks as u64);
         self.node.raft.set_randomized_election_timeout(self.election_ticks + jitter);
     }
 
-    // Calls of a leader.
+    // Calls that only a leader makes.
 
-    /// Returns index and term of the new entry. `None`: the library drops a proposal that would
-    /// leave too much undecided.
+    /// Proposes an entry, and returns its index and term. Returns `None` if the library dropped the
+    /// proposal because too much is uncommitted.
     pub(super) fn propose(&mut self, data: Vec<u8>) -> Result<Option<(u64, u64)>, Fault> {
         match self.node.propose(Vec::new(), data) {
             Ok(()) => Ok(Some((self.node.raft.raft_log.last_index(), self.term()))),
@@ -221,8 +226,8 @@ impl Consensus {
         }
     }
 
-    /// Handles an acknowledgement up to `index` that does not count. The next message begins after
-    /// it, so that the member receives the entry that registers it.
+    /// Handles an acknowledgement up to `index` that must not count towards a quorum. The next
+    /// append starts after `index`, so that the member still receives the entry that registers it.
     pub(super) fn advance_probe(&mut self, from: MemberId, index: u64) {
         if let Some(progress) = self.node.raft.mut_prs().get_mut(from.0)
             && progress.state == ProgressState::Probe
@@ -233,8 +238,8 @@ impl Consensus {
         }
     }
 
-    /// The connection to the leader is closed: this member may vote for others at once, as if it
-    /// had waited a full timeout.
+    /// Lets this member vote for other candidates immediately, as if a full election timeout had
+    /// passed. Called when the connection to the leader closes.
     pub(super) fn forget_leader_contact(&mut self) {
         self.node.raft.election_elapsed = self.election_ticks;
     }
@@ -244,20 +249,21 @@ fn fault(error: raft::Error) -> Fault {
     Fault::Consensus { reason: error.to_string() }
 }
 
-/// How many ticks beyond its timeout a member waits before it asks for votes.
+/// How many ticks beyond the election timeout a member waits before it campaigns.
 ///
-/// Each voter has its own part of the range, and another one in the next term. If all drew from the
-/// whole range, in one of eight elections two members would ask at once, and neither would win.
+/// Each voter draws from its own slice of the range, and the slices rotate with the term. If all
+/// voters drew from the whole range, two would campaign at once in one of eight elections, and
+/// neither would win.
 fn jitter(seed: u64, own: u64, voters: &[u64], term: u64, ticks: u64) -> usize {
-    // The first ticks are left out: a member that has just lost the connection to its leader counts
-    // as having waited a full timeout, and should ask in its own turn.
+    // Exclude the first ticks: a member that has just lost its connection to the leader is treated
+    // as having waited a full timeout, and should campaign only after its early-vote delay.
     let early = 2.min(ticks - 1);
     let (range, count) = (ticks - early, voters.len().max(1) as u64);
     let rank = voters.iter().filter(|id| **id < own).count() as u64;
     let slot = rank.wrapping_add(term) % count;
     let (from, to) = (slot * range / count, (slot + 1) * range / count);
     let mixed = mix(seed ^ mix(own) ^ term.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    // The last tick of a part stays free, to separate neighbours.
+    // The last tick of each voter's slice is unused, to separate it from the next slice.
     (early + from + mixed % (to - from).saturating_sub(1).max(1)) as usize
 }
 
@@ -276,7 +282,7 @@ mod tests {
                 assert!(draws.iter().all(|draw| (2..10).contains(draw)), "the library takes no more: {draws:?}");
             }
         }
-        // The shortest possible timeout, and members that are not among the voters.
+        // Edge cases: the shortest possible timeout, and members that are not voters.
         assert!((0..50).all(|term| jitter(9, 8, &[1, 2, 3], term, 2) < 2));
         assert_eq!(jitter(9, 1, &[], 3, 1), 0);
     }

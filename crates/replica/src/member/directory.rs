@@ -2,14 +2,15 @@
 //!
 //! # An existing directory
 //!
-//! Its identity must match this member. The newest intact snapshot is loaded, then the log after
-//! it, and what is known to be committed is applied. If a snapshot is damaged, an older one is
-//! used, provided that the log reaches back that far. Otherwise the member does not start.
+//! The directory's identity must match this member. The newest intact snapshot is loaded, then the
+//! log after it, and the entries known to be committed are applied. If a snapshot is damaged, an
+//! older one is used, provided that the log reaches back that far. Otherwise the member does not
+//! start.
 //!
 //! # A new directory
 //!
-//! The identity is written last, so a directory that a crash left without one is created anew.
-//! Nothing is ever deleted that contained an entry.
+//! The identity file is written last, so a directory that a crash left without one is created
+//! again. A file that contains a log entry is never deleted.
 
 use super::snapshots::Snapshots;
 use crate::config::Config;
@@ -25,7 +26,7 @@ use crate::store::SnapshotOffer;
 use raft::eraftpb::{ConfState, EntryType};
 use tenure_machine::{ApplyOutput, Index, Machine, MemberId, Position, Term};
 
-/// The contents of a directory.
+/// Everything that was loaded from a data directory at startup.
 pub(super) struct DataDirectory {
     pub(super) identity: Identity,
     pub(super) skipped_entries: SkippedEntries,
@@ -47,14 +48,14 @@ impl DataDirectory {
         if is_new { make_directory(disk, config, sizes, &names) } else { read_directory(disk, config, sizes, &names) }
     }
 
-    /// Applies what is known to be committed, up to a change of members that the configuration in
-    /// the log does not contain yet: the library must process that one itself. Returns the index of
-    /// the last applied entry.
+    /// Applies the entries known to be committed, and returns the index of the last one applied.
+    /// Stops before a membership change that the stored configuration does not include yet, because
+    /// the Raft library must process that entry itself.
     pub(super) fn replay(&mut self, observer: &dyn ApplyObserver) -> Result<u64, OpenError> {
         let Self { machine, recovered, skipped_entries, .. } = self;
         let commit = recovered.hard_state.commit.max(machine.position().index.0).max(recovered.conf.0);
         recovered.hard_state.commit = commit;
-        // The callers of entries in the log no longer wait.
+        // No caller is waiting for the replies to replayed entries.
         let mut applied = ApplyOutput { callers: Some((MemberId(0), 0)), ..ApplyOutput::default() };
         for entry in recovered.entries.iter().take_while(|e| e.index <= commit) {
             if entry.index <= machine.position().index.0 {
@@ -128,8 +129,8 @@ fn read_directory<D: Disk>(
     Ok(DataDirectory { identity, skipped_entries, log, recovered, machine, snapshots, newest, alarms })
 }
 
-/// The log may continue from a snapshot that was fetched, although a crash prevented the file from
-/// getting its final name. Then it gets that now. Returns its index.
+/// Gives a fetched snapshot its final name, if the log already continues from it but a crash
+/// prevented the rename. Returns the snapshot's index.
 fn finish_fetched_rename<D: Disk>(
     disk: &mut D,
     identity: &Identity,
@@ -138,8 +139,8 @@ fn finish_fetched_rename<D: Disk>(
     if !names.iter().any(|n| fetched_index(n).is_some()) {
         return Ok(None);
     }
-    // There may be others that were never used. Problems with the log are reported when it is
-    // opened.
+    // Other fetched snapshots may exist that were never installed. Ignore log errors here; they are
+    // reported when the log is opened.
     let Ok(log) = Log::inspect(disk, identity) else { return Ok(None) };
     let index = log.before.0;
     let (file, name) = (fetched_file(index), snapshot::file(index));
@@ -176,8 +177,8 @@ fn damaged_snapshot(name: &str, error: LoadError) -> Result<Alarm, OpenError> {
     }
 }
 
-/// Creates the directory of a new member. The identity is written last, so a directory that a crash
-/// left without one is created anew.
+/// Creates the data directory of a new member. The identity file is written last, so a directory
+/// that a crash left without one is created again.
 fn make_directory<D: Disk>(
     disk: &mut D,
     config: &Config,
@@ -212,11 +213,11 @@ fn make_directory<D: Disk>(
     })
 }
 
-/// Without an identity the directory may only contain remains of an interrupted first start.
-/// Nothing is ever deleted that contained an entry.
+/// Checks that a file in a directory without an identity file is only a leftover from an
+/// interrupted first start. A file that contains a log entry is never deleted.
 fn check_leftover<D: Disk>(disk: &mut D, name: &str) -> Result<(), OpenError> {
     let foreign = |reason: &str| Err(OpenError::OtherFormat { file: name.to_owned(), reason: reason.to_owned() });
-    // The lock and the admin token of the directory hold nothing that could be lost.
+    // The lock file and the admin token contain no data that could be lost.
     let is_harmless = ["lock", "admin.token", "lost+found"].contains(&name);
     if is_temporary(name) || is_harmless || name.starts_with('.') {
         return Ok(());
@@ -242,7 +243,8 @@ fn is_temporary(name: &str) -> bool {
 
 fn remove_temporary<D: Disk>(disk: &mut D, names: &[String]) -> Result<(), OpenError> {
     for name in names.iter().filter(|n| is_temporary(n)) {
-        // The log creates its files under one of these names, so this one may be gone by now.
+        // The file may no longer exist, because opening the log reuses one of these temporary
+        // names.
         remove_if_exists(disk, name).during("remove", name)?;
     }
     Ok(())

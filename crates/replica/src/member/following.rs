@@ -1,12 +1,12 @@
-//! Tracks who leads, and when this member was last in contact with the group. When the leader's
-//! connection closes, it decides when to ask for votes.
+//! Tracks the current leader, and this member's last contact with the cluster. Also decides when to
+//! campaign after the leader's connection closes.
 //!
 //! # An early vote
 //!
-//! When a process ends, the kernel closes its connections at once. So no member has to wait for an
-//! election timeout: the others ask for votes as soon as the connection to the leader closes, one
-//! after the other in the order of their ids. If only the link was lost, nothing happens, because a
-//! majority is still in contact with the leader and does not vote.
+//! When a process ends, the kernel closes its connections at once. So followers need not wait for
+//! an election timeout: they campaign as soon as the connection to the leader closes, one after the
+//! other in the order of their ids. If only one link was lost, nothing happens, because a majority
+//! is still in contact with the leader and does not grant its vote.
 
 use crate::clock::{Clock, Millis};
 use tenure_machine::MemberId;
@@ -14,7 +14,8 @@ use tenure_machine::MemberId;
 /// The delay between candidates when a leader's connection closes, so that they do not split the
 /// vote.
 const STEP_MS: u64 = 25;
-/// After a lost vote the member asks again: after this time plus its own delay, and this often.
+/// After a failed early election, a member campaigns again after this time plus its own delay, up
+/// to `VOTES_MAX` times in total.
 const VOTE_AGAIN_MS: u64 = 100;
 const VOTES_MAX: u32 = 4;
 /// After this many election timeouts without a leader, an unknown member may be the leader.
@@ -25,15 +26,15 @@ pub(super) struct LeaderTracker {
     /// The leader and term that requests are sent to.
     followed: (Option<MemberId>, u64),
     pub(super) changes: u64,
-    /// Since when this member knows of no leader.
+    /// When this member last lost its leader. `None` while it has one.
     leaderless_since: Option<u64>,
     pub(super) last_message_at: u64,
-    /// When the leader last said that it cannot answer: it has lost its majority.
+    /// When the leader last refused a read or renewal because it had lost its majority.
     pub(super) leader_refused_at: Option<u64>,
-    /// The last entry that the newest leader is known to have on disk.
+    /// The latest leader, and the last log index that it is known to have on disk.
     pub(super) leader_end: (MemberId, u64),
-    /// When this member was last in contact with the group, by the driver's clock and in counted
-    /// time.
+    /// The time of this member's last contact with the cluster, on the driver's clock and on the
+    /// member's clock.
     pub(super) contact: Option<(Millis, u64)>,
 }
 
@@ -42,18 +43,18 @@ impl LeaderTracker {
         Self { leaderless_since: Some(0), ..Self::default() }
     }
 
-    /// Returns whether the leader or the term has changed.
+    /// Records the current leader and term, and returns whether either has changed.
     pub(super) fn follow(&mut self, leader: Option<MemberId>, term: u64, now: u64) -> bool {
         self.leaderless_since = if leader.is_none() { self.leaderless_since.or(Some(now)) } else { None };
         if self.followed == (leader, term) {
             return false;
         }
         assert!(term >= self.followed.1, "the term went back from {} to {term}", self.followed.1);
-        // The same count as in etcd: a member counts each time that it follows another leader than
-        // before.
+        // As in etcd, count a leader change each time this member starts following a different
+        // leader.
         self.changes += u64::from(leader.is_some() && leader != self.followed.0);
         self.followed = (leader, term);
-        // Losing a leader is not a contact with it.
+        // Losing the leader must not update the time of the last contact.
         if leader.is_some() {
             self.last_message_at = now;
         }
@@ -61,33 +62,34 @@ impl LeaderTracker {
         true
     }
 
-    /// A short time without a leader is waited out. After that, requests are refused at once.
+    /// Whether there has been no leader for `timeout`. Requests wait during a shorter outage, and
+    /// are refused immediately afterwards.
     pub(super) fn is_leaderless(&self, now: u64, timeout: u64) -> bool {
         self.leaderless_since.is_some_and(|since| now >= since + timeout)
     }
 
-    /// Whether the leader was heard just now, and can answer.
+    /// Whether the leader sent a message within `timeout`, and has not refused a read in that time.
     pub(super) fn has_contact(&self, now: u64, timeout: u64) -> bool {
         now < self.last_message_at + timeout && self.leader_refused_at.is_none_or(|at| now >= at + timeout)
     }
 
-    /// Whether the last contact with a leader is [`LEADER_LOST_TIMEOUTS`] timeouts ago. Then an unknown member may
-    /// lead.
+    /// Whether the last contact with a leader was at least [`LEADER_LOST_TIMEOUTS`] election
+    /// timeouts ago. If so, the leader may be a member unknown to this one.
     pub(super) fn has_lost_leader(&self, now: u64, timeout: u64) -> bool {
         now >= self.last_message_at.saturating_add(LEADER_LOST_TIMEOUTS * timeout)
     }
 
-    /// Records how much is on the leader's disk. Entries that it sends may not be there yet, but
-    /// what it says is committed is.
+    /// Records how much of the log is known to be on the leader's disk. The entries that a leader
+    /// sends may not be synced yet, but those up to its commit index are.
     pub(super) fn record_leader_end(&mut self, leader: MemberId, commit: u64) {
         let known = if self.leader_end.0 == leader { self.leader_end.1 } else { 0 };
         self.leader_end = (leader, commit.max(known));
     }
 
-    // Contact.
+    // Contact with the cluster.
 
-    /// Records the moment itself, not its distance in counted time, which leaves out how long the
-    /// process stood still.
+    /// Records a contact with the cluster. The time is also stored on the driver's clock, because
+    /// the member's clock omits periods in which the process was frozen.
     pub(super) fn record_contact(&mut self, at: u64, clock: &Clock) {
         if self.contact.is_none_or(|(_, before)| at > before) {
             let ago = clock.elapsed.saturating_sub(at);
@@ -99,20 +101,22 @@ impl LeaderTracker {
 #[derive(Default)]
 pub(super) struct EarlyVote {
     pub(super) at: Option<u64>,
-    /// How long this member lets others go first, and how often it may still ask.
+    /// This member's delay before it campaigns, and the number of attempts remaining.
     step: u64,
     tries: u32,
 }
 
 impl EarlyVote {
-    /// The connection to the leader is closed. `before` is the number of members that ask first.
+    /// Schedules an early election after the connection to the leader closed. `before` is the
+    /// number of members that campaign first.
     pub(super) fn start(&mut self, now: u64, before: usize) {
         self.step = STEP_MS * before as u64;
         self.tries = VOTES_MAX;
         self.at = Some(now + self.step);
     }
 
-    /// Whether this member should ask for votes now. `is_leader_gone`: the leader is still gone.
+    /// Whether this member should campaign now. `is_leader_gone` checks that there is still no
+    /// connected leader.
     pub(super) fn is_due(&mut self, now: u64, is_leader_gone: impl FnOnce() -> bool) -> bool {
         if self.at.is_none_or(|at| now < at) {
             return false;
@@ -120,8 +124,8 @@ impl EarlyVote {
         self.at = None;
         let votes = self.tries > 0 && is_leader_gone();
         if votes {
-            // Two members may ask at the same time and neither win. So they ask again, one after
-            // the other, before the long timeout is over.
+            // Two members may campaign at the same time and split the vote. So they retry, one
+            // after the other, before the normal election timeout expires.
             self.tries -= 1;
             self.at = Some(now + VOTE_AGAIN_MS + self.step);
         }

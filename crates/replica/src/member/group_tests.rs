@@ -12,7 +12,7 @@ use tenure_machine::{LogTime, MemberRole, Op, Reply, Wait, v1};
 /// One member with its directory and its worker.
 struct Node {
     id: MemberId,
-    /// Its real address, whatever the table or a flag says.
+    /// The member's real address, which may differ from the membership table and the flags.
     at: String,
     config: Config,
     disk: MemoryDisk,
@@ -27,7 +27,7 @@ struct Node {
 struct Group {
     nodes: Vec<Node>,
     cut: BTreeSet<u64>,
-    /// Which member can send to which.
+    /// The (sender, receiver) pairs that can currently deliver messages.
     routes: BTreeSet<(MemberId, MemberId)>,
     now: u64,
     boot: u64,
@@ -117,7 +117,8 @@ impl Group {
         self.nodes[at].member.as_mut().unwrap()
     }
 
-    /// Each member dials those whose right address it knows, and can only talk to them.
+    /// Connects each member to the peers for which it has a correct address. It can only send to
+    /// those peers.
     fn connect(&mut self) {
         self.routes.clear();
         for a in 0..self.nodes.len() {
@@ -273,7 +274,7 @@ impl Group {
     }
 }
 
-/// Small files, so that log is removed, and snapshots are needed, soon.
+/// Configures small files, so that the log is soon compacted and lagging members need snapshots.
 fn small_files(config: &mut Config) {
     config.first_segment_bytes = 64 << 10;
     config.segment_bytes = 64 << 10;
@@ -329,7 +330,7 @@ fn any_member_takes_requests() {
         assert!(matches!(group.wait_for_completion(ticket), Completion::Renewed(Ok(_))));
         group.pass(500);
     }
-    // Only asking for the remaining time does not: the leader alone knows that.
+    // A TTL query, which only the leader can serve, does not keep the session alive.
     for _ in 0..2 {
         let ticket = group.member(follower).renew(SessionId(9), TTL_QUERY);
         let Completion::Renewed(Ok(renewal)) = group.wait_for_completion(ticket) else { panic!("it lives") };
@@ -398,7 +399,7 @@ fn forwarded_requests_count_against_the_limits_until_applied() {
     assert_eq!((group.member(follower).requests.sent_bytes, group.member(follower).requests.queue_bytes), (0, 0));
 }
 
-/// Entries from its previous lead have higher positions in its log than its new proposals.
+/// The entries from the leader's previous term have higher log indexes than its new proposals.
 #[test]
 fn a_reelected_leader_does_not_mistake_new_proposals_for_old_ones() {
     let mut group = Group::new(3);
@@ -549,7 +550,7 @@ fn a_mistyped_address_costs_nothing_and_is_corrected() {
     group.add(join(2, 2, &[1]));
     group.until("it votes", |g| g.member(1).status().voters.contains(&MemberId(2)));
     group.until("its address is right", |g| peer_of(g, 2) == "host2:1");
-    // Nor does a wrong address of a working member, even of the leader itself.
+    // A wrong address for a running member is also harmless, even for the leader.
     for id in [1, 2] {
         group.done(1, member_update(id, "typo:1"));
         group.done(1, put("k", b"v"));
@@ -573,7 +574,7 @@ fn an_unreachable_learner_is_never_promoted() {
     group.add(join(3, 3, &[1, 2]));
     group.until("three are registered", |g| g.is_registered(3));
     group.agree();
-    // It has caught up, and its messages still arrive, but it no longer receives any.
+    // The learner has caught up and can still send messages, but no longer receives any.
     let at = group.at(3);
     group.nodes[at].at = "elsewhere:1".to_owned();
     group.pass(2_000);
@@ -658,7 +659,8 @@ fn full_disks_let_members_change() {
     for node in &mut group.nodes {
         node.disk.set_capacity(32 << 20);
     }
-    // The leader may have handed over to another member, before that was known to be full too.
+    // Leadership may have moved to another member before that member's disk was known to be full
+    // too.
     group.pass(5 * REFRESH_MS);
     let leader = group.leader();
     assert_eq!(group.member(leader).submit(put("k", b"v")), Err(AdmissionError::DiskFull));
@@ -728,13 +730,13 @@ fn a_lagging_member_gets_a_snapshot_while_writes_continue() {
     group.agree();
     let at = group.at(late);
     assert!(group.nodes[at].restored >= 1);
-    // And it still has it after a crash.
+    // The member still has the snapshot's state after a crash.
     group.crash(late);
     group.start(late);
     group.agree();
 }
 
-/// Three members. The returned one is down and needs a snapshot.
+/// Creates three members, and returns the id of a stopped member that will need a snapshot.
 fn one_far_behind() -> (Group, u64) {
     let mut group = Group::with(3, small_files);
     let leader = group.leader();
@@ -755,7 +757,7 @@ fn a_crash_at_every_step_of_taking_a_snapshot_leaves_a_member_that_starts() {
         let at = group.at(late);
         for step in 0..20 {
             if step == crash_at / 3 {
-                // Before, between and after jobs of one round.
+                // Crash before, between and after the jobs of one poll.
                 let disk = group.nodes[at].disk.copy();
                 let boot = group.nodes[at].config.boot;
                 group.nodes[at].member = None;
@@ -770,8 +772,8 @@ fn a_crash_at_every_step_of_taking_a_snapshot_leaves_a_member_that_starts() {
     }
 }
 
-/// A crash came between the log and the name of the file. There is also an unused snapshot of
-/// another leader.
+/// A crash happened after the log was reset but before the snapshot file was renamed. The directory
+/// also has an unused snapshot from another leader.
 #[test]
 fn the_snapshot_that_the_log_continues_from_is_found_among_others() {
     let (mut group, late) = one_far_behind();
@@ -800,7 +802,8 @@ fn a_directory_that_is_not_the_registered_one_is_refused() {
         group.done(leader, put(&format!("k{i}"), b"v"));
     }
     group.pass(500);
-    // An old copy is restored. It is from this life, but shorter than what was acknowledged since.
+    // Restore an old copy of the directory. It has the current start number, but lacks entries that
+    // were acknowledged since.
     group.crash(victim);
     let newest = std::mem::replace(&mut group.nodes[at].disk, old_copy);
     group.start(victim);
@@ -892,7 +895,7 @@ fn a_member_needed_for_its_own_registration_is_counted() {
     group.crash(3);
     group.until("two are registered", |g| g.is_registered(2));
     let leader = group.leader();
-    // The other member is lost for good before the third has ever connected.
+    // The other member is lost permanently before the third has ever connected.
     let other = group.others(leader).into_iter().find(|id| *id != 3).unwrap();
     group.crash(other);
     group.start(3);
@@ -903,7 +906,7 @@ fn a_member_needed_for_its_own_registration_is_counted() {
 
 #[test]
 fn a_leader_that_was_added_meanwhile_is_accepted() {
-    // Without TLS, the others must have named it.
+    // Without TLS, the new leader is only accepted if a known member has listed it.
     [true, false].into_iter().for_each(added_meanwhile);
 }
 
@@ -923,7 +926,7 @@ fn added_meanwhile(peers_authenticated: bool) {
     assert!(group.member(late).machine().member(MemberId(4)).is_some());
 }
 
-/// Like a process that was stopped: the operating system keeps its connections open.
+/// A silent member is like a stopped process: the operating system keeps its connections open.
 #[test]
 fn a_member_that_is_silent_is_not_connected() {
     let mut group = Group::new(3);
@@ -943,7 +946,7 @@ fn a_member_that_is_silent_is_not_connected() {
     assert!(is_connected(&mut group));
 }
 
-/// An old copy of its directory is started elsewhere. It is refused, and stops.
+/// An old copy of a member's directory is started elsewhere. The copy is refused, and stops.
 #[test]
 fn a_refused_copy_is_no_alarm_while_the_member_is_connected() {
     let mut group = Group::new(3);
@@ -977,7 +980,7 @@ fn a_directory_rolled_back_by_one_start_is_refused() {
     group.until("this start is registered everywhere", |g| {
         (1..=3).all(|id| g.member(id).machine().member(MemberId(3)).is_some_and(|r| r.boots == hello.boots))
     });
-    // All at once, so that no member records how far its log went.
+    // Crash all members at once, so that none can record how far another's log reached.
     for id in [1, 2, 3] {
         group.crash(id);
     }
@@ -985,7 +988,7 @@ fn a_directory_rolled_back_by_one_start_is_refused() {
     for id in [1, 2, 3] {
         group.start(id);
     }
-    // Starting it repeatedly does not make it newer.
+    // Restarting the old directory repeatedly must not make it seem newer.
     for _ in 0..4 {
         group.pass(500);
         let fault = group.nodes[at].fault.take().unwrap();
@@ -1034,14 +1037,14 @@ fn a_stale_read_is_never_older_than_reported() {
         for other in group.others(alone) {
             group.crash(other);
         }
-        // It gives up its leader, or its own lead, and asks for votes. None of that is a contact
-        // with the others.
+        // The isolated member drops its leader, or steps down, and campaigns. None of that counts
+        // as contact with the cluster.
         group.pass(3_000);
         assert!(contact(&mut group) <= lost, "{} of {lost}, leads: {leads}", contact(&mut group));
         assert!(contact(&mut group) + 200 >= lost, "nor is it much older");
 
-        // A process that stood still had no contact meanwhile, although that time counts for
-        // nothing else.
+        // A frozen process had no contact while it was frozen, although the member's clock
+        // otherwise ignores that time.
         group.now += 60_000;
         group.pass(100);
         assert!(contact(&mut group) <= lost);
@@ -1059,7 +1062,7 @@ fn a_stale_read_is_never_older_than_reported() {
     }
 }
 
-/// Delivers any messages from a connected member.
+/// Delivers arbitrary Raft messages as if a connected member had sent them.
 fn deliver(group: &mut Group, from: u64, to: u64, messages: &[Message]) -> Result<(), Fault> {
     let now = Millis(group.now);
     let member = group.member(to);
@@ -1077,7 +1080,7 @@ fn message(kind: MessageType, term: u64) -> Message {
     message
 }
 
-/// Each of these once crashed a member, or left it in a state without a way out.
+/// Each message in this test once crashed a member, or left it permanently stuck.
 #[test]
 fn no_message_crashes_a_member() {
     use MessageType::*;
@@ -1167,14 +1170,15 @@ fn no_message_crashes_a_member() {
         assert_eq!(after.refused_messages, before.refused_messages + 1, "{text}");
         assert!(group.member(leader).is_leader() && after.term == term, "{text}");
     }
-    // Votes that arrive together with entries and the order to stand, before any were requested.
+    // Votes arrive in one batch with entries and `MsgTimeoutNow`, before the member has requested
+    // any.
     let batch = [
         with(MsgAppend, &|m| m.entries = vec![entry(last + 1, term)]),
         with(MsgTimeoutNow, &|_| {}),
         with(MsgRequestVoteResponse, &|m| m.term = term + 1),
     ];
     deliver(&mut group, leader, follower, &batch).unwrap();
-    // Terms can be raised, but never used up.
+    // A peer can raise the term, but cannot exhaust the range of terms.
     deliver(&mut group, other, follower, &[with(MsgHeartbeat, &|m| (m.term, m.commit) = (1 << 39, 0))]).unwrap();
     assert_eq!(group.member(follower).status().term, 1 << 39);
     group.until("they continue", |g| {
@@ -1201,7 +1205,7 @@ fn leader_only_operations_are_not_accepted_from_peers() {
         behaviour: 1,
         release: "".into(),
     };
-    // Either of the first two would stop every member at each start.
+    // A forged checksum or behaviour version would stop every member at each start.
     let ops = [Op::Checksum { at: Index(1), sum: 7 }, Op::RaiseBehaviour { to: u16::MAX }, of_another];
     for (count, op) in (1..).zip(ops) {
         let origin = Origin { member: from, boot, first: 1 << 40 };
@@ -1228,8 +1232,8 @@ fn a_refusal_does_not_stop_a_member_that_has_a_leader() {
     }
     group.pass(1_000);
     assert!(group.nodes.iter().all(|node| node.fault.is_none()));
-    // When it is cut off, one refusal is not enough, and the refusal of an unknown member does not
-    // count.
+    // A single refusal does not stop an isolated member, and refusals from unknown members are
+    // ignored.
     let alone = group.others(leader)[0];
     let others = group.others(alone);
     group.pass(10_000);
@@ -1259,8 +1263,8 @@ fn an_unknown_peer_is_accepted_only_while_no_leader_is_known() {
             assert!(group.member(to).handle_hello(&stranger(id), 0).is_err(), "{id} at {to}");
         }
     }
-    // A member that was away may find that all members it knew are gone. So it lets in a few
-    // strangers, but not any number.
+    // A member that was offline may find that all the members it knew were replaced. So it accepts
+    // a limited number of unknown peers.
     let alone = group.others(leader)[0];
     group.others(alone).into_iter().for_each(|id| group.crash(id));
     group.pass(4_000);

@@ -7,13 +7,13 @@
 //!
 //! # Which panics, and what prevents them
 //!
-//! These are all places in `raft` 0.7.0 where a message could cause a panic, an overflow, or a
-//! state without a way out.
+//! This list covers all code in `raft` 0.7.0 where a message could cause a panic, an overflow, or a
+//! permanently stuck member.
 //!
 //! Any message:
 //!
 //! - `reset`: no election could follow a term near 2^64. See `is_possible_term`.
-//! - `step`: a message of term 0 counts as the member's own, and sets it back to term 0. Refused.
+//! - `step`: a message with term 0 is treated as local, and resets the member to term 0. Refused.
 //! - `send`, "term should be set": a vote is refused at term 0 because of a priority. No member has
 //!   a priority, so messages with one are refused.
 //! - `step_leader` ("stepped empty MsgProp"), `add_request` and `handle_ready_read_index`
@@ -28,15 +28,15 @@
 //!   `truncate_and_append`, "after is out of range": entries do not follow one another, or have
 //!   term 0. Terms must rise from 1, and indexes must have no gaps.
 //! - `handle_append_entries`, "term must be valid": an index is no longer in the log. The library
-//!   itself answers those below the commit; above it all terms are known.
+//!   itself responds to indexes below the commit index; above it all terms are known.
 //! - `find_conflict_by_term`: searches far back, entry by entry. A log term below that of the
-//!   commit is refused, and for answers `Store::last_of` has already done the search.
-//! - `apply`, at each start again: an entry cannot be read, or follows rules of a newer release.
-//!   `DecodedEntries::read` reads each entry before it is appended.
+//!   commit index is refused, and for responses `Store::last_of` has already done the search.
+//! - `apply`, again at each start: an entry cannot be decoded, or needs a newer release.
+//!   `DecodedEntries::read` decodes each entry before it is appended.
 //!
-//! Answers to a leader:
+//! Responses to a leader:
 //!
-//! - `maybe_decr_to`, `maybe_update`: an index near 2^64 overflows. Answers may only name entries
+//! - `maybe_decr_to`, `maybe_update`: an index near 2^64 overflows. Responses may only name entries
 //!   of this log.
 //! - `maybe_append` at other members: an acknowledgement beyond the log makes the leader send
 //!   something that stops its followers. Refused for the same reason.
@@ -52,8 +52,8 @@
 //!
 //! Votes:
 //!
-//! - `become_leader`, `last_index == persisted`: votes come together with entries and with the
-//!   order to stand, before this member has asked for any. See `Consensus::is_persisted`.
+//! - `become_leader`, `last_index == persisted`: votes arrive together with entries and
+//!   `MsgTimeoutNow`, before this member has requested any. See `Consensus::is_persisted`.
 //!
 //! Nothing from outside reaches the panics of `advance` ("cannot find correspond read state"),
 //! `Inflights::add` and `update_state`.
@@ -61,8 +61,8 @@
 //! # Guarantees
 //!
 //! A message that no correct member sends changes nothing. It is counted, reported once, and its
-//! connection is closed. Other members can raise terms and log time, but not beyond the calendar,
-//! so neither can be used up.
+//! connection is closed. Peers can raise the term and log time, but only up to a bound derived from
+//! wall-clock time, so neither can be exhausted.
 //!
 //! # Limits
 //!
@@ -79,27 +79,29 @@ use raft::eraftpb::{ConfChange, ConfChangeV2, ConfState, Entry, EntryType, Messa
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tenure_machine::{Batch, LogTime, Machine, MemberId, Op, Position, Txn, WallTime};
 
-/// Terms that a member may have missed, whatever its clock shows.
+/// A term up to this far ahead of the member's own is always accepted, regardless of its clock.
 const TERMS_AT_ONCE: u64 = 1 << 10;
-/// A day in 2004, in milliseconds since 1970. Members whose clock is not set use it.
+/// A date in 2004, in Unix milliseconds. Used as the current time if a member's clock is not set.
 const CLOCK_MIN_MS: u64 = 1 << 40;
-/// The highest time of day that is accepted from others. Sums of such times do not overflow.
+/// The highest wall-clock time accepted from peers. Sums of such times do not overflow.
 const WALL_MAX_MS: u64 = 1 << 56;
-/// The highest index that is accepted from others. No log gets there, and sums do not overflow.
+/// The highest log index accepted from peers. No real log reaches it, and sums do not overflow.
 const INDEX_MAX: u64 = 1 << 60;
-/// How many decoded entries are kept until they are applied. Others are decoded again.
+/// How many decoded entries are cached until they are applied. Entries beyond the limit are decoded
+/// again.
 const READ_MAX: usize = 1_024;
 const READ_BYTES_MAX: usize = 16 << 20;
-/// How many messages may wait for a poll. More are dropped; the library sends them again.
+/// How many Raft messages may be queued for a poll. Further messages are dropped, and the sender's
+/// Raft library retransmits them.
 const INBOX_MAX: usize = 4_096;
 const INBOX_BYTES_MAX: usize = 128 << 20;
 
 /// Why a message is discarded.
 #[derive(Debug, PartialEq)]
 pub(super) enum DiscardReason {
-    /// It may have been valid when it was sent. Ignore it.
+    /// The message may have been valid when it was sent, and is ignored.
     Stale,
-    /// No correct member sends it.
+    /// No correct member would send the message.
     Invalid(&'static str),
 }
 
@@ -114,13 +116,13 @@ fn invalid<T>(reason: &'static str) -> CheckResult<T> {
 pub(super) struct Inbox {
     messages: VecDeque<(MemberId, Message)>,
     bytes: usize,
-    /// Messages that no correct member sends.
+    /// The number of invalid messages received.
     pub(super) invalid: u64,
     reports: BTreeMap<MemberId, &'static str>,
 }
 
 impl Inbox {
-    /// Stores a message from one member to the other, given its bytes.
+    /// Decodes a Raft message, checks its sender and receiver, and queues it.
     pub(super) fn put(&mut self, from: MemberId, to: MemberId, bytes: &[u8]) {
         let mut message = Message::default();
         if message.merge_from_bytes(bytes).is_err() || message.from != from.0 || message.to != to.0 {
@@ -147,10 +149,10 @@ impl Inbox {
     }
 }
 
-/// Checks messages against the state of the library and the time of day.
+/// Validates Raft messages against the library's state and the wall-clock time.
 pub(super) struct MessageChecker<'a> {
     raft: &'a Consensus,
-    /// The latest time that it can be now, in milliseconds since 1970.
+    /// An upper bound on the current time, in Unix milliseconds.
     latest_ms: u64,
 }
 
@@ -159,17 +161,18 @@ impl<'a> MessageChecker<'a> {
         Self { raft, latest_ms: wall.0.max(CLOCK_MIN_MS) }
     }
 
-    /// No cluster has had more elections than milliseconds.
+    /// Whether a term is plausible: no cluster has had more elections than milliseconds since 1970.
     fn is_possible_term(&self, term: u64) -> bool {
         term <= self.raft.term().saturating_add(TERMS_AT_ONCE) || term <= self.latest_ms
     }
 
-    /// Log time cannot exceed the time since 1970. Twice that leaves room to continue.
+    /// Whether a log time is plausible. Log time cannot exceed the time since 1970; allowing twice
+    /// that lets it keep advancing.
     fn is_possible_time(&self, ms: u64) -> bool {
         ms <= 2 * self.latest_ms
     }
 
-    /// Whether the library may receive this message of a connected member.
+    /// Checks that a connected member's message is safe to pass to the Raft library.
     pub(super) fn message(&self, m: &Message) -> CheckResult {
         let raft = self.raft.raft();
         let last = raft.raft_log.last_index();
@@ -186,7 +189,8 @@ impl<'a> MessageChecker<'a> {
         let of_this_term = m.term == raft.term;
         if matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot) {
             if m.term < raft.term {
-                // The library answers that the term is over.
+                // The message is from an old term, so the library only responds with the current
+                // term.
                 return Ok(());
             }
             if of_this_term && raft.leader_id != raft::INVALID_ID && raft.leader_id != m.from {
@@ -201,7 +205,8 @@ impl<'a> MessageChecker<'a> {
             MessageType::MsgAppendResponse if leads && (m.index > last || (m.reject && m.reject_hint > m.index)) => {
                 invalid("it names entries that were not sent to it")
             }
-            // A member asks for votes only when everything that it has is on disk.
+            // A member campaigns only when its whole log is on disk, so a vote received now is
+            // stale.
             MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse
                 if !self.raft.is_persisted() =>
             {
@@ -256,7 +261,7 @@ impl<'a> MessageChecker<'a> {
         Ok(())
     }
 
-    /// Whether an entry can be applied. Returns its batch, if it has one.
+    /// Checks that an entry can be applied. Returns its decoded batch, if it has one.
     fn entry(&self, entry: &Entry, skipped_entries: &SkippedEntries, behaviour: u16) -> CheckResult<Option<Batch>> {
         let is_change = match entry.entry_type {
             EntryType::EntryNormal if entry.data.is_empty() || skipped_entries.contains(entry.index, entry.term) => {
@@ -292,8 +297,9 @@ pub(super) struct DecodedEntry {
 pub(super) struct DecodedEntries(VecDeque<DecodedEntry>);
 
 impl DecodedEntries {
-    /// Decodes the entries of a message that the library is about to append. Everything in the log
-    /// must be applicable. `behaviour` is the newest behaviour version that is known here.
+    /// Decodes the entries of a message that the library is about to append, because every entry in
+    /// the log must be applicable. `behaviour` is the newest behaviour version that this member
+    /// supports.
     pub(super) fn read(
         &self,
         m: &Message,
@@ -364,13 +370,14 @@ fn is_valid_configuration(conf: &ConfState) -> bool {
     !voters.is_empty()
         && are_distinct(&[voters, learners, learners_next])
         && are_distinct(&[outgoing, learners])
-        // Only a voter that leaves becomes a learner next.
+        // `learners_next` may only contain outgoing voters.
         && learners_next.iter().all(|id| outgoing.contains(id))
         && (!outgoing.is_empty() || !auto_leave)
 }
 
-/// Whether only a leader may propose this, or a member only about itself. Sent by another member it
-/// could stop all members.
+/// Whether a transaction has an operation that only a leader may propose, or that registers a
+/// member other than the sender. If a peer could forward such an operation, it could stop all
+/// members.
 pub(super) fn is_leader_only(from: MemberId, txn: &Txn) -> bool {
     txn.then.iter().chain(&txn.otherwise).any(|op| match op {
         Op::Genesis { .. }

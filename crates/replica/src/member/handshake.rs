@@ -1,24 +1,24 @@
-//! Decides who may connect. Every connection begins with a hello from each side, and each side
-//! checks the other's.
+//! The peer handshake, which decides who may connect. Each side of a connection first sends a
+//! `Hello`, and checks the one it receives.
 //!
-//! # What a hello must show
+//! # What a `Hello` must prove
 //!
-//! - That it belongs to this cluster. The cluster token separates clusters that were started with
-//!   different tokens, the cluster id those whose members were started separately.
-//! - That it comes from a member: one in the table, in the flags of this start, or named by a
-//!   member.
-//! - That it has the data directory that is registered in the log. A member has promised votes and
-//!   acknowledged entries. A directory that was wiped, swapped or restored from a copy does not
-//!   have them.
+//! - The peer belongs to this cluster. The cluster token separates clusters that were started with
+//!   different tokens, and the cluster id separates clusters whose members were started
+//!   independently.
+//! - The peer is a member: it is in the membership table or this start's flags, or another member
+//!   lists it.
+//! - The peer has the data directory that is registered in the log. A member has cast votes and
+//!   acknowledged entries. A directory that was wiped, swapped or restored from a copy lacks them.
 //!
-//! A member that was away does not know which members were added. While it has no leader, it lets a
-//! few strangers in, because one of them may be the leader that brings it up to date.
+//! A member that was offline may have missed the addition of new members. While it has no leader,
+//! it accepts a few unknown peers, because one of them may be the leader that brings it up to date.
 //!
 //! # Limits
 //!
-//! A member of a static start that was wiped before any other had heard of it is not detected. Nor
-//! is an old copy of a directory from when its member was the only voter: it knows no other member
-//! to ask.
+//! Two cases are not detected. One is an initial member whose directory was wiped before it ever
+//! contacted another member. The other is an old copy of a directory from when its member was the
+//! only voter, because that copy has no peer to check with.
 
 use super::links::Link;
 use super::registration::is_conflicting_start;
@@ -31,12 +31,12 @@ use tenure_machine::{Index, MemberId, MemberRecord, Op};
 /// How many unknown members may be connected at a time.
 pub(super) const UNKNOWN_MAX: usize = 8;
 
-/// What the log says about a member's directory.
+/// A member's data directory, as registered in the log.
 struct RegisteredDirectory {
-    /// `None`: it has never connected.
+    /// The directory's storage id. `None` if the member has never connected.
     storage: Option<[u8; 16]>,
     boots: u64,
-    /// The committed entry that its log is known to have reached.
+    /// The highest committed index that the member's log is known to have reached.
     end: u64,
 }
 
@@ -44,13 +44,13 @@ fn refusal(reason: String) -> Result<(), PeerRefusal> {
     Err(PeerRefusal { fatal: false, reason })
 }
 
-/// The refused member must stop.
+/// Returns a refusal that makes the refused member stop.
 fn fatal(reason: String) -> Result<(), PeerRefusal> {
     Err(PeerRefusal { fatal: true, reason })
 }
 
 impl<D: Disk> Member<D> {
-    /// What this member sends first on each connection.
+    /// The first message that this member sends on each peer connection.
     pub fn hello(&self, wall_ms: u64) -> Hello {
         let (last_index, last_term) = self.raft.store().last();
         Hello {
@@ -74,12 +74,12 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Checks the hello of a connection, whichever side opened it. If it is accepted, that life of
-    /// the peer is connected.
+    /// Checks a peer's `Hello`, whichever side opened the connection. If it is accepted, that
+    /// incarnation of the peer is marked as connected.
     pub fn handle_hello(&mut self, hello: &Hello, wall_ms: u64) -> Result<(), PeerRefusal> {
         if (hello.member, hello.boot) == (self.config.member, self.config.boot) {
-            // This very process: it was dialled at an address that another member had before. The
-            // dialling side sees who answers.
+            // This process dialled itself, at an address that another member had before. The
+            // dialling side detects that from the `Hello` it receives.
             return Ok(());
         }
         if let Err(refusal) = self.check_hello(hello).and_then(|()| self.compare_skipped_entries(hello)) {
@@ -91,7 +91,8 @@ impl<D: Disk> Member<D> {
             }
             return Err(refusal);
         }
-        // Strangers must not push out members.
+        // Only a known member may evict an entry from the address cache, and only that of an
+        // unknown peer.
         let may_replace = self.links.is_full() && self.is_known(hello.member);
         let unknown_peer = self.links.reported_addresses.keys().copied().find(|id| may_replace && !self.is_known(*id));
         self.links.remember_addresses(hello, unknown_peer);
@@ -102,7 +103,7 @@ impl<D: Disk> Member<D> {
         Ok(())
     }
 
-    /// Every connection for messages with that life of a peer is closed.
+    /// Call this when all message connections to one incarnation of a peer have closed.
     pub fn handle_disconnect(&mut self, peer: MemberId, boot: u64) {
         if self.links.connected.get(&peer).is_none_or(|link| link.boot != boot) {
             return;
@@ -112,7 +113,8 @@ impl<D: Disk> Member<D> {
             let index = Index(self.raft.matched(peer).min(self.raft.committed()));
             let has_advanced = self.machine.member(peer).is_some_and(|r| r.is_live() && r.seen < index);
             self.raft.unreachable(peer);
-            // So that any later leader detects a directory that returns with less.
+            // Record the peer's log position, so that any later leader detects if it reconnects
+            // with a shorter log.
             if has_advanced && !self.stopping {
                 self.propose_soon(Op::MemberSeen { id: peer, index });
             }
@@ -121,7 +123,8 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// The leader's process has ended, or the network path to it is broken.
+    /// Schedules an early election, because the leader's process has ended or the network path to
+    /// it is broken.
     fn handle_leader_disconnect(&mut self, leader: MemberId) {
         let (own, voters) = (self.config.member.0, &self.raft.conf().voters);
         if self.stopping || !voters.contains(&own) {
@@ -132,7 +135,7 @@ impl<D: Disk> Member<D> {
         self.early_vote.start(self.clock.elapsed, before);
     }
 
-    /// A peer refused this member's hello.
+    /// Records that a peer refused this member's `Hello`.
     pub fn handle_refusal(&mut self, by: MemberId, refusal: &PeerRefusal) {
         if !self.is_known(by) {
             return;
@@ -143,7 +146,7 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    // Checks of a hello.
+    // Validating a peer's `Hello`.
 
     fn check_hello(&self, hello: &Hello) -> Result<(), PeerRefusal> {
         let name = &hello.name;
@@ -171,7 +174,8 @@ impl<D: Disk> Member<D> {
             None if self.is_known(hello.member) || self.may_be_added_since(hello) => {
                 self.check_directory(hello, self.known_directory(hello.member))
             }
-            // Started with other new members, it would found a second cluster beside this one.
+            // The peer was started as an initial member of a new cluster, and would create a second
+            // cluster beside this one.
             None if own != 0 && hello.cluster == 0 && hello.join == [0; 16] => fatal(format!(
                 "`{name}` was started to found a cluster with this member, which has one already: add `{name}` with \
                  `tenure member add`, and start it as that says"
@@ -180,22 +184,24 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Whether it may be a member that was added while this one was away. A member with a leader
-    /// learns of every member from the log, and need not accept strangers.
+    /// Whether an unknown peer may have been added while this member was offline. A member with a
+    /// leader learns of every member from the log, and need not accept unknown peers.
     fn may_be_added_since(&self, hello: &Hello) -> bool {
         let (last_index, last_term) = self.raft.store().last();
         let own = self.machine.cluster();
         let unknown = self.links.connected.keys().filter(|id| !self.is_known(**id));
         let knows_more = (hello.last_term, hello.last_index) >= (last_term, last_index);
         let is_one_of_few = self.links.connected.contains_key(&hello.member) || unknown.count() < UNKNOWN_MAX;
-        // Without TLS any process could claim this, so there a known member must have named it.
+        // Without TLS any process could claim to be a new member, so a known member must have
+        // listed it.
         let is_trusted = self.config.peers_authenticated || self.raft.conf().voters.is_empty();
         is_trusted && self.may_not_know_leader() && is_one_of_few && (own == 0 || (hello.cluster == own && knows_more))
     }
 
     fn check_record(&self, hello: &Hello, record: &MemberRecord) -> Result<(), PeerRefusal> {
         let name = &record.name;
-        // Until the configuration no longer contains it, its vote may be needed for that change.
+        // A removed member is accepted until it leaves the Raft configuration, because that change
+        // may need its vote.
         if !record.is_live() && !self.raft.is_configured(record.id) {
             return fatal(removed(name));
         }
@@ -230,9 +236,9 @@ impl<D: Disk> Member<D> {
         Ok(())
     }
 
-    /// What is known of a member's directory. After a start, entries count too that are in the log
-    /// but not known to be committed: they may have been applied before, and they come from the
-    /// member itself.
+    /// The registered state of a member's data directory. This includes log entries that are not
+    /// yet known to be committed: they may have been applied before a restart, and the member
+    /// itself proposed them.
     fn known_directory(&self, id: MemberId) -> RegisteredDirectory {
         let record = self.machine.member(id);
         let mut known = RegisteredDirectory {
@@ -260,8 +266,9 @@ impl<D: Disk> Member<D> {
         known
     }
 
-    /// Members that leave out different entries have different states. A member that joins has
-    /// applied nothing, so it adopts what the members of its token leave out.
+    /// Refuses a peer that skips different log entries, because its state would differ. A joining
+    /// member has applied nothing yet, so it adopts the skipped entries of the members in its join
+    /// token.
     fn compare_skipped_entries(&mut self, hello: &Hello) -> Result<(), PeerRefusal> {
         let missing: Vec<_> = hello
             .skipped_entries
@@ -294,7 +301,7 @@ impl<D: Disk> Member<D> {
 
     // Known members.
 
-    /// Whether it is, or should be, a member according to this member or to a connected one.
+    /// Whether `id` is a current or pending member, according to this member or a connected one.
     pub(super) fn is_known(&self, id: MemberId) -> bool {
         let names = |link: &Link| link.stats.as_ref().is_some_and(|f| f.members.contains(&id.0));
         self.is_listed(id) || self.links.connected.iter().any(|(by, link)| names(link) && self.is_listed(*by))
@@ -302,15 +309,15 @@ impl<D: Disk> Member<D> {
 
     pub(super) fn is_listed(&self, id: MemberId) -> bool {
         let joined = self.config.join.iter().flat_map(|join| &join.peers);
-        // The flags name the founders of a cluster. Later they have no effect.
+        // The flags list the initial members, and are ignored once the cluster exists.
         let founders = self.config.peers.iter().filter(|_| self.machine.cluster() == 0);
         self.raft.is_configured(id)
             || self.machine.member(id).is_some_and(MemberRecord::is_live)
             || founders.chain(joined).any(|(known, ..)| *known == id)
     }
 
-    /// Whether this member knows no leader among the members it knows: then the leader may be a
-    /// stranger.
+    /// Whether this member has found no leader among its known peers, so that the leader may be an
+    /// unknown peer.
     pub(super) fn may_not_know_leader(&self) -> bool {
         self.raft.conf().voters.is_empty()
             || (self.lead.is_none()

@@ -1,27 +1,28 @@
-//! What a leader does: it takes over, proposes requests, and proposes what is due.
+//! The leader's work: taking over, proposing requests, and proposing time-based operations.
 //!
 //! # Taking over
 //!
 //! A new leader has every committed entry in its log, but may not have applied all of them. So it
-//! answers nothing until an entry of its own term is applied. From then on the state is current,
+//! serves no requests until an entry of its own term is applied. From then on its state is current,
 //! and every session gets a deadline.
 //!
 //! The first leader of a cluster writes the identity of the cluster to the log: the genesis.
 //!
 //! # Log time
 //!
-//! The state machine gets the time only from the leader's entries. A new leader continues from the
-//! newest stamp in its log, applied or not, and adds what its own clock has counted since then. So
-//! log time never goes back, and time without a leader does not count against leases. The length of
-//! that time is logged separately (`away_ms`), for delays.
+//! The state machine gets the time only from the timestamps in the leader's entries. A new leader
+//! continues from the newest timestamp in its log, applied or not, and adds the time elapsed on its
+//! own clock. So log time never runs backwards, and time without a leader does not count against
+//! leases. The time without a leader is logged separately (`away_ms`), for delays.
 //!
-//! An idle cluster still needs stamps: when a wait ends, when a time of day comes that a caller has
-//! named, and now and then, so that a new leader is never far behind. `next_stamp` computes when.
+//! An idle cluster still needs timestamps: when a wait expires, when a date that a caller specified
+//! arrives, and periodically, so that a new leader is never far behind. `next_stamp_at` computes
+//! when the next one is due.
 //!
-//! # What is due
+//! # Time-based operations
 //!
-//! Nothing in the state machine happens by itself. The leader proposes that a session has ended,
-//! that history is compacted, that the members compare their states, or only the current time.
+//! The state machine does nothing by itself. The leader proposes session expiries, history
+//! compaction, state checksums, and entries that only carry the current time.
 
 use super::requests::{Requester, weight};
 use super::timers::Timer;
@@ -33,27 +34,28 @@ use raft::eraftpb::{Entry, EntryType};
 use std::collections::BTreeMap;
 use tenure_machine::{Batch, Index, LogTime, Machine, MemberId, Op, Origin, Term, Txn};
 
-/// How often log time is stamped while a deadline is near, and otherwise.
+/// How often the leader logs a timestamp when a deadline is near, and when none is.
 const STAMP_NEAR_MS: u64 = 5_000;
 const STAMP_FAR_MS: u64 = 300_000;
 const NEAR_MS: u64 = 3_600_000;
 
 pub(super) struct LeaderState {
     pub(super) term: u64,
-    /// Log time at promotion, and the member's own time then.
+    /// The log time and the member's clock when this member became leader.
     base: LogTime,
     since: u64,
-    /// How long there was no leader until then, and what the member's clock had missed.
+    /// The total time without a leader, and `Clock::missed`, when this member became leader.
     away_ms: u64,
     missed: u64,
-    /// The newest stamp that it put into the log.
+    /// The newest timestamp that this leader has proposed.
     stamped: LogTime,
-    /// An entry of this term is applied: from now on the state is current.
+    /// Whether an entry of this term has been applied, which means that the state is current.
     pub(super) serving: bool,
-    /// The first entry of the cluster is proposed.
+    /// Whether this leader has proposed the cluster's genesis entry.
     pub(super) genesis: bool,
-    /// Data directories whose registration is in the log but not applied yet. They already count:
-    /// otherwise a member whose vote is needed for its own registration could not connect.
+    /// Data directories whose registration is in the log but not applied yet. They are treated as
+    /// registered, or else a member whose vote is needed for its own registration could not
+    /// connect.
     registered: BTreeMap<MemberId, [u8; 16]>,
 }
 
@@ -84,18 +86,18 @@ impl LeaderState {
         stamp
     }
 
-    /// How long there has been no leader until now.
+    /// The total time that the cluster has had no running leader.
     pub(super) fn away_ms(&self, clock: &Clock) -> u64 {
         self.away_ms.saturating_add(clock.missed - self.missed)
     }
 
-    /// The member's own time at which the next entry must be stamped. `is_idle`: no entry is in
-    /// progress.
+    /// When the next timestamp must be proposed, on the member's clock. `is_idle` means that no
+    /// proposed entry is in flight.
     fn next_stamp_at(&self, clock: &Clock, machine: &Machine, is_idle: bool) -> u64 {
         let deadline = machine.next_deadline(self.away_ms(clock));
         let near = deadline.is_some_and(|d| d.0 <= self.stamped.0.saturating_add(NEAR_MS));
         let regular = self.stamped.plus(if near { STAMP_NEAR_MS } else { STAMP_FAR_MS });
-        // A deadline that an entry in progress has already stamped needs no other.
+        // A deadline needs no new timestamp if an entry in flight already has a later one.
         let stamp = deadline.filter(|d| *d > self.stamped || is_idle).map_or(regular, |d| d.min(regular));
         self.since.saturating_add(stamp.0.saturating_sub(self.base.0))
     }
@@ -109,8 +111,8 @@ impl LeaderState {
         }
     }
 
-    /// The data directory of a member: from the state, or else from a registration that is not
-    /// applied yet.
+    /// The storage id of a member's data directory, from the state or else from a registration that
+    /// is not applied yet.
     pub(super) fn registered(&self, machine: &Machine, id: MemberId) -> Option<[u8; 16]> {
         let applied = machine.member(id).filter(|r| r.has_registered()).map(|r| r.storage);
         applied.or_else(|| self.registered.get(&id).copied())
@@ -120,7 +122,7 @@ impl LeaderState {
 impl<D: Disk> Member<D> {
     // Taking over, and stepping down.
 
-    /// Adapts to the role that the consensus library has given to this member.
+    /// Updates the leader state to match this member's role in the Raft library.
     pub(super) fn sync_role(&mut self) -> Result<(), Fault> {
         let (leads, term, now) = (self.raft.leads(), self.raft.term(), self.clock.elapsed);
         if self.lead.as_ref().is_some_and(|lead| !leads || lead.term != term) {
@@ -139,11 +141,11 @@ impl<D: Disk> Member<D> {
     fn become_leader(&mut self, term: u64) -> Result<(), Fault> {
         let applied = self.machine.position().index.0;
         let batches = self.unapplied_batches().collect::<Result<Vec<_>, _>>()?;
-        // Time must not go back when these entries are applied.
+        // Continue from the newest unapplied timestamp, so that log time never runs backwards.
         let stamp = batches.iter().map(|batch| batch.stamp).fold(self.machine.stamp(), LogTime::max);
         let (wall, mut away_ms) = batches.last().map_or(self.machine.wall(), |batch| (batch.wall, batch.leaderless_ms));
-        // The time without a leader is measured by the time of day. If that has gone back, it
-        // counts as zero.
+        // The time without a leader is measured by the wall clock. If that clock has jumped
+        // backwards, the time is taken as zero.
         if wall.0 > 0 {
             away_ms = away_ms.saturating_add(self.clock.wall.0.saturating_sub(wall.0));
         }
@@ -153,8 +155,8 @@ impl<D: Disk> Member<D> {
         if self.disk_full() {
             self.requests.refuse_growth(&mut self.outbox);
         }
-        // The previous leader had this much, and all of it will be committed. If its directory
-        // returns with less, it is not the same.
+        // Record how much log the previous leader had; all of it will be committed. If it
+        // reconnects with less, its directory was rolled back.
         let (old, index) = self.leader_tracker.leader_end;
         let last = self.raft.store().last_index();
         if index <= last && self.machine.member(old).is_some_and(|r| r.is_live() && r.seen.0 < index) {
@@ -184,23 +186,23 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// The first entry with content: the identity of the cluster.
+    /// Proposes the cluster's first entry with content, which sets the cluster's identity.
     fn genesis(&mut self) -> Result<(), Fault> {
         let issuer = std::array::from_fn(|i| self.config.random[16 + i]);
         let cluster = mix(u128::from_le_bytes(issuer) as u64) | 1;
         if let Some(lead) = &mut self.lead {
             lead.genesis = true;
         }
-        // No caller waits for it: their numbers begin at 1.
+        // Request number 0 means that no caller is waiting: caller numbers start at 1.
         let origin = Origin { member: self.config.member, boot: self.config.boot, first: 0 };
-        // The newest rules that all connected members know. A member that comes later with an older
-        // release is refused, with the advice to run a newer one.
+        // Use the newest behaviour version that all connected members support. A member that
+        // connects later with an older release is refused, with the advice to upgrade.
         let behaviour = self.links.connected.values().map(|link| link.behaviour).fold(self.config.behaviour, u16::min);
         let genesis = Op::Genesis { cluster, issuer, behaviour };
         self.propose_batch(origin, vec![Txn::of(genesis)], self.clock.elapsed).map(|_| ())
     }
 
-    /// An entry of this term is applied.
+    /// Starts the deadlines of all sessions, once an entry of this leader's term has been applied.
     pub(super) fn start_serving(&mut self) {
         let now = self.clock.elapsed;
         for (id, token, ttl_ms, checkpoint) in self.machine.session_times() {
@@ -216,8 +218,8 @@ impl<D: Disk> Member<D> {
         self.requests.push(txn, size, self.clock.elapsed, Requester::Leader);
     }
 
-    /// Proposes everything that waits, as several entries if it is large or comes from several
-    /// members. A member that does not lead sends it to the leader.
+    /// Proposes all queued transactions, as several entries if they are large or come from several
+    /// members. A follower forwards them to the leader instead.
     pub(super) fn propose(&mut self) -> Result<(), Fault> {
         let max_bytes = self.config.max_batch_bytes;
         let Some(lead) = &self.lead else {
@@ -249,7 +251,7 @@ impl<D: Disk> Member<D> {
         Ok(())
     }
 
-    /// Returns whether the library accepted the entry.
+    /// Proposes one entry, and returns whether the Raft library accepted it.
     fn propose_batch(&mut self, origin: Origin, txns: Vec<Txn>, arrived: u64) -> Result<bool, Fault> {
         let Some(lead) = &mut self.lead else { return Ok(false) };
         let (stamp, away_ms) = (lead.stamp(&self.clock), lead.away_ms(&self.clock));
@@ -262,15 +264,16 @@ impl<D: Disk> Member<D> {
         Ok(true)
     }
 
-    // What is due.
+    // Time-based operations.
 
-    /// Time reaches the state only through entries. One is due when a wait ends, at a time of day
-    /// that a caller has named, and now and then.
+    /// When the next timestamp entry is due. The state machine only sees time through entries, so
+    /// one is needed when a wait expires, at a date that a caller specified, and periodically.
     fn next_stamp_at(&self) -> Option<u64> {
         let lead = self.lead.as_ref().filter(|l| l.serving)?;
         let is_idle = self.requests.proposed.is_empty();
         let stamp = lead.next_stamp_at(&self.clock, &self.machine, is_idle);
-        // An entry in progress may already have that time of day.
+        // Ignore wall-clock deadlines while an entry is in flight, because it may already cover
+        // them.
         let wall_deadline = self.machine.next_wall_deadline().filter(|_| is_idle);
         let wall_deadline = wall_deadline.map(|at| self.clock.elapsed + at.0.saturating_sub(self.clock.wall.0));
         Some(wall_deadline.map_or(stamp, |at| at.min(stamp)))
@@ -282,7 +285,7 @@ impl<D: Disk> Member<D> {
         advances && !self.stopping && self.next_stamp_at().is_some_and(|at| at <= self.clock.elapsed)
     }
 
-    /// When a leader that serves must do something by itself.
+    /// When a serving leader next has to propose a time-based operation.
     pub(super) fn next_due_at(&self) -> Option<u64> {
         let stamp = self.next_stamp_at()?;
         if self.timers.is_urgent(Timer::Reconcile) {
@@ -291,7 +294,8 @@ impl<D: Disk> Member<D> {
         Some(self.deadlines.next().map_or(stamp, |at| at.min(stamp)))
     }
 
-    /// Proposes what a leader must do by itself.
+    /// Proposes the leader's time-based operations that are due: session expiries, compaction and
+    /// state checksums.
     pub(super) fn propose_due(&mut self) {
         if self.stopping || !self.is_leader() {
             return;
@@ -311,7 +315,8 @@ impl<D: Disk> Member<D> {
         if self.timers.is_due(Timer::CompareStates, now)
             && let Some(op) = self.machine.checksum_due()
         {
-            // The state reports it as due until one is applied, but one in progress is enough.
+            // The state machine reports a checksum as due until one is applied, so the timer
+            // prevents duplicates meanwhile.
             self.timers.reset(Timer::CompareStates, now);
             due.push(op);
         }

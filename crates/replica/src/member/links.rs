@@ -1,20 +1,22 @@
-//! The other members as this one sees them: which are connected, what they report, and their
+//! This member's view of its peers: which are connected, the stats they report, and their
 //! addresses.
 //!
 //! # Connections
 //!
-//! A link is one life of a peer whose hello was accepted. It records when the peer was last heard,
-//! and when it last answered something: a peer may be heard although it receives nothing from here.
+//! A link represents one incarnation of a peer whose `Hello` was accepted. It records the time of
+//! the peer's last message and, separately, of its last response: a peer may be able to send
+//! without being able to receive.
 //!
 //! # Addresses
 //!
-//! The table of members has one address for each, which may be mistyped or old. So the addresses
-//! that a peer reports itself are tried too, and kept apart from the table.
+//! The membership table has one address for each member, which may be mistyped or outdated. So the
+//! addresses that a peer reports for itself are also tried, and are stored separately from the
+//! table.
 //!
 //! # Limits
 //!
-//! Any process can connect and be refused. So the memory for strangers is limited, and they cannot
-//! push out members.
+//! Any process can connect and be refused. So the memory used for unknown peers is limited, and
+//! they cannot evict members.
 
 use crate::peer::{Hello, PeerStats};
 use raft::eraftpb::ConfState;
@@ -22,25 +24,26 @@ use std::collections::BTreeMap;
 use tenure_machine::MemberId;
 
 const PROBLEMS_MAX: usize = 32;
-/// How many members are remembered with the addresses that they report, and how many addresses of
-/// each.
+/// The limits on the cache of self-reported addresses: the number of peers, and the addresses per
+/// peer.
 const REPORTS_MAX: usize = 64;
 const ADDRESSES_MAX: usize = 8;
 /// A larger difference between the clocks of two members is reported.
 pub(super) const SKEW_MS: u64 = 10_000;
-/// Members send each other facts every second. A member that is silent for this long is frozen, or
-/// the network drops its messages: the operating system keeps the connection open in both cases.
+/// Members exchange stats every second. A peer that is silent for this long is frozen, or the
+/// network drops its messages; the operating system keeps the connection open in both cases.
 pub(super) const SILENT_MS: u64 = 5_000;
 
-/// A peer that is connected, in one life of it.
+/// One incarnation of a connected peer.
 pub(super) struct Link {
     pub(super) boot: u64,
     pub(super) storage: [u8; 16],
     pub(super) behaviour: u16,
-    /// The address at which it found this member; empty if it did not open the connection.
+    /// The address at which the peer reached this member. Empty if this member opened the
+    /// connection.
     pub(super) found_at: String,
     pub(super) last_message_at: u64,
-    /// When it last answered something that this member had sent it.
+    /// When the peer last responded to a heartbeat or append from this member.
     pub(super) last_response_at: Option<u64>,
     pub(super) stats: Option<PeerStats>,
     pub(super) skew_ms: i64,
@@ -51,8 +54,8 @@ pub(super) struct Links {
     pub(super) connected: BTreeMap<MemberId, Link>,
     /// Problems with peers that an operator should know about.
     pub(super) problems: BTreeMap<MemberId, String>,
-    /// The names and addresses that members report. Some are not in the table yet, or are there
-    /// with an old address.
+    /// The names and addresses that peers report for themselves. The membership table may lack a
+    /// peer, or have an outdated address for it.
     pub(super) reported_addresses: BTreeMap<MemberId, (String, Vec<String>)>,
     /// Changes whenever the list of members to connect to may have changed, or their addresses.
     pub(super) version: u64,
@@ -61,7 +64,7 @@ pub(super) struct Links {
 impl Links {
     // Connections.
 
-    /// From now on this life of the peer is connected.
+    /// Marks this incarnation of the peer as connected.
     pub(super) fn connect(&mut self, hello: &Hello, now: u64, wall_ms: u64) {
         self.problems.remove(&hello.member);
         let skew_ms = i64::try_from(hello.wall_ms).unwrap_or(i64::MAX).saturating_sub_unsigned(wall_ms);
@@ -85,13 +88,14 @@ impl Links {
         self.connected.insert(hello.member, link);
     }
 
-    /// When the slowest member of the fastest majority was last heard. During a joint
-    /// configuration, both majorities count.
+    /// The latest time by which a majority of voters had sent a message. A joint configuration
+    /// needs both of its majorities.
     pub(super) fn quorum_contact_at(&self, conf: &ConfState, own: MemberId, now: u64) -> Option<u64> {
         let last_message = |id: &u64| {
             if *id == own.0 { now } else { self.connected.get(&MemberId(*id)).map_or(0, |l| l.last_message_at) }
         };
-        // Called for each request: comparing a handful of voters in place is cheapest.
+        // This runs for every request. With a handful of voters, a quadratic scan without
+        // allocation is cheapest.
         let of = |voters: &[u64]| {
             let by_majority = |at: &u64| voters.iter().filter(|id| last_message(id) >= *at).count() > voters.len() / 2;
             voters.iter().map(last_message).filter(by_majority).max()
@@ -102,13 +106,13 @@ impl Links {
 
     // Addresses.
 
-    /// Whether a stranger must be forgotten to make room for the next one.
+    /// Whether the cache of self-reported addresses is full, so that a new peer needs an eviction.
     pub(super) fn is_full(&self) -> bool {
         self.reported_addresses.len() >= REPORTS_MAX
     }
 
-    /// Remembers the addresses that a peer reports for itself, to connect to it there. `unknown_peer`
-    /// may be forgotten to make room.
+    /// Caches the addresses that a peer reports for itself, to dial it there. If the cache is full,
+    /// `unknown_peer` is evicted.
     pub(super) fn remember_addresses(&mut self, hello: &Hello, unknown_peer: Option<MemberId>) {
         let reported = (hello.name.clone(), hello.addresses.iter().take(ADDRESSES_MAX).cloned().collect::<Vec<_>>());
         let known = self.reported_addresses.get(&hello.member);
@@ -128,7 +132,7 @@ impl Links {
     pub(super) fn record_problem(&mut self, peer: MemberId, problem: String, is_known: bool) {
         let max = if is_known { PROBLEMS_MAX } else { PROBLEMS_MAX / 4 };
         let is_present = self.problems.contains_key(&peer);
-        // Later messages about a stranger are ignored.
+        // Only the first problem with an unknown peer is recorded.
         let should_record = if is_present { is_known } else { self.problems.len() < max };
         if should_record {
             self.problems.insert(peer, problem);

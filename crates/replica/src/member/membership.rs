@@ -1,17 +1,17 @@
-//! Who should be a member, who votes, and who leads next.
+//! Cluster membership and leadership transfer.
 //!
 //! # The table and the configuration
 //!
-//! Membership is a table in the state, changed by ordinary transactions. Votes are counted by the
-//! configuration of the consensus library, which is changed by entries of its own. The leader
-//! adapts the configuration to the table, one change at a time:
+//! Membership is a table in the state machine, changed by ordinary transactions. Votes are counted
+//! by the Raft configuration, which is changed by separate log entries. The leader adapts the
+//! configuration to the table, one change at a time:
 //!
-//! - A new member first learns, and votes when it has caught up.
+//! - A new member starts as a learner, and becomes a voter when it has caught up.
 //! - A member that replaces another is added in the same change that removes the other.
-//! - A leader that is to be removed first hands over.
+//! - A leader that is to be removed first transfers leadership.
 //!
 //! Each member keeps its own row of the table correct: its directory, its release, and its address.
-//! An address at which others have reached it wins, so an address that was mistyped or has changed
+//! It prefers an address at which peers have actually reached it, so a mistyped or changed address
 //! does not cut it off.
 //!
 //! # Which acknowledgements count
@@ -37,15 +37,15 @@ use raft_proto::new_conf_change_single;
 use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::{MemberId, MemberRecord, MemberRole, Op, Txn};
 
-/// A learner that lacks no more entries than this has caught up.
+/// A learner has caught up when it is at most this many entries behind.
 const CAUGHT_UP_LAG_MAX: u64 = 256;
 
 impl<D: Disk> Member<D> {
     // Addresses of members.
 
-    /// The members to connect to: id, name, and possible addresses. First the address in the table,
-    /// then what the member reported itself, and last the flags or the token of this start, which
-    /// may be old.
+    /// The members to connect to: id, name, and candidate addresses. The address from the
+    /// membership table comes first, then the addresses that the peer reported, and last the
+    /// addresses from this start's flags or join token, which may be outdated.
     pub fn peers(&self) -> Vec<(MemberId, String, Vec<String>)> {
         let mut peers: BTreeMap<MemberId, (String, Vec<String>)> = BTreeMap::new();
         let mut add = |id: MemberId, name: &str, address: &str| {
@@ -59,7 +59,8 @@ impl<D: Disk> Member<D> {
             addresses.iter().for_each(|address| add(*id, name, address));
         }
         let joined = self.config.join.iter().flat_map(|j| &j.peers);
-        // The flags of a restored or imported member may name founders that its cluster never had.
+        // The flags of a restored or imported member may list initial members that its cluster
+        // never had.
         let founders = self.config.peers.iter().filter(|(id, ..)| self.is_listed(*id));
         founders.chain(joined).for_each(|(id, name, address)| add(*id, name, address));
         // A member that is to be removed stays connected until the configuration no longer contains
@@ -69,7 +70,7 @@ impl<D: Disk> Member<D> {
         peers.into_iter().map(|(id, (name, addresses))| (id, name, addresses)).collect()
     }
 
-    /// Changes when `peers` may return something else.
+    /// A counter that changes whenever the result of `peers` may have changed.
     pub fn peers_version(&self) -> u64 {
         self.machine.members_version() + self.links.version
     }
@@ -79,8 +80,8 @@ impl<D: Disk> Member<D> {
         self.machine.member(id).is_some_and(|record| !record.is_live())
     }
 
-    /// The address that the table should have for this member, if it has a wrong one. Only a member
-    /// without others to ask uses the address from its flags.
+    /// The correct address for this member, if the membership table has a wrong one. The address
+    /// from the flags is trusted without confirmation by a peer only in a single-member cluster.
     fn corrected_address(&mut self, record: &MemberRecord) -> Option<Box<str>> {
         let configured = self.config.address();
         if !self.machine.members().any(|other| other.is_live() && other.id != record.id) {
@@ -92,8 +93,8 @@ impl<D: Disk> Member<D> {
         self.registration.corrected_address(&record.peer, configured, &found, self.clock.elapsed)
     }
 
-    /// The URLs for this member's clients. A loopback address is useless on another machine, so it
-    /// is left out if there are members on other machines.
+    /// The client URLs that this member publishes. Loopback URLs are omitted if any member runs on
+    /// another machine, where they would be useless.
     fn client_urls(&self) -> Vec<Box<str>> {
         let is_elsewhere = |other: &MemberRecord| other.id != self.config.member && !is_loopback(&other.peer);
         let spread = self.machine.members().any(|other| other.is_live() && is_elsewhere(other));
@@ -101,7 +102,8 @@ impl<D: Disk> Member<D> {
         urls.map(|url| url.as_str().into()).collect()
     }
 
-    /// Registers this start with the cluster, and repeats that until the table has it.
+    /// Registers this start of the member with the cluster, and retries until the membership table
+    /// records it.
     pub(super) fn register(&mut self) {
         let now = self.clock.elapsed;
         let can_propose = match &self.lead {
@@ -137,7 +139,7 @@ impl<D: Disk> Member<D> {
         self.registration.registering = Some(number);
     }
 
-    /// Stops this member if others refuse its directory and it has no contact with the group.
+    /// Stops this member if peers refuse its data directory and it has no contact with the cluster.
     pub(super) fn stop_if_refused(&mut self) {
         let Some(reason) = self.registration.refusal(self.clock.elapsed) else { return };
         if self.raft.is_alone() || self.has_quorum_contact() {
@@ -151,7 +153,8 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Neither the configuration nor the table contains this member any more: it was removed.
+    /// Stops this member once it has been removed from both the Raft configuration and the
+    /// membership table.
     pub(super) fn stop_if_removed(&mut self) {
         let (own, conf) = (self.config.member, self.raft.conf());
         if !self.raft.is_configured(own)
@@ -164,7 +167,7 @@ impl<D: Disk> Member<D> {
 
     // Changes by the leader.
 
-    /// Adapts the configuration to the table of members, one change at a time.
+    /// Adapts the Raft configuration to the membership table, one change at a time.
     pub(super) fn reconcile(&mut self) -> Result<(), Fault> {
         if !self.is_leader() || self.stopping || self.machine.cluster() == 0 {
             return Ok(());
@@ -184,7 +187,7 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// The first leader adds the members of a static start to the table.
+    /// Adds the initial members from the flags to the membership table. The first leader does this.
     fn add_founders(&mut self) {
         let voters = self.raft.conf().voters.iter().map(|id| MemberId(*id));
         let missing: Vec<_> = voters
@@ -205,8 +208,8 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Raises the behaviour version to what the oldest release among the members knows. A member
-    /// that has never connected does not count: it has no state yet.
+    /// Raises the cluster's behaviour version to the newest that all members support. A member that
+    /// has never connected is ignored, because it has no state yet.
     fn raise_behaviour(&mut self) {
         let eligible = all_members(self.raft.conf()).map(MemberId).filter_map(|id| {
             let registered = self.machine.member(id).filter(|r| r.has_registered()).map(|r| r.behaviour);
@@ -221,7 +224,8 @@ impl<D: Disk> Member<D> {
     fn next_change(&mut self) -> Option<ConfChangeV2> {
         let conf = self.raft.conf().clone();
         if !conf.voters_outgoing.is_empty() {
-            // A leader was lost in the middle of a change. Its successor completes it.
+            // The previous leader failed during a joint configuration. An empty change completes
+            // the transition.
             return Some(ConfChangeV2::default());
         }
         let mut changes = Vec::new();
@@ -270,8 +274,8 @@ impl<D: Disk> Member<D> {
         (!changes.is_empty()).then(|| ConfChangeV2 { changes, ..ConfChangeV2::default() })
     }
 
-    /// Whether it may vote. It must have answered just now: a member that can reach this one but
-    /// cannot be reached would cost the majority.
+    /// Whether a learner may be promoted to voter. It must have responded recently: promoting a
+    /// member that can send but not receive could cost the cluster its quorum.
     fn has_caught_up(&self, id: MemberId) -> bool {
         let registered = self.machine.member(id).is_some_and(MemberRecord::has_registered);
         let last_response_at = self.links.connected.get(&id).and_then(|link| link.last_response_at);
@@ -284,8 +288,8 @@ impl<D: Disk> Member<D> {
             })
     }
 
-    /// Whether an acknowledgement may count. It must come from the registered directory; while too
-    /// few directories are registered, others count too.
+    /// Whether a peer's acknowledgement may count towards a quorum. It must come from the peer's
+    /// registered data directory, unless too few directories are registered to form a majority.
     pub(super) fn counts_toward_quorum(&self, from: MemberId) -> bool {
         let (Some(link), Some(lead)) = (self.links.connected.get(&from), &self.lead) else { return false };
         if self.config.sabotage == Some(Sabotage::ForgetStorage) {
@@ -302,9 +306,10 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    // Who leads next.
+    // Leadership transfer.
 
-    /// Hands leadership to `to`, or to the voter with the longest log. Returns the chosen member.
+    /// Transfers leadership to `to`, or to the voter with the longest log. Returns the chosen
+    /// member.
     pub fn transfer_leadership(&mut self, to: Option<MemberId>) -> Result<MemberId, AdmissionError> {
         if self.lead.is_none() {
             return Err(AdmissionError::NoQuorum);
@@ -320,8 +325,8 @@ impl<D: Disk> Member<D> {
         Ok(id)
     }
 
-    /// Like [`Self::transfer_leadership`], at any member: a follower sends the request to the leader. If no
-    /// member is named, a follower that votes proposes itself.
+    /// Like [`Self::transfer_leadership`], but works on any member: a follower sends the request to
+    /// the leader. If `to` is `None`, a follower that is a voter nominates itself.
     pub fn request_leadership_transfer(&mut self, to: Option<MemberId>) -> Result<MemberId, AdmissionError> {
         let own = self.config.member;
         let Some((leader, _)) = self.connected_leader() else { return self.transfer_leadership(to) };
@@ -337,7 +342,7 @@ impl<D: Disk> Member<D> {
         self.lead.is_some() && self.raft.is_transferring_leadership()
     }
 
-    /// A leader with a full disk hands over to a member with space.
+    /// If the leader's disk is full, transfers leadership to a voter that has free space.
     pub(super) fn transfer_leadership_if_disk_full(&mut self) {
         if self.lead.is_none() || !self.disk_full() || self.raft.is_alone() {
             return;

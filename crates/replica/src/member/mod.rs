@@ -1,31 +1,33 @@
-//! One member of a cluster: it receives events, works on them in rounds, and returns effects.
+//! One member of a cluster: it receives events, processes them in polls, and returns effects.
 //!
-//! # A round
+//! # A poll
 //!
-//! The driver hands in what has arrived: transactions, reads, renewals, messages of other members
-//! and finished jobs. Then it polls. One poll does everything that can be done now, in two halves:
+//! The driver passes in the events that have arrived: transactions, reads, renewals, peer messages
+//! and finished jobs. Then it polls. One poll does everything that can be done now, in two phases:
 //!
-//! 1. `handle_messages` processes the messages, and answers what needs no new entry. So reads and renewals do
-//!    not wait for the sync of changes that arrived with them.
-//! 2. `propose_and_apply` puts all waiting transactions into entries, writes and syncs them once, applies what
-//!    is committed, and returns the replies.
+//! 1. `handle_messages` processes peer messages, and completes requests that need no new entry. So
+//!    reads and renewals do not wait for the sync of writes that arrived with them.
+//! 2. `propose_and_apply` puts all queued transactions into entries, writes and syncs them once,
+//!    applies the committed entries, and returns the replies.
 //!
-//! A lone member completes a write in one poll.
+//! A single-member cluster completes a write in one poll.
 //!
 //! # The consensus library
 //!
-//! `handle_ready` does what the library asks, in the order that makes it safe: write, sync, send,
-//! apply. A leader's messages leave before its own sync, so that all disks work in parallel. All
-//! other messages leave after the sync. So do those of a leader whose term or vote is not on disk
-//! yet: a sole voter leads before that, and a crash could give one term two logs. So a member never
-//! sends anything that a crash could make untrue.
+//! `handle_ready` processes the library's `Ready` in the order that makes it safe: write, sync,
+//! send, apply. A leader sends its messages before its own sync, so that all disks work in
+//! parallel. All other messages are sent after the sync. That includes those of a leader whose term
+//! or vote is not on disk yet: a sole voter becomes leader before that sync, and a crash could
+//! otherwise give one term two logs. So a member never sends anything that a crash could make
+//! untrue.
 //!
 //! # Guarantees
 //!
-//! - A transaction is answered `Done` when its entry is committed, synced here and applied.
+//! - A transaction completes with `Done` when its entry is committed, synced here and applied.
 //!   `Effects` has the changes of an entry together with its replies, or earlier.
-//! - A read is `ReadReady` when everything is applied that was answered before the read arrived. A
-//!   round of heartbeats that began after its arrival has confirmed the leader.
+//! - A read completes with `ReadReady` when every write that was acknowledged before the read
+//!   arrived is applied. A round of heartbeats that started after its arrival has confirmed the
+//!   leader.
 //! - A failed write or sync of the log stops the member.
 //!
 //! If the majority is lost while a transaction is in progress, its caller gets `Unknown`: the
@@ -35,15 +37,15 @@
 //!
 //! | Part | What it owns |
 //! |---|---|
-//! | `requests`, `reads` | the callers that wait, and what they asked for |
+//! | `requests`, `reads` | the waiting callers and their requests |
 //! | `inbox` and `decoded` (`guard.rs`), `outbox` | messages |
-//! | `raft` (`consensus.rs`), `lead`, `following`, `early_vote` | who leads |
+//! | `raft` (`consensus.rs`), `lead`, `leader_tracker`, `early_vote` | who leads |
 //! | `links`, `registration` | the other members, and whether they accept this one |
 //! | `snapshots`, `sender`, `fetch` | snapshots: writing, sending and fetching them |
 //! | `timers`, `alarms` | periodic work, and problems to report |
 //!
-//! `directory.rs` opens the data directory. `leading.rs` is what a leader does, `handshake.rs` decides
-//! who may connect, and `membership.rs` who is a member.
+//! `directory.rs` opens the data directory. `leading.rs` has the leader's work, `handshake.rs`
+//! decides who may connect, and `membership.rs` who is a member.
 
 use crate::clock::{Clock, Millis};
 use crate::config::{Config, Sabotage};
@@ -98,30 +100,30 @@ mod snapshots;
 mod status;
 mod timers;
 
-/// The numbers of reads and renewals start here, so that those of transactions have no gaps.
+/// Ticket numbers of reads and renewals start here, so that transaction numbers have no gaps.
 const READ_NUMBERS: u64 = 1 << 63;
-/// A renewal with this in place of the token only asks how long the session still has. The reply
-/// has the remaining time in place of the time to live. A leader of an older release answers that
-/// the session does not exist.
+/// A special token that makes a renewal only query the session's remaining time, without renewing
+/// it. The reply has the remaining time instead of the time to live. A leader of an older release
+/// replies that the session does not exist.
 pub const TTL_QUERY: SessionToken = SessionToken::MAX;
-/// How many expiries and checkpoints one poll may propose. Requests that arrive meanwhile wait for
-/// all of them.
+/// The most session expiries and checkpoints that one poll proposes. The limit bounds the delay for
+/// requests queued behind them.
 const DUE_MAX: usize = 64;
-/// After this long without a write the log gets its synced mark.
+/// After this long without a write, a sync marker is appended to the log.
 const QUIET_MS: u64 = 200;
 /// How many old versions one poll removes from memory.
 const MAINTAIN_BUDGET: usize = 1_000;
-/// Applied entries kept in memory for the other members of a group.
+/// How many bytes of applied entries stay in memory, for replication to other members.
 const CACHE_BYTES: usize = 8 << 20;
 const MESSAGE_BYTES: u64 = 1 << 20;
-/// A log of more files than this is due for a snapshot, however short it is.
+/// A snapshot is due when the log has more segments than this, regardless of its size.
 const SEGMENTS_MAX: usize = 24;
-/// A request that a slow but reachable leader has is given up after this many election timeouts.
+/// A request sent to a slow but reachable leader is abandoned after this many election timeouts.
 const SLOW_LEADER_TIMEOUTS: u64 = 5;
 const SNAPSHOT_JOB: &str = "writing a snapshot";
 const FETCH_JOB: &str = "taking a snapshot";
 
-/// Sends a message: the receiver, the lane, and the bytes.
+/// The callback that sends a peer message. Its arguments are the receiver, the lane, and the bytes.
 type SendFn<'a> = dyn FnMut(MemberId, Lane, Vec<u8>) + 'a;
 
 pub struct Member<D: Disk> {
@@ -130,15 +132,16 @@ pub struct Member<D: Disk> {
     identity: Identity,
     /// Entries that are skipped at the request of an operator.
     skipped_entries: SkippedEntries,
-    /// Where the log ended at this start. Entries up to here may have been tried before.
+    /// The last log index at startup. Entries up to it may have been applied, or tried, before the
+    /// restart.
     log_end_at_start: u64,
     log: Log,
     /// When the log was last written.
     wrote_at: u64,
     machine: Machine,
-    /// When the state last changed, in counted time (`Clock::elapsed`).
+    /// When the state last changed, on the member's clock (`Clock::elapsed`).
     applied_at: u64,
-    /// The result of an entry. Kept so that its memory is used again.
+    /// The output buffer for applying an entry, kept to reuse its allocations.
     applied: ApplyOutput,
     clock: Clock,
 
@@ -164,14 +167,14 @@ pub struct Member<D: Disk> {
 
     space: FreeSpace,
     timers: Timers,
-    /// Problems of this member's own work.
+    /// Alarms about this member's own disk and jobs, as opposed to its peers.
     alarms: Vec<Alarm>,
     stopping: bool,
     faulty: bool,
 }
 
 impl<D: Disk> Member<D> {
-    /// Opens the data directory, or creates it, and applies everything that the log says is
+    /// Opens or creates the data directory, and applies all entries that the log records as
     /// committed.
     pub fn open(mut disk: D, config: Config, now: Millis) -> Result<Self, OpenError> {
         config.check().map_err(|reason| OpenError::Config { reason })?;
@@ -182,7 +185,8 @@ impl<D: Disk> Member<D> {
             directory;
         machine.set_memory_limits(config.memory);
         let mut store = Store::new(recovered, newest);
-        // Recovered entries share the large pieces in which the log was read.
+        // Trim the cache now, because recovered entries keep alive the large buffers that the log
+        // was read into.
         let conf = &store.conf.1;
         let is_alone = conf.voters == [config.member.0] && conf.learners.is_empty();
         store.trim(applied, if is_alone { 0 } else { CACHE_BYTES });
@@ -221,13 +225,13 @@ impl<D: Disk> Member<D> {
         })
     }
 
-    /// Sets the time of day, in milliseconds since 1970. Call it before each round: times of day
-    /// that callers name are compared with it.
+    /// Sets the wall-clock time, in Unix milliseconds. Call this before each poll: dates that
+    /// callers specify are compared with it.
     pub fn set_wall(&mut self, wall: WallTime) {
         self.clock.wall = wall;
     }
 
-    // Requests of callers.
+    // Requests from callers.
 
     /// Accepts a transaction for the next poll. The reply carries the returned ticket; for a wait
     /// it may come much later.
@@ -244,8 +248,8 @@ impl<D: Disk> Member<D> {
         Ok(self.outbox.ticket(number))
     }
 
-    /// A retry of a completed request gets the first reply, even if memory or the disk is full
-    /// now.
+    /// Completes a retry of an already applied request with its original reply, even if memory or
+    /// the disk is now full.
     fn reply_if_remembered(&mut self, txn: &Txn) -> Option<Ticket> {
         let reply = self.machine.remembered_reply(&txn.principal, txn.request.as_ref()?, txn.digest())?;
         let number = self.requests.next_number();
@@ -260,12 +264,12 @@ impl<D: Disk> Member<D> {
         }
         let behaviour = txn.behaviour_needed();
         if behaviour > self.machine.behaviour() {
-            // The first entry of a cluster sets its behaviour version. A request that arrives
-            // earlier only has to be retried.
+            // The cluster's first entry sets its behaviour version. A request that arrives before
+            // that entry only needs to be retried.
             let is_bootstrapping = self.machine.cluster() == 0;
             return Err(if is_bootstrapping { AdmissionError::NoQuorum } else { AdmissionError::NotYet { behaviour } });
         }
-        // What was sent to a leader counts until it is applied.
+        // Requests forwarded to the leader count against the queue limits until they are applied.
         let Requests { queue, sent, queue_bytes, sent_bytes, .. } = &self.requests;
         let is_overloaded = queue.len() + sent.len() >= self.config.max_queued
             || queue_bytes + sent_bytes + size > self.config.max_queued_bytes;
@@ -278,8 +282,8 @@ impl<D: Disk> Member<D> {
             return Err(AdmissionError::Memory(full));
         }
         self.machine.cost(txn).map_err(too_expensive)?;
-        // A follower forwards the request, and the leader judges by its own disk. The entries are
-        // written here in any case.
+        // Only the leader refuses requests because of a full disk. A follower forwards them, since
+        // it has to write the resulting entries in any case.
         let decides = self.lead.is_some() || self.raft.is_alone();
         let queued = self.requests.queue_bytes as u64;
         if decides && self.disk_full() && !(allowed_on_full_disk(txn) && self.has_space_for(2 * queued)) {
@@ -296,14 +300,14 @@ impl<D: Disk> Member<D> {
         let can_decide = match self.lead {
             _ if self.raft.is_alone() => self.lead.is_some(),
             Some(_) => self.quorum_contact_at().is_none_or(|at| now < at + timeout),
-            // A follower that cannot store one more entry would never learn the outcome of a
-            // request. The caller should ask another member.
+            // A follower that cannot store another entry would never learn the outcome of a
+            // request, so the caller should try another member.
             None => self.has_space_for(0) && !self.leader_tracker.is_leaderless(now, timeout),
         };
         if can_decide { Ok(()) } else { Err(AdmissionError::NoQuorum) }
     }
 
-    /// Begins a linearizable read. Query `machine` when the reply `ReadReady` arrives.
+    /// Starts a linearizable read. Query `machine` when the ticket completes with `ReadReady`.
     pub fn read(&mut self) -> Result<Ticket, AdmissionError> {
         self.check_available()?;
         let ticket = self.outbox.ticket(self.reads.next_number());
@@ -311,8 +315,8 @@ impl<D: Disk> Member<D> {
         if is_queued { Ok(ticket) } else { Err(AdmissionError::Overloaded) }
     }
 
-    /// Whether `machine` can be queried right now with the guarantee of `read`: a sole voter that
-    /// leads decides alone, and has applied everything that it answered.
+    /// Whether `machine` can be queried linearizably right now, without `read`. This holds for the
+    /// leader of a single-member cluster, which has applied every write that it acknowledged.
     pub fn can_read_now(&self) -> bool {
         !self.faulty && self.raft.is_alone() && self.is_leader()
     }
@@ -330,7 +334,7 @@ impl<D: Disk> Member<D> {
         ticket
     }
 
-    // Messages of other members.
+    // Messages from other members.
 
     /// Receives a message of another member, on either lane. Drops it if it cannot be decoded, or
     /// if the sender is not connected.
@@ -376,11 +380,13 @@ impl<D: Disk> Member<D> {
             PeerMessage::NoPiece { index } => self.fetch.no_piece(from, index, &mut self.outbox),
             PeerMessage::CannotFetch { .. } => self.raft.report_snapshot(from, raft::SnapshotStatus::Failure),
             PeerMessage::Stats { stats: facts } => link.stats = Some(facts),
-            // If it fails, the sender sees that the leader stays the same.
+            // Errors are ignored: the sender notices a failed transfer because the leader does not
+            // change.
             PeerMessage::TransferLeadership { term, to } if term == self.raft.term() => {
                 drop(self.transfer_leadership(Some(to)))
             }
-            // Sent to an earlier life or term of this member, or by a member that no longer leads.
+            // The message is for an earlier incarnation or term of this member, or comes from a
+            // former leader.
             PeerMessage::TransferLeadership { .. }
             | PeerMessage::ForwardRefusal { .. }
             | PeerMessage::GetReadIndex { .. }
@@ -390,7 +396,7 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Another member forwards the requests of its callers.
+    /// Handles a batch of requests that a follower forwarded to this member.
     fn handle_forwarded(&mut self, from: MemberId, to_boot: u64, batch: &[u8]) {
         let Ok(batch) = Batch::decode(batch) else {
             return self.inbox.refuse(from, "what it forwards cannot be read");
@@ -418,8 +424,8 @@ impl<D: Disk> Member<D> {
                 Err(AdmissionError::TooExpensive(_)) => ForwardRefusal::TooExpensive,
                 Err(AdmissionError::DiskFull) => ForwardRefusal::DiskFull,
                 Err(AdmissionError::Stopping) => ForwardRefusal::Stopping,
-                // This leader has applied less than the member that forwards. That will soon
-                // change.
+                // `NotYet` means that this leader has applied fewer entries than the forwarding
+                // member, which is only temporary.
                 Err(AdmissionError::NoQuorum | AdmissionError::NotYet { .. }) => ForwardRefusal::NotLeader,
                 Err(AdmissionError::Overloaded | AdmissionError::TooLarge { .. }) => ForwardRefusal::Overloaded,
             };
@@ -427,10 +433,10 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// A leader did not accept what was forwarded to it.
+    /// Handles a leader's refusal of a request that this member forwarded.
     fn handle_forward_refused(&mut self, from: MemberId, number: u64, reason: ForwardRefusal) {
         let machine = &self.machine;
-        // This member may have become the leader meanwhile. Then no other leader checks the disk.
+        // This member may have become the leader meanwhile, and must then check its own disk space.
         let is_full = self.lead.is_some() && self.disk_full();
         let refusal = |txn: &Txn| match reason {
             ForwardRefusal::NotLeader | ForwardRefusal::Stopping if is_full && !allowed_on_full_disk(txn) => {
@@ -454,7 +460,7 @@ impl<D: Disk> Member<D> {
         self.lead.is_some() && self.check_available().is_ok()
     }
 
-    /// Another member asks for a piece of a snapshot. Only members may have the state.
+    /// Handles a peer's request for a piece of a snapshot. Only members may read the state.
     fn send_piece(&mut self, from: MemberId, index: u64, offset: u64, len: u64) {
         if !self.raft.is_configured(from) || len == 0 {
             return;
@@ -493,7 +499,7 @@ impl<D: Disk> Member<D> {
             Job::FinishSnapshot { number, offset, bytes, .. } => {
                 let len = offset + bytes.len() as u64;
                 if let Some(offer) = self.snapshots.finished(number, len, is_done, &mut self.machine) {
-                    // There is an intact snapshot again.
+                    // The new snapshot is intact, so clear any alarm about a damaged one.
                     self.alarms.retain(|alarm| !matches!(alarm, Alarm::SnapshotDamaged { .. }));
                     self.raft.mut_store().newest = Some(offer);
                 }
@@ -517,7 +523,7 @@ impl<D: Disk> Member<D> {
         self.record_job_result(job_name, failure);
     }
 
-    /// Replaces the alarm about an earlier failure of the same kind of job.
+    /// Clears the alarm for this kind of job, and raises a new one if the job failed.
     fn record_job_result(&mut self, job_name: &'static str, failure: Option<String>) {
         self.alarms.retain(|alarm| !matches!(alarm, Alarm::JobFailed { job: failed, .. } if *failed == job_name));
         if let Some(reason) = failure {
@@ -526,8 +532,8 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Has a snapshot written soon. Returns the lowest index that the newest snapshot will then
-    /// have.
+    /// Requests that a snapshot be written soon. Returns the minimum index that the newest snapshot
+    /// will then have.
     pub fn request_snapshot(&mut self) -> u64 {
         let applied = self.machine.position().index.0;
         if self.snapshots.newest().0 < applied {
@@ -536,7 +542,7 @@ impl<D: Disk> Member<D> {
         applied
     }
 
-    // One round.
+    // One poll.
 
     /// Does everything that can be done now: `handle_messages`, then `propose_and_apply`.
     pub fn poll(&mut self, now: Millis, out: &mut Effects, send: &mut SendFn<'_>) -> Result<(), Fault> {
@@ -544,9 +550,9 @@ impl<D: Disk> Member<D> {
         self.propose_and_apply(token, out, send)
     }
 
-    /// The first half of a round: processes messages, and answers what needs no new entry. Messages
-    /// leave through `send` as soon as they may. After an error the member must not be used again,
-    /// and the process should stop.
+    /// The first phase of a poll: processes peer messages, and completes requests that need no new
+    /// entry. Outgoing messages are passed to `send` as soon as that is safe. After an error the
+    /// member must not be used again, and the process should stop.
     pub fn handle_messages(
         &mut self,
         now: Millis,
@@ -561,7 +567,7 @@ impl<D: Disk> Member<D> {
         result
     }
 
-    /// The second half: proposes, writes and applies the requests.
+    /// The second phase of a poll: proposes, writes and applies the queued requests.
     pub fn propose_and_apply(
         &mut self,
         token: PollToken,
@@ -573,8 +579,8 @@ impl<D: Disk> Member<D> {
         result
     }
 
-    /// Accepts no more requests, finishes what it can in a last poll, and marks the log as synced,
-    /// so that the next start knows that it is complete.
+    /// Stops accepting requests, finishes what it can in a last poll, and appends a sync marker, so
+    /// that the next start can verify that the log is complete.
     pub fn stop(&mut self, now: Millis, out: &mut Effects, send: &mut SendFn<'_>) -> Result<(), Fault> {
         self.stopping = true;
         self.poll(now, out, send)?;
@@ -634,14 +640,15 @@ impl<D: Disk> Member<D> {
         let more = self.housekeeping(out)?;
         self.outbox.drain_completions(out);
         self.outbox.send(send);
-        // Much may have been written. The next requests are judged by what is free now.
+        // This poll may have written a lot, so update the free space before admitting more
+        // requests.
         self.refresh_free_space();
         self.reads.is_paused = false;
         out.wake_at = Some(if more { token.at } else { self.wake_at() });
         Ok(())
     }
 
-    // Messages of the consensus library.
+    // Incoming Raft messages.
 
     fn deliver_messages(&mut self) {
         for (from, message) in self.inbox.take() {
@@ -653,8 +660,8 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Whether the library may receive this message of a connected member. Returns its entries,
-    /// decoded.
+    /// Checks that a connected member's message is safe to pass to the Raft library. Returns the
+    /// message's decoded entries.
     fn check_message(&self, message: &Message) -> Result<Vec<guard::DecodedEntry>, DiscardReason> {
         let from = MemberId(message.from);
         if !self.is_known(from) && Some(from) != self.raft.leader() && !self.may_not_know_leader() {
@@ -689,8 +696,9 @@ impl<D: Disk> Member<D> {
             }
             MessageType::MsgAppend => {
                 self.leader_tracker.record_leader_end(from, message.commit);
-                // Without room the message counts as lost, and the leader sends it again. A failed
-                // write would stop this member, which can still vote, read and forward requests.
+                // If the disk is full, drop the append; the leader will retransmit it. A failed
+                // write would stop this member, which can otherwise still vote, read and forward
+                // requests.
                 let bytes = message.entries.iter().map(log_bytes).sum();
                 if bytes > 0 && !self.has_space_for(bytes) {
                     return;
@@ -699,7 +707,8 @@ impl<D: Disk> Member<D> {
             MessageType::MsgSnapshot => {
                 let is_newer = message.get_snapshot().get_metadata().index > self.raft.committed();
                 if is_newer && message.term >= self.raft.term() {
-                    // The library receives it when the state has been fetched.
+                    // Hold the message back from the Raft library until the snapshot has been
+                    // fetched.
                     return self.fetch.handle_offer(from, message, now);
                 }
             }
@@ -709,26 +718,28 @@ impl<D: Disk> Member<D> {
         self.decoded.keep(entries, &self.raft);
     }
 
-    /// Gives the library the offer of a snapshot, which was held back until the state was fetched.
+    /// Passes the held-back snapshot message to the Raft library, once the snapshot has been
+    /// fetched and loaded.
     fn deliver_snapshot(&mut self) {
         let Some((from, mut message)) = self.fetch.offer() else { return };
-        // The leader may have been elected again meanwhile. What was committed stays committed in
-        // later terms.
+        // The leader may have been re-elected during the fetch. Updating the term is safe, because
+        // committed entries stay committed in later terms.
         if self.raft.leader() == Some(from) {
             message.term = self.raft.term();
         }
-        // The log may have grown since the offer.
+        // Check the message again, because the log may have grown since the snapshot was offered.
         if self.check_message(&message).is_ok() {
             self.raft.step(message);
         }
-        // The log of this member was faster, or another leader has taken over.
+        // The library ignores the snapshot if this member's log has caught up meanwhile, or the
+        // leader has changed.
         if self.raft.node.snap().is_none() {
             self.fetch.discard();
         }
     }
 
-    /// A sole voter need not wait for an election, and a member that has lost the connection to its
-    /// leader asks for votes early.
+    /// Campaigns without waiting for the election timeout, if this member is the sole voter or has
+    /// lost its connection to the leader.
     fn maybe_campaign(&mut self) -> Result<(), Fault> {
         let leads = self.lead.is_some() || self.raft.leads();
         if !leads && !self.stopping && self.raft.is_sole_voter() && self.raft.is_persisted() {
@@ -743,7 +754,7 @@ impl<D: Disk> Member<D> {
         Ok(())
     }
 
-    // Work for the consensus library.
+    // Processing the Raft library's output.
 
     fn run_consensus(&mut self, out: &mut Effects, send: &mut SendFn<'_>) -> Result<(), Fault> {
         loop {
@@ -756,7 +767,8 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Does what the library asks, in the order that makes it safe: write, sync, send, apply.
+    /// Processes one `Ready` from the Raft library, in the order that makes it safe: write, sync,
+    /// send, apply.
     fn handle_ready(&mut self, out: &mut Effects, send: &mut SendFn<'_>) -> Result<(), Fault> {
         let mut ready = self.raft.node.ready();
         let installed = match ready.snapshot() {
@@ -773,8 +785,8 @@ impl<D: Disk> Member<D> {
         let entries = ready.take_entries();
         self.write_entries(ready.hs(), entries);
         let is_vote = ready.hs().is_some_and(|hard_state| self.write_hard_state(hard_state));
-        // Everything older is synced: a leader may send while its own disk works. But a new term or
-        // vote must be on disk first.
+        // All earlier entries are synced, so a leader may send its messages in parallel with its
+        // own sync. But a new term or vote must be on disk first.
         let mut messages = ready.take_messages();
         let sabotaged = self.config.sabotage == Some(Sabotage::SendBeforeSync);
         if !is_vote || sabotaged {
@@ -814,8 +826,8 @@ impl<D: Disk> Member<D> {
     }
 
     /// Writes the entries together with the commit index that was known when they arrived.
-    /// Otherwise a member could start with two changes of the members in its log, not know that the
-    /// first is committed, and count votes by an old configuration.
+    /// Otherwise a member could restart with two membership changes in its log, treat the first as
+    /// uncommitted, and count votes by an old configuration.
     fn write_entries(&mut self, hard_state: Option<&HardState>, entries: Vec<Entry>) {
         if let Some(hard_state) = hard_state {
             self.log.commit(hard_state.commit);
@@ -825,8 +837,8 @@ impl<D: Disk> Member<D> {
         self.raft.mut_store().append(entries);
     }
 
-    /// Returns whether the term or the vote has changed. Then nothing may be sent before that is on
-    /// disk.
+    /// Records a new hard state, and returns whether the term or vote has changed. If so, no
+    /// message may be sent until the hard state is on disk.
     fn write_hard_state(&mut self, new: &HardState) -> bool {
         let old = std::mem::replace(&mut self.raft.mut_store().hard_state, new.clone());
         assert!(
@@ -847,8 +859,9 @@ impl<D: Disk> Member<D> {
         is_vote
     }
 
-    /// Sends messages that claim something is on disk here. A reply to the leader of an older
-    /// term is dropped: the next leader may have replaced those entries before they were written.
+    /// Sends the messages that require this member's log to be synced. Acknowledgements to the
+    /// leader of an older term are dropped, because the next leader may have replaced those entries
+    /// before they were written.
     fn acknowledge(&mut self, mut messages: Vec<Message>) -> Result<(), Fault> {
         let (synced, term) = (self.log.last(), self.raft.store().hard_state.term);
         let accepts = |m: &Message| m.get_msg_type() == MessageType::MsgAppendResponse && !m.reject;
@@ -895,7 +908,8 @@ impl<D: Disk> Member<D> {
         Ok(())
     }
 
-    /// The library continues from a snapshot that was fetched: so must the log and the state.
+    /// Resets the log and the state machine to a fetched snapshot that the Raft library has
+    /// accepted.
     fn install(&mut self, metadata: &SnapshotMetadata) -> Result<SnapshotOffer, Fault> {
         let broken = |reason: &str| Fault::Consensus { reason: reason.to_owned() };
         let Some((loaded, bytes)) = self.fetch.take() else {
@@ -919,7 +933,8 @@ impl<D: Disk> Member<D> {
         Ok(SnapshotOffer { meta, bytes })
     }
 
-    /// The log is synced, so the file can get its final name.
+    /// Gives an installed snapshot its final file name. Call this after the log reset has been
+    /// synced.
     fn finish_install(&mut self, offer: SnapshotOffer, out: &mut Effects) -> Result<(), Fault> {
         let index = offer.meta.index;
         let file = snapshot::fetched_file(index);
@@ -937,7 +952,7 @@ impl<D: Disk> Member<D> {
         let observer = self.config.apply_observer.clone();
         let tried_before = entries.first().is_some_and(|entry| entry.index <= self.log_end_at_start);
         let result = entries.iter().try_for_each(|entry| {
-            // An entry that is left out is not tried.
+            // Report a skipped entry to the observer as empty, because it is not executed.
             let data = if self.skipped_entries.contains(entry.index, entry.term) { &[][..] } else { &entry.data[..] };
             observer.on_start(entry.index, entry.index <= self.log_end_at_start && !data.is_empty(), data);
             let result = self.apply_entry(entry, out);
@@ -995,7 +1010,8 @@ impl<D: Disk> Member<D> {
         assert_eq!(self.machine.position(), at, "the state has applied another entry");
         self.applied_at = self.clock.elapsed;
         if self.machine.members_version() != members {
-            // The configuration changes at once, so a new cluster is complete within a few commits.
+            // Reconcile the Raft configuration immediately, so that a new cluster is complete
+            // within a few commits.
             self.timers.make_urgent(Timer::Reconcile);
         }
         if (origin.member, origin.boot) == (self.config.member, self.config.boot) {
@@ -1008,7 +1024,8 @@ impl<D: Disk> Member<D> {
             self.outbox.complete_renewal(ticket, session, reply);
         }
         for (ticket, reply) in applied.replies.drain(..) {
-            // Tickets of another member, or of an earlier life of this one, have no caller here.
+            // No caller waits here for tickets of another member, or of an earlier incarnation of
+            // this one.
             if !self.outbox.is_own(ticket) {
                 continue;
             }
@@ -1021,7 +1038,7 @@ impl<D: Disk> Member<D> {
         Ok(())
     }
 
-    /// What a simulated member with a bug makes of an entry.
+    /// Corrupts a batch on purpose, if the simulator has injected such a bug into this member.
     fn sabotaged(&self, mut batch: Batch) -> Batch {
         match self.config.sabotage {
             Some(Sabotage::LocalFlagInApply) => drop(batch.txns.pop()),
@@ -1076,7 +1093,8 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// `None`: the reply follows with an event of the log.
+    /// Renews a session after leadership was confirmed. Returns `None` if the reply has to wait for
+    /// a log entry.
     fn renew_confirmed(&mut self, session: SessionId, token: SessionToken, ticket: Ticket) -> Option<RenewalReply> {
         let now = self.clock.elapsed;
         if token == TTL_QUERY {
@@ -1090,7 +1108,7 @@ impl<D: Disk> Member<D> {
 
     // Contact with the majority.
 
-    /// The leader that this member follows, if they are connected: its id and its boot.
+    /// The id and boot id of the current leader, if this member is connected to it.
     fn connected_leader(&self) -> Option<(MemberId, u64)> {
         let leader = self.raft.leader()?;
         self.links.connected.get(&leader).map(|link| (leader, link.boot))
@@ -1100,8 +1118,8 @@ impl<D: Disk> Member<D> {
         self.links.quorum_contact_at(self.raft.conf(), self.config.member, self.clock.elapsed)
     }
 
-    /// Whether this member was in contact within an election timeout: with a majority if it leads,
-    /// else with its leader.
+    /// Whether this member had contact within the last election timeout: with a majority if it is
+    /// the leader, otherwise with the leader.
     fn has_quorum_contact(&self) -> bool {
         let (now, timeout) = (self.clock.elapsed, self.config.election_ms());
         match self.lead {
@@ -1120,8 +1138,8 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Answers requests that have waited longer than an election timeout without a majority to
-    /// decide them.
+    /// Fails requests that have waited longer than an election timeout without a quorum to decide
+    /// them.
     fn fail_overdue(&mut self) {
         if self.raft.is_alone() {
             return;
@@ -1154,8 +1172,8 @@ impl<D: Disk> Member<D> {
         }
         self.remove_old(out);
         let space = (self.space.free(), self.config.disk_reserve_bytes);
-        // First, because the remains of an older fetch must be removed before the file of a new one
-        // gets its name.
+        // Queue these jobs first, because the file of an abandoned fetch must be removed before the
+        // file of a new fetch is renamed.
         out.jobs.append(&mut self.fetch.writes);
         self.fetch.advance(now, space, &mut self.outbox, &mut out.jobs);
         self.sender.send(now, &mut out.jobs);
@@ -1164,13 +1182,14 @@ impl<D: Disk> Member<D> {
             self.mark_synced()?;
         }
         let deadlines_are_due = self.is_leader() && self.deadlines.next().is_some_and(|at| at <= now);
-        // Without a leader, or while this one hands over, another poll would not empty the queue.
+        // Without leadership, or during a leadership transfer, polling again would not drain the
+        // queue.
         let can_propose = self.lead.is_some() && !self.raft.is_transferring_leadership();
         Ok(compacting || (can_propose && !self.requests.queue.is_empty()) || deadlines_are_due)
     }
 
     fn start_snapshot(&mut self) {
-        // Another member needs a newer one.
+        // The Raft library requests a newer snapshot when a lagging member needs one.
         if self.raft.store().wants_snapshot.take() {
             self.snapshots.wanted = true;
         }
@@ -1196,7 +1215,7 @@ impl<D: Disk> Member<D> {
         out.jobs.extend(self.log.release(older + 1));
     }
 
-    /// Reports to the library what became of the snapshots that it has offered.
+    /// Reports the outcome of each snapshot offer to the Raft library.
     fn report_snapshot_offers(&mut self) {
         if self.lead.is_none() {
             return;
@@ -1213,8 +1232,8 @@ impl<D: Disk> Member<D> {
 
     fn wake_at(&self) -> Millis {
         let now = self.clock.elapsed;
-        // A lone member sends no heartbeats, but the time between polls must stay well below what
-        // counts as a gap.
+        // A single-member cluster sends no heartbeats, but must still poll well within the election
+        // timeout, or the clock would treat the interval as a suspension.
         let tick = if self.raft.is_alone() { (self.config.election_ms() / 2).min(500) } else { self.config.tick_ms };
         let deadlines = [
             Some(now + tick.max(1)),
@@ -1246,7 +1265,7 @@ fn too_expensive(rejection: Rejection) -> AdmissionError {
     AdmissionError::TooExpensive(Box::new(rejection))
 }
 
-/// The digest of a join secret. Only this is stored.
+/// The SHA-256 digest of a join secret. The cluster stores only the digest, never the secret.
 pub fn join_digest(secret: &[u8; 16]) -> [u8; 32] {
     sha2::Sha256::digest(secret).into()
 }
@@ -1257,7 +1276,7 @@ fn removed(name: &str) -> String {
     )
 }
 
-/// Spreads the bits of a number.
+/// Scrambles the bits of a number (the SplitMix64 finalizer).
 fn mix(n: u64) -> u64 {
     let n = (n ^ (n >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let n = (n ^ (n >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

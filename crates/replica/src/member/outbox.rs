@@ -1,10 +1,11 @@
-//! Messages to other members, and answers to this member's callers, until they can leave.
+//! Buffers outgoing peer messages, and the completions of this member's requests.
 //!
-//! Messages leave as soon as they may: `send` is called when everything that they claim is on disk.
-//! Answers leave at the end of each half of a round.
+//! Messages are sent as early as is safe: `send` is called once everything that they depend on is
+//! on disk. Completions are returned at the end of each phase of a poll.
 //!
-//! A ticket says where its caller waits. Only callers of this life of this member are answered
-//! here. A reply for any other caller is sent to the member where it waits.
+//! A ticket identifies the member and incarnation where its caller waits. Only tickets of this
+//! incarnation are completed here. A reply for any other ticket is sent to the member that issued
+//! it.
 
 use super::SendFn;
 use crate::effects::{AdmissionError, Completion, Effects, Renewal};
@@ -16,10 +17,10 @@ use std::collections::BTreeMap;
 use tenure_machine::{MemberId, Rejection, SessionId, Ticket};
 
 pub(super) struct Outbox {
-    /// This member, and this life of it.
+    /// This member's id and boot id.
     own: (MemberId, u64),
     pub(super) messages: Vec<(MemberId, Lane, Vec<u8>)>,
-    /// Answers to renewals of the callers of other members. Those of one life leave together.
+    /// Replies to renewals that other members forwarded, batched per member and boot id.
     renewals: BTreeMap<(MemberId, u64), Vec<(u64, RenewalReply)>>,
     completions: Vec<(Ticket, Completion)>,
 }
@@ -44,7 +45,7 @@ impl Outbox {
         self.messages.push((to, lane, message.encode()));
     }
 
-    /// Messages of the consensus library.
+    /// Queues messages from the Raft library.
     pub(super) fn enqueue_raft(&mut self, messages: Vec<Message>) -> Result<(), Fault> {
         for message in messages {
             let bytes = message.write_to_bytes().map_err(|e| Fault::Consensus { reason: e.to_string() })?;
@@ -53,12 +54,12 @@ impl Outbox {
         Ok(())
     }
 
-    /// Nothing of a request of another member's caller was or will be done here.
+    /// Notifies a follower that its forwarded request was refused, and will never take effect here.
     pub(super) fn refuse_forwarded(&mut self, member: MemberId, to_boot: u64, number: u64, reason: ForwardRefusal) {
         self.enqueue(member, Lane::Messages, &PeerMessage::ForwardRefusal { to_boot, number, reason });
     }
 
-    /// Sends everything that waits. Call it only when all that the messages claim is on disk.
+    /// Sends all queued messages. Call this only when everything that they depend on is on disk.
     pub(super) fn send(&mut self, send: &mut SendFn<'_>) {
         for ((member, to_boot), replies) in std::mem::take(&mut self.renewals) {
             for replies in replies.chunks(RENEWALS_MAX) {
@@ -81,7 +82,8 @@ impl Outbox {
         self.complete(number, Completion::Refused(refusal));
     }
 
-    /// Answers a read: when `index` is applied, it is current. `None`: this member cannot say.
+    /// Completes a read, which is linearizable once `index` is applied. `None` means that this
+    /// member cannot confirm a read index.
     pub(super) fn complete_read(&mut self, ticket: Ticket, index: Option<u64>) {
         if !self.is_own(ticket) {
             let Ticket { member, boot: to_boot, number } = ticket;

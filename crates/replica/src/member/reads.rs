@@ -2,17 +2,17 @@
 //!
 //! # How they are confirmed
 //!
-//! A leader may have been replaced without knowing it. So it answers a read only after a majority
-//! has answered a heartbeat that it sent after the read arrived. One such round serves everything
-//! that arrived since the last one:
+//! A leader may have been deposed without noticing. So it serves a read only after a majority has
+//! acknowledged a heartbeat that it sent after the read arrived. One such round serves all calls
+//! that arrived since the previous round:
 //!
 //! 1. New calls are collected in `pending`.
 //! 2. A leader begins a round for all of them. The library returns the index that was committed
 //!    then. A follower asks the leader for that index, and forwards the renewals to it.
 //! 3. When the index is applied here, reads are ready, and renewals reach the sessions.
 //!
-//! When the leader changes, everything without a reply is sent to the next one. Repeating does no
-//! harm.
+//! When the leader changes, all calls without a reply are sent to the new leader. Repeating them is
+//! harmless.
 //!
 //! # Limits
 //!
@@ -25,18 +25,19 @@ use crate::peer::{Lane, PeerMessage, RENEWALS_MAX, RenewalReply};
 use std::collections::BTreeMap;
 use tenure_machine::{MemberId, SessionId, SessionToken, Ticket};
 
-/// A follower repeats an unanswered request for a read index after this time.
+/// A follower resends a read index request if it gets no response within this time.
 const RETRY_MS: u64 = 300;
-/// The limit of waiting renewals, as a multiple of that of reads.
+/// The limit on queued renewals, as a multiple of the limit on queued reads.
 const RENEWALS_PER_READ: usize = 8;
 
-/// Calls that share one round.
+/// The reads and renewals that one round of heartbeats confirms.
 #[derive(Default)]
 pub(super) struct ReadRound {
-    /// Reads of callers here, and requests of other members for a read index.
+    /// Reads from local callers, and read index requests from other members.
     pub(super) reads: Vec<Ticket>,
     pub(super) renewals: Vec<(SessionId, SessionToken, Ticket)>,
-    /// When the first of them arrived, and when the leader was last asked.
+    /// When the round's first call arrived, and when its read index was last requested from the
+    /// leader.
     since: u64,
     requested_at: u64,
 }
@@ -46,7 +47,8 @@ impl ReadRound {
         self.reads.is_empty() && self.renewals.is_empty()
     }
 
-    /// Call it before adding something that arrived at `since`.
+    /// Tracks the round's earliest arrival time. Call this before adding a call that arrived at
+    /// `since`.
     fn record_arrival(&mut self, since: u64) {
         self.since = if self.is_empty() { since } else { self.since.min(since) };
     }
@@ -57,7 +59,7 @@ impl ReadRound {
         self.renewals.append(&mut other.renewals);
     }
 
-    /// This member cannot answer.
+    /// Refuses all calls in the round, because this member cannot confirm them.
     fn refuse(self, outbox: &mut Outbox) {
         self.reads.into_iter().for_each(|ticket| outbox.complete_read(ticket, None));
         for (session, _, ticket) in self.renewals {
@@ -83,7 +85,8 @@ pub(super) struct Reads {
     /// Rounds that are confirmed up to an index, and wait until it is applied.
     confirmed: Vec<(u64, ReadRound)>,
     sent_renewals: BTreeMap<u64, SentRenewal>,
-    /// The leader could not answer. The next poll asks whichever member leads then.
+    /// Set when the leader refused a read or renewal. The next poll retries with whichever member
+    /// leads then.
     pub(super) is_paused: bool,
 }
 
@@ -109,8 +112,9 @@ impl Reads {
 
     // New calls.
 
-    /// Returns whether there was room for the read. Other members have the same room again: if they
-    /// are refused, they believe that this leader has lost its majority.
+    /// Queues a read, and returns false if the queue is full. Requests from other members have
+    /// twice the limit, because a refused follower concludes that this leader has lost its
+    /// majority.
     pub(super) fn read(&mut self, now: u64, ticket: Ticket, is_own: bool) -> bool {
         let max = if is_own { self.max } else { 2 * self.max };
         let has_capacity = self.pending.reads.len() < max;
@@ -121,7 +125,7 @@ impl Reads {
         has_capacity
     }
 
-    /// Returns whether there was room for the renewal.
+    /// Queues a renewal, and returns false if the queue is full.
     pub(super) fn renew(&mut self, now: u64, session: SessionId, token: SessionToken, ticket: Ticket) -> bool {
         let has_capacity = self.pending.renewals.len() < RENEWALS_PER_READ * self.max;
         if has_capacity {
@@ -137,23 +141,24 @@ impl Reads {
         !self.pending.is_empty() && !self.is_paused
     }
 
-    /// Begins a round for everything that arrived since the last one. Returns its number.
+    /// Starts a confirmation round for all calls that arrived since the previous one. Returns the
+    /// round's number.
     pub(super) fn start_round(&mut self) -> u64 {
         let number = self.next_number();
-        // This member leads, so no other is asked.
+        // A leader never resends a read index request, so put `requested_at` far in the future.
         let round = ReadRound { requested_at: u64::MAX / 2, ..std::mem::take(&mut self.pending) };
         self.rounds.insert(number, round);
         number
     }
 
-    /// The calls of a round may be answered when this index is applied.
+    /// Marks a round as confirmed. Its calls can be completed once `index` is applied.
     pub(super) fn confirm(&mut self, index: u64, number: u64) {
         if let Some(round) = self.rounds.remove(&number) {
             self.confirmed.push((index, round));
         }
     }
 
-    /// Takes the rounds that may be answered now, with their indexes.
+    /// Takes the confirmed rounds whose read index has been applied, each with that index.
     pub(super) fn take_confirmed(&mut self, applied: u64) -> Vec<(u64, ReadRound)> {
         if self.confirmed.iter().all(|(index, _)| *index > applied) {
             return Vec::new();
@@ -165,7 +170,7 @@ impl Reads {
 
     // At a follower.
 
-    /// Sends the pending calls to the leader, in that life of it.
+    /// Sends the pending reads and renewals to the given incarnation of the leader.
     pub(super) fn send_to_leader(&mut self, (to, to_boot): (MemberId, u64), now: u64, outbox: &mut Outbox) {
         let pending = std::mem::take(&mut self.pending);
         assert!(pending.reads.iter().all(|ticket| outbox.is_own(*ticket)), "other members ask the leader themselves");
@@ -185,7 +190,7 @@ impl Reads {
         }
     }
 
-    /// Repeats unanswered requests for read indexes.
+    /// Resends read index requests that got no response in time.
     pub(super) fn resend_overdue(&mut self, (to, to_boot): (MemberId, u64), now: u64, outbox: &mut Outbox) {
         for (&number, round) in self.rounds.iter_mut().filter(|(_, round)| now >= round.requested_at + RETRY_MS) {
             round.requested_at = now;
@@ -193,7 +198,7 @@ impl Reads {
         }
     }
 
-    /// Handles the leader's answer to a request for a read index.
+    /// Handles the leader's response to a read index request.
     pub(super) fn on_read_index(&mut self, number: u64, index: Option<u64>) {
         if let Some(index) = index {
             self.confirm(index, number);
@@ -203,7 +208,7 @@ impl Reads {
         }
     }
 
-    /// Handles the leader's answers to renewals.
+    /// Handles the leader's responses to forwarded renewals.
     pub(super) fn on_renewals(&mut self, replies: Vec<(u64, RenewalReply)>, outbox: &mut Outbox) {
         for (number, reply) in replies {
             let Some(SentRenewal { session, token, at }) = self.sent_renewals.remove(&number) else { continue };
@@ -231,7 +236,8 @@ impl Reads {
             again.renewals.push((session, token, outbox.ticket(number)));
         }
         if !leads {
-            // Other members ask the next leader themselves.
+            // Refuse calls that other members forwarded; those members retry with the new leader
+            // themselves.
             let (own_reads, reads) = again.reads.into_iter().partition(|ticket| outbox.is_own(*ticket));
             let (own, renewals) = again.renewals.into_iter().partition(|(.., ticket)| outbox.is_own(*ticket));
             ReadRound { reads, renewals, ..ReadRound::default() }.refuse(outbox);
@@ -240,7 +246,7 @@ impl Reads {
         self.pending = again;
     }
 
-    /// Refuses what has waited too long.
+    /// Refuses reads and renewals that have waited too long.
     pub(super) fn refuse_overdue(&mut self, late: impl Fn(u64) -> bool, outbox: &mut Outbox) {
         let mut overdue = Vec::new();
         if !self.pending.is_empty() && late(self.pending.since) {

@@ -1,20 +1,20 @@
-//! How the group sees this member: whether it accepts the data directory, and the address that its
-//! table has.
+//! This member's registration with the cluster: whether its data directory is accepted, and its
+//! address in the membership table.
 //!
-//! # The number of a start
+//! # Start numbers
 //!
-//! A directory is identified by the number of its last start, which only rises. So an older copy is
-//! detected: its next start has a number that was seen before. The low bits of the number are
-//! random for each start, because the copy may reach the same count.
+//! Each start of a data directory gets a higher start number, which is registered in the log. So an
+//! older copy of the directory is detected: its next start has a number that was seen before. The
+//! low bits of the number are random for each start, because the copy may reach the same count.
 //!
-//! A start that was refused is written down, and the next ones keep its number until the directory
-//! is accepted again. Otherwise an older copy could pass for a newer one after enough starts.
+//! A refused start is recorded on disk, and later starts reuse its number until the directory is
+//! accepted again. Otherwise an older copy could pass for a newer one after enough restarts.
 //!
 //! # Refusals
 //!
-//! Refusals by other members stop this one only while it is out of contact with a leader or
-//! majority. At a start one refusal is enough, and the operator sees its reason. Later it takes
-//! refusals by a majority of the others.
+//! Refusals from peers stop this member only while it has no contact with a leader or a majority.
+//! At startup one refusal is enough, and the operator sees its reason. Later, a majority of the
+//! other members must refuse it.
 
 use crate::disk::Disk;
 use crate::identity;
@@ -22,28 +22,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::{MemberId, Rejection, TxnReply};
 
 const BOOT_BITS: u32 = 16;
-/// Refusals count together while they are no older than this.
+/// Refusals from peers are forgotten after this long.
 const REFUSED_MS: u64 = 10_000;
-/// The other members try a new address in the table for this long before it counts as wrong.
+/// How long peers may try a new address in the membership table before it is considered wrong.
 const TRIAL_MS: u64 = 3_000;
 
-/// Whether two numbers have the same count, but belong to different starts.
+/// Whether two start numbers have the same count but different random bits, which indicates a
+/// copied directory.
 pub(super) fn is_conflicting_start(boots: u64, other: u64) -> bool {
     boots >> BOOT_BITS == other >> BOOT_BITS && boots != other
 }
 
 pub(super) struct Registration {
-    /// The number of this start.
+    /// The start number of this process, which increases with each start of the data directory.
     pub(super) boots: u64,
-    /// An earlier start was refused, and this one has its number.
+    /// Whether an earlier start was refused, so that this start reuses its number.
     was_refused: bool,
     /// Why this directory can no longer be a member.
     pub(super) expelled: Option<String>,
-    /// Which members refused it lately, when, and why.
+    /// The peers that recently refused this directory, with the time and reason.
     pub(super) refusals: BTreeMap<MemberId, (u64, String)>,
-    /// The number of the request that registers this start.
+    /// The ticket number of the pending request that registers this start.
     pub(super) registering: Option<u64>,
-    /// The address of this member in the table, and since when it is there.
+    /// This member's address in the membership table, and when it first appeared there.
     listed: (Box<str>, u64),
 }
 
@@ -60,9 +61,9 @@ impl Registration {
         }
     }
 
-    // The end of a member.
+    // Stopping a refused or removed member.
 
-    /// Returns the reason if this member must stop, after writing that down.
+    /// Returns the reason if this member must stop, after recording the refused start on disk.
     pub(super) fn must_stop(&mut self, disk: &mut dyn Disk) -> Option<String> {
         let reason = self.expelled.clone()?;
         if !self.was_refused {
@@ -71,23 +72,23 @@ impl Registration {
         Some(reason)
     }
 
-    /// Why another member lately refused this directory.
+    /// The reason for a recent refusal of this data directory by a peer, if any.
     pub(super) fn refusal(&mut self, now: u64) -> Option<String> {
         self.refusals.retain(|_, (at, _)| now < *at + REFUSED_MS);
         self.refusals.values().next().map(|(_, reason)| reason.clone())
     }
 
-    // What the table says.
+    // This member's row in the membership table.
 
-    /// A request of this member is applied.
+    /// Handles the result of an applied request, if that request registers this start.
     pub(super) fn applied(&mut self, number: u64, result: &Result<TxnReply, Rejection>, disk: &mut dyn Disk) {
         if self.registering != Some(number) {
             return;
         }
         self.registering = None;
         if result.is_ok() && self.was_refused {
-            // The directory is accepted after all. This start keeps its number, and the next one
-            // gets its own.
+            // The directory was accepted after an earlier refusal. This start keeps the old number,
+            // and the next start gets a new one.
             let _ = disk.remove(identity::REFUSED_START_FILE);
         }
         // A removed member stops only when the configuration no longer contains it: until then its
@@ -97,8 +98,8 @@ impl Registration {
         }
     }
 
-    /// The address that the table should have for this member, if it has a wrong one. An address at
-    /// which others have reached it wins: flags may be old, and an operator may have mistyped one.
+    /// The correct address for this member, if the membership table has a wrong one. An address at
+    /// which peers have reached the member is preferred, because flags may be outdated or mistyped.
     pub(super) fn corrected_address(
         &mut self,
         listed: &str,

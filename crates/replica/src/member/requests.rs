@@ -1,25 +1,25 @@
-//! The path of a transaction, from its caller to the entry that answers it.
+//! The path of a transaction, from its caller to the log entry that completes it.
 //!
 //! # The normal path
 //!
-//! 1. It waits in the queue for the next poll.
-//! 2. A leader puts everything that waits into one entry, or into several if it is large. Any other
-//!    member forwards it to the leader, which does the same. The entry says where its callers wait:
-//!    at which member, in which life of it, and under which numbers.
-//! 3. Each member applies the entry, and finds the replies for its own callers in it.
+//! 1. The transaction waits in the queue for the next poll.
+//! 2. A leader puts all queued transactions into one entry, or into several if they are large. A
+//!    follower forwards them to the leader, which does the same. The entry records where its
+//!    callers wait: the member, its boot id, and the ticket numbers.
+//! 3. Each member applies the entry, and picks out the replies for its own callers.
 //!
 //! # What can go wrong
 //!
-//! - The leader does not accept it. Then it returns to the queue, for the next leader.
-//! - Another entry takes its position in the log. Then nothing was done, and the caller gets
+//! - The leader refuses the transaction. Then it returns to the queue, for the next leader.
+//! - Another entry takes its position in the log. Then it had no effect, and the caller gets
 //!   `NoQuorum`.
 //! - The majority is lost. Then the caller gets a reply within an election timeout: `NoQuorum` if
 //!   nothing was done, `Unknown` if the transaction had left the queue.
-//! - A snapshot skips the entry. Then the reply is looked up in the state.
+//! - A snapshot skips the entry. Then the reply is recovered from the state.
 //!
 //! A transaction is sent to one leader at a time, and to another only after the first has refused
-//! it. A leader accepts each number of each life of a member once, and only rising numbers, so a
-//! message that the network repeats is not a second request.
+//! it. From each incarnation of a member, a leader accepts only strictly increasing ticket numbers,
+//! so a message that the network duplicates does not become a second request.
 //!
 //! # Limits
 //!
@@ -35,19 +35,19 @@ use tenure_machine::{
     TxnReply, v1,
 };
 
-/// How long an acquire that will only join a queue of waiters may wait for other requests; see
-/// `hold_back`.
+/// How long a lock acquire that will only join the lock's wait queue may be delayed, to share a
+/// sync with other requests; see `hold_back`.
 pub(super) const HOLD_BACK_MS: u64 = 2;
 
-/// Who needs the result of a queued transaction.
+/// The party that is waiting for the result of a queued transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Requester {
     Caller,
-    /// This member, as the leader. Another leader does not need it.
+    /// This member in its role as leader. The transaction is dropped if it steps down.
     Leader,
-    /// This member, about itself.
+    /// This member, updating its own row in the membership table.
     Member,
-    /// A caller of another member, in that life of it.
+    /// A caller on another member, identified by that member's id and boot id.
     Peer(MemberId, u64),
 }
 
@@ -58,7 +58,7 @@ pub(super) struct QueuedTxn {
     size: usize,
     arrived: u64,
     requester: Requester,
-    /// Members that have refused it. They would not accept its number again.
+    /// Leaders that have refused this transaction, and would not accept its ticket number again.
     tried: Vec<MemberId>,
 }
 
@@ -74,7 +74,8 @@ pub(super) struct ProposedEntry {
     index: u64,
     term: u64,
     arrived: u64,
-    /// Kept so that it need not be decoded again. Its origin says where the callers wait.
+    /// The decoded batch, kept to avoid decoding it again. Its origin identifies the waiting
+    /// callers.
     batch: Batch,
 }
 
@@ -86,21 +87,21 @@ impl ProposedEntry {
 }
 
 pub(super) struct Requests {
-    /// This member, and this life of it.
+    /// This member's id and boot id.
     own: (MemberId, u64),
     next_number: u64,
     pub(super) queue: VecDeque<QueuedTxn>,
     pub(super) queue_bytes: usize,
-    /// Since when the queue holds only acquires that will wait.
+    /// When the queue was first held back, because it contains only lock acquires that will wait.
     held_back_since: Option<u64>,
     pub(super) sent: BTreeMap<u64, ForwardedTxn>,
     pub(super) sent_bytes: usize,
-    /// In the order of the log.
+    /// Entries that this member proposed and has not applied yet, in log order.
     pub(super) proposed: VecDeque<ProposedEntry>,
-    /// Callers that have no reply yet, with what they asked for, in case a snapshot skips the
-    /// reply.
+    /// Callers that have no reply yet, each with the data needed to recover its reply if a snapshot
+    /// skips the entry.
     pub(super) waiting: BTreeMap<u64, Option<Box<ReplyLookup>>>,
-    /// The highest number that was accepted from each other member, and in which life of it.
+    /// For each peer: its boot id, and the highest ticket number accepted from that incarnation.
     accepted_numbers: BTreeMap<MemberId, (u64, u64)>,
 }
 
@@ -125,7 +126,7 @@ impl Requests {
         self.held_back_since.map(|since| since + HOLD_BACK_MS)
     }
 
-    // Into the queue.
+    // Queueing requests.
 
     pub(super) fn next_number(&mut self) -> u64 {
         let number = self.next_number;
@@ -140,8 +141,8 @@ impl Requests {
         number
     }
 
-    /// The same for a caller of this member, who gets the reply. `may_skip`: a snapshot may
-    /// replace the entry.
+    /// Queues a transaction for a local caller, which gets the reply. `may_skip` means that a
+    /// snapshot may replace the entry.
     pub(super) fn push_caller(&mut self, txn: Txn, size: usize, now: u64, may_skip: bool) -> u64 {
         let remembered = may_skip.then(|| ReplyLookup::of(&txn)).flatten();
         let number = self.push(txn, size, now, Requester::Caller);
@@ -149,7 +150,7 @@ impl Requests {
         number
     }
 
-    /// The same for a caller of another member, under the number that it has there.
+    /// Queues a transaction that another member forwarded, under that member's ticket number.
     pub(super) fn push_forwarded(&mut self, ticket: Ticket, txn: Txn, size: usize, now: u64) {
         let requester = Requester::Peer(ticket.member, ticket.boot);
         self.put(QueuedTxn { number: ticket.number, txn, size, arrived: now, requester, tried: Vec::new() });
@@ -160,8 +161,8 @@ impl Requests {
         self.queue.push_back(queued);
     }
 
-    /// Whether this is the first message with this number from that life of the member. Marks the
-    /// number as accepted.
+    /// Accepts a forwarded ticket number if it is higher than all earlier ones from that
+    /// incarnation of the member. Returns false for duplicates.
     pub(super) fn accept_number(&mut self, from: MemberId, boot: u64, number: u64) -> bool {
         let taken = self.accepted_numbers.entry(from).or_insert((boot, 0));
         if taken.0 != boot {
@@ -172,13 +173,13 @@ impl Requests {
         accept_number
     }
 
-    // Into the log.
+    // Proposing requests.
 
-    /// Whether everything queued can wait a moment for other requests. An acquire of a held lock
-    /// answers no caller when it is committed, it only joins a queue. On a contended lock the
-    /// holder's release arrives within that moment, and would otherwise have to wait for a separate
-    /// sync of the acquire. So each change of the holder costs one sync instead of two. The order
-    /// is kept.
+    /// Whether the queued requests should wait briefly for others. Committing an acquire of a held
+    /// lock completes no request; it only adds a waiter. On a contended lock, the holder's release
+    /// arrives during the delay, and would otherwise have to wait for a separate sync of the
+    /// acquire. So each change of holder costs one sync instead of two. The order of requests is
+    /// preserved.
     pub(super) fn hold_back(&mut self, now: u64, machine: &Machine, is_stopping: bool) -> bool {
         let since = self.held_back_since.unwrap_or(now);
         let may_wait = !self.queue.is_empty()
@@ -189,7 +190,7 @@ impl Requests {
         may_wait
     }
 
-    /// Where callers of this member wait, from the next number on.
+    /// The origin for an entry from this member, starting at the next ticket number.
     pub(super) fn next_origin(&self) -> Origin {
         Origin { member: self.own.0, boot: self.own.1, first: self.next_number }
     }
@@ -202,8 +203,8 @@ impl Requests {
         Some((origin, batch[0].arrived, batch.into_iter().map(|q| q.txn).collect()))
     }
 
-    /// Records a proposed entry by its position in the log. Entries from an earlier time as the
-    /// leader may have higher positions, and are not decided yet.
+    /// Records a proposed entry, ordered by log index. Undecided entries from this member's earlier
+    /// terms as leader may have higher indexes.
     pub(super) fn record_proposed(&mut self, (index, term): (u64, u64), arrived: u64, batch: Batch) {
         let position = self.proposed.partition_point(|p| p.index <= index);
         let before = position.checked_sub(1).and_then(|before| self.proposed.get(before));
@@ -214,7 +215,7 @@ impl Requests {
         self.proposed.insert(position, ProposedEntry { index, term, arrived, batch });
     }
 
-    /// Nothing of a batch was or will be done.
+    /// Refuses every request in a batch that the Raft library dropped.
     pub(super) fn refuse_batch(&mut self, origin: Origin, count: u64, outbox: &mut Outbox) {
         for number in origin.first..origin.first + count {
             if origin.member == self.own.0 {
@@ -225,10 +226,10 @@ impl Requests {
         }
     }
 
-    // To the leader.
+    // Forwarding requests to the leader.
 
-    /// Sends everything that waits to the leader, in that life of it, as batches that name their
-    /// callers.
+    /// Forwards all queued transactions to the given incarnation of the leader, in batches that
+    /// identify their callers.
     pub(super) fn forward(
         &mut self,
         (to, to_boot): (MemberId, u64),
@@ -237,13 +238,13 @@ impl Requests {
         outbox: &mut Outbox,
     ) {
         let mut selected = self.take_queued(|q| !q.tried.contains(&to));
-        // The leader accepts only rising numbers. A request that another leader has refused is
-        // queued after newer ones.
+        // Sort by ticket number, because the leader accepts only increasing numbers, and a request
+        // that another leader refused was requeued behind newer ones.
         selected.sort_unstable_by_key(|q| q.number);
         let mut selected = VecDeque::from(selected);
         while let Some((origin, batch)) = take_batch(&mut selected, self.own, max_bytes) {
             let txns = batch.iter().map(|q| q.txn.clone()).collect();
-            // The leader sets its own times.
+            // Leave the timestamps at zero; the leader sets them.
             let encoded = Batch { behaviour, origin, txns, ..Batch::default() }.encode();
             outbox.enqueue(to, Lane::Messages, &PeerMessage::Forward { to_boot, batch: &encoded });
             for queued in batch {
@@ -255,8 +256,8 @@ impl Requests {
         }
     }
 
-    /// A leader refused what was sent to it. If `to_refusal` returns a refusal, the caller gets it.
-    /// Otherwise the transaction waits for another leader.
+    /// Handles a leader's refusal of a forwarded transaction. If `to_refusal` returns an error, the
+    /// caller gets it. Otherwise the transaction is requeued for another leader.
     pub(super) fn handle_forward_refused(
         &mut self,
         from: MemberId,
@@ -283,7 +284,7 @@ impl Requests {
         Some(sent.queued)
     }
 
-    // Out of the log.
+    // Applying entries.
 
     /// Takes the batch of an entry that this member proposed. Callers of other entries that were
     /// proposed for this position are refused.
@@ -293,22 +294,22 @@ impl Requests {
             if (p.index, p.term) == (at.index.0, at.term.0) {
                 found = Some(p.batch);
             } else if p.batch.origin.member == self.own.0 {
-                // Another leader's entry has this position for good, so this one was not and will
-                // not be applied.
+                // Another leader's entry was committed at this index, so the proposed entry will
+                // never be applied.
                 p.numbers().for_each(|number| self.refuse(number, AdmissionError::NoQuorum, outbox));
             }
         }
         found
     }
 
-    /// An entry with these numbers is applied, so they are no longer on their way to a leader.
+    /// Stops tracking forwarded transactions once the entry with their ticket numbers is applied.
     pub(super) fn record_applied(&mut self, first: u64, count: u64) {
         if !self.sent.is_empty() {
             (first..first + count).for_each(|number| drop(self.take_sent(number)));
         }
     }
 
-    /// Whether a caller waits for this reply. From now on none does.
+    /// Removes the caller with this ticket number, and returns whether it was still waiting.
     pub(super) fn take_caller(&mut self, number: u64) -> bool {
         self.waiting.remove(&number).is_some()
     }
@@ -319,10 +320,10 @@ impl Requests {
         }
     }
 
-    // Answers that do not arrive.
+    // Requests that cannot complete normally.
 
-    /// Requests of this member's callers wait for the next leader, or are answered in time by
-    /// `fail_overdue`. Everything else that this member queued as the leader is dropped.
+    /// Cleans up the queue when this member stops leading. Local requests wait for the next leader,
+    /// or time out in `fail_overdue`. Everything else that this member queued as leader is dropped.
     pub(super) fn step_down(&mut self, outbox: &mut Outbox) {
         self.held_back_since = None;
         for q in self.take_queued(|q| !matches!(q.requester, Requester::Caller | Requester::Member)) {
@@ -332,8 +333,9 @@ impl Requests {
         }
     }
 
-    /// For a new leader with a full disk. As a follower, it accepted requests without checking its
-    /// disk. Their callers try again, and then get the reply of a leader.
+    /// Refuses queued requests that need disk space, when a member with a full disk becomes leader.
+    /// As a follower it accepted them without checking its disk. Their callers retry, and then get
+    /// the leader's reply.
     pub(super) fn refuse_growth(&mut self, outbox: &mut Outbox) {
         for q in self.take_queued(|q| q.requester == Requester::Caller && !allowed_on_full_disk(&q.txn)) {
             self.refuse(q.number, AdmissionError::NoQuorum, outbox);
@@ -350,8 +352,8 @@ impl Requests {
         removed
     }
 
-    /// Answers what has waited too long. `late` gets when it arrived, and whether it is with a
-    /// leader that can still decide it.
+    /// Fails requests that have waited too long. The arguments of `late` are the arrival time, and
+    /// whether the request is at a leader that can still commit it.
     pub(super) fn fail_overdue(
         &mut self,
         late: impl Fn(u64, bool) -> bool,
@@ -381,9 +383,9 @@ impl Requests {
         }
     }
 
-    /// A snapshot replaced the entries that would have answered. So callers get the remembered
-    /// reply, or the grant that is in the state, or `Unknown`. A wait that is in the state
-    /// continues.
+    /// Completes the requests whose entries a snapshot has replaced. Each caller gets the
+    /// remembered reply, the lock grant found in the state, or `Unknown`. A caller that the state
+    /// lists as a waiter keeps waiting.
     pub(super) fn after_restore(&mut self, machine: &Machine, outbox: &mut Outbox) {
         let waits: BTreeSet<Ticket> = machine.waiting_tickets().collect();
         let index = machine.position().index.0;
@@ -401,8 +403,8 @@ impl Requests {
     }
 }
 
-/// Takes the transactions at the head of a queue whose callers wait at the same member, under
-/// numbers without a gap.
+/// Takes transactions from the head of a queue, as long as they come from the same member and have
+/// consecutive ticket numbers.
 fn take_batch(
     queue: &mut VecDeque<QueuedTxn>,
     own: (MemberId, u64),
@@ -425,7 +427,7 @@ fn take_batch(
     Some((origin, queue.drain(..count).collect()))
 }
 
-/// What a caller asked for, if the reply may be found in the state.
+/// The parts of a request that are needed to recover its reply from the state after a snapshot.
 pub(super) struct ReplyLookup {
     principal: Box<str>,
     request: Option<(RequestId, [u8; 16])>,
@@ -435,7 +437,7 @@ pub(super) struct ReplyLookup {
 impl ReplyLookup {
     fn of(txn: &Txn) -> Option<Self> {
         let acquire = match txn.then.as_slice() {
-            // Without an owner of its own, a grant of the session could belong to another call.
+            // Without an owner id, a grant held by the session could belong to another call.
             [Op::Call(logged)] => match &logged.call {
                 Call::LockAcquire(it) if it.session != 0 && !it.owner_id.is_empty() && is_granted_once(it) => {
                     Some((txn.namespace, it.clone()))
@@ -465,8 +467,8 @@ impl ReplyLookup {
     }
 }
 
-/// Whether its owner holds the lock alone and through a single grant. With permits or a reentrant
-/// lock, the owner may hold an earlier grant.
+/// Whether the acquire is exclusive and not reentrant, so that its owner has at most one grant.
+/// With permits or a reentrant lock, the owner may hold an earlier grant.
 fn is_granted_once(acquire: &v1::LockAcquireRequest) -> bool {
     acquire.mode == i32::from(v1::LockMode::Exclusive) && !acquire.reentrant
 }
@@ -507,8 +509,8 @@ fn ops_weight(ops: &[Op]) -> usize {
     weights.sum()
 }
 
-/// Whether a transaction is accepted while the disk is nearly full: if it begins nothing new, or if
-/// it changes the members, which may help.
+/// Whether a transaction is accepted while the disk is nearly full. It must either create nothing
+/// new, or change the membership, which may help to recover.
 pub(super) fn allowed_on_full_disk(txn: &Txn) -> bool {
     txn.then.iter().chain(&txn.otherwise).all(|op| match op {
         Op::Delete(_)
@@ -537,7 +539,8 @@ pub(super) fn allowed_on_full_disk(txn: &Txn) -> bool {
 mod tests {
     use super::*;
 
-    /// After a snapshot, an acquire must not be answered with a grant that may be an earlier one.
+    /// After a snapshot, an acquire must not be completed with a grant that may be from an earlier
+    /// call.
     #[test]
     fn only_the_callers_own_grant_is_found_in_the_state() {
         let plain = v1::LockAcquireRequest { name: "l".into(), session: 7, owner_id: "o".into(), ..Default::default() };
@@ -547,7 +550,8 @@ mod tests {
         assert_eq!([plain, permits, again].map(is_found), [true, false, false]);
     }
 
-    /// A leader ignores a number that is lower than the last one, so its caller would wait in vain.
+    /// A leader ignores a ticket number that is lower than the last one, so its caller would wait
+    /// in vain.
     #[test]
     fn a_refused_request_goes_to_the_next_leader_before_newer_ones() {
         let (mut requests, mut outbox) = (Requests::new(MemberId(1), 1), Outbox::new(MemberId(1), 1));

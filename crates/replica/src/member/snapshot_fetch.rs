@@ -2,8 +2,9 @@
 //!
 //! # The steps
 //!
-//! 1. The leader's message has only the index and the length of the file. It is held back.
-//! 2. The file is fetched in pieces. If a connection breaks, the fetch continues where it was.
+//! 1. The leader's snapshot message has only the index and the file length, and is held back from
+//!    the Raft library.
+//! 2. The file is fetched in pieces. After a broken connection, the fetch resumes where it stopped.
 //! 3. A job checks every byte, and loads the state.
 //! 4. The library receives the message. One synced write moves the log to that index.
 //! 5. The file gets its final name.
@@ -32,19 +33,19 @@ const GIVE_UP_MS: u64 = 60_000;
 /// The snapshot that is being fetched.
 pub(super) struct IncomingSnapshot {
     from: MemberId,
-    /// Held back until the file is complete.
+    /// The leader's snapshot message, held back from the Raft library until the file is complete.
     message: Message,
     index: u64,
     bytes: u64,
     /// How much of the file has arrived, and how much was requested.
     received: u64,
     requested: u64,
-    /// Pieces that are being written.
+    /// The number of pieces that are being written to disk.
     jobs: usize,
     requested_at: u64,
     /// When the last piece arrived, or the fetch began.
     last_piece_at: u64,
-    /// Distinguishes its jobs from those of an earlier fetch.
+    /// Identifies this fetch, to distinguish its jobs from those of an earlier one.
     number: u64,
     state: FetchState,
 }
@@ -60,7 +61,8 @@ impl IncomingSnapshot {
         matches!(self.state, FetchState::Fetching)
     }
 
-    /// Whether to ignore a newer offer: entries can continue from this snapshot too.
+    /// Whether this fetch is making progress. If so, offers of newer snapshots are ignored, because
+    /// replication can continue from this one too.
     fn is_progressing(&self, now: u64) -> bool {
         !self.is_fetching() || (self.received > 0 && now < self.requested_at + 3 * PIECE_MS)
     }
@@ -70,7 +72,7 @@ impl IncomingSnapshot {
 pub(super) struct SnapshotFetch {
     pub(super) incoming: Option<IncomingSnapshot>,
     number: u64,
-    /// Pieces that arrived since the last poll.
+    /// Write jobs for the pieces that arrived since the last poll.
     pub(super) writes: Vec<Job>,
 }
 
@@ -80,7 +82,8 @@ impl SnapshotFetch {
         self.incoming.as_ref().map(|i| (i.received, i.bytes))
     }
 
-    /// The leader offers a snapshot, because its log does not go back far enough.
+    /// Handles a snapshot offer, which the leader sends when its log does not reach back far
+    /// enough.
     pub(super) fn handle_offer(&mut self, from: MemberId, message: Message, now: u64) {
         let meta = message.get_snapshot().get_metadata();
         let (index, term) = (meta.index, meta.term);
@@ -91,7 +94,8 @@ impl SnapshotFetch {
         if let Some(incoming) = self.incoming.as_mut().filter(|i| i.index == index && i.bytes == bytes)
             && incoming.message.get_snapshot().get_metadata().term == term
         {
-            // The same state, possibly from another leader: keep what has arrived.
+            // The same snapshot is offered again, possibly by another leader, so keep the bytes
+            // already received.
             incoming.from = from;
             incoming.message = message;
             return;
@@ -130,7 +134,7 @@ impl SnapshotFetch {
         }
     }
 
-    // Results.
+    // Responses and job results.
 
     pub(super) fn piece(&mut self, from: MemberId, index: u64, offset: u64, bytes: &[u8], now: u64) {
         let Some(i) = self.incoming.as_mut().filter(|i| i.index == index && i.from == from) else { return };
@@ -146,7 +150,7 @@ impl SnapshotFetch {
         self.writes.push(Job::WritePiece { number: i.number, file: INCOMING, offset, bytes: bytes.to_vec() });
     }
 
-    /// The sender no longer has the snapshot.
+    /// Aborts the fetch, because the sender no longer has the snapshot.
     pub(super) fn no_piece(&mut self, from: MemberId, index: u64, outbox: &mut Outbox) {
         if self.incoming.as_ref().is_some_and(|i| i.from == from && i.index == index && i.is_fetching()) {
             self.abort(outbox);
@@ -162,8 +166,8 @@ impl SnapshotFetch {
         }
     }
 
-    /// The file was checked and loaded, or that failed. The state must be of this `cluster`; zero
-    /// accepts any.
+    /// Handles the result of verifying and loading the fetched file. The state must belong to
+    /// `cluster`; zero accepts any cluster.
     pub(super) fn loaded(&mut self, number: u64, loaded: Option<LoadedSnapshot>, cluster: u64, outbox: &mut Outbox) {
         let Some(i) = self.incoming.as_mut().filter(|i| i.number == number) else {
             // Another leader has offered another snapshot meanwhile.
@@ -188,9 +192,9 @@ impl SnapshotFetch {
         }
     }
 
-    // To the library.
+    // Passing the snapshot to the Raft library.
 
-    /// The library ignored the snapshot that it was given.
+    /// Removes the fetched snapshot, because the Raft library ignored it.
     pub(super) fn discard(&mut self) {
         let cleanup = self.incoming.take().map(|i| Job::Remove { name: fetched_file(i.index) });
         self.writes.extend(cleanup);
@@ -202,7 +206,7 @@ impl SnapshotFetch {
         Some((incoming.from, incoming.message.clone()))
     }
 
-    /// The state from which the library continues, and the length of its file.
+    /// Takes the loaded state for installation, together with the length of its file.
     pub(super) fn take(&mut self) -> Option<(LoadedSnapshot, u64)> {
         match self.incoming.take()? {
             IncomingSnapshot { state: FetchState::Loaded(loaded), bytes, .. } => Some((loaded, bytes)),

@@ -1,12 +1,12 @@
 //! Sends snapshots to other members.
 //!
-//! The leader offers a snapshot to a member that needs entries older than its log. It does not send
-//! the file: the receiver requests piece after piece, from any member that has it, over a separate
-//! connection. The rate is limited, to leave disk and network to others. While a snapshot is being
-//! fetched, neither its file nor the log after it is removed.
+//! The leader offers a snapshot to a member that needs entries older than the leader's log. The
+//! file is not pushed: the receiver requests it piece by piece, from any member that has it, over a
+//! separate connection. The rate is limited, to leave disk and network bandwidth for other work.
+//! While a snapshot is being fetched, neither its file nor the log after it is removed.
 //!
-//! The consensus library waits for a result of each snapshot that it has offered. That result may
-//! be lost on the way, so the leader watches its offers.
+//! The consensus library waits for the outcome of each snapshot offer. The message with that
+//! outcome may be lost, so the leader monitors its offers.
 
 use crate::job::Job;
 use raft::SnapshotStatus;
@@ -14,21 +14,21 @@ use std::collections::{BTreeMap, VecDeque};
 use tenure_machine::MemberId;
 
 pub(super) const PIECE_BYTES: u64 = 256 << 10;
-/// Pieces that a receiver requests ahead.
+/// How many pieces a receiver may have requested but not yet received.
 pub(super) const PIECES_AHEAD: u64 = 8;
 /// A file is kept for a receiver that has requested a piece within this time.
 const FETCH_MS: u64 = 30_000;
-/// How much may be sent to all receivers together.
+/// The rate limit for sending snapshots, shared by all receivers.
 const BYTES_PER_MS: u64 = 64 << 10;
 const BURST_BYTES: u64 = 4 << 20;
-/// How many pieces may wait to be sent, in all and for one member.
+/// How many piece requests may be queued, in total and per member.
 const QUEUE_MAX: usize = 64;
 const QUEUE_MAX_EACH: usize = 2 * PIECES_AHEAD as usize;
 /// A peer that should fetch a snapshot, and has not requested a piece for this long, gets a new
 /// offer.
 const FETCH_STALLS_MS: u64 = 5_000;
 
-/// A piece that waits for its turn.
+/// A request for a snapshot piece, queued by the rate limiter.
 pub(super) struct PieceRequest {
     to: MemberId,
     index: u64,
@@ -52,7 +52,7 @@ impl SnapshotSender {
         self.fetched.get(&index).is_some_and(|at| now < at + FETCH_MS)
     }
 
-    /// A member requests a piece of a snapshot that is here.
+    /// Queues a member's request for a piece of a local snapshot.
     pub(super) fn request_piece(&mut self, to: MemberId, index: u64, offset: u64, len: u64, now: u64) {
         self.fetched.retain(|_, at| now < *at + FETCH_MS);
         self.fetched.insert(index, now);
@@ -76,8 +76,8 @@ impl SnapshotSender {
         }
     }
 
-    /// Returns the results to report to the library. `has`: whether a member has reached an entry
-    /// by now.
+    /// Returns the offers that have succeeded or stalled, to report to the Raft library. `has`
+    /// checks whether a member's log has reached an index.
     pub(super) fn check_offers(
         &mut self,
         offered: &[(MemberId, u64)],

@@ -7,8 +7,8 @@
 //! them to disk. The last job is issued when all others are done, and gives the file its name: a
 //! file with that name is complete.
 //!
-//! After a failed write or sync, the contents of a file are unknown. So it is begun anew, never
-//! continued.
+//! After a failed write or sync, the contents of the file are unknown. So the snapshot is
+//! restarted, never resumed.
 //!
 //! # Removing
 //!
@@ -21,7 +21,7 @@ use crate::store::SnapshotOffer;
 use raft::eraftpb::ConfState;
 use tenure_machine::Machine;
 
-/// How many pieces may be in progress, and how many one poll adds.
+/// How many write jobs may be in flight, and how many blocks one poll adds.
 const JOBS_MAX: usize = 4;
 const BLOCKS_PER_POLL: usize = 2;
 const KEPT: usize = 2;
@@ -29,12 +29,12 @@ const KEPT: usize = 2;
 const SPARE_BYTES: u64 = 4 << 20;
 
 pub(super) struct Snapshots {
-    /// Oldest first: index and bytes.
+    /// The index and size of each snapshot file, oldest first.
     pub(super) files: Vec<(u64, u64)>,
     /// Files that could not be loaded.
     damaged: Vec<String>,
     pub(super) writing: Option<SnapshotWrite>,
-    /// Write one soon, however short the log is.
+    /// Whether a snapshot was requested, regardless of the log's size.
     pub(super) wanted: bool,
     number: u64,
     /// Bytes of log since the newest snapshot began.
@@ -42,11 +42,11 @@ pub(super) struct Snapshots {
 }
 
 pub(super) struct SnapshotWrite {
-    /// Distinguishes its jobs from those of an attempt that was given up.
+    /// Identifies this attempt, to distinguish its jobs from those of an aborted one.
     number: u64,
     writer: snapshot::Writer,
     jobs: usize,
-    /// The machine has produced all blocks.
+    /// Whether the state machine has produced all blocks of the snapshot.
     complete: bool,
     log_bytes: u64,
 }
@@ -72,8 +72,8 @@ impl Snapshots {
         free: u64,
     ) {
         let is_due = self.wanted || is_due || self.log_bytes >= log_bytes_max;
-        // A snapshot is most useful when the disk is full, because log can be removed after it. But
-        // it must fit.
+        // A snapshot is most useful when the disk is full, because it allows the log to be
+        // compacted. But the snapshot itself must fit on the disk.
         let fits = || free >= machine.memory().used.saturating_add(SPARE_BYTES);
         if !is_due || self.writing.is_some() || machine.position().index.0 <= self.newest().0 || !fits() {
             return;
@@ -92,8 +92,8 @@ impl Snapshots {
         });
     }
 
-    /// Writes a few blocks in each poll, and never too many ahead of the worker. The error says why
-    /// the state cannot be written.
+    /// Issues write jobs for a few snapshot blocks per poll, without getting too far ahead of the
+    /// worker. Returns an error if the state cannot be written.
     pub(super) fn write(&mut self, machine: &mut Machine, jobs: &mut Vec<Job>) -> Result<(), String> {
         let Some(writing) = &mut self.writing else { return Ok(()) };
         let number = writing.number;
@@ -116,7 +116,7 @@ impl Snapshots {
         }
         if writing.complete && writing.jobs == 0 {
             let (offset, bytes) = writing.writer.trailer();
-            // Counts as jobs in progress, so that this job is issued only once.
+            // Set the job count to the maximum, so that `FinishSnapshot` is issued only once.
             writing.jobs = JOBS_MAX;
             jobs.push(Job::FinishSnapshot { number, index: writing.writer.meta.index, offset, bytes });
         }
@@ -130,7 +130,7 @@ impl Snapshots {
         }
     }
 
-    /// A piece is written.
+    /// Handles the result of a job that wrote one piece of the snapshot.
     pub(super) fn written(&mut self, number: u64, done: bool, machine: &mut Machine) {
         let Some(writing) = self.writing.as_mut().filter(|w| w.number == number) else { return };
         assert!(writing.jobs > 0, "a piece of snapshot {number} was written that was not requested");
@@ -140,8 +140,8 @@ impl Snapshots {
         }
     }
 
-    /// The last piece is written, and the file has its name. Returns the snapshot that other
-    /// members may fetch from now on.
+    /// Handles the result of the job that wrote the last piece and renamed the file. Returns the
+    /// snapshot that other members may fetch from now on.
     pub(super) fn finished(
         &mut self,
         number: u64,
@@ -160,7 +160,7 @@ impl Snapshots {
         Some(SnapshotOffer { meta, bytes })
     }
 
-    /// The snapshot of another member has become this member's state.
+    /// Records that a snapshot fetched from another member has replaced this member's state.
     pub(super) fn installed(&mut self, index: u64, bytes: u64) {
         self.files.retain(|(older, _)| *older < index);
         self.push(index, bytes);
@@ -172,7 +172,8 @@ impl Snapshots {
         self.files.push((index, bytes));
     }
 
-    /// Removes what is no longer needed. Returns the snapshot from which on the log must be kept.
+    /// Removes old and damaged snapshots. Returns the index of the oldest remaining snapshot; the
+    /// log after it must be kept.
     pub(super) fn remove_old(&mut self, is_fetched: impl Fn(u64) -> bool, jobs: &mut Vec<Job>) -> Option<u64> {
         if self.files.len() < KEPT {
             return None;

@@ -22,13 +22,13 @@ impl<D: Disk> Member<D> {
         self.deadlines.remaining_ms(self.clock.elapsed_at(now), session)
     }
 
-    /// How long ago the newest entry was applied. Log time has advanced since, but the state
-    /// machine does not know it yet: on a quiet cluster that can take minutes.
+    /// How long ago the newest entry was applied. The state machine's log time lags by this much,
+    /// which can be minutes on an idle cluster.
     pub fn idle_ms(&self, now: Millis) -> u64 {
         self.clock.elapsed_at(now).saturating_sub(self.applied_at)
     }
 
-    /// The time of day, as last set.
+    /// The wall-clock time, as last set by the driver.
     pub fn wall(&self) -> WallTime {
         self.clock.wall
     }
@@ -37,14 +37,14 @@ impl<D: Disk> Member<D> {
         self.lead.as_ref().is_some_and(|l| l.serving)
     }
 
-    /// The leader that this member knows, if any, and the term.
+    /// The current leader, if known, and the current term.
     pub fn leader(&self) -> (Option<MemberId>, u64) {
         (self.raft.leader(), self.raft.term())
     }
 
-    /// How current a stale read is: when this member last heard a leader or, if it leads, a
-    /// majority. `None` if that never happened since it was opened. A sole voter is always in
-    /// contact, and returns the maximum.
+    /// Bounds the age of a stale read: when this member last had contact with a leader or, as
+    /// leader, with a majority. `None` if that has not happened since it was opened. A
+    /// single-member cluster is always in contact, and returns the maximum.
     pub fn contact_at(&self) -> Option<Millis> {
         if self.raft.is_alone() {
             Some(Millis(u64::MAX))

@@ -73,7 +73,7 @@ pub(crate) fn token_of(reply: &OpReply) -> Option<u64> {
     }
 }
 
-/// A lone member sends no messages.
+/// A send callback that panics, because a single-member cluster must send no messages.
 pub(super) fn no_messages(to: MemberId, _: Lane, _: Vec<u8>) {
     panic!("a message to {to}")
 }
@@ -88,7 +88,7 @@ impl Rig {
         Self::on_at(disk, config, 0)
     }
 
-    /// The same at a given time of day.
+    /// Like `on`, but at the given wall-clock time.
     fn on_at(disk: MemoryDisk, config: Config, wall: u64) -> Self {
         let mut member = Member::open(disk.clone(), config, Millis(0)).unwrap();
         member.set_wall(WallTime(wall));
@@ -153,7 +153,7 @@ impl Rig {
         self.disk.names().into_iter().rfind(|n| n.starts_with("log-")).unwrap()
     }
 
-    /// The directory after a crash of the machine.
+    /// A copy of the directory as a machine crash would leave it.
     pub(super) fn crash(&self) -> MemoryDisk {
         let disk = self.disk.copy();
         disk.crash();
@@ -334,8 +334,8 @@ fn once_the_log_was_quiet_a_flip_in_the_last_batch_is_damage_too() {
 #[test]
 fn records_after_a_torn_write_never_reappear() {
     let (disk, name, start, end) = log_with_a_last_batch();
-    // Two batches: the first is torn, the second is intact. Neither was answered, because neither
-    // was synced.
+    // Write two batches: the first is torn, the second is intact. Neither was acknowledged, because
+    // neither was synced.
     let both = {
         let mut rig = Rig::on(disk.copy(), config(2));
         let name = rig.newest_segment();
@@ -539,7 +539,7 @@ fn a_full_disk_refuses_growth_before_the_log_fails_and_recovers_by_itself() {
     rig.pass(REFRESH_MS);
     assert_eq!(rig.member.submit(put("l", b"v")), Err(AdmissionError::DiskFull));
     assert!(rig.run(done).replayed, "a completed request gets its first response");
-    // Work in progress can be completed.
+    // Requests that finish work in progress, such as releases, are still accepted on a full disk.
     let release = v1::LockReleaseRequest { name: "l".into(), session: 1, token: 1, ..Default::default() };
     assert!(allowed_on_full_disk(&Txn::of(v1::JobReleaseRequest::default().into())));
     assert!(allowed_on_full_disk(&Txn::of(release.into())));
@@ -552,8 +552,8 @@ fn a_full_disk_refuses_growth_before_the_log_fails_and_recovers_by_itself() {
     assert_eq!(rig.member.status().alarms, []);
 }
 
-/// Writes 256 KiB at a time before the disk is queried again, `at_once` in one poll, until a write
-/// is refused. Returns how many were acknowledged.
+/// Writes 256 KiB values, `at_once` per poll, faster than free space is queried, until a write is
+/// refused. Returns how many were acknowledged.
 fn overrun(rig: &mut Rig, at_once: usize) -> usize {
     let mut acknowledged = 0;
     for i in 0.. {
@@ -577,21 +577,23 @@ fn a_fast_disk_does_not_fill_up_between_free_space_queries() {
             rig.disk.set_capacity(16 << 20);
             rig.pass(REFRESH_MS);
             let mut acknowledged = 0;
-            // All in one millisecond. Jobs need space too.
+            // The clock does not advance, so no periodic free-space query runs. Jobs need disk
+            // space too.
             for _ in 0..5 {
                 acknowledged += overrun(&mut rig, at_once);
                 if with_jobs {
                     rig.run_jobs();
                 }
             }
-            // The state is in the log, and with jobs up to one and a half more times in snapshots.
+            // The data is stored once in the log and, if jobs run, up to one and a half more times
+            // in snapshots.
             let least = if with_jobs { 20 } else { 50 };
             assert!((least..64).contains(&acknowledged), "{acknowledged}");
             let free = rig.disk.clone().free_bytes().unwrap();
             assert!(free >= 256 << 10, "{free} bytes are left for requests that free space");
             let disk = rig.crash();
-            // A start copies everything that no later record proves. Here that may be everything,
-            // in one batch.
+            // Recovery copies every record that no later record proves was synced. Here that may be
+            // the whole log, in one batch.
             disk.set_capacity(u64::MAX);
             let rig = Rig::on(disk, small(2));
             assert_eq!(rig.member.machine().counts().keys, acknowledged as u64);
@@ -764,7 +766,8 @@ fn a_wait_expires_through_a_timestamp_entry() {
     }
     rig.ok(acquire(5, Wait::None));
     let waiting = rig.member.submit(acquire(6, Wait::Ms(7_000))).unwrap();
-    // No other request arrived in time. The wait counts from its entry.
+    // No other request arrived during the hold-back delay. The wait's timeout starts at its log
+    // entry.
     assert_eq!(rig.pass(HOLD_BACK_MS), []);
     let index = rig.member.status().applied;
     assert_eq!(rig.pass(6_999), []);
@@ -802,7 +805,7 @@ fn log_time_continues_from_the_end_of_the_log() {
     );
 }
 
-/// Lets time pass on both clocks.
+/// Advances both the monotonic clock and the wall clock.
 fn pass_at(rig: &mut Rig, wall: &mut u64, ms: u64) {
     for _ in 0..ms / 100 {
         *wall += 100;
@@ -879,7 +882,8 @@ fn tickets_from_before_a_restart_never_reach_new_callers() {
     rig.ok(acquire(5, Wait::None));
     let waiting = rig.member.submit(acquire(6, Wait::Forever)).unwrap();
     assert_eq!(rig.poll(), []);
-    // The wait is in the state, and the next life has callers with the same numbers.
+    // The wait is still in the state after the restart, and new callers reuse the same ticket
+    // numbers.
     let mut rig = Rig::on(rig.crash(), config(2));
     let mut other = Vec::new();
     for i in 0..8 {

@@ -1,25 +1,26 @@
-//! Periodic work, and when each part of it is next due.
+//! Timers for the member's periodic tasks.
 
-/// A periodic task. `interval_ms` is the least time between two runs.
+/// The timer of one periodic task. `interval_ms` is the minimum time between two runs.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Timer {
-    /// Registers this start with the cluster, until the table has it.
+    /// Registers this start of the member with the cluster, until the membership table records it.
     Register,
-    /// Adapts the configuration to the table of members.
+    /// Adapts the Raft configuration to the membership table.
     Reconcile,
-    /// Adds the members of a static start to the table.
+    /// Adds the initial members of a statically configured cluster to the membership table.
     AddFounders,
     RaiseBehaviour,
     SendStats,
-    /// A leader whose disk is full hands over to another member.
+    /// Transfers leadership to another member if the leader's disk is full.
     TransferOnFullDisk,
-    /// Has all members compare their states.
+    /// Makes all members compare checksums of their states.
     CompareStates,
-    /// Removes old history and what is no longer needed.
+    /// Removes old history and other obsolete state.
     CompactHistory,
-    /// Begins work again whose job has failed.
+    /// Retries work whose background job has failed.
     RetryJobs,
-    /// The same while memory is short: writes may be refused until something is removed.
+    /// Like `CompactHistory`, but more frequent while memory is short, because writes may be
+    /// refused until something is removed.
     ReclaimMemory,
 }
 
@@ -37,7 +38,7 @@ impl Timer {
     }
 }
 
-/// When each chore is due.
+/// The next due time of each timer.
 pub(super) struct Timers([u64; Timer::COUNT]);
 
 impl Timers {
@@ -55,7 +56,7 @@ impl Timers {
         self.0[timer as usize] = now + timer.interval_ms();
     }
 
-    /// Whether it is due. If so, marks it as done.
+    /// Returns whether the timer is due, and restarts it if so.
     pub(super) fn fire_if_due(&mut self, timer: Timer, now: u64) -> bool {
         let is_due = self.is_due(timer, now);
         if is_due {

@@ -5,8 +5,8 @@
 //!
 //! A token contains `username`, `revision` and `exp`. It expires at `exp`. It becomes invalid
 //! earlier when its user logs out with it, is deleted, or gets another password after `revision`.
-//! Changes of other users do not matter. Tokens that are issued here also name their login
-//! (`tokens.rs`).
+//! Changes to other users have no effect. Tokens that are issued here also contain the id of their
+//! login (`tokens.rs`).
 //!
 //! Key files are reloaded when they change. If the new files cannot be used, the old keys stay in
 //! use.
@@ -35,15 +35,15 @@ use crate::clock::unix_ms;
 use crate::core::principal::Login;
 use crate::lock;
 
-/// The same default as in etcd.
+/// The default token lifetime, as in etcd.
 const TTL: Duration = Duration::from_secs(300);
 /// The claim with the id of the login.
 const LOGIN: &str = "tenure_login";
-/// How often files are checked for changes, when tokens arrive.
+/// The minimum time between two checks of the key files for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// The clock of the signer may be ahead by this many seconds.
 const LEEWAY: f64 = 5.0;
-/// Tokens whose signature was checked, so that it is not checked for each call.
+/// The size limit of the cache of verified tokens, which avoids a signature check for each call.
 const CHECKED_MAX: usize = 10_000;
 
 /// How tokens are signed.
@@ -53,7 +53,7 @@ enum SignMethod {
     Hmac(hmac::Algorithm),
 }
 
-/// The algorithm in the public half of a key, and what the key is called.
+/// A public key's algorithm identifier, and a description of the key type for error messages.
 type KeyKind = (AlgorithmIdentifier, &'static str);
 
 const RSA: KeyKind = (alg_id::RSA_ENCRYPTION, "an RSA key of 2048 to 8192 bits");
@@ -97,7 +97,7 @@ enum JwtKey {
     Pair {
         verification: &'static dyn sig::VerificationAlgorithm,
         public: Vec<u8>,
-        /// `None` if there is only the public half.
+        /// `None` if only the public key is configured.
         signer: Option<Box<dyn Signer>>,
     },
     Secret(hmac::Key),
@@ -129,13 +129,14 @@ impl JwtKey {
     }
 }
 
-/// The two numbers of an ECDSA signature as JWT has them. TLS puts them into DER.
+/// Converts an ECDSA signature from the DER encoding of TLS to the fixed-length `r || s` of JWT.
 fn der_to_fixed(signature: &[u8], len: usize) -> Option<Vec<u8>> {
     let mut numbers = der::DerReader(signature).nested(der::SEQUENCE)?;
     let mut both = vec![0; 2 * len];
     for half in both.chunks_exact_mut(len) {
         let number = numbers.value(der::INTEGER)?;
-        // DER adds a zero if the number would look negative, and leaves out other zeros.
+        // DER prepends a zero byte if the number would appear negative, and omits other leading
+        // zeros.
         let number = &number[number.len().saturating_sub(len)..];
         half[len - number.len()..].copy_from_slice(number);
     }
@@ -146,12 +147,12 @@ fn der_to_fixed(signature: &[u8], len: usize) -> Option<Vec<u8>> {
 struct Claims {
     user: String,
     revision: u64,
-    /// In seconds since 1970.
+    /// The expiry time, in seconds since 1970.
     expires_at: f64,
     login: u64,
 }
 
-/// Changes when the file does.
+/// A file's modification time, inode and length, to detect changes.
 type FileStamp = Option<(i64, i64, u64, u64)>;
 
 struct LoadedKeys {
@@ -232,7 +233,7 @@ impl Jwt {
         loaded.keys.clone()
     }
 
-    /// A token for a user. `None` if there is only a public key.
+    /// Issues a token for a user. Returns `None` if only a public key is configured.
     pub(super) fn issue(&self, user: &str, revision: u64, login: u64, ttl: Duration) -> Option<String> {
         let keys = self.keys();
         let expires_at = unix_ms() / 1000 + ttl.as_secs().max(1);
@@ -263,13 +264,13 @@ impl Jwt {
         (left_ms > 0).then_some(LoginToken { name: claims.user, since: claims.revision, login })
     }
 
-    /// The claims of a token, if its signature is right.
+    /// The claims of a token, if its signature is valid.
     fn check(&self, token: &str, keys: &JwtKeys) -> Option<Claims> {
         let (payload, signature) = token.rsplit_once('.')?;
         let (header, claims) = payload.split_once('.')?;
         let object = |text: &str| serde_json::from_slice::<Value>(&BASE64.decode(text).ok()?).ok();
         let header = object(header)?;
-        // The token must not choose how it is checked.
+        // The token's header must not choose the verification algorithm.
         if header.get("alg")?.as_str()? != self.name || header.get("crit").is_some() {
             return None;
         }
@@ -280,8 +281,8 @@ impl Jwt {
         if claims.get("nbf").is_some_and(|from| from.as_f64().is_none_or(|from| now() + LEEWAY < from)) {
             return None;
         }
-        // A token from another system is a login of its own. Its id comes from the signed part,
-        // because one signature may have several forms.
+        // Each token from another system is a separate login. Its id is derived from the signed
+        // part, because one signature may have several encodings.
         let login = claims.get(LOGIN).and_then(Value::as_u64).unwrap_or_else(|| {
             let digest = Sha256::digest(payload);
             digest.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
@@ -345,7 +346,7 @@ fn read_public(kind: KeyKind, path: &Path) -> Result<Vec<u8>, String> {
     public_key(&found, kind).ok_or_else(|| wrong_key_type(path, kind))
 }
 
-/// The public half of a private key, and the key itself.
+/// Reads a private key file, and returns the public key and a signer.
 fn read_private(scheme: SignatureScheme, kind: KeyKind, path: &Path) -> Result<(Vec<u8>, Box<dyn Signer>), String> {
     let key = any_supported_type(&certs::key(path, &read(path)?)?).map_err(|_| wrong_key_type(path, kind))?;
     let public = key.public_key().and_then(|info| public_key(&info, kind));
@@ -375,7 +376,7 @@ mod tests {
     const KEYS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/keys");
 
     fn jwt(options: &str) -> Result<Jwt, String> {
-        // In a checkout, all users can read the keys, so use private copies. They stay loaded.
+        // The keys in a checkout are world-readable, so load private copies of them.
         let copies = tempfile::tempdir().unwrap();
         for key in std::fs::read_dir(KEYS).unwrap().map(Result::unwrap) {
             let copy = copies.path().join(key.file_name());
@@ -446,7 +447,7 @@ mod tests {
         ] {
             assert!(jwt.read(&token(header, &claims(&more))).is_none(), "{header} {more}");
         }
-        // The public key is not a secret, so it must not work as one.
+        // The public key is not secret, so it must not be accepted as an HMAC secret.
         let payload = format!("{}.{}", BASE64.encode(r#"{"alg":"HS256"}"#), BASE64.encode(claims(&expires_at)));
         let JwtKey::Pair { public, .. } = &keys.key else { panic!("a key pair") };
         let mark = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, public), payload.as_bytes());
@@ -486,7 +487,7 @@ mod tests {
         let token = jwt("priv-key=@ed.pem,sign-method=EdDSA").unwrap().issue("bob", 1, 5, TTL).unwrap();
         let mut modified = std::time::UNIX_EPOCH;
         let mut accepts_token = || {
-            // Two quick writes may leave the same time on the file.
+            // Two quick writes may get the same modification time.
             modified += Duration::from_secs(1);
             std::fs::File::options().write(true).open(&key).unwrap().set_modified(modified).unwrap();
             checks.loaded.lock().unwrap().checked_at = Instant::now().checked_sub(2 * RELOAD_INTERVAL).unwrap();

@@ -1,13 +1,13 @@
-//! Hashes and checks passwords with bcrypt, which takes a processor tens of milliseconds each time.
+//! Hashes and verifies passwords with bcrypt, which costs tens of milliseconds of CPU each time.
 //!
-//! Passwords are checked one after another on a thread of their own, with a lower priority than the
-//! others. A right password is remembered by a digest under a key of this process, so that basic
-//! authentication does not cost that much for every call.
+//! Passwords are checked sequentially on a dedicated low-priority thread. A verified password is
+//! cached as a digest under a per-process key, so that basic authentication does not pay for bcrypt
+//! on every call.
 //!
-//! A caller that sends many passwords delays mainly itself, because connections take turns. Within
-//! a turn, names with few wrong passwords come first, then networks with few; all names without a
-//! user count as one. A limited number of checks can wait. If there are too many, the last in this
-//! order must be tried again later.
+//! A caller that sends many passwords mainly delays itself, because connections are served round
+//! robin. Within each pass, user names with few failed attempts come first, then networks with few
+//! failed attempts; all unknown names count as one. The queue is bounded. When it is full, the last
+//! check in this order is dropped, and its caller must retry later.
 //!
 //! No response reveals whether a user exists.
 //!
@@ -32,16 +32,16 @@ use crate::limits::fair_queue::FairQueue;
 use crate::limits::network;
 use crate::lock;
 
-/// Checks that may wait: about ten seconds of work.
+/// The maximum number of queued password checks: about ten seconds of work.
 const WAITING_MAX: usize = 200;
 const VERIFIED_MAX: usize = 10_000;
-/// The priority of the thread: beside a busy one it gets a quarter of a processor. With the lowest
-/// priority, no login would work while the machine is busy.
+/// The nice value of the password thread, which gets a quarter of a CPU that it shares with a busy
+/// thread. With the lowest priority, no login would work while the machine is busy.
 const NICE: i32 = 5;
-/// After this many wrong passwords, all counts are halved.
+/// After this many failed attempts in total, all failure counts are halved.
 const DECAY_AFTER_FAILURES: u32 = 4_096;
 
-/// Stands for all names without a user.
+/// The name under which attempts for all unknown users are counted.
 const NO_USER: &str = "\0";
 
 type HashJob = Box<dyn FnOnce() + Send>;
@@ -61,7 +61,8 @@ pub(crate) struct Passwords {
     waiting: Arc<Mutex<PasswordQueue>>,
     /// How long the last check took, in microseconds.
     took: AtomicU64,
-    /// Digests of users with their right passwords, and the revision that set each password.
+    /// The cache of verified passwords: a digest of name and password, and the revision that set
+    /// the password.
     verified: Mutex<HashMap<Vec<u8>, u64>>,
     key: hmac::Key,
 }
@@ -69,7 +70,7 @@ pub(crate) struct Passwords {
 impl Passwords {
     pub(crate) fn new(cost: u32) -> Self {
         let mut key = [0; 32];
-        // Without random numbers, the member does not start at all.
+        // If random numbers are unavailable, the member fails to start anyway.
         let _ = getrandom::fill(&mut key);
         Self {
             cost,
@@ -85,7 +86,7 @@ impl Passwords {
         hmac::sign(&self.key, format!("{}.{name}{password}", name.len()).as_bytes()).as_ref().to_vec()
     }
 
-    /// The revision that set this password, if it was right before.
+    /// The revision that set this password, if the password is in the cache of verified ones.
     pub(crate) fn verified(&self, name: &str, password: &str) -> Option<u64> {
         let digest = self.digest(name, password);
         lock(&self.verified).get(&digest).copied()
@@ -112,14 +113,14 @@ impl Passwords {
             let started = Instant::now();
             let is_right = match hash {
                 Some(hash) => bcrypt::verify(&password, &hash).unwrap_or(false),
-                // This takes as long as for an existing user.
+                // Hash anyway, so that an unknown user takes as long as an existing one.
                 None => bcrypt::hash_with_salt(&password, cost, [0; 16]).is_err(),
             };
             (is_right, started.elapsed())
         });
         let (is_right, took) = match checked.await {
-            // Names without a user are the first to be removed, which would reveal that they have
-            // none.
+            // Checks for unknown users are dropped from the queue first, so returning `Busy` would
+            // reveal that the user does not exist.
             Err(AuthError::Busy) if !is_user => {
                 tokio::time::sleep(Duration::from_micros(self.took.load(Ordering::Relaxed))).await;
                 return Err(AuthError::Password);
@@ -147,7 +148,7 @@ impl Passwords {
         hashed.map(|parts| parts.format_for_version(bcrypt::Version::TwoA)).map_err(|_| AuthError::Password)
     }
 
-    /// Runs `work` when its turn comes.
+    /// Queues `work` for the password thread, and waits for its result.
     async fn run<T: Send + 'static>(
         &self,
         attempt: LoginAttempt<'_>,
@@ -155,7 +156,7 @@ impl Passwords {
     ) -> Result<T, AuthError> {
         let (done, is_done) = oneshot::channel();
         let work = move || {
-            // If the caller has gone, skip the work.
+            // Skip the work if the caller has stopped waiting.
             if !done.is_closed() {
                 drop(done.send(work()));
             }
@@ -167,12 +168,12 @@ impl Passwords {
     }
 }
 
-/// Without this thread, every login fails with `Busy`.
+/// Starts the password thread. If that fails, every login fails with `Busy`.
 fn start(waiting: Arc<Mutex<PasswordQueue>>) -> mpsc::Sender<()> {
     let (sender, wakes) = mpsc::channel();
     let run = move || {
-        // On Linux a thread has a priority of its own. If this fails, logins are faster, at the
-        // expense of others.
+        // On Linux, each thread has its own priority. If setting it fails, logins are faster at the
+        // expense of other requests.
         let _ = rustix::process::setpriority_process(None, NICE);
         for () in wakes {
             let next = lock(&waiting).queue.next();
@@ -187,11 +188,12 @@ fn start(waiting: Arc<Mutex<PasswordQueue>>) -> mpsc::Sender<()> {
     sender
 }
 
-/// Waiting checks. Connections take turns.
+/// The queue of password checks. Connections are served round robin.
 #[derive(Default)]
 struct PasswordQueue {
     queue: FairQueue<Option<SocketAddr>, HashJob>,
-    /// Wrong passwords by the hash of the network, and by that of the name.
+    /// Counts of failed attempts, keyed by the hash of the network and by the hash of the user
+    /// name.
     failures: HashMap<u64, u32>,
     total_failures: u32,
     hasher: RandomState,
@@ -204,10 +206,10 @@ impl std::fmt::Debug for PasswordQueue {
 }
 
 impl PasswordQueue {
-    /// Adds work to the queue. If there is too much, the last work in the queue is removed.
+    /// Adds work to the queue. If the queue is full, drops the work that would run last.
     fn add(&mut self, attempt: LoginAttempt<'_>, work: HashJob) {
-        // In powers of two: otherwise each wrong password would put new callers behind all waiting
-        // ones.
+        // Rank failure counts by powers of two: otherwise each wrong password would put new callers
+        // behind all waiting ones.
         let rank = |of: u64| self.failures.get(&of).map_or(0, |count| 1 + count.ilog2());
         let [network, name] = self.failure_keys(attempt).map(rank);
         self.queue.add(attempt.peer, 32 * name + network, work, WAITING_MAX);
@@ -232,7 +234,7 @@ impl PasswordQueue {
     }
 }
 
-/// Name and password of `Authorization: Basic`.
+/// Parses the name and password from `Authorization: Basic`.
 pub(super) fn read_basic(sent: &str) -> Option<(String, String)> {
     let text = String::from_utf8(BASE64_STANDARD.decode(sent.trim()).ok()?).ok()?;
     let (name, password) = text.split_once(':')?;
@@ -252,7 +254,7 @@ mod tests {
             let (served, name) = (served.clone(), attempt.name.to_owned());
             waiting.add(attempt, Box::new(move || served.lock().unwrap().push(name)));
         };
-        // A single connection takes all places.
+        // A single connection fills the whole queue.
         for _ in 0..2 * WAITING_MAX {
             enqueue(&mut waiting, attempt(1, "eve"));
         }

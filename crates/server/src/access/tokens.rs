@@ -1,15 +1,15 @@
 //! Login tokens: the identity of a user, with a signature that only members can make.
 //!
-//! A token is not stored anywhere. Its text has the user, the revision that set the password, the
-//! time when it was issued, its time to live and the id of its login. Anyone can read that. After
-//! it comes an HMAC-SHA256 under a key that all members have.
+//! A token is not stored anywhere. Its text contains the user, the revision that set the password,
+//! the time when it was issued, its time to live and the id of its login, all unencrypted. An
+//! HMAC-SHA256 follows, under a key that all members share.
 //!
 //! A login continues when one of its tokens replaces another. When its user logs out, the login
 //! ends as a whole: the state stores its id, and all members refuse its tokens.
 //!
-//! As in etcd, a token expires when it is not used for its time to live. Each member only knows of
-//! uses at this member. So a client that changes to another member after a longer time must log in
-//! again, which etcd's clients do automatically.
+//! As in etcd, a token expires when it is not used for its time to live. Each member only tracks
+//! the uses that it sees itself. So a client that switches to another member after a long time must
+//! log in again, which etcd clients do automatically.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -28,11 +28,11 @@ use crate::peers::PeerTls;
 
 /// The longest time to live.
 const TTL_MAX: Duration = Duration::from_secs(86_400);
-/// Uses that are remembered. Above this, unimportant ones are forgotten first, and then all: then
-/// their users must log in again.
+/// The maximum number of tracked token uses. Above it, uses that no token depends on are dropped
+/// first, and then all uses, in which case their users must log in again.
 const USES_MAX: usize = 100_000;
 
-/// The last use of a token, and what the token says.
+/// When a token was last used, with its issue time and time to live.
 #[derive(Debug)]
 struct TokenUse {
     at: Instant,
@@ -42,22 +42,23 @@ struct TokenUse {
 
 impl TokenUse {
     /// True if the token is valid only because of this use. A new token is valid anyway, so a
-    /// caller that requests very many tokens does not make the member forget others.
+    /// caller that requests very many tokens does not evict the uses of other tokens.
     fn is_needed(&self) -> bool {
         self.at.elapsed() < self.ttl && !is_new(self.issued_at, self.ttl)
     }
 }
 
-/// True if a token is valid even without a known use. A token from the future was issued with a
-/// wrong clock, and would never expire, so it does not count.
+/// True if a token is recent enough to be valid without a recorded use. A token from the far future
+/// was issued with a wrong clock and would never expire, so it is not treated as new.
 fn is_new(issued_at: u64, ttl: Duration) -> bool {
     u128::from(unix_ms().abs_diff(issued_at)) < ttl.as_millis()
 }
 
-/// The keys of tokens: the first signs new ones, and those of all are accepted.
+/// Derives the token keys. The first key signs new tokens, and all keys verify tokens.
 ///
-/// `state_key` is part of the state, and so of every backup. The cluster secrets are in no backup, so
-/// the keys depend on them as well. If members have no common secret, `state_key` is the key.
+/// `state_key` is part of the state, and so of every backup. The cluster secrets are not in
+/// backups, so the keys depend on them as well. If members share no secret, `state_key` is used
+/// directly.
 pub(super) fn keys(state_key: &[u8], tls: Option<&PeerTls>) -> Vec<hmac::Key> {
     if state_key.is_empty() {
         return Vec::new();
@@ -73,16 +74,16 @@ pub(super) fn keys(state_key: &[u8], tls: Option<&PeerTls>) -> Vec<hmac::Key> {
 #[derive(Debug)]
 pub(crate) struct Tokens {
     ttl: Duration,
-    /// Issues the tokens, if there is one. Tokens of other members are accepted too, so that
-    /// members can be switched one after another.
+    /// If set, new tokens are JWTs. Simple tokens from other members are still accepted, so that
+    /// members can be switched to JWT one at a time.
     jwt: Option<Jwt>,
-    /// By the signatures of the tokens.
+    /// The last use of each token, keyed by the token's signature.
     uses: Mutex<HashMap<Vec<u8>, TokenUse>>,
 }
 
 pub(crate) struct LoginToken {
     pub(crate) name: String,
-    /// The revision of access control when it was issued.
+    /// The access control revision when the token was issued.
     pub(crate) since: u64,
     pub(crate) login: Login,
 }
@@ -120,7 +121,7 @@ impl Tokens {
         format!("{payload}.{}", BASE64.encode(signature))
     }
 
-    /// Reads a token if it is valid, has not expired and `is_accepted` accepts it. A refused token
+    /// Parses a token if it is valid, has not expired and passes `is_accepted`. A refused token
     /// does not count as used.
     pub(crate) fn read(
         &self,

@@ -1,8 +1,8 @@
-//! The cluster's own authority: it signs the certificates that members show each other.
+//! The cluster's built-in certificate authority, which signs the certificates for peer TLS.
 //!
-//! Its key is derived from the cluster secret, so every member has it. Making a certificate needs
-//! the secret; join tokens contain just the public half of the key. A member that was removed still
-//! knows the secret: see `docs/design/0004-member-tls.md`.
+//! Its key is derived from the cluster secret, so every member has it. Issuing a certificate needs
+//! the secret; join tokens contain only the public key. A member that was removed still knows the
+//! secret: see `docs/design/0004-member-tls.md`.
 //!
 //! A certificate names its purpose in a URI: `tenure://CLUSTER/member/ID`. Certificates for clients
 //! and servers are signed with another key (`issue.rs`), and are not accepted here.
@@ -24,7 +24,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs
 
 /// Names the format of a secret and its version.
 const PREFIX: &str = "tenure-secret1-";
-/// One is in use. There are more while the secret is being changed.
+/// The maximum number of cluster secrets. Normally there is one; there are more during a rotation.
 const SECRETS_MAX: usize = 4;
 /// The host name in the certificates of all members. No machine has this name.
 pub(crate) const MEMBER_NAME: &str = "member.tenure.internal";
@@ -35,7 +35,7 @@ const TIME_MAX: Duration = Duration::from_secs(250_000_000_000);
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClusterSecret([u8; 32]);
 
-/// The secret must not get into a log.
+/// Omits the secret, so that it never appears in a log.
 impl std::fmt::Debug for ClusterSecret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("ClusterSecret")
@@ -76,8 +76,8 @@ impl ClusterSecret {
         Sha256::digest([purpose, b"\0", &self.0].concat()).into()
     }
 
-    /// The secret for a member that was added through the etcd API, which returns no join token. It
-    /// begins with `until`.
+    /// Derives the join secret for a member that was added through the etcd API, which returns no
+    /// join token. The result starts with the bytes of `until`.
     pub(crate) fn invitation(&self, member: MemberId, until: [u8; 4]) -> [u8; 16] {
         let digest = Sha256::digest([&b"tenure invitation\0"[..], &self.0, &member.0.to_le_bytes(), &until].concat());
         let mut invitation = [0; 16];
@@ -87,13 +87,13 @@ impl ClusterSecret {
     }
 }
 
-/// Certificates are signed with the first secret, and accepted from all. So the secret can be
-/// changed while members run.
+/// The cluster secrets. The first one signs certificates, and certificates from all of them are
+/// accepted, so the secret can be rotated while members run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Secrets(Vec<ClusterSecret>);
 
 impl Secrets {
-    /// Reads one secret a line. Skips empty lines and lines that start with `#`.
+    /// Reads one secret per line. Skips empty lines and lines that start with `#`.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
         let secrets = lines.map(ClusterSecret::parse).collect::<Result<Vec<_>, _>>()?;
@@ -112,7 +112,7 @@ impl Secrets {
         self.0.iter().map(|secret| secret.to_text() + "\n").collect()
     }
 
-    /// There is always at least one.
+    /// The secret that signs certificates. The list is never empty.
     pub(crate) fn first(&self) -> &ClusterSecret {
         &self.0[0]
     }
@@ -121,13 +121,13 @@ impl Secrets {
         self.0.iter()
     }
 
-    /// The public halves of the keys that are derived from them.
+    /// The public keys of the authorities that are derived from the secrets.
     pub(crate) fn keys(&self) -> Result<Vec<AuthorityKey>, String> {
         self.0.iter().map(|secret| Ok(Authority::of(secret)?.key)).collect()
     }
 }
 
-/// The public half of an authority's key.
+/// An authority's public key.
 pub(crate) type AuthorityKey = [u8; 32];
 
 pub(crate) struct Authority {
@@ -137,7 +137,7 @@ pub(crate) struct Authority {
 
 impl Authority {
     pub(crate) fn of(secret: &ClusterSecret) -> Result<Self, String> {
-        // PKCS #8 around the 32 bytes of an Ed25519 key.
+        // The PKCS #8 header that precedes the 32 bytes of an Ed25519 key.
         const HEAD: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
         let seed = secret.derive(b"tenure authority");
         let der = PrivatePkcs8KeyDer::from([&HEAD[..], &seed].concat());
@@ -155,8 +155,8 @@ impl Authority {
         fingerprint(&self.key)
     }
 
-    /// A new key with a certificate for a member. Clocks differ, so it is valid for `lifetime` before
-    /// and after `now`, which counts from 1970.
+    /// Generates a key and a certificate for a member. Clocks differ, so the certificate is valid
+    /// for `lifetime` both before and after `now`, the time since 1970.
     pub(crate) fn certificate(
         &self,
         member: MemberId,
@@ -177,8 +177,8 @@ impl Authority {
     }
 }
 
-/// The id and the PEM of a root that belongs to the cluster, and whose key never signs another
-/// certificate.
+/// The id and PEM of a root certificate that is derived from the cluster secret, but whose key
+/// never signs another certificate.
 pub(crate) fn unused_root(secret: &ClusterSecret) -> Result<(String, String), String> {
     let authority = Authority::of(&ClusterSecret(secret.derive(b"tenure idle root")))?;
     let mut params = CertificateParams::default();
@@ -188,7 +188,7 @@ pub(crate) fn unused_root(secret: &ClusterSecret) -> Result<(String, String), St
     Ok((format!("{:016x}", authority.fingerprint()), certificate.pem()))
 }
 
-/// The member that a certificate was made for; `None` if it is for something else.
+/// The member that a certificate was issued for; `None` if it is not a member certificate.
 pub(crate) fn member_of(certificate: &CertificateDer<'_>) -> Option<MemberId> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
     certificate.valid_uri_names().find_map(|uri| {
@@ -201,7 +201,7 @@ pub(crate) fn roots(keys: &[AuthorityKey]) -> Arc<RootCertStore> {
     Arc::new(RootCertStore { roots: keys.iter().map(anchor).collect() })
 }
 
-/// What a certificate of the authority would contain: its name and its key, both in DER.
+/// The trust anchor of an authority: its name and its public key, both in DER.
 fn anchor(key: &AuthorityKey) -> TrustAnchor<'static> {
     let name = name(key);
     let len = name.len() as u8;

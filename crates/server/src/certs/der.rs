@@ -1,6 +1,6 @@
 //! Reads just enough DER for the fields of certificates and revocation lists.
 //!
-//! It does not check whether they are valid: webpki does that, where it matters.
+//! The reader does not validate them: webpki does that where necessary.
 
 pub(crate) const INTEGER: u8 = 0x02;
 pub(crate) const BIT_STRING: u8 = 0x03;
@@ -11,12 +11,12 @@ pub(crate) const GENERALIZED_TIME: u8 = 0x18;
 pub(crate) const SEQUENCE: u8 = 0x30;
 pub(crate) const SET: u8 = 0x31;
 
-/// Values, one after the other.
+/// Reads a sequence of DER values.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DerReader<'a>(pub(crate) &'a [u8]);
 
 impl<'a> DerReader<'a> {
-    /// Returns the next value if it has this tag. Otherwise it is not read.
+    /// Returns the next value if it has this tag. Otherwise leaves the value unread.
     pub(crate) fn value(&mut self, tag: u8) -> Option<&'a [u8]> {
         let mut ahead = *self;
         let content = ahead.next().filter(|(found, _)| *found == tag)?.1;
@@ -24,13 +24,13 @@ impl<'a> DerReader<'a> {
         Some(content)
     }
 
-    /// The same, for a value that contains others.
+    /// Like `value`, but returns a reader for the contents of a constructed value.
     pub(crate) fn nested(&mut self, tag: u8) -> Option<Self> {
         self.value(tag).map(Self)
     }
 }
 
-/// Ends at the first unreadable value.
+/// Iteration stops at the first malformed value.
 impl<'a> Iterator for DerReader<'a> {
     type Item = (u8, &'a [u8]);
 

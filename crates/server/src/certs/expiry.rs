@@ -1,4 +1,4 @@
-//! Warns before certificates of the operator expire, because only the operator can renew them.
+//! Warns before operator-supplied certificates expire, because only the operator can renew them.
 //!
 //! The log has one warning two weeks before, and one error when the certificate has expired. The
 //! certificate stays in use, because the clock of this machine may be wrong.
@@ -12,7 +12,7 @@ use tokio_rustls::rustls::pki_types::UnixTime;
 
 use super::CertInfo;
 
-/// In seconds.
+/// How long before a certificate's expiry the warning is logged.
 const WARN_BEFORE_SECONDS: i64 = 14 * 24 * 3600;
 const CHECK_EVERY: Duration = Duration::from_secs(60);
 
@@ -25,10 +25,10 @@ struct Expiry {
 }
 
 impl Expiry {
-    /// `None` if there is enough time, or if the file cannot be read: whatever uses it reports
-    /// that.
+    /// Returns `None` if the certificate does not expire soon, or if the file is unreadable, which
+    /// the code that loads the certificate reports.
     fn of(file: &Path, now: i64) -> Option<Self> {
-        // The first certificate is the member's own, and those of authorities follow.
+        // The first certificate is the member's own; CA certificates follow it.
         let at = CertInfo::read(file).ok()?.first()?.not_after;
         (at < now + WARN_BEFORE_SECONDS).then_some(Self { at, has_expired: at < now })
     }
@@ -53,7 +53,7 @@ pub(crate) async fn watch(files: BTreeSet<PathBuf>) {
     loop {
         let (read, now) = (files.clone(), UnixTime::now().as_secs() as i64);
         let check = move || read.iter().map(|file| Expiry::of(file, now)).collect::<Vec<_>>();
-        // A network file system may be slow.
+        // Read the files on a blocking thread, because a network file system may be slow.
         let Ok(found) = tokio::task::spawn_blocking(check).await else { return };
         for ((file, expiry), before) in files.iter().zip(&found).zip(&logged) {
             if let Some(expiry) = expiry.filter(|_| expiry != before) {

@@ -1,9 +1,9 @@
-//! Certificates for clients and servers, from the cluster's own authority.
+//! Issues client and server certificates from the cluster's built-in authority.
 //!
-//! Its key is derived from the cluster secret. So anyone who has the secret can make certificates,
-//! and every member trusts them without any settings.
+//! The authority's key is derived from the cluster secret. So anyone who has the secret can issue
+//! certificates, and every member trusts them without any settings.
 //!
-//! - Members use another key for each other, so nothing that is made here ever opens the peer port.
+//! - Peer TLS uses a different key, so no certificate issued here is accepted on the peer port.
 //! - A certificate has one role. Its key usage allows no other, and a URI names it:
 //!   `tenure://CLUSTER/client/NAME` or `tenure://CLUSTER/door`.
 //! - Keys use the curve P-256, because browsers and many libraries do not accept Ed25519.
@@ -26,11 +26,11 @@ use super::authority::{Authority, ClusterSecret, Secrets};
 use super::{CertFields, RevocationList, chain, hex, read};
 use crate::clock::unix_ms;
 
-/// Clocks may be behind by this much.
+/// Certificates are backdated by this much, to tolerate clocks that are behind.
 const CLOCK_SKEW: Duration = Duration::from_secs(24 * 3600);
-/// All characters of a name that a URI has as `%XX`.
+/// The characters that are percent-encoded when a name is put into a URI.
 const IN_URI: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'@');
-/// The limit of names in a certificate.
+/// The maximum number of host names in a certificate.
 const NAMES_MAX: usize = 128;
 
 /// The purpose of a certificate.
@@ -42,7 +42,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// The role in one of the names of a certificate.
+    /// Parses the role from one of a certificate's subject alternative names.
     pub(super) fn of_uri(name: &str) -> Option<Self> {
         let (_, role) = name.strip_prefix("tenure://")?.split_once('/')?;
         match role.split('/').next()? {
@@ -64,15 +64,16 @@ impl fmt::Display for Role {
     }
 }
 
-/// Why a certificate was not made: a message for the user.
+/// Why a certificate was not issued: a message for the user.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct CertsError(String);
 
-/// The authority for callers and doors.
+/// The authority that issues client certificates, and server certificates for the client port.
 pub(crate) struct ClientPortAuthority {
     issuer: Issuer<'static, KeyPair>,
-    /// The same for all who have the secret, except for its signature.
+    /// The root certificate. Apart from its signature, it is identical wherever the secret is the
+    /// same.
     root: CertificateDer<'static>,
     root_pem: String,
     fingerprint: u64,
@@ -94,12 +95,12 @@ impl ClientPortAuthority {
         Ok(Self { issuer: Issuer::new(params, key), root, root_pem, fingerprint })
     }
 
-    /// Accepts all certificates that are made here, whatever their role is.
+    /// Adds this authority to `roots`, which then trusts its certificates of every role.
     pub(crate) fn add_to(&self, roots: &mut RootCertStore) -> Result<(), String> {
         roots.add(self.root.clone()).map_err(|error| format!("the cluster's own authority cannot be used: {error}"))
     }
 
-    /// A new key with a certificate for a door with these names and addresses.
+    /// Generates a key and a server certificate for these host names and addresses.
     pub(crate) fn server_certificate(
         &self,
         hosts: &[String],
@@ -149,18 +150,18 @@ impl ClientPortAuthority {
 }
 
 fn key_pair(secret: &ClusterSecret) -> Option<KeyPair> {
-    // PKCS #8 around a key of the curve P-256 and its public half.
+    // The fixed PKCS #8 bytes that surround a P-256 private key and its public key.
     const HEAD: [u8; 36] = [
         0x30, 0x81, 0x87, 2, 1, 0, 0x30, 0x13, 6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1, 6, 8, 0x2a, 0x86, 0x48, 0xce,
         0x3d, 3, 1, 7, 4, 0x6d, 0x30, 0x6b, 2, 1, 1, 4, 0x20,
     ];
     const BETWEEN: [u8; 5] = [0xa1, 0x44, 3, 0x42, 0];
-    // Not every number is a key, but only one in four billion is not.
+    // About one number in four billion is not a valid P-256 key; then try the next one.
     let number = |n: u8| secret.derive(&[&b"tenure doors"[..], &[n]].concat());
     let scalar = (0..u8::MAX).find_map(|n| p256::SecretKey::from_slice(&number(n)).ok())?;
     let public = p256::elliptic_curve::sec1::ToEncodedPoint::to_encoded_point(&scalar.public_key(), false);
     let der = [&HEAD[..], scalar.to_bytes().as_slice(), &BETWEEN, public.as_bytes()].concat();
-    // This fails if the two halves do not belong together.
+    // Loading fails if the private and public key do not match.
     KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(der), &PKCS_ECDSA_P256_SHA256).ok()
 }
 
@@ -178,9 +179,9 @@ pub struct CertFiles {
     pub ca: String,
 }
 
-/// Makes and revokes certificates for people, with the secrets of a cluster.
+/// Issues and revokes certificates on behalf of an operator, using the cluster secrets.
 pub struct Certs {
-    /// The first makes certificates. Those of all are accepted.
+    /// The first authority issues certificates. Certificates from all of them are accepted.
     authorities: Vec<ClientPortAuthority>,
 }
 
@@ -192,7 +193,7 @@ impl Certs {
         Ok(Self { authorities })
     }
 
-    /// The authorities by which clients recognize the members, and members the clients.
+    /// The CA certificates in PEM, with which clients and members verify each other.
     pub fn ca(&self) -> String {
         self.authorities.iter().map(|authority| authority.root_pem.as_str()).collect()
     }
@@ -235,7 +236,7 @@ impl Certs {
                     "{file} was not made by this cluster's own authority: get a revocation list from its issuer, and use that with --client-crl-file"
                 )));
             }
-            // Its file is next to the others, and matches `*.crt` too.
+            // The CA file is next to the other certificates, so a `*.crt` glob matches it too.
             if parts.subject == parts.issuer {
                 let reason = "is the authority itself, and without it no client could connect: do not revoke it";
                 return Err(CertsError(format!("{file} {reason}")));
@@ -250,7 +251,7 @@ impl Certs {
 }
 
 impl ClientPortAuthority {
-    /// Its name, as in the certificates that it has made.
+    /// The authority's name, as it appears in the issuer field of its certificates.
     fn subject(&self) -> Option<&[u8]> {
         Some(CertFields::of(&self.root)?.subject)
     }
@@ -266,7 +267,7 @@ impl ClientPortAuthority {
         };
         let params = CertificateRevocationListParams {
             this_update: now,
-            // Members ignore this time, but other programs do not.
+            // Members ignore `next_update`, but other programs check it.
             next_update: date_time_ymd(2120, 1, 1),
             crl_number: SerialNumber::from(now.unix_timestamp().unsigned_abs()),
             issuing_distribution_point: None,
@@ -277,7 +278,7 @@ impl ClientPortAuthority {
     }
 }
 
-/// Since 1970.
+/// The current time since 1970.
 fn now() -> Duration {
     Duration::from_millis(unix_ms())
 }
@@ -319,7 +320,7 @@ mod tests {
         assert!(certs.client("", hour).is_err() && certs.server(&[], hour).is_err());
     }
 
-    /// An authority of another system may sign any name.
+    /// An external authority may sign any name, including the one reserved for members.
     #[test]
     fn no_certificate_has_the_name_of_members() {
         let certs = Certs::new(&ClusterSecret::for_tests([7; 32]).to_text()).unwrap();

@@ -1,7 +1,7 @@
 //! Reads certificates, keys and revocation lists from files.
 //!
-//! A file that cannot be used is refused with one sentence, which names the file and says what to
-//! do. Private keys can be PKCS #1, SEC 1 (even after `EC PARAMETERS`) and PKCS #8.
+//! An unusable file is refused with a one-sentence error that names the file and the fix. Private
+//! keys can be PKCS #1, SEC 1 (even after `EC PARAMETERS`) and PKCS #8.
 //!
 //! The signature and the age of a revocation list are not checked: anyone who can write that file
 //! can also write the one with the authorities.
@@ -34,14 +34,14 @@ pub use self::issue::{CertFiles, Certs, CertsError, Role};
 const COMMON_NAME: &[u8] = &[0x55, 4, 3];
 const ALTERNATIVE_NAMES: &[u8] = &[0x55, 0x1d, 0x11];
 
-/// Certificates in the order of the file.
+/// Parses the certificates in a PEM file, in file order.
 pub(crate) fn chain(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let wrong = |reason: &dyn fmt::Display| format!("{} holds no certificate in PEM: {reason}", file.display());
     let found: Vec<_> = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().map_err(|error| wrong(&error))?;
     if found.is_empty() { Err(wrong(&"the file has none")) } else { Ok(found) }
 }
 
-/// The same, for certificates that are shown to others.
+/// Like `chain`, for certificates that this process presents. They must be X.509 version 3.
 pub(crate) fn own_chain(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let chain = chain(file, pem)?;
     match chain.iter().map(|one| version(one)).find(|version| *version != 3) {
@@ -53,11 +53,11 @@ pub(crate) fn own_chain(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'s
     }
 }
 
-/// The version of X.509. Unreadable certificates are refused elsewhere.
+/// The X.509 version of a certificate. Unreadable certificates are refused elsewhere.
 fn version(certificate: &[u8]) -> u8 {
     let body = DerReader(certificate).nested(der::SEQUENCE).and_then(|mut whole| whole.nested(der::SEQUENCE));
     let Some(mut body) = body else { return 3 };
-    // The first version is left out, and the others count from zero.
+    // Version 1 omits the version field. Otherwise the field holds the version minus one.
     let number = body.nested(0xa0).and_then(|mut version| version.value(der::INTEGER));
     number.and_then(<[u8]>::last).map_or(1, |number| number.saturating_add(1))
 }
@@ -75,7 +75,7 @@ pub(crate) fn check_private(file: &Path) -> Result<(), String> {
     ))
 }
 
-/// Refuses files of a certificate and its key that a client cannot use.
+/// Checks that a certificate file and its key file are usable by a client.
 pub fn check_pair(cert: &Path, key: &Path) -> Result<(), String> {
     own_chain(cert, &read(cert)?)?;
     check_private(key)
@@ -84,7 +84,7 @@ pub fn check_pair(cert: &Path, key: &Path) -> Result<(), String> {
 pub(crate) fn key(file: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     check_private(file)?;
     let file = file.display();
-    // The word is in the section's name, or in a header inside of an older section.
+    // `ENCRYPTED` appears in the PEM label, or in a header inside a legacy PEM section.
     if pem.windows(9).any(|word| word == b"ENCRYPTED") {
         return Err(format!(
             "the private key in {file} is encrypted, and a server cannot ask for its password: `openssl pkey -in {file} -out NEW.key` writes the key without one"
@@ -101,7 +101,7 @@ pub(crate) fn roots(file: &Path, pem: &[u8]) -> Result<RootCertStore, String> {
     Ok(roots)
 }
 
-/// Issuer and serial number.
+/// Identifies a certificate by its issuer and serial number.
 type CertId = (Box<[u8]>, Box<[u8]>);
 
 /// Certificates that were revoked.
@@ -130,14 +130,14 @@ impl RevocationList {
 
     fn add_one(&mut self, list: &[u8]) -> Option<()> {
         let mut list = DerReader(list).nested(der::SEQUENCE)?.nested(der::SEQUENCE)?;
-        // The version, which the first version leaves out.
+        // Skip the version field, which is absent in version 1.
         list.value(der::INTEGER);
         list.value(der::SEQUENCE)?;
         let issuer = list.value(der::SEQUENCE)?;
-        // The time of this list, and optionally that of the next one.
+        // Skip `thisUpdate` and the optional `nextUpdate`.
         list.next()?;
         let _ = list.value(der::UTC_TIME).or_else(|| list.value(der::GENERALIZED_TIME));
-        // This part is missing if nothing was revoked.
+        // The list of revoked certificates is absent if nothing was revoked.
         for (tag, entry) in list.nested(der::SEQUENCE).unwrap_or(DerReader(&[])) {
             let serial = (tag == der::SEQUENCE).then(|| DerReader(entry).value(der::INTEGER)).flatten()?;
             self.0.insert((issuer.into(), serial.into()));
@@ -154,13 +154,13 @@ impl RevocationList {
         self.0.contains(&(Box::from(parts.issuer), Box::from(parts.serial)))
     }
 
-    /// The serial numbers of an issuer.
+    /// The revoked serial numbers of an issuer.
     fn serials(&self, issuer: &[u8]) -> impl Iterator<Item = &[u8]> {
         self.0.iter().filter(move |(other, _)| **other == *issuer).map(|(_, serial)| &**serial)
     }
 }
 
-/// Checks the certificates of callers: their authority, and whether they were revoked.
+/// Verifies client certificates against the trusted authorities and the revocation list.
 #[derive(Debug)]
 pub(crate) struct ClientVerifier {
     pub(crate) inner: Arc<dyn ClientCertVerifier>,
@@ -224,7 +224,7 @@ struct CertFields<'a> {
 impl<'a> CertFields<'a> {
     fn of(certificate: &'a [u8]) -> Option<Self> {
         let mut body = DerReader(certificate).nested(der::SEQUENCE)?.nested(der::SEQUENCE)?;
-        // The version, which the first version leaves out.
+        // Skip the version field, which is absent in version 1.
         body.value(0xa0);
         let serial = body.value(der::INTEGER)?;
         body.value(der::SEQUENCE)?;
@@ -234,7 +234,7 @@ impl<'a> CertFields<'a> {
         Some(Self { serial, issuer, validity, subject, rest: body })
     }
 
-    /// The names and addresses for which it is valid.
+    /// The certificate's subject alternative names.
     fn names(&self) -> Vec<String> {
         let mut extensions = DerReader(&[]);
         for (tag, content) in self.rest {
@@ -283,8 +283,8 @@ fn common_name(subject: &[u8]) -> Option<String> {
     std::str::from_utf8(text).ok().map(str::to_owned)
 }
 
-/// The user that a certificate names, as in etcd. The name of members is excluded, because members
-/// may do everything.
+/// The user that a certificate's common name identifies, as in etcd. The name reserved for members
+/// is excluded, because members have all permissions.
 pub(crate) fn owner(certificate: &CertificateDer<'_>) -> Option<Arc<str>> {
     let name = common_name(CertFields::of(certificate)?.subject)?;
     (!name.is_empty() && name != tenure_machine::SYSTEM).then(|| name.into())
@@ -296,7 +296,7 @@ pub(crate) fn is_unsupported_version(error: &CertificateError) -> bool {
     matches!(error, CertificateError::Other(reason) if reason.to_string().contains("UnsupportedCertVersion"))
 }
 
-/// The contents of a certificate, for people.
+/// The contents of a certificate, for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertInfo {
     pub owner: String,
@@ -344,7 +344,7 @@ fn hex(bytes: &[u8]) -> String {
     text
 }
 
-/// The time is `YYMMDDhhmmssZ`, or the same with a four-digit year.
+/// Parses `YYMMDDhhmmssZ`, or the same with a four-digit year, into seconds since 1970.
 fn seconds((tag, text): (u8, &[u8])) -> Option<i64> {
     let text = std::str::from_utf8(text).ok()?.strip_suffix('Z')?;
     let text = match tag {
@@ -368,7 +368,7 @@ mod tests {
     fn versions_of_certificates() {
         let signed = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         assert_eq!(version(signed.cert.der()), 3);
-        // For the older versions, this is enough: a serial number, or `[0] INTEGER 1` before it.
+        // For versions 1 and 2, a stub is enough: a serial number, or `[0] INTEGER 1` before it.
         assert_eq!(version(&[0x30, 5, 0x30, 3, 2, 1, 7]), 1);
         assert_eq!(version(&[0x30, 10, 0x30, 8, 0xa0, 3, 2, 1, 1, 2, 1, 7]), 2);
     }

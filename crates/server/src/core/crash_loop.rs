@@ -1,15 +1,15 @@
-//! Records which entry of the log is being applied, for metrics and to get past an entry that ends
-//! the process.
+//! Detects crash loops: records which log entry is being applied, both for metrics and to recover
+//! from an entry that crashes the process.
 //!
-//! Every member applies every entry, and again after each start. An entry that ends the process
-//! would end it at every start. So the file `guard` in the data directory names the entry that
-//! was being applied when the process ended. A panic writes it there. A process that is killed for
-//! its use of memory has no time for that. So if a start dies while it replays the log, the next
-//! one writes down each entry before it applies it.
+//! Every member applies every entry, and replays it after each start, so an entry that crashes the
+//! process would crash it at every start. The file `guard` in the data directory therefore names
+//! the entry that was being applied at the crash. The panic hook writes it there. A process that is
+//! killed for running out of memory cannot do that. So if a process dies while it replays the log,
+//! the next one records each entry before it applies it.
 //!
-//! After a panic, or after two starts in a row that died at the same entry, the next start refuses
-//! to run, names the entry and says what to do. Another release tries the entry again, and so does
-//! `tenure log retry`: the entry may be innocent, if something else killed the process twice at the
+//! After a panic, or after two consecutive starts that died at the same entry, the next start fails
+//! with an error that names the entry and the remedy. A different release tries the entry again,
+//! and so does `tenure log retry`: something unrelated may have killed the process twice at the
 //! same point.
 //!
 //! An entry that takes longer than a second to apply is logged.
@@ -30,21 +30,21 @@ use crate::metrics::{DurationHistogram, HistogramSnapshot};
 const FILE: &str = "applying";
 /// The file is overwritten in place, so that this works even on a full disk.
 const FILE_BYTES: usize = 512;
-/// Stands for any entry: the start replayed the log without writing down each entry.
+/// The index that is recorded while the log is replayed without recording each entry.
 const UNKNOWN_ENTRY: u64 = u64::MAX;
-/// Starts that may die at the same entry before it is refused.
+/// How many starts may crash at the same entry before the next start is refused.
 const CRASHES_MAX: u64 = 2;
 /// All other work waits while an entry is applied, so a slower entry is logged.
 const SLOW_APPLY: Duration = Duration::from_secs(1);
 const BOUNDS: &[f64] = &[0.0001, 0.001, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
-/// The entry that was being applied when a process ended.
+/// The entry that was being applied when a process crashed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CrashRecord {
     pub index: u64,
-    /// How many processes in a row ended at this entry.
+    /// How many consecutive processes crashed at this entry.
     crashes: u64,
-    /// The message, if it panicked.
+    /// The panic message, if applying the entry panicked.
     pub panic_message: Option<String>,
 }
 
@@ -59,7 +59,8 @@ impl CrashRecord {
         bytes
     }
 
-    /// Ignores what another release has tried: this one may have the bug fixed.
+    /// Parses the file. Ignores a record from another release, because this release may have fixed
+    /// the bug.
     fn decode(text: &str) -> Option<Self> {
         let mut words = text.trim_end().splitn(6, ' ');
         let index = words.nth(1)?.parse().ok()?;
@@ -87,7 +88,7 @@ fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// A start that would end like the one before.
+/// The member refuses to start, because it would crash at the same log entry again.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "entry {index} of the log cannot be applied: {reason}; `tenure log show {index} --data-dir {directory}` shows it, \
@@ -99,17 +100,17 @@ pub struct CrashLoopError {
     pub directory: String,
 }
 
-/// Observes how one member applies its entries.
+/// Times each applied entry, and records the entry at which the process crashes.
 #[derive(Debug)]
 pub(crate) struct CrashLoopGuard {
     /// A plain file, because a clone of the disk would keep the directory locked.
     file: OnceLock<Arc<File>>,
-    /// The entry that the previous process ended with.
+    /// The entry at which the previous process crashed; index 0 if there is none.
     before: CrashRecord,
     has_record: AtomicBool,
     times: DurationHistogram,
     longest: AtomicU64,
-    /// An entry with these bytes panics, for tests. Ignored in builds without debug assertions.
+    /// For tests: an entry that contains these bytes panics. Ignored without debug assertions.
     poison: Option<Vec<u8>>,
 }
 
@@ -117,7 +118,7 @@ pub(crate) struct CrashLoopGuard {
 struct CurrentEntry {
     index: u64,
     started: Instant,
-    /// Where a panic is recorded.
+    /// The file in which the panic hook records this entry.
     file: Option<Arc<File>>,
 }
 
@@ -126,8 +127,8 @@ thread_local! {
 }
 
 impl CrashLoopGuard {
-    /// Checks how the previous process ended. Fails if this one would end in the same way. Writes
-    /// nothing yet, because the directory may belong to another program.
+    /// Checks how the previous process ended, and fails if this one would crash in the same way.
+    /// Writes nothing yet, because the directory may belong to another program.
     pub(crate) fn open(disk: &FsDisk, directory: &Path) -> Result<Arc<Self>, CrashLoopError> {
         let mut before = read(disk).unwrap_or_default();
         before.crashes += u64::from(before.index > 0);
@@ -164,13 +165,13 @@ impl CrashLoopGuard {
         self.times.snapshot()
     }
 
-    /// The longest of these times, in seconds.
+    /// The longest time that an entry took to apply, in seconds.
     pub(crate) fn longest(&self) -> f64 {
         Duration::from_nanos(self.longest.load(Ordering::Relaxed)).as_secs_f64()
     }
 
-    /// This does not sync: if the process dies, the next one still finds its writes. Errors are
-    /// ignored, because a disk that takes no writes ends the member elsewhere.
+    /// Writes the record without syncing: the page cache survives a process crash. Errors are
+    /// ignored, because a disk that rejects writes stops the member elsewhere.
     fn write_record(&self, crash_record: &CrashRecord) {
         if let Some(file) = self.file.get() {
             let _ = file.write_all_at(&crash_record.encode(), 0);
@@ -183,7 +184,8 @@ impl ApplyObserver for CrashLoopGuard {
     fn on_start(&self, index: u64, again: bool, data: &[u8]) {
         CURRENT.set(Some(CurrentEntry { index, started: Instant::now(), file: self.file.get().cloned() }));
         if again && self.before.index == 0 {
-            // Writing down each entry would double the time of a start.
+            // Recording each entry would double the startup time, so record only that a replay is
+            // running.
             if !self.has_record.load(Ordering::Relaxed) {
                 self.write_record(&CrashRecord { index: UNKNOWN_ENTRY, crashes: 0, panic_message: None });
             }
@@ -212,7 +214,7 @@ impl ApplyObserver for CrashLoopGuard {
     }
 }
 
-/// The bytes that a test has written into the directory. A release does not read them.
+/// Reads the poison bytes that a test has written into the directory. Release builds ignore them.
 fn poison(disk: &FsDisk) -> Option<Vec<u8>> {
     if !cfg!(debug_assertions) {
         return None;
@@ -220,7 +222,8 @@ fn poison(disk: &FsDisk) -> Option<Vec<u8>> {
     read_file(disk, ".poison").filter(|poison| !poison.is_empty())
 }
 
-/// Makes a panic record the entry that caused it. The hook also runs in releases, which then abort.
+/// Makes a panic record the entry that caused it. The hook also runs in release builds, which then
+/// abort.
 fn install_panic_hook() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -275,12 +278,12 @@ impl StoppedLog {
         Ok(tenure_replica::find_entry(&mut self.disk, index)?)
     }
 
-    /// The entry that the last process ended with, if any.
+    /// The entry at which the last process crashed, if any.
     pub fn crash_record(&self) -> Option<CrashRecord> {
         read(&self.disk).filter(|crash_record| crash_record.index > 0 && crash_record.index != UNKNOWN_ENTRY)
     }
 
-    /// Why an entry cannot be left out.
+    /// Returns the reason if an entry cannot be skipped.
     pub fn skip_blocker(entry: &LogEntry) -> Option<&'static str> {
         tenure_replica::unskippable_reason(entry)
     }
@@ -291,7 +294,7 @@ impl StoppedLog {
         Ok(())
     }
 
-    /// Makes the next start try again the entry that the last ones ended with.
+    /// Clears the crash record, so that the next start tries the entry again.
     pub fn retry(&mut self) -> Result<(), LogError> {
         let file =
             self.disk.open_server_file(FILE).and_then(|file| file.write_all_at(&CrashRecord::default().encode(), 0));
@@ -313,7 +316,7 @@ mod tests {
     fn an_entry_that_crashed_two_starts_is_refused() {
         let directory = tempfile::tempdir().unwrap();
         let disk = FsDisk::open(directory.path(), true).unwrap();
-        // The first start does not write down its entries.
+        // The first start does not record individual entries.
         for _ in 0..3 {
             let guard = open(&disk, directory.path()).unwrap();
             guard.on_start(811, true, b"");
@@ -328,7 +331,7 @@ mod tests {
         let mut log = StoppedLog { disk: disk.clone() };
         log.retry().unwrap();
         open(&disk, directory.path()).unwrap();
-        // The count starts again after a death at another entry, and after a successful start.
+        // The count restarts after a crash at another entry, and after a successful start.
         for index in [5, 6, 5, 6] {
             let guard = open(&disk, directory.path()).unwrap();
             guard.on_start(index, true, b"");

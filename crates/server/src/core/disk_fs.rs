@@ -3,11 +3,11 @@
 //! - Only one process can open the directory. The lock is on the directory itself, so it cannot be
 //!   bypassed by removing a file, and it ends with the process.
 //! - Only the owner of the directory can read what is in it.
-//! - If the directory is removed or another one takes its name, the member writes nothing more and
-//!   stops, because everything that it acknowledges would be lost. Files are opened relative to the
-//!   open directory and not by path, so another directory is never touched.
-//! - If others fill the disk, a member that was started before can still start, read and delete.
-//!   The file `reserve` reserves space for that.
+//! - If the directory is removed or replaced, the member stops writing and exits, because
+//!   everything that it acknowledges would be lost. Files are opened relative to the open directory
+//!   and not by path, so another directory is never touched.
+//! - If other programs fill the disk, a member that has run before can still start, read and
+//!   delete. The file named "room" reserves space for that.
 //! - Clones share their open files. So when the worker renames or removes a file, the driver does
 //!   not write to the old one through a stale handle.
 //!
@@ -32,14 +32,15 @@ use crate::metrics::DurationHistogram;
 const SYNC_BOUNDS: &[f64] =
     &[0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192];
 
-/// Reserves space on the disk for this member.
+/// The file that reserves disk space for this member.
 const RESERVE_FILE: &str = "room";
-/// Files of the code around the member, which the member itself does not know: those of
-/// `crash_loop.rs`, `trust.rs` and this module.
+/// Files that the server owns and the replica must not see: the reserve file, and the files of
+/// `crash_loop.rs` and `trust.rs`.
 const SERVER_FILES: [&str; 3] = [RESERVE_FILE, "applying", "cluster-secret"];
-/// Enough for the log files of many starts, and for the work that then frees space.
+/// The size of the reserve: enough for the log files of many starts, and for the work that then
+/// frees space.
 const RESERVE_BYTES: u64 = 16 << 20;
-/// The least that is released at a time.
+/// The minimum amount of reserved space that is released at a time.
 const RESERVE_STEP_BYTES: u64 = 1 << 20;
 /// Writes are split into steps of this size. Linux keeps a large write in one large folio of the
 /// page cache, and every later small write into it checks all of its blocks: after steps of 256 KiB
@@ -63,21 +64,21 @@ pub enum DirectoryError {
 #[derive(Clone, Debug)]
 pub(crate) struct FsDisk {
     shared: Arc<DiskShared>,
-    /// Whether its writes may use the reserved space.
+    /// Whether writes through this handle may use the reserved space.
     uses_reserve: bool,
 }
 
 #[derive(Debug)]
 struct DiskShared {
     path: PathBuf,
-    /// Also holds the lock.
+    /// The open data directory, which also holds the lock.
     directory: File,
     fsync: bool,
     files: Mutex<BTreeMap<String, Arc<File>>>,
     syncs: Arc<DurationHistogram>,
-    /// The path now leads to another directory, or to none.
+    /// Set once the path refers to another directory, or no longer exists.
     is_replaced: AtomicBool,
-    /// The size of the file `reserve`.
+    /// The current size of the reserve file.
     reserve: Mutex<u64>,
 }
 
@@ -110,18 +111,19 @@ impl FsDisk {
                 reserve: Mutex::new(0),
             }),
         };
-        // A new member would start empty here, and clients of the etcd server would believe it.
+        // A new member would start empty here, and the etcd server's clients would see their data
+        // as deleted.
         if path.join("member/snap").is_dir() && disk.list().map_err(access)?.is_empty() {
             return Err(DirectoryError::OfEtcd(path.to_owned()));
         }
-        // A new directory does not have the file.
+        // A new directory has no reserve file yet.
         let reserve = disk.open_file(RESERVE_FILE, OFlags::RDWR).and_then(|file| file.metadata());
         *disk.reserve() = reserve.map_or(0, |reserve| reserve.len());
         Ok(disk)
     }
 
-    /// Takes the rights of other users away from an existing directory and the member's files in
-    /// it: they contain every value that clients store. Call this once the directory is known to
+    /// Removes other users' permissions from an existing directory and the member's files in it,
+    /// which contain every value that clients store. Call this once the directory is known to
     /// belong to a member.
     pub(crate) fn make_private(&self) {
         self.fill_reserve(OFlags::CREATE);
@@ -138,14 +140,16 @@ impl FsDisk {
         }
     }
 
-    /// Returns the old mode of the directory or one of its files, if other users had rights.
+    /// Restricts permissions to the owner. Returns the old mode of the directory or one of its
+    /// files, if other users had access.
     fn tighten(&self) -> io::Result<Option<u32>> {
         const OTHERS: u32 = 0o077;
         let directory = &self.shared.path;
         let entries = std::fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
         let is_file = |entry: &std::fs::DirEntry| entry.file_type().is_ok_and(|kind| kind.is_file());
         if let Some(other) = entries.iter().find(|entry| !is_file(entry) && entry.file_name() != "lost+found") {
-            // This may be a directory of the system, named by mistake. It must stay open to all.
+            // The operator may have named a system directory by mistake, so leave its permissions
+            // alone.
             let reason = format!("it contains `{}`, which does not belong to the member", other.file_name().display());
             return Err(io::Error::other(reason));
         }
@@ -161,7 +165,8 @@ impl FsDisk {
         Ok(had)
     }
 
-    /// For work that can wait until the disk has room again.
+    /// Returns a handle that never uses the reserve, for background jobs that can wait for free
+    /// space.
     pub(crate) fn for_jobs(self) -> Self {
         Self { uses_reserve: false, ..self }
     }
@@ -176,7 +181,8 @@ impl FsDisk {
         lock(&self.shared.files)
     }
 
-    /// Opens a small file that the member itself does not know. Creates it if necessary.
+    /// Opens a small file that the server owns and the replica does not see. Creates it if
+    /// necessary.
     pub(crate) fn open_server_file(&self, name: &str) -> io::Result<File> {
         self.open_file(name, OFlags::RDWR | OFlags::CREATE)
     }
@@ -198,7 +204,7 @@ impl FsDisk {
         Ok(())
     }
 
-    /// Checks whether the path still leads to this directory.
+    /// Checks whether the path still refers to this directory.
     fn check_path(&self) {
         let is_other = |there: io::Result<std::fs::Metadata>| match (there, self.shared.directory.metadata()) {
             (Ok(there), Ok(own)) => (there.dev(), there.ino()) != (own.dev(), own.ino()),
@@ -224,13 +230,13 @@ impl FsDisk {
         let kept = self
             .open_file(RESERVE_FILE, OFlags::RDWR | make)
             .and_then(|file| Ok(rustix::fs::fallocate(file, FallocateFlags::empty(), 0, RESERVE_BYTES)?));
-        // Some file systems cannot do this. Then this member has no reserved space.
+        // Some file systems do not support `fallocate`. On those, the member has no reserved space.
         if kept.is_ok() {
             *reserve = RESERVE_BYTES;
         }
     }
 
-    /// Releases some of the reserved space. Returns false if there is none left.
+    /// Releases some of the reserved space. Returns false if none remains.
     fn release_reserve(&self, bytes: u64) -> bool {
         let mut reserve = self.reserve();
         let left = reserve.saturating_sub(bytes.max(RESERVE_STEP_BYTES));
@@ -356,7 +362,7 @@ impl Disk for FsDisk {
     /// Called about once a second.
     fn free_bytes(&mut self) -> io::Result<u64> {
         self.check_path();
-        // Do not create the file here: the directory may turn out to belong to another program.
+        // Do not create the reserve file here: the directory may belong to another program.
         self.fill_reserve(OFlags::empty());
         free_bytes(&self.shared.directory)
     }
@@ -371,7 +377,7 @@ fn free_bytes(directory: &File) -> io::Result<u64> {
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
-/// Returns fewer bytes at the end of the file.
+/// Reads up to `len` bytes at `offset`; fewer at the end of the file.
 pub(crate) fn read_at_most(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
     let mut data = vec![0; len];
     let mut filled = 0;
@@ -425,7 +431,7 @@ mod tests {
         set(&path.join("a"), 0o644);
         disk.make_private();
         assert_eq!((permissions(&path), permissions(&path.join("a"))), (0o700, 0o600));
-        // A directory of the system, named by mistake.
+        // Simulate a system directory that was named by mistake.
         std::fs::create_dir(path.join("lib")).unwrap();
         set(&path, 0o755);
         disk.make_private();

@@ -1,26 +1,26 @@
-//! Hands out changes to everyone who watches, for all protocols.
+//! Dispatches changes to the watches of all protocols.
 //!
 //! A watch has a span of keys or native objects, a first revision, and a [`ResponseQueue`]. It receives
 //! every change of its span once, in order, and only whole revisions. A watch is in one of two
 //! states:
 //!
-//! - **Live**: each new change is put into its line at once.
-//! - **Behind**: it starts in the past, or its line was full. Its caller asks for one slice of
-//!   history after the other, whenever it is ready for more. With the last slice the watch becomes
-//!   live.
+//! - **Live**: each new change is put into the watch's response queue at once.
+//! - **Behind**: the watch starts in the past, or its response queue was full. Its caller requests
+//!   one slice of history at a time, whenever it is ready for more. With the last slice the watch
+//!   becomes live.
 //!
-//! So a slow caller costs no more than a position. Slices are read between the rounds of the
-//! driver, for a short time only, so neither writers nor other watches wait for them. Their memory
-//! is counted in the account. If history no longer has a change, the caller gets the lowest
-//! revision that is still there.
+//! So a slow caller costs no more than a stored position. Slices are read between driver
+//! iterations, for a short time only, so neither writers nor other watches wait for them. Their
+//! memory is charged to the memory budget. If a change has been compacted, the caller gets the
+//! lowest revision that is still available.
 //!
-//! Some callers also want to know how far they have got when there are no changes, so that their
-//! clients can continue from there even if everything before it is compacted. They receive an
-//! `StreamItem::Progress` after a thousand revisions, and when the history is compacted, but at most once
-//! in [`PROGRESS_INTERVAL`].
+//! Some callers also want progress notifications when there are no changes, so that their clients
+//! can resume from that revision even if everything before it is compacted. They receive a
+//! `StreamItem::Progress` after a thousand revisions, and when the history is compacted, but at
+//! most once per [`PROGRESS_INTERVAL`].
 //!
-//! Watches of nodes are another kind: they usually fire once, carry no value and have no history.
-//! See `znode_watches.rs`.
+//! Znode watches work differently: they usually fire once, carry no value and have no history. See
+//! `znode_watches.rs`.
 //!
 //! [`Dispatcher::publish`] must be called with every change, in order, before anything newer is
 //! read from the machine.
@@ -41,15 +41,16 @@ use crate::limits::memory_budget::{ConnectionBudget, MemoryPermit, SMALL};
 
 /// How much history a caller gets at a time.
 const SLICE_BYTES: usize = 256 << 10;
-/// Time that one round of the driver spends on history.
+/// The time that one driver iteration spends reading history.
 const SLICE_TIME: Duration = Duration::from_micros(500);
-/// Changes that are handed out in one round. Watches read further ones from history.
+/// The maximum number of changes dispatched in one iteration. Watches read further changes from
+/// history.
 const DISPATCH_MAX: usize = 1 << 16;
-/// After this many revisions, watches without changes learn how far they have got.
+/// After this many revisions, watches without changes get a progress notification.
 const PROGRESS_REVISIONS: u64 = 1_000;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Begins a watch, or asks for the next slice of its history.
+/// A request to start a watch, or to read the next slice of its history.
 pub(crate) struct WatchRequest {
     pub(crate) queue: Arc<ResponseQueue>,
     pub(crate) tag: Tag,
@@ -57,23 +58,23 @@ pub(crate) struct WatchRequest {
     pub(crate) principal: Principal,
     /// The first revision that the caller needs. Zero: the next one.
     pub(crate) from: Revision,
-    /// Whether to read history if it is needed. Otherwise the reply only says that the watch is
-    /// behind.
+    /// Whether to read history if the watch is behind. If false, the reply only reports that the
+    /// watch is behind.
     pub(crate) reads_history: bool,
-    /// Whether it wants to know how far it has got when there are no changes.
+    /// Whether the watch wants progress notifications when there are no changes.
     pub(crate) wants_progress: bool,
-    /// Counts the slice for a connection.
+    /// The connection budget to which the history slice is charged.
     pub(crate) budget: Option<Arc<ConnectionBudget>>,
 }
 
-/// The changes before the revision `next`. If there are none and `next` has not moved, the account
-/// has no room for them now.
+/// A slice of history: the changes before revision `next`. If it is empty and `next` has not
+/// advanced, the memory budget is currently exhausted.
 pub(crate) struct HistorySlice {
     pub(crate) changes: Vec<Change>,
     pub(crate) next: Revision,
     /// The newest revision.
     pub(crate) now: Revision,
-    /// Set if the watch is live now: everything after these changes comes by itself.
+    /// Set if the watch is now live: all later changes arrive without further requests.
     pub(crate) live: Option<WatcherId>,
     pub(crate) memory: Option<MemoryPermit>,
 }
@@ -81,9 +82,9 @@ pub(crate) struct HistorySlice {
 /// Why a watch gets no more changes.
 #[derive(Debug)]
 pub(crate) enum WatchError {
-    /// The next changes are no longer kept; this is the first revision that is.
+    /// The next changes have been compacted; holds the first revision that is still available.
     Compacted(Revision),
-    /// The caller has no right to see this.
+    /// The caller lacks permission to read the watched span.
     Denied(Box<tenure_machine::RuleError>),
 }
 
@@ -94,13 +95,13 @@ pub(crate) struct Dispatcher {
     index: SpanIndex,
     found: Vec<WatcherId>,
     znodes: ZnodeWatches,
-    /// The lines that watch nodes, by their ids.
+    /// The response queues that have znode watches, by queue id.
     znode_queues: HashMap<u64, (Arc<ResponseQueue>, Principal)>,
-    /// Callers that wait for history, in order.
+    /// Watches that are waiting for a slice of history, in order of arrival.
     waiting: VecDeque<WatchRequest>,
     progress_revision: Revision,
     last_progress: Option<Instant>,
-    /// All watches must be reminded when the pause is over.
+    /// A progress notification was deferred, and must be sent when `PROGRESS_INTERVAL` has passed.
     is_progress_due: bool,
     sweep_at: u64,
 }
@@ -112,9 +113,9 @@ struct LiveWatch {
     principal: Principal,
     from: Revision,
     wants_progress: bool,
-    /// The revision of the last change that was put into the line.
+    /// The revision of the last change that was put into the response queue.
     last_sent: Revision,
-    /// The position in its group of the index.
+    /// The watch's position within its group in the span index.
     position: usize,
 }
 
@@ -123,7 +124,7 @@ impl Dispatcher {
         Self { progress_revision: at, ..Self::default() }
     }
 
-    /// Answers a watch at once if it needs no history. Otherwise it has to wait for its turn.
+    /// Replies to a watch request at once if it needs no history. Otherwise queues the request.
     pub(crate) fn watch(&mut self, mut watch: WatchRequest, machine: &Machine, responses: &mut ResponseBatch) {
         let now = machine.revision();
         if watch.from == Revision(0) {
@@ -140,7 +141,7 @@ impl Dispatcher {
         responses.add(&watch.queue, watch.tag, StreamItem::History(reply));
     }
 
-    /// The watches of nodes that a line has.
+    /// The znode watches of a response queue.
     pub(crate) fn znode_watcher(&mut self, queue: &Arc<ResponseQueue>, principal: &Principal) -> ZnodeWatcher<'_> {
         self.znode_queues.entry(queue.id).or_insert_with(|| (queue.clone(), principal.clone()));
         self.znodes.of(queue.id)
@@ -150,7 +151,8 @@ impl Dispatcher {
         self.znodes.len()
     }
 
-    /// Reads history and forgets old watches for a short time. Returns true if there is more to do.
+    /// Reads history and removes stale znode watches for a short time. Returns true if there is
+    /// more to do.
     pub(crate) fn slices(&mut self, machine: &Machine, responses: &mut ResponseBatch) -> bool {
         self.znodes.sweep() | self.read_history(machine, responses)
     }
@@ -175,7 +177,7 @@ impl Dispatcher {
     fn slice(&mut self, machine: &Machine, watch: &WatchRequest) -> Result<HistorySlice, WatchError> {
         authorize(machine, watch.principal.as_principal_ref(), &watch.span).map_err(WatchError::Denied)?;
         let now = machine.revision();
-        // If many revisions do not fit, one may still fit.
+        // If a full slice exceeds the memory budget, a single revision may still fit.
         for max in [SLICE_BYTES, 1] {
             let mut slice = match machine.changes(&watch.span, watch.from, max) {
                 Ok(slice) => slice,
@@ -219,9 +221,10 @@ impl Dispatcher {
         }
     }
 
-    /// Ends a watch of a line that continues. `at` is from its history.
+    /// Cancels one watch of a response queue that stays open. `at` is the id from the watch's last
+    /// history slice.
     pub(crate) fn unwatch(&mut self, queue: &Arc<ResponseQueue>, tag: Tag, at: WatcherId) {
-        // It may have fallen behind meanwhile, and another watch may have its place.
+        // The watch may have fallen behind meanwhile, and another watch may have reused its slot.
         let is_it = |live: &LiveWatch| live.tag == tag && Arc::ptr_eq(&live.queue, queue);
         if self.live.get(at as usize).and_then(Option::as_ref).is_some_and(is_it) {
             self.remove(at);
@@ -239,8 +242,8 @@ impl Dispatcher {
         }
     }
 
-    /// Hands out the changes of one round. `replaced` is set if a snapshot has replaced the state:
-    /// it is the last revision before the gap.
+    /// Dispatches the changes of one iteration. `replaced` is set if a snapshot has replaced the
+    /// state, and holds the last revision before the gap.
     pub(crate) fn publish(
         &mut self,
         changes: &[Change],
@@ -283,7 +286,8 @@ impl Dispatcher {
         }
     }
 
-    /// Hands the change of a node to its watchers. A line without room loses all its watches.
+    /// Sends a znode change to its watchers. A response queue that is full loses all its znode
+    /// watches.
     fn fire(&mut self, change: &Change, machine: &Machine, responses: &mut ResponseBatch) {
         let Some((event, watchers)) = self.znodes.fire(change) else { return };
         let name = || NameSet::One(event.path.as_bytes());
@@ -301,7 +305,8 @@ impl Dispatcher {
         }
     }
 
-    /// `fits` is false if this round has already handed out too many changes.
+    /// Sends a change to one live watch, or makes the watch fall behind. `fits` is false if this
+    /// iteration has already dispatched too many changes.
     fn dispatch(
         &mut self,
         at: WatcherId,
@@ -323,7 +328,7 @@ impl Dispatcher {
         self.remove(at);
     }
 
-    /// Reports to the watches that want it that they have everything up to the revision `now`.
+    /// Sends a progress notification for revision `now` to the watches that want one.
     pub(crate) fn report_progress(&mut self, now: Revision, responses: &mut ResponseBatch) {
         self.is_progress_due =
             self.last_progress.is_some_and(|last_progress| last_progress.elapsed() < PROGRESS_INTERVAL);
@@ -333,12 +338,12 @@ impl Dispatcher {
         self.last_progress = Some(Instant::now());
         self.progress_revision = now;
         for live in self.live.iter().flatten().filter(|live| live.wants_progress) {
-            // A watch that begins later has not received anything.
+            // A watch that starts in the future must not be reported as being before its start.
             responses.add(&live.queue, live.tag, StreamItem::Progress(now.max(Revision(live.from.0 - 1))));
         }
     }
 
-    /// Forgets the watches of callers that have gone.
+    /// Sends deferred progress notifications, and removes the watches of closed response queues.
     pub(crate) fn tick(&mut self, time: u64, now: Revision, responses: &mut ResponseBatch) {
         if self.is_progress_due {
             self.report_progress(now, responses);
@@ -359,8 +364,9 @@ impl Dispatcher {
 }
 
 impl LiveWatch {
-    /// A watch of all kinds of objects gets only what its caller may see, and not the busy kinds.
-    /// History leaves them out too.
+    /// True if the watch should receive a change of `key`. A watch on all kinds of objects gets
+    /// only objects that its caller may see, and none of the frequently changing kinds. History
+    /// omits those too.
     fn wants(&self, key: &[u8], machine: &Machine) -> bool {
         let is_native = key.first() == Some(&(Space::Native as u8));
         !is_native
@@ -398,7 +404,7 @@ mod tests {
     use crate::core::response_queue::ResponseReceiver;
     use crate::limits::memory_budget::MemoryBudget;
 
-    /// A machine whose changes are handed out by a test.
+    /// A state machine whose changes the test dispatches manually.
     struct Harness {
         machine: Machine,
         dispatcher: Dispatcher,
@@ -422,7 +428,7 @@ mod tests {
             Self { machine, dispatcher, responses: ResponseBatch::default(), index: 0 }
         }
 
-        /// One round, with a transaction for each value.
+        /// Runs one driver iteration, with a transaction for each value.
         fn iterate(&mut self, values: &[usize]) {
             self.index += 1;
             let put = |bytes: &usize| {
@@ -489,8 +495,8 @@ mod tests {
         }
     }
 
-    /// Some readers take everything at once, others seldom. All get every revision once and in
-    /// order, within the memory for callers.
+    /// Some watchers read everything at once, and others rarely. All get every revision once and in
+    /// order, within the memory budget.
     #[test]
     fn slow_watchers_get_everything_within_the_memory_budget() {
         const LIMIT: usize = 64 << 20;

@@ -1,20 +1,21 @@
 //! The driver: the loop that owns the member.
 //!
-//! A round takes all waiting events, puts the waiting writes into one log entry and syncs it once.
-//! Watchers receive the changes before the callers get their replies. The replies of a round are
-//! sent together, so that the driver wakes one task and not one for each caller. Rounds run on the
-//! driver's own thread, or on the thread of a lone caller (`executor.rs`).
+//! Each iteration takes all queued events, puts the pending writes into one log entry and syncs it
+//! once. Watchers receive the changes before the callers get their replies. The replies of an
+//! iteration are sent together, so that the driver wakes one task and not one for each caller.
+//! Iterations run on the driver's own thread, or on the thread of the only active caller
+//! (`executor.rs`).
 //!
-//! - When the queue is full, a request fails with `RequestError::Overloaded`; the queue never grows.
-//! - Long reads and watchers that fell behind are served in slices between rounds. A round also
-//!   serves only a few of the requests that look at many keys (`expensive_requests.rs`). So small requests do
-//!   not wait for large ones.
-//! - After a fault the member stops serving at once. No open request is answered as if it had been
-//!   applied.
+//! - When the queue is full, a request fails with `RequestError::Overloaded`; the queue never
+//!   grows.
+//! - Long reads and watchers that fell behind are served in slices between iterations. An iteration
+//!   also serves only a few of the requests that scan many keys (`expensive_requests.rs`). So small
+//!   requests do not wait for large ones.
+//! - After a fault the member stops serving at once. No pending request gets a reply as if it had
+//!   been applied.
 //!
-//! Apart from that, requests are served in the order of the queue. Time comes from a monotonic
-//! clock that stands still while the computer is suspended, so that a suspension expires no session
-//! early.
+//! Otherwise, requests are served in queue order. Time comes from a monotonic clock that pauses
+//! while the computer is suspended, so that a suspension expires no session early.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -48,7 +49,7 @@ use crate::peers::{PeerEvent, Peers, invite};
 
 /// The length of the driver's queue. When it is full, requests fail with `RequestError::Overloaded`.
 const QUEUE_MAX: usize = 16_384;
-/// How long a stopping leader waits for another member to lead.
+/// How long a stopping leader waits for the leadership transfer.
 const LEADERSHIP_TRANSFER_MS: u64 = 1_500;
 /// The thread wakes up at least this often, for progress reports and to notice closed streams.
 const IDLE_MS: u64 = 500;
@@ -91,9 +92,9 @@ pub(crate) enum DriverEvent {
     WantSnapshot {
         reply: oneshot::Sender<u64>,
     },
-    /// The reader of a long read may have room again.
+    /// Wakes the driver, because the channel of a long read may have capacity again.
     Wake,
-    /// The majority is lost: answer all open changes with an unknown outcome.
+    /// The majority is lost: fail all pending writes with an unknown outcome.
     FailPendingWrites,
     Stop,
 }
@@ -109,7 +110,7 @@ impl DriverEvent {
     }
 }
 
-/// Where the reply to a ticket goes.
+/// The recipient of a ticket's completion.
 enum TicketWaiter {
     Write(ReplyTo),
     Renew {
@@ -117,14 +118,14 @@ enum TicketWaiter {
         index: usize,
     },
     Barrier(Vec<(PendingRead, Principal)>),
-    /// Signals that this member answers reads.
+    /// Signals that this member is ready to serve reads.
     Ready(oneshot::Sender<()>),
 }
 
-/// What waits until the state is new enough.
+/// A request that waits at the read barrier until the state is up to date.
 enum PendingRead {
     Read(ReadTask),
-    /// Renewals of sessions that this member does not know yet: see `DriverLoop::renew`.
+    /// Renewals of sessions that this member has not applied yet: see `DriverLoop::renew`.
     Renew(Renewals, ReplyTo),
 }
 
@@ -137,12 +138,12 @@ impl PendingRead {
     }
 }
 
-/// The renewals of one request. They are answered together.
+/// The renewals of one request, which share one reply.
 struct RenewBatch {
     replies: Vec<Option<RenewReply>>,
     left: usize,
     failed: Option<RequestError>,
-    /// The newest revision when they arrived.
+    /// The newest revision when the request arrived.
     revision: Revision,
     caller: ReplyTo,
 }
@@ -172,9 +173,9 @@ type TicketMap<T> = HashMap<u64, T, BuildHasherDefault<TicketHasher>>;
 /// Why the driver ended.
 #[derive(Clone, Debug)]
 pub enum DriverExit {
-    /// It was asked to stop.
+    /// The driver was asked to stop.
     Stopped,
-    /// It cannot continue. The text says what failed, and where.
+    /// The driver cannot continue. The text describes what failed, and where.
     Fault(String),
 }
 
@@ -194,7 +195,8 @@ pub(crate) struct PeerTransport {
 }
 
 impl PeerTransport {
-    /// Without connections the message is dropped: consensus tolerates lost messages.
+    /// Sends a message to a peer, or drops it if there are no connections yet: consensus tolerates
+    /// lost messages.
     fn send(&self, to: MemberId, lane: Lane, message: Vec<u8>) {
         if let Some(peers) = self.peers.get() {
             self.peer_rtt.on_send(to, &message);
@@ -210,7 +212,7 @@ impl PeerTransport {
 }
 
 impl Driver {
-    /// Starts the threads. `ready` is signalled once the member answers linearizable reads.
+    /// Starts the threads. `ready` is signalled once the member can serve linearizable reads.
     pub(crate) fn start(
         member: Member<FsDisk>,
         disk: FsDisk,
@@ -248,7 +250,7 @@ impl Driver {
             }))
             .unwrap_or_else(|_| DriverExit::Fault("the driver panicked; see the message above".to_owned()));
             own.stopping.store(true, Ordering::Release);
-            // Nothing comes through the lines any more.
+            // The response queues will receive nothing more, so end their streams.
             own.end_streams();
             let _ = ending_to.send(Some(ending));
         })?;
@@ -264,8 +266,8 @@ impl Driver {
         }
     }
 
-    /// If this member leads, makes another member lead and waits for that. Requests are still
-    /// served.
+    /// If this member is the leader, transfers leadership and waits for the transfer. Requests are
+    /// still served meanwhile.
     pub(crate) async fn begin_stop(&self) {
         let limit = tokio::time::Instant::now() + Duration::from_millis(LEADERSHIP_TRANSFER_MS);
         let leads = |view: &View<'_>| view.member.is_leader();
@@ -290,7 +292,7 @@ impl Driver {
     }
 }
 
-/// Runs the jobs that would block the driver on the disk.
+/// The worker thread: runs the disk jobs that would block the driver.
 fn run_worker(mut disk: FsDisk, jobs: &Receiver<Job>, events: &LoopSender<DriverLoop>) {
     for job in jobs {
         let done = run_job(&mut disk, job);
@@ -319,9 +321,9 @@ pub(crate) struct DriverLoop {
     member: Member<FsDisk>,
     wall: WallClock,
     transport: PeerTransport,
-    /// The version of the peer list that the door has.
+    /// The version of the peer list that was last sent to the transport.
     peers_version: Option<u64>,
-    /// The lines have the changes up to this revision.
+    /// The response queues have received all changes up to this revision.
     published: Revision,
     /// The leader and the term that were logged last.
     logged_leader: (Option<MemberId>, u64),
@@ -329,7 +331,7 @@ pub(crate) struct DriverLoop {
     waiters: TicketMap<TicketWaiter>,
     renewals: TicketMap<RenewBatch>,
     next_renewal: u64,
-    /// Reads of this round. They share one barrier.
+    /// The reads of this iteration, which share one read barrier.
     waiting: Vec<(PendingRead, Principal)>,
     reads: ReadScheduler,
     expensive: ExpensiveWrites<(Txn, ReplyTo)>,
@@ -338,8 +340,8 @@ pub(crate) struct DriverLoop {
     batch_sender: tokio::sync::mpsc::UnboundedSender<ResponseBatch>,
     responses: ResponseBatch,
     effects: Effects,
-    /// Signals that this member answers reads. Empty while the first read is under way, and after
-    /// it.
+    /// Signals that this member is ready to serve reads. `None` while the first read is in
+    /// progress, and after it has succeeded.
     ready: Option<oneshot::Sender<()>>,
     stats_due_at: u64,
     /// Alarms that were already logged.
@@ -365,8 +367,9 @@ impl EventLoop for DriverLoop {
                 NextIteration::End
             }
         };
-        // Messages to other members are sent by the threads that callers use, so those must not be
-        // blocked by a sync. A member without others can lend its turns.
+        // Messages to peers are sent by the threads that also serve callers, so a sync must not
+        // block those threads. Only in a single-member cluster may a caller's thread run the
+        // driver.
         IterationResult { requests, allows_inline: self.member.can_read_now(), next }
     }
 }
@@ -410,7 +413,7 @@ impl DriverLoop {
         }
     }
 
-    /// Runs after the last turn.
+    /// Shuts the member down after the last iteration.
     fn end(mut self, queue: &EventQueue<Self>) -> DriverExit {
         if let Some(fault) = self.fault.take() {
             tracing::error!(%fault, "the member stops");
@@ -421,7 +424,7 @@ impl DriverLoop {
         self.stop()
     }
 
-    /// One round: propose, persist, apply, answer. Returns how long the driver may sleep.
+    /// Runs one iteration: propose, persist, apply, reply. Returns how long the driver may sleep.
     fn iterate(&mut self) -> Result<Duration, String> {
         self.check_readiness();
         self.barrier();
@@ -429,7 +432,8 @@ impl DriverLoop {
         self.submit_expensive_writes(time);
         self.member.set_wall(self.wall.read(time));
         let mut effects = std::mem::take(&mut self.effects);
-        // Messages are sent while the member works: a leader's entries leave before its own sync.
+        // Messages are sent as soon as the member produces them, so a leader replicates entries
+        // before its own sync.
         let Self { member, transport, .. } = self;
         let handled =
             member.handle_messages(time, &mut effects, &mut |to, lane, bytes| transport.send(to, lane, bytes));
@@ -446,7 +450,7 @@ impl DriverLoop {
         }
         self.log_leader();
         for job in effects.jobs.drain(..) {
-            // The worker ends only after this thread.
+            // The send cannot fail, because the worker thread outlives the driver.
             let _ = self.jobs.send(job);
         }
         let wake_at = effects.wake_at;
@@ -475,7 +479,7 @@ impl DriverLoop {
     fn publish(&mut self, effects: &mut Effects) {
         let mut replaced = None;
         if std::mem::take(&mut effects.restored) {
-            // Some changes of this round may be older than the snapshot.
+            // Some changes of this iteration may be older than the snapshot.
             let last = effects.changes.last().map_or(self.published, |change| change.record.mod_revision());
             replaced = Some(self.published.max(last));
         }
@@ -521,8 +525,8 @@ impl DriverLoop {
                 tracing::debug!(member = hello.name, ?lane, "a member says hello");
                 let checked = self.member.handle_hello(&hello, wall).map(|()| self.member.hello(wall));
                 if let Err(refusal) = &checked {
-                    // An alarm reports this once. The peer retries all the time, so a warning would
-                    // flood the log.
+                    // An alarm reports the refusal once. The peer retries constantly, so a warning
+                    // would flood the log.
                     tracing::debug!(member = hello.name, "a member was refused: {refusal}");
                 }
                 let _ = reply.send(checked);
@@ -564,7 +568,7 @@ impl DriverLoop {
         }
     }
 
-    /// Updates what response headers contain. The term is that of the newest applied entry.
+    /// Updates the fields of response headers. The term is that of the newest applied entry.
     fn update_identity(&mut self) {
         let machine = self.member.machine();
         self.handle.identity.advance(
@@ -577,8 +581,8 @@ impl DriverLoop {
         self.handle.identity.set_memory(machine.memory());
     }
 
-    /// Publishes users and namespaces before any reply of this round, and ends the watches of
-    /// callers who have lost the permission.
+    /// Publishes users and namespaces before any reply of this iteration, and ends the watches of
+    /// callers that have lost their permission.
     fn update_access(&mut self) {
         let machine = self.member.machine();
         if self.handle.access.borrow().matches_state(machine) {
@@ -678,7 +682,7 @@ impl DriverLoop {
         }
     }
 
-    /// Serves a read at once if it may see an old state. The others wait for the barrier.
+    /// Serves a stale read at once. A linearizable read waits for the read barrier.
     fn read(&mut self, reader: ReadTask, stale: bool, principal: Principal) {
         if stale {
             self.serve(PendingRead::Read(reader), principal)
@@ -688,7 +692,8 @@ impl DriverLoop {
     }
 
     fn write(&mut self, txn: Txn, caller: ReplyTo) {
-        // If it costs too much, the member refuses it.
+        // A transaction that exceeds the cost limits counts as cheap here, because the member
+        // refuses it.
         let keys = self.member.machine().cost(&txn).map_or(0, |cost| cost.keys);
         if keys < EXPENSIVE_KEYS_MIN {
             self.submit_write(txn, caller);
@@ -725,8 +730,8 @@ impl DriverLoop {
         }
     }
 
-    /// This member may not know yet of a new session, or of the end of a login. Where that matters,
-    /// the renewals wait until it has caught up.
+    /// Renews sessions. This member may not have applied a new session or a logout yet. If that
+    /// could affect the result, the renewals wait at the read barrier.
     fn renew(&mut self, renewals: Renewals, principal: &Principal, caller: ReplyTo) {
         let machine = self.member.machine();
         let is_known = |(session, _): &SessionRef| machine.session_exists(renewals.namespace, *session);
@@ -750,7 +755,7 @@ impl DriverLoop {
         for (index, &(session, token)) in sessions.iter().enumerate() {
             let machine = self.member.machine();
             let checked = match token {
-                // The remaining time of a session is not protected by its rights.
+                // Querying the remaining time of a session needs no permission.
                 TTL_QUERY => Ok(()),
                 _ if !machine.session_exists(*namespace, session) => Err(Rejection::SessionExpired { session }),
                 _ => machine.may_use(principal.principal_ref_in(machine), *namespace, session).map_err(Rejection::from),
@@ -772,15 +777,15 @@ impl DriverLoop {
         self.responses.reply(batch.caller, outcome);
     }
 
-    /// Starts the reads of this round behind one shared barrier.
+    /// Starts the reads of this iteration behind one shared read barrier.
     fn barrier(&mut self) {
         if self.waiting.is_empty() {
             return;
         }
         let waiting = std::mem::take(&mut self.waiting);
         if self.member.can_read_now() {
-            // A single member needs no proof that it leads, so its reads do not wait for the writes
-            // beside them.
+            // A single member need not confirm its leadership, so its reads do not wait for
+            // concurrent writes.
             return waiting.into_iter().for_each(|(read, principal)| self.serve(read, principal));
         }
         match self.member.read() {
@@ -823,7 +828,7 @@ impl DriverLoop {
             },
             TicketWaiter::Ready(reply) => match completion {
                 Completion::ReadReady => drop(reply.send(())),
-                // The cluster has no leader yet, so ask again.
+                // The cluster has no leader yet, so retry the read.
                 _ => self.ready = Some(reply),
             },
         }
@@ -843,7 +848,7 @@ impl DriverLoop {
                 Ok(WriteResult { reply, remaining_ms })
             }
             Completion::Refused(refusal) => Err(RequestError::Refused(refusal)),
-            // No other reply belongs to a write.
+            // A write cannot have any other kind of completion.
             _ => Err(RequestError::Unknown),
         }
     }
@@ -883,7 +888,8 @@ impl DriverLoop {
         }
     }
 
-    /// Delivers the results of the round, and lets one task wake all callers.
+    /// Delivers the responses of this iteration. If there are several callers, one task wakes them
+    /// all.
     fn flush_responses(&mut self) {
         self.responses.complete();
         self.handle.published.store(self.published.0, Ordering::Release);
@@ -914,8 +920,8 @@ impl DriverLoop {
         }
     }
 
-    /// Without a majority, open changes stay in the log and wait for other members. This member
-    /// does not learn their outcome.
+    /// Fails pending writes with an unknown outcome. Without a majority they stay in the log, and
+    /// may still be committed without this member noticing.
     fn fail_pending_writes(&mut self) {
         let is_change = |_: &u64, waiter: &mut TicketWaiter| matches!(waiter, TicketWaiter::Write(_));
         for (_, waiter) in self.waiters.extract_if(is_change) {
@@ -925,7 +931,7 @@ impl DriverLoop {
         }
     }
 
-    /// Answers everything that is still open: there will be no result.
+    /// Fails all pending requests, because the driver is ending.
     fn fail_all_pending(&mut self) {
         for waiter in std::mem::take(&mut self.waiters).into_values() {
             match waiter {
@@ -943,7 +949,7 @@ impl DriverLoop {
         self.flush_responses();
     }
 
-    /// Refuses requests that arrived after the last turn.
+    /// Refuses requests that arrived after the last iteration.
     fn refuse_queue(&mut self, queue: &EventQueue<Self>) {
         for event in queue.ready() {
             match event {

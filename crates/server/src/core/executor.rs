@@ -1,18 +1,19 @@
-//! Decides which thread runs the core: its own thread, or that of a lone caller.
+//! Decides which thread runs the event loop: the loop's own thread, or the thread of a single
+//! caller.
 //!
-//! While callers come one at a time, the thread that brings a request runs the core itself. Passing
-//! the request to another thread and the reply back would wake two sleeping processors, which
-//! takes longer than the rest of a small request. But while a caller's thread runs the core, it
-//! serves no other caller. So it may do this for a limited number of turns only, and no longer
-//! after a turn that was slow or had several requests.
+//! While requests arrive one at a time, the thread that submits a request runs the iteration itself
+//! ("inline"). Passing the request to another thread and the reply back would wake two sleeping
+//! processors, which takes longer than the rest of a small request. But while a caller's thread
+//! runs the loop, it serves no other caller. So only a limited number of iterations run inline, and
+//! none after an iteration that was slow or had several requests.
 //!
-//! Before a turn begins, a thread queues all requests that have arrived. So they share a sync, and
-//! their replies are sent one after the other, which wakes the clients less often. The requests of
-//! one task, such as a batch, count as one.
+//! Before an iteration starts, a thread queues all requests that have arrived. So they share a
+//! sync, and their replies are sent back to back, which wakes the clients less often. The requests
+//! of one task, such as a batch, count as one.
 //!
-//! Only one thread runs the core at a time. An event in the queue is seen by a turn that begins
-//! later. When the queue is full, sending fails; the queue never grows beyond its limit. A turn
-//! that returns [`NextIteration::End`] is the last one.
+//! Only one thread runs the loop at a time. A queued event is seen by an iteration that starts
+//! later. When the queue is full, sending fails; the queue never grows beyond its limit. An
+//! iteration that returns [`NextIteration::End`] is the last one.
 
 use crate::lock;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
@@ -22,44 +23,45 @@ use std::task::Poll;
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
-/// Events taken in one turn.
+/// The maximum number of events handled in one iteration.
 const EVENTS_PER_ITERATION: usize = 4_096;
-/// Turns with a single request, in a row, after which the caller counts as lone.
+/// After this many consecutive iterations with a single request, iterations may run inline.
 const INLINE_AFTER: u32 = 8;
-/// Turns that callers may run before the core's own thread runs one again. A thread that runs a
-/// turn reads no other requests, so only the core's own thread can see whether several callers are
-/// active.
+/// How many iterations may run inline before the loop's own thread runs one again. A thread that
+/// runs an iteration reads no other requests, so only the loop's own thread can detect that several
+/// callers are active.
 const INLINE_MAX: u32 = 64;
-/// A turn that takes longer, because the disk is slow, must not run on a thread that others need.
+/// An iteration that takes longer, usually because of a slow disk, stops inline execution: other
+/// callers need the thread.
 const SLOW_ITERATION: Duration = Duration::from_millis(20);
 
-/// The code that runs in turns.
+/// An event loop that the executor runs one iteration at a time.
 pub(crate) trait EventLoop: Send + 'static {
     type Event: Send;
 
-    /// Handles the events and does one round.
+    /// Handles the events and runs one iteration.
     fn iterate(&mut self, events: impl Iterator<Item = Self::Event>) -> IterationResult;
 }
 
-/// The result of a turn.
+/// The result of one iteration of the event loop.
 pub(crate) struct IterationResult {
-    /// The number of requests in it.
+    /// The number of requests that the iteration handled.
     pub(crate) requests: usize,
-    /// Whether a caller may run the next turn.
+    /// Whether a caller's thread may run the next iteration.
     pub(crate) allows_inline: bool,
     pub(crate) next: NextIteration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum NextIteration {
-    /// There is nothing to do for this long, unless an event comes.
+    /// The loop has nothing to do for this long, unless an event arrives.
     Within(Duration),
-    /// This was the last turn.
+    /// This was the last iteration.
     End,
 }
 
-/// Makes the queue for the events of a core that starts later. At most `max` events wait in it. A
-/// bounded channel would allocate the memory for all of them at once.
+/// Creates the event queue for a loop that starts later. It holds at most `max` events. A bounded
+/// channel is not used, because it would allocate the memory for all events at once.
 pub(crate) fn event_queue<C: EventLoop>(max: usize) -> (LoopSender<C>, EventQueue<C>) {
     let (sender, receiver) = channel();
     let shared = Arc::new(ExecutorShared {
@@ -77,18 +79,18 @@ pub(crate) fn event_queue<C: EventLoop>(max: usize) -> (LoopSender<C>, EventQueu
 
 struct ExecutorShared<C: EventLoop> {
     waiting: AtomicUsize,
-    /// The queue is gone, so a full queue means `Disconnected`.
+    /// Set when the receiver has been dropped. A full queue then reports `Disconnected`.
     closed: AtomicBool,
-    /// Empty before the first turn and after the last.
+    /// The loop's state; `None` before the first iteration and after the last.
     state: Mutex<Option<LoopState<C>>>,
-    /// Turns that callers may still run.
+    /// How many more iterations may run inline.
     inline_left: AtomicU32,
-    /// The core's own thread must run a turn, even without events.
+    /// The loop's own thread must run an iteration, even without events.
     must_iterate: AtomicBool,
     thread: OnceLock<Thread>,
-    /// The task that has queued a request, and may add others before it asks for a turn.
+    /// The task that has queued a request, and may queue more before it starts an iteration.
     gatherer: Mutex<Option<tokio::task::Id>>,
-    /// The requests that were added in this way since the last turn.
+    /// The number of additional requests that one task has queued since the last iteration.
     batched: AtomicUsize,
 }
 
@@ -108,7 +110,7 @@ impl<C: EventLoop> ExecutorShared<C> {
         self.waiting.load(Ordering::Acquire) > 0
     }
 
-    /// Sleeps until there is an event, a call of the own thread, or the end of the time.
+    /// Sleeps until an event arrives, an iteration is forced, or `most` has elapsed.
     fn sleep(&self, most: Duration) {
         let until = Instant::now() + most;
         while !self.has_events() && !self.must_iterate.swap(false, Ordering::AcqRel) {
@@ -121,7 +123,7 @@ impl<C: EventLoop> ExecutorShared<C> {
     }
 }
 
-/// Sends events to the core. Cheap to clone.
+/// Sends events to the event loop. Cheap to clone.
 pub(crate) struct LoopSender<C: EventLoop> {
     sender: Sender<C::Event>,
     shared: Arc<ExecutorShared<C>>,
@@ -135,20 +137,20 @@ impl<C: EventLoop> Clone for LoopSender<C> {
 }
 
 pub(crate) enum EnqueueError<E> {
-    /// The event is returned.
+    /// The queue is full; the unsent event is returned.
     Full(Box<E>),
     Disconnected,
 }
 
 impl<C: EventLoop> LoopSender<C> {
-    /// For events that the caller's thread should not handle itself.
+    /// Queues an event for the loop's own thread. Never runs an iteration inline.
     pub(crate) fn try_send(&self, event: C::Event) -> Result<(), EnqueueError<C::Event>> {
         self.queue(event)?;
         self.shared.wake();
         Ok(())
     }
 
-    /// For senders with a limit of their own: ignores the limit of the queue.
+    /// Queues an event regardless of the queue's limit, for senders that limit themselves.
     pub(crate) fn send(&self, event: C::Event) -> Result<(), EnqueueError<C::Event>> {
         self.shared.waiting.fetch_add(1, Ordering::AcqRel);
         self.sender.send(event).map_err(|_| EnqueueError::Disconnected)?;
@@ -156,8 +158,8 @@ impl<C: EventLoop> LoopSender<C> {
         Ok(())
     }
 
-    /// For a request. A lone caller runs the turn at once, so the reply is there when this
-    /// returns.
+    /// Queues a request. If inline execution is allowed, runs the iteration at once, so the reply
+    /// is ready when this returns.
     pub(crate) fn request(&self, event: C::Event) -> Result<(), EnqueueError<C::Event>> {
         self.queue(event)?;
         if !self.try_run_inline() {
@@ -166,8 +168,8 @@ impl<C: EventLoop> LoopSender<C> {
         Ok(())
     }
 
-    /// Like `request`, but the future begins the turn, after the tasks of this thread have queued
-    /// their other requests.
+    /// Like `request`, but the returned future starts the iteration, after the tasks of this thread
+    /// have queued their other requests.
     pub(crate) fn gather(&self, event: C::Event) -> Result<impl Future<Output = ()>, EnqueueError<C::Event>> {
         self.queue(event)?;
         let task = tokio::task::try_id();
@@ -176,7 +178,8 @@ impl<C: EventLoop> LoopSender<C> {
         }
         let dropped = WakeIfDropped(&self.shared);
         Ok(async move {
-            // A lone caller saves the system call with which `yield_now` checks the other sockets.
+            // With a single caller, avoid the system call with which `yield_now` polls the other
+            // sockets.
             if self.shared.inline_left.load(Ordering::Relaxed) > 0 {
                 pause().await
             } else {
@@ -204,13 +207,14 @@ impl<C: EventLoop> LoopSender<C> {
         self.sender.send(event).map_err(|_| EnqueueError::Disconnected)
     }
 
-    /// Returns false if the core's own thread must run the turn.
+    /// Runs an iteration on the caller's thread if allowed. Returns false if the loop's own thread
+    /// must run it.
     fn try_run_inline(&self) -> bool {
         if self.shared.inline_left.load(Ordering::Relaxed) == 0 {
             return false;
         }
-        // Another thread runs a turn, or a turn has panicked: the core's own thread takes care of
-        // both.
+        // The lock fails if another thread is running an iteration, or an iteration has panicked.
+        // The loop's own thread handles both cases.
         let Ok(mut state) = self.shared.state.try_lock() else { return false };
         let Some(state) = state.as_mut() else { return false };
         let _guard = WakeIfPanicking(&self.shared);
@@ -231,7 +235,8 @@ fn pause() -> impl Future<Output = ()> {
     })
 }
 
-/// A queued request must not wait for the next timer because its caller has gone.
+/// Wakes the loop's thread when dropped, so that the queued request of a cancelled caller does not
+/// wait for the next timer.
 struct WakeIfDropped<'a, C: EventLoop>(&'a ExecutorShared<C>);
 
 impl<C: EventLoop> Drop for WakeIfDropped<'_, C> {
@@ -240,7 +245,7 @@ impl<C: EventLoop> Drop for WakeIfDropped<'_, C> {
     }
 }
 
-/// Wakes the core's own thread after a panic. It finds the lock poisoned, and ends.
+/// Wakes the loop's own thread after a panic. That thread finds the lock poisoned, and ends.
 struct WakeIfPanicking<'a, C: EventLoop>(&'a ExecutorShared<C>);
 
 impl<C: EventLoop> Drop for WakeIfPanicking<'_, C> {
@@ -251,7 +256,7 @@ impl<C: EventLoop> Drop for WakeIfPanicking<'_, C> {
     }
 }
 
-/// The events that were sent and not yet taken.
+/// The receiving end of the event queue.
 pub(crate) struct EventQueue<C: EventLoop> {
     receiver: Receiver<C::Event>,
     shared: Arc<ExecutorShared<C>>,
@@ -264,18 +269,18 @@ impl<C: EventLoop> Drop for EventQueue<C> {
 }
 
 impl<C: EventLoop> EventQueue<C> {
-    /// The events that are there now.
+    /// Takes the events that are queued now, without waiting.
     pub(crate) fn ready(&self) -> impl Iterator<Item = C::Event> {
         self.receiver.try_iter().inspect(|_| {
             self.shared.waiting.fetch_sub(1, Ordering::AcqRel);
         })
     }
 
-    /// Runs `event_loop` on this thread and on those of lone callers, until a turn was the last. Returns
-    /// the core and the queue.
+    /// Runs the event loop on this thread, and inline on callers' threads, until its last
+    /// iteration. Returns the loop and the queue.
     ///
     /// # Panics
-    /// If a turn has panicked, on any thread.
+    /// If an iteration has panicked, on any thread.
     pub(crate) fn run(self, event_loop: C) -> (C, Self) {
         let shared = self.shared.clone();
         let _ = shared.thread.set(std::thread::current());
@@ -305,14 +310,14 @@ impl<C: EventLoop> EventQueue<C> {
     }
 }
 
-/// The core, and what its next turn needs.
+/// The event loop, with the state that schedules its next iteration.
 struct LoopState<C: EventLoop> {
     event_loop: C,
     queue: EventQueue<C>,
     next: NextIteration,
-    /// Turns with one request each, in a row.
+    /// The number of consecutive iterations with exactly one request.
     singles: u32,
-    /// When the core's own thread runs its next turn, even without events.
+    /// When the loop's own thread runs its next iteration, even without events.
     due: Instant,
 }
 
@@ -350,7 +355,7 @@ impl<C: EventLoop> LoopState<C> {
         if result.requests > 1 || ended - started > SLOW_ITERATION {
             self.singles = 0;
         }
-        // Another thread may have used up the last turn since this caller checked.
+        // Another thread may have used the last inline iteration since this caller checked.
         let left = shared.inline_left.load(Ordering::Relaxed).saturating_sub(1);
         shared.inline_left.store(if self.singles == 0 || !result.allows_inline { 0 } else { left }, Ordering::Relaxed);
         match result.next {
@@ -367,10 +372,10 @@ mod tests {
 
     use super::*;
 
-    /// Ends a test that hangs.
+    /// The timeout that ends a hanging test.
     const TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// Answers each event with the id of the thread that handled it.
+    /// Replies to each event with the id of the thread that handled it.
     struct Echo {
         slow: Duration,
         ended: bool,
@@ -425,8 +430,8 @@ mod tests {
         receiver.recv_timeout(TIMEOUT).expect("every request gets a reply")
     }
 
-    /// Sends single requests until the wanted thread answers one. The pauses give the core's own
-    /// thread time to release the desk.
+    /// Sends single requests until the wanted thread handles one. The pauses give the loop's own
+    /// thread time to release the lock.
     fn request_until(events: &LoopSender<Echo>, wanted: ThreadId) -> usize {
         let ran = |_: &usize| {
             std::thread::sleep(Duration::from_millis(1));
@@ -493,7 +498,7 @@ mod tests {
     #[tokio::test]
     async fn a_gathered_request_runs_even_if_its_caller_has_gone() {
         let (events, own, _) = start(Duration::ZERO);
-        // A caller only gets the desk after the core's own thread has left it to sleep.
+        // A caller can only run inline after the loop's own thread has released the lock to sleep.
         request_until(&events, std::thread::current().id());
         let (reply, receiver) = channel();
         assert!(events.gather(TestEvent::Request(reply)).is_ok());
@@ -514,7 +519,7 @@ mod tests {
         own.join().unwrap();
     }
 
-    /// Two callers both saw that one turn was left.
+    /// Simulates two callers that both saw one inline iteration remaining.
     #[test]
     fn an_extra_inline_iteration_does_not_allow_more() {
         let (_, queue) = event_queue::<Echo>(1_000);
@@ -542,7 +547,7 @@ mod tests {
         let (events, own, _) = start(Duration::ZERO);
         let me = std::thread::current().id();
         request_until(&events, me);
-        // Either thread may run this one.
+        // Either thread may handle the event that panics.
         let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| events.request(TestEvent::Panic).is_ok()));
         assert!(own.join().is_err());
         let (reply, _receiver) = channel();

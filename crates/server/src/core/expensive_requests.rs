@@ -1,9 +1,9 @@
-//! Decides when the driver serves requests that look at many keys.
+//! Schedules expensive requests, which scan many keys.
 //!
-//! Each of them takes some milliseconds, and hundreds may come at once. So they wait here, and each
-//! round of the driver serves only a few, with small requests in between. A round looks at about
-//! [`KEYS_PER_ITERATION`] keys for them, or serves a single larger one. Users take turns. The reads of one
-//! user are served in order, and so are its changes.
+//! Each expensive request takes some milliseconds, and hundreds may arrive at once. So they are
+//! queued here, and each driver iteration serves only a few, with small requests in between. An
+//! iteration scans about [`KEYS_PER_ITERATION`] keys for them, or serves a single larger request.
+//! Users are served round robin. The reads of one user are served in order, and so are its writes.
 //!
 //! A small request may still wait for an earlier large one, but never for many.
 
@@ -12,21 +12,21 @@ use std::time::Duration;
 
 use crate::limits::fair_queue::FairQueue;
 
-/// A request that looks at fewer keys is served at once.
+/// A request that scans fewer keys than this is served at once.
 pub(crate) const EXPENSIVE_KEYS_MIN: u64 = 1_000;
-/// How many keys heavy requests may look at in one round. A single request may exceed this.
+/// How many keys expensive requests may scan in one iteration. A single request may exceed this.
 const KEYS_PER_ITERATION: u64 = 20_000;
-/// How many keys are looked at in about a microsecond.
+/// The approximate scan rate, for converting elapsed time into a number of keys.
 const KEYS_PER_MICROSECOND: u64 = 10;
-/// The limit of waiting heavy changes.
+/// The maximum number of queued expensive writes.
 const WRITES_MAX: usize = 256;
-/// A change that is not answered after this time no longer delays others.
+/// A write that has not completed after this time no longer delays other writes.
 const IN_FLIGHT_TIMEOUT_MS: u64 = 1_000;
 
-/// Reads of type `R` that wait for their turn.
+/// The queue of expensive reads, each of type `R`.
 pub(crate) struct ExpensiveReads<R> {
     waiting: FairQueue<Box<str>, (R, u64)>,
-    /// Keys that the reads of this round have looked at.
+    /// The number of keys that reads have scanned in this iteration.
     scanned: u64,
 }
 
@@ -47,17 +47,17 @@ impl<R> ExpensiveReads<R> {
         None
     }
 
-    /// Counts the time of a read whose keys could not be counted before.
+    /// Charges the elapsed time of a read whose number of keys was not known in advance.
     pub(crate) fn charge_time(&mut self, time: Duration) {
         self.scanned += time.as_micros() as u64 * KEYS_PER_MICROSECOND;
     }
 
-    /// Starts a new round.
+    /// Resets the key budget for a new driver iteration.
     pub(crate) fn next_iteration(&mut self) {
         self.scanned = 0;
     }
 
-    /// The next read, if this round may serve one more.
+    /// The next read, if it fits into this iteration's key budget.
     pub(crate) fn next(&mut self) -> Option<R> {
         let (_, keys) = self.waiting.first()?;
         if !fits(self.scanned, *keys) {
@@ -71,16 +71,16 @@ impl<R> ExpensiveReads<R> {
         self.waiting.is_empty()
     }
 
-    /// Removes everything that waits, when the driver ends.
+    /// Removes all queued reads, when the driver ends.
     pub(crate) fn take_all(&mut self) -> impl Iterator<Item = R> {
         self.waiting.take_all().map(|(read, _)| read)
     }
 }
 
-/// Waiting changes of type `W`, and the keys of the changes that run.
+/// The queue of expensive writes, each of type `W`, and the key counts of the writes in flight.
 pub(crate) struct ExpensiveWrites<W> {
     waiting: FairQueue<Box<str>, (W, u64)>,
-    /// Changes that were started and not yet answered: ticket and number of keys.
+    /// The number of keys of each write in flight, by ticket.
     in_flight: HashMap<u64, u64>,
     in_flight_keys: u64,
     started_at: u64,
@@ -93,14 +93,14 @@ impl<W> Default for ExpensiveWrites<W> {
 }
 
 impl<W> ExpensiveWrites<W> {
-    /// Keeps a change until its turn comes. If too many wait, returns one of them: the last change
-    /// of the user with the most.
+    /// Queues a write. If the queue is full, evicts and returns the last write of the user with the
+    /// most queued writes.
     pub(crate) fn add(&mut self, user: &str, write: W, keys: u64) -> Result<(), W> {
         let out = self.waiting.add(user.into(), 0, (write, keys), WRITES_MAX);
         out.map_or(Ok(()), |(write, _)| Err(write))
     }
 
-    /// The next change, if it may begin now, and how many keys it looks at.
+    /// The next write, if it may start now, and how many keys it scans.
     pub(crate) fn next(&mut self, now: u64) -> Option<(W, u64)> {
         if now > self.started_at + IN_FLIGHT_TIMEOUT_MS {
             self.in_flight.clear();
@@ -124,12 +124,12 @@ impl<W> ExpensiveWrites<W> {
         }
     }
 
-    /// True if a change could begin at once.
+    /// True if a queued write could start at once.
     pub(crate) fn is_ready(&self) -> bool {
         self.waiting.first().is_some_and(|(_, keys)| fits(self.in_flight_keys, *keys))
     }
 
-    /// Removes everything that waits, when the driver ends.
+    /// Removes all queued writes, when the driver ends.
     pub(crate) fn take_all(&mut self) -> impl Iterator<Item = W> {
         self.waiting.take_all().map(|(write, _)| write)
     }
@@ -173,7 +173,7 @@ mod tests {
         assert!(heavy.is_ready());
         assert_eq!(heavy.next(12), Some((1, 15_000)));
         heavy.started(72, 15_000, 12);
-        // Its reply never comes.
+        // The write in flight never completes, so it times out.
         assert_eq!(heavy.next(13 + IN_FLIGHT_TIMEOUT_MS), Some((2, 15_000)));
     }
 }

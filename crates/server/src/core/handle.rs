@@ -1,7 +1,7 @@
 //! Requests to the driver, their replies, and the handle that sends them.
 //!
-//! A protocol makes a [`Request`] and gets an [`DriverReply`] back. Everything else that it needs to
-//! know about the member, it reads with a query: a function that runs on the driver's thread.
+//! A protocol sends a [`Request`] and receives a [`DriverReply`]. It reads any other information
+//! about the member with a query: a function that runs on the driver's thread.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -38,20 +38,21 @@ use crate::peers::PeerEvent;
 pub(crate) enum RequestError {
     /// The queue to the driver is full; nothing was run.
     Overloaded,
-    /// The member refused it; nothing was run.
+    /// The member refused the request; nothing was run.
     Refused(AdmissionError),
-    /// It was proposed, but this member does not know the outcome.
+    /// The request was proposed, but this member does not know the outcome.
     Unknown,
     /// The server is stopping; nothing was run.
     Stopping,
-    /// The caller has no right to see this.
+    /// The caller lacks permission to read the requested data.
     Denied(Box<tenure_machine::RuleError>),
 }
 
-/// What a protocol wants from the state.
+/// A request from a protocol to the driver.
 pub(crate) enum Request {
     Write(Txn),
-    /// If true, this member may answer from its own state, which may be old.
+    /// A read. If the flag is true, this member may serve it from its local state, which may be
+    /// stale.
     Read(Read, bool),
     Renew(Renewals),
 }
@@ -70,12 +71,13 @@ pub(crate) enum Read {
     Get(Key),
     Range(Box<Range>),
     Txn(Txn),
-    /// Only for a line. It comes back as the reply.
+    /// A protocol-specific read, only for callers with a response queue. The same object is
+    /// returned as the reply.
     Custom(Box<dyn CustomRead>),
 }
 
 impl Read {
-    /// The keys that it reads. `None` if its rights are checked elsewhere.
+    /// The keys that the read covers. `None` if its permissions are checked elsewhere.
     pub(crate) fn span(&self) -> Option<Span> {
         match self {
             Self::Get(key) => Some(Span::one(key.clone())),
@@ -96,10 +98,10 @@ impl Read {
 
 pub(crate) enum DriverReply {
     Write(WriteResult),
-    /// What a read has found, and the newest revision that it saw.
+    /// The result of a read, and the newest revision that it saw.
     Read(Result<ReadResult, Rejection>, Revision),
-    /// In the order of the request, with the newest revision when it arrived. A renewed session may
-    /// have ended since, but it was alive at that revision.
+    /// The renewal results in request order, and the newest revision when the request arrived. A
+    /// renewed session may have ended since, but it was alive at that revision.
     Renewed(Vec<RenewReply>, Revision),
 }
 
@@ -132,12 +134,12 @@ impl RangeResult {
     }
 }
 
-/// The reply to a read: what it found, and the newest revision it saw.
+/// The reply to a read: its result, and the newest revision that it saw.
 pub(crate) type ReadReply<T> = Result<(Result<T, Rejection>, Revision), RequestError>;
 
 pub(crate) type RenewReply = Result<RenewedSession, Rejection>;
 
-/// A renewed session, with what its owner should know.
+/// A renewed session, with the information that its owner needs.
 #[derive(Clone)]
 pub(crate) struct RenewedSession {
     pub(crate) renewal: Renewal,
@@ -145,7 +147,7 @@ pub(crate) struct RenewedSession {
     pub(crate) yields: Vec<Box<[u8]>>,
 }
 
-/// A session and its incarnation; 0 stands for the current one.
+/// A session id and its incarnation; incarnation 0 means the current one.
 pub(crate) type SessionRef = (SessionId, SessionToken);
 
 /// Sessions of one namespace to renew.
@@ -173,16 +175,16 @@ pub(crate) struct View<'a> {
 
 pub(crate) type QueryFn = Box<dyn FnOnce(Result<&View<'_>, RequestError>) + Send>;
 
-/// A read that a protocol carries out itself, including the check of the caller's rights.
+/// A read that a protocol implements itself, including the permission check.
 pub(crate) trait CustomRead: std::any::Any + Send + Sync {
-    /// Runs on the driver's thread, so nothing changes between reading a node and watching it.
+    /// Runs on the driver's thread, so nothing changes between reading a znode and watching it.
     fn run(&mut self, view: &View<'_>, watcher: ZnodeWatcher<'_>);
 }
 
 /// A long read at one revision, delivered in pieces.
 pub(crate) struct SliceRequest {
     pub(crate) span: Span,
-    /// 0: the newest.
+    /// The revision to read at; 0 means the newest.
     pub(crate) revision: i64,
     pub(crate) pieces: tokio::sync::mpsc::Sender<Result<Slice, Rejection>>,
 }
@@ -202,11 +204,11 @@ pub(crate) struct Slices {
 }
 
 impl Slices {
-    /// The next piece. An end before the last piece means that the server is stopping.
+    /// Returns the next piece. `None` before the last piece means that the server is stopping.
     pub(crate) async fn next(&mut self) -> Option<Result<Slice, Rejection>> {
         let piece = self.receiver.recv().await;
-        // The driver may be asleep because the channel was full. If its queue is full, it is awake
-        // anyway.
+        // The driver may be asleep because the channel was full. If the driver's queue is full, the
+        // driver is awake anyway.
         let _ = self.events.try_send(DriverEvent::Wake);
         piece
     }
@@ -221,7 +223,7 @@ pub(crate) struct DriverMetrics {
     pub(crate) schedules: ScheduleMetrics,
 }
 
-/// Figures about the member, updated about once a second.
+/// Statistics about the member, updated about once a second.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MemberStats {
     pub(crate) status: Option<Status>,
@@ -243,7 +245,7 @@ pub(crate) struct MemberStats {
 #[derive(Clone)]
 pub(crate) struct Handle {
     shared: Arc<DriverShared>,
-    /// The caller for whom requests are sent.
+    /// The principal on whose behalf requests are sent.
     pub(crate) principal: Principal,
 }
 
@@ -258,11 +260,11 @@ impl std::ops::Deref for Handle {
 /// What all handles share with the driver. Each call clones a handle, so this is behind one `Arc`.
 pub(crate) struct DriverShared {
     pub(crate) events: LoopSender<DriverLoop>,
-    /// Users and namespaces, as this member knows them.
+    /// This member's current view of users and namespaces.
     pub(crate) access: Arc<tokio::sync::watch::Sender<Arc<AccessView>>>,
     pub(crate) identity: Arc<Identity>,
     pub(crate) metrics: Arc<DriverMetrics>,
-    /// All lines have the changes up to this revision.
+    /// All response queues have received the changes up to this revision.
     pub(crate) published: Arc<AtomicU64>,
     /// Whether this member can serve streams: see `quorum_loss.rs`.
     pub(crate) service: Arc<tokio::sync::watch::Sender<ServiceState>>,
@@ -314,7 +316,8 @@ impl Handle {
         }
     }
 
-    /// For streams, which cannot be refused and retried: leaves half of the queue to other callers.
+    /// Sends an event for a stream, which cannot be refused and retried. Waits while the queue is
+    /// more than half full, to leave capacity for other callers.
     async fn send_low_priority(&self, event: DriverEvent) -> Result<(), RequestError> {
         while self.events.is_half_full() {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -322,7 +325,7 @@ impl Handle {
         self.send_waiting(event).await
     }
 
-    /// For events that must reach the driver: waits for room in the queue.
+    /// Sends an event that must reach the driver. Waits while the queue is full.
     pub(crate) async fn send_waiting(&self, mut event: DriverEvent) -> Result<(), RequestError> {
         loop {
             match self.events.request(event) {
@@ -336,8 +339,8 @@ impl Handle {
 
     /// Sends one request and waits for its reply.
     pub(crate) async fn request(&self, request: Request) -> Outcome {
-        // The driver answers every caller before it ends, unless it panicked. Then a change may
-        // have happened.
+        // The driver replies to every caller before it ends, unless it panicked. After a panic, a
+        // write may have been applied.
         let lost = if matches!(request, Request::Write(_)) { RequestError::Unknown } else { RequestError::Stopping };
         let (reply, receiver) = oneshot::channel();
         let caller = ReplyTo::Call { sender: reply, _memory: memory_budget::call_permit() };
@@ -363,7 +366,8 @@ impl Handle {
         }
     }
 
-    /// Sends a write for a caller that has already gone. It waits for room, and drops the reply.
+    /// Sends a write for a caller that has already disconnected. Waits for queue capacity in the
+    /// background, and drops the reply.
     pub(crate) fn write_detached(&self, txn: Txn) {
         let handle = self.clone();
         tokio::spawn(async move {
@@ -409,7 +413,7 @@ impl Handle {
         }
     }
 
-    /// Sends requests of a stream. The replies come through its line.
+    /// Sends requests of a stream. The replies arrive in the stream's response queue.
     pub(crate) async fn request_all(
         &self,
         queue: &Arc<ResponseQueue>,
@@ -426,12 +430,12 @@ impl Handle {
         .await
     }
 
-    /// Begins watches, or asks for their next slices of history.
+    /// Starts watches, or requests their next slices of history.
     pub(crate) async fn watch(&self, watches: Vec<WatchRequest>) -> Result<(), RequestError> {
         self.send_low_priority(DriverEvent::Watch(watches)).await
     }
 
-    /// Ends a live watch. Its line continues.
+    /// Cancels a live watch. Its response queue stays open.
     pub(crate) async fn unwatch(
         &self,
         queue: &Arc<ResponseQueue>,
@@ -450,8 +454,8 @@ impl Handle {
         self.run(query, false, serializable).await
     }
 
-    /// Like `query`, but for queries whose cost depends on the request. They take turns with other
-    /// heavy reads.
+    /// Like `query`, but for queries whose cost depends on the request. They are scheduled round
+    /// robin with other expensive reads.
     pub(crate) async fn expensive_query<T: Send + 'static>(
         &self,
         serializable: bool,
@@ -468,7 +472,7 @@ impl Handle {
     ) -> Result<T, RequestError> {
         let (reply, receiver) = oneshot::channel();
         let query: QueryFn = Box::new(move |view| {
-            // The query may be expensive, so skip it if the caller has gone.
+            // The query may be expensive, so skip it if the caller has stopped waiting.
             if !reply.is_closed() {
                 let _ = reply.send(view.map(query));
             }
@@ -477,7 +481,7 @@ impl Handle {
         receiver.await.unwrap_or(Err(RequestError::Stopping))
     }
 
-    /// Begins a long read; its pieces come through the channel.
+    /// Starts a long read, and returns the receiver of its pieces.
     pub(crate) fn slices(&self, span: Span, revision: i64, serializable: bool) -> Result<Slices, RequestError> {
         let (pieces, receiver) = tokio::sync::mpsc::channel(4);
         let request = SliceRequest { span, revision, pieces };
@@ -485,8 +489,8 @@ impl Handle {
         Ok(Slices { receiver, events: self.events.clone() })
     }
 
-    /// Asks the member to hand leadership over, and returns the chosen member. Poll `status` for
-    /// the end of the transfer.
+    /// Starts a leadership transfer, and returns the chosen member. Poll `status` for the end of
+    /// the transfer.
     pub(crate) async fn transfer_leadership(&self, to: Option<MemberId>) -> Result<MemberId, RequestError> {
         let (reply, receiver) = oneshot::channel();
         self.send(DriverEvent::TransferLeadership { to, reply })?;
@@ -510,13 +514,13 @@ impl Handle {
         }
     }
 
-    /// Answers all open changes with an unknown outcome, because this member can no longer learn
-    /// it.
+    /// Fails all pending writes with an unknown outcome, because this member can no longer learn
+    /// their results.
     pub(crate) async fn fail_pending_writes(&self) {
         let _ = self.send_waiting(DriverEvent::FailPendingWrites).await;
     }
 
-    /// Updated about once a second.
+    /// Returns the member's statistics, which are updated about once a second.
     pub(crate) fn stats(&self) -> MemberStats {
         lock(&self.stats).clone()
     }
@@ -546,8 +550,8 @@ mod tests {
         assert_eq!(handle.write(Txn::default()).await.err(), Some(RequestError::Stopping));
     }
 
-    /// If a request was taken and then lost with the driver, its caller must not assume that
-    /// nothing happened.
+    /// If the driver accepted a request and then died, the caller must not assume that nothing
+    /// happened.
     #[tokio::test]
     async fn a_lost_reply_is_an_unknown_outcome() {
         let (handle, queue) = Handle::without_driver(8);

@@ -1,4 +1,4 @@
-//! What answers say about the member, and how old its data is.
+//! The member's fields in response headers, and the age of its data.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -27,7 +27,7 @@ pub(crate) struct Identity {
     term: AtomicU64,
     /// The newest log time, for computing ages.
     stamp: AtomicU64,
-    /// See `LastContact`.
+    /// When the member last had contact with the cluster; see `LastContact`.
     contact_at: AtomicU64,
     /// See `Machine::dropped_bytes`.
     dropped: AtomicU64,
@@ -65,7 +65,8 @@ impl Identity {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    /// Call this before reading the state, to know how old the data is.
+    /// The last contact with the cluster. Call this before reading the state, to know how old the
+    /// data is.
     pub(crate) fn contact(&self) -> LastContact {
         LastContact(self.contact_at.load(Ordering::Relaxed))
     }

@@ -14,12 +14,12 @@ use crate::core::handle::Handle;
 use crate::core::quorum_loss::has_majority;
 use crate::peers::{LinkStats, Peers};
 
-/// Longer than an election takes.
+/// The delay before the first warning. It is longer than an election takes.
 const FIRST_WARNING_AFTER: Duration = Duration::from_secs(2);
 const WARNING_INTERVAL_MAX: Duration = Duration::from_secs(120);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Runs until the member ends.
+/// Logs the missing peers whenever the majority is lost. Runs until the member stops.
 pub(crate) async fn watch(handle: Handle, peers: Arc<OnceLock<Peers>>) {
     let mut next_warning: Option<(tokio::time::Instant, Duration)> = None;
     loop {

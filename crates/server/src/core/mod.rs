@@ -1,5 +1,5 @@
-//! The running member: the driver loop, the threads that run it, its disk and clock, and the
-//! streams that receive changes.
+//! The running member: the driver loop, the threads that run it, its disk, and the delivery of
+//! replies and changes.
 
 pub(crate) mod crash_loop;
 pub(crate) mod disk_fs;

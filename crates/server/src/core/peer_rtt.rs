@@ -1,8 +1,8 @@
-//! Measures how long a heartbeat takes to another member and back. Only a leader sends heartbeats.
+//! Measures the round-trip time of heartbeats to each peer. Only a leader sends heartbeats.
 //!
-//! Answers have no number, but they arrive in the order of the heartbeats. So only the first
-//! heartbeat after a time without open ones is measured: the next reply belongs to it. If a
-//! heartbeat is lost, the time until the next reply is counted once by mistake.
+//! Heartbeat responses have no sequence number, but they arrive in the order of the heartbeats. So
+//! a heartbeat is measured only if no other was in flight when it was sent: the next response
+//! belongs to it. A lost heartbeat causes one wrong sample, which lasts until the next response.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -14,7 +14,7 @@ use tenure_replica::{HeartbeatKind, heartbeat_kind};
 use crate::lock;
 use crate::metrics::{DurationHistogram, HistogramSnapshot};
 
-/// The same as in etcd: each bound is twice the previous one.
+/// The same histogram buckets as in etcd: each bound is twice the previous one.
 const BOUNDS: &[f64] = &[
     0.0001, 0.0002, 0.0004, 0.0008, 0.0016, 0.0032, 0.0064, 0.0128, 0.0256, 0.0512, 0.1024, 0.2048, 0.4096, 0.8192,
     1.6384, 3.2768,
@@ -66,7 +66,7 @@ impl PeerRtt {
         }
     }
 
-    /// The times of each member that has ever answered.
+    /// The round-trip histogram of each peer that has ever responded.
     pub(crate) fn histograms(&self) -> Vec<(MemberId, HistogramSnapshot)> {
         let peers = lock(&self.0);
         let all = peers.iter().map(|(member, peer)| (*member, peer.times.snapshot()));

@@ -1,20 +1,20 @@
-//! Who sends a request, and what this member knows about users and namespaces.
+//! The principal that sends a request, and this member's view of users and namespaces.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tenure_machine::{AccessMode, LoginProof, Machine, NamespaceId, PrincipalRef, Txn, UserAuth};
 
-/// What identifies a caller with a certificate, for the audit log.
+/// The audit log's name for authentication by client certificate.
 pub(crate) const CERTIFICATE: &str = "certificate";
 
-/// The caller, as far as it has proved its identity.
+/// The authenticated identity of a caller.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum Principal {
-    /// It did not identify itself, or did not have to.
+    /// The caller did not authenticate, or did not have to.
     #[default]
     Anonymous,
-    /// This member, for work of its own.
+    /// This member itself, for internal requests.
     Member,
     User(Arc<AuthenticatedUser>),
 }
@@ -22,16 +22,17 @@ pub(crate) enum Principal {
 #[derive(Debug)]
 pub(crate) struct AuthenticatedUser {
     pub(crate) name: Box<str>,
-    /// `None` for a certificate, which expires by itself.
+    /// Ties the identity to a password or login. `None` for a certificate, which expires by itself.
     pub(crate) proof: Option<LoginProof>,
-    /// The login that its token belongs to.
+    /// The login that the user's token belongs to.
     pub(crate) login: Option<Login>,
-    /// How it was identified, in words.
+    /// The authentication method, as the audit log names it.
     pub(crate) auth_method: &'static str,
 }
 
 impl Principal {
-    /// `since` is the revision of access control that set the password.
+    /// A user that authenticated with a password. `since` is the access control revision that set
+    /// the password.
     pub(crate) fn with_password(name: &str, since: u64) -> Self {
         let proof = Some(LoginProof { since, login: None });
         Self::User(Arc::new(AuthenticatedUser { name: name.into(), proof, login: None, auth_method: "password" }))
@@ -50,7 +51,7 @@ impl Principal {
         matches!(self, Self::User(user) if user.proof.is_none())
     }
 
-    /// The name, if there is one, and how the caller was identified. `None` if it was not.
+    /// The user name, if any, and the authentication method. `None` for an anonymous caller.
     pub(crate) fn identity(&self) -> Option<(Option<&str>, &'static str)> {
         match self {
             Self::Anonymous => None,
@@ -72,7 +73,8 @@ impl Principal {
         }
     }
 
-    /// The same, in a state that may be newer than the state that identified the caller.
+    /// The principal for permission checks in `machine`, whose state may be newer than the state
+    /// that authenticated the caller.
     pub(crate) fn principal_ref_in(&self, machine: &Machine) -> PrincipalRef<'_> {
         match self {
             Self::User(user) => machine.principal_ref(&user.name, user.proof.as_ref()),
@@ -90,7 +92,8 @@ impl Principal {
     }
 }
 
-/// What the doors need from the state to identify callers. The driver publishes every change.
+/// The part of the state that the APIs need to authenticate callers. The driver publishes every
+/// change.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AccessView {
     pub(crate) mode: AccessMode,
@@ -99,7 +102,7 @@ pub(crate) struct AccessView {
     pub(crate) users: BTreeMap<Box<str>, UserAuth>,
     pub(crate) ended_logins: Arc<BTreeSet<u64>>,
     pub(crate) namespaces: BTreeMap<Box<str>, NamespaceId>,
-    /// Requests a second, for namespaces that have a limit.
+    /// The request limit per second, for namespaces that have one.
     pub(crate) rates: BTreeMap<NamespaceId, u64>,
 }
 
@@ -124,14 +127,14 @@ impl AccessView {
             && self.token_key.len() == machine.token_key().len()
     }
 
-    /// True if a caller is still valid.
+    /// True if a principal's credentials are still valid.
     pub(crate) fn is_valid(&self, principal: &Principal) -> bool {
         let Principal::User(user) = principal else { return true };
         let is_still = |known: &UserAuth| user.proof.is_none_or(|proof| known.accepts(&proof, &self.ended_logins));
         self.mode == AccessMode::Off || self.users.get(&user.name).is_some_and(is_still)
     }
 
-    /// True if a caller has any right in a namespace.
+    /// True if a principal has any permission in a namespace.
     pub(crate) fn can_access(&self, principal: &Principal, namespace: NamespaceId) -> bool {
         match principal {
             _ if self.mode != AccessMode::On => true,
@@ -144,7 +147,7 @@ impl AccessView {
     }
 }
 
-/// It begins with a password, and may have several tokens, one after another.
+/// A login. It starts with a password check, and may span several successive tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Login {
     pub(crate) id: u64,
@@ -162,7 +165,7 @@ impl Login {
 mod tests {
     use super::*;
 
-    /// A password from etcd has revision 0.
+    /// A password imported from etcd has revision 0.
     #[test]
     fn a_new_password_invalidates_the_old_one() {
         let mut known = UserAuth::default();

@@ -1,13 +1,13 @@
 //! Ends streams and waits on a member that has lost the majority, and streams when it stops.
 //!
-//! A member that is cut off learns of no changes, so its clients would wait forever. After three
+//! A partitioned member learns of no changes, so its clients would wait forever. After three
 //! election timeouts without a leader, their streams and waits end with an error, and they can
-//! continue at another member. An etcd stream ends only if its client asked for that (`hasleader`),
-//! as in etcd.
+//! continue at another member. As in etcd, an etcd stream ends only if its client asked for that
+//! (`hasleader`).
 //!
-//! Streams end even if the driver is stuck. A wait ends with an unknown outcome, because another
-//! member may have answered it in the meantime. A retry with the same request id keeps its position
-//! in the queue.
+//! Streams end even if the driver is stuck. A wait ends with an unknown outcome, because the
+//! cluster may have completed it in the meantime. A retry with the same request id keeps its
+//! position in the queue.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ const MISSED_CHECKS_MAX: u32 = 3;
 pub(crate) enum ServiceState {
     #[default]
     Normal,
-    /// With the last contact before the loss.
+    /// The majority is lost. Holds the last contact with the cluster before the loss.
     WithoutMajority(LastContact),
     /// The server is stopping.
     Ending,
@@ -38,7 +38,8 @@ pub(crate) struct Interruption(watch::Receiver<ServiceState>);
 
 impl Interruption {
     pub(crate) fn of(handle: &Handle) -> Self {
-        // The majority may be back already, and the next check up to an election timeout away.
+        // The majority may already be restored, while the next periodic check is up to an election
+        // timeout away.
         let contact = handle.identity.contact();
         handle.service.send_if_modified(|service| {
             let is_back = matches!(service, ServiceState::WithoutMajority(last) if contact > *last);
@@ -60,7 +61,7 @@ impl Interruption {
 
     /// Returns when the server stops.
     pub(crate) async fn wait_for_shutdown(&mut self) {
-        // An error means that the server is gone.
+        // An error means that the server has already stopped.
         drop(self.0.wait_for(|service| *service == ServiceState::Ending).await);
     }
 }

@@ -1,8 +1,8 @@
 //! Serves reads on the driver's thread, so that a large one delays no other caller for long.
 //!
-//! A read that looks at few keys is served at once. A read of many keys waits for its turn
-//! (`expensive_requests.rs`). A range with very many records, and a long read that is sent in pieces, are read
-//! in slices between the rounds of the driver, all at one revision.
+//! A read that scans few keys is served at once. A read of many keys is queued
+//! (`expensive_requests.rs`). A range with very many records, and a long read that is sent in
+//! pieces, are read in slices between driver iterations, all at one revision.
 
 use std::collections::VecDeque;
 
@@ -24,12 +24,12 @@ use crate::limits::offload::drop_in_background;
 
 /// Records gathered in one slice of a long read.
 const SLICE_RECORDS: usize = 1_000;
-/// Long ranges that are gathered at the same time.
+/// The maximum number of long ranges that are gathered at the same time.
 const LONG_RANGES_MAX: usize = 8;
 /// How often a range may start over because its revision was compacted while it was gathered.
 const RESTARTS_MAX: u32 = 3;
 
-/// Something that reads the state.
+/// A request that reads the state.
 pub(crate) enum ReadTask {
     Read(Read, ReplyTo),
     Query(QueryFn),
@@ -54,7 +54,7 @@ impl ReadTask {
         }
     }
 
-    /// How many keys it looks at; 0 if it is served in slices.
+    /// How many keys the read scans; 0 if it is served in slices.
     fn keys(&self, machine: &Machine) -> u64 {
         match self {
             Self::Read(Read::Txn(txn), _) => machine.cost(txn).map_or(0, |cost| cost.keys),
@@ -70,11 +70,11 @@ struct LongRead {
     at: Revision,
     current: Revision,
     after: Option<Key>,
-    /// A finished piece for which the reader has no room yet.
+    /// A finished piece that did not fit into the reader's channel yet.
     waiting: Option<Result<Slice, Rejection>>,
 }
 
-/// A range over many records. It is gathered in slices and answered in one piece.
+/// A range over many records. It is gathered in slices and returned in one reply.
 struct LongRange {
     range: Box<Range>,
     caller: ReplyTo,
@@ -82,11 +82,11 @@ struct LongRange {
     current: Revision,
     after: Option<Key>,
     records: Vec<Record>,
-    /// How often it started over because its revision was compacted.
+    /// How often the range was restarted because its revision was compacted.
     restarts: u32,
 }
 
-/// What reads can see while they are served.
+/// The parts of the driver that a read uses while it is served.
 pub(crate) struct ReadContext<'a> {
     pub(crate) member: &'a Member<FsDisk>,
     pub(crate) identity: &'a Identity,
@@ -104,7 +104,7 @@ pub(crate) struct ReadScheduler {
 }
 
 impl ReadScheduler {
-    /// Serves a read. If it looks at many keys, it may have to wait for a later round.
+    /// Serves a read. A read that scans many keys may be deferred to a later iteration.
     pub(crate) fn serve(&mut self, task: ReadTask, principal: Principal, state: &mut ReadContext<'_>) {
         let keys = task.keys(state.member.machine());
         if keys < EXPENSIVE_KEYS_MIN
@@ -124,7 +124,8 @@ impl ReadScheduler {
         is_busy |= self.long_read_slice(state.member.machine());
         self.expensive.next_iteration();
         while let Some((task, principal)) = self.expensive.next() {
-            // A caller that gave up has often sent its request again. Serving both might never end.
+            // A caller that gave up has often retried its request. Serving both copies might keep
+            // the queue from ever draining.
             if !task.is_abandoned() {
                 self.serve_now(task, &principal, state);
             }
@@ -132,7 +133,7 @@ impl ReadScheduler {
         is_busy || !self.expensive.is_empty()
     }
 
-    /// Answers everything that waits, because the driver ends.
+    /// Fails all pending reads, because the driver is ending.
     pub(crate) fn end(&mut self, responses: &mut ResponseBatch) {
         self.expensive.take_all().for_each(|(task, _)| task.fail(&RequestError::Stopping, responses));
         for long in self.long_ranges.drain(..).chain(self.next_ranges.drain(..)) {
@@ -176,7 +177,7 @@ impl ReadScheduler {
             }
             ReadTask::Slices(request) => match authorize(&request.span) {
                 Ok(()) => self.start_long_read(request, machine),
-                // The channel is new, so it has room.
+                // The channel is new, so it has capacity.
                 Err(denied) => drop(request.pieces.try_send(Err(denied))),
             },
         }
@@ -189,7 +190,7 @@ impl ReadScheduler {
         match pin(machine, &range.span, range.revision) {
             Ok(at) => {
                 let (after, records) = (None, Vec::new());
-                // Most are short, so the first slice is read at once.
+                // Most ranges turn out to be short, so the first slice is read at once.
                 self.gather(LongRange { range, caller, at, current, after, records, restarts: 0 }, state);
             }
             Err(rejection) => state.responses.reply(caller, Ok(DriverReply::Read(Err(rejection), current))),
@@ -213,7 +214,7 @@ impl ReadScheduler {
         !self.long_ranges.is_empty()
     }
 
-    /// Reads the next slice of a long range, and answers the range after the last slice.
+    /// Reads the next slice of a long range, and replies after the last slice.
     fn gather(&mut self, mut long: LongRange, state: &mut ReadContext<'_>) {
         if long.caller.is_closed() {
             return drop_in_background(long.records);
@@ -221,8 +222,8 @@ impl ReadScheduler {
         let machine = state.member.machine();
         if long.at < machine.compacted_for_key(&long.range.span.start) {
             if long.range.revision > 0 || long.restarts == RESTARTS_MAX {
-                // If a fixed revision was requested, this reports that it is gone. Otherwise it
-                // reads the newest revision in one go, before that can be compacted too.
+                // If a fixed revision was requested, this reports that it was compacted. Otherwise
+                // it reads the newest revision in a single pass, before that can be compacted too.
                 let reply = DriverReply::Read(machine.range(&long.range).map(finished_range), machine.revision());
                 return state.responses.reply(long.caller, Ok(reply));
             }
@@ -242,8 +243,8 @@ impl ReadScheduler {
                 long.after = resume;
                 self.long_ranges.push_back(long);
             } else {
-                // It starts over when others are done: many half-gathered lists would take too much
-                // memory.
+                // Restart this range when other ranges have finished: many partial results would
+                // take too much memory.
                 (long.after, long.records) = (None, Vec::new());
                 self.next_ranges.push_back(long);
             }
@@ -272,7 +273,7 @@ impl ReadScheduler {
         match pin(machine, &request.span, request.revision) {
             Ok(at) => self.long_reads.push_back(LongRead { request, at, current, after: None, waiting: None }),
             Err(rejection) => {
-                // The channel is new, so it has room.
+                // The channel is new, so it has capacity.
                 let _ = request.pieces.try_send(Err(rejection));
             }
         }
@@ -280,7 +281,7 @@ impl ReadScheduler {
 
     /// Sends a piece of one long read. Returns true if there may be more to send at once.
     fn long_read_slice(&mut self, machine: &Machine) -> bool {
-        // Skip readers without room: each wakes the driver when it has taken a piece.
+        // Skip readers whose channel is full: each wakes the driver when it has taken a piece.
         for _ in 0..self.long_reads.len() {
             if let Some(long) = self.long_reads.pop_front()
                 && self.send_piece(long, machine)
@@ -291,7 +292,7 @@ impl ReadScheduler {
         false
     }
 
-    /// Sends a reader its next piece. Returns false if the reader has no room for it.
+    /// Sends a reader its next piece. Returns false if the reader's channel is full.
     fn send_piece(&mut self, mut long: LongRead, machine: &Machine) -> bool {
         let lowest = machine.compacted_for_key(&long.request.span.start);
         let piece = match long.waiting.take() {
@@ -314,7 +315,7 @@ impl ReadScheduler {
                 self.long_reads.push_back(long);
                 return false;
             }
-            // The reader has gone.
+            // The reader has dropped its receiver.
             Err(TrySendError::Closed(_)) => {}
         }
         true
@@ -325,7 +326,7 @@ fn finished_range(reply: RangeReply) -> ReadResult {
     ReadResult::Range(RangeResult { reply, unfinished: None })
 }
 
-/// True if the range may have to look at more records than a slice has.
+/// True if the range may have to scan more records than fit into a slice.
 fn is_long(range: &Range) -> bool {
     let max = range.last_max().unwrap_or_else(|| range.fetch_max());
     range.span.end.is_some() && !range.count_only && max > SLICE_RECORDS + 1

@@ -1,14 +1,16 @@
-//! The way back to a caller: answers and changes, in the order in which they took effect.
+//! Delivers replies and changes to callers, in the order in which they took effect.
 //!
-//! A single call waits for its one reply. A stream has many open requests and watches, and a
-//! [`ResponseQueue`]: one queue for all of them. It calls each by a [`Tag`] of its own choice, and keeps
-//! what it needs for the message to its client. So the core knows no protocol.
+//! A unary call waits for its one reply. A stream has many pending requests and watches, and one
+//! [`ResponseQueue`] for all of them. The stream identifies each request or watch by a [`Tag`] that
+//! it chooses, and keeps whatever it needs to build the response. So the driver is independent of
+//! any protocol.
 //!
-//! During a round, the driver collects everything in a [`ResponseBatch`]. The callers see it when the round
-//! is complete: first changes, then answers, and never a part of a revision.
+//! During an iteration, the driver collects everything in a [`ResponseBatch`]. Callers see the
+//! batch when the iteration is complete: first changes, then replies, and never a part of a
+//! revision.
 //!
-//! A line holds a limited number of bytes of changes. A watch that does not fit falls behind, and
-//! reads history when its caller is ready for more: see `dispatcher.rs`.
+//! A response queue holds a limited number of bytes of changes. A watch that does not fit falls
+//! behind, and reads history when its caller is ready for more: see `dispatcher.rs`.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,20 +26,20 @@ use crate::limits::memory_budget::{ConnectionBudget, MemoryPermit, MemoryUse};
 use crate::limits::offload::drop_in_background;
 use crate::lock;
 
-/// Bytes of changes that may wait without an entry in the account. The place of a stream covers
-/// them.
+/// How many bytes of changes may be queued without a charge to the memory budget. The stream's
+/// permit covers them.
 const UNCHARGED_BYTES: usize = 16 << 10;
-/// Bytes of changes that may wait in one line.
+/// The maximum bytes of changes in one response queue.
 const BYTES_MAX: usize = 1 << 20;
-/// What a change takes besides its records.
+/// The memory overhead of a change, besides its records.
 const CHANGE_BYTES: usize = 64;
 
-/// What a stream calls one of its requests or watches.
+/// The id that a stream assigns to one of its requests or watches.
 pub(crate) type Tag = u64;
 
 pub(crate) type Outcome = Result<DriverReply, RequestError>;
 
-/// Who gets the reply to a request.
+/// The destination of the reply to a request.
 pub(crate) enum ReplyTo {
     Call {
         sender: oneshot::Sender<Outcome>,
@@ -60,36 +62,37 @@ impl ReplyTo {
 pub(crate) enum StreamItem {
     /// The reply to a request.
     Reply(Outcome),
-    /// A new change of something that is watched, and the other watches of this line that get it.
+    /// A new change for a watch, and the tags of the other watches in this queue that also receive
+    /// it.
     Change(Change, Vec<Tag>),
-    /// What has happened to watched nodes. Its tag means nothing.
+    /// Events of watched znodes. The item's tag is unused.
     Znodes(Vec<Arc<ZnodeEvent>>),
     /// The reply to a request for earlier changes.
     History(Result<HistorySlice, WatchError>),
     /// The watch has fallen behind: it gets this revision and all later ones from history.
     Behind(Revision),
-    /// The watch has received all changes up to here.
+    /// The watch has received all changes up to this revision.
     Progress(Revision),
 }
 
-/// The queue of one stream.
+/// The queue of replies and watch events for one stream.
 #[derive(Default)]
 pub(crate) struct ResponseQueue {
     /// Unique within the process, and never 0.
     pub(crate) id: u64,
     state: Mutex<QueueState>,
     wake: Notify,
-    /// The account of the connection. Without one, only a few changes may wait.
+    /// The connection's memory budget. Without one, only a few changes may be queued.
     budget: Option<Arc<ConnectionBudget>>,
 }
 
 #[derive(Default)]
 struct QueueState {
-    /// Items of complete rounds.
+    /// Items of completed iterations, which the receiver may take.
     ready: Vec<(Tag, StreamItem)>,
-    /// Items of the current round.
+    /// Items of the current iteration, which the receiver cannot see yet.
     pending: Vec<(Tag, StreamItem)>,
-    /// The changes in both lists.
+    /// The size of the changes in `ready` and `pending`.
     bytes: usize,
     memory: Option<MemoryPermit>,
     is_closed: bool,
@@ -109,7 +112,7 @@ impl ResponseQueue {
         if bytes <= UNCHARGED_BYTES || state.memory.as_ref().is_some_and(|memory| bytes <= memory.bytes()) {
             return true;
         }
-        // Once half of the account is spent, the rest is for other callers.
+        // Once half of the memory budget is used, the rest is reserved for other callers.
         let Some(budget) = self.budget.as_ref().filter(|budget| bytes <= BYTES_MAX && !budget.is_scarce()) else {
             return false;
         };
@@ -129,7 +132,8 @@ pub(crate) fn change_bytes(change: &Change) -> usize {
     CHANGE_BYTES + change.record.as_bytes().len() + change.before.as_ref().map_or(0, |before| before.as_bytes().len())
 }
 
-/// Equal addresses are the same record, because both are in memory now.
+/// True if both are the same change. Comparing addresses is enough, because both records are in
+/// memory.
 pub(crate) fn is_same(one: &Change, other: &Change) -> bool {
     std::ptr::eq(one.record.as_bytes(), other.record.as_bytes())
 }
@@ -142,11 +146,11 @@ fn item_bytes(item: &StreamItem) -> usize {
     }
 }
 
-/// What the callers get at the end of a round.
+/// The replies and changes that callers receive at the end of a driver iteration.
 #[derive(Default)]
 pub(crate) struct ResponseBatch {
     replies: Vec<(oneshot::Sender<Outcome>, Outcome)>,
-    /// The lines with items of this round.
+    /// The response queues that received items in this iteration.
     queues: Vec<Arc<ResponseQueue>>,
 }
 
@@ -169,7 +173,7 @@ impl ResponseBatch {
     fn push(&mut self, queue: &Arc<ResponseQueue>, state: &mut QueueState, tag: Tag, item: StreamItem) {
         if state.pending.is_empty() {
             self.queues.push(queue.clone());
-            // Most rounds have one item for a line, and there may be ten thousand lines.
+            // Most iterations add one item to a queue, and there may be ten thousand queues.
             state.pending.reserve_exact(1);
         }
         state.pending.push((tag, item));
@@ -178,7 +182,7 @@ impl ResponseBatch {
     /// Adds a change, or returns false if it does not fit. Then the watch has to fall behind.
     pub(crate) fn add_change(&mut self, queue: &Arc<ResponseQueue>, tag: Tag, change: &Change) -> bool {
         let mut state = queue.lock();
-        // A line may have thousands of watches of one key, which share the change.
+        // A queue may have thousands of watches on one key, which share the change.
         let is_last = matches!(state.pending.last(), Some((_, StreamItem::Change(last, _))) if is_same(last, change));
         let wanted = state.bytes + if is_last { size_of::<Tag>() } else { change_bytes(change) };
         if !queue.has_capacity(&mut state, wanted) {
@@ -195,7 +199,7 @@ impl ResponseBatch {
         true
     }
 
-    /// Adds an event of a node, which counts as `bytes`. Returns false if it does not fit.
+    /// Adds a znode event, which is charged as `bytes`. Returns false if it does not fit.
     pub(crate) fn add_znode_event(
         &mut self,
         queue: &Arc<ResponseQueue>,
@@ -215,12 +219,13 @@ impl ResponseBatch {
         true
     }
 
-    /// Makes a watch read a revision, and everything after it, from history. `has_part` says
-    /// whether the line already has changes of this revision for it. Only then are they searched,
-    /// because a line may have thousands of watches.
+    /// Makes a watch read a revision, and everything after it, from history. `has_part` is true if
+    /// the queue already holds changes of this revision for the watch. The queue is searched for
+    /// them only in that case, because it may have thousands of watches.
     pub(crate) fn fall_behind(&mut self, queue: &Arc<ResponseQueue>, tag: Tag, revision: Revision, has_part: bool) {
         if has_part {
-            // One lock for both: the caller may take other items at any time, and count again.
+            // Update the items and their byte count under one lock: the receiver may take other
+            // items at any time, and recompute the count.
             let mut state = queue.lock();
             let QueueState { pending, bytes, .. } = &mut *state;
             pending.retain_mut(|(of, item)| {
@@ -239,12 +244,13 @@ impl ResponseBatch {
         self.add(queue, tag, StreamItem::Behind(revision));
     }
 
-    /// Shows the items of the round to the streams.
+    /// Makes the items of this iteration visible to the streams.
     pub(crate) fn complete(&mut self) {
         for queue in &self.queues {
             let mut state = queue.lock();
             let QueueState { ready, pending, .. } = &mut *state;
-            // A caller that takes nothing for a long time needs only the newest progress.
+            // If a caller reads nothing for a long time, keep only the newest progress
+            // notification.
             if let (Some((of, StreamItem::Progress(_))), [(tag, StreamItem::Progress(_))]) =
                 (ready.last(), &pending[..])
                 && of == tag
@@ -267,7 +273,8 @@ impl ResponseBatch {
     /// Wakes the callers.
     pub(crate) fn deliver(self) {
         for (caller, outcome) in self.replies {
-            // The caller may have gone. Freeing many records takes time.
+            // The caller may have stopped waiting. Freeing many records is slow, so do it in the
+            // background.
             if let Err(Ok(DriverReply::Read(Ok(ReadResult::Range(unwanted)), _))) = caller.send(outcome) {
                 drop_in_background(unwanted);
             }
@@ -276,16 +283,16 @@ impl ResponseBatch {
     }
 }
 
-/// The caller's end of a line. Dropping it ends all watches of the line.
+/// The receiving end of a response queue. Dropping it cancels all watches of the queue.
 pub(crate) struct ResponseReceiver {
     queue: Arc<ResponseQueue>,
     buffered: VecDeque<(Tag, StreamItem)>,
-    /// The memory of what was taken last.
+    /// The memory permit for the items that were last taken from the queue.
     _memory: Option<MemoryPermit>,
 }
 
 impl ResponseReceiver {
-    /// `budget` is that of the connection, and counts a long backlog.
+    /// Creates a response queue. A large backlog is charged to `budget`, the connection's budget.
     pub(crate) fn new(budget: Option<Arc<ConnectionBudget>>) -> Self {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
@@ -303,7 +310,7 @@ impl ResponseReceiver {
     /// The next item, if there is one.
     pub(crate) fn try_next(&mut self) -> Option<(Tag, StreamItem)> {
         if self.buffered.is_empty() {
-            // A quiet stream keeps nothing in the account.
+            // An idle stream holds no memory from the budget.
             self._memory = None;
             let mut state = self.queue.lock();
             let ready = std::mem::take(&mut state.ready);
@@ -317,13 +324,13 @@ impl ResponseReceiver {
         self.buffered.pop_front()
     }
 
-    /// The next item, if it has already been taken from the line and `is_wanted`. The changes of
-    /// one revision are always taken together.
+    /// The next item, if it has already been taken from the queue and passes `is_wanted`. The
+    /// changes of one revision are always taken together.
     pub(crate) fn try_next_if(&mut self, is_wanted: impl Fn(&StreamItem) -> bool) -> Option<(Tag, StreamItem)> {
         self.buffered.pop_front_if(|(_, item)| is_wanted(item))
     }
 
-    /// Waits until [`Self::try_next`] has something. May be dropped and called again.
+    /// Waits until [`Self::try_next`] can return an item. Cancel safe.
     pub(crate) async fn ready(&mut self) {
         while self.buffered.is_empty() && self.queue.lock().ready.is_empty() {
             self.queue.wake.notified().await;
@@ -333,8 +340,8 @@ impl ResponseReceiver {
 
 impl Drop for ResponseReceiver {
     fn drop(&mut self) {
-        // The driver sees this at its next look, and forgets the watches. What is left is freed
-        // outside of the lock.
+        // The driver removes the watches when it next finds the queue closed. Unread items are
+        // freed outside the lock.
         let unread =
             std::mem::replace(&mut *self.queue.lock(), QueueState { is_closed: true, ..QueueState::default() });
         drop(unread);

@@ -1,7 +1,7 @@
 //! Finds the watchers of a changed key. The index has single keys and ranges.
 //!
 //! Single keys are in a hash map, and ranges in a balanced tree. A lookup enters only subtrees with
-//! a range that ends behind the key. So it costs O(depth + matches), whatever the number of
+//! a range that ends after the key. So it costs O(depth + matches), whatever the number of
 //! watchers; insertion and removal cost O(depth). Watchers of the same span share one group: ten
 //! thousand watchers of one key are one entry.
 //!
@@ -11,7 +11,7 @@ use std::collections::HashMap;
 
 use tenure_machine::Span;
 
-/// The number of a watcher, given by the owner of the index.
+/// The id of a watcher, assigned by the owner of the index.
 pub(crate) type WatcherId = u32;
 
 const NONE: u32 = u32::MAX;
@@ -28,7 +28,7 @@ impl SpanIndex {
         self.len == 0
     }
 
-    /// Adds a watcher and returns its place in its group, which `remove` needs.
+    /// Adds a watcher and returns its position in its group, which `remove` needs.
     pub(crate) fn insert(&mut self, span: &Span, id: WatcherId) -> usize {
         self.len += 1;
         let group = match &span.end {
@@ -39,8 +39,8 @@ impl SpanIndex {
         group.len() - 1
     }
 
-    /// Removes the watcher at `position` of its group. If another watcher moves to this place, returns
-    /// it.
+    /// Removes the watcher at `position` in its group. If another watcher moves to that position,
+    /// returns its id.
     pub(crate) fn remove(&mut self, span: &Span, position: usize) -> Option<WatcherId> {
         self.len -= 1;
         match &span.end {
@@ -76,12 +76,13 @@ impl SpanIndex {
     }
 }
 
-/// A treap of ranges ordered by (start, end), where each node knows the furthest end below it.
+/// A treap of ranges ordered by (start, end), in which each node tracks the greatest end in its
+/// subtree.
 struct RangeTree {
     nodes: Vec<TreapNode>,
     free: Vec<u32>,
     root: u32,
-    /// Drives the balance; not secret and not random across runs.
+    /// The generator state for treap priorities. It is not secret, and is the same in every run.
     seed: u32,
 }
 
@@ -194,7 +195,7 @@ impl RangeTree {
         at
     }
 
-    /// Nodes before (start, end), and the rest.
+    /// Splits a subtree into the nodes before (start, end), and the rest.
     fn split(&mut self, at: u32, start: &[u8], end: &[u8]) -> (u32, u32) {
         if at == NONE {
             return (NONE, NONE);

@@ -1,12 +1,13 @@
-//! A subscription to the changes of one span, for a task that needs nothing else from its line.
+//! A subscription to the changes of one span, for a task that sends no other requests through its
+//! response queue.
 //!
-//! The streams of the native API turn what [`Subscription::next`] returns into their own messages.
-//! A subscription receives every change of its span once, in order, and only whole revisions: see
-//! `dispatcher.rs`. It ends with NO_QUORUM when this member has lost the majority.
+//! The streams of the native API convert what [`Subscription::next`] returns into their own
+//! messages. A subscription receives every change of its span once, in order, and only whole
+//! revisions: see `dispatcher.rs`. It ends with NO_QUORUM when this member has lost the majority.
 //!
-//! [`SubscriptionEvent::Progress`] says that there are no other changes up to a revision, so that a client can
-//! continue from there even if everything before it is compacted. It also comes after the time
-//! `progress_interval` without changes.
+//! [`SubscriptionEvent::Progress`] reports that there are no other changes up to a revision, so
+//! that a client can resume from there even if everything before it is compacted. It is also sent
+//! after `progress_interval` without changes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,7 +22,7 @@ use crate::core::quorum_loss::Interruption;
 use crate::core::response_queue::{ResponseReceiver, StreamItem};
 use crate::limits::memory_budget::{ConnectionBudget, MemoryPermit};
 
-/// If the account has no room for the changes, the subscription tries again after this time.
+/// If the memory budget has no capacity for the changes, the subscription retries after this time.
 pub(crate) const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The objects of one kind whose names begin with `name`, or only the one with that name.
@@ -32,7 +33,7 @@ pub(crate) fn object_span(namespace: NamespaceId, kind: u8, name: &[u8], prefix:
     if prefix { Span { end: Some(prefix_end(&start)), start } } else { Span::one(start) }
 }
 
-/// The first key after all that begin with `start`.
+/// The first key after all keys that have the prefix `start`.
 pub(crate) fn prefix_end(start: &Key) -> Key {
     let mut end = start.as_bytes().to_vec();
     while let Some(last) = end.pop() {
@@ -44,8 +45,8 @@ pub(crate) fn prefix_end(start: &Key) -> Key {
     Key::from_bytes(&end)
 }
 
-/// Appends the mark of this cluster to a position from which a client may continue, so that no
-/// other cluster mistakes the position for one of its own.
+/// Appends this cluster's suffix to a client's resume position, so that no other cluster mistakes
+/// the position for one of its own.
 pub(crate) fn append_cluster_suffix(handle: &Handle, position: &mut String) {
     if !position.is_empty() {
         position.push_str(&cluster_suffix(handle));
@@ -56,14 +57,14 @@ fn cluster_suffix(handle: &Handle) -> String {
     format!("-{:08x}", handle.identity.cluster() as u32)
 }
 
-/// Splits a position from its mark. A position that was written by hand may have no mark.
+/// Splits a resume position from its cluster suffix. A hand-written position may have no suffix.
 pub(crate) fn split_cluster_suffix(position: &str) -> (&str, Option<&str>) {
     position.find('-').map_or((position, None), |at| (&position[..at], Some(&position[at..])))
 }
 
-/// Checks that this store has been at a revision, and that the mark is its own. If not, returns the
-/// newest revision. This needs a read index: a member without a majority refuses, and a member that
-/// is behind catches up first.
+/// Checks that this store has reached `revision`, and that the suffix belongs to this cluster.
+/// Otherwise returns the newest revision as the error. The check is a linearizable read: a member
+/// without a majority refuses it, and a member that is behind catches up first.
 pub(crate) async fn check_resume_position(
     handle: &Handle,
     revision: Revision,
@@ -78,13 +79,13 @@ pub(crate) async fn check_resume_position(
 pub(crate) enum SubscriptionEvent {
     /// Whole revisions, in order.
     Changes(Vec<Change>),
-    /// Every change of the span up to here has been received.
+    /// Every change of the span up to this revision has been received.
     Progress(Revision),
-    /// The next changes are no longer kept; this is the lowest revision that is.
+    /// The next changes have been compacted; holds the lowest revision that is still available.
     Compacted(Revision),
 }
 
-/// Dropping it ends it.
+/// A watch on one span. Dropping the subscription cancels the watch.
 pub(crate) struct Subscription {
     handle: Handle,
     span: Span,
@@ -92,15 +93,16 @@ pub(crate) struct Subscription {
     /// The lowest revision that was not received.
     next: Revision,
     is_live: bool,
-    /// It has asked for history, and waits for the reply.
+    /// A history request has been sent, and its reply is pending.
     is_history_requested: bool,
-    /// The account had no room for the next changes.
+    /// The memory budget had no capacity for the next changes.
     must_pause: bool,
     progress_interval: Duration,
     progress_due_at: Instant,
     interruption: Interruption,
     budget: Option<Arc<ConnectionBudget>>,
-    /// Counts the changes that were received last, until `next` is called again.
+    /// The memory permit for the changes that were last returned, held until `next` is called
+    /// again.
     memory: Option<MemoryPermit>,
 }
 
@@ -123,14 +125,15 @@ impl Subscription {
         }
     }
 
-    /// For a stream, whose client may read slowly: counts the changes in the account.
+    /// Charges the changes to a connection budget. Use this for a stream, whose client may read
+    /// slowly.
     pub(crate) fn with_budget(mut self, budget: &Arc<ConnectionBudget>) -> Self {
         self.receiver = ResponseReceiver::new(Some(budget.clone()));
         self.budget = Some(budget.clone());
         self
     }
 
-    /// Waits for the next changes. May be dropped and called again.
+    /// Waits for the next changes. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<SubscriptionEvent, RequestError> {
         loop {
             if let Some(event) = self.try_next().await? {
@@ -145,8 +148,8 @@ impl Subscription {
                     if let Some(event) = self.take()? {
                         return Ok(event);
                     }
-                    // Changes reach the line before their revision is published, so there are no
-                    // others.
+                    // Changes reach the response queue before their revision is published, so none
+                    // up to `published` are missing.
                     if self.is_live {
                         self.next = self.next.max(published.next());
                         return Ok(SubscriptionEvent::Progress(Revision(self.next.0 - 1)));
@@ -156,8 +159,8 @@ impl Subscription {
         }
     }
 
-    /// Waits until other subscriptions can return their changes up to this revision, too: the
-    /// driver completes one line after the other.
+    /// Waits until other subscriptions can also return their changes up to this revision. The
+    /// driver completes the response queues one at a time.
     pub(crate) async fn wait_until_published(&self, revision: Revision) {
         while self.handle.published.load(Ordering::Acquire) < revision.0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -200,7 +203,7 @@ impl Subscription {
         }
     }
 
-    /// The next event that is already in the line.
+    /// The next event that is already in the response queue.
     fn take(&mut self) -> Result<Option<SubscriptionEvent>, RequestError> {
         self.memory = None;
         while let Some((_, item)) = self.receiver.try_next() {
@@ -232,7 +235,7 @@ impl Subscription {
                     return Ok(Some(SubscriptionEvent::Compacted(lowest)));
                 }
                 StreamItem::History(Err(WatchError::Denied(refusal))) => return Err(RequestError::Denied(refusal)),
-                // It makes no requests.
+                // A subscription sends no requests and has no znode watches.
                 StreamItem::Reply(_) | StreamItem::Znodes(_) => {}
             }
         }

@@ -1,9 +1,9 @@
-//! Watches of nodes: who wants to know when a node, its children or its subtree change.
+//! ZooKeeper watches on a znode, its children or its subtree.
 //!
-//! Clients of the tree watch nearly everything that they read, so there are millions of these
+//! ZooKeeper clients watch nearly everything that they read, so there are millions of these
 //! watches, and most of them fire once. Each takes eight bytes, in a list for its path. A watcher
-//! has at most one entry there, so it gets one event for a change, however many of its watches
-//! match.
+//! has at most one entry in that list, so it gets one event for a change, however many of its
+//! watches match.
 //!
 //! When a watcher leaves, its entries stay until they fire or a sweep finds them. A sweep begins
 //! when a quarter of all memory here is wasted, and runs in slices.
@@ -16,20 +16,20 @@ use tenure_machine::{AclEntry, Change, Object, Revision, Stored as _, WatchedVal
 
 /// Kinds of watches, as bits.
 pub(crate) type WatchKinds = u8;
-/// Fires once, when the node is created, changed or deleted.
+/// Fires once, when the znode is created, changed or deleted.
 pub(crate) const DATA: WatchKinds = 1;
-/// Fires once, when a child comes or goes, or the node is deleted.
+/// Fires once, when a child is created or deleted, or the znode itself is deleted.
 pub(crate) const CHILDREN: WatchKinds = 2;
-/// Like both of them, but it stays.
+/// Fires for the events of both [`DATA`] and [`CHILDREN`], and stays registered.
 pub(crate) const PERSISTENT: WatchKinds = 4;
-/// Like [`DATA`] for the node and all below it, and it stays.
+/// Like [`DATA`] for the znode and all its descendants, and stays registered.
 pub(crate) const RECURSIVE: WatchKinds = 8;
 
-/// An entry, with the room that its list may have left.
+/// The memory charged for a watch entry, including spare capacity in its list.
 const ENTRY_BYTES: usize = 16;
-/// A list, without its path and its entries.
+/// The memory charged for a list, excluding its path and its entries.
 const LIST_BYTES: usize = 96;
-/// Entries that one slice of a sweep looks at.
+/// The number of entries that one slice of a sweep scans.
 const SWEEP_ENTRIES: usize = 20_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub(crate) struct ZnodeEvent {
     pub(crate) kind: EventKind,
     pub(crate) path: Box<str>,
     pub(crate) revision: Revision,
-    /// Decides who may receive the event.
+    /// The znode's ACL, which decides which watchers may receive the event.
     pub(crate) acl: Vec<AclEntry>,
 }
 
@@ -72,20 +72,20 @@ impl WatchEntry {
 
 #[derive(Default)]
 pub(crate) struct ZnodeWatches {
-    /// Each list is ordered by watcher, and never empty.
+    /// The watch entries of each path. Each list is ordered by watcher, and never empty.
     lists: BTreeMap<Box<str>, Vec<WatchEntry>>,
     costs: Costs,
-    /// Set by the first recursive watch. Until then, a change need not look at its ancestors.
+    /// Set by the first recursive watch. Until then, a change need not check the znode's ancestors.
     has_recursive: bool,
     /// The path at which a running sweep continues.
     sweep_from: Option<Box<str>>,
 }
 
-/// What the watches of each watcher cost. The first watcher of a list also pays for the list.
+/// The memory that each watcher's watches use. A list's overhead is charged to its first watcher.
 #[derive(Default)]
 struct Costs {
     by_watcher: HashMap<u64, Cost>,
-    /// The sum of them.
+    /// The total cost of all current watchers.
     used: Cost,
     /// The bytes of watchers that have left.
     wasted: usize,
@@ -121,7 +121,7 @@ impl ZnodeWatches {
         ZnodeWatcher { all: self, id }
     }
 
-    /// The number of paths that each watcher watches, added up.
+    /// The total number of watch entries: one for each watcher and path.
     pub(crate) fn len(&self) -> u64 {
         self.costs.used.entries as u64
     }
@@ -184,7 +184,7 @@ impl ZnodeWatches {
             else {
                 return false;
             };
-            // Finding a list takes as long as looking at many entries.
+            // A list lookup takes as long as scanning many entries.
             scanned += 20 + list.len();
             let path = path.clone();
             self.retain(&path, WatchEntry::kinds);
@@ -244,17 +244,18 @@ impl ZnodeWatcher<'_> {
         }
     }
 
-    /// Removes watches of these kinds. Returns the kinds that it had at this path before.
+    /// Removes watches of these kinds. Returns the kinds that the watcher had on this path before.
     pub(crate) fn remove(&mut self, path: &str, kinds: WatchKinds) -> WatchKinds {
         self.change(path, |known| known & !kinds).unwrap_or(0)
     }
 
-    /// The memory of its watches.
+    /// The memory that this watcher's watches use.
     pub(crate) fn bytes(&self) -> usize {
         self.all.costs.by_watcher.get(&self.id).map_or(0, |cost| cost.bytes)
     }
 
-    /// Returns the earlier kinds, or `None` if the path has no list.
+    /// Updates this watcher's kinds on a path. Returns the previous kinds, or `None` if the path
+    /// has no list.
     fn change(&mut self, path: &str, change: impl FnOnce(WatchKinds) -> WatchKinds) -> Option<WatchKinds> {
         let id = self.id;
         self.all.edit(path, |list, costs| {
@@ -273,7 +274,7 @@ impl ZnodeWatcher<'_> {
     }
 }
 
-/// `None` for a change of the ACL, which has no event.
+/// The event for a znode change. `None` for an ACL change, which has no event.
 fn event_of(change: &Change, path: &str) -> Option<ZnodeEvent> {
     let is_deleted = change.record.is_tombstone();
     let record = if is_deleted { change.before.as_ref()? } else { &change.record };
@@ -310,7 +311,8 @@ mod tests {
         assert_eq!((all.len(), all.of(1).bytes()), (4, 0));
     }
 
-    /// Otherwise two connections could take turns to fill the memory without paying for it.
+    /// Without this, two connections could alternate to fill the memory without being charged for
+    /// it.
     #[test]
     fn every_byte_is_charged_to_a_watcher_and_eventually_freed() {
         let (mut all, paths) = (ZnodeWatches::default(), 5_000);

@@ -11,7 +11,7 @@ use crate::call::{Code, Method, RequestMetadata, Router, Status, UnaryResponse};
 use crate::doors::refusals;
 use crate::lock;
 
-/// Records every call from now on.
+/// Wraps every method of `router` so that its calls are written to the audit log.
 pub(crate) fn wrap_router(audit: &Arc<Audit>, router: &mut Router) {
     router.wrap(|path, method| {
         let audit = audit.clone();
@@ -52,7 +52,7 @@ fn unaudited_status(path: &str, entry: &AuditEntry) -> Status {
     }
 }
 
-/// The line of an open call. If it is dropped without an end, the caller has gone.
+/// The audit record of a call in progress. Dropping it before `end` records the call as cancelled.
 #[derive(Debug)]
 struct OpenRecord {
     entry: Arc<AuditEntry>,
@@ -81,16 +81,16 @@ impl Drop for OpenRecord {
     }
 }
 
-/// True if a caller was refused because of its identity or its rights.
+/// Whether a call failed authentication or authorization.
 fn is_auth_failure(status: &Status, is_identified: bool) -> bool {
     let has_message = |error: refusals::EtcdError| status.message == error.1;
     matches!(status.code, Code::PermissionDenied | Code::Unauthenticated)
         || has_message(refusals::AUTH_FAILED)
-        // etcd returns the same error for a new user without a name.
+        // etcd returns the same error when an authenticated caller adds a user with an empty name.
         || (has_message(refusals::USER_EMPTY) && !is_identified)
 }
 
-/// The requests of one pipeline that have no response yet, by their ids. Several may have the same.
+/// The audit records of a pipeline's pending requests, by request id. Ids need not be unique.
 #[derive(Debug)]
 pub(crate) struct PipelineAudit {
     stream: Arc<AuditEntry>,
@@ -102,7 +102,7 @@ impl PipelineAudit {
         Self { stream, open: Mutex::default() }
     }
 
-    /// `path` and `body` are those of the same request without a pipeline.
+    /// Opens the record of a request. `path` and `body` are those of the equivalent unary call.
     pub(crate) fn begin(&self, id: u64, path: &'static str, body: Bytes) -> Result<(), Box<v1::Error>> {
         let record = OpenRecord::new(self.stream.for_request(path, body));
         let refused = record.entry.must_be_refused();
@@ -110,7 +110,7 @@ impl PipelineAudit {
         if refused { Err(Box::new(refusals::unaudited(&self.stream.file().to_string()))) } else { Ok(()) }
     }
 
-    /// `response` is that of the same request without a pipeline.
+    /// Closes the record of a request. `response` is that of the equivalent unary call.
     pub(crate) fn end(&self, id: u64, response: Result<Bytes, Box<v1::Error>>) {
         let mut open = lock(&self.open);
         let hash_map::Entry::Occupied(mut records) = open.entry(id) else { return };

@@ -1,6 +1,6 @@
 //! The health checks and the metrics of a member, for `pages.rs`.
 //!
-//! A check has a time limit. Metrics come from figures that the driver publishes about once a
+//! Each check has a time limit. Metrics come from stats that the driver publishes about once a
 //! second, so reading them costs the driver nothing.
 
 use std::sync::atomic::Ordering;
@@ -27,9 +27,9 @@ async fn read(context: &Context, serializable: bool) -> Result<(), String> {
     }
 }
 
-/// Fails until the cluster has chosen its behaviour version. A new cluster takes a moment for this,
-/// and refuses calls that need it until then. This is part of `linearizable_read`, because the list
-/// of checks must be the same as etcd's.
+/// Fails until the cluster has chosen its behaviour version. A new cluster takes a moment to do so,
+/// and until then refuses calls that need the version. This check is part of `linearizable_read`,
+/// because the list of checks must match etcd's.
 async fn behaviour(context: &Context) -> Result<(), String> {
     match context.query(true, |view| view.machine.awaits_behaviour(MemberId(view.identity.member()))).await {
         Ok(false) => Ok(()),
@@ -59,7 +59,7 @@ impl Health for Context {
                     let is_learner = self.stats().status.is_some_and(|s| s.learners.contains(&s.member));
                     if is_learner { Err("this member is a learner: it has no vote yet".to_owned()) } else { Ok(()) }
                 }
-                // `data_corruption`: a member with damaged data does not run.
+                // `data_corruption` always passes, because a member with corrupt data does not run.
                 _ => Ok(()),
             }
         })
@@ -160,7 +160,7 @@ fn namespaces(out: &mut Exposition, stats: &MemberStats, is_visible: impl Fn(&st
     }
 }
 
-/// The port for ZooKeeper's clients, if there is one.
+/// Adds the metrics of the ZooKeeper listener, if it is enabled.
 fn zookeeper(out: &mut Exposition, metrics: &ZooKeeperMetrics, stats: &MemberStats) {
     if metrics.address.get().is_none() {
         return;
@@ -248,8 +248,8 @@ fn connections(out: &mut Exposition, metrics: &PeerStats) {
     out.counter("tenure_peer_refused_total", help, &refused[1..], metrics.dropped_unknown as f64);
 }
 
-/// The metrics of the native primitives. The counters show what this member has applied since it
-/// started. All members apply the same, so do not add them up.
+/// Adds the metrics of the native primitives. The counters cover what this member has applied since
+/// it started. All members apply the same entries, so do not sum the counters across members.
 fn primitives(out: &mut Exposition, stats: &MemberStats) {
     let (jobs, counters) = (&stats.jobs, &stats.counters);
     for (state, count) in JOB_STATES.iter().zip(jobs.states) {

@@ -4,8 +4,8 @@
 //! come from the proto files. The types follow `json`: 64-bit numbers are strings, and bytes are
 //! base64.
 //!
-//! Requests may leave out fields that answers always have. So a message that is used for both has
-//! two schemas, and the name of the one for answers ends in `Output`.
+//! Requests may omit fields that responses always have. So a message that is used for both has two
+//! schemas, and the name of the response schema ends in `Output`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,7 +66,8 @@ fn with_description(mut value: Value, descriptions: Option<&&str>) -> Value {
     value
 }
 
-/// The first binding of a method gets its name as id. For further ones the verb is added.
+/// The operation id of a binding: the method's name for its first binding, with the HTTP verb
+/// appended for further bindings.
 fn id(rule: &HttpRule, ids: &mut BTreeSet<String>) -> String {
     let name = format!("{}_{}", rule.method.parent_service().name(), rule.method.name());
     let by_verb = format!("{name}_{}", rule.verb.as_str().to_ascii_lowercase());
@@ -102,7 +103,7 @@ fn operation(rule: &HttpRule, variables: &[&str], id: String, schemas: &mut Sche
     with_description(operation, schemas.descriptions.get(rule.method.full_name()))
 }
 
-/// A batch is not a method of the protocol.
+/// The operation for `/v1/batch`, written by hand because a batch is not a gRPC method.
 fn batch_operation() -> Value {
     let list = |name: &str, required: &[&str], properties: Value| {
         let item = json!({ "type": "object", "required": required, "properties": properties });
@@ -204,7 +205,7 @@ fn parameters(rule: &HttpRule, variables: &[&str], schemas: &mut Schemas<'_>) ->
     parameters
 }
 
-/// How a message is used.
+/// Whether a message is used in a request or in a response.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Direction {
     Request,
@@ -214,7 +215,7 @@ enum Direction {
 /// Collects schemas, together with all schemas that they refer to.
 struct Schemas<'p> {
     descriptions: &'p Descriptions,
-    /// Messages that are used in requests and in answers.
+    /// The messages that are used in both requests and responses.
     both: BTreeSet<String>,
     done: BTreeMap<String, Value>,
     referenced: BTreeSet<String>,
@@ -264,7 +265,7 @@ impl<'p> Schemas<'p> {
         }
         let mut schema = json!({ "type": "object", "properties": properties });
         match direction {
-            // Unknown fields in requests are refused. Answers may get new fields.
+            // Unknown fields in requests are rejected. Responses may gain new fields.
             Direction::Request => schema["additionalProperties"] = false.into(),
             Direction::Response => {
                 let always = kind.fields().filter(json::is_always_written).map(|field| field.name().to_owned());

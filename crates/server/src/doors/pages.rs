@@ -1,8 +1,8 @@
 //! The plain pages: version, health, metrics, the OpenAPI document, the web page and the tour.
 //!
-//! `/health`, `/livez`, `/readyz` and `/version` answer like etcd 3.7, because clients and probes
-//! depend on them. Without a majority `/readyz` fails, but `/livez` does not: a restart would not
-//! help. Each check has a time limit.
+//! `/health`, `/livez`, `/readyz` and `/version` respond like etcd 3.7, because clients and probes
+//! depend on them. Without a quorum `/readyz` fails, but `/livez` does not, because a restart would
+//! not help. Each check has a time limit.
 //!
 //! Only `/metrics` may need a login: when access control is on, users see the metrics of their own
 //! namespaces.
@@ -62,12 +62,13 @@ pub trait Health: Send + Sync + 'static {
     /// The alarms in `excluded` (`NOSPACE`, `CORRUPT`) are ignored.
     fn health(&self, serializable: bool, excluded: &[String]) -> CheckFuture<'_>;
 
-    /// The metrics for a caller that may not see all of them. `None` if it may.
+    /// The metrics visible to a caller with limited permissions. `None` if the caller may see all
+    /// metrics.
     fn metrics_for<'a>(&'a self, _caller: &'a RequestMetadata) -> MetricsFuture<'a> {
         Box::pin(std::future::ready(Ok(None)))
     }
 
-    /// Adds the metrics of the member to those of the front and of the process.
+    /// Adds the member's metrics to those of the HTTP server and the process.
     fn metrics(&self, out: &mut Exposition);
 }
 
@@ -75,7 +76,7 @@ pub(crate) async fn serve(app: &ServerState, head: Parts, peer: ClientInfo) -> R
     let (verb, uri) = (&head.method, &head.uri);
     let path = uri.path();
     if path.starts_with("//") {
-        // Clients send this if their endpoint ends with a slash. etcd redirects it too.
+        // Clients send such paths if their endpoint ends with a slash. etcd redirects them too.
         let all = uri.path_and_query().map_or("", |all| all.as_str());
         let mut response = plain(StatusCode::TEMPORARY_REDIRECT, "");
         // A location that starts with two slashes would name another server.
@@ -91,7 +92,8 @@ pub(crate) async fn serve(app: &ServerState, head: Parts, peer: ClientInfo) -> R
             return response;
         }
         if let Some(below) = path.strip_prefix("/tour/") {
-            // A story starts programs. Such a caller can already change all data of this member.
+            // A tour story starts programs, so only a local caller of a member without access
+            // control may run one. Such a caller can already change all data.
             let may_run = is_from_this_machine(peer.address, &head.headers) && !app.health.has_access_control();
             return tour(verb, below, may_run).map(|body| body.map_err(Into::into).boxed_unsync());
         }
@@ -104,7 +106,7 @@ pub(crate) async fn serve(app: &ServerState, head: Parts, peer: ClientInfo) -> R
         return plain(StatusCode::NOT_FOUND, "404 page not found\n");
     }
     if is_web_page && *verb != Method::GET {
-        // Like etcd, which has no page there.
+        // Respond like etcd, which has no page at this path.
         return plain(StatusCode::NOT_FOUND, "404 page not found\n");
     }
     if *verb != Method::GET {

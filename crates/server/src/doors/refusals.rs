@@ -1,8 +1,8 @@
-//! Turns refusals into errors. This is the only place where they get their codes and texts.
+//! Turns refusals into API errors. Only this module assigns their codes and texts.
 //!
 //! The etcd API returns the exact codes and texts of etcd 3.7, because its clients compare both. A
-//! native error has a code from the table in `errors.proto` and the facts of the decision. It also
-//! says whether a retry can help, and whether the call took effect.
+//! native error has a code from the table in `errors.proto` and the facts behind the decision. It
+//! also states whether a retry can help, and whether the call took effect.
 
 use std::collections::BTreeMap;
 
@@ -22,11 +22,12 @@ use crate::doors::native::{record, text};
 use crate::limits::memory_budget::BudgetExceeded;
 use crate::limits::watch_slots::WatchLimitExceeded;
 
-/// The maximum size of a native error in the headers of a response, which have it twice and
-/// encoded. Some clients refuse headers above 8 KiB, and then see neither the code nor the facts.
+/// The maximum size of a native error in the response headers, which contain it twice and in
+/// encoded form. Some clients reject headers above 8 KiB, and then see neither the code nor the
+/// facts.
 const ERROR_BYTES_MAX: usize = 3 << 10;
-/// How much of the start and the end of a long message is kept. The middle is usually a long name,
-/// which is also among the facts.
+/// How many bytes at the start and at the end of a long message are kept. The middle is usually a
+/// long name, which is also in the facts.
 const MESSAGE_ENDS: usize = 400;
 
 /// An error of etcd: its code and its text.
@@ -89,7 +90,8 @@ etcd_errors! {
     UNKNOWN_METHOD = Unknown, "unknown method";
 }
 
-/// The etcd error for a rejection. If etcd has none, it gets our text and a fitting code.
+/// The etcd error for a rejection. If etcd has no equivalent, uses Tenure's text and the closest
+/// code.
 pub(crate) fn etcd_rejection(rejection: &Rejection) -> Status {
     let error = match rejection.cause() {
         Rejection::EmptyKey => EMPTY_KEY,
@@ -103,7 +105,8 @@ pub(crate) fn etcd_rejection(rejection: &Rejection) -> Status {
         Rejection::NotFound { subject: "member", .. } | Rejection::MemberRemoved { .. } => MEMBER_NOT_FOUND,
         Rejection::Refused(refusal) if is_denial(refusal) => return etcd_denied(refusal),
         Rejection::Refused(refusal) if refusal.code == RuleErrorCode::Quota => NO_SPACE,
-        // The transaction costs too much. etcd has no text for this, but its clients know the code.
+        // The transaction is too expensive. etcd has no text for this, but its clients handle the
+        // code.
         Rejection::Refused(refusal) if refusal.code == RuleErrorCode::TooLarge => {
             return Status::new(Code::ResourceExhausted, format!("etcdserver: {}", refusal.reason));
         }
@@ -116,45 +119,45 @@ fn is_denial(refusal: &tenure_machine::RuleError) -> bool {
     matches!(refusal.code, RuleErrorCode::Denied | RuleErrorCode::Unauthenticated)
 }
 
-/// The etcd error for a caller without the right to do something.
+/// The etcd error for a caller that is not authenticated or lacks a permission.
 pub(crate) fn etcd_denied(refusal: &tenure_machine::RuleError) -> Status {
     let has = |fact: &str| refusal.facts.iter().any(|(name, _)| **name == *fact);
     if has("login") {
-        // Its clients log in again.
+        // This error makes etcd clients log in again.
         return INVALID_AUTH_TOKEN.into();
     }
     if has("user") { PERMISSION_DENIED.into() } else { USER_EMPTY.into() }
 }
 
-/// The same error as the reason for the end of a watch. etcd sends the text that Go prints for an
-/// error, and its clients compare all of it.
+/// The error of [`etcd_denied`] as the cancel reason of a watch. etcd sends the error as Go prints
+/// it, and its clients compare the whole text.
 pub(crate) fn etcd_watch_denied(refusal: &tenure_machine::RuleError) -> String {
     let status = etcd_denied(refusal);
     format!("rpc error: code = {:?} desc = {}", status.code, status.message)
 }
 
-/// The etcd error for a caller that was not admitted.
+/// The etcd error for a caller that failed authentication.
 pub(crate) fn etcd_auth_error(auth_error: AuthError) -> Status {
     match auth_error {
         AuthError::RemoteCaller => Status::new(Code::Unauthenticated, auth_error.message()),
         AuthError::Token => INVALID_AUTH_TOKEN.into(),
         AuthError::Password => AUTH_FAILED.into(),
         AuthError::Busy => TOO_MANY_REQUESTS.into(),
-        // etcd returns this one as a plain error, without a gRPC code.
+        // etcd returns this error without a gRPC code, so clients see Unknown.
         AuthError::NoSigner => Status::new(Code::Unknown, "auth: token signing attempted with verify-only key"),
         AuthError::Refused(refusal) => etcd_denied(&refusal),
         AuthError::Failed(failure) => etcd_failure(&failure),
     }
 }
 
-/// The native error for a caller that was not admitted.
+/// The native error for a caller that failed authentication.
 pub(crate) fn native_auth_error(auth_error: AuthError) -> v1::Error {
     let with_code = |code| error(code, auth_error.message().to_owned(), CallKind::Change);
     match auth_error {
         AuthError::RemoteCaller | AuthError::Token | AuthError::Password => with_code("UNAUTHENTICATED"),
         AuthError::Busy => v1::Error { retry_after_ms: 2_000, ..with_code("RATE_LIMITED") },
         AuthError::NoSigner => with_code("CONFLICT"),
-        // Its facts have no ages.
+        // The facts of such a refusal contain no ages, so the log time is irrelevant.
         AuthError::Refused(refusal) => native_rejection(&refusal.into(), CallKind::Change, LogTime(0)),
         AuthError::Failed(failure) => native_failure(&failure, CallKind::Read),
     }
@@ -179,7 +182,7 @@ pub(crate) fn etcd_failure(failure: &RequestError) -> Status {
             AdmissionError::Memory(_) | AdmissionError::DiskFull => NO_SPACE,
             AdmissionError::TooExpensive(rejection) => return etcd_rejection(rejection),
             AdmissionError::TooLarge { .. } => REQUEST_TOO_LARGE,
-            // The first behaviour version has all calls of etcd, so this does not happen.
+            // Unreachable in practice: the first behaviour version supports all etcd calls.
             AdmissionError::NotYet { .. } => UNKNOWN_METHOD,
             AdmissionError::Stopping => STOPPED,
         },
@@ -204,14 +207,14 @@ pub(crate) fn change_status(status: Status) -> Status {
     }
 }
 
-/// An error after a successful change, from reading its result.
+/// Marks an error as "applied": the change succeeded, and only reading its result failed.
 pub(crate) fn after_change(mut error: v1::Error) -> v1::Error {
     error.outcome = v1::Outcome::Applied.into();
     error.message.push_str(" (the change was made, only its response failed)");
     error
 }
 
-/// The kind of a call. The error of a change also states its outcome.
+/// Whether a call is a read or a change. The error of a change also states its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallKind {
     Read,
@@ -318,7 +321,7 @@ fn add_fact(error: &mut v1::Error, name: &str, value: impl ToString) {
     error.facts.insert(name.to_owned(), value.to_string());
 }
 
-/// The audit log cannot be written, and it is required for changes.
+/// The error for a change while the required audit log cannot be written.
 pub(crate) fn unaudited(log: &str) -> v1::Error {
     let reason = format!(
         "the audit log {log} of this member cannot be written, so it accepts no changes: free space on its disk, or use another member"
@@ -328,7 +331,7 @@ pub(crate) fn unaudited(log: &str) -> v1::Error {
     e
 }
 
-/// The namespace has reached its rate limit.
+/// The error for a namespace that has reached its rate limit.
 pub(crate) fn rate_limited((rate, early): (u64, std::time::Duration), kind: CallKind) -> v1::Error {
     let reason =
         format!("this namespace may send {rate} requests a second to each member: `tenure namespace` can change this");
@@ -347,7 +350,7 @@ impl From<StreamPermitError> for Box<v1::Error> {
     }
 }
 
-/// The caller has too many open watches, streams and long polls.
+/// The error for a caller with too many open watches, streams and long polls.
 fn too_many_streams(WatchLimitExceeded { limit, own }: WatchLimitExceeded) -> v1::Error {
     let reason = match own {
         0 => {
@@ -364,7 +367,7 @@ fn too_many_streams(WatchLimitExceeded { limit, own }: WatchLimitExceeded) -> v1
     e
 }
 
-/// The member already holds too much memory for the connection.
+/// The error for a connection that has exceeded its memory budget.
 pub(crate) fn budget_exceeded(budget_exceeded: &BudgetExceeded, kind: CallKind) -> v1::Error {
     let mut e = error("RATE_LIMITED", budget_exceeded.to_string(), kind);
     add_fact(&mut e, "limit", budget_exceeded.limit);
@@ -491,7 +494,7 @@ pub(crate) fn native_failure(failure: &RequestError, kind: CallKind) -> v1::Erro
             e
         }
         RequestError::Denied(refusal) => native_rejection(&(**refusal).clone().into(), kind, LogTime(0)),
-        // Its facts have no ages.
+        // The facts of such a rejection contain no ages, so the log time is irrelevant.
         RequestError::Refused(AdmissionError::TooExpensive(rejection)) => native_rejection(rejection, kind, LogTime(0)),
         RequestError::Refused(AdmissionError::DiskFull) => {
             let mut e =
@@ -508,14 +511,14 @@ pub(crate) fn native_failure(failure: &RequestError, kind: CallKind) -> v1::Erro
     }
 }
 
-/// A field of the request is invalid.
+/// The error for an invalid field of a request.
 pub(crate) fn invalid(field: &str, reason: impl Into<String>) -> v1::Error {
     let mut e = error("INVALID", reason.into(), CallKind::Change);
     add_fact(&mut e, "field", field);
     e
 }
 
-/// The request is too large.
+/// The error for a request that is too large.
 pub(crate) fn too_large(len: usize, max: usize) -> v1::Error {
     let mut e = error("TOO_LARGE", format!("the request has {len} bytes, at most {max} are allowed"), CallKind::Change);
     add_fact(&mut e, "limit", max);
@@ -523,28 +526,28 @@ pub(crate) fn too_large(len: usize, max: usize) -> v1::Error {
     e
 }
 
-/// The response would be too large.
+/// The error for a request whose response would be too large.
 pub(crate) fn too_many(reason: String, limit: usize) -> v1::Error {
     let mut e = error("TOO_LARGE", reason, CallKind::Read);
     add_fact(&mut e, "limit", limit);
     e
 }
 
-/// `subject` is the message, and `facts` say what was looked for and where.
+/// A NOT_FOUND error. `facts` identify the missing object.
 pub(crate) fn not_found(message: &str, facts: &[(&str, String)]) -> v1::Error {
     let mut e = error("NOT_FOUND", message.to_owned(), CallKind::Read);
     facts.iter().for_each(|(name, value)| add_fact(&mut e, name, value));
     e
 }
 
-/// The session has ended. A newer session may have its id.
+/// The error for a session that has ended. A newer session may have reused its id.
 pub(crate) fn session_expired(session: u64) -> v1::Error {
     let mut e = error("SESSION_EXPIRED", format!("session {session} has ended"), CallKind::Change);
     add_fact(&mut e, "session", session);
     e
 }
 
-/// An expectation failed. `current` is the current record of the key.
+/// The error for a failed expectation. `current` is the current record of the key.
 pub(crate) fn conflict(current: Option<v1::Record>) -> v1::Error {
     let message = match &current {
         Some(record) => format!(
@@ -556,13 +559,14 @@ pub(crate) fn conflict(current: Option<v1::Record>) -> v1::Error {
     v1::Error { current, ..error("CONFLICT", message, CallKind::Change) }
 }
 
-/// The call had a conflict earlier, but the key that it found was not kept.
+/// The error for the retry of a call that had a conflict, if the conflicting record was not
+/// retained.
 pub(crate) fn conflict_not_retained() -> v1::Error {
     let reason = "the key was not as expected when this request was first sent: read it again";
     error("CONFLICT", reason.to_owned(), CallKind::Change)
 }
 
-/// The call was carried out earlier, but its response was not kept.
+/// The error for the retry of a call that succeeded, if its response was not retained.
 pub(crate) fn not_retained() -> v1::Error {
     let reason =
         "this call was carried out before, but its response was not kept: it was too large, or memory was short";
@@ -572,7 +576,8 @@ pub(crate) fn not_retained() -> v1::Error {
     e
 }
 
-/// The call was carried out, but too many large responses are being made to make this one too.
+/// The error for a call that was executed, but whose response was dropped because too many large
+/// responses are being built.
 pub(crate) fn response_not_built() -> v1::Error {
     let mut e = error("RATE_LIMITED", crate::call::response_not_sent().message, CallKind::Change);
     e.outcome = v1::Outcome::Applied.into();

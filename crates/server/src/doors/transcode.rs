@@ -50,7 +50,8 @@ const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-repl
 /// The headers that set a field of the request.
 static FIELD_HEADERS: [HeaderName; 4] = [IDEMPOTENCY_KEY, LAST_EVENT_ID, header::IF_MATCH, header::IF_NONE_MATCH];
 
-/// Calls that assign a piece of work to one of several callers, and the field with its name.
+/// The requests that assign a piece of work to one of several callers, each with the field that
+/// names the work.
 const WORK_ASSIGNING_CALLS: &[(&str, &str)] =
     &[("tenure.v1.IdempotencyBeginRequest", "key"), ("tenure.v1.IdempotencyOnceRequest", "key")];
 
@@ -86,7 +87,7 @@ pub(crate) struct HttpRule {
 }
 
 impl HttpRule {
-    /// Every change of the native API has a request id.
+    /// Whether the method only reads. Every change in the native API has a `request` id field.
     fn is_read(&self) -> bool {
         !self.input.has("request")
     }
@@ -172,7 +173,7 @@ impl Transcoder {
     }
 }
 
-/// True if the path is one of a JSON call.
+/// Whether `path` belongs to one of the JSON APIs.
 pub(crate) fn is_json_path(path: &str) -> bool {
     path.starts_with("/v1/") || path == "/v3" || path.starts_with("/v3/") || path.starts_with(BETA)
 }
@@ -233,7 +234,7 @@ impl PathTemplate {
         rest.is_none().then_some(variables)
     }
 
-    /// The names of the variables, and the path in the form of OpenAPI.
+    /// The names of the variables, and the path in OpenAPI syntax.
     pub(crate) fn for_openapi(&self) -> (Vec<&str>, String) {
         let mut names = Vec::new();
         let mut path = String::new();
@@ -255,7 +256,7 @@ fn encoding_of(path: &str) -> Encoding {
     if path.starts_with("/v3") { Encoding::EtcdJson } else { Encoding::NativeJson }
 }
 
-/// The response to a request that the front refuses.
+/// The JSON error response for a request that the HTTP server rejects.
 pub(crate) fn refuse(path: &str, status: &Status) -> Response<Body> {
     error_response(encoding_of(path), status)
 }
@@ -289,8 +290,8 @@ pub(crate) async fn serve(app: &Arc<ServerState>, request: Request<Body>, peer: 
     }
 }
 
-/// False if `Content-Type` names another format than JSON. `curl -d` always sends the type of a
-/// form, and browsers send `text/plain` for unknown data, so both are accepted as JSON.
+/// Whether `Content-Type` allows a JSON body. `curl -d` sends the form type by default, and
+/// browsers send `text/plain` for unknown data, so both are accepted as JSON.
 fn may_be_json(headers: &HeaderMap) -> bool {
     let Some(kind) = headers.get(header::CONTENT_TYPE) else { return true };
     let Ok(kind) = kind.to_str() else { return false };
@@ -348,7 +349,7 @@ async fn run(
     let message = if body.len() > LARGE { reading::run_blocking_exclusive(read).await? } else { read()? };
     drop(body);
     check_size(message.len(), max)?;
-    // From here on, only the message is in memory, not the text.
+    // From here on, only the encoded message is in memory, not the JSON text.
     reserve_for_request(&mut permit, &call.budget, message.len())?;
     match method {
         Method::Stream(method) => {
@@ -389,7 +390,7 @@ async fn run_batch(app: &Arc<ServerState>, request: Request<Body>, peer: ClientI
     }))
 }
 
-/// The response to a call of a batch, and whether the call only reads.
+/// Runs one call of a batch. Returns its response, and whether the call only reads.
 async fn run_in_batch(
     app: &Arc<ServerState>,
     one: BatchCall<'_>,
@@ -431,7 +432,7 @@ fn request_metadata(encoding: Encoding, metadata: HeaderMap, peer: ClientInfo) -
     })
 }
 
-/// `None` if the body did not arrive in time.
+/// Reads a request body. Returns `None` if it did not arrive in time.
 async fn read_body(
     app: &ServerState,
     body: Body,
@@ -538,8 +539,8 @@ fn idempotency_key(message: &mut DynamicMessage, headers: &HeaderMap) -> Result<
     Ok(())
 }
 
-/// True if the caller uses the key of the work as the id of the call. A second caller with this id
-/// would get the first response again, which assigns the work to it too.
+/// Whether the caller uses the key of the work as its request id. A second caller with that id
+/// would get the first response replayed, and so be assigned the same work.
 fn is_work_key(message: &DynamicMessage, key: &str) -> bool {
     let kind = message.descriptor();
     let named = WORK_ASSIGNING_CALLS.iter().find(|(name, _)| *name == kind.full_name());
@@ -549,13 +550,14 @@ fn is_work_key(message: &DynamicMessage, key: &str) -> bool {
     !key.is_empty() && work.is_some_and(|work| work.as_str().is_some_and(is_in))
 }
 
-/// The value of `Idempotency-Key`. It is a string of HTTP structured fields, so it may have quotes.
+/// The value of an `Idempotency-Key` header without quotes. The header is a structured field
+/// string, so it may be quoted.
 pub(crate) fn unquoted(key: &str) -> &str {
     key.trim().trim_matches('"')
 }
 
-/// Uses the header `Last-Event-ID`, which a browser sends when it reconnects, as `resume`, if the
-/// message has this field. It is newer than a `resume` in the URL, which was written before the
+/// Copies the `Last-Event-ID` header, which a browser sends when it reconnects, into `resume`, if
+/// the message has that field. The header overrides a `resume` in the URL, which is from before the
 /// first event.
 fn last_event_id(message: &mut DynamicMessage, headers: &HeaderMap) -> Result<(), Status> {
     let Some(id) = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty()) else { return Ok(()) };

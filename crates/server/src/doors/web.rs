@@ -1,8 +1,8 @@
 //! The web page: serves the files of `web/`, which are part of the binary.
 //!
-//! The path of each module contains the build, so a page never mixes modules of two releases. All
-//! paths are relative, so a proxy can serve the page under any prefix. The content security policy
-//! only lets the browser load and run files from this member.
+//! The path of each module contains the build id, so a page never mixes modules of two releases.
+//! All paths are relative, so a proxy can serve the page under any prefix. The content security
+//! policy only lets the browser load and run files from this member.
 
 use std::sync::OnceLock;
 
@@ -26,12 +26,12 @@ const FILES: [(&str, &str); 21] = files! {
     "users.js" "work.js"
 };
 
-/// What is computed from the files.
+/// The data derived from the embedded files, computed once.
 struct Site {
-    /// A digest of all files.
+    /// The build id: a digest of all files.
     build: String,
     index: String,
-    /// In the order of `FILES`.
+    /// The contents of the files without comments, in the order of `FILES`.
     texts: Vec<Bytes>,
     policy: HeaderValue,
 }
@@ -57,8 +57,8 @@ fn site() -> &'static Site {
     })
 }
 
-/// Drops comments and indentation, which are a quarter of the page. It works line by line, so a
-/// string must not span lines, and comments beside code stay.
+/// Strips comments and indentation, which are a quarter of the page. It works line by line, so
+/// strings must not span lines, and trailing comments are kept.
 fn without_comments(text: &str) -> String {
     let mut is_in_block = false;
     let is_code = |line: &&str| {

@@ -1,20 +1,20 @@
-//! Calendars of schedules: computes when the next tick comes.
+//! Parses the calendars of schedules (cron expressions), and computes their next tick.
 //!
 //! A calendar means the same as in a crontab, by the rules of cron(8) in Vixie's cron and cronie.
 //! It can also use what other schedulers have added, such as Quartz and Kubernetes: `?`, steps
 //! without an end (`5/10`), ranges that wrap around (`22-2`), and the days of [`DayRule`]. The days
 //! of the week always have the numbers of cron(8), although Quartz counts from Sunday = 1.
 //!
-//! - An accepted calendar has a tick within the next century. A refusal names the field and the
+//! - An accepted calendar has a tick within the next century. An error names the field and the
 //!   reason.
 //! - The next tick depends only on the calendar and the instant, and is always later than the
 //!   instant.
-//! - Jobs at fixed hours are neither lost nor repeated when summer time begins or ends. If their
-//!   time is skipped, they run right after the change; if it comes twice, they run the first time
-//!   only. If the minute or the hour begins with `*` (or `?` or `0/`, which mean the same), the
-//!   calendar simply follows the clock.
-//! - A change of three hours or more, such as a country that crosses the date line, is a new time
-//!   for all calendars.
+//! - Jobs at fixed hours are neither lost nor repeated when daylight saving time begins or ends. If
+//!   their time is skipped, they run right after the change; if it occurs twice, they run the first
+//!   time only. If the minute or the hour begins with `*` (or `?` or `0/`, which mean the same),
+//!   the calendar simply follows the clock.
+//! - A clock change of three hours or more, such as when a country crosses the date line, gets no
+//!   special treatment: all calendars follow the new time.
 //!
 //! The rules of time zones are built in, so they may differ between members of different releases.
 
@@ -22,19 +22,19 @@ use jiff::Timestamp;
 use jiff::civil::{Date, Weekday};
 use jiff::tz::TimeZone;
 
-/// Instants are milliseconds since 1970.
+/// Instants and durations in this module are in milliseconds; instants count from 1970.
 const SECOND: u64 = 1_000;
 const MINUTE: u64 = 60 * SECOND;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
 const EVERY_MAX: u64 = 366 * DAY;
-/// Everything that recurs does so within a hundred years, so the search ends there.
+/// The search for the next tick ends after a century: every valid calendar recurs within that time.
 const CENTURY: i64 = 36_525 * DAY as i64;
 const DAY_MINUTES: i64 = 24 * 60;
-/// A change of the clock by this much is a correction, not the start or end of summer time.
+/// A clock change of at least this size is a correction, and not a daylight saving transition.
 const CORRECTION: i64 = 3 * HOUR as i64;
-/// The time between jobs that a change of the clock has skipped and that run after it, if they fit
-/// into one minute.
+/// The spacing between jobs that a clock change has skipped and that run after it. It is reduced if
+/// they would not fit into one minute.
 const CATCH_UP_SPACING: i64 = 10 * SECOND as i64;
 
 const NAMES: [(&str, &str); 7] = [
@@ -47,13 +47,13 @@ const NAMES: [(&str, &str); 7] = [
     ("@annually", "0 0 1 1 *"),
 ];
 
-/// One of the five fields: its name, its limits, and the names of its values, beginning with the
-/// first.
+/// One of the five cron fields: its name, its range, and the names of its values in order.
 struct CronField {
     name: &'static str,
     min: u32,
     max: u32,
-    /// The number of different values. Sunday has two numbers.
+    /// The number of distinct values. For weekdays it is less than the range, because Sunday is
+    /// both 0 and 7.
     cycle: u32,
     names: &'static [&'static str],
 }
@@ -102,14 +102,14 @@ struct Cron {
     days: Vec<DayRule>,
     months: u64,
     weekdays: Vec<DayRule>,
-    /// A day must fit both fields for days, because one of them begins with `*`, or the second with
-    /// `+`. Otherwise one is enough.
+    /// If true, a day must match both the day-of-month and the day-of-week field; otherwise either.
+    /// It is true if one of them begins with `*`, or the day of the week with `+`.
     needs_both_days: bool,
     /// The minute or the hour begins with `*`, so changes of the clock need no special rules.
     follows_clock: bool,
 }
 
-/// One item in the list of a field for days.
+/// One list item of the day-of-month or day-of-week field.
 #[derive(Clone, Copy, Debug)]
 enum DayRule {
     /// `1-15`: these days of the month.
@@ -118,17 +118,17 @@ enum DayRule {
     BeforeLast(i8),
     /// `15W`: the workday that is nearest to this day.
     Workday(i8),
-    /// `LW` or `L-3W`: the same for a day that is counted from the end.
+    /// `LW` or `L-3W`: the workday that is nearest to a day counted from the end of the month.
     WorkdayBeforeLast(i8),
     /// `MON-FRI`: these days of the week.
     Weekdays(u64),
-    /// `MON#2`: their nth occurrence in the month.
+    /// `MON#2`: the nth occurrence of these weekdays in the month.
     NthWeekday(u64, i8),
-    /// `FRIL` or `FRI#L`: their last occurrence in the month.
+    /// `FRIL` or `FRI#L`: the last occurrence of these weekdays in the month.
     LastWeekday(u64),
 }
 
-/// Why a calendar cannot be read: the field of the request, and the reason.
+/// Why a calendar is invalid: the field of the request, and the reason.
 #[derive(Debug, PartialEq)]
 pub(crate) struct CalendarError {
     pub(crate) field: &'static str,
@@ -199,11 +199,11 @@ impl Calendar {
 #[derive(Debug)]
 struct OffsetPeriod {
     begins: i64,
-    /// The first instant after it.
+    /// The first instant after the period.
     ends: i64,
-    /// What is added to UTC.
+    /// The zone's offset from UTC during the period.
     offset: i64,
-    /// The offset before it began.
+    /// The zone's offset from UTC before the period.
     before: i64,
 }
 
@@ -219,7 +219,7 @@ impl OffsetPeriod {
         Some(Self { begins: begins.unwrap_or(i64::MIN / 2), ends, offset, before })
     }
 
-    /// How far the clocks were set forward when it began.
+    /// How far the clocks were set forward at the start of the period; 0 for a correction.
     fn step(&self) -> i64 {
         let step = self.offset - self.before;
         if step.abs() < CORRECTION { step } else { 0 }
@@ -231,7 +231,7 @@ impl Cron {
     fn first_in(&self, period: &OffsetPeriod, at: i64, until: i64) -> Option<i64> {
         let mut from = period.begins.max(at + 1);
         if !self.follows_clock && period.step() > 0 {
-            // First come the ticks that the change has skipped, together with the ticks in the
+            // The ticks that the clock change has skipped run first, together with the ticks in the
             // minute of the change.
             let (first, behind) =
                 (minute_up(period.begins + period.before), minute_up(period.begins + period.offset) + 1);
@@ -245,7 +245,7 @@ impl Cron {
             from = from.max(behind * MINUTE as i64 - period.offset);
         }
         if !self.follows_clock && period.step() < 0 {
-            // These times of day have already come once before the change.
+            // These times of day have already occurred once, before the clock change.
             from = from.max(period.begins - period.step());
         }
         let ends = period.ends.min(until);
@@ -413,7 +413,7 @@ fn read_fields(text: &str) -> Result<Cron, String> {
     })
 }
 
-/// One item of the day of the month.
+/// Parses one list item of the day-of-month field.
 fn read_day(item: &str) -> Result<DayRule, String> {
     let near = item.strip_suffix(['W', 'w']);
     if let Some(offset) = near.unwrap_or(item).strip_prefix(['L', 'l']) {
@@ -430,7 +430,7 @@ fn read_day(item: &str) -> Result<DayRule, String> {
     }
 }
 
-/// One item of the day of the week.
+/// Parses one list item of the day-of-week field.
 fn read_weekday(item: &str) -> Result<DayRule, String> {
     let read = |days: &str| WEEKDAY_FIELD.read_item(days);
     if let Some((days, nth)) = item.split_once('#') {
@@ -441,7 +441,7 @@ fn read_weekday(item: &str) -> Result<DayRule, String> {
         return Ok(DayRule::NthWeekday(read(days)?, nth.ok_or("`#` must be followed by 1 to 5, or by `L`")?));
     }
     match item.strip_suffix(['L', 'l']) {
-        // By itself, it is the last day of the week, as in Quartz.
+        // `L` by itself is the last day of the week, as in Quartz.
         Some("") => read("SAT").map(DayRule::Weekdays),
         Some(days) => read(days).map(DayRule::LastWeekday),
         None => read(item).map(DayRule::Weekdays),
@@ -453,7 +453,7 @@ fn is_number(text: &str) -> bool {
 }
 
 impl CronField {
-    /// A list of values, ranges and steps.
+    /// Parses a list of values, ranges and steps into a bit set.
     fn read(&self, text: &str) -> Result<u64, String> {
         text.split(',').try_fold(0, |set, item| Ok(set | self.read_item(item)?))
     }
@@ -470,7 +470,7 @@ impl CronField {
             None if step.is_some() => (self.value(range)?, end),
             None => self.value(range).map(|value| (value, value))?,
         };
-        // A range that ends before it begins continues at the start of the field.
+        // A range that ends before it begins wraps around to the field's first value.
         let last = if last < first { last + self.cycle } else { last };
         let step = step.map_or(Ok(1), |step| self.step(step))?;
         let values = (first..=last).step_by(step).map(|value| self.min + (value - self.min) % self.cycle);
@@ -513,7 +513,7 @@ impl CronField {
 mod tests {
     use super::*;
 
-    /// The ticks after `from`, in RFC 3339.
+    /// Checks the ticks after `from`. All times are in RFC 3339.
     fn check(calendar: &str, zone: &str, from: &str, ticks: &[&str]) {
         let read = Calendar::read(calendar, zone).unwrap_or_else(|wrong| panic!("{calendar}: {wrong:?}"));
         let text = |at: u64| Timestamp::from_millisecond(at as i64).unwrap().to_string();

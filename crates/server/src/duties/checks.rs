@@ -9,11 +9,12 @@
 //!   `PROBES_MAX` probes run at once, and others wait in order. Each ends with its timeout, and the
 //!   size of a response is limited.
 //! - Probes are spread over their intervals.
-//! - From a response, only a number or a known word is passed on: a status, `refused`,
-//!   `NOT_SERVING`. Callers that may register instances must not be able to read what an internal
-//!   service answers. Redirects are not followed.
+//! - Only a number or a fixed string is reported from a response: a status, `refused`,
+//!   `NOT_SERVING`. Callers that may register instances must not be able to read the responses of
+//!   an internal service. Redirects are not followed.
 //!
-//! `probe_targets.rs` decides where a probe may go. `--no-active-checks` turns all of this off.
+//! `probe_targets.rs` decides which addresses may be probed. `--no-active-checks` disables all
+//! probes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -38,16 +39,16 @@ use crate::limits::probe_targets::ProbePolicy;
 
 pub(super) const CHECK_EVERY: Duration = Duration::from_millis(200);
 pub(super) const PROBES_MAX: usize = 256;
-/// Instances that one query reads.
+/// The number of instances that one query reads.
 const PAGE: usize = 1_000;
-/// The most that is read of an HTTP response to find its status.
+/// The maximum number of bytes read from an HTTP response to find its status.
 const HEAD_BYTES_MAX: usize = 4 << 10;
-/// The most that is read of a gRPC answer: its headers or trailers, and its message.
+/// Size limits for a gRPC response: for its headers or trailers, and for its message.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 const RESPONSE_BYTES_MAX: usize = 4 << 10;
 const HEALTH_PATH: &str = "http://health/grpc.health.v1.Health/Check";
 
-/// Namespace, service, instance.
+/// Identifies an instance: namespace, service name and instance id.
 type InstanceKey = (NamespaceId, Box<str>, Box<str>);
 
 /// The health of an instance in the state, and the reason.
@@ -61,13 +62,14 @@ pub(super) trait ProbeStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> ProbeStream for T {}
 
-/// Whether the members are on several machines, so that loopback means another one to each.
+/// True if the members run on several machines, so that a loopback address means a different
+/// machine to each.
 pub(crate) fn is_multi_host(machine: &Machine) -> bool {
     let members = || machine.members().filter(|member| member.is_live());
     members().count() > 1 && members().any(|member| !is_loopback(&member.peer))
 }
 
-/// Probes while this member leads, until the server ends.
+/// Probes instances while this member is the leader, until the server stops.
 pub(crate) async fn run(context: Context) {
     let permits = Arc::new(Semaphore::new(PROBES_MAX));
     let mut runner =
@@ -85,13 +87,14 @@ struct HealthChecker {
     is_multi_host: Arc<AtomicBool>,
     /// The instances that have a task. A task ends when its sender is dropped.
     probed: HashMap<InstanceKey, (Revision, watch::Sender<StoredHealth>)>,
-    /// The term under which this member leads, and the version of the instances that it has read.
+    /// The term in which this member is the leader, and the version of the instance list that it
+    /// last read.
     leadership: Option<(u64, u64)>,
 }
 
 impl HealthChecker {
-    /// Checks whether this member leads, and which instances it has to probe. If a query is
-    /// refused, nothing changes: results are checked by their term in any case.
+    /// Checks whether this member is the leader, and which instances it must probe. If a query is
+    /// refused, nothing changes: the state machine rejects results from an old term anyway.
     async fn refresh(&mut self) {
         let query = |view: &View<'_>| {
             let leadership = view.member.is_leader().then(|| (view.member.leader().1, view.machine.probes_version()));
@@ -134,7 +137,7 @@ impl HealthChecker {
         true
     }
 
-    /// Starts the task of an instance, or informs it about the state.
+    /// Starts the probe task of an instance, or sends the stored health to its running task.
     fn sync_instance(&mut self, term: u64, name: InstanceKey, one: ProbedInstance) {
         let (token, spec) = (one.instance.token, &one.instance.spec);
         let Some(check) = spec.check.clone() else { return };
@@ -163,7 +166,8 @@ async fn probe_regularly(
     mut stored: watch::Receiver<StoredHealth>,
 ) {
     let interval = target.check.interval_ms();
-    // An instance that is down is probed soon, so that it comes up soon. For others there is time.
+    // An instance that is down is probed soon, so that it recovers quickly. Other instances are
+    // spread over the whole interval.
     let spread = if stored.borrow().0 == Health::Critical { interval.min(500) } else { interval };
     let mut pause = jitter(&name, target.token.0) % spread.max(1);
     loop {
@@ -182,7 +186,7 @@ async fn probe_regularly(
         let ((namespace, service, instance), ProbeTarget { token, term, .. }) = (name.clone(), &target);
         tracing::debug!(%service, %instance, ?health, reason, "a probe changes a health");
         let probed = ProbeResult { service, instance, token: *token, term: *term, health, reason: reason.into() };
-        // If this fails, the next probe proposes it again.
+        // If the write fails, the next probe proposes the change again.
         let _ = context.write(Txn { namespace, ..Txn::of(Op::Probed(Box::new(probed))) }).await;
     }
 }
@@ -199,7 +203,8 @@ struct ProbeTarget {
 }
 
 impl ProbeTarget {
-    /// The health to propose, and why.
+    /// Counts a probe's outcome. Returns the health and reason to propose, if the health has
+    /// changed.
     fn evaluate(&mut self, outcome: ProbeOutcome, stored: &StoredHealth) -> Option<(Health, String)> {
         let (stored, stored_reason) = stored;
         let (health, reason) = match outcome {
@@ -221,8 +226,8 @@ impl ProbeTarget {
                 (Health::Critical, reason)
             }
         };
-        // The first reason why an instance is critical stays, unless the instance was never probed
-        // before.
+        // A critical instance keeps its first reason, unless that reason is only that it was never
+        // probed.
         let is_new = *stored == Health::Critical && &**stored_reason == tenure_machine::NOT_CHECKED;
         (*stored != health || is_new).then_some((health, reason))
     }
@@ -246,7 +251,7 @@ impl ProbeTarget {
     }
 }
 
-/// A number that differs between instances and, with `salt`, between rounds, so that probes do not
+/// A number that differs between instances and, with `salt`, between probes, so that probes do not
 /// all run at the same time.
 fn jitter((namespace, service, id): &InstanceKey, salt: u64) -> u64 {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64 ^ salt.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -303,7 +308,8 @@ fn status_health(head: &[u8]) -> Option<ProbeOutcome> {
     })
 }
 
-/// The text of an HTTP/2 error may contain data from the other side, so it is not used.
+/// Returns a fixed message, because the text of an HTTP/2 error may contain data from the probed
+/// service.
 fn failed(_: h2::Error) -> String {
     "gRPC: no response over HTTP/2".to_owned()
 }
@@ -325,7 +331,8 @@ pub(super) async fn grpc(stream: Box<dyn ProbeStream>, service: &str) -> ProbeOu
         body.send_data(message.freeze(), true).map_err(failed)?;
         read_response(response.await.map_err(failed)?).await
     };
-    // The connection only works while it is polled. Its end is not a response.
+    // The connection only makes progress while it is polled. If it ends first, the probe has
+    // failed.
     tokio::select! {
         biased;
         outcome = call => outcome,
@@ -402,7 +409,7 @@ mod tests {
         assert_eq!(up.evaluate(Ok(Health::Passing), &passing), None);
         assert_eq!(up.evaluate(failed(), &passing), None);
         assert_eq!(up.evaluate(failed(), &passing), None);
-        // A success in between starts the count again.
+        // A success in between resets the failure count.
         assert_eq!(up.evaluate(Ok(Health::Passing), &passing), None);
         assert_eq!((up.evaluate(failed(), &passing), up.evaluate(failed(), &passing)), (None, None));
         assert_eq!(up.evaluate(failed(), &passing), Some((Health::Critical, "refused".to_owned())));
@@ -421,7 +428,7 @@ mod tests {
         assert_eq!(new.evaluate(Err("no route".to_owned()), &(Health::Critical, "refused".into())), None);
     }
 
-    /// Otherwise each probe could use megabytes for headers.
+    /// Without the limit, each probe could use megabytes for headers.
     #[tokio::test]
     async fn response_headers_are_bounded() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

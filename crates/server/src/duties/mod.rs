@@ -1,5 +1,5 @@
-//! Work that the leader does outside of the state machine, because it needs a socket or a calendar.
-//! The leader proposes the results.
+//! Leader tasks: work that the leader does outside the state machine, because it needs a socket or
+//! a calendar. The leader proposes the results.
 
 pub(crate) mod calendar;
 pub(crate) mod checks;

@@ -1,8 +1,8 @@
 //! The probes of Consul's checks: HTTP, TCP and gRPC, each with or without TLS.
 //!
-//! The leader runs those of members, and each agent those of its own node. As for the registry
-//! (`checks.rs`), only changes of the status are reported, only a number or a known word is passed
-//! on from a response, and redirects are not followed.
+//! The leader runs the checks that are registered at members, and each agent runs the checks of its
+//! own node. As in the native registry (`checks.rs`), only status changes are reported, only a
+//! number or a fixed string is reported from a response, and redirects are not followed.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -29,10 +29,10 @@ use crate::core::handle::View;
 use crate::limits::probe_targets::ProbePolicy;
 
 pub(crate) enum ProbeProtocol {
-    /// The whole request.
+    /// An HTTP probe, with the full text of the request.
     Http(String),
     Tcp,
-    /// The name of the service.
+    /// A gRPC health probe, with the name of the service.
     Grpc(String),
 }
 
@@ -52,16 +52,16 @@ pub(crate) struct Probe {
     pub(crate) host: String,
     pub(crate) port: u16,
     pub(crate) uses_tls: bool,
-    /// Empty: the host.
+    /// The TLS server name; if empty, `host` is used.
     pub(crate) server_name: String,
     pub(crate) skips_verify: bool,
     pub(crate) interval: Duration,
     pub(crate) timeout: Duration,
-    /// How many probes in a row make it pass.
+    /// How many consecutive successes make the check pass.
     pub(crate) successes: u16,
-    /// How many failures in a row make it a warning, and how many critical.
+    /// How many consecutive failures make the check a warning, and how many make it critical.
     pub(crate) failures: (u16, u16),
-    /// The address that has registered it.
+    /// The address of the caller that registered the check.
     pub(crate) caller: Option<IpAddr>,
 }
 
@@ -128,8 +128,8 @@ impl Probe {
         }
     }
 
-    /// The result after a probe, if enough in a row agree. `streak` counts successes upwards and
-    /// failures downwards.
+    /// Counts a probe's outcome, and returns the check's result if enough consecutive probes agree.
+    /// `streak` counts successes upwards and failures downwards.
     fn evaluate(&self, outcome: ProbeOutcome, streak: &mut i32) -> Option<CheckResult> {
         *streak = if outcome.is_ok() { (*streak).max(0).saturating_add(1) } else { (*streak).min(0).saturating_sub(1) };
         let reached = |needed: u16| streak.unsigned_abs() >= u32::from(needed);
@@ -165,12 +165,13 @@ pub struct ProbeRunner {
     targets: Arc<ProbePolicy>,
     report: Reporter,
     permits: Arc<Semaphore>,
-    /// A task ends when its sender is dropped.
+    /// The running probe tasks. A task ends when its sender is dropped.
     running: HashMap<(Box<str>, Box<str>, u64), watch::Sender<CheckResult>>,
 }
 
 impl ProbeRunner {
-    /// For an agent: only programs on its own machine can register checks, and may name any target.
+    /// Creates the runner for an agent. Only local programs can register checks there, so they may
+    /// name any target.
     pub fn of_agent(report: Reporter) -> Self {
         let everywhere = ["0.0.0.0/0".to_owned(), "::/0".to_owned()];
         Self::new(ProbePolicy::new(&everywhere, [0; 2]).expect("these are networks"), report)
@@ -215,7 +216,8 @@ async fn probe_regularly(
     report: Reporter,
 ) {
     let Some(probe) = Probe::of_details(&check.details) else { return };
-    // A new instance is probed soon, so that it is listed soon. Others spread over the interval.
+    // A new instance is probed soon, so that it is listed quickly. Other probes are spread over the
+    // interval.
     let is_critical = check.result.status == Health::Critical;
     let spread = if is_critical { probe.interval.min(Duration::from_millis(500)) } else { probe.interval };
     let (mut pause, mut streak) = (spread / 256 * (getrandom::u32().unwrap_or(0) % 256), 0);
@@ -237,7 +239,8 @@ async fn probe_regularly(
     }
 }
 
-/// Runs the probes of this member's own node, and all others of members while it leads.
+/// Runs the probes of this member's own node and, while it is the leader, the probes that are
+/// assigned to the leader.
 pub(crate) async fn run(context: Context) {
     let writer = context.clone();
     let report: Reporter = Arc::new(move |ProbedCheck { node, id, token, result, .. }| {

@@ -2,8 +2,8 @@
 //!
 //! - The leader proposes, and the state decides whether a tick is new. So a member that has lost
 //!   the leadership does no harm. Its successor continues from the state, within `CHECK_EVERY`.
-//! - If several ticks are due at once, only the last one is proposed. If that is later than the
-//!   grace of its schedule, it is skipped, unless the schedule asks for missed ticks.
+//! - If several ticks are due at once, only the last one is proposed. If it is later than the
+//!   schedule's grace period, it is skipped, unless the schedule asks for missed ticks.
 //! - A refused tick is tried again at growing intervals, and is logged and counted.
 //! - If a wrong clock has moved a schedule into the future, it continues by the right clock within
 //!   `CHECK_AHEAD_EVERY`: see [`Calendar::max_clock_skew_ms`].
@@ -24,25 +24,25 @@ use crate::core::handle::{RequestError, View};
 use crate::duties::calendar::Calendar;
 
 const CHECK_EVERY: Duration = Duration::from_millis(200);
-/// How often schedules are checked that may be ahead of the clock.
+/// How often to check for schedules whose last tick is ahead of the clock.
 const CHECK_AHEAD_EVERY: Duration = Duration::from_secs(1);
 /// The shortest pause between two checks, however many ticks there are.
 const CHECK_PAUSE: Duration = Duration::from_millis(5);
-/// Schedules whose ticks are proposed together.
+/// The number of schedules whose ticks are proposed together.
 const PAGE: usize = 256;
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
 type ScheduleKey = (NamespaceId, Box<str>);
 
-/// A schedule whose tick was refused.
+/// The retry state of a schedule whose tick was refused.
 struct TickBackoff {
     changed: Revision,
     retry_at: Instant,
     pause: Duration,
 }
 
-/// Proposes ticks while this member leads, until the server ends.
+/// Proposes ticks while this member is the leader, until the server stops.
 pub(crate) async fn run(context: Context) {
     let mut runner = Scheduler { context, backoff: HashMap::new(), check_ahead_at: Instant::now() };
     while !runner.context.is_stopping() {
@@ -114,7 +114,8 @@ impl Scheduler {
         }
     }
 
-    /// Proposes a tick. Returns it, or `None` if it was not new, or why it was refused.
+    /// Proposes a tick. Returns the tick, `None` if it was not new, or the reason why it was
+    /// refused.
     async fn tick(&self, due: &DueSchedule, now: u64) -> Result<Option<ScheduleTick>, String> {
         let tick = tick_of(due, now)?;
         let txn = Txn { namespace: due.namespace, ..Txn::of(Op::Tick(Box::new(tick.clone()))) };
@@ -164,8 +165,8 @@ fn tick_of(due: &DueSchedule, now: u64) -> Result<ScheduleTick, String> {
     let Schedule { plan, changed, last, next, .. } = &due.schedule;
     let calendar = Calendar::read(&plan.calendar, &plan.time_zone).map_err(|wrong| wrong.reason)?;
     let (at, run) = match next {
-        // The calendar counts from now. It does not go back before the last tick, unless that came
-        // from a wrong clock.
+        // The schedule starts from now. It never restarts before its last tick, unless that tick
+        // came from a wrong clock.
         _ if is_ahead(&calendar, *last, now) => (now, false),
         None => (now.max(*last), false),
         Some(next) => {
@@ -216,8 +217,8 @@ mod tests {
         // tick.
         check(&due("@every 5s", MissedTicks::SkipMissed, 0, None), 1_000, (1_000, false, 6_000));
         check(&due("@every 5s", MissedTicks::SkipMissed, 1_900, None), 1_000, (1_900, false, 6_900));
-        // If it is further ahead, the clock was wrong: see cron(8) on changes of the time by less
-        // than three hours.
+        // If the last tick is further ahead, the clock was wrong: see cron(8) on time changes of
+        // less than three hours.
         check(&due("@every 5s", MissedTicks::SkipMissed, 9_000, Some(14_000)), 1_000, (1_000, false, 6_000));
         check(&due("* * * * *", MissedTicks::SkipMissed, 600_000, Some(660_000)), 61_000, (61_000, false, 120_000));
         assert!(!is_ahead(&Calendar::read("0 2 * * *", "").unwrap(), 7_200_000, 1_000));

@@ -1,12 +1,13 @@
 //! Limits the number of client connections, and closes idle ones when there are too many.
 //!
-//! The limit leaves file descriptors for the disk and for other members. When all places are taken,
-//! a new connection gets the place of an idle one: one without a call for [`IDLE_TIMEOUT`], or for
-//! [`UNUSED_TIMEOUT`] if it never had a call. A connection with an open call keeps its place, and the new
-//! one waits. The address of a client does not matter, because behind a proxy all have the same.
+//! The limit leaves file descriptors for the disk and for peers. When all slots are taken, a new
+//! connection evicts an idle one. A connection is idle after [`IDLE_TIMEOUT`] without a call, or
+//! after [`UNUSED_TIMEOUT`] if it never had a call. A connection with an open call keeps its slot,
+//! and the new one waits. The client's address is not considered, because behind a proxy all
+//! clients share one.
 //!
-//! All ports share the places. A few are reserved for each, so that the clients of one protocol
-//! cannot lock out those of another, or the operator.
+//! All ports share the slots. A few are reserved for each port, so that the clients of one protocol
+//! cannot lock out the clients of another, or the operator.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -20,9 +21,9 @@ use super::tls::{ClientIdentity, ListenerTls};
 
 /// A connection without a call for this long may be closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for a connection that never had a call.
+/// A connection that never had a call may be closed after this time.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often the log may say that all places are taken.
+/// The minimum time between two warnings that all connection slots are taken.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How many calls of a connection have begun, and how many have ended.
@@ -30,13 +31,13 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) struct ConnectionUsage {
     begun: AtomicU64,
     ended: AtomicU64,
-    /// What it has shown about its client, if the port accepts TLS.
+    /// How the client identified itself, if the port accepts TLS.
     pub(super) identity: OnceLock<ClientIdentity>,
 }
 
 impl ConnectionUsage {
-    /// For connections that count their calls themselves: `begun` so far, and `open` of them are
-    /// still running.
+    /// Sets the counts for a connection that tracks its calls itself: `begun` calls in total,
+    /// including `open` calls that are still running.
     pub(crate) fn set(&self, begun: u64, open: usize) {
         self.begun.store(begun, Ordering::Relaxed);
         self.ended.store(begun - open as u64, Ordering::Relaxed);
@@ -53,7 +54,7 @@ impl ConnectionUsage {
     }
 }
 
-/// An open call, until this is dropped.
+/// Counts a call as open until it is dropped.
 pub(crate) struct OpenCall(Arc<ConnectionUsage>);
 
 impl Drop for OpenCall {
@@ -65,21 +66,21 @@ impl Drop for OpenCall {
 struct ConnectionSlot {
     usage: Arc<ConnectionUsage>,
     task: AbortHandle,
-    /// The numbers of calls at the last check, and since when they have been the same.
+    /// The call counts at the last check, and the time since which they have not changed.
     calls: (u64, u64),
     since: Instant,
-    /// It was aborted, but its task has not ended yet.
+    /// The connection was aborted, but its task has not ended yet.
     is_closing: bool,
 }
 
-/// How many listeners share the places, and how many they have taken.
+/// How many listeners share the connection slots, and how many slots they have taken.
 #[derive(Default)]
 pub(super) struct SharedSlots {
     listeners: AtomicUsize,
     taken: AtomicUsize,
 }
 
-/// The places of one listener.
+/// The connection slots of one listener.
 pub(super) struct ConnectionSlots {
     max: usize,
     all: Arc<SharedSlots>,
@@ -136,7 +137,8 @@ impl ConnectionSlots {
         self.open.values().filter(must_close).for_each(|slot| slot.task.abort());
     }
 
-    /// Closes the connections that have been idle longest: several at once, because more may come.
+    /// Closes the connections that have been idle longest. Closes several at once, because more new
+    /// connections may follow.
     pub(super) fn evict_idle(&mut self) {
         self.evict_idle_at(Instant::now());
     }

@@ -1,14 +1,14 @@
-//! Listens for clients, and gives their connections to a protocol.
+//! The listener: accepts client connections, and passes them to a protocol.
 //!
-//! - The number of connections is limited. When all places are taken, a new connection gets the
-//!   place of an idle one, or waits (`connection_limit.rs`).
+//! - The number of connections is limited. When all slots are taken, a new connection evicts an
+//!   idle one, or waits (`connection_limit.rs`).
 //! - The port accepts TLS and plain text, and distinguishes them by the first byte (`tls.rs`).
 //!   Without certificates, this costs nothing.
-//! - The memory of all callers is counted in one account (`limits/memory_budget.rs`).
-//! - When the server stops, open calls may finish within the grace period. Then everything else is
-//!   closed.
+//! - The memory of all callers is charged to one memory budget (`limits/memory_budget.rs`).
+//! - When the server stops, open calls may finish within the grace period. Then all remaining
+//!   connections are closed.
 //!
-//! What the bytes of a connection mean is the business of its [`Protocol`]: see `doors/http`.
+//! A [`Protocol`] interprets the bytes of a connection: see `doors/http`.
 
 mod connection_limit;
 mod tls;
@@ -35,7 +35,7 @@ use crate::config::HttpConfig;
 use crate::limits::memory_budget::{ConnectionBudget, MemoryBudget};
 use crate::metrics::Counter;
 
-/// While a connection waits for a place, the front looks for idle ones this often.
+/// While a connection waits for a slot, the listener checks this often for idle ones to evict.
 const EVICT_INTERVAL: Duration = Duration::from_millis(250);
 /// How long connections without a call may take to close when the server stops.
 const IDLE_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -46,18 +46,18 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub(crate) struct ClientInfo {
     pub(crate) address: SocketAddr,
-    /// The common name of its certificate, if it has shown one.
+    /// The common name of the client's certificate, if it presented one.
     pub(crate) certified: Option<Arc<str>>,
-    /// Why its calls are refused, if they are.
+    /// If set, all calls on this connection are refused for this reason.
     pub(crate) rejection: Option<TlsRejection>,
-    /// Its part of the account.
+    /// The connection's part of the memory budget.
     pub(crate) budget: Arc<ConnectionBudget>,
 }
 
-/// What the protocols of one port have in common.
+/// The state that all connections of one port share.
 pub(crate) struct Port {
     pub(crate) config: HttpConfig,
-    /// `None`: only plain text is accepted.
+    /// The port's TLS configuration. With `None`, only plain text is accepted.
     pub(crate) tls: Option<Arc<ListenerTls>>,
     pub(crate) memory_budget: Arc<MemoryBudget>,
     pub(crate) connections: Counter,
@@ -71,7 +71,7 @@ impl Port {
         Self { config, tls, memory_budget, connections: Counter::default(), stop: Shutdown::default(), slots }
     }
 
-    /// Another port, which shares the limits, the places and the account of this one.
+    /// Creates another port that shares this port's limits, connection slots and memory budget.
     pub(crate) fn sibling(&self, tls: Option<Arc<ListenerTls>>) -> Self {
         Self {
             memory_budget: self.memory_budget.clone(),
@@ -87,20 +87,21 @@ pub(crate) struct AcceptedConnection {
     pub(crate) peer: ClientInfo,
     /// The protocol counts its calls here. A connection without an open call may be closed.
     pub(crate) usage: Arc<ConnectionUsage>,
-    /// The first request must arrive until then.
+    /// The deadline for the connection's first request.
     pub(crate) deadline: Instant,
 }
 
-/// What is spoken on a port.
+/// A protocol that is served on a port.
 pub(crate) trait Protocol: Send + Sync + 'static {
     fn port(&self) -> &Port;
 
-    /// Serves one connection until it ends, or until `port().stop` begins and its calls are
-    /// answered.
+    /// Serves one connection until it closes, or until `port().stop` is triggered and its calls
+    /// have finished.
     fn serve(self: Arc<Self>, connection: AcceptedConnection) -> impl Future<Output = ()> + Send;
 }
 
-/// Serves connections until `stop` is ready, then lets calls finish for the grace and returns.
+/// Serves connections until `stop` is ready, then lets calls finish within the grace period and
+/// returns.
 pub(crate) async fn serve<P: Protocol>(
     protocol: &Arc<P>,
     listener: TcpListener,
@@ -108,8 +109,8 @@ pub(crate) async fn serve<P: Protocol>(
 ) -> io::Result<()> {
     let port = protocol.port();
     let mut slots = ConnectionSlots::new(port.config.connections_max, port.slots.clone());
-    // A connection that has no place yet. While it waits, others wait in the backlog of the
-    // kernel.
+    // An accepted connection that has no slot yet. While it waits, further connections wait in the
+    // kernel's backlog.
     let mut waiting = None;
     let mut connections = JoinSet::new();
     let mut failures = 0_u32;
@@ -138,8 +139,8 @@ pub(crate) async fn serve<P: Protocol>(
                 Ok(accepted) => waiting = Some(accepted),
                 Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
-                    // Out of file descriptors or memory. Open connections continue, and make
-                    // room when they close.
+                    // Out of file descriptors or memory. Open connections continue, and free
+                    // resources when they close.
                     failures += 1;
                     if failures.is_power_of_two() {
                         tracing::warn!(%error, "accepting a connection failed ({failures} times so far)");
@@ -172,7 +173,7 @@ pub(crate) async fn serve<P: Protocol>(
     Ok(())
 }
 
-/// Never returns if nothing can change.
+/// Waits for a change of the TLS configuration. Never returns if there can be none.
 async fn changed(changes: Option<&mut watch::Receiver<u64>>) {
     let is_over = match changes {
         Some(changes) => changes.changed().await.is_err(),
@@ -222,11 +223,12 @@ async fn connection<P: Protocol>(
             match tokio::time::timeout_at(deadline, Box::pin(tls.open(stream, address))).await {
                 Ok(Ok((opened, identity))) => {
                     (peer.certified, peer.rejection) = (identity.owner(), tls.check_client(&identity));
-                    // Nothing else sets it.
+                    // The identity is only set here, so this cannot fail.
                     let _ = usage.identity.set(identity);
                     opened
                 }
-                // Nothing was asked, so nothing is answered: port scans and health probes end here.
+                // The client sent no request, so close silently. Port scans and TCP health probes
+                // end here.
                 Ok(Err(_)) | Err(_) => return,
             }
         }
@@ -234,11 +236,11 @@ async fn connection<P: Protocol>(
     protocol.clone().serve(AcceptedConnection { stream, peer, usage, deadline }).await;
 }
 
-/// Makes the socket send answers at once, and detect clients that have vanished or take nothing.
-/// HTTP/1.1 has no ping of its own, and only the kernel knows how much was really sent.
+/// Makes the socket send responses at once, and detect clients that have disappeared or stopped
+/// reading. HTTP/1.1 has no ping of its own, and only the kernel can see how much was really sent.
 fn configure_socket(stream: &TcpStream, unread_timeout: Duration) {
-    /// The kernel closes a silent connection at the first probe after `unread_timeout`: three
-    /// probes come before.
+    /// The idle time before TCP keepalive probes start. The kernel closes a silent connection at
+    /// the first probe after `unread_timeout`; three probes precede that.
     const KEEPALIVE_IDLE: Duration = Duration::from_secs(15);
     const PROBES: u32 = 3;
     let keepalive =
@@ -259,7 +261,7 @@ impl Drop for OpenConnection<'_> {
     }
 }
 
-/// Records whether the front is stopping, and wakes tasks when the stop begins.
+/// Records whether the listener is shutting down, and wakes tasks when shutdown begins.
 #[derive(Default)]
 pub(crate) struct Shutdown {
     begun: AtomicBool,
@@ -277,26 +279,26 @@ impl Shutdown {
     }
 }
 
-/// Wakes its task when the stop begins. It is created before the flag is read, so that a stop in
-/// between is not missed.
+/// Wakes its task when shutdown begins. It is created before the shutdown flag is read, so that a
+/// shutdown in between is not missed.
 pub(crate) struct ShutdownSignal {
     notified: Pin<Box<OwnedNotified>>,
     is_armed: bool,
 }
 
 impl ShutdownSignal {
-    /// Returns true if the stop has begun. The first call registers the waker of the task, which
-    /// must not change. Further calls only read a flag.
+    /// Returns true if shutdown has begun. The first call registers the task's waker, which must
+    /// not change. Further calls only read a flag.
     pub(crate) fn is_triggered(&mut self, stop: &Shutdown, cx: &mut Context<'_>) -> bool {
         if !self.is_armed {
             self.is_armed = true;
-            // The result is the same as the flag, which is read below.
+            // Poll only to register the waker: the flag that is read below gives the same result.
             let _ = self.notified.as_mut().poll(cx);
         }
         stop.begun.load(Ordering::SeqCst)
     }
 
-    /// Waits until the stop has begun, in the task that also calls [`Self::is_triggered`].
+    /// Waits until shutdown has begun, in the task that also calls [`Self::is_triggered`].
     pub(crate) async fn wait(&mut self, stop: &Shutdown) {
         std::future::poll_fn(|cx| if self.is_triggered(stop, cx) { Poll::Ready(()) } else { Poll::Pending }).await;
     }

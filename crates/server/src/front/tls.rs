@@ -1,14 +1,13 @@
 //! TLS at the client port: the certificate of this member, and those of its callers.
 //!
-//! The files with certificate, key, authorities and revocation lists are read again every
-//! [`CHECK_EVERY`], through any number of links. New connections use what has changed, and open
-//! ones end if their certificate is no longer accepted. If the new files cannot be used, for
-//! example because the key belongs to another certificate, that is logged once, and the old ones
-//! stay in use.
+//! The certificate, key, CA and revocation list files are reread every [`CHECK_EVERY`], following
+//! any symbolic links. New connections use the new contents, and open connections are closed if
+//! their certificate is no longer accepted. If the new files are unusable, for example because the
+//! key belongs to another certificate, the error is logged once, and the old files stay in use.
 //!
-//! Sessions are never resumed, so every connection shows its certificate and is checked. Where
-//! callers need a certificate, one without it can only ask for the health of this member. An open
-//! connection continues after its certificate has expired.
+//! TLS sessions are never resumed, so every connection presents its certificate and is checked. If
+//! client certificates are required, a client without one can only query this member's health. An
+//! open connection continues after its certificate has expired.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -48,7 +47,8 @@ const CHECK_EVERY: Duration = Duration::from_secs(5);
 const TLS_FIRST: u8 = 0x16;
 /// How long a refused client may take to close the connection, too.
 const LINGER: Duration = Duration::from_secs(1);
-/// The same problem of the same client is logged once in this time, and only this many of them.
+/// The same handshake error from the same client is logged once per interval, and at most
+/// `LOGGED_MAX` errors in total.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 const LOGGED_MAX: usize = 256;
 
@@ -88,7 +88,7 @@ pub(crate) struct ListenerTls {
     /// The host names in a certificate that the cluster's own authority makes.
     hosts: Vec<String>,
     current: Mutex<TlsState>,
-    /// Counts changes that may end open connections.
+    /// Incremented for each configuration change that may require closing open connections.
     changes: watch::Sender<u64>,
     logged: Mutex<HashMap<(IpAddr, String), Instant>>,
 }
@@ -112,12 +112,13 @@ struct ActiveTls {
     config: Arc<ServerConfig>,
     /// `None` if callers are not asked for a certificate.
     verifier: Option<Arc<ClientVerifier>>,
-    /// When this member made its certificate, since 1970.
+    /// When this configuration and its self-issued certificate were created, as the time since
+    /// 1970.
     issued_at: Duration,
 }
 
-/// The content of the files. They are short, so comparing them whole is the best way to detect
-/// changes.
+/// The contents of the TLS files, and the cluster secrets. They are small, so changes are detected
+/// by comparing them whole.
 #[derive(Default, PartialEq, Eq)]
 struct TlsInputs {
     files: BTreeMap<PathBuf, Result<Vec<u8>, String>>,
@@ -134,7 +135,7 @@ impl TlsInputs {
     }
 }
 
-/// What a connection has shown about its client.
+/// How the client of a connection identified itself.
 #[derive(Debug)]
 pub(super) enum ClientIdentity {
     PlainText,
@@ -145,9 +146,9 @@ pub(super) enum ClientIdentity {
 /// Why the calls of a connection are refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TlsRejection {
-    /// Only TLS is accepted.
+    /// The client uses plain text, but only TLS is accepted.
     PlainText,
-    /// It has shown no certificate, but needs one.
+    /// The client presented no certificate, but one is required.
     NoCertificate,
 }
 
@@ -166,7 +167,7 @@ impl TlsRejection {
     }
 }
 
-/// A connection whose first byte was checked.
+/// A client connection, after detecting whether it uses TLS.
 pub(crate) enum MaybeTlsStream {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
@@ -217,8 +218,8 @@ impl AsyncWrite for MaybeTlsStream {
 }
 
 impl ListenerTls {
-    /// `hosts` are the names by which clients reach this member. If `is_joining`, the secrets come
-    /// later.
+    /// `hosts` are the names by which clients reach this member. If `is_joining`, the cluster
+    /// secrets are not available yet.
     pub(crate) fn new(
         settings: TlsSettings,
         hosts: Vec<String>,
@@ -243,7 +244,7 @@ impl ListenerTls {
         loop {
             tokio::time::sleep(CHECK_EVERY).await;
             let tls = self.clone();
-            // A network file system may be slow.
+            // Reload on a blocking thread, because a network file system may be slow.
             if tokio::task::spawn_blocking(move || tls.reload()).await.is_err() {
                 return;
             }
@@ -256,7 +257,7 @@ impl ListenerTls {
         let (has_changed, is_old, ends_plain_text) = {
             let current = lock(&self.current);
             let is_old = current.active.as_ref().is_none_or(|active| {
-                // A clock that was corrected also makes the certificate too old.
+                // Also renew the certificate if the clock was set far back.
                 self.settings.pair.is_none() && since_1970().abs_diff(active.issued_at) >= CERT_LIFETIME / 3
             });
             (inputs != current.inputs, is_old, current.accepts_plain_text && !accepts_plain_text)
@@ -275,7 +276,7 @@ impl ListenerTls {
                     tracing::info!("the certificates of the client port have changed and are in use");
                 }
             }
-            // They are tried again after their next change.
+            // Unusable files are tried again after their next change.
             Some(Err(reason)) if has_changed => {
                 tracing::error!(
                     reason,
@@ -333,7 +334,8 @@ impl ListenerTls {
             Some(file) => certs::roots(file, inputs.file(file)?)?,
             None => RootCertStore::empty(),
         };
-        // If both authorities and a certificate were given, no others are trusted.
+        // If the operator gave both a CA file and a server certificate, the built-in authority is
+        // not trusted.
         if settings.trusted_ca.is_none() || settings.pair.is_none() {
             authorities.iter().try_for_each(|authority| authority.add_to(&mut roots))?;
         }
@@ -361,8 +363,8 @@ impl ListenerTls {
             }
             true => None,
             false => {
-                // A caller without a certificate is checked at each request, because health probes
-                // have none.
+                // The handshake accepts clients without a certificate, because health probes have
+                // none. Their requests are checked individually.
                 let inner = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone())
                     .allow_unauthenticated()
                     .build()
@@ -387,7 +389,7 @@ impl ListenerTls {
             }
         })?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        // A resumed session would not show the certificate again.
+        // Disable resumption: a resumed session would not present the certificate again.
         config.send_tls13_tickets = 0;
         config.session_storage = Arc::new(NoServerSessionStorage {});
         Ok((config, verifier))
@@ -439,7 +441,7 @@ impl ListenerTls {
         }
     }
 
-    /// True if an open connection must end after a change.
+    /// True if an open connection must be closed after a configuration change.
     pub(super) fn must_close(&self, identity: &ClientIdentity) -> bool {
         match identity {
             ClientIdentity::PlainText => self.check_client(identity) == Some(TlsRejection::PlainText),
@@ -469,7 +471,7 @@ impl ListenerTls {
 }
 
 impl ClientIdentity {
-    /// The common name of its certificate.
+    /// The common name of the client's certificate.
     pub(super) fn owner(&self) -> Option<Arc<str>> {
         match self {
             Self::Certificate { chain, .. } => certs::owner(chain.first()?),
@@ -487,7 +489,7 @@ async fn close_gracefully(mut stream: TcpStream) {
     let _ = tokio::time::timeout(LINGER, to_its_end).await;
 }
 
-/// Explains a failed handshake in plain words. `None` if the client has just disconnected.
+/// Explains a failed handshake in plain words. `None` if the client merely disconnected.
 fn describe_error(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref::<Error>()?;
     Some(match error {

@@ -1,24 +1,24 @@
-//! A queue in which callers take turns, so that a caller with many requests delays only itself.
+//! A queue that serves callers round robin, so that a caller with many requests delays only itself.
 //!
-//! The requests of one caller are served in their order, unless they have ranks. A caller that has
-//! nothing in the queue waits for at most one request of each other caller. If there are too many
-//! requests, the last in the order is removed, which belongs to a caller with the most.
+//! The requests of one caller are served in order, unless they have ranks. A caller with nothing in
+//! the queue waits for at most one request of each other caller. If the queue is full, the request
+//! that would be served last is removed; it belongs to a caller with the most requests.
 //!
 //! This is start-time fair queueing (Goyal, Vin and Cheng, 1996), where every request costs one
-//! turn.
+//! unit of virtual time.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 
-/// The turn of the caller, the rank within this turn, and the order of arrival.
+/// The sort key of a request: its start tag, its rank among equal tags, and its order of arrival.
 type QueuePosition = (u64, u32, u64);
 
 pub(crate) struct FairQueue<K, T> {
     waiting: BTreeMap<QueuePosition, (K, T)>,
     arrivals: u64,
-    /// The last turn that was served.
+    /// The start tag of the last request that was served.
     virtual_time: u64,
-    /// The next turn of each caller, unless it has passed.
+    /// The start tag for each caller's next request. Tags in the past may be removed.
     next_start_tags: HashMap<K, u64>,
 }
 
@@ -29,8 +29,8 @@ impl<K, T> Default for FairQueue<K, T> {
 }
 
 impl<K: Clone + Eq + Hash, T> FairQueue<K, T> {
-    /// Adds a request of a caller. If there are more than `max` now, removes and returns the last
-    /// one.
+    /// Adds a caller's request. If the queue then holds more than `max` requests, removes and
+    /// returns the request that would be served last.
     pub(crate) fn add(&mut self, caller: K, rank: u32, request: T, max: usize) -> Option<T> {
         let start_tag =
             self.next_start_tags.get(&caller).map_or(self.virtual_time, |next| self.virtual_time.max(*next));
@@ -41,7 +41,7 @@ impl<K: Clone + Eq + Hash, T> FairQueue<K, T> {
             return None;
         }
         let ((start_tag, ..), (caller, request)) = self.waiting.pop_last()?;
-        // It was also the last one of its caller, so that turn is free again.
+        // The removed request was also its caller's last, so the caller can reuse its start tag.
         self.next_start_tags.insert(caller, start_tag);
         Some(request)
     }
@@ -86,7 +86,7 @@ mod tests {
         assert_eq!(out, [("greedy", 4), ("greedy", 5), ("greedy", 3), ("greedy", 2)]);
         let served: Vec<_> = std::iter::from_fn(|| queue.next()).collect();
         assert_eq!(served, [("greedy", 0), ("modest", 0), ("other", 0), ("greedy", 1)]);
-        // A removed request costs no turn.
+        // A removed request does not delay its caller's later requests.
         for number in 0..3 {
             queue.add("late", 0, ("late", number), 4);
         }

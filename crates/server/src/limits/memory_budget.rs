@@ -1,17 +1,16 @@
-//! Counts the memory that callers make this member use besides the state: requests that arrive,
-//! answers on their way, and the backlogs of watchers.
+//! The memory budget, which limits the memory that callers make this member use besides the state:
+//! incoming requests, outgoing responses, and the backlogs of watchers.
 //!
-//! All of it together stays below one limit. A connection may hold as much as is still free, and no
-//! more. So a single greedy connection gets half of the limit, two get a third each, and there is
-//! always room for the next one. (This is the dynamic threshold of Choudhury and Hahne, 1998, which
-//! switches use for their buffers.) Watches leave some room for the requests and answers of the
-//! same connection.
+//! The total stays below one limit. A connection may hold as much as is still free, and no more. So
+//! a single greedy connection gets half of the limit, two get a third each, and some memory always
+//! remains for the next one. (This is the dynamic threshold of Choudhury and Hahne, 1998, which
+//! switches use for their buffers.) Watches leave some headroom for the requests and responses of
+//! the same connection.
 //!
-//! Memory is given back when its [`MemoryPermit`] is dropped, even if that happens because a call is
-//! dropped.
+//! Memory is released when its [`MemoryPermit`] is dropped, including when a call is cancelled.
 //!
-//! Small things that exist for a moment are not counted: an entry for every put would cost more
-//! than it protects. Connections and calls have limits of their own.
+//! Small, short-lived allocations are not counted: charging every put would cost more than it
+//! protects. Connections and calls have limits of their own.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,7 +19,7 @@ use crate::limits::recv_backlog::RecvBacklog;
 use crate::limits::send_backlog::SendBacklog;
 use crate::metrics::{Counter, Exposition};
 
-/// Less than this is not worth an entry in the account.
+/// Allocations smaller than this are not charged to the memory budget.
 pub(crate) const SMALL: usize = 16 << 10;
 
 /// What the memory is used for, as the metrics name it.
@@ -36,7 +35,7 @@ impl MemoryUse {
         [(Self::Request, "request"), (Self::Response, "response"), (Self::Watch, "watch")];
 }
 
-/// The account of the process.
+/// The memory budget that all connections of the process share.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
     limit: usize,
@@ -44,7 +43,7 @@ pub(crate) struct MemoryBudget {
     refused: [Counter; MemoryUse::ALL.len()],
 }
 
-/// The part of one connection in the account.
+/// One connection's part of the memory budget.
 #[derive(Debug)]
 pub(crate) struct ConnectionBudget {
     global: Arc<MemoryBudget>,
@@ -76,7 +75,7 @@ impl MemoryBudget {
         Arc::new(Self { limit, used: Default::default(), refused: Default::default() })
     }
 
-    /// The part of a new connection.
+    /// Creates the budget of a new connection.
     pub(crate) fn connection_budget(self: &Arc<Self>) -> Arc<ConnectionBudget> {
         Arc::new(ConnectionBudget {
             global: self.clone(),
@@ -108,12 +107,12 @@ impl MemoryBudget {
 }
 
 impl ConnectionBudget {
-    /// A part of an account without a limit, for calls within this process.
+    /// A connection budget without a limit, for calls within this process.
     pub(crate) fn unlimited() -> Arc<Self> {
         MemoryBudget::new(usize::MAX).connection_budget()
     }
 
-    /// True if more than half of the account is in use.
+    /// True if more than half of the process's memory budget is in use.
     pub(crate) fn is_scarce(&self) -> bool {
         self.global.used() > self.global.limit / 2
     }
@@ -124,8 +123,9 @@ impl ConnectionBudget {
         Ok(permit)
     }
 
-    /// Reserves `bytes`, but only if three times as much is free: sending them needs the rest.
-    /// Otherwise all streams that have something to send could wait for each other.
+    /// Reserves `bytes` for changes, but only if three times as much is available, because sending
+    /// them needs the rest. Otherwise streams with data to send could deadlock waiting for each
+    /// other's memory.
     pub(crate) fn reserve_with_headroom(self: &Arc<Self>, bytes: usize) -> Result<MemoryPermit, BudgetExceeded> {
         let mut permit = self.reserve(MemoryUse::Watch, 3 * bytes)?;
         permit.resize(bytes)?;
@@ -138,11 +138,12 @@ impl ConnectionBudget {
         self.used.load(Ordering::Relaxed).saturating_add(more) <= free.saturating_sub(more)
     }
 
-    /// Counts `more` bytes until they are given back, for callers that cannot keep a [`MemoryPermit`].
+    /// Charges `more` bytes until they are explicitly released, for callers that cannot keep a
+    /// [`MemoryPermit`].
     pub(crate) fn charge(&self, usage: MemoryUse, more: usize) -> Result<(), BudgetExceeded> {
         let global = &self.global;
-        // Two callers at the same moment may exceed the limit a little, but neither is refused
-        // wrongly. Watches can wait, so they leave room for requests and answers, which cannot.
+        // Two concurrent callers may exceed the limit a little, but neither is refused wrongly.
+        // Watches can wait, so they leave headroom for requests and responses, which cannot.
         let headroom = if usage == MemoryUse::Watch { global.limit / 32 } else { 0 };
         if more > 0 && !self.has_capacity(more.saturating_add(headroom)) {
             global.refused[usage as usize].add(1);
@@ -164,7 +165,7 @@ impl MemoryPermit {
         self.bytes
     }
 
-    /// Changes the reservation to `bytes`. If that is refused, it stays as it was.
+    /// Changes the reservation to `bytes`. On failure, the reservation is unchanged.
     pub(crate) fn resize(&mut self, bytes: usize) -> Result<(), BudgetExceeded> {
         match bytes.checked_sub(self.bytes) {
             Some(more) => self.budget.charge(self.usage, more)?,
@@ -180,8 +181,8 @@ tokio::task_local! {
     static CALL_PERMIT: Arc<MemoryPermit>;
 }
 
-/// Runs a call with the reservation for its message. Code that passes the message on must get the
-/// reservation with [`call_permit`] and keep both together, because the caller may go away earlier.
+/// Runs a call with the memory permit for its message. Code that passes the message on must get the
+/// permit with [`call_permit`] and keep both together, because the call may be cancelled earlier.
 pub(crate) fn with_call_permit<F: Future>(permit: MemoryPermit, call: F) -> impl Future<Output = F::Output> {
     CALL_PERMIT.scope(Arc::new(permit), call)
 }

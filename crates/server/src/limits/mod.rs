@@ -1,4 +1,4 @@
-//! What keeps one caller from taking the member from all others: its memory, its threads.
+//! Limits that keep one caller from exhausting the member's memory or threads.
 
 pub(crate) mod fair_queue;
 pub(crate) mod memory_budget;
@@ -13,7 +13,7 @@ pub(crate) mod watch_slots;
 
 use std::net::{IpAddr, Ipv6Addr};
 
-/// The addresses that one customer of a provider has: a single one, or an IPv6 network.
+/// The network that one ISP customer controls: a single IPv4 address, or an IPv6 /64.
 pub(crate) fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),

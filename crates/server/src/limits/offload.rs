@@ -1,9 +1,9 @@
-//! Makes large responses on a separate thread.
+//! Builds large responses on a separate thread.
 //!
-//! Writing a response of some megabytes takes tens of milliseconds, and a hundred of them at once
-//! would occupy all threads of the server. So they are made one at a time, on a thread of their
-//! own, and small responses do not have to wait for them. Only a limited number may wait for their
-//! turn, because each keeps its data in memory.
+//! Encoding a response of some megabytes takes tens of milliseconds, and a hundred of them at once
+//! would occupy all threads of the server. So large responses are built one at a time on a blocking
+//! thread, and small responses do not wait for them. Only a limited number may be queued, because
+//! each keeps its data in memory.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +11,7 @@ use std::sync::mpsc::{Sender, channel};
 
 use tokio::sync::Semaphore;
 
-/// Smaller responses are made directly.
+/// Responses smaller than this are built on the caller's thread.
 pub(crate) const LARGE_BYTES: usize = 256 << 10;
 const WAITING_MAX: usize = 64;
 
@@ -26,7 +26,8 @@ impl Drop for WaitingSlot {
     }
 }
 
-/// Makes a large response when it is its turn. `None` if too many are waiting.
+/// Builds a large response on a blocking thread, one at a time. Returns `None` if too many are
+/// queued.
 pub(crate) async fn try_offload<T: Send + 'static>(build: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let before = WAITING.fetch_add(1, Ordering::Relaxed);
     let _slot = WaitingSlot;
@@ -36,11 +37,12 @@ pub(crate) async fn try_offload<T: Send + 'static>(build: impl FnOnce() -> T + S
     offload(build).await
 }
 
-/// The same for callers that limit the waiting answers themselves. `None` only after a panic.
+/// Like `try_offload`, for callers that limit their queued responses themselves. Returns `None`
+/// only after a panic.
 pub(crate) async fn offload<T: Send + 'static>(build: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     // The semaphore is never closed.
     let permit = OFFLOAD_PERMIT.acquire().await;
-    // The thread continues even if its caller goes away, so it owns the turn.
+    // The blocking task continues even if its caller is cancelled, so it must own the permit.
     let build = move || {
         let built = build();
         drop(permit);
@@ -49,7 +51,7 @@ pub(crate) async fn offload<T: Send + 'static>(build: impl FnOnce() -> T + Send 
     tokio::task::spawn_blocking(build).await.ok()
 }
 
-/// Drops a value on a thread of its own: freeing a million records takes as long as finding them.
+/// Drops a value on a background thread: freeing a million records takes as long as finding them.
 pub(crate) fn drop_in_background(value: impl Send + 'static) {
     type Garbage = Box<dyn Send>;
     static DROPPER: OnceLock<Option<Sender<Garbage>>> = OnceLock::new();

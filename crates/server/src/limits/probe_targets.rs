@@ -1,17 +1,17 @@
-//! Decides where the probes of health checks may go.
+//! Decides which addresses health checks may probe.
 //!
 //! A caller that registers an instance chooses the address to which a member then connects. Without
-//! rules, every caller could use the member's place in the network.
+//! rules, every caller could use the member's network access for request forgery.
 //!
-//! - A probe goes to the address from which the instance was registered, or into
+//! - A probe may connect to the address from which the instance was registered, or to
 //!   `--check-networks`. If the caller is on the member's own machine, all addresses of this
 //!   machine are allowed. The address of a host name may change, so names are allowed only with
 //!   `--check-networks`, and are resolved for each probe.
-//! - No probe ever goes to this member itself, to link-local addresses (where clouds offer the keys
-//!   of a machine), or to multicast addresses.
+//! - No probe ever connects to this member itself, to link-local addresses (where clouds serve a
+//!   machine's credentials), or to multicast addresses.
 //!
-//! The member that receives a registration checks the caller, because the leader that probes does
-//! not know it. All members need the same `--check-networks`.
+//! The member that receives a registration checks it, because the leader that probes does not know
+//! the caller's address. All members need the same `--check-networks`.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
@@ -20,27 +20,26 @@ use tokio::sync::Semaphore;
 
 use crate::advertise::source_for;
 
-/// Host names that are resolved at the same time. The system may need half a minute for one, and
-/// this cannot be cancelled.
+/// Limits concurrent host name lookups. A lookup may take half a minute, and cannot be cancelled.
 static LOOKUPS: Semaphore = Semaphore::const_new(16);
 
-/// Addresses at which clouds offer keys and settings to their machines, besides the link-local
-/// ones.
+/// Cloud metadata endpoints outside the link-local range. They serve a machine's credentials and
+/// settings.
 const METADATA: [IpAddr; 3] = [
     IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
     IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
 ];
 
-/// What the operator allows, and the ports of this member.
+/// The networks that the operator allows probes to reach, and this member's own ports.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ProbePolicy {
     networks: Vec<Network>,
-    /// The ports of this member for clients and for members.
+    /// This member's client port and peer port.
     own_ports: [u16; 2],
 }
 
-/// Both kinds of addresses as IPv6: an IPv4 network is one within `::ffff:0:0/96`.
+/// An IP network in IPv6 form. An IPv4 network is mapped into `::ffff:0:0/96`.
 #[derive(Clone, Copy, Debug)]
 struct Network {
     first: u128,
@@ -80,8 +79,8 @@ impl ProbePolicy {
         ))
     }
 
-    /// The address to connect to. `is_multi_host` means that members are on several machines, and
-    /// loopback is a different machine for each.
+    /// Resolves and checks the address to probe. `is_multi_host` means that members run on several
+    /// machines, so loopback is a different machine for each.
     pub(crate) async fn find(&self, address: &str, port: u16, is_multi_host: bool) -> Result<SocketAddr, String> {
         let found = match literal(address) {
             Some(target) if target.is_loopback() && is_multi_host && !self.allows(target) => {
@@ -143,7 +142,7 @@ impl Network {
     }
 
     fn has(&self, target: IpAddr) -> bool {
-        // In Rust, a shift by all bits is an error. `::/0` is only for IPv6.
+        // Shifting by all 128 bits would overflow. `::/0` matches only IPv6 addresses.
         let is_within = (self.first ^ as_v6(target)).checked_shr(128 - self.bits).unwrap_or(0) == 0;
         is_within && (target.is_ipv6() || self.bits >= 96)
     }
@@ -156,7 +155,7 @@ fn as_v6(address: IpAddr) -> u128 {
     }
 }
 
-/// The address in a text, without resolving names.
+/// Parses an IP address or `localhost`, without resolving names.
 fn literal(address: &str) -> Option<IpAddr> {
     if address.eq_ignore_ascii_case("localhost") {
         return Some(Ipv4Addr::LOCALHOST.into());
@@ -178,8 +177,7 @@ fn is_never_probed(target: IpAddr) -> bool {
         }
 }
 
-/// True for addresses of this machine: the system uses the address itself as the source only for
-/// those.
+/// True for addresses of this machine: only a local address is its own source address.
 fn is_local(address: IpAddr) -> bool {
     address.is_loopback() || source_for(address).is_ok_and(|own| own == address)
 }
@@ -188,7 +186,7 @@ async fn lookup_host(name: String) -> io::Result<Vec<IpAddr>> {
     let permit = LOOKUPS.acquire().await.map_err(io::Error::other)?;
     let lookup = tokio::task::spawn_blocking(move || {
         let found = (name.as_str(), 0).to_socket_addrs().map(|all| all.map(|one| one.ip().to_canonical()).collect());
-        // Not earlier: the caller may have given up long ago.
+        // Hold the permit until the lookup ends, even if the caller has given up.
         drop(permit);
         found
     });

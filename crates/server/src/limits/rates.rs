@@ -1,7 +1,7 @@
-//! Limits how many requests a second a namespace may send to this member.
+//! Limits how many requests per second a namespace may send to this member.
 //!
-//! A namespace may send a second's worth of requests at once, so short bursts are fine. For each,
-//! only the time is stored until which it has used up its requests.
+//! A namespace may send a second's worth of requests at once, so short bursts are fine. The only
+//! state for each namespace is the time up to which it has used its allowance.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -12,14 +12,14 @@ use tenure_machine::NamespaceId;
 use crate::lock;
 
 const BURST: Duration = Duration::from_secs(1);
-/// Above this number, idle namespaces are forgotten.
+/// When more namespaces than this are tracked, the idle ones are removed.
 const TRACKED_MAX: usize = 1_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct RateLimiter(Mutex<HashMap<NamespaceId, Instant>>);
 
 impl RateLimiter {
-    /// Counts a request. If it is one too many, the error says how long to wait.
+    /// Counts a request. If it exceeds the rate, the error is how long to wait.
     pub(crate) fn take(&self, namespace: NamespaceId, per_second: u64, now: Instant) -> Result<(), Duration> {
         let mut used = lock(&self.0);
         if used.len() > TRACKED_MAX {

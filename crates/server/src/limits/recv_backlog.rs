@@ -1,7 +1,7 @@
-//! Counts request data that has arrived and that its streams have not read yet. `h2` keeps it, up
-//! to the windows of a connection.
+//! Tracks each connection's receive backlog: request data that has arrived but that its streams
+//! have not read yet. `h2` buffers this data, up to the flow control windows.
 //!
-//! Only streams are counted, because a unary call drops whatever comes after its message.
+//! Only streams are tracked, because a unary call discards any data after its message.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,7 +12,7 @@ use h2::{FlowControl, RecvStream};
 use crate::limits::memory_budget::ConnectionBudget;
 use crate::lock;
 
-/// The streams of one connection.
+/// The unread request data on the streams of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct RecvBacklog {
     streams: Mutex<TrackedStreams>,
@@ -26,7 +26,7 @@ struct TrackedStreams {
 }
 
 impl RecvBacklog {
-    /// Counts the unread data of a stream.
+    /// Starts to track the unread data of a stream.
     pub(crate) fn add(budget: &Arc<ConnectionBudget>, body: &mut RecvStream) -> RecvBacklogGuard {
         let mut streams = lock(&budget.recv_backlog.streams);
         streams.next += 1;
@@ -41,13 +41,13 @@ impl RecvBacklog {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Asks every stream, so do not call this often.
+    /// The total unread bytes. Queries every stream, so do not call this often.
     pub(crate) fn bytes(&self) -> usize {
         lock(&self.streams).open.values().map(FlowControl::used_capacity).sum()
     }
 }
 
-/// A stream that is counted until this is dropped.
+/// Keeps a stream in the receive backlog until it is dropped.
 pub(crate) struct RecvBacklogGuard {
     budget: Arc<ConnectionBudget>,
     number: u64,
@@ -57,7 +57,8 @@ impl Drop for RecvBacklogGuard {
     fn drop(&mut self) {
         let backlog = &self.budget.recv_backlog;
         backlog.count.fetch_sub(1, Ordering::Relaxed);
-        // Drop it now: `h2` keeps a stream for as long as anything refers to it.
+        // Drop the flow control handle now: `h2` keeps a stream for as long as anything refers to
+        // it.
         let stream = lock(&backlog.streams).open.remove(&self.number);
         drop(stream);
     }

@@ -1,11 +1,12 @@
-//! Counts the responses that callers have not read yet, for each connection.
+//! Tracks each connection's send backlog: the responses that its callers have not read yet.
 //!
-//! `h2` gets at most about [`BUFFERED_MAX`] bytes of a connection's answers that the socket has not
-//! taken; the rest waits with its call. The lists of records behind long responses may take
-//! [`LARGE_RESPONSES_BYTES`] for each connection. A further range waits for its turn without its list, and is
-//! read again then. A small response costs two additions here, no lock and no allocation.
+//! `h2` buffers at most about [`BUFFERED_MAX`] bytes of a connection's responses that the socket
+//! has not accepted; further data waits in its call. The record lists behind large responses may
+//! use [`LARGE_RESPONSES_BYTES`] for each connection. A further range waits for a permit without
+//! its list, and is then read again. A small response costs two additions here, no lock and no
+//! allocation.
 //!
-//! A single task gives and writes all answers of a connection.
+//! A single task buffers and writes all responses of a connection.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -17,39 +18,40 @@ use tokio::sync::Semaphore;
 use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse, SMALL};
 use crate::lock;
 
-/// The most that `h2` may hold for one connection.
+/// The maximum number of bytes that `h2` may buffer for one connection.
 const BUFFERED_MAX: usize = 2 << 20;
-/// This much of it needs no entry in the account.
+/// Up to this many buffered bytes are not charged to the memory budget.
 const BUFFERED_UNCHARGED: usize = 128 << 10;
-/// What `h2` needs for a stream whose response waits, as measured.
+/// The measured memory overhead in `h2` of a stream with a pending response.
 const STREAM_BYTES: usize = 2 << 10;
 
-/// The limit of wakers for streams that wait for room: several times the number of streams.
+/// The maximum number of wakers of streams that wait for capacity: several times the number of
+/// streams.
 const WAITING_MAX: usize = 1 << 16;
 
-/// The limit for all lists of records of one connection.
+/// The memory limit for the record lists of all large responses on one connection.
 const LARGE_RESPONSES_BYTES: usize = 32 << 20;
-/// They are counted in units of this size.
+/// The number of bytes that one semaphore permit represents.
 const PERMIT_UNIT: usize = 4 << 10;
-/// A list that found no room is tried again after this time.
+/// If the memory budget has no capacity for a large response, it is retried after this time.
 const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// A range that has not had its turn after this time is refused.
+/// A large response that gets no permit within this time is refused.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The unread responses of one connection.
 #[derive(Debug)]
 pub(crate) struct SendBacklog {
-    /// Bytes that `h2` got and the socket has not taken.
+    /// The bytes that `h2` has buffered and the socket has not accepted yet.
     buffered: AtomicUsize,
-    /// Whether the account has an entry for them.
+    /// Whether the buffered bytes are charged to the memory budget.
     is_charged: AtomicBool,
-    /// Whether everything was sent at some moment since the last check.
+    /// Whether the buffer was empty at some moment since the last check.
     was_drained: AtomicBool,
     /// Whether anything was sent since the last check.
     made_progress: AtomicBool,
     /// Whether the socket takes no data at the moment.
     is_blocked: AtomicBool,
-    /// Counts the pieces of answers for which callers have made room.
+    /// Counts the response chunks for which callers have granted flow control capacity.
     chunks_accepted: AtomicU64,
     waiting: Mutex<Vec<std::task::Waker>>,
     is_awaited: AtomicBool,
@@ -83,12 +85,12 @@ impl SendBacklog {
         self.is_blocked.load(Ordering::Relaxed)
     }
 
-    /// True if `h2` has answers that it cannot send.
+    /// True if `h2` has buffered responses that it has not sent yet.
     pub(crate) fn has_buffered(&self) -> bool {
         self.buffered.load(Ordering::Relaxed) > 0
     }
 
-    /// True if everything was sent at some moment since the last call.
+    /// True if the buffer was empty at some moment since the last call.
     pub(crate) fn was_drained(&self) -> bool {
         self.was_drained.swap(false, Ordering::Relaxed)
     }
@@ -98,7 +100,7 @@ impl SendBacklog {
         self.made_progress.swap(false, Ordering::Relaxed)
     }
 
-    /// Increases with each piece of a response for which a caller has made room.
+    /// Increases with each response chunk for which a caller has granted flow control capacity.
     pub(crate) fn chunks_accepted(&self) -> u64 {
         self.chunks_accepted.load(Ordering::Relaxed)
     }
@@ -107,14 +109,14 @@ impl SendBacklog {
         self.chunks_accepted.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Ready when `h2` may be given the next piece of a long response.
+    /// Ready when `h2` may buffer the next chunk of a large response.
     pub(crate) fn poll_capacity(&self, cx: &Context<'_>) -> Poll<()> {
         if self.buffered.load(Ordering::Relaxed) < BUFFERED_MAX {
             return Poll::Ready(());
         }
         let mut waiting = lock(&self.waiting);
-        // A stream that was woken for another reason adds another waker. If there are too many, all
-        // streams are woken and start again.
+        // A stream that was woken for another reason adds a duplicate waker. If there are too many
+        // wakers, all streams are woken and register again.
         let before = if waiting.len() < WAITING_MAX { Vec::new() } else { std::mem::take(&mut *waiting) };
         waiting.push(cx.waker().clone());
         drop(waiting);
@@ -130,7 +132,7 @@ impl SendBacklog {
     }
 }
 
-/// Bytes that `h2` holds until this is dropped.
+/// Counts bytes as buffered in `h2` until it is dropped.
 #[derive(Debug)]
 pub(crate) struct BufferedBytes {
     budget: Arc<ConnectionBudget>,
@@ -163,7 +165,7 @@ impl Drop for BufferedBytes {
 }
 
 impl ConnectionBudget {
-    /// True if `h2` may get a response whole, without asking whether the caller has room for it.
+    /// True if `h2` may buffer a whole response, without waiting for flow control capacity.
     pub(crate) fn can_buffer_whole(&self, len: usize) -> bool {
         let buffered = self.send_backlog.buffered.load(Ordering::Relaxed) + len + STREAM_BYTES;
         len <= SMALL && (buffered <= BUFFERED_UNCHARGED || (buffered <= BUFFERED_MAX && self.try_charge_buffer()))
@@ -178,20 +180,21 @@ impl ConnectionBudget {
         is_charged
     }
 
-    /// The turn of a long response that keeps this many bytes, unless it has to wait.
+    /// Acquires the permit for a large response that holds `bytes` of memory, if that is possible
+    /// without waiting.
     pub(crate) fn try_acquire_response_permit(self: &Arc<Self>, bytes: usize) -> Option<ResponsePermit> {
         if !self.has_capacity(bytes) {
             return None;
         }
         let units = units(bytes);
         self.send_backlog.permits.try_acquire_many(units).ok()?.forget();
-        // If this is dropped, it gives the units back.
+        // Dropping `units` returns the semaphore permits.
         let units = PermitUnits { budget: self.clone(), units };
         Some(ResponsePermit { memory: self.reserve(MemoryUse::Response, bytes).ok()?, _units: units })
     }
 
-    /// Waits for the turn of a long response, and until there is room for it. The responses of one
-    /// connection get their turns in order.
+    /// Waits for the permit for a large response, and for its memory. The responses of one
+    /// connection get their permits in order.
     pub(crate) async fn acquire_response_permit(
         self: &Arc<Self>,
         bytes: usize,
@@ -212,12 +215,13 @@ impl ConnectionBudget {
     }
 }
 
-/// A single response may be larger than the limit.
+/// The number of semaphore permits for a response. It is capped, so that a single response may
+/// exceed the limit.
 fn units(bytes: usize) -> u32 {
     (bytes.min(LARGE_RESPONSES_BYTES).div_ceil(PERMIT_UNIT)) as u32
 }
 
-/// A long response did not get its turn.
+/// A large response was rejected because too many others are still unread.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ResponsePermitError {
     #[error("too many long responses were not read, on this connection or by others: read them, or try again")]

@@ -1,8 +1,8 @@
-//! Long values that several callers are being sent.
+//! Shares large values among the callers to which they are being sent.
 //!
-//! An event does not copy a long value, but refers to the record of the state. While it waits to be
-//! sent, it keeps the value in memory, even if the state has dropped it. The account counts each
-//! value once, however many callers it is sent to.
+//! An event does not copy a large value, but refers to the record in the state. While the event
+//! waits to be sent, it keeps the value in memory, even if the state has dropped it. The memory
+//! budget is charged once for each value, however many callers receive it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -13,7 +13,7 @@ use tenure_machine::Record;
 use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse};
 use crate::lock;
 
-/// The values that are being sent, by their addresses.
+/// The values that are being sent, keyed by their memory address.
 #[derive(Debug, Default)]
 pub(crate) struct SharedValues(Mutex<HashMap<usize, Weak<SharedValue>>>);
 
@@ -25,7 +25,7 @@ struct SharedValue {
 }
 
 impl SharedValues {
-    /// The value of a record, without a copy. The first caller's connection pays for it.
+    /// The value of a record, without a copy. It is charged to the first caller's connection.
     pub(crate) fn bytes(
         self: &Arc<Self>,
         record: &Record,
@@ -51,7 +51,7 @@ impl Drop for SharedValue {
     fn drop(&mut self) {
         let address = self.record.value().as_ptr() as usize;
         let mut values = lock(&self.values.0);
-        // Another caller may have asked for the value meanwhile.
+        // Another caller may have inserted a new entry for the same value meanwhile.
         if values.get(&address).is_some_and(|value| value.strong_count() == 0) {
             values.remove(&address);
         }

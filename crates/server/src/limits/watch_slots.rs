@@ -1,8 +1,8 @@
-//! Shares a limited number of places among callers: those for open watches and long polls.
+//! Shares a limited number of slots for open watches and long polls among callers.
 //!
-//! A caller gets a place only while it has fewer than are free. So a single greedy caller gets half
-//! of them, two get a third each, and there is always one for the next. `memory_budget.rs` shares memory
-//! among connections in the same way.
+//! A caller gets a slot only while it holds fewer than are free. So a single greedy caller gets
+//! half of them, two get a third each, and a slot always remains for the next caller.
+//! `memory_budget.rs` shares memory among connections in the same way.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex};
 
 use crate::lock;
 
-/// A user with all of its connections. If callers do not have to log in, each connection counts for
-/// itself.
+/// The owner of watch slots: a user across all its connections, or a single connection if callers
+/// need not log in.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum SlotOwner {
     User(Box<str>),
@@ -30,18 +30,18 @@ struct SlotCounts {
     by_owner: HashMap<SlotOwner, usize>,
 }
 
-/// A place. It is given back when this is dropped.
+/// A slot for one watch stream or long poll. Dropping it frees the slot.
 #[derive(Debug)]
 pub(crate) struct WatchSlot {
     slots: Arc<WatchSlots>,
     owner: SlotOwner,
 }
 
-/// The caller cannot get another place.
+/// The caller cannot get another watch slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WatchLimitExceeded {
     pub(crate) limit: usize,
-    /// The number of places that the caller has.
+    /// The number of slots that the caller holds.
     pub(crate) own: usize,
 }
 

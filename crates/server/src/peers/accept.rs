@@ -30,11 +30,11 @@ const LOGGED_MAX: usize = 256;
 const LOGGED_MAX_EACH: usize = 16;
 /// How long a refused connection stays open, so that the other side can read the reason.
 const LINGER: Duration = Duration::from_millis(200);
-/// A new connection does not have to make room for others during this time. The first limit is for
-/// connections that have sent nothing, the second for all others.
+/// How long a new connection is safe from eviction. The first limit applies to connections that
+/// have sent nothing, the second to all others.
 const SILENT_GRACE: Duration = Duration::from_millis(100);
 const HANDSHAKE_GRACE: Duration = Duration::from_millis(300);
-/// What the owner's queue needs for an event, besides the frames.
+/// The bytes charged for each event in the driver's queue, besides its frames.
 const EVENT_WEIGHT: usize = 1 << 10;
 
 pub(super) async fn run(shared: Arc<PeersShared>, listener: TcpListener) {
@@ -76,9 +76,9 @@ const NOTHING_SENT: u8 = 0;
 const DATA_SENT: u8 = 1;
 const IDENTIFIED: u8 = 2;
 
-/// If all places are taken, ends the oldest connection that has said nothing, or else the oldest
-/// one. Each may stay for a moment first. So if strangers come faster than they can be served, new
-/// connections have to wait.
+/// If all slots for unidentified connections are taken, closes the oldest connection that has sent
+/// nothing, or otherwise the oldest of all. Each gets a short grace period first. So if
+/// unidentified connections arrive faster than that, new connections have to wait.
 async fn evict_unidentified(shared: &PeersShared, pending: &mut Vec<PendingConnection>) {
     loop {
         pending.retain(|one| !one.task.is_finished() && one.progress.load(Ordering::Relaxed) != IDENTIFIED);
@@ -90,7 +90,7 @@ async fn evict_unidentified(shared: &PeersShared, pending: &mut Vec<PendingConne
             let limit = if has_sent_data { HANDSHAKE_GRACE } else { SILENT_GRACE };
             (limit.saturating_sub(one.since.elapsed()), has_sent_data)
         };
-        // They are in the order of their arrival.
+        // The connections are in order of arrival, so a tie selects the oldest.
         let first = pending.iter().map(left).enumerate().min_by_key(|(_, left)| *left);
         let Some((index, (left, _))) = first else { return };
         if left.is_zero() {
@@ -142,13 +142,14 @@ struct InboundConnection {
 }
 
 struct InboundState {
-    /// What was read after the hello.
+    /// Data that was read after the hello.
     buffer: BytesMut,
     lane: Lane,
     member: MemberId,
     boot: u64,
     _guard: Option<ConnectionGuard>,
-    /// Ends the connection: with a reason, or because a newer one has taken its place.
+    /// Signals that the connection must close: with a reason, or because a newer connection has
+    /// replaced it.
     ended: oneshot::Receiver<String>,
 }
 
@@ -160,7 +161,7 @@ async fn handshake_inbound(
 ) -> Result<InboundConnection, DisconnectReason> {
     configure_socket(&stream, None);
     let mut first = [0; 1];
-    // The side that dials speaks first, and at once.
+    // The dialler sends first, and does so at once.
     match tokio::time::timeout(shared.limits.silence, stream.peek(&mut first)).await {
         Err(_) => return Err(DisconnectReason::Handshake(shared.limits.silence)),
         Ok(read) => match read? {
@@ -175,7 +176,7 @@ async fn handshake_inbound(
     }
 }
 
-/// Reads what the other side wants, and answers it.
+/// Reads the dialler's first frame (hello, join or invite), and responds to it.
 async fn greet(
     shared: &Arc<PeersShared>,
     stream: &mut BoxStream,
@@ -211,7 +212,7 @@ async fn greet(
     correct_addresses(&mut hello, from);
     let (member, boot) = (hello.member, hello.boot);
     let (guard, own) = shared.greet(hello, lane).await?;
-    // This ends an older connection for the same lane.
+    // Replacing the sender closes an older connection for the same lane.
     let (close_sender, ended) = oneshot::channel();
     lock(&shared.accepted).insert((member, lane), close_sender);
     stream.write_all(&frame::of(frame::kind::WELCOME, &own.encode())).await.map_err(classify_io_error)?;
@@ -220,12 +221,12 @@ async fn greet(
         link.messages.is_up.notify_waiters();
         link.bulk.is_up.notify_waiters();
     }
-    // Only message connections show that the peer's process is alive.
+    // Only connections on the message lane count as evidence that the peer's process is alive.
     let guard = (lane == Lane::Messages).then_some(guard);
     Ok(InboundState { buffer, lane, member, boot, _guard: guard, ended })
 }
 
-/// Uses TLS or plain text, whichever both sides speak, and returns the identity of the other side.
+/// Negotiates TLS or plain text, and returns the stream with the peer's identity.
 async fn negotiate_tls(
     shared: &PeersShared,
     stream: TcpStream,
@@ -260,12 +261,12 @@ async fn negotiate_tls(
     Ok((stream, identity))
 }
 
-/// A refusal that is not final: time or another setting may change it.
+/// A non-fatal refusal: a retry may succeed later, or with different settings.
 fn refused(reason: String) -> DisconnectReason {
     DisconnectReason::Refused(PeerRefusal { fatal: false, reason })
 }
 
-/// What the other side must know about the end of its connection.
+/// The last frame to send before closing: the reason for a refusal, or nothing.
 fn final_frame(end: &DisconnectReason) -> Vec<u8> {
     match end {
         DisconnectReason::Refused(refusal) => frame::of(frame::kind::REFUSED, &refusal.encode()),
@@ -283,12 +284,12 @@ async fn send_and_close(mut stream: BoxStream, message: &[u8], end: DisconnectRe
         while stream.read(&mut rest).await? > 0 {}
         std::io::Result::Ok(())
     };
-    // It does not matter if the other side does not read it.
+    // Ignore errors: the peer may never read the message.
     let _ = tokio::time::timeout(LINGER, send).await;
     end
 }
 
-/// Passes frames to the owner until the connection ends.
+/// Passes frames to the driver until the connection ends.
 async fn read(
     shared: &Arc<PeersShared>,
     InboundConnection { mut stream, state: mut inbound }: InboundConnection,
@@ -298,7 +299,7 @@ async fn read(
         Lane::Bulk => shared.limits.bulk_window,
     };
     let credits = Arc::new(Semaphore::new(window));
-    // A member may connect before this one knows that it is a member.
+    // A peer may connect before this member has learned of it, so its link may not exist yet.
     let (member, lane) = (inbound.member, inbound.lane);
     let find = || lock(&shared.links).get(&member).map(|link| link.lane(lane).clone());
     let mut link = None;
@@ -338,7 +339,7 @@ fn replaced(reason: Option<String>) -> DisconnectReason {
     reason.map_or(DisconnectReason::Replaced, DisconnectReason::Protocol)
 }
 
-/// The complete messages in the buffer.
+/// Takes the complete messages from the buffer.
 fn frames(
     shared: &PeersShared,
     inbound: &mut InboundState,

@@ -20,7 +20,7 @@ use super::{
     correct_addresses, frame, lock,
 };
 
-/// Longer bodies are written directly; shorter ones are collected first.
+/// Frame bodies of at least this length are written directly; shorter ones are buffered first.
 const DIRECT_WRITE_LEN: usize = 16 << 10;
 const GATHER_LEN: usize = 256 << 10;
 /// A connection that lasted this long was a success, so the backoff starts again from its minimum.
@@ -28,12 +28,13 @@ const STABLE_AFTER: Duration = Duration::from_secs(1);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A large transfer may have to wait for its reader.
+/// The TCP user timeout of the bulk lane. It is long, because a large transfer may have to wait for
+/// its reader.
 const BULK_UNACKNOWLEDGED: Duration = Duration::from_secs(30);
 /// The head start of an address before the next one is tried.
 const HEAD_START: Duration = Duration::from_millis(100);
 
-/// One lane to one peer.
+/// The outbound connection to one peer on one lane.
 pub(super) struct Link {
     shared: Arc<PeersShared>,
     lane: Lane,
@@ -41,9 +42,9 @@ pub(super) struct Link {
     name: String,
     pub(super) state: Mutex<LinkState>,
     pub(super) queue: FrameQueue,
-    /// The peer has just answered that it speaks plain text, and this is allowed.
+    /// The peer has just refused TLS because it uses plain text, and plain text is allowed.
     is_without_tls: AtomicBool,
-    /// The peer has just dialled this member, so it can be dialled too.
+    /// Notified when the peer has just dialled this member, so it can be dialled too.
     pub(super) is_up: Notify,
 }
 
@@ -53,9 +54,9 @@ pub(super) struct LinkState {
     pub(super) addresses: Vec<String>,
     /// The address that worked last.
     pub(super) connected_address: String,
-    /// `None` while it is not connected.
+    /// When the link connected; `None` while it is disconnected.
     pub(super) connected_at: Option<Instant>,
-    /// Why it is not connected; empty while it is.
+    /// Why the link is disconnected; empty while it is connected.
     pub(super) last_error: String,
     pub(super) traffic: LaneStats,
 }
@@ -109,7 +110,7 @@ pub(super) async fn run(link: Arc<Link>) {
             continue;
         }
         link.queue.close();
-        // `Connect` is not a refusal, and the attempt itself took long. Try again soon, to
+        // After a connect timeout, the attempt itself has already taken long. Retry soon, to
         // reconnect quickly after a network failure.
         if connected_at.is_some_and(|at| at.elapsed() >= STABLE_AFTER) || matches!(end, DisconnectReason::Connect(_)) {
             backoff = BACKOFF_MIN;
@@ -151,7 +152,7 @@ async fn connection(link: &Link) -> DisconnectReason {
         Ok(found) => found,
         Err(end) => return end,
     };
-    // Only message connections show that the peer's process is alive.
+    // Only connections on the message lane count as evidence that the peer's process is alive.
     let _guard = (link.lane == Lane::Messages).then_some(guard);
     {
         let mut state = lock(&link.state);
@@ -170,8 +171,8 @@ async fn connection(link: &Link) -> DisconnectReason {
     }
 }
 
-/// Tries the addresses until the right member answers. Another one may answer at some of them:
-/// machines swap their addresses when they restart, and people mistype them.
+/// Tries the addresses until the right member responds. A different member may respond at some of
+/// them: machines swap their addresses when they restart, and operators mistype them.
 async fn connect_to_member(link: &Link) -> Result<(BoxStream, ConnectionGuard, String), DisconnectReason> {
     let limits = &link.shared.limits;
     let mut left = lock(&link.state).addresses.clone();
@@ -179,8 +180,8 @@ async fn connect_to_member(link: &Link) -> Result<(BoxStream, ConnectionGuard, S
     loop {
         let connected = tokio::select! {
             connected = connect(&left) => connected,
-            // The peer is up. Start again now, because the system would wait a second before it
-            // retries.
+            // The peer is up. Restart the attempt now, because the kernel would wait a second
+            // before it retries.
             () = link.is_up.notified() => {
                 left.clone_from(&lock(&link.state).addresses);
                 continue;
@@ -218,7 +219,7 @@ async fn connect(addresses: &[String]) -> Result<(String, TcpStream), Disconnect
     for (index, address) in (0_u32..).zip(addresses.iter().cloned()) {
         attempts.spawn(async move {
             tokio::time::sleep(HEAD_START * index).await;
-            // This looks the name up again for each attempt.
+            // `connect` resolves the host name again for each attempt.
             let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(&address)).await;
             (address, connected)
         });
@@ -243,7 +244,7 @@ async fn connect(addresses: &[String]) -> Result<(String, TcpStream), Disconnect
     Err(if is_late { DisconnectReason::Connect(reason) } else { DisconnectReason::Unreachable(reason) })
 }
 
-/// The usual errors in plain words.
+/// Describes common connection errors in plain words.
 fn describe_error(error: &std::io::Error) -> String {
     use std::io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable};
     match error.kind() {
@@ -291,7 +292,7 @@ async fn handshake(
         (kind, _) => return Err(DisconnectReason::Protocol(format!("it answered with a frame of kind {kind}"))),
     };
     if hello.member != link.member {
-        // The member that answered has done nothing wrong, so it does not need to know.
+        // The member that responded has done nothing wrong, so it is not sent a refusal.
         return Err(DisconnectReason::Protocol(format!(
             "`{}` responds at {address} instead of `{}`: the peer address of one of them is wrong",
             hello.name, link.name
@@ -312,7 +313,7 @@ async fn handshake(
 
 async fn secure(link: &Link, stream: TcpStream, address: &str) -> Result<(BoxStream, PeerIdentity), DisconnectReason> {
     let Some(tls) = &link.shared.tls else { return Ok((Box::new(stream), PeerIdentity::Unchecked)) };
-    // Only for this one connection: the peer may have a secret before the next one.
+    // Use plain text for this connection only: the peer may have a secret by the next one.
     if link.is_without_tls.swap(false, Ordering::Relaxed) && tls.accepts_plain_text() {
         return Ok((Box::new(stream), PeerIdentity::Unchecked));
     }
@@ -330,8 +331,8 @@ async fn secure(link: &Link, stream: TcpStream, address: &str) -> Result<(BoxStr
 
 enum Never {}
 
-/// Sends queued frames until the connection ends. The peer never sends anything on it, so whatever
-/// can be read ends it.
+/// Sends queued frames until the connection ends. The peer never sends anything on this connection,
+/// so any data or EOF from the peer ends it.
 async fn write(link: &Link, stream: &mut BoxStream) -> Result<Never, DisconnectReason> {
     let mut gathered = Vec::new();
     loop {
@@ -377,7 +378,8 @@ async fn write(link: &Link, stream: &mut BoxStream) -> Result<Never, DisconnectR
     }
 }
 
-/// A killed process ends its connections with a reset, or without TLS's closing message.
+/// Classifies resets and unexpected EOFs as a normal close, because that is how the connections of
+/// a killed process end.
 pub(super) fn classify_io_error(error: std::io::Error) -> DisconnectReason {
     use std::io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
     match error.kind() {

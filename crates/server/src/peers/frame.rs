@@ -16,7 +16,7 @@ use super::DisconnectReason;
 pub(super) const HEADER_LEN: usize = 9;
 /// The largest request is 64 MiB; the message around it is a little longer.
 pub(super) const BODY_MAX: usize = 66 << 20;
-/// A peer gets no more memory than this before its hello is accepted.
+/// The size limit of frames from a peer whose hello has not been accepted yet.
 pub(super) const HELLO_MAX: usize = 16 << 10;
 
 /// The first byte of a preamble. A TLS connection begins with `TLS_FIRST`, so the two are easy to
@@ -27,25 +27,24 @@ pub(super) const PREAMBLE_LEN: usize = 8;
 const MAGIC: [u8; 4] = *b"TNRP";
 pub(super) const TRANSPORT_VERSION: u16 = 1;
 
-/// These numbers never change.
+/// The kinds of frames. These numbers are part of the wire format and never change.
 pub(super) mod kind {
     /// The dialler's hello.
     pub(crate) const HELLO: u8 = 1;
-    /// The hello of the side that accepts the connection. It also says that the dialler is
-    /// accepted.
+    /// The hello of the accepting side, which also confirms that the dialler is accepted.
     pub(crate) const WELCOME: u8 = 2;
     /// Why the connection ends. Its layout is the same in every version of the transport.
     pub(crate) const REFUSED: u8 = 3;
-    /// A message of the member.
+    /// A message from one replica to another.
     pub(crate) const MESSAGE: u8 = 4;
     /// Sent instead of a hello, over TLS and without a certificate: the member and the secret of a
     /// join token.
     pub(crate) const JOIN: u8 = 5;
-    /// The secrets of the cluster, as text.
+    /// The response to `JOIN`: the cluster secrets, as text.
     pub(crate) const JOINED: u8 = 6;
-    /// Sent instead of a hello: which member is expected at this peer address?
+    /// Sent instead of a hello, to ask which member is expected at a peer address.
     pub(crate) const INVITE: u8 = 7;
-    /// The join token of that member, as text.
+    /// The response to `INVITE`: the join token of the expected member, as text.
     pub(crate) const INVITED: u8 = 8;
 }
 
@@ -102,14 +101,14 @@ pub(super) fn put(out: &mut Vec<u8>, kind: u8, body: &[u8]) {
     out.extend_from_slice(body);
 }
 
-/// A single frame.
+/// Encodes a single frame.
 pub(super) fn of(kind: u8, body: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     put(&mut bytes, kind, body);
     bytes
 }
 
-/// Reads the first frame of a connection. `None` if the other side closes the connection before.
+/// Reads the first frame of a connection. `None` if the peer closes the connection first.
 pub(super) async fn first(
     stream: &mut (impl AsyncRead + Unpin),
     buffer: &mut BytesMut,
@@ -154,7 +153,7 @@ pub(super) fn take(buffer: &mut BytesMut, max: usize) -> Result<Option<(u8, Byte
     Ok(Some((kind, frame)))
 }
 
-/// The room that a new buffer has, and the least that a read needs.
+/// The capacity of a new read buffer, and the minimum free capacity for a read.
 pub(super) const READ_LEN: usize = 64 << 10;
 pub(super) const READ_LEN_MIN: usize = 8 << 10;
 

@@ -4,10 +4,9 @@
 //! including its own, and asks the others which member is expected at its URL. The response is a
 //! join token.
 //!
-//! Only a caller that could be a member gets a response: it must have a certificate of the
-//! operator's CA, or know the cluster secret. Where members speak plain text, everyone gets one, as
-//! in etcd. The peer URL of the caller is believed, also as in etcd, but only until the member has
-//! joined.
+//! Only a caller that could be a member gets a token: it must have a certificate from the
+//! operator's CA, or know the cluster secret. If peers use plain text, every caller gets one, as in
+//! etcd. The caller's peer URL is trusted, also as in etcd, but only until the member has joined.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,16 +27,20 @@ use crate::core::disk_fs::FsDisk;
 use crate::peers::join_token::{self, JoinToken};
 use crate::{Config, StartError, strip_scheme};
 
-/// The members may start at the same time, or learn about the new one a moment later.
+/// How long to keep trying. Other members may start at the same time, or learn of the new member a
+/// moment later.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(30);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(200);
-/// Proves that the caller knows the cluster secret. All zeros if there is none.
+/// The length of the proof that the caller knows the cluster secret. Without a secret, the proof is
+/// all zeros.
 const PROOF_LEN: usize = 16;
-/// No member has this id, so the proof is useless for anything else.
+/// The member id from which the proof is derived. No member has it, so the proof is useless for
+/// anything else.
 const NO_MEMBER: tenure_machine::MemberId = tenure_machine::MemberId(0);
 
-/// The member that is expected at a peer address. The error is for the operator of the caller.
+/// The join token of the member that is expected at a peer address. The error is a message for the
+/// new member's operator.
 pub(crate) fn expected_at(member: &Member<FsDisk>, address: &str) -> Result<JoinToken, String> {
     let live: Vec<&MemberRecord> = member.machine().members().filter(|record| record.is_live()).collect();
     let Some(record) = live.iter().find(|record| *record.peer == *address) else {
@@ -60,7 +63,7 @@ pub(crate) fn expected_at(member: &Member<FsDisk>, address: &str) -> Result<Join
         name: record.name.to_string(),
         peer: record.peer.to_string(),
         cluster: member.machine().cluster(),
-        // It needs no secret, because its record has no digest to compare with.
+        // The token needs no secret, because the member's record has no digest to compare with.
         secret: [0; 16],
         others: others.map(|other| (other.id, other.name.to_string(), other.peer.to_string())).collect(),
         tls: false,
@@ -68,7 +71,7 @@ pub(crate) fn expected_at(member: &Member<FsDisk>, address: &str) -> Result<Join
     })
 }
 
-/// Answers a new member with its token, or with the reason why there is none.
+/// Responds to a new member with its join token, or with the reason for a refusal.
 pub(super) async fn respond(
     shared: &PeersShared,
     identity: PeerIdentity,
@@ -85,7 +88,7 @@ pub(super) async fn respond(
             // While the secret is being changed, the caller may have the secrets in another order.
             let is_known = secrets.all().any(|one| one.invitation(NO_MEMBER, join_token::expiry_of(&proof)) == proof);
             let until = u32::from_be_bytes(join_token::expiry_of(&proof));
-            // Clocks differ, and a proof that lasts long is safe inside TLS.
+            // Accept a day of clock difference: inside TLS, a long-lived proof is safe.
             is_known && u32::from_be_bytes(join_token::expiry_from_now(unix_ms())).abs_diff(until) <= 24 * 60
         }
         None => identity == PeerIdentity::Unchecked,
@@ -139,7 +142,8 @@ pub(crate) async fn request_token(config: &Config) -> Result<String, StartError>
     }
 }
 
-/// `tls` has the name in the certificates of all members, unless they name their hosts.
+/// Requests the token from one member. `tls` includes the server name that all member certificates
+/// share, or `None` if they name their hosts.
 async fn request_token_from(
     tls: Option<&(Arc<ClientConfig>, Option<&str>)>,
     address: &str,

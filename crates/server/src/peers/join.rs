@@ -1,10 +1,10 @@
-//! How a new member gets the cluster secret: it shows the secret of its join token to another
+//! How a new member gets the cluster secret: it presents the secret of its join token to another
 //! member.
 //!
-//! The new member only talks to a member whose certificate is signed by the authority that the
-//! token names, so an attacker in between learns neither secret. A token is refused once its member
-//! has joined or was removed, or when it has expired; both sides get the reason. Until then it is
-//! as good as a key: the first who uses it becomes the member.
+//! The new member only talks to a member whose certificate is signed by the authority in the token,
+//! so a man in the middle learns neither secret. A token is refused once its member has joined or
+//! was removed, or when it has expired; both sides get the reason. Until then it is a bearer
+//! credential: the first process to use it becomes the member.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,13 +22,13 @@ use super::{DisconnectReason, PeerEvent, PeersShared, frame};
 use crate::certs::authority::{MEMBER_NAME, Secrets};
 use crate::peers::join_token::{self, JoinToken};
 
-/// The timeout for one member of the token, from the first packet to the response.
+/// The timeout for a join request to one member, from the first packet to the response.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Answers a request to join: with the secrets of the cluster, or with the reason for a refusal.
+/// Responds to a join request with the cluster secrets, or with the reason for a refusal.
 pub(super) async fn admit(
     shared: &PeersShared,
     identity: PeerIdentity,
@@ -68,8 +68,8 @@ fn check_token<'a>(
     };
     let name = &record.name;
     let refuse = |reason: String| Err(PeerRefusal { fatal: true, reason });
-    // This check comes first: without the right secret, a stranger must learn nothing else. The
-    // table has no digest for a member that was added through the etcd API.
+    // Check the secret first, so that a caller without it learns nothing else. The member table has
+    // no digest for a member that was added through the etcd API.
     let expected = match record.join == [0; 32] {
         true => join_digest(&secrets.first().invitation(record.id, join_token::expiry_of(&secret))),
         false => record.join,
@@ -95,7 +95,7 @@ fn request(token: &JoinToken) -> Vec<u8> {
     [&token.member.0.to_le_bytes()[..], &token.secret].concat()
 }
 
-/// Ignores further bytes, which a later release may add.
+/// Parses a join request. Ignores trailing bytes, which a later release may add.
 fn read_request(bytes: &[u8]) -> Option<(MemberId, [u8; 16])> {
     let (member, rest) = bytes.split_first_chunk::<8>()?;
     Some((MemberId(u64::from_le_bytes(*member)), *rest.first_chunk::<16>()?))
@@ -132,7 +132,7 @@ pub(crate) async fn fetch_secrets(token: &JoinToken, send_event: &(impl Fn(PeerE
             tracing::warn!("no member of the join token has accepted this member yet; it keeps trying. {summary}");
             logged = summary;
         }
-        // Members that did not answer have already used up some of the pause.
+        // Members that did not respond have already used up some of the pause.
         tokio::time::sleep(pause.saturating_sub(started.elapsed())).await;
         pause = (pause * 2).min(PAUSE_MAX);
     }

@@ -1,8 +1,9 @@
 //! The join token: one line of text with everything that a new member needs to join.
 //!
-//! After `tenure1-` it is base64 (URL-safe, no padding) of a protobuf message, with the CRC-32C of
-//! the message (little endian) in front. So a token is one word of letters, digits, `-` and `_`,
-//! and a truncated or mistyped token is refused. Later releases must read it, too.
+//! After `tenure1-`, a token is the base64 (URL-safe, no padding) of a protobuf message, preceded
+//! by the message's CRC-32C (little endian). So a token is one word of letters, digits, `-` and
+//! `_`, and a truncated or mistyped token is refused. Later releases must be able to read this
+//! format.
 //!
 //! A token is valid for a day. Its secret begins with the minute at which it expires, so that no
 //! member has to remember that. The cluster only keeps a digest of the secret. Anyone who has the
@@ -18,7 +19,7 @@ use crate::certs::authority::AuthorityKey;
 
 /// Names the format and its version.
 const PREFIX: &str = "tenure1-";
-/// A longer text is something else that was pasted by mistake.
+/// The maximum length of a token. Longer text was pasted by mistake.
 const TEXT_MAX: usize = 64 << 10;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -26,21 +27,21 @@ pub(crate) struct JoinToken {
     pub(crate) cluster_token: String,
     pub(crate) member: MemberId,
     pub(crate) name: String,
-    /// The address under which the other members expect it.
+    /// The peer address at which the other members expect the new member.
     pub(crate) peer: String,
     /// The id of the cluster; zero before it has one.
     pub(crate) cluster: u64,
     pub(crate) secret: [u8; 16],
     /// The existing members: id, name, address.
     pub(crate) others: Vec<(MemberId, String, String)>,
-    /// The members have certificates of the operator, so the new one needs its own.
+    /// True if the members use operator-supplied certificates, so the new member needs one too.
     pub(crate) tls: bool,
-    /// The key by which the new member recognizes the others, which then send it the cluster
-    /// secret.
+    /// The public key with which the new member verifies the existing members, which then send it
+    /// the cluster secret.
     pub(crate) authority: Option<AuthorityKey>,
 }
 
-/// True if the members that a join token names have certificates of the operator. False for an
+/// True if the members that a join token names use operator-supplied certificates. False for an
 /// invalid token.
 pub fn join_needs_tls(token: &str) -> bool {
     JoinToken::decode(token).is_ok_and(|token| token.tls)
@@ -50,12 +51,13 @@ const MINUTE_MS: u64 = 60_000;
 /// How long a token can be used.
 const LIFETIME_MINUTES: u64 = 24 * 60;
 
-/// The beginning of the secret of a token that is made now.
+/// The expiry minute of a token that is issued now. It forms the first four bytes of the token's
+/// secret.
 pub(crate) fn expiry_from_now(now_ms: u64) -> [u8; 4] {
     u32::try_from(now_ms / MINUTE_MS + LIFETIME_MINUTES).unwrap_or(u32::MAX).to_be_bytes()
 }
 
-/// The beginning of a secret: the minute at which it expires.
+/// The expiry minute in the first four bytes of a token's secret.
 pub(crate) fn expiry_of(secret: &[u8; 16]) -> [u8; 4] {
     let [a, b, c, d, ..] = *secret;
     [a, b, c, d]
@@ -171,7 +173,7 @@ impl JoinToken {
         })
     }
 
-    /// What the token says to the member that joins.
+    /// The join settings for the new member's replica.
     pub(crate) fn join(&self) -> Join {
         Join { cluster: self.cluster, secret: self.secret, peers: self.others.clone() }
     }

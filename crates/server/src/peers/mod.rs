@@ -2,26 +2,27 @@
 //! or certificates.
 //!
 //! Each member dials every other one, and sends only on connections that it dialled. So a pair of
-//! members has two connections for messages. Pieces of snapshots go over a third and a fourth,
-//! which are dialled when there is something to send and closed when they are idle.
+//! members has two connections for messages. Snapshot chunks use a third and a fourth, which are
+//! dialled when there is something to send and closed when they are idle.
 //!
-//! What the owner of the member can rely on:
+//! Guarantees for the driver, which receives the events of this module:
 //!
-//! - Frames are received and sent only after the owner has accepted the hello of the other side.
+//! - Frames are received and sent only after the driver has accepted the peer's hello.
 //! - The frames of one connection arrive in order, whole, and at most once. Frames can be lost, and
-//!   a new connection may bring them in another order.
+//!   may be reordered across connections.
 //! - `send` never waits. If the queue is full, it drops the new frame.
-//! - `Closed` is reported for each message connection that ends, with the number that is left to
-//!   the same process of the peer. The end of a process is reported as soon as the system notices
-//!   it. `Closed` with none left never comes between the check of a hello and its connection.
-//! - Large transfers delay only other large transfers. Each connection has a limit of bytes that
-//!   the owner has not dealt with yet, and is not read beyond it.
-//! - Strangers cannot keep members out. Each member has places of its own, and among connections
-//!   that have not identified themselves, the silent ones make room for new ones.
+//! - `Closed` is reported for each message connection that ends, with the number of remaining
+//!   connections to the same peer process. The end of a process is reported as soon as the kernel
+//!   notices it. `Closed` with no remaining connections is never reported between the check of a
+//!   hello and its connection.
+//! - Large transfers delay only other large transfers. Each connection has a limit on the bytes
+//!   that the driver has not processed yet, and is not read beyond it.
+//! - Unidentified connections cannot lock members out. Each member has reserved slots, and among
+//!   unidentified connections, the silent ones are evicted for new ones.
 //!
-//! If the network is cut silently, the heartbeats of the members notice it first. The system gives
-//! up the connection after some seconds, so that a new one is made once the network is back.
-//! Without TLS, members do not prove who they are: every hello is believed.
+//! If the network fails silently, the members' heartbeats detect it first. The kernel drops the
+//! connection after some seconds, so that a new one is made once the network is back. Without TLS,
+//! members do not prove their identity: every hello is trusted.
 
 mod accept;
 mod dial;
@@ -57,8 +58,8 @@ use crate::lock;
 pub(crate) use join::fetch_secrets;
 pub(crate) use tls::{CERT_LIFETIME, PeerTls};
 
-/// Events and questions for the owner of the member. If the owner drops a reply, the connection
-/// that waits for it ends.
+/// Events and requests for the driver. If the driver drops a reply sender, the connection that
+/// waits for the reply is closed.
 pub(crate) enum PeerEvent {
     /// A connection is about to be dialled, and needs this member's hello.
     OwnHello { reply: oneshot::Sender<Hello> },
@@ -72,14 +73,14 @@ pub(crate) enum PeerEvent {
     Refused { by: MemberId, refusal: PeerRefusal },
     /// A new member wants to join as `member`. The reply is its record in the table of members.
     Joining { member: MemberId, reply: oneshot::Sender<Option<MemberRecord>> },
-    /// A new member at this peer address asks which member it is. The error says why none is
+    /// A new member at this peer address requests its identity. The error explains why no member is
     /// expected there.
     Invite { address: String, reply: oneshot::Sender<Result<join_token::JoinToken, String>> },
     /// The frames of one read. The next read may have to wait until the credit is dropped.
     Frames { from: MemberId, boot: u64, lane: Lane, frames: Vec<Bytes>, credit: Credit },
 }
 
-/// A part of a connection's limit. The owner drops it after it has dealt with the frames.
+/// Flow control credit of a connection. The driver drops it after it has processed the frames.
 pub(crate) struct Credit {
     _permit: OwnedSemaphorePermit,
 }
@@ -99,9 +100,9 @@ pub(crate) struct LinkStats {
     pub(crate) address: String,
     /// This member can send messages to the peer.
     pub(crate) is_connected: bool,
-    /// How long it has been connected.
+    /// How long the peer has been connected.
     pub(crate) connected_for: Duration,
-    /// Why it is not connected; empty while it is.
+    /// Why the peer is disconnected; empty while it is connected.
     pub(crate) last_error: String,
     pub(crate) messages: LaneStats,
     pub(crate) bulk: LaneStats,
@@ -115,9 +116,9 @@ pub(crate) struct LaneStats {
     pub(crate) sent_bytes: u64,
     pub(crate) received_frames: u64,
     pub(crate) received_bytes: u64,
-    /// Because the queue was full.
+    /// Frames dropped because the queue was full.
     pub(crate) dropped_full: u64,
-    /// Because there was no connection.
+    /// Frames dropped because there was no connection.
     pub(crate) dropped_down: u64,
     pub(crate) queued_bytes: usize,
 }
@@ -127,15 +128,15 @@ pub(crate) struct PeerStats {
     pub(crate) links: Vec<LinkStats>,
     /// Open connections that other members dialled.
     pub(crate) inbound: usize,
-    /// Connections that did not identify themselves and had to make room for others.
+    /// Unidentified connections that were evicted by newer ones.
     pub(crate) inbound_excess: u64,
-    /// Frames to a member that is not known here.
+    /// Frames dropped because their recipient is not a known peer.
     pub(crate) dropped_unknown: u64,
 }
 
 impl Peers {
-    /// Starts to listen, and dials no member yet. `send_event` is called from tasks of the runtime
-    /// and while a lock is held: it must neither wait nor call back.
+    /// Starts to listen, and dials no member yet. `send_event` is called from runtime tasks and
+    /// while a lock is held, so it must neither block nor call back into this module.
     pub(crate) fn start(
         listener: TcpListener,
         tls: Option<Arc<PeerTls>>,
@@ -163,9 +164,8 @@ impl Peers {
     }
 
     /// Sets the members to dial: id, name and each `host:port` where the member may be, best first.
-    /// This member itself is not in the list. A connection is replaced only if an address other
-    /// than its own has become the best one. Connections with members that are no longer listed
-    /// end.
+    /// This member itself is not in the list. A connection is replaced only if a different address
+    /// has become the best one. Connections with members that are no longer listed are closed.
     pub(crate) fn set_peers(&self, peers: Vec<(MemberId, String, Vec<String>)>) {
         let shared = &self.shared;
         let mut links = lock(&shared.links);
@@ -182,12 +182,13 @@ impl Peers {
             if links.get(&member).is_some_and(|link| link.name == name && link.update_addresses(&addresses)) {
                 continue;
             }
-            // The old link ends with its tasks.
+            // Dropping the old link aborts its tasks.
             links.insert(member, PeerLink::start(shared, member, name, addresses));
         }
     }
 
-    /// Ends the connections of a member that has sent an impossible message. It may connect again.
+    /// Closes the connections of a member that has sent an invalid message. The member may
+    /// reconnect.
     pub(crate) fn disconnect(&self, member: MemberId, reason: &str) {
         let mut accepted = lock(&self.shared.accepted);
         let removed: Vec<_> = accepted.extract_if(.., |(id, _), _| *id == member).collect();
@@ -219,14 +220,14 @@ impl Peers {
         }
     }
 
-    /// Sends what is queued, if that is quick, and closes everything.
+    /// Waits briefly for queued messages to be sent, then closes all connections.
     pub(crate) async fn stop(&self) {
         let shared = &self.shared;
         let deadline = Instant::now() + shared.limits.flush_timeout;
         while lock(&shared.links).values().any(PeerLink::has_unsent) && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        // Under the lock, so that no link is added afterwards.
+        // Set the flag under the lock, so that no link is added afterwards.
         let links = {
             let mut links = lock(&shared.links);
             shared.is_stopping.send_replace(true);
@@ -261,8 +262,8 @@ impl PeerLink {
         Self { name, messages, bulk, tasks }
     }
 
-    /// Takes new addresses. Returns false if a new connection must be made, because another address
-    /// has become the best one.
+    /// Updates the peer's addresses. Returns false if a new connection must be made, because
+    /// another address has become the best one.
     fn update_addresses(&self, addresses: &[String]) -> bool {
         {
             let state = lock(&self.messages.state);
@@ -289,7 +290,7 @@ impl PeerLink {
         }
     }
 
-    /// True if there is a connection and something that waits for it.
+    /// True if the message lane is connected and has queued frames.
     fn has_unsent(&self) -> bool {
         self.messages.is_connected() && self.messages.queue.bytes() > 0
     }
@@ -311,22 +312,23 @@ impl PeerLink {
     }
 }
 
-/// Sizes and timeouts. They are not settings, but tests change them.
+/// Sizes and timeouts of peer connections. Only tests change them.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerLimits {
-    /// The limit of connections that have not identified themselves. Members have places of their
-    /// own: one for each lane.
+    /// The maximum number of unidentified connections. Members have reserved slots: one for each
+    /// lane.
     unidentified_max: usize,
     queue_bytes: usize,
-    /// Bytes of one connection that the owner has not dealt with yet.
+    /// The maximum bytes of one connection that the driver has not processed yet.
     messages_window: usize,
     bulk_window: usize,
     /// How long a new connection may be silent.
     silence: Duration,
     handshake: Duration,
     bulk_idle: Duration,
-    /// The kernel gives up a message connection after this time without an acknowledgement. With a
-    /// longer time, its retries after a cut are so far apart that reconnecting is slow.
+    /// The kernel drops a message connection after this time without an acknowledgement. With a
+    /// longer time, its retransmissions after a network failure are so infrequent that reconnecting
+    /// is slow.
     unacknowledged: Duration,
     /// How long a stop waits for queued messages to be sent.
     flush_timeout: Duration,
@@ -352,13 +354,13 @@ struct PeersShared {
     send_event: Box<dyn Fn(PeerEvent) + Send + Sync>,
     tls: Option<Arc<PeerTls>>,
     limits: PeerLimits,
-    /// `set_peers` is called from a thread outside the runtime.
+    /// The runtime for link tasks, because `set_peers` is called from a thread outside the runtime.
     runtime: tokio::runtime::Handle,
     links: Mutex<BTreeMap<MemberId, PeerLink>>,
-    /// Message connections of each process of a peer, and all whose hello is being checked.
+    /// The connection count of each peer process, by member and boot id.
     processes: Mutex<BTreeMap<(MemberId, u64), PeerProcess>>,
-    /// Ends the last accepted connection for each lane of a peer: with a reason, or if it is
-    /// dropped because there is a newer one.
+    /// For each peer and lane, the sender that closes the last accepted connection: by sending a
+    /// reason, or by being dropped when a newer connection replaces it.
     accepted: Mutex<BTreeMap<(MemberId, Lane), oneshot::Sender<String>>>,
     /// Problems of accepted connections that were logged, and when.
     logged: Mutex<BTreeMap<(IpAddr, String), Instant>>,
@@ -371,9 +373,9 @@ struct PeersShared {
 
 #[derive(Default)]
 struct PeerProcess {
-    /// Open message connections, and all whose hello is being checked.
+    /// The number of open message connections, plus connections whose hello is being checked.
     connections: usize,
-    /// The owner may believe that it is connected with this process.
+    /// The driver may have accepted a hello from this process, and so may consider it connected.
     was_greeted: bool,
 }
 
@@ -391,8 +393,8 @@ impl PeersShared {
         receiver.await.map_err(|_| DisconnectReason::Stopping)
     }
 
-    /// Asks the owner to check a hello. The connection counts from before the question until
-    /// `ConnectionGuard` is dropped.
+    /// Asks the driver to check a hello. The connection is counted from before that request until
+    /// the returned guard is dropped.
     async fn greet(self: &Arc<Self>, hello: Hello, lane: Lane) -> Result<(ConnectionGuard, Hello), DisconnectReason> {
         let mut guard = ConnectionGuard::new(self.clone(), hello.member, hello.boot);
         guard.state = GuardState::Greeted;
@@ -421,9 +423,9 @@ struct ConnectionGuard {
 #[derive(Clone, Copy, PartialEq)]
 enum GuardState {
     Refused,
-    /// The owner was asked, and may have accepted the hello.
+    /// The hello was sent to the driver, which may have accepted it.
     Greeted,
-    /// A message connection that the owner has accepted.
+    /// A message connection that the driver has accepted.
     Open,
 }
 
@@ -447,7 +449,8 @@ impl Drop for ConnectionGuard {
         }
         if self.state == GuardState::Open || (left == 0 && was_greeted) {
             let (member, boot) = self.process;
-            // Under the lock, so that the owner gets this event before it checks the next hello.
+            // Send under the lock, so that the driver gets this event before it checks the next
+            // hello.
             self.shared.send_event(PeerEvent::Closed { member, boot, left });
         }
     }
@@ -468,7 +471,7 @@ enum DisconnectReason {
     Frame(#[from] FrameError),
     #[error("{0}")]
     Unreachable(String),
-    /// Some attempts ended with a timeout.
+    /// Connecting failed, and some attempts timed out.
     #[error("{0}")]
     Connect(String),
     #[error("no greeting within {0:?}")]
@@ -492,9 +495,9 @@ trait PeerStream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> PeerStream for S {}
 type BoxStream = Box<dyn PeerStream>;
 
-/// Corrects the addresses in a hello, given the address that the peer speaks from. A peer that
-/// listens on all interfaces does not know by which address it is reached, and its loopback address
-/// leads to another machine.
+/// Corrects the addresses in a hello, given the connection's source address. A peer that listens on
+/// all interfaces does not know by which address it is reached, and its loopback address is useless
+/// on another machine.
 fn correct_addresses(hello: &mut Hello, from: SocketAddr) {
     let ip = from.ip().to_canonical();
     if !ip.is_loopback() {

@@ -11,11 +11,11 @@ use tokio::sync::Notify;
 
 use crate::lock;
 
-/// One part in this many of the room is reserved for frames of at most `SMALL_LEN`: heartbeats and
-/// votes.
+/// The queue's capacity divided by this number is reserved for frames of at most `SMALL_LEN`:
+/// heartbeats and votes.
 const SMALL_RESERVE_DIVISOR: usize = 8;
 const SMALL_LEN: usize = 512;
-/// What a frame takes besides its bytes.
+/// The memory overhead of a queued frame, besides its bytes.
 const FRAME_OVERHEAD: usize = 64;
 
 pub(super) struct FrameQueue {
@@ -23,7 +23,7 @@ pub(super) struct FrameQueue {
     wake: Notify,
     bytes_max: usize,
     pub(super) dropped_full: AtomicU64,
-    /// Dropped while there was no connection.
+    /// The number of frames dropped while there was no connection.
     pub(super) dropped_down: AtomicU64,
 }
 
@@ -80,7 +80,7 @@ impl FrameQueue {
         }
     }
 
-    /// Takes all waiting frames. Their room is free again after `written`.
+    /// Takes all queued frames. They count against the limit until `written` is called.
     pub(super) fn take(&self) -> Vec<Vec<u8>> {
         std::mem::take(&mut lock(&self.inner).frames)
     }

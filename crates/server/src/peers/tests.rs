@@ -1,4 +1,4 @@
-//! Members that talk to each other over loopback, and what strangers and broken peers do to them.
+//! Tests of peer connections over loopback, including unidentified and misbehaving peers.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 
-/// Ends a test that hangs.
+/// The timeout that ends a hanging test.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -23,7 +23,7 @@ fn checks_time_limits() -> bool {
     std::env::var_os("TENURE_TIME_LIMITS").is_some_and(|value| value == "1")
 }
 
-/// An address for a node. While the socket is open, the system gives its port to no other socket.
+/// Reserves an address for a member. While the socket is open, no other socket gets its port.
 fn reserve() -> (String, tokio::net::TcpSocket) {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();
@@ -31,7 +31,7 @@ fn reserve() -> (String, tokio::net::TcpSocket) {
     (socket.local_addr().unwrap().to_string(), socket)
 }
 
-/// The events that a node's owner has received.
+/// An event that a member's fake driver has received.
 #[derive(Debug, PartialEq)]
 enum RecordedEvent {
     Greeted { member: u64, boot: u64, lane: Lane },
@@ -39,14 +39,14 @@ enum RecordedEvent {
     Refused { by: u64, reason: String },
 }
 
-/// An owner that accepts every hello unless the test changes that, and records everything.
+/// A fake driver that records all events, and accepts every hello unless the test changes that.
 #[derive(Default)]
 struct FakeDriver {
     hello: Mutex<Hello>,
     refuses: Mutex<Option<PeerRefusal>>,
     events: Mutex<VecDeque<(RecordedEvent, Instant)>>,
     received: Mutex<Vec<(u64, Lane, Bytes)>>,
-    /// Credits that a slow owner still holds.
+    /// Flow control credits that a slow driver still holds.
     held: Mutex<Vec<Credit>>,
     holds_bulk: AtomicBool,
     holds_messages: AtomicBool,
@@ -164,7 +164,7 @@ async fn until(mut holds: impl FnMut() -> bool, description: &str) {
     }
 }
 
-/// A stranger's connection, or a peer played by the test.
+/// A raw connection, with which the test acts as an outsider or as a peer.
 struct RawConnection(TcpStream);
 
 impl RawConnection {
@@ -190,7 +190,7 @@ impl RawConnection {
     }
 
     async fn write(&mut self, bytes: &[u8]) {
-        // The other side may have hung up already.
+        // The other side may have closed the connection already.
         let _ = self.0.write_all(bytes).await;
     }
 
@@ -214,7 +214,7 @@ async fn three_members_exchange_frames_in_order_on_both_lanes() {
         for to in nodes.iter().filter(|to| to.id != from.id) {
             from.connected(to.id).await;
             for n in 0..1000u32 {
-                // Some are empty, some short, and some too long to be collected.
+                // Some messages are empty, some short, and some too long to be buffered.
                 let mut message = n.to_le_bytes().to_vec();
                 message.resize(4 + [0, 100, 20_000][n as usize % 3], n as u8);
                 assert!(from.send(to, Lane::Messages, &message));
@@ -327,7 +327,8 @@ async fn hold(to: SocketAddr) {
 
 #[tokio::test]
 async fn silent_connections_lock_no_member_out() {
-    // There are fewer places than strangers, and no timeout frees one, so some have to make room.
+    // There are fewer slots than silent connections, and no timeout frees one, so some must be
+    // evicted.
     let limits = PeerLimits { unidentified_max: 20, ..generous_limits() };
     let node = TestMember::start_with(1, "127.0.0.1:0", None, limits).await;
     let old = RawConnection::greeting_as(&node, 2, 5).await;
@@ -450,7 +451,7 @@ async fn a_slow_receiver_fills_a_bounded_queue_and_sends_never_block() {
         assert!(a.send(&b, lane, &n.to_le_bytes()), "there is room for a heartbeat");
         sent.push(n);
         assert!(b.driver.count(lane) < sent.len());
-        // The owner continues.
+        // The slow driver resumes.
         holds.store(false, Ordering::Relaxed);
         lock(&b.driver.held).clear();
         until(|| b.driver.count(lane) == sent.len(), "the rest").await;
@@ -465,7 +466,7 @@ async fn a_slow_receiver_fills_a_bounded_queue_and_sends_never_block() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bulk_does_not_delay_messages() {
     let (a, b) = pair().await;
-    // If the owner does not take bulk frames, messages still arrive.
+    // If the driver does not process bulk frames, messages still arrive.
     b.driver.holds_bulk.store(true, Ordering::Relaxed);
     until(|| !a.send(&b, Lane::Bulk, &[7; 1 << 20]), "a full bulk queue").await;
     let mut slowest = Duration::ZERO;
@@ -494,8 +495,7 @@ async fn bulk_does_not_delay_messages() {
     b.peers.stop().await;
 }
 
-/// A node in a runtime of its own. Dropping the runtime closes all sockets, as the end of a process
-/// does.
+/// A member with its own runtime. Dropping the runtime closes all sockets, like a process exit.
 struct Process {
     runtime: tokio::runtime::Runtime,
     node: TestMember,
@@ -532,7 +532,7 @@ async fn a_process_exit_is_reported_at_once_and_its_restart_is_noticed() {
         a.connected(2).await;
         b.node.connected(1).await;
         if boot > 1 {
-            // The address is dialled again, although nothing announced the return.
+            // The address is dialled again, although nothing announced the restart.
             println!("back after {:?}", begun.elapsed());
         }
         until(|| a.send(&b.node, Lane::Messages, b"hello") && b.node.driver.count(Lane::Messages) > 0, "a message")
@@ -663,14 +663,14 @@ mod tls {
         }
         until(|| b.driver.count(Lane::Messages) == 100 && b.driver.count(Lane::Bulk) == 100, "all frames").await;
         assert!(b.driver.received(1, Lane::Bulk).iter().enumerate().all(|(n, frame)| frame[199_999] == n as u8));
-        // An orderly end of TLS counts, too.
+        // An orderly TLS shutdown is reported as a close, too.
         b.peers.stop().await;
         let last = RecordedEvent::Closed { member: 2, boot: 102, left: 0 };
         until(|| a.driver.has(|note| *note == last), "the end").await;
         a.peers.stop().await;
     }
 
-    /// `a` dials `b` and cannot connect.
+    /// Asserts that `a` cannot connect to `b`, with an error that contains `words`.
     async fn assert_cannot_connect(a: TestMember, b: TestMember, words: &str) {
         a.set_peers(&[&b]);
         until(|| a.link(2).last_error.contains(words), words).await;
@@ -881,7 +881,7 @@ mod secret {
         for (second, order) in [(1, [&old, &new]), (2, [&new, &old]), (3, [&new, &new])] {
             for directory in [&in_a, &in_b] {
                 set(directory, order.map(Secrets::to_text).concat(), second);
-                // It also works at every moment in between.
+                // Members can also reconnect at every step of the rotation.
                 a.set_peers(&[]);
                 a.set_peers(&[&b]);
                 a.connected(2).await;
@@ -912,7 +912,7 @@ mod secret {
         }
     }
 
-    /// Joins with the help of `at`, or returns the reason for the refusal.
+    /// Joins through the member `at`, or returns the reason for the refusal.
     async fn join(at: &TestMember, secrets: &Secrets, member: u64, secret: [u8; 16]) -> Result<Secrets, String> {
         let token = JoinToken {
             cluster_token: "t".to_owned(),

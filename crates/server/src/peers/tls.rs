@@ -1,20 +1,20 @@
 //! Mutual TLS between members, with certificates of the cluster's own authority or of the operator.
 //!
-//! Both sides of a connection show a certificate:
+//! Both sides of a connection present a certificate:
 //!
 //! - With the cluster's own authority, it must belong to the very member that the hello names.
 //!   Members renew these certificates at each start and long before they expire.
 //! - With the operator's CA, it must name the host that was dialled (a DNS name or an IP address).
-//!   It does not say which member it belongs to. Anyone with a certificate of that CA can pretend
-//!   to be any member, so the CA must be used for this cluster only. A certificate must allow use
-//!   as server and as client, or not restrict its use.
+//!   It does not identify the member. Anyone with a certificate from that CA can impersonate any
+//!   member, so the CA must be used for this cluster only. A certificate must allow use as server
+//!   and as client, or not restrict its use.
 //!
 //! When files change, new connections use them without a restart. If they cannot be used, an error
 //! is logged once, and the old certificates stay in use. An open connection continues after its
 //! certificate has expired.
 //!
-//! While a cluster switches to TLS, a member that has it speaks plain text only with members that
-//! do not, and only until the operator ends that.
+//! While a cluster migrates to TLS, a member with TLS uses plain text only with members that lack
+//! it, and only until the operator ends the migration.
 
 use std::fs;
 use std::io;
@@ -39,17 +39,17 @@ use crate::clock::unix_ms;
 use crate::config::TlsFiles;
 use crate::lock;
 
-/// A certificate is valid for this time before and after it was made, so clocks may differ by as
-/// much.
+/// A self-issued certificate is valid for this long before and after it was issued, so clocks may
+/// differ by as much.
 pub(crate) const CERT_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-/// The fatal alert `insufficient_security`. A member that speaks plain text answers TLS with it, so
-/// that both sides know the reason.
+/// The fatal TLS alert `insufficient_security`. A plain-text member responds to a TLS handshake
+/// with it, so that both sides can report the reason.
 pub(super) const PLAIN_TEXT_ALERT: &[u8] = &[0x15, 3, 3, 0, 2, 2, 71];
 
 #[derive(Debug)]
 enum CertSource {
     Files(TlsFiles),
-    /// The file contains the secrets of the cluster.
+    /// Certificates are issued from the cluster secrets in `file`.
     Secret {
         file: PathBuf,
         member: MemberId,
@@ -69,9 +69,9 @@ pub(crate) struct PeerTls {
 #[derive(Debug)]
 struct LoadedCerts {
     stamps: Vec<Option<SystemTime>>,
-    /// `None` with files of the operator.
+    /// The cluster secrets; `None` with operator-supplied certificates.
     secrets: Option<Secrets>,
-    /// When the certificate was made, since 1970.
+    /// When the certificate was issued, as the time since 1970.
     issued_at: Duration,
     configs: TlsConfigs,
 }
@@ -82,16 +82,16 @@ pub(super) struct TlsConfigs {
     pub(super) dial: Arc<ClientConfig>,
 }
 
-/// What the certificate of the other side says about its identity.
+/// The identity of a peer, according to its certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PeerIdentity {
-    /// It has shown no certificate.
+    /// The peer presented no certificate.
     NoCertificate,
     /// The certificate is from the operator's CA, or the connection does not use TLS: the hello is
-    /// believed.
+    /// trusted.
     Unchecked,
     Member(MemberId),
-    /// It is not the certificate of a member, but of a client, for example.
+    /// The certificate is not a member certificate; for example, it belongs to a client.
     NotAMember,
 }
 
@@ -109,7 +109,7 @@ impl PeerIdentity {
 }
 
 impl PeerTls {
-    /// The error is a message for the operator.
+    /// Loads operator-supplied certificates. The error is a message for the operator.
     pub(crate) fn load(files: TlsFiles) -> Result<Self, String> {
         Self::new(CertSource::Files(files))
     }
@@ -125,7 +125,8 @@ impl PeerTls {
         Ok(Self { source, migration: None, current: Mutex::new(LoadedCerts { stamps, secrets, issued_at, configs }) })
     }
 
-    /// For a member of a cluster that has not used TLS before.
+    /// Accepts plain-text peers while `start_file` exists and `end_file` does not, for a cluster
+    /// that is migrating to TLS.
     pub(crate) fn with_migration(self, start_file: PathBuf, end_file: PathBuf) -> Self {
         Self { migration: Some((start_file, end_file)), ..self }
     }
@@ -140,7 +141,7 @@ impl PeerTls {
         let mut current = lock(&self.current);
         let (stamps, now) = (self.source.stamps(), since_1970());
         let has_changed = stamps != current.stamps;
-        // A clock that was corrected also makes the certificate too old.
+        // Also renew the certificate if the clock was set far back.
         let is_old = match self.source {
             CertSource::Files(_) => false,
             CertSource::Secret { lifetime, .. } => now.abs_diff(current.issued_at) >= lifetime / 3,
@@ -148,7 +149,8 @@ impl PeerTls {
         if !has_changed && !is_old {
             return current.configs.clone();
         }
-        // Even if the new files cannot be used: they are tried again after their next change.
+        // Record the timestamps even if the new files are unusable: they are tried again after
+        // their next change.
         current.stamps = stamps;
         let mut failure = None;
         if has_changed {
@@ -276,7 +278,7 @@ impl CertSource {
     }
 }
 
-/// The error is a message for the operator.
+/// Reads the cluster secrets from a file. The error is a message for the operator.
 fn read_secrets(file: &Path) -> Result<Secrets, String> {
     let text = fs::read_to_string(file).map_err(|error| format!("{} cannot be read: {error}", file.display()))?;
     Secrets::parse(&text).map_err(|reason| format!("{}: {reason}", file.display()))
@@ -291,7 +293,8 @@ pub(super) fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
-/// `allows_anonymous`: also accept connections without a certificate, which can only ask to join.
+/// Builds the TLS configurations. With `allows_anonymous`, connections without a certificate are
+/// accepted too, but can only request to join.
 fn configs(
     roots: Arc<RootCertStore>,
     revoked: RevocationList,
@@ -324,8 +327,8 @@ fn configs(
     Ok(TlsConfigs { accept: Arc::new(accept), dial: Arc::new(dial) })
 }
 
-/// For a new member, which has no certificate yet. It recognizes the cluster by the public half of
-/// its key, or by several keys while the secret is being changed.
+/// The TLS configuration for a new member, which has no certificate yet. It verifies the cluster by
+/// the authority's public key, or by several keys during a secret rotation.
 pub(super) fn join_config(keys: &[AuthorityKey]) -> Result<Arc<ClientConfig>, Error> {
     let mut dial = ClientConfig::builder_with_provider(Arc::new(default_provider()))
         .with_protocol_versions(&[&TLS13])?

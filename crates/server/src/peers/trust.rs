@@ -9,7 +9,7 @@
 //! 4. the secret that the members of a join token send
 //! 5. a new secret, if this is the only member
 //!
-//! Otherwise members speak plain text, which leaves this machine only with `--insecure`.
+//! Otherwise peers use plain text, which is allowed between machines only with `--insecure`.
 //!
 //! If the members of a cluster that speaks plain text are given a secret, they switch to TLS one by
 //! one. A member with the secret speaks TLS with others that have it, and plain text with the rest,
@@ -35,7 +35,7 @@ use crate::peers::{CERT_LIFETIME, PeerEvent, PeerTls, fetch_secrets};
 use crate::{Config, StartError};
 
 const FILE: &str = "cluster-secret";
-/// Files that begin with a dot are ignored by the member.
+/// The temporary file for writing the secret. The replica ignores files that begin with a dot.
 const TEMPORARY: &str = ".cluster-secret.tmp";
 /// While this file is in the data directory, members may also speak plain text.
 const MIGRATION_FILE: &str = "members-without-tls";
@@ -43,7 +43,7 @@ const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const NEW_SECRET_HINT: &str = ". If you have no copy: this is the only member, so delete the file, and it makes a new secret. \
     Logins and certificates that were made with the old one become invalid";
 
-/// What flags and data directory specify.
+/// The source of peer authentication that the flags and the data directory specify.
 #[derive(Debug)]
 pub(crate) enum TrustSource {
     Files(TlsFiles),
@@ -54,7 +54,7 @@ pub(crate) enum TrustSource {
     Nothing,
 }
 
-/// How connections are secured.
+/// How peer connections are secured.
 pub(crate) enum PeerSecurity {
     Plain,
     Tls(Arc<PeerTls>),
@@ -88,7 +88,7 @@ impl TrustSource {
         !matches!(self, Self::Nothing)
     }
 
-    /// True if this member has spoken plain text with others, and has been given a secret since.
+    /// True if this member has used plain text with its peers, and has been given a secret since.
     pub(crate) fn is_migrating(&self, config: &Config, is_new: bool) -> bool {
         match self {
             Self::Configured(_) if !path(config).exists() => !is_new,
@@ -97,7 +97,8 @@ impl TrustSource {
         }
     }
 
-    /// Call this once the directory is known to belong to this member.
+    /// Stores or generates the secret, and decides how peer connections are secured. Call this once
+    /// the directory is known to belong to this member.
     pub(crate) fn resolve(
         self,
         config: &Config,
@@ -106,8 +107,8 @@ impl TrustSource {
         is_migrating: bool,
     ) -> Result<PeerSecurity, StartError> {
         if is_migrating && !is_alone {
-            // This comes before the secret: otherwise the next start would assume that the secret
-            // has always been there.
+            // Write the migration file before the secret: after a crash in between, the next start
+            // would otherwise assume that the cluster has always used TLS.
             let written = std::fs::write(config.data_dir.join(MIGRATION_FILE), "");
             written.map_err(|error| StartError::Secret(cannot_store(config, &error)))?;
         }
@@ -128,8 +129,8 @@ impl TrustSource {
             store(config, &secrets).map_err(|error| StartError::Secret(cannot_store(config, &error)))?;
         }
         tls(config, member).map(PeerSecurity::Tls).map_err(|reason| {
-            // Without the file, a member of a group would speak plain text. And if the file cannot
-            // be read, the secret in it may be intact.
+            // Only advise a single member to delete a readable file. A member of a larger cluster
+            // would fall back to plain text, and an unreadable file may hold an intact secret.
             let can_make_one = is_alone && std::fs::read(path(config)).is_ok();
             StartError::Secret(if can_make_one { reason + NEW_SECRET_HINT } else { reason })
         })

@@ -1,22 +1,23 @@
-//! JSON Schema, for the contents of configurations.
+//! JSON Schema validation, for configuration content.
 //!
-//! This is our own implementation, because every published validator runs until it is finished. A
-//! schema of 1 KB can keep it busy forever, and a thread cannot be cancelled. This one counts its
-//! steps and stops. It also builds in a tenth of the time that `jsonschema` and its 35 crates took.
+//! This is a custom implementation, because published validators have no limit on their work. A
+//! schema of 1 KB can keep one busy forever, and a thread cannot be cancelled. This validator
+//! counts its steps and stops at a limit. It also builds in a tenth of the time that `jsonschema`
+//! and its 35 crates took.
 //!
-//! - A check ends after [`STEPS_MAX`] steps, whatever schema and content are. So it takes a
-//!   fraction of a second at most, and has the same result on every machine.
+//! - A check ends after [`STEPS_MAX`] steps, for any schema and content. So it takes a fraction of
+//!   a second at most, and has the same result on every machine.
 //! - Nothing is fetched or read. A `$ref` can only point into the schema itself.
-//! - Patterns run in linear time. Their steps are counted too, and the work of reading them is
+//! - Patterns run in linear time. Their steps are counted too, and the work of compiling them is
 //!   limited.
-//! - The rules are those of the official test suite for 2020-12. `cargo xtask test` fetches it
-//!   with pip, and runs it.
+//! - The rules are those of the official test suite for 2020-12. `cargo xtask test` fetches it with
+//!   pip, and runs it.
 //!
-//! Schemas for older drafts are read by the same rules. What has another form in 2020-12, such as a
-//! list in `items`, is refused. So are several `$dynamicAnchor` with one name.
+//! Schemas for older drafts are read by the same rules. Constructs whose form has changed in
+//! 2020-12, such as a list in `items`, are rejected. So are several `$dynamicAnchor` with one name.
 //!
-//! As in 2020-12, `format`, `contentEncoding` and `contentMediaType` are only notes for readers and
-//! check nothing: use `pattern`. Patterns have no look-around and no back references.
+//! As in 2020-12, `format`, `contentEncoding` and `contentMediaType` are only annotations and
+//! validate nothing: use `pattern`. Patterns support neither look-around nor backreferences.
 
 mod pattern;
 mod read;
@@ -26,30 +27,30 @@ use std::fmt;
 
 pub(crate) use self::read::Schema;
 
-/// A step is about as much work as comparing two numbers. The longest content has 256 KiB, so at
-/// most about 100,000 values, and each may take dozens of steps.
+/// The step limit of one check. A step is about as much work as comparing two numbers. Content has
+/// at most 256 KiB, or about 100,000 values, so each value may take dozens of steps.
 const STEPS_MAX: u64 = 5_000_000;
 
 /// The stack that a check needs: [`run::DEPTH_MAX`] levels of a few KiB each.
 pub(crate) const STACK_BYTES: usize = 16 << 20;
 
-/// What is wrong, and where: a JSON pointer into the schema or into the content.
+/// A problem and its location: a JSON pointer into the schema or into the content.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Violation {
     pub(crate) at: String,
     pub(crate) problem: String,
 }
 
-/// Why a content was refused.
+/// Why content was rejected.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ValidationError {
-    /// The content is wrong.
+    /// The content does not match the schema.
     Content(Violation),
     /// The check would take more work than is allowed.
     Schema(LimitExceeded),
 }
 
-/// A check that was stopped.
+/// The limit that stopped a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LimitExceeded {
     Steps,
@@ -75,7 +76,7 @@ impl Regex {
         pattern::Pattern::read(text, &mut 2_000).map(Self)
     }
 
-    /// Whether it matches somewhere in the text.
+    /// Whether the regular expression matches anywhere in `text`.
     pub(crate) fn is_match(&self, text: &str) -> Result<bool, String> {
         self.0
             .is_match(text, &mut StepBudget::new(100_000))
@@ -85,7 +86,7 @@ impl Regex {
 
 /// The work that a check may still do.
 struct StepBudget {
-    /// Counted in quarters of a step.
+    /// The remaining work, in quarters of a step.
     remaining: u64,
 }
 
@@ -98,7 +99,7 @@ impl StepBudget {
         self.take_quarters(4 * count)
     }
 
-    /// For patterns, whose steps are smaller.
+    /// Takes quarter steps, for pattern matching, whose steps are cheaper.
     fn take_quarters(&mut self, count: usize) -> Result<(), LimitExceeded> {
         self.remaining = self.remaining.checked_sub(count as u64).ok_or(LimitExceeded::Steps)?;
         Ok(())
@@ -184,12 +185,12 @@ mod tests {
         refused(json!({"pattern": "(?=a)b"}), "/pattern");
         refused(json!({"pattern": "(((((a{1,100}){1,100}){1,100}){1,100}){1,100})"}), "/pattern");
         refused(json!({"patternProperties": {"(": true}}), "/patternProperties/(");
-        // These are short, but take milliseconds to read.
+        // These patterns are short, but take milliseconds to compile.
         refused(json!({"pattern": format!("(?i){}", "[!-\u{10fffe}]".repeat(100))}), "/pattern");
         refused(json!({"pattern": format!("[{}]", r"\pL".repeat(2_000))}), "/pattern");
     }
 
-    /// Schemas that double in size, schemas with circles, and comparisons of all values with all.
+    /// Covers schemas that grow exponentially, cyclic schemas, and quadratic comparisons.
     #[test]
     fn every_check_terminates() {
         let doubling = |keyword: &str, last: Value| {
@@ -213,7 +214,7 @@ mod tests {
             |keyword: Value| json!({"$defs": {"a": keyword}, "allOf": vec![json!({"$ref": "#/$defs/a"}); 2_000]});
         assert_eq!(check(&again(json!({"uniqueItems": true})), &json!(many)), spent);
         assert_eq!(check(&again(json!({"enum": [many]})), &json!(many)), spent);
-        // A new attempt begins at every character.
+        // An unanchored pattern starts a new match attempt at every character.
         let long = json!("a".repeat(200_000));
         assert_eq!(check(&json!({"pattern": "(a{1,500}){1,5}b"}), &long), spent);
         let refused = check(&json!({"pattern": "^(a+)+$"}), &json!(format!("{}b", "a".repeat(5_000))));
@@ -225,8 +226,8 @@ mod tests {
         assert_eq!(check(&tree, &deep), Ok(()));
     }
 
-    /// Runs github.com/json-schema-org/JSON-Schema-Test-Suite. This leaves out optional parts,
-    /// and schemas that refer to others on the network, because nothing is fetched.
+    /// Runs github.com/json-schema-org/JSON-Schema-Test-Suite, except for its optional parts and
+    /// for schemas with remote references, because nothing is fetched.
     #[test]
     #[ignore = "needs Python"]
     fn the_official_suite() {

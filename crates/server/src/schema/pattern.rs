@@ -1,8 +1,8 @@
 //! Regular expressions in a schema: JavaScript's syntax, matched in linear time, with counted
 //! steps.
 //!
-//! `regex-syntax` reads the syntax. The matcher is Thompson's: it follows all paths through the
-//! pattern together, one character at a time, and never goes back.
+//! `regex-syntax` parses the pattern. The matcher is a Thompson NFA simulation: it follows all
+//! paths through the pattern together, one character at a time, and never backtracks.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -13,13 +13,13 @@ use regex_syntax::hir::{Class, Hir, HirKind, Look};
 
 use super::{LimitExceeded, StepBudget};
 
-/// The limit of instructions in all patterns of a schema.
+/// The maximum total number of instructions in all patterns of a schema.
 pub(super) const INSTRUCTIONS_MAX: usize = 50_000;
 const NESTED_MAX: u32 = 100;
-/// What it costs to read a named class, in instructions: it has hundreds of ranges.
+/// The cost, in instructions, of compiling a named Unicode class, which has hundreds of ranges.
 const NAMED_CLASS_COST: usize = 40;
-/// If a pattern ignores case, a class is read character by character. This many characters cost one
-/// instruction.
+/// In a case-insensitive pattern, a class is folded character by character. This many characters
+/// cost one instruction.
 const CHARS_PER_INSTRUCTION: usize = 1_000;
 
 /// The characters that `\s` matches in JavaScript.
@@ -28,7 +28,7 @@ const SPACES: &str = r"\t-\r \x{a0}\x{1680}\x{2000}-\x{200a}\x{2028}\x{2029}\x{2
 #[derive(Debug)]
 enum Instruction {
     Char(char),
-    /// One of the ranges of this class.
+    /// Matches a character in the class with this index.
     Class(usize),
     Assert(Look),
     Split(usize, usize),
@@ -36,17 +36,17 @@ enum Instruction {
     Match,
 }
 
-/// A pattern that was read.
+/// A compiled pattern.
 #[derive(Debug)]
 pub(super) struct Pattern {
     steps: Vec<Instruction>,
     classes: Vec<Box<[(char, char)]>>,
-    /// It can only match at the beginning.
+    /// Whether the pattern can only match at the start of the text.
     is_anchored: bool,
 }
 
 impl Pattern {
-    /// Reads a pattern, and subtracts its instructions from `budget`.
+    /// Compiles a pattern, and subtracts its instructions from `budget`.
     pub(super) fn read(text: &str, budget: &mut usize) -> Result<Self, String> {
         let text = translated(text);
         let parsed = ast::parse::ParserBuilder::new().nest_limit(NESTED_MAX).build().parse(&text);
@@ -70,7 +70,7 @@ impl Pattern {
         let mut before = None;
         loop {
             let after = rest.clone().next();
-            // A match may begin anywhere.
+            // An unanchored match may start at any position.
             if (before.is_none() || !self.is_anchored) && self.follow(&mut now, 0, (before, after), steps)? {
                 return Ok(true);
             }
@@ -96,8 +96,8 @@ impl Pattern {
         }
     }
 
-    /// Adds everything that can be reached from a step without reading a character. Returns true if
-    /// the pattern matches.
+    /// Adds all instructions that are reachable from `from` without consuming a character. Returns
+    /// true if the pattern matches.
     fn follow(
         &self,
         threads: &mut Threads,
@@ -128,10 +128,10 @@ impl Pattern {
     }
 }
 
-/// The steps that wait for the next character.
+/// The NFA threads: the instructions that wait for the next character.
 struct Threads {
     list: Vec<usize>,
-    /// The turn in which each step was last reached.
+    /// The generation in which each instruction was last reached.
     seen: Vec<u32>,
     generation: u32,
     open: Vec<usize>,
@@ -170,12 +170,12 @@ fn holds(assertion: Look, before: Option<char>, after: Option<char>) -> bool {
     }
 }
 
-/// Computes what the classes of a pattern cost before they are read: a few bytes can name every
-/// character.
+/// Estimates the cost of a pattern's classes before they are compiled, because a few bytes can name
+/// every character.
 #[derive(Default)]
 struct ClassCost {
     cost: usize,
-    /// Case is ignored, here or in an earlier part.
+    /// Whether case-insensitive matching is on, here or in an earlier part of the pattern.
     folds: bool,
 }
 
@@ -219,7 +219,8 @@ impl ast::Visitor for ClassCost {
 
 struct Compiler<'r> {
     pattern: Pattern,
-    /// Known classes by their address, so that a repeated class is stored only once.
+    /// The indexes of compiled classes by their address, so that a repeated class is stored only
+    /// once.
     known: HashMap<*const Class, usize>,
     budget: &'r mut usize,
 }

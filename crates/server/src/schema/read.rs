@@ -1,4 +1,4 @@
-//! Reads a schema: turns keywords into rules, and resolves references.
+//! Compiles a schema: turns keywords into rules, and resolves references.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -9,20 +9,20 @@ use super::Violation;
 use super::pattern::{self, Pattern};
 use super::run::{self, order};
 
-/// The limit for addresses, because each reference is compared with those of all schemas.
+/// The maximum length of a URI, because each reference is compared with the URIs of all resources.
 const URI_MAX: usize = 1_024;
 
-/// The position of a schema inside of the whole schema.
+/// The index of a subschema within the compiled schema.
 pub(super) type Id = usize;
 
-/// A schema that was read, with everything that it refers to.
+/// A compiled schema, with all its subschemas.
 #[derive(Debug)]
 pub(crate) struct Schema<'s> {
-    /// The rules of each schema. A rule about values that the others have not evaluated comes last.
+    /// The rules of each subschema. `unevaluatedItems` and `unevaluatedProperties` rules come last.
     pub(super) rules: Vec<Vec<Rule<'s>>>,
 }
 
-/// A schema with an address of its own (`$id`), which may contain others.
+/// A schema with its own URI (`$id`), which may contain subschemas.
 struct Resource<'s> {
     uri: String,
     root: &'s Value,
@@ -33,7 +33,8 @@ struct Resource<'s> {
 pub(super) enum Rule<'s> {
     Never,
     Types(Vec<&'s str>),
-    /// Sorted. `heaviest` is the most that a comparison with one of them may cost.
+    /// `enum` or `const`, with sorted values. `heaviest` is the highest cost of a comparison with
+    /// one of the values.
     Among {
         values: Vec<&'s Value>,
         heaviest: usize,
@@ -134,12 +135,13 @@ struct Reference<'s> {
 struct SchemaCompiler<'s> {
     rules: Vec<Vec<Rule<'s>>>,
     resources: Vec<Resource<'s>>,
-    /// Known schemas by their address, so that each is read only once, and their resources.
+    /// The id and the resource of each compiled subschema, by memory address, so that each is
+    /// compiled only once.
     known: HashMap<*const Value, (Id, usize)>,
     references: Vec<Reference<'s>>,
-    /// Names of schemas that an outer resource could replace.
+    /// The `$dynamicAnchor` names seen so far.
     dynamic: BTreeSet<&'s str>,
-    /// What is left for the instructions of patterns.
+    /// The remaining instruction budget for patterns.
     pattern_budget: usize,
 }
 
@@ -154,7 +156,7 @@ fn violation(at: &str, problem: impl Into<String>) -> Violation {
     Violation { at: at.to_owned(), problem: problem.into() }
 }
 
-/// The JSON pointer to a keyword or name below another place.
+/// Appends a keyword or a name to the JSON pointer `at`.
 fn child_pointer(at: &str, name: &str) -> String {
     format!("{at}/{}", run::escaped(name))
 }
@@ -181,7 +183,7 @@ impl<'s> SchemaCompiler<'s> {
         Ok(id)
     }
 
-    /// Records the names of a schema, and returns the resource that it is in.
+    /// Records the `$id` and the anchors of a schema, and returns the resource that it belongs to.
     fn named(&mut self, schema: &'s Value, id: Id, mut resource: usize, at: &str) -> Result<usize, Violation> {
         let text = |name: &str| schema.get(name).and_then(Value::as_str);
         if schema.get("$schema").is_some() && !text("$schema").is_some_and(|name| name.contains("://json-schema.org/"))
@@ -203,7 +205,8 @@ impl<'s> SchemaCompiler<'s> {
             }
         }
         let (anchor, dynamic) = (text("$anchor"), text("$dynamicAnchor"));
-        // A name that is unique is the same in all scopes, so `$dynamicRef` is just a reference.
+        // A unique dynamic anchor resolves to the same schema in all scopes, so `$dynamicRef` works
+        // like `$ref`.
         if dynamic.is_some_and(|anchor| !self.dynamic.insert(anchor)) {
             return Err(violation(
                 &child_pointer(at, "$dynamicAnchor"),
@@ -269,8 +272,8 @@ impl<'s> SchemaCompiler<'s> {
                 "not" => Rule::Not(self.node(value, resource, at)?),
                 "unevaluatedItems" => Rule::UnevaluatedItems(self.node(value, resource, at)?),
                 "unevaluatedProperties" => Rule::UnevaluatedProperties(self.node(value, resource, at)?),
-                // `format` and unknown keywords are only notes. The remaining ones are read
-                // together below.
+                // `format` and unknown keywords are only annotations. The keywords that depend on
+                // each other are compiled together below.
                 _ => continue,
             };
             rules.push(rule);
@@ -318,7 +321,7 @@ impl<'s> SchemaCompiler<'s> {
         let all = value.as_object().ok_or_else(|| violation(at, "must be an object"))?;
         let read = |(name, needed): (&'s String, &'s Value)| {
             let at = &child_pointer(at, name);
-            // A list of names is short for a schema with `required`.
+            // A list of names is shorthand for a schema with `required`.
             let id = match needed {
                 Value::Array(_) => {
                     self.rules.push(vec![Rule::Required(names(needed, at)?)]);
@@ -395,7 +398,7 @@ impl<'s> SchemaCompiler<'s> {
     }
 }
 
-/// Resolves an address against a base (RFC 3986, section 5.2), without its fragment.
+/// Resolves a URI reference against a base (RFC 3986, section 5.2), without its fragment.
 fn resolve_uri(base: &str, address: &str) -> String {
     let scheme = |text: &str| {
         let end = text.find(|c: char| !c.is_ascii_alphanumeric() && !"+-.".contains(c))?;
@@ -439,7 +442,7 @@ fn resolve_uri(base: &str, address: &str) -> String {
 fn types<'s>(value: &'s Value, at: &str) -> Result<Vec<&'s str>, Violation> {
     const KNOWN: [&str; 7] = ["null", "boolean", "integer", "number", "string", "array", "object"];
     let list = if value.is_string() { vec![value.as_str().unwrap_or_default()] } else { names(value, at)? };
-    // The list is short, because every value is compared with all of it.
+    // Limit the length of the list, because every value is compared with each of its entries.
     let is_known = (1..=KNOWN.len()).contains(&list.len()) && list.iter().all(|name| KNOWN.contains(name));
     if is_known { Ok(list) } else { Err(violation(at, format!("a type must be one of {}", KNOWN.join(", ")))) }
 }

@@ -9,14 +9,14 @@ use super::{LimitExceeded, STEPS_MAX, StepBudget, ValidationError, Violation};
 
 /// The limit of nested schemas, including references. JSON itself is at most 128 levels deep.
 pub(super) const DEPTH_MAX: usize = 1_000;
-/// The steps of a division, which works on the decimal digits of numbers with a fraction.
+/// The cost of a `multipleOf` check in steps. It works on the decimal digits of fractional numbers.
 const DIVISION_STEPS: usize = 10;
-/// An error quotes at most this much of the content, because clients refuse long errors.
+/// An error quotes at most this many characters of the content, because clients reject long errors.
 const QUOTED_CHARS_MAX: usize = 100;
 
-/// Why a check of a rule ended.
+/// Why a rule did not pass.
 enum RuleFailure {
-    /// Without a message if it would not be shown.
+    /// The value does not match. The details are `None` if they would not be reported.
     Invalid(Option<Box<Violation>>),
     Aborted(LimitExceeded),
 }
@@ -27,10 +27,11 @@ impl From<LimitExceeded> for RuleFailure {
     }
 }
 
-/// The members of a value that some rule has evaluated. The last rules need this.
+/// For each item or property of a value, whether a rule has evaluated it. The `unevaluated*` rules
+/// need this.
 type EvaluatedFlags = Vec<bool>;
 
-/// A place in the value.
+/// A location in the value, as a linked list that leads up to the root.
 struct PathNode<'a> {
     above: Option<&'a PathNode<'a>>,
     step: PathSegment<'a>,
@@ -80,7 +81,8 @@ impl Schema<'_> {
 struct Validator<'r> {
     schema: &'r Schema<'r>,
     steps: StepBudget,
-    /// How many outer rules only need to know whether this one matches. Then there are no messages.
+    /// The number of enclosing rules that only need to know whether the value matches. While it is
+    /// above zero, no error messages are built.
     quiet: usize,
     depth: usize,
     /// The references that are being followed, each with its value.
@@ -88,7 +90,7 @@ struct Validator<'r> {
 }
 
 impl Validator<'_> {
-    /// Checks a value against a schema. `marks` is only valid if it matches.
+    /// Checks a value against a subschema. `marks` is only valid if the value matches.
     fn node(
         &mut self,
         id: Id,
@@ -122,7 +124,8 @@ impl Validator<'_> {
         if !rules.last().is_some_and(is_last) {
             return rules.iter().try_for_each(|rule| self.rule(rule, value, at, marks.as_deref_mut()));
         }
-        // The last rule sees what was evaluated here and below, but not beside this schema.
+        // An `unevaluated*` rule sees what this schema and its subschemas evaluated, but not what
+        // its siblings did.
         let mut own = self.marks(value)?;
         rules.iter().try_for_each(|rule| self.rule(rule, value, at, Some(&mut own)))?;
         if let Some(marks) = marks {
@@ -137,7 +140,7 @@ impl Validator<'_> {
             Value::Object(members) => members.len(),
             _ => 0,
         };
-        // This also limits the memory.
+        // Taking a step for each member also limits the memory of the marks.
         self.steps.take(count)?;
         Ok(vec![false; count])
     }
@@ -152,7 +155,8 @@ impl Validator<'_> {
         self.node(id, value, Some(&PathNode { above, step }), None)
     }
 
-    /// True if the value matches, for rules that continue if it does not.
+    /// Whether the value matches, without an error message. For rules that continue after a
+    /// mismatch.
     fn holds(
         &mut self,
         id: Id,
@@ -170,7 +174,7 @@ impl Validator<'_> {
         }
     }
 
-    /// The same, but evaluated members are marked only if the value matches.
+    /// Like `holds`, but marks the evaluated members only if the value matches.
     fn try_subschema(
         &mut self,
         id: Id,
@@ -491,7 +495,7 @@ pub(super) fn weight(value: &Value) -> usize {
     }
 }
 
-// ---- Numbers and equality, as mathematics and not as JSON has them: 1.0 is 1 ----
+// ---- Numbers and equality, by mathematical value: 1.0 equals 1 ----
 
 fn is_whole(number: &Number) -> bool {
     !number.is_f64() || number.as_f64().is_some_and(|number| number.fract() == 0.0)
@@ -512,7 +516,7 @@ fn order_of_numbers(a: &Number, b: &Number) -> Ordering {
     }
 }
 
-/// An order of all values in which two are equal if they are equal for JSON Schema.
+/// A total order of JSON values, in which two values are equal if JSON Schema considers them equal.
 pub(super) fn order(a: &Value, b: &Value) -> Ordering {
     let kind = |value: &Value| match value {
         Value::Null => 0,

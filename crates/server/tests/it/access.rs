@@ -33,7 +33,7 @@ pub(crate) async fn login(fixture: &Fixture, user: &str, password: &str) -> Resu
 }
 
 /// Starts a member with access control. `bob` may read and write keys below `app/` and locks. `eve`
-/// has no rights.
+/// has no permissions.
 async fn with_users() -> (Fixture, String, String, String) {
     with_users_and(|_| {}).await
 }
@@ -73,14 +73,14 @@ pub(crate) async fn with_users_and(change: impl FnOnce(&mut Config)) -> (Fixture
 const OPEN: [&str; 3] =
     ["/etcdserverpb.Auth/Authenticate", "/etcdserverpb.Auth/AuthStatus", "/tenure.v1.Access/Status"];
 
-/// Calls that a user without rights may make: for its own things, and for lists of what it may see.
+/// Calls that a user without permissions may make: on its own objects, and to list what it may see.
 const OPEN_TO_ALL_USERS: [&str; 22] = [
     "/etcdserverpb.Cluster/MemberList",
     "/tenure.v1.Access/Login",
     "/tenure.v1.Namespaces/Get",
     "/tenure.v1.Pipeline/Stream",
     "/etcdserverpb.Lease/LeaseKeepAlive",
-    // An empty transaction needs no rights.
+    // An empty transaction needs no permissions.
     "/etcdserverpb.KV/Txn",
     "/tenure.v1.Txns/Run",
     "/etcdserverpb.Lease/LeaseGrant",
@@ -114,7 +114,7 @@ async fn no_call_is_open_by_mistake() {
     let (mut tried, mut wrong) = (0, Vec::new());
     for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
         let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-        // This would end the logins of this test. Another test covers it.
+        // A logout would end this test's logins. Another test covers it.
         if path == "/tenure.v1.Access/Logout" {
             continue;
         }
@@ -135,7 +135,7 @@ async fn no_call_is_open_by_mistake() {
             };
             let response = tokio::time::timeout(TIMEOUT, response).await.unwrap_or_else(|_| panic!("{path} hangs"));
             let is_denied = response.as_ref().is_err_and(is_denial);
-            // As in etcd, invalid requests are refused before the rights are checked.
+            // As in etcd, invalid requests are refused before permissions are checked.
             let is_wrong = response.as_ref().is_err_and(|status| {
                 let is_empty_name = status.message().contains("name is empty") && path.contains("Auth/");
                 matches!(status.code(), Code::InvalidArgument | Code::Unimplemented | Code::Unknown)
@@ -201,7 +201,7 @@ async fn key_permissions_apply_in_every_api() {
     fixture.server.stop().await;
 }
 
-/// The error of a failed check quotes the content, so only callers with the right to change it may
+/// The error of a failed check quotes the content, so only callers that may change the content may
 /// see it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_check_does_not_leak_the_content() {
@@ -219,8 +219,8 @@ async fn a_failed_check_does_not_leak_the_content() {
     fixture.server.stop().await;
 }
 
-/// A session only shows the names of things that the caller may read. Callers see everything that
-/// their own session owns, because clients check here whether something was taken from them.
+/// A session only lists the objects that the caller may read. Callers see everything that their own
+/// session owns, because clients use the list to detect that they have lost an object.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_lists_only_names_that_the_caller_may_read() {
     let (fixture, root, _, eve) = with_users().await;
@@ -241,7 +241,7 @@ async fn a_session_lists_only_names_that_the_caller_may_read() {
     fixture.server.stop().await;
 }
 
-/// Open watches and long polls end when their caller loses the right or changes its password.
+/// Open watches and long polls end when their caller loses the permission or changes its password.
 #[tokio::test(flavor = "multi_thread")]
 async fn open_watches_end_when_the_permission_is_revoked() {
     let (fixture, root, bob, _) = with_users().await;
@@ -252,7 +252,7 @@ async fn open_watches_end_when_the_permission_is_revoked() {
     let open = tokio_stream::once(watch(create.clone())).chain(tokio_stream::pending());
     let mut watching = all.exchange(by(&bob, ()).map(|()| open)).await.unwrap().into_inner();
     assert!(watching.message().await.unwrap().unwrap().created);
-    // A larger range than the right allows is refused with etcd's error.
+    // A range that exceeds the permission is refused with etcd's error.
     let beyond = pb::WatchCreateRequest { range_end: [0].as_slice().into(), ..create };
     let open = tokio_stream::once(watch(beyond)).chain(tokio_stream::pending());
     let mut refusing = all.exchange(by(&bob, ()).map(|()| open)).await.unwrap().into_inner();
@@ -266,7 +266,8 @@ async fn open_watches_end_when_the_permission_is_revoked() {
     };
     // The stream with the refused watch is open, too.
     assert_eq!(fixture.metric("tenure_watch_streams").await, 2.0);
-    // If the second poll only timed out, this earlier one would be over, too.
+    // Start a canary poll first: if the poll under test merely timed out, the canary would have
+    // ended too.
     let canary = poll(&root, "canary");
     fixture.until_metric("tenure_watch_streams", |open| open == 3.0).await;
     let polling = poll(&bob, "web");

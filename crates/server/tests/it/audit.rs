@@ -66,7 +66,7 @@ async fn every_api_logs_the_caller_and_the_call() {
     all.call::<v1::PutRequest>(basic).await.unwrap_err();
     let add = v1::UserAddRequest { name: text("new"), password: text("hidden"), ..Default::default() };
     all.call_as(&root, add).await.unwrap();
-    // With JSON, and on a pipeline.
+    // Calls over JSON and on a pipeline are logged too.
     let body = r#"{"key":"app/f","value":"hidden"}"#;
     let post = format!(
         "POST /v1/kv:put HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: Bearer {bob}\r\n\
@@ -161,7 +161,7 @@ async fn refusals_cannot_fill_the_log() {
     all.call_as(&bob, put("app/a")).await.unwrap();
     until("the line of the put", async || std::fs::read_to_string(&log).unwrap().contains("app/a")).await;
     fixture.server.stop().await;
-    // Strangers get ten lines in each period of 10 s.
+    // Unauthenticated callers get ten lines in each period of 10 s.
     let lines_max = 10 * (1 + started.elapsed().as_secs() / 10);
     let logged = &lines(&log)[begun..];
     let of_strangers: Vec<&Value> = logged.iter().filter(|line| line["user"].is_null()).collect();

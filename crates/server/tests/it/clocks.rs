@@ -57,8 +57,8 @@ static AHEAD_SINCE: AtomicU64 = AtomicU64::new(0);
 
 #[tokio::test]
 async fn a_clock_that_is_wrong_for_a_moment_changes_nothing() {
-    // The server believes a clock that is steady for ten seconds. This one jumps further every five
-    // seconds, so it can stay wrong until the test has seen ticks, however long that takes.
+    // The server accepts a clock that is steady for ten seconds. This clock jumps further every
+    // five seconds, so it stays unaccepted until the test has seen ticks, however long that takes.
     let wrong: fn() -> u64 = || {
         let now = unix_ms();
         let jumps = 1 + now.saturating_sub(AHEAD_SINCE.load(Ordering::SeqCst)) / 5_000;

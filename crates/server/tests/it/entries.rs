@@ -8,10 +8,10 @@ use tenure_wire::tenure::v1::lock_acquire_request::Wait;
 use crate::{Fixture, checks_time_limits};
 
 const WORKERS: usize = 2_000;
-/// The limit in seconds, for a build without optimisation.
+/// The longest time that one entry may take, in seconds, for an unoptimized build.
 const LONGEST: f64 = 1.0;
 
-/// Each worker holds its own lock and waits for the same other one. Then their session ends.
+/// Each worker holds its own lock and waits for one shared lock. Then their session ends.
 #[tokio::test]
 async fn thousands_of_waiters_on_one_lock_block_no_other_request() {
     let fixture = Fixture::start().await;

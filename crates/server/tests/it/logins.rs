@@ -57,7 +57,7 @@ async fn a_signed_token_ends_with_its_own_user_only() {
     fixture.server.stop().await;
 }
 
-/// As in etcd.
+/// Setting an empty password disables password logins, as in etcd.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_empty_password_disables_login() {
     let (fixture, root, ..) = with_users_and(|_| {}).await;
@@ -170,7 +170,7 @@ async fn a_namespace_has_its_rate_and_releases_are_free() {
     }
     let end = v1::SessionEndRequest { id: session.id, namespace, ..Default::default() };
     all.call(end).await.unwrap();
-    // A caller that waits as long as the refusal says is served.
+    // A caller that waits for the refusal's retry delay is served.
     let error = crate::native::error(&first_refusal(&mut all, &put).await);
     tokio::time::sleep(Duration::from_millis(error.retry_after_ms)).await;
     all.call(put).await.unwrap();

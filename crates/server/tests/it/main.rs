@@ -23,9 +23,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tenure_server::{Config, Server};
 use tonic::transport::Channel;
 
-/// Ends a test that hangs.
+/// The timeout that ends a hanging test.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// For what must not expire during a test.
+/// A lifetime for anything that must not expire during a test.
 const HOUR_MS: u64 = 3_600_000;
 
 /// A server on a port of its own, and its directory.
@@ -96,7 +96,8 @@ impl Fixture {
     }
 }
 
-/// No test here cuts the power, and a sync can take a second on a busy machine.
+/// A test configuration without fsync: no test here cuts the power, and a sync can take a second on
+/// a busy machine.
 fn config(directory: &Path) -> Config {
     Config { data_dir: directory.to_owned(), listen: "127.0.0.1:0".to_owned(), fsync: false, ..Config::default() }
 }

@@ -132,7 +132,7 @@ async fn keys() {
     fixture.server.stop().await;
 }
 
-/// Clients compare the list with the count to detect that a lock was taken from them.
+/// Clients compare a session's list of grants with its count to detect that they have lost a lock.
 #[tokio::test]
 async fn a_session_lists_each_of_its_grants() {
     let fixture = Fixture::start().await;
@@ -252,7 +252,8 @@ async fn waits_end_with_their_callers() {
         ttl_ms: HOUR_MS,
         ..acquire("w", 0)
     };
-    // The same with an existing session. If its wait stayed, it would get the lock without knowing.
+    // Repeat with an existing session. If its wait survived, the session would get the lock
+    // unnoticed.
     let two = session(&mut sessions).await;
     let wait = Some(v1::lock_acquire_request::Wait::Forever(true));
     let under = v1::LockAcquireRequest { wait, ..acquire("w", two) };
@@ -360,7 +361,7 @@ async fn waits_use_no_pipeline_slot() {
     Caller::new(channel.clone()).call(acquire("held", holder)).await.unwrap();
     let (requests, receiver) = mpsc::channel(64);
     let mut responses = Caller::new(channel).exchange(ReceiverStream::new(receiver)).await.unwrap().into_inner();
-    // More waits than the limit for open requests that cannot wait.
+    // Send more waits than the pipeline's limit for pending requests that do not wait.
     let wait = |id: u64| {
         let many = v1::LockAcquireManyRequest {
             locks: vec![v1::LockItem { name: "held".to_owned(), ..Default::default() }],
@@ -422,7 +423,7 @@ async fn metrics_cover_the_primitives() {
     let nack = v1::NackRequest { id: job.id, token: job.token, delay_ms: Some(0), ..Default::default() };
     queues.call(nack.clone()).await.unwrap();
     queues.call(nack).await.unwrap_err();
-    // The other job, and the returned one.
+    // Receive the other job, and the job that was returned to the queue.
     for _ in 0..2 {
         queues.call(receive()).await.unwrap();
     }

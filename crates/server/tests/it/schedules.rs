@@ -55,7 +55,7 @@ async fn ticks_come_once_and_not_during_a_pause() {
     .await;
     assert!(seen.windows(2).all(|two| two[1] > two[0] && (two[1] - two[0]) % 1_000 == 0), "{seen:?}");
     // Only a member that is delayed for a second may skip a tick. The scheduler shares its threads
-    // with our polls, and once the previous tick is done, it looks again within ten of them.
+    // with this test's polls, and once the previous tick is done, it checks again within ten polls.
     for skipped in seen.windows(2).flat_map(|two| (two[0] + 1_000..two[1]).step_by(1_000)) {
         let second = skipped..skipped + 1_000;
         let served = polls.iter().filter(|(at, last)| second.contains(at) && last + 1_000 >= skipped).count();
@@ -146,7 +146,7 @@ async fn a_tick_that_the_queue_refuses_is_reported() {
     assert_eq!(ticks(&mut queues, "s").await.len(), 1);
     until("a tick that is taken", async || {
         let now = get(&mut schedules, "s").await;
-        // Otherwise the next tick would find the queue full again.
+        // Drain the queue, or the next tick would find it full again.
         ticks(&mut queues, "s").await;
         now.enqueued >= 2 && (now.last_error.as_str(), now.late_ms) == ("", 0)
     })

@@ -1,5 +1,5 @@
-//! Answers that are read slowly or never: they cost a limited amount of memory and do not slow down
-//! other clients.
+//! Responses that are read slowly or never: they cost a limited amount of memory and do not slow
+//! down other clients.
 
 use crate::caller::Caller;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ fn assert_all(found: &[KeyValue], keys: usize, len: usize) {
 /// Sends small puts from another client until `over`, and returns the longest duration.
 async fn worst_put(fixture: &Fixture, over: &Arc<AtomicBool>) -> Duration {
     let (mut kv, over) = (Caller::new(fixture.channel().await), over.clone());
-    // In a task of its own, or it would also measure how long the test needs for its checks.
+    // Use a separate task, or the measurement would include the time of the test's own checks.
     let puts = tokio::spawn(async move {
         let mut worst = Duration::ZERO;
         while !over.load(Ordering::Relaxed) {
@@ -73,7 +73,7 @@ const HELD: &str = "tenure_buffer_bytes{what=\"response\"}";
 
 const ENDED_CONNECTIONS: &str = "tenure_unread_ended_total{what=\"connection\"}";
 
-/// A client that never opens its window for answers.
+/// A client that never opens its flow control window for responses.
 async fn stalled_client(fixture: &Fixture) -> SendRequest<Bytes> {
     let stream = TcpStream::connect(fixture.server.address()).await.unwrap();
     let mut builder = h2::client::Builder::new();

@@ -78,7 +78,7 @@ fn render(reply: &v1::WatchReply) -> String {
     }
 }
 
-/// A `resume` without the mark of its cluster.
+/// A `resume` position without its cluster suffix.
 fn unmarked(resume: &str) -> &str {
     resume.split_once('-').map_or(resume, |(resume, _)| resume)
 }
@@ -257,7 +257,7 @@ async fn a_snapshot_and_what_follows_leave_nothing_out() {
             Type::Synced => synced = reply.revision,
             Type::Bookmark => {}
             kind => {
-                // Answers have no `resume` before the end of the snapshot.
+                // Responses have no `resume` before the end of the snapshot.
                 assert_eq!((kind == Type::Snapshot, reply.resume.is_empty()), (synced == 0, synced == 0));
                 assert!(synced == 0 || reply.revision > synced);
                 let record = reply.record.unwrap();
@@ -375,7 +375,7 @@ async fn bookmarks_report_progress() {
     assert_eq!((quick.next().await.revision, slow.next().await.revision), (1, 1));
     let revision = put(&mut kv, "b", "elsewhere").await;
     while quick.next().await.revision < revision {}
-    // All watches get a bookmark before a compaction is answered, even quiet ones.
+    // All watches get a bookmark before a compaction returns, even idle ones.
     compact(&fixture, revision).await;
     let bookmark = slow.next().await;
     assert_eq!((bookmark.r#type(), bookmark.revision), (Type::Bookmark, revision));
@@ -497,7 +497,7 @@ async fn streams_are_bounded() {
     let etcd = EtcdWatch::open(&fixture).await;
     let status = etcd.unwrap_err();
     assert_eq!((status.code(), status.message()), (tonic::Code::ResourceExhausted, "etcdserver: too many requests"));
-    // The end of a stream makes room for another.
+    // Ending a stream frees a slot for another.
     drop(first);
     loop {
         if let Ok(mut stream) = Stream::try_open(&fixture, keys("a")).await
@@ -507,7 +507,7 @@ async fn streams_are_bounded() {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    // A watch of etcd counts too. Together with the observer it uses both places.
+    // An etcd watch takes a slot too. Together with the observer it uses both slots.
     let _etcd = loop {
         if let Ok(etcd) = EtcdWatch::open(&fixture).await {
             break etcd;

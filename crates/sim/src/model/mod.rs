@@ -13,9 +13,9 @@ use members::Members;
 use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::*;
 
-/// How long a one-shot request is remembered, and a series that is no longer used.
+/// How long a one-shot request, or an unused series, is remembered.
 const RETENTION_MS: u64 = 600_000;
-/// The use of a series is recorded to the second.
+/// The granularity with which a series' last use is recorded.
 const USE_MS: u64 = 1_000;
 
 #[derive(Clone, Debug)]
@@ -41,7 +41,7 @@ struct Waiter {
 /// How many callers may wait under one request id.
 const CALLERS_MAX: usize = 8;
 
-/// What requests are numbered in.
+/// The scope within which request sequence numbers are unique.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Scope {
     OneShot([u8; 16]),
@@ -77,17 +77,17 @@ pub struct Model {
     waiters: Vec<Waiter>,
     next_waiter: u64,
     requests: BTreeMap<RequestKey, RememberedRequest>,
-    /// Lower numbers have been acknowledged.
+    /// For each scope, the sequence number below which all replies have been acknowledged.
     acked: BTreeMap<Scope, u64>,
     /// When each series was last used.
     series: BTreeMap<u64, LogTime>,
-    /// Only limits that differ from the default.
+    /// The limits that were changed from their defaults.
     limits: BTreeMap<Limit, u64>,
     members: Members,
     commit: PendingCommit,
 }
 
-/// The transaction that runs, and what it has done.
+/// The running transaction and its effects so far.
 #[derive(Clone, Debug, Default)]
 struct PendingCommit {
     caller: Ticket,
@@ -99,7 +99,7 @@ struct PendingCommit {
     created: BTreeSet<SessionId>,
     ended: Vec<SessionId>,
     ended_waits: Vec<(Waiter, Result<OpReply, Rejection>)>,
-    /// The caller waits for its reply.
+    /// Whether the transaction made its caller a waiter, so that the reply comes later.
     waits: bool,
 }
 
@@ -187,7 +187,7 @@ impl Model {
         while let Some((used, id)) = self.series.iter().map(|(id, used)| (*used, *id)).min()
             && used.plus(RETENTION_MS + USE_MS) <= self.stamp
         {
-            // A series counts as used while a caller waits under it.
+            // A series stays in use while one of its requests is waiting.
             let waits = |r: &RememberedRequest| matches!(r.state, RequestState::Waiting(_));
             if self.requests.iter().any(|((scope, _), r)| *scope == Scope::Series(id) && waits(r)) {
                 self.use_scope(Scope::Series(id));
@@ -264,7 +264,8 @@ impl Model {
         };
         let before = incarnation(self);
         let reply = self.run(txn, ticket, key, expected);
-        // The requests of a session end with it.
+        // Do not remember the request if it ended its own session, because a session's requests end
+        // with it.
         if let Some(key) = key.filter(|_| incarnation(self) == before) {
             let state = match &reply {
                 Some(reply) => RequestState::Completed(self.stamp, reply.clone()),
@@ -275,7 +276,8 @@ impl Model {
         reply
     }
 
-    /// Forgets the replies that a client has received. A request with such a reply is refused.
+    /// Forgets the replies that a client has acknowledged. Retrying an acknowledged request is
+    /// refused.
     fn acknowledge(&mut self, request: RequestId) -> Result<(), Rejection> {
         let (scope, _) = request_key(request);
         let (seq, acked_below, forgotten) = match request {
@@ -304,7 +306,7 @@ impl Model {
         if seq < acked { Err(forgotten) } else { Ok(()) }
     }
 
-    /// One-shot requests and series count together.
+    /// The number of one-shot requests and series, which share one limit.
     fn one_shots(&self) -> u64 {
         let requests = self.requests.keys().filter(|(scope, _)| matches!(scope, Scope::OneShot(_)));
         (requests.count() + self.series.len()) as u64
@@ -441,7 +443,7 @@ impl Model {
         (!record.is_tombstone()).then(|| record.clone())
     }
 
-    /// The newest version that this commit sees.
+    /// The newest version of a key, including changes by the running transaction.
     fn newest(&self, key: &[u8]) -> Option<Record> {
         self.at(key, u64::MAX)
     }
@@ -484,7 +486,7 @@ impl Model {
         Ok(OpReply::Put { prev: prev.filter(|_| put.prev) })
     }
 
-    /// A native session may own a limited number of things.
+    /// Checks the limit on how many keys, locks and waits a native session may own.
     fn check_object_limit(&self, id: SessionId) -> Result<(), Rejection> {
         let is_native = self.sessions.get(&id).is_some_and(|s| s.create.api == SessionApi::Native);
         let keys = self.keys.keys().filter_map(|k| self.newest(k)).filter(|r| r.meta().owner == id).count();
@@ -764,7 +766,7 @@ impl Model {
     }
 }
 
-/// The texts are never compared.
+/// Returns an `Invalid` rejection. Its text is never compared with the real machine's.
 fn invalid<T>(reason: &str) -> Result<T, Rejection> {
     Err(Rejection::Invalid { reason: reason.into() })
 }
@@ -781,7 +783,8 @@ fn rate_limited() -> Rejection {
     Rejection::RateLimited { subject: "", limit: 0 }
 }
 
-/// The lists contain no overlapping nested transactions.
+/// Whether a transaction writes a key twice. Nested transactions are ignored, because the generated
+/// ones never overlap.
 fn writes_twice(ops: &[Op]) -> bool {
     let puts = || ops.iter().filter_map(|op| if let Op::Put(put) = op { Some(put.key.as_bytes()) } else { None });
     let is_deleted = |key| ops.iter().any(|op| matches!(op, Op::Delete(delete) if delete.span.contains(key)));

@@ -1,13 +1,13 @@
-//! Checks configuration.
+//! Checks the guarantees of configuration keys.
 //!
 //! # Every key
 //!
 //! - After each acknowledged change, a key has the requested content, candidate with its share, and
 //!   schema.
 //! - The current version and the candidate satisfy the schema.
-//! - A reader gets the current version or the candidate. The candidate only goes to instances with
-//!   its labels: to none at a share of zero, to all at the full share, and to every instance that
-//!   had it at a smaller share.
+//! - A reader gets the current version or the candidate. Only instances with matching labels get
+//!   the candidate: none at a share of zero, all at the full share, and always every instance that
+//!   got it at a smaller share.
 //!
 //! # Keys that are only published and rolled back
 //!
@@ -20,9 +20,9 @@
 //!
 //! # Requirements
 //!
-//! Contents are numbers of calls, and schemas are words for even and odd ones. Only the keys in
-//! `ROLLED_OUT` have candidates and schemas, and are deleted and purged. Of the others, fewer
-//! versions are created than are kept.
+//! Each content is the number of the call that published it, and a schema is the word `even` or
+//! `odd`. Only the keys in `ROLLED_OUT` have candidates and schemas, and are deleted and purged.
+//! The other keys get fewer versions than the retention limit.
 
 use super::add_in_order;
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,7 +74,7 @@ pub fn changed(reply: &CallReply) -> Option<v1::ConfigChangeReply> {
 
 #[derive(Default)]
 pub struct ConfigOracle {
-    /// The newest entry that was checked.
+    /// The index of the newest log entry that was checked.
     at: u64,
     /// Acknowledged changes, by key and revision.
     reported: BTreeMap<(String, u64), Call>,
@@ -82,16 +82,16 @@ pub struct ConfigOracle {
     /// By key, revision of the candidate and instance: the largest share at which the instance did
     /// not get the candidate, and the smallest at which it did.
     delivered: BTreeMap<(&'static str, u64, u32), (u32, u32)>,
-    /// Of the keys that are only published and rolled back.
+    /// The version history of each key that is only published and rolled back.
     versions: BTreeMap<String, Versions>,
 }
 
 #[derive(Default)]
 struct Versions {
-    /// By number: the revision, the call that got the reply, and the version that it was to copy,
-    /// or zero.
+    /// By version number: its revision, the call that created it, and the version that the call
+    /// rolled back to, or zero.
     reported: BTreeMap<u64, (u64, u64, u64)>,
-    /// The contents at the members, with the version that each is a copy of.
+    /// By version number: the content found in the members' state, and the version that it copies.
     held: BTreeMap<u64, (Arc<[u8]>, u64)>,
     requested: BTreeSet<Vec<u8>>,
     unknown: u64,
@@ -102,21 +102,21 @@ impl ConfigOracle {
         (!ROLLED_OUT.contains(&key)).then(|| self.versions.entry(key.to_owned()).or_default())
     }
 
-    /// A client is about to make this call.
+    /// Records a publish request that a client is about to send.
     pub fn called(&mut self, publish: &v1::ConfigPublishRequest) {
         if let Some(versions) = self.versions(&publish.key) {
             versions.requested.insert(publish.content_bytes.to_vec());
         }
     }
 
-    /// A version may have been created, or may still be.
+    /// Records a call with an unknown outcome, which may have created a version or may still do so.
     pub fn outcome_unknown(&mut self, key: &str) {
         if let Some(versions) = self.versions(key) {
             versions.unknown += 1;
         }
     }
 
-    /// A change was acknowledged. `at` is the revision of its commit.
+    /// Records an acknowledged change. `at` is the revision of its commit.
     pub fn changed(&mut self, number: u64, call: &Call, reply: &CallReply, at: u64) -> Result<(), String> {
         let (Some(key), Some(v1::ConfigChangeReply { version, .. })) = (key(call), changed(reply)) else {
             return Ok(());
@@ -292,7 +292,7 @@ fn is_done(call: &Call, config: &Config) -> bool {
             .is_some_and(|one| one.version.number == stage.version && Some(&one.rollout) == stage.rollout.as_ref()),
         Call::ConfigPromote(promoted) => candidate.is_none() && is_current(promoted.version),
         Call::ConfigAbort(aborted) => candidate.is_none() && !is_current(aborted.version),
-        // A version that exists at the revision of a purge was created by it.
+        // A purge removes the whole key, so a key that exists at the purge's revision is an error.
         Call::ConfigDelete(delete) => delete.purge_version.is_none() && current.is_none(),
         _ => true,
     }

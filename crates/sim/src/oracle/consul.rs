@@ -1,13 +1,13 @@
-//! Checks the promises of locks and sessions to Consul's clients.
+//! Checks the lock and session guarantees of the Consul API.
 //!
 //! - A key has one holder: it is granted again only after a release, or after the holder's session
 //!   has ended.
-//! - After such an end, it is not granted within that session's lock delay.
+//! - After the holder's session ends, the key is not granted within that session's lock delay.
 //! - No session lives without its node, or with one of its checks critical or gone.
 //! - No key names a session that has ended.
 //!
-//! The check keeps its own record of what clients have asked for, and of when it last saw each
-//! session alive.
+//! The check keeps its own record of the clients' requests, and of when it last saw each session
+//! alive.
 
 use crate::trace::Counts;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,11 +16,11 @@ use tenure_machine::{Health, LogTime, Machine, Revision};
 
 #[derive(Default)]
 pub struct ConsulOracle {
-    /// As their clients have asked for them.
+    /// The sessions, as specified in the clients' create requests.
     sessions: BTreeMap<Uuid, ConsulSession>,
-    /// The newest state in which a session was alive.
+    /// The revision and log time at which each session was last seen alive.
     last_alive: BTreeMap<Uuid, (Revision, LogTime)>,
-    /// The earliest log time at which a member had this revision.
+    /// The earliest log time at which any member reached each revision.
     reached: BTreeMap<Revision, LogTime>,
     /// Acknowledged grants by key, and the releases that were sent.
     grants: BTreeMap<Box<str>, BTreeSet<(Revision, Uuid)>>,
@@ -29,7 +29,7 @@ pub struct ConsulOracle {
 }
 
 impl ConsulOracle {
-    /// A client is about to send this.
+    /// Records an operation that a client is about to send.
     pub fn sent(&mut self, op: &ConsulOp) {
         match op {
             ConsulOp::SessionCreate(session) => drop(self.sessions.insert(session.id, session.clone())),

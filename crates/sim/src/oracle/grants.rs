@@ -1,21 +1,21 @@
-//! Checks what is held under a token: locks in any mode, the lead of an election, the registration
-//! of an instance.
+//! Checks resources that are held under a fencing token: locks in any mode, election leadership,
+//! and instance registrations.
 //!
 //! # What is checked, using the replies of clients
 //!
 //! - Grants that exclude each other never share a token.
-//! - Before a client learns of a later grant, the earlier one had ended: a client had asked for its
-//!   end, or its session was over.
+//! - Before a client receives a later grant, the earlier one has ended: a client has asked to
+//!   release it, or its session has ended.
 //! - Nothing is granted to a session that has ended.
-//! - Everything that was done under a token was done before the next grant that excludes it, before
-//!   its own end, before the end of its session, and before an operator revoked it.
+//! - Every use of a token happened before the next grant that excludes it, before its release,
+//!   before the end of its session, and before an operator revoked it.
 //!
 //! Every commit has a revision of its own, and tokens are revisions.
 
 use std::collections::BTreeMap;
 use tenure_machine::{HoldMode, SessionId};
 
-/// The kind of thing, and its name.
+/// A resource that is held under a token: its kind and its name.
 pub type Resource = (&'static str, Vec<u8>);
 
 #[derive(Clone, Debug, PartialEq)]
@@ -26,7 +26,7 @@ pub struct Grant {
     pub owner: String,
     pub mode: HoldMode,
     pub slots: Vec<u32>,
-    /// The step at which a client learned of it.
+    /// The simulation step at which a client received the grant.
     pub observed_at: u64,
 }
 
@@ -56,15 +56,18 @@ struct TokenUse {
 pub struct GrantOracle {
     grants: BTreeMap<Resource, BTreeMap<u64, Vec<Grant>>>,
     uses: Vec<TokenUse>,
-    /// Grants whose end was requested, with the first step in which that happened.
+    /// Grants whose release was requested, with the step of the first request.
     may_end: BTreeMap<(Resource, u64), u64>,
-    /// Ended at or before this revision. Only for things with a single holder.
+    /// For each released grant, a revision by which it had ended. Only for resources with a single
+    /// holder.
     ended: BTreeMap<(Resource, u64), u64>,
-    /// Revoked by an operator, for all holders with that token.
+    /// The revision at which an operator revoked a token, for all holders of that token.
     revoked: BTreeMap<(Resource, u64), u64>,
-    /// Sessions that ask more than once for one thing: a later grant replaces an earlier one.
+    /// How often each session requested a resource. On a repeated request, the later grant replaces
+    /// the earlier one.
     requested: BTreeMap<(Resource, SessionId), u32>,
-    /// Ended at or before this revision, as seen at this step.
+    /// For each ended session: a revision by which it had ended, and the step at which that was
+    /// observed.
     sessions: BTreeMap<SessionId, (u64, u64)>,
 }
 
@@ -82,7 +85,8 @@ impl GrantOracle {
         }
         let of_token = self.grants.entry(resource.clone()).or_default().entry(token).or_default();
         let is_same = |known: &&Grant| known.session == grant.session && known.owner == grant.owner;
-        // A client that acquires a lock again, which it holds alone, may have asked for less.
+        // A repeated grant to the same owner is allowed: an exclusive holder that reacquires the
+        // lock may have asked for a weaker mode.
         if of_token.iter().any(|known| is_same(&known) && known.slots == grant.slots) {
             return Ok(());
         }
@@ -93,7 +97,7 @@ impl GrantOracle {
         Ok(())
     }
 
-    /// A session is about to ask again for a thing, and will get it under another token.
+    /// Records that a session is about to request a resource. A repeated request gets a new token.
     pub fn requested(&mut self, resource: Resource, session: SessionId) {
         *self.requested.entry((resource, session)).or_default() += 1;
     }
@@ -116,7 +120,7 @@ impl GrantOracle {
         self.sessions.entry(session).or_insert((at, step));
     }
 
-    /// An operation under this token was accepted at this revision.
+    /// Records that an operation under this token was accepted at revision `at`.
     pub fn token_used(&mut self, resource: Resource, token: u64, at: u64, operation: &'static str) {
         self.uses.push(TokenUse { resource, token, at, operation });
     }

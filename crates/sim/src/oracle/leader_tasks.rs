@@ -1,30 +1,29 @@
-//! Checks what a leader does by itself: it runs schedules and checks instances. Two members may
-//! believe that they lead at the same time.
+//! Checks the leader tasks: running schedules and health checks. Two members may believe that they
+//! are the leader at the same time.
 //!
 //! # What is checked
 //!
-//! - Each tick of a schedule is taken once and has one job, and ticks are taken in order.
-//! - No tick is taken while a schedule is paused, or after it was deleted.
+//! - Each tick of a schedule fires once and has one job, and ticks fire in order.
+//! - No tick fires while a schedule is paused, or after it was deleted.
 //! - If the jobs of a schedule must not overlap, no job is delivered once the next one exists.
-//! - A report on an instance is not accepted from the leader of an earlier term than that of the
-//!   log.
+//! - A health report is not accepted from a leader whose term is older than the log's.
 //!
 //! # Naming rules
 //!
 //! A name is used for one schedule only. The jobs of schedules with an even number must not
-//! overlap. Reports end with their term.
+//! overlap. The text of each health report ends with the reporting leader's term.
 
 use super::add_in_order;
 use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::*;
 
 const NS: NamespaceId = NamespaceId::DEFAULT;
-/// The prefix of the names of schedules. The number of a call follows.
+/// The prefix of schedule names, which is followed by the number of the creating call.
 pub const SCHEDULE: &str = "cron";
 
 #[derive(Debug, Default)]
 struct ScheduleHistory {
-    /// The revision at which each tick was taken.
+    /// The revision at which each tick fired.
     fired: BTreeMap<u64, u64>,
     /// The job of each tick.
     jobs: BTreeMap<u64, JobId>,
@@ -32,7 +31,7 @@ struct ScheduleHistory {
     delivered: BTreeMap<JobId, u64>,
     pauses: BTreeSet<u64>,
     resumes: BTreeSet<u64>,
-    /// A resume has an unknown outcome.
+    /// Whether a resume call has an unknown outcome.
     perhaps_resumed: bool,
     deleted: Option<u64>,
 }
@@ -40,9 +39,9 @@ struct ScheduleHistory {
 #[derive(Default)]
 pub struct LeaderTaskOracle {
     schedules: BTreeMap<Box<str>, ScheduleHistory>,
-    /// The last report on each instance.
+    /// The last health report for each instance.
     reports: BTreeMap<Box<str>, Box<str>>,
-    /// The newest entry that was checked, and its term.
+    /// The index and term of the newest log entry that was checked.
     at: (u64, u64),
 }
 
@@ -56,7 +55,7 @@ impl LeaderTaskOracle {
         self.schedules.entry(name.into()).or_default()
     }
 
-    /// A call was answered. `at` is the revision of its commit.
+    /// Records a successful call. `at` is the revision of its commit.
     pub fn completed(&mut self, call: &Call, reply: &CallReply, at: u64) {
         match (call, reply) {
             (Call::SchedulePause(of), CallReply::SchedulePause(paused)) => {
@@ -72,7 +71,7 @@ impl LeaderTaskOracle {
         }
     }
 
-    /// A tick was taken.
+    /// Records that a schedule tick was accepted at revision `at`.
     pub fn ticked(&mut self, tick: &ScheduleTick, at: u64) -> Result<(), String> {
         if !tick.run {
             return Ok(());
@@ -84,14 +83,14 @@ impl LeaderTaskOracle {
         }
     }
 
-    /// A call may have been done, or may still be.
+    /// Records a call with an unknown outcome, which may have taken effect or may still do so.
     pub fn outcome_unknown(&mut self, call: &Call) {
         if let Call::ScheduleResume(of) = call {
             self.schedule(&of.name).perhaps_resumed = true;
         }
     }
 
-    /// A job was delivered, possibly one of a schedule.
+    /// Records a delivered job, if it was created by a schedule.
     pub fn delivered(&mut self, id: JobId, job: &v1::DeliveredJob) -> Result<(), String> {
         let Some(name) = job.headers.get("tenure-schedule") else { return Ok(()) };
         let known = self.schedules.entry(name.as_str().into()).or_default();

@@ -1,12 +1,12 @@
-//! Checks that every commit that was ever seen still exists, complete and under its revision, and
-//! is the work of one call.
+//! Checks that every commit that was ever observed still exists, complete and at the same revision,
+//! and was made by exactly one call.
 //!
 //! # What is checked
 //!
 //! - All members return the same records for a revision, byte for byte.
 //! - A commit is everything that one call asked for, or the end of one session.
-//! - The numbers in each record match those of a naive map.
-//! - A member that is alone has every acknowledged commit after each start (`recovered`).
+//! - The revisions and version of each record match those of a naive map.
+//! - A single-member cluster has every acknowledged commit after each restart (`recovered`).
 //!
 //! Compacted revisions are not checked. Every value has the number of the call that wrote it
 //! (`value`), and the world reports every call before it is sent (`called`).
@@ -19,7 +19,7 @@ use tenure_machine::{Change, Key, Op, Record, SessionId, Span, Txn};
 struct WriteCall {
     puts: Vec<Key>,
     deletes: Vec<Span>,
-    /// It was refused, so it must never take effect.
+    /// Whether the call was refused, in which case it must never take effect.
     refused: bool,
     /// The revision of its commit, once known.
     revision: Option<u64>,
@@ -61,7 +61,7 @@ impl Ledger {
         &self.state
     }
 
-    /// A client is about to send a call.
+    /// Records a call that a client is about to send.
     pub fn called(&mut self, call: u64, txn: &Txn) {
         let mut write = WriteCall::default();
         for op in &txn.then {
@@ -76,8 +76,8 @@ impl Ledger {
         }
     }
 
-    /// Records changes of the key space as they left any member, in order. Changes that are already
-    /// known must be equal.
+    /// Records the key changes that a member emitted, in order. They must equal the changes already
+    /// known for the same revisions.
     pub fn observe(&mut self, changes: &[Change]) -> Result<(), String> {
         for commit in changes.chunk_by(|a, b| a.record.mod_revision() == b.record.mod_revision()) {
             let revision = commit[0].record.mod_revision().0;
@@ -93,8 +93,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// No commit of the clients changes a key twice, so the state before the commit has the
-    /// previous versions.
+    /// Checks the previous version in each change. No client commit changes a key twice, so that
+    /// version must be in the state before the commit.
     fn check_previous(&self, commit: &[Change]) -> Result<(), String> {
         for Change { record, before } in commit.iter().filter(|change| change.before.is_some()) {
             let known = self.state.get(&Key::from_bytes(record.key()));
@@ -110,7 +110,7 @@ impl Ledger {
         self.commits.get(&revision)?.iter().find(|record| record.key() == key)
     }
 
-    /// Whether this was the newest version of its key at `revision`.
+    /// Whether `record` was the newest version of its key at `revision`.
     pub fn was_current(&self, record: &Record, revision: u64) -> bool {
         let made = record.mod_revision().0;
         made <= revision
@@ -228,7 +228,8 @@ impl Ledger {
         self.state.keys().map(Key::as_bytes).filter(|key| spans.iter().any(|span| span.contains(key))).collect()
     }
 
-    /// Records that a call was acknowledged at `revision`. `took_effect` is false if it changed nothing.
+    /// Records that a call was acknowledged at `revision`. `took_effect` is false if it changed
+    /// nothing.
     pub fn acknowledge(&mut self, call: u64, revision: u64, took_effect: bool) -> Result<(), String> {
         self.acknowledged = self.acknowledged.max(revision);
         let Some(write) = self.writes.get_mut(&call) else { return Ok(()) };
@@ -249,8 +250,9 @@ impl Ledger {
         }
     }
 
-    /// The recovery of the only member settles the outcome of an open call: if it is not in the
-    /// state now, it must never appear. Deletions do not name their call.
+    /// Decides an unknown outcome after the only member has recovered: a call that is not in the
+    /// state now must never take effect. Calls that only delete are exempt, because deletions do
+    /// not identify their call.
     pub fn seal(&mut self, call: u64) {
         if let Some(write) = self.writes.get_mut(&call).filter(|write| !write.puts.is_empty()) {
             write.refused |= write.revision.is_none();

@@ -5,9 +5,9 @@
 //! may have taken effect at any later time, or never. Keys are checked separately; `ledger.rs`
 //! checks that transactions are complete.
 //!
-//! The search is that of Wing and Gong, and it remembers the states that it has visited (Lowe).
-//! Values are unique to their call, which keeps it short: an unknown write that was never seen is
-//! left out, and a read of the current value is placed at once.
+//! The search is Wing and Gong's algorithm, with Lowe's cache of visited states. Each value is
+//! unique to its call, which keeps the search short: an unknown write that was never read is
+//! omitted, and a read of the current value is linearized immediately.
 
 use std::collections::BTreeSet;
 
@@ -19,11 +19,11 @@ pub type Value = Option<u64>;
 pub struct Operation {
     pub call: u64,
     pub began: u64,
-    /// `None`: the outcome is unknown.
+    /// The step at which the call ended, or `None` if its outcome is unknown.
     pub ended: Option<u64>,
-    /// The value that it saw.
+    /// The value that the call read, if it read one.
     pub read_value: Option<Value>,
-    /// The value that it left.
+    /// The value that the call wrote, if it wrote one.
     pub written_value: Option<Value>,
 }
 
@@ -47,11 +47,11 @@ pub fn check(history: &[Operation]) -> Result<(), String> {
     Search { known: &known, unknown: &unknown, visited: BTreeSet::new(), best: 0 }.run()
 }
 
-/// How many other calls may use the key while one call stays open.
+/// How many other calls may use the key while one call is still in progress.
 const WINDOW: usize = 128;
 
-/// A position in an order: every known operation before `base`, those in `mask` after it, and the
-/// unknown ones in `applied_unknown`.
+/// A state of the search. The operations linearized so far are all known ones before `base`, the
+/// later ones in `mask`, and the unknown ones in `applied_unknown`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
     base: usize,
@@ -88,7 +88,7 @@ impl Search<'_> {
 
     fn next(&self, position: Position, stack: &mut Vec<Position>) {
         let open = |i: usize| i - position.base >= WINDOW || position.mask & (1 << (i - position.base)) == 0;
-        // A operation cannot come next if it began after another open one had ended.
+        // An operation cannot be next if it began after another pending operation had ended.
         let mut horizon = u64::MAX;
         for i in position.base..self.known.len() {
             if self.known[i].began > horizon {
@@ -109,7 +109,8 @@ impl Search<'_> {
             }
             let after = advance(position, i, operation.written_value.unwrap_or(position.value), self.known.len());
             if operation.written_value.is_none() {
-                // A read that fits does not affect other calls, so it can come now.
+                // A read of the current value does not affect other calls, so linearize it now
+                // without trying alternatives.
                 stack.truncate(first);
                 stack.push(after);
                 return;
@@ -160,7 +161,8 @@ mod tests {
         ok(&[]);
         ok(&[write(1, 1, Some(2)), read(Some(1), 3, 4)]);
         bad(&[write(1, 1, Some(2)), read(None, 3, 4)]);
-        // Concurrent: either value is fine, but not a return to the old one.
+        // During a concurrent write, a read may see either value, but never the old one after the
+        // new one.
         ok(&[write(1, 1, Some(5)), read(None, 2, 3), read(Some(1), 4, 6)]);
         bad(&[write(1, 1, Some(9)), read(Some(1), 2, 3), read(None, 4, 5)]);
         // An unknown write may come late or never, but must not be undone.

@@ -3,28 +3,28 @@
 //!
 //! # In every state
 //!
-//! - A writer is alone. No permit has two holders, and no more permits are granted than exist.
+//! - An exclusive holder is the only holder. No permit has two holders, and no more permits are
+//!   granted than exist.
 //! - Every holder, leader, registered instance and waiter has a live session.
-//! - The first waiter only waits for something that is taken.
+//! - The first waiter never waits for something that is free.
 //!
 //! # From one state to a later one
 //!
-//! - A waiter is served before newcomers, and before those behind it, unless their priority is
-//!   higher.
+//! - A waiter is served before later arrivals, unless their priority is higher.
 //! - Tokens rise.
-//! - A lock that was lost with its session, or whose owner asked for a delay, is kept from others
-//!   until the delay is over.
+//! - A lock that was lost with its session, or whose owner asked for a delay, is withheld from
+//!   others until the delay is over.
 //!
 //! # Naming rules
 //!
-//! Owners whose name begins with `many` ask for several locks at once. Owners with `same` may
-//! return to what is kept for them. Every other owner belongs to one call.
+//! Owners whose name begins with `many` acquire several locks at once. Owners whose name begins
+//! with `same` may reclaim a lock that is reserved for them. Every other owner belongs to one call.
 
 use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::*;
 
 const NS: NamespaceId = NamespaceId::DEFAULT;
-/// The locks and the service that are looked at.
+/// The locks and the service that this oracle inspects.
 pub const LOCKS: [&[u8]; 5] = [b"lock0", b"lock1", b"rw", PERMITS_LOCK, ELECTION.as_bytes()];
 pub const PERMITS_LOCK: &[u8] = b"permits";
 /// A lock whose holder publishes a value, and may choose who gets it next.
@@ -43,18 +43,19 @@ struct LockState {
 
 #[derive(Default)]
 pub struct LockStateOracle {
-    /// The newest entry that was checked.
+    /// The index of the newest log entry that was checked.
     at: u64,
     states: BTreeMap<&'static [u8], LockState>,
-    /// Grants whose end was requested. A released lock is not kept for its owner.
+    /// Grants whose release was requested. A released lock is not reserved for its owner.
     may_end: BTreeSet<(Vec<u8>, u64)>,
     /// Changes of the number of permits by revision (from and to), according to the members and to
     /// the replies of clients.
     sizes: BTreeMap<u64, (u32, u32)>,
     reported: BTreeMap<u64, (u32, u32)>,
-    /// Sessions that were named as the next leader, before all waiters.
+    /// Sessions that a resigning leader named as its successor, which lets them overtake all
+    /// waiters.
     successors: BTreeSet<SessionId>,
-    /// By token.
+    /// The session of each election leader, by token.
     pub leaders: BTreeMap<u64, SessionId>,
 }
 
@@ -67,7 +68,7 @@ impl LockStateOracle {
         self.successors.insert(session);
     }
 
-    /// A client received the reply that it has changed the number of permits.
+    /// Records a reply that confirms a change in the number of permits.
     pub fn resized(&mut self, at: u64, from: u32, to: u32) {
         if from != to {
             self.reported.insert(at, (from, to));
@@ -83,8 +84,8 @@ impl LockStateOracle {
         }
     }
 
-    /// The number of permits at a revision, given the current one. While permits granted since then
-    /// are held, the lock has existed all the time.
+    /// The number of permits at revision `at`, given the current number. Valid while permits
+    /// granted since then are still held, because the lock has then existed throughout.
     fn permits_at(&self, at: u64, now: u32) -> u32 {
         self.sizes.range(at + 1..).next().map_or(now, |(_, (from, _))| *from)
     }
@@ -161,7 +162,7 @@ impl LockStateOracle {
         Ok(())
     }
 
-    /// No waiter is passed by a newcomer or by a waiter behind it.
+    /// Checks that no waiter was overtaken by a later arrival.
     fn check_order(&self, name: &[u8], before: &LockState, now: &LockState) -> Result<(), String> {
         for new in now.holds.iter().filter(|hold| hold.delay_until.is_none() && hold.holder.token.0 > before.revision) {
             let Holder { session, owner, .. } = &new.holder;
@@ -179,7 +180,7 @@ impl LockStateOracle {
         Ok(())
     }
 
-    /// Checks that a lock which is kept for its owner stays so for the whole time.
+    /// Checks that a lock stays reserved for its former owner for the whole lock delay.
     fn check_lock_delay(
         &self,
         name: &[u8],

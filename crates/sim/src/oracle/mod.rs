@@ -1,8 +1,8 @@
 //! Checks of what clients saw and of the members' states.
 //!
-//! Each check covers one promise, and knows nothing about how members keep it. It has its own
-//! record of requests and answers. A failure is one sentence; it ends the run, and its seed is
-//! reported.
+//! Each check (an oracle) covers one guarantee, independently of how members implement it. It keeps
+//! its own record of requests and replies. A failure is one sentence; it ends the run, and its seed
+//! is reported.
 
 pub mod configs;
 pub mod consul;
@@ -19,8 +19,8 @@ pub mod tree;
 
 use std::collections::BTreeMap;
 
-/// Adds a fact to others that have an order. Returns whether it fits: it is between its
-/// neighbours, and an earlier report of the same fact was equal.
+/// Inserts an observation into an ordered map. Returns whether it is consistent: it is in order
+/// with its neighbours, and equals any earlier observation at the same key.
 fn add_in_order<T: PartialEq>(
     observations: &mut BTreeMap<u64, T>,
     at: u64,

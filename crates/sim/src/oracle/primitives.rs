@@ -13,16 +13,16 @@
 //! - An idempotency key is granted to one attempt at a time. The first completion determines its
 //!   result, and every later caller gets the same bytes. A key that may not be repeated is not
 //!   granted again before its attempt was ended, and a late result of that attempt is accepted.
-//! - Each confirmed part of a pool was confirmed once.
+//! - Each confirmed reservation in a pool was confirmed once.
 //!
-//! Other files check what is held under a token (`grants.rs`), configuration (`configs.rs`), and
-//! the states of members (`lock_states.rs`).
+//! Other files check fencing tokens (`grants.rs`), configuration (`configs.rs`), and the lock
+//! states of members (`lock_states.rs`).
 //!
 //! # Requirements
 //!
 //! Clients add one at a time, and enqueue the jobs of one group with numbers. The world reports
-//! every outcome that stays unknown. A name that returns after its retention (`retention.rs`)
-//! counts as a new thing.
+//! every outcome that stays unknown. A key that is reused after its retention (`retention.rs`) is
+//! treated as a new key.
 
 use super::add_in_order;
 use super::configs::{self, ConfigOracle};
@@ -36,7 +36,7 @@ use tenure_machine::*;
 /// A counter to which clients only add one.
 #[derive(Default)]
 struct CounterHistory {
-    /// Its value after each acknowledged addition, by revision.
+    /// The counter's value after each acknowledged addition, by revision.
     seen: BTreeMap<u64, i64>,
     unknown: i64,
 }
@@ -44,24 +44,24 @@ struct CounterHistory {
 /// The first and last number that a commit took from a sequence, by revision.
 type SequenceRanges = BTreeMap<u64, (u64, u64)>;
 
-/// The known facts about one job.
+/// The observed history of one job.
 #[derive(Debug, Default)]
 struct JobHistory {
     group: String,
-    /// By token: the attempt, and the call that received it.
+    /// By delivery token: the attempt number, and the call that received the job.
     deliveries: BTreeMap<u64, (u32, u64)>,
-    /// The token under which it was acknowledged.
+    /// The delivery token with which the job was acknowledged.
     acknowledged: Option<u64>,
 }
 
-/// The known facts about one idempotency key.
+/// The observed history of one idempotency key.
 #[derive(Debug, Default)]
 struct IdempotencyHistory {
-    /// By token of the attempt: its number, and the call that received it.
+    /// By attempt token: the attempt number, and the call that was granted the attempt.
     granted: BTreeMap<u64, (u32, u64)>,
     /// The result, the attempt that completed it, and the revision at which it was known.
     result: Option<(v1::IdempotencyResult, u64, u64)>,
-    /// No attempt may follow another before that one was ended.
+    /// Whether a new attempt may only start after the previous one was explicitly ended.
     no_retry: bool,
     /// Attempts that a client has asked to end without a result.
     freed: BTreeSet<u64>,
@@ -69,12 +69,12 @@ struct IdempotencyHistory {
     refused: Vec<(u64, v1::IdempotencyResult)>,
 }
 
-/// The known facts about one pool.
+/// The observed history of one pool.
 #[derive(Debug, Default)]
 struct PoolHistory {
-    /// By the number of the hold: its token, the call that received it, and its quantity.
+    /// By hold id: its token, the call that received it, and its quantity.
     granted: BTreeMap<u64, (u64, u64, u64)>,
-    /// The holds that have ended.
+    /// The final state of each hold that has ended.
     final_states: BTreeMap<u64, HoldState>,
     returned: u64,
     unknown_confirmed: u64,
@@ -90,26 +90,28 @@ pub struct PrimitiveOracle {
     configs: ConfigOracle,
     leader_tasks: LeaderTaskOracle,
     retention: RetentionOracle,
-    /// Named successors: the revision, the token that was resigned, and the session.
+    /// Successors named by resigning leaders: the resigned token, the revision, and the successor's
+    /// session.
     successors: Vec<(u64, u64, SessionId)>,
-    /// How often each resignation was requested. A repeated one names no successor.
+    /// How often each leader token was resigned. A repeated resignation names no successor.
     resigned: BTreeMap<u64, u32>,
     pools: BTreeMap<String, PoolHistory>,
     counters: BTreeMap<String, CounterHistory>,
     numbers: BTreeMap<String, SequenceRanges>,
     jobs: BTreeMap<JobId, JobHistory>,
-    /// Each life of a key separately.
+    /// The history of each idempotency key, by key and generation. A new generation starts when a
+    /// record expires.
     once: BTreeMap<(String, usize), IdempotencyHistory>,
-    /// Keys whose work may not be repeated.
+    /// Idempotency keys whose work must not be retried automatically.
     no_retry: BTreeSet<String>,
-    /// Keys with an unknown outcome.
+    /// Idempotency keys that had a call with an unknown outcome.
     unknown_keys: BTreeSet<String>,
     /// How many replies were checked.
     pub checked: u64,
 }
 
 impl PrimitiveOracle {
-    /// A call was answered. `at` is the revision of its commit.
+    /// Checks and records a successful call. `at` is the revision of its commit.
     pub fn completed(&mut self, number: u64, call: &Call, reply: &CallReply, at: u64) -> Result<(), String> {
         self.checked += 1;
         match (call, reply) {
@@ -141,7 +143,7 @@ impl PrimitiveOracle {
             }
             (_, CallReply::JobReceive(received)) => self.received(number, received),
             (Call::JobAck(ack), CallReply::JobAck(received)) => self.acked(number, ack, received),
-            // A receipt that was accepted was the current one.
+            // An accepted heartbeat implies that its receipt was the job's current one.
             (Call::JobHeartbeat(beat), _) => self.check_job(job_id(&beat.id)),
             (Call::SchedulePause(_) | Call::ScheduleResume(_) | Call::ScheduleDelete(_), _) => {
                 self.leader_tasks.completed(call, reply, at);
@@ -156,7 +158,7 @@ impl PrimitiveOracle {
         self.pools.entry(pool.to_owned()).or_default()
     }
 
-    /// A call may have been done, or may still be.
+    /// Records a call with an unknown outcome, which may have taken effect or may still do so.
     pub fn outcome_unknown(&mut self, call: &Call) {
         match call {
             Call::CounterAdd(add) => self.counters.entry(add.name.clone()).or_default().unknown += 1,
@@ -180,12 +182,12 @@ impl PrimitiveOracle {
         }
     }
 
-    /// A tick of a schedule was taken. `at` is the revision of its commit.
+    /// Records that a schedule tick was accepted. `at` is the revision of its commit.
     pub fn ticked(&mut self, tick: &ScheduleTick, at: u64) -> Result<(), String> {
         self.leader_tasks.ticked(tick, at)
     }
 
-    /// A client is about to make this call.
+    /// Records a call that a client is about to make.
     pub fn called(&mut self, call: &Call) {
         match call {
             Call::LockRelease(it) => {
@@ -220,7 +222,7 @@ impl PrimitiveOracle {
         self.grants.may_end(resource, token, self.step);
     }
 
-    /// It was refused, and nothing was done.
+    /// Records a call that was rejected and had no effect.
     pub fn refused(&mut self, call: &Call, reason: &Rejection) {
         if let Call::IdempotencyComplete(complete) = call
             && let Rejection::Refused(refusal) = reason
@@ -231,13 +233,13 @@ impl PrimitiveOracle {
         }
     }
 
-    /// A write was done that this lock guards.
+    /// Records a successful write that was guarded by this lock and token.
     pub fn guarded(&mut self, name: &[u8], token: Revision, at: u64) -> Result<(), String> {
         self.grants.token_used(lock(name), token.0, at, "a guarded write");
         if at > token.0 { Ok(()) } else { Err(format!("a write at {at} was guarded by the later token {token}")) }
     }
 
-    /// A member was seen at this revision without the session.
+    /// Records that a session no longer existed at revision `at`.
     pub fn session_ended(&mut self, session: SessionId, at: u64) {
         self.grants.session_ended(session, at, self.step);
     }
@@ -342,8 +344,8 @@ impl PrimitiveOracle {
                 self.grants.revoked(lock(force.name.as_bytes()), force.expected_token, at);
             }
             (Call::LockResize(resize), CallReply::LockResize(it)) => self.lock_states.resized(at, it.before, resize.of),
-            // The end of a drain is also accepted for an instance that has left: the service
-            // remembers it.
+            // Undoing a drain is accepted even for a deregistered instance, because the service
+            // remembers the drain.
             (Call::ServiceDrain(v1::ServiceDrainRequest { undo: true, .. }), _) => {}
             (Call::ServiceHeartbeat(v1::ServiceHeartbeatRequest { instance: id, token, .. }), _)
             | (Call::ServiceDrain(v1::ServiceDrainRequest { instance: id, token, .. }), _) => {
@@ -419,7 +421,8 @@ impl PrimitiveOracle {
         self.check_job(id)
     }
 
-    /// Attempts rise with the tokens, and nothing follows the ack.
+    /// Checks that a job's attempt numbers increase with its tokens, and that no delivery follows
+    /// its ack.
     fn check_job(&self, id: JobId) -> Result<(), String> {
         let Some(seen) = self.jobs.get(&id) else { return Ok(()) };
         let attempts: Vec<u32> = seen.deliveries.values().map(|(attempt, _)| *attempt).collect();
@@ -430,7 +433,7 @@ impl PrimitiveOracle {
         Err(format!("job {id:?} was delivered wrongly: {seen:?}"))
     }
 
-    /// In one group, all deliveries of a job precede those of the next.
+    /// Checks that, within a group, all deliveries of a job precede those of the next job.
     fn groups_in_order(&self) -> Result<(), String> {
         let mut last: BTreeMap<&str, (JobId, u64)> = BTreeMap::new();
         for (id, seen) in self.jobs.iter().filter(|(_, seen)| !seen.group.is_empty()) {
@@ -447,7 +450,7 @@ impl PrimitiveOracle {
 
     // ---- Idempotency ----
 
-    /// The life of a key to which an attempt belongs.
+    /// The history of the key generation that an attempt belongs to.
     fn once(&mut self, key: &str, attempt: u64) -> &mut IdempotencyHistory {
         let (generation, no_retry) = (self.retention.generation(key, attempt), self.no_retry.contains(key));
         self.once
@@ -479,7 +482,8 @@ impl PrimitiveOracle {
         }
     }
 
-    /// An effect is a single attempt, whose result is the note of its author.
+    /// Checks an `IdempotencyOnce` reply, as a single attempt whose result is the first caller's
+    /// note.
     fn effect(&mut self, call: u64, key: &str, reply: &v1::IdempotencyOnceReply, at: u64) -> Result<(), String> {
         let Some(record) = &reply.record else { return Err("a response without a record".into()) };
         if !reply.already_done {
@@ -518,7 +522,7 @@ impl PoolHistory {
         }
     }
 
-    /// A client learned the state of a hold.
+    /// Records the state of a hold that a reply reported, and checks that it never changes.
     fn record_state(&mut self, id: u64, token: u64, state: HoldState) -> Result<(), String> {
         let Some(granted) = self.granted.get(&id) else { return Ok(()) };
         let known = self.final_states.insert(id, state);
@@ -559,7 +563,7 @@ fn check_refused(key: &str, once: &IdempotencyHistory, is_over: impl Fn(u64) -> 
     Ok(())
 }
 
-/// Attempts are numbered in order, and none is granted once there is a result.
+/// Checks that attempts are numbered in order, and that none is granted once there is a result.
 fn check_once(key: &str, once: &IdempotencyHistory) -> Result<(), String> {
     let followed = once.granted.keys().rev().skip(1);
     if let Some(attempt) = followed.clone().find(|attempt| once.no_retry && !once.freed.contains(attempt)) {

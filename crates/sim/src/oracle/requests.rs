@@ -10,7 +10,7 @@ pub struct RequestOracle {
 }
 
 impl RequestOracle {
-    /// From now on, a request under this id is a new one.
+    /// Forgets a request id, so that its next use is treated as a new request.
     pub fn forget(&mut self, id: RequestId) {
         self.replies.remove(&without_ack(id));
     }
@@ -25,7 +25,8 @@ impl RequestOracle {
             self.replies.insert(id, reply.clone());
             return Ok(());
         };
-        // If two callers ask at once, the one whose request ran may get its reply second.
+        // If two callers send the same request at once, the replayed reply may arrive before the
+        // original.
         let is_first = first.replayed && first.revision == reply.revision;
         if !reply.replayed && !is_first {
             return Err(format!("request {id:?} got the reply {first:?} and ran again: {reply:?}"));
@@ -37,7 +38,8 @@ impl RequestOracle {
     }
 }
 
-/// Removes the acknowledgement of earlier requests, which is not part of an id.
+/// Clears `acked_below`, which acknowledges earlier requests and is not part of the request's
+/// identity.
 fn without_ack(id: RequestId) -> RequestId {
     let acked_below = 0;
     match id {
@@ -47,8 +49,8 @@ fn without_ack(id: RequestId) -> RequestId {
     }
 }
 
-/// Answers that do not reveal the request's own outcome: the table is full, or its entry has ended
-/// with the session.
+/// Whether a reply hides the request's own outcome, for example because the request table is full
+/// or the request's session has ended.
 fn hides_outcome(result: &Result<TxnReply, Rejection>) -> bool {
     match result {
         Err(Rejection::RateLimited { .. } | Rejection::SessionExpired { .. } | Rejection::Mismatch) => true,

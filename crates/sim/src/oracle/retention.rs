@@ -1,20 +1,20 @@
-//! Checks the records of idempotency keys, which are kept for a time.
+//! Checks the retention of idempotency records.
 //!
 //! A result stays unchanged until its retention has passed, in log time, and is removed
 //! soon after.
 //!
-//! The name of a key determines how long it is kept. Clients delete and discard nothing.
+//! The name of a key determines its retention time. Clients never delete or discard records.
 
 use std::collections::BTreeMap;
 use tenure_machine::*;
 
 const NS: NamespaceId = NamespaceId::DEFAULT;
 const HOUR_MS: u64 = 3_600_000;
-/// The scope of keys whose work has attempts. Effects, which are recorded at once, have none.
+/// The scope of the keys that use attempts. Keys for one-step effects have no scope.
 pub const SCOPE: &str = "scope";
-/// All keys, except those of finished jobs.
+/// All idempotency keys that clients use, except the markers of finished jobs.
 const KEYS: [&str; 8] = ["i0", "i1", "n0", "n1", "effect=0", "effect=1", "effect=2", "effect=3"];
-/// How late something may be removed.
+/// How long after the end of its retention a record may still exist.
 const LATE_MS: u64 = 10_000;
 
 pub fn retention_ms(key: &str) -> u64 {
@@ -41,28 +41,29 @@ struct ObservedRecord {
     token: u64,
     /// The number of the attempt.
     number: u32,
-    /// When it was completed.
+    /// When the record was completed, or `None` while an attempt is running.
     since: Option<LogTime>,
 }
 
 #[derive(Default)]
 pub struct RetentionOracle {
-    /// The newest entry that was checked, and the records that existed.
+    /// The newest log entry that was checked, and the records that existed then.
     index: u64,
     revision: u64,
     stamp: LogTime,
     found: BTreeMap<&'static str, ObservedRecord>,
-    /// The revisions at which earlier lives of each key ended.
+    /// The revisions at which earlier generations of each key ended. A generation ends when its
+    /// record is removed.
     ends: BTreeMap<&'static str, Vec<u64>>,
 }
 
 impl RetentionOracle {
-    /// The life of a key to which a token belongs.
+    /// The generation of a key that a token belongs to, counted from zero.
     pub fn generation(&self, key: &str, token: u64) -> usize {
         self.ends.get(key).map_or(0, |ends| ends.iter().filter(|end| **end < token).count())
     }
 
-    /// Whether the life to which a token belongs has ended.
+    /// Whether the key generation that a token belongs to has ended.
     pub fn is_over(&self, key: &str, token: u64) -> bool {
         self.ends.get(key).is_some_and(|ends| self.generation(key, token) < ends.len())
     }
@@ -97,7 +98,7 @@ impl RetentionOracle {
             }
         }
         let Some(before) = before.filter(|before| now != Some(*before)) else { return Ok(()) };
-        // Attempts of a new life are numbered from the beginning again.
+        // Attempt numbers restart with each new generation of the key.
         let is_new_generation =
             |now: ObservedRecord| before.since.is_some() || now.token != before.token && now.number <= before.number;
         if now.is_none_or(is_new_generation) {

@@ -1,6 +1,6 @@
 //! A machine's whole state as text, to compare two that should be equal.
 //!
-//! Two things are left out: the position (an empty entry moves it), and the progress of physical
+//! The dump omits the log position (an empty entry changes it), and the progress of physical
 //! compaction, which differs between members.
 
 use std::fmt::Write as _;

@@ -1,29 +1,29 @@
-//! Checks the promises of the tree to ZooKeeper's clients.
+//! Checks the guarantees of the znode tree for ZooKeeper clients.
 //!
-//! - The writes of a connection take effect in their order. None takes effect behind a lost one,
-//!   or after its session has moved to another connection.
+//! - The writes of a connection take effect in order. None takes effect after an earlier one was
+//!   lost, or after its session has moved to another connection.
 //! - A write that failed or was refused changes nothing.
 //! - The numbers in the sequence names of a parent only grow, so no name is issued twice.
-//! - An ephemeral node goes in the commit that ends its session.
-//! - A member hands out the changes of a revision before any reply or read that shows them.
-//! - A node counts its children correctly.
+//! - An ephemeral znode is deleted in the commit that ends its session.
+//! - A member emits the changes of a revision before any reply or read that reflects them.
+//! - Each znode's child count is correct.
 //!
-//! The check builds its own tree from the changes that members hand out, and compares reads with
-//! it. Every write begins by creating a node that is named after it ([`name`]). So its commit is
-//! recognised even if its reply is lost. Changes do not carry the data of a node: that is only
-//! compared between members (`state.rs`).
+//! The check builds its own tree from the changes that members emit, and compares reads with it.
+//! Every write begins by creating a znode that is named after the write ([`name`]). So its commit
+//! is recognised even if its reply is lost. Changes do not carry znode data, which is only compared
+//! between members (`state.rs`).
 
 use crate::trace::Counts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tenure_machine::*;
 
-/// The name of the first node that a write creates, without a sequence number.
+/// The name of the first znode that a write creates, without a sequence number.
 pub fn name(connection: Revision, number: u64) -> String {
     format!("{connection}-{number}-")
 }
 
-/// The parts of such a path: parent, connection, number of the write, and sequence number.
+/// Splits a path built from `name` into parent, connection, write number, and sequence number.
 fn parse(path: &str) -> Option<(&str, Revision, usize, Option<u64>)> {
     let (parent, name) = path.rsplit_once('/')?;
     let mut numbers = name.split('-').map(|part| part.parse::<u64>().ok());
@@ -34,7 +34,7 @@ fn parse(path: &str) -> Option<(&str, Revision, usize, Option<u64>)> {
 enum WriteOutcome {
     Unknown,
     Done,
-    /// It has had its turn, and one of its changes was not possible.
+    /// The write was executed in order, but one of its changes was not possible.
     Failed,
     Refused,
 }
@@ -42,14 +42,14 @@ enum WriteOutcome {
 struct SentWrite {
     session: SessionId,
     is_ephemeral: bool,
-    /// Otherwise it must take effect when it has its turn.
+    /// Whether the write may legitimately fail. If not, it must take effect when it is executed.
     may_fail: bool,
     outcome: WriteOutcome,
-    /// The revision of its commit.
+    /// The revision of the write's commit, once known.
     at: Option<Revision>,
 }
 
-/// The changes of nodes and sessions in one revision, and the state after them.
+/// The changes to znodes and sessions in one revision, and the state after them.
 #[derive(Clone, Default)]
 struct TreeCommit {
     records: Vec<Record>,
@@ -61,13 +61,13 @@ struct TreeCommit {
 #[derive(Default)]
 pub struct TreeOracle {
     commits: BTreeMap<Revision, TreeCommit>,
-    /// For each member, the revision up to which it has handed out changes.
+    /// For each member, the revision up to which it has emitted changes.
     emitted: BTreeMap<usize, Revision>,
-    /// By connection, in the order in which they were sent.
+    /// The writes of each connection, in the order in which they were sent.
     writes: BTreeMap<Revision, Vec<SentWrite>>,
     /// The highest sequence number below each parent. No path is created twice.
     sequences: BTreeMap<String, u64>,
-    /// Sessions whose clients have asked for their end.
+    /// Sessions that their clients have asked to close.
     pub closing: BTreeSet<SessionId>,
     pub counts: Counts,
 }
@@ -86,7 +86,7 @@ fn native_name(record: &Record, kind: u8) -> Option<&[u8]> {
     record.name().strip_prefix(&[kind]).filter(|_| record.key()[0] == Space::Native as u8)
 }
 
-/// The records of nodes and sessions, by revision.
+/// The records of znodes and sessions, by revision.
 fn commits_in(changes: &[Change]) -> BTreeMap<Revision, Vec<Record>> {
     let mut commits = BTreeMap::<_, Vec<_>>::new();
     for record in changes.iter().map(|it| &it.record).filter(|it| path_of(it).is_some() || session_of(it).is_some()) {
@@ -96,7 +96,7 @@ fn commits_in(changes: &[Change]) -> BTreeMap<Revision, Vec<Record>> {
 }
 
 impl TreeOracle {
-    /// A client is about to send the next write of its connection.
+    /// Records the next write that a client is about to send on its connection.
     pub fn sent(&mut self, write: &TreeWrite) {
         let is_ephemeral =
             matches!(&write.changes[0], TreeChange::Create(new) if new.lifetime == ZnodeLifetime::Session);
@@ -107,7 +107,8 @@ impl TreeOracle {
         self.writes.entry(write.connection).or_default().push(sent);
     }
 
-    /// A member hands out changes. It must not skip any, unless a snapshot replaced its state.
+    /// Records the changes that a member emitted. It must not skip any, unless a snapshot replaced
+    /// its state.
     pub fn observe(&mut self, member: usize, changes: &[Change], may_skip: bool) -> Result<(), String> {
         for (at, records) in commits_in(changes) {
             let before = self.emitted.insert(member, at).unwrap_or_default();
@@ -124,8 +125,8 @@ impl TreeOracle {
         Ok(())
     }
 
-    /// A member has recovered or taken a snapshot. A recovery may apply entries that no member has
-    /// handed out.
+    /// Reads missed changes from a member that has restarted or installed a snapshot. A restart may
+    /// apply entries whose changes no member has emitted.
     pub fn catch_up(&mut self, member: usize, machine: &Machine) -> Result<(), String> {
         let from = self.commits.last_key_value().map_or(Revision(0), |(at, _)| at.next());
         let mut changes = Vec::new();
@@ -181,7 +182,7 @@ impl TreeOracle {
         Ok(())
     }
 
-    /// A new node shows that its write has taken effect.
+    /// Records that a write has taken effect, as shown by the znode that it created.
     fn created(&mut self, path: &str, at: Revision, commit: &TreeCommit) -> Result<(), String> {
         let Some((parent, connection, number, sequence)) = parse(path) else { return Ok(()) };
         if let Some(sequence) = sequence {
@@ -201,7 +202,7 @@ impl TreeOracle {
         self.check_order(connection)
     }
 
-    /// A member answers a write. `None`: it has refused to propose it.
+    /// Checks a member's reply to a write. `None` means that the member refused to propose it.
     pub fn completed(&mut self, member: usize, write: &TreeWrite, reply: Option<&Reply>) -> Result<(), String> {
         let (connection, number) = (write.connection, write.number as usize);
         let label = format!("write {number} of connection {connection}");
@@ -262,7 +263,8 @@ impl TreeOracle {
         Ok(())
     }
 
-    /// A member is about to show a client the changes of this revision.
+    /// Checks that a member has emitted the changes of revision `at`, before a reply exposes that
+    /// revision to a client.
     pub fn check_events_sent(&self, member: usize, at: Revision) -> Result<(), String> {
         match self.emitted.get(&member).is_some_and(|emitted| *emitted >= at) {
             true => Ok(()),
@@ -270,8 +272,8 @@ impl TreeOracle {
         }
     }
 
-    /// A client reads the whole tree at a member. It must be what the events have described.
-    /// Returns the paths of the nodes that clients have created.
+    /// Reads the whole tree at a member, and checks that it matches the emitted changes. Returns
+    /// the paths of the znodes that clients have created.
     pub fn read(&mut self, member: usize, machine: &Machine) -> Result<Vec<Arc<str>>, String> {
         let root = machine.znode("/", &[], 0).ok().map(|root| ("/", &**root));
         let found = root.into_iter().chain(machine.znodes_below("/"));

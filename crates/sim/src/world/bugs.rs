@@ -12,40 +12,40 @@ pub enum Bug {
     Disk(DiskBug),
     /// A bug inside the member.
     Inside(Sabotage),
-    /// A door answers linearizable reads from the state of its member.
+    /// The API layer serves linearizable reads from its member's local state.
     SkipReadIndex,
-    /// A member that believes that it leads answers renewals at once.
+    /// A member that believes it is the leader accepts renewals without confirming its leadership.
     RenewAtOnce,
-    /// A door retries for its caller, without a request id.
+    /// The API layer retries a request for its caller, without a request id.
     RepeatForward,
     /// One member's clock runs twice as fast as the others.
     FastClock,
-    /// A door treats a request that it sees again as a new one.
+    /// The API layer treats a retried request as a new one.
     ForgetReplies,
     /// The newest bytes of every log are cut off while the members are down.
     CutLogs,
     /// An older copy of its directory is restored whenever a member is down.
     OldDirectories,
-    /// Clients learn that a write is done before the member has said so.
+    /// A write is acknowledged to its client before the member has completed it.
     EarlyReplies,
-    /// A door publishes contents that break the schema.
+    /// The API layer publishes configuration that violates its schema.
     SkipSchema,
-    /// Only one member does what a leader does by itself.
+    /// Only one particular member runs the leader tasks when it leads.
     OneRunner,
-    /// The door of the tree keeps a connection open after a lost write, and reuses its number.
+    /// The ZooKeeper API keeps a connection open after a lost write, and reuses the write's number.
     SkipLostWrite,
-    /// The door of the tree hands out the changes of a poll after its replies.
+    /// The ZooKeeper API emits the changes of a poll after its replies.
     LateEvents,
 }
 
-/// A request at the door of a member, before it is submitted.
+/// A request in a member's API layer, before it is submitted. An injected bug may modify it.
 pub struct ApiRequest<'a> {
     pub machine: &'a Machine,
-    /// The time of day at the member.
+    /// The member's wall-clock time.
     pub wall_ms: u64,
-    /// Counted from 1.
+    /// Which attempt of the call this is, starting at 1.
     pub attempt: u32,
     pub txn: &'a mut Txn,
-    /// Requests to submit before it.
+    /// Extra transactions to submit before this request.
     pub first: Vec<Txn>,
 }

@@ -11,17 +11,18 @@ use tenure_machine::*;
 use tenure_replica::{Completion, Member, Renewal, Role};
 
 const TRIES_MAX: u32 = 6;
-/// How long one-shot requests get the same reply.
+/// How long the reply to a one-shot request is remembered.
 const REPLY_RETENTION_US: u64 = 600 * SECOND;
-/// A reachable leader that does not answer is given up after this many election timeouts.
+/// A member abandons a request to a reachable but unresponsive leader after this many election
+/// timeouts.
 const SLOW_LEADER_TIMEOUTS: u64 = 5;
 
-/// What a caller learns.
+/// The result of one attempt, as the client sees it.
 #[derive(Clone, Debug)]
 pub(super) enum AttemptOutcome {
     Done(Reply),
     Unknown,
-    /// Nothing of this attempt was done.
+    /// The attempt was refused and had no effect.
     Refused,
     Read {
         records: Vec<Record>,
@@ -31,7 +32,7 @@ pub(super) enum AttemptOutcome {
 }
 
 impl World {
-    /// A client does something, and later something else.
+    /// Lets a client make a random request, and schedules its next one.
     pub(super) fn run_client(&mut self, index: usize) -> Result<(), String> {
         if self.defer_if_idle(move |w| w.run_client(index)) || self.healing {
             return Ok(());
@@ -60,7 +61,7 @@ impl World {
         self.start_call(number, Some(index), self.clients[index].node, kind, txn)
     }
 
-    /// A client sends a request that another may have sent before, under the same id.
+    /// Sends a request that another client may already have sent under the same request id.
     fn repeat_request(&mut self, index: usize) -> Result<(), String> {
         let known: Vec<Txn> = self.repeated.values().map(|again| again.txn.clone()).collect();
         let new = known.len() < 4 || self.random.chance(1, 4);
@@ -73,7 +74,7 @@ impl World {
         self.start_call(number, Some(index), self.clients[index].node, CallKind::Native, txn)
     }
 
-    /// A reply is kept for ten minutes, by the members' count, and then removed.
+    /// Checks that a reply is remembered for ten minutes of log time, and then forgotten.
     pub(super) fn check_repeated(&mut self, id: RequestId, call: &Call, reply: &Reply) -> Result<(), String> {
         let Some(again) = self.repeated.get_mut(&id) else { return Ok(()) };
         match again.completed {
@@ -85,8 +86,8 @@ impl World {
                 }
             }
             _ => {
-                // After all that time, a retry runs as a new request. If that was too early, the
-                // client that has the first reply notices.
+                // After the retention time, a retry runs as a new request. If the member forgot the
+                // reply too early, the comparison with the first reply detects that.
                 if self.now - again.since_us > REPLY_RETENTION_US * 98 / 100 {
                     self.requests.forget(id);
                 }
@@ -96,7 +97,8 @@ impl World {
         Ok(())
     }
 
-    /// The client's own clock decides when a session is lost.
+    /// Drops the client's session and locks once the client's own clock says that the session is
+    /// lost.
     fn check_session_expiry(&mut self, index: usize) {
         let client = &mut self.clients[index];
         let Some((session, ..)) = client.session else { return };
@@ -164,7 +166,7 @@ impl World {
         self.send(number)
     }
 
-    /// One attempt of a call.
+    /// Sends one attempt of a call.
     fn send(&mut self, number: u64) -> Result<(), String> {
         let Some(call) = self.calls.get_mut(&number).filter(|c| !c.open) else { return Ok(()) };
         call.attempts += 1;
@@ -188,7 +190,7 @@ impl World {
         Ok(())
     }
 
-    /// An attempt reaches the door of a member.
+    /// Handles an attempt that arrives at a member's API layer.
     fn request(&mut self, number: u64, attempt: u32, to: usize) -> Result<(), String> {
         if self.nodes[to].paused {
             self.schedule(100_000, move |w| w.request(number, attempt, to));
@@ -251,7 +253,8 @@ impl World {
         }
     }
 
-    /// Stale reads, and the replies that doors with a bug give by themselves.
+    /// The outcome of a call that is served without consensus: a stale read, or a read or renewal
+    /// under an injected bug.
     fn local_outcome(&mut self, to: usize, call: &Call) -> Option<AttemptOutcome> {
         let member = self.nodes[to].member.as_ref()?;
         match (&call.kind, self.options.bug) {
@@ -268,8 +271,8 @@ impl World {
     fn time_out(&mut self, number: u64, attempt: u32) -> Result<(), String> {
         let Some(call) = self.calls.get(&number).filter(|c| c.open && c.attempts == attempt) else { return Ok(()) };
         let waits = |c: &Caller| (c.call, c.attempt) == (number, attempt);
-        // Some callers are gone. The member answers them anyway, so a missing answer is not an
-        // error.
+        // Simulate that some callers disconnect after a timeout. For those, a missing reply is not
+        // an error.
         if let Some((_, caller)) = self.nodes[call.node].tickets.iter_mut().find(|(_, c)| waits(c))
             && self.random.coin()
         {
@@ -430,7 +433,7 @@ impl World {
         AttemptOutcome::Read { records: reply.map(|r| r.records).unwrap_or_default(), revision }
     }
 
-    /// Sends a reply to the client, which may be gone.
+    /// Sends a reply to the client, which may have stopped waiting.
     fn reply(&mut self, node: usize, caller: Caller, outcome: AttemptOutcome) -> Result<(), String> {
         let Caller { call, attempt, .. } = caller;
         self.trace.log(|| format!("{} us: n{node} replies to {call}.{attempt}: {outcome:?}", self.now));

@@ -1,8 +1,8 @@
 //! The checks of a member after each of its steps.
 //!
-//! Its changes must equal the changes that other members reported. Its state must equal that of
+//! A member's changes must equal those reported by other members. Its state must equal that of
 //! every member at the same entry. It may lead only if no other member leads the same term. And it
-//! must answer every caller. A member that is alone in its world is checked more strictly
+//! must reply to every caller. A single-member cluster is checked more strictly
 //! (`inspect_single_member`).
 
 use super::clients::{self, CallKind};
@@ -16,7 +16,7 @@ use tenure_replica::{Effects, Role};
 const DEPOSED_READS: u64 = 10;
 
 impl World {
-    /// Compares changes, in the order in which they left, with what other members reported.
+    /// Compares a member's changes, in the order emitted, with those reported by other members.
     pub(super) fn observe(&mut self, node: usize, out: &Effects) -> Result<(), String> {
         if out.restored {
             self.counts.add("restored states", 1);
@@ -32,8 +32,8 @@ impl World {
         self.ledger.observe(&changes).map_err(|reason| format!("n{node}: {reason}"))
     }
 
-    /// The state of a member that recovered or took a snapshot must agree with everything that was
-    /// reported before. Some of it may be new.
+    /// Checks a member that has restarted or installed a snapshot: its history must agree with all
+    /// changes reported so far, and may add new ones.
     pub(super) fn catch_up(&mut self, node: usize) -> Result<(), String> {
         let Some(member) = &self.nodes[node].member else { return Ok(()) };
         self.ledger.observe(&state::history(member.machine())).map_err(|reason| format!("n{node} recovered: {reason}"))
@@ -79,7 +79,7 @@ impl World {
         }
         let is_new = leads && self.guarantees.leads(status.term, n.id, n.boot)?;
         let no_longer = std::mem::replace(&mut n.led, leads) && !leads;
-        // A member that has been replaced counts as removed, even before the table has that.
+        // A replaced member is treated as removed, even before the membership table records that.
         let wanted = |id| machine.desired_role(id, |voter| status.voters.contains(&voter));
         let removed: Vec<MemberId> =
             machine.members().map(|m| m.id).filter(|id| wanted(*id) == MemberRole::Removed).collect();
@@ -91,16 +91,16 @@ impl World {
         }
         if is_new {
             self.record_event(Subject::Member(node), EventKind::Leads { term: status.term });
-            // Other members that still believe that they lead get reads. The time in which a wrong
-            // reply can be seen is short.
+            // Immediately send reads to members that still believe they lead, because the window
+            // for observing a stale reply is short.
             (0..self.nodes.len()).filter(|&other| other != node).for_each(|other| self.read_while_deposed(other));
         }
         if self.options.alone { self.inspect_single_member() } else { Ok(()) }
     }
 
-    /// The only member has the only copy of the state. Once it has applied everything that its log
-    /// had when it was opened, nothing may be missing that was reported to anyone. Requests that
-    /// are missing then must never take effect later.
+    /// Checks a single-member cluster, which has the only copy of the state. Once the member has
+    /// replayed its log, nothing that was reported to a client may be missing. Requests that are
+    /// missing at that point must never take effect later.
     fn inspect_single_member(&mut self) -> Result<(), String> {
         let n = &mut self.nodes[0];
         let Some(member) = &n.member else { return Ok(()) };
@@ -123,7 +123,8 @@ impl World {
         Ok(())
     }
 
-    /// Sends reads to a member that may have been deposed, beside writes to its successor.
+    /// Sends reads to a leader that may have been deposed, concurrently with writes to its
+    /// successor.
     pub(super) fn read_while_deposed(&mut self, node: usize) {
         let n = &self.nodes[node];
         if n.led && n.listens() && !self.healing {
@@ -157,8 +158,8 @@ impl World {
         Ok(())
     }
 
-    /// Every caller must get a reply in time. If the member can reach no other, it must answer
-    /// within an election timeout, even if only with `Unknown`.
+    /// Checks that every caller gets a reply in time. An isolated member must reply within an
+    /// election timeout, even if only with `Unknown`.
     pub(super) fn check_reply_deadlines(&self, node: usize) -> Result<(), String> {
         let n = &self.nodes[node];
         let now = n.clock.at(self.now).0;
@@ -173,7 +174,8 @@ impl World {
         }
     }
 
-    /// After the cuts have changed.
+    /// Updates which members are isolated from all others. Call this after changing the network
+    /// partitions.
     pub(super) fn update_isolation(&mut self) {
         let count = self.nodes.len();
         for node in 0..count {

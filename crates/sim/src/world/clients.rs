@@ -1,10 +1,10 @@
 //! The clients of a cluster, and their requests for keys, sessions and plain locks. `native.rs` has
 //! those for other primitives.
 //!
-//! A client does a few things at a time: it writes, reads, keeps a session and its locks, and
-//! retries under the same request id if it gets no reply. It talks to one member until that stops
-//! answering, and then to another. There are few names, so that clients meet. A session counts as
-//! lost by the client's own clock, whatever the members say.
+//! A client has a few calls in flight at a time: it writes, reads, keeps a session and its locks,
+//! and retries under the same request id if it gets no reply. It uses one member until that member
+//! stops responding, and then switches. There are few key and lock names, so that clients conflict.
+//! A client considers its session lost by its own clock, regardless of what members report.
 
 use super::native::{self, ClientGrants, Workload};
 use crate::oracle::ledger::value;
@@ -22,33 +22,33 @@ const LOCKS: u64 = 2;
 
 #[derive(Default)]
 pub(super) struct Client {
-    /// The member that it talks to.
+    /// The index of the member that the client currently uses.
     pub(super) node: usize,
     /// The session, its token and its time to live.
     pub(super) session: Option<(SessionId, SessionToken, u64)>,
     pub(super) renew_at_ms: u64,
     /// False for a client that lets its session expire.
     pub(super) renews: bool,
-    /// Names and tokens of its locks.
+    /// The names and tokens of the locks that the client holds.
     pub(super) held: Vec<(String, u64)>,
-    /// Tokens that it lost or released. It uses them again, as a paused owner would.
+    /// Tokens of locks that the client lost or released. It reuses them, as a paused owner would.
     pub(super) stale: Vec<(String, u64)>,
-    /// Requests that are numbered within the session, and those within a series.
+    /// The sequence numbers for requests within the client's session, and within its series.
     pub(super) in_session: SequenceNumbers,
     series: u64,
     in_series: SequenceNumbers,
     /// The number of calls without a reply.
     pub(super) open: usize,
-    /// The version of each register when it last read it.
+    /// The version of each register when the client last read it.
     pub(super) read: BTreeMap<Vec<u8>, Revision>,
-    /// What it was granted by other primitives.
+    /// The client's grants from the other native primitives.
     pub(super) holdings: ClientGrants,
 }
 
 #[derive(Default)]
 pub(super) struct SequenceNumbers {
     newest: u64,
-    /// Without a reply.
+    /// The sequence numbers of requests that have no reply yet.
     open: BTreeSet<u64>,
 }
 
@@ -69,7 +69,7 @@ impl Client {
         Self { node, renews: true, ..Self::default() }
     }
 
-    /// Gives a request an id under which it may be retried.
+    /// Chooses a request id for a request, so that it can be retried. Some requests get none.
     pub(super) fn number(&mut self, kind: &CallKind, txn: &Txn, random: &mut Random) -> Option<RequestId> {
         if matches!(kind, CallKind::Read | CallKind::StaleRead) || random.chance(1, 3) {
             return None;
@@ -90,7 +90,8 @@ impl Client {
         }
     }
 
-    /// A retry also reports what has been answered meanwhile.
+    /// Updates `acked_below` in a retry, to acknowledge the replies received since the last
+    /// attempt.
     pub(super) fn acknowledge(&self, request: &mut Option<RequestId>) {
         if let Some(RequestId::Series { series, acked_below, .. }) = request
             && *series == self.series
@@ -99,7 +100,7 @@ impl Client {
         }
     }
 
-    /// The reply to a request has arrived, or it is given up.
+    /// Marks a request as finished, because its reply has arrived or it was abandoned.
     pub(super) fn close(&mut self, request: Option<RequestId>) {
         self.open -= 1;
         match request {
@@ -119,12 +120,12 @@ impl Client {
 pub(super) enum CallKind {
     /// A transaction for keys, sessions or plain locks.
     Basic,
-    /// A write of one key, on condition that its version is still the same.
+    /// A compare-and-swap: writes one key if its version is unchanged.
     Swap,
     /// Operations of other primitives.
     Native,
     Read,
-    /// A read that may be old.
+    /// A read that may return outdated data.
     StaleRead,
     Renewal(SessionId),
     /// An operator changes the members.
@@ -143,7 +144,7 @@ pub(super) enum MemberChange {
 #[derive(Clone, Debug)]
 pub(super) struct Call {
     pub(super) number: u64,
-    /// `None`: the operator, or a probe.
+    /// The index of the calling client. `None` for the operator or a probe.
     pub(super) client: Option<usize>,
     pub(super) kind: CallKind,
     pub(super) txn: Txn,
@@ -151,17 +152,17 @@ pub(super) struct Call {
     /// Step and time of the first attempt.
     pub(super) began: u64,
     pub(super) sent_us: u64,
-    /// What had been acknowledged to any client by then.
+    /// The highest revision acknowledged to any client before the first attempt.
     pub(super) revision_before: u64,
     pub(super) attempts: u32,
-    /// The newest attempt has no reply yet.
+    /// Whether the newest attempt is still waiting for a reply.
     pub(super) open: bool,
-    /// An earlier attempt may have been done.
+    /// Whether an earlier attempt had an unknown outcome.
     pub(super) unknown: bool,
 }
 
 impl Call {
-    /// Whether it has no effects that matter later.
+    /// Whether the call is a read or renewal, so that an unknown outcome can be ignored.
     pub(super) fn is_side_effect_free(&self) -> bool {
         matches!(self.kind, CallKind::Read | CallKind::StaleRead | CallKind::Renewal(_))
     }
@@ -174,17 +175,17 @@ impl Call {
         }
     }
 
-    /// Whether it may wait for its reply indefinitely.
+    /// Whether the call may block, for example on a lock, so that its reply has no deadline.
     pub(super) fn waits(&self) -> bool {
         native::wait_ms(&self.txn) > 0
     }
 
-    /// Whether it changes registers without the condition that a lock or an old version must hold.
+    /// Whether the call writes registers without a lock guard or compare-and-swap.
     pub(super) fn is_plain_write(&self) -> bool {
         self.kind == CallKind::Basic && self.txn.requires.is_empty() && !self.writes().is_empty()
     }
 
-    /// What it does to the registers if it succeeds.
+    /// The register values that the call writes if it succeeds.
     pub(super) fn writes(&self) -> Vec<(Vec<u8>, linear::Value)> {
         let mut all = Vec::new();
         for op in &self.txn.then {
@@ -217,7 +218,7 @@ pub(super) fn all_registers() -> Span {
     Span { start: register(0), end: Some(register(REGISTERS)) }
 }
 
-/// A client that is about to make a call, and what it knows about the others.
+/// A client that is about to make a call, with the shared information needed to generate it.
 pub(super) struct Requester<'a> {
     /// The number of the call.
     pub(super) number: u64,
@@ -246,7 +247,8 @@ pub(super) fn draw(workload: Workload, requester: &Requester<'_>, random: &mut R
         }
         _ => {
             let Some(mut txn) = basic(requester, random) else { return (CallKind::Read, Txn::default()) };
-            // If a snapshot skips the reply, the grant is found by this owner.
+            // Set an owner id, by which the member can recover the grant if a snapshot skips the
+            // reply.
             if let Some(Op::Call(logged)) = txn.then.first_mut()
                 && let tenure_machine::Call::LockAcquire(acquire) = &mut logged.call
                 && random.coin()
@@ -258,7 +260,7 @@ pub(super) fn draw(workload: Workload, requester: &Requester<'_>, random: &mut R
     }
 }
 
-/// A transaction, or `None` for a read.
+/// Generates a basic transaction, or `None` for a read.
 fn basic(requester: &Requester<'_>, random: &mut Random) -> Option<Txn> {
     let Requester { number, client, .. } = *requester;
     let Some((session, token, _)) = client.session else {

@@ -1,8 +1,8 @@
-//! A cluster under the control of the caller. Nothing goes wrong in it unless the caller asks for
+//! A simulated cluster under the control of the caller. No fault happens unless the caller injects
 //! it.
 //!
-//! It has the same members, disks, clocks and checks as every world. [`play`] makes a readable run
-//! from a seed. With [`Cluster`] the caller decides each step.
+//! The cluster has the same members, disks, clocks and checks as every other simulation. [`play`]
+//! produces a readable run from a seed. With [`Cluster`] the caller decides each step.
 
 use super::clients;
 use super::network::NetworkQuality;
@@ -23,7 +23,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Whether it needs more than one member.
+    /// Whether the fault affects the network between members, and so needs more than one member.
     pub fn is_between_members(self) -> bool {
         matches!(self, Self::Partition | Self::SlowNetwork | Self::LossyNetwork)
     }
@@ -34,11 +34,11 @@ impl Fault {
 pub struct RunReport {
     pub timeline: Vec<TimelineEvent>,
     pub calls: CallStats,
-    /// How many terms had a leader. None had two.
+    /// How many terms had a leader. The checks guarantee that no term had two.
     pub terms: u64,
     /// The time from the end of all faults until every member served.
     pub recovery_ms: u64,
-    /// Equal for equal runs.
+    /// A hash of the whole run, which is equal for equal runs.
     pub hash: u64,
 }
 
@@ -62,13 +62,14 @@ pub fn play(seed: u64, members: usize, length_ms: u64, faults: &[Fault]) -> Resu
     cluster.finish()
 }
 
-/// Its functions fail if a check finds that the cluster broke a promise.
+/// A simulated cluster that the caller drives step by step. Its methods fail if a check finds a
+/// broken guarantee.
 pub struct Cluster {
     world: World,
 }
 
 impl Cluster {
-    /// The clients send requests by themselves, all the time.
+    /// Creates a cluster whose clients continuously send random requests.
     pub fn new(seed: u64, members: usize, clients: usize) -> Self {
         let options = Options { size: Some(ClusterSize { members, clients }), ..Options::default() };
         let mut world = World::new(seed, options);
@@ -76,7 +77,7 @@ impl Cluster {
         Self { world }
     }
 
-    /// Runs until this time since the beginning.
+    /// Runs until `ms` milliseconds after the start of the simulation.
     pub fn run_to(&mut self, ms: u64) -> Result<(), String> {
         let result = self.world.run_to(ms * 1_000, |_| false).map(drop);
         result.map_err(|reason| self.world.with_location(&reason))
@@ -86,7 +87,8 @@ impl Cluster {
         self.run_to(self.world.now / 1_000 + ms)
     }
 
-    /// The leader of the newest term, or the member that believes that it is.
+    /// The running member that believes it is the leader. If there are several, the one with the
+    /// newest term.
     pub fn leader(&self) -> Option<usize> {
         let term = |node: &usize| self.world.nodes[*node].member.as_ref().map(|member| member.status().term);
         let nodes = 0..self.world.nodes.len();
@@ -131,7 +133,7 @@ impl Cluster {
         self.world.heal_network();
     }
 
-    /// Causes a fault for a while, more often than not at the leader.
+    /// Injects a fault for a limited time, usually at the leader.
     fn inject(&mut self, fault: Fault, lasts_us: u64) -> Result<(), String> {
         let world = &mut self.world;
         let any = world.random.index(world.nodes.len());
@@ -152,8 +154,8 @@ impl Cluster {
                 world.schedule(lasts_us, move |w| w.free_disk(node));
             }
             Fault::Partition => {
-                // At most half of the members. With four members, that can leave both sides without
-                // a majority.
+                // Cut off at most half of the members. With four members, that can leave both sides
+                // without a majority.
                 let size = world.random.between(1, world.nodes.len() as u64 / 2) as usize;
                 let count = world.nodes.len();
                 self.partition(&(node..node + size).map(|n| n % count).collect::<Vec<_>>());
@@ -184,7 +186,7 @@ impl Cluster {
         self.world.heal().map_err(|reason| self.world.with_location(&reason))?;
         let Timeline { mut all, calls, .. } = std::mem::take(&mut self.world.timeline);
         let (recovery_ms, terms) = (self.world.recovery_ms, self.world.guarantees.terms());
-        // Later events only exist for the checks.
+        // Drop events after the recovery, which only serve the final checks.
         all.retain(|event| event.at_us <= healed_us + (recovery_ms + 1) * 1_000);
         Ok(RunReport { timeline: all, calls, terms, recovery_ms, hash: self.world.finish().hash })
     }

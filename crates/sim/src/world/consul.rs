@@ -1,12 +1,12 @@
-//! Consul's clients: each has a node with a service and a check, and a session that competes for a
-//! few locks. `crate::oracle::consul` has the checks.
+//! Simulated Consul clients: each has a node with a service and a check, and a session that
+//! competes for a few locks. `crate::oracle::consul` has the checks.
 //!
 //! A client sends each request to any member, and does not wait for the reply. Now and then it
 //! abandons its session, fails its check, or removes its service or its node.
 //!
 //! # Limits
 //!
-//! The door of the server is not run here: `tests/consul` tests it.
+//! The server's Consul API is not run here: `tests/consul` tests it.
 
 use super::{ApiRequest, World};
 use crate::oracle::consul::ConsulOracle;
@@ -25,7 +25,7 @@ const CHECK: &str = "alive";
 pub(super) struct ConsulClients {
     /// The session that each client uses, once its creation was acknowledged.
     sessions: [Option<Uuid>; CLIENTS],
-    /// `None` for a renewal.
+    /// The client and operation of each pending ticket. The operation is `None` for a renewal.
     tickets: BTreeMap<Ticket, (usize, Option<ConsulOp>)>,
     pub(super) oracle: ConsulOracle,
 }
@@ -65,7 +65,7 @@ impl World {
         Ok(())
     }
 
-    /// Takes the replies that are for Consul's clients.
+    /// Removes and handles the completions that belong to Consul clients.
     pub(super) fn consul_effects(&mut self, out: &mut Effects) {
         let ConsulClients { sessions, tickets, oracle } = &mut self.consul;
         out.completions.retain_mut(|(ticket, completion)| {
@@ -127,7 +127,8 @@ fn draw_ops(client: usize, session: &mut Option<Uuid>, random: &mut Random) -> V
     vec![op]
 }
 
-/// The node, and its service with a check whose heartbeats are often late.
+/// The operations that register a node and its service, with a TTL check whose heartbeats are often
+/// late.
 fn registration(node: &str, random: &mut Random) -> Vec<ConsulOp> {
     let spec = NodeSpec { name: node.into(), address: "10.0.0.1".into(), ..NodeSpec::default() };
     let agent = Agent { session: Uuid { bytes: random.bytes() }, is_member: false, remove_after_ms: 2_000 };

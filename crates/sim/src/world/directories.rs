@@ -1,9 +1,9 @@
 //! Faults of the data directory while a member is down: a flipped bit, a wiped directory, an older
 //! copy, or the directory of another member.
 //!
-//! A directory can be lost permanently, because it has a hole or is not the member's own. At any
-//! time that only affects a minority of the voters, and never a member whose registration another
-//! voter has not seen. Safety is promised only then.
+//! A directory can be lost permanently, because it is corrupt or was replaced. Safety is guaranteed
+//! only if such losses affect a minority of the voters at any time, and never a member whose
+//! registration some other voter has not seen. The simulation respects both limits.
 
 use super::clients::{Call, CallKind, MemberChange};
 use super::process::{Node, NodeCondition, OldDirectory};
@@ -18,9 +18,9 @@ struct OpenedState {
     state: String,
     applied: u64,
     last_index: u64,
-    /// A torn tail was reported.
+    /// Whether opening the directory reported a torn log tail.
     torn: bool,
-    /// A damaged snapshot was reported.
+    /// Whether opening the directory reported a damaged snapshot.
     snapshot_damaged: bool,
 }
 
@@ -32,7 +32,8 @@ impl World {
         if self.calls.values().any(leaves) {
             return false;
         }
-        // Running members may not know it yet.
+        // Use the newest voters that any member has applied, because running members may lag
+        // behind.
         let KnownVoters { voters, future_voters: to_be, .. } = &self.known_voters;
         [voters, to_be].into_iter().all(|voters| {
             let lost = |n: &&Node| (n.flipped || n.condition != NodeCondition::Healthy) && voters.contains(&n.id);
@@ -41,8 +42,8 @@ impl World {
         })
     }
 
-    /// What the other voters know about a member: the lowest number of starts, and the lowest index
-    /// that it is known to have reached.
+    /// The lowest start number and the lowest log index that the other voters have recorded for a
+    /// member.
     fn known_elsewhere(&self, node: usize) -> Option<(u64, u64)> {
         let id = self.nodes[node].id;
         let voters = self.voters();
@@ -70,8 +71,8 @@ impl World {
     pub(super) fn replace_directory(&mut self, node: usize) -> Result<(), String> {
         let Some((boots, seen)) = self.known_elsewhere(node).filter(|_| self.may_lose(node)) else { return Ok(()) };
         let other = match self.random.below(3) {
-            // With an empty directory, a member that was started alone founds another cluster,
-            // which has nothing to do with this one.
+            // Do not wipe the founder of a single-member cluster: it would just create a new,
+            // unrelated cluster.
             0 if self.params.members == 1 && node == 0 => return Ok(()),
             0 => SimDisk::new(self.random.fork()),
             1 => match &self.nodes[node].copy {
@@ -99,7 +100,8 @@ impl World {
         let config = self.config(node);
         match Member::open(directory, config, Millis(0)) {
             Err(OpenError::OtherMember { .. } | OpenError::Damaged { .. } | OpenError::OtherFormat { .. }) => Ok(()),
-            // It had died before it had an identity.
+            // The other member crashed before writing its identity file, so its directory is still
+            // empty.
             Ok(member) if member.status().last_index == 0 => Ok(()),
             Err(reason) => Err(format!("the directory of n{other} is refused to n{node} as {reason}")),
             Ok(_) => Err(format!("n{node} opens the directory of n{other}")),
@@ -110,7 +112,7 @@ impl World {
         self.end_if_running(node, ExitKind::Killed)?;
         let n = &mut self.nodes[node];
         if let Some(own) = n.own_disk.take() {
-            // What used up its space is gone with the other directory.
+            // Lift any simulated space limit on the restored directory.
             own.set_free_space(None);
             self.trace.log(|| format!("{} us: n{node} has its own directory again", self.now));
             n.disk = own;
@@ -120,8 +122,8 @@ impl World {
         Ok(())
     }
 
-    /// A bug: restores the directory as it was when the member first ended. The first time, only
-    /// makes the copy.
+    /// An injected bug: restores the directory to its state when the member first stopped. The
+    /// first call only makes the copy.
     pub(super) fn restore_old_directory(&mut self, node: usize) {
         let n = &mut self.nodes[node];
         match &n.copy {
@@ -130,7 +132,7 @@ impl World {
         }
     }
 
-    /// A bug: removes the last write from the log.
+    /// An injected bug: erases the last write from the log.
     pub(super) fn cut_log(&mut self, node: usize) {
         let disk = &self.nodes[node].disk;
         if let Some((name, start)) = disk.last_log_write()
@@ -142,9 +144,9 @@ impl World {
         }
     }
 
-    /// Flips a bit. The directory must be refused with a precise reason, or be unaffected. If the
-    /// bit looks like a torn write, it is flipped back: the loss of the last batch, whose sync no
-    /// later record confirms, is not promised to be noticed.
+    /// Flips a bit, and checks that the directory is either refused with a precise reason or
+    /// unaffected. A flip that resembles a torn write is undone, because detecting the loss of the
+    /// last, unconfirmed batch is not guaranteed.
     pub(super) fn flip(&mut self, node: usize) -> Result<(), String> {
         let disk = self.nodes[node].disk.clone();
         let intact = disk.copy();
@@ -166,7 +168,8 @@ impl World {
                 }
             }
             Ok(c) if c.last_index == index && (c.state == state || c.snapshot_damaged && c.applied < clean.applied) => {
-                // An older snapshot knows less about what is committed, but all entries are there.
+                // With an older snapshot, fewer entries are known to be committed, but none is
+                // missing.
                 self.counts.add("harmless flips", 1);
                 if !c.torn {
                     return Ok(());
@@ -189,7 +192,7 @@ impl World {
         let mut member = Member::open(disk, config, Millis(0))?;
         let status = member.status();
         let mut out = Effects::default();
-        // A lone member decides by itself what is committed, and reaches its full state.
+        // Poll a single-member cluster until it has committed and applied its whole log.
         for _ in 0..if self.options.alone { 20 } else { 0 } {
             let result = member.poll(Millis(0), &mut out, &mut |_, _, _| {});
             if result.is_err() || member.status().applied > status.last_index {

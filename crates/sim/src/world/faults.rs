@@ -9,11 +9,11 @@ use super::{Bug, EventKind, ExitKind, Options, RunParams, SECOND, Subject, World
 use crate::disk::FaultRates;
 use tenure_replica::{Effects, OpenError, Sabotage};
 
-/// A fault: how often it happens in a cluster and to a member that is alone, and what it does to
-/// the world and this member.
+/// A kind of fault: its weight in a multi-member run, its weight in a single-member run, and the
+/// function that injects it at a member.
 type FaultSpec = (u64, u64, fn(&mut World, usize) -> Result<(), String>);
 
-/// The order determines the bits of `RunParams::kinds`.
+/// All faults. Each one's index is its bit in `RunParams::kinds`.
 const FAULTS: [FaultSpec; 19] = [
     (4, 4, |w, node| w.end_if_running(node, ExitKind::Killed)),
     (3, 3, |w, node| w.end_if_running(node, ExitKind::Power)),
@@ -104,8 +104,8 @@ impl World {
         self.schedule(length_us, move |w| w.resume(node, boot));
     }
 
-    /// The machine wakes up before its network does. So a member that led still believes that it
-    /// leads, and receives nothing from others.
+    /// Suspends a machine, which resumes before its network does. So a former leader still believes
+    /// it leads, and receives nothing from its peers.
     fn suspend(&mut self, node: usize) -> Result<(), String> {
         let election = self.params.election_ms() * 1_000;
         let length = self.random.between(2 * election, 6 * election);
@@ -125,7 +125,7 @@ impl World {
             return Ok(());
         }
         self.record_event(Subject::Member(node), EventKind::Resumes);
-        // Its callers' deadlines only count time in which it runs.
+        // Extend the reply deadlines of the member's callers, which must not include the pause.
         let (now, grace_ms) = (self.now, 10 * self.params.election_ms());
         let n = &mut self.nodes[node];
         n.paused = false;
@@ -150,7 +150,7 @@ impl World {
         self.end_if_running(node, ExitKind::Killed)
     }
 
-    /// Asks the leader, or sometimes another member, to transfer the lead.
+    /// Asks the leader, or sometimes another member, to transfer leadership.
     fn transfer_leadership(&mut self, _: usize) -> Result<(), String> {
         let node = match self.leader() {
             Some(leader) if self.random.chance(4, 5) => leader,
@@ -166,13 +166,13 @@ impl World {
         Ok(())
     }
 
-    /// Sets the wall clock of a member, which is only displayed.
+    /// Sets a member's wall clock to a random time.
     fn set_wall_clock(&mut self, node: usize) -> Result<(), String> {
         self.nodes[node].wall_ms = self.random.between(1_600_000_000_000, 1_800_000_000_000);
         Ok(())
     }
 
-    /// Faults of a directory while no process uses it, and the next start.
+    /// Injects directory faults after a member's process has ended, and schedules its restart.
     pub(super) fn after_process_exit(&mut self, node: usize, last_index: Option<u64>) -> Result<(), String> {
         let n = &self.nodes[node];
         if n.condition == NodeCondition::Healthy && !n.flipped && !self.healing && self.options.die_at.is_none() {
@@ -301,7 +301,7 @@ impl World {
         self.trace.log(|| format!("{} us: cut {cuts:?}", self.now));
         self.network.cuts.extend(cuts.iter().copied());
         self.update_isolation();
-        // Some ends notice at once that the other is gone, some late, some not at all.
+        // Some peers notice a partition immediately, some late, and some never.
         if self.random.chance(1, 3) {
             let quick: Vec<bool> = self.nodes.iter().map(|_| self.random.coin()).collect();
             let notice = |at: usize| if quick[at] { (1_000, SECOND / 10) } else { (SECOND / 10, 4 * SECOND) };

@@ -1,6 +1,6 @@
-//! Promises of a cluster as a whole.
+//! Checks the guarantees of the cluster as a whole.
 //!
-//! - A term has one leader, in one life of its process.
+//! - A term has at most one leader, in one incarnation of its process.
 //! - Members that have applied the same entries have the same state. The whole state is compared at
 //!   some entries, checksums at all.
 //! - No session ends before 99 % of its time to live have passed since its creation, or since its
@@ -25,14 +25,15 @@ struct Lease {
     token: SessionToken,
     ttl_ms: u64,
     face: SessionApi,
-    /// The world time until which its client can rely on it.
+    /// The simulated time until which the client can rely on the session.
     guaranteed_us: u64,
-    /// The world time before which it must not end. It is later if the member is alone, because
-    /// more is known about its clock.
+    /// The simulated time before which the session must not end. It can be later than
+    /// `guaranteed_us` in a single-member cluster, where pauses and restarts are known to extend
+    /// sessions.
     due_us: u64,
     end_requested: bool,
     ended: Option<SessionEnd>,
-    /// When a client last tried to keep it alive.
+    /// When a client last tried to renew the session.
     touched_us: u64,
 }
 
@@ -88,8 +89,8 @@ impl Guarantees {
         Ok(())
     }
 
-    /// The only member has applied its log again, which ends at this entry. Its state must be the
-    /// same as it was there before.
+    /// Checks that a single member, after replaying its log up to entry `last`, has the same state
+    /// as it had at that entry before.
     pub(super) fn check_recovered(&mut self, last: u64, machine: &Machine) -> Result<(), String> {
         let state = self.states.get(&last).and_then(|(_, state)| state.as_ref());
         // The first entry of a new leader is empty. Later ones change the state.
@@ -105,13 +106,14 @@ impl Guarantees {
 
     // Sessions.
 
-    /// The only member did not run for this long, which does not count against sessions.
+    /// Extends all session deadlines after the only member was paused, because a pause does not
+    /// count against sessions.
     pub(super) fn was_paused(&mut self, gap_us: u64) {
-        // Its clock is read in whole milliseconds.
+        // Subtract 2 ms, because the member reads its clock in whole milliseconds.
         self.leases.values_mut().for_each(|lease| lease.due_us += gap_us.saturating_sub(2_000));
     }
 
-    /// The only member leads again, so every session has its full time.
+    /// Gives every session its full time to live, because the only member has become leader again.
     pub(super) fn leads_again(&mut self, now_us: u64) {
         self.leases
             .values_mut()
@@ -132,14 +134,14 @@ impl Guarantees {
         });
     }
 
-    /// A client is about to send a renewal.
+    /// Records a renewal that a client is about to send.
     pub(super) fn renewing(&mut self, id: SessionId, now_us: u64) {
         if let Some(lease) = self.leases.get_mut(&id) {
             lease.touched_us = now_us;
         }
     }
 
-    /// A renewal that was sent at that step and time was accepted.
+    /// Records an accepted renewal, which was sent at `step` and `sent_us`.
     pub(super) fn renewed(
         &mut self,
         id: SessionId,
@@ -170,7 +172,7 @@ impl Guarantees {
         }
     }
 
-    /// A client learned that the session has ended.
+    /// Checks that a session which was reported to a client as ended has really ended.
     pub(super) fn reported_ended(&self, id: SessionId) -> Result<(), String> {
         match self.leases.get(&id) {
             Some(lease) if lease.ended.is_none() => Err(format!("session {id} is said to be over: {lease:?}")),
@@ -178,7 +180,8 @@ impl Guarantees {
         }
     }
 
-    /// The time until which the client can rely on it.
+    /// The simulated time until which the client can rely on a session. `None` if it has ended or
+    /// is being closed.
     pub(super) fn safe_until_us(&self, id: SessionId) -> Option<u64> {
         self.leases.get(&id).filter(|l| l.ended.is_none() && !l.end_requested).map(|l| l.guaranteed_us)
     }
@@ -195,7 +198,7 @@ impl Guarantees {
                 SessionApi::Native => machine.revision().0,
                 SessionApi::Etcd => machine.position().index.0,
             };
-            // A member that lags has not created it yet.
+            // A lagging member may not have applied the session's creation yet.
             if reached < lease.token {
                 continue;
             }
@@ -224,7 +227,7 @@ impl Guarantees {
 
     // Locks.
 
-    /// A client learned that it holds a lock.
+    /// Records that a client was granted a lock, and checks that it is the only holder.
     pub(super) fn holds(&mut self, name: &str, session: SessionId, token: u64, now_us: u64) -> Result<(), String> {
         let holders = self.holders.entry(name.to_owned()).or_default();
         if !holders.contains(&(session, token)) {
@@ -233,7 +236,7 @@ impl Guarantees {
         self.check_holders(name, now_us)
     }
 
-    /// A client is about to make a call, which may release a lock.
+    /// Records a call that a client is about to make, if it releases a lock.
     pub(super) fn releases(&mut self, call: &Call) {
         if let Call::LockRelease(release) = call
             && let Some(holders) = self.holders.get_mut(&release.name)
@@ -242,7 +245,7 @@ impl Guarantees {
         }
     }
 
-    /// Checks the holders by their own clocks.
+    /// Checks that at most one client considers itself the holder of a lock, by its own clock.
     fn check_holders(&mut self, name: &str, now_us: u64) -> Result<(), String> {
         let Some(holders) = self.holders.get_mut(name) else { return Ok(()) };
         holders.retain(|(session, _)| {

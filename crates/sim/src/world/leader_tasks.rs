@@ -1,9 +1,9 @@
-//! What a member does by itself while it believes that it leads: it runs the schedules that are due
-//! by its own wall clock, and reports the health of instances.
+//! The leader tasks, which a member runs while it believes it is the leader: it fires the schedules
+//! that are due by its own wall clock, and reports the health of instances.
 //!
-//! It works as the server does: it reads its own state, and proposes. A deposed leader may continue
-//! for a while with what it has read, beside its successor. All calendars are of the form `@every
-//! 2s`.
+//! As in the server, a task reads the member's own state and proposes operations. A deposed leader
+//! may keep proposing for a while from what it has read, alongside its successor. All calendars
+//! have the form `@every 2s`.
 
 use super::clients::CallKind;
 use super::{Bug, World};
@@ -12,7 +12,8 @@ use tenure_machine::*;
 const INTERVAL_US: u64 = 200_000;
 const PAGE: usize = 100;
 
-/// The health of all instances at this time, and at the end.
+/// The simulated health of all instances: it alternates every second, and is critical once faults
+/// have ended.
 fn health(now_us: u64, healing: bool) -> Health {
     if healing || now_us / 1_000_000 % 2 == 1 { Health::Critical } else { Health::Passing }
 }

@@ -17,7 +17,8 @@ impl World {
         running.max_by_key(|m| m.machine().position().index)
     }
 
-    /// The members of the cluster, as far as any running member knows.
+    /// The members of the cluster and their roles, according to the running member that has applied
+    /// the most.
     pub(super) fn roles(&self) -> Vec<(MemberId, MemberRole)> {
         let known: Vec<_> =
             self.most_advanced().map(|m| m.machine().members().map(|r| (r.id, r.role)).collect()).unwrap_or_default();
@@ -70,11 +71,11 @@ impl World {
         Ok(())
     }
 
-    /// Replaces a member whose directory has a hole.
+    /// Replaces a member whose data directory is corrupt.
     pub(super) fn replace_later(&mut self, node: usize) {
         let old = self.nodes[node].id;
         if self.roles().iter().any(|(id, _)| *id == old) && self.nodes.len() < MEMBERS_MAX && !self.healing {
-            // An operator needs a while.
+            // The replacement starts only after a delay, as it would with a human operator.
             let _ = self.add(MemberRole::Voter, Some(old));
         }
     }
@@ -97,7 +98,7 @@ impl World {
         self.start_call(number, None, node, CallKind::Admin(change), txn)
     }
 
-    /// The operator has received a reply.
+    /// Handles the reply to a membership change.
     pub(super) fn changed_members(&mut self, call: &Call, change: MemberChange, reply: &Reply) -> Result<(), String> {
         let record = match &reply.result {
             Ok(result) => match result.results.first() {
@@ -140,7 +141,7 @@ impl World {
         Join { cluster, secret, peers: peers.map(|n| (n.id, n.name.clone(), n.peer.clone())).collect() }
     }
 
-    /// Switches a member off once the others no longer count on it.
+    /// Shuts down a removed member once it is no longer a voter.
     fn retire(&mut self, node: usize) -> Result<(), String> {
         if self.healing {
             return Ok(());

@@ -19,9 +19,9 @@
 //! - `clients.rs`, `native.rs`: the requests of clients.
 //! - `calls.rs`, `replies.rs`: the path of a call to a member and back, and the checks of its
 //!   reply.
-//! - `tree.rs`: ZooKeeper's clients and their door.
-//! - `consul.rs`: Consul's clients.
-//! - `leader_tasks.rs`: what a leader does by itself: schedules and health checks.
+//! - `tree.rs`: ZooKeeper clients, and a model of the ZooKeeper API.
+//! - `consul.rs`: Consul clients.
+//! - `leader_tasks.rs`: the leader's own work: schedules and health checks.
 //! - `faults.rs`, `directories.rs`, `members.rs`: faults of processes and networks, faults of data
 //!   directories, and changes of the members.
 //! - `checks.rs`, `guarantees.rs`: the checks of each member after each step. Other checks are in
@@ -80,17 +80,17 @@ const SECOND: u64 = 1_000_000;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
     pub verbose: bool,
-    /// There is one member, and no other ever joins. Its state is the only copy, so the checks are
-    /// stricter (`checks.rs`).
+    /// Whether the cluster has exactly one member for the whole run. Its state is the only copy, so
+    /// the checks are stricter (`checks.rs`).
     pub alone: bool,
-    /// A short run with one fault: the first member loses its power at this call to its disk.
-    /// Unless it is alone, a cluster of one grows to three meanwhile.
+    /// Selects a short run with one fault: the first member loses power at this disk call. Unless
+    /// `alone` is set, the cluster grows from one member to three meanwhile.
     pub die_at: Option<u64>,
-    /// The caller decides on members and faults (`cluster.rs`).
+    /// Set when the caller chooses the cluster size and injects the faults itself (`cluster.rs`).
     pub size: Option<ClusterSize>,
-    /// Clients of the tree run beside the others.
+    /// Whether ZooKeeper clients run alongside the normal clients.
     pub tree: bool,
-    /// Clients of Consul's API run beside the others.
+    /// Whether Consul clients run alongside the normal clients.
     pub consul: bool,
     pub bug: Option<Bug>,
     /// A bug that changes requests before they are submitted.
@@ -108,7 +108,7 @@ pub struct ClusterSize {
 /// The result of a run in which every check has passed.
 #[derive(Debug)]
 pub struct Report {
-    /// Equal for equal seeds.
+    /// A hash of the whole run, which is equal for equal seeds.
     pub hash: u64,
     pub counts: Counts,
 }
@@ -123,16 +123,16 @@ struct RunParams {
     length_us: u64,
     /// The longest time between two faults.
     fault_interval_us: u64,
-    /// The kinds of faults in this run, as bits.
+    /// A bit mask of the fault kinds that are enabled in this run.
     kinds: u64,
     /// Which native primitives the clients use.
     workload: Workload,
-    /// How long nothing but time passes, half-way through.
+    /// The length of an idle period without requests or faults, halfway through the run.
     rest_us: u64,
 }
 
 impl RunParams {
-    /// The server's defaults.
+    /// Parameters that match the server's defaults.
     fn of(size: ClusterSize) -> Self {
         Self {
             members: size.members,
@@ -147,8 +147,8 @@ impl RunParams {
     fn draw(seed: u64, random: &mut Random, options: Options) -> Self {
         let members =
             if options.alone || options.die_at.is_some() { 1 } else { *random.pick(&[1, 3, 3, 3, 3, 3, 5, 5]) };
-        // Some seeds have a long rest, of up to an hour if that is fast to simulate. Seeds of these
-        // numbers use primitives that keep things for a time.
+        // Some seeds include a long idle period, of up to an hour if that is fast to simulate.
+        // Their workloads use primitives with retention times.
         let (members, rest_s) = match seed % 36 {
             _ if options.alone => (1, 0),
             _ if options.tree || options.consul => (members, 0),
@@ -174,7 +174,7 @@ impl RunParams {
     }
 }
 
-/// Something that happens at a certain time. An error says which promise was broken.
+/// A scheduled simulation event. An error describes the guarantee that was broken.
 type Event = Box<dyn FnOnce(&mut World) -> Result<(), String>>;
 
 /// How a process ends.
@@ -193,7 +193,7 @@ struct World {
     params: RunParams,
     now: u64,
     step: u64,
-    /// By time and order of scheduling.
+    /// The pending events, ordered by time and then by scheduling order.
     events: BTreeMap<(u64, u64), Event>,
     scheduled: u64,
     nodes: Vec<Node>,
@@ -208,13 +208,13 @@ struct World {
     primitives: PrimitiveOracle,
     requests: RequestOracle,
     histories: BTreeMap<Vec<u8>, Vec<Operation>>,
-    /// The faults are over.
+    /// Whether fault injection has ended, and the cluster is recovering.
     healing: bool,
     recovery_ms: u64,
     known_voters: KnownVoters,
-    /// There is nothing that a leader must do by itself.
+    /// Whether the leader tasks are disabled, because the workload needs none or the run is ending.
     idle: bool,
-    /// No client calls before this time.
+    /// The end of the idle period. No client sends a request before this time.
     rest_until: u64,
     repeated: BTreeMap<RequestId, RepeatedRequest>,
     probes: BTreeMap<usize, Probe>,
@@ -235,11 +235,11 @@ struct KnownVoters {
 struct RepeatedRequest {
     txn: Txn,
     since_us: u64,
-    /// When it was answered, and with which revision.
+    /// When the request got its reply, and with which revision.
     completed: Option<(u64, Revision)>,
 }
 
-/// The requests that a healthy member must still answer.
+/// The final write and read that a healthy member must serve.
 #[derive(Default)]
 struct Probe {
     write: Option<u64>,
@@ -330,7 +330,7 @@ impl World {
         format!("step {} at {} us: {reason}", self.step, self.now)
     }
 
-    // The queue.
+    // The event queue.
 
     fn schedule(&mut self, delay_us: u64, event: impl FnOnce(&mut Self) -> Result<(), String> + 'static) {
         self.scheduled += 1;
@@ -343,7 +343,8 @@ impl World {
         self.schedule(delay, event);
     }
 
-    /// Whether the world rests, so that the event has been delayed to the end of the rest.
+    /// If the run is in its idle period, postpones `event` to the end of that period and returns
+    /// true.
     fn defer_if_idle(&mut self, event: impl FnOnce(&mut Self) -> Result<(), String> + 'static) -> bool {
         let rests = self.now < self.rest_until;
         if rests {
@@ -352,7 +353,7 @@ impl World {
         rests
     }
 
-    /// Runs until `until`, or until `done`.
+    /// Runs events until time `until`, or until `done` returns true.
     fn run_to(&mut self, until: u64, done: impl Fn(&Self) -> bool) -> Result<bool, String> {
         while !done(self) {
             let Some(entry) = self.events.first_entry().filter(|e| e.key().0 <= until) else {

@@ -1,5 +1,5 @@
-//! The requests that clients make of the native primitives. They use few names, so that they meet,
-//! and old tokens, as a client does that slept.
+//! Generates client requests for the native primitives. Clients use few names, so that they
+//! conflict, and reuse old tokens, as a client would after a long pause.
 
 use super::clients::Requester;
 use crate::oracle::configs;
@@ -13,7 +13,7 @@ use tenure_machine::*;
 
 const NS: NamespaceId = NamespaceId::DEFAULT;
 
-/// What a client was granted, and uses again long after it has lost it.
+/// The grants that a client has received. It keeps using them long after they have ended.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClientGrants {
     receipts: Vec<v1::JobReceipt>,
@@ -22,15 +22,15 @@ pub(super) struct ClientGrants {
     locks: Vec<v1::LockReleaseRequest>,
     leads: Vec<v1::LockReleaseRequest>,
     instances: Vec<v1::ServiceDeregisterRequest>,
-    /// Configuration, as last reported.
+    /// The last reported state of each configuration key.
     configs: BTreeMap<String, v1::ConfigChangeReply>,
-    /// With the last change of each.
+    /// The client's schedules, each with the revision of its last change.
     pub(super) schedules: BTreeMap<String, u64>,
 }
 
-/// How long a client waits when it would wait forever.
+/// The client-side timeout for a call that asks to wait forever.
 const FOREVER_MS: u64 = 6_000;
-/// More than these are forgotten, oldest first.
+/// How many grants of each kind a client remembers. The oldest are forgotten first.
 const HOLDINGS_MAX: usize = 5;
 
 impl ClientGrants {
@@ -114,10 +114,10 @@ pub(super) struct Workload {
 impl Workload {
     pub(super) fn of(seed: u64) -> Self {
         let (share, weights) = match seed % 6 {
-            // What is held under a token.
+            // Primitives with fencing tokens: locks, elections and instances.
             1 => (13, [0, 0, 0, 0, 0, 0, 0, 8, 6, 3, 0]),
             2 => (6, [2, 1, 4, 2, 6, 4, 2, 5, 3, 2, 1]),
-            // Work that is done once.
+            // Primitives for exactly-once work: queues, idempotency, effects and schedules.
             3 => (13, [0, 0, 0, 0, 6, 5, 3, 0, 0, 0, 2]),
             5 => (13, [2, 1, 5, 4, 0, 0, 0, 0, 0, 0, 0]),
             // Only keys, sessions and plain locks.
@@ -126,7 +126,7 @@ impl Workload {
         Self { share, weights }
     }
 
-    /// Whether a leader has something to do by itself.
+    /// Whether the workload needs leader tasks: health checks or schedules.
     pub(super) fn has_leader_tasks(self) -> bool {
         let [.., instances, schedules] = self.weights;
         instances + schedules > 0
@@ -181,7 +181,7 @@ pub(super) fn draw(workload: Workload, requester: &Requester<'_>, random: &mut R
         (8, Some(session)) => Txn::of(elect(requester, session, random)),
         (9, Some(session)) => Txn::of(instance(requester, session, random)),
         (10, _) => Txn::of(schedule(requester, random)),
-        // A client without a session creates one first, or does without.
+        // These primitives need a session. Without one, the client makes a basic request instead.
         _ => return None,
     })
 }
@@ -194,7 +194,8 @@ fn lock_name(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
 
-/// Readers and writers of one lock, permits of another, or both at once.
+/// Generates an acquire of the reader-writer lock, of permits from the semaphore, or of both at
+/// once.
 fn acquire(requester: &Requester<'_>, session: SessionId, random: &mut Random) -> Op {
     let mode = if random.chance(1, 3) { v1::LockMode::Exclusive } else { v1::LockMode::Shared };
     let rw = v1::LockItem { name: "rw".into(), mode: mode.into(), ..Default::default() };
@@ -204,7 +205,8 @@ fn acquire(requester: &Requester<'_>, session: SessionId, random: &mut Random) -
     let (number, mut priority) = (requester.number, random.weighted(&[4, 1, 1]) as i32 - 1);
     let (mut locks, owner_id) = match random.below(8) {
         0 => (vec![rw, permits], format!("many{number}p{priority}")),
-        // It returns under this name to what is kept for it, and acquires again what it has.
+        // A stable owner name lets the client reclaim a lock reserved for it, and reacquire one it
+        // holds.
         1 | 2 => {
             priority = 0;
             (vec![rw], format!("same{}", requester.index))
@@ -236,8 +238,8 @@ fn acquire(requester: &Requester<'_>, session: SessionId, random: &mut Random) -
     v1::LockAcquireManyRequest { lock_delay_ms, min_hold_ms, on_deadlock, ..many }.into()
 }
 
-/// An operation under the token of a lock, possibly an old one: a guarded write, its release, or an
-/// operator revokes it.
+/// Generates an operation with a lock's token, which may be stale: a guarded write, a release, or a
+/// forced release.
 fn use_lock(release: v1::LockReleaseRequest, random: &mut Random) -> Txn {
     match random.below(8) {
         0 => {
@@ -292,7 +294,7 @@ fn instance(requester: &Requester<'_>, session: SessionId, random: &mut Random) 
             _ => v1::ServiceHeartbeatRequest { service, instance, token, ..Default::default() }.into(),
         };
     }
-    // Some have no session, and are probed.
+    // Some instances have no session, and are probed by the leader instead.
     let probed = random.coin();
     let instance = name(if probed { "a" } else { "i" }, random);
     let own = known.iter().rev().find(|of| of.instance == instance).and_then(|of| of.token);
@@ -312,8 +314,8 @@ fn instance(requester: &Requester<'_>, session: SessionId, random: &mut Random) 
     register.into()
 }
 
-/// Publishes a version, often only if the newest one is still what the client saw last, which may
-/// be old. Or publishes an earlier version again.
+/// Generates a publish, often conditional on the version that the client last saw, which may be
+/// outdated. Sometimes generates a rollback instead.
 fn configure(requester: &Requester<'_>, random: &mut Random) -> Op {
     let key = name("conf", random);
     let newest = requester.client.holdings.configs.get(&key).map_or(0, |after| after.version);
@@ -335,7 +337,8 @@ fn publish(
     v1::ConfigPublishRequest { key, content_bytes, expect_version, rollout, ..Default::default() }.into()
 }
 
-/// Every operation on a key, based on the last state that it has seen.
+/// Generates any operation on a rolled-out configuration key, based on the last state that the
+/// client saw.
 fn roll_out(requester: &Requester<'_>, random: &mut Random) -> Op {
     let key = (*random.pick(&configs::ROLLED_OUT)).to_owned();
     let known = requester.client.holdings.configs.get(&key).copied().unwrap_or_default();
@@ -372,8 +375,8 @@ fn roll_out(requester: &Requester<'_>, random: &mut Random) -> Op {
     }
 }
 
-/// Does what a door does before it proposes: checks the contents against the schema that its member
-/// has, and records which one it was. Returns whether they fit.
+/// Mimics the API layer before it proposes: validates configuration content against the member's
+/// current schema, and records which schema was used. Returns whether the content is valid.
 pub(super) fn check_schema_at_api(machine: &Machine, txn: &mut Txn) -> bool {
     let Some(Op::Call(logged)) = txn.then.first_mut() else { return true };
     let LoggedCall { call, server_input: added } = &mut **logged;
@@ -401,7 +404,8 @@ pub(super) fn check_schema_at_api(machine: &Machine, txn: &mut Txn) -> bool {
     }
 }
 
-/// A new schedule, or another plan, a pause or the end of an existing one.
+/// Generates a request that creates a schedule, or updates, runs, pauses, resumes or deletes an
+/// existing one.
 fn schedule(requester: &Requester<'_>, random: &mut Random) -> Op {
     let put = |name: String, fact, random: &mut Random| {
         let number = name.strip_prefix(SCHEDULE).and_then(|number| number.parse().ok());
@@ -437,7 +441,7 @@ fn new_job(number: u64) -> v1::NewJob {
     v1::NewJob { payload_bytes: number.to_be_bytes().to_vec().into(), ..Default::default() }
 }
 
-/// An effect that several clients want to cause.
+/// Generates an `IdempotencyOnce` request for an effect that several clients compete to record.
 fn mark(number: u64, random: &mut Random) -> Op {
     once(format!("effect={}", random.below(4)), number)
 }
@@ -470,7 +474,8 @@ fn receive(random: &mut Random) -> v1::ReceiveRequest {
     }
 }
 
-/// Uses a receipt again: completes the job and marks its effect, returns it, or extends it.
+/// Generates a use of a job receipt: an ack (with or without an effect marker), a nack, or a
+/// heartbeat.
 fn use_receipt(number: u64, receipt: v1::JobReceipt, random: &mut Random) -> Txn {
     let (id, token) = (receipt.id.clone(), receipt.token);
     let receipts = vec![receipt];
@@ -492,7 +497,8 @@ fn use_receipt(number: u64, receipt: v1::JobReceipt, random: &mut Random) -> Txn
     }
 }
 
-/// Some keys may be taken over from a dead attempt, others wait for a decision.
+/// Generates an `IdempotencyBegin`. Some keys may be taken over from a dead attempt; others wait
+/// for a decision.
 fn begin(random: &mut Random) -> Op {
     let on_death = if random.chance(2, 3) { v1::OnDeath::Retry } else { v1::OnDeath::Ask };
     let key = name(if on_death == v1::OnDeath::Retry { "i" } else { "n" }, random);
@@ -564,7 +570,7 @@ pub(super) fn calls(txn: &Txn) -> impl Iterator<Item = &Call> {
     })
 }
 
-/// How long it may wait for its reply.
+/// How long a transaction may block before its reply, in milliseconds.
 pub(super) fn wait_ms(txn: &Txn) -> u64 {
     let ms = |wait| match wait {
         Wait::None => 0,

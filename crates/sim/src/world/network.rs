@@ -1,8 +1,8 @@
 //! The network between members.
 //!
-//! Each member dials the members that it names (`Member::peers`). A connection carries the messages
-//! of the dialling side, and begins with a hello in both directions. `Member::hung_up` is called
-//! when no connection with that life of the peer is left. Messages are lost, delayed, repeated and
+//! Each member dials the peers listed by `Member::peers`. A connection carries the messages of the
+//! dialling side, and begins with a `Hello` in both directions. `Member::hung_up` is called when no
+//! connection to that incarnation of the peer remains. Messages are lost, delayed, duplicated and
 //! reordered according to the seed. That is worse than TCP, but members must tolerate it.
 
 use super::World;
@@ -11,20 +11,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::MemberId;
 use tenure_replica::{Hello, Lane, PeerRefusal};
 
-/// Probabilities are in thousandths, times in microseconds.
+/// The fault rates and delays of the network. Probabilities are in thousandths, times in
+/// microseconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NetworkQuality {
     pub(super) loss: u64,
     pub(super) duplication: u64,
-    /// Messages of one connection keep their order.
+    /// Whether the messages of one connection keep their order.
     pub(super) ordered: bool,
     pub(super) delay_us: (u64, u64),
-    /// How often a message takes much longer.
+    /// The probability that a message is delayed much longer than usual.
     pub(super) delay_spike: u64,
 }
 
 impl Default for NetworkQuality {
-    /// Without faults.
+    /// A network without faults.
     fn default() -> Self {
         Self { loss: 0, duplication: 0, ordered: true, delay_us: (50, 400), delay_spike: 0 }
     }
@@ -49,18 +50,19 @@ type Pair = (usize, usize);
 #[derive(Clone, Copy)]
 struct PeerConnection {
     serial: u64,
-    /// The lives at its two ends: of the dialling side, and of the other.
+    /// The boot ids of the dialling side and of the dialled side.
     boots: (u64, u64),
-    /// Both have read the other's hello.
+    /// Whether both sides have accepted the other's `Hello`.
     open: bool,
-    /// With ordered messages: no message arrives before this time, by lane.
+    /// For each lane, the earliest arrival time of the next message. Used to keep messages in
+    /// order.
     next_us: [u64; 2],
 }
 
 #[derive(Default)]
 pub(super) struct Network {
     pub(super) quality: NetworkQuality,
-    /// No messages pass from the first to the second.
+    /// The (sender, receiver) pairs between which all messages are dropped.
     pub(super) cuts: BTreeSet<(usize, usize)>,
     connections: BTreeMap<Pair, PeerConnection>,
     /// Connections that one end has closed. No more of their messages are read.
@@ -81,7 +83,8 @@ impl Network {
         self.connections.keys().copied().collect()
     }
 
-    /// Whether any connection is left between the two, with that life at the far end.
+    /// Whether `near` still has a connection, in either direction, to the given incarnation of
+    /// `far`.
     fn connected(&self, near: usize, far: usize, far_boot: u64) -> bool {
         self.connections.get(&(near, far)).is_some_and(|c| c.boots.1 == far_boot)
             || self.connections.get(&(far, near)).is_some_and(|c| c.boots.0 == far_boot)
@@ -141,7 +144,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether both ends are still in the same life as when this connection was opened.
+    /// Whether a connection still exists, and neither end has restarted since it was opened.
     fn is_intact(&self, (from, to): Pair, serial: u64) -> bool {
         self.network.connections.get(&(from, to)).is_some_and(|c| {
             c.serial == serial
@@ -151,7 +154,8 @@ impl World {
         })
     }
 
-    /// The dialled member reads the hello of the other side, or that one reads the reply.
+    /// Delivers a `Hello`: to the dialled member, or, with `is_response`, back to the dialling
+    /// member.
     fn deliver_hello(
         &mut self,
         pair: Pair,
@@ -208,7 +212,8 @@ impl World {
         Ok(())
     }
 
-    /// Closes a connection. Each end that runs notices within this many microseconds.
+    /// Closes a connection. Each running end notices after a delay in the range that `notice_us`
+    /// returns.
     pub(super) fn close(&mut self, pair: Pair, notice_us: impl Fn(usize) -> (u64, u64)) {
         let Some(closed_connection) = self.network.connections.remove(&pair) else { return };
         let ends = [

@@ -1,7 +1,7 @@
 //! The process of a member: it starts, is polled, runs jobs and ends.
 //!
-//! The effects of a poll are handled as in the server. Messages leave even if the same poll then
-//! fails; changes are reported before answers; jobs run in order; a fault ends the process.
+//! The effects of a poll are handled as in the server. Messages are sent even if the same poll then
+//! fails; changes are reported before replies; jobs run in order; a fault ends the process.
 
 use super::bugs::Bug;
 use super::calls::AttemptOutcome;
@@ -14,17 +14,18 @@ use tenure_replica::{
     Config, Effects, Fault, Job, JobResult, Join, Lane, Member, Millis, OpenError, Sabotage, run_job,
 };
 
-/// The state of a process, beyond whether it runs.
+/// The condition of a simulated member, independent of whether its process is running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum NodeCondition {
-    /// It runs, or will be started again.
+    /// The member is running, or will be restarted.
     #[default]
     Healthy,
-    /// Its directory has a known hole. It is never started again, and must be replaced.
+    /// The member's directory is known to be corrupt. The member is never restarted, and must be
+    /// replaced.
     Damaged,
-    /// It runs on a directory that is not its own. It must be refused, and never lead.
+    /// The member runs on a directory that is not its own. It must be refused, and must never lead.
     Impostor,
-    /// It was removed from the cluster.
+    /// The member was removed from the cluster.
     Removed,
 }
 
@@ -35,7 +36,7 @@ const FIRST_WALL_MS: u64 = 1_700_000_000_000;
 pub(super) struct Node {
     pub(super) id: MemberId,
     pub(super) name: String,
-    /// The address at which others dial it.
+    /// The address at which peers dial this member.
     pub(super) peer: String,
     pub(super) disk: SimDisk,
     pub(super) member: Option<Member<SimDisk>>,
@@ -48,38 +49,38 @@ pub(super) struct Node {
     pub(super) wall_ms: u64,
     /// The time of the next poll. Other scheduled polls are outdated.
     pub(super) poll_at: Option<u64>,
-    /// Stopped as by SIGSTOP: it reads nothing, but its clock runs.
+    /// Whether the process is stopped as by SIGSTOP: it reads nothing, but its clock keeps running.
     pub(super) paused: bool,
-    /// Messages that arrived meanwhile.
+    /// Messages that arrived while the process was paused.
     pub(super) backlog: Vec<(MemberId, Vec<u8>)>,
     pub(super) jobs: VecDeque<Job>,
     pub(super) working: bool,
-    /// The callers: call and attempt.
+    /// The call and attempt that wait for each ticket.
     pub(super) tickets: BTreeMap<Ticket, Caller>,
     /// An older copy of the directory, with its number of starts and the last entry of its log.
     pub(super) copy: Option<OldDirectory>,
-    /// The real directory of an impostor.
+    /// The member's real directory, set aside while it runs on a wrong one.
     pub(super) own_disk: Option<SimDisk>,
-    /// The member's count of the starts of its directory. Zero: it has never started.
+    /// The start number of the member's directory. Zero if it has never started.
     pub(super) boots: u64,
-    /// A bit of the directory was flipped, with an effect.
+    /// Whether a flipped bit has corrupted the member's directory.
     pub(super) flipped: bool,
     pub(super) led: bool,
-    /// The last entry at which its state was compared.
+    /// The log index at which the member's state was last checked.
     pub(super) inspected_at: u64,
-    /// Since when it has had no exchange with any other member.
+    /// Since when the member has been cut off from all others.
     pub(super) alone_us: Option<u64>,
-    /// The ticks of schedules that it proposes while it leads, or believes that it does.
+    /// The schedule ticks that the member proposes while it believes it is the leader.
     pub(super) ticks: Vec<Op>,
-    /// The last term that it led, unless it has noticed that this is over.
+    /// The last term that the member led, until its leader tasks notice that it was deposed.
     pub(super) led_term: Option<u64>,
-    /// When it last read its clock.
+    /// When the member was last polled.
     pub(super) polled_us: u64,
-    /// The last entry of its log when it was opened, until that is applied again.
+    /// The last log index at startup, until the member has applied up to it again.
     pub(super) recovers_to: Option<u64>,
     /// Calls whose only attempt ended with the process.
     pub(super) lost: Vec<u64>,
-    /// Requests that were answered and sent again, as on a network that repeats messages.
+    /// Completed requests that were submitted again, as if the network had duplicated them.
     pub(super) duplicates: BTreeMap<Ticket, Txn>,
 }
 
@@ -88,7 +89,7 @@ pub(super) struct Caller {
     pub(super) call: u64,
     pub(super) attempt: u32,
     pub(super) since_us: u64,
-    /// When it must have a reply in any case. Waits for a lock have no such time.
+    /// The deadline for the reply. `None` for calls that may block, such as lock waits.
     pub(super) due_ms: Option<u64>,
 }
 
@@ -117,12 +118,12 @@ impl Node {
         self.member.is_some()
     }
 
-    /// Whether it reads messages.
+    /// Whether the process is running and not paused, so that it reads messages.
     pub(super) fn listens(&self) -> bool {
         self.member.is_some() && !self.paused
     }
 
-    /// Receives a message, now or when it continues.
+    /// Delivers a message to the member, or queues it while the process is paused.
     pub(super) fn arrive(&mut self, from: MemberId, bytes: Vec<u8>) {
         const BACKLOG_MAX: usize = 500;
         match &mut self.member {
@@ -134,14 +135,14 @@ impl Node {
     }
 }
 
-/// A message that left during a poll.
+/// A message that a member sent during a poll.
 pub(super) type SentMessage = (MemberId, Lane, Vec<u8>);
 
 /// The monotonic clock of a machine, which runs a little fast or slow.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Clock {
     base_ms: u64,
-    /// The speed, in ten-thousandths.
+    /// The clock's rate in ten-thousandths: 10,000 is exact.
     pub(super) rate: u64,
 }
 
@@ -155,7 +156,7 @@ impl Clock {
         Millis(self.base_ms + now_us * self.rate / 10_000_000)
     }
 
-    /// The first world time at which this clock shows `reading`.
+    /// The first simulated time at which this clock shows `reading`.
     pub(super) fn when(&self, reading: Millis) -> u64 {
         (reading.0.saturating_sub(self.base_ms) * 10_000_000).div_ceil(self.rate)
     }
@@ -170,7 +171,7 @@ impl World {
         let n = &mut self.nodes[node];
         n.boot = boot;
         let sabotage = match self.options.bug {
-            // A bug that all members share would not show.
+            // Inject this bug into one member only: if all had it, their states would not diverge.
             Some(Bug::Inside(Sabotage::LocalFlagInApply)) if node != 0 => None,
             Some(Bug::Inside(sabotage)) => Some(sabotage),
             _ => None,
@@ -237,7 +238,7 @@ impl World {
         }
     }
 
-    /// Makes sure that it is polled within this time.
+    /// Makes sure that the member is polled within `within_us`.
     pub(super) fn wake(&mut self, node: usize, within_us: u64) {
         let at = self.now + within_us;
         if self.nodes[node].poll_at.is_none_or(|known| known > at) {
@@ -254,7 +255,7 @@ impl World {
 
     fn poll(&mut self, node: usize) -> Result<(), String> {
         let n = &mut self.nodes[node];
-        // It was polled earlier, or it has ended.
+        // Skip this poll if an earlier one has superseded it, or the process has ended.
         if n.poll_at != Some(self.now) {
             return Ok(());
         }
@@ -273,7 +274,7 @@ impl World {
         let (mut out, mut sent) = (Effects::default(), Vec::<SentMessage>::new());
         let token = member.handle_messages(at, &mut out, &mut |to, lane, bytes| sent.push((to, lane, bytes)));
         let (token, result) = token.map_or_else(|fault| (None, Err(fault)), |token| (Some(token), Ok(())));
-        // What is known so far is reported before the member works, as in the server.
+        // Handle the effects of the first poll phase before running the second, as the server does.
         self.handle_effects(node, out, sent, result)?;
         let (Some(token), Some(member)) = (token, &mut self.nodes[node].member) else { return Ok(()) };
         let (mut out, mut sent) = (Effects::default(), Vec::<SentMessage>::new());
@@ -292,10 +293,11 @@ impl World {
         for (to, lane, bytes) in sent {
             self.transmit(node, to, lane, &bytes);
         }
-        // What was applied before a fault is still committed.
+        // Check the changes even after a fault, because entries applied before it are still
+        // committed.
         self.observe(node, &out)?;
         if self.options.tree {
-            // After a fault, no reply leaves.
+            // No reply is sent after a fault.
             out.completions.retain(|_| result.is_ok());
             self.tree_effects(node, &mut out)?;
         }
@@ -352,8 +354,8 @@ impl World {
     pub(super) fn end(&mut self, node: usize, how: ExitKind) -> Result<(), String> {
         self.trace.log(|| format!("{} us: n{node} ends: {how:?}", self.now));
         let n = &mut self.nodes[node];
-        // A directory from when it was the only voter decides alone if it is restored: no other
-        // member can prevent that.
+        // Keep no copy of a directory from when its member was the only voter. If restored, that
+        // copy would commit on its own, and no other member could prevent it.
         let status = n.member.take().map(|m| m.status());
         let last_index = status.filter(|s| s.voters.len() > 1).map(|s| s.last_index);
         (n.poll_at, n.paused, n.working) = (None, false, false);
@@ -374,7 +376,8 @@ impl World {
             }
         }
         for caller in callers {
-            // A closed connection is noticed at once, a dead machine is not.
+            // Callers notice a killed process at once through the closed connection, but not a
+            // power loss.
             if how == ExitKind::Killed && self.random.chance(3, 4) {
                 let delay = self.random.below(2_000);
                 self.schedule(delay, move |w| w.deliver_outcome(caller.call, caller.attempt, AttemptOutcome::Unknown));

@@ -1,4 +1,5 @@
-//! Checks answers, and updates what clients know. More checks are in `crate::oracle`.
+//! Checks replies, and updates the clients' view of their sessions and locks. More checks are in
+//! `crate::oracle`.
 
 use super::clients::{self, Call, CallKind};
 use super::{World, native};
@@ -80,7 +81,8 @@ impl World {
         if let Some(id) = call.txn.request {
             self.check_repeated(id, call, &reply)?;
             self.requests.completed(id, &reply)?;
-            // A reply that only returns state is not kept if it is large.
+            // A large read-only reply is not remembered, so a duplicate of such a request is not
+            // checked.
             let returns_state = matches!(&reply.result, Ok(r) if matches!(r.results[..], [OpReply::Range(_)]));
             let may_come_again = self.options.alone && call.kind == CallKind::Basic && !returns_state;
             if may_come_again && self.random.chance(1, 6) {
@@ -99,8 +101,8 @@ impl World {
                 call.number, reply.revision, call.revision_before
             ));
         }
-        // The session of the request has ended, or its client has counted it as answered meanwhile.
-        // So its outcome can no longer be determined.
+        // The request's session has ended, or its client has meanwhile acknowledged it. Either way,
+        // its outcome can no longer be determined.
         let is_undetermined = match &reply.result {
             Err(Rejection::SessionExpired { .. } | Rejection::Invalid { .. }) => true,
             Err(reason) => reason.is_outcome_unknown(),
@@ -144,7 +146,7 @@ impl World {
         Ok(())
     }
 
-    /// The network repeats the request that was just answered.
+    /// Resubmits a request that has just completed, as if the network had duplicated it.
     fn send_duplicate(&mut self, call: &Call) {
         let n = &mut self.nodes[call.node];
         if let Some(Ok(ticket)) = n.member.as_mut().map(|m| m.submit(call.txn.clone())) {
@@ -161,7 +163,7 @@ impl World {
             tamper(txn, &mut reply);
         }
         match &reply.result {
-            // A later request has confirmed that the reply arrived, so it is forgotten.
+            // A later request has acknowledged the original reply, so the member has forgotten it.
             Err(reason) if reason.is_outcome_unknown() => Ok(()),
             _ => self.requests.completed(id, &reply),
         }
@@ -174,7 +176,7 @@ impl World {
             }
             return;
         }
-        // The retry of a change with a large reply only learns that it was made.
+        // A retry of a write with a large reply only reports that the write was made.
         if result.results == [OpReply::ResultNotRetained] {
             for (key, written_value) in call.writes() {
                 self.record(call, &key, None, Some(written_value));
@@ -186,7 +188,8 @@ impl World {
                 (Op::Put(put), OpReply::Put { prev }) if clients::is_register(put.key.as_bytes()) => {
                     let key = put.key.as_bytes();
                     let read_value = match call.txn.compares.first().map(|compare| &compare.target) {
-                        // The value that it has replaced is that of this version.
+                        // A successful swap replaced the value that was written at the compared
+                        // revision.
                         Some(CompareTarget::ModRevision(at)) => {
                             Some(self.ledger.written(key, *at as u64).and_then(writer))
                         }
@@ -217,7 +220,7 @@ impl World {
                 client.renews = true;
                 client.renew_at_ms = self.now / 1_000 + ttl_ms / 3;
                 client.in_session = Default::default();
-                // It may already have ended.
+                // The new session may already have ended by the time its reply arrives.
                 (0..self.nodes.len()).try_for_each(|node| self.record_ended_sessions(node))
             }
             (Some(Op::Call(logged)), Some(OpReply::Call(reply))) => match (&logged.call, &**reply) {

@@ -1,9 +1,9 @@
-//! A readable list of what happens in a world. The checks do not use it.
+//! A readable timeline of the events in a simulation. The checks do not use it.
 
 use super::clients::{Call, CallKind};
 use std::fmt;
 
-/// After this time without any reply, the clients count as not served.
+/// After this long without any reply, the timeline reports that clients are not being served.
 const SILENCE_US: u64 = 700_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,7 +14,7 @@ pub struct TimelineEvent {
     pub event_kind: EventKind,
 }
 
-/// The subject of a moment.
+/// The part of the system that a timeline event is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject {
     Member(usize),
@@ -41,7 +41,7 @@ pub enum EventKind {
     LosesPower,
     /// The process ends by itself, for this reason.
     Stops(String),
-    /// The whole process stands still, as with SIGSTOP.
+    /// The whole process is frozen, as by SIGSTOP.
     Freezes,
     Resumes,
     Leads {
@@ -57,9 +57,9 @@ pub enum EventKind {
     CutOff(Vec<usize>),
     Slow,
     Lossy,
-    /// The network is sound again.
+    /// All network faults have ended.
     NetworkRestored,
-    /// The end of all faults: members that are down start.
+    /// All faults end, and stopped members are restarted.
     Heals,
     Served,
     NotServed,
@@ -95,7 +95,7 @@ impl fmt::Display for EventKind {
     }
 }
 
-/// What a caller knows at the end of a call.
+/// The outcome of a finished call, as its caller sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallOutcome {
     Completed,
@@ -105,7 +105,7 @@ pub enum CallOutcome {
     Unknown,
 }
 
-/// How the calls of the clients ended.
+/// The number of client calls with each outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CallStats {
     pub completed: u64,
@@ -117,10 +117,10 @@ pub struct CallStats {
 pub(super) struct Timeline {
     pub(super) all: Vec<TimelineEvent>,
     pub(super) calls: CallStats,
-    /// The call that ended last.
+    /// The number and outcome of the call that ended last.
     pub(super) newest: Option<(u64, CallOutcome)>,
     is_served: bool,
-    /// When a client first called since the last reply.
+    /// When the first call since the last successful reply was sent.
     waiting_since_us: Option<u64>,
 }
 
@@ -152,7 +152,8 @@ impl Timeline {
         }
     }
 
-    /// Adds a silence at the time when it began.
+    /// If clients have waited too long for a reply, inserts a `NotServed` event at the time when
+    /// the wait began.
     pub(super) fn record_outage(&mut self, now_us: u64) {
         if let Some(since) = self.waiting_since_us.filter(|since| self.is_served && now_us - since > SILENCE_US) {
             let index = self.all.partition_point(|event| event.at_us <= since);
@@ -165,7 +166,8 @@ impl Timeline {
     }
 }
 
-/// Whether a reply counts. Waits for a lock may take long, and a stale read needs no majority.
+/// Whether a call's outcome reflects the cluster's availability. Lock waits may take long, and a
+/// stale read needs no majority.
 fn shows_availability(call: &Call) -> bool {
     call.client.is_some() && !call.waits() && !matches!(call.kind, CallKind::StaleRead | CallKind::Renewal(_))
 }

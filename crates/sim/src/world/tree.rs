@@ -1,16 +1,19 @@
-//! ZooKeeper's clients, and the door that serves them. `crate::oracle::tree` has the checks.
+//! Simulated ZooKeeper clients, and a model of the API that serves them. `crate::oracle::tree` has
+//! the checks.
 //!
-//! A client sends requests on one connection without waiting for answers. It moves to another
-//! member if the connection is closed or silent, and sometimes for no reason while its writes are
-//! still on their way. Now and then it closes its session, or abandons it.
+//! A client pipelines requests on one connection. It moves to another member if the connection is
+//! closed or silent, and sometimes at random while its writes are still in flight. Occasionally it
+//! closes its session, or abandons it.
 //!
-//! The door uses its member as `doors/zookeeper` of the server does. It numbers the writes, holds
-//! other requests back until the writes before them are answered, and closes the connection if a
-//! write is lost. It does not notice that a client has left, so it still submits what that sent.
+//! The model uses its member in the same way as the server's ZooKeeper API. It numbers the writes,
+//! holds other requests back until the preceding writes have completed, and closes the connection
+//! if a write is lost. It does not notice that a client has left, so it still submits that client's
+//! requests.
 //!
 //! # Limits
 //!
-//! The door of the server is not run here: its frames and watches are tested in `tests/zookeeper`.
+//! The server's ZooKeeper API is not run here: its frames and watches are tested in
+//! `tests/zookeeper`.
 
 use super::{ApiRequest, Bug, World};
 use crate::oracle::tree::{self, TreeOracle};
@@ -22,7 +25,7 @@ use tenure_replica::{Completion, Effects};
 
 const CLIENTS: usize = 3;
 const SECRET: [u8; 16] = [7; 16];
-/// Above the sessions of the other clients.
+/// The first session id of ZooKeeper clients, above the ids that other clients use.
 const FIRST_SESSION: u64 = 1 << 40;
 const TIMEOUT_MS: u64 = 3_000;
 /// A client leaves a member that is silent for a third of the timeout.
@@ -39,36 +42,37 @@ pub(super) struct TreeClients {
 #[derive(Default)]
 struct TreeClient {
     session: Option<SessionId>,
-    /// The connection that it uses. It has left all its earlier ones.
+    /// The client's current connection. It has abandoned all earlier ones.
     connection: Option<usize>,
     last_reply_us: u64,
-    /// The newest revision in a reply.
+    /// The newest revision that the client has seen in a reply.
     seen: Revision,
-    /// The nodes of its last read, without those that it has tried to delete since.
+    /// The znodes from the client's last read, minus those it has since tried to delete.
     paths: Vec<Arc<str>>,
 }
 
 #[derive(Default)]
 struct TreeConnection {
     client: usize,
-    /// The member, and the life of its process.
+    /// The member that serves the connection, and its boot id.
     node: usize,
     boot: u64,
     session: SessionId,
-    /// The revision at which it got the session.
+    /// The revision at which this connection took over the session.
     since: Option<Revision>,
     is_closed: bool,
-    /// Requests that the door has not submitted yet.
+    /// Requests that the API has not submitted yet.
     inbox: VecDeque<Request>,
-    /// The writes that the client has sent, the door's number for the next one, and how many have
-    /// no reply yet.
+    /// The number of writes that the client has sent, the API's number for the next write, and how
+    /// many writes have no reply yet.
     sent: u64,
     next_number: u64,
     open_writes: usize,
 }
 
 enum Request {
-    /// With a new session, or for an existing one whose client has seen this revision.
+    /// Connects with a new session, or resumes an existing one. The revision is the newest that the
+    /// client has seen.
     Connect(Option<SessionCreate>, Revision),
     Write(TreeWrite),
     Read,
@@ -76,7 +80,7 @@ enum Request {
     Close,
 }
 
-/// A request that the door has given to its member, and when.
+/// A request that the API has submitted to its member, and when.
 struct PendingRequest {
     id: usize,
     request: Request,
@@ -91,7 +95,7 @@ impl World {
 
     // Clients.
 
-    /// A client sends a few requests, and later more.
+    /// Lets a client send a few requests, and schedules its next ones.
     fn use_tree(&mut self, index: usize) -> Result<(), String> {
         if self.healing {
             return Ok(());
@@ -169,14 +173,14 @@ impl World {
         self.schedule(delay, move |w| w.serve_tree(id));
     }
 
-    /// The client of a connection, unless it has left.
+    /// The client of a connection, unless it has abandoned that connection.
     fn tree_client(&mut self, id: usize) -> Option<&mut TreeClient> {
         Some(&mut self.tree.clients[self.tree.connections[id].client]).filter(|it| it.connection == Some(id))
     }
 
-    // The door.
+    // The model of the ZooKeeper API.
 
-    /// Submits all requests that need not wait, even behind a write that the member refuses.
+    /// Submits all requests that need not wait, even after a write that the member refuses.
     fn serve_tree(&mut self, id: usize) -> Result<(), String> {
         let connection = &mut self.tree.connections[id];
         let (node, session) = (connection.node, connection.session);
@@ -241,7 +245,7 @@ impl World {
         refused.into_iter().try_for_each(|(pending, completion)| self.handle_tree_completion(pending, completion))
     }
 
-    /// Hands out the changes of a poll, and takes the replies that are for clients of the tree.
+    /// Emits the changes of a poll, and handles the completions that belong to ZooKeeper clients.
     pub(super) fn tree_effects(&mut self, node: usize, out: &mut Effects) -> Result<(), String> {
         let is_late = self.options.bug == Some(Bug::LateEvents) && !out.restored;
         if !is_late {
@@ -256,7 +260,8 @@ impl World {
         if is_late { self.emit_changes(node, out) } else { Ok(()) }
     }
 
-    /// A connection ends with its session, when that moves, and when a snapshot skips events.
+    /// Emits changes. A connection is closed when its session ends or moves, and when a snapshot
+    /// skips events.
     fn emit_changes(&mut self, node: usize, out: &Effects) -> Result<(), String> {
         self.tree.oracle.observe(node, &out.changes, out.restored).map_err(|reason| format!("n{node}: {reason}"))?;
         if let Some(member) = self.nodes[node].member.as_ref().filter(|_| out.restored) {
@@ -289,7 +294,8 @@ impl World {
         let reply = if let Completion::Done(reply) = &completion { Some(reply) } else { None };
         let done_at = reply.filter(|reply| reply.result.is_ok()).map(|reply| reply.revision);
         let stays_open = match (request, &completion, done_at) {
-            // The session has a newer connection. It only moves if the client is still here.
+            // The session already has a newer connection. Retry the connect only if the client
+            // still uses this one.
             (Request::Connect(..), _, Some(_)) if reply.is_some_and(is_late_connect) => {
                 let is_here = self.tree_client(id).is_some();
                 self.counts.add("late connects that moved no session", (!is_here).into());
@@ -345,8 +351,8 @@ fn is_late_connect(reply: &Reply) -> bool {
     matches!(&reply.result, Ok(done) if matches!(done.results[..], [OpReply::SessionCreated { token: 0, .. }]))
 }
 
-/// A write or a multi that first creates a node of this name. What follows may fail, because other
-/// clients use the same nodes.
+/// Generates a write or multi that first creates a znode called `name`. The later changes may fail,
+/// because other clients use the same znodes.
 fn draw_changes(name: &str, paths: &mut Vec<Arc<str>>, random: &mut Random) -> Vec<TreeChange> {
     let data = || Some(name.as_bytes().into());
     let parent: &str = if paths.is_empty() || random.chance(3, 4) { "" } else { random.pick::<Arc<str>>(paths) };

@@ -14,7 +14,8 @@ use tenure_sim::world::{ApiRequest, Bug, Options, run};
 
 const NS: NamespaceId = NamespaceId::DEFAULT;
 
-/// The member's own assertions about a log that contradicts itself.
+/// Messages of the member's own assertions about an inconsistent log, which also count as detecting
+/// a bug.
 const ASSERTED: [&str; 2] = ["would replace what is committed", "follows one of term"];
 
 /// Runs seeds with this bug. The first error must contain one of these phrases.
@@ -26,7 +27,7 @@ fn caught_in(options: Options, seeds: Range<u64>, words: &[&str]) {
         reason.map(|reason| (seed, reason))
     });
     let (seed, reason) = complaint.unwrap_or_else(|| panic!("no seed of {seeds:?} notices it"));
-    // Shows how much of the range is left in reserve, with `--nocapture`.
+    // With `--nocapture`, this shows how many seeds of the range were needed.
     println!("{:?}: seed {seed} of {seeds:?}", std::thread::current().name());
     assert!(words.iter().chain(&ASSERTED).any(|w| reason.contains(w)), "{reason}");
 }
@@ -35,12 +36,12 @@ fn caught(bug: Bug, seeds: Range<u64>, words: &[&str]) {
     caught_in(Options { bug: Some(bug), ..Options::default() }, seeds, words);
 }
 
-/// The same for a member that is alone in its world.
+/// Like `caught`, for a single-member cluster.
 fn caught_alone(bug: Bug, words: &[&str]) {
     caught_in(Options { bug: Some(bug), alone: true, ..Options::default() }, 0..80, words);
 }
 
-/// A door that changes requests.
+/// Checks that a bug in the API layer that modifies requests is detected.
 fn caught_in_request(tamper: fn(&mut ApiRequest<'_>), words: &[&str]) {
     caught_in_request_from(0, tamper, words);
 }
@@ -49,7 +50,7 @@ fn caught_in_request_from(seed: u64, tamper: fn(&mut ApiRequest<'_>), words: &[&
     caught_in(Options { tamper_request: Some(tamper), ..Options::default() }, seed..seed + 300, words);
 }
 
-/// A door that changes answers.
+/// Checks that a bug in the API layer that modifies replies is detected.
 fn caught_in_reply(tamper: fn(&Txn, &mut Reply), words: &[&str]) {
     caught_in_reply_from(0, tamper, words);
 }
@@ -139,14 +140,14 @@ fn a_replaced_directory_that_is_accepted() {
 
 #[test]
 fn a_local_flag_in_apply() {
-    // The reply may differ first, or the changes.
+    // Either the state comparison or the change comparison may detect the divergence first.
     inside(Sabotage::LocalFlagInApply, 0..20, &["gave", "here and was"]);
 }
 
 #[test]
 fn an_entry_that_is_applied_twice() {
-    // The consequences may be seen first: a compare that fails the second time, or a register that
-    // jumps back. A member that took a snapshot has applied the entry once.
+    // A symptom may be detected first: a compare that fails the second time, or a register that
+    // reverts. A member that installed a snapshot has applied the entry only once.
     inside(
         Sabotage::ApplyTwice,
         0..20,
@@ -156,7 +157,7 @@ fn an_entry_that_is_applied_twice() {
 
 #[test]
 fn a_grant_to_a_dead_session() {
-    // A wait that ended with its session is answered as granted.
+    // The bug: a wait that ended with its session is reported as granted.
     let tamper = |txn: &Txn, reply: &mut Reply| {
         if let (Some(Call::LockAcquire(acquire)), Err(Rejection::SessionExpired { .. })) =
             (first_call(txn), &reply.result)
@@ -170,13 +171,13 @@ fn a_grant_to_a_dead_session() {
 
 #[test]
 fn a_forward_that_is_repeated() {
-    // The records of a deletion do not name their call. That it came twice shows in the value of
-    // the register, or in a compare that failed.
+    // Deletion records do not identify their call. So a repeated deletion is detected through the
+    // register's value, or through a failed compare.
     let seen = ["and again at", "was refused and is done at", "no order explains", "whose session had ended"];
     caught(Bug::RepeatForward, 0..60, &seen);
 }
 
-/// A client that is refused a lock gets the grant of its holder.
+/// A bug that gives the holder's grant to a client that was refused the lock.
 fn second_holder(txn: &Txn, reply: &mut Reply) {
     if let (Some(Call::LockAcquire(acquire)), Err(Rejection::Held { holder, .. })) = (first_call(txn), &reply.result)
         && acquire.name.starts_with("lock")
@@ -190,7 +191,7 @@ fn a_second_holder() {
     caught_in_reply(second_holder, &["went to", "is held by"]);
 }
 
-/// A retry gets the reply of another request.
+/// A bug that gives a retry the reply of another request.
 fn wrong_replay(_: &Txn, reply: &mut Reply) {
     if reply.replayed {
         reply.revision = reply.revision.next();
@@ -204,7 +205,7 @@ fn a_different_reply_to_a_retry() {
 
 #[test]
 fn a_number_for_each_try() {
-    // The consequences may be seen first, as with a forward that is repeated.
+    // A symptom may be detected first, as in `a_forward_that_is_repeated`.
     caught_in_request(
         |api| {
             if let Some(RequestId::Series { seq, .. }) = &mut api.txn.request {
@@ -290,7 +291,7 @@ fn an_api_that_substitutes_a_newer_instance_token() {
 
 #[test]
 fn permits_without_slots() {
-    // Permits are reported by their number, not by their slots.
+    // The bug: permits are reported as slots 0 to n-1, instead of their real slots.
     let tamper = |_: &Txn, reply: &mut Reply| {
         let by_count = |slots: &mut Vec<u32>| *slots = (0..slots.len() as u32).collect();
         if let Ok(TxnReply { results, .. }) = &mut reply.result
@@ -309,7 +310,7 @@ fn permits_without_slots() {
 
 #[test]
 fn a_reader_beside_a_writer() {
-    // A reader that does not get a lock is answered as if it had it.
+    // The bug: a reader that was refused the lock gets a successful reply.
     let tamper = |txn: &Txn, reply: &mut Reply| {
         if let Some(Call::LockAcquire(acquire)) = first_call(txn)
             && let Err(Rejection::Held { .. } | Rejection::TimeoutWaiting { .. }) = reply.result
@@ -428,7 +429,7 @@ fn ticks_that_are_taken_from_the_clock() {
 
 #[test]
 fn a_tick_that_ends_a_pause() {
-    // It resumes another schedule.
+    // The bug: a tick also resumes another, paused schedule.
     caught_in_request_from(
         27,
         |api| {
@@ -509,7 +510,7 @@ fn one_permit_more() {
     );
 }
 
-// Clients of the tree.
+// ZooKeeper clients.
 
 fn with_tree() -> Options {
     Options { tree: true, ..Options::default() }
@@ -534,7 +535,8 @@ fn events_after_the_reply() {
 #[test]
 fn sequence_numbers_picked_by_the_api() {
     let tamper = |api: &mut ApiRequest<'_>| {
-        // A second node of the same name would only make the write fail.
+        // Only change writes with a single znode: a second znode of the same name would just make
+        // the write fail.
         if let [new] = &mut new_nodes(api.txn).collect::<Vec<_>>()[..]
             && let (Some(0), Ok(root)) = (new.path.rfind('/'), api.machine.znode("/", &[], 0))
             && std::mem::take(&mut new.is_sequential)
@@ -625,7 +627,7 @@ fn honest_clients_of_consul_pass_and_take_over_locks() {
     assert!(reports.iter().any(|report| report.counts.sum("grants after a lock delay") > 0));
 }
 
-// One member alone. Any check may notice that its directory has changed.
+// Single-member clusters. Any check may be the first to notice that the directory has changed.
 
 #[test]
 fn a_disk_that_does_not_sync() {

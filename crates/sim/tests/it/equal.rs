@@ -38,8 +38,8 @@ fn compare(seed: u64) {
         }
         match (random.below(12), &mut running) {
             (budget @ 0..=3, _) => drop(busy.maintain(budget as usize)),
-            // A snapshot that begins now and is written later must equal that of the plain machine
-            // now.
+            // A snapshot that starts now and finishes later must equal the plain machine's snapshot
+            // taken now.
             (4, None) => {
                 running = Some((snapshot(&mut plain, 64), Vec::new()));
                 busy.snapshot_begin();

@@ -45,7 +45,7 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
         wake_up.fire();
         Ok(lock)
     };
-    // The second worker has the lock until the end.
+    // The second worker keeps the lock until the end.
     let (_, _lock) = tokio::try_join!(late, fresh)?;
 
     let price = stage.client().get(PRICE).await?.context("there is a price")?;

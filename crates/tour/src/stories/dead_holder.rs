@@ -18,7 +18,7 @@ const TRIES: u32 = 20;
 async fn plain_key(stage: Stage) -> Result<Ending> {
     let (first, second, lock) = (stage.lane("server 1"), stage.lane("server 2"), stage.lane("lock"));
     let bank = Payroll::new(&stage);
-    // When this returns, the process has ended.
+    // When `process` returns, the simulated server has died.
     stage.process(|client| async move { write_key(&client, 0).await?.context("the lock is free") }).await?;
     first.state(Tone::Held, "has the lock");
     first.state(Tone::Over, "dead");
@@ -103,7 +103,7 @@ async fn renewed_lease(stage: Stage) -> Result<Ending> {
     Ok(bank.ending("Only one server has the lock at a time, and the salaries are paid once."))
 }
 
-/// Takes the lock that is a key. Returns the revision, or `None` if another server has it.
+/// Takes the lock by creating its key. Returns the revision, or `None` if another server holds it.
 async fn write_key(client: &Client, lease: u64) -> Result<Option<u64>> {
     match client.put(KEY, "").expect_absent().session(lease).await {
         Ok(written) => Ok(Some(written.revision)),

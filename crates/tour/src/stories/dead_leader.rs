@@ -14,7 +14,7 @@ use crate::{Ending, Signal, Stage, Tone};
 
 story!("dead-leader", play(false), play(true));
 
-/// The address of the leader.
+/// The key that contains the leader's address.
 const KEY: &str = "taxis/leader";
 /// Even a busy machine can renew this lease in time.
 const LEASE: Duration = Duration::from_secs(3);
@@ -25,7 +25,7 @@ async fn play(stage: Stage, ends_with_session: bool) -> Result<Ending> {
     let (key, customers) = (stage.lane("key"), stage.lane("customers"));
     let (leads, dies) = (Signal::default(), Signal::default());
     let client = stage.client();
-    // Otherwise another program could get the address of the dead server.
+    // Reserve the address, so that no other program can take it after the server dies.
     let (address, _reservation) = reserve_address()?;
 
     let mut server = pin!(stage.process({
@@ -82,7 +82,7 @@ async fn play(stage: Stage, ends_with_session: bool) -> Result<Ending> {
     Ok(Ending::new(CUSTOMERS - served, says).number("customers without a taxi", CUSTOMERS - served))
 }
 
-/// Answers the phone.
+/// Serves taxi orders: responds to each connection.
 async fn serve(phone: &TcpListener) -> Result<()> {
     loop {
         phone.accept().await?.0.write_all(b"a taxi comes").await?;

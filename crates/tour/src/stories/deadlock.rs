@@ -47,7 +47,7 @@ async fn detected(stage: Stage) -> Result<Ending> {
     first.state(Tone::Waiting, "waits for Bob's account");
     let waits = async { Ok(one.lock(BOB).owner("worker 1").wait(LONG).await?) };
     let is_refused = async {
-        // The second worker only asks when the first one already waits.
+        // The second worker requests the lock only after the first one is waiting.
         while client.lock_info(BOB).await?.waiters.is_empty() {}
         second.mark(Tone::Waiting, "wants Ann's account");
         let refused = two.lock(ANN).owner("worker 2").wait(LONG).await.err().context("it got both accounts")?;
@@ -87,7 +87,7 @@ async fn both_at_once(stage: Stage) -> Result<Ending> {
     Ok(bank.ending("Both transfers are made, one after the other."))
 }
 
-/// Moves money between the accounts; twice if all goes well.
+/// Records transfers between the accounts. There should be two.
 struct Ledger {
     lane: Lane,
     transfers: u64,

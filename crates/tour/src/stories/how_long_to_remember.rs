@@ -20,7 +20,7 @@ const HOUR_MS: u64 = 3_600_000;
 const NIGHT: u64 = 9;
 const MONTH: u64 = 30 * 24;
 const ORDERS_AN_HOUR: u64 = 20;
-/// How many times more orders a shop with 100 orders a second has.
+/// The factor that scales this shop's orders to a shop with 100 orders a second.
 const BUSY: u64 = 100 * 3_600 / ORDERS_AN_HOUR;
 
 async fn play(stage: Stage, retention: u64) -> Result<Ending> {
@@ -100,7 +100,7 @@ impl Records {
         Ok(self.apply(charged.collect())?.len() as u64)
     }
 
-    /// One entry of the log.
+    /// Applies the operations as one log entry.
     fn apply(&mut self, ops: Vec<Op>) -> Result<Vec<OpReply>> {
         self.entries += 1;
         let (at, stamp) = (Position { index: Index(self.entries), term: Term(1) }, LogTime(self.hour * HOUR_MS));
@@ -115,7 +115,7 @@ impl Records {
         Ok(replies)
     }
 
-    /// Without the history, which each member limits by itself.
+    /// The memory in use, not counting the key history, which each member limits separately.
     fn bytes(&self) -> u64 {
         let memory = self.machine.memory();
         memory.used - memory.history

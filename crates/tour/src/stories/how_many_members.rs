@@ -48,7 +48,7 @@ async fn count(stage: Stage) -> Result<Ending> {
             if !served {
                 lane.state(Tone::Over, format!("{dead} dead: none serves"));
                 ending = ending.number(name, dead - 1);
-                // The survivors were a majority, but did not serve.
+                // It counts as damage if the survivors were a majority and still did not serve.
                 ending.damage += u64::from(2 * (size - dead) > size);
                 break;
             }
@@ -65,7 +65,7 @@ fn start(members: usize) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// How many writes a member confirms, after the others had time for an election.
+/// How many writes a member confirms, after the cluster has had time for an election.
 fn writes(cluster: &mut Cluster, member: usize) -> Result<u64> {
     cluster.run_for(5_000).map_err(Error::msg)?;
     let mut confirmed = 0;

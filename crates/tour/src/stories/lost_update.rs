@@ -66,7 +66,7 @@ async fn update(client: &Client, read: &Stock, more: i64) -> Result<u64, Error> 
     Ok(client.transaction().when(is_as_read).then(change).await?.succeeded.into())
 }
 
-/// The same, but changing nothing is an error.
+/// Like `update`, but returns an error if nothing was changed.
 async fn change(client: &Client, read: &Stock, more: i64) -> Result<(), Error> {
     client.put(STOCK, (read.lamps + more).to_string()).expect_version(read.version).await.map(drop)
 }

@@ -7,7 +7,7 @@ use crate::{Ending, Stage, Tone};
 
 story!("partition", by_guessing(), by_majority());
 
-/// Simulated time, in ms.
+/// When the network is partitioned, in milliseconds of simulated time.
 const CUT: std::ops::Range<u64> = 1_000..2_000;
 const SILENCE: u64 = 300;
 

@@ -118,8 +118,9 @@ impl Database {
             .arg(&data)
             .status()?;
         ensure!(made.success(), "initdb fails");
-        // It ends with this process in any case: the shell then reads the end of its input.
-        // QUIT does not wait for clients, but a job of a shell ignores it until it has a handler.
+        // The shell stops the server when its standard input closes, so the server always ends with
+        // this process. SIGQUIT does not wait for clients, but a background job ignores it until it
+        // installs a handler, so SIGTERM is sent too.
         let script = "\"$0\" \"$@\" & read -r _; kill -TERM $!; kill -QUIT $!; wait $!";
         let mut server = command("sh".as_ref());
         server.args(["-c", script]).arg(programs.join("postgres")).arg("-D").arg(&data).arg("-k").arg(&directory);
@@ -182,7 +183,7 @@ fn programs() -> Option<PathBuf> {
         .find(|directory| ["initdb", "postgres", "psql"].iter().all(|name| directory.join(name).exists()))
 }
 
-/// The id of a user without rights, for programs that refuse to run as root.
+/// The id of an unprivileged user, for programs that refuse to run as root.
 fn unprivileged_user() -> Result<u32> {
     let users = std::fs::read_to_string("/etc/passwd")?;
     let user = users.lines().find_map(|line| line.strip_prefix("nobody:")?.split(':').nth(1)?.parse().ok());

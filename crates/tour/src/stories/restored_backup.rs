@@ -1,4 +1,4 @@
-//! What breaks when tokens go back, and how a restore keeps them growing.
+//! What breaks when fencing tokens decrease, and how a restore keeps them growing.
 
 use std::path::{Path, PathBuf};
 
@@ -80,7 +80,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// As `tenure snapshot save`.
+/// Saves a snapshot, like `tenure snapshot save`.
 async fn save(server: &Server, file: &Path) -> Result<()> {
     let channel = Endpoint::from_shared(format!("http://{}", server.address()))?.connect().await?;
     let mut pieces = grpc::stream(channel, &None, SnapshotSaveRequest { stale: false }).await?;
@@ -91,7 +91,7 @@ async fn save(server: &Server, file: &Path) -> Result<()> {
     std::fs::write(file, bytes).context("the backup cannot be written")
 }
 
-/// As `tenure restore --replace`.
+/// Restores a snapshot, like `tenure restore --replace`.
 fn restore(file: PathBuf, data_dir: PathBuf) -> Result<PathBuf> {
     let Config { name, cluster_token, .. } = Config::default();
     let config = RestoreConfig { file, data_dir, name, cluster_token, clone: false, revision: None };

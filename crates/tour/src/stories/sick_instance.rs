@@ -1,4 +1,4 @@
-//! An instance that answers with errors, and a registry that checks the health of instances.
+//! An instance that responds with errors, and a registry that checks the health of instances.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -55,7 +55,7 @@ async fn until_there_are(count: usize, list: &mut ServiceCache) -> Result<()> {
     Ok(())
 }
 
-/// Sends the orders to these addresses in turn.
+/// Sends the orders to these addresses round robin.
 async fn order_all(stage: &Stage, addresses: &[String]) -> Result<Ending> {
     let shop = stage.lane("shop");
     let mut made = vec![0; addresses.len()];

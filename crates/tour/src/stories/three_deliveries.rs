@@ -101,7 +101,7 @@ async fn deliver(client: Client, job: Delivery, delivers: Delivers) -> Result<Fa
     client.transaction().then(credit).await?;
     if delivers != Delivers::AtMostOnce && fate == Fate::Delivered {
         match job.ack().await {
-            // It came too late: the queue has already sent the message again.
+            // The acknowledgement came too late: the queue has already redelivered the message.
             Err(error) if error.code() == Some(Code::Fenced) => {}
             acknowledged => acknowledged?,
         }

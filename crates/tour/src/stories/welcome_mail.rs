@@ -36,13 +36,13 @@ struct Worker {
     lane: Lane,
     mailer: Arc<Mailer>,
     has_key: bool,
-    /// It loses power after it has sent the mail.
+    /// Whether the worker dies after sending the mail.
     dies: bool,
 }
 
 impl Worker {
     async fn work(&self, client: &Client) -> Result<()> {
-        // Only the death of the first worker must be noticed soon.
+        // Only the worker that dies needs a short lease, so that its death is noticed soon.
         let lease = if self.dies { LEASE } else { 30 * LEASE };
         let receive = client.queue("welcome").receive().visibility(lease).wait(Duration::from_secs(20));
         let job = receive.await?.pop().context("the job does not come")?;

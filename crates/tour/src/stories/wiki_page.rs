@@ -42,7 +42,7 @@ async fn optimistic(stage: Stage) -> Result<Ending> {
     bob.sends(&page, Tone::Plain, "saves");
     let stale = client.put(PAGE, with(&read_by_bob, BOB)).expect_version(read_by_bob.version).await;
     let refused = stale.err().context("an old version was saved")?;
-    // The refusal comes with the current page.
+    // The conflict error includes the current page.
     let now = refused.problem().and_then(|problem| problem.current.clone()).context("no page in the refusal")?;
     page.mark(Tone::Done, format!("protected: version {} is stale", read_by_bob.version));
     bob.state(Tone::Held, format!("adds it to version {}", now.version));

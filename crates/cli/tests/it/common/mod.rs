@@ -16,15 +16,16 @@ use serde_json::Value;
 
 pub(crate) const TENURE: &str = env!("CARGO_BIN_EXE_tenure");
 
-/// The limit of every wait. It only ends a test that hangs.
+/// The timeout of every wait. It only serves to end a test that hangs.
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
 
-/// For clusters that must keep their leader. With the default of one second, a member that is
-/// descheduled on a busy machine causes an election, during which requests are refused.
+/// The election timeout for clusters that must keep their leader. With the default of one second, a
+/// member that is descheduled on a busy machine causes an election, during which requests are
+/// refused.
 pub(crate) const STABLE_LEADER: &str = "--election-timeout=5s";
 
-/// Replaces the default of five seconds, which a busy machine may exceed. It is below [`LIMIT`], so
-/// that the command reports its own error.
+/// A command timeout that replaces the default of five seconds, which a busy machine may exceed. It
+/// is below [`LIMIT`], so that the command reports its own error.
 pub(crate) const COMMAND_TIMEOUT: (&str, &str) = ("TENURE_COMMAND_TIMEOUT", "30s");
 
 const ANY_PORT: &str = "127.0.0.1:0";
@@ -106,7 +107,8 @@ pub(crate) struct Server {
     pub(crate) address: String,
     pub(crate) data: PathBuf,
     pub(crate) directory: tempfile::TempDir,
-    /// Keeps the port of a server that chose it, from its first end until the test ends.
+    /// Reserves the port that the server chose, from the first time the server exits until the test
+    /// ends.
     reservation: Option<TcpListener>,
 }
 
@@ -130,7 +132,8 @@ impl Server {
         Self::start_by(&mut program, directory, data, flags)
     }
 
-    /// Starts `tenure serve` by `program`, which is `tenure` or passes its arguments on to it.
+    /// Starts `tenure serve` through `program`, which is `tenure` or a wrapper that passes its
+    /// arguments on.
     pub(crate) fn start_by(program: &mut Command, directory: tempfile::TempDir, data: PathBuf, flags: &[&str]) -> Self {
         // Another log level may hide the line with the address.
         let address = if flags.contains(&"--log-level") { free_address() } else { ANY_PORT.to_owned() };
@@ -143,8 +146,8 @@ impl Server {
         server
     }
 
-    /// Starts a member without waiting for it, because it is ready only with the others. It logs
-    /// its address only then, so it gets a reserved address.
+    /// Starts a member without waiting for it, because it becomes ready only together with the
+    /// other members. It logs its address only when it is ready, so it is given a reserved address.
     pub(crate) fn begin(flags: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let (address, data) = (free_address(), directory.path().join("data"));
@@ -217,12 +220,12 @@ impl Server {
     /// keeps the port of such a connection for a minute (TIME_WAIT).
     fn keep_port(&mut self) {
         if self.reservation.is_none() && self.address.starts_with("127.0.0.1:") {
-            // This fails if the test already listens there, which keeps the port too.
+            // Reserving fails if the test already listens on the port, which keeps the port too.
             self.reservation = reserve(&self.address).ok();
         }
     }
 
-    /// Stops the process until the test ends: it exists, but does not answer.
+    /// Freezes the process with SIGSTOP: it exists, but does not respond.
     pub(crate) fn freeze(&self) {
         kill_process(Pid::from_child(&self.process), Signal::STOP).unwrap();
     }
@@ -242,7 +245,7 @@ impl Server {
         self.process = spawn(&self.address, &self.data, self.directory.path(), flags);
     }
 
-    /// The same with a clock that is eleven years ahead.
+    /// Restarts the server without waiting for it, with a clock that is eleven years ahead.
     pub(crate) fn begin_years_later(&mut self, flags: &[&str]) {
         let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketime.so.1", std::env::consts::ARCH);
         assert!(Path::new(&library).exists(), "{library} is missing: `apt-get install faketime` has it");
@@ -251,7 +254,7 @@ impl Server {
         self.process = spawn_by(&mut program, &self.address, &self.data, self.directory.path(), flags);
     }
 
-    /// Waits until it ends by itself, and returns the exit code and the log.
+    /// Waits until the server exits by itself, and returns the exit code and the log.
     pub(crate) fn await_end(&mut self) -> (i32, String) {
         let started = Instant::now();
         let code = loop {
@@ -271,12 +274,12 @@ impl Server {
         self.process.try_wait().unwrap().is_none()
     }
 
-    /// Everything that it has written to standard error, over all restarts.
+    /// Everything that the server has written to standard error, over all restarts.
     pub(crate) fn log(&self) -> String {
         fs::read_to_string(self.directory.path().join("log")).unwrap_or_default()
     }
 
-    /// Waits for a text in the log, which may appear after the server already answers.
+    /// Waits for a text in the log, which may appear after the server has started to respond.
     pub(crate) fn await_log(&self, text: &str) {
         let started = Instant::now();
         while !self.log().contains(text) {
@@ -312,7 +315,8 @@ impl Drop for Server {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
-        // libfaketime leaves these behind when a server of `begin_years_later` is killed.
+        // libfaketime leaves these shared memory files behind when a server started by
+        // `begin_years_later` is killed.
         for name in ["faketime_shm_", "sem.faketime_sem_"] {
             let _ = fs::remove_file(format!("/dev/shm/{name}{}", self.process.id()));
         }

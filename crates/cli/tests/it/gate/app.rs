@@ -24,8 +24,8 @@ struct Shared {
 }
 
 impl App {
-    /// Calls `work` for each request, which answers it on the connection. An error closes the
-    /// connection.
+    /// Calls `work` for each request, which must write the response to the connection. An error
+    /// closes the connection.
     pub(crate) fn start(work: impl Fn(&Message, &mut Connection) -> Result<()> + Send + Sync + 'static) -> Self {
         Self::start_at(&free_address(), work)
     }
@@ -38,7 +38,7 @@ impl App {
         Self::raw(address, move |shared, conn| {
             let connection = accepted.fetch_add(1, Ordering::Relaxed);
             while let Some(mut request) = conn.request()? {
-                // It counts as soon as it has arrived.
+                // Record the request as soon as it has arrived.
                 let mut requests = shared.requests.lock().unwrap();
                 (request.number, request.connection) = (requests.len() + 1, connection);
                 requests.push(request.clone());
@@ -75,12 +75,12 @@ impl App {
         Self { address: address.to_owned(), shared, listener, listening: Some(listening) }
     }
 
-    /// Each request is a charge, and the response has its number.
+    /// An application that treats each request as a charge, and responds with the charge's number.
     pub(crate) fn charging() -> Self {
         Self::start(charge)
     }
 
-    /// The same, but it answers only after the latch is open.
+    /// Like [`App::charging`], but responds only after the latch is open.
     pub(crate) fn held() -> (Self, Latch) {
         let latch = Latch::default();
         let theirs = latch.clone();
@@ -110,7 +110,7 @@ impl App {
 }
 
 impl Drop for App {
-    /// Ends like a process: the port and all connections are closed.
+    /// Stops the application as if its process had exited: the port and all connections are closed.
     fn drop(&mut self) {
         // Closing is not enough: a process that another test is starting may still have a copy.
         let _ = rustix::net::shutdown(&*self.listener, rustix::net::Shutdown::Both);
@@ -125,7 +125,7 @@ pub(crate) fn charge(request: &Message, conn: &mut Connection) -> Result<()> {
     respond(conn, 201, "", format!("charge {}", request.number))
 }
 
-/// A response with its length. `headers` are whole lines.
+/// Writes a response with a `Content-Length`. `headers` are whole lines.
 pub(crate) fn respond(conn: &mut Connection, status: u16, headers: &str, body: impl AsRef<[u8]>) -> Result<()> {
     let body = body.as_ref();
     let head = format!("HTTP/1.1 {status} Status\r\nContent-Length: {}\r\n{headers}\r\n", body.len());

@@ -11,8 +11,8 @@ use crate::common::LIMIT;
 
 const HIDDEN: &str = "GET /hidden HTTP/1.1\r\nHost: a\r\n\r\n";
 
-/// Everything that the gate answers to these bytes until it closes the connection, which it must
-/// do.
+/// Sends these bytes, and returns everything that the gate sends back. The gate must close the
+/// connection afterwards.
 fn responses_to(gate: &Gate, bytes: impl AsRef<[u8]>) -> String {
     let mut stream = TcpStream::connect(&gate.address).unwrap();
     stream.set_read_timeout(Some(LIMIT)).unwrap();
@@ -20,7 +20,7 @@ fn responses_to(gate: &Gate, bytes: impl AsRef<[u8]>) -> String {
     let mut responses = Vec::new();
     let ended = stream.read_to_end(&mut responses);
     let responses = String::from_utf8_lossy(&responses).into_owned();
-    // If it closes before it has read everything, the connection is reset.
+    // If the gate closes the connection before it has read everything, the connection is reset.
     let is_open = ended.is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
     assert!(!is_open, "the connection is still open after {:?}: {responses}", String::from_utf8_lossy(bytes.as_ref()));
     responses
@@ -91,7 +91,8 @@ fn ambiguous_requests_are_refused() {
     }
 }
 
-/// With a length and chunks together, some readers use the one and some the other.
+/// If a request has both `Content-Length` and chunked encoding, parsers disagree on which one
+/// applies.
 #[test]
 fn length_and_chunks_never_arrive_together() {
     let app = App::charging();
@@ -136,7 +137,7 @@ fn unusual_requests_arrive() {
     }
 }
 
-/// An ambiguous answer of the application must not become the response to another client.
+/// An ambiguous response from the application must not become the response to another client.
 #[test]
 fn ambiguous_responses_do_not_reach_other_clients() {
     let app = App::start(|request, conn| {
@@ -178,7 +179,7 @@ fn by_http2(gate: &Gate, headers: &[(&str, &str)], body: &str) {
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     conn.send([preface, frame(4, 0, 0, b""), frame(1, 4, 1, &fields), frame(0, 1, 1, body.as_bytes())].concat())
         .unwrap();
-    // Read until the request is answered or reset, or the connection is closed.
+    // Read until the request gets a response or is reset, or the connection is closed.
     while let Ok(head) = conn.exactly::<9>() {
         let length = usize::from(head[1]) << 8 | usize::from(head[2]);
         (0..length).for_each(|_| drop(conn.exactly::<1>()));

@@ -1,9 +1,9 @@
 //! Checks that a key runs only once: many clients repeat the same request, while connections
 //! on both sides of the gate are cut at random bytes and the gate is killed.
 //!
-//! For each key, the application gets the request at most once. All answers that arrive are equal,
-//! and come from that run. Each client finally gets the response or `needs-reconcile`, and then
-//! `tenure gate list` shows the key.
+//! For each key, the application gets the request at most once. All responses that arrive are
+//! equal, and come from that run. Each client finally gets the response or `needs-reconcile`, and
+//! then `tenure gate list` shows the key.
 //!
 //! `GATE_PROOF=whole` runs many more rounds and clients, with another seed each time.
 
@@ -22,7 +22,7 @@ use crate::common::{LIMIT, free_address, ok};
 struct Rng(AtomicU64);
 
 impl Rng {
-    /// One of `0..sides`.
+    /// Returns a number in `0..sides`.
     fn roll(&self, sides: u64) -> u64 {
         let mut mixed = self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
         for factor in [0xbf58_476d_1ce4_e5b9, 0x94d0_49bb_1331_11eb_u64] {
@@ -95,7 +95,7 @@ fn a_key_runs_once_whatever_breaks() {
     let to_gate = flaky_proxy(gate.address.clone(), 4, rng.clone(), cuts.clone());
     let (mut rounds_with_response, mut unknown) = (0, 0);
     for round in 0.. {
-        // Each round may lose the only answer of the application, so there may have to be more.
+        // Each round may lose the application's only response, so extra rounds may be needed.
         if round >= rounds && (rounds_with_response > 0 || round == rounds + 20) {
             break;
         }

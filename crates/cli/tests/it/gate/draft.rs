@@ -75,7 +75,8 @@ fn d2_2_keys_are_compared_exactly() {
     }
 }
 
-/// 2.3: "The resource SHOULD define such expiration policy and publish it." Each response has it.
+/// 2.3: "The resource SHOULD define such expiration policy and publish it." Each response states
+/// when its key expires.
 #[test]
 fn d2_3_a_response_states_when_its_key_expires() {
     let app = App::charging();

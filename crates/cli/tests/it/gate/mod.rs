@@ -40,14 +40,14 @@ use wire::{Message, send_request};
 pub(crate) struct Gate {
     process: Child,
     pub(crate) address: String,
-    /// The lines that it printed at the start.
+    /// The lines that the gate printed at startup.
     output: String,
     flags: Vec<String>,
     directory: tempfile::TempDir,
 }
 
 impl Gate {
-    /// A gate without any settings.
+    /// Starts a gate without any settings in front of `app`.
     fn with_defaults(app: &App) -> Self {
         Self::with(app, "")
     }
@@ -60,7 +60,7 @@ impl Gate {
         Self::start_by(Command::new(TENURE), upstream, settings, flags)
     }
 
-    /// `program` runs the command in its arguments.
+    /// Starts a gate through `program`, which runs the command in its arguments.
     fn start_by(program: Command, upstream: &str, settings: &str, flags: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let mut all = vec!["gate".to_owned()];
@@ -97,7 +97,7 @@ impl Gate {
         self.address = self.line("gate").strip_prefix("http://").unwrap().to_owned();
     }
 
-    /// The value of a line that it printed, such as `records`.
+    /// The value of a line that the gate printed at startup, such as `records`.
     fn line(&self, name: &str) -> &str {
         let line = self.output.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
         line.unwrap_or_else(|| panic!("no line `{name}: `:\n{}", self.output))
@@ -108,7 +108,7 @@ impl Gate {
         self.line("records").split([' ', ',', ';']).next().unwrap()
     }
 
-    /// In bytes.
+    /// The peak memory of the gate's process, in bytes.
     fn peak_memory(&self) -> usize {
         let status = fs::read_to_string(format!("/proc/{}/status", self.process.id())).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
@@ -182,7 +182,7 @@ fn spawn(mut program: Command, flags: &[String], directory: &tempfile::TempDir) 
     isolated(&mut program).args(flags).stdin(Stdio::null()).stdout(out).stderr(log).spawn().unwrap()
 }
 
-/// Whether the tests run as a proof, with their full volumes.
+/// Whether `GATE_PROOF=whole` is set, which runs the tests at their full size.
 fn is_whole_proof() -> bool {
     std::env::var("GATE_PROOF").is_ok_and(|value| value == "whole")
 }

@@ -9,7 +9,7 @@ use super::{Gate, concurrently, is_whole_proof};
 use crate::common::{Server, assert_fast, wait_for};
 use crate::members;
 
-/// The application takes the money, and then answers with an error or a timeout.
+/// The application takes the money, and then responds with an error or a timeout.
 #[test]
 fn a_timeout_after_the_charge_does_not_free_the_key() {
     let app = App::start(|request, conn| {
@@ -66,7 +66,8 @@ fn half_a_request_never_arrives() {
         let mut client = Connection::to(&gate.address);
         client.send(half).unwrap();
         client.stream().shutdown(std::net::Shutdown::Write).unwrap();
-        // The gate answers with an error or closes. In both cases it has finished this request.
+        // The gate responds with an error or closes the connection. In both cases it has finished
+        // this request.
         let _ = client.read_response("POST");
         assert_eq!(app.runs(), n, "{:?}", app.requests());
         let whole = gate.send("POST /charge", &format!("Host: a{n}\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n"), "{}");
@@ -77,7 +78,8 @@ fn half_a_request_never_arrives() {
 /// An application may close an idle connection just when the next request arrives.
 #[test]
 fn keyed_requests_have_connections_of_their_own() {
-    // It closes the connection after each response, as if the idle time had just ended.
+    // The application closes the connection after each response, as if its idle timeout had just
+    // expired.
     let app = App::start(|request, conn| {
         charge(request, conn)?;
         if request.operation().starts_with("POST") { Err(Error::other("idle for too long")) } else { Ok(()) }
@@ -188,7 +190,7 @@ fn without_a_majority_the_application_sees_no_keyed_request() {
     let refused = gate.keyed("/charge", "k", "", "{}");
     assert_eq!((refused.summary(), &*refused.header("idempotency-retry")), ("503 unavailable".to_owned(), "same-key"));
     assert!(refused.has("retry-after"), "{refused:?}");
-    // Later than this, clients have given up.
+    // Clients would give up on a slower refusal.
     assert_fast("the refusal", begun.elapsed(), Duration::from_secs(8));
     assert_eq!(app.runs(), 1);
     assert_eq!(gate.send("POST /charge", "", "{}").summary(), "201 charge 2");
@@ -199,7 +201,8 @@ fn without_a_majority_the_application_sees_no_keyed_request() {
     assert_eq!(gate.post("/charge", "before", "{}"), "201 charge 1, again");
 }
 
-/// The server with the records fails after the application has answered, but before that is stored.
+/// The server with the records fails after the application has responded, but before the response
+/// is stored.
 #[test]
 fn a_response_that_could_not_be_stored_arrives_and_is_stored_later() {
     let mut records = Server::start(&[]);

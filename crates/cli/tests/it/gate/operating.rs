@@ -40,7 +40,7 @@ fn a_second_gate_starts_beside_the_first() {
     };
     let (one, other) = (begin("one"), begin("other"));
     for (n, (_, address)) in [&one, &other].into_iter().enumerate() {
-        // They share nothing, so the same key runs on both.
+        // The gates share nothing, so the same key runs on both.
         assert_eq!(
             send_request(address, "POST /a", "Idempotency-Key: k\r\n", "").summary(),
             format!("201 charge {}", n + 1)
@@ -59,7 +59,8 @@ fn a_request_needs_two_syncs_and_no_connection_to_the_own_member() {
     // Reading the metrics counts as traffic.
     let bytes = received() - before;
     assert!(bytes < 2_000.0, "{bytes} bytes");
-    // The member also makes commits of its own as time passes, so this waits for a series.
+    // The member also commits periodically by itself, so wait for a series of requests that need
+    // only two syncs each.
     let syncs = || metric(gate.records(), "etcd_disk_wal_fsync_duration_seconds_count");
     let needs_two = |n| {
         let before = syncs();
@@ -129,7 +130,8 @@ fn a_gate_uses_a_running_server() {
     assert_eq!([result(), result()], ["502 outcome-unknown", "409 needs-reconcile"]);
     let [list, next] = run(&["gate", "list"]);
     assert!(list.contains("POST /a") && next.contains("tenure gate settle release"), "{list}{next}");
-    // Another server would know no key.
+    // An embedded member would not have the keys, so the gate must not start one while the server
+    // is down.
     drop(gate);
     server.kill();
     let _gate = begin();
@@ -160,7 +162,7 @@ fn a_gate_finishes_its_requests_before_it_stops() {
     assert!(gate.send("POST /a", "Idempotency-Key: k\r\n", "{}").summary().ends_with(", again"));
 }
 
-/// An application that never answers does not keep the gate from stopping.
+/// An application that never responds does not keep the gate from stopping.
 #[test]
 fn a_gate_does_not_wait_forever_before_it_stops() {
     let (app, latch) = App::held();

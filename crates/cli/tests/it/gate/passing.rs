@@ -135,7 +135,7 @@ fn a_host_name_is_resolved_again() {
     point_to(&["127.0.0.2", "127.0.0.3"]);
     assert_eq!(gate.send("GET /", "", "").summary(), "200 new");
     assert_eq!(gate.post("/", "l", "{}"), "200 new");
-    // The first address does not answer at all, like a machine that is switched off.
+    // The first address does not respond at all, like a machine that is switched off.
     let silent = TcpListener::bind(format!("127.0.0.1:{port}")).unwrap();
     // With a backlog of 0, one connection fills the queue, and Linux ignores all later ones.
     rustix::net::listen(&silent, 0).unwrap();
@@ -351,7 +351,8 @@ fn grpc_passes() {
     assert!(status("undefined").contains("grpc-status: 3"), "{}", status("undefined"));
 }
 
-/// Such a server answers a request in HTTP/1.1 with a frame, and does not process it.
+/// An HTTP/2-only server responds to an HTTP/1.1 request with a frame, and does not process the
+/// request.
 #[test]
 fn an_application_may_speak_only_http2() {
     let app = App::by_hand(|conn| {
@@ -368,7 +369,7 @@ fn an_application_may_speak_only_http2() {
             (0..length).try_for_each(|_| conn.exactly::<1>().map(drop))?;
             let is_end = head[3] < 2 && head[4] & 1 == 1;
             if is_end {
-                // 200, without a body.
+                // Respond with status 200 and no body.
                 conn.send(frame(1, 5, head[8], b"\x88"))?;
             }
         }
@@ -385,7 +386,7 @@ fn bodies_without_a_key_are_not_held_back() {
     const PART: usize = 50_000;
     let app = App::by_hand(|conn| {
         conn.head()?;
-        // Each part is answered before the next one is sent.
+        // The application responds to each part before the client sends the next one.
         conn.send("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")?;
         for _ in 0..3 {
             let part = conn.exactly::<PART>()?;
@@ -508,7 +509,7 @@ fn an_upgraded_connection_carries_anything() {
     assert_eq!(client.stream().read(&mut [0]).unwrap(), 0);
 }
 
-/// Answers without a body, and answers whose body is not sent.
+/// Responses without a body, and responses whose body is not sent.
 #[test]
 fn responses_without_a_body_pass() {
     let app = App::start(|request, conn| match request.operation() {
@@ -526,7 +527,7 @@ fn responses_without_a_body_pass() {
     });
     let gate = Gate::with_defaults(&app);
     let mut client = Connection::to(&gate.address);
-    // All requests use one connection: a body that ends at the wrong place would break the next
+    // All requests use one connection, so a body with the wrong length would break the next
     // response.
     for (operation, status, length) in [
         ("HEAD /a", 200, "1234"),

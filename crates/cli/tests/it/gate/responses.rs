@@ -159,7 +159,7 @@ fn a_page_of_another_origin_can_read_every_response() {
     let evil = gate.send("OPTIONS /a", "Origin: https://evil.test\r\nAccess-Control-Request-Method: POST\r\n", "");
     assert!(!evil.header("access-control-allow-headers").to_lowercase().contains("idempotency-key"), "{evil:?}");
 
-    // A response that an operator entered later names no page.
+    // A response that an operator entered later has no CORS headers of its own.
     let fails = || gate.keyed("/fails", "f", &format!("Origin: {admin}\r\n"), "{}");
     assert_eq!(fails().status(), 503);
     ok(&records.address, &["gate", "settle", "complete", "f", "--body", "made"]);
@@ -210,8 +210,8 @@ fn a_response_belongs_to_its_path() {
     }
 }
 
-/// Two gates keep their keys in the same server. Neither service gets requests or answers of the
-/// other.
+/// Two gates keep their keys in the same server. Neither service gets the other's requests or
+/// responses.
 #[test]
 fn a_response_belongs_to_its_service() {
     let (billing, shipping) = (App::charging(), App::charging());
@@ -334,7 +334,8 @@ fn other_credentials_get_neither_a_second_run_nor_the_response() {
         ("Authorization: Bearer opaque-1\r\n".to_owned(), "Authorization: Bearer opaque-2\r\n".to_owned()),
         (cookie("sessionid", 1), cookie("sessionid", 2)),
         (cookie("JSESSIONID", 1), cookie("JSESSIONID", 2)),
-        // A visitor has got a session from another response, or has lost it.
+        // An anonymous visitor has received a session cookie from another response, or has lost the
+        // cookie.
         (String::new(), cookie("sessionid", 3)),
         (cookie("sessionid", 4), String::new()),
         (String::new(), jwt("https://a.test", "alice", 5)),
@@ -380,7 +381,7 @@ fn a_redirect_to_the_login_does_not_count_as_a_run() {
     }
 }
 
-/// Shops answer an order with a redirect: to its page, to its contract, or to the bank.
+/// Shops respond to an order with a redirect: to its page, to its contract, or to the bank.
 #[test]
 fn a_redirect_after_an_order_counts_as_a_run() {
     let targets = ["/orders/7?from=login", "/contracts/7/signing", "https://bank.test/3ds/authenticate"];
@@ -398,7 +399,8 @@ fn a_redirect_after_an_order_counts_as_a_run() {
     assert_eq!(app.runs(), targets.len());
 }
 
-/// If the condition were part of the check, the check could fail although the request was done.
+/// If the request's conditional headers were sent with the check of the caller, the check could
+/// fail although the request was done.
 #[test]
 fn a_condition_of_the_request_does_not_apply_to_its_check() {
     let app = App::start(|request, conn| match request.operation() {
@@ -471,7 +473,7 @@ fn a_partial_response_is_never_stored() {
     }
 }
 
-/// Old servers close the connection to say that the response ends.
+/// Old servers mark the end of a response by closing the connection.
 #[test]
 fn a_response_may_end_with_its_connection() {
     let app = App::start(|_, conn| {

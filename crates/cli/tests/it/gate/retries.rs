@@ -95,7 +95,7 @@ fn json_is_compared_by_content() {
         assert_eq!(gate.post("/a", &format!("same{n}"), first), format!("201 charge {}", n + 1));
         assert_eq!(gate.post("/a", &format!("same{n}"), second), format!("201 charge {}, again", n + 1), "{second}");
     }
-    // Digits that a float would lose must count.
+    // Numbers that differ only in digits that a float would lose must not be equal.
     let other = [
         ("[1,2]", "[2,1]"),
         ("10000000000000000001", "10000000000000000002"),
@@ -152,7 +152,8 @@ fn a_refused_form_may_be_corrected() {
     }
 }
 
-/// The same for callers with a session or an opaque token that have sent the wrong form twice.
+/// A corrected form is also accepted from callers with a session or an opaque token that have sent
+/// the wrong form twice.
 #[test]
 fn a_form_may_be_corrected_after_a_repeat() {
     let app = App::start(|request, conn| match &*request.text() {
@@ -195,8 +196,8 @@ fn some_refusals_are_not_stored() {
     assert_eq!(app.runs(), 39);
 }
 
-/// Rails answers 422 to a page that was open for too long, and ASP.NET answers 400. The page then
-/// gets a new CSRF token, and sends the same order under the same key.
+/// Rails responds with 422 to a page that was open for too long, and ASP.NET with 400. The page
+/// then gets a new CSRF token, and sends the same order under the same key.
 #[test]
 fn a_page_that_was_open_for_too_long_may_send_its_order_again() {
     let app = App::start(|request, conn| {
@@ -293,7 +294,7 @@ fn one_command_settles_what_a_deploy_left() {
             assert_eq!(refused.status(), 503);
         }
     });
-    // These are not settled, because the route or the status differs.
+    // These requests are not settled, because the route or the status differs.
     assert_eq!(gate.keyed("/refund", "r", "X-Deploy: 1\r\n", "{}").status(), 503);
     assert_eq!(gate.post("/charge/eu", "k0", "{}"), "409 needs-reconcile");
     let settle = ["gate", "settle", "release", "--route", "POST /charge*", "--since", "1h", "--yes", "--answered"];

@@ -7,7 +7,7 @@ use super::app::{App, charge, respond};
 use super::{Gate, concurrently};
 use crate::common::{TENURE, run_to_exit};
 
-/// An application that answers with the status in the path.
+/// An application that responds with the status in the path.
 fn with_statuses() -> App {
     App::start(|request, conn| {
         let status = request.operation().rsplit('/').next().unwrap().parse().unwrap();
@@ -45,7 +45,7 @@ fn a_route_can_require_a_key() {
     for operation in ["POST /charges/free/1", "PATCH /charges", "GET /all", "PUT /all", "DELETE /all", "POST /other"] {
         assert_eq!(gate.send(operation, "", "").status(), 201, "{operation}");
     }
-    // With a key they run once everywhere.
+    // With a key, PUT and DELETE requests run once on every route.
     for (n, operation) in ["DELETE /items/1", "PUT /all"].into_iter().enumerate() {
         let result = || gate.send(operation, &format!("Idempotency-Key: k{n}\r\n"), "").summary();
         let first = format!("201 charge {}", n + 7);
@@ -151,7 +151,7 @@ fn a_route_can_run_again_after_an_unknown_outcome() {
     assert_eq!(gate.post("/mail", "k", "{}"), "500 sorry");
     assert_eq!(gate.post("/mail", "k", "{}"), "201 charge 3");
     assert_eq!(gate.post("/mail", "k", "{}"), "201 charge 3, again");
-    // It still runs once at a time.
+    // Concurrent retries still run the request only once.
     let results = concurrently(10, |_| gate.post("/mail", "l", "{}"));
     assert!(results.iter().all(|result| result.starts_with("201 charge 4")), "{results:?}");
 }
@@ -185,7 +185,7 @@ fn a_hook_settles_unknown_outcomes() {
     for fact in ["POST", "/a", "500"] {
         assert!(request.text().contains(fact), "{fact} is missing: {facts}");
     }
-    // A hook that does not answer decides nothing.
+    // A hook that does not respond decides nothing.
     drop(hook);
     assert_eq!(gate.keyed("/a", "release-2", "X-Fails: 1\r\n", "{}").summary(), "500 sorry");
     assert_eq!(gate.post("/a", "release-2", "{}"), "409 needs-reconcile");
@@ -234,7 +234,7 @@ fn the_application_can_be_named_in_the_file() {
     assert_eq!(gate.post("/a", "k", "{}"), "201 charge 1");
 }
 
-/// Otherwise a typing error in a setting could go unnoticed until a double charge.
+/// If wrong settings were ignored, a typo could go unnoticed until a double charge.
 #[test]
 fn a_wrong_setting_is_named() {
     let directory = tempfile::tempdir().unwrap();

@@ -183,7 +183,7 @@ impl Connection {
         if line.ends_with('\n') { Ok(line) } else { Err(Error::other("a line is cut off")) }
     }
 
-    /// As many bytes as this array has.
+    /// Reads exactly `N` bytes.
     pub(crate) fn exactly<const N: usize>(&mut self) -> Result<[u8; N]> {
         let mut bytes = [0; N];
         self.0.read_exact(&mut bytes)?;

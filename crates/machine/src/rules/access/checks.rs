@@ -21,7 +21,7 @@ use crate::tables::sessions::{Session, SessionInfo};
 use crate::tables::waits::WaiterNumber;
 use crate::types::*;
 
-/// The names of the things that a caller wants to reach.
+/// The set of key or object names that a caller wants to access.
 #[derive(Clone, Copy, Debug)]
 pub enum NameSet<'a> {
     One(&'a [u8]),
@@ -34,7 +34,7 @@ pub enum NameSet<'a> {
 /// The caller of a read, as the APIs have identified it.
 #[derive(Clone, Copy, Debug)]
 pub enum PrincipalRef<'a> {
-    /// The member itself, for its own work.
+    /// The member itself, which bypasses access control.
     Member,
     /// A user. Empty if the caller has not logged in.
     User(&'a str),
@@ -42,7 +42,7 @@ pub enum PrincipalRef<'a> {
     LoggedOut,
 }
 
-/// A caller with its rights.
+/// A caller with its permissions.
 pub(crate) struct Caller<'a> {
     machine: &'a Machine,
     namespace: NamespaceId,
@@ -50,7 +50,8 @@ pub(crate) struct Caller<'a> {
     /// See `PrincipalRef::LoggedOut`.
     login_ended: bool,
     allowed: AccessLevel<'a>,
-    /// Denials are only counted, one for each request.
+    /// Set in observe mode, where denials are not enforced but counted, at most once for each
+    /// request.
     observes: bool,
     is_counted: Cell<bool>,
 }
@@ -84,7 +85,8 @@ impl Machine {
         Caller { machine: self, namespace, user, login_ended, allowed, observes, is_counted: Cell::new(false) }
     }
 
-    /// The caller, provided that its login is still valid in this state.
+    /// Resolves a principal and its login against the current state. Returns `LoggedOut` if the
+    /// login is no longer valid.
     pub fn principal_ref<'a>(&self, principal: &'a str, proof: Option<&LoginProof>) -> PrincipalRef<'a> {
         let access = &self.objects.indexes.access;
         let is_revoked = |proof| access.users.get(principal).is_some_and(|known| !known.accepts(proof, &access.ended));
@@ -101,17 +103,18 @@ impl Machine {
             return Ok(());
         }
         let denied = caller.txn(txn).err();
-        // As in etcd, what is wrong for every caller is reported first.
+        // As in etcd, validation errors take precedence over a denial.
         denied.map_or(Ok(()), |refusal| check::check(txn, self.limit(Limit::TxnOps)).and(Err(refusal.into())))
     }
 
-    /// The same check before the log, for an API that reads state on the way there. While rights
-    /// are only observed, it does nothing: denials are counted when the log is applied.
+    /// Authorizes a transaction before it is proposed, for an API that reads state while it
+    /// prepares the transaction. Does nothing in observe mode, where denials are counted when the
+    /// log is applied.
     pub fn may_change(&self, txn: &Txn) -> Result<(), Rejection> {
         if self.access_mode() == AccessMode::On { self.authorize(txn) } else { Ok(()) }
     }
 
-    /// Whether the caller may read these keys, or these things of the native space.
+    /// Checks that the caller may read the keys or native objects with these names.
     pub fn may_read(
         &self,
         principal: PrincipalRef<'_>,
@@ -122,17 +125,17 @@ impl Machine {
         self.caller(principal, namespace).may(kind, Verb::Read, names)
     }
 
-    /// The same for a span. Its first key determines namespace and kind.
+    /// Checks that the caller may read a span. The span's first key determines namespace and kind.
     pub fn may_read_span(&self, principal: PrincipalRef<'_>, span: &Span) -> Result<(), RuleError> {
         self.caller(principal, NamespaceId::DEFAULT).span(Verb::Read, span)
     }
 
-    /// Whether the caller may manage what belongs to the whole cluster.
+    /// Checks that the caller may manage a cluster-wide resource, such as members or backups.
     pub fn may_manage(&self, principal: PrincipalRef<'_>, kind: Kind) -> Result<(), RuleError> {
         self.caller(principal, NamespaceId::DEFAULT).may(kind, Verb::Manage, NameSet::Prefix(b""))
     }
 
-    /// Whether the caller may see figures of all namespaces. Does not count as a denial.
+    /// Whether the caller may see the metrics of all namespaces. Does not count as a denial.
     pub fn can_read_all_metrics(&self, principal: PrincipalRef<'_>) -> bool {
         let caller = self.caller(principal, NamespaceId::DEFAULT).without_counting();
         caller.may(Kind::Members, Verb::Manage, NameSet::Prefix(b"")).is_ok()
@@ -149,8 +152,8 @@ impl Machine {
     }
 
     /// A page of the live sessions of a namespace with ids above `after`, in the order of ids, and
-    /// where the next page begins. It contains the caller's own sessions, and all that its rights
-    /// cover.
+    /// where the next page begins. It contains the caller's own sessions, and the sessions that the
+    /// caller has permission to read.
     pub fn visible_sessions<M: prost::Message>(
         &self,
         principal: PrincipalRef<'_>,
@@ -191,8 +194,8 @@ impl Machine {
         self.sessions.get(id).is_some_and(|session| session.is_native() && caller.is_own(session))
     }
 
-    /// Whether the caller may use, renew or end a session. Allows it if the session does not exist:
-    /// the call itself refuses that.
+    /// Checks that the caller may use, renew or end a session. Passes if the session does not
+    /// exist, because the call itself then fails.
     pub fn may_use(
         &self,
         principal: PrincipalRef<'_>,
@@ -207,7 +210,7 @@ impl Machine {
         self.session_in(namespace, session).is_some()
     }
 
-    /// Whether a list of the default namespace shows this thing to the caller.
+    /// Whether the caller may see this object in a listing of the default namespace.
     pub fn can_list(&self, principal: PrincipalRef<'_>, kind: Kind, name: &str) -> bool {
         self.caller(principal, NamespaceId::DEFAULT).sees(kind, name.as_bytes())
     }
@@ -217,7 +220,8 @@ impl Machine {
         parse_key(key).is_some_and(|(namespace, kind, name)| self.caller(principal, namespace).sees(kind, name))
     }
 
-    /// Waits whose callers have lost the right to what they wait for in the current entry.
+    /// The waits whose callers have lost, in the current entry, the permission for the object that
+    /// they wait for.
     pub(crate) fn denied_waits(&self) -> Vec<(WaiterNumber, RuleError)> {
         if self.access_mode() != AccessMode::On {
             return Vec::new();
@@ -259,20 +263,21 @@ fn parse_key(key: &[u8]) -> Option<(NamespaceId, Kind, &[u8])> {
     Some((namespace, kind, owner_of(kind, name)))
 }
 
-/// The name that rights apply to. Things that belong to another one have its name in front.
+/// The name that permissions apply to. For a child object, such as a hold of a pool, that is the
+/// parent's name, which precedes a zero byte.
 fn owner_of(kind: Kind, name: &[u8]) -> &[u8] {
     let end = name.iter().position(|byte| *byte == 0).filter(|_| kind != Kind::Sessions && kind != Kind::Locks);
     end.map_or(name, |end| &name[..end])
 }
 
 impl<'a> Caller<'a> {
-    /// Does not count denials, for things that are only left out of a reply.
+    /// Disables the counting of denials, for checks that only filter a reply.
     pub(crate) fn without_counting(self) -> Self {
         self.is_counted.set(true);
         self
     }
 
-    /// Refuses unless the caller has this right for all of these names.
+    /// Refuses unless the caller has this permission for all of these names.
     pub(crate) fn may(&self, kind: Kind, verb: Verb, names: NameSet<'_>) -> Result<(), RuleError> {
         self.may_in(self.namespace, kind, verb, names)
     }
@@ -313,7 +318,7 @@ impl<'a> Caller<'a> {
         })
     }
 
-    /// Whether a list shows this thing to the caller.
+    /// Whether the caller may see this object in a listing.
     pub(crate) fn sees(&self, kind: Kind, name: &[u8]) -> bool {
         match self.allowed {
             AccessLevel::Everything => true,
@@ -325,8 +330,8 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Filters a list of things in the order of their names. `walk` lists them from a given name.
-    /// Things between two ranges of rights are skipped in one step, however many there are.
+    /// Filters a listing, in name order, down to the items that the caller may read. `walk` lists
+    /// the items from a given name. All items between two permitted ranges are skipped in one step.
     pub(crate) fn visible<I, W, F, N>(
         self,
         kind: Kind,
@@ -350,7 +355,8 @@ impl<'a> Caller<'a> {
                 }
                 let AccessLevel::Only(permissions) = self.allowed else { return None };
                 let next = permissions.next_range((self.namespace, kind, Verb::Read), owner)?;
-                // A range may begin among the things of this owner, but it does not cover them.
+                // A permitted range may begin among this owner's child objects, but it does not
+                // cover them.
                 let behind_owner = [owner, &[1]].concat();
                 rest = walk(Bound::Included(if next > name { next } else { &behind_owner }));
             }
@@ -413,7 +419,8 @@ impl<'a> Caller<'a> {
         matches!(self.allowed, AccessLevel::Only(permissions) if permissions.is_empty())
     }
 
-    /// Allows callers with any right in the namespace, because they will leave data there.
+    /// Allows callers with any permission in the namespace. Required for operations that store data
+    /// there.
     fn require_namespace_access(&self) -> Result<(), RuleError> {
         if !matches!(self.allowed, AccessLevel::Only(permissions) if !permissions.any_in(self.namespace)) {
             return self.logged_in();
@@ -452,7 +459,7 @@ impl<'a> Caller<'a> {
         self.logged_in()?;
         txn.requires.iter().try_for_each(|lock| self.may(Kind::Locks, Verb::Read, NameSet::One(&lock.name)))?;
         self.compares_and_ops(&txn.compares, &txn.then, &txn.otherwise)?;
-        // The reply is remembered in the namespace.
+        // The reply is remembered in the namespace, and uses its quota.
         if txn.request.is_some() { self.require_namespace_access() } else { Ok(()) }
     }
 
@@ -485,8 +492,8 @@ impl<'a> Caller<'a> {
             Op::Range(range) => self.span(Verb::Read, &range.span),
             Op::Txn(sub) => self.compares_and_ops(&sub.compares, &sub.then, &sub.otherwise),
             Op::Compact { .. } => self.may_in(NamespaceId::DEFAULT, Kind::History, Verb::Manage, NameSet::Prefix(b"")),
-            // As in etcd, a user without any rights may create a lease. A user with rights only in
-            // other namespaces may not: see below.
+            // As in etcd, a user without any permissions may create a lease. A user with
+            // permissions only in other namespaces may not: see the next arm.
             Op::SessionCreate(create) if create.api == SessionApi::Etcd && self.has_no_permissions() => {
                 self.logged_in()
             }
@@ -523,7 +530,7 @@ impl<'a> Caller<'a> {
             | Op::MemberInvite { .. } => {
                 self.may_in(NamespaceId::DEFAULT, Kind::Members, Verb::Manage, NameSet::Prefix(b""))
             }
-            // Only members propose these.
+            // Only members propose the following operations.
             Op::SessionExpire { .. }
             | Op::SessionCheckpoint { .. }
             | Op::Probed(_)
@@ -541,7 +548,8 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Keys and events need rights on `keys`. Services and nodes need rights on `services`.
+    /// Authorizes Consul operations. Keys and events need permissions on `keys`. Services and nodes
+    /// need permissions on `services`.
     pub(crate) fn consul_ops(&self, ops: &[consul::ConsulOp]) -> Result<(), RuleError> {
         self.logged_in()?;
         ops.iter().try_for_each(|op| self.consul_op(op))
@@ -551,7 +559,8 @@ impl<'a> Caller<'a> {
         use consul::ConsulOp;
         let (m, verb) = (self.machine, if op.only_reads() { Verb::Read } else { Verb::Write });
         let may = |name: &str| self.may(Kind::Services, verb, NameSet::One(name.as_bytes()));
-        // A thing that does not exist needs no right: the operation fails, or adds it.
+        // A service or check that does not exist needs no permission: the operation either fails or
+        // adds it.
         let service = |node: &str, id: &str| match m.catalog_service(node, id) {
             Some(service) => may(&service.spec.name),
             None if id.is_empty() => may(node),
@@ -584,7 +593,8 @@ impl<'a> Caller<'a> {
             ConsulOp::Fire(event) => self.may(Kind::Keys, verb, NameSet::One(event.name.as_bytes())),
             ConsulOp::Agent { node, request } => {
                 let node = m.node_for(node, request);
-                // A probe of an agent can reach everything that its machine can.
+                // An agent's probe can reach everything that its machine can, so it needs
+                // permission on the node.
                 let new_check = |spec: &consul::CheckSpec| {
                     check(node, &spec.id)
                         .and_then(|()| if spec.runner == consul::CheckRunner::Agent { may(node) } else { Ok(()) })
@@ -603,8 +613,8 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Tokens are not secret: every reader sees them. So only a caller who may manage a thing can
-    /// release what another user's session holds, or speak for it.
+    /// Fencing tokens are not secret: every reader sees them. So releasing or publishing to a hold
+    /// of another user's session requires the `manage` permission.
     fn check_session_owner(&self, call: &Call) -> Result<(), RuleError> {
         let (kind, name, session) = match call {
             Call::LockRelease(v1::LockReleaseRequest { name, session, .. })
@@ -646,21 +656,22 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Checks a right for a span, in the span's own namespace. The APIs never make a span that
-    /// leaves it.
+    /// Checks a permission for a span, in the span's own namespace. The APIs never build a span
+    /// that crosses namespaces.
     pub(crate) fn span(&self, verb: Verb, span: &Span) -> Result<(), RuleError> {
         if matches!(self.allowed, AccessLevel::Everything) {
             return Ok(());
         }
         let start = span.start.as_bytes();
         let Some((namespace, kind, name)) = parse_key(start) else {
-            // The span covers several kinds of things.
+            // The span covers several kinds of objects.
             return self.is_root();
         };
         let head = start.len() - name.len();
         let names = match span.end.as_ref().map(Key::as_bytes) {
             None => NameSet::One(name),
-            // A single name, so that the refusal names the smallest right that is needed.
+            // The span is a single name. Treat it as such, so that the error names the narrowest
+            // permission needed.
             Some(end) if matches!(end.strip_prefix(start), Some([0])) => NameSet::One(name),
             Some(end) if end.len() >= head && end[..head] == start[..head] => NameSet::Range(name, Some(&end[head..])),
             Some(end) if end <= start => NameSet::One(name),
@@ -692,15 +703,15 @@ impl<'a> Caller<'a> {
             if self.sees_session(session) {
                 return denied;
             }
-            // The name of the session may be that of a machine, so only callers who may see the
-            // session get it.
+            // A session's name may be a host name, so the error only includes it for callers that
+            // may see the session.
             let reason = format!("session {} belongs to another user", id.0);
             RuleError::new(RuleErrorCode::Denied, reason).fact("user", self.user).fact("right", "manage sessions")
         })
     }
 
-    /// Checks a right for the queue of a job. Allows it if the job does not exist: the call itself
-    /// refuses that.
+    /// Checks a permission for the queue of a job. Passes if the job does not exist, because the
+    /// call itself then fails.
     pub(crate) fn job(&self, verb: Verb, id: JobId) -> Result<(), RuleError> {
         let objects = &self.machine.objects;
         let queue = objects.get::<Job>(&id.key(self.namespace)).and_then(|job| objects.indexes.jobs.name(job.queue));
@@ -712,18 +723,18 @@ impl<'a> Caller<'a> {
         })
     }
 
-    /// The same for an id as text.
+    /// Like [`Self::job`], for a job id given as text.
     pub(crate) fn job_named(&self, verb: Verb, id: &str) -> Result<(), RuleError> {
         JobId::parse(id).map_or_else(|| self.logged_in(), |id| self.job(verb, id))
     }
 }
 
-/// A call that names several things, and checks the rights for them itself.
+/// A call that refers to several objects, and checks the permissions for them itself.
 pub(crate) trait CheckPermissions {
     fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError>;
 }
 
-/// Checks the right that a call needs, as the lists in `entry/calls.rs` write it.
+/// Checks the permission that a call needs, as declared in the lists in `entry/calls.rs`.
 macro_rules! check_permission {
     // Every user may ask for a list. It contains only what the caller may see.
     ($caller:ident, $call:ident, list) => {
@@ -738,7 +749,7 @@ macro_rules! check_permission {
     ($caller:ident, $call:ident, root) => {
         $caller.is_root()
     };
-    // The call names several things, and checks them itself.
+    // The call refers to several objects, and implements `CheckPermissions`.
     ($caller:ident, $call:ident, itself) => {
         $crate::rules::access::checks::CheckPermissions::check_permissions($call, $caller)
     };

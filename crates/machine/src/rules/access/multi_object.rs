@@ -1,4 +1,4 @@
-//! The rights that callers need for calls that name several things.
+//! Permission checks for calls that refer to several objects.
 
 use tenure_wire::tenure::v1;
 
@@ -39,7 +39,8 @@ impl CheckPermissions for v1::RedriveRequest {
     }
 }
 
-/// Later ticks are not checked again: a schedule belongs to the cluster, as a queue does.
+/// Permissions are checked only when the schedule is put, not at each tick: like a queue, a
+/// schedule belongs to the cluster and not to its creator.
 impl CheckPermissions for v1::SchedulePutRequest {
     fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
         caller.writes(Kind::Schedules, [&self.name])?;

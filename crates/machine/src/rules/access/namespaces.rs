@@ -3,9 +3,9 @@
 //! A namespace has a number, which is part of every stored key, so nothing in one namespace can be
 //! reached from another. The number is never used again.
 //!
-//! Everything that its users leave behind counts: keys and other things, but also sessions, waits,
-//! records of what is over, and answers that are remembered for retries. The limits are checked
-//! where the log is applied: see `quota.rs`.
+//! Everything that a namespace's users store counts towards its quota: keys and objects, but also
+//! sessions, waits, records of finished work, and replies that are remembered for retries. The
+//! limits are checked when the log is applied: see `rules/quota.rs`.
 
 use std::ops::Bound;
 
@@ -70,7 +70,8 @@ impl Rule for v1::NamespaceDeleteRequest {
             return Err(RuleError::conflict(&self.name, reason).into());
         }
         commit.set_global::<Namespace>(&self.name, None);
-        // Rights in the namespace go too: without its name, they could not be removed any more.
+        // Also remove the permissions for the namespace. Without its name, they could not be
+        // revoked later.
         let is_in_it = |role: &Role| role.permissions.iter().any(|right| right.namespace == id);
         let roles = commit.m.roles().filter(|(_, role)| is_in_it(role));
         let roles: Vec<(String, Role)> = roles.map(|(name, role)| (name.to_owned(), role.clone())).collect();
@@ -87,7 +88,7 @@ impl Read for v1::NamespaceGetRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::NamespaceGetReply, RuleError> {
         let missing = || RuleError::not_found("namespace", &self.name);
         let id = view.machine.namespace(&self.name)?;
-        // A namespace is visible only to users with a right in it.
+        // A namespace is visible only to users with a permission in it.
         let found = view.caller().sees_namespace(id).then(|| view.machine.namespace_by(id)).flatten();
         Ok(v1::NamespaceGetReply { found: Some(found.ok_or_else(missing)?), ..Default::default() })
     }
@@ -149,7 +150,8 @@ impl Machine {
         }
     }
 
-    /// What a namespace still contains, for a message.
+    /// Names a kind of data that the namespace still contains, for an error message. `None` if it
+    /// is empty.
     fn remaining_contents(&self, namespace: NamespaceId) -> Option<&'static str> {
         if self.keys.bytes_in(namespace) > 0 {
             return Some("keys");
@@ -167,11 +169,11 @@ impl Machine {
     }
 }
 
-/// Whether an object is only a record of something that is over. It goes by itself and cannot be
+/// Whether an object only records past activity. Such an object expires by itself and cannot be
 /// deleted.
 fn is_history_only(object: &Object) -> bool {
     match object {
-        // A hold that is still active has its pool next to it, so the pool is found.
+        // An active hold always has a pool, and that pool already makes the namespace non-empty.
         Object::LockEvents(_) | Object::Hold(_) => true,
         Object::Service(service) => service.remove_at.is_some(),
         _ => false,

@@ -1,4 +1,4 @@
-//! Rights: ranges of names, and what a role may do with the things that have these names.
+//! Converts permissions, which allow verbs on a range of names, to and from API messages.
 
 use tenure_wire::tenure::v1;
 
@@ -8,13 +8,13 @@ use crate::tables::schema::{KINDS, Kind, Permission};
 use crate::types::*;
 
 impl Permission {
-    /// Whether both rights are for the same things, even if the verbs differ.
+    /// Whether both permissions cover the same names, even if their verbs differ.
     pub(super) fn has_same_scope(&self, other: &Self) -> bool {
         (self.namespace, self.kind, &self.key, &self.range_end)
             == (other.namespace, other.kind, &other.key, &other.range_end)
     }
 
-    /// The rights that a permission means: several for the kind `all`.
+    /// Parses a permission message. The kind `all` expands to one permission for each kind.
     pub(super) fn read(message: &v1::Permission, namespace: NamespaceId) -> Result<Vec<Self>, RuleError> {
         let kinds: Vec<Kind> = match &*message.kind {
             "all" => KINDS.iter().map(|(kind, _)| *kind).filter(|kind| !kind.is_cluster_wide()).collect(),

@@ -22,7 +22,7 @@ const FIRST_REVISION: u64 = 1;
 const NAME_MAX: usize = 255;
 /// A bcrypt hash has this length.
 const HASH_LEN: usize = 60;
-/// bcrypt ignores the bytes after these.
+/// bcrypt ignores the bytes of a password beyond this length.
 const PASSWORD_MAX: usize = 72;
 /// How many ended logins of a user are remembered one by one.
 const ENDED_MAX: usize = 1_000;
@@ -33,8 +33,8 @@ impl Commit<'_> {
         self.m.global::<Access>("").cloned().unwrap_or_else(first)
     }
 
-    /// Changes the settings, and raises the access revision. It takes no revision of the keys,
-    /// because etcd's clients count those.
+    /// Changes the access control settings, and raises the access revision. It takes no store
+    /// revision, because etcd clients count those.
     pub(super) fn set_access(&mut self, change: impl FnOnce(&mut Access)) -> u64 {
         let mut access = self.access();
         access.revision += 1;
@@ -44,7 +44,7 @@ impl Commit<'_> {
         revision
     }
 
-    /// Puts, replaces or removes something that belongs to no namespace.
+    /// Puts, replaces or removes an object that belongs to no namespace.
     pub(super) fn set_global<T: Stored>(&mut self, name: &str, new: Option<T>) {
         self.set_object_silently(&ObjectKey::global::<T>(name), new.map(T::into_object));
     }
@@ -58,7 +58,7 @@ impl Commit<'_> {
         NamespaceId(number)
     }
 
-    /// Sets the key that signs tokens. The first one stays.
+    /// Sets the key that signs tokens, unless a key is already set.
     pub(crate) fn set_token_key(&mut self, new: &[u8]) -> OpReply {
         let mut access = self.access();
         if access.token_key.is_empty() {
@@ -100,7 +100,7 @@ impl Commit<'_> {
         self.m.access_mode() != AccessMode::Off
     }
 
-    /// The rights that a permission means.
+    /// Parses a permission message and resolves its namespace.
     fn parse_permissions(&self, requested: &v1::Permission) -> Result<Vec<Permission>, RuleError> {
         Permission::read(requested, self.m.namespace(&requested.namespace)?)
     }
@@ -139,7 +139,7 @@ impl Rule for v1::AccessEnableRequest {
             let has_root = |user: &User| user.roles.iter().any(|role| **role == *ROOT);
             match commit.m.user(ROOT).map(has_root) {
                 Some(true) => {}
-                // The etcd API picks its own messages by the fact of these refusals.
+                // The etcd API selects its error message by the `name` fact of these two errors.
                 Some(false) => {
                     return Err(RuleError::conflict("role", "user `root` does not have the role `root`").into());
                 }
@@ -320,7 +320,8 @@ impl Rule for v1::RoleGrantRequest {
     }
 }
 
-/// Whether a permission comes from an etcd client. Those know only two verbs, and always set both.
+/// Whether a permission comes from an etcd client. etcd only has the verbs read and write, and a
+/// grant always replaces both.
 fn is_from_etcd(requested: &v1::Permission) -> bool {
     !requested.key.is_empty()
 }
@@ -355,7 +356,8 @@ impl Role {
         self.set(new, verbs);
     }
 
-    /// Sets `verbs` as in `new`, in the right for the same names. Other verbs stay.
+    /// In the permission with the same names as `new`, sets or clears `verbs` to match `new`. Other
+    /// verbs are unchanged.
     fn set(&mut self, new: Permission, verbs: u8) {
         match self.permissions.iter_mut().find(|permission| permission.has_same_scope(&new)) {
             Some(known) => known.verbs = (known.verbs & !verbs) | new.verbs,
@@ -442,8 +444,8 @@ impl Read for v1::AccessStatusRequest {
 }
 
 impl Machine {
-    /// Tokens of the cluster of a backup must not be valid in a cluster restored from it, nor the
-    /// other way round. The next login creates a new key.
+    /// Clears the key that signs tokens, so that tokens are not valid across the original cluster
+    /// and one restored from its backup. The next login creates a new key.
     pub(crate) fn forget_token_key(&mut self) {
         let at = ObjectKey::global::<Access>("");
         let Some(mut access) = self.objects.get::<Access>(&at).cloned() else { return };
@@ -452,7 +454,7 @@ impl Machine {
     }
 }
 
-/// For the APIs.
+/// Accessors for the APIs.
 impl Machine {
     pub fn access_mode(&self) -> AccessMode {
         self.objects.indexes.access.mode
@@ -463,7 +465,7 @@ impl Machine {
         self.objects.indexes.access.revision.max(FIRST_REVISION)
     }
 
-    /// Something that belongs to no namespace, by name.
+    /// Looks up an object that belongs to no namespace.
     pub(super) fn global<T: Stored>(&self, name: &str) -> Option<&T> {
         self.objects.get(&ObjectKey::global::<T>(name))
     }

@@ -1,12 +1,13 @@
-//! Agents: the processes that speak for nodes, and the requests that clients send to them.
+//! Agents: the processes that represent nodes, and the requests that clients send to them.
 //!
 //! An agent has no state of its own. It renews a session, and its services and checks are in the
 //! catalog. When that session ends, the node's `serfHealth` becomes critical, and later the node is
 //! removed.
 //!
 //! A member is the agent of its own node, with two differences. Clients often reach members through
-//! a load balancer, so a member also finds the services that were registered through another one.
-//! And those services do not depend on that member: its `serfHealth` keeps passing when it is away.
+//! a load balancer, so a member also finds the services that were registered through another
+//! member. And a member's services do not depend on it: its `serfHealth` keeps passing while it is
+//! down.
 
 use std::sync::Arc;
 
@@ -50,7 +51,7 @@ impl Commit<'_> {
         Ok(())
     }
 
-    /// The session of a node's agent has ended.
+    /// Handles the end of the session of a node's agent.
     pub(crate) fn agent_session_ended(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         let node = self.object::<CatalogNode>(key).expect("the session lists the node").clone();
         let spec = node.spec.clone();
@@ -61,7 +62,8 @@ impl Commit<'_> {
             return self.set_serf_health(name, Health::Critical, "Agent not live or unreachable");
         }
         self.remove_service(name, MEMBERS_SERVICE)?;
-        // Nothing else would end these.
+        // End the sessions that have no TTL and depend on `serfHealth`. That check keeps passing
+        // for a member, so nothing else would end them.
         self.end_sessions_of(name, |it| it.ttl_ms == 0 && it.checks.iter().any(|id| &**id == SERF_CHECK))?;
         let own = self.m.on_node::<CatalogCheck>(name).filter(|check| check.spec.runner == CheckRunner::Agent);
         let result = CheckResult { status: Health::Critical, output: "the member that runs this check is away".into() };
@@ -138,7 +140,7 @@ impl Machine {
         self.members().any(|member| member.is_live() && member.name.eq_ignore_ascii_case(name))
     }
 
-    /// The node that a request to the agent of `own` concerns.
+    /// The node that a request applies to, when it is sent to the agent of node `own`.
     pub(crate) fn node_for<'a>(&'a self, own: &'a str, request: &AgentOp) -> &'a str {
         let service = match request {
             AgentOp::AddService { spec, .. } => {
@@ -160,13 +162,15 @@ impl Machine {
         service.map_or(own, |service| &service.node)
     }
 
-    /// The service that an id means to the agent of a node.
+    /// Resolves a service id for the agent of node `own`. A member also finds services of other
+    /// members.
     pub fn agent_service(&self, own: &str, id: &str) -> Option<&Arc<CatalogService>> {
         self.catalog_service(own, id).or_else(|| self.at_other_member(own, |node| self.catalog_service(node, id)))
     }
 
-    /// The service that `find` finds at exactly one other member. Each machine may run its own
-    /// `web`, so a service without an address is left to its member while that one is alive.
+    /// The service that `find` returns for exactly one other member. Each machine may run its own
+    /// service with the same id, such as `web`. So a service without an address is not matched
+    /// while its member is alive on a different machine.
     fn at_other_member<'a>(
         &'a self,
         own: &str,

@@ -4,7 +4,8 @@
 //! and those of its node. That copy is written here and nowhere else. It gives native clients the
 //! service, and gives Consul's clients one index for each name of a service.
 //!
-//! A check that becomes critical, or goes, ends the sessions that depend on it in the same commit.
+//! A check that becomes critical, or is removed, ends the sessions that depend on it in the same
+//! commit.
 //! Names of nodes ignore case.
 
 use std::ops::Bound;
@@ -24,10 +25,11 @@ use crate::state::Machine;
 use crate::tables::schema::{Health, Instance, ObjectKey, Stored, instance_name};
 use crate::types::*;
 
-/// The limits of checks: of one service or one node itself, and of the whole catalog.
+/// The maximum number of checks for one service or node, and for the whole catalog.
 const OWN_CHECKS_MAX: usize = 128;
 const CHECKS_MAX: u64 = 200_000;
-/// A new text with the same status is written to the catalog this often at most.
+/// A check's new output is written to the catalog at most this often, unless the status changes
+/// too.
 const OUTPUT_SYNC_INTERVAL_MS: u64 = 300_000;
 
 // ---- Nodes ----
@@ -38,14 +40,16 @@ impl Commit<'_> {
         check_index(verb, old.as_ref().map(|old| old.modified), || format!("node {:?}", spec.name))?;
         match (verb, old) {
             (CatalogVerb::Delete(_), _) => return self.remove_node(&spec.name),
-            // The agent of a node describes it.
+            // Keep the existing node: `Ensure` never overwrites, and only an attached node's agent
+            // may change it.
             (_, Some(old)) if verb == CatalogVerb::Ensure || old.is_attached => {}
             (_, old) => self.set_node(spec, old.as_deref().cloned()),
         }
         Ok(())
     }
 
-    /// Stores a node under a description, which may be new.
+    /// Stores a node with the given spec. If the spec has changed, updates the registry copies of
+    /// the node's services.
     pub(super) fn set_node(&mut self, spec: &NodeSpec, node: Option<CatalogNode>) {
         let key = node_key(&spec.name);
         let node = node.unwrap_or(CatalogNode { created: self.at, ..CatalogNode::default() });
@@ -122,7 +126,7 @@ impl Commit<'_> {
         Ok(())
     }
 
-    /// The id of a new instance in the registry: its own, or `ID@NODE` if that is taken.
+    /// The registry id for a new service: its Consul id, or `ID@NODE` if that id is in use.
     fn free_instance(&self, node: &str, spec: &ServiceSpec) -> Result<Box<str>, Rejection> {
         self.check_instances(&key_of::<Instance>(instance_name(&spec.name, "")))?;
         let is_free = |id: &str| self.m.instance(NamespaceId::DEFAULT, &spec.name, id).is_none();
@@ -184,7 +188,8 @@ impl Commit<'_> {
         self.touch_service(&key);
     }
 
-    /// After a change in the registry. Nothing is stored until Consul's API is used.
+    /// Raises the catalog's index after a change in the registry. Does nothing until the Consul API
+    /// has been used.
     pub(crate) fn touch_catalog(&mut self, service: &ObjectKey) {
         if service.namespace() == NamespaceId::DEFAULT && self.m.table_index(TableIndex::CATALOG) > 0 {
             self.bump_table_index(TableIndex::CATALOG);
@@ -243,7 +248,8 @@ impl Commit<'_> {
         self.publish_check(check)
     }
 
-    /// Takes the result of a heartbeat or a probe. A new text alone rarely wakes readers.
+    /// Records the result of a heartbeat or a probe. If only the output has changed, blocking
+    /// queries are woken at most once per `OUTPUT_SYNC_INTERVAL_MS`.
     pub(super) fn report(&mut self, check: &CatalogCheck, result: &CheckResult) -> Result<(), Rejection> {
         let new = CatalogCheck {
             heartbeat_deadline: self.next_heartbeat_deadline(&check.spec),
@@ -263,7 +269,7 @@ impl Commit<'_> {
         Some((self.m.stamp.plus(ms), self.m.position.term.0))
     }
 
-    /// Stores a check whose change readers see.
+    /// Stores a check as a visible change, which wakes blocking queries.
     fn publish_check(&mut self, check: CatalogCheck) -> Result<(), Rejection> {
         let (node, spec) = (check.node.clone(), check.spec.clone());
         let is_critical = check.result.status == Health::Critical;
@@ -297,7 +303,8 @@ impl Commit<'_> {
     fn list_check(&mut self, node: &str, spec: &CheckSpec, is_listed: bool) -> Result<(), Rejection> {
         let is_full = self.m.objects.indexes.catalog.checks >= CHECKS_MAX;
         let changed = |old: &[Box<str>]| {
-            // The end of an agent's session must not fail.
+            // `serfHealth` is exempt from the limits, because it is set when an agent's session
+            // ends, and that must not fail.
             if is_listed && &*spec.id != SERF_CHECK && (is_full || old.len() >= OWN_CHECKS_MAX) {
                 let reason =
                     format!("too many checks: a service or a node can have {OWN_CHECKS_MAX}, the catalog {CHECKS_MAX}");
@@ -322,7 +329,7 @@ impl Commit<'_> {
         Ok(())
     }
 
-    /// The TTL of a check has ended, or it was critical for too long.
+    /// Handles a check whose TTL has expired, or which has been critical for too long.
     pub(crate) fn check_due(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         let Some(check) = self.object::<CatalogCheck>(key).cloned() else { return Ok(()) };
         let (Some((_, term)), CheckRunner::Ttl(ms)) = (check.heartbeat_deadline, check.spec.runner) else {
@@ -331,7 +338,8 @@ impl Commit<'_> {
         if check.remove_at.is_some_and(|remove_at| remove_at <= self.m.stamp) {
             return self.remove_service(&check.node, &check.spec.service);
         }
-        // Heartbeats may have failed for lack of a leader, so a new one grants the whole TTL.
+        // Heartbeats may have failed while there was no leader, so a new term restarts the whole
+        // TTL.
         let until = self.observe_term().plus(ms);
         let now = self.m.position.term.0;
         let heartbeat_deadline = (term != now && until > self.m.stamp).then_some((until, now));
@@ -391,7 +399,8 @@ impl Machine {
     }
 }
 
-/// Refuses a change that expects another revision. `modified` is `None` if the thing is missing.
+/// Refuses a change that expects a different revision. `modified` is `None` if the entry does not
+/// exist.
 fn check_index(verb: CatalogVerb, modified: Option<Revision>, describe: impl Fn() -> String) -> Result<(), Rejection> {
     let action = match verb {
         CatalogVerb::Set(Some(expected)) if expected != modified.unwrap_or_default() => "set",

@@ -18,9 +18,9 @@ use crate::tables::schema::{Object, ObjectKey, Stored};
 use crate::types::*;
 
 const TOMBSTONE_MS: u64 = 3_600_000;
-/// Tombstones of one minute are forgotten in one entry.
+/// Tombstone deadlines are rounded up to a full minute, so that one log entry removes many.
 const MINUTE_MS: u64 = 60_000;
-/// Consul's limit.
+/// The longest lock delay, as in Consul.
 const LOCK_DELAY_MAX_MS: u64 = 60_000;
 
 impl Commit<'_> {
@@ -107,7 +107,7 @@ impl Commit<'_> {
         self.put_object(&key_of::<ConsulKey>(key), tombstone);
     }
 
-    /// The time to live of a key has ended, or its tombstone can be forgotten.
+    /// Handles a key whose time to live has ended, or whose tombstone has expired.
     pub(crate) fn consul_key_due(&mut self, name: &ObjectKey) {
         let Some(pair) = self.object::<ConsulKey>(name).cloned() else { return };
         if !pair.is_deleted {
@@ -120,7 +120,7 @@ impl Commit<'_> {
         );
     }
 
-    /// The session that holds a key has ended.
+    /// Releases or deletes a key whose holder's session has ended, and starts the lock delay.
     pub(crate) fn consul_key_holder_ended(&mut self, name: &ObjectKey) {
         const { assert!(ConsulKey::KIND < ConsulSession::KIND, "the objects of a session end in the order of their kinds") };
         let pair = self.object::<ConsulKey>(name).expect("the session lists the key").clone();
@@ -205,7 +205,7 @@ impl Machine {
     }
 }
 
-/// Only reads return values.
+/// The result row for a write or a check. As in Consul, only reads return the value.
 fn without_value(pair: &ConsulKey) -> Row {
     Row::Key(Arc::new(ConsulKey { value: Arc::default(), key: pair.key.clone(), ..*pair }))
 }

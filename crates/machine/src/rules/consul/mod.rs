@@ -1,7 +1,8 @@
 //! The rules of Consul's API: keys with locks, sessions, the catalog with its checks, and events.
 //!
-//! They follow Consul v1.16.3, including the first words of its errors, which clients read. An
-//! index of Consul is a revision here. An operation that changes nothing takes none.
+//! The rules follow Consul v1.16.3, including the first words of its error messages, which clients
+//! match on. Consul's indexes are revisions here. An operation that changes nothing takes no
+//! revision.
 //!
 //! Everything lives in the default namespace. Keys are separate from those of etcd's clients, so
 //! that deleting a tree cannot remove another system's data. Services are shared with the registry:
@@ -23,7 +24,7 @@ fn key_of<T: Stored>(name: impl AsRef<[u8]>) -> ObjectKey {
     ObjectKey::of::<T>(NamespaceId::DEFAULT, name.as_ref())
 }
 
-/// The state is not what the operation expects.
+/// The error for a state that differs from what the operation expects.
 fn precondition_failed(reason: String) -> Rejection {
     RuleError::new(RuleErrorCode::Conflict, reason).into()
 }

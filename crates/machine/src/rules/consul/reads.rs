@@ -1,5 +1,5 @@
-//! What Consul's clients read of the catalog: its own entries, and the instances of Tenure's
-//! registry in the same shape.
+//! Reads of the Consul catalog. They return the catalog's own entries, and the instances of
+//! Tenure's registry in the same shape.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -20,14 +20,14 @@ pub struct ServiceEntry {
 }
 
 impl ServiceEntry {
-    /// The worst status among its checks.
+    /// The worst status among the instance's checks.
     pub fn health(&self) -> Health {
         let has = |status: &Health| self.checks.iter().any(|check| check.result.status == *status);
         [Health::Critical, Health::Warning].into_iter().find(has).unwrap_or(Health::Passing)
     }
 }
 
-/// A node with everything on it, each in the order of ids.
+/// A node with its services and checks, each sorted by id.
 pub struct NodeEntry {
     pub node: Arc<CatalogNode>,
     pub services: Vec<Arc<CatalogService>>,
@@ -40,7 +40,7 @@ impl Machine {
         self.objects.list_shared(NamespaceId::DEFAULT, b"", Bound::Unbounded).map(|(_, it)| it)
     }
 
-    /// The services of the registry that have this name in any case, each with its index.
+    /// The registry's services whose names match `name` case-insensitively, each with its index.
     pub fn services_ignoring_case(&self, name: &str) -> Vec<(String, Revision)> {
         let lower = name.to_ascii_lowercase();
         let mixed = self.objects.indexes.instances.mixed_case.get(lower.as_bytes()).into_iter().flatten();
@@ -62,7 +62,7 @@ impl Machine {
         })
     }
 
-    /// All nodes in the order of their names, or only one.
+    /// All nodes in name order, or just the node named by `only`.
     pub fn node_entries(&self, only: Option<&str>) -> Vec<NodeEntry> {
         let stored: Vec<_> = match only {
             Some(name) => self.catalog_node(name).into_iter().collect(),
@@ -104,7 +104,7 @@ impl Machine {
         Some((self.catalog_node(host)?, services.find(|service| *service.instance == *id)?))
     }
 
-    /// An instance that was registered through Tenure's own API.
+    /// Builds a catalog entry for an instance that was registered through the native API.
     fn native_service_entry(&self, name: &str, id: &str, instance: &Instance, is_kept: bool) -> ServiceEntry {
         let (it, host) = (&instance.spec, instance.host());
         let (created, modified) = (instance.token, instance.token);

@@ -1,4 +1,5 @@
-//! Sessions of Consul: a session of Tenure that also ends with its node and its checks.
+//! Consul sessions: Tenure sessions that also end when their node is removed or one of their checks
+//! fails.
 //!
 //! A session lives for two TTLs after a renewal, as in Consul. Clients rely on it: Patroni asks for
 //! half of the time that it wants.
@@ -31,7 +32,7 @@ impl Commit<'_> {
         Ok(())
     }
 
-    /// Creates Tenure's session for a session or an agent.
+    /// Creates the Tenure session that backs a Consul session or an agent.
     pub(super) fn create_session_for(
         &mut self,
         id: Uuid,

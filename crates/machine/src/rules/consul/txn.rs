@@ -13,7 +13,7 @@ use crate::state::Machine;
 use crate::tables::schema::{Object, Stored};
 use crate::types::*;
 
-/// Consul keeps as many.
+/// How many events are kept, as in Consul.
 const EVENTS_KEPT: usize = 256;
 
 impl Commit<'_> {
@@ -78,7 +78,7 @@ impl Commit<'_> {
         event
     }
 
-    /// Notes that this commit has changed a table, and wakes the readers that wait for it.
+    /// Records that this commit has changed a table, and wakes the blocking queries on it.
     pub(super) fn bump_table_index(&mut self, table_index: &str) {
         if self.m.table_index(table_index) != self.at.0 {
             self.put_object(&key_of::<TableIndex>(table_index), TableIndex { value: self.at.0 });
@@ -97,8 +97,8 @@ impl Machine {
         all_or_failures(ops.iter().map(|op| self.consul_get(op)))
     }
 
-    /// Refuses a transaction before it runs. As in Consul, lock delays and missing keys are
-    /// reported alone.
+    /// Validates a transaction before it runs. As in Consul, if there are lock delays or empty key
+    /// names, only those errors are reported.
     fn check_consul_txn(&self, ops: &[ConsulOp]) -> Result<(), Rejection> {
         let limit = self.limit(Limit::TxnKeys);
         let trees = ops.iter().filter_map(|op| match op {
@@ -112,7 +112,7 @@ impl Machine {
         all_or_failures(ops.iter().map(|op| self.check_key(op).map(|()| Vec::new()))).map(drop)
     }
 
-    /// The thing that an operation names.
+    /// Reads the key, node, service or check that an operation refers to.
     fn consul_get(&self, op: &ConsulOp) -> Result<Vec<Row>, Rejection> {
         let row = match op {
             ConsulOp::Key(op) => return self.read_key(op),
@@ -134,13 +134,13 @@ impl Machine {
         row.map(|row| vec![row]).map_err(precondition_failed)
     }
 
-    /// Zero if it was never set.
+    /// The value of a `TableIndex`, or zero if it was never set.
     pub fn table_index(&self, name: &str) -> u64 {
         self.objects.get::<TableIndex>(&key_of::<TableIndex>(name)).map_or(0, |table_index| table_index.value)
     }
 }
 
-/// The results of all operations, or a refusal that names each failed operation.
+/// The results of all operations, or an error that lists each failed operation.
 fn all_or_failures(results: impl Iterator<Item = Result<Vec<Row>, Rejection>>) -> Result<Vec<Row>, Rejection> {
     let (mut rows, mut refusal) =
         (Vec::new(), RuleError::new(RuleErrorCode::Conflict, "the transaction was rolled back"));

@@ -1,4 +1,4 @@
-//! The search for deadlocks: would the owner of a new wait be waiting for itself?
+//! Deadlock detection: finds out whether the owner of a new wait would be waiting for itself.
 //!
 //! An owner waits for the holders of a lock and for the waiters ahead of it in the queue. Before a
 //! new wait begins, the search follows these waits. If they lead back to the new waiter, there is a
@@ -9,15 +9,16 @@
 //!
 //! # Costs
 //!
-//! The search is skipped if no one can be waiting for the new waiter. Of thousands of waiters that
-//! wait for one lock and nothing else, it examines one or two (see `Waits::ahead`). Beyond
-//! [`EDGES_MAX`] it gives up, and the wait begins. All members give up at the same point.
+//! The search is skipped if no other owner can be waiting for the new waiter. If thousands of
+//! waiters wait for one lock and nothing else, it examines only one or two of them (see
+//! `Waits::ahead`). At a cost of [`EDGES_MAX`] it gives up, and the wait begins. All members give
+//! up at the same point.
 //!
 //! # Limits
 //!
-//! The search expects that an owner which is not waiting releases its locks some day. It does not
+//! The search assumes that an owner that is not waiting eventually releases its locks. It does not
 //! find a deadlock that involves anything but locks, that spans several namespaces, or in which an
-//! owner waits under another name than it holds. Such waits end with their deadlines.
+//! owner waits and holds under different names. Such waits end at their deadlines.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write as _;
@@ -30,15 +31,16 @@ use crate::tables::schema::ObjectKey;
 use crate::tables::waits::{Acquire, WaiterNumber};
 use crate::types::*;
 
-/// The largest cost of one search. QueryContext at a holder costs 1; following it costs [`FOLLOW_COST`].
+/// The maximum cost of one search. Examining a holder costs 1; following it costs [`FOLLOW_COST`].
 const EDGES_MAX: usize = 100_000;
 const FOLLOW_COST: usize = 10;
-/// The largest cost of all searches of one log entry, so that it does not delay others for long.
+/// The maximum total cost of the searches in one log entry, so that the entry does not delay other
+/// requests for long.
 const EDGES_OF_ENTRY_MAX: usize = 500_000;
 /// The longest chain of owners: the search is recursive.
 const DEPTH_MAX: usize = 200;
 
-/// How many locks of an owner are examined to find out whether anyone waits for it.
+/// How many of an owner's locks are examined to find out whether another owner waits for it.
 const HELD_EXAMINED_MAX: usize = 32;
 
 /// One wait of a cycle.
@@ -46,14 +48,14 @@ const HELD_EXAMINED_MAX: usize = 32;
 pub(crate) struct CycleStep {
     pub(crate) owner: OwnerKey,
     pub(crate) lock: ObjectKey,
-    /// `None`: the new waiter.
+    /// `None` for the new waiter.
     pub(crate) waiter: Option<WaiterNumber>,
     pub(crate) rank: i64,
-    /// Whom it waits for.
+    /// The owner that this wait is blocked by.
     blocker: OwnerKey,
     /// The token under which the blocker holds the lock; zero if it is only ahead in the queue.
     token: Revision,
-    /// Since when the blocker holds or waits.
+    /// Since when the blocker has held the lock, or waited for it.
     pub(crate) since: LogTime,
 }
 
@@ -67,18 +69,20 @@ pub(crate) enum SearchResult {
 struct ChainSearch<'a> {
     m: &'a Machine,
     target: OwnerKey,
-    /// What the target is about to wait for.
+    /// The acquire that the target, the owner of the new wait, is about to wait for.
     want: &'a Acquire,
     edges: usize,
     edges_max: usize,
     depth: usize,
     gave_up: bool,
-    /// Some holders of permits are stuck, but too few for a deadlock.
+    /// Set if some holders of permits are stuck, but too few for a deadlock.
     is_partial: bool,
     steps: Vec<CycleStep>,
-    /// Whether an owner waits for the target. While it is being examined, it counts as free.
+    /// For each examined owner, whether it waits for the target. An owner counts as not waiting
+    /// while it is being examined.
     owners: BTreeMap<OwnerKey, bool>,
-    /// How much of each queue has been examined, and whether the holders have.
+    /// For each lock, the queue position up to which waiters were examined, and whether its holders
+    /// were examined.
     locks: BTreeMap<ObjectKey, ((i64, WaiterNumber), bool)>,
 }
 
@@ -103,15 +107,15 @@ impl Machine {
         found
     }
 
-    /// Whether anyone may wait for the owner, or would do so after it began this wait. `false` is
-    /// certain. For an owner of very many locks, the reply is `true`.
+    /// Whether another owner may be waiting for this owner, now or once this wait has begun.
+    /// `false` is certain. For an owner of very many locks, always returns `true`.
     fn may_be_waited_for(&self, want: &Acquire) -> bool {
         let held = self.locks.locks_of_owner(&want.items[0].0, &want.owner, want.session);
         let is_wanted = |lock: &ObjectKey| want.items.iter().any(|(key, _)| key == lock);
         held.enumerate().any(|(n, lock)| n == HELD_EXAMINED_MAX || is_wanted(lock) || self.waits.len(lock) > 0)
     }
 
-    /// Also returns the cost.
+    /// Runs the search, and returns its result and its cost.
     fn search(&self, want: &Acquire, edges_max: usize) -> (SearchResult, usize) {
         let owner = want.owner_key();
         let holds = self.may_be_waited_for(want);
@@ -177,7 +181,8 @@ impl ChainSearch<'_> {
         self.is_passed_by_target(waits, key)
     }
 
-    /// The target will be ahead of waiters with a lower priority.
+    /// Follows the wait for the target itself, which will be queued ahead of waiters with a lower
+    /// priority.
     fn is_passed_by_target(&mut self, waits: PendingWait<'_>, key: &ObjectKey) -> bool {
         let is_passed = waits.waiter.is_some()
             && self.want.rank < waits.position.0
@@ -315,7 +320,7 @@ impl ChainSearch<'_> {
 
 /// The search for a deadlock among holders of permits. [`ChainSearch`] follows one holder at a time, so
 /// it cannot see that several are stuck together. This search begins with all owners that the
-/// target depends on, and removes all that can continue. The rest would wait for ever.
+/// target depends on, and removes the owners that can continue. The rest would wait forever.
 struct KnotSearch<'a> {
     m: &'a Machine,
     target: OwnerKey,
@@ -331,7 +336,8 @@ struct Blocker {
     owner: OwnerKey,
     token: Revision,
     since: LogTime,
-    /// The permits that it holds. `None`: the wait cannot end before this blocker is gone.
+    /// The number of permits that the blocker holds. `None` if the wait cannot end while this
+    /// blocker remains.
     permits: Option<u64>,
 }
 
@@ -408,7 +414,8 @@ impl<'a> KnotSearch<'a> {
         waits.flat_map(|(number, w)| open(Some(number), (w.rank, number), w.lock_items())).collect()
     }
 
-    /// Returns nothing if the search has become too expensive.
+    /// The holders and earlier waiters that block a wait. Empty if the search has become too
+    /// expensive.
     fn blockers(&mut self, open: &LockWait) -> Vec<Blocker> {
         let m = self.m;
         let mut all = Vec::new();
@@ -454,7 +461,8 @@ impl<'a> KnotSearch<'a> {
         *owner == self.target || self.waiting.contains_key(owner)
     }
 
-    /// The remaining blockers of a wait. There are none if it can end without them.
+    /// The blockers of a wait that may still be stuck. Empty if the wait can be granted without
+    /// them.
     fn remaining_blockers(&mut self, open: &LockWait) -> Vec<Blocker> {
         let mut left = self.blockers(open);
         left.retain(|blocker| self.is_remaining(&blocker.owner));
@@ -514,11 +522,11 @@ fn path_to(last: CycleStep, mut came_by: BTreeMap<OwnerKey, CycleStep>) -> Vec<C
     steps.into()
 }
 
-/// The number of waits that the message names. The fact `cycle` contains all of them.
+/// The maximum number of waits that the error message names. The fact `cycle` contains all of them.
 const NAMED_MAX: usize = 8;
 
-/// The refusal of a wait that would close a cycle of `count` steps. It only names the `visible`
-/// ones.
+/// The error for a wait that would close a cycle of `count` steps. It only names the `visible`
+/// steps.
 pub(crate) fn deadlock_error(lock: &ObjectKey, visible: &[&CycleStep], count: usize) -> Rejection {
     let name = text(lock.name());
     let mut reason = format!("waiting for lock `{name}` would never end: ");
@@ -539,8 +547,8 @@ pub(crate) fn deadlock_error(lock: &ObjectKey, visible: &[&CycleStep], count: us
     refusal.fact("owners", count).fact("cycle", as_json(visible)).into()
 }
 
-/// The cycle as JSON: a list of who waits for which lock, because of whom, under which token, and
-/// since when in log time.
+/// The cycle as a JSON list. Each step has the waiting owner, the lock, the blocker, the blocker's
+/// token, and the log time since which it has blocked.
 fn as_json(cycle: &[&CycleStep]) -> String {
     let mut text = String::from("[");
     for step in cycle {

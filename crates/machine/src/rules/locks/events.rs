@@ -1,14 +1,15 @@
-//! The newest events of each lock, so that people can find out after an incident who held it.
+//! The recent events of each lock, so that operators can find out after an incident who held it.
 //!
 //! The commit that causes an event also stores it. A lock keeps its newest 128 events for seven
 //! days of log time, even after it is free.
 //!
-//! All events together have a limit of [`BYTES_MAX`]. Beyond it, the namespace with the most events
-//! loses some, those of locks without newer events first. So a program that uses a new name for
-//! each lock can neither fill the memory nor remove the events of others.
+//! All events together are limited to [`BYTES_MAX`]. Beyond that, events are dropped from the
+//! namespace that has the most, starting with locks that have no recent events. So a program that
+//! uses a new name for each lock can neither fill the memory nor evict the events of other
+//! namespaces.
 //!
-//! Adding an event is cheap: it changes no index except the number of bytes. The time at which the
-//! events of a lock expire is only updated when it comes.
+//! Adding an event is cheap: it changes no index except the byte count. The deadline for expiring a
+//! lock's events is only recomputed when it is reached.
 
 use std::collections::VecDeque;
 
@@ -39,7 +40,8 @@ impl Commit<'_> {
         self.forget_old_lock_events(&key);
     }
 
-    /// A client can claim any `user` in its metadata, so the user who logged in comes first.
+    /// Describes the client behind a session. A client can claim any `user` in its metadata, so the
+    /// authenticated user takes precedence.
     fn actor(&self, session: SessionId) -> Option<Box<Actor>> {
         let attrs = &self.m.sessions.get(session)?.attrs;
         let metadata = |name: &str| attrs.create.metadata.iter().find(|(key, _)| **key == *name).map(|(_, it)| &**it);

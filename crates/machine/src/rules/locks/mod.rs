@@ -1,11 +1,11 @@
 //! Locks: a name that one owner holds, or that several owners share, with a fencing token.
 //!
-//! # Who gets a lock
+//! # Grant order
 //!
 //! Waiters are served by priority, then in the order of arrival. The commit that frees a lock also
-//! grants it to the next waiter. No one passes the first waiter, even if it wants more permits than
-//! are left. Readers that arrive after a waiting writer wait behind it. Several locks are granted
-//! together in one commit, or not at all.
+//! grants it to the next waiter. No waiter overtakes the first one, even if the first wants more
+//! permits than are free. Readers that arrive after a waiting writer wait behind it. Several locks
+//! are granted together in one commit, or not at all.
 //!
 //! # Tokens
 //!
@@ -21,9 +21,10 @@
 //!
 //! # The end of a hold
 //!
-//! A hold ends when it is released, when its session ends, or when an operator takes it away. If
-//! the grant asked for it, the lock is then kept back from others for a while, and the same owner
-//! can return to it. A wait that would never end is refused: see [`deadlocks`].
+//! A hold ends when it is released, when its session ends, or when an operator force-releases it.
+//! If the acquire set a lock delay or a minimum hold time, other owners cannot get the lock for a
+//! while after that. During a lock delay the same owner can reacquire it. A wait that would never
+//! end is refused: see [`deadlocks`].
 //!
 //! # Limits
 //!
@@ -60,7 +61,7 @@ pub(crate) mod deadlocks;
 pub(crate) mod events;
 mod reads;
 
-/// Locks of one acquire.
+/// The maximum number of locks in one acquire.
 const LOCKS_PER_CALL_MAX: usize = 64;
 /// The largest depth of a reentrant hold.
 const DEPTH_MAX: u32 = 64;
@@ -68,7 +69,7 @@ const DELAY_MAX_MS: u64 = 60_000;
 const MIN_HOLD_MAX_MS: u64 = 24 * 3_600_000;
 const REASON_BYTES_MAX: usize = 1_024;
 const VALUE_BYTES_MAX: usize = 64 << 10;
-/// How many waits of other callers one acquire can end.
+/// How many waits of other callers one acquire can end to break deadlocks.
 const VICTIMS_MAX: usize = 8;
 
 /// The result of an acquire that was granted.
@@ -130,7 +131,7 @@ impl AcquireParams<'_> {
         }
     }
 
-    /// The session that the call creates if it names none.
+    /// The session to create, if the request does not name an existing one.
     fn create(&self, id: SessionId) -> Option<SessionCreate> {
         (self.session == 0).then(|| SessionCreate {
             id,
@@ -190,7 +191,7 @@ impl Rule for v1::LockAcquireRequest {
     }
 }
 
-/// The value of a request that was checked.
+/// The value to publish, from a request that has already been validated.
 fn given_value(request: &v1::LockAcquireRequest) -> &[u8] {
     if request.value.is_empty() { &request.value_bytes } else { request.value.as_bytes() }
 }
@@ -340,7 +341,7 @@ fn check_owner(owner_id: &str) -> Result<(), RuleError> {
     ensure(owner_id.len() <= 1_024, "owner_id", "an owner id can have at most 1,024 bytes")
 }
 
-/// The mode in a request. Errors put `at` before the names of the fields.
+/// Parses the lock mode of a request. Errors prefix the field names with `at`.
 fn hold_mode(at: &str, mode: i32, permits: u32, of: u32) -> Result<HoldMode, RuleError> {
     let wrong = |field: &str, reason: &str| Err(RuleError::invalid(&format!("{at}{field}"), reason));
     match v1::LockMode::try_from(mode) {
@@ -408,7 +409,8 @@ impl Commit<'_> {
                 self.create_session_of(create.as_ref());
                 let mut returned = Vec::new();
                 let granted = self.grant_all(&want, &mut returned)?;
-                // The owner may want fewer permits than were kept for it. Waiters get the rest.
+                // The owner may reacquire fewer permits than its lock delay had reserved. Waiters
+                // get the rest.
                 self.serve_lock_waiters(returned)?;
                 return Ok((want, Some(granted)));
             }
@@ -460,8 +462,8 @@ impl Commit<'_> {
     }
 
     /// Handles an owner that already holds a lock, or waits for it. A reentrant acquire gets the
-    /// same grant again. Any other would wait for itself, so it is refused, except for more
-    /// permits.
+    /// same grant again. Any other acquire would wait for itself, so it is refused, unless it asks
+    /// for more permits.
     fn handle_repeated_acquire(&mut self, want: &Acquire) -> Result<Option<Grant>, Rejection> {
         let owner = want.owner_key();
         for (key, mode) in &want.items {
@@ -546,13 +548,13 @@ impl Commit<'_> {
     fn may_take(&self, want: &Acquire) -> bool {
         want.items.iter().all(|(key, mode)| {
             let (fits, returns) = self.fits(key, *mode, want);
-            // A delay keeps the lock for its owner, so the owner does not have to queue.
+            // During a lock delay the previous owner can reacquire the lock without queueing.
             fits && (returns || !self.m.waits.has_waiter_ahead(key, want.rank))
         })
     }
 
-    /// Whether the current holds leave room for this one, and whether the owner returns to what is
-    /// kept for it.
+    /// Returns whether the current holds allow this new hold, and whether the owner is reacquiring
+    /// a hold that is in its lock delay.
     fn fits(&self, key: &ObjectKey, mode: HoldMode, want: &Acquire) -> (bool, bool) {
         let wide = match self.m.locks.get(key) {
             None => return (true, false),
@@ -562,11 +564,11 @@ impl Commit<'_> {
         let owner = want.owner_key();
         let yields = |hold: &LockHold| hold.is_reacquirable_by(&owner);
         match mode {
-            // If others hold the lock, the first hold usually decides.
+            // If other owners hold the lock, `all` usually stops at the first hold.
             HoldMode::Exclusive => (wide.holds.values().all(yields), !wide.holds.is_empty()),
             HoldMode::Shared => {
-                // An exclusive hold is the only one, even if it has ended and the lock is only kept
-                // back. So it is enough to check the first one.
+                // An exclusive hold is always the only hold, even if it has ended and is in its
+                // lock delay. So it is enough to check the first hold.
                 let first = wide.holds.values().next().filter(|hold| hold.mode == HoldMode::Exclusive);
                 if wide.holds.len() as u64 >= self.m.limit(Limit::LockWaiters) {
                     return (false, false);
@@ -600,7 +602,7 @@ impl Commit<'_> {
         Ok(wait.deadline(self.m.stamp))
     }
 
-    /// The refusal for a caller that does not wait. It names the first lock that is not available.
+    /// The error for a caller that does not wait. It names the first lock that is not available.
     fn held_error(&self, want: &Acquire) -> Rejection {
         let blocked = want
             .items
@@ -645,7 +647,8 @@ impl Commit<'_> {
             OnDeadlock::Newcomer => None,
             OnDeadlock::LowestPriority => cycle.iter().max_by_key(|step| (step.rank, number(step))),
             OnDeadlock::Youngest => {
-                // Since when an owner holds or waits is in the step before its own.
+                // The time since which an owner has held or waited is stored in the previous step
+                // of the cycle.
                 let since = |n: usize| cycle[(n + cycle.len() - 1) % cycle.len()].since;
                 (0..cycle.len()).max_by_key(|n| (since(*n), number(&cycle[*n]))).map(|n| &cycle[n])
             }
@@ -660,7 +663,8 @@ impl Commit<'_> {
         self.serve_lock_waiters(waiter.on)
     }
 
-    /// Refuses a wait for `lock`. Other locks of the cycle are named only if `principal` can read them.
+    /// The deadlock error for a wait for `lock`. Other locks of the cycle are named only if
+    /// `principal` can read them.
     fn deadlock_error(&self, principal: &str, lock: &ObjectKey, cycle: &[CycleStep]) -> Rejection {
         let caller = self.m.caller(PrincipalRef::User(principal), lock.namespace());
         let visible = cycle.iter().filter(|step| step.lock == *lock || caller.sees(Kind::Locks, step.lock.name()));
@@ -669,7 +673,8 @@ impl Commit<'_> {
 
     // ---- Grants ----
 
-    /// Grants all locks. Adds a lock to `returned` if something was kept of it for this owner.
+    /// Grants all locks. Adds a lock to `returned` if the owner has reclaimed a hold that was in
+    /// its lock delay.
     fn grant_all(&mut self, want: &Acquire, returned: &mut Vec<ObjectKey>) -> Result<Grant, Rejection> {
         let mut slots = Vec::with_capacity(want.items.len());
         for (key, mode) in &want.items {
@@ -686,7 +691,7 @@ impl Commit<'_> {
         Ok(Grant { token: self.at, depth: 1, slots })
     }
 
-    /// Grants a lock in its small form.
+    /// Grants a lock in its compact form, `Lock::Plain`.
     fn grant(&mut self, key: &ObjectKey, want: &Acquire) -> Result<(), Rejection> {
         self.record_grant(key, true)?;
         let holder = Holder { token: self.at, session: want.session, owner: want.owner.clone(), since: self.m.stamp };
@@ -735,7 +740,8 @@ impl Commit<'_> {
         })
     }
 
-    /// Removes what was kept for an owner that returns. Returns whether there was anything.
+    /// Removes an owner's holds that are in their lock delay, when it reacquires the lock. Returns
+    /// whether there were any.
     fn reclaim_delayed_holds(&mut self, key: &ObjectKey, want: &Acquire) -> bool {
         let owner = want.owner_key();
         let Some(wide) = self.m.locks.wide(key) else { return false };
@@ -820,8 +826,8 @@ impl Commit<'_> {
         Ok(should_yield)
     }
 
-    /// Grants a released lock to the waiter that its holder has chosen, unless something else is in
-    /// the way, such as a delay. Then serves the queues of all locks that this concerns.
+    /// Grants a released lock to the waiter that its holder has chosen, unless a lock delay or
+    /// another hold prevents it. Then serves the queues of all affected locks.
     fn grant_next(&mut self, key: &ObjectKey, next: Option<WaiterNumber>) -> Result<(), Rejection> {
         let mut keys = vec![key.clone()];
         let chosen = next.and_then(|next| Some((next, self.m.waits.get(next)?.acquire()?)));
@@ -838,7 +844,8 @@ impl Commit<'_> {
     fn grant_wait(&mut self, number: WaiterNumber, want: &Acquire) -> Result<(), Rejection> {
         let since = self.m.waits.get(number).map_or(self.m.stamp, |waiter| waiter.since);
         let waited_ms = self.m.stamp.0 - since.0;
-        // The caller goes through the queue anyway, so it needs no list of what was kept.
+        // The calling function serves the queues afterwards anyway, so the list of reclaimed locks
+        // is not needed.
         let granted = self.grant_all(want, &mut Vec::new())?;
         let reply = match want.options.many {
             true => CallReply::LockAcquireMany(self.multi_lock_reply(want, granted, waited_ms)?),
@@ -852,7 +859,7 @@ impl Commit<'_> {
     pub(crate) fn serve_lock_waiters(&mut self, keys: impl IntoIterator<Item = ObjectKey>) -> Result<(), Rejection> {
         let mut left: BTreeSet<ObjectKey> = keys.into_iter().collect();
         while let Some(key) = left.pop_first() {
-            // A plain lock is held, so it has no room for others.
+            // A plain lock is held exclusively, so no waiter can get it.
             if matches!(self.m.locks.get(&key), Some(Lock::Plain(_))) {
                 continue;
             }
@@ -954,8 +961,8 @@ impl Commit<'_> {
         Ok(())
     }
 
-    /// Cancels the waits of a session for a lock, or only that of `request`. Returns whether there
-    /// was one.
+    /// Cancels the waits of a session for a lock, or only the wait with the id `request`. Returns
+    /// whether there was any.
     fn cancel_waits(
         &mut self,
         key: &ObjectKey,
@@ -974,7 +981,7 @@ impl Commit<'_> {
         Ok(!waits.is_empty())
     }
 
-    /// Ends a hold. Its delay, if it has one, now keeps others away. Does not serve waiters.
+    /// Ends a hold, and starts its lock delay, if it has one. Does not serve waiters.
     fn drop_hold(&mut self, key: &ObjectKey, at: HoldKey, kind: LockEventKind, detail: &str) {
         let hold = self.m.locks.hold(key, at).clone();
         let now = self.m.stamp;
@@ -982,7 +989,8 @@ impl Commit<'_> {
         let delayed = if kind == LockEventKind::Released { now } else { now.plus(hold.delay_ms) };
         let until = least.max(delayed);
         self.lock_event(key, LockEvent { detail: detail.into(), ..LockEvent::of(kind, &hold.holder, now) });
-        // During `min_hold_ms` no one gets the lock. After that, its owner can return to it.
+        // Until `min_hold_ms` is over, no owner gets the lock. After that, the previous owner can
+        // reacquire it.
         let kept = (until > now).then_some(HoldDelay { until, may_reacquire: least <= now });
         self.touched.insert(key.clone());
         self.set_lock_hold(key, at, kept.map(|kept| LockHold { delay: Some(kept), depth: 0, published: None, ..hold }));
@@ -1030,7 +1038,7 @@ impl Commit<'_> {
         self.serve_lock_waiters([key.clone()])
     }
 
-    /// Lets owners return to what is kept for them, once `min_hold_ms` is over.
+    /// Lets owners reacquire their delayed holds, once `min_hold_ms` is over.
     fn allow_owners_to_reacquire(&mut self, key: &ObjectKey) {
         let Some(wide) = self.m.locks.wide(key) else { return };
         let now = self.m.stamp;
@@ -1046,8 +1054,8 @@ impl Commit<'_> {
 
     // ---- Operators ----
 
-    /// Takes a lock from its holders under a token, or only from one session. Returns how many
-    /// there were.
+    /// Force-releases the holds with the given token, or only those of one session. Returns how
+    /// many there were.
     fn force_release(&mut self, force: &v1::LockForceReleaseRequest) -> Result<u32, Rejection> {
         let (token, session) = (Revision(force.expected_token), force.session.map(SessionId));
         let key = lock_key(self.txn.namespace, force.name.as_bytes());

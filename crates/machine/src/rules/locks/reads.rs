@@ -18,7 +18,7 @@ const WAITERS_DEFAULT: usize = 100;
 const LISTED_HOLDS_MAX: usize = 1_000;
 
 impl Read for v1::LockGetRequest {
-    /// A lock that no one holds is shown as free, even if it has never existed.
+    /// A lock without holders is reported as free, even if it has never existed.
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::LockGetReply, RuleError> {
         check_name("name", &self.name)?;
         let waiters_max = limit_of("waiters_limit", self.waiters_limit, WAITERS_DEFAULT)?;

@@ -1,5 +1,5 @@
-//! What operators do with jobs: cancel them, redrive dead ones, or purge them. A call moves a
-//! limited number of jobs, and returns where to continue.
+//! Operator calls for jobs: cancel them, redrive dead ones, or purge them. A call moves a limited
+//! number of jobs, and returns where to continue.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -123,7 +123,7 @@ impl Rule for v1::RedriveRequest {
 
 /// Why a dead job was not redriven.
 enum RedriveError {
-    /// This job has the same key.
+    /// The job with this id has the same deduplication key.
     DuplicateOf(JobId),
     /// The target queue, or its namespace, is full.
     Full(RuleError),
@@ -190,13 +190,14 @@ impl Commit<'_> {
         job.queue = number;
         job.attempt = 0;
         job.release_count = 0;
-        // The time to live only applied to its first life.
+        // The time to live does not apply again after a redrive.
         if let Some(options) = job.options.as_mut().filter(|options| options.ttl_ms > 0) {
             Arc::make_mut(options).ttl_ms = 0;
         }
         job.order = job.group().map(|_| Box::new(self.next_job_id()));
         job.state = match delay_ms {
-            // The group still counts it as dead.
+            // The group index still counts the job as dead, so the job is held until the group is
+            // advanced.
             0 if job.group().is_some() => JobState::Held,
             0 => self.open_job_state(to, id, &job, false),
             delay_ms => JobState::Scheduled(DueTime::After(self.m.age().plus(delay_ms))),
@@ -205,8 +206,8 @@ impl Commit<'_> {
         Ok(())
     }
 
-    /// Removes a job and frees its key. Returns false for a done job whose window still keeps out
-    /// others: it stays, so that its work is not done again.
+    /// Removes a job and frees its deduplication key. Returns false, and keeps the job, if it is
+    /// done and its deduplication window is still open, so that its work is not done again.
     fn discard_job(&mut self, job_key: &ObjectKey, job: &Job) -> bool {
         let keeps_key = job.window_end().is_some_and(|end| end > self.m.stamp);
         let is_kept = keeps_key && matches!(job.state, JobState::Done(_));

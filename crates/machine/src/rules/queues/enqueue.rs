@@ -46,7 +46,7 @@ impl Rule for v1::EnqueueRequest {
 }
 
 impl Machine {
-    /// The job whose key keeps others out of a queue.
+    /// The job that holds this deduplication key in a queue, if any.
     pub(super) fn job_with_key(&self, namespace: NamespaceId, number: u64, key: &Arc<str>) -> Option<JobId> {
         let mut ids = self.objects.indexes.jobs.with_key(number, key);
         ids.find(|id| {

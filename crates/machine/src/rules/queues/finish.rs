@@ -20,7 +20,7 @@ use crate::tables::schema::{
 };
 use crate::types::*;
 
-/// The pause before a job that was given back is delivered again. It doubles each time in a row, up
+/// The pause before a released job is delivered again. It doubles with each consecutive release, up
 /// to a minute.
 const RELEASE_PAUSE_FIRST_MS: u64 = 1_000;
 const RELEASE_PAUSE_MAX_MS: u64 = 60_000;
@@ -44,7 +44,7 @@ impl Receipt {
 struct DeliveryEnd<'a> {
     how: DeliveryOutcome,
     error: &'a str,
-    /// `None`: determined by the backoff.
+    /// The delay before the next delivery. If `None`, the backoff determines it.
     delay_ms: Option<u64>,
     dead: bool,
 }
@@ -52,7 +52,7 @@ struct DeliveryEnd<'a> {
 /// How a job is finished.
 #[derive(Clone, Copy)]
 pub(super) enum JobOutcome<'a> {
-    /// With its result.
+    /// The job succeeded, with this result.
     Done(&'a [u8]),
     Dead(&'a str),
     Cancelled(&'a str),
@@ -106,7 +106,7 @@ impl Rule for v1::AckRequest {
             };
             settled.push(v1::SettledReceipt { id: receipt.id.clone(), again, error });
         }
-        // No receipt was valid, and the call asked for nothing else.
+        // Fail the whole call if no receipt was valid and it includes no receive.
         if let (Some(refusal), None) = (refused, &self.receive)
             && settled.iter().all(|settled| settled.error.is_some())
         {
@@ -124,7 +124,7 @@ impl Rule for v1::AckRequest {
     }
 }
 
-/// Why one of several receipts had no effect. Only stale receipts are refused one by one.
+/// The error for one receipt in an ack of several. Only stale receipts are refused individually.
 fn stale(refusal: &RuleError) -> v1::Error {
     v1::Error {
         code: "FENCED".to_owned(),
@@ -160,8 +160,8 @@ impl Rule for v1::JobReleaseRequest {
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::MoveReply, Rejection> {
         let receipt = Receipt::new("id", &self.id, self.token)?;
-        // If the worker stops, that is not the job's fault, so the job is the next one to be
-        // delivered.
+        // A release by a stopping worker is not the job's fault, so the job is delivered next,
+        // without a pause.
         let delay_ms = self.stopping.then_some(0);
         commit.end_delivery(&receipt, DeliveryEnd { how: DeliveryOutcome::Released, error: "", delay_ms, dead: false })
     }
@@ -206,7 +206,8 @@ impl Commit<'_> {
     fn leased_job(&self, receipt: &Receipt) -> Result<(&Job, &JobLease), RuleError> {
         let job = self.object::<Job>(&receipt.id.key(self.txn.namespace));
         match job.map(|job| (job, &job.state)) {
-            // A commit gives a job one token, so it cannot take back what it delivers itself.
+            // A commit issues only one token for a job, so it cannot end a delivery that it has
+            // made itself.
             Some((job, JobState::Leased(lease)))
                 if job.token == receipt.token && job.token < self.at && lease.until > self.m.stamp =>
             {
@@ -220,7 +221,7 @@ impl Commit<'_> {
         self.m.objects.indexes.jobs.name(job.queue).cloned().expect("a queue lasts as long as its jobs")
     }
 
-    /// A queue with jobs, or a new one.
+    /// Looks up a queue that must exist, because it has jobs or was just created.
     pub(super) fn queue(&self, key: &ObjectKey) -> &Queue {
         self.object(key).expect("a queue lasts as long as its jobs")
     }
@@ -238,7 +239,8 @@ impl Commit<'_> {
         if known.is_some_and(|job| matches!(job.state, JobState::Done(_)) && job.token == receipt.token) {
             return Ok(true);
         }
-        // A commit gives a job one token, so it cannot take back what it delivers itself.
+        // A commit issues only one token for a job, so it cannot end a delivery that it has made
+        // itself.
         let counts = |job: &&Job| job.awaits_ack(receipt.token) && job.token < self.at;
         // The other operations of a transaction must not take effect after later jobs of the group.
         let is_in_order = |job: &&Job| self.alone || !self.m.is_overtaken_in_group(job);
@@ -267,7 +269,8 @@ impl Commit<'_> {
         };
         let remove_at = match outcome {
             JobOutcome::Cancelled(_) => at.plus(kept_ms),
-            // The record must last as long as the window, or the key would be free too early.
+            // The record must last as long as the deduplication window, or the key would be free
+            // too early.
             JobOutcome::Done(_) | JobOutcome::Dead(_) => at.plus(kept_ms).max(job.window_end().unwrap_or(at)),
         };
         let end = |reason: &str, result: &[u8]| {
@@ -299,7 +302,7 @@ impl Commit<'_> {
         for _ in 0..2 {
             let queue = self.queue(key);
             let (queued, max) = (self.jobs_of_queue(queue.number), queue.settings.done_max());
-            // A key that still keeps out others must stay.
+            // A job must stay while its deduplication window is open.
             let may_go = |id: &JobId| {
                 let job = self.object::<Job>(&id.key(key.namespace()));
                 job.is_some_and(|job| job.window_end().is_none_or(|end| end <= self.m.stamp))
@@ -334,7 +337,7 @@ impl Commit<'_> {
         record_delivery(&mut job, past);
         if is_released {
             job.attempt = job.attempt.saturating_sub(1);
-            // A stopping worker says nothing about the job.
+            // A release by a stopping worker does not count against the job.
             job.release_count = job.release_count.saturating_add(u8::from(end.delay_ms.is_none()));
         } else {
             job.release_count = 0;
@@ -363,7 +366,8 @@ impl Commit<'_> {
         }
         job.state = match (delay_ms, &group) {
             (0, None) => JobState::Ready(self.sequence_for_job(key, &job, true)),
-            // The group still counts this delivery.
+            // The group index still counts this delivery as in flight, so `advance_group` makes the
+            // job ready below.
             (0, Some(_)) => JobState::Held,
             (delay_ms, _) => JobState::Backoff(self.m.age().plus(delay_ms)),
         };
@@ -376,8 +380,8 @@ impl Commit<'_> {
         move_reply(state, delay_ms, attempt)
     }
 
-    /// Handles a job whose time has come: the end of its delay, its visibility, its time to live or
-    /// its retention.
+    /// Handles a job whose deadline has passed: its delay, visibility timeout, time to live or
+    /// retention has ended.
     pub(crate) fn job_due(&mut self, job_key: &ObjectKey) {
         let Some(mut job) = self.object::<Job>(job_key).cloned() else { return };
         let (key, id) = (self.queue_of(&job), JobId::of_key(job_key));
@@ -385,7 +389,7 @@ impl Commit<'_> {
         match &job.state {
             JobState::Dead(_) => {
                 self.remove_object(job_key);
-                // It may have blocked its group.
+                // The dead job may have blocked its group.
                 let Some(group) = &group else { return };
                 self.advance_group(&key, group, None);
             }
@@ -404,8 +408,8 @@ impl Commit<'_> {
                 self.finish_job(&key, id, job, JobOutcome::Dead(reason));
             }
             state => {
-                // A job that failed keeps its turn. A job that was given back lets the others go
-                // first.
+                // A job that failed returns to the head of the queue. A job that was released is
+                // queued behind the other jobs.
                 let back = matches!(state, JobState::Backoff(_)) && job.release_count == 0;
                 job.state = self.open_job_state(&key, id, &job, back);
                 self.put_object(job_key, job);
@@ -416,7 +420,7 @@ impl Commit<'_> {
 }
 
 impl Job {
-    /// The newest delivery, if its visibility ended without a word from the worker.
+    /// The newest delivery, if its visibility timeout ended before the worker reported back.
     fn expired_delivery(&self) -> Option<&PastDelivery> {
         let past = self.past.as_ref()?.last()?;
         (past.token == self.token && past.outcome == DeliveryOutcome::Expired).then_some(past)
@@ -512,13 +516,13 @@ fn backoff_ms(settings: &v1::QueueSettings, id: JobId, attempt: u32) -> u64 {
     random % (bound + 1)
 }
 
-/// The pause after a job was given back `release_count` times in a row.
+/// The pause after a job was released `returned` times in a row.
 fn release_pause_ms(returned: u8) -> u64 {
     let doublings = returned.saturating_sub(1).min(10);
     (RELEASE_PAUSE_FIRST_MS << doublings).min(RELEASE_PAUSE_MAX_MS)
 }
 
-/// The part of a text that is stored.
+/// Truncates a reason or an error to the length that is stored.
 pub(super) fn truncate(text: &str) -> &str {
     let mut end = text.len().min(ERROR_BYTES_MAX);
     while !text.is_char_boundary(end) {

@@ -1,4 +1,4 @@
-//! New jobs, and the names and ids in requests for jobs.
+//! Validation of new jobs, and of the names and ids in queue requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::tables::schema::{Dedup, DedupScope, JOB_STATES, Job, JobOptions, Obje
 pub(super) const JOBS_PER_CALL: usize = 100;
 const PAYLOAD_MAX: usize = 256 << 10;
 const HEADERS_MAX: usize = 64;
-/// The limit for names, values and the trace context together.
+/// The byte limit for header names, header values and the trace context together.
 const HEADER_BYTES_MAX: usize = 8 << 10;
 const WINDOW_DEFAULT_MS: u64 = 600_000;
 const DAY_MS: u64 = 86_400_000;
@@ -22,7 +22,7 @@ const DAY_MS: u64 = 86_400_000;
 pub(super) const DELAY_MAX_MS: u64 = 366 * DAY_MS;
 
 impl JobOptions {
-    /// The terms of a new job. `None` if it has none.
+    /// The options of a new job. `None` if it sets none.
     pub(super) fn of(new: &v1::NewJob) -> Option<Arc<Self>> {
         let name = |text: &str| (!text.is_empty()).then(|| text.into());
         let scope = match new.dedup_scope() {
@@ -99,14 +99,14 @@ pub(super) fn check_ttl(new: &v1::NewJob, ready_ms: u64) -> Result<(), RuleError
     ensure(lives, "ttl_ms", "the job would expire before it is ready: its time to live begins when it is enqueued")
 }
 
-/// Checks a visibility. Without one, the setting of the job or the queue applies.
+/// Validates a visibility timeout. Without one, the setting of the job or the queue applies.
 pub(super) fn check_visibility(field: &str, ms: Option<u64>) -> Result<(), RuleError> {
     ensure(ms.is_none_or(|ms| (1_000..=DAY_MS / 2).contains(&ms)), field, "a visibility must be 1 second to 12 hours")
 }
 
-/// `tenure queue work` passes these to its command in environment variables, which cannot contain a
-/// zero byte. Each header has its own variable: `TENURE_HEADER_` and its name in capitals, with `_`
-/// for everything but letters and digits.
+/// Checks that a job's strings can be passed in environment variables, as `tenure queue work` does.
+/// They cannot contain a zero byte. Each header has its own variable: `TENURE_HEADER_` and its name
+/// in capitals, with `_` for everything but letters and digits.
 fn check_variables(new: &v1::NewJob) -> Result<(), RuleError> {
     const REASON: &str = "it cannot contain a zero byte, because workers may get it in an environment variable";
     let texts = [("tenant", &new.tenant), ("group", &new.group), ("dedup_key", &new.dedup_key)];
@@ -154,8 +154,8 @@ pub(super) fn state_index(field: &str, name: &str) -> Result<usize, RuleError> {
     index.ok_or_else(|| RuleError::invalid(field, format!("a state must be one of {}", JOB_STATES.join(", "))))
 }
 
-/// The queue of receivers that only want one group. Names of job queues have no zero byte, so it
-/// cannot be one of those.
+/// The key of the wait queue for receivers that only want one group. It contains a zero byte, so it
+/// cannot collide with the name of a job queue.
 pub(super) fn group_wait_key(queue: &ObjectKey, group: &str) -> ObjectKey {
     let name = [queue.name(), b"\0", group.as_bytes()].concat();
     ObjectKey::of::<Queue>(queue.namespace(), &name)

@@ -1,4 +1,5 @@
-//! Turns: which job may be delivered now, and which ones wait for others of their group or tenant.
+//! Delivery order: which job may be delivered now, and which jobs wait for others of their group or
+//! tenant.
 
 use std::sync::Arc;
 
@@ -10,9 +11,9 @@ use crate::tables::jobs::QueueJobs;
 use crate::tables::schema::{Job, JobState, LEASED, ObjectKey, Queue, READY};
 use crate::tables::waits::WaiterNumber;
 
-/// The distance between two turns of a tenant with weight one.
+/// The distance between the sequence numbers of two consecutive jobs of a tenant with weight one.
 const STEP: u64 = 1_000;
-/// How many deliveries in a row may pass over jobs of lower priorities.
+/// How many consecutive deliveries may skip jobs of lower priorities.
 const PRIORITY_SKIPS_MAX: u32 = 20;
 
 impl Commit<'_> {
@@ -32,7 +33,7 @@ impl Commit<'_> {
         self.open_queue(key).is_some_and(|(_, queued)| queued.counts[READY] > 0)
     }
 
-    /// The next job to be delivered. If groups are given, only jobs of these groups count.
+    /// The next job to be delivered. If groups are given, only jobs of these groups are considered.
     pub(super) fn next_job(&self, key: &ObjectKey, groups: &[String]) -> Option<JobId> {
         let (queue, queued) = self.open_queue(key)?;
         if groups.is_empty() {
@@ -45,7 +46,7 @@ impl Commit<'_> {
         })
     }
 
-    /// Counts a delivery that passes over jobs of lower priorities.
+    /// Counts a delivery that skips jobs of lower priorities, or resets the count if it skips none.
     pub(super) fn count_priority_skip(&mut self, key: &ObjectKey, rank: u8) {
         let queue = self.queue(key);
         let queued = self.jobs_of_queue(queue.number);
@@ -60,8 +61,8 @@ impl Commit<'_> {
 
     // ---- Groups and tenants ----
 
-    /// The state of a job that only depends on its group and its turn. `at_head`: the job returns to
-    /// the front.
+    /// The state of a job that is no longer delayed: held behind its group, or ready. With
+    /// `at_head`, the job is put at the head of the queue.
     pub(super) fn open_job_state(&self, key: &ObjectKey, id: JobId, job: &Job, at_head: bool) -> JobState {
         match job.group() {
             Some(group) if !self.may_start_in_group(key, group, job.position_in_group(id)) => JobState::Held,
@@ -79,8 +80,9 @@ impl Commit<'_> {
         !is_blocked && has_capacity && group.first().is_none_or(|(first, _)| first >= order)
     }
 
-    /// The turn of a job among the tenants: a step after the last job of its tenant, or else in the
-    /// current round. `at_head`: at the front.
+    /// The sequence number that orders a job in the round robin of tenants: one step after its
+    /// tenant's last job, or in the current round if the tenant has none. With `at_head`, the
+    /// number of the first ready job.
     pub(super) fn sequence_for_job(&self, key: &ObjectKey, job: &Job, at_head: bool) -> u64 {
         let queue = self.queue(key);
         let Some(queued) = self.jobs_of_queue(queue.number) else { return 0 };
@@ -93,8 +95,8 @@ impl Commit<'_> {
         }
     }
 
-    /// Updates whether the first job of a group is ready. `at_head` is a job that returns to the
-    /// front.
+    /// Updates whether the first job of a group is ready. `at_head` names a job that returns to the
+    /// head of the queue.
     pub(super) fn advance_group(&mut self, key: &ObjectKey, group: &str, at_head: Option<JobId>) {
         let queue = self.queue(key);
         let queued = self.jobs_of_queue(queue.number);
@@ -111,7 +113,8 @@ impl Commit<'_> {
         self.put_object(&job_key, job);
     }
 
-    /// A job returns to its group. If another one was next after it, that one must wait again.
+    /// Called when a job returns to its group. If a later job of the group has become ready
+    /// meanwhile, holds that job again.
     pub(super) fn hold_later_job_in_group(&mut self, key: &ObjectKey, number: u64, group: &str, order: JobId) {
         let first = self.jobs_of_queue(number).and_then(|queued| queued.group(group)).and_then(|group| group.first());
         let Some((_, id)) = first.filter(|(first, _)| *first > order) else { return };
@@ -132,7 +135,7 @@ impl Commit<'_> {
         match group {
             None => self.serve_receivers(key, key),
             Some(group) => {
-                // Serves first the receiver that came first, which is fair if one job has become
+                // Serve the receiver that arrived first, which is fair if only one job has become
                 // ready.
                 let wait_key = group_wait_key(key, group);
                 let wants_group = self.m.waits.head(&wait_key);
@@ -142,7 +145,8 @@ impl Commit<'_> {
                 order.into_iter().for_each(|wait_key| self.serve_receivers(key, wait_key));
             }
         }
-        // A free place under a cap can be used by any group.
+        // If the queue has an in-flight limit, a freed slot can be used by any group, so serve all
+        // of their receivers.
         let is_capped = self.object::<Queue>(key).is_some_and(|queue| queue.caps() != [0, 0]);
         if is_capped && self.has_ready_job(key) {
             for wait_key in self.m.waits.queues_below(key) {
@@ -177,7 +181,8 @@ impl Commit<'_> {
     pub(super) fn serve_whole_queue(&mut self, key: &ObjectKey) {
         self.serve_queue(key, None);
         let Some((_, queued)) = self.open_queue(key).filter(|(_, queued)| queued.counts[READY] > 0) else { return };
-        // Only groups with both jobs and receivers matter, and there may be many with one of them.
+        // Only groups with both jobs and receivers matter. Either set may be large, so iterate over
+        // the smaller one.
         let mut wait_keys: Vec<ObjectKey> = if (queued.groups().len() as u64) < self.m.waits.len_below(key) {
             queued.groups().map(|(group, _)| group_wait_key(key, group)).collect()
         } else {

@@ -155,7 +155,7 @@ pub struct JobCounts {
 }
 
 impl Machine {
-    /// The cost does not depend on the number of queues and jobs.
+    /// Counts the jobs of all queues. The cost does not depend on the number of queues and jobs.
     pub fn job_counts(&self) -> JobCounts {
         let index = &self.objects.indexes.jobs;
         let oldest_ready_ms = index.oldest_ready().map_or(0, |(id, queue)| self.job_age_ms(&id.key(queue.namespace())));

@@ -1,4 +1,4 @@
-//! Receiving: ready jobs go to workers, and workers wait for jobs.
+//! Receiving: delivers ready jobs to workers, and lets workers wait for jobs.
 
 use std::sync::Arc;
 
@@ -66,7 +66,7 @@ impl Rule for v1::ReceiveRequest {
     }
 }
 
-/// `within` is the path of the field that contains the request.
+/// Validates a receive request. `within` is the path of the field that contains it, for errors.
 pub(super) fn check_receive(within: &str, receive: &v1::ReceiveRequest) -> Result<(), RuleError> {
     let field = |name: &str| format!("{within}{name}");
     let (queues, groups) = (&receive.queues, &receive.groups);
@@ -101,7 +101,8 @@ impl Rule for v1::LeaveRequest {
 }
 
 impl Commit<'_> {
-    /// Delivers ready jobs, or waits for one. `kind` is the call that is answered.
+    /// Delivers ready jobs, or waits for one. `kind` wraps the reply for the call that is running:
+    /// a receive or an ack.
     pub(super) fn receive_jobs(
         &mut self,
         receive: &v1::ReceiveRequest,
@@ -140,7 +141,7 @@ impl Commit<'_> {
             deadline: Some(self.m.stamp.plus(receive.wait_ms)),
             target: WaitTarget::Receive(Arc::new(waiting)),
         });
-        // The reply comes with the end of the wait.
+        // This is a placeholder. The real reply is sent when the wait ends.
         Ok(v1::ReceiveReply::default())
     }
 

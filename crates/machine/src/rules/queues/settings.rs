@@ -1,8 +1,9 @@
 //! The settings of a queue, and its breaker, which pauses delivery while too many jobs fail.
 //!
-//! The settings are stored as the message that callers send. A new setting needs a field there, the
-//! rule that reads it, and, if it is a number, a line in the table below. Older queues do not have
-//! the field, so zero must mean the old behaviour.
+//! The settings are stored as the message that callers send. A new setting needs a field in that
+//! message, the rule that reads it, and, if it is a number, a line in the table in
+//! `tables/queue_settings.rs`. Older queues do not have the field, so zero must mean the old
+//! behaviour.
 
 use prost::Message;
 use tenure_wire::tenure::v1;
@@ -16,7 +17,7 @@ use crate::tables::queue_settings::{MINUTE_MS, check_settings, default_settings}
 use crate::tables::schema::{BreakerStats, ObjectKey, Queue};
 use crate::types::LogTime;
 
-/// Applies the settings that a call contains. The others stay.
+/// Applies the settings that a call contains, and leaves the other settings unchanged.
 fn merge_settings(settings: &mut v1::QueueSettings, given: &v1::QueueSettings) {
     if given.breaker.is_some() {
         settings.breaker = None;
@@ -32,7 +33,7 @@ fn merge_settings(settings: &mut v1::QueueSettings, given: &v1::QueueSettings) {
 }
 
 impl Queue {
-    /// Whether it delivers jobs.
+    /// Whether the queue delivers jobs: it is not paused, and its circuit breaker has not tripped.
     pub(super) fn is_open(&self) -> bool {
         !self.settings.paused() && self.tripped.is_none()
     }
@@ -75,7 +76,7 @@ impl Rule for v1::QueueConfigureRequest {
 }
 
 impl Commit<'_> {
-    /// The pause after too many failures is over.
+    /// Resumes delivery when the circuit breaker's pause is over.
     pub(crate) fn close_breaker(&mut self, key: &ObjectKey) {
         let queue = Queue { tripped: None, ..self.queue(key).clone() };
         self.put_object(key, queue);
@@ -93,8 +94,8 @@ impl Commit<'_> {
         key
     }
 
-    /// A delivery that was counted as failed at `counted_at` has succeeded after all. A breaker
-    /// that has tripped since then stays open.
+    /// Retracts a failure that was counted at `counted_at`, because the delivery has succeeded
+    /// after all. A breaker that has tripped since then stays open.
     pub(super) fn retract_failure(&mut self, key: &ObjectKey, counted_at: LogTime) {
         let queue = self.queue(key);
         if queue.breaker_stats.failed > 0 && queue.breaker_stats.since <= counted_at {

@@ -11,10 +11,12 @@
 //! An instance sends heartbeats, or the leader probes it and proposes changes of its health
 //! ([`ProbeResult`]). If a TTL ends without a heartbeat, the instance becomes critical in a commit of
 //! its own. It is deregistered when its session ends, or when it was critical for too long. A
-//! heartbeat that does not change the health only moves a [`CheckDeadline`], and watchers do not see it.
+//! heartbeat that does not change the health only moves a [`CheckDeadline`], and watchers do not
+//! see it.
 //!
-//! Draining is a decision of people, so it survives all of that: an instance that registers again
-//! is still drained. Only `undo`, or a call that deregisters it, ends the draining.
+//! Draining is an operator's decision, so it survives health changes and eviction: an instance that
+//! registers again is still drained. Only `undo`, or a call that deregisters the instance, ends the
+//! draining.
 //!
 //! # Services
 //!
@@ -48,13 +50,12 @@ mod description;
 mod names;
 pub(crate) mod reads;
 
-/// The limit in bytes for the reason of a health.
+/// The byte limit for the reason that explains an instance's health.
 const REASON_BYTES_MAX: usize = 512;
 const INSTANCES_MAX: u64 = 10_000;
 /// Instances that become critical within this time count together.
 const GUARD_WINDOW_MS: u64 = 60_000;
-/// How long a service remembers that an instance was drained when it was removed without a request,
-/// and for how many instances.
+/// How long a service remembers that an evicted instance was drained, and for how many instances.
 const DRAINED_KEPT_MS: u64 = 30 * 86_400_000;
 const DRAINED_MAX: usize = 1_000;
 /// How long the index of a service without instances is kept, so that readers learn that it is
@@ -196,7 +197,7 @@ impl Rule for v1::ServiceGuardRequest {
 }
 
 impl Commit<'_> {
-    /// The instance. Refuses a token that does not belong to its registration.
+    /// Looks up an instance. Refuses a token that does not belong to its registration.
     fn find(&self, of: InstanceRef<'_>) -> Result<(ObjectKey, Option<Instance>), RuleError> {
         let key = self.object_key::<Instance>(&instance_name(of.service, of.instance));
         let found = self.object::<Instance>(&key).cloned();
@@ -242,15 +243,15 @@ impl Commit<'_> {
         Err(RuleError::new(RuleErrorCode::Quota, reason).fact("limit", INSTANCES_MAX).into())
     }
 
-    /// Handles the same registration again. It counts as a heartbeat if there is a TTL. An instance
-    /// that is probed gets its full time again to come up.
+    /// Handles a repeat of an identical registration. With a TTL check, it counts as a heartbeat.
+    /// For a probed instance that is critical, it restarts the time until deregistration.
     fn register_again(&mut self, key: &ObjectKey, instance: Instance) -> Health {
         if let Some(ttl_ms) = ttl_of(&instance.spec) {
             self.restart_ttl(key, Some(ttl_ms));
             self.set_health(key, instance, Health::Passing, "");
         } else if instance.deregister_at.is_some() {
             let deregister_at = Some(self.m.stamp.plus(instance.spec.deregister_critical_after_ms));
-            // This is not visible to callers.
+            // The new deadline is not visible to callers, so it takes no revision.
             self.set_object_silently(key, Some(Instance { deregister_at, ..instance }.into_object()));
         }
         self.object::<Instance>(key).map_or(Health::Critical, Instance::health)
@@ -302,7 +303,7 @@ impl Commit<'_> {
         }
     }
 
-    /// Its TTL has ended without a heartbeat.
+    /// Marks an instance as critical, because its TTL has ended without a heartbeat.
     pub(crate) fn heartbeat_missed(&mut self, deadline_key: &ObjectKey) {
         self.remove_object(deadline_key);
         let key = deadline_key.sibling::<Instance>();
@@ -322,14 +323,15 @@ impl Commit<'_> {
         // instances.
         let mut instance = instance.clone();
         instance.spec.session = 0;
-        // Only a new registration brings it back. A probe could reach another process at the same
-        // address, and keep the instance for ever.
+        // Remove the check, so that only a new registration makes the instance healthy again. A
+        // probe could reach another process at the same address, and keep the instance forever.
         instance.spec.check = None;
         self.remove_object(&key.sibling::<CheckDeadline>());
         self.set_health(key, instance, Health::Critical, "its session ended");
     }
 
-    /// Removes an instance without a request for it.
+    /// Removes an instance whose session has ended, or that was critical for too long. Remembers if
+    /// it was drained.
     pub(crate) fn evict_instance(&mut self, key: &ObjectKey) {
         let Some(instance) = self.object::<Instance>(key) else { return };
         if let Some((_, instance_id)) = instance_parts(key.name()).filter(|_| instance.draining) {
@@ -345,7 +347,7 @@ impl Commit<'_> {
         self.remove_instance(key);
     }
 
-    /// Whether a removed instance was drained. Forgets it.
+    /// Returns whether an evicted instance was drained, and removes that entry.
     fn take_drained(&mut self, key: &ObjectKey) -> bool {
         let service_key = service_key(key);
         let Some(service) = self.object::<Service>(&service_key) else { return false };
@@ -372,7 +374,7 @@ impl Commit<'_> {
         }
     }
 
-    /// Stores a health, unless it is the same as before.
+    /// Stores an instance's health, unless it is unchanged.
     fn set_health(&mut self, key: &ObjectKey, instance: Instance, health: Health, reason: &str) {
         let is_same =
             |now: &Instance| now.checked == health && now.spec == instance.spec && &*now.reason != NOT_CHECKED;
@@ -399,7 +401,7 @@ impl Commit<'_> {
         let index = &self.m.objects.indexes.instances;
         let counts = index.counts(key);
         let from = service.guarded.map_or(LogTime(self.m.stamp.0.saturating_sub(GUARD_WINDOW_MS)), |(from, _)| from);
-        // There may be thousands, and only a guard needs the number.
+        // There may be thousands of failures, so count them only if the service has a guard.
         let failures = if service.guard_percent > 0 { index.failures_since(key, from) } else { 0 };
         let since = service.guarded.map_or(self.m.stamp, |(_, since)| since);
         let all: u64 = counts.iter().sum();
@@ -437,10 +439,11 @@ fn held_by_other(request: &v1::ServiceRegisterRequest, old: &Instance, now: LogT
     refusal.fact("host", host).fact("address", address).fact("port", port).fact("since_ms", since_ms)
 }
 
-// ---- Stored things ----
+// ---- Stored objects ----
 
 impl Instance {
-    /// Whether it is up and belongs to another session or, without a session, to another machine.
+    /// Whether the instance belongs to another session or, if it has no session, is up on another
+    /// machine.
     fn is_owned_by_another(&self, other: &v1::ServiceRegisterRequest) -> bool {
         let own = &self.spec;
         if own.session != 0 {
@@ -453,8 +456,8 @@ impl Instance {
         is_elsewhere && self.checked != Health::Critical
     }
 
-    /// Its session has ended, and a guard keeps it. It has no check that could show that it is up
-    /// again.
+    /// Whether the instance's session has ended, and only a guard keeps it. Such an instance has no
+    /// check that could show that it is up again.
     fn is_orphaned(&self) -> bool {
         self.spec.session == 0 && self.spec.check.is_none()
     }

@@ -48,8 +48,8 @@ impl<'a> InstanceRef<'a> {
         self.error(RuleErrorCode::NotFound, reason)
     }
 
-    /// The refusal after the session has ended, while a guard still keeps the instance. The owner
-    /// gets the same code as without a guard, where the instance would be gone.
+    /// The error for an instance whose session has ended, but which a guard still keeps. The owner
+    /// gets the same code as without a guard, where the instance would have been removed.
     pub(super) fn session_ended(self, token: Revision) -> RuleError {
         let Self { service, instance, .. } = self;
         let reason =

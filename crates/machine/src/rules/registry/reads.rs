@@ -16,7 +16,7 @@ const WAIT_MAX_MS: u64 = 20_000;
 
 impl Read for v1::ServiceListRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::ServiceListReply, RuleError> {
-        // A forgotten service is only an index.
+        // A service without instances is kept only for its index, and is not listed.
         let listed = |(key, service): (&ObjectKey, &Service)| {
             (text(key.name()), service.remove_at.is_none().then(|| view.machine.summary(key, service)))
         };
@@ -37,13 +37,13 @@ impl Read for v1::ServiceGetRequest {
             Some(v1::ServiceSummary { index, guarded, guard_percent, .. }) => {
                 v1::ServiceGetReply { index, guarded, guard_percent, instances, ..Default::default() }
             }
-            // The service is unknown, so the reply is as new as the state.
+            // The service is unknown, so use the current revision as its index.
             None => v1::ServiceGetReply { index: view.machine.revision().0, instances, ..Default::default() },
         })
     }
 }
 
-/// Refuses a read of instances that is wrong in any state.
+/// Refuses a read of instances that is invalid in any state.
 pub fn check_get(request: &v1::ServiceGetRequest) -> Result<(), RuleError> {
     check_healths("health", &request.health)?;
     ensure(!request.all || request.health.is_empty(), "all", "specify `all` or `health`, not both")?;
@@ -53,7 +53,7 @@ pub fn check_get(request: &v1::ServiceGetRequest) -> Result<(), RuleError> {
     ensure(request.wait_ms == 0 || !request.stale, "stale", "`stale` cannot be used with `wait_ms`")
 }
 
-/// Refuses a compare of an instance that is wrong in any state.
+/// Refuses a compare of an instance that is invalid in any state.
 pub(crate) fn check_registered(request: &v1::RegisteredInstance) -> Result<(), RuleError> {
     check_healths("compares.registered.health", &request.health)?;
     check_label("compares.registered.service", &request.service)?;
@@ -66,8 +66,8 @@ fn check_healths(field: &str, healths: &[i32]) -> Result<(), RuleError> {
 }
 
 impl Instance {
-    /// Whether the request selects this instance. `kept`: the guard lists it although it is
-    /// critical.
+    /// Whether the request selects this instance. `kept` means that the guard lists the instance
+    /// although it is critical.
     pub fn is_wanted(&self, request: &v1::ServiceGetRequest, kept: bool) -> bool {
         let health = self.health();
         let is_wanted = match request.health.as_slice() {
@@ -89,7 +89,7 @@ impl Instance {
         }
     }
 
-    /// Its health as a word for people.
+    /// The instance's health as a lower-case word.
     pub fn health_name(&self) -> String {
         self.health().as_str_name().to_ascii_lowercase()
     }
@@ -110,7 +110,8 @@ impl Machine {
         self.objects.get::<Service>(&key).map(|service| self.summary(&key, service))
     }
 
-    /// Services by name after `after`, except forgotten ones, which only have an index.
+    /// The services after the name `after`, in name order, except empty services that are kept only
+    /// for their index.
     pub fn services(&self, namespace: NamespaceId, after: &str) -> impl Iterator<Item = v1::ServiceSummary> + use<'_> {
         let all = self.objects.list::<Service>(namespace, b"", start_after(after.as_bytes()));
         let known = all.filter(|(_, service)| service.remove_at.is_none());
@@ -147,7 +148,7 @@ impl Machine {
         self.object(namespace, &instance_name(service, id))
     }
 
-    /// How long the last heartbeat of an instance is valid.
+    /// When the last heartbeat of an instance expires.
     pub fn check_deadline(&self, namespace: NamespaceId, service: &str, id: &str) -> Option<LogTime> {
         self.object::<CheckDeadline>(namespace, &instance_name(service, id)).map(|check_deadline| check_deadline.until)
     }

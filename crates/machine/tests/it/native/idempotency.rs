@@ -338,7 +338,7 @@ fn requests(key: &str, attempt: u64) -> Vec<Op> {
     ops
 }
 
-/// The bytes of requests, answers and records must never change.
+/// The bytes of requests, replies and records must never change.
 #[test]
 fn stored_bytes() {
     let mut lines = Vec::new();

@@ -100,7 +100,7 @@ struct Buyers {
     index: u64,
     clock: u64,
     tickets: u64,
-    /// The grants so far, with the requests that they answer.
+    /// The id and token of each hold that was granted so far.
     holds: Vec<(u64, u64)>,
     waiting: Vec<u64>,
 }

@@ -17,8 +17,8 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
 
 /// `alive:7`, `held:jobs/12`, `absent:type=welcome,user=42`, `attempt:key/3`, `receipt:2-1/3`,
 /// `within:stock/1..9`, `config:app@2`, `schedule:s@2`, `registered:web/a` or
-/// `registered:web/a/5` (under this token), `passing:web/a` (or warning); with `not-` in front it
-/// must not be so.
+/// `registered:web/a/5` (under this token), `passing:web/a` (or warning). The prefix `not-` negates
+/// a condition.
 pub(crate) fn condition(word: &str) -> Option<(Relation, Condition)> {
     let (relation, word) = match word.strip_prefix("not-") {
         Some(word) => (Relation::NotEqual, word),

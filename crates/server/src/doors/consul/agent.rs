@@ -32,7 +32,7 @@ const DEREGISTER_MIN: Duration = Duration::from_secs(60);
 const IGNORED: [&str; 7] =
     ["Token", "Namespace", "Partition", "Shell", "OutputMaxSize", "DisableRedirects", "H2PingUseTLS"];
 
-/// As in Consul, an agent answers about itself from what it knows.
+/// Stale and heavy read flags. As in Consul, an agent describes itself from its local state.
 const LOCAL: (bool, bool) = (true, true);
 
 // ---- The cluster ----
@@ -41,7 +41,7 @@ pub(super) async fn leader(call: &Call) -> HandlerResult {
     call.reply(&json!(call.context.query(true, leader_address).await?))
 }
 
-/// Empty if there is none.
+/// The leader's peer address, or an empty string if no leader is known.
 fn leader_address(view: &View<'_>) -> Box<str> {
     view.member.leader().0.and_then(|id| view.machine.member(id)).map(|it| it.peer.clone()).unwrap_or_default()
 }
@@ -90,7 +90,7 @@ pub(super) async fn members(call: &Call) -> HandlerResult {
     call.reply(&call.filter()?.apply(rendered)?.into())
 }
 
-/// A node as a member of Consul's gossip.
+/// Renders a node as a member of Consul's gossip pool.
 fn member(node: &CatalogNode, datacenter: &str) -> Value {
     const ALIVE: u8 = 1;
     const FAILED: u8 = 4;
@@ -103,7 +103,7 @@ fn member(node: &CatalogNode, datacenter: &str) -> Value {
     json!({"Name": node.spec.name, "Addr": node.spec.address, "Port": 0, "Tags": tags, "Status": status})
 }
 
-/// Removes a node whose agent is gone. A live node stays, as in Consul.
+/// Removes a node whose agent has stopped. As in Consul, a live node is not removed.
 pub(super) async fn force_leave(call: &Call) -> HandlerResult {
     let name = call.required_name("node name")?;
     let node = call.query((false, false), move |view| view.machine.catalog_node(&name).cloned()).await?;
@@ -115,7 +115,8 @@ pub(super) async fn force_leave(call: &Call) -> HandlerResult {
     Ok(call.respond(Payload::empty(StatusCode::OK)))
 }
 
-/// Clients wait for a root of the service mesh before they start. This one signs nothing.
+/// Returns a placeholder CA root that signs nothing, because some clients wait for a service mesh
+/// root before they start.
 pub(super) async fn roots(call: &Call) -> HandlerResult {
     static WITHOUT_SECRET: std::sync::OnceLock<Option<ClusterSecret>> = std::sync::OnceLock::new();
     let secret = call.context.settings.peer_tls.get().and_then(|tls| Some(tls.secrets()?.first().clone()));
@@ -179,7 +180,8 @@ pub(super) async fn services(call: &Call) -> HandlerResult {
     call.reply(&by_field(rendered, "ID"))
 }
 
-/// Waits by `hash`, which is the index here.
+/// Returns one service of the agent. Blocking queries use the `hash` parameter, which here is just
+/// the index.
 pub(super) async fn service(call: &Call) -> HandlerResult {
     let (id, node, datacenter) = (call.required_name("service ID")?, call.node(), call.api.datacenter.clone());
     let mut query = call.blocking_query(move |View { machine, asker, .. }| {
@@ -220,7 +222,8 @@ pub(super) async fn health_by_name(call: &Call) -> HandlerResult {
     health(call, local_services(call, move |service| *service.spec.name == *name).await?, false)
 }
 
-/// The status of the response is that of the worst instance, for load balancers.
+/// Reports the health of instances. The HTTP status reflects the worst instance, for load
+/// balancers.
 fn health(call: &Call, instances: Vec<ServiceEntry>, is_one: bool) -> HandlerResult {
     let status_of = |it: &ServiceEntry| match it.checks.iter().any(|check| check.is_maintenance()) {
         true => "maintenance",
@@ -256,7 +259,8 @@ async fn change(call: &Call, request: AgentOp) -> HandlerResult {
 
 fn id_in_path(call: &Call, label: &str) -> Result<Box<str>, ConsulError> {
     let id = call.required_name(label)?;
-    // A check of a service has a prefix, and a number.
+    // The limit is higher than for names, because the id of a service's check adds a prefix and a
+    // number.
     if id.len() > 512 || id.contains('\0') {
         Err(ConsulError::bad_request(format!("Invalid {label}")))
     } else {
@@ -354,7 +358,7 @@ async fn maintenance(call: &Call, service: Box<str>, label: &str) -> HandlerResu
     change(call, AgentOp::Maintenance { service, reason: call.params.flag("enable")?.then_some(reason) }).await
 }
 
-/// A check that an agent runs. Its id and its name may be empty.
+/// Parses the definition of a check that an agent runs. The id and the name may be empty.
 async fn read_check(call: &Call, mut fields: Fields) -> Result<(CheckSpec, CheckResult), ConsulError> {
     let mut is_set = |name: &&str| !is_blank(&fields.take(name));
     if let Some(name) = ["Args", "ScriptArgs", "Script", "DockerContainerID"].into_iter().find(&mut is_set) {
@@ -399,7 +403,8 @@ async fn read_check(call: &Call, mut fields: Fields) -> Result<(CheckSpec, Check
     Ok((CheckSpec { id, name, service, notes, runner, deregister_after_ms, details }, result))
 }
 
-/// The leader runs the probes of members, unless `localhost` would mean another machine to it.
+/// Decides who runs a probe. The leader runs the probes registered on members, unless the target is
+/// a loopback address and the members are on different machines.
 async fn runner_of(call: &Call, probe: &Probe) -> Result<CheckRunner, ConsulError> {
     if call.agent.as_ref().is_some_and(|node| !node.eq_ignore_ascii_case(&call.api.node.name)) {
         return Ok(CheckRunner::Agent);
@@ -449,7 +454,7 @@ fn read_probe(fields: &mut Fields, caller: Option<SocketAddr>) -> Result<Option<
         (false, true) => ProbeProtocol::Tcp,
         (false, false) => ProbeProtocol::Grpc(url.path().trim_start_matches('/').to_owned()),
     };
-    // A server that listens everywhere is often registered with the address that it has bound.
+    // A server that listens on all interfaces is often registered with its wildcard bind address.
     let host = host.trim_matches(['[', ']']);
     let host = if host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) { "localhost" } else { host };
     Ok(Some(Probe {
@@ -467,7 +472,8 @@ fn read_probe(fields: &mut Fields, caller: Option<SocketAddr>) -> Result<Option<
     }))
 }
 
-/// The whole request of an HTTP check. `None` if a part could break out of its place.
+/// Builds the raw request of an HTTP check. Returns `None` if the method or a header is invalid,
+/// which could allow request injection.
 fn http_request(url: &Uri, method: &str, headers: Value, body: &str) -> Option<String> {
     use base64::Engine as _;
     let method: http::Method = if method.is_empty() { "GET" } else { method }.parse().ok()?;
@@ -492,7 +498,7 @@ fn http_request(url: &Uri, method: &str, headers: Value, body: &str) -> Option<S
     Some(format!("{method} {}{query} HTTP/1.1\r\n{}\r\n{body}", url.path(), lines.collect::<Option<String>>()?))
 }
 
-// ---- What `tenure agent` asks for itself ----
+// ---- Internal endpoints for `tenure agent` ----
 
 /// Keeps the node of the agent alive. Returns the addresses of all members.
 pub(super) async fn attach(call: &Call) -> HandlerResult {
@@ -501,7 +507,7 @@ pub(super) async fn attach(call: &Call) -> HandlerResult {
     if name.is_empty() || address.is_empty() {
         return Err(ConsulError::bad_request("an agent needs a name and an address"));
     }
-    // The same after each restart, because the agent keeps nothing.
+    // The id is derived from the name, so that it survives restarts of the stateless agent.
     let digest = <sha2::Sha256 as sha2::Digest>::digest(name.as_bytes());
     let id = tenure_machine::consul::Uuid { bytes: std::array::from_fn(|at| digest[at]) };
     let agent = Agent { session: new_uuid()?, is_member: false, remove_after_ms: fields.number("LeaveAfterMs")? };

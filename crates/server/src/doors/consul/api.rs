@@ -1,4 +1,4 @@
-//! What all requests of Consul's clients share: the settings, this member's node, and the errors.
+//! State shared by all Consul API requests: the settings, this member's node, and the error type.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -23,7 +23,7 @@ use crate::{Config, Context, lock, strip_scheme};
 
 /// The release of Consul whose behaviour is followed.
 pub const CONSUL_VERSION: &str = "1.16.3";
-/// Begins the response of a member without a majority. The request had no effect then.
+/// The start of the error text from a member without a quorum. Such a request had no effect.
 pub const NO_LEADER: &str = "No cluster leader";
 
 /// How often a member renews the session of its node.
@@ -32,12 +32,12 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 const LEAVE_AFTER_MS: u64 = 3_600_000;
 /// A request waits for a leader for at most this many election timeouts.
 const ELECTION_TIMEOUTS_MAX: u32 = 5;
-/// How many responses are remembered at least: see `blocking.rs`.
+/// The minimum number of response digests that are cached. See `blocking.rs`.
 const DIGEST_CACHE_SIZE: usize = 1 << 16;
 
-/// Serves clients of Consul.
+/// Serves the Consul API.
 pub(crate) struct ConsulApi {
-    /// Of a caller that is not identified yet.
+    /// The base context, before a caller is authenticated.
     pub(super) context: Context,
     pub(super) datacenter: Arc<str>,
     pub(super) max_wait: Duration,
@@ -45,9 +45,11 @@ pub(crate) struct ConsulApi {
     /// The node of this member, and the port of its instance of the service `consul`.
     pub(super) node: NodeSpec,
     port: u16,
-    /// Whether it has registered that node since it started. Until then its state may be very old.
+    /// Whether this member has registered its node since it started. Until then its state may be
+    /// very stale.
     is_attached: AtomicBool,
-    /// Digests of answers by question and index: the newer ones, and the older ones.
+    /// Response digests by query and index, in two generations: the current one, then the previous
+    /// one.
     digests: Mutex<[HashMap<u64, u64>; 2]>,
 }
 
@@ -90,7 +92,8 @@ impl ConsulApi {
         Ok(())
     }
 
-    /// Returns when this member has its node, and so has caught up once.
+    /// Returns once this member has registered its node, which proves that it has caught up with
+    /// the log.
     pub(super) async fn ensure_attached(&self) -> Result<(), ConsulError> {
         let has_node = self.context.settings.consul.is_used();
         if self.is_attached.load(Ordering::Relaxed) || !has_node { Ok(()) } else { Box::pin(self.attach_self()).await }
@@ -120,14 +123,15 @@ pub(super) fn agent_node(name: &str, id: &str, address: &str, mut meta: Value) -
     NodeSpec { name: name.into(), id: id.into(), address: address.into(), details }
 }
 
-/// Renews the session of an agent. If it has none, or its node has changed, registers the node.
+/// Renews an agent's session. Registers the agent's node if it has no session or its description
+/// has changed.
 pub(super) async fn attach(context: &Context, spec: NodeSpec, agent: Agent, port: u16) -> Result<(), ConsulError> {
     let (wanted, settings) = (spec.clone(), agent.clone());
     let current = move |view: &View<'_>| {
         let (machine, name) = (view.machine, &wanted.name);
         let node = machine.catalog_node(name).filter(|node| node.is_attached && node.spec == wanted)?;
         let known = node.agent.as_ref().filter(|known| Agent { session: known.session, ..settings } == **known)?;
-        // A member also reports each new term, from which the TTLs of checks count again.
+        // A member also attaches again in each new term, which restarts the TTLs of checks.
         let is_term_recorded = machine.table_index(TableIndex::TERM) == machine.position().term.0;
         let is_listed = machine.catalog_service(name, MEMBERS_SERVICE).is_some_and(|it| it.spec.port == port);
         let is_alive = machine.catalog_check(name, SERF_CHECK).is_some_and(|it| it.result.status == Health::Passing);
@@ -153,7 +157,7 @@ pub(super) async fn renew(context: &Context, session: Uuid) -> Result<bool, Cons
     }
 }
 
-/// The inner error is a refusal by the state.
+/// Proposes a write. The inner error is a rejection by the state machine.
 pub(super) async fn write(
     context: &Context,
     write: ConsulWrite,
@@ -167,13 +171,13 @@ pub(super) async fn write(
     })
 }
 
-/// For requests that may run twice: an unknown outcome is as good as none.
+/// Makes an unknown outcome retryable. Only for requests that are safe to run twice.
 pub(super) fn unknown_as_retryable(failure: RequestError) -> RequestError {
     if failure == RequestError::Unknown { RequestError::Refused(AdmissionError::NoQuorum) } else { failure }
 }
 
-/// Repeats a request during an election. A member that has lost the majority answers at once, so
-/// that the holder of a lock learns of it soon.
+/// Retries a request while an election is in progress. A member that has lost its quorum fails at
+/// once, so that a lock holder finds out quickly.
 pub(super) async fn retry_during_election<T, F>(context: &Context, attempt: impl Fn() -> F) -> Result<T, RequestError>
 where
     F: Future<Output = Result<T, RequestError>>,
@@ -200,7 +204,7 @@ pub(super) fn new_uuid() -> Result<Uuid, ConsulError> {
     Ok(Uuid { bytes })
 }
 
-/// A status, and a sentence for people.
+/// An HTTP status and a human-readable message.
 #[derive(Debug)]
 pub(super) struct ConsulError(pub(super) StatusCode, pub(super) String);
 

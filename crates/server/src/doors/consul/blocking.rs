@@ -1,12 +1,12 @@
 //! Blocking queries: a read with `index=N` waits until its response differs from the one at `N`.
 //!
-//! The state only knows when something near the question has last changed: the service, not its
-//! passing instances with one tag. So a reader that is woken makes its response again, and
-//! continues to wait if that is the same. For the time between two waits, the member remembers a
-//! digest of each response by question and index. If it does not know the digest, the client gets
-//! one needless answer. It never misses a change.
+//! The state only tracks changes at a coarse level: per service, for example, and not per set of
+//! passing instances with a given tag. So a reader that is woken renders its response again, and
+//! keeps waiting if the response is unchanged. To cover the time between two requests, the member
+//! caches a digest of each response by query and index. After a cache miss, the client gets one
+//! redundant response. It never misses a change.
 //!
-//! A reader that waits costs a watch of its own keys, and nothing for writes to others.
+//! A waiting reader costs one watch on its own keys, and adds no cost to writes of other keys.
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::sync::Arc;
@@ -36,17 +36,17 @@ const DEFAULT_WAIT: Duration = Duration::from_secs(300);
 const IGNORED_PARAMS: [&str; 9] =
     ["index", "hash", "wait", "stale", "max_stale", "consistent", "cached", "token", "pretty"];
 
-/// What a question has found in the state.
+/// The result of evaluating a query against the state, before it is rendered.
 pub(super) struct QueryResult {
-    /// The index for the client. Two readings with the same one have the same response.
+    /// The index reported to the client. Two results with the same index have the same response.
     pub(super) index: u64,
     /// The response has not changed after this revision.
     pub(super) changed: u64,
-    /// Every change of the response is a change in this span.
+    /// The key span to watch: the response can only change if a key in this span changes.
     pub(super) topic: Span,
     /// Roughly the size of the response.
     pub(super) bytes: usize,
-    /// Makes the response, away from the driver.
+    /// Renders the response. Runs outside the driver.
     pub(super) render: Box<dyn FnOnce() -> Result<Payload, ConsulError> + Send>,
 }
 
@@ -69,18 +69,18 @@ type ReadFn = Arc<dyn Fn(&View<'_>) -> Result<QueryResult, ConsulError> + Send +
 
 pub(super) struct BlockingQuery {
     read: ReadFn,
-    /// Whether its cost is independent of the size of the state.
+    /// Whether the query's cost is independent of the size of the state.
     pub(super) is_light: bool,
-    /// The index that the client has.
+    /// The index that the client sent, or 0.
     pub(super) client_index: u64,
 }
 
-/// A reading with its response.
+/// A query result with its rendered response.
 struct RenderedResult {
     index: u64,
     changed: u64,
     topic: Span,
-    /// The newest revision at the time.
+    /// The revision of the state when the query was evaluated.
     revision: u64,
     page: Payload,
 }
@@ -95,7 +95,8 @@ impl Call {
         Ok(BlockingQuery { read: Arc::new(read), is_light: false, client_index })
     }
 
-    /// Answers a read, at once or when there is news.
+    /// Runs a read. Responds at once, or for a blocking query when the result changes or the wait
+    /// times out.
     pub(super) async fn run_query(&self, query: BlockingQuery) -> HandlerResult {
         let (is_stale, client_index) = (self.is_stale()?, query.client_index);
         let wait = self.params.duration("wait")?.filter(|wait| !wait.is_zero()).unwrap_or(DEFAULT_WAIT);
@@ -126,7 +127,7 @@ impl Call {
         loop {
             let RenderedResult { topic, revision, .. } = { current };
             let timed_out = self.wait(&mut watch, topic, Revision(revision), until, is_stale).await?;
-            // The state only moves forward, so after the first read the local one is as good.
+            // The state only moves forward, so after the first read a stale read is sufficient.
             current = self.evaluate(&query, true).await?;
             let has_changed = digest(&current.page) != before;
             if has_changed || timed_out {
@@ -139,13 +140,13 @@ impl Call {
         }
     }
 
-    /// Adds up to a sixteenth, so that many readers do not return together.
+    /// Caps the wait and adds up to 1/16 of jitter, so that many readers do not time out together.
     fn jittered_wait(&self, wait: Duration) -> Duration {
         let wait = wait.min(self.api.max_wait / 17 * 16);
         wait + wait / 16 / 256 * (getrandom::u32().unwrap_or(0) % 256)
     }
 
-    /// Waits until the topic may have changed after a revision. Returns true if the time is over.
+    /// Waits until the topic may have changed after the revision `after`. Returns true on timeout.
     async fn wait(
         &self,
         watch: &mut Option<(Span, ResponseReceiver)>,
@@ -157,7 +158,8 @@ impl Call {
         if watch.as_ref().is_none_or(|(watched, _)| *watched != topic) {
             let receiver = ResponseReceiver::new(None);
             let (queue, span) = (receiver.queue().clone(), topic.clone());
-            // It only wakes the reader. Each read checks the rights.
+            // The watch only wakes the reader, so it can run as the member. Each read checks the
+            // caller's permissions.
             let (principal, from) = (Principal::Member, Revision(0));
             let begin = WatchRequest {
                 queue,
@@ -210,8 +212,8 @@ impl Call {
         Ok(RenderedResult { index, changed, topic, revision, page: self.render(bytes, render).await? })
     }
 
-    /// Makes a response of about this size. A large one is made on another thread, if there is
-    /// memory for it.
+    /// Renders a response of about `bytes`. A large response is charged to the memory budget and
+    /// rendered on another thread.
     pub(super) async fn render(
         &self,
         bytes: usize,
@@ -224,7 +226,7 @@ impl Call {
         Box::pin(offload(render)).await.ok_or_else(|| ConsulError::internal("the response could not be made"))?
     }
 
-    /// Identifies the question of this call together with an index.
+    /// The digest cache key for this request's query at `index`.
     fn query_key(&self, index: u64) -> u64 {
         let params: Vec<_> =
             self.params.0.iter().filter(|(name, _)| !IGNORED_PARAMS.contains(&name.as_str())).collect();
@@ -232,7 +234,8 @@ impl Call {
     }
 
     fn with_index(&self, index: u64, current: RenderedResult, is_stale: bool) -> Response<Body> {
-        // The index of a single key moves only with its response.
+        // A single key's index changes only when its response does, so its digest need not be
+        // cached.
         if current.topic.end.is_some() || self.path != "kv/" || current.changed != index {
             self.api.cache_digest(self.query_key(index), digest(&current.page));
         }

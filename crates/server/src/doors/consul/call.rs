@@ -1,4 +1,4 @@
-//! One request of a client of Consul: its parameters, and the ways to answer it.
+//! A request to the Consul API: its parameters, and helpers to read, write and respond.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ pub(super) type HandlerResult = Result<Response<Body>, ConsulError>;
 
 pub(super) struct Call {
     pub(super) api: Arc<ConsulApi>,
-    /// Acts with the rights of the caller.
+    /// The context for reads and writes, with the caller's permissions.
     pub(super) context: Context,
     /// The path of the endpoint, and the name after it.
     pub(super) path: &'static str,
@@ -30,12 +30,12 @@ pub(super) struct Call {
     /// The node of the `tenure agent` that has forwarded the request.
     pub(super) agent: Option<Box<str>>,
     pub(super) budget: Arc<ConnectionBudget>,
-    /// The memory of the body.
+    /// The memory permit for the body.
     pub(super) _permit: Option<MemoryPermit>,
 }
 
 impl Call {
-    /// The node whose agent the caller talks to.
+    /// The node name of the agent that the caller is connected to.
     pub(super) fn node(&self) -> Box<str> {
         self.agent.as_ref().unwrap_or(&self.api.node.name).clone()
     }
@@ -53,7 +53,7 @@ impl Call {
         Fields::of(self.json()?)
     }
 
-    /// An empty body is `null`.
+    /// Parses the body as JSON. An empty body is `null`.
     pub(super) fn json(&self) -> Result<Value, ConsulError> {
         if self.body.is_empty() {
             return Ok(Value::Null);
@@ -66,7 +66,7 @@ impl Call {
         Filter::parse(self.params.get("filter").unwrap_or_default())
     }
 
-    /// Whether the member may answer from its own state, which may be old.
+    /// Whether the request allows a stale read from this member's local state.
     pub(super) fn is_stale(&self) -> Result<bool, ConsulError> {
         let is_stale = self.params.has("stale") || self.params.has("max_stale");
         if is_stale && self.params.has("consistent") {
@@ -76,7 +76,7 @@ impl Call {
         Ok(is_stale && max_age_ms.is_none_or(|max| self.context.identity.contact().age_ms() <= max))
     }
 
-    /// Reads the state. A read whose cost depends on the state `is_heavy`.
+    /// Reads the state. Set `is_heavy` if the cost of the read grows with the size of the state.
     pub(super) async fn query<T: Send + 'static>(
         &self,
         (is_stale, is_heavy): (bool, bool),
@@ -100,7 +100,7 @@ impl Call {
         self.write_all(ConsulWrite::of(op)).await
     }
 
-    /// Answers with JSON.
+    /// Responds with JSON.
     pub(super) fn reply(&self, value: &Value) -> HandlerResult {
         Ok(self.respond(Payload::json(value)))
     }
@@ -180,7 +180,7 @@ impl Params {
         self.get(name).filter(|text| !text.is_empty()).map(|text| super::fields::duration(name, text)).transpose()
     }
 
-    /// A switch without a value is on.
+    /// Parses a boolean parameter. A parameter without a value is true.
     pub(super) fn flag(&self, name: &str) -> Result<bool, ConsulError> {
         match self.get(name).map(str::to_ascii_lowercase).as_deref() {
             None | Some("0" | "f" | "false") => Ok(false),

@@ -16,7 +16,7 @@ use super::catalog_json;
 use super::filter::Filter;
 use crate::core::handle::View;
 
-/// Roughly the memory that a node, a service or a check takes while it is shown.
+/// Roughly the memory needed to render one node, service or check.
 const ROW_BYTES: usize = 2 << 10;
 
 pub(super) async fn register(call: &Call) -> HandlerResult {
@@ -37,7 +37,7 @@ pub(super) async fn deregister(call: &Call) -> HandlerResult {
     call.reply(&json!(true))
 }
 
-/// Removes a service, or else a check, or else the node.
+/// The operation that removes the service if one is given, otherwise the check, otherwise the node.
 pub(super) fn removal(node: Box<str>, service: Box<str>, check: Box<str>) -> ConsulOp {
     let verb = CatalogVerb::Delete(None);
     match (service.is_empty(), check.is_empty()) {
@@ -54,7 +54,7 @@ pub(super) async fn datacenters(call: &Call) -> HandlerResult {
     call.reply(&json!([*call.api.datacenter]))
 }
 
-/// What a reader selects, and what is needed to show it.
+/// The filters of a catalog query, and the datacenter name needed to render its results.
 struct Selection {
     filter: Filter,
     node_meta: Vec<(String, String)>,
@@ -98,7 +98,7 @@ pub(super) fn any_change(machine: &Machine) -> (u64, Span) {
 
 type RenderInstances = fn(&Selection, Vec<ServiceEntry>) -> Result<Value, ConsulError>;
 
-/// Answers with the instances of the service in the path, in the order of nodes and ids.
+/// Responds with the instances of the service in the path, sorted by node and id.
 async fn by_service(call: &Call, render: RenderInstances) -> HandlerResult {
     let (name, selection) = (call.required_name("service name")?, Selection::of(call)?);
     let query = call.blocking_query(move |View { machine, asker, .. }| {
@@ -144,7 +144,8 @@ pub(super) async fn checks_of_service(call: &Call) -> HandlerResult {
 
 // ---- By node ----
 
-/// Answers with all nodes or with one. `count_rows` counts the rows that `render` makes of a node.
+/// Responds with all nodes, or only one. `count_rows` counts the rows that `render` produces for a
+/// node.
 async fn by_node(
     call: &Call,
     only: Option<Arc<str>>,
@@ -227,7 +228,7 @@ async fn checks(call: &Call, node: Option<Arc<str>>, status: Option<Health>) -> 
     by_node(call, node, |one| one.checks.len(), render).await
 }
 
-/// An object of rows, each under the text of one of its fields.
+/// Converts rows to a JSON object, keyed by each row's value of `field`.
 pub(super) fn by_field(rows: Vec<Value>, field: &str) -> Value {
     rows.into_iter().map(|row| (row[field].as_str().unwrap_or_default().to_owned(), row)).collect::<Map<_, _>>().into()
 }

@@ -1,4 +1,4 @@
-//! Nodes, services and checks in Consul's JSON: how they are read, and how they are shown.
+//! Parses and renders nodes, services and checks in Consul's JSON format.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use tenure_machine::{Health, ServiceEntry};
 use super::api::ConsulError;
 use super::fields::{Fields, duration_text, is_blank};
 
-/// Consul's limit. Longer texts are cut.
+/// Consul's limit on the output of a check. Longer output is truncated.
 const OUTPUT_BYTES_MAX: usize = 4 << 10;
 const META_MAX: usize = 64;
-/// Fields of a service that are only kept.
+/// Service fields that are stored and returned, but not interpreted.
 const SERVICE_DETAILS: [&str; 3] = ["Locality", "Proxy", "Connect"];
 /// The durations in the definition of a check, and its other fields.
 pub(super) const DEFINITION_DURATIONS: [&str; 3] = ["Interval", "Timeout", "DeregisterCriticalServiceAfter"];
@@ -38,7 +38,7 @@ pub(super) fn read_node(fields: &mut Fields, meta: &str) -> Result<NodeSpec, Con
     Ok(NodeSpec { name, id, address, details })
 }
 
-/// The shape of a service differs between an agent's registration and the catalog.
+/// The JSON format of a service, which differs between the agent endpoints and the catalog.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum ServiceFormat {
     Agent,
@@ -92,7 +92,7 @@ pub(super) fn read_service(fields: &mut Fields, format: ServiceFormat) -> Result
     })
 }
 
-/// A check that Tenure does not run: another program reports its status.
+/// Parses a catalog check. Tenure does not run it: another program reports its status.
 pub(super) fn read_check(fields: &mut Fields) -> Result<(CheckSpec, CheckResult), ConsulError> {
     let (name, id) = (fields.text("Name")?, fields.name("CheckID")?);
     let id = if id.is_empty() { super::fields::check_name("Name", &name).map(|()| name.clone())? } else { id };
@@ -153,7 +153,7 @@ pub(super) fn read_registration(mut fields: Fields) -> Result<Vec<ConsulOp>, Con
     Ok(ops)
 }
 
-/// Refuses ids that the agent keeps for itself.
+/// Rejects check ids that are reserved for the agent.
 pub(super) fn check_own_id(id: &str) -> Result<(), ConsulError> {
     if id == SERF_CHECK {
         Err(ConsulError::bad_request(format!("Invalid check ID: {SERF_CHECK} is the agent's own")))
@@ -162,7 +162,7 @@ pub(super) fn check_own_id(id: &str) -> Result<(), ConsulError> {
     }
 }
 
-/// The text of an object with the fields that are set.
+/// Serializes the non-empty fields as a JSON object. Returns an empty string if there are none.
 pub(super) fn details<'a>(fields: impl IntoIterator<Item = (&'a str, Value)>) -> Box<str> {
     let set = fields.into_iter().filter(|(_, value)| !is_blank(value));
     let set: Map<_, _> = set.map(|(name, value)| (name.to_owned(), value)).collect();
@@ -173,9 +173,9 @@ pub(super) fn millis(duration: Duration) -> u64 {
     duration.as_nanos().div_ceil(1_000_000) as u64
 }
 
-// ---- Showing ----
+// ---- Rendering ----
 
-/// Adds what [`details`] has kept.
+/// Merges the fields that [`details`] has stored into a JSON object.
 pub(super) fn with_details(mut rendered: Value, details: &str) -> Value {
     if let (Value::Object(rendered), Ok(Value::Object(details))) = (&mut rendered, details.parse()) {
         rendered.extend(details);
@@ -248,7 +248,7 @@ pub(super) fn check(check: &CatalogCheck) -> Value {
         "Interval": "", "Timeout": "", "Definition": {}, "CreateIndex": check.created.0, "ModifyIndex": check.modified.0,
     });
     let mut rendered = with_details(rendered, details);
-    // Its headers may contain secrets.
+    // Never return the probe definition: its headers may contain secrets.
     rendered.as_object_mut().map(|rendered| rendered.remove("Probe"));
     rendered
 }

@@ -5,11 +5,11 @@
 //! | `[TAG.]NAME.service[.DC].consul`, `_NAME._TAG.service[.DC].consul` | A, AAAA, SRV |
 //! | `NODE.node[.DC].consul`, `HEX.addr[.DC].consul` | A, AAAA |
 //!
-//! Answers come from this member's own state, so they continue during an election. Nothing may be
-//! cached, not even that a name does not exist.
+//! Responses come from this member's local state, so DNS keeps working during an election. All TTLs
+//! are zero, including the negative caching TTL.
 //!
-//! The sender of a datagram can be forged. So a public address gets at most twice the bytes of its
-//! question, and must use TCP for more.
+//! The source address of a datagram can be spoofed. To prevent amplification attacks, a public
+//! address gets at most twice the size of its query, and must use TCP for more.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -35,23 +35,23 @@ use crate::{Context, StartError, advertise};
 
 const HEADER_BYTES: usize = 12;
 const QUESTION_MAX: usize = 1 << 10;
-/// The limits of a datagram without EDNS: its bytes, and its records as in Consul.
+/// The limits of a UDP response without EDNS: its size, and its number of records as in Consul.
 const PLAIN_BYTES: usize = 512;
 const PLAIN_RECORDS: usize = 3;
 /// The most that a datagram can carry.
 const DATAGRAM_MAX: usize = 65_000;
-/// Questions that are answered at the same time, and open connections.
+/// The maximum numbers of concurrent UDP queries and of open TCP connections.
 const QUESTIONS_MAX: usize = 4_096;
 const CONNECTIONS_MAX: usize = 512;
 const IDLE: Duration = Duration::from_secs(10);
 /// With port 0, how many ports are tried to find one whose number is also free for UDP.
 const PORTS_MAX: usize = 100;
 
-/// How a question has arrived.
+/// The transport over which a query arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
     Tcp,
-    /// From this machine, or from a private network.
+    /// UDP from this machine or from a private network.
     PrivateUdp,
     PublicUdp,
 }
@@ -61,7 +61,7 @@ impl Transport {
 
     fn of_datagram(from: IpAddr) -> Self {
         let is_private = match from.to_canonical() {
-            // The last range is for carriers, and for overlay networks.
+            // The last range is 100.64.0.0/10, used for carrier-grade NAT and overlay networks.
             IpAddr::V4(ip) => ip.is_loopback() || ip.is_private() || ip.is_link_local() || ip.to_bits() >> 22 == 0x191,
             IpAddr::V6(ip) => ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local(),
         };
@@ -69,10 +69,10 @@ impl Transport {
     }
 }
 
-/// Answers a well-formed question. `None` becomes SERVFAIL.
+/// Resolves a well-formed query. `None` becomes SERVFAIL.
 pub type Resolver = Arc<dyn Fn(Bytes, Transport) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
 
-/// The same port for UDP and TCP.
+/// A UDP socket and a TCP listener on the same port.
 pub struct DnsListener {
     udp: Arc<UdpSocket>,
     tcp: TcpListener,
@@ -91,7 +91,7 @@ impl DnsListener {
         mut bind_udp: impl FnMut(SocketAddr) -> F,
     ) -> Result<Self, StartError> {
         const FLAG: &str = "--dns";
-        // These stay open, so that the system does not choose them again.
+        // Rejected listeners stay open, so that the OS does not pick their ports again.
         let mut rejected = Vec::new();
         let (udp, tcp, address) = loop {
             let tcp = advertise::listen(wanted, FLAG)?;
@@ -105,12 +105,13 @@ impl DnsListener {
                 Err(_) => return Err(StartError::AddressInUse { address, flag: FLAG }),
             }
         };
-        // Bursts are lost with the default. The system may grant less.
+        // The default receive buffer drops packets during bursts. The OS may grant less than
+        // requested.
         let _ = socket2::SockRef::from(&udp).set_recv_buffer_size(4 << 20);
         Ok(Self { udp: Arc::new(udp), tcp, address })
     }
 
-    /// Answers questions until this future is dropped.
+    /// Serves queries until this future is dropped.
     pub fn serve(self, resolver: Resolver) -> BoxFuture<'static, ()> {
         futures_util::future::join(serve_udp(self.udp, resolver.clone()), serve_tcp(self.tcp, resolver))
             .map(drop)
@@ -122,7 +123,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, resolver: Resolver) {
     let (permits, mut buffer) = (Arc::new(Semaphore::new(QUESTIONS_MAX)), [0; QUESTION_MAX]);
     loop {
         let Ok((len, from)) = socket.recv_from(&mut buffer).await else { continue };
-        // The client asks again.
+        // Under overload, drop the query: the client will retry.
         let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
         let (socket, resolver, question) = (socket.clone(), resolver.clone(), Bytes::copy_from_slice(&buffer[..len]));
         tokio::spawn(async move {
@@ -150,7 +151,7 @@ async fn serve_tcp(listener: TcpListener, resolver: Resolver) {
     }
 }
 
-/// One question of a connection. `None` ends the connection.
+/// Serves one query on a TCP connection. `None` closes the connection.
 async fn serve_one(stream: &mut TcpStream, resolver: &Resolver) -> Option<()> {
     let len = usize::from(stream.read_u16().await.ok()?);
     let mut question = (len <= QUESTION_MAX).then(|| vec![0; len])?;
@@ -160,7 +161,7 @@ async fn serve_one(stream: &mut TcpStream, resolver: &Resolver) -> Option<()> {
 }
 
 async fn resolve(resolver: &Resolver, message: Bytes, transport: Transport) -> Option<Bytes> {
-    // Answering a response could start a loop between two servers.
+    // Replying to a response could start a loop between two servers.
     let is_question = message.len() >= HEADER_BYTES && message[2] & 0x80 == 0;
     let mut failure = match is_question.then(|| parse(&message))? {
         Some(question) => match resolver(message.clone(), transport).await {
@@ -173,8 +174,8 @@ async fn resolve(resolver: &Resolver, message: Bytes, transport: Transport) -> O
     failure.build_bytes_vec().ok().map(Into::into)
 }
 
-/// Accepts one question without compression, and at most the record of EDNS. So the parser never
-/// follows a pointer or reads another kind of record for a stranger.
+/// Accepts only one uncompressed question and an optional EDNS record. So untrusted input never
+/// makes the parser follow a pointer or decode other record types.
 fn parse(message: &[u8]) -> Option<Packet<'_>> {
     let [0, 1, 0, 0, 0, 0, 0, extras @ 0..=1] = *message.get(4..HEADER_BYTES)? else { return None };
     let mut at = HEADER_BYTES;
@@ -199,7 +200,7 @@ fn reply_to<'a>(question: &Packet<'a>, code: RCODE) -> Packet<'a> {
 
 // ---- Names ----
 
-/// What a name in the domain asks for.
+/// What a queried name in the `consul` domain refers to.
 #[derive(Clone, Debug, PartialEq)]
 enum LookupTarget {
     Service {
@@ -208,7 +209,7 @@ enum LookupTarget {
     },
     Node(String),
     Address(IpAddr),
-    /// The domain, or a name on the way to others. It exists, but has no address.
+    /// The domain itself, or an empty non-terminal: the name exists, but has no address.
     Inner,
     Unknown,
 }
@@ -238,12 +239,12 @@ fn lookup_target(labels: &[&str], datacenter: &str) -> LookupTarget {
     }
 }
 
-/// Where a name leads.
+/// An address that a name resolves to.
 #[derive(Default)]
 struct ResolvedHost {
     /// An IP address, or the name of a host.
     address: String,
-    /// Its node, if it has that node's address.
+    /// The instance's node, if the instance uses that node's address.
     node: Option<Box<str>>,
     port: u16,
     weight: u16,
@@ -277,10 +278,11 @@ fn targets(
     targets.collect()
 }
 
-// ---- Answers ----
+// ---- Responses ----
 
 impl ConsulApi {
-    /// Answers with the rights of the member: a question cannot name a user.
+    /// Returns a resolver that reads with the member's permissions, because DNS queries carry no
+    /// credentials.
     pub(crate) fn resolver(self: Arc<Self>) -> Resolver {
         let context = Arc::new(self.context.clone().into_member());
         Arc::new(move |message, transport| {
@@ -324,7 +326,8 @@ impl ConsulApi {
         }
         let offered = question.opt().map_or(0, |opt| usize::from(opt.udp_packet_size)).clamp(PLAIN_BYTES, DATAGRAM_MAX);
         if transport != Transport::Tcp && question.opt().is_none() && reply.answers.len() > PLAIN_RECORDS {
-            // Any three addresses do. A client of SRV records wants all instances, and uses TCP.
+            // Any three addresses are enough. An SRV client wants all instances, so make it retry
+            // over TCP.
             if is_srv {
                 reply.set_flags(PacketFlag::TRUNCATION);
             }
@@ -337,7 +340,8 @@ impl ConsulApi {
         }
     }
 
-    /// An SRV record names a host, so an address gets a name in the domain.
+    /// Adds an SRV record. Its target must be a host name, so an IP address gets a synthetic name
+    /// in the domain.
     fn add_service_record<'a>(&self, reply: &mut Packet<'a>, name: &Name<'a>, target: &ResolvedHost) {
         let (ip, datacenter) = (target.address.parse::<IpAddr>().ok(), &self.datacenter);
         let of_node = target.node.as_ref().and_then(|node| host_name(&format!("{node}.node.{datacenter}.consul")));
@@ -354,7 +358,7 @@ impl ConsulApi {
     }
 }
 
-/// A question that `tenure agent` has received.
+/// Resolves a DNS query that `tenure agent` has forwarded.
 pub(super) async fn forwarded(call: &Call) -> HandlerResult {
     let transport = Transport::ALL.get(call.params.number("transport")?.unwrap_or(0) as usize);
     let transport = *transport.ok_or_else(|| ConsulError::bad_request("unknown transport"))?;
@@ -365,7 +369,8 @@ pub(super) async fn forwarded(call: &Call) -> HandlerResult {
     )))
 }
 
-/// A host name is only returned without any address, because a CNAME must be alone.
+/// Adds A and AAAA records. Falls back to a CNAME only if no target has an IP address, because a
+/// CNAME cannot coexist with other records.
 fn add_addresses<'a>(reply: &mut Packet<'a>, name: &Name<'a>, kind: QTYPE, targets: &[ResolvedHost]) {
     let mut known = std::collections::HashSet::new();
     let addresses =
@@ -396,7 +401,7 @@ fn address_data(ip: IpAddr) -> RData<'static> {
     }
 }
 
-/// Its `minimum` is how long a cache may remember that there was no record.
+/// The SOA record of the domain. Its `minimum` field is the negative caching TTL.
 fn authority() -> ResourceRecord<'static> {
     let (mname, rname) = (Name::new_unchecked("ns.consul"), Name::new_unchecked("hostmaster.consul"));
     let soa = SOA { mname, rname, serial: 1, refresh: 3_600, retry: 600, expire: 86_400, minimum: 0 };
@@ -411,7 +416,8 @@ fn shuffle(targets: &mut [ResolvedHost]) {
     }
 }
 
-/// Keeps the first answers, and the addresses that they name, each once.
+/// Keeps the first `count` records of the answer section, and one additional address record for
+/// each host that they name.
 fn truncate_records(reply: &mut Packet<'_>, count: usize) {
     reply.answers.truncate(count);
     let hosts = reply
@@ -422,8 +428,8 @@ fn truncate_records(reply: &mut Packet<'_>, count: usize) {
     reply.additional_records.retain(|address| hosts.remove(&address.name.to_string()));
 }
 
-/// Encodes a reply within a limit. Additional records go first. If answers must go too, the reply
-/// is marked as truncated.
+/// Encodes a reply in at most `limit` bytes. Additional records are dropped first. If records of
+/// the answer section must be dropped too, the reply is marked as truncated.
 fn encode_within(mut reply: Packet<'_>, limit: usize) -> Option<Bytes> {
     // No record is shorter than 16 bytes.
     let mut count = reply.answers.len().min(limit / 16);
@@ -474,7 +480,8 @@ mod tests {
         let mut taken = Vec::new();
         let bind_udp = |address| {
             if taken.len() < 3 {
-                // This fails only if another process has taken the port, which is just as good.
+                // The bind fails only if another process has taken the port, which also serves the
+                // test.
                 taken.push((address, std::net::UdpSocket::bind(address)));
             }
             UdpSocket::bind(address)
@@ -484,7 +491,7 @@ mod tests {
         assert_eq!([port.udp.local_addr().unwrap(), port.tcp.local_addr().unwrap()], [port.address; 2]);
     }
 
-    /// A panic would end the member.
+    /// A panic in the parser would crash the member.
     #[test]
     fn mutated_queries_never_panic_the_parser() {
         let question = b"\0\x07\x01\0\0\x01\0\0\0\0\0\x01\x03web\x06consul\0\0\x21\0\x01\0\0\x29\x10\0\0\0\0\0\0\x06\0\x0a\0\x02ab";

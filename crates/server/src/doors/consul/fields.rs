@@ -13,7 +13,7 @@ use super::api::ConsulError;
 /// The limit of names and ids.
 const NAME_BYTES_MAX: usize = 255;
 
-/// The fields of an object that were not taken yet, each with its name as it was written.
+/// The fields of a JSON object that have not been consumed yet, each with its original spelling.
 #[derive(Default)]
 pub(super) struct Fields(BTreeMap<String, (String, Value)>);
 
@@ -28,7 +28,7 @@ impl Fields {
         Ok(Self(given.map(|(name, value)| (normalize(&name), (name, value))).collect()))
     }
 
-    /// `Null` if it is missing.
+    /// Removes and returns a field, or `Null` if it is missing.
     pub(super) fn take(&mut self, name: &str) -> Value {
         self.0.remove(&normalize(name)).map_or(Value::Null, |(_, value)| value)
     }
@@ -37,7 +37,7 @@ impl Fields {
         self.0.contains_key(&normalize(name))
     }
 
-    /// Whether it has no field, or only empty ones.
+    /// Whether the object has no fields, or only empty ones.
     pub(super) fn is_blank(&self) -> bool {
         self.0.values().all(|(_, value)| is_blank(value))
     }
@@ -100,7 +100,8 @@ impl Fields {
         self.typed(name, "a list of objects", |value| list(value)?.into_iter().map(|it| Self::of(it).ok()).collect())
     }
 
-    /// A text such as `10s`, or nanoseconds. Zero if it is missing.
+    /// Reads a duration: a string such as `10s`, or a number of nanoseconds. Zero if the field is
+    /// missing.
     pub(super) fn duration(&mut self, name: &str) -> Result<Duration, ConsulError> {
         match self.take(name) {
             Value::Null => Ok(Duration::ZERO),
@@ -110,12 +111,12 @@ impl Fields {
         }
     }
 
-    /// The fields that are left, with their names as they were written.
+    /// The unconsumed fields, with their original spelling.
     pub(super) fn into_rest(self) -> impl Iterator<Item = (String, Value)> {
         self.0.into_values()
     }
 
-    /// Refuses the fields that are left, except these.
+    /// Fails if any field is unconsumed, except those in `ignored`.
     pub(super) fn finish(mut self, ignored: &[&str]) -> Result<(), ConsulError> {
         ignored.iter().for_each(|name| drop(self.take(name)));
         let Some((name, _)) = self.into_rest().next() else { return Ok(()) };
@@ -156,7 +157,7 @@ pub(super) fn check_name(field: &str, name: &str) -> Result<(), ConsulError> {
     }
 }
 
-/// Parses a duration of Go, such as `1m30s` or `1.5h`.
+/// Parses a duration in Go's syntax, such as `1m30s` or `1.5h`.
 pub(super) fn duration(field: &str, text: &str) -> Result<Duration, ConsulError> {
     let parse = |mut rest: &str| {
         let mut nanos = 0.0;

@@ -16,10 +16,10 @@ use crate::schema::Regex;
 /// Limits the work for each row, and the depth of the parser.
 const TOKENS_MAX: usize = 512;
 
-/// Fields that answers leave out when they are empty.
+/// Fields that responses omit when they are empty.
 const OPTIONAL: [&str; 6] = ["Kind", "SocketPath", "TaggedAddresses", "Locality", "Proxy", "Connect"];
 
-/// An empty filter keeps everything. Clones share it.
+/// A parsed filter. An empty filter matches every row. Clones share the expression.
 #[derive(Clone)]
 pub(super) struct Filter(Option<Arc<Expression>>);
 
@@ -84,7 +84,8 @@ impl Expression {
     }
 }
 
-/// Applies `test` to what a selector names. A map may lack any key, but a structure may not.
+/// Applies `test` to the field that `selector` names. A missing key is allowed in a map, but is an
+/// error in a struct.
 fn select(
     value: &Value,
     selector: &[String],
@@ -221,7 +222,7 @@ impl Parser {
         Ok(Expression::Match { selector, test, is_negated })
     }
 
-    /// Continues after the first word of `a.b["c d"].e`.
+    /// Parses the rest of a selector such as `a.b["c d"].e`, given its first word.
     fn selector(&mut self, head: &str) -> Result<Vec<String>, String> {
         let mut selector: Vec<String> = head.split('.').map(Into::into).collect();
         while self.sign('[') {

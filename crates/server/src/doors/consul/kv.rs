@@ -22,10 +22,10 @@ use crate::core::handle::View;
 /// Consul's limits.
 pub(super) const VALUE_MAX: usize = 512 << 10;
 const OPS_MAX: usize = 128;
-/// Consul has none.
+/// Tenure's own limit: Consul does not limit the length of keys.
 const KEY_MAX: usize = 16 << 10;
 
-/// Stands for an id that is not a UUID. No session has it.
+/// A placeholder for a session id that is not a UUID. It matches no session.
 pub(super) const UNKNOWN_SESSION: Uuid = Uuid { bytes: [0; 16] };
 
 /// What a GET returns.
@@ -34,7 +34,7 @@ enum ReadMode {
     One,
     Raw,
     Tree,
-    /// Only names, each up to this separator.
+    /// Only key names, each cut off after this separator.
     Keys(Arc<str>),
     /// The keys of a tree that have changed after this revision, even if they were deleted.
     Changes(u64),
@@ -67,7 +67,7 @@ fn read(view: &View<'_>, key: Arc<str>, mode: ReadMode) -> Result<QueryResult, C
         machine.consul_keys(&key).filter(|pair| machine.can_list(view.asker, Kind::Keys, &pair.key)).cloned().collect()
     };
     let exact = pairs.iter().map(|pair| pair.modified.0).max().unwrap_or(0);
-    // A deletion whose tombstone is gone may have been in this span.
+    // A key in this span may have been deleted and its tombstone purged.
     let forgotten = if is_one && exact > 0 { 0 } else { machine.table_index(TableIndex::REAPED_TOMBSTONES) };
     let index = if exact > 0 && exact >= forgotten { exact } else { machine.revision().0 };
     match mode {
@@ -105,7 +105,7 @@ fn render(pairs: &[Arc<ConsulKey>], prefix: &str, mode: &ReadMode, bytes: usize)
     }
 }
 
-/// A JSON list of about this size.
+/// Builds a JSON array. `bytes` is its estimated size.
 fn list<T>(items: &[T], bytes: usize, write: impl Fn(&mut String, &T)) -> String {
     let mut out = String::with_capacity(bytes + 64);
     for item in items {
@@ -115,7 +115,7 @@ fn list<T>(items: &[T], bytes: usize, write: impl Fn(&mut String, &T)) -> String
     if out.is_empty() { "[]".to_owned() } else { out + "]" }
 }
 
-/// Written directly, because it is on the path of every read.
+/// Writes a key's JSON by hand, because this is on the hot path of every read.
 fn write_pair(out: &mut String, pair: &ConsulKey) {
     use std::fmt::Write as _;
     let ConsulKey { lock_index, flags, created, modified, .. } = pair;
@@ -171,7 +171,7 @@ async fn change(call: &Call, op: KeyOp) -> HandlerResult {
     Ok(call.respond(Payload::new(JSON, if is_done { "true" } else { "false" })))
 }
 
-/// The verb that a parameter chooses.
+/// The verb that the query parameters select. At most one of `verbs` may be given.
 fn one_of(call: &Call, verbs: &[(&str, KeyVerb)]) -> Result<Option<KeyVerb>, ConsulError> {
     let mut given = verbs.iter().filter(|(name, _)| call.params.has(name));
     match (given.next(), given.next()) {
@@ -190,7 +190,8 @@ pub(super) fn key_op(verb: KeyVerb, key: &str) -> Result<KeyOp, ConsulError> {
     }
 }
 
-/// Clients recognize a session that is gone by the first words, and then create a new one.
+/// Parses a session id. Clients recognize a lost session by the prefix "invalid session", and then
+/// create a new one.
 fn session(text: &str) -> Result<Option<Uuid>, ConsulError> {
     let invalid = || ConsulError::internal(format!("invalid session {text:?}: it is not a UUID"));
     (!text.is_empty()).then(|| Uuid::parse(text).ok_or_else(invalid)).transpose()
@@ -331,7 +332,8 @@ fn read_key_op(verb: KeyVerb, mut op: Fields) -> Result<ConsulOp, ConsulError> {
         )));
     }
     let (flags, index) = (op.number("Flags")?, Revision(op.number("Index")?));
-    // These fail like any other operation, so that the response names their index.
+    // An invalid key or session fails like any other operation, so that the response includes the
+    // operation's index.
     let base = if key.is_empty() { Ok(KeyOp::new(verb, "")) } else { key_op(verb, &key) };
     Ok(match (base, session(&op.text("Session")?)) {
         (Ok(base), Ok(session)) => ConsulOp::Key(KeyOp { value: value.into(), flags, index, session, ..base }),

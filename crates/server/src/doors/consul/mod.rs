@@ -1,13 +1,12 @@
-//! Consul's HTTP API and DNS: its clients use Tenure without a change.
+//! Consul's HTTP API and DNS interface, so that Consul clients work with Tenure unchanged.
 //!
 //! What a client can rely on:
 //!
 //! - Reads are linearizable unless they ask for `stale`. Even then, a response is never older than
-//!   the index in its question.
-//! - A wait ends when the response to its own question changes, and for nothing else:
-//!   `blocking.rs`.
-//! - A request waits for an election. What fails then gets status 500, because Go's `Lock` retries
-//!   after no other.
+//!   the index in the request.
+//! - A blocking query returns early only when its own result changes. See `blocking.rs`.
+//! - A request waits for an election to finish. If it still fails, the status is 500, because that
+//!   is the only status on which the Go client's `Lock` retries.
 //!
 //! This file identifies the caller and finds the endpoint. The API is served on a port of its own,
 //! and on Tenure's port to requests with [`AGENT_HEADER`]. `COMPAT.md` lists every path.
@@ -42,15 +41,15 @@ use crate::call::Encoding;
 use crate::doors::http::body::{Body, percent_decode, plain, read_whole};
 use crate::front::ClientInfo;
 
-/// Marks a request of Consul's API on any port. Its value is the node whose agent has forwarded it;
-/// if it is empty, the member itself is the agent.
+/// Marks a request on any port as a Consul API request. The value is the node name of the
+/// forwarding agent, or empty if the member itself acts as the agent.
 pub const AGENT_HEADER: &str = "x-tenure-agent";
 
 type Handler = for<'a> fn(&'a Call) -> BoxFuture<'a, HandlerResult>;
 
 struct Endpoint {
     method: Method,
-    /// After `/v1/`. If it ends with a slash, a name follows.
+    /// The path after `/v1/`. If it ends with a slash, a name follows.
     path: &'static str,
     body_max: usize,
     handler: Handler,
@@ -67,7 +66,7 @@ macro_rules! endpoints {
     };
 }
 
-/// The first match counts.
+/// The routing table. The first matching path wins.
 static ENDPOINTS: &[Endpoint] = endpoints! {
     GET "kv/" => kv::get;
     PUT "kv/", kv::VALUE_MAX => kv::put;
@@ -117,14 +116,15 @@ static ENDPOINTS: &[Endpoint] = endpoints! {
     PUT "agent/check/fail/" => agent::fail;
     PUT "agent/check/update/", 512 << 10 => agent::update;
     GET "agent/connect/ca/roots" => agent::roots;
-    // What `tenure agent` asks for itself.
+    // Internal endpoints for `tenure agent`.
     PUT "tenure/attach" => agent::attach;
     GET "tenure/probes" => agent::probes;
     PUT "tenure/probed/" => agent::report_probe;
     PUT "tenure/dns" => dns::forwarded;
 };
 
-/// The endpoint, and the name at the end of the path. The error is the response.
+/// Finds the endpoint and the name at the end of the path. On failure, returns the response to
+/// send.
 fn endpoint<'a>(method: &Method, path: &'a str) -> Result<(&'static Endpoint, &'a str), Box<Response<Body>>> {
     let name_in = |endpoint: &Endpoint| {
         let name = path.strip_prefix("/v1/")?.strip_prefix(endpoint.path)?;
@@ -156,7 +156,7 @@ pub(crate) async fn serve(api: &Arc<ConsulApi>, request: Request<Body>, peer: Cl
         let names = [format!("/v1/{}{name}", endpoint.path).into()];
         (Arc::new(audit.new_entry(audit_path(endpoint), Some(peer.address), None)), names)
     });
-    // Boxed, so that a reader that waits keeps none of this.
+    // Boxed, so that a blocking query does not keep this future's memory while it waits.
     let reading =
         read_call(api, request, peer, (endpoint, name), audit_entry.as_ref().map(|(entry, _)| entry.clone())).boxed();
     let result = match reading.await {
@@ -213,7 +213,7 @@ async fn read_call(
         audit_entry,
         deadline: None,
     };
-    // As in Consul, everyone may ask for the leader.
+    // As in Consul, anyone may read the `status/` endpoints.
     let need = if endpoint.path.starts_with("status/") { "/tenure.v1.Kv/Get" } else { "/tenure.v1.Sessions/Create" };
     let context = api.context.clone().admit(&caller, need).await.map_err(|unknown| match unknown {
         AuthError::Failed(failure) => ConsulError::from(failure),
@@ -235,7 +235,8 @@ async fn read_call(
     Ok(Box::new(Call { api, context, path: endpoint.path, name, params, body, agent, budget, _permit: permit }))
 }
 
-/// Consul's token as Tenure's `Authorization`. A token with a colon is a user and a password.
+/// Converts a Consul token to an `Authorization` header. A token with a colon is a user name and a
+/// password.
 fn credentials(headers: &HeaderMap, params: &Params) -> HeaderMap {
     use base64::Engine as _;
     let token = headers.get("x-consul-token").and_then(|token| token.to_str().ok()).or(params.get("token"));

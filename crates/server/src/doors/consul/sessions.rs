@@ -29,7 +29,7 @@ pub(super) async fn create(call: &Call) -> HandlerResult {
     let mut fields = call.fields()?;
     let lock_delay = match fields.has("LockDelay").then(|| fields.duration("LockDelay")).transpose()? {
         None => LOCK_DELAY,
-        // Such small numbers are meant as seconds.
+        // Consul interprets values below 1,000 as seconds, not nanoseconds.
         Some(delay) if delay.as_nanos() < 1_000 => delay * 1_000_000_000,
         Some(delay) => delay,
     };
@@ -181,7 +181,8 @@ pub(super) async fn fire(call: &Call) -> HandlerResult {
     call.reply(&render_event(event))
 }
 
-/// As in Consul, the index of this list is not a revision. It follows from the last event's id.
+/// Lists events. As in Consul, the index of the list is not a revision: it is derived from the last
+/// event's id.
 pub(super) async fn events(call: &Call) -> HandlerResult {
     let (name, node) = (call.params.get("name").unwrap_or_default().to_owned(), call.node());
     let known = call.params.number("index").ok().flatten();

@@ -1,12 +1,12 @@
-//! `/v1/snapshot`: keys and external nodes in the file format of Consul, so that either server can
-//! restore what the other has saved.
+//! `/v1/snapshot`: saves and restores keys and external nodes in Consul's file format, so that each
+//! of Consul and Tenure can restore the other's snapshots.
 //!
 //! The file is a compressed tar archive. Its `state.bin` has a header, and then records: each is a
 //! byte for its kind and a MessagePack value.
 //!
-//! A restore is a series of ordinary writes. So the index moves forward, readers that wait are
-//! woken, and a restore that fails midway can be repeated. It never takes a lock from its holder,
-//! and never gives one to a session of the past.
+//! A restore is a series of ordinary writes. So the index moves forward, blocking queries are
+//! woken, and a restore that fails midway can be repeated. A restore never takes a lock away from
+//! its holder, and never restores a lock for a session in the snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _};
@@ -32,13 +32,13 @@ use crate::core::handle::View;
 use crate::limits::memory_budget::MemoryUse;
 use crate::limits::offload::offload;
 
-/// The limits of a file, and of what it unpacks to.
+/// The size limits of a snapshot file, compressed and uncompressed.
 pub(super) const FILE_MAX: usize = 128 << 20;
 const STATE_MAX: u64 = 512 << 20;
-/// The kinds of records.
+/// The record types in `state.bin`.
 const REGISTRATION: u8 = 0;
 const KEY: u8 = 2;
-/// A restore writes about this much at once.
+/// The approximate size of each write during a restore.
 const BATCH_BYTES: usize = 256 << 10;
 
 /// The live keys, and the nodes without an agent.
@@ -150,7 +150,7 @@ pub(super) async fn restore(call: &Call) -> HandlerResult {
     Ok(call.respond(Payload::empty(StatusCode::OK)))
 }
 
-/// The state in a file whose checksums are right.
+/// Extracts `state.bin` from a snapshot file and verifies its checksum.
 fn unpack(file: &[u8]) -> io::Result<Vec<u8>> {
     let mut files = BTreeMap::new();
     for entry in tar::Archive::new(GzDecoder::new(file).take(STATE_MAX)).entries()? {
@@ -166,7 +166,7 @@ fn unpack(file: &[u8]) -> io::Result<Vec<u8>> {
     if is_intact { Ok(state) } else { Err(io::Error::other("its checksum is wrong")) }
 }
 
-/// The operations that write the keys and external nodes of a state.
+/// Converts the contents of `state.bin` to operations that write its keys and external nodes.
 fn read_state(mut state: &[u8]) -> Result<Vec<ConsulOp>, ConsulError> {
     let next = |state: &mut &[u8]| {
         let value = rmpv::decode::read_value_with_max_depth(state, 64);
@@ -194,7 +194,8 @@ fn read_state(mut state: &[u8]) -> Result<Vec<ConsulOp>, ConsulError> {
     Ok(ops)
 }
 
-/// Adds the removal of everything that exists now and that `ops` do not write.
+/// Prepends operations that delete the current keys and catalog entries that `ops` do not write.
+/// Locked keys are kept.
 fn with_removals(ops: Vec<ConsulOp>, pairs: &[Arc<ConsulKey>], nodes: &[NodeEntry]) -> Vec<ConsulOp> {
     let (mut keys, mut catalog) = (BTreeSet::new(), BTreeSet::new());
     for op in &ops {
@@ -220,7 +221,7 @@ fn with_removals(ops: Vec<ConsulOp>, pairs: &[Arc<ConsulKey>], nodes: &[NodeEntr
     all
 }
 
-/// Fields that are `null` are left out.
+/// Converts JSON to MessagePack, omitting `null` fields.
 fn json_to_msgpack(value: Value) -> Packed {
     match value {
         Value::Null => Packed::Nil,

@@ -1,10 +1,10 @@
 //! etcd's Auth service, for the users and roles of the cluster.
 //!
-//! Users and roles are shared with the native API. A role may also have rights for native objects.
-//! This service neither shows nor changes those.
+//! Users and roles are shared with the native API. A role may also have permissions for native
+//! objects, which this service neither lists nor changes.
 //!
-//! Unlike in etcd, a change of one user does not end the tokens of others, and no request fails
-//! because users have changed meanwhile.
+//! Unlike in etcd, changing one user does not invalidate the tokens of other users, and no request
+//! fails because users changed while it ran.
 
 use tenure_machine::{
     AccessMode, Kind, NamespaceId, Op, Query, QueryReply, ROOT, Rejection, Revision, RuleError, RuleErrorCode, Txn,
@@ -44,10 +44,10 @@ pub(crate) fn mount(router: &mut Router, context: &Context) {
 
 type Header = Option<pb::ResponseHeader>;
 
-/// bcrypt ignores all further bytes.
+/// The maximum password length in bytes. bcrypt ignores anything beyond it.
 const PASSWORD_MAX: usize = 72;
 
-/// Changes users or roles. `etcd_error` returns etcd's error for a refusal, if it has one.
+/// Changes users or roles. `etcd_error` maps a refusal to the matching etcd error, if one exists.
 async fn change(
     context: &Context,
     call: impl Into<Op>,
@@ -69,7 +69,7 @@ fn not_found_error(refusal: &RuleError) -> Option<EtcdError> {
     match refusal.code {
         RuleErrorCode::NotFound if is_role => Some(refusals::ROLE_NOT_FOUND),
         RuleErrorCode::NotFound => Some(refusals::USER_NOT_FOUND),
-        // The change would take something from `root` that it needs while access control is on.
+        // The change would remove a user or role that `root` needs while access control is on.
         RuleErrorCode::Conflict if refusal.facts.iter().any(|(_, value)| **value == *ROOT) => {
             Some(refusals::INVALID_AUTH_MGMT)
         }
@@ -123,7 +123,7 @@ async fn authenticate(context: Context, request: pb::AuthenticateRequest) -> Res
     };
     match context.query(false, read).await.map_err(failed)? {
         (AccessMode::Off, _) => return Err(refusals::AUTH_NOT_ENABLED.into()),
-        // etcd returns this one as a plain error, without a gRPC code.
+        // etcd returns this error without a gRPC code, so clients see Unknown.
         (_, true) => {
             let reason = "auth: authentication failed, password was given for no password user";
             return Err(Status::new(Code::Unknown, reason));
@@ -169,7 +169,7 @@ async fn user_get(context: Context, request: pb::AuthUserGetRequest) -> Result<p
     Ok(pb::AuthUserGetResponse { header: Some(context.identity.header(revision)), roles })
 }
 
-/// All names, because etcd's lists have no pages.
+/// Lists all user or role names at once, because etcd's API has no pagination.
 async fn names(context: &Context, of: fn(&View<'_>) -> Vec<String>) -> Result<(Header, Vec<String>), Status> {
     let read =
         move |view: &View<'_>| view.machine.require_root(view.asker).map(|()| (of(view), view.machine.revision()));
@@ -320,7 +320,7 @@ async fn role_revoke_permission(
         kind: Kind::Keys.name().to_owned(),
         key: request.key,
         range_end: request.range_end,
-        // The rights for native objects stay.
+        // Revoke only read and write, so that permissions for native objects are kept.
         read: true,
         write: true,
         ..Default::default()

@@ -1,11 +1,11 @@
-//! Encodes answers with long lists of records piece by piece, while the caller reads them.
+//! Encodes responses with long lists of records chunk by chunk, as the client reads them.
 //!
 //! A gRPC message starts with its length, so all records must be known first. The response keeps a
 //! list of references to the records in the state, and computes the exact length from it. The
-//! account counts this list, and the records that only the list keeps in memory because the state
-//! has dropped them.
+//! memory budget is charged for this list, and for the records that the state has dropped and only
+//! the list keeps alive.
 //!
-//! A piece has about `CHUNK_BYTES`, in protobuf and in JSON, even if a value is larger.
+//! A chunk has about `CHUNK_BYTES`, in protobuf and in JSON, even if a value is larger.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -22,17 +22,17 @@ use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermi
 use crate::limits::offload::{drop_in_background, offload};
 use crate::limits::send_backlog::ResponsePermit;
 
-/// Smaller responses are encoded at once.
+/// The size above which a response is chunked. Smaller responses are encoded at once.
 pub(crate) const CHUNKED_BYTES_MIN: usize = 64 << 10;
 const CHUNK_BYTES: usize = 64 << 10;
-/// The maximum part of a value in a piece of JSON. Its base64 has the length of a piece and no
-/// padding, so the next part can follow directly.
+/// The most bytes of a value in one JSON chunk. Their base64 encoding fills a chunk exactly and has
+/// no padding, so the next part can follow directly.
 const JSON_VALUE_BYTES: usize = CHUNK_BYTES / 4 * 3;
 
 /// A message with a long list of records.
 #[derive(Debug)]
 pub(crate) struct ChunkedList {
-    /// The encoded other fields, or empty after they were sent.
+    /// The encoded fields other than the list, or empty once they have been sent.
     rest: Bytes,
     /// The field number of the list.
     field: u8,
@@ -52,7 +52,7 @@ pub(crate) struct ChunkedList {
     dropped_before: u64,
 }
 
-/// Memory and turn that are released at the end.
+/// The memory permit of a response, with a large-response slot for ranges. Released on drop.
 #[derive(Debug)]
 enum Reservation {
     Memory(MemoryPermit),
@@ -71,12 +71,12 @@ impl Reservation {
 const KVS: u8 = 2;
 const PREV_KVS: u8 = 3;
 
-/// The memory for a list of records, and for a piece that is being sent.
+/// The memory needed for a list of records plus one chunk in flight.
 pub(crate) fn list_bytes(records: &[Record]) -> usize {
     size_of_val(records) + CHUNK_BYTES
 }
 
-/// Longer lists keep a thread busy for milliseconds.
+/// Lists with more records are processed on another thread, because they take milliseconds.
 const MANY_RECORDS: usize = 4_096;
 
 impl Drop for ChunkedList {
@@ -182,8 +182,8 @@ impl ChunkedResponse for ChunkedList {
     }
 
     fn recount(&mut self) -> Result<(), BudgetExceeded> {
-        // A snapshot that replaces the state resets this counter. Then only this list has the old
-        // records.
+        // Installing a snapshot resets the dropped-bytes counter. In that case, assume that only
+        // this list keeps the old records alive.
         let dropped = self.identity.dropped().checked_sub(self.dropped_before);
         let pinned = dropped.map_or(self.remaining, |dropped| self.remaining.min(dropped as usize));
         self.reservation.permit().resize(self.list_bytes + pinned)

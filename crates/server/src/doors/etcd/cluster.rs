@@ -1,8 +1,8 @@
 //! etcd's Cluster service. `native/members.rs` makes the changes.
 //!
 //! Unlike in etcd, a new voter does not vote at once. It is a learner until it has caught up, so a
-//! member that never starts cannot cost the majority. A new member does not use
-//! `--initial-cluster`: it starts with the output of `tenure member token`.
+//! member that never starts cannot break the quorum. A new member does not use `--initial-cluster`:
+//! it starts with the output of `tenure member token`.
 
 use std::time::Duration;
 
@@ -40,7 +40,8 @@ fn header(context: &Context) -> Option<pb::ResponseHeader> {
     Some(context.identity.header(tenure_machine::Revision(0)))
 }
 
-/// The name is empty until the member has started, as in etcd. Clients use this to detect it.
+/// Converts a member to etcd's message. As in etcd, the name is empty until the member has started,
+/// which is how clients detect unstarted members.
 fn to_etcd_member(context: &Context, status: &MemberStatus, peer: &PeerStatus) -> pb::Member {
     let record = &peer.record;
     let is_this = record.id == status.member;
@@ -69,7 +70,7 @@ fn etcd_members(context: &Context, status: &MemberStatus) -> Vec<pb::Member> {
     if !members.is_empty() {
         return members;
     }
-    // The table is empty for a moment after the cluster has started.
+    // The membership table is briefly empty right after the cluster has started.
     vec![pb::Member {
         id: context.identity.member(),
         name: context.settings.name.clone(),
@@ -92,7 +93,7 @@ async fn member_list(context: Context, request: pb::MemberListRequest) -> Result
     Ok(pb::MemberListResponse { header: header(&context), members: etcd_members(&context, &status) })
 }
 
-/// The peer address of a member, which has exactly one here.
+/// Extracts a member's peer address from `urls`. Tenure allows exactly one peer URL.
 fn peer_of(urls: &[String]) -> Result<Box<str>, Status> {
     let is_url = |url: &str| url.starts_with("http://") || url.starts_with("https://");
     let plain: Option<Vec<&str>> = urls.iter().map(|url| if is_url(url) { host_port(url) } else { None }).collect();
@@ -122,11 +123,11 @@ async fn apply_change(context: &Context, op: Op) -> Result<MemberRecord, Status>
     change(context, op).await.map_err(failed)?.map_err(|rejection| rejected(&rejection))
 }
 
-/// With `--strict-reconfig-check`, which is the default as in etcd, members can only be changed if
-/// enough of them have started and have been connected to this one for this time.
+/// With `--strict-reconfig-check` (the default, as in etcd), a membership change requires that
+/// enough voters have started and have been connected to this member for at least this long.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
-/// The numbers of voters for this check.
+/// The voter counts used by the strict reconfiguration check.
 struct VoterCounts {
     all: usize,
     started: usize,
@@ -145,7 +146,7 @@ impl VoterCounts {
                 voters.all += 1;
                 voters.started += usize::from(record.has_registered());
             }
-            // A frozen member still has connections.
+            // Check both: a frozen member keeps its TCP connections open.
             let is_up = peer.is_connected && is_healthy(record.id);
             voters.healthy += usize::from(record.id == status.member || is_up);
         }
@@ -159,7 +160,7 @@ fn majority(members: usize) -> usize {
 
 async fn check_add(context: &Context, is_learner: bool) -> Result<(), Status> {
     let VoterCounts { all, started, healthy } = VoterCounts::count(context, None).await?;
-    // A single member can always get a second one.
+    // A single-member cluster may always add a second member.
     if all <= 1 {
         return Ok(());
     }
@@ -176,7 +177,7 @@ async fn check_remove(context: &Context, id: MemberId) -> Result<(), Status> {
     }
     let status = status_now(context, true).await?;
     let is_connected = status.members.iter().any(|peer| peer.record.id == id && peer.is_connected);
-    // Removing a member that is down costs the others nothing.
+    // Removing a member that is already down does not reduce availability.
     if is_connected && healthy <= majority(all) { Err(UNHEALTHY.into()) } else { Ok(()) }
 }
 
@@ -187,7 +188,7 @@ async fn member_add(context: Context, request: pb::MemberAddRequest) -> Result<p
     }
     let id = MemberId(random_id()?.0);
     let role = if request.is_learner { MemberRole::Learner } else { MemberRole::Voter };
-    // In etcd, a member gets its name when it starts. Here it needs one now.
+    // In etcd, a member gets its name when it starts. Tenure needs a name now, so generate one.
     let name = format!("m{:016x}", id.0).into();
     let record = apply_change(&context, Op::MemberAdd { id, name, peer, role, replaces: None, join: [0; 32] }).await?;
     let member = pb::Member {
@@ -212,7 +213,7 @@ async fn member_remove(context: Context, request: pb::MemberRemoveRequest) -> Re
         Err(Rejection::Invalid { .. }) => return Err(NOT_ENOUGH_STARTED.into()),
         Err(rejection) => return Err(rejected(&rejection)),
     }
-    // The removal is committed. If this member is the removed one, it may be unable to see more.
+    // The removal is committed, so ignore errors below: this member may be the removed one.
     let _ = wait_until(&context, CHANGE_TIMEOUT, move |status| is_removed(status, id)).await;
     let members = members(&context).await.unwrap_or_default();
     Ok(pb::MemberRemoveResponse { header: header(&context), members })
@@ -244,7 +245,7 @@ async fn member_promote(
     }
     match wait_until(&context, CHANGE_TIMEOUT, votes).await {
         Ok(true) => Ok(pb::MemberPromoteResponse { header: header(&context), members: members(&context).await? }),
-        // The promotion continues. The client sees the result when it tries again.
+        // The promotion continues in the background. The client sees the result when it retries.
         Ok(false) => Err(LEARNER_NOT_READY.into()),
         Err(RequestError::Stopping) => Err(refusals::STOPPED.into()),
         Err(failure) => Err(failed(failure)),

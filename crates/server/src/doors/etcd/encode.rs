@@ -34,7 +34,7 @@ pub(crate) fn put_varint(out: &mut BytesMut, mut n: u64) {
     out.put_u8(n as u8);
 }
 
-/// Writes a numeric field. The field number must be below 16. As in proto3, zero is left out.
+/// Writes a numeric field. The field number must be below 16. As in proto3, zero is omitted.
 pub(crate) fn put_number(out: &mut BytesMut, field: u8, n: u64) {
     if n != 0 {
         out.put_u8(field << 3);
@@ -46,8 +46,7 @@ const fn number_len(n: u64) -> usize {
     if n == 0 { 0 } else { 1 + varint_len(n) }
 }
 
-/// Writes a field of bytes or a message. The field number must be below 16. Empty ones are left
-/// out.
+/// Writes a bytes or message field. The field number must be below 16. An empty value is omitted.
 pub(crate) fn put_bytes(out: &mut BytesMut, field: u8, bytes: &[u8]) {
     if !bytes.is_empty() {
         put_message_head(out, field, bytes.len());
@@ -101,7 +100,7 @@ impl KeyFields {
     }
 }
 
-/// The fields of a record in `mvccpb.KeyValue`.
+/// A borrowed view of the fields of a record that `mvccpb.KeyValue` contains.
 #[derive(Debug)]
 pub(super) struct KeyValueRef<'r> {
     pub(super) name: &'r [u8],
@@ -190,7 +189,7 @@ pub(crate) fn records_capacity(records: &[Record]) -> usize {
     records.iter().map(|record| record.as_bytes().len() + 16).sum()
 }
 
-/// `capacity` is the result of [`range_capacity`].
+/// Encodes a `RangeResponse`. `capacity` is the result of [`range_capacity`].
 pub(crate) fn range(
     identity: &Identity,
     revision: Revision,
@@ -280,7 +279,7 @@ fn txn_body(out: &mut BytesMut, reply: &TxnReply, request: &pb::TxnRequest, trac
     for (result, op) in reply.results.iter().zip(requested.iter().filter_map(|op| op.request.as_ref())) {
         inner.clear();
         let field = op_body(&mut inner, result, op, tracker);
-        // The field `responses`, and inside it the member of the oneof.
+        // Write the tag of `TxnResponse.responses`, and inside it the tag of the oneof variant.
         put_message_head(out, 3, 1 + varint_len(inner.len() as u64) + inner.len());
         put_message_head(out, field, inner.len());
         out.put_slice(&inner);
@@ -314,7 +313,7 @@ fn op_body(out: &mut BytesMut, result: &OpReply, op: &Request, tracker: &mut Rev
             range_body(out, reply, KeyFields::of(reply.keys_only, range.sort_target));
             1
         }
-        // etcd transactions have no other operations. Write an empty range answer to be safe.
+        // etcd transactions have no other operations. Write an empty range response to be safe.
         _ => {
             put_inner_header(out, tracker.revision());
             1

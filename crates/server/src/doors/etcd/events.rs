@@ -1,7 +1,8 @@
 //! Encodes the events of watches.
 //!
-//! A response starts with its length and the id of the watcher. The rest, a [`ResponseTail`], is the same
-//! for all watchers that get the same changes. Long values are not copied: see `limits/shared.rs`.
+//! A response starts with its length and the id of the watcher. The remainder, a [`ResponseTail`],
+//! is shared by all watchers that get the same changes. Long values are not copied: see
+//! `limits/shared.rs`.
 
 use std::sync::Arc;
 
@@ -28,16 +29,17 @@ pub(super) struct ResponseTail {
     pub(super) len: usize,
 }
 
-/// What encoding needs besides the events.
+/// Encodes watch events for one connection.
 pub(super) struct EventEncoder<'a> {
     pub(super) identity: &'a Identity,
     pub(super) values: &'a Arc<SharedValues>,
-    /// The account of the connection.
+    /// The connection's memory budget.
     pub(super) budget: &'a Arc<ConnectionBudget>,
 }
 
 impl EventEncoder<'_> {
-    /// Puts `events` into answers below `max` bytes. Only a single large event can exceed it.
+    /// Splits `events` into responses below `max` bytes. Only a single large event can exceed that
+    /// size.
     pub(super) fn tails(
         &self,
         revision: Revision,
@@ -78,7 +80,7 @@ impl EventEncoder<'_> {
 /// The maximum size of a header.
 const HEADER_BYTES: usize = 48;
 
-/// An event that refers to its change.
+/// A watch event that borrows from the change that it reports.
 #[derive(Debug)]
 pub(super) struct EventRef<'c> {
     record: &'c Record,
@@ -104,12 +106,12 @@ impl<'c> EventRef<'c> {
         Self { record, kv, is_deletion, before, len }
     }
 
-    /// The size with tag and length.
+    /// The encoded size, including tag and length prefix.
     fn embedded_len(&self) -> usize {
         1 + varint_len(self.len as u64) + self.len
     }
 
-    /// The size without shared values.
+    /// The encoded size, excluding values that are shared instead of copied.
     fn copied_len(&self) -> usize {
         let shared = |kv: &KeyValueRef<'_>| if kv.value.len() < SHARED_BYTES { 0 } else { kv.value.len() };
         self.embedded_len() - shared(&self.kv) - self.before.as_ref().map_or(0, |(_, kv)| shared(kv))
@@ -146,7 +148,7 @@ impl TailBuilder<'_> {
         Ok(())
     }
 
-    /// Ends a part that was copied. Few bytes are not counted.
+    /// Finishes the current copied part. Only a large part is charged to the memory budget.
     fn finish_part(&mut self) -> Result<(), BudgetExceeded> {
         if !self.copied.is_empty() {
             let bytes = self.copied.split().freeze();
@@ -194,7 +196,7 @@ mod tests {
             EventEncoder { identity: &identity, values: &values, budget }.tails(Revision(8), &events, usize::MAX)
         };
         let tail = tail(&account.connection_budget()).unwrap().remove(0);
-        // Another connection pays nothing for the same values.
+        // A second connection is not charged for values that are already shared.
         let other = MemoryBudget::new(1 << 10).connection_budget();
         drop(
             EventEncoder { identity: &identity, values: &values, budget: &other }

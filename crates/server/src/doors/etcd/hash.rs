@@ -7,8 +7,8 @@
 //!
 //! So members with equal keys and equal `compact_revision` have equal hashes.
 //!
-//! When a revision is compacted, etcd keeps its old hash, which still covers the older history.
-//! Here the old hash is only kept if a client has asked for it before the compaction.
+//! After a compaction, etcd keeps the old hash of a revision, which still covers the older history.
+//! Tenure only keeps the old hash if a client requested it before the compaction.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -25,14 +25,14 @@ use crate::core::handle::View;
 use crate::doors::refusals::{self, etcd_rejection};
 use crate::lock;
 
-/// How many bytes of changes are read in one turn of the driver.
+/// How many bytes of changes are read in one driver iteration.
 const SLICE_BYTES: usize = 1 << 20;
-/// History may be compacted while it is being read. Then it is read again.
+/// How often to try hashing. An attempt fails if the history is compacted while it is being read.
 const ATTEMPTS: usize = 3;
 /// The number of hashes to keep, as in etcd.
 const CACHE_SIZE: usize = 10;
 
-/// The hashes that were returned before.
+/// The most recently returned hashes.
 #[derive(Debug, Default)]
 pub(super) struct HashCache(Mutex<VecDeque<KvHash>>);
 
@@ -107,7 +107,7 @@ fn all_keys() -> Span {
     }
 }
 
-/// Returns `None` if the history was compacted meanwhile.
+/// Computes the hash at `revision`. Returns `None` if the history was compacted meanwhile.
 async fn sum(context: &Context, compacted: Revision, revision: i64) -> Result<Option<u32>, Status> {
     let mut sum = crc32c::crc32c(b"key");
     // In etcd, a negative revision is before all changes.
@@ -115,7 +115,8 @@ async fn sum(context: &Context, compacted: Revision, revision: i64) -> Result<Op
     if compacted.0 > 0 {
         let Some(mut live) = live_at(context, revision).await? else { return Ok(None) };
         if live.is_empty() {
-            // If no key is left, etcd still counts the versions that existed at the compaction.
+            // If no keys exist at `revision`, etcd still hashes the versions that existed at the
+            // compaction.
             let Some(kept) = live_at(context, compacted.0).await? else { return Ok(None) };
             live = kept;
         }

@@ -1,8 +1,8 @@
 //! etcd's KV service: Range, RangeStream, Put, DeleteRange, Txn, Compact.
 //!
-//! Requests are checked in the same order as in etcd, so that a request with two errors gets the
-//! same one. The state machine makes the checks that need the state, for leases, revisions and
-//! missing keys. Reads are linearizable unless the client asks for a serializable one.
+//! Requests are validated in the same order as in etcd, so that a request with two problems gets
+//! the same error. Checks that need the state (leases, revisions, missing keys) happen in the state
+//! machine. Reads are linearizable unless the client asks for a serializable read.
 
 use std::sync::Arc;
 
@@ -28,7 +28,8 @@ use crate::limits::offload::{LARGE_BYTES, drop_in_background, try_offload};
 /// A chunk of RangeStream is sent when it reaches this size.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// etcd wraps a request before it checks its size. This adds two heads and a request id.
+/// etcd wraps a request before it checks its size. The wrapper adds two field headers and a request
+/// id.
 const ENVELOPE_BYTES: usize = 18;
 
 pub(crate) fn mount(router: &mut Router, context: &Context) {
@@ -59,8 +60,8 @@ async fn range(context: Context, call: RequestMetadata, message: Bytes) -> Resul
     Ok(encode::range(&context.identity, revision, &reply, fields, capacity).into())
 }
 
-/// Answers a range piece by piece. If the connection has too many unread responses, this drops the
-/// records, waits for its turn, and reads the range again.
+/// Returns a large range as a chunked response. If the connection has too many unread responses,
+/// this drops the records, waits for a permit, and reads the range again.
 async fn long_range(
     context: Context,
     budget: Arc<ConnectionBudget>,
@@ -233,7 +234,8 @@ async fn range_stream(context: Context, mut incoming: Incoming, outgoing: Outgoi
             encode::put_number(&mut body, 3, u64::from(count > sent));
             encode::put_number(&mut body, 4, count);
         } else if body.is_empty() {
-            // Everything is sent, or the rest is above the limit and only counted.
+            // Nothing is buffered: the records were all sent, or are beyond the limit and only
+            // counted.
             continue;
         }
         outgoing.send_chunk(framed_range(&body)).await?;
@@ -306,8 +308,8 @@ fn check_delete(request: &pb::DeleteRangeRequest) -> Result<(), EtcdError> {
     if request.key.is_empty() { Err(refusals::EMPTY_KEY) } else { Ok(()) }
 }
 
-/// Checks the number of operations, then the compares, then each operation. Nested transactions
-/// share the remaining number.
+/// Checks the number of operations, then the compares, then each operation. As in etcd, a nested
+/// transaction is limited to `ops_max` minus the operations of its parent.
 fn check_txn(request: &pb::TxnRequest, ops_max: usize) -> Result<(), EtcdError> {
     let ops = request.compare.len().max(request.success.len()).max(request.failure.len());
     if ops > ops_max {
@@ -333,7 +335,8 @@ fn check_op(op: &pb::RequestOp, ops_max: usize) -> Result<(), EtcdError> {
     }
 }
 
-/// True if there are only ranges. As in etcd, nested transactions always go through the log.
+/// Whether a transaction contains only ranges. As in etcd, nested transactions always go through
+/// the log.
 fn is_read_only(request: &pb::TxnRequest) -> bool {
     ranges(request).all(|range| range.is_some())
 }
@@ -410,7 +413,8 @@ pub(super) fn delete_op(request: &pb::DeleteRangeRequest) -> Op {
     Op::Delete(Delete { span: key_span(&request.key, &request.range_end), prev: request.prev_kv })
 }
 
-/// Returns `None` only for an operation that the checks have refused.
+/// Converts an operation of a transaction. Returns `None` only for an operation that validation has
+/// already rejected.
 fn op(op: &pb::RequestOp) -> Option<Op> {
     use pb::request_op::Request;
     Some(match op.request.as_ref()? {
@@ -425,7 +429,7 @@ fn op(op: &pb::RequestOp) -> Option<Op> {
     })
 }
 
-/// Returns `None` for a compare that is always true, such as one with an unknown relation in etcd.
+/// Converts a compare. Returns `None` if it is always true, as etcd treats an unknown relation.
 fn compare(compare: &pb::Compare) -> Option<Compare> {
     use pb::compare::{CompareResult, CompareTarget as Target, TargetUnion};
     let target = match (Target::try_from(compare.target).ok(), &compare.target_union) {

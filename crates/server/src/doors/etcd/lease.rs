@@ -1,10 +1,10 @@
 //! etcd's Lease service. A lease is a session whose end deletes its keys.
 //!
 //! The TTL follows etcd's rules: whole seconds, at least one and a half election timeouts, at most
-//! 9,000,000,000. A keep-alive is answered after a read-index round that began after it.
-//! Keep-alives that arrive together share a round.
+//! 9,000,000,000. The response to a keep-alive waits for a read-index round that started after the
+//! request arrived. Keep-alives that arrive together share a round.
 //!
-//! The state machine only knows that a lease exists. The leader keeps the deadlines.
+//! The state machine only records that a lease exists. The leader keeps the deadlines.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tenure_machine::{
@@ -21,9 +21,9 @@ use crate::doors::refusals::{self, etcd_rejection};
 
 /// etcd's largest TTL, in seconds.
 const TTL_MAX: i64 = 9_000_000_000;
-/// The maximum number of keep-alives that share a round.
+/// The maximum number of keep-alives that share a read-index round.
 const KEEP_ALIVES_MAX: usize = 1024;
-/// The number of sessions that one query reads for a list.
+/// The number of sessions that each query reads while listing leases.
 const LIST_PAGE_SIZE: usize = 10_000;
 
 pub(crate) fn mount(router: &mut Router, context: &Context) {
@@ -115,7 +115,7 @@ async fn leases(context: Context, _: pb::LeaseLeasesRequest) -> Result<pb::Lease
                 |info: &tenure_machine::SessionInfo| view.member.remaining_ms(info.id, view.now).unwrap_or(info.ttl_ms);
             let leases: Vec<(u64, i64)> =
                 page.iter().filter(is_lease).map(|info| (remaining(info), info.id.0 as i64)).collect();
-            // As in etcd, the caller needs the right to read every key with a lease.
+            // As in etcd, the caller needs permission to read every key with a lease.
             if view.machine.require_root(view.asker).is_err() {
                 let mut keys = page.iter().filter(is_lease).flat_map(|info| view.machine.session_keys(info.id));
                 keys.try_for_each(|key| view.machine.may_read_span(view.asker, &Span::one(key)))?;

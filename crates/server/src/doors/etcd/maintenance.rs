@@ -1,5 +1,5 @@
-//! etcd's Maintenance service: status, alarms and hashes. Calls without a meaning here succeed
-//! without an effect, or fail with etcd's error.
+//! etcd's Maintenance service: status, alarms and hashes. Calls that do not apply to Tenure either
+//! succeed without effect or fail with etcd's error.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 pub(super) const UNHEALTHY: EtcdError = EtcdError(Code::Unavailable, "etcdserver: unhealthy cluster");
 const INVALID_DOWNGRADE_TARGET_VERSION: EtcdError =
     EtcdError(Code::InvalidArgument, "etcdserver: invalid downgrade target version");
-/// etcd returns this one as a plain error, so clients see the code Unknown.
+/// etcd returns this error without a gRPC code, so clients see Unknown.
 const TIMEOUT_LEADER_TRANSFER: EtcdError =
     EtcdError(Code::Unknown, "etcdserver: request timed out, leader transfer took too long");
 
@@ -50,7 +50,7 @@ async fn member_status(context: Context, _: pb::StatusRequest) -> Result<pb::Sta
     Ok(pb::StatusResponse {
         header: Some(context.identity.header(revision)),
         version: ETCD_VERSION.to_owned(),
-        // This is what counts towards the quota. The log on disk does not.
+        // Report the memory that counts towards the quota. The log on disk does not count.
         db_size: memory.used as i64,
         leader,
         raft_index: status.committed,
@@ -92,7 +92,7 @@ async fn alarm(context: Context, request: pb::AlarmRequest) -> Result<pb::AlarmR
     };
     let (is_full, revision) = context.query(true, read).await.map_err(failed)?;
     let (own, is_get) = (context.identity.member(), request.action == AlarmAction::Get as i32);
-    // Only a get may leave out the kind of alarm.
+    // Only the GET action may omit the alarm type.
     let is_requested =
         request.alarm == pb::AlarmType::Nospace as i32 || (is_get && request.alarm == pb::AlarmType::None as i32);
     let is_this_member = is_get || request.member_id == own;
@@ -153,7 +153,7 @@ async fn downgrade(context: Context, request: pb::DowngradeRequest) -> Result<pb
             if !(2..=3).contains(&parts) || !request.version.split('.').all(is_number) {
                 return Err(refusals::WRONG_DOWNGRADE_VERSION_FORMAT.into());
             }
-            // A downgrade to another version is impossible. This is etcd's error for an invalid
+            // Tenure cannot downgrade to any etcd version, so return etcd's error for an invalid
             // target.
             Err(INVALID_DOWNGRADE_TARGET_VERSION.into())
         }

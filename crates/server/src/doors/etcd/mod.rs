@@ -60,13 +60,13 @@ pub(crate) fn require_leader(context: &Context, call: &RequestMetadata) -> Resul
     if requires_leader(call) && !context.has_leader() { Err(refusals::NO_LEADER.into()) } else { Ok(()) }
 }
 
-/// Authenticates the caller. The returned context acts with the caller's rights.
+/// Authenticates the caller. The returned context acts with the caller's permissions.
 pub(crate) async fn admit(context: Context, call: &RequestMetadata, path: &'static str) -> Result<Context, Status> {
     context.admit(call, path).await.map_err(refusals::etcd_auth_error)
 }
 
-/// Mounts a stream. If its caller requires a leader, it ends when the leader is lost. Otherwise it
-/// stays open, as in etcd.
+/// Mounts a streaming method. If the caller requires a leader, the stream ends when the leader is
+/// lost. Otherwise it stays open, as in etcd.
 pub(crate) fn stream<F, R>(router: &mut Router, context: &Context, path: &'static str, method: F)
 where
     F: Fn(Context, Incoming, Outgoing) -> R + Copy + Send + Sync + 'static,

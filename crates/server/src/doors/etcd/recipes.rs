@@ -1,7 +1,7 @@
 //! etcd's Lock and Election services: the recipes of its client libraries, run by the server.
 //!
-//! To get a lock, a client puts a key `NAME/LEASE`. The client with the oldest key has the lock.
-//! Each other client waits until the key before its own is gone.
+//! To acquire a lock, a client puts a key `NAME/LEASE`. The client with the oldest key holds the
+//! lock. Every other client waits until the key just before its own is deleted.
 //!
 //! Keys, values and revisions are the same as in the recipes, so a lock from this service also
 //! excludes clients that run the recipe themselves. If a caller disconnects while it waits, its key
@@ -23,9 +23,9 @@ use crate::call::{Closed, Code, Incoming, Outgoing, Router, Status};
 use crate::core::subscription::{Subscription, SubscriptionEvent};
 use crate::doors::refusals::etcd_rejection;
 
-/// The TTL of the lease for a caller that has none, in seconds.
+/// The TTL, in seconds, of the lease that is granted to a caller that did not specify a lease.
 const LEASE_TTL: i64 = 60;
-/// How often a follower reports that nothing has changed. It is ignored here.
+/// How often a subscription reports progress. This module ignores progress events.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) fn mount(router: &mut Router, context: &Context) {
@@ -175,11 +175,11 @@ struct Contender {
     context: Context,
     prefix: Bytes,
     key: Bytes,
-    /// The revision at which the key was made.
+    /// The revision at which the key was created.
     create_revision: Revision,
-    /// The revision of the transaction that made or found the key.
+    /// The revision of the transaction that created or found the key.
     revision: Revision,
-    /// The key was the first in the queue at that time.
+    /// Whether the key was first in the queue at `revision`.
     is_first: bool,
     is_kept: bool,
 }
@@ -225,7 +225,7 @@ impl Contender {
         ))
     }
 
-    /// Waits until the queue has no older key. Returns whether there was one.
+    /// Waits until the queue has no older key. Returns whether it had to wait.
     async fn wait(&self) -> Result<bool, Status> {
         use pb::range_request::{SortOrder, SortTarget};
         // A caller that already has the lock must not lose it because of an error below.
@@ -265,7 +265,7 @@ async fn lease_or_grant(context: &Context, lease: i64) -> Result<i64, Status> {
     }
 }
 
-/// Reads the oldest key of a queue, which has the lock.
+/// The request that reads the oldest key of a queue, which is the lock holder's.
 fn oldest_key_request(name: &[u8]) -> pb::RangeRequest {
     use pb::range_request::{SortOrder, SortTarget};
     let prefix = Bytes::from([name, b"/"].concat());

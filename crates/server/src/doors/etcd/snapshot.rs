@@ -1,16 +1,16 @@
 //! `Maintenance.Snapshot`: exports the keys, leases, users and roles of this member as a database
 //! file of etcd.
 //!
-//! The file shows the state at one point in time, and writes continue meanwhile. It has all
-//! versions that are still in the history, with their revisions. So a watch can continue at an etcd
-//! that was started from the file. A session that owns keys becomes a lease. Everything that etcd
-//! does not have is left out: native objects and the rights for them, remembered requests, and all
-//! namespaces except the default one.
+//! The file captures the state at one point in time, while writes continue. It has all versions
+//! that are still in the history, with their revisions, so a watch can resume on an etcd that was
+//! started from the file. A session that owns keys becomes a lease. Everything that etcd does not
+//! have is omitted: native objects and their permissions, remembered requests, and all namespaces
+//! except the default one.
 //!
-//! The first page of the file has the number of pages, and keys are sorted by revision. So this
-//! module first writes a snapshot file of our own, and reads it once to find the position and size
-//! of each record. Then it reads record by record. Only the positions are in memory, and the
-//! account of the caller counts them.
+//! The first page of the file holds the page count, and keys are sorted by revision. So this module
+//! first writes a Tenure snapshot file, and scans it once to find the position and size of each
+//! record. Then it reads record by record. Only the positions are kept in memory, and they are
+//! charged to the caller's memory budget.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -38,7 +38,7 @@ use crate::{Context, ETCD_CLUSTER_VERSION};
 
 /// The size of a message, as in etcd.
 const MESSAGE_BYTES: usize = 32 << 10;
-/// How many bytes of the file are made at a time.
+/// How many bytes of the file are generated at a time.
 const CHUNK_BYTES: usize = 256 << 10;
 
 pub(super) async fn send(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
@@ -46,7 +46,7 @@ pub(super) async fn send(context: Context, mut incoming: Incoming, outgoing: Out
     super::decode::<pb::SnapshotRequest>(message?)?;
     let versions = |view: &crate::core::handle::View<'_>| view.machine.counts().revisions_kept;
     let versions = context.query(true, versions).await.map_err(super::failed)?;
-    // Writes continue, so the snapshot may have a few more.
+    // Writes continue, so allow for a few more versions in the snapshot.
     let bytes = (versions as usize + 1024) * size_of::<RecordIndexEntry>();
     let _permit = outgoing.budget().reserve(MemoryUse::Response, bytes).map_err(|_| {
         let reason =
@@ -92,18 +92,18 @@ struct RecordIndexEntry {
     owner: SessionId,
 }
 
-/// The revision, the index within it, and whether it is a deletion.
+/// Identifies a version: its revision, its index within the revision, and whether it is a deletion.
 type VersionId = (u64, u32, bool);
 
-/// A database file that is made piece by piece.
+/// An etcd database file that is generated chunk by chunk.
 struct EtcdExport {
     bytes: u64,
     file: File,
     entries: Vec<RecordIndexEntry>,
     next: usize,
     metadata: Metadata,
-    /// Sessions whose keys stay when they end. They do not become leases, because a lease deletes
-    /// its keys.
+    /// Sessions whose keys outlive them. They do not become leases, because an expiring lease
+    /// deletes its keys.
     releasing: BTreeSet<SessionId>,
     writer: Writer<Vec<u8>>,
 }
@@ -132,7 +132,7 @@ impl EtcdExport {
         Ok(Self { bytes, file, entries, next: 0, metadata, releasing, writer })
     }
 
-    /// The next piece. It is empty after the last one.
+    /// The next chunk of the file, or an empty chunk at the end.
     fn chunk(&mut self) -> io::Result<Vec<u8>> {
         while self.next <= self.entries.len() && self.output().len() < CHUNK_BYTES {
             match self.entries.get(self.next) {
@@ -205,7 +205,8 @@ fn user_for_etcd(name: String, user: &User) -> authpb::User {
     }
 }
 
-/// A role with its rights for keys in the default namespace, because etcd has no others.
+/// Converts a role. Only its permissions for keys in the default namespace are kept, because etcd
+/// has no other kind.
 fn role_for_etcd(name: String, role: &Role) -> authpb::Role {
     let has = |right: &Permission, verb: Verb| right.verbs & verb as u8 != 0;
     let permission = |right: &Permission| {
@@ -221,12 +222,12 @@ fn role_for_etcd(name: String, role: &Role) -> authpb::Role {
     };
     let of_keys = |right: &&Permission| right.kind == Kind::Keys && right.namespace == NamespaceId::DEFAULT;
     let mut key_permission: Vec<_> = role.permissions.iter().filter(of_keys).filter_map(permission).collect();
-    // etcd needs them sorted.
+    // etcd requires the permissions to be sorted.
     key_permission.sort_by(|a, b| (&a.key, &a.range_end).cmp(&(&b.key, &b.range_end)));
     authpb::Role { name: name.into(), key_permission }
 }
 
-/// What was found in the snapshot file so far.
+/// The data collected while scanning the snapshot file.
 #[derive(Default)]
 struct SnapshotScan {
     entries: Vec<RecordIndexEntry>,

@@ -8,11 +8,11 @@
 //! - A progress response with revision R comes after all changes up to R on that stream.
 //! - If the changes that it needs are compacted, it is cancelled with the compact revision.
 //!
-//! The dispatcher (`core/dispatcher.rs`) finds the changes. They come through the line of the
-//! stream, and one task turns them into responses. If the client reads too slowly, this task leaves
-//! the line alone. The line gets full, and the watchers fall behind. Then they read history, one
-//! slice at a time. Requests are still handled: a client may create thousands of watchers before it
-//! reads.
+//! The dispatcher (`core/dispatcher.rs`) puts matching changes into the stream's response queue,
+//! and one task encodes them as responses. If the client reads too slowly, the task stops draining
+//! the queue. The queue fills up, and the watchers fall behind. They then catch up from history,
+//! one slice at a time. Requests are still handled meanwhile, because a client may create thousands
+//! of watchers before it reads.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::iter;
@@ -38,18 +38,18 @@ use crate::metrics::WatchMetrics;
 
 /// The number of requests that are taken from the client at a time.
 const REQUESTS_MAX: usize = 64;
-/// Slices of history that one stream asks for at a time.
+/// The maximum number of history slices that one stream requests at a time.
 const SLICES_MAX: usize = 8;
-/// Responses that may be unsent without an entry in the account.
+/// How many bytes of responses may be unsent before they are charged to the memory budget.
 const UNCOUNTED_BYTES: usize = 8 << 10;
-/// The server reads no more requests while this much is unsent.
+/// The server stops reading requests while this many bytes of responses are unsent.
 const UNSENT_BYTES_MAX: usize = 1 << 20;
 /// A buffer of responses is sent when it reaches this size.
 const BUFFER_BYTES: usize = 64 << 10;
-/// What a watcher costs in the account, besides its keys. It takes a tenth of this memory, but a
-/// change that concerns many watchers also takes time.
+/// The memory charged for a watcher, excluding its keys. A watcher really uses a tenth of this, but
+/// the charge also limits the time spent on a change that matches many watchers.
 const WATCHER_BYTES: usize = 4 << 10;
-/// What a cancelled watcher costs, until its client cancels it too.
+/// The memory charged for a watcher that the server has cancelled, until its client cancels it too.
 const CANCELLED_BYTES: usize = 64;
 
 pub(crate) fn mount(router: &mut Router, context: &Context) {
@@ -67,28 +67,28 @@ struct WatchStream {
     receiver: ResponseReceiver,
     /// Responses that are being collected.
     buffer: BytesMut,
-    /// Responses for which the client must make room first, each with the memory that is not in the
-    /// account yet.
+    /// Responses that wait for the client to read, each with the number of its bytes that are not
+    /// yet charged to the memory budget.
     unsent: VecDeque<(Bytes, usize)>,
     unsent_bytes: usize,
     held: Option<MemoryPermit>,
-    /// Requests that wait until the watchers before them have begun.
+    /// Requests that wait until the watchers created before them have started.
     requests: VecDeque<pb::watch_request::RequestUnion>,
     watchers: HashMap<Tag, Watcher>,
     next_tag: Tag,
-    /// The ids that the client knows.
+    /// The watch ids that have been reported to the client.
     ids: BTreeMap<i64, WatchIdEntry>,
     next_id: i64,
-    /// Watchers that have not begun yet.
+    /// The number of watchers that the driver has not started yet.
     starting: usize,
     /// Watchers that need history, with the lowest revision that each one needs.
     behind: BTreeSet<(Revision, Tag)>,
-    /// Watchers whose next slice of history is on its way.
+    /// Watchers whose next slice of history has been requested.
     history_pending: BTreeSet<Tag>,
     /// Live watchers have received everything up to this revision.
     received: Revision,
     last: Option<EncodedEvents>,
-    /// Events that were sent and are not in the metrics yet.
+    /// The number of events sent since the metrics were last updated.
     events: u64,
     report_at: Instant,
 }
@@ -102,10 +102,11 @@ struct Watcher {
     no_delete: bool,
     fragment: bool,
     progress: bool,
-    /// The lowest revision that it still needs.
+    /// The lowest revision that the watcher still needs.
     next: Revision,
     state: WatcherState,
-    /// It had events since the last periodic progress response, so it does not need the next one.
+    /// Whether the watcher had events since the last periodic progress response. If so, it skips
+    /// the next one.
     had_events: bool,
     held: MemoryPermit,
 }
@@ -125,7 +126,7 @@ enum WatchIdEntry {
     },
 }
 
-/// The events that were encoded last: several watchers often get the same.
+/// The most recently encoded events, cached because several watchers often get the same events.
 struct EncodedEvents {
     changes: Vec<Change>,
     revision: Revision,
@@ -138,7 +139,7 @@ impl WatchStream {
     fn new(context: Context, outgoing: Outgoing) -> Self {
         let opened = context.settings.watches.streams.fetch_add(1, Ordering::Relaxed);
         let interval = context.settings.watch_progress;
-        // Streams that were opened together should not report at the same time.
+        // Add jitter, so that streams opened together do not report progress at the same time.
         let jitter = interval.mul_f64((opened % 16) as f64 / 160.0);
         Self {
             receiver: ResponseReceiver::new(Some(outgoing.budget().clone())),
@@ -196,7 +197,7 @@ impl WatchStream {
         }
     }
 
-    /// True if there is memory for more answers to requests.
+    /// Reserves memory for the unsent responses. Returns whether more requests may be read.
     fn reserve_for_responses(&mut self) -> bool {
         if self.unsent_bytes <= UNCOUNTED_BYTES {
             self.held = None;
@@ -215,8 +216,8 @@ impl WatchStream {
         }
     }
 
-    /// Handles what has come through the line. If the client must make room first, changes stay
-    /// there, but new watchers begin, and history that was asked for does not stay in memory.
+    /// Handles the items in the response queue. While the client is not reading, the queue is only
+    /// drained as needed to start new watchers and to release requested history.
     async fn handle_items(&mut self) -> Result<(), Status> {
         while self.unsent.is_empty() || self.starting > 0 || !self.history_pending.is_empty() {
             let Some((tag, item)) = self.receiver.try_next() else { break };
@@ -230,7 +231,7 @@ impl WatchStream {
                         _ => false,
                     };
                     let mut changes = vec![change];
-                    // Each watcher with the place of its change.
+                    // Pairs of a watcher and the index of its change in `changes`.
                     let mut wanted: Vec<(Tag, usize)> = iter::once(tag).chain(others).map(|tag| (tag, 0)).collect();
                     while let Some((tag, item)) = self.receiver.try_next_if(of_revision) {
                         match item {
@@ -257,14 +258,15 @@ impl WatchStream {
                 }
                 StreamItem::Behind(revision) => self.fall_behind(tag, revision),
                 StreamItem::History(history) => self.handle_history(tag, history).await?,
-                // It does not ask for these.
+                // A watch stream never subscribes to these items.
                 StreamItem::Reply(_) | StreamItem::Znodes(_) | StreamItem::Progress(_) => {}
             }
         }
         Ok(())
     }
 
-    /// The watcher gets a revision, and everything after it, from history.
+    /// Marks a live watcher as behind: it will read `revision` and everything after it from
+    /// history.
     fn fall_behind(&mut self, tag: Tag, revision: Revision) {
         if let Some(watcher) = self.watchers.get_mut(&tag)
             && matches!(watcher.state, WatcherState::Live(_))
@@ -275,8 +277,9 @@ impl WatchStream {
         }
     }
 
-    /// Adds the events that a watcher wants to the responses. `revision` is for the header. A
-    /// watcher that is behind gets only events of `history`. Returns false if they do not fit.
+    /// Queues the events that pass a watcher's filters. `revision` goes into the header. A watcher
+    /// that is behind only accepts events if `history` is set. Returns false if the events cannot
+    /// be queued now.
     fn send_events<'c>(
         &mut self,
         tag: Tag,
@@ -311,7 +314,7 @@ impl WatchStream {
         Ok(true)
     }
 
-    /// `None` if the account has no room.
+    /// Encodes changes as events. Returns `None` if the memory budget is exhausted.
     fn encode(&self, changes: Vec<Change>, revision: Revision, prev_kv: bool, fragment: bool) -> Option<EncodedEvents> {
         let settings = &self.context.settings;
         let (identity, values, budget) = (&self.context.identity, &settings.shared_values, self.outgoing.budget());
@@ -332,7 +335,7 @@ impl WatchStream {
                 self.starting -= 1;
                 let live = history.as_ref().ok().and_then(|history| history.live);
                 self.on_started(tag, history);
-                // It is refused if the client has chosen an id twice.
+                // The watcher was rejected if its id was already in use, so unregister it again.
                 if let Some(at) = live
                     && !self.watchers.contains_key(&tag)
                 {
@@ -343,7 +346,8 @@ impl WatchStream {
                 let Some(from) = self.watchers.get(&tag).map(|watcher| watcher.next) else { return Ok(()) };
                 let is_complete = self.send_events(tag, now, changes.iter(), true)?;
                 let (mut is_sent, mut next) = (is_complete, next);
-                // If the account has no room for many revisions, it may have room for one.
+                // If the memory budget is too small for the whole slice, try its first revision
+                // alone.
                 if !is_complete
                     && self.unsent.is_empty()
                     && let Some(first) = changes.first().map(|change| change.record.mod_revision())
@@ -358,7 +362,8 @@ impl WatchStream {
                 match live {
                     Some(at) if is_complete => {
                         (watcher.next, watcher.state) = (next, WatcherState::Live(at));
-                        // The changes before this slice came through the line before it.
+                        // The response queue is ordered, so all changes before this slice have been
+                        // handled.
                         self.received = self.received.max(now);
                         self.context.settings.watches.slow_watchers.fetch_sub(1, Ordering::Relaxed);
                     }
@@ -377,7 +382,7 @@ impl WatchStream {
             }
             (Some(_), Err(WatchError::Compacted(lowest))) => {
                 let Some((id, mut held)) = self.remove(tag) else { return Ok(()) };
-                // A smaller reservation is never refused.
+                // Shrinking a permit never fails.
                 let _ = held.resize(CANCELLED_BYTES);
                 self.ids.insert(id, WatchIdEntry::Cancelled { _permit: held });
                 // etcd leaves the revision of this header empty.
@@ -397,7 +402,7 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Answers the request for a watcher.
+    /// Responds to a create request, once the driver has started or denied the watcher.
     fn on_started(&mut self, tag: Tag, history: Result<HistorySlice, WatchError>) {
         let Some(watcher) = self.watchers.get(&tag) else { return };
         let HistorySlice { next, now, live, .. } = match history {
@@ -442,7 +447,7 @@ impl WatchStream {
         self.send_control(now.0, id, |out| put_flag(out, 3));
     }
 
-    /// Forgets a watcher that has begun, and returns its id and its memory.
+    /// Removes a started watcher, and returns its id and its memory permit.
     fn remove(&mut self, tag: Tag) -> Option<(i64, MemoryPermit)> {
         let watcher = self.watchers.remove(&tag)?;
         self.ids.remove(&watcher.id);
@@ -488,20 +493,20 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Checks the request for a watcher.
+    /// Validates a create request, and builds the watcher and its registration for the dispatcher.
     fn watcher(&mut self, create: &pb::WatchCreateRequest) -> Result<(WatchRequest, Watcher), String> {
         use pb::watch_create_request::FilterType;
         if create.start_revision < 0 {
             return Err("etcdserver: mvcc: required revision has been compacted".to_owned());
         }
-        // An empty key is the smallest one.
+        // An empty key means the smallest possible key.
         let key: &[u8] = if create.key.is_empty() { &[0] } else { &create.key };
         let is_open_ended = create.range_end[..] == [0];
         if !is_open_ended && !create.range_end.is_empty() && key >= &create.range_end[..] {
             return Err("mvcc: watcher range is empty".to_owned());
         }
         let budget = self.outgoing.budget();
-        // The span and the index have copies of the keys, and the request lives for a while.
+        // Charge the keys several times: the span, the index and the request each hold a copy.
         let held = budget.reserve(MemoryUse::Watch, WATCHER_BYTES + 4 * (key.len() + create.range_end.len()));
         let held = held.map_err(|exceeded| format!("etcdserver: too many watchers: {exceeded}"))?;
         let span = Span::etcd(Space::Keys, NamespaceId::DEFAULT, key, &create.range_end);
@@ -527,7 +532,8 @@ impl WatchStream {
 
     fn watch(&self, tag: Tag, span: Span, from: Revision, reads: bool) -> WatchRequest {
         let (queue, principal) = (self.receiver.queue().clone(), self.context.principal.clone());
-        // This task handles the slice at once, and the state has its values too.
+        // History slices are not charged: this task handles them at once, and they share their
+        // values with the state.
         WatchRequest { queue, tag, span, principal, from, reads_history: reads, wants_progress: false, budget: None }
     }
 
@@ -548,8 +554,8 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Answers a client that asks how far the stream is. There is a response only if all watchers
-    /// are live and none starts in the future.
+    /// Handles a progress request. It only gets a response if all watchers are live and none starts
+    /// at a future revision.
     async fn progress(&mut self) -> Result<(), Status> {
         let revision = self.catch_up().await?;
         let is_current = |watcher: &Watcher| watcher.is_current(revision);
@@ -574,12 +580,13 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Takes what is in the line. Returns the revision up to which live watchers have everything.
+    /// Drains the response queue. Returns the revision up to which live watchers have received
+    /// everything.
     async fn catch_up(&mut self) -> Result<Revision, Status> {
-        // Changes reach the line before their revision is published.
+        // Changes reach the response queue before their revision is published.
         let published = self.newest();
         self.handle_items().await?;
-        // If the client must make room first, the line may have more.
+        // While responses are unsent, the queue may not have been drained completely.
         if self.unsent.is_empty() {
             self.received = self.received.max(published);
         }
@@ -611,7 +618,7 @@ impl WatchStream {
         });
     }
 
-    /// A response without events.
+    /// Queues a response without events.
     fn send_control(&mut self, revision: u64, id: i64, body: impl FnOnce(&mut BytesMut)) {
         let mut tail = BytesMut::with_capacity(48);
         encode::put_header(&mut tail, &self.context.identity, revision);
@@ -629,7 +636,7 @@ impl WatchStream {
             return if self.buffer.len() < BUFFER_BYTES { Ok(()) } else { self.flush() };
         }
         self.flush()?;
-        // Long parts are in the account, or belong to the state.
+        // Long parts are already charged to the memory budget, or belong to the state.
         tail.parts.iter().try_for_each(|part| self.push(part.clone(), 0))
     }
 
@@ -646,7 +653,7 @@ impl WatchStream {
         if self.buffer.is_empty() {
             return Ok(());
         }
-        // A small rest would keep a large buffer in memory.
+        // Split off a small remainder, so that the large buffer can be reused.
         let bytes =
             if self.buffer.len() < BUFFER_BYTES / 8 { self.buffer.split() } else { std::mem::take(&mut self.buffer) };
         let len = bytes.len();
@@ -681,7 +688,7 @@ impl Watcher {
 }
 
 impl Watcher {
-    /// True if it has received everything up to a revision.
+    /// Whether the watcher has received every change up to `revision`.
     fn is_current(&self, revision: Revision) -> bool {
         matches!(self.state, WatcherState::Live(_)) && self.next <= revision.next()
     }
@@ -701,7 +708,7 @@ impl EncodedEvents {
     }
 }
 
-/// Waits until the client has made room for a response. May be dropped and called again.
+/// Sends a response, waiting until the client has read enough. Cancel-safe.
 async fn send(outgoing: &Outgoing, response: Option<&Bytes>) -> Result<(), Status> {
     match response {
         Some(response) => outgoing.send_framed(response.clone()).await.map_err(Status::from),

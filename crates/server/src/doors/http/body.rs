@@ -34,8 +34,8 @@ pub(crate) fn plain(status: StatusCode, text: impl Into<bytes::Bytes>) -> Respon
     response
 }
 
-/// Reads a body, and counts its memory in `permit`. The inner error is the size at which it was found
-/// to be larger than `max`.
+/// Reads a whole body, charging its memory to `permit`. If the body exceeds `max`, the inner error
+/// is the number of bytes read so far.
 pub(crate) async fn read_whole(
     mut body: Body,
     max: usize,
@@ -63,7 +63,7 @@ pub(crate) fn percent_decode(text: &str) -> Vec<u8> {
     percent_encoding::percent_decode_str(text).collect()
 }
 
-/// The body of an HTTP/2 request. The client's window grows again as data is taken.
+/// The body of an HTTP/2 request. Flow control capacity is released as the data is read.
 pub(super) struct H2Body {
     stream: h2::RecvStream,
     _backlog: RecvBacklogGuard,
@@ -83,7 +83,7 @@ impl http_body::Body for H2Body {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         if let Some(data) = ready!(self.stream.poll_data(cx)) {
             let data = data?;
-            // This fails only if the stream is gone, which the next read reports.
+            // This only fails if the stream is closed, which the next read reports.
             let _ = self.stream.flow_control().release_capacity(data.len());
             return Poll::Ready(Some(Ok(Frame::data(data))));
         }
@@ -96,14 +96,15 @@ impl http_body::Body for H2Body {
     }
 }
 
-/// Data for `h2`: a gRPC frame head, if any, and a body that does not have to be copied for it.
+/// A buffer for `h2`: an optional gRPC frame head and a body, chained so that the body is not
+/// copied.
 #[derive(Debug)]
 pub(super) struct Payload {
     head: [u8; 5],
     /// Where the unsent part of the head begins; 5 if there is none.
     at: usize,
     body: Bytes,
-    /// Counts the payload until it is sent.
+    /// Counts the payload in the connection's send backlog until it is written.
     _guard: Option<BufferedBytes>,
 }
 

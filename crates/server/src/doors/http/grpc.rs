@@ -1,8 +1,8 @@
 //! gRPC on top of `h2`: five bytes before each message, and the status in a trailer.
 //!
-//! The response of a unary call is queued as a whole (head, message and trailer) before the
+//! The response of a unary call (headers, message and trailers) is queued as a whole before the
 //! connection writes it, so it takes one system call. A call that fails without a response is a
-//! single frame, "trailers only".
+//! single "trailers only" frame.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -61,7 +61,7 @@ pub(super) async fn call(
     if head.method != Verb::POST {
         let mut response = Response::new(());
         *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
-        // The stream may be gone already. The same is true for all answers below.
+        // The stream may already be closed, so send errors are ignored here and below.
         let _ = respond.send_response(response, true);
         return;
     }
@@ -173,8 +173,8 @@ async fn unary(
     let mut response = std::pin::pin!(response);
     let mut timer: Option<Pin<Box<Sleep>>> = deadline.map(|deadline| Box::pin(tokio::time::sleep_until(deadline)));
     let response = std::future::poll_fn(|cx| {
-        // The response first: a check for a reset takes a lock, which a response that is ready does
-        // not need.
+        // Poll the response first: checking for a reset takes a lock, which a ready response can
+        // avoid.
         if let Poll::Ready(response) = response.as_mut().poll(cx) {
             return Poll::Ready(Some(response));
         }
@@ -248,7 +248,7 @@ async fn send_with_backpressure(
     }
     let Ok(mut send) = respond.send_response(head(), false) else { return Code::Cancelled };
     let mut outlet = ResponseSender::new(&mut send, &budget, app.config.unread_timeout);
-    // A change that was carried out must not look like a refused one.
+    // A write that has taken effect must not be reported as rejected.
     let code = if response.is_range() { Code::ResourceExhausted } else { Code::Unknown };
     let sent = outlet.send_message(response).await;
     let has_started = outlet.has_started;
@@ -260,7 +260,7 @@ async fn send_with_backpressure(
     if let SendError::Closed = error {
         return Code::Cancelled;
     }
-    // After a part of a message, the client does not read a status: only a reset is left.
+    // Once part of a message has been sent, the client cannot read a status, so reset the stream.
     let mut trailers = HeaderMap::with_capacity(2);
     put_status(&mut trailers, &Status::new(code, error.to_string()));
     if has_started || send.send_trailers(trailers).is_err() {
@@ -292,8 +292,8 @@ fn put_status(headers: &mut HeaderMap, status: &Status) {
 /// The message, with everything except printable ASCII percent-encoded, as the protocol requires.
 /// `None` if it is empty.
 fn message_header(message: &str) -> Option<HeaderValue> {
-    /// Clients refuse headers above a limit of their own, which is at least 16 KiB. With a longer
-    /// text, they would not see the code.
+    /// Clients reject headers above their own size limit, which is at least 16 KiB. With a longer
+    /// message, they would not see the status code.
     const BYTES_MAX: usize = 4096;
     let mut text = String::with_capacity(message.len());
     for byte in message.bytes() {
@@ -352,9 +352,9 @@ async fn stream(
 struct StreamPump {
     service: StreamFuture,
     reader: OutgoingReader,
-    /// How the service ended. Its earlier messages are still sent.
+    /// The result of the service, once it has ended. Its queued messages are still sent.
     ended: Option<Result<(), Status>>,
-    /// Taken from the reader, and waiting for the client's window.
+    /// Frames taken from the reader that wait for the client's flow control window.
     unsent: VecDeque<Bytes>,
     state: ResponseState,
     budget: Arc<ConnectionBudget>,
@@ -380,7 +380,7 @@ impl ResponseState {
         }
     }
 
-    /// Ready when the caller has gone.
+    /// Ready when the caller has reset the stream or disconnected.
     fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match self {
             Self::HeadersPending(respond) => respond.poll_reset(cx).map(|_| ()),
@@ -392,7 +392,7 @@ impl ResponseState {
 
 impl StreamPump {
     /// Ready with the result of the service once everything is sent, or with `None` if the caller
-    /// has gone.
+    /// has disconnected.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<(), Status>>> {
         if self.ended.is_none()
             && let Poll::Ready(result) = self.service.as_mut().poll(cx)
@@ -437,7 +437,8 @@ impl StreamPump {
         Poll::Ready(())
     }
 
-    /// Sends what fits into the window. Returns false if the caller has gone.
+    /// Sends as much as the flow control window allows. Returns false if the caller has
+    /// disconnected.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         let Some(send) = self.state.open() else { return Poll::Ready(false) };
         let Some(frames) = self.unsent.front_mut() else { return Poll::Ready(true) };
@@ -451,8 +452,9 @@ impl StreamPump {
         Poll::Ready(send.send_data(Payload::plain(part, &self.budget), false).is_ok())
     }
 
-    /// True if the caller has not read for too long. Call this when nothing can be sent. A stream
-    /// that only costs its position while it waits may stay as long as there is room for others.
+    /// Whether the caller has not read for too long. Call this when nothing can be sent. A
+    /// resumable stream holds almost no memory while it waits, so it only times out when memory is
+    /// scarce.
     fn is_stalled(&mut self, cx: &mut Context<'_>) -> bool {
         while !self.unsent.is_empty()
             && let Poll::Ready(is_over) = self.stall_timer.poll_check(&self.budget, cx)

@@ -29,7 +29,8 @@ const LINGER: Duration = Duration::from_secs(30);
 pub(super) async fn serve(app: Arc<ServerState>, mut socket: Socket, peer: ClientInfo, usage: Arc<ConnectionUsage>) {
     socket.charge_headers(usage.clone());
     let (shared, address) = (app.clone(), peer.address);
-    // Whether the last request had a body and was refused, perhaps before its end.
+    // Whether the last request had a body and was rejected, possibly before the body was fully
+    // read.
     let refused_body = Arc::new(AtomicBool::new(false));
     let flag = refused_body.clone();
     let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
@@ -41,7 +42,8 @@ pub(super) async fn serve(app: Arc<ServerState>, mut socket: Socket, peer: Clien
             refused_body.store(has_body && !response.status().is_success(), Ordering::Relaxed);
             Ok::<_, Infallible>(response.map(|body| match body.size_hint().exact() {
                 Some(len) if len <= SMALL as u64 => body,
-                // Sending it may take long, and the connection is in use until then.
+                // Sending a large body may take a while, and the connection counts as busy until
+                // then.
                 _ => TrackedBody { body, _open: open }.boxed_unsync(),
             }))
         }
@@ -49,7 +51,7 @@ pub(super) async fn serve(app: Arc<ServerState>, mut socket: Socket, peer: Clien
     let mut connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(app.config.header_timeout)
-        // Scripts look for headers as Consul spells them.
+        // Scripts match response headers in Consul's capitalization.
         .title_case_headers(app.is_for_consul)
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(socket), service);
@@ -76,7 +78,7 @@ pub(super) async fn serve(app: Arc<ServerState>, mut socket: Socket, peer: Clien
     }
 }
 
-/// A body that keeps its call open until it is sent.
+/// A response body that counts as an open call until it has been sent.
 struct TrackedBody {
     body: Body,
     _open: OpenCall,

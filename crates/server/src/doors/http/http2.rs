@@ -1,11 +1,12 @@
 //! One HTTP/2 connection: a single task that reads, runs the calls and writes.
 //!
-//! A round polls the calls that were woken and takes new requests, until nothing is left to do. So
-//! answers that are ready at the same time are sent in one write. Calls have no tasks of their own.
+//! Each iteration polls the calls that were woken and accepts new requests, until no work remains.
+//! So responses that are ready at the same time are sent in one write. Calls do not get their own
+//! tasks.
 //!
 //! Every waiting call takes memory. Calls beyond the first [`CALLS_UNCOUNTED`] of a connection are
-//! counted in the account, in steps, so that a single call needs no entry. Long headers are counted
-//! too, and so is request data that streams have not taken yet.
+//! charged to the memory budget in steps, so that most calls need no permit of their own. Long
+//! headers are charged too, and so is request data that streams have not consumed yet.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -35,36 +36,36 @@ use crate::metrics::Counter;
 /// How much `h2` buffers of one response beyond the client's window.
 const SEND_BUFFER_BYTES_MAX: usize = 256 << 10;
 
-/// Calls that arrived and were reset in one read. Beyond this, `h2` ends the connection. With its
-/// default of 20, clients whose deadlines pass together while the server is busy would lose their
-/// other calls too.
+/// The maximum number of calls that may arrive and be reset within one read before `h2` closes the
+/// connection. With its default of 20, a client whose deadlines expire together while the server is
+/// busy would lose its other calls too.
 const RESETS_MAX: usize = 1_024;
 
-/// Frames that were on their way to a refused call are ignored. `h2` remembers this many refused
-/// calls, for this long. Frames for other closed calls count as errors of the client, and too many
-/// of them end the connection.
+/// `h2` ignores frames that were in flight for a rejected call, and remembers up to `REFUSED_MAX`
+/// such calls for `REFUSED_FOR`. Frames for other closed calls count as client errors, and too many
+/// of them close the connection.
 const REFUSED_MAX: usize = 4_096;
 const REFUSED_FOR: Duration = Duration::from_secs(30);
 const STRAY_FRAMES_MAX: usize = 16_384;
 
-/// Bytes read in one turn, which may be hundreds of calls. Then other connections of the same
-/// thread get their turn.
+/// How many bytes a connection reads before it yields to the other connections on its thread. This
+/// may be hundreds of calls.
 const READ_BYTES_PER_POLL: u64 = 64 << 10;
 
-/// Calls that may end in one round.
+/// The maximum number of calls that complete in one iteration.
 const ENDED_MAX: usize = 256;
 
-/// Calls of one connection that are not counted in the account.
+/// How many concurrent calls of a connection are not charged to the memory budget.
 const CALLS_UNCOUNTED: usize = 64;
-/// Further calls are counted in steps of this size.
+/// Further calls are charged in steps of this many calls.
 const CALLS_STEP: usize = 64;
 /// The memory of a waiting call with a small message.
 const CALL_BYTES: usize = 4 << 10;
-/// The size of headers that is not counted.
+/// Request headers up to this size are not charged to the memory budget.
 const HEAD_UNCOUNTED_BYTES: usize = 4 << 10;
-/// What each header takes besides its value.
+/// The memory overhead of each header, excluding its value.
 const HEADER_BYTES: usize = 96;
-/// Request data that streams have not taken is counted again after this many more bytes were read.
+/// The receive backlog is measured again each time this many more bytes have been read.
 const RECV_BACKLOG_STEP: u64 = 256 << 10;
 
 pub(super) async fn serve(app: Arc<ServerState>, socket: Socket, peer: ClientInfo, usage: Arc<ConnectionUsage>) {
@@ -115,20 +116,21 @@ struct Http2Connection<F> {
     peer: ClientInfo,
     h2: h2::server::Connection<Socket, Payload>,
     calls: FuturesUnordered<F>,
-    /// The number of calls so far.
+    /// The number of calls that the connection has received.
     calls_started: u64,
     usage: Arc<ConnectionUsage>,
-    /// The reservation for calls beyond the first ones.
+    /// The memory permit for calls beyond the first `CALLS_UNCOUNTED`.
     calls_permit: Option<MemoryPermit>,
     recv_backlog: RecvBacklogCharge,
     keepalive: KeepAlive,
-    /// Runs while `h2` has answers that it cannot send.
+    /// A timer that runs while `h2` has responses that it cannot send.
     stall_timer: Option<Pin<Box<Sleep>>>,
     stopping: bool,
 }
 
 impl<F: Future<Output = ()>> Http2Connection<F> {
-    /// One round: runs calls that are ready, reads and writes. Ready when the connection has ended.
+    /// Runs one iteration: polls ready calls, then reads and writes. Ready when the connection has
+    /// ended.
     fn iterate(
         &mut self,
         cx: &mut Context<'_>,
@@ -161,7 +163,8 @@ impl<F: Future<Output = ()>> Http2Connection<F> {
         }
         let budget = &self.peer.budget;
         if !self.stopping && budget.recv_backlog.streams() > 0 && self.recv_backlog.recount(budget).is_err() {
-            // Only once: a client that reads nothing does not take the goodbye either.
+            // Shut down only once: a client that reads nothing does not read the GOAWAY frame
+            // either.
             self.stopping = true;
             tracing::debug!(peer = %self.peer.address, "a connection ends: it sends more than its streams can take");
             self.h2.abrupt_shutdown(Reason::ENHANCE_YOUR_CALM);
@@ -184,7 +187,7 @@ impl<F: Future<Output = ()>> Http2Connection<F> {
         });
         let run = std::pin::pin!(tokio::task::unconstrained(run));
         if run.poll(cx) == Poll::Ready(ENDED_MAX) {
-            // There may be more. Send the responses of these first.
+            // More calls may be ready, but send the completed responses first.
             cx.waker().wake_by_ref();
         }
     }
@@ -205,7 +208,7 @@ impl<F: Future<Output = ()>> Http2Connection<F> {
         let values: usize = headers.values().map(http::HeaderValue::len).sum();
         let head = request.uri().path().len() + values + headers.len() * HEADER_BYTES;
         if head > HEAD_UNCOUNTED_BYTES {
-            // The request carries its reservation.
+            // Store the permit in the request, so that both are dropped together.
             let permit = Arc::new(budget.reserve(MemoryUse::Request, head)?);
             request.extensions_mut().insert(permit);
         }
@@ -218,14 +221,14 @@ impl<F: Future<Output = ()>> Http2Connection<F> {
         if beyond == 0 {
             self.calls_permit = None;
         } else if beyond * 2 < permit.bytes() / CALL_BYTES {
-            // A smaller reservation is never refused.
+            // Shrinking a permit never fails.
             let _ = permit.resize(beyond.next_multiple_of(CALLS_STEP) * CALL_BYTES);
         }
     }
 
-    /// Small responses are passed to `h2` whole, so that their calls do not wait. If they stay
-    /// there although the socket accepts data, the client makes no room for them, and the
-    /// connection ends.
+    /// Closes the connection if the client does not read its responses. Small responses are handed
+    /// to `h2` whole, so that their calls do not wait. If they stay buffered although the socket is
+    /// writable, the client is not opening its flow control window.
     fn check_stalled(&mut self, cx: &mut Context<'_>) {
         let unread = &self.peer.budget.send_backlog;
         let until = || Instant::now() + self.app.config.unread_timeout;
@@ -236,7 +239,8 @@ impl<F: Future<Output = ()>> Http2Connection<F> {
         if timer.as_mut().poll(cx).is_ready() {
             timer.as_mut().reset(until());
             if unread.made_progress() && !self.peer.budget.is_scarce() {
-                // A distant client may read all the time, while there is always more on its way.
+                // The client is making progress. On a high-latency link, some data is always in
+                // flight.
                 cx.waker().wake_by_ref();
                 return;
             }
@@ -253,19 +257,19 @@ impl<F: Future<Output = ()>> Http2Connection<F> {
     }
 }
 
-/// Counts the request data that the streams of a connection have not taken.
+/// Charges the memory budget for request data that the streams of a connection have not consumed.
 struct RecvBacklogCharge {
     /// Bytes read by the socket, now and at the last check.
     read: Arc<Counter>,
     read_before: u64,
-    /// Rounds since the last check.
+    /// The number of iterations since the last check.
     iterations: usize,
     permit: Option<MemoryPermit>,
 }
 
 impl RecvBacklogCharge {
-    /// Checks only from time to time, because it has to ask each stream: after much was read, and
-    /// later to see whether it was taken.
+    /// Updates the charge. This has to query every stream, so it only runs occasionally: after a
+    /// lot of data was read, and then periodically until the backlog is consumed.
     fn recount(&mut self, budget: &Arc<ConnectionBudget>) -> Result<(), BudgetExceeded> {
         self.iterations += 1;
         let is_due = match self.permit {
@@ -304,14 +308,14 @@ fn reject_call(
     }
 }
 
-/// Detects clients that have vanished.
+/// Detects dead clients with HTTP/2 pings.
 struct KeepAlive {
     interval: Duration,
     timeout: Duration,
     timer: Pin<Box<Sleep>>,
     pings: Option<h2::PingPong>,
     read: Arc<Counter>,
-    /// What had been read when the timer was set.
+    /// The number of bytes that had been read when the timer was set.
     read_before: u64,
     pinged: bool,
 }
@@ -352,9 +356,9 @@ impl KeepAlive {
             self.pings = h2.ping_pong();
         }
         let Some(pings) = &mut self.pings else { return false };
-        // The response to the last ping must be taken before the next ping can be sent.
+        // The pong of the last ping must be consumed before the next ping can be sent.
         let _ = pings.poll_pong(cx);
-        // `h2` does not wake the task for its first ping, so another round has to send it.
+        // `h2` does not wake the task for its first ping, so schedule another iteration to send it.
         cx.waker().wake_by_ref();
         pings.send_ping(h2::Ping::opaque()).is_ok()
     }
@@ -369,7 +373,8 @@ async fn call(app: Arc<ServerState>, peer: ClientInfo, request: Request<RecvStre
     }
 }
 
-/// A request that is not one of our own gRPC calls: JSON, a page, or a generated gRPC service.
+/// Serves a request that is not a hand-written gRPC method: JSON, a page, or a generated gRPC
+/// service.
 async fn http(
     app: Arc<ServerState>,
     peer: ClientInfo,
@@ -392,7 +397,7 @@ async fn http(
     };
     let (head, body) = response.into_parts();
     let is_empty = body.is_end_stream();
-    // An error here or below means that the stream is gone, so no response is possible.
+    // An error here or below means that the stream is closed, so no response is possible.
     let Ok(mut send) = respond.send_response(Response::from_parts(head, ()), is_empty) else { return };
     if is_empty {
         return;
@@ -402,7 +407,7 @@ async fn http(
     let sent = tokio::select! {
         biased;
         sent = send_body(&mut outlet, body) => sent,
-        // An endless response must not hold up the stop.
+        // An endless response must not delay shutdown.
         () = shutdown.wait(&app.stop) => Err(SendError::Closed),
     };
     if let Err(error) = sent {
@@ -412,7 +417,8 @@ async fn http(
 
 /// Sends a body that is not gRPC.
 async fn send_body(outlet: &mut ResponseSender<'_>, mut body: Body) -> Result<(), SendError> {
-    // `route::handle_request` has already counted these.
+    // `route::handle_request` has already charged large bodies of known length to the memory
+    // budget.
     let is_counted = body.size_hint().exact().is_some_and(|len| len as usize > SMALL);
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|_| SendError::Closed)?;

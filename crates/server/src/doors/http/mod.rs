@@ -3,8 +3,8 @@
 //! - One task serves all calls of a connection. A call that waits, or whose caller reads slowly,
 //!   delays no other call.
 //! - Everything that a client can make the server hold has a limit: the streams of a connection,
-//!   the size of messages, windows and answer queues, and the time in which a request must arrive.
-//!   Memory that grows with the number of callers is counted in the account (`limits/memory_budget.rs`).
+//!   the size of messages, windows and response queues, and the time in which a request must
+//!   arrive. Memory that grows with the number of callers is charged to the memory budget.
 //! - A call ends when its caller resets it, disconnects or lets the deadline pass: its future is
 //!   dropped.
 //! - When the server stops, unary calls may finish within the grace period, and streams end with
@@ -45,7 +45,7 @@ use crate::front::{self, AcceptedConnection, ListenerTls, Port, Protocol};
 use crate::metrics::{Counter, DurationHistogram, Exposition};
 use crate::origin_check::OriginCheck;
 
-/// How long a connection of Consul's clients may be idle. Go's client closes its own after 90 s.
+/// The idle timeout for Consul clients. The Go client closes its idle connections after 90 s.
 const CONSUL_IDLE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(600);
 
 impl HttpConfig {
@@ -55,29 +55,29 @@ impl HttpConfig {
     }
 }
 
-/// The services, ready to be served on listeners.
+/// An HTTP server with its services, ready to serve on listeners.
 #[derive(Clone)]
 pub struct HttpServer {
     app: Arc<ServerState>,
 }
 
-/// What all connections share.
+/// The state that all connections of an HTTP server share.
 pub(crate) struct ServerState {
     port: Port,
     pub(crate) router: Router,
     pub(crate) calls: HashMap<&'static str, MethodMetrics>,
-    /// Created at their first use, like the next two fields. A member that serves only gRPC does
-    /// not need the decoded descriptors, which take megabytes.
+    /// Created on first use, like the next two fields. A member that serves only gRPC does not need
+    /// the decoded descriptors, which take megabytes.
     transcoder: OnceLock<Transcoder>,
     tower: OnceLock<HashMap<&'static str, TowerCall>>,
     pub(crate) openapi: OnceLock<bytes::Bytes>,
     pub(crate) health: Arc<dyn Health>,
     pub(crate) stats: HttpMetrics,
     pub(crate) origin_check: OriginCheck,
-    /// The app whose metrics this one shows, if not its own.
+    /// The server whose metrics this one exposes. `None` if it exposes its own.
     metrics_source: Option<Arc<ServerState>>,
-    /// Answers requests of Consul's API: all of this port if it is for those clients, and otherwise
-    /// the requests of agents.
+    /// Serves the Consul API: every request if `is_for_consul` is set, and otherwise only requests
+    /// from agents.
     consul: OnceLock<Arc<ConsulApi>>,
     is_for_consul: bool,
 }
@@ -126,12 +126,13 @@ impl HttpServer {
         let mut app = ServerState { consul: self.app.consul.clone(), is_for_consul: true, ..self.sibling(tls) };
         // Clients find a member as `consul.service.consul`.
         app.origin_check = OriginCheck::new(&[&app.config.allowed_hosts[..], &[".consul".to_owned()]].concat());
-        // Its clients rest between two renewals, and do not repeat a write on a closed connection.
+        // Consul clients are idle between session renewals, and do not retry a write on a closed
+        // connection.
         app.port.config.header_timeout = CONSUL_IDLE_TIMEOUT;
         Self { app: Arc::new(app) }
     }
 
-    /// Another port without services.
+    /// The state for another listener, with the same limits but no services.
     fn sibling(&self, tls: Option<Arc<ListenerTls>>) -> ServerState {
         ServerState {
             transcoder: OnceLock::new(),
@@ -149,7 +150,7 @@ impl HttpServer {
         }
     }
 
-    /// Starts a unary call that has no connection.
+    /// Starts an in-process unary call.
     pub(crate) fn unary(&self, path: &str, call: RequestMetadata, message: bytes::Bytes) -> UnaryFuture {
         match self.app.router.find(path) {
             Some(Method::Unary(method)) => method(call, message),
@@ -157,12 +158,12 @@ impl HttpServer {
         }
     }
 
-    /// A port for another protocol, with the limits and the account of this one.
+    /// A listener for another protocol, which shares this server's limits and memory budget.
     pub(crate) fn port(&self, tls: Option<Arc<ListenerTls>>) -> Port {
         self.app.port.sibling(tls)
     }
 
-    /// Serves connections until `stop` is ready, then lets calls finish for the grace and returns.
+    /// Serves connections until `stop` is ready, then gives open calls the grace period to finish.
     pub async fn serve(&self, listener: TcpListener, stop: impl Future<Output = ()>) -> io::Result<()> {
         front::serve(&self.app, listener, stop).await
     }
@@ -187,13 +188,13 @@ impl Protocol for ServerState {
         match timeout_at(deadline, socket.sniff()).await {
             Ok(Ok(HttpVersion::Http2)) => http2::serve(self, socket, peer, usage).await,
             Ok(Ok(HttpVersion::Http1)) => http1::serve(self, socket, peer, usage).await,
-            // Nothing was asked, so nothing is answered: port scans and health probes end here.
+            // The client sent no request, as with port scans and TCP health probes.
             Ok(Err(_)) | Err(_) => {}
         }
     }
 }
 
-/// Methods of etcd with one request and many responses. The router only knows that they are
+/// etcd's server-streaming methods. The router does not distinguish them from bidirectional
 /// streams.
 const SERVER_STREAMS: [&str; 3] = ["Snapshot", "RangeStream", "Observe"];
 
@@ -265,7 +266,7 @@ impl ServerState {
         self.metrics_source.is_some()
     }
 
-    /// The page of metrics.
+    /// Renders the metrics page.
     pub(crate) fn metrics(&self) -> String {
         if let Some(other) = &self.metrics_source {
             return other.metrics();
@@ -319,7 +320,7 @@ impl ServerState {
                 out.counter("grpc_server_handled_total", help, &labels, count as f64);
             }
         }
-        // Fourteen lines for each method, so only methods that were called are listed.
+        // A histogram takes fourteen lines, so list only the methods that have been called.
         for (path, stats) in calls.iter().filter(|(_, stats)| stats.started.get() > 0) {
             let help = "Histogram of response latency (seconds) of gRPC that had been application-level handled by the server.";
             out.histogram("grpc_server_handling_seconds", help, &labels(path), &stats.times.snapshot());

@@ -1,4 +1,4 @@
-//! Decides what answers a request: a generated gRPC service, the JSON API, or a page.
+//! Routes a request to a generated gRPC service, the JSON API, the Consul API or a page.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -22,24 +22,25 @@ use crate::origin_check::is_health;
 /// A generated gRPC service, called as a function.
 pub(crate) type TowerCall = Arc<dyn Fn(Request<Body>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
 
-/// True for methods of the [`tower_services`], which share a package.
+/// Whether `path` is a method of the [`tower_services`], which are all in `grpc.*` packages.
 pub(super) fn is_generated(path: &str) -> bool {
     path.starts_with("/grpc.")
 }
 
-/// Reflection in both versions, and health. They are rarely called, so they use the general stack.
+/// The gRPC reflection (v1 and v1alpha) and health services. They are rarely called, so they use
+/// tonic.
 pub(super) fn tower_services() -> Result<HashMap<&'static str, TowerCall>, tonic_reflection::server::Error> {
     let builder = || {
         tonic_reflection::server::Builder::configure()
-            // The encoded bytes, because the decoded set has lost the HTTP annotations.
+            // Register the encoded bytes, because the decoded set has lost the HTTP annotations.
             .register_encoded_file_descriptor_set(tenure_wire::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let mut services = HashMap::new();
     services.insert("grpc.reflection.v1.ServerReflection", mount(builder().build_v1()?));
     services.insert("grpc.reflection.v1alpha.ServerReflection", mount(builder().build_v1alpha()?));
-    // A new reporter says SERVING for the server as a whole (the empty name), which load balancers
-    // ask for.
+    // A new reporter returns SERVING for the whole server (the empty service name), which is what
+    // load balancers check.
     let (_, health) = tonic_health::server::health_reporter();
     let health = mount(health);
     let with_etcd_message: TowerCall =
@@ -75,8 +76,8 @@ where
     })
 }
 
-/// Answers a request that is not one of our own gRPC calls. A large response is counted in the
-/// account until its last byte was sent.
+/// Handles a request that is not a hand-written gRPC method. A large response is charged to the
+/// memory budget until its last byte has been sent.
 pub(super) async fn handle_request(
     app: &Arc<ServerState>,
     mut request: Request<Body>,
@@ -103,7 +104,7 @@ pub(super) async fn handle_request(
     }
     match budget.reserve(MemoryUse::Response, len) {
         Ok(permit) => {
-            // A body of known length is complete, in one piece.
+            // A body of known length is already complete, in a single frame.
             let (head, mut body) = response.into_parts();
             let frame = body.frame().now_or_never().flatten();
             let data = frame.and_then(|frame| frame.ok()?.into_data().ok()).unwrap_or_default();
@@ -131,7 +132,7 @@ fn without_body(response: Response<Body>) -> Response<Body> {
     Response::from_parts(head, full(""))
 }
 
-/// The data of a response, and its reservation in the account.
+/// A response body together with the memory permit that covers it.
 struct BudgetedBody {
     data: Bytes,
     _permit: MemoryPermit,
@@ -166,7 +167,7 @@ async fn dispatch(app: &Arc<ServerState>, request: Request<Body>, peer: ClientIn
         };
     }
     if grpc::is_grpc(&request) {
-        // Our own gRPC calls over HTTP/2 do not get here.
+        // Hand-written gRPC methods over HTTP/2 are handled earlier, in `http2.rs`.
         return match app.tower().get(grpc::service_of(path)) {
             Some(service) if request.version() == http::Version::HTTP_2 => service(request).await,
             None if request.version() == http::Version::HTTP_2 => trailers_only(&app.router.unknown(path)),
@@ -193,11 +194,11 @@ async fn dispatch(app: &Arc<ServerState>, request: Request<Body>, peer: ClientIn
     crate::doors::pages::serve(app, head, peer).await
 }
 
-/// A refused gRPC call: headers only, without a message.
+/// The response for a rejected gRPC call: headers only, without a message.
 fn trailers_only(status: &Status) -> Response<Body> {
     let response = Response::builder().header(header::CONTENT_TYPE, "application/grpc");
     let response = response.header("grpc-status", status.code.header()).header("grpc-message", &status.message);
-    // Neither header can be invalid: a parsed URI path is printable ASCII, and so are the messages
-    // of the front.
+    // Neither header can be invalid: a parsed URI path is printable ASCII, and so are the
+    // listener's error messages.
     response.body(full("")).unwrap_or_else(|_| plain(StatusCode::NOT_FOUND, "unknown service\n"))
 }

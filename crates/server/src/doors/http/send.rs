@@ -1,12 +1,13 @@
-//! Sends answers over HTTP/2 as fast as callers read them, and ends the streams of callers that do
-//! not read.
+//! Sends responses over HTTP/2 as fast as callers read them, and ends the streams of callers that
+//! do not read.
 //!
-//! Except for small responses, `h2` gets only what the caller has room for. A caller that makes no
-//! room for [`HttpConfig::unread_timeout`](crate::front::FrontConfig) loses its stream. If it
-//! reads other streams of the same connection, it has four times as long, because they share the
-//! window of the connection.
+//! Except for small responses, `h2` only gets as much data as the caller's flow control window
+//! allows. If the window stays closed for `HttpConfig::unread_timeout`, the stream is reset. If the
+//! caller is reading other streams of the same connection, the timeout is four times as long,
+//! because all streams share the connection's window.
 //!
-//! If the socket itself takes nothing, the kernel ends the connection: see `prepare` in `mod.rs`.
+//! If the socket itself accepts no data, the kernel closes the connection: see the listener's
+//! `prepare`.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,17 +22,17 @@ use super::body::{Payload, frame_head};
 use crate::call::UnaryResponse;
 use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryUse};
 
-/// How often a caller that does not read is checked before its time is over.
+/// How many times a stalled stream is checked during its timeout.
 const CHECKS: u32 = 8;
 
 /// Why a response was not sent completely.
 #[derive(Debug)]
 pub(super) enum SendError {
-    /// The caller has gone.
+    /// The caller has reset the stream or disconnected.
     Closed,
-    /// The caller did not read.
+    /// The caller did not read within the timeout.
     Stalled,
-    /// The account has no room for the rest of it.
+    /// The memory budget cannot cover the rest of the response.
     OutOfMemory(BudgetExceeded),
 }
 
@@ -71,7 +72,7 @@ pub(super) fn poll_send_capacity(
     }
 }
 
-/// Measures how long a stream has waited for its caller.
+/// Measures how long a stream has waited for its caller to read.
 pub(super) struct StallTimer {
     /// The time between two checks.
     interval: Duration,
@@ -79,7 +80,7 @@ pub(super) struct StallTimer {
     timer: Option<Pin<Box<Sleep>>>,
     is_waiting: bool,
     checks: u32,
-    /// How often callers of the connection had made room when the wait began.
+    /// The connection's count of read progress when the wait began.
     progress_count: u64,
 }
 
@@ -88,14 +89,14 @@ impl StallTimer {
         Self { interval: timeout / CHECKS, timer: None, is_waiting: false, checks: 0, progress_count: 0 }
     }
 
-    /// The caller has made room.
+    /// Resets the timer, because the caller has read some data.
     pub(super) fn on_progress(&mut self, budget: &ConnectionBudget) {
         self.is_waiting = false;
         budget.send_backlog.record_chunk_accepted();
     }
 
-    /// Call this while something waits for the caller. It is ready from time to time, with `true`
-    /// once the caller has taken too long.
+    /// Call this while data waits for the caller to read. It is ready periodically, with `true`
+    /// once the timeout has passed.
     pub(super) fn poll_check(&mut self, budget: &ConnectionBudget, cx: &mut Context<'_>) -> Poll<bool> {
         let next = || Instant::now() + self.interval;
         let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(next())));
@@ -126,8 +127,8 @@ impl<'s> ResponseSender<'s> {
         Self { send, budget, stall_timer: StallTimer::new(timeout), has_started: false }
     }
 
-    /// Sends `data` as fast as the caller reads. While it does not read, `check` is called
-    /// regularly.
+    /// Sends `data` as fast as the caller reads. Calls `check` periodically while the caller is not
+    /// reading.
     pub(super) async fn send_all(
         &mut self,
         mut data: Bytes,

@@ -25,7 +25,7 @@ const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const PING_ACK_HEAD: [u8; 9] = [0, 0, 8, 6, 1, 0, 0, 0, 0];
 const PING_ACK_BYTES: usize = 17;
 
-/// Slices of one vectored write. One of them is for a delayed acknowledgement.
+/// The maximum number of slices in one vectored write, including one for a delayed acknowledgement.
 const SLICES: usize = 64;
 
 pub(super) enum HttpVersion {
@@ -40,15 +40,16 @@ pub(super) struct Socket {
     app: Arc<ServerState>,
     /// Counts the bytes read, to detect a silent client.
     read: Arc<Counter>,
-    /// When the counter reaches this, nothing more is read in this turn.
+    /// Reading pauses when the `read` counter reaches this value, so that other connections get to
+    /// run.
     read_until: Arc<AtomicU64>,
     delayed: DelayedAck,
     budget: Arc<ConnectionBudget>,
-    /// For HTTP/1.1, which buffers headers as they arrive.
+    /// Charges the headers that HTTP/1.1 buffers to the memory budget. `None` for HTTP/2.
     headers: Option<HeaderCharge>,
 }
 
-/// What was read of a request whose call has not begun.
+/// Tracks the bytes read for an HTTP/1.1 request whose headers are still incomplete.
 struct HeaderCharge {
     usage: Arc<ConnectionUsage>,
     started: u64,
@@ -62,7 +63,7 @@ impl HeaderCharge {
         if started != ended || started != self.started {
             (self.started, self.bytes, self.permit) = (started, 0, None);
         }
-        // The reader of a body counts its bytes.
+        // During a call, the reader of the body charges the bytes instead.
         if started == ended {
             self.bytes += bytes;
             reserve_for_request(&mut self.permit, budget, self.bytes).map_err(io::Error::other)?;
@@ -71,10 +72,10 @@ impl HeaderCharge {
     }
 }
 
-/// A PING acknowledgement that waits for other data to be sent with.
+/// A PING acknowledgement that is delayed, so that it can be sent together with other data.
 struct DelayedAck {
     ack: Bytes,
-    /// Runs while `ack` is not empty. Boxed once, and only for connections that delay something.
+    /// The delay timer, which runs while `ack` is not empty. Allocated once, on first use.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -107,7 +108,7 @@ impl Socket {
         Ok(version)
     }
 
-    /// Counts the headers that HTTP/1.1 buffers.
+    /// Starts charging buffered HTTP/1.1 headers to the memory budget.
     pub(super) fn charge_headers(&mut self, usage: Arc<ConnectionUsage>) {
         self.headers = Some(HeaderCharge { usage, started: 0, bytes: 0, permit: None });
     }
@@ -149,7 +150,7 @@ impl Socket {
         }
     }
 
-    /// Keeps a lone acknowledgement for later. Returns true if it did.
+    /// Delays the write if it is only a PING acknowledgement. Returns whether it was delayed.
     fn delay_ack(&mut self, cx: &mut Context<'_>, parts: &[IoSlice<'_>]) -> bool {
         let hold = self.app.config.ping_hold;
         let Some(ack) = lone_ping_ack(parts).filter(|_| !hold.is_zero() && self.delayed.ack.is_empty()) else {
@@ -176,8 +177,8 @@ impl Socket {
         Ok(())
     }
 
-    /// Counts a connection that the kernel has given up because the client took nothing. The first
-    /// read or write gets this error.
+    /// Counts a connection that the kernel timed out because the client read nothing. The next read
+    /// or write reports that error.
     fn record_error(&self, error: &io::Error) {
         if error.kind() == io::ErrorKind::TimedOut && self.budget.send_backlog.is_blocked() {
             self.app.stats.unread_connections.add(1);
@@ -210,8 +211,7 @@ impl AsyncRead for Socket {
             this.sniffed.advance(count);
             return Poll::Ready(Ok(()));
         }
-        // Every turn of the connection reads, so this is the place to check for a delayed
-        // acknowledgement.
+        // The connection reads each time it is polled, so check the delayed acknowledgement here.
         this.poll_release(cx)?;
         if this.read.get() >= this.read_until.load(Ordering::Relaxed) {
             cx.waker().wake_by_ref();

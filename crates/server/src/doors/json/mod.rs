@@ -1,5 +1,6 @@
-//! Converts between JSON and encoded messages, for the server and the command line. It builds no
-//! message in between: with `prost_reflect::DynamicMessage`, that was half of the work of a call.
+//! Converts directly between JSON and encoded protobuf messages, for the server and the command
+//! line. It builds no intermediate message: with `prost_reflect::DynamicMessage`, that took half of
+//! the CPU time of a call.
 //!
 //! Writing, for the native API:
 //! - Numbers, booleans, strings, lists and maps are always written, even if they are 0, `false` or
@@ -11,9 +12,9 @@
 //!
 //! etcd's messages are written without the fields that are 0, `false` or empty.
 //!
-//! Reading follows the JSON mapping of proto3. It refuses unknown fields, and duplicate names,
-//! because programs differ in which one they use. It also limits the number of values, because an
-//! empty object has three bytes in the text but takes a hundred in memory.
+//! Reading follows the JSON mapping of proto3. It rejects unknown fields. It rejects duplicate
+//! names, because parsers disagree on which value wins. It also limits the number of values,
+//! because an empty object is three bytes of JSON but a hundred bytes in memory.
 
 mod read;
 mod write;
@@ -40,12 +41,12 @@ pub fn to_value(layout: &MessageLayout, message: &[u8]) -> Option<serde_json::Va
     serde_json::from_slice(&write(layout, message)?).ok()
 }
 
-/// True if every response has this field.
+/// Whether a field appears in every JSON response, even if it has its default value.
 pub(crate) fn is_always_written(field: &FieldDescriptor) -> bool {
     !field.supports_presence() && descriptors::twin(field).is_none()
 }
 
-/// Checks a string that was given for a field.
+/// Rejects an empty string for a field that must not be empty.
 pub(crate) fn check_given(field: &FieldDescriptor, text: &str) -> Result<(), String> {
     if text.is_empty() && descriptors::is_never_empty(field) { Err(empty_field_message(field.name())) } else { Ok(()) }
 }
@@ -65,10 +66,10 @@ pub(crate) fn check(text: &[u8]) -> Result<(), serde_json::Error> {
     reader.end()
 }
 
-/// The maximum number of values in a text. An object counts as 16 and a name as 3.
+/// The maximum number of values in a JSON document. An object counts as 16 values and a name as 3.
 const VALUES_MAX: usize = 1 << 20;
 
-/// Counts the values of a text.
+/// Counts the values of a JSON document, and enforces `VALUES_MAX`.
 #[derive(Default)]
 pub(crate) struct ValueCounter(Cell<usize>);
 
@@ -94,7 +95,7 @@ impl ValueCounter {
     }
 }
 
-/// Checks a value and everything inside it.
+/// A visitor that checks a JSON value, recursively, for duplicate names and too many values.
 struct Validator<'v>(&'v ValueCounter);
 
 impl<'de> DeserializeSeed<'de> for Validator<'_> {
@@ -173,7 +174,7 @@ mod tests {
         to_value(kind(name), &message.encode_to_vec()).unwrap()
     }
 
-    /// A number below `bound`.
+    /// A pseudo-random number below `bound`.
     fn random_below(seed: &mut u64, bound: usize) -> usize {
         *seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (*seed >> 33) as usize % bound
@@ -195,7 +196,8 @@ mod tests {
         }
     }
 
-    /// It has no `Error`, and at most one of a string and its bytes: those are written in our way.
+    /// A random message. It avoids the cases where our JSON differs from proto3's: an `Error`, and
+    /// a string field set together with its bytes twin.
     fn any_message(kind: &MessageDescriptor, seed: &mut u64, depth: usize) -> DynamicMessage {
         let mut message = DynamicMessage::new(kind.clone());
         for field in kind.fields() {

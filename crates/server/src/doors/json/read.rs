@@ -19,19 +19,21 @@ pub fn read(layout: &'static MessageLayout, text: &[u8]) -> Result<Vec<u8>, serd
     let mut text = serde_json::Deserializer::from_slice(text);
     text.deserialize_any(RootVisitor(&mut reader, layout))?;
     text.end()?;
-    // A call that waits keeps the message, and the limit of memory only counts its length.
+    // A waiting call keeps the message, and the memory budget only counts its length, not its
+    // capacity.
     reader.message.shrink_to_fit();
     Ok(reader.message)
 }
 
 struct MessageEncoder {
     message: Vec<u8>,
-    /// The fields of all open objects and their bytes, with those of the innermost at the end.
+    /// The fields read so far in all open objects, with their ranges in `message`. The innermost
+    /// object's fields come last.
     given: Vec<(&'static Field, Range<usize>)>,
     values: ValueCounter,
 }
 
-/// The name of a field or a key. It is only copied if it has escapes.
+/// A field name or map key. It is only copied if it contains escapes.
 #[derive(Deserialize)]
 struct JsonKey<'t>(#[serde(borrow)] Cow<'t, str>);
 
@@ -69,7 +71,8 @@ impl MessageEncoder {
             }
             self.given.push((field, bytes));
         }
-        // The audit log only reads the start of a long message, and finds the names there.
+        // Sort the fields by number: the audit log only reads the start of a long message, and
+        // needs to find the names there.
         let given = &mut self.given[first..];
         if !given.is_sorted_by_key(|(field, _)| field.number) {
             given.sort_unstable_by_key(|(field, _)| field.number);
@@ -100,7 +103,7 @@ impl MessageEncoder {
     }
 }
 
-/// The outermost object.
+/// The visitor for the top-level object.
 struct RootVisitor<'r>(&'r mut MessageEncoder, &'static MessageLayout);
 
 impl<'de> Visitor<'de> for RootVisitor<'_> {
@@ -115,7 +118,7 @@ impl<'de> Visitor<'de> for RootVisitor<'_> {
     }
 }
 
-/// The value of `field`, or an item of it.
+/// The visitor for the value of `field`, or for one item of a list or map.
 struct FieldVisitor<'r> {
     reader: &'r mut MessageEncoder,
     field: &'static Field,
@@ -125,7 +128,7 @@ struct FieldVisitor<'r> {
 }
 
 impl FieldVisitor<'_> {
-    /// `None` if a list or a map is expected.
+    /// The expected scalar or message type. `None` if a list or a map is expected.
     fn single(&self) -> Option<&'static FieldType> {
         matches!(self.form, Cardinality::Plain | Cardinality::Optional).then_some(self.kind)
     }
@@ -191,7 +194,7 @@ impl<'de> Visitor<'de> for FieldVisitor<'_> {
         write!(f, "{expected} in `{}`", self.field.name)
     }
 
-    /// A field that is `null` is not set. An item cannot be `null`.
+    /// A `null` field is treated as unset. An item of a list or map cannot be `null`.
     fn visit_unit<E: Error>(self) -> Result<(), E> {
         if self.form == self.field.form { Ok(()) } else { Err(E::invalid_type(Unexpected::Unit, &self)) }
     }
@@ -211,14 +214,14 @@ impl<'de> Visitor<'de> for FieldVisitor<'_> {
         self.integer(value.into(), Unexpected::Unsigned(value))
     }
 
-    /// Such as `1e3` or `1000.0`.
+    /// Accepts a whole number written as a float, such as `1e3` or `1000.0`.
     fn visit_f64<E: Error>(self, value: f64) -> Result<(), E> {
         let found = Unexpected::Float(value);
         if value.fract() == 0.0 { self.integer(value as i128, found) } else { Err(E::invalid_type(found, &self)) }
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
-        // An error does not repeat a long value.
+        // Do not quote long values in error messages.
         let found = if text.len() <= 64 { Unexpected::Str(text) } else { Unexpected::Other("a long string") };
         let number = match self.single() {
             Some(FieldType::String) if text.is_empty() && self.field.is_never_empty => {

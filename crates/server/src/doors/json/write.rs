@@ -10,7 +10,8 @@ use super::ERROR;
 use crate::descriptors::{Cardinality, Field, FieldType, MessageLayout, RawValue, next_field};
 use crate::doors::transcode::problem::problem_of;
 
-/// The JSON of a message. `None` if the bytes are not such a message.
+/// Converts an encoded message to JSON. Returns `None` if the bytes are not a valid message of that
+/// type.
 pub fn write(layout: &MessageLayout, message: &[u8]) -> Option<Vec<u8>> {
     let mut writer = JsonWriter { text: Vec::with_capacity(256 + message.len()), found: Vec::with_capacity(24) };
     writer.message(layout, message)?;
@@ -19,7 +20,8 @@ pub fn write(layout: &MessageLayout, message: &[u8]) -> Option<Vec<u8>> {
 
 struct JsonWriter<'m> {
     text: Vec<u8>,
-    /// The fields of all messages that are being written, with those of the innermost at the end.
+    /// The decoded fields of all messages that are being written. The innermost message's fields
+    /// come last.
     found: Vec<(u32, RawValue<'m>)>,
 }
 
@@ -62,7 +64,8 @@ impl<'m> JsonWriter<'m> {
         Some(())
     }
 
-    /// A list or a map. The fields of its message begin at `first`.
+    /// Writes a list or a map. The fields of the enclosing message start at index `first` of
+    /// `found`.
     fn items(&mut self, field: &Field, first: usize) -> Option<()> {
         let (open, close) = if field.form == Cardinality::Map { (b'{', b'}') } else { (b'[', b']') };
         self.text.push(open);
@@ -99,7 +102,7 @@ impl<'m> JsonWriter<'m> {
         self.value(&layout.fields[1].kind, value)
     }
 
-    /// Without `raw`, this writes the zero of the type.
+    /// Writes one value, or the default value of the type if `raw` is `None`.
     fn value(&mut self, kind: &FieldType, raw: Option<RawValue<'m>>) -> Option<()> {
         let (number, bytes) = match raw {
             Some(RawValue::Number(number)) => (Some(number), None),
@@ -134,7 +137,7 @@ impl<'m> JsonWriter<'m> {
         Some(())
     }
 
-    /// Ends an object or a list, whose last item has a comma.
+    /// Closes an object or a list, and removes the trailing comma of its last item.
     fn close(&mut self, bracket: u8) {
         self.text.pop_if(|last| *last == b',');
         self.text.push(bracket);

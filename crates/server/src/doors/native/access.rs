@@ -1,5 +1,5 @@
-//! Login and logout, and the hashing of new passwords: the log only gets their hashes. The state
-//! machine does the rest.
+//! Login, logout, and the hashing of new passwords, so that only hashes enter the log. The state
+//! machine handles all other access calls.
 
 use prost::Message as _;
 use tenure_machine::{AccessMode, Call, Op, RequestId, Txn, v1};
@@ -26,7 +26,8 @@ async fn login(context: Context, request: v1::LoginRequest) -> Result<v1::LoginR
         return Err(Box::new(refusals::no_users()));
     }
     let (user, since, login) = match &*request.user {
-        // A token would still work after the certificate has expired or was revoked.
+        // Certificate users get no token, because it would outlive an expired or revoked
+        // certificate.
         "" if context.principal.is_certified() => {
             return Err(refuse("user", "a certificate needs no token".to_owned()));
         }

@@ -1,5 +1,5 @@
-//! Mounts the calls that go to the log as the message that the caller sent, and whose reply is the
-//! response: see `tenure_machine::Call`. This module only handles what all of them have in common.
+//! Mounts the calls whose request message goes into the log unchanged, and whose reply is the
+//! response: see `tenure_machine::Call`. This module only handles what those calls have in common.
 
 use std::net::IpAddr;
 
@@ -102,7 +102,7 @@ fn op(
     Ok((Op::Call(Box::new(LoggedCall { call, server_input: added })), pending_state))
 }
 
-/// Calls `look` with the state of this member and the current times.
+/// Calls `read` with a query context: this member's state and the current times.
 pub(crate) fn with_query_context<T>(
     view: &View<'_>,
     namespace: NamespaceId,

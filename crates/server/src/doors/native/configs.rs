@@ -1,12 +1,13 @@
-//! Configuration: the parts that need a thread or a stream. The state machine does the rest.
+//! Configuration: schema validation and watches. The state machine handles the other configuration
+//! calls.
 //!
 //! # Checks
 //!
-//! A content must satisfy the schema of its key. This is checked here, before the call enters the
-//! log. The call then carries the number of the schema (`LoggedCall::server_input`), and the state machine
-//! refuses it if the schema has changed meanwhile. A check ends within a fraction of a second, and
-//! a schema cannot refer to anything outside of itself. The retry of a successful call gets its
-//! first response, even if the check would fail now.
+//! Content must satisfy the schema of its key. This is checked here, before the call enters the
+//! log. The call then carries the number of the schema (`LoggedCall::server_input`), and the state
+//! machine rejects it if the schema has changed meanwhile. A check ends within a fraction of a
+//! second, and a schema cannot refer to anything outside of itself. The retry of a successful call
+//! gets its first response, even if the check would fail now.
 //!
 //! # Watches
 //!
@@ -51,7 +52,7 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
 
 // ---- Checks ----
 
-/// Plans a transaction. The contents in it are checked first.
+/// Plans a transaction, first validating any configuration content in it.
 pub(super) fn planned(context: &Context, mut txn: Txn, encoder: ResponseEncoder) -> Result<Plan, ApiError> {
     let contents = contents(&mut txn);
     if contents.is_empty() {
@@ -94,7 +95,8 @@ fn gather<'a>(ops: &'a mut [Op], found: &mut Vec<&'a mut LoggedCall>) {
     }
 }
 
-/// The key whose content must be checked, and the version that a rollback copies.
+/// If a call's content must be validated, returns its key and the version that a rollback copies (0
+/// for other calls).
 fn key_to_check(call: &Call) -> Option<(&str, u64)> {
     match call {
         Call::ConfigPublish(publish) => Some((&publish.key, 0)),
@@ -115,11 +117,12 @@ async fn check(context: &Context, txn: &mut Txn) -> Result<(), ApiError> {
     let keys: Vec<(String, u64)> = keys.map(|(key, version)| (key.to_owned(), version)).collect();
     let found = query(context, false, move |view| {
         let machine = view.machine;
-        // A retry is answered with the remembered reply.
+        // Skip validation for a retry, which gets the remembered reply.
         if request.is_some_and(|(request, digest)| machine.remembered_reply(&principal, &request, digest).is_some()) {
             return Ok(Vec::new());
         }
-        // The error quotes the content, so only callers that may make the change can see it.
+        // Authorize first: a validation error quotes the content, which only callers that may make
+        // the change should see.
         machine.may_change(&whole)?;
         let one = |(key, version): &(String, u64)| {
             let config = machine.object::<Config>(namespace, key.as_bytes()).cloned().unwrap_or_default();
@@ -164,7 +167,7 @@ async fn check_one(call: &Call, config: Config, copied: Option<Arc<[u8]>>) -> Re
     }
 }
 
-/// Checks a content against the current schema, and returns the number of the schema.
+/// Checks content against the current schema, and returns the number of the schema.
 async fn check_against_schema(
     schema: Option<ConfigSchema>,
     content: impl FnOnce() -> Arc<[u8]>,
@@ -181,10 +184,11 @@ fn content_of(publish: &v1::ConfigPublishRequest) -> Result<&[u8], ApiError> {
 
 const JSON: &str = "application/json";
 
-/// The media type of a content. It depends only on the request, so that a retry stays the same.
+/// The media type to store for published content. It depends only on the request, so that a retry
+/// is identical.
 fn media_of(key: &str, given: &str, content: &[u8]) -> String {
     let begins_with = |mark: u8| content.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&mark);
-    // A section of an ini file also starts with a bracket.
+    // A leading bracket is not enough, because an INI file starts with one too.
     let is_json = || key.ends_with(".json") || begins_with(b'{') || begins_with(b'[') && json::check(content).is_ok();
     if given.is_empty() && is_json() { JSON.to_owned() } else { given.to_owned() }
 }
@@ -204,18 +208,19 @@ fn check_json(content: &[u8]) -> Result<(), ApiError> {
     })
 }
 
-/// Checks run one after another. Each keeps a core busy, and the other cores must stay free for
-/// other callers.
+/// Lets only one schema validation run at a time. Each uses a whole core, and the other cores must
+/// stay free for other callers.
 static VALIDATION_PERMITS: Semaphore = Semaphore::const_new(1);
 
-/// Runs a check on its own thread, which ends soon with any input: `schema/mod.rs` explains why.
-/// The next check starts when the thread has ended, even if the caller has left.
+/// Validates content on a dedicated thread, which finishes quickly for any input (see
+/// `schema/mod.rs`). The next validation starts only when the thread has ended, even if the caller
+/// has disconnected.
 async fn run_check(schema: Arc<[u8]>, content: Option<Arc<[u8]>>, field: &'static str) -> Result<(), ApiError> {
     let failed = || Box::new(refusals::native_failure(&RequestError::Overloaded, CallKind::Change));
     let permit = VALIDATION_PERMITS.acquire().await.map_err(|_| failed())?;
     let (sender, verdict) = oneshot::channel();
     let work = move || {
-        // This fails if the caller has left.
+        // Sending fails only if the caller has disconnected.
         let _ = sender.send(validate(&schema, content.as_deref(), field));
         drop(permit);
     };
@@ -265,7 +270,7 @@ async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, out
     }
 }
 
-/// The size of the contents that a response may have.
+/// An upper bound for the content bytes in a watch response for this key.
 fn content_bytes(config: &Config) -> usize {
     let candidate = config.candidate.as_ref().map(|candidate| &candidate.version);
     config.current.iter().chain(candidate).map(|version| version.content.len()).sum()
@@ -354,7 +359,7 @@ impl<'a> ConfigWatcher<'a> {
             let page: Result<_, Box<tenure_machine::RuleError>> = page.map_err(super::failed)?;
             let (page, revision) = page.map_err(|denied| super::failed(RequestError::Denied(denied)))?;
             let first = *first.get_or_insert(revision);
-            // A client that starts now does not need to know about deleted keys.
+            // A client that is just starting does not need to know about deleted keys.
             for (key, config) in page.iter().filter(|(_, config)| config.current.is_some()) {
                 self.send(&text(key), Some(config), String::new()).await?;
             }
@@ -371,8 +376,8 @@ impl<'a> ConfigWatcher<'a> {
         }
     }
 
-    /// Sends every change after a revision. Returns when the next changes are gone, with the lowest
-    /// revision that is kept.
+    /// Sends every change after a revision. Returns the lowest retained revision once the next
+    /// changes have been compacted.
     async fn follow(&mut self, after: Revision) -> Result<Revision, Status> {
         let span = object_span(self.namespace, Config::KIND, self.key.as_bytes(), self.prefix);
         let subscription = Subscription::new(&self.context.handle, span, after.next(), PROGRESS_INTERVAL);
@@ -431,7 +436,8 @@ impl<'a> ConfigWatcher<'a> {
         self.put_reserved(reply, None).await
     }
 
-    /// `reserve` is the memory that was reserved before a large response was made.
+    /// Sends a response. `memory` is the permit that was reserved before a large response was
+    /// built.
     async fn put_reserved(
         &mut self,
         mut reply: v1::ConfigWatchReply,

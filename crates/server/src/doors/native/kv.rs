@@ -50,7 +50,7 @@ fn non_empty_key(name: &[u8]) -> Result<&[u8], ApiError> {
     if name.is_empty() { Err(refuse("key", "the key is empty")) } else { Ok(name) }
 }
 
-/// The revision to read at. Zero is the newest.
+/// Validates the revision to read at. Returns 0 for the newest revision.
 fn revision(revision: Option<u64>) -> Result<i64, ApiError> {
     let Some(revision) = revision else { return Ok(0) };
     let given = i64::try_from(revision).ok().filter(|revision| *revision > 0);
@@ -99,8 +99,8 @@ pub(super) fn put_op(namespace: NamespaceId, request: &v1::PutRequest) -> Result
     })
 }
 
-/// Checks an expectation. An empty one is refused, because it most likely comes from an empty
-/// variable of the caller, who did not mean to write in any case.
+/// Validates an expectation. An empty one is rejected: it most likely comes from an unset variable
+/// in the caller's code, and was not meant as an unconditional write.
 fn expected(expect: Option<&v1::Expect>) -> Result<Option<&v1::expect::Fact>, ApiError> {
     let empty = || refuse("expect", "set a field of `expect`, or leave it out");
     let fact = expect.map(|expect| expect.fact.as_ref().ok_or_else(empty)).transpose()?;
@@ -117,8 +117,8 @@ fn expected(expect: Option<&v1::Expect>) -> Result<Option<&v1::expect::Fact>, Ap
 fn expect(txn: &mut Txn, key: Key, fact: &v1::expect::Fact) -> PendingState {
     txn.compares = expectations(&key, fact);
     txn.otherwise = vec![Op::Range(Range::of(Span::one(key)))];
-    // A transaction needs all its compares to be true, but here one of them is enough. So negate
-    // them and swap the branches.
+    // A transaction needs all its compares to be true, but an expectation needs only one. So negate
+    // the compares and swap the branches.
     let is_negated = txn.compares.len() > 1;
     if is_negated {
         txn.compares.iter_mut().for_each(|compare| compare.relation = Relation::NotEqual);
@@ -127,7 +127,7 @@ fn expect(txn: &mut Txn, key: Key, fact: &v1::expect::Fact) -> PendingState {
     PendingState::Expectation { is_negated }
 }
 
-/// Compares. The expectation is met if at least one of them is true.
+/// The compares for an expectation, which is met if at least one of them is true.
 fn expectations(key: &Key, fact: &v1::expect::Fact) -> Vec<Compare> {
     use v1::expect::Fact;
     let compare = |relation, target| Compare { span: Span::one(key.clone()), relation, target };
@@ -224,7 +224,7 @@ fn prefix_span(namespace: NamespaceId, prefix: &[u8]) -> Span {
     Span { start: first(namespace, prefix), end: Some(end) }
 }
 
-/// What the response to a page needs from its request.
+/// The state of a paginated range request that is needed to build its response.
 pub(crate) struct RangePage {
     /// The number of keys in earlier pages.
     delivered: u64,
@@ -265,8 +265,8 @@ fn range_op(namespace: NamespaceId, request: &v1::RangeRequest) -> Result<Range,
     })
 }
 
-/// Continues after an earlier page. A mark has the number of keys delivered so far (8 bytes, big
-/// endian), followed by the last of them.
+/// Narrows `range` to continue after an earlier page. A cursor is the number of keys delivered so
+/// far (8 bytes, big endian), followed by the last delivered key.
 fn resume(range: &mut Range, cursor: &[u8], namespace: NamespaceId) -> Result<u64, ApiError> {
     if cursor.is_empty() {
         return Ok(0);
@@ -355,7 +355,7 @@ pub(super) fn compare(namespace: NamespaceId, request: &v1::Compare) -> Result<C
     Ok(Compare { span, relation, target })
 }
 
-/// Numbers above `i64::MAX` become `i64::MAX`: no version or revision reaches either.
+/// Converts to `i64`, saturating at `i64::MAX`, which no version or revision reaches.
 fn signed(n: u64) -> i64 {
     i64::try_from(n).unwrap_or(i64::MAX)
 }

@@ -1,11 +1,11 @@
 //! Members of the cluster: list, add, promote, replace, move and remove them.
 //!
-//! A change is a transaction on the table of members. The leader then carries it out, and the reply
-//! says whether this was done before the reply left. It may never be done: a learner that does not
-//! start is never promoted. The state machine refuses contradictions, such as a name that is taken
-//! or the removal of the last voter.
+//! A change is a transaction on the membership table. The leader then applies it to the Raft
+//! configuration, and the response reports whether that has happened yet. It may never happen: a
+//! learner that does not start is never promoted. The state machine rejects conflicts, such as a
+//! duplicate name or the removal of the last voter.
 //!
-//! `List` answers from this member's own state, so it works without a majority.
+//! `List` reads this member's local state, so it works without a quorum.
 
 use std::time::Duration;
 
@@ -25,7 +25,8 @@ use crate::core::quorum_loss;
 use crate::doors::refusals::{self, CallKind};
 use crate::peers::join_token::{self, JoinToken};
 
-/// How long a call waits for the leader to carry out what was decided.
+/// How long a call waits for the leader to apply a committed membership change to the Raft
+/// configuration.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// How long a running member may take to connect at a new address before the change is undone.
@@ -43,7 +44,7 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     native_unary(router, context, "/tenure.v1.Members/Token", token);
 }
 
-// The members as this one sees them.
+// ---- This member's view of the cluster ----
 
 pub(crate) fn role_of(status: &Status, member: MemberId) -> v1::MemberRole {
     if status.voters.contains(&member) {
@@ -55,7 +56,7 @@ pub(crate) fn role_of(status: &Status, member: MemberId) -> v1::MemberRole {
     }
 }
 
-/// `encrypted`: the members speak TLS with each other.
+/// Converts all members to API messages. `encrypted` is whether peer TLS is on.
 pub(crate) fn to_members(status: &Status, memory: u64, encrypted: bool) -> Vec<v1::Member> {
     let one = |peer| v1::Member { encrypted, ..to_member(status, memory, peer) };
     status.members.iter().map(one).collect()
@@ -99,8 +100,8 @@ fn to_member(status: &Status, memory: u64, peer: &PeerStatus) -> v1::Member {
     }
 }
 
-/// How many entries a member is behind. The leader knows this exactly. Other members compare the
-/// last reports of both, which may be a second old.
+/// How many log entries a member is behind the leader. On the leader, this is exact. Other members
+/// compare the latest reports of the leader and that member, which may be a second old.
 fn lag(status: &Status, peer: &PeerStatus) -> Option<u64> {
     let id = peer.record.id;
     if status.leader == Some(id) && (status.role == Role::Leader || peer.is_connected) {
@@ -186,7 +187,7 @@ pub(crate) fn is_removed(status: &Status, id: MemberId) -> bool {
     status.members.iter().all(|peer| peer.record.id != id)
 }
 
-// Changes.
+// ---- Changes ----
 
 fn rejected(context: &Context, rejection: &Rejection) -> ApiError {
     Box::new(refusals::native_rejection(rejection, CallKind::Change, context.identity.stamp()))
@@ -196,7 +197,8 @@ fn failed(failure: &RequestError) -> ApiError {
     Box::new(refusals::native_failure(failure, CallKind::Change))
 }
 
-/// For calls that follow a change: their errors say that the change itself was made.
+/// Marks an error from a step that follows a committed change, so that the caller knows that the
+/// change itself was made.
 fn after_change<T>(result: Result<T, ApiError>) -> Result<T, ApiError> {
     result.map_err(|error| Box::new(refusals::after_change(*error)))
 }
@@ -276,8 +278,8 @@ async fn check_reachable(context: &Context, peer: &str, without: &[MemberId]) ->
     Ok(())
 }
 
-/// A lone member does not open its peer port before others join, so this checks that the port is
-/// free. If another process had it, the join token would lead the new member there.
+/// Checks that the peer port is free, because a single member does not open it until another member
+/// joins. If another process had the port, the join token would send the new member there.
 fn check_peer_port(context: &Context) -> Result<(), ApiError> {
     let settings = &context.settings;
     let Some(address) = settings.peer_listen.filter(|_| context.peers.get().is_none()) else { return Ok(()) };
@@ -290,7 +292,7 @@ fn check_peer_port(context: &Context) -> Result<(), ApiError> {
     })
 }
 
-/// The secret of a new join token, which starts with the end of its life.
+/// Generates the secret of a new join token. Its first four bytes are the expiry time.
 fn secret() -> Result<[u8; 16], ApiError> {
     let mut secret = [0; 16];
     let none = |error| super::refuse("token", format!("could not get random numbers from the system: {error}"));
@@ -339,7 +341,8 @@ fn connected_address(context: &Context, id: MemberId) -> Option<String> {
     links.into_iter().find(|link| link.member == id && link.is_connected).map(|link| link.address)
 }
 
-/// The token lists each member at its address in the table, and at those where it is connected now.
+/// Builds a join token. It lists each other member with its address in the membership table and any
+/// addresses at which it is currently connected.
 async fn token_for(context: &Context, record: &MemberRecord, secret: [u8; 16]) -> Result<String, ApiError> {
     let record = record.clone();
     let found = context.peers.get().map_or_else(Vec::new, |peers| peers.stats().links);
@@ -381,7 +384,7 @@ async fn token(context: Context, request: v1::MemberTokenRequest) -> Result<v1::
         return Err(super::refuse("id", format!("member `{}` has come already: it needs no token", record.name)));
     }
     if record.join != [0; 32] {
-        // Only the digest of the first token is kept.
+        // Only a digest of the previous token is stored, so issue a new token.
         let secret = secret()?;
         let record = apply_change(&context, Op::MemberInvite { id: record.id, join: join_digest(&secret) }).await?;
         return Ok(v1::MemberTokenReply { join_token: after_change(token_for(&context, &record, secret).await)? });
@@ -395,7 +398,7 @@ async fn promote(context: Context, request: v1::MemberPromoteRequest) -> Result<
     let before = record(&context, request.id).await?;
     let id = before.id;
     let votes = query(&context, true, move |view| is_voter(&view.member.status(), id)).await?;
-    // A member that is already becoming a voter needs no change, only the wait.
+    // A member that is already becoming a voter needs no change: just wait for it.
     if votes || before.role != MemberRole::Voter {
         apply_change(&context, Op::MemberPromote { id }).await?;
     }
@@ -405,8 +408,8 @@ async fn promote(context: Context, request: v1::MemberPromoteRequest) -> Result<
     Ok(v1::MemberPromoteReply { done, member: after_change(get_member(&context, id).await)? })
 }
 
-/// Refuses to remove a running voter if the others would have no majority without it: then nothing
-/// could be changed any more, not even this.
+/// Refuses to remove a running voter if the remaining voters would have no quorum. After that, no
+/// change could commit, not even a change that undoes the removal.
 async fn check_quorum_after_removal(context: &Context, leaving: &MemberRecord) -> Result<(), ApiError> {
     let id = leaving.id;
     let read = move |view: &View<'_>| {
@@ -438,7 +441,7 @@ async fn remove(context: Context, request: v1::MemberRemoveRequest) -> Result<v1
     let id = record.id;
     apply_change(&context, Op::MemberRemove { id }).await?;
     let limit = if request.wait.unwrap_or(true) { CHANGE_TIMEOUT } else { Duration::ZERO };
-    // The removal is committed. If this member is the removed one, it may be unable to see more.
+    // The removal is committed, so ignore errors here: this member may be the removed one.
     let done = wait_until(&context, limit, move |status| is_removed(status, id)).await.unwrap_or(false);
     Ok(v1::MemberRemoveReply { done })
 }
@@ -477,7 +480,7 @@ async fn update(context: Context, request: v1::MemberUpdateRequest) -> Result<v1
 
 async fn move_leader(context: Context, request: v1::MoveLeaderRequest) -> Result<v1::MoveLeaderReply, ApiError> {
     let to = request.id.map(MemberId);
-    // After the read barrier, this member knows the leader.
+    // A linearizable read ensures that this member knows the leader.
     let before = query(&context, false, |view| view.member.status().leader).await?;
     if let Some(leader) = to.filter(|_| to == before) {
         return Ok(v1::MoveLeaderReply { leader: leader.0 });

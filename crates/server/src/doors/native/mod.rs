@@ -1,4 +1,5 @@
-//! The native API, `tenure.v1`: reads requests and writes answers. The state machine decides.
+//! The native API, `tenure.v1`. It decodes requests and encodes responses; the state machine makes
+//! the decisions.
 //!
 //! One function turns a request into a [`Plan`], and another turns the result into the response.
 //! Both are shared by single calls and the pipeline, so a call means the same in either.
@@ -45,7 +46,7 @@ use crate::doors::refusals;
 use crate::doors::refusals::CallKind;
 use crate::limits::offload::{LARGE_BYTES, try_offload};
 
-/// How to carry out a call.
+/// How to execute a call: the request for the driver, and how to encode its response.
 pub(crate) enum Plan {
     Ready(Request, ResponseEncoder),
     /// The plan depends on the state, which must be read first.
@@ -54,8 +55,8 @@ pub(crate) enum Plan {
 
 pub(crate) type PendingPlan = Pin<Box<dyn Future<Output = Result<Plan, ApiError>> + Send>>;
 
-/// How to make the message for the caller from an [`Outcome`]. Rare contents are boxed to keep this
-/// small: a pipeline holds one for each open request.
+/// How to build the response from an [`Outcome`]. Rare variants are boxed to keep this type small,
+/// because a pipeline holds one for each open request.
 pub(crate) enum ResponseEncoder {
     /// The reply of the state machine is the response.
     Change(PendingState),
@@ -66,15 +67,15 @@ pub(crate) enum ResponseEncoder {
     Txn(Box<txns::Steps>),
 }
 
-/// What the server must remember about a call until the response arrives.
+/// What the server must remember about a call until the reply arrives.
 pub(crate) enum PendingState {
     Empty,
     /// The session that the call creates for itself. It is ended if the call waits without success.
     Session(NamespaceId, SessionId),
     /// The next ticks of the new schedule.
     Ticks(Box<[u64]>),
-    /// The change of a key has an expectation. If its compares are negated, they succeed when it is
-    /// not met.
+    /// The write has an expectation. If `is_negated` is set, its compares succeed when the
+    /// expectation is not met.
     Expectation {
         is_negated: bool,
     },
@@ -141,12 +142,12 @@ fn mount_planned(router: &mut Routes<'_>, context: &Context, path: &'static str,
     });
 }
 
-/// Authenticates the caller. The returned context acts with the caller's rights.
+/// Authenticates the caller. The returned context acts with the caller's permissions.
 pub(crate) async fn admit(context: Context, call: &RequestMetadata, path: &'static str) -> Result<Context, Status> {
     context.admit(call, path).await.map_err(|unknown| refusal(Box::new(refusals::native_auth_error(unknown))))
 }
 
-/// Mounts a stream, which ends when its caller's login or user ends.
+/// Mounts a streaming method. The stream ends when its caller logs out or the user is deleted.
 pub(crate) fn stream<F, R>(router: &mut Routes<'_>, context: &Context, path: &'static str, method: F)
 where
     F: Fn(Context, RequestMetadata, Incoming, Outgoing) -> R + Clone + Send + Sync + 'static,
@@ -166,7 +167,8 @@ where
     });
 }
 
-/// Decodes the message of a call. A caller without rights in its namespace learns nothing else.
+/// Decodes the request of a call, and checks its namespace first, so that a caller without
+/// permissions there learns nothing else.
 pub(crate) fn decode_request<Q: Method>(context: &Context, message: Bytes) -> Result<Q, ApiError> {
     if let Some(entry) = &context.audited {
         entry.set_request(&message);
@@ -188,8 +190,8 @@ pub(crate) fn check_rate_limit(context: &Context, namespace: NamespaceId, kind: 
     context.check_rate(namespace).map_err(|early| Box::new(refusals::rate_limited(early, kind)))
 }
 
-/// Counts a plan for the rate limit of its namespace. Calls that only end or keep something are
-/// always allowed, because others may be waiting for them.
+/// Charges a plan to the rate limit of its namespace. Calls that only release or renew something
+/// are always allowed, because other callers may be waiting for them.
 pub(crate) fn check_plan_rate_limit(context: &Context, plan: &Plan) -> Result<(), ApiError> {
     let settles = |op: &Op| match op {
         Op::Call(asked) => asked.call.only_finalizes(),
@@ -197,7 +199,7 @@ pub(crate) fn check_plan_rate_limit(context: &Context, plan: &Plan) -> Result<()
         _ => false,
     };
     let Plan::Ready(request, _) = plan else {
-        // A pending plan is counted when it is known.
+        // A pending plan is charged once it is ready.
         return Ok(());
     };
     match request {
@@ -210,7 +212,7 @@ pub(crate) fn check_plan_rate_limit(context: &Context, plan: &Plan) -> Result<()
 
 pub(crate) type ApiError = Box<v1::Error>;
 
-/// What the connection and the headers say about a caller.
+/// Information about a caller from its connection and request headers.
 #[derive(Clone, Default)]
 pub(crate) struct Caller {
     /// `Idempotency-Key` of a call over HTTP.
@@ -241,7 +243,7 @@ pub(crate) fn mount(router: &mut Router, context: &Context) {
     status::mount(router, context);
     watches::mount(router, context);
     txns::mount(router, context);
-    // Last, because it uses the plans of all the others.
+    // Mount the pipeline last, because it needs the plans of all other calls.
     pipeline::mount(router, context);
 }
 
@@ -265,7 +267,7 @@ pub(crate) fn refusal(error: ApiError) -> Status {
     refusals::native_status(*error)
 }
 
-/// The status of a stream that ends because the driver refused something.
+/// The status for a stream that ends because a request to the driver failed.
 pub(crate) fn failed(failure: RequestError) -> Status {
     refusal(Box::new(refusals::native_failure(&failure, CallKind::Read)))
 }
@@ -285,12 +287,13 @@ pub(crate) async fn run(context: &Context, plan: Plan) -> Result<Bytes, Status> 
     complete(context, encoder, outcome, stale).await.map_err(refusal)
 }
 
-/// Set for a stale read, whose response says how old it may be.
+/// For a stale read, the last contact with the leader, from which the response reports its
+/// staleness.
 fn contact_of(context: &Context, request: &Request) -> Option<LastContact> {
     matches!(request, Request::Read(_, true)).then(|| context.identity.contact())
 }
 
-/// Makes the response. A large one is made on a thread of its own.
+/// Encodes the response. A large response is encoded on another thread.
 pub(crate) async fn complete(
     context: &Context,
     encoder: ResponseEncoder,
@@ -388,7 +391,7 @@ impl ResponseEncoder {
         let mut results = result.results;
         match results.pop().ok_or_else(wrong_reply_kind)? {
             OpReply::Call(reply) => Ok(pending_state.complete(std::sync::Arc::unwrap_or_clone(reply)).encode(&header)),
-            // The transaction has read the key, because it is not as expected.
+            // The expectation failed, so the transaction read the current key instead.
             OpReply::Range(range) => Err(Box::new(refusals::conflict(range.records.first().map(record)))),
             OpReply::Put { prev } => Ok(encoded(&kv::put_reply(Some(header), prev.as_ref()))),
             OpReply::Delete { deleted, prev } => Ok(encoded(&kv::delete_reply(Some(header), deleted, &prev))),
@@ -402,8 +405,9 @@ impl ResponseEncoder {
     }
 
     fn rejection_error(&self, context: &Context, rejection: Rejection) -> ApiError {
-        // Only a call that waited has made a session. A call that was refused at once may be a late
-        // copy of a call whose session is alive, or a different request under the same id.
+        // End the call's own session only if the call waited. A call that was rejected at once may
+        // be a late duplicate of a call whose session is alive, or a different request with the
+        // same id.
         let has_waited = match &rejection {
             Rejection::TimeoutWaiting { .. } | Rejection::Cancelled { .. } => true,
             Rejection::Refused(refusal) => refusal.code == tenure_machine::RuleErrorCode::Deadlock,
@@ -433,14 +437,14 @@ impl ResponseEncoder {
     }
 }
 
-/// The reply does not fit the request. This is a bug in the server; to the caller it looks like a
-/// lost response.
+/// The error for a reply that does not match its request. This is a server bug; the caller sees an
+/// unknown outcome.
 fn wrong_reply_kind() -> ApiError {
     tracing::error!("the state machine returned a reply of the wrong kind");
     Box::new(refusals::native_failure(&RequestError::Unknown, CallKind::Change))
 }
 
-/// Bytes as readable text.
+/// Converts bytes to text, replacing invalid UTF-8.
 pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
@@ -449,7 +453,7 @@ fn encoded(reply: &impl tenure_wire::Plain) -> Bytes {
     reply.to_bytes().into()
 }
 
-/// The header of a response: who answered, and at which revision.
+/// The header of a response: the responding member, and the revision.
 pub(crate) fn header(identity: &Identity, revision: Revision) -> v1::Header {
     v1::Header {
         revision: revision.0,
@@ -461,14 +465,14 @@ pub(crate) fn header(identity: &Identity, revision: Revision) -> v1::Header {
     }
 }
 
-/// The header of a read that is answered on the driver's thread; see `run`.
+/// The header for a read that runs on the driver's thread.
 pub(crate) fn header_of(view: &View<'_>, is_stale: bool) -> Option<v1::Header> {
     let stale_ms = if is_stale { view.identity.contact().age_ms() } else { 0 };
     Some(v1::Header { stale_ms, ..header(view.identity, view.machine.revision()) })
 }
 
-/// Looks up a namespace. If the caller has no right in it, the error is the same as for an unknown
-/// one.
+/// Looks up a namespace. A caller without permissions in it gets the same error as for an unknown
+/// namespace.
 pub(crate) fn namespace(context: &Context, name: &str) -> Result<NamespaceId, ApiError> {
     let missing = || refusals::not_found(&format!("unknown namespace `{name}`"), &[("namespace", name.to_owned())]);
     context.namespace_id(name).ok_or_else(|| Box::new(missing()))
@@ -522,7 +526,7 @@ pub(crate) fn session_id(field: &str, id: u64) -> Result<SessionId, ApiError> {
 
 /// Turns a refusal of the state machine into an error for the caller.
 pub(crate) fn to_error(refusal: tenure_machine::RuleError) -> ApiError {
-    // Its facts have no ages.
+    // The facts of such a refusal contain no ages, so the log time is irrelevant.
     Box::new(refusals::native_rejection(&refusal.into(), CallKind::Change, tenure_machine::LogTime(0)))
 }
 

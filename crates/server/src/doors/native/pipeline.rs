@@ -1,19 +1,20 @@
 //! The pipeline: one stream with many requests in flight, several to a message.
 //!
-//! All requests that one read of the stream delivers go to the driver as one message, and the
-//! responses of one round of the driver go back as one message. Answers may come in any order. A
-//! refused request gets its own error and does not affect the others.
+//! All requests from one read of the stream go to the driver as one message, and the responses from
+//! one driver iteration are sent as one message. Responses may arrive in any order. A rejected
+//! request gets its own error and does not affect other requests.
 //!
 //! Limits:
 //! - A stream has at most `OPEN_MAX` open requests. At the limit the server stops reading. A large
 //!   request counts as several, and so does one whose response may be large.
 //! - Requests that may wait for other clients are counted separately, up to `WAITS_MAX`. Further
 //!   ones are refused.
-//! - The memory of open requests is in the account, and nothing is read while answers are unread.
+//! - Open requests are charged to the memory budget, and the server stops reading while responses
+//!   are unread.
 //! - A request may be as large as a single call.
 //!
-//! When the client closes its side, the server answers what is open, except for requests that may
-//! wait, and then ends the stream.
+//! When the client closes its side, the server responds to the open requests, except for those
+//! requests that may wait, and then ends the stream.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -46,21 +47,22 @@ use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermi
 use crate::limits::reading::{LARGE, run_blocking};
 use crate::lock;
 
-/// Open requests of one stream, except for requests that may wait.
+/// The maximum number of slots for the open requests of one stream, excluding requests that may
+/// wait.
 const OPEN_MAX: usize = 4_096;
-/// Open requests that may wait: for locks, jobs, an attempt or a pool.
+/// The maximum number of open requests that may wait: for locks, jobs, an attempt or a pool.
 const WAITS_MAX: usize = 10_000;
-/// This many keys in a response count as one more request.
+/// A request takes one more slot for each `KEYS_PER_SLOT` keys that its response may have.
 const KEYS_PER_SLOT: usize = 256;
-/// This many bytes of a request count as one more request.
+/// A request takes one more slot for each `BYTES_PER_SLOT` bytes of its size.
 const BYTES_PER_SLOT: usize = 4 << 10;
-/// The account of a stream grows and shrinks in steps of this size.
+/// The memory permit of a stream grows and shrinks in steps of this size.
 const BYTES_STEP: usize = 16 << 10;
-/// A transaction that returns ranges counts as this many requests.
+/// The number of slots taken by a transaction that returns ranges.
 const LONG_TXN_SLOTS: usize = 256;
-/// Requests given to the driver in one message.
+/// The maximum number of requests passed to the driver in one message.
 const BATCH_MAX: usize = 1_024;
-/// A message of answers is sent when it has this size.
+/// A message of responses is sent when it reaches this size.
 const REPLIES_BYTES: usize = 1 << 20;
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
@@ -70,36 +72,38 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     });
 }
 
-/// What is needed for the response to an open request.
+/// The state needed to build the response to an open request.
 struct OpenRequest {
     id: u64,
     finish: ResponseEncoder,
-    /// Set for a stale read, whose response says how old it may be.
+    /// For a stale read, the last contact with the leader, from which the response reports its
+    /// staleness.
     stale: Option<LastContact>,
     waits: bool,
-    /// How many requests it counts as.
+    /// How many slots the request takes.
     slots: usize,
-    /// Its share of the message that it came in.
+    /// The request's share of the bytes of the message that it arrived in.
     bytes: usize,
 }
 
-/// Counts the requests whose responses have not been sent, for the reading and the writing half.
+/// The requests whose responses have not been sent yet. Shared by the reading and the writing half
+/// of the stream.
 struct OpenRequests {
-    /// By their tags in the line.
+    /// The requests submitted to the driver, indexed by their tags in the response queue.
     sent: Mutex<Slab<OpenRequest>>,
     requests: AtomicUsize,
     waits: AtomicUsize,
     slot_freed: tokio::sync::Notify,
     bytes: OpenBytes,
-    /// Answers are waiting for the client to read them.
+    /// Whether responses are waiting for the client to read them.
     is_blocked: AtomicBool,
     /// Cancels the remaining waits when the stream ends.
     waiting: OpenWaits,
     audited: Option<PipelineAudit>,
 }
 
-/// The bytes of all open requests and their entry in the account. The entry changes in large steps,
-/// so that most requests need not touch it.
+/// The total size of all open requests, and the memory permit that covers it. The permit changes in
+/// large steps, so that most requests need not touch it.
 struct OpenBytes {
     now: AtomicUsize,
     counted: AtomicUsize,
@@ -153,7 +157,7 @@ impl OpenRequests {
     }
 
     fn take(&self, tag: Tag) -> OpenRequest {
-        // The driver answers each request once, with its tag.
+        // The driver replies to each request exactly once, with its tag.
         lock(&self.sent).remove(tag as usize)
     }
 
@@ -220,14 +224,15 @@ impl Pipeline {
             }
             self.submit_all(batch).await?;
         }
-        // Requests that may wait get no response any more.
+        // Wait for the open requests, except for those requests that may wait: they get no
+        // response.
         while self.open.requests.load(Ordering::Relaxed) > 0 {
             self.open.slot_freed.notified().await;
         }
         Ok(())
     }
 
-    /// Gives requests to the driver, and waits for room where there are too many.
+    /// Submits requests to the driver, waiting for free slots if too many are open.
     async fn submit_all(&self, batch: RequestBatch) -> Result<(), Status> {
         let (mut planned, mut refused) = (batch.planned.into_iter(), batch.refused);
         loop {
@@ -236,7 +241,8 @@ impl Pipeline {
                 && let Some((id, bytes, plan)) = planned.next()
             {
                 if let Plan::Pending(plan) = plan {
-                    // `finish_plans` receives for as long as this runs, so sending cannot fail.
+                    // `finish_plans` keeps receiving while this function runs, so sending cannot
+                    // fail.
                     self.open.requests.fetch_add(1, Ordering::Relaxed);
                     drop(self.pending.send((id, bytes, plan)));
                     continue;
@@ -269,7 +275,7 @@ impl Pipeline {
         self.outgoing.send_framed(replies.finish()).await.map_err(Status::from)
     }
 
-    /// Makes the plans that depend on the state, without delaying other requests.
+    /// Resolves the plans that depend on the state, without delaying other requests.
     async fn finish_plans(&self, mut to_plan: mpsc::UnboundedReceiver<PendingRequest>) -> Result<(), Status> {
         let mut plans = JoinSet::new();
         loop {
@@ -285,13 +291,14 @@ impl Pipeline {
                 Ok(request) => self.context.request_all(&self.queue, vec![request]).await.map_err(stopping)?,
                 Err(error) => self.refuse(vec![(id, error)]).await?,
             }
-            // `begin` has counted the request again, or it has been refused.
+            // Release the pending plan's slot: `open_request` has counted the request again, or it
+            // was rejected.
             self.open.requests.fetch_sub(1, Ordering::Relaxed);
             self.open.slot_freed.notify_one();
         }
     }
 
-    /// Sends the responses of the driver to the client.
+    /// Forwards the driver's replies to the client.
     async fn send_responses(&self, mut receiver: ResponseReceiver) -> Result<(), Status> {
         let mut interruption = Interruption::of(&self.context.handle);
         loop {
@@ -304,7 +311,7 @@ impl Pipeline {
     }
 }
 
-/// Sends the responses of one round of the driver, in as few messages as their size allows.
+/// Sends the responses from one driver iteration, in as few messages as their size allows.
 async fn send_ready_responses(
     context: &Context,
     open: &OpenRequests,
@@ -327,10 +334,10 @@ async fn send_ready_responses(
     send(open, replies.finish(), completed, outgoing).await
 }
 
-/// Sends answers and then closes their requests: the stream may end when no request is open.
-/// `complete` has two numbers: requests that could not wait, and requests that could.
+/// Sends responses, and only then frees their slots, because the stream may end once no request is
+/// open. `completed` has two slot counts: for ordinary requests, and for requests that may wait.
 async fn send(open: &OpenRequests, replies: Bytes, completed: [usize; 2], outgoing: &Outgoing) -> Result<(), Status> {
-    // Stops `submit_all` while this waits for the client.
+    // Pause `submit_all` while waiting for the client to read.
     open.is_blocked.store(true, Ordering::Relaxed);
     outgoing.send_framed(replies).await?;
     open.is_blocked.store(false, Ordering::Relaxed);
@@ -341,7 +348,7 @@ async fn send(open: &OpenRequests, replies: Bytes, completed: [usize; 2], outgoi
     Ok(())
 }
 
-/// One framed message of answers, under construction.
+/// A framed message of responses that is being built.
 struct ResponseFrame {
     bytes: BytesMut,
 }
@@ -362,7 +369,7 @@ impl ResponseFrame {
         let len = reply.encoded_len();
         self.bytes.reserve(len + 8);
         encode::put_message_head(&mut self.bytes, 1, len);
-        // A `BytesMut` grows, so encoding cannot run out of room.
+        // A `BytesMut` grows on demand, so encoding cannot fail.
         let encoded = reply.encode(&mut self.bytes);
         debug_assert!(encoded.is_ok(), "a BytesMut grows on demand");
     }
@@ -377,7 +384,7 @@ impl ResponseFrame {
 /// The requests that one read of the stream delivered.
 #[derive(Default)]
 struct RequestBatch {
-    /// With the id and the bytes of each.
+    /// The plan of each request, with its id and its size in bytes.
     planned: Vec<(u64, usize, Plan)>,
     refused: Vec<(u64, ApiError)>,
 }
@@ -436,7 +443,7 @@ fn open_request(
     plan: Plan,
 ) -> Result<(Tag, Request), ApiError> {
     super::check_plan_rate_limit(context, &plan).inspect_err(|_| open.bytes.remove(bytes))?;
-    // A pending plan never results in another one.
+    // A pending plan always resolves to a ready plan.
     let Plan::Ready(request, encoder) = plan else { return Err(super::wrong_reply_kind()) };
     let waits = matches!(&request, Request::Write(txn) if txn.may_wait());
     if waits && open.waits.load(Ordering::Relaxed) >= WAITS_MAX {
@@ -452,7 +459,7 @@ fn open_request(
     Ok((tag as Tag, request))
 }
 
-/// How many requests one counts as, by the possible size of its response.
+/// How many slots a request takes, based on the possible size of its response.
 fn slots(request: &Request) -> usize {
     let returns_many = |op: &Op| match op {
         Op::Range(range) => range.span.end.is_some(),

@@ -1,9 +1,9 @@
-//! Services: the parts that need a stream, a wait or the address of the caller. The state machine
-//! does the rest.
+//! Service discovery: watches, long polls, and the check of probe targets. The state machine
+//! handles the other service calls.
 //!
-//! A watch starts with all instances, unless the caller has them already. Each later response
-//! brings the caller to the state at one revision. It may skip intermediate states, but not the
-//! newest.
+//! A watch starts with all instances, unless the caller already has them. Each later response
+//! updates the caller to the state at one revision. A watch may skip intermediate states, but never
+//! the newest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -26,14 +26,15 @@ use crate::core::subscription::{Subscription, SubscriptionEvent, append_cluster_
 use crate::doors::refusals::{self, CallKind};
 use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse};
 
-/// How often a follower reports that nothing has changed. Long polls and streams ignore this.
+/// How often a subscription reports progress. Long polls and streams ignore progress events.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     super::stream(router, context, "/tenure.v1.Services/Watch", watch);
 }
 
-/// Refuses a registration if this caller may not have probes sent to its address.
+/// Rejects a registration whose health check would probe an address that this caller may not
+/// target.
 pub(super) fn check_probe_target(
     context: &Context,
     caller: Option<IpAddr>,
@@ -72,7 +73,7 @@ pub(super) async fn wait(context: &Context, query_request: &v1::ServiceGetReques
         let reason = format!("the newest revision of this cluster is {at}, below {after}: ask without `after` first");
         return Err(refuse("after", reason));
     }
-    // It is enough to follow the service, which changes with each of its instances.
+    // Watching the service is enough, because it changes whenever one of its instances does.
     let mut subscription = Subscription::new(
         &context.handle,
         service_span(namespace, &query_request.service),
@@ -108,7 +109,8 @@ async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, out
         loop {
             let (mut followed, first) =
                 ServiceWatch::start(&context, &query_request, outgoing.budget()).await.map_err(refusal)?;
-            // After a restart of this member nothing may have changed.
+            // Skip the first response if the caller is up to date, for example after this member
+            // restarted.
             if std::mem::take(&mut known) != first.resume {
                 outgoing.send_message(first, None).await?;
             }
@@ -119,7 +121,7 @@ async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, out
                 let resume = resume_after(&context, Revision(response.index));
                 outgoing.send_message(v1::ServiceWatchReply { resume, ..response }, None).await?;
             }
-            // The next changes are no longer kept: all instances are sent again.
+            // The next changes have been compacted, so send all instances again.
         }
     };
     tokio::select! {
@@ -135,7 +137,7 @@ fn resume_after(context: &Context, index: Revision) -> String {
     resume
 }
 
-/// The state of one stream: the current instances, and what the caller knows about them.
+/// The state of one watch stream: the current instances, and which of them the caller has received.
 struct ServiceWatch {
     query_request: v1::ServiceGetRequest,
     instances: BTreeMap<String, Arc<Instance>>,
@@ -143,16 +145,17 @@ struct ServiceWatch {
     /// The instances that were sent to the caller, and whether each was sent as kept by the guard.
     sent: BTreeMap<String, bool>,
     guarded: bool,
-    /// Follows the service, which changes with each of its instances. Only this one wakes the
-    /// stream.
+    /// The subscription to the service, which changes whenever one of its instances does. Only this
+    /// subscription wakes the stream.
     services: Subscription,
-    /// Follows the instances.
+    /// The subscription to the instances.
     changes: Subscription,
     /// Memory for the instances and for a response with all of them.
     permit: MemoryPermit,
 }
 
-/// The memory for an instance: here, in a response, and in the encoded response.
+/// The memory charged for an instance, which exists three times: in the watch, in a response, and
+/// in the encoded response.
 fn instance_bytes(instance: &Instance) -> usize {
     3 * (512 + instance.spec.encoded_len() + instance.reason.len())
 }
@@ -197,7 +200,7 @@ impl ServiceWatch {
         Ok((watch_state, v1::ServiceWatchReply { index: index.0, whole: true, resume, ..response }))
     }
 
-    /// Adjusts the account to the current instances.
+    /// Resizes the memory permit to cover the current instances.
     fn recount(&mut self) -> Result<(), BudgetExceeded> {
         self.permit.resize(self.instances.values().map(|instance| instance_bytes(instance)).sum())
     }
@@ -207,9 +210,9 @@ impl ServiceWatch {
         loop {
             let mut followed = Some(self.services.next().await?);
             let (mut at, mut changed) = (Revision(0), BTreeSet::new());
-            // The service and its instances change in one commit, but either follower may be ahead
-            // here. So read both until nothing is left. A change that remained would only be sent
-            // together with the next one.
+            // The service and its instances change in one commit, but either subscription may be
+            // ahead. So drain both. A change left behind would only be sent together with the next
+            // change.
             while let Some(of_service) = followed.take() {
                 match of_service {
                     SubscriptionEvent::Progress(_) => {}
@@ -264,7 +267,8 @@ impl ServiceWatch {
         }
     }
 
-    /// The response for these instances, and for all that the guard starts or stops keeping.
+    /// Builds the response for the `changed` instances, and for those instances that the guard has
+    /// started or stopped keeping.
     fn build_response(&mut self, mut changed: BTreeSet<String>) -> v1::ServiceWatchReply {
         self.guarded = self.service.as_ref().is_some_and(|service| service.guarded.is_some());
         for (id, instance) in &self.instances {

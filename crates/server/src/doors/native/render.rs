@@ -1,7 +1,7 @@
-//! Native objects as text, for watches: their kinds, names and facts.
+//! Renders native objects for watch events: their kinds, names and facts.
 //!
-//! The names of kinds and facts are stable, and facts may be added. Numbers are decimal. Bytes that
-//! are not UTF-8 become base64, and their fact has `_bytes` at the end of its name.
+//! The names of kinds and facts are stable, but new facts may be added. Numbers are decimal. A
+//! value that is not UTF-8 is encoded as base64, and the name of its fact ends in `_bytes`.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use tenure_machine::{
 
 use super::{ApiError, refuse};
 
-/// Kinds that can be watched, with their letters.
+/// The kinds that can be watched, each with the byte that prefixes its keys.
 const KINDS: [(&str, u8); 8] = [
     ("session", SESSIONS),
     ("lock", LOCKS),
@@ -24,8 +24,8 @@ const KINDS: [(&str, u8); 8] = [
     ("sequence", Sequence::KIND),
     ("pool", Pool::KIND),
 ];
-/// Kinds that cannot be watched, and what to do instead. They change with every piece of work, so a
-/// watch would be a second copy of all of it.
+/// The kinds that cannot be watched, each with the alternative to suggest. They change with every
+/// unit of work, so a watch would duplicate all of that traffic.
 const UNWATCHED: [(&str, &str); 4] = [
     ("queue", "receive from it, or read its metrics"),
     ("job", "get it, or receive it"),
@@ -78,7 +78,7 @@ pub(crate) fn stored_name(letter: u8, name: &str, prefix: bool) -> Result<Vec<u8
     }
 }
 
-/// The name that callers see.
+/// Converts a name from its form in keys to the form that callers see.
 pub(crate) fn display_name(letter: u8, stored: &[u8]) -> Vec<u8> {
     match (letter, <[u8; 8]>::try_from(stored)) {
         (SESSIONS, Ok(id)) => SessionId(u64::from_be_bytes(id)).to_string().into_bytes(),

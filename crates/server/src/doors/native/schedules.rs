@@ -1,5 +1,5 @@
-//! Schedules: the next ticks in answers. The state machine knows one of them at most, because only
-//! the server reads calendars.
+//! Adds the upcoming ticks of schedules to responses. The state machine stores at most the next
+//! tick, because only the server evaluates calendars.
 
 use tenure_machine::QueryReply;
 use tenure_wire::tenure::v1;

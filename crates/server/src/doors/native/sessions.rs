@@ -1,8 +1,8 @@
 //! Native sessions: create, renew, get, list and end them.
 //!
-//! A renewal is answered after a read-index round that began after it, so a member that no longer
-//! leads cannot confirm one. If the session has ended, or its id belongs to a newer session, the
-//! response is SESSION_EXPIRED.
+//! The response to a renewal waits for a read-index round that started after the request arrived,
+//! so a deposed leader cannot confirm a renewal. If the session has ended, or its id belongs to a
+//! newer session, the response is SESSION_EXPIRED.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,7 +33,7 @@ const METADATA_MAX: usize = 16;
 const METADATA_BYTES_MAX: usize = 4 << 10;
 const RENEWALS_MAX: usize = 1_000;
 const OWNED_MAX: usize = 1_000;
-/// How long a read waits for the remaining times of its sessions.
+/// How long a read waits for the leader to report the remaining times of sessions.
 const LEADER_WAIT: Duration = Duration::from_secs(2);
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
@@ -45,7 +45,7 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     super::stream(router, context, "/tenure.v1.Sessions/KeepAlive", keep_alive);
 }
 
-/// Mounts a call whose response is a message of its own.
+/// Mounts a unary call whose handler returns its response directly, without a [`Plan`].
 pub(crate) fn native_unary<Q, A, F, R>(router: &mut Routes<'_>, context: &Context, path: &'static str, method: F)
 where
     Q: Method + 'static,
@@ -90,7 +90,7 @@ pub(crate) fn granted_ttl(context: &Context, requested_ms: Option<u64>) -> Resul
     Ok(requested_ms.max(context.settings.min_session_ttl_ms))
 }
 
-/// Metadata as a session keeps it.
+/// The key-value metadata of a session, in its stored form.
 type Metadata = Vec<(Box<str>, Box<str>)>;
 
 pub(crate) fn check_description(name: &str, metadata: BTreeMap<String, String>) -> Result<Metadata, ApiError> {
@@ -114,7 +114,7 @@ fn create(context: &Context, caller: &Caller, request: v1::SessionCreateRequest)
     Ok(Plan::Ready(Request::Write(txn), ResponseEncoder::Change(PendingState::Empty)))
 }
 
-/// `id` is the request id.
+/// Builds the operation that creates a session. `id` is the request id, not the session id.
 pub(super) fn create_op(
     context: &Context,
     id: Option<&RequestId>,
@@ -164,7 +164,8 @@ fn renewal_targets(context: &Context, request: &v1::SessionRenewRequest) -> Resu
     }
     request.sessions.iter().try_for_each(|session| check_token("sessions.token", session.token)).map_err(to_error)?;
     let ids = request.sessions.iter().map(|session| session.id).collect();
-    // `TTL_QUERY` would ask for the remaining time instead of renewing. No session has that token.
+    // Clamp the token: `TTL_QUERY` would query the remaining time instead of renewing, and no
+    // session has that token.
     let token = |session: &v1::SessionRef| session.token().min(TTL_QUERY - 1);
     let sessions = request.sessions.iter().map(|session| (SessionId(session.id), token(session))).collect();
     Ok((Renewals { namespace, sessions }, ids))
@@ -263,8 +264,8 @@ async fn list(context: Context, request: v1::SessionListRequest) -> Result<v1::S
     Ok(v1::SessionListReply { header, sessions, next })
 }
 
-/// Fills in the remaining times of sessions that this member does not know, because only the leader
-/// counts them. A stale read must not depend on the leader, so its times stay 0.
+/// Fetches from the leader the remaining times that are still 0, because only the leader tracks
+/// session deadlines. A stale read must not depend on the leader, so its times stay 0.
 pub(super) async fn fill_remaining_from_leader(context: &Context, is_stale: bool, mut times: Vec<(u64, &mut u64)>) {
     times.retain(|(_, remaining_ms)| **remaining_ms == 0);
     if is_stale || times.is_empty() {
@@ -314,8 +315,8 @@ pub(crate) fn metadata(info: &SessionInfo) -> BTreeMap<String, String> {
     info.metadata.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect()
 }
 
-/// The things that a session owns and the caller may read. Callers see everything that their own
-/// session owns, because clients check here whether something was taken from them.
+/// The objects that a session owns and the caller may read. Callers see everything that their own
+/// session owns, because clients use this to detect that they have lost a lock or another object.
 fn owned_objects(view: &View<'_>, id: SessionId) -> Vec<v1::Owned> {
     use v1::owned::Kind;
     let machine = view.machine;
@@ -354,7 +355,7 @@ mod tests {
         let uuid = RequestId::Uuid([7; 16]);
         assert_eq!(id_for(Some(&uuid)).unwrap(), id_for(Some(&uuid)).unwrap());
         let at = |seq, acked_below| RequestId::Session { session: SessionId(5), seq, acked_below };
-        // `acked_below` may change between tries.
+        // `acked_below` may change between retries.
         assert_eq!(id_for(Some(&at(3, 0))).unwrap(), id_for(Some(&at(3, 2))).unwrap());
         assert_ne!(id_for(Some(&at(3, 0))).unwrap(), id_for(Some(&at(4, 0))).unwrap());
         assert!(id_for(None).unwrap() != id_for(None).unwrap());

@@ -2,10 +2,10 @@
 //!
 //! The snapshot has the state at one log index. It includes every change that was acknowledged
 //! before the call, unless the caller set `stale`. Writes continue meanwhile. A slow caller only
-//! costs one open file and a few pieces, which are in the account.
+//! costs one open file and a few chunks, which are charged to the memory budget.
 //!
-//! The file is sent without a check, and the disk may have damaged it. The caller can verify its
-//! checksums.
+//! The server does not verify the file, which the disk may have corrupted. The caller can verify
+//! its checksums.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -24,7 +24,7 @@ use crate::Context;
 use crate::call::{Incoming, Outgoing, Status, frame_message};
 
 const CHUNK_BYTES: usize = 256 << 10;
-/// How often to check whether the file exists.
+/// How often to check whether the snapshot file has been written.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The call fails if the member has not started to write a snapshot after this time.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
@@ -70,7 +70,7 @@ async fn open(context: &Context, wanted: u64) -> Result<(u64, File, u64), Status
             let path = context.settings.data_dir.join(format!("snapshot-{:016x}", status.snapshot_index));
             match open_file(&path).await {
                 Ok((file, len)) => return Ok((status.snapshot_index, file, len)),
-                // A newer snapshot has replaced it.
+                // A newer snapshot has replaced the file, so try again.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(unreadable(error)),
             }

@@ -1,4 +1,4 @@
-//! The status of this member, as a call and as a stream. It needs no majority.
+//! The status of this member, as a unary call and as a stream. Neither needs a quorum.
 //!
 //! A stream reads the status once per interval, however much changes meanwhile.
 
@@ -49,7 +49,8 @@ async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, out
     }
 }
 
-/// The parts of the status whose changes are sent at once. The others change all the time.
+/// The parts of the status whose change triggers a new response on a stream. The other parts change
+/// constantly.
 #[derive(PartialEq, Eq)]
 struct StatusSummary {
     numbers: [u64; 6],

@@ -1,11 +1,11 @@
 //! Native transactions over all primitives.
 //!
-//! An operation uses the same functions as the single call of its name, both for its plan and for
+//! An operation uses the same functions as the unary call of the same name, for both its plan and
 //! its response, so it means the same in a transaction. Ids that the server generates for an
-//! operation are derived from the request id of the transaction and the position of the operation.
-//! So a retry gets the same ones.
+//! operation are derived from the transaction's request id and the operation's position, so a retry
+//! gets the same ids.
 //!
-//! If a compare fails, the response names the first one, with the values that it was decided on.
+//! If a compare fails, the response names the first failed compare and the values that it saw.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -50,7 +50,8 @@ fn plan(context: &Context, caller: &Caller, request: &v1::TxnRunRequest) -> Resu
     steps.required = required.len();
     txn.otherwise = required.iter().cloned().chain(sub.otherwise).collect();
     txn.then = required.into_iter().chain(sub.then).collect();
-    // `Op::Explain` must come first. The requirements only refuse, so they can run after it.
+    // `Op::Explain` must come first. Requirements can only reject the transaction, so they may run
+    // after it.
     if steps.explains {
         txn.otherwise.swap(0, steps.required);
     }
@@ -79,9 +80,10 @@ enum Step {
 
 /// How to make the responses of a transaction.
 pub(crate) struct Steps {
-    /// The number of requirements that come first. They have no responses.
+    /// The number of requirements at the start of each branch. They have no responses.
     required: usize,
-    /// The second list starts with `Op::Explain`, which finds the compare that failed.
+    /// Whether the `otherwise` branch starts with `Op::Explain`, which finds the compare that
+    /// failed.
     explains: bool,
     then: Vec<Step>,
     otherwise: Vec<Step>,
@@ -174,7 +176,8 @@ impl Planner<'_> {
         }
     }
 
-    /// The operations of a `once` become a nested transaction that runs if the record is new.
+    /// Plans a `once`: its operations become a nested transaction that only runs if the idempotency
+    /// record is new.
     fn once(&mut self, once: &v1::TxnOnce, depth: usize) -> Result<(Op, Step), ApiError> {
         let request = once.record.as_ref().ok_or_else(|| refuse("once.record", "set the record"))?;
         reject_txn_level_fields(&request.namespace, request.request.is_some())?;
@@ -265,7 +268,7 @@ impl Planner<'_> {
 }
 
 fn condition(about: Condition, relation: Relation) -> Compare {
-    // The span of such a compare is not used.
+    // A compare of a condition ignores its span.
     let span = Span::one(tenure_machine::Key::from_bytes(b""));
     Compare { span, relation, target: CompareTarget::Condition(Box::new(about)) }
 }
@@ -279,7 +282,8 @@ fn reject_txn_level_fields(namespace: &str, has_request: bool) -> Result<(), Api
 }
 
 impl Steps {
-    /// `remaining_ms` is the remaining time of a session that the transaction created.
+    /// Builds the response. `remaining_ms` is the remaining time of a session that the transaction
+    /// created.
     pub(super) fn response(self, reply: TxnReply, remaining_ms: u64) -> Result<v1::TxnBodyReply, ApiError> {
         let TxnReply { succeeded, results } = reply;
         let mut results = results.into_iter();

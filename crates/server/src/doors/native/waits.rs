@@ -1,8 +1,8 @@
-//! Cancels the waits of callers that leave before their response.
+//! Cancels the waits of callers that disconnect before they get their response.
 //!
 //! When a call or a pipeline ends, its open waits are cancelled. Otherwise a lock could be granted
-//! to a caller that never learns about it. A wait with a request id stays, because its caller may
-//! reconnect and ask for the response.
+//! to a caller that never learns about it. A wait with a request id is kept, because its caller may
+//! reconnect and retry to get the response.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -5,10 +5,10 @@
 //! revision.
 //!
 //! The `resume` of any response continues right after it, even in the middle of a revision. If the
-//! next changes are gone, a watch of keys ends with COMPACTED, and a watch of native objects gets
-//! RESYNC_REQUIRED.
+//! next changes have been compacted, a watch of keys ends with COMPACTED, and a watch of native
+//! objects gets RESYNC_REQUIRED.
 //!
-//! `follow.rs` finds the changes. This module turns them into messages.
+//! A [`Subscription`] delivers the changes. This module turns them into messages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -40,11 +40,12 @@ const KEY_BYTES_MAX: usize = 64 << 10;
 /// A page of a snapshot ends at this number of objects or at `PAGE_BYTES`.
 const PAGE: usize = 1_000;
 const PAGE_BYTES: usize = 1 << 20;
-/// The size of a page is checked after each step of this number of objects.
+/// The size of a snapshot page is checked each time this many objects have been read.
 const PAGE_STEP: usize = 50;
-/// The limit of a snapshot by poll, which is a single response.
+/// The maximum size of a snapshot in a long poll, which is a single response.
 const POLL_BYTES: usize = 16 << 20;
-/// The limit of one response to a long poll. The next response continues inside the revision.
+/// The maximum number of events in one long poll response. The next response may continue within
+/// the same revision.
 const POLL_EVENTS: usize = 1_000;
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
@@ -52,7 +53,7 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     sessions::native_unary(router, context, "/tenure.v1.Watches/Poll", poll);
 }
 
-/// How far a watch has got: up to a change, or to the end of a revision.
+/// The position of a watch: after one change, or at the end of a revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
     revision: u64,
@@ -90,15 +91,15 @@ impl Position {
     }
 }
 
-/// A checked request.
+/// A validated watch request.
 struct WatchSpec {
     span: Span,
     is_keys: bool,
-    /// `None` starts with the next change.
+    /// The position to start after. `None` starts with the next change.
     after: Option<Position>,
-    /// The mark of the cluster that issued `resume`.
+    /// The mark in `resume` that identifies the cluster that issued it.
     mark: Option<String>,
-    /// The field that `after` came from.
+    /// The request field that `after` came from, for error messages.
     field: &'static str,
     snapshot: bool,
     prev: bool,
@@ -151,7 +152,7 @@ impl WatchSpec {
         Subscription::new(&context.handle, self.span.clone(), after.next(), self.bookmark_interval)
     }
 
-    /// The follower of a stream, whose memory is counted for the connection.
+    /// The subscription for a stream, whose memory is charged to the connection budget.
     fn stream_subscription(&self, context: &Context, after: Position, sender: &EventSender<'_>) -> Subscription {
         self.subscription(context, after).with_budget(sender.batcher.outgoing.budget())
     }
@@ -223,7 +224,7 @@ async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, out
     }
 }
 
-/// Sends answers, several to a buffer.
+/// Sends watch responses, batching several into one buffer.
 struct EventSender<'a> {
     batcher: MessageBatcher<'a>,
     handle: &'a Handle,
@@ -234,7 +235,7 @@ impl EventSender<'_> {
         self.put_with(0, || reply).await
     }
 
-    /// Waits until there is room for a response made from `bytes` of the state, then makes it.
+    /// Reserves memory for a response built from `bytes` of the state, then builds and sends it.
     async fn put_with(&mut self, bytes: usize, reply: impl FnOnce() -> v1::WatchReply) -> Result<(), Status> {
         let memory = self.batcher.reserve(bytes).await?;
         let mut reply = reply();
@@ -251,15 +252,17 @@ async fn stream(context: &Context, spec: WatchSpec, sender: &mut EventSender<'_>
     let mut from = spec.after;
     loop {
         let lowest = follow(context, &spec, from, sender).await?;
-        // The next changes are gone. For keys that is an error, because their history is compacted
-        // on purpose. Other objects only have a short history, so it is a normal answer.
+        // The next changes have been compacted. For keys, that is an error, because their history
+        // is only compacted on purpose. Native objects only have a short history, so a resync is a
+        // normal response.
         if spec.is_keys && !spec.snapshot {
             return Err(compacted(lowest));
         }
         let mut resync = resync(lowest);
         if spec.snapshot {
-            // A snapshot follows. A client that loses it must resume from its old position, which
-            // leads here again. This one would skip the changes that it has missed.
+            // A snapshot follows. A client that disconnects during it must resume from its old
+            // position, which leads to a new snapshot. Resuming from this position would skip the
+            // changes that it missed.
             resync.resume.clear();
         }
         sender.put(resync).await?;
@@ -271,8 +274,8 @@ async fn stream(context: &Context, spec: WatchSpec, sender: &mut EventSender<'_>
     }
 }
 
-/// Sends all changes after `from`, or from now on. Returns when the next changes are gone, with the
-/// lowest revision that is kept.
+/// Sends all changes after `from`, or from now on. Returns the lowest retained revision once the
+/// next changes have been compacted.
 async fn follow(
     context: &Context,
     spec: &WatchSpec,
@@ -292,7 +295,7 @@ async fn follow(
                 Err(newest) => return Err(spec.never_reached(newest)),
             };
             let mut subscription = spec.stream_subscription(context, after, sender);
-            // If the first changes are gone, the client must learn that before anything else.
+            // If the first changes have been compacted, report that before any bookmark.
             let first = subscription.try_next().await.map_err(failed)?;
             if let Some(SubscriptionEvent::Compacted(lowest)) = first {
                 return Ok(lowest);
@@ -343,7 +346,7 @@ async fn start_position(
 /// state. These responses have no `resume`: a client that loses the stream takes the snapshot
 /// again.
 ///
-/// The last value of the result is set if changes were lost: the lowest revision that is kept.
+/// If changes were lost, the last value of the result is the lowest retained revision.
 async fn snapshot(
     context: &Context,
     spec: &WatchSpec,
@@ -358,13 +361,15 @@ async fn snapshot(
         }
         sender.flush().await?;
         after = after.max(Position::end_of(page.revision));
-        // Free this page before waiting for room for the next: others may wait for this room.
+        // Release this page's memory before reserving memory for the next page, because other
+        // streams may be waiting for it.
         drop((page.records, page._permit));
         let Some(next) = page.next else { break };
         page = charged_page(context, spec, Some((start, next)), sender).await?;
     }
-    // Native objects have no history to page through, so the pages may be of different revisions.
-    // The changes between them follow here. The follower has them already, as the pages show them.
+    // Native objects have no history to page through, so the pages may be from different revisions.
+    // Send the changes between those revisions. The subscription already has them, because the
+    // pages reflect them.
     while after > start {
         match subscription.try_next().await.map_err(failed)? {
             Some(SubscriptionEvent::Changes(changes)) => {
@@ -391,7 +396,8 @@ struct SnapshotPage {
     _permit: Option<MemoryPermit>,
 }
 
-/// Reads a page for a stream. The page is in the account until it has been sent.
+/// Reads a snapshot page for a stream. The page is charged to the memory budget until it has been
+/// sent.
 async fn charged_page(
     context: &Context,
     spec: &WatchSpec,
@@ -401,8 +407,9 @@ async fn charged_page(
     let mut permit = sender.batcher.outgoing.reserve(PAGE_BYTES).await;
     let page = page(context, spec, on, PAGE_BYTES).await?;
     if let Some(permit) = &mut permit {
-        // There must be room to encode the longest record too, as in `ConnectionBudget::reserve_with_headroom`. If
-        // there is none, the page is not counted: it is shared with the state.
+        // The budget must also cover encoding the longest record, as in
+        // `ConnectionBudget::reserve_with_headroom`. If it cannot, leave the page uncharged: its
+        // records are shared with the state.
         let lens = || page.records.iter().map(|record| record.as_bytes().len());
         let (all, longest) = (lens().sum::<usize>(), lens().max().unwrap_or(0));
         let has_memory = permit.resize(all + 2 * longest).is_ok();
@@ -411,8 +418,8 @@ async fn charged_page(
     Ok(SnapshotPage { _permit: permit, ..page })
 }
 
-/// Reads a page of a snapshot. The first is linearizable. Later pages of keys are of the same
-/// revision, and later pages of native objects are of the current one.
+/// Reads a page of a snapshot. The first page is a linearizable read. Later pages of keys are read
+/// at the same revision, and later pages of native objects at the current revision.
 async fn page(
     context: &Context,
     spec: &WatchSpec,
@@ -592,7 +599,7 @@ async fn poll_events(context: &Context, spec: &WatchSpec) -> Result<(Vec<v1::Wat
             SubscriptionEvent::Changes(changes) => {
                 let mut new =
                     changes.iter().filter(|change| Position::of(&change.record) > after).take(POLL_EVENTS).peekable();
-                // All of these were sent before.
+                // The client has already received all of these changes.
                 if new.peek().is_none() {
                     continue;
                 }

@@ -1,4 +1,4 @@
-//! A protocol of text lines, for tests: it shows what a new protocol needs.
+//! A line-based text protocol for tests, which shows what a new protocol needs.
 //!
 //! ```text
 //! get KEY          VALUE, or nothing
@@ -29,7 +29,7 @@ impl Protocol for Toy {
     }
 
     async fn serve(self: Arc<Self>, connection: AcceptedConnection) {
-        // A connection with an open call is not closed to make room for others.
+        // A connection with an open call is never closed to free a connection slot.
         let _call = connection.usage.call();
         let (requests, mut responses) = tokio::io::split(connection.stream);
         let mut requests = BufReader::new(requests).lines();
@@ -88,7 +88,7 @@ impl Toy {
     }
 }
 
-/// The response to a request, or a change of something that is watched.
+/// Formats a response to a request, or a change of a watched key.
 fn text(item: StreamItem) -> String {
     let value = |record: &Record| String::from_utf8_lossy(record.value()).into_owned();
     match item {
@@ -100,7 +100,7 @@ fn text(item: StreamItem) -> String {
         }
         StreamItem::Reply(Ok(DriverReply::Write(_))) => "ok".to_owned(),
         StreamItem::Reply(_) => "failed".to_owned(),
-        // A real protocol reads history here, and after `Behind`.
+        // A real protocol would read history here, and after `Behind`.
         _ => "watching".to_owned(),
     }
 }

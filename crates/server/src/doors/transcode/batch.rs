@@ -1,8 +1,8 @@
 //! `POST /v1/batch`: several calls of the native API in one HTTP request.
 //!
-//! HTTP costs a client more than the call that it carries, so clients send the calls of one moment
-//! together. Each call runs as if it had come alone, and gets its own status and body. The calls
-//! run at the same time, in no particular order, and share a sync of the disk.
+//! An HTTP request costs a client more than the call that it carries, so clients send concurrent
+//! calls together. Each call runs as if it had been sent alone, and gets its own status and body.
+//! The calls run concurrently, in no particular order, and share a disk sync.
 //!
 //! The response is sent when the last call has ended. So a call that may wait is refused.
 
@@ -26,7 +26,8 @@ use crate::limits::memory_budget::{ConnectionBudget, MemoryPermit, MemoryUse, SM
 pub(crate) const PATH: &str = "/v1/batch";
 pub(crate) const CALLS_MAX: usize = 128;
 pub(super) const BODY_BYTES_MAX: usize = 1 << 20;
-/// Once the responses are larger than this, further reads are refused, and their callers try again.
+/// Once the responses of a batch exceed this size, further large reads are rejected and must be
+/// retried.
 const READ_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Deserialize)]
@@ -47,7 +48,7 @@ pub(super) struct BatchCall<'a> {
     pub(super) idempotency_key: Option<String>,
 }
 
-/// The response to one call, and the reservation for its body.
+/// The response to one call, and the memory permit for its body.
 struct BatchResponse {
     status: StatusCode,
     body: Bytes,
@@ -81,7 +82,7 @@ where
     join_responses(&join_all(responses).await)
 }
 
-/// Counts a large response while it waits for the others.
+/// Charges a large response to the memory budget while it waits for the other calls of the batch.
 fn reserve(
     len: usize,
     is_read: bool,
@@ -126,7 +127,7 @@ fn join_responses(responses: &[BatchResponse]) -> Vec<u8> {
             text.extend_from_slice(part);
         }
     }
-    // There is at least one response, and the last has no comma.
+    // Remove the trailing comma. A batch always has at least one response.
     text.pop();
     text.extend_from_slice(b"]}");
     text

@@ -1,4 +1,4 @@
-//! Writes long responses of `/v3` as JSON, piece by piece while the caller reads them.
+//! Writes long `/v3` responses as JSON, chunk by chunk as the caller reads them.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -17,7 +17,7 @@ pub(super) fn response(rule: &HttpRule, chunked: Box<dyn ChunkedResponse>) -> Re
     let (rest, list) = chunked.without_list();
     let mut text = to_json(rule.output, &rest)?;
     let list = rule.method.output().get_field(list).ok_or_else(|| Status::internal("the response has no such list"))?;
-    // The header is always there, so the list is not the first field.
+    // Remove the closing brace. The header is always present, so the list is never the first field.
     text.pop();
     text.extend_from_slice(format!(",\"{}\":[", list.name()).as_bytes());
     let len = text.len() + chunked.json_len() + END.len();
@@ -48,8 +48,8 @@ impl http_body::Body for ChunkedJsonBody {
     type Error = BoxError;
 
     fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        // The previous piece has been sent by now. If the rest of the response takes too much
-        // memory, it ends here with an error.
+        // The previous chunk has been sent by now. End the response with an error if its remainder
+        // exceeds the memory budget.
         if let Err(exceeded) = self.chunked.recount() {
             return Poll::Ready(Some(Err(exceeded.to_string().into())));
         }

@@ -4,8 +4,8 @@
 //! version. The latter does not change with the schema or the rollout.
 //!
 //! The condition of a change becomes its `expect` or `expect_version`, so it is checked in the same
-//! commit. A call that does not support the condition is refused. Proxies that compress answers may
-//! make a tag weak or add a suffix. This is ignored, because the tag does not depend on the
+//! commit. A call that does not support the condition is rejected. Proxies that compress responses
+//! may make a tag weak or add a suffix. Both are ignored, because the tag does not depend on the
 //! encoding.
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -25,7 +25,7 @@ enum Precondition {
 
 /// The tags in a header.
 enum EntityTags {
-    /// `*`
+    /// The wildcard `*`.
     Any,
     List(Vec<u64>),
 }
@@ -34,7 +34,7 @@ enum EntityTags {
 /// is compared with its response later.
 pub(super) fn expect(rule: &HttpRule, message: &mut DynamicMessage, headers: &HeaderMap) -> Result<(), Status> {
     if rule.is_read() && !headers.contains_key(header::IF_MATCH) {
-        // `matches_if_none_match` checks `If-None-Match`.
+        // For reads, `matches_if_none_match` checks `If-None-Match` against the response.
         return Ok(());
     }
     let precondition = match (tags(headers, &header::IF_MATCH)?, tags(headers, &header::IF_NONE_MATCH)?) {
@@ -88,7 +88,8 @@ fn set_any_revision(expect: &mut DynamicMessage, tags: Vec<u64>) {
     }
 }
 
-/// The tags in all headers with this name. Our tags have no commas.
+/// The tags in all headers with this name. Splitting at commas is safe, because Tenure's tags
+/// contain none.
 fn each_tag<'h>(headers: &'h HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'h str> {
     let values = headers.get_all(name).into_iter().map(|value| value.to_str().unwrap_or("not text"));
     values.flat_map(|text| text.split(',')).map(str::trim)

@@ -2,9 +2,9 @@
 //!
 //! The first JSON value is the message. Unknown fields and everything after the value are ignored.
 //!
-//! There are two passes, as in the gateway. The first one finds the end of the value and checks its
-//! syntax. The second one reads the fields, and its errors have a line and a column. This parser
-//! only exists for these texts: the native API uses `serde_json`.
+//! There are two passes, as in the gateway. The first finds the end of the value and checks its
+//! syntax. The second reads the fields, and its errors have a line and a column. This parser only
+//! exists to reproduce the gateway's error texts: the native API uses `serde_json`.
 //!
 //! Maps and floating-point numbers are not supported, because the etcd protocol has none.
 
@@ -17,7 +17,8 @@ use crate::call::Status;
 use crate::doors::json::{ValueCounter, base64};
 use crate::limits::reading::{LARGE, run_blocking};
 
-/// The maximum depth of nested messages. Only transactions can nest, and no useful one comes close.
+/// The maximum depth of nested messages. Only transactions can nest, and real ones stay far below
+/// this.
 const DEPTH_MAX: usize = 100;
 /// The maximum depth of nested objects and lists, including ignored ones.
 const NESTED_MAX: usize = 10_000;
@@ -34,8 +35,8 @@ pub(super) fn whole_message(kind: &MessageDescriptor, body: &[u8]) -> Result<Dyn
     }
 }
 
-/// Reads a body with several messages while it arrives. Each byte is scanned once, however small
-/// the pieces are.
+/// Decodes a body with several messages as it arrives. Each byte is scanned once, however small the
+/// chunks are.
 #[derive(Default)]
 pub(super) struct StreamingDecoder {
     text: BytesMut,
@@ -100,13 +101,13 @@ enum Container {
     Array,
 }
 
-/// Finds the first JSON value in a text. With `is_complete` the text is complete, so a number may end
-/// with it.
+/// Finds the first JSON value in `text`. If `is_complete` is set, no more text follows, so the end
+/// of the text may end a number.
 fn scan(text: &[u8], is_complete: bool) -> Scan {
     Scanner::default().scan(text, is_complete)
 }
 
-/// The progress of a scan. The next call continues there when more text has arrived.
+/// The state of an incremental scan, which resumes when more text has arrived.
 #[derive(Default)]
 struct Scanner {
     open: Vec<Container>,
@@ -199,7 +200,7 @@ fn space(text: &[u8], mut at: usize) -> usize {
 fn scalar(text: &[u8], at: usize, may_end: bool, seen: &mut usize) -> Step {
     let behind = match text[at] {
         b'"' => string(text, at, seen)?,
-        // Digits alone can neither end a number nor make it invalid.
+        // More digits can neither end a number nor make it invalid, so skip the rescan.
         b'-' | b'0'..=b'9' if *seen > at && text[*seen..].iter().all(u8::is_ascii_digit) && !may_end => {
             *seen = text.len();
             return Err(Scan::Incomplete);
@@ -328,7 +329,7 @@ impl<'a> FieldReader<'a> {
         token
     }
 
-    /// Reads the next token if it is this mark.
+    /// Consumes the next token if it is the punctuation `mark`. Returns whether it was.
     fn consume(&mut self, mark: u8) -> bool {
         let found = self.peek().first() == mark;
         if found {
@@ -509,7 +510,7 @@ mod tests {
         assert_eq!(scan(b"12", true), Scan::Value(0, 2));
     }
 
-    /// The result does not depend on the size of the pieces.
+    /// The result does not depend on the size of the chunks.
     #[test]
     fn a_body_may_arrive_in_chunks() {
         let text = r#" {"a":[-12.5e+3,{"b":"}\"\u00e4\\"}],"c":null, "d":true,"e":100}{"#.as_bytes();
@@ -530,7 +531,7 @@ mod tests {
         }
     }
 
-    /// If each piece started a new scan, twenty megabytes in pieces of one byte would take days.
+    /// If each chunk restarted the scan, twenty megabytes in one-byte chunks would take days.
     #[test]
     fn each_byte_is_scanned_once() {
         const PIECES: usize = 1 << 21;

@@ -23,7 +23,7 @@ pub(super) fn from_query(kind: MessageDescriptor, query: Option<&str>) -> Result
     Ok(message)
 }
 
-/// The canonical name of a parameter that may appear once. `None` for lists.
+/// The canonical name of a parameter that may appear only once. `None` for a repeated field.
 fn single(kind: &MessageDescriptor, name: &str) -> Option<String> {
     let (first, rest) = name.split_once('.').map_or((name, None), |(first, rest)| (first, Some(rest)));
     let field = field(kind, first).filter(|field| !field.is_list())?;
@@ -50,7 +50,7 @@ pub(super) fn no_query(query: Option<&str>) -> Result<(), Status> {
     }
 }
 
-/// Sets a field from the path. It must not have another value in the body or the query.
+/// Sets a field from the URL path. Fails if the body or the query has a different value for it.
 pub(super) fn set_from_path(message: &mut DynamicMessage, name: &str, value: &[u8]) -> Result<(), Status> {
     let given = message.has_field_by_name(name).then(|| message.clone());
     set(message, name, value)?;
@@ -62,7 +62,7 @@ pub(super) fn set_from_path(message: &mut DynamicMessage, name: &str, value: &[u
     }
 }
 
-/// Sets the field with a dotted name. A value is added to a repeated field.
+/// Sets the field with a dotted name. For a repeated field, appends the value.
 pub(super) fn set(message: &mut DynamicMessage, name: &str, value: &[u8]) -> Result<(), Status> {
     let (first, rest) = match name.split_once('.') {
         Some((first, rest)) => (first, Some(rest)),

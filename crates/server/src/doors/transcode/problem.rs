@@ -15,8 +15,8 @@ pub(super) fn invalid_body(error: impl std::fmt::Display) -> Status {
     Status::invalid_argument(format!("the body is not valid: {error}"))
 }
 
-/// `cluster` is the id of this cluster, or 0. With it clients detect a member that belongs to
-/// another cluster, as they do with the header of other answers.
+/// Builds a problem+json response. `cluster` is the id of this cluster, or 0. It lets clients
+/// detect a member of another cluster, as the header of a successful response does.
 pub(super) fn problem_response(status: &Status, cluster: u64) -> Response<Body> {
     problem_response_as(status, cluster, None)
 }
@@ -39,7 +39,7 @@ pub(super) fn problem_response_as(status: &Status, cluster: u64, http: Option<St
     response
 }
 
-/// Only the body, for errors inside a stream.
+/// The problem+json body alone, for errors inside a stream.
 pub(super) fn problem_json(status: &Status) -> Value {
     let error = error_of(status);
     let http = http_status(&error.code, status.code);
@@ -69,8 +69,8 @@ fn problem(error: &Error, http: StatusCode) -> Value {
     Value::Object(members)
 }
 
-/// The message. If it names the session of a holder, the process of the holder replaces it: clients
-/// use `HOST/PROCESS/RANDOM` as the name of an owner.
+/// The `detail` text: the error's message, with a lock holder's session replaced by its process and
+/// host where possible. Clients name owners `HOST/PROCESS/RANDOM`.
 fn detail(error: &Error) -> String {
     let named = || {
         let mut parts = error.facts.get("holder")?.rsplitn(3, '/').skip(1);
@@ -94,7 +94,7 @@ pub(crate) fn error_of(status: &Status) -> Cow<'_, Error> {
     status.problem.as_deref().map_or_else(|| Cow::Owned(plain_error(status)), Cow::Borrowed)
 }
 
-/// The native error for a status without one, usually from the front.
+/// Derives a native error for a status that has none, usually a status from the HTTP server.
 fn plain_error(status: &Status) -> Error {
     let (code, retryable) = match status.code {
         Code::NotFound => ("NOT_FOUND", false),
@@ -193,7 +193,7 @@ mod tests {
         for row in table.lines().filter(|line| !line.starts_with('#')) {
             let row: Vec<_> = row.split_whitespace().collect();
             let [code, _, http, later, kind, _, _] = row[..] else { panic!("a row of the table: {row:?}") };
-            // `refusals.rs` sets this in the server, and tests its part of the table.
+            // In the server, `refusals.rs` sets the retry time, and tests that column of the table.
             let retry_after_ms = if later == "yes" { 500 } else { 0 };
             let error = Error { code: code.into(), retry_after_ms, ..Error::default() };
             let status =
@@ -207,7 +207,7 @@ mod tests {
         }
         // An unknown code falls back to its gRPC code.
         assert_eq!(http_status("SOMETHING_NEW", Code::Unknown).as_u16(), 500);
-        // These have the header even if the error has no time.
+        // These codes get `Retry-After` even if the error has no retry time.
         for code in ["HELD", "TIMEOUT_WAITING", "IN_FLIGHT", "NO_QUORUM"] {
             assert_eq!(retry_after(&Error { code: code.into(), ..Error::default() }), Some(1), "{code}");
         }

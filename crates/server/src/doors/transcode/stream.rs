@@ -3,11 +3,11 @@
 //! The `resume` of a response is also the `id` of its event. When a browser reconnects, it sends
 //! the last id in `Last-Event-ID`, which becomes `resume` in the new request.
 //!
-//! If a call is refused at once, the response has the HTTP status of the error, so that browsers do
-//! not reconnect. Only if the member is temporarily unavailable, the error is an event after status
-//! 200, because browsers only reconnect after a success.
+//! If a call is rejected at once, the response has the HTTP status of the error, so that browsers
+//! do not reconnect. The exception is a temporarily unavailable member: that error is sent as an
+//! event after status 200, because browsers only reconnect after a success.
 //!
-//! A quiet stream of events sends comments, so that proxies keep the connection open.
+//! An idle event stream sends comments, so that proxies keep the connection open.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -42,7 +42,7 @@ use crate::limits::offload::offload;
 const CHUNK_BYTES: usize = 16 << 10;
 /// Larger responses are written as JSON on another thread, to keep the runtime responsive.
 const LARGE_BYTES: usize = 64 << 10;
-/// Without an event after this time, the stream starts with a comment.
+/// If no event is ready within this time, an event stream starts with a comment.
 const FIRST_EVENT_TIMEOUT: Duration = Duration::from_millis(250);
 /// A stream of events sends a comment after this time without an event.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
@@ -97,7 +97,7 @@ pub(super) async fn stream_response(
     let kind = if events { "text/event-stream" } else { "application/json" };
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-    // Otherwise nginx would buffer the first 4 KiB of answers.
+    // Otherwise nginx would buffer the first 4 KiB of responses.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     if events {
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -109,8 +109,8 @@ pub(super) async fn stream_response(
 pub(super) struct StreamRequests(Incoming);
 
 impl StreamRequests {
-    /// The only request of a native stream. `Incoming` stays open after it, because the client
-    /// still reads answers.
+    /// The single request of a native stream. `Incoming` stays open after it, because the client is
+    /// still reading responses.
     pub(super) fn one(message: Bytes) -> Self {
         use tokio_stream::StreamExt as _;
         Self(Incoming::from_stream(tokio_stream::once(Ok(message)).chain(tokio_stream::pending())))
@@ -139,7 +139,7 @@ struct JsonMessages {
     body: Body,
     decoder: StreamingDecoder,
     budget: Arc<ConnectionBudget>,
-    /// Memory for the incomplete message.
+    /// The memory permit for the incomplete message.
     permit: Option<MemoryPermit>,
     /// How long a message may take from its start to its end.
     timeout: Duration,
@@ -198,7 +198,7 @@ impl JsonMessages {
     }
 
     fn end(&mut self) -> Poll<Option<Result<Bytes, Status>>> {
-        // White space is already removed, so this is an incomplete message.
+        // White space has already been removed, so any remaining bytes are an incomplete message.
         if self.decoder.len() > 0 {
             self.decoder = StreamingDecoder::default();
             return Poll::Ready(Some(Err(Status::invalid_argument("unexpected EOF"))));
@@ -218,7 +218,7 @@ struct JsonResponses {
     layout: &'static MessageLayout,
     encoding: Encoding,
     events: bool,
-    /// Fires after a time without a response.
+    /// Fires when an event stream has been idle for `HEARTBEAT_INTERVAL`.
     heartbeat: Pin<Box<tokio::time::Sleep>>,
     phase: Phase,
     timer: Option<Pin<Box<tokio::time::Sleep>>>,
@@ -226,14 +226,14 @@ struct JsonResponses {
     end: CallEnd,
 }
 
-/// A response as JSON and as a message, with its memory.
+/// A large response as JSON and as an encoded message, with its memory permit.
 struct RenderedJson {
     result: Result<(Vec<u8>, Bytes), Status>,
     memory: Option<MemoryPermit>,
 }
 
-/// Writes a large response as JSON, when there is room for it and it is its turn: thousands of
-/// streams may have the same response at the same time.
+/// Renders a large response as JSON. It first waits for memory and for a worker thread, because
+/// thousands of streams may get the same response at the same time.
 async fn render_large(budget: Arc<ConnectionBudget>, layout: &'static MessageLayout, message: Bytes) -> RenderedJson {
     let memory = reserve(&budget, 3 * message.len()).await;
     let rendered = offload(move || Ok((to_json(layout, &message)?, message))).await;
@@ -250,7 +250,7 @@ enum Phase {
     Done,
 }
 
-/// Counts the call when it ends, in whatever way.
+/// Records the call in the metrics when dropped, however the call ended.
 struct CallEnd {
     app: Arc<ServerState>,
     path: String,
@@ -269,7 +269,7 @@ impl Drop for CallEnd {
 }
 
 impl JsonResponses {
-    /// The next chunk of lines. Returns `None` at the end, and an error in place of the last line.
+    /// The next chunk of lines. Returns `None` at the end, or the error that the stream ended with.
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         if matches!(self.phase, Phase::Running) {
             if let Poll::Ready(result) = self.service.as_mut().poll(cx) {

@@ -1,13 +1,14 @@
-//! Gives a member that has returned its share of the clients back.
+//! Rebalances ZooKeeper clients after a member returns to the cluster.
 //!
-//! Clients stay where they are until their connection breaks. So after a restart, one member would
-//! have no clients for days while the others are crowded. When a member returns, each other member
-//! closes a few idle connections a second until it has given up that member's share. Those clients
-//! continue their sessions at the next address on their list.
+//! Clients stay on a member until their connection breaks. So after a restart, one member would
+//! have no clients for days while the others are crowded. When a member returns, every other member
+//! closes a few idle connections per second until it has shed that member's share. Those clients
+//! resume their sessions at the next address on their list.
 //!
-//! Some programs begin a new session when their connection breaks, and lose their ephemeral nodes.
-//! So clients that have resumed a session go first. Others go later, and only if they have no such
-//! nodes. Clients that were here before the member left are never moved, and none is moved twice.
+//! Some programs start a new session when their connection breaks, and so lose their ephemeral
+//! znodes. So clients that have already resumed a session are moved first. Other clients are moved
+//! later, and only if they have no ephemeral znodes. Clients that connected before the member left
+//! are never moved, and no client is moved twice.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -15,13 +16,13 @@ use std::time::{Duration, Instant};
 use tenure_machine::{MemberId, SessionId};
 
 pub(super) const TICK: Duration = Duration::from_secs(1);
-/// The time that a member gets to catch up, before it gets clients.
+/// How long a returned member gets to catch up before clients are moved.
 const CATCH_UP: Duration = Duration::from_secs(5);
-/// From then on, clients that have never resumed a session are moved too.
+/// This long after `CATCH_UP`, clients that have never resumed a session are moved too.
 const NEW_SESSIONS_AFTER: Duration = Duration::from_secs(20);
 const GIVE_UP_AFTER: Duration = Duration::from_secs(600);
 
-/// A connection that is idle now.
+/// An idle connection that could be moved to another member.
 pub(super) struct Candidate {
     pub(super) session: SessionId,
     pub(super) since: Instant,
@@ -31,9 +32,9 @@ pub(super) struct Candidate {
 
 #[derive(Default)]
 pub(super) struct Rebalancer {
-    /// Connections since the start.
+    /// The number of connections accepted since this member started.
     arrivals: u64,
-    /// When each other member was last seen, and `arrivals` then.
+    /// When each other member was last seen, and the value of `arrivals` at that time.
     seen: HashMap<MemberId, (Instant, u64)>,
     plan: Option<RebalancePlan>,
 }
@@ -41,9 +42,10 @@ pub(super) struct Rebalancer {
 struct RebalancePlan {
     left_at: Instant,
     returned_at: Instant,
-    /// The number of connections that may stay.
+    /// The number of connections that this member keeps.
     keep: u64,
-    /// How many may go in a tick, and how many still may in this one.
+    /// How many connections may be closed per tick, and how many of those remain in the current
+    /// tick.
     per_tick: u64,
     permits: u64,
     moved: HashSet<SessionId>,
@@ -75,7 +77,8 @@ impl Rebalancer {
         }
         self.plan.take_if(|plan| now - plan.returned_at > GIVE_UP_AFTER);
         if let Some(plan) = &mut self.plan {
-            // While a member is missing, the clients would only go round in a circle.
+            // While a member is missing, moved clients would only circulate among the remaining
+            // members.
             let may_move = connected().count() == links.len() && now - plan.returned_at >= CATCH_UP;
             plan.permits = if may_move { plan.per_tick } else { 0 };
         }
@@ -100,8 +103,8 @@ impl Rebalancer {
 mod tests {
     use super::*;
 
-    /// This member has 10 clients. Another one is away from second 1 to second 60, while 20 more
-    /// arrive. Returns the seconds at which clients are sent away.
+    /// Simulates a member with 10 clients. Another member is down from second 1 to second 60, while
+    /// 20 more clients arrive. Returns the seconds at which clients are disconnected.
     fn moves(is_resumed: bool, has_ephemerals: bool) -> Vec<u64> {
         let (start, mut balance) = (Instant::now(), Rebalancer::default());
         let client = |n, at| Candidate { session: SessionId(n), since: start + TICK * at, is_resumed, has_ephemerals };

@@ -1,10 +1,10 @@
-//! Serves the requests of a connection in their order.
+//! Serves the requests of one ZooKeeper connection, in order.
 //!
-//! There are two sorts of requests. Reads are answered from this member's state, several in one
-//! batch. Writes, `sync` and pings need the leader, and any number of them may be on their way. The
-//! two sorts take turns: a batch begins when everything before it is answered, and nothing begins
-//! while it runs. So a read sees the writes before it and none behind it, and its response never
-//! waits while the event of its watch could overtake it.
+//! There are two kinds of requests. Reads are served from this member's state, several in one
+//! batch. Writes, `sync` and pings need the leader, and any number of them may be in flight. The
+//! two kinds alternate: a batch of reads starts when all earlier requests have their responses, and
+//! nothing else starts while it runs. So a read sees all earlier writes and no later ones, and the
+//! event of its watch can never overtake its response.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -35,22 +35,23 @@ use crate::limits::memory_budget::{ConnectionBudget, MemoryPermit, MemoryUse, SM
 use crate::metrics::ZooKeeperMetrics;
 use crate::{Context, lock};
 
-/// The largest frame, unless writes may be larger. ZooKeeper closes the connection above its limit,
-/// and its clients send such a write again for ever. Here the write is refused by itself.
+/// The maximum frame size, unless the write limit is higher. ZooKeeper closes the connection on an
+/// oversized write, and its clients then resend that write forever. Tenure rejects just the write.
 const FRAME_MAX: usize = 4 << 20;
-/// No more is read while this many requests or bytes have no response.
+/// The server stops reading while this many requests, or bytes of requests, await a response.
 const OPEN_MAX: usize = 1_000;
 const OPEN_BYTES_MAX: usize = 1 << 20;
-/// No more is answered while the client has not taken this much.
+/// The server stops producing responses while this many bytes wait for the client to read.
 const UNSENT_MAX: usize = 256 << 10;
 /// The limits for `addauth`: every write carries the identities of its client.
 const IDENTITIES_MAX: usize = 32;
 const CREDENTIALS_MAX: usize = 1 << 10;
-/// A busy session is renewed this often, or six times within its timeout. So it ends at most this
-/// long after its timeout, as in ZooKeeper, and never before.
+/// A busy session is renewed at this interval, or six times per timeout if that is more often. So
+/// the session expires at most one interval after its timeout, as in ZooKeeper, and never before.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The tags of a batch of reads, and of a renewal that is no ping. Other requests count from 0.
+/// The tags of a batch of reads, and of a renewal that is not a ping. The tags of other requests
+/// count up from 0.
 const READS: Tag = Tag::MAX;
 const RENEWAL: Tag = Tag::MAX - 1;
 
@@ -59,27 +60,27 @@ pub(super) struct ClientConnection<'a> {
     metrics: &'a ZooKeeperMetrics,
     socket: &'a mut Socket,
     address: SocketAddr,
-    /// Acts with the rights of the client.
+    /// The context for reads and writes, with the client's permissions.
     context: Context,
     session: Session,
     since: Instant,
-    /// All requests without a response, in order. The first `sent` of them have begun.
+    /// All requests without a response, in order. The first `sent` of them have started.
     open: VecDeque<OpenRequest>,
     sent: usize,
     open_bytes: usize,
-    /// The tag of the first one.
+    /// The tag of the first request in `open`.
     first: Tag,
-    /// Holds the reads that have begun. `None` while the core has it.
+    /// The batch of reads that have started. `None` while the driver is running it.
     reads: Option<Box<ReadBatch>>,
     identities: Arc<[Identity]>,
-    /// The number of the next write.
+    /// The sequence number of the next write.
     writes: u64,
-    /// For the headers of answers: the client has received all events up to here.
+    /// The zxid for response headers: the client has received all events up to it.
     zxid: u64,
     renewed: Instant,
-    /// A request has arrived since then.
+    /// Whether a request has arrived since the last renewal.
     must_renew: bool,
-    /// The request that ends the session has begun.
+    /// Whether the connection's last request has started, such as `closeSession`.
     is_closing: bool,
     has_ephemerals: bool,
     watch_bytes: usize,
@@ -97,12 +98,13 @@ struct OpenRequest {
 enum RequestState {
     Waiting(DecodedRequest),
     Reading,
-    /// With the paths for the audit log, if there is one.
+    /// A write in flight, with its paths for the audit log, if that is enabled.
     Writing(WriteKind, Vec<Box<str>>),
     Syncing(Vec<u8>),
     Pinging,
     Closing,
-    /// Waits for the responses before it. If true, the connection ends after it.
+    /// The response is ready and waits for earlier responses. If the flag is set, the connection
+    /// closes after it.
     Responded(Vec<u8>, bool),
 }
 
@@ -147,11 +149,12 @@ impl<'a> ClientConnection<'a> {
     pub(super) async fn serve(mut self) -> Result<(), CloseReason> {
         let ended = self.run().await;
         if self.must_renew {
-            // The timeout counts from the last request.
+            // Renew once more, because the session timeout runs from the last request.
             self.renew(RENEWAL).await?;
         }
         match ended {
-            // The operator has to act, and ZooKeeper's protocol has no code for these.
+            // Log the reason: the operator has to act, and ZooKeeper's protocol has no error code
+            // for these failures.
             Err(CloseReason::Failed(
                 failure @ RequestError::Refused(AdmissionError::Memory(_) | AdmissionError::DiskFull),
             )) => Err(CloseReason::Refused(native_failure(&failure, CallKind::Change).message)),
@@ -194,7 +197,7 @@ impl<'a> ClientConnection<'a> {
         self.open.len() < OPEN_MAX && self.open_bytes < OPEN_BYTES_MAX
     }
 
-    /// Counts the memory of the connection in the member's account.
+    /// Charges the connection's buffers and watches to the memory budget.
     fn charge_memory(&mut self) -> Result<(), CloseReason> {
         let bytes = self.socket.bytes() + self.open_bytes + self.watch_bytes;
         let counted = match &mut self.permit {
@@ -234,7 +237,7 @@ impl<'a> ClientConnection<'a> {
         Ok(())
     }
 
-    /// Begins the requests whose turn has come.
+    /// Starts the waiting requests that the ordering rules allow.
     async fn start_requests(&mut self) -> Result<(), CloseReason> {
         while self.reads.is_some() && !self.is_closing && self.socket.unsent() < UNSENT_MAX {
             match self.open.front().map(|open| &open.state) {
@@ -271,7 +274,7 @@ impl<'a> ClientConnection<'a> {
         Ok(self.context.request_all(self.session.receiver.queue(), batch).await?)
     }
 
-    /// Begins all requests up to the next read.
+    /// Starts all waiting requests up to the next read.
     async fn start_non_reads(&mut self) -> Result<(), CloseReason> {
         let mut requests = Vec::new();
         while !self.is_closing
@@ -293,11 +296,12 @@ impl<'a> ClientConnection<'a> {
                     RequestState::Writing(kind, paths)
                 }
                 DecodedRequest::Sync(response) => {
-                    // An empty transaction that needs the newest state.
+                    // A sync is a linearizable read of an empty transaction.
                     requests.push((tag, Request::Read(Read::Txn(Txn::default()), false)));
                     RequestState::Syncing(response)
                 }
-                // Only the leader can renew the session, so a member that is cut off answers none.
+                // Only the leader can renew the session, so a partitioned member does not respond
+                // to pings.
                 DecodedRequest::Ping => {
                     self.renew(tag).await?;
                     RequestState::Pinging
@@ -305,7 +309,8 @@ impl<'a> ClientConnection<'a> {
                 DecodedRequest::Close => {
                     self.submit(std::mem::take(&mut requests)).await?;
                     (self.is_closing, self.must_renew) = (true, false);
-                    // The empty write is refused if the session has moved meanwhile.
+                    // The empty write fails if the session has moved to another connection
+                    // meanwhile.
                     let then = vec![self.write(Vec::new()), Op::SessionEnd { session: self.session.id, token: None }];
                     let end = Request::Write(Txn { then, ..Txn::default() });
                     self.session.member_context.request_all(self.session.receiver.queue(), vec![(tag, end)]).await?;
@@ -330,7 +335,8 @@ impl<'a> ClientConnection<'a> {
         self.session.member_context.request_all(self.session.receiver.queue(), vec![(tag, renewal)]).await
     }
 
-    /// The last response of the connection. Nothing behind it begins.
+    /// Rejects a request with `code`, as the last response of the connection. No later request
+    /// starts.
     fn refuse(&mut self, code: i32) -> RequestState {
         self.is_closing = true;
         RequestState::Responded(requests::code_only(code), true)
@@ -358,7 +364,7 @@ impl<'a> ClientConnection<'a> {
         Op::Tree(Box::new(write))
     }
 
-    /// The paths of a write, if there is an audit log. Fails if the write could not be recorded.
+    /// The paths of a write, if the audit log is enabled. Fails if the write could not be recorded.
     fn audited_paths(&self, changes: &[TreeChange], kind: &WriteKind) -> Result<Vec<Box<str>>, CloseReason> {
         let Some(entry) = &self.context.audited else { return Ok(Vec::new()) };
         if entry.for_request(kind.call(), Default::default()).must_be_refused() {
@@ -374,7 +380,7 @@ impl<'a> ClientConnection<'a> {
         }
     }
 
-    /// Handles a response or an event from the core.
+    /// Handles a reply or a watch event from the response queue.
     fn handle_item(&mut self, tag: Tag, item: StreamItem) -> Result<(), CloseReason> {
         match item {
             StreamItem::Reply(outcome) => return self.handle_reply(tag, outcome),
@@ -384,14 +390,15 @@ impl<'a> ClientConnection<'a> {
                 }
                 self.metrics.sent.add(events.len() as u64);
             }
-            // The session has ended or moved. If the client asked for the end, the response
-            // follows.
+            // The session has ended or moved to another connection. If the client asked to close
+            // it, wait for that response instead.
             StreamItem::Change(change, _)
                 if change.record.mod_revision() > self.session.connection && !self.is_closing =>
             {
                 return Err(CloseReason::Normal);
             }
-            // Events are missing. The client connects again, and says what it watched.
+            // Events were lost. Close the connection, so that the client reconnects and sets its
+            // watches again.
             StreamItem::Behind(_) | StreamItem::History(Err(_)) => return Err(CloseReason::Normal),
             StreamItem::Change(..) | StreamItem::History(Ok(_)) | StreamItem::Progress(_) => {}
         }
@@ -422,8 +429,8 @@ impl<'a> ClientConnection<'a> {
                         self.audit(kind, paths, audit_code(reply), is_done.then_some(revision.0));
                         kind.encode_response(reply)
                     }
-                    // The user lacks the right. The write has not had its turn, so the next one
-                    // takes its number, unless that is on its way already.
+                    // The user lacks the permission. The write did not consume its sequence number,
+                    // so the next write reuses it. That only works if no later write is in flight.
                     Err(Rejection::Refused(refusal)) if refusal.code == RuleErrorCode::Denied && is_only_one => {
                         self.audit(kind, paths, "PermissionDenied", None);
                         self.writes -= 1;
@@ -485,7 +492,7 @@ impl<'a> ClientConnection<'a> {
         self.reads = Some(reads);
     }
 
-    /// Sends the responses that have no open request before them.
+    /// Sends the ready responses that have no pending request before them.
     fn send_responses(&mut self) -> Result<(), CloseReason> {
         while let Some(OpenRequest { xid, state: RequestState::Responded(response, is_last), .. }) = self.open.front() {
             let is_last = *is_last;
@@ -529,7 +536,7 @@ fn audit_code(reply: &TreeReply) -> &'static str {
     }
 }
 
-/// The id that belongs to `user:password`: the name and a digest, as in ACLs.
+/// The ACL id for `user:password`: the user name and a SHA-1 digest.
 fn digest(credentials: &[u8]) -> Box<str> {
     let hash = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, credentials);
     let user = credentials.split(|byte| *byte == b':').next().unwrap_or_default();
@@ -541,7 +548,7 @@ fn digest(credentials: &[u8]) -> Box<str> {
 mod tests {
     use super::*;
 
-    /// The example of ZooKeeper's documentation.
+    /// The example from ZooKeeper's documentation.
     #[test]
     fn a_digest_matches_zookeeper() {
         assert_eq!(&*digest(b"super:test"), "super:D/InIHSb7yEEbrWz8b9l71RjZJU=");

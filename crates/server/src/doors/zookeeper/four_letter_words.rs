@@ -1,4 +1,4 @@
-//! The commands of four letters that monitoring tools send instead of a first message.
+//! ZooKeeper's four-letter words: commands that monitoring tools send instead of a connect request.
 
 use std::sync::atomic::Ordering;
 
@@ -9,15 +9,17 @@ use crate::core::handle::{RequestError, View};
 use crate::core::quorum_loss::has_majority;
 
 const WORDS: [&str; 9] = ["ruok", "srvr", "stat", "mntr", "isro", "conf", "envi", "wchs", "crst"];
-/// These would show what belongs to other clients, or change what others read.
+/// The commands that are rejected, because they expose other clients' data or reset shared
+/// statistics.
 const REFUSED: [&str; 8] = ["cons", "dump", "wchc", "wchp", "dirs", "srst", "gtmk", "hash"];
 
-/// Clients decide by this number what they may ask for.
+/// The version reported to clients, which use it to detect the supported features.
 const VERSION: &str = concat!("3.9.4-tenure-", env!("CARGO_PKG_VERSION"));
-/// Tools look for this sentence.
+/// Monitoring tools match this exact sentence.
 const NOT_SERVING: &str = "This ZooKeeper instance is not currently serving requests\n";
 
-/// The command that these bytes are. A length of a message never has four letters.
+/// Parses the first four bytes of a connection as a command. A valid frame length never consists of
+/// four letters.
 pub(super) fn parse(head: [u8; 4]) -> Option<&'static str> {
     WORDS.into_iter().chain(REFUSED).find(|word| *word.as_bytes() == head)
 }
@@ -26,7 +28,7 @@ pub(super) async fn respond(word: &str, server: &ZooKeeperApi) -> Result<String,
     Ok(match word {
         "ruok" => "imok".to_owned(),
         "envi" => format!("Environment:\nzookeeper.version={VERSION}, built on 2026-01-01 00:00 UTC\n"),
-        // There are no statistics for single connections.
+        // Nothing to reset: Tenure keeps no per-connection statistics.
         "crst" => "Connection stats reset.\n".to_owned(),
         "conf" => format!(
             "clientPort={}\ndataDir={}\ntickTime=2000\nmaxClientCnxns={}\nminSessionTimeout={}\nmaxSessionTimeout={}\n\
@@ -51,7 +53,7 @@ async fn render_stats(word: &str, server: &ZooKeeperApi) -> Result<String, Reque
         return Ok(if word == "isro" { "null" } else { NOT_SERVING }.to_owned());
     }
     let mode = match status.role {
-        // The table of members is still empty for a moment after the first election.
+        // The membership table is briefly empty after the first election.
         _ if status.voters.len() + status.learners.len() <= 1 => "standalone",
         Role::Leader => "leader",
         _ => "follower",

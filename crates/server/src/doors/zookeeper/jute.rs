@@ -1,9 +1,9 @@
-//! ZooKeeper's encoding: numbers are big-endian, and bytes come after their length. A length of -1
-//! stands for null.
+//! Jute, ZooKeeper's encoding: numbers are big-endian, and byte strings are prefixed with their
+//! length. A length of -1 means null.
 
 use tenure_machine::{AclEntry, Znode};
 
-/// The bytes are not what they should be.
+/// The input is not valid Jute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Malformed;
 
@@ -39,14 +39,14 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Some clients send null for an empty text.
+    /// Reads a string. Null becomes the empty string, because some clients send null for it.
     pub(super) fn text(&mut self) -> Result<&'a str, Malformed> {
         std::str::from_utf8(self.bytes()?.unwrap_or_default()).map_err(|_| Malformed)
     }
 
     pub(super) fn list<T>(&mut self, item: impl Fn(&mut Self) -> Result<T, Malformed>) -> Result<Vec<T>, Malformed> {
         let count = usize::try_from(self.int()?.max(0)).unwrap_or_default();
-        // Each item has at least a byte, so a false count reserves no memory.
+        // Each item takes at least one byte, so reject a larger count before allocating memory.
         if count > self.0.len() {
             return Err(Malformed);
         }
@@ -87,17 +87,17 @@ pub(super) trait Write {
         texts.iter().for_each(|text| self.text(text.as_ref()));
     }
 
-    /// The numbers of a node that clients see.
+    /// Writes the `Stat` structure of a znode.
     fn stat(&mut self, node: &Znode) {
         self.long(node.created.0 as i64);
         self.long(node.changed.0 as i64);
         self.long(node.created_at.0 as i64);
         self.long(node.changed_at.0 as i64);
         self.int(node.version);
-        // It rises with each child that comes or goes.
+        // `cversion`, which increases whenever a child is created or deleted.
         self.int(node.creations.wrapping_mul(2).wrapping_sub(node.children as i32));
         self.int(node.acl_version);
-        // Like ZooKeeper, this hides the marks of containers and TTL nodes.
+        // `ephemeralOwner`. Like ZooKeeper, hide the special values of container and TTL znodes.
         self.long(node.session().map_or(0, |session| session.0 as i64));
         self.int(node.data.as_ref().map_or(0, |data| data.len() as i32));
         self.int(node.children as i32);

@@ -1,19 +1,20 @@
-//! ZooKeeper's protocol: its clients use Tenure without a change.
+//! ZooKeeper's protocol, so that ZooKeeper clients work with Tenure unchanged.
 //!
 //! What a connection can rely on:
 //!
-//! - Its requests are answered in their order. Writes take effect in that order, and reads see the
-//!   writes before them.
-//! - An event comes before any response that shows the change, and after the response that set its
-//!   watch.
-//! - A read may be old, but never older than what the client has seen, at any member.
+//! - Responses arrive in request order. Writes take effect in that order, and reads see the
+//!   connection's earlier writes.
+//! - A watch event arrives before any response that reflects the change, and after the response
+//!   that set the watch.
+//! - A read may be stale, but never older than what the client has seen on any member.
 //!
-//! The state machine keeps the order of writes: it refuses a write if the one before it was lost,
-//! or if the session has a newer connection. Then the connection is closed, and the client connects
-//! again and repeats what it watched.
+//! The state machine enforces the order of writes: it rejects a write if the previous write was
+//! lost, or if the session has a newer connection. The connection is then closed, and the client
+//! reconnects and sets its watches again.
 //!
-//! This file decides who gets in. `session.rs` begins or continues a session, and `connection.rs`
-//! serves its requests, which `requests.rs` decodes. `reads.rs` answers them from the state.
+//! This file accepts and authenticates connections. `session.rs` creates or resumes a session, and
+//! `connection.rs` serves its requests, which `requests.rs` decodes. `reads.rs` serves reads from
+//! the state.
 
 mod balance;
 mod connection;
@@ -46,23 +47,24 @@ use crate::{Config, Context, lock};
 
 /// ZooKeeper's default for `jute.maxbuffer`. Its Java client accepts no larger response.
 const JUTE_MAX: usize = 0xf_ffff;
-/// The limit of the first frame, which has 45 bytes.
+/// The size limit of the connect request, which normally has 45 bytes.
 const CONNECT_REQUEST_MAX: usize = 1 << 10;
 
-/// Serves clients of ZooKeeper.
+/// Serves ZooKeeper clients.
 pub(crate) struct ZooKeeperApi {
     port: Port,
     address: SocketAddr,
     context: Context,
     /// The range of session timeouts, in milliseconds.
     timeouts: RangeInclusive<u64>,
-    /// The largest write.
+    /// The maximum size of a write, in bytes.
     write_max: usize,
     per_address_max: Option<NonZeroU32>,
     /// Open connections by address, if there is a limit.
     per_address: Mutex<HashMap<IpAddr, u32>>,
     balance: Mutex<Rebalancer>,
-    /// For each topic of the log: when its minute began, and its lines since then.
+    /// Rate limits for log messages: for each topic, the start of the current minute and the number
+    /// of lines since then.
     logged: Mutex<HashMap<&'static str, (Instant, u32)>>,
 }
 
@@ -70,7 +72,8 @@ impl ZooKeeperApi {
     pub(crate) fn new(port: Port, address: SocketAddr, context: Context, config: &Config) -> Self {
         context.settings.zookeeper.address.get_or_init(|| address);
         let ms = |time: Duration| time.as_millis() as u64;
-        // Otherwise a client could write a node that no client with default settings can read.
+        // Default to ZooKeeper's limit. Otherwise a client could write a znode that no client with
+        // default settings can read.
         let is_default = config.max_request_bytes == Config::default().max_request_bytes;
         Self {
             port,
@@ -85,7 +88,8 @@ impl ZooKeeperApi {
         }
     }
 
-    /// Notices members that return, until the server ends.
+    /// Detects members that return to the cluster and plans the rebalancing of clients, until the
+    /// server stops.
     pub(crate) async fn run_rebalancer(self: Arc<Self>) {
         loop {
             tokio::time::sleep(balance::TICK).await;
@@ -105,7 +109,7 @@ impl ZooKeeperApi {
         deadline: tokio::time::Instant,
     ) -> Result<(), CloseReason> {
         let _counted = self.count_address(peer.address.ip().to_canonical())?;
-        // Load balancers connect and send nothing. That is not worth a line in the log.
+        // Load balancers connect and send nothing, which is not worth logging.
         let head = timeout_at(deadline, socket.head()).await.map_err(|_| CloseReason::Normal)??;
         if let Some(barred) = peer.rejection.filter(|_| head != *b"ruok") {
             return Err(CloseReason::Refused(barred.status().message));
@@ -122,7 +126,7 @@ impl ZooKeeperApi {
         ClientConnection::new(self, context, session, peer, socket).serve().await
     }
 
-    /// Identifies the client. Its rights are checked where the state is read and written.
+    /// Authenticates the client. Its permissions are checked later, on each read and write.
     async fn admit(&self, peer: &ClientInfo) -> Result<Context, CloseReason> {
         let audit = self.context.settings.audit.as_ref();
         let call = RequestMetadata {
@@ -159,7 +163,8 @@ impl ZooKeeperApi {
         Ok(Some(CountedAddress(self, address)))
     }
 
-    /// Clients repeat what was refused, often for ever. So each topic gets a few lines a minute.
+    /// Whether a log line about `topic` may be written. Clients retry rejected requests, often
+    /// forever, so each topic gets only a few lines a minute.
     fn may_log(&self, topic: &'static str) -> bool {
         let mut logged = lock(&self.logged);
         let (since, lines) = logged.entry(topic).or_insert_with(|| (Instant::now(), 0));
@@ -171,7 +176,7 @@ impl ZooKeeperApi {
     }
 }
 
-/// A connection that counts for its address until this is dropped.
+/// Counts a connection towards the per-address limit until dropped.
 struct CountedAddress<'a>(&'a ZooKeeperApi, IpAddr);
 
 impl Drop for CountedAddress<'_> {

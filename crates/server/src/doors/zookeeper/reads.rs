@@ -1,8 +1,8 @@
-//! Answers a batch of reads from this member's state, and sets their watches.
+//! Serves a batch of reads from this member's state, and sets their watches.
 //!
-//! A batch runs on the driver's thread. It stops when it has taken a while or its responses are
-//! long, and continues when the client has taken them. So a client that asks for much and reads
-//! nothing costs little, and delays no other.
+//! A batch runs on the driver's thread. It pauses when it reaches a time or size limit, and
+//! continues once the client has read the responses. So a client that requests a lot and reads
+//! nothing costs little, and delays no other client.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::core::znode_watches::{CHILDREN, DATA, EventKind, ZnodeWatcher};
 
 const BATCH_BYTES: usize = 64 << 10;
 const BATCH_TIME: Duration = Duration::from_micros(500);
-/// The limit for one `multiRead`, which may name the same large node thousands of times.
+/// The limits for one `multiRead`, which may name the same large znode thousands of times.
 const MULTI_BYTES: usize = 64 << 20;
 const MULTI_TIME: Duration = Duration::from_secs(1);
 
@@ -27,15 +27,16 @@ pub(super) struct ReadBatch {
     session: SessionId,
     pub(super) identities: Arc<[Identity]>,
     audited: Option<Arc<AuditEntry>>,
-    /// With their xids.
+    /// The reads that have not run yet, each with its xid.
     pub(super) waiting: VecDeque<(i32, ReadRequest)>,
-    /// Frames with answers, and with events that the client has missed.
+    /// Encoded frames: responses, and events that the client has missed.
     pub(super) out: Vec<u8>,
-    /// The client has all events up to here, once it has `out`.
+    /// Once the client has received `out`, it has all events up to this zxid.
     pub(super) zxid: u64,
     /// The memory of the connection's watches.
     pub(super) watch_bytes: usize,
-    /// A node whose response was too long for clients with default settings, and its length.
+    /// The path of a znode whose response was too long for clients with default settings, and that
+    /// length.
     pub(super) longest: Option<(Box<str>, usize)>,
 }
 
@@ -44,8 +45,9 @@ impl CustomRead for ReadBatch {
         let (started_at, mut out) = (Instant::now(), std::mem::take(&mut self.out));
         while let Some((xid, lookup)) = self.waiting.pop_front() {
             match &lookup {
-                // A client may send its watches in several requests. If the connection breaks in
-                // between, it must ask for the others from the same zxid again.
+                // Do not advance the zxid. A client may send its watches in several requests, and
+                // if the connection breaks in between, it must restore the remaining watches from
+                // the same zxid.
                 ReadRequest::SetWatches { seen, watches } => {
                     self.set_watches(view, *seen, watches, &mut watcher, &mut out)
                 }
@@ -79,7 +81,7 @@ impl ReadBatch {
         Self { session, identities, audited, waiting, out, zxid: 0, watch_bytes: 0, longest: None }
     }
 
-    /// Appends what follows the code 0, or returns another code.
+    /// Appends the body of a successful response, or returns a ZooKeeper error code.
     fn respond(
         &self,
         view: &View<'_>,
@@ -90,7 +92,7 @@ impl ReadBatch {
         match lookup {
             ReadRequest::Node { number, path, watches } => {
                 let read = self.read_node(view, *number, path, out);
-                // Only `exists` watches a node that is not there.
+                // Only `exists` sets a watch on a znode that does not exist.
                 if *watches && (read.is_ok() || (*number, read) == (op::EXISTS, Err(ZnodeError::NoNode))) {
                     watcher.add(path, if [op::EXISTS, op::GET_DATA].contains(number) { DATA } else { CHILDREN });
                 }
@@ -126,7 +128,7 @@ impl ReadBatch {
             ReadRequest::SetWatches { .. } => {}
             ReadRequest::AddWatch(path, kinds) => {
                 watcher.add(path, *kinds);
-                // The response has its code twice.
+                // The body of this response repeats the error code.
                 out.int(0);
             }
             ReadRequest::RemoveWatch { path, kinds, only_checks } => {
@@ -161,7 +163,7 @@ impl ReadBatch {
         Ok(())
     }
 
-    /// A node that the client may use, by its ACL and by the rights of Tenure's user.
+    /// Looks up a znode, and checks both its ACL and the permissions of the Tenure user.
     fn node<'a>(&self, view: &View<'a>, path: &str, permissions: u32) -> Result<&'a Znode, ZnodeError> {
         let name = NameSet::One(path.as_bytes());
         view.machine.may_read(view.asker, NamespaceId::DEFAULT, Kind::Znodes, name).map_err(|_| ZnodeError::NoAuth)?;
@@ -178,7 +180,7 @@ impl ReadBatch {
         out: &mut Vec<u8>,
     ) {
         for (path, missed) in watches {
-            // As in ZooKeeper, the ACL does not matter: a client may log in after this request.
+            // As in ZooKeeper, skip the ACL check: a client may authenticate after this request.
             let (kind, zxid) = match (self.node(view, path, 0), missed) {
                 (Ok(node), RestoredWatch::Creation) => (EventKind::Created, node.created.0 as i64),
                 (Ok(node), RestoredWatch::Data) if node.changed.0 > seen => {
@@ -187,7 +189,7 @@ impl ReadBatch {
                 (Ok(node), RestoredWatch::Children) if node.children_changed.0 > seen => {
                     (EventKind::ChildrenChanged, node.children_changed.0 as i64)
                 }
-                // The revision of a deletion is not kept.
+                // The revision of a deletion is not stored, so the event has no zxid.
                 (Err(ZnodeError::NoNode), RestoredWatch::Data | RestoredWatch::Children) => (EventKind::Deleted, -1),
                 _ => {
                     watcher.add(path, missed.kinds());
@@ -199,7 +201,7 @@ impl ReadBatch {
     }
 }
 
-/// Only administrators of a node see the digests of passwords.
+/// Writes the ACL of a znode. Only its administrators see the password digests.
 fn put_acl(out: &mut Vec<u8>, node: &Znode, is_admin: bool) {
     let open = [AclEntry::anyone(perms::ALL)];
     let acl = if node.acl.is_empty() { &open[..] } else { &node.acl };

@@ -1,13 +1,14 @@
 //! Decodes requests, and encodes frames, events and the responses to writes.
 //!
-//! A response is an error code and what follows it. A failed request has only the code.
+//! A response is an error code followed by a body. The response to a failed request has only the
+//! code.
 
 use tenure_machine::{NewZnode, TreeChange, TreeReply, TreeResult, ZnodeError, ZnodeLifetime};
 
 use super::jute::{Malformed, Reader, Write as _};
 use crate::core::znode_watches::{CHILDREN, DATA, EventKind, PERSISTENT, RECURSIVE, WatchKinds};
 
-/// The numbers of the requests.
+/// ZooKeeper's opcodes.
 pub(super) mod op {
     pub(crate) const CREATE: i32 = 1;
     pub(crate) const DELETE: i32 = 2;
@@ -40,7 +41,7 @@ pub(super) mod op {
     pub(crate) const CLOSE: i32 = -11;
 }
 
-/// Codes that do not come from the state machine.
+/// ZooKeeper error codes that do not come from the state machine.
 pub(super) const RUNTIME_INCONSISTENCY: i32 = -2;
 pub(super) const MARSHALLING: i32 = -5;
 pub(super) const UNIMPLEMENTED: i32 = -6;
@@ -54,33 +55,34 @@ pub(super) const NO_WATCHER: i32 = -121;
 const EVENT: i32 = -1;
 
 pub(super) enum DecodedRequest {
-    /// The response is this code.
+    /// Respond with only this error code.
     Respond(i32),
-    /// The same, and then the connection is closed.
+    /// Respond with this error code, and then close the connection.
     Refuse(i32),
     Read(ReadRequest),
     Write(Vec<TreeChange>, WriteKind),
-    /// Brings this member up to date, and then gives this response.
+    /// A `sync`: brings this member up to date, and then sends this encoded response.
     Sync(Vec<u8>),
-    /// A name and a password.
+    /// An `addauth digest` request with its `user:password`.
     Digest(Vec<u8>),
     Ping,
     Close,
 }
 
-/// A request that this member answers from its own state.
+/// A request that this member serves from its local state.
 pub(super) enum ReadRequest {
-    /// `number` is that of the request.
+    /// A read of one znode. `number` is the opcode.
     Node {
         number: i32,
         path: Box<str>,
         watches: bool,
     },
     Many(Vec<(i32, Box<str>)>),
-    /// The nodes of the session whose paths have this prefix.
+    /// Lists the session's ephemeral znodes whose paths have this prefix.
     Ephemerals(Box<str>),
     WhoAmI,
-    /// What the client watched on its last connection, where it had all events up to `seen`.
+    /// Restores the watches of the client's previous connection, on which it had received all
+    /// events up to `seen`.
     SetWatches {
         seen: u64,
         watches: Vec<(Box<str>, RestoredWatch)>,
@@ -93,13 +95,13 @@ pub(super) enum ReadRequest {
     },
 }
 
-/// What a watch may have missed while its client was away.
+/// The type of a watch that is restored, which determines the events that it may have missed.
 #[derive(Clone, Copy)]
 pub(super) enum RestoredWatch {
     Data,
     Creation,
     Children,
-    /// Watches that stay are only set again.
+    /// A persistent watch is only set again, without events for missed changes.
     Persistent(WatchKinds),
 }
 
@@ -113,7 +115,7 @@ impl RestoredWatch {
     }
 }
 
-/// The form of the response to a write.
+/// The opcode of a write, or the opcodes of a `multi`. They determine the format of the response.
 pub(super) enum WriteKind {
     One(i32),
     Many(Vec<i32>),
@@ -137,7 +139,7 @@ pub(super) fn code(error: ZnodeError) -> i32 {
     })
 }
 
-/// Appends a frame. `answer` appends an error code and what follows it.
+/// Appends a frame. `put_body` appends the error code and the response body.
 pub(super) fn put_frame(out: &mut Vec<u8>, xid: i32, zxid: i64, put_body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.int(0);
@@ -149,7 +151,7 @@ pub(super) fn put_frame(out: &mut Vec<u8>, xid: i32, zxid: i64, put_body: impl F
 }
 
 pub(super) fn put_event(out: &mut Vec<u8>, kind: EventKind, path: &str, zxid: i64) {
-    /// The state of the client.
+    /// The `SyncConnected` keeper state.
     const CONNECTED: i32 = 3;
     put_frame(out, EVENT, zxid, |out| {
         out.int(0);
@@ -164,7 +166,7 @@ pub(super) fn put_event(out: &mut Vec<u8>, kind: EventKind, path: &str, zxid: i6
     });
 }
 
-/// Decodes the body of a request with this number.
+/// Decodes the body of a request with the opcode `number`.
 pub(super) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, Malformed> {
     Ok(match number {
         op::PING => DecodedRequest::Ping,
@@ -193,7 +195,7 @@ pub(super) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, 
         }
         op::AUTH => match (r.int()?, r.text()?, r.bytes()?) {
             (_, "digest", credentials) => DecodedRequest::Digest(credentials.unwrap_or_default().to_vec()),
-            // The address is known anyway.
+            // These schemes need no credentials: the client's address is already known.
             (_, "ip" | "world", _) => DecodedRequest::Respond(0),
             _ => DecodedRequest::Refuse(AUTH_FAILED),
         },
@@ -228,12 +230,13 @@ pub(super) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, 
             DecodedRequest::Read(ReadRequest::RemoveWatch { path, kinds, only_checks: number == op::CHECK_WATCHES })
         }
         op::RECONFIG | op::SASL => DecodedRequest::Respond(UNIMPLEMENTED),
-        // ZooKeeper closes the connection after a request that it does not know.
+        // Like ZooKeeper, close the connection after an unknown opcode.
         _ => DecodedRequest::Refuse(UNIMPLEMENTED),
     })
 }
 
-/// `None` for flags that do not exist, or that need another request.
+/// Decodes a create request. Returns `None` if the flags are unknown, or need a TTL that the
+/// request lacks.
 fn create(number: i32, r: &mut Reader<'_>) -> Result<Option<TreeChange>, Malformed> {
     let (path, data, acl, flags) = (r.text()?.into(), r.bytes()?.map(Into::into), r.acl()?, r.int()?);
     let ttl = if number == op::CREATE_TTL { r.long()? } else { 0 };
@@ -258,7 +261,8 @@ fn change(number: i32, r: &mut Reader<'_>) -> Result<TreeChange, Malformed> {
     })
 }
 
-/// The last head of a list of requests marks its end.
+/// Reads the header of the next operation in a `multi`. Returns its opcode, or `None` at the end
+/// marker.
 fn next_part(r: &mut Reader<'_>) -> Result<Option<i32>, Malformed> {
     let (number, is_over, _) = (r.int()?, r.flag()?, r.int()?);
     Ok((!is_over).then_some(number))
@@ -283,14 +287,15 @@ fn multi_read(r: &mut Reader<'_>) -> Result<ReadRequest, Malformed> {
             return Err(Malformed);
         }
         let path = r.text()?.into();
-        // Such a request sets no watch.
+        // Ignore the watch flag: a `multiRead` sets no watches.
         r.flag()?;
         parts.push((number, path));
     }
     Ok(ReadRequest::Many(parts))
 }
 
-/// The head of one part of a response: the number of its request, or a code that is the whole part.
+/// Writes the header of one result in a `multi` response: its opcode, or an error code, which is
+/// then the whole result.
 pub(super) fn put_part(out: &mut Vec<u8>, part: Result<i32, i32>) {
     out.int(part.unwrap_or(-1));
     out.flag(false);
@@ -330,7 +335,7 @@ impl WriteKind {
             (Self::Many(numbers), reply) => {
                 let mut out = code_only(0);
                 for (index, number) in numbers.iter().enumerate() {
-                    // Clients know these two numbers for a created node.
+                    // Clients only recognize `CREATE` and `CREATE2` as the result of a create.
                     let number =
                         if matches!(*number, op::CREATE_CONTAINER | op::CREATE_TTL) { op::CREATE2 } else { *number };
                     match reply {
@@ -339,7 +344,8 @@ impl WriteKind {
                             put_result(&mut out, number, &results[index]);
                         }
                         TreeReply::Failed { at, reason } => {
-                            // Those before it would have worked, and those after it were not tried.
+                            // Operations before the failed one report success, and later ones
+                            // report that they were not tried.
                             let code = match index.cmp(&(*at as usize)) {
                                 std::cmp::Ordering::Less => 0,
                                 std::cmp::Ordering::Equal => code(*reason),

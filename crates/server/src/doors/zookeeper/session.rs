@@ -1,10 +1,11 @@
-//! Begins a session, or moves one to this connection.
+//! Creates a session, or moves an existing session to this connection.
 //!
-//! A session belongs to the members and not to a connection. Only its client or the leader ends it.
+//! A session belongs to the cluster, not to a connection. Only its client or the leader ends it.
 //!
-//! Both ways go through the log. So this member has applied everything that the client has seen at
-//! any member, and says "expired" only after it has applied the end of the session. What a client
-//! has seen of another cluster does not matter, even if this tree was copied from there.
+//! Both creating and moving go through the log. So this member has applied everything that the
+//! client has seen on any member, and reports "expired" only after it has applied the end of the
+//! session. A zxid that the client has seen on another cluster is ignored, even if this tree was
+//! copied from there.
 
 use std::time::Duration;
 
@@ -22,14 +23,15 @@ use crate::core::response_queue::ResponseReceiver;
 use crate::doors::native::sessions::random_id;
 use crate::front::ClientInfo;
 
-/// The first message of a client.
+/// The first message that a client sends.
 pub(super) struct ConnectRequest {
     seen: Revision,
     timeout_ms: u64,
     /// Zero for a new session.
     session: SessionId,
     secret: [u8; 16],
-    /// Older clients do not send whether they only want to read, and do not expect it.
+    /// Whether the client omitted the `readOnly` flag. Such older clients do not expect the flag in
+    /// the response.
     is_legacy: bool,
 }
 
@@ -38,7 +40,7 @@ impl ConnectRequest {
         let r = &mut Reader(frame);
         let (version, seen) = (r.int()?, Revision(r.long()?.max(0) as u64));
         let (timeout_ms, session) = (r.int()?.max(0) as u64, SessionId(r.long()? as u64));
-        // A password of another length is wrong like any other.
+        // A password of the wrong length is treated like any other wrong password.
         let secret = r.bytes()?.unwrap_or_default().try_into().unwrap_or_default();
         if version != 0 || r.0.len() > 1 {
             return Err(Malformed);
@@ -62,27 +64,28 @@ impl ConnectRequest {
 pub(super) struct Session {
     pub(super) id: SessionId,
     pub(super) ttl_ms: u64,
-    /// The token of this connection.
+    /// The fencing token of this connection.
     pub(super) connection: Revision,
-    /// The client has received all events up to here, on its earlier connections.
+    /// The client has received all events up to this revision on its earlier connections.
     pub(super) seen: Revision,
     pub(super) is_resumed: bool,
-    /// The line of the connection. It gets a change when the session ends or moves.
+    /// The connection's response queue. It also receives a change when the session ends or moves.
     pub(super) receiver: ResponseReceiver,
-    /// Acts for the members.
+    /// A context with the member's own permissions.
     pub(super) member_context: Context,
 }
 
 impl Session {
-    /// Answers the first message. If the session has expired, the client learns that, and the
-    /// connection ends.
+    /// Handles the connect request. If the session has expired, reports that to the client and ends
+    /// the connection.
     pub(super) async fn open(
         server: &ZooKeeperApi,
         connect_request: &ConnectRequest,
         peer: &ClientInfo,
         socket: &mut Socket,
     ) -> Result<Self, CloseReason> {
-        // If this member has stalled, the client may have gone to another one long ago.
+        // If this member has stalled, the client may have moved to another member long ago. Do not
+        // take its session back.
         if connect_request.session != SessionId(0) && socket.has_hung_up() {
             return Err(CloseReason::Normal);
         }
@@ -103,14 +106,15 @@ impl Session {
             connect_request.respond(&mut socket.out, 0, SessionId(0), [0; 16]);
             return Err(CloseReason::Normal);
         };
-        // The client counts on a full timeout from the response on.
+        // Renew the session, because the client expects a full timeout from the moment of the
+        // response.
         if is_resumed && !member_context.renew(vec![(id, 0)].into()).await?.0.iter().all(Result::is_ok) {
             return Err(CloseReason::Normal);
         }
         connect_request.respond(&mut socket.out, ttl_ms, id, secret);
         if connection == Revision(0) {
-            // The session has a connection that is newer than this message. A first request proves
-            // that the client is here after all.
+            // The session has a connection that is newer than this connect request. Take the
+            // session over only after a first request proves that the client is really here.
             let request = async {
                 while !socket.has_more() {
                     socket.exchange(true).await?;
@@ -167,8 +171,8 @@ fn watch_of(session: SessionId, member_context: &Context, receiver: &ResponseRec
     }
 }
 
-/// The token of the connection and the timeout of the session. `None` if the session has ended, or
-/// has another secret.
+/// Attaches the session to this connection. Returns the connection's token and the session timeout,
+/// or `None` if the session has ended or has a different secret.
 async fn connect(member_context: &Context, then: Vec<Op>) -> Result<Option<(Revision, u64)>, CloseReason> {
     match member_context.write(Txn { then, ..Txn::default() }).await?.result {
         Ok(reply) => match reply.results.last() {

@@ -1,4 +1,4 @@
-//! The bytes of a connection: frames that arrive, and answers that wait to be sent.
+//! The buffered socket of a connection: incoming frames, and responses that wait to be sent.
 
 use std::future::poll_fn;
 use std::io;
@@ -13,20 +13,20 @@ use super::jute::Malformed;
 use crate::core::handle::RequestError;
 use crate::front::{ConnectionUsage, MaybeTlsStream, OpenCall};
 
-/// How long a connection that ends may take to get its last answers.
+/// How long a closing connection may take to deliver its last responses.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The least room for one read.
+/// The minimum free space in the buffer for one read.
 const READ_BYTES: usize = 4 << 10;
 
 /// Why a connection ends.
 #[derive(Debug)]
 pub(super) enum CloseReason {
-    /// The client has gone or asked for it, or its session has ended or moved.
+    /// The client has disconnected or closed its session, or the session has ended or moved.
     Normal,
     Malformed,
-    /// This member cannot serve it now, so the client should try another.
+    /// This member cannot serve the client now, so the client should try another member.
     Failed(RequestError),
-    /// For a reason that the operator should know.
+    /// The connection was rejected for a reason that is logged for the operator.
     Refused(String),
 }
 
@@ -50,16 +50,16 @@ impl From<RequestError> for CloseReason {
 
 pub(super) struct Socket {
     stream: MaybeTlsStream,
-    /// What has arrived, and how much of it was taken.
+    /// The received bytes, and how many of them have been consumed.
     received: Vec<u8>,
     consumed: usize,
-    /// What to send, and how much of it was sent.
+    /// The bytes to send, and how many of them have been sent.
     pub(super) out: Vec<u8>,
     sent: usize,
-    /// TLS may still have bytes that were counted as sent.
+    /// Whether the TLS layer may still buffer bytes that were counted as sent.
     must_flush: bool,
     usage: Arc<ConnectionUsage>,
-    /// Keeps the place of the connection while it is silent.
+    /// Counts as an open call, so that the connection keeps its slot while it is idle.
     in_use: Option<OpenCall>,
 }
 
@@ -69,7 +69,7 @@ impl Socket {
         Self { stream, received, consumed: 0, out, sent: 0, must_flush: false, usage, in_use: None }
     }
 
-    /// The first bytes of the connection, which stay in the buffer.
+    /// Peeks at the first four bytes of the connection without consuming them.
     pub(super) async fn head(&mut self) -> Result<[u8; 4], CloseReason> {
         loop {
             match self.received.first_chunk() {
@@ -101,14 +101,14 @@ impl Socket {
         Ok((len <= rest.len()).then_some(len))
     }
 
-    /// True if the client has sent more than was taken.
+    /// Whether there are received bytes that have not been consumed.
     pub(super) fn has_more(&self) -> bool {
         self.consumed < self.received.len()
     }
 
     /// True if the client is known to have closed its end.
     pub(super) fn has_hung_up(&self) -> bool {
-        // Asks the kernel, because the runtime may not have noticed yet.
+        // Ask the kernel directly, because the runtime may not have noticed yet.
         let MaybeTlsStream::Plain(stream) = &self.stream else { return false };
         matches!(socket2::SockRef::from(stream).peek(&mut [std::mem::MaybeUninit::uninit()]), Ok(0))
     }
@@ -122,7 +122,7 @@ impl Socket {
         self.received.capacity() + self.out.capacity()
     }
 
-    /// Sends some bytes, or receives some if `may_read`. May be dropped and called again.
+    /// Sends some bytes, or receives some if `may_read` is set. Cancel-safe.
     pub(super) async fn exchange(&mut self, may_read: bool) -> Result<(), CloseReason> {
         discard_consumed(&mut self.received, &mut self.consumed);
         // The buffer grows with the bytes that really arrive, whatever length a frame claims.
@@ -140,7 +140,7 @@ impl Socket {
         .await
     }
 
-    /// Ready if it has sent something.
+    /// Ready once some bytes have been sent.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.unsent() > 0 {
             self.sent += ready!(Pin::new(&mut self.stream).poll_write(cx, &self.out[self.sent..]))?;
@@ -155,7 +155,7 @@ impl Socket {
         Poll::Pending
     }
 
-    /// Sends what was answered before the end, if the client takes it soon.
+    /// Sends the remaining responses and closes the connection, waiting at most `CLOSE_TIMEOUT`.
     pub(super) async fn close(mut self) {
         let closing = async {
             self.stream.write_all(&self.out[self.sent..]).await?;

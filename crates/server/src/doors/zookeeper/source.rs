@@ -1,19 +1,21 @@
-//! Keeps a copy of the nodes of a real ZooKeeper up to date, to move them here.
+//! Keeps a live copy of the znodes of a real ZooKeeper, in order to migrate them to Tenure.
 //!
-//! ZooKeeper cannot be read at one zxid, and its events only name a path. So the [`Mirror`] sets a
-//! recursive watch, walks the tree, and reads a node and its parent again after each event.
+//! ZooKeeper cannot be read at a single zxid, and its events only contain a path. So the [`Mirror`]
+//! sets a recursive watch, walks the tree, and rereads a znode and its parent after each event.
 //!
-//! Events are not enough. A new ACL fires none, nor does a node that the login may not read. They
-//! are lost with the connection, and releases before 3.6 have no such watch. Gaps between zxids do
-//! not help, because sessions and failed writes use zxids, too. Only a comparison finds everything:
+//! Events are not enough. An ACL change fires none, and neither does a znode that the login may not
+//! read. Events are lost with the connection, and releases before 3.6 have no recursive watches.
+//! Gaps between zxids do not help, because sessions and failed writes use zxids too. Only a full
+//! comparison finds everything:
 //!
-//! 1. It reads the data and the stat of every known node, and copies the nodes that differ.
-//! 2. It lists the children of a node if ZooKeeper counts more or fewer than the copy has.
+//! 1. It reads the data and the stat of every known znode, and copies the znodes that differ.
+//! 2. It lists the children of a znode if ZooKeeper counts more or fewer than the copy has.
 //!
 //! The copy is exact if the zxid did not move during a comparison, or if the comparison found no
-//! change. Versions only rise, so a node that is equal at two times was the same in between.
+//! change. Versions only increase, so a znode that is equal at two times was unchanged in between.
 //!
-//! ZooKeeper shows containers and TTL nodes as ordinary nodes, so that is how they are copied.
+//! ZooKeeper reports container and TTL znodes as ordinary znodes, so they are copied as ordinary
+//! znodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -30,37 +32,38 @@ use tokio::time::timeout;
 use super::jute::{Malformed, Reader, Write as _};
 use super::requests::{AUTH_FAILED, NO_AUTH, NO_NODE, op};
 
-/// The number of nodes that are requested together. ZooKeeper slows down all its clients when a
-/// thousand requests are open.
+/// The number of znodes that are requested at once. ZooKeeper throttles all its clients when a
+/// thousand requests are outstanding.
 const BATCH_SIZE: usize = 200;
 /// A comparison sends this many `multiRead` requests together, for about this many bytes each.
 const MULTI_READS: usize = 8;
 const MULTI_READ_BYTES: usize = 256 << 10;
-/// The size of a stat.
+/// The encoded size of a `Stat`.
 const STAT_BYTES: usize = 68;
-/// The largest response. It holds the names of ten million children.
+/// The maximum response size, enough for the names of ten million children.
 const FRAME_MAX: usize = 512 << 20;
 /// With more unread changes than this, the mirror drops them and compares instead.
 const CHANGED_MAX: usize = 1_000_000;
 const SESSION_MS: i32 = 30_000;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long events collect between two readings. A busy node is read once in this time.
+/// How long events accumulate between two reads, so that a busy znode is read only once per
+/// interval.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The request number in the header of an event.
+/// The xid in the header of a watch event.
 const EVENT: i32 = -1;
 const DATA_CHANGED: i32 = 3;
 const RECURSIVE: i32 = 1;
 const SESSION_EXPIRED: i32 = -112;
 const THROTTLED: i32 = -127;
-/// ZooKeeper's own nodes are here. They are not part of the data.
+/// The root of ZooKeeper's internal znodes, which are not copied.
 const SYSTEM_ROOT: &str = "/zookeeper";
 const QUOTAS: &str = "/zookeeper/quota";
 
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
-    /// [`Mirror::reconnect`] may help.
+    /// The connection was lost. [`Mirror::reconnect`] may help.
     #[error("{0}")]
     Lost(String),
     #[error("it speaks another protocol")]
@@ -97,7 +100,7 @@ impl From<Malformed> for SourceError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
     hosts: Vec<String>,
-    /// Only this node and the nodes below it are copied. They keep their full paths.
+    /// Only this znode and its descendants are copied. They keep their full paths.
     root: Box<str>,
 }
 
@@ -124,31 +127,35 @@ impl FromStr for Address {
 pub struct Tree {
     pub nodes: BTreeMap<Box<str>, Znode>,
     pub zxid: u64,
-    /// The number of ephemeral nodes. They are left out, and their clients create them again.
+    /// The number of ephemeral znodes. They are not copied, because their clients create them
+    /// again.
     pub ephemeral: u64,
-    /// Quotas, and nodes that clients have put below `/zookeeper`.
+    /// Descriptions of what was not copied: quotas, and znodes that clients have put below
+    /// `/zookeeper`.
     pub left_out: Vec<String>,
-    /// How many ACL entries use each scheme that no client can log in with here.
+    /// The number of ACL entries for each auth scheme that Tenure does not support.
     pub unknown_schemes: BTreeMap<Box<str>, u64>,
 }
 
 /// A copy of a tree that may still change.
 ///
-/// No future of this type may be dropped and then followed by another call: the responses would no
-/// longer match the requests.
+/// The methods are not cancel-safe: after a future has been dropped, responses would no longer
+/// match their requests.
 pub struct Mirror {
     address: Address,
     logins: Vec<String>,
     connection: SourceConnection,
-    /// Includes the ephemeral nodes, because their parents count them.
+    /// The copied znodes by path, including ephemeral znodes, because their parents count them as
+    /// children.
     nodes: BTreeMap<Box<str>, MirroredZnode>,
     /// The ancestors of a chroot. They are read only once.
     ancestors: Vec<(Box<str>, Znode)>,
-    /// Nodes to read, and nodes whose children must be listed.
+    /// The znodes that must be read, and the znodes whose children must be listed.
     unread: Vec<Box<str>>,
     unlisted: Vec<Box<str>>,
     comparison: Comparison,
-    /// Counts the changes of the copy. The end of a session is not one of them.
+    /// The number of changes made to the copy. Changes caused by the end of a session are not
+    /// counted.
     changes: u64,
     /// The zxid and `changes` at the start of the last comparison.
     start: (u64, u64),
@@ -156,7 +163,7 @@ pub struct Mirror {
 
 struct MirroredZnode {
     node: Znode,
-    /// How many of its children the copy has.
+    /// How many of the znode's children are in the copy.
     known_children: u32,
 }
 
@@ -191,14 +198,15 @@ impl Mirror {
 
     /// Continues after [`SourceError::Lost`]. A comparison finds what happened in the meantime.
     pub async fn reconnect(&mut self) -> Result<(), SourceError> {
-        // The next host comes first, in case this one still accepts connections but does not work.
+        // Try the next host first, in case the current host still accepts connections but does not
+        // work.
         self.address.hosts.rotate_left(1);
         self.connection = SourceConnection::open(&self.address, &self.logins, self.connection.zxid).await?;
         (self.unread, self.unlisted) = (vec![self.address.root.clone()], Vec::new());
         self.begin_comparison().await
     }
 
-    /// False if the ZooKeeper has no recursive watches. Then only comparisons find changes.
+    /// Whether the source supports recursive watches. Without them, only comparisons find changes.
     pub fn is_watching(&self) -> bool {
         self.connection.is_watching
     }
@@ -207,7 +215,7 @@ impl Mirror {
         self.connection.zxid
     }
 
-    /// The number of nodes so far, including ephemeral ones.
+    /// The number of znodes copied so far, including ephemeral znodes.
     pub fn count(&self) -> usize {
         self.nodes.len()
     }
@@ -221,8 +229,8 @@ impl Mirror {
         self.unread.is_empty() && self.unlisted.is_empty() && !self.is_comparing()
     }
 
-    /// Copies the nodes that events have named, and then does a small part of the remaining work.
-    /// If there is none, it waits briefly for more events.
+    /// Copies the znodes that events have reported, and then does a small part of the remaining
+    /// work. If no work remains, waits briefly for more events.
     pub async fn step(&mut self) -> Result<(), SourceError> {
         self.read_changed().await?;
         let some = |paths: &mut Vec<Box<str>>| paths.split_off(paths.len().saturating_sub(BATCH_SIZE));
@@ -251,7 +259,7 @@ impl Mirror {
         self.connection.response().await.map(drop)
     }
 
-    /// Starts to compare every node. [`Self::step`] does the work.
+    /// Starts to compare every znode. [`Self::step`] does the work.
     pub async fn begin_comparison(&mut self) -> Result<(), SourceError> {
         self.connection.sync().await?;
         let zxid = self.zxid();
@@ -260,8 +268,8 @@ impl Mirror {
         Ok(())
     }
 
-    /// Whether the comparison that has just ended proves that the copy equals the ZooKeeper. It
-    /// does not if a client wrote in the meantime.
+    /// Whether the comparison that has just ended proves that the copy equals the source. Returns
+    /// false if a client wrote in the meantime.
     pub async fn is_exact(&mut self) -> Result<bool, SourceError> {
         self.connection.sync().await?;
         self.read_changed().await?;
@@ -269,7 +277,7 @@ impl Mirror {
         Ok(was_quiet && self.is_complete() && self.connection.changed.is_empty() && self.miscounted().next().is_none())
     }
 
-    /// Takes the copy. Afterwards, only [`Self::wait`] and [`Self::close`] make sense.
+    /// Takes the copied tree. Afterwards, only [`Self::wait`] and [`Self::close`] may be called.
     pub async fn take_tree(&mut self) -> Result<Tree, SourceError> {
         let mut tree = Tree { zxid: self.zxid(), ..Tree::default() };
         let own = self.connection.system_znodes().await?;
@@ -289,13 +297,13 @@ impl Mirror {
         Ok(tree)
     }
 
-    /// Ends the session. Returns a node that changed after [`Self::take_tree`], if there is an
-    /// event for one.
+    /// Ends the session. Returns the path of a znode that changed after [`Self::take_tree`], if an
+    /// event reported such a change.
     pub async fn close(mut self) -> Result<Option<Box<str>>, SourceError> {
         self.connection.sync().await?;
         self.connection.request(op::CLOSE, &[]);
         self.connection.response().await?;
-        // Only the ephemeral nodes are still here.
+        // After `take_tree`, `nodes` holds only ephemeral znodes, whose changes do not matter.
         Ok(self.connection.changed.into_keys().find(|path| !self.nodes.contains_key(path)))
     }
 
@@ -329,15 +337,16 @@ impl Mirror {
 
     fn put(&mut self, path: Box<str>, node: Znode) {
         if let Some(MirroredZnode { node: old, .. }) = self.nodes.get_mut(&path) {
-            // These also change when a session ends. Any other child that comes or goes is counted
-            // by itself.
+            // Ignore the child counters, which also change when a session ends. Any other created
+            // or deleted child is counted as its own change.
             (old.children, old.children_changed) = (node.children, node.children_changed);
             self.changes += u64::from(*old != node && !(is_ephemeral(old) && is_ephemeral(&node)));
             *old = node;
             return;
         }
         if path != self.address.root {
-            // The walk will find this node again when it reaches the parent.
+            // If the parent is not copied yet, skip the znode: the walk finds it again through the
+            // parent.
             let Some(parent) = parent_of(&path).and_then(|parent| self.nodes.get_mut(parent)) else { return };
             parent.known_children += 1;
         }
@@ -350,13 +359,14 @@ impl Mirror {
         self.nodes.insert(path, MirroredZnode { node, known_children });
     }
 
-    /// Removes a node and everything below it.
+    /// Removes a znode and all its descendants.
     fn remove(&mut self, path: &str) {
         let Some(entry) = self.nodes.remove(path) else { return };
-        // Without events, a child that went unnoticed could hide a new one in its parent's count.
+        // Without events, count ephemeral znodes too: their removal could hide a new sibling in the
+        // parent's child count.
         self.changes += u64::from(!is_ephemeral(&entry.node) || !self.is_watching());
         if entry.known_children > 0 {
-            // The next letter after `/` is `0`.
+            // `0` is the character after `/` in ASCII.
             let below = Box::<str>::from(format!("{path}/"))..format!("{path}0").into();
             let below: Vec<Box<str>> = self.nodes.range(below).map(|(path, _)| path.clone()).collect();
             for path in below {
@@ -368,10 +378,10 @@ impl Mirror {
         }
     }
 
-    /// Compares some nodes with what Tenure would answer for them, and notes the ones to read
-    /// again.
+    /// Compares a batch of znodes with the responses that Tenure would give for them, and queues
+    /// the znodes that differ to be read again.
     async fn compare(&mut self, from: Bound<Box<str>>) -> Result<(), SourceError> {
-        // `multiRead` came with the same release as the watch.
+        // `multiRead` was added in the same release as recursive watches.
         let is_multi = self.is_watching();
         let (requests, bytes) = if is_multi { (MULTI_READS, MULTI_READ_BYTES) } else { (BATCH_SIZE, 0) };
         let mut rest = self.nodes.range((from, Bound::Unbounded)).peekable();
@@ -420,13 +430,13 @@ impl Mirror {
         Ok(())
     }
 
-    /// The nodes that have more or fewer children in ZooKeeper than in the copy.
+    /// The znodes that have more or fewer children in ZooKeeper than in the copy.
     fn miscounted(&self) -> impl Iterator<Item = &str> {
         self.nodes.iter().filter(|(_, entry)| entry.node.children != entry.known_children).map(|(path, _)| &**path)
     }
 }
 
-/// One session at one server.
+/// A session with one ZooKeeper server.
 struct SourceConnection {
     stream: BufReader<TcpStream>,
     /// Requests that are not sent yet.
@@ -434,13 +444,13 @@ struct SourceConnection {
     /// The highest zxid of any response.
     zxid: u64,
     is_watching: bool,
-    /// Nodes to read again, each with whether it was created or deleted.
+    /// The znodes to read again, each with whether it was created or deleted.
     changed: BTreeMap<Box<str>, bool>,
 }
 
 impl SourceConnection {
-    /// Connects to the first host that answers. A server that has not reached `zxid` refuses, so a
-    /// ZooKeeper that has lost its data cannot empty the copy.
+    /// Connects to the first host that responds. A server that has not reached `zxid` rejects the
+    /// connection, so a ZooKeeper that has lost its data cannot empty the copy.
     async fn open(address: &Address, logins: &[String], zxid: u64) -> Result<Self, SourceError> {
         let mut reasons = Vec::new();
         for host in &address.hosts {
@@ -451,7 +461,8 @@ impl SourceConnection {
                 body.int(RECURSIVE);
                 connection.request(op::ADD_WATCH, &body);
                 connection.is_watching = connection.response().await?.0 == 0;
-                // ZooKeeper closes the connection after a request that it does not know.
+                // ZooKeeper closes the connection after an unknown opcode, so reconnect if
+                // `addWatch` failed.
                 if connection.is_watching { Ok(connection) } else { Self::log_in(host, logins, zxid).await }
             };
             reasons.push(match timeout(CONNECT_TIMEOUT, connect).await {
@@ -498,7 +509,7 @@ impl SourceConnection {
         self.response_for("/").await.map(drop)
     }
 
-    /// Reads nodes. `None` stands for a node that does not exist.
+    /// Reads znodes. An item is `None` if the znode does not exist.
     async fn nodes(&mut self, paths: &[Box<str>]) -> Result<Vec<Option<Znode>>, SourceError> {
         for path in paths {
             self.request_for(op::GET_ACL, path);
@@ -520,15 +531,15 @@ impl SourceConnection {
             if matches!(&entries[..], [all] if all.perms == perms::ALL && &*all.scheme == "world") {
                 entries.clear();
             }
-            // The ACL may have changed between the two responses. With the numbers that belong to
-            // it, the next comparison finds that.
+            // The ACL may have changed between the two responses. Keep the version that belongs to
+            // the ACL that was read, so that the next comparison detects such a change.
             (node.acl, node.acl_version, node.created) = (entries, earlier.acl_version, earlier.created);
             nodes.push(Some(node));
         }
         Ok(nodes)
     }
 
-    /// The paths of the children of all these nodes.
+    /// The paths of the children of all `paths`.
     async fn children(&mut self, paths: &[Box<str>]) -> Result<Vec<Box<str>>, SourceError> {
         for path in paths {
             self.request_for(op::GET_CHILDREN, path);
@@ -542,7 +553,7 @@ impl SourceConnection {
         Ok(children)
     }
 
-    /// The nodes below `/zookeeper`, as far as the login may read them.
+    /// The znodes below `/zookeeper`, as far as the login may read them.
     async fn system_znodes(&mut self) -> Result<BTreeSet<Box<str>>, SourceError> {
         let (mut found, mut unlisted) = (BTreeSet::new(), vec![Box::<str>::from(SYSTEM_ROOT)]);
         while let Some(path) = unlisted.pop() {
@@ -557,7 +568,7 @@ impl SourceConnection {
 
     fn request(&mut self, number: i32, body: &[u8]) {
         self.out.int(body.len() as i32 + 8);
-        // Answers come in the order of the requests, so these need no numbers of their own.
+        // Responses arrive in request order, so all requests can use the same xid.
         self.out.int(1);
         self.out.int(number);
         self.out.put(body);
@@ -572,7 +583,7 @@ impl SourceConnection {
         self.request(number, &body);
     }
 
-    /// The next response, or `None` if the node does not exist.
+    /// The body of the next response, or `None` if the znode does not exist.
     async fn response_for(&mut self, path: &str) -> Result<Option<Vec<u8>>, SourceError> {
         match self.response().await? {
             (0, body) => Ok(Some(body)),
@@ -585,7 +596,8 @@ impl SourceConnection {
         }
     }
 
-    /// The code and the body of the next response. Events before it are noted.
+    /// The error code and the body of the next response. Events that arrive before it are recorded
+    /// in `changed`.
     async fn response(&mut self) -> Result<(i32, Vec<u8>), SourceError> {
         loop {
             let silent = |_| SourceError::Lost(format!("no response for {} s", RESPONSE_TIMEOUT.as_secs()));
@@ -618,7 +630,7 @@ impl SourceConnection {
     }
 }
 
-/// Precedes each part of a `multiRead`, and ends it.
+/// Writes the header that precedes each operation of a `multiRead`, or its end marker.
 fn part_header(body: &mut Vec<u8>, number: i32, is_end: bool) {
     body.int(number);
     body.flag(is_end);
@@ -631,7 +643,7 @@ fn is_part_found(r: &mut Reader<'_>) -> Result<bool, Malformed> {
     if number == op::GET_DATA { Ok(true) } else { r.int().map(|_| false) }
 }
 
-/// Reads a stat. The node has no data and no ACL yet.
+/// Reads a `Stat` into a znode without data and ACL.
 fn node_of(r: &mut Reader<'_>) -> Result<Znode, Malformed> {
     let (created, changed) = (Revision(r.long()? as u64), Revision(r.long()? as u64));
     let (created_at, changed_at) = (WallTime(r.long()? as u64), WallTime(r.long()? as u64));
@@ -646,7 +658,7 @@ fn node_of(r: &mut Reader<'_>) -> Result<Znode, Malformed> {
         changed_at,
         version,
         acl_version,
-        // That version counts each creation and each deletion, so it turns negative at 2^30.
+        // `cversion` counts each creation and each deletion, so it overflows after 2^30 creations.
         creations: (children_version.wrapping_add(children) as u32 / 2) as i32,
         children: children as u32,
         owner,
@@ -657,8 +669,9 @@ fn node_of(r: &mut Reader<'_>) -> Result<Znode, Malformed> {
     })
 }
 
-/// A session id begins with the id of its server, so it can resemble the owner of a container or
-/// of a TTL node, which some servers show.
+/// Whether a znode is ephemeral. Some servers report special owners for container and TTL znodes.
+/// Those must be matched precisely, because a session id starts with its server's id and can look
+/// similar.
 fn is_ephemeral(node: &Znode) -> bool {
     node.owner != 0 && node.owner != 1 << 63 && node.owner >> 40 != 0xff_0000
 }
@@ -671,7 +684,8 @@ fn is_hidden(acl: &[AclEntry]) -> bool {
     !is_public && digests.peek().is_some() && digests.all(|it| it.id.ends_with(":x"))
 }
 
-/// Describes a node below `/zookeeper` if a client made it, and if it concerns the copy of `root`.
+/// Describes a znode below `/zookeeper` for the list of skipped items, if a client created it and
+/// it affects the copy of `root`.
 fn describe_skipped(path: &str, root: &str) -> Option<String> {
     if is_within(path, QUOTAS) {
         let limited = path[QUOTAS.len()..].strip_suffix("/zookeeper_limits")?;
