@@ -65,7 +65,7 @@ Proofs:
   speed             prints the first tables of docs/performance.md: beside nginx, the clients of Redis, and etcd
   latency           the tests that measure a time, with their limits on it; needs an idle machine
   properties        the property tests of the state machine, with twenty new seeds
-  steps             counts the steps of every call, with 100,000 things of every kind
+  steps             counts the steps of every call, with 100,000 objects of every kind
   members           2,000 simulated members and 10,000 clusters: an hour or more
   faults            three real members under every fault, for half an hour
   kills             500 rounds of kill -9 under load by the real etcd client

@@ -38,7 +38,7 @@ pub(crate) const PROOFS: &[Suite] = &[
         .named("gate")
         .with_args("--nocapture gate::chaos gate::once:: gate::retries::one_command")
         .with_environment(&[("GATE_PROOF", "whole")]),
-    TESTS.named("steps").with_args("steps::").with_environment(&[("TENURE_THINGS", "100000")]),
+    TESTS.named("steps").with_args("steps::").with_environment(&[("TENURE_OBJECTS", "100000")]),
     suite("properties", &[], "", properties),
     // The test builds its object store itself.
     suite("objects", &[GO], "", |t, args| {

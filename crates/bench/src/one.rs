@@ -118,7 +118,7 @@ async fn locks(table: &mut Table, programs: &Programs, duration: Duration) -> Re
     .await?;
     table.at_least("etcd mutex recipe, 1 client", "pairs/s", ours[0], theirs[0], 1.0);
     table.at_least("lock acquire + release, 1 client", "pairs/s", ours[1], theirs[1], 2.5);
-    table.at_least("one lock, 64 contenders", "hand-overs/s", ours[2], theirs[2], 4.0);
+    table.at_least("one lock, 64 contenders", "handoffs/s", ours[2], theirs[2], 4.0);
     table.below("one lock, fairness max/min", "ratio", ours[3], theirs[3], 1.1);
     Ok(())
 }

@@ -204,7 +204,7 @@ fn count(page: &[u8]) -> usize {
 
 fn element(page: &[u8], offset: u64, index: usize) -> Result<&[u8], Error> {
     let at = HEAD + index * ELEMENT;
-    page.get(at..at + ELEMENT).ok_or_else(|| damaged(offset, "a page counts more items than it has room for"))
+    page.get(at..at + ELEMENT).ok_or_else(|| damaged(offset, "a page lists more items than fit in it"))
 }
 
 /// Returns the newer intact meta page. The offset of the second meta page is the page size, which

@@ -143,7 +143,7 @@ fn print(reply: &Value, succeeded: bool) {
     let mut rows = Vec::new();
     collect_rows(&mut rows, "", &reply["answers"]);
     if !rows.is_empty() {
-        print_table("OP, WHAT, ANSWER", rows);
+        print_table("OP, WHAT, RESPONSE", rows);
     }
     if let Some(message) = reply["failed"]["message"].as_str() {
         let index = &reply["failed"]["index"];

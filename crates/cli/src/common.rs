@@ -173,7 +173,7 @@ pub(crate) mod exit {
 /// Builds the failure for when no endpoint responds. `reason` has one entry for each endpoint.
 pub(crate) fn unreachable_failure(reason: &[String]) -> Failure {
     let reason = reason.join("; ");
-    Failure::new(exit::UNAVAILABLE, format!("no member answers ({reason})")).hint_if(unreachable_hint(&reason))
+    Failure::new(exit::UNAVAILABLE, format!("no member responds ({reason})")).hint_if(unreachable_hint(&reason))
 }
 
 /// Replaces the failure of a call if the server rejected this client's certificate. With TLS 1.3,
@@ -311,7 +311,7 @@ fn hint_for(error: &Error) -> Option<String> {
             Code::Unauthenticated | Code::Denied => return crate::connection::hint(problem),
             Code::NoQuorum => "nothing was changed; `tenure status` shows which members are down",
             Code::Quota if problem.message.contains("disk") => {
-                "nothing was changed; `tenure status` shows which disk is full, and how much room it needs"
+                "nothing was changed; `tenure status` shows which disk is full, and how much space it needs"
             }
             Code::Mismatch if problem.facts.contains_key("asked_permits") => {
                 "request the same mode as its holders, or wait until the lock is free and has no waiters"

@@ -517,5 +517,5 @@ fn print_requests(open: &[(IdempotencyRecord, String)]) {
         let caller = percent_decoded(it.scope.trim_start_matches(SCOPE_PREFIX).split(' ').nth(1).unwrap_or_default());
         row![it.key, it.note, it.state, response_status, format_duration_ms(it.since_ms), caller]
     });
-    print_table("KEY, REQUEST, STATE, ANSWERED, SINCE, CALLER", rows);
+    print_table("KEY, REQUEST, STATE, RESPONSE, SINCE, CALLER", rows);
 }

@@ -679,7 +679,7 @@ fn print_lock(info: &v1::Lock) {
             owner_text
         ]
     });
-    print_extra_table("PLACE, WAITED, MODE, PRIORITY, SESSION, OWNER, WAITS", waiters);
+    print_extra_table("POSITION, WAITED, MODE, PRIORITY, SESSION, OWNER, WAITS", waiters);
     let events = info.events.iter().map(|it| {
         let [ago, after] = [it.ago_ms, it.after_ms].map(format_duration_ms);
         let known = ["user", "host", "command"].iter().filter_map(|name| it.metadata.get(*name));

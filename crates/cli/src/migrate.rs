@@ -40,7 +40,8 @@ const REPORT_EVERY: Duration = Duration::from_secs(10);
 const COMPACT_EVERY: Duration = Duration::from_secs(60);
 /// How often the copy of a ZooKeeper is compared, to find the changes that fire no event.
 const COMPARE_EVERY: Duration = Duration::from_secs(60);
-/// The switch tries at least this many comparisons, because one may take longer than `QUIESCE_TIMEOUT`.
+/// The switch tries at least this many comparisons, because one may take longer than
+/// `QUIESCE_TIMEOUT`.
 const COMPARISONS_MIN: u32 = 3;
 /// The number of lease requests that run at the same time.
 const LEASE_CONCURRENCY: usize = 64;
@@ -281,7 +282,7 @@ impl EtcdSource {
                     *copy = self.copy(data_dir).await?;
                 }
                 WatchEnd::Disconnected(reason) => {
-                    err!("warning: the etcd does not answer ({reason}); still trying");
+                    err!("warning: the etcd does not respond ({reason}); still trying");
                     tokio::select! {
                         _ = interrupts.recv() => break,
                         () = tokio::time::sleep(RETRY) => {}
@@ -377,7 +378,7 @@ impl EtcdSource {
 
     /// Applies all changes up to a revision. Returns `false` if some of them are already compacted.
     async fn catch_up(&self, copy: &mut ImportedState, to: u64) -> Result<bool, Failure> {
-        let broken = |reason: String| Failure::new(exit::UNAVAILABLE, format!("the etcd does not answer: {reason}"));
+        let broken = |reason: String| Failure::new(exit::UNAVAILABLE, format!("the etcd does not respond: {reason}"));
         let mut changes = self.changes(copy.revision() + 1).await.map_err(broken)?;
         while copy.revision() < to {
             match tokio::time::timeout(CATCH_UP_IDLE_TIMEOUT, changes.next(copy)).await {
@@ -549,7 +550,7 @@ async fn from_zookeeper(args: FromZookeeperArgs) -> CommandResult {
     }
     check_empty(&args.member.data_dir)?;
     let mut mirror = Mirror::open(address, logins).await.map_err(|error| match error {
-        SourceError::Lost(reason) => Failure::new(exit::UNAVAILABLE, format!("no ZooKeeper answers ({reason})"))
+        SourceError::Lost(reason) => Failure::new(exit::UNAVAILABLE, format!("no ZooKeeper responds ({reason})"))
             .hint("use its clientPort, without TLS, and check that it has a leader"),
         error => source_failure(error),
     })?;
@@ -591,7 +592,7 @@ async fn reconnect(mirror: &mut Mirror, mut error: SourceError, gives_up: impl F
         }
         if reported.is_none_or(|reported| reported.elapsed() >= REPORT_EVERY) {
             reported = Some(Instant::now());
-            err!("warning: the ZooKeeper does not answer ({error}); still trying");
+            err!("warning: the ZooKeeper does not respond ({error}); still trying");
         }
         tokio::time::sleep(RETRY).await;
         match mirror.reconnect().await {
@@ -734,13 +735,13 @@ async fn bootstrap_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZoo
 fn source_failure(error: SourceError) -> Failure {
     let reason = error.to_string();
     match error {
-        SourceError::Lost(_) => Failure::new(exit::UNAVAILABLE, format!("the ZooKeeper does not answer: {reason}"))
+        SourceError::Lost(_) => Failure::new(exit::UNAVAILABLE, format!("the ZooKeeper does not respond: {reason}"))
             .hint("nothing was written. Try again"),
         SourceError::Unreadable(_) | SourceError::HiddenAcl(_) => Failure::new(exit::DENIED, reason)
             .hint("add --login for a user with READ and ADMIN there, or for the super user"),
         SourceError::Login => Failure::new(exit::DENIED, reason),
         SourceError::NoRoot(_) => Failure::new(exit::NOT_FOUND, reason),
-        SourceError::Malformed => Failure::new(exit::FAILURE, "the ZooKeeper sent an invalid answer"),
+        SourceError::Malformed => Failure::new(exit::FAILURE, "the ZooKeeper sent an invalid response"),
         SourceError::Refused { .. } => Failure::new(exit::FAILURE, reason),
     }
 }

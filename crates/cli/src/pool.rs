@@ -105,7 +105,7 @@ async fn get(client: &Client, name: &str) -> CommandResult {
             .waiters
             .iter()
             .map(|it| row![it.position, it.quantity, format_duration_ms(it.waited_ms), it.owner_id]);
-        print_extra_table("PLACE, UNITS, WAITED, OWNER", waiters);
+        print_extra_table("POSITION, UNITS, WAITED, OWNER", waiters);
     })
 }
 

@@ -635,7 +635,7 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
         StartError::Directory(DirectoryError::Create(_, reason) | DirectoryError::Access(_, reason))
             if matches!(reason.kind(), std::io::ErrorKind::AlreadyExists | std::io::ErrorKind::NotADirectory) =>
         {
-            Some("a file is in its place; --data-dir DIR chooses another directory")
+            Some("a file exists at that path; --data-dir DIR chooses another directory")
         }
         StartError::Directory(DirectoryError::OfEtcd(_)) => Some(
             "a member that started there would have none of its keys: \

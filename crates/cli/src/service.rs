@@ -221,7 +221,7 @@ pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> Command
             let mut signals = Signals::catch()?;
             let registered = match register().await {
                 Err(error) if is_outage(&error) => {
-                    err!("warning: {error}; the command starts, and is registered as soon as a server answers");
+                    err!("warning: {error}; the command starts, and is registered as soon as a server responds");
                     None
                 }
                 registered => Some(registered.map_err(|error| service_failure(&service, error))?),

@@ -51,7 +51,7 @@ pub enum Error {
     #[error("{0}")]
     Invalid(String),
     /// This client does not understand the response of the server.
-    #[error("unexpected answer: {0}")]
+    #[error("unexpected response: {0}")]
     Protocol(String),
 }
 

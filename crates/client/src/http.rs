@@ -528,7 +528,7 @@ impl Refusal {
                          restart the gate, or this service, to continue without them"
                     }
                     Some(Code::Quota) => {
-                        "the service that stores the keys has no room for another one, so this try did nothing"
+                        "the service that stores the keys has no capacity for another one, so this try did nothing"
                     }
                     _ => "the service that stores the keys is unavailable, so this try did nothing",
                 })

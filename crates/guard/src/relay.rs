@@ -265,7 +265,8 @@ impl<DB: Dialect> Relay<DB> {
 fn outcome(enqueued: Result<(), ClientError>) -> Outcome {
     match enqueued {
         Ok(()) => Outcome::Sent,
-        // These errors concern the relay, not the message: missing permissions, or an unknown namespace.
+        // These errors concern the relay, not the message: missing permissions, or an unknown
+        // namespace.
         Err(error) if matches!(error.code(), Some(Code::Unauthenticated | Code::Denied | Code::NotFound)) => {
             Outcome::Deferred(error)
         }

@@ -130,7 +130,7 @@ impl fmt::Display for Alarm {
             Self::DiskFull { free, reserve } => {
                 write!(
                     f,
-                    "the disk of the data directory is full: {} are free, less than the reserve of {}; make room there or enlarge it. Until then the member accepts only requests that free space or change the members",
+                    "the disk of the data directory is full: {} are free, less than the reserve of {}; free some space there or enlarge it. Until then the member accepts only requests that free space or change the members",
                     size(*free),
                     size(*reserve)
                 )

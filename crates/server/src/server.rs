@@ -261,8 +261,8 @@ impl Server {
         if let Some(listeners) = self.listeners.lock().await.take() {
             match listeners.await {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::warn!(%error, "the front ended with an error"),
-                Err(error) => tracing::warn!(%error, "the front ended with an error"),
+                Ok(Err(error)) => tracing::warn!(%error, "the listener ended with an error"),
+                Err(error) => tracing::warn!(%error, "the listener ended with an error"),
             }
         }
         if let DriverExit::Fault(reason) = self.driver.stop().await {

@@ -984,7 +984,7 @@ async fn unfinished_requests_are_bounded_and_leave_memory_for_others() {
     }
     let refused: Vec<_> = statuses.iter().filter(|(code, _)| code == "8").collect();
     assert!((2..=8).contains(&refused.len()), "{statuses:?}");
-    assert!(refused.iter().all(|(_, text)| text.contains("has no room for more")), "{statuses:?}");
+    assert!(refused.iter().all(|(_, text)| text.contains("has no memory for more")), "{statuses:?}");
     assert!(statuses.iter().all(|(code, _)| code == "0" || code == "8"), "{statuses:?}");
     until_nothing_is_counted(server.address).await;
 }

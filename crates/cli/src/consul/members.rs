@@ -96,7 +96,7 @@ impl MemberPool {
             // Move the failed member to the end of the list.
             locked(&self.known).sort_by_key(|(other, _)| other.authority() == remote.authority());
         }
-        Err(format!("{NO_LEADER}: no member with a majority answers ({})", reason.join("; ")))
+        Err(format!("{NO_LEADER}: no member with a majority responds ({})", reason.join("; ")))
     }
 
     /// Sends a request and returns the response body. Any status other than 200 is an error.

@@ -201,7 +201,7 @@ async fn get(address: &str, path: &str) -> Result<Value, Failure> {
     };
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(anyhow::Error::from).flatten();
     let (head, body) = response
-        .map_err(|error| Failure::new(exit::UNAVAILABLE, format!("no Consul answers at {address}: {error}")))?;
+        .map_err(|error| Failure::new(exit::UNAVAILABLE, format!("no Consul responds at {address}: {error}")))?;
     let is_filtered = head.headers.get("x-consul-results-filtered-by-acls").is_some_and(|it| it == "true");
     let is_hidden = head.headers.get("x-consul-default-acl-policy").is_some_and(|it| it == "deny")
         && std::env::var_os("CONSUL_HTTP_TOKEN").is_none_or(|token| token.is_empty());

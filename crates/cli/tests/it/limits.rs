@@ -131,7 +131,7 @@ mod arriving {
         known.set_read_timeout(Some(LIMIT)).unwrap();
         put(&mut known, "before");
         let idle: Vec<_> = (0..150).map(|_| send(&server, PREFACE)).collect();
-        server.await_log("places for connections of clients are taken");
+        server.await_log("slots for client connections are taken");
         let large = "v".repeat(1 << 20);
         for _ in 0..12 {
             // These writes are frequent enough that the connection never counts as idle.
@@ -139,7 +139,7 @@ mod arriving {
         }
         assert_eq!(server.post("/v1/kv:put", r#"{"key":"new","value":"client"}"#).status, 200);
         let log = server.log();
-        assert_eq!(log.matches("places for connections").count(), 1, "{log}");
+        assert_eq!(log.matches("slots for client connections").count(), 1, "{log}");
         assert!(!log.contains("accepting a connection failed") && server.is_running(), "{log}");
         drop(idle);
         server.stop();

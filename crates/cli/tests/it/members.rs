@@ -378,7 +378,7 @@ fn a_mistyped_address_costs_no_majority() {
 
     // A typo does not change the address of a running member.
     let output = update(&typo);
-    assert!(output.code == 64 && output.err.contains("does not answer at"), "{}", output.err);
+    assert!(output.code == 64 && output.err.contains("does not respond at"), "{}", output.err);
     ok(&both, &["put", "a", "4"]);
     assert_eq!(peer_of(&endpoint, "n1"), new.peer);
 }

@@ -16,10 +16,10 @@ tests! {
     a_worker_that_is_frozen_before_its_transaction_is_refused: postgres mysql sqlite;
     a_worker_that_is_frozen_in_its_transaction_is_named: postgres mysql sqlite;
     a_refusal_leaves_no_lock_and_no_write: postgres mysql sqlite;
-    a_refusal_is_final_for_its_job_alone: postgres mysql sqlite;
-    a_fence_that_waited_in_vain_lets_no_write_land: postgres mysql;
+    a_refusal_affects_only_its_own_job: postgres mysql sqlite;
+    no_write_commits_after_a_fence_timed_out: postgres mysql;
     the_example_of_the_guide_waits_for_other_writers: sqlite;
-    a_write_outside_of_the_transaction_asks_for_itself: postgres mysql sqlite;
+    a_write_outside_the_transaction_checks_the_fence_itself: postgres mysql sqlite;
     rows_have_tokens_and_versions_of_their_own: postgres mysql sqlite;
     violations_are_counted_before_they_are_refused: postgres mysql sqlite;
     the_highest_token_is_never_lowered_or_deleted: postgres sqlite;
@@ -216,7 +216,7 @@ async fn a_refusal_leaves_no_lock_and_no_write<DB: TestDialect>() {
 }
 
 /// A worker logs the error and takes its next job on the same connection.
-async fn a_refusal_is_final_for_its_job_alone<DB: TestDialect>() {
+async fn a_refusal_affects_only_its_own_job<DB: TestDialect>() {
     let (home, mut line) = report::<DB>().await;
     line.run(&fence::<DB>(34)).await;
     let mut worker = home.connect().await;
@@ -238,7 +238,7 @@ async fn a_refusal_is_final_for_its_job_alone<DB: TestDialect>() {
     assert_eq!(line.query_column(WRITER).await, ["2"]);
 }
 
-async fn a_fence_that_waited_in_vain_lets_no_write_land<DB: TestDialect>() {
+async fn no_write_commits_after_a_fence_timed_out<DB: TestDialect>() {
     let (home, mut right) = report::<DB>().await;
     let mut stale = home.connect().await;
     right.run("begin").await;
@@ -281,7 +281,7 @@ async fn the_example_of_the_guide_waits_for_other_writers<DB: TestDialect>() {
 
 // ---- Writes that check the fence themselves ----
 
-async fn a_write_outside_of_the_transaction_asks_for_itself<DB: TestDialect>() {
+async fn a_write_outside_the_transaction_checks_the_fence_itself<DB: TestDialect>() {
     let home = home::<DB>().await;
     let mut line = home.connect().await;
     line.run("create table stock (id int, left_over int)").await;

@@ -11,7 +11,7 @@ use crate::{LIMIT, tests};
 
 tests! {
     eight_processes_install_at_once: postgres mysql sqlite3;
-    programs_go_on_while_the_pack_is_upgraded: postgres mysql sqlite;
+    programs_keep_running_while_the_pack_is_upgraded: postgres mysql sqlite;
     an_upgrade_waits_for_no_transaction: postgres mysql;
     a_dump_of_data_is_loaded_beside_the_guards: postgres mysql sqlite3;
     a_role_without_functions_has_the_tables: postgres mysql;
@@ -20,7 +20,7 @@ tests! {
     a_role_that_may_create_nothing_installs_again: postgres;
     a_role_with_a_schema_of_its_own_installs_no_second_pack: postgres;
     a_schema_that_does_not_exist_is_named_as_the_fault: postgres;
-    the_user_who_installed_the_pack_may_go: mysql;
+    the_installing_user_can_be_dropped: mysql;
 }
 
 /// A command-line program for a database.
@@ -68,7 +68,7 @@ async fn eight_processes_install_at_once<DB: TestDialect>() {
     tx.commit().await.unwrap();
 }
 
-async fn programs_go_on_while_the_pack_is_upgraded<DB: TestDialect>() {
+async fn programs_keep_running_while_the_pack_is_upgraded<DB: TestDialect>() {
     let home = home::<DB>().await;
     let is_over = AtomicBool::new(false);
     let program = async |name: &str| {
@@ -244,7 +244,7 @@ async fn a_schema_that_does_not_exist_is_named_as_the_fault<DB: TestDialect>() {
     assert!(error.contains("no schema has been selected"), "{error}");
 }
 
-async fn the_user_who_installed_the_pack_may_go<DB: TestDialect>() {
+async fn the_installing_user_can_be_dropped<DB: TestDialect>() {
     let url = DB::address().await;
     let mut admin = pool::<DB>(&url).await.acquire().await.unwrap().detach();
     let name = url.rsplit_once('/').unwrap().1;

@@ -11,12 +11,12 @@ use crate::{LIMIT, has_time_limits, tests};
 tests! {
     an_ignored_error_makes_the_commit_fail: postgres mysql;
     a_cancelled_begin_leaves_a_sound_connection: postgres mysql sqlite;
-    after_a_lock_timeout_the_write_asks_again: postgres mysql;
+    after_a_lock_timeout_the_write_checks_the_fence_again: postgres mysql;
     a_key_that_is_rolled_back_is_free: postgres mysql sqlite;
     after_the_fence_reads_see_what_the_last_holder_wrote: postgres mysql;
-    fences_that_cross_say_to_start_over: postgres mysql;
+    deadlocked_fences_report_a_retryable_error: postgres mysql;
     names_that_differ_in_one_byte_are_different: postgres mysql sqlite;
-    a_request_is_answered_once: postgres mysql sqlite;
+    a_request_runs_once_and_its_response_is_replayed: postgres mysql sqlite;
     a_key_that_is_deleted_meanwhile_is_new: postgres;
     clients_share_one_connection_of_pgbouncer: pgbouncer;
     keys_do_not_depend_on_the_system: postgres;
@@ -81,7 +81,7 @@ async fn a_cancelled_begin_leaves_a_sound_connection<DB: TestDialect>() {
     }
 }
 
-async fn after_a_lock_timeout_the_write_asks_again<DB: TestDialect>() {
+async fn after_a_lock_timeout_the_write_checks_the_fence_again<DB: TestDialect>() {
     let home = stock::<DB>().await;
     let [fence, write] = ["fence", "write"].map(|name| statement(DB::PACK, name));
     let (mut old, mut new) = (home.connect().await, home.connect().await);
@@ -162,7 +162,7 @@ async fn after_the_fence_reads_see_what_the_last_holder_wrote<DB: TestDialect>()
 }
 
 /// A deadlock aborts one of two transactions. Its token is not stale, so it must start over.
-async fn fences_that_cross_say_to_start_over<DB: TestDialect>() {
+async fn deadlocked_fences_report_a_retryable_error<DB: TestDialect>() {
     let home = home::<DB>().await;
     let fence = async |tx: Tx<DB>, name| tx.fence(name, Token::new(1)).await;
     let one = fence(Tx::begin(&home.pool).await.unwrap(), "a").await.unwrap();
@@ -215,7 +215,7 @@ async fn names_that_differ_in_one_byte_are_different<DB: TestDialect>() {
     }
 }
 
-async fn a_request_is_answered_once<DB: TestDialect>() {
+async fn a_request_runs_once_and_its_response_is_replayed<DB: TestDialect>() {
     let home = home::<DB>().await;
     let ask = async |request: &str| -> Result<Option<String>, Error> {
         let mut tx = Tx::begin(&home.pool).await?;

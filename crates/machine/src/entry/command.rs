@@ -392,8 +392,8 @@ coded_enum! {
         /// Proposed by the leader when a schedule is due.
         Tick(Box<ScheduleTick>) = 51,
 
-        /// The first entry of a cluster: its identity, chosen at random by the first leader, and its initial
-        /// behaviour version.
+        /// The first entry of a cluster: its identity, chosen at random by the first leader, and
+        /// its initial behaviour version.
         Genesis {
             cluster: u64,
             issuer: [u8; 16],

@@ -4,9 +4,9 @@
 //! # Counters
 //!
 //! An addition happens as a whole or not at all. It is refused if the sum is outside the given
-//! bounds or beyond 64 bits, and the error contains the current value. Each counter has the revision
-//! of its last change. Revisions are never used again, so a compare cannot mistake a new counter
-//! for a deleted one of the same name.
+//! bounds or beyond 64 bits, and the error contains the current value. Each counter has the
+//! revision of its last change. Revisions are never used again, so a compare cannot mistake a new
+//! counter for a deleted one of the same name.
 //!
 //! # Sequences
 //!

@@ -1,5 +1,5 @@
-//! The cost of an operation must not grow with the number of waiters, holders or objects, because an
-//! entry delays all callers of a member.
+//! The cost of an operation must not grow with the number of waiters, holders or objects, because
+//! an entry delays all callers of a member.
 //!
 //! Each load runs in two sizes, the second ten times the first. If the test measures the whole
 //! load, the second may cost about ten times as much; if it measures a fixed part, about the same.

@@ -4,7 +4,7 @@
 //! tables are counted: see `src/tables/steps.rs`. No bound depends on the size, and the size is
 //! above all of them, so a scan fails the test. So does a new call without a case here.
 //!
-//! `TENURE_THINGS` sets the size, and `--nocapture` shows the counts. Users, roles, namespaces and
+//! `TENURE_OBJECTS` sets the size, and `--nocapture` shows the counts. Users, roles, namespaces and
 //! members are few, because only operators create them. The search for deadlocks has a limit of its
 //! own, which is not tested here.
 
@@ -60,7 +60,7 @@ macro_rules! m {
 #[test]
 fn no_call_takes_more_steps_because_more_objects_exist() {
     #[allow(clippy::disallowed_methods, reason = "this is the test, not the machine")]
-    let objects = std::env::var("TENURE_THINGS").map_or(OBJECTS, |objects| objects.parse().unwrap());
+    let objects = std::env::var("TENURE_OBJECTS").map_or(OBJECTS, |objects| objects.parse().unwrap());
     let w = &mut World::new(objects);
     reads(w);
     status_and_metrics(w);

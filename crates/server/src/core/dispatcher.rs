@@ -1,8 +1,8 @@
 //! Dispatches changes to the watches of all protocols.
 //!
-//! A watch has a span of keys or native objects, a first revision, and a [`ResponseQueue`]. It receives
-//! every change of its span once, in order, and only whole revisions. A watch is in one of two
-//! states:
+//! A watch has a span of keys or native objects, a first revision, and a [`ResponseQueue`]. It
+//! receives every change of its span once, in order, and only whole revisions. A watch is in one of
+//! two states:
 //!
 //! - **Live**: each new change is put into the watch's response queue at once.
 //! - **Behind**: the watch starts in the past, or its response queue was full. Its caller requests

@@ -47,7 +47,8 @@ use crate::core::span_index::WatcherId;
 use crate::lock;
 use crate::peers::{PeerEvent, Peers, invite};
 
-/// The length of the driver's queue. When it is full, requests fail with `RequestError::Overloaded`.
+/// The length of the driver's queue. When it is full, requests fail with
+/// `RequestError::Overloaded`.
 const QUEUE_MAX: usize = 16_384;
 /// How long a stopping leader waits for the leadership transfer.
 const LEADERSHIP_TRANSFER_MS: u64 = 1_500;

@@ -23,7 +23,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 async fn read(context: &Context, serializable: bool) -> Result<(), String> {
     match tokio::time::timeout(CHECK_TIMEOUT, context.query(serializable, |_| ())).await {
         Ok(read) => read.map_err(|failure| etcd_failure(&failure).message),
-        Err(_) => Err("the member did not answer in time".to_owned()),
+        Err(_) => Err("the member did not respond in time".to_owned()),
     }
 }
 
@@ -165,12 +165,12 @@ fn zookeeper(out: &mut Exposition, metrics: &ZooKeeperMetrics, stats: &MemberSta
     if metrics.address.get().is_none() {
         return;
     }
-    let help = "Clients of ZooKeeper with a session at this member.";
+    let help = "ZooKeeper clients with a session on this member.";
     out.gauge("tenure_zookeeper_connections", help, &[], metrics.connections.get() as f64);
     let help = "Connections that were refused because their address has too many.";
     out.counter("tenure_zookeeper_connections_refused_total", help, &[], metrics.refused_connections.get() as f64);
     out.gauge("tenure_zookeeper_nodes", "Znodes in the tree.", &[], stats.znodes as f64);
-    out.gauge("tenure_zookeeper_watches", "Watches of nodes at this member.", &[], stats.znode_watches as f64);
+    out.gauge("tenure_zookeeper_watches", "Znode watches on this member.", &[], stats.znode_watches as f64);
     out.counter("tenure_zookeeper_requests_total", "Requests, including pings.", &[], metrics.received.get() as f64);
     let help = "Total time from requests to their responses.";
     out.counter("tenure_zookeeper_request_seconds_total", help, &[], metrics.latency.get() as f64 / 1e6);
@@ -218,7 +218,7 @@ fn connections(out: &mut Exposition, metrics: &PeerStats) {
         ("tenure_peer_messages_received_total", "Messages received from a member.", "from", |it| it.received_frames),
         (
             "tenure_peer_messages_dropped_total",
-            "Messages dropped because there was no connection or no room.",
+            "Messages dropped because there was no connection or the queue was full.",
             "to",
             |it| it.dropped_full + it.dropped_down,
         ),
@@ -242,7 +242,8 @@ fn connections(out: &mut Exposition, metrics: &PeerStats) {
     }
     let help = "Connections from other members.";
     out.gauge("tenure_peer_connections_inbound", help, &[], metrics.inbound as f64);
-    let help = "Connections from strangers that were closed to make room, and messages for unknown members.";
+    let help =
+        "Unauthenticated connections that were closed at the connection limit, and messages for unknown members.";
     let refused = [("what", "inbound"), ("what", "unknown")];
     out.counter("tenure_peer_refused_total", help, &refused[..1], metrics.inbound_excess as f64);
     out.counter("tenure_peer_refused_total", help, &refused[1..], metrics.dropped_unknown as f64);

@@ -160,8 +160,8 @@ impl ConnectionSlots {
             self.warned_at = Some(now);
             let max = self.open.len();
             tracing::warn!(
-                "all {max} places for connections of clients are taken: idle ones are closed to make room. \
-                 Raise the limit of open files (ulimit -n) to get more places"
+                "all {max} slots for client connections are taken: idle ones are being closed. \
+                 Raise the limit of open files (ulimit -n) to get more slots"
             );
         }
         for (_, id) in idle {

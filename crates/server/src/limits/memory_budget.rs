@@ -94,7 +94,7 @@ impl MemoryBudget {
         let help = "Limit of the memory used for clients besides the state (--memory-buffer-limit).";
         out.gauge("tenure_buffer_limit_bytes", help, &[], self.limit as f64);
         for (usage, name) in MemoryUse::ALL {
-            let help = "Memory used for clients besides the state: requests, answers, and backlogs of watchers.";
+            let help = "Memory used for clients besides the state: requests, responses, and backlogs of watchers.";
             let used = self.used[usage as usize].load(Ordering::Relaxed);
             out.gauge("tenure_buffer_bytes", help, &[("what", name)], used as f64);
         }

@@ -97,7 +97,7 @@ async fn evict_unidentified(shared: &PeersShared, pending: &mut Vec<PendingConne
             let one = pending.remove(index);
             one.task.abort();
             shared.inbound_excess.fetch_add(1, Ordering::Relaxed);
-            return log(shared, one.from, "it had to make room for others before it identified itself".to_owned());
+            return log(shared, one.from, "it was evicted by newer connections before it identified itself".to_owned());
         }
         tokio::time::sleep(left).await;
     }

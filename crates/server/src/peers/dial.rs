@@ -289,7 +289,7 @@ async fn handshake(
             shared.send_event(PeerEvent::Refused { by: link.member, refusal: refusal.clone() });
             return Err(DisconnectReason::RefusedByPeer(refusal));
         }
-        (kind, _) => return Err(DisconnectReason::Protocol(format!("it answered with a frame of kind {kind}"))),
+        (kind, _) => return Err(DisconnectReason::Protocol(format!("it responded with a frame of kind {kind}"))),
     };
     if hello.member != link.member {
         // The member that responded has done nothing wrong, so it is not sent a refusal.

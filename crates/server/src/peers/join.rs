@@ -180,6 +180,6 @@ pub(super) async fn exchange(
     match kind {
         kind if kind == response_kind => Ok(body),
         frame::kind::REFUSED => Err(PeerRefusal::decode(&body).map_or_else(refused, DisconnectReason::RefusedByPeer)),
-        kind => Err(DisconnectReason::Protocol(format!("it answered with a frame of kind {kind}"))),
+        kind => Err(DisconnectReason::Protocol(format!("it responded with a frame of kind {kind}"))),
     }
 }

@@ -463,7 +463,7 @@ enum DisconnectReason {
     Closed,
     #[error("there was nothing to send for a while")]
     Idle,
-    #[error("a newer connection has taken its place, or the member was removed")]
+    #[error("a newer connection has replaced it, or the member was removed")]
     Replaced,
     #[error("{0}")]
     Io(#[from] io::Error),

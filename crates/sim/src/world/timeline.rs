@@ -79,7 +79,7 @@ impl fmt::Display for EventKind {
             Self::ClockJumps(hours @ 0..) => return write!(f, "its clock jumps {hours} h ahead"),
             Self::ClockJumps(hours) => return write!(f, "its clock jumps {} h back", -hours),
             Self::DiskFull => "its disk is full",
-            Self::DiskFreed => "its disk has room again",
+            Self::DiskFreed => "its disk has free space again",
             Self::CutOff(side) => {
                 let names: Vec<_> = side.iter().map(|n| Subject::Member(*n).to_string()).collect();
                 let is = if side.len() == 1 { "is" } else { "are" };

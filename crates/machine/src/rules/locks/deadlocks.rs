@@ -318,9 +318,9 @@ impl ChainSearch<'_> {
     }
 }
 
-/// The search for a deadlock among holders of permits. [`ChainSearch`] follows one holder at a time, so
-/// it cannot see that several are stuck together. This search begins with all owners that the
-/// target depends on, and removes the owners that can continue. The rest would wait forever.
+/// The search for a deadlock among holders of permits. [`ChainSearch`] follows one holder at a
+/// time, so it cannot see that several are stuck together. This search begins with all owners that
+/// the target depends on, and removes the owners that can continue. The rest would wait forever.
 struct KnotSearch<'a> {
     m: &'a Machine,
     target: OwnerKey,

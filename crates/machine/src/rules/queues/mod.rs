@@ -10,10 +10,11 @@
 //! happens at the first entry whose log time reaches the timeout. An attempt is counted at
 //! delivery, so a job that crashes its workers ends as a dead letter.
 //!
-//! A late acknowledgement is accepted until the job is delivered again or cancelled, even if the job is
-//! dead by then: otherwise a job that succeeds slowly would run until it has no attempts left. Late
-//! heartbeats, failures and releases are refused. A transaction cannot use a late receipt once the
-//! group of the job has moved on, because its other operations would take effect out of order.
+//! A late acknowledgement is accepted until the job is delivered again or cancelled, even if the
+//! job is dead by then: otherwise a job that succeeds slowly would run until it has no attempts
+//! left. Late heartbeats, failures and releases are refused. A transaction cannot use a late
+//! receipt once the group of the job has moved on, because its other operations would take effect
+//! out of order.
 //!
 //! # Order
 //!

@@ -9,8 +9,8 @@
 //! # Health
 //!
 //! An instance sends heartbeats, or the leader probes it and proposes changes of its health
-//! ([`ProbeResult`]). If a TTL ends without a heartbeat, the instance becomes critical in a commit of
-//! its own. It is deregistered when its session ends, or when it was critical for too long. A
+//! ([`ProbeResult`]). If a TTL ends without a heartbeat, the instance becomes critical in a commit
+//! of its own. It is deregistered when its session ends, or when it was critical for too long. A
 //! heartbeat that does not change the health only moves a [`CheckDeadline`], and watchers do not
 //! see it.
 //!

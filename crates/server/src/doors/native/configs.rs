@@ -140,8 +140,8 @@ async fn check(context: &Context, txn: &mut Txn) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Checks one call and returns what it was checked against: see `ServerInput::CheckedWith`. `copied` is
-/// the content that a rollback restores.
+/// Checks one call and returns what it was checked against: see `ServerInput::CheckedWith`.
+/// `copied` is the content that a rollback restores.
 async fn check_one(call: &Call, config: Config, copied: Option<Arc<[u8]>>) -> Result<u64, ApiError> {
     let Config { current, schema, .. } = config;
     match call {

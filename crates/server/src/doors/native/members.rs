@@ -467,7 +467,7 @@ async fn update(context: Context, request: v1::MemberUpdateRequest) -> Result<v1
             if tokio::time::Instant::now() >= end {
                 after_change(apply_change(&context, Op::MemberUpdate { id, peer: before.peer }).await)?;
                 let reason = format!(
-                    "member `{}` does not answer at {peer} and is still connected at {was_at}, so nothing was changed. A member that moves is found automatically when it starts at its new address",
+                    "member `{}` does not respond at {peer} and is still connected at {was_at}, so nothing was changed. A member that moves is found automatically when it starts at its new address",
                     before.name
                 );
                 return Err(super::refuse("peer", reason));

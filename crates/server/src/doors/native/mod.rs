@@ -178,8 +178,8 @@ pub(crate) fn decode_request<Q: Method>(context: &Context, message: Bytes) -> Re
     Ok(request)
 }
 
-/// Like [`decode_request`], for calls without a [`Plan`]: also counts the call for the rate limit of its
-/// namespace.
+/// Like [`decode_request`], for calls without a [`Plan`]: also counts the call for the rate limit
+/// of its namespace.
 pub(crate) fn decode_rate_limited<Q: Method>(context: &Context, message: Bytes) -> Result<Q, ApiError> {
     let request: Q = decode_request(context, message)?;
     check_rate_limit(context, namespace(context, request.namespace())?, CallKind::Read)?;

@@ -80,7 +80,7 @@ async fn open(context: &Context, wanted: u64) -> Result<(u64, File, u64), Status
         } else if idle_since.elapsed() > START_TIMEOUT {
             let alarms: Vec<String> = status.alarms.iter().map(ToString::to_string).collect();
             let reason = if alarms.is_empty() {
-                "the disk must have room for another one".to_owned()
+                "the disk must have enough free space for another one".to_owned()
             } else {
                 alarms.join("; ")
             };
