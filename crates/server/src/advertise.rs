@@ -13,7 +13,6 @@ use tenure_replica::{is_loopback, is_unspecified};
 use tokio::net::{TcpListener, TcpSocket};
 
 use crate::config::TLS_ONLY_FILE;
-use crate::origin_check::host_of;
 use crate::{Config, StartError, strip_scheme};
 
 /// Connections that may wait to be accepted. The system reduces this to its own limit
@@ -176,6 +175,14 @@ pub(crate) fn check_reachable(
         "member `{name}` is at {address} and could not reach this one, which listens at {} for this machine only: give --peer-listen {remedy}",
         config.peer_listen
     )))
+}
+
+/// The host of `host:port`.
+pub(crate) fn host_of(address: &str) -> &str {
+    match address.rsplit_once(':') {
+        Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) && !host.ends_with(':') => host,
+        _ => address,
+    }
 }
 
 #[cfg(test)]

@@ -41,6 +41,7 @@ use tenure_wire::tenure::v1;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 
+use crate::call::{Code, Status};
 use crate::config::Config;
 use crate::descriptors::{Cardinality, FieldType, MessageLayout, RawValue, descriptors, next_field};
 use crate::limits::network;
@@ -654,6 +655,45 @@ fn request_id(meta: &[u8]) -> Option<String> {
         Id::Session(at) => format!("session {}, {}", at.session, at.seq),
         Id::Series(at) => format!("series {}, {}", at.series, at.seq),
     })
+}
+
+/// The audit record of a call in progress. Dropping it before `end` records the call as cancelled.
+#[derive(Debug)]
+pub(crate) struct OpenRecord {
+    pub(crate) entry: Arc<AuditEntry>,
+    is_open: bool,
+}
+
+impl OpenRecord {
+    pub(crate) fn new(entry: AuditEntry) -> Self {
+        Self { entry: Arc::new(entry), is_open: true }
+    }
+
+    /// Writes the record, with the encoded response or the error of the call.
+    pub(crate) fn end(&mut self, response: Result<&[u8], &Status>) {
+        self.is_open = false;
+        match response {
+            Ok(response) => self.entry.end(Code::Ok.name(), false, response),
+            Err(status) => {
+                let is_refused = matches!(status.code, Code::PermissionDenied | Code::Unauthenticated);
+                self.entry.end(status.code.name(), is_refused, &[]);
+            }
+        }
+    }
+
+    /// Writes the record of a call that failed authentication, whatever the code of `status` is.
+    pub(crate) fn end_refused(&mut self, status: &Status) {
+        self.is_open = false;
+        self.entry.end(status.code.name(), true, &[]);
+    }
+}
+
+impl Drop for OpenRecord {
+    fn drop(&mut self) {
+        if self.is_open {
+            self.end(Err(&Status::new(Code::Cancelled, "")));
+        }
+    }
 }
 
 #[cfg(test)]

@@ -212,6 +212,11 @@ impl Status {
         Self::new(Code::Unimplemented, message)
     }
 
+    /// The caller has cancelled the call, or has disconnected. The text is that of grpc-go.
+    pub(crate) fn cancelled() -> Self {
+        Self::new(Code::Cancelled, "context canceled")
+    }
+
     pub fn unavailable(message: impl Into<String>) -> Self {
         Self::new(Code::Unavailable, message)
     }

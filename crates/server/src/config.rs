@@ -409,3 +409,10 @@ pub(crate) fn member_id(name: &str, token: &str) -> MemberId {
     }
     MemberId((hash >> 1).max(1))
 }
+
+impl HttpConfig {
+    /// The size limit of a request, by the path of its method.
+    pub(crate) fn message_bytes_max_of(&self, path: &str) -> usize {
+        if path.starts_with("/tenure.") { self.native_message_bytes_max } else { self.message_bytes_max }
+    }
+}

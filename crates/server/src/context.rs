@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use tenure_machine::{Limit, Op, Txn};
@@ -12,13 +12,15 @@ use crate::advertise;
 use crate::audit::{Audit, AuditEntry};
 use crate::config::{Config, MESSAGE_OVERHEAD_BYTES, needs_users};
 use crate::core::crash_loop::CrashLoopGuard;
+use crate::core::handle::MemberStats;
 use crate::core::handle::{Handle, RequestError};
 use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse};
 use crate::limits::probe_targets::ProbePolicy;
 use crate::limits::rates::RateLimiter;
 use crate::limits::shared::SharedValues;
 use crate::limits::watch_slots::{SlotOwner, WatchLimitExceeded, WatchSlot, WatchSlots};
-use crate::metrics::{ConsulMetrics, WatchMetrics, ZooKeeperMetrics};
+use crate::lock;
+use crate::metrics::Exposition;
 use crate::peers::{PeerTls, Peers};
 
 /// The memory of an open stream: its task, its state in HTTP/2, and small unread responses.
@@ -57,7 +59,42 @@ pub(crate) enum StreamPermitError {
     Streams(WatchLimitExceeded),
 }
 
+/// The counters of one API, which it registers with [`Context::register_metrics`].
+pub(crate) trait ApiMetrics: std::fmt::Debug + Send + Sync {
+    /// Adds the API's metrics to the page `/metrics`.
+    fn write(&self, _out: &mut Exposition, _stats: &MemberStats) {}
+
+    /// Fills in the API's part of `tenure status`.
+    fn report(&self, status: &mut ApiStatus);
+}
+
+/// What `tenure status` shows about the compatible APIs. An address is `None` if its port is off.
+#[derive(Debug, Default)]
+pub(crate) struct ApiStatus {
+    pub(crate) etcd_watchers: u64,
+    pub(crate) zookeeper_address: Option<SocketAddr>,
+    pub(crate) zookeeper_connections: u64,
+    pub(crate) consul_address: Option<SocketAddr>,
+    pub(crate) dns_address: Option<SocketAddr>,
+}
+
 impl Context {
+    /// Includes an API in `/metrics` and in `tenure status`.
+    pub(crate) fn register_metrics(&self, metrics: Arc<dyn ApiMetrics>) {
+        lock(&self.settings.api_metrics).push(metrics);
+    }
+
+    /// Writes the metrics of all registered APIs.
+    pub(crate) fn write_api_metrics(&self, out: &mut Exposition, stats: &MemberStats) {
+        lock(&self.settings.api_metrics).iter().for_each(|api| api.write(out, stats));
+    }
+
+    pub(crate) fn api_status(&self) -> ApiStatus {
+        let mut status = ApiStatus::default();
+        lock(&self.settings.api_metrics).iter().for_each(|api| api.report(&mut status));
+        status
+    }
+
     /// Acquires a permit for a watch stream or long poll, for any API. `budget` is the memory
     /// budget of the stream's connection; a long poll needs none.
     pub(crate) fn acquire_stream_permit(
@@ -120,9 +157,7 @@ pub(crate) struct Settings {
     /// Watch responses of at least this size are split if the watcher allows it.
     pub(crate) fragment_bytes: usize,
     pub(crate) watch_progress: Duration,
-    pub(crate) watches: WatchMetrics,
-    pub(crate) zookeeper: ZooKeeperMetrics,
-    pub(crate) consul: ConsulMetrics,
+    api_metrics: Mutex<Vec<Arc<dyn ApiMetrics>>>,
     pub(crate) shared_values: Arc<SharedValues>,
 }
 
@@ -170,9 +205,7 @@ pub(crate) fn settings(
         rates: RateLimiter::default(),
         fragment_bytes: config.max_request_bytes as usize + MESSAGE_OVERHEAD_BYTES,
         watch_progress: config.watch_progress_interval,
-        zookeeper: ZooKeeperMetrics::default(),
-        consul: ConsulMetrics::default(),
-        watches: WatchMetrics::default(),
+        api_metrics: Mutex::default(),
         shared_values: Arc::default(),
     }
 }

@@ -29,14 +29,19 @@ mod core;
 mod descriptors;
 mod doors;
 mod duties;
+mod error_codes;
 mod front;
 pub mod import;
 mod limits;
+mod membership;
 pub mod metrics;
 mod origin_check;
 mod peers;
+mod protobuf;
 mod schema;
 mod server;
+mod snapshot;
+mod start_error;
 mod startup;
 
 pub use tenure_replica::is_loopback;
@@ -58,7 +63,7 @@ pub use crate::doors::{json, pages, transcode};
 pub use crate::origin_check::OriginCheck;
 pub use crate::peers::join_token::join_needs_tls;
 pub use crate::server::Server;
-pub use crate::startup::StartError;
+pub use crate::start_error::StartError;
 
 /// The parts of the Consul API that `tenure agent` needs.
 pub mod consul {
@@ -80,4 +85,12 @@ pub mod consul {
 /// Locks a mutex, ignoring poisoning. In this crate, a panic never leaves locked data half updated.
 pub(crate) fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
+
+/// A new session id: 63 random bits, so it is unique and cannot be guessed.
+pub(crate) fn random_id() -> Result<tenure_machine::SessionId, call::Status> {
+    let mut bytes = [0; 8];
+    getrandom::fill(&mut bytes)
+        .map_err(|error| call::Status::internal(format!("could not get random numbers from the system: {error}")))?;
+    Ok(tenure_machine::SessionId((u64::from_le_bytes(bytes) >> 1).max(1)))
 }

@@ -5,49 +5,8 @@
 //! so that existing dashboards work.
 
 use std::fmt::Write as _;
-use std::net::SocketAddr;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-
-/// Counters of the watches of etcd's API.
-#[derive(Debug, Default)]
-pub(crate) struct WatchMetrics {
-    pub(crate) streams: AtomicU64,
-    pub(crate) watchers: AtomicU64,
-    pub(crate) slow_watchers: AtomicU64,
-    pub(crate) events: AtomicU64,
-}
-
-/// The addresses on which this member serves Consul clients and DNS.
-#[derive(Debug, Default)]
-pub(crate) struct ConsulMetrics {
-    pub(crate) address: std::sync::OnceLock<std::net::SocketAddr>,
-    pub(crate) dns_address: std::sync::OnceLock<std::net::SocketAddr>,
-}
-
-impl ConsulMetrics {
-    pub(crate) fn is_used(&self) -> bool {
-        self.address.get().or(self.dns_address.get()).is_some()
-    }
-}
-
-/// Counters of the port for ZooKeeper's clients.
-#[derive(Debug, Default)]
-pub(crate) struct ZooKeeperMetrics {
-    /// The port's address; unset if the port is disabled.
-    pub(crate) address: OnceLock<SocketAddr>,
-    /// Connections with a session.
-    pub(crate) connections: Counter,
-    /// Connections that were closed because their address has too many.
-    pub(crate) refused_connections: Counter,
-    pub(crate) received: Counter,
-    /// Responses and watch events sent.
-    pub(crate) sent: Counter,
-    /// The time from requests to their responses, in microseconds: the sum and the longest.
-    pub(crate) latency: Counter,
-    pub(crate) latency_max: AtomicU64,
-}
 
 /// The ticks of schedules that this member has proposed as the leader.
 #[derive(Debug, Default)]

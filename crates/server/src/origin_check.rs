@@ -15,6 +15,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use crate::advertise::host_of;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, Request};
 
@@ -116,14 +117,6 @@ pub(crate) fn is_from_this_machine(peer: SocketAddr, headers: &HeaderMap) -> boo
     peer.ip().to_canonical().is_loopback()
         && headers.get(header::ORIGIN).is_none_or(is_local)
         && !["forwarded", "x-forwarded-for", "x-real-ip"].iter().any(|name| headers.contains_key(*name))
-}
-
-/// The host of `host:port`.
-pub(crate) fn host_of(address: &str) -> &str {
-    match address.rsplit_once(':') {
-        Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) && !host.ends_with(':') => host,
-        _ => address,
-    }
 }
 
 /// True for the files of the web page.

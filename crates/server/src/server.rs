@@ -16,6 +16,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::JoinHandle;
 
+use crate::StartError;
 use crate::access::Logins;
 use crate::advertise;
 use crate::as_etcd;
@@ -32,8 +33,9 @@ use crate::core::disk_fs::FsDisk;
 use crate::core::driver::{Driver, DriverExit, PeerTransport};
 use crate::core::handle::View;
 use crate::core::{missing_peers, quorum_loss};
-use crate::doors::consul::ConsulApi;
 use crate::doors::consul::dns::DnsListener;
+use crate::doors::consul::{self, ConsulAddresses, ConsulApi};
+use crate::doors::health::MemberHealth;
 use crate::doors::http::HttpServer;
 use crate::doors::transcode::problem;
 use crate::doors::zookeeper::ZooKeeperApi;
@@ -42,7 +44,7 @@ use crate::duties::{checks, probes, schedules};
 use crate::front::{self, ListenerTls};
 use crate::peers::trust::{PeerSecurity, TrustSource};
 use crate::peers::{PeerLimits, Peers};
-use crate::startup::{StartError, check, check_clients, max_client_connections, member_config, peer_listen_address};
+use crate::startup::{check, check_clients, max_client_connections, member_config, peer_listen_address};
 
 /// If a limit could not be proposed, it is tried again after this time.
 const PROPOSE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -169,12 +171,14 @@ impl Server {
         let clients = std::iter::once(listener).chain(more).map(|listener| (http.clone(), listener));
         let mut all: Vec<_> =
             clients.chain(for_metrics.into_iter().map(|listener| (pages.clone(), listener))).collect();
-        let consul =
-            Arc::new(ConsulApi::new(context.clone(), &config, consul_port.as_ref().map(|(address, _)| *address)));
-        http.mount_consul(consul.clone());
+        let addresses = ConsulAddresses {
+            http: consul_port.as_ref().map(|(address, _)| *address),
+            dns: dns_port.as_ref().map(|port| port.address),
+        };
+        let consul = Arc::new(ConsulApi::new(context.clone(), &config, addresses));
+        http.mount(consul.clone());
         if let Some((address, listener)) = consul_port {
             tracing::info!("clients of Consul connect to {address}");
-            context.settings.consul.address.get_or_init(|| address);
             let tls = listener_tls(
                 &config,
                 address,
@@ -183,14 +187,13 @@ impl Server {
                 &context.settings,
                 is_joining,
             )?;
-            all.push((http.for_consul(tls), listener));
+            all.push((consul::dedicated_server(&http, tls), listener));
         }
         if let Some(port) = dns_port {
             tracing::info!("DNS for the domain `consul` is served on {}", port.address);
-            context.settings.consul.dns_address.get_or_init(|| port.address);
             tasks.push(tokio::spawn(port.serve(consul.clone().resolver())));
         }
-        if context.settings.consul.is_used() {
+        if addresses.is_used() {
             tasks.push(tokio::spawn(consul.keep_node_registered()));
         }
         let (stop_listeners, stopped) = oneshot::channel::<()>();
@@ -278,15 +281,6 @@ impl Server {
     }
 }
 
-impl std::fmt::Display for DriverExit {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Stopped => f.write_str("stopped"),
-            Self::Fault(reason) => f.write_str(reason),
-        }
-    }
-}
-
 /// Opens the audit log, if there is one, and starts its thread.
 fn open_audit(config: &Config) -> Result<Option<Arc<Audit>>, StartError> {
     let Some((audit, write_lines)) = Audit::open(config).map_err(StartError::Setting)? else { return Ok(None) };
@@ -339,7 +333,7 @@ fn http_server(
         ..config.http.clone()
     };
     let health = context.clone().into_member();
-    HttpServer::with_tls(router, Arc::new(health), http_config, tls)
+    HttpServer::with_tls(router, Arc::new(MemberHealth(health)), http_config, tls)
 }
 
 /// The port for ZooKeeper's clients, if there is one.

@@ -1,6 +1,5 @@
 //! Checks the settings of a member, and derives from them what its parts need.
 
-use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -11,56 +10,10 @@ use crate::access::Jwt;
 use crate::config::{
     Compaction, Config, DEFAULT_CLUSTER_TOKEN, MESSAGE_OVERHEAD_BYTES, accepts_plain_text, member_id, strip_scheme,
 };
-use crate::core::crash_loop::CrashLoopError;
-use crate::core::disk_fs::{DirectoryError, FsDisk};
+use crate::core::disk_fs::FsDisk;
 use crate::limits::probe_targets::ProbePolicy;
 use crate::peers::join_token::JoinToken;
-use crate::{advertise, origin_check};
-
-/// Why a server did not start. Each message includes the remedy.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    #[error("`{address}` is not an address to listen on, such as 127.0.0.1:2379: {reason}")]
-    Address { address: String, reason: String },
-    #[error("{address} is in use: another process listens there")]
-    AddressInUse { address: SocketAddr, flag: &'static str },
-    #[error("cannot listen on {address}: {error}")]
-    Listen { address: SocketAddr, flag: &'static str, error: io::Error },
-    #[error(
-        "{address} can be reached from other machines, and clients would speak plain text: give --auto-tls, or a certificate of your own with --cert-file and --key-file"
-    )]
-    NotLoopback { address: SocketAddr },
-    #[error(
-        "{address} can be reached from other machines, and members need a secret to know each other: `tenure member secret > FILE` makes one, give it to each with --cluster-secret-file FILE; --insecure allows plain text"
-    )]
-    PeerNotLoopback { address: SocketAddr },
-    #[error("--cluster: {0}")]
-    Cluster(String),
-    #[error("--join: {0}")]
-    Join(String),
-    #[error("the certificates for other members cannot be used: {0}")]
-    PeerTls(String),
-    #[error("the certificates for clients cannot be used: {0}")]
-    ClientTls(String),
-    #[error("the secret of the cluster cannot be used: {0}")]
-    Secret(String),
-    #[error("{0}")]
-    Setting(String),
-    #[error(transparent)]
-    Directory(#[from] DirectoryError),
-    #[error("{0}")]
-    Member(#[from] tenure_replica::OpenError),
-    #[error(transparent)]
-    CrashLoop(#[from] CrashLoopError),
-    #[error("the system gives no random numbers: {0}")]
-    Random(getrandom::Error),
-    #[error("cannot write the administrator's token to the data directory: {0}")]
-    Logins(io::Error),
-    #[error("cannot start a thread: {0}")]
-    Thread(io::Error),
-    #[error("the member stopped during its start: {0}")]
-    Fault(String),
-}
+use crate::{StartError, advertise, origin_check};
 
 pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> {
     let wrong = |reason: &str| Err(StartError::Setting(reason.to_owned()));

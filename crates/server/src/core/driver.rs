@@ -967,6 +967,15 @@ impl DriverLoop {
     }
 }
 
+impl std::fmt::Display for DriverExit {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Stopped => f.write_str("stopped"),
+            Self::Fault(reason) => f.write_str(reason),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -977,7 +986,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let config = crate::Config { data_dir: directory.path().to_owned(), ..crate::Config::default() };
         let mut disk = FsDisk::open(&config.data_dir, config.fsync).unwrap();
-        let own = crate::startup::member_config(&config, &mut disk, ([127, 0, 0, 1], 1).into()).unwrap();
+        let own = tenure_replica::Config::alone(tenure_machine::MemberId(1), &config.name, 1, [1; 32]);
         let member = Member::open(disk.clone(), own, now()).unwrap();
         let (handle, _) = Handle::without_driver(8);
         let (jobs, job_queue) = std::sync::mpsc::channel();

@@ -32,6 +32,7 @@ use crate::limits::offload::offload;
 use crate::lock;
 use crate::metrics::{DurationHistogram, ScheduleMetrics};
 use crate::peers::PeerEvent;
+use tenure_machine::QueryContext;
 
 /// Why a request got no reply from the state machine.
 #[derive(Clone, Debug, PartialEq)]
@@ -46,6 +47,27 @@ pub(crate) enum RequestError {
     Stopping,
     /// The caller lacks permission to read the requested data.
     Denied(Box<tenure_machine::RuleError>),
+}
+
+impl std::fmt::Display for RequestError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Overloaded | Self::Refused(AdmissionError::Overloaded) => {
+                f.write_str("this member has too many waiting requests: try again later")
+            }
+            Self::Stopping | Self::Refused(AdmissionError::Stopping) => f.write_str("this member is stopping"),
+            Self::Unknown => f.write_str("the response was lost: the call may or may not have taken effect"),
+            Self::Refused(AdmissionError::NoQuorum) => f.write_str("this member knows no leader with a majority"),
+            Self::Refused(AdmissionError::Memory(overload)) => {
+                write!(f, "the state is full ({overload}, --memory-hard-limit); deleting and releasing still work")
+            }
+            Self::Refused(AdmissionError::DiskFull) => {
+                f.write_str("the disk of this member is full; deleting and releasing still work")
+            }
+            Self::Refused(error) => error.fmt(f),
+            Self::Denied(error) => f.write_str(&error.reason),
+        }
+    }
 }
 
 /// A request from a protocol to the driver.
@@ -533,6 +555,18 @@ impl Handle {
     pub(crate) fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Acquire)
     }
+}
+
+/// Calls `read` with a query context: this member's state and the current times.
+pub(crate) fn with_query_context<T>(
+    view: &View<'_>,
+    namespace: NamespaceId,
+    read: impl FnOnce(&QueryContext<'_>) -> T,
+) -> T {
+    let remaining_ms = |session| view.member.remaining_ms(session, view.now).unwrap_or(0);
+    let (machine, wall, asker) = (view.machine, view.member.wall(), view.asker);
+    let idle_ms = view.member.idle_ms(view.now);
+    read(&QueryContext { machine, namespace, wall, idle_ms, remaining_ms: &remaining_ms, principal: asker })
 }
 
 #[cfg(test)]

@@ -11,11 +11,12 @@ use tenure_machine::{AccessMode, BEGIN_OUTCOMES, FENCED_KINDS, JOB_STATES, Membe
 use crate::Context;
 use crate::call::RequestMetadata;
 use crate::core::handle::MemberStats;
+use crate::doors::etcd::errors::etcd_failure;
 use crate::doors::etcd::maintenance::is_out_of_space;
+use crate::doors::native::errors::native_auth_error;
 use crate::doors::native::refusal;
 use crate::doors::pages::{CheckFuture, Health, MetricsFuture};
-use crate::doors::refusals::{etcd_failure, native_auth_error};
-use crate::metrics::{Exposition, HistogramSnapshot, ZooKeeperMetrics};
+use crate::metrics::{Exposition, HistogramSnapshot};
 use crate::peers::{LaneStats, PeerStats};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,7 +39,18 @@ async fn behaviour(context: &Context) -> Result<(), String> {
     }
 }
 
-impl Health for Context {
+/// Serves the health checks and the metrics of the member that the context belongs to.
+pub(crate) struct MemberHealth(pub(crate) Context);
+
+impl std::ops::Deref for MemberHealth {
+    type Target = Context;
+
+    fn deref(&self) -> &Context {
+        &self.0
+    }
+}
+
+impl Health for MemberHealth {
     fn cluster(&self) -> u64 {
         self.identity.cluster()
     }
@@ -101,7 +113,7 @@ impl Health for Context {
         if let Some(peers) = self.peers.get() {
             connections(out, &peers.stats());
         }
-        zookeeper(out, &self.settings.zookeeper, &stats);
+        self.write_api_metrics(out, &stats);
         let handle = &self.handle;
         for (member, times) in handle.peer_rtt.histograms() {
             let help = "Round-Trip-Time histogram between peers.";
@@ -109,14 +121,6 @@ impl Health for Context {
             out.histogram("etcd_network_peer_round_trip_time_seconds", help, &[("To", &to)], &times);
         }
         let load = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed) as f64;
-        let watch = &self.settings.watches;
-        let help = "Total number of watch streams.";
-        out.gauge("etcd_debugging_mvcc_watch_stream_total", help, &[], load(&watch.streams));
-        out.gauge("etcd_debugging_mvcc_watcher_total", "Total number of watchers.", &[], load(&watch.watchers));
-        let help = "Total number of unsynced slow watchers.";
-        out.gauge("etcd_debugging_mvcc_slow_watcher_total", help, &[], load(&watch.slow_watchers));
-        let help = "Total number of events sent by this member.";
-        out.counter("etcd_debugging_mvcc_events_total", help, &[], load(&watch.events));
         let help = "Open streams and long polls that watch or observe, including those of etcd clients.";
         out.gauge("tenure_watch_streams", help, &[], self.watch_streams() as f64);
         if let Some(audit) = &self.settings.audit {
@@ -158,22 +162,6 @@ fn namespaces(out: &mut Exposition, stats: &MemberStats, is_visible: impl Fn(&st
             out.gauge(name, help, &[("namespace", &it.0)], value_of(it) as f64);
         }
     }
-}
-
-/// Adds the metrics of the ZooKeeper listener, if it is enabled.
-fn zookeeper(out: &mut Exposition, metrics: &ZooKeeperMetrics, stats: &MemberStats) {
-    if metrics.address.get().is_none() {
-        return;
-    }
-    let help = "ZooKeeper clients with a session on this member.";
-    out.gauge("tenure_zookeeper_connections", help, &[], metrics.connections.get() as f64);
-    let help = "Connections that were refused because their address has too many.";
-    out.counter("tenure_zookeeper_connections_refused_total", help, &[], metrics.refused_connections.get() as f64);
-    out.gauge("tenure_zookeeper_nodes", "Znodes in the tree.", &[], stats.znodes as f64);
-    out.gauge("tenure_zookeeper_watches", "Znode watches on this member.", &[], stats.znode_watches as f64);
-    out.counter("tenure_zookeeper_requests_total", "Requests, including pings.", &[], metrics.received.get() as f64);
-    let help = "Total time from requests to their responses.";
-    out.counter("tenure_zookeeper_request_seconds_total", help, &[], metrics.latency.get() as f64 / 1e6);
 }
 
 fn consensus(out: &mut Exposition, stats: &MemberStats) {

@@ -9,7 +9,6 @@ pub mod json;
 pub(crate) mod native;
 pub(crate) mod openapi;
 pub mod pages;
-pub(crate) mod refusals;
 #[cfg(test)]
 mod toy;
 pub mod transcode;

@@ -33,8 +33,8 @@ use crate::doors::http::body::{Body, full, percent_decode, read_whole};
 use crate::doors::json::{self, MessageLayout};
 use crate::front::ClientInfo;
 use crate::limits::memory_budget::{self, ConnectionBudget, MemoryPermit};
+use crate::limits::offload::{self, LARGE_REQUEST_BYTES};
 use crate::limits::offload::{LARGE_BYTES, try_offload};
-use crate::limits::reading::{self, LARGE};
 
 pub(crate) mod batch;
 mod chunked;
@@ -346,7 +346,7 @@ async fn run(
         return Ok(request_timeout(app, rule.encoding));
     };
     let read = || request_message(rule, &variables, head.uri.query(), &call.metadata, &body);
-    let message = if body.len() > LARGE { reading::run_blocking_exclusive(read).await? } else { read()? };
+    let message = if body.len() > LARGE_REQUEST_BYTES { offload::run_blocking_exclusive(read).await? } else { read()? };
     drop(body);
     check_size(message.len(), max)?;
     // From here on, only the encoded message is in memory, not the JSON text.
@@ -381,9 +381,9 @@ async fn run_batch(app: &Arc<ServerState>, request: Request<Body>, peer: ClientI
     };
     reserve_for_request(&mut permit, &call.budget, text.len())?;
     let parse = || batch::parse(&text);
-    let calls = if text.len() > LARGE { reading::run_blocking_exclusive(parse).await? } else { parse()? };
+    let calls = if text.len() > LARGE_REQUEST_BYTES { offload::run_blocking_exclusive(parse).await? } else { parse()? };
     let calls = calls.into_iter().map(|one| run_in_batch(app, one, call.clone())).collect();
-    let responding = reading::run(Box::pin(batch::run_all(calls, &call.budget, app.health.cluster())), text.len());
+    let responding = offload::run_call(Box::pin(batch::run_all(calls, &call.budget, app.health.cluster())), text.len());
     Ok(json_response(match permit {
         Some(permit) => memory_budget::with_call_permit(permit, responding).await,
         None => responding.await,
@@ -581,7 +581,7 @@ async fn unary(
     let metrics = app.calls.get(rule.grpc_path.as_str()).map(|metrics| (metrics, metrics.start()));
     let conditional = call.metadata.contains_key(header::IF_NONE_MATCH).then(|| call.metadata.clone());
     let bytes = message.len();
-    let result = with_deadline(call.deadline, reading::run(method(call, message), bytes)).await;
+    let result = with_deadline(call.deadline, offload::run_call(method(call, message), bytes)).await;
     if let Some((metrics, started_at)) = metrics {
         metrics.end(started_at, result.as_ref().map_or_else(|status| status.code, |_| Code::Ok));
     }

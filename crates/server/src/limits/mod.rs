@@ -5,7 +5,6 @@ pub(crate) mod memory_budget;
 pub(crate) mod offload;
 pub(crate) mod probe_targets;
 pub(crate) mod rates;
-pub(crate) mod reading;
 pub(crate) mod recv_backlog;
 pub(crate) mod send_backlog;
 pub(crate) mod shared;

@@ -16,6 +16,7 @@ use tenure_machine::{Health, OpReply, Rejection, RuleErrorCode, Txn};
 use tenure_replica::{AdmissionError, is_loopback};
 use tokio::time::Instant;
 
+use crate::context::{ApiMetrics, ApiStatus};
 use crate::core::handle::{RequestError, View};
 use crate::core::quorum_loss::ServiceState;
 use crate::doors::http::body::{Body, plain};
@@ -35,6 +36,25 @@ const ELECTION_TIMEOUTS_MAX: u32 = 5;
 /// The minimum number of response digests that are cached. See `blocking.rs`.
 const DIGEST_CACHE_SIZE: usize = 1 << 16;
 
+/// Where this member serves Consul clients and DNS. An address is `None` if its port is off.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ConsulAddresses {
+    pub(crate) http: Option<SocketAddr>,
+    pub(crate) dns: Option<SocketAddr>,
+}
+
+impl ConsulAddresses {
+    pub(crate) fn is_used(self) -> bool {
+        self.http.or(self.dns).is_some()
+    }
+}
+
+impl ApiMetrics for ConsulAddresses {
+    fn report(&self, status: &mut ApiStatus) {
+        (status.consul_address, status.dns_address) = (self.http, self.dns);
+    }
+}
+
 /// Serves the Consul API.
 pub(crate) struct ConsulApi {
     /// The base context, before a caller is authenticated.
@@ -42,9 +62,9 @@ pub(crate) struct ConsulApi {
     pub(super) datacenter: Arc<str>,
     pub(super) max_wait: Duration,
     pub(super) request_timeout: Duration,
-    /// The node of this member, and the port of its instance of the service `consul`.
+    /// The catalog node of this member.
     pub(super) node: NodeSpec,
-    port: u16,
+    addresses: ConsulAddresses,
     /// Whether this member has registered its node since it started. Until then its state may be
     /// very stale.
     is_attached: AtomicBool,
@@ -54,9 +74,11 @@ pub(crate) struct ConsulApi {
 }
 
 impl ConsulApi {
-    pub(crate) fn new(context: Context, config: &Config, address: Option<SocketAddr>) -> Self {
+    pub(crate) fn new(context: Context, config: &Config, addresses: ConsulAddresses) -> Self {
+        context.register_metrics(Arc::new(addresses));
         let settings = &context.settings;
-        let listens = address.filter(|address| !address.ip().is_unspecified()).map(|address| address.to_string());
+        let listens =
+            addresses.http.filter(|address| !address.ip().is_unspecified()).map(|address| address.to_string());
         let urls =
             || listens.iter().chain(&settings.client_urls).chain(&settings.peer_urls).map(|url| strip_scheme(url));
         let reached_at = urls().find(|url| !is_loopback(url)).or(urls().next()).unwrap_or_default();
@@ -68,7 +90,7 @@ impl ConsulApi {
             max_wait: config.consul_max_wait,
             request_timeout: config.http.request_timeout,
             node: agent_node(&config.name, &id, host, json!(config.consul_node_meta)),
-            port: address.map_or(0, |address| address.port()),
+            addresses,
             is_attached: AtomicBool::new(false),
             digests: Mutex::default(),
             context,
@@ -87,7 +109,8 @@ impl ConsulApi {
 
     async fn attach_self(&self) -> Result<(), ConsulError> {
         let agent = Agent { session: new_uuid()?, is_member: true, remove_after_ms: LEAVE_AFTER_MS };
-        attach(&self.context.clone().into_member(), self.node.clone(), agent, self.port).await?;
+        let port = self.addresses.http.map_or(0, |address| address.port());
+        attach(&self.context.clone().into_member(), self.node.clone(), agent, port).await?;
         self.is_attached.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -95,7 +118,7 @@ impl ConsulApi {
     /// Returns once this member has registered its node, which proves that it has caught up with
     /// the log.
     pub(super) async fn ensure_attached(&self) -> Result<(), ConsulError> {
-        let has_node = self.context.settings.consul.is_used();
+        let has_node = self.addresses.is_used();
         if self.is_attached.load(Ordering::Relaxed) || !has_node { Ok(()) } else { Box::pin(self.attach_self()).await }
     }
 

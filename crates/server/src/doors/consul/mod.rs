@@ -32,18 +32,25 @@ use futures_util::future::BoxFuture;
 use http::header::{ALLOW, AUTHORIZATION, HeaderMap, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
 
-pub(crate) use self::api::ConsulApi;
 use self::api::ConsulError;
 pub use self::api::{CONSUL_VERSION, NO_LEADER};
+pub(crate) use self::api::{ConsulAddresses, ConsulApi};
 use self::call::{Call, HandlerResult, Params};
 use crate::access::AuthError;
 use crate::call::Encoding;
 use crate::doors::http::body::{Body, percent_decode, plain, read_whole};
+use crate::doors::http::{HttpApi, HttpServer};
 use crate::front::ClientInfo;
+use crate::front::ListenerTls;
+use std::time::Duration;
 
 /// Marks a request on any port as a Consul API request. The value is the node name of the
 /// forwarding agent, or empty if the member itself acts as the agent.
 pub const AGENT_HEADER: &str = "x-tenure-agent";
+
+/// The idle timeout on Consul's port. Its clients are idle between session renewals, and do not
+/// retry a write on a closed connection. The Go client closes its idle connections after 90 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 type Handler = for<'a> fn(&'a Call) -> BoxFuture<'a, HandlerResult>;
 
@@ -146,7 +153,23 @@ fn endpoint<'a>(method: &Method, path: &'a str) -> Result<(&'static Endpoint, &'
     })
 }
 
-pub(crate) async fn serve(api: &Arc<ConsulApi>, request: Request<Body>, peer: ClientInfo) -> Response<Body> {
+/// The server for Consul's own port. The API must be mounted on `shared`.
+pub(crate) fn dedicated_server(shared: &HttpServer, tls: Option<Arc<ListenerTls>>) -> HttpServer {
+    // Clients find a member as `consul.service.consul`.
+    shared.dedicated(tls, ".consul", IDLE_TIMEOUT)
+}
+
+impl HttpApi for ConsulApi {
+    fn claims(&self, headers: &HeaderMap) -> bool {
+        headers.contains_key(AGENT_HEADER)
+    }
+
+    fn serve(self: Arc<Self>, request: Request<Body>, peer: ClientInfo) -> BoxFuture<'static, Response<Body>> {
+        async move { serve(&self, request, peer).await }.boxed()
+    }
+}
+
+async fn serve(api: &Arc<ConsulApi>, request: Request<Body>, peer: ClientInfo) -> Response<Body> {
     let (endpoint, name) = match endpoint(request.method(), request.uri().path()) {
         Ok((endpoint, name)) => (endpoint, String::from_utf8(percent_decode(name))),
         Err(response) => return *response,

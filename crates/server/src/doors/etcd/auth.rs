@@ -13,14 +13,15 @@ use tenure_machine::{
 use tenure_wire::etcd::authpb;
 use tenure_wire::etcd::etcdserverpb as pb;
 
+use super::encode;
+use super::errors::{self, EtcdError, etcd_auth_error, etcd_rejection};
 use super::{failed, unary};
 use crate::Context;
 use crate::access::AuthError;
 use crate::call::{Code, Router, Status};
 use crate::core::handle::View;
-use crate::doors::native::calls::with_query_context;
-use crate::doors::native::sessions::random_id;
-use crate::doors::refusals::{self, EtcdError, etcd_auth_error, etcd_rejection};
+use crate::core::handle::with_query_context;
+use crate::random_id;
 
 pub(crate) fn mount(router: &mut Router, context: &Context) {
     unary(router, context, "/etcdserverpb.Auth/AuthStatus", auth_status);
@@ -55,7 +56,7 @@ async fn change(
 ) -> Result<Header, Status> {
     let reply = context.write(Txn::of(call.into())).await.map_err(failed)?;
     match reply.result {
-        Ok(_) => Ok(Some(context.identity.header(reply.revision))),
+        Ok(_) => Ok(Some(encode::header(&context.identity, reply.revision))),
         Err(rejection) => {
             let known = if let Rejection::Refused(refusal) = &rejection { etcd_error(refusal) } else { None };
             Err(known.map_or_else(|| etcd_rejection(&rejection), Status::from))
@@ -67,11 +68,11 @@ async fn change(
 fn not_found_error(refusal: &RuleError) -> Option<EtcdError> {
     let is_role = refusal.reason.contains("role");
     match refusal.code {
-        RuleErrorCode::NotFound if is_role => Some(refusals::ROLE_NOT_FOUND),
-        RuleErrorCode::NotFound => Some(refusals::USER_NOT_FOUND),
+        RuleErrorCode::NotFound if is_role => Some(errors::ROLE_NOT_FOUND),
+        RuleErrorCode::NotFound => Some(errors::USER_NOT_FOUND),
         // The change would remove a user or role that `root` needs while access control is on.
         RuleErrorCode::Conflict if refusal.facts.iter().any(|(_, value)| **value == *ROOT) => {
-            Some(refusals::INVALID_AUTH_MGMT)
+            Some(errors::INVALID_AUTH_MGMT)
         }
         _ => None,
     }
@@ -100,13 +101,13 @@ async fn auth_status(context: Context, _: pb::AuthStatusRequest) -> Result<pb::A
         (view.machine.access_mode() == AccessMode::On, view.machine.access_revision(), view.machine.revision())
     };
     let (enabled, auth_revision, revision) = context.query(false, read).await.map_err(failed)?;
-    Ok(pb::AuthStatusResponse { header: Some(context.identity.header(revision)), enabled, auth_revision })
+    Ok(pb::AuthStatusResponse { header: Some(encode::header(&context.identity, revision)), enabled, auth_revision })
 }
 
 async fn auth_enable(context: Context, _: pb::AuthEnableRequest) -> Result<pb::AuthEnableResponse, Status> {
     let etcd_error = |refusal: &RuleError| match refusal.facts.first() {
-        Some((_, value)) if **value == *"user" => Some(refusals::ROOT_USER_NOT_EXIST),
-        Some((_, value)) if **value == *"role" => Some(refusals::ROOT_ROLE_NOT_EXIST),
+        Some((_, value)) if **value == *"user" => Some(errors::ROOT_USER_NOT_EXIST),
+        Some((_, value)) if **value == *"role" => Some(errors::ROOT_ROLE_NOT_EXIST),
         _ => None,
     };
     Ok(pb::AuthEnableResponse { header: change(&context, v1::AccessEnableRequest::default(), etcd_error).await? })
@@ -122,7 +123,7 @@ async fn authenticate(context: Context, request: pb::AuthenticateRequest) -> Res
         (view.machine.access_mode(), view.machine.user(&name).is_some_and(|user| user.no_password))
     };
     match context.query(false, read).await.map_err(failed)? {
-        (AccessMode::Off, _) => return Err(refusals::AUTH_NOT_ENABLED.into()),
+        (AccessMode::Off, _) => return Err(errors::AUTH_NOT_ENABLED.into()),
         // etcd returns this error without a gRPC code, so clients see Unknown.
         (_, true) => {
             let reason = "auth: authentication failed, password was given for no password user";
@@ -134,7 +135,7 @@ async fn authenticate(context: Context, request: pb::AuthenticateRequest) -> Res
     let ttl = context.settings.logins.tokens.ttl(None);
     let token = context.issue_token(&request.name, since, None, ttl).await.map_err(etcd_auth_error)?;
     let revision = context.query(true, |view| view.machine.revision()).await.map_err(failed)?;
-    Ok(pb::AuthenticateResponse { header: Some(context.identity.header(revision)), token })
+    Ok(pb::AuthenticateResponse { header: Some(encode::header(&context.identity, revision)), token })
 }
 
 async fn hash(context: &Context, password: String) -> Result<String, Status> {
@@ -149,13 +150,12 @@ async fn hash(context: &Context, password: String) -> Result<String, Status> {
 
 async fn user_add(context: Context, request: pb::AuthUserAddRequest) -> Result<pb::AuthUserAddResponse, Status> {
     if request.name.is_empty() {
-        return Err(refusals::USER_EMPTY.into());
+        return Err(errors::USER_EMPTY.into());
     }
     let no_password = request.options.is_some_and(|options| options.no_password);
     let password_hash = if no_password { String::new() } else { hash(&context, request.password).await? };
     let add = v1::UserAddRequest { name: request.name, password_hash, no_password, ..Default::default() };
-    let exists =
-        |refusal: &RuleError| (refusal.code == RuleErrorCode::Conflict).then_some(refusals::USER_ALREADY_EXIST);
+    let exists = |refusal: &RuleError| (refusal.code == RuleErrorCode::Conflict).then_some(errors::USER_ALREADY_EXIST);
     let header = change(&context, add, exists).await?;
     Ok(pb::AuthUserAddResponse { header })
 }
@@ -166,7 +166,7 @@ async fn user_get(context: Context, request: pb::AuthUserGetRequest) -> Result<p
         return Err(wrong_reply_kind());
     };
     let roles = found.user.unwrap_or_default().roles;
-    Ok(pb::AuthUserGetResponse { header: Some(context.identity.header(revision)), roles })
+    Ok(pb::AuthUserGetResponse { header: Some(encode::header(&context.identity, revision)), roles })
 }
 
 /// Lists all user or role names at once, because etcd's API has no pagination.
@@ -174,8 +174,8 @@ async fn names(context: &Context, of: fn(&View<'_>) -> Vec<String>) -> Result<(H
     let read =
         move |view: &View<'_>| view.machine.require_root(view.asker).map(|()| (of(view), view.machine.revision()));
     let found = context.query(false, read).await.map_err(failed)?;
-    let (names, revision) = found.map_err(|refusal| refusals::etcd_denied(&refusal))?;
-    Ok((Some(context.identity.header(revision)), names))
+    let (names, revision) = found.map_err(|refusal| errors::etcd_denied(&refusal))?;
+    Ok((Some(encode::header(&context.identity, revision)), names))
 }
 
 async fn user_list(context: Context, _: pb::AuthUserListRequest) -> Result<pb::AuthUserListResponse, Status> {
@@ -226,7 +226,7 @@ async fn user_revoke_role(
     let is_of_root = request.name == ROOT && request.role == ROOT;
     let revoke = v1::UserRevokeRequest { name: request.name, role: request.role, ..Default::default() };
     let etcd_error = move |refusal: &RuleError| match refusal.code {
-        RuleErrorCode::Conflict if !is_of_root => Some(refusals::ROLE_NOT_GRANTED),
+        RuleErrorCode::Conflict if !is_of_root => Some(errors::ROLE_NOT_GRANTED),
         _ => not_found_error(refusal),
     };
     Ok(pb::AuthUserRevokeRoleResponse { header: change(&context, revoke, etcd_error).await? })
@@ -234,11 +234,10 @@ async fn user_revoke_role(
 
 async fn role_add(context: Context, request: pb::AuthRoleAddRequest) -> Result<pb::AuthRoleAddResponse, Status> {
     if request.name.is_empty() {
-        return Err(refusals::ROLE_EMPTY.into());
+        return Err(errors::ROLE_EMPTY.into());
     }
     let add = v1::RoleAddRequest { name: request.name, ..Default::default() };
-    let exists =
-        |refusal: &RuleError| (refusal.code == RuleErrorCode::Conflict).then_some(refusals::ROLE_ALREADY_EXIST);
+    let exists = |refusal: &RuleError| (refusal.code == RuleErrorCode::Conflict).then_some(errors::ROLE_ALREADY_EXIST);
     Ok(pb::AuthRoleAddResponse { header: change(&context, add, exists).await? })
 }
 
@@ -259,7 +258,7 @@ async fn role_get(context: Context, request: pb::AuthRoleGetRequest) -> Result<p
         let of_keys = rights.iter().filter(|it| it.kind == Kind::Keys && it.namespace == NamespaceId::DEFAULT);
         of_keys.filter_map(permission).collect()
     };
-    Ok(pb::AuthRoleGetResponse { header: Some(context.identity.header(revision)), perm })
+    Ok(pb::AuthRoleGetResponse { header: Some(encode::header(&context.identity, revision)), perm })
 }
 
 fn permission(right: &tenure_machine::Permission) -> Option<authpb::Permission> {
@@ -294,10 +293,10 @@ async fn role_grant_permission(
     request: pb::AuthRoleGrantPermissionRequest,
 ) -> Result<pb::AuthRoleGrantPermissionResponse, Status> {
     use authpb::permission::Type;
-    let Some(perm) = request.perm else { return Err(refusals::PERMISSION_NOT_GIVEN.into()) };
+    let Some(perm) = request.perm else { return Err(errors::PERMISSION_NOT_GIVEN.into()) };
     let is_range = perm.range_end.is_empty() || perm.range_end[..] == [0] || perm.key < perm.range_end;
     if perm.key.is_empty() || !is_range {
-        return Err(refusals::INVALID_AUTH_MGMT.into());
+        return Err(errors::INVALID_AUTH_MGMT.into());
     }
     let kind = Type::try_from(perm.perm_type).unwrap_or(Type::Read);
     let permission = v1::Permission {
@@ -326,6 +325,6 @@ async fn role_revoke_permission(
         ..Default::default()
     };
     let revoke = v1::RoleRevokeRequest { name: request.role, permission: Some(permission), ..Default::default() };
-    let header = change(&context, revoke, or_conflict(refusals::PERMISSION_NOT_GRANTED)).await?;
+    let header = change(&context, revoke, or_conflict(errors::PERMISSION_NOT_GRANTED)).await?;
     Ok(pb::AuthRoleRevokePermissionResponse { header })
 }

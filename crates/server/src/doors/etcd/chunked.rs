@@ -21,6 +21,7 @@ use crate::core::identity::Identity;
 use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse};
 use crate::limits::offload::{drop_in_background, offload};
 use crate::limits::send_backlog::ResponsePermit;
+use crate::protobuf;
 
 /// The size above which a response is chunked. Smaller responses are encoded at once.
 pub(crate) const CHUNKED_BYTES_MIN: usize = 64 << 10;
@@ -126,7 +127,7 @@ impl ChunkedList {
     ) -> Result<Self, BudgetExceeded> {
         let mut rest = BytesMut::with_capacity(64);
         encode::put_header(&mut rest, identity, revision.0);
-        encode::put_number(&mut rest, 2, deleted);
+        protobuf::put_number(&mut rest, 2, deleted);
         let held = Reservation::Memory(budget.reserve(MemoryUse::Response, list_bytes(&prev))?);
         Self::new(identity, rest.freeze(), (PREV_KVS, KeyFields::All), prev, identity.dropped(), held)
     }

@@ -10,14 +10,15 @@ use tenure_machine::{MemberId, MemberRecord, MemberRole, Op, Rejection};
 use tenure_replica::{PeerStatus, Status as MemberStatus};
 use tenure_wire::etcd::etcdserverpb as pb;
 
+use super::encode;
+use super::errors::{self, EtcdError, etcd_rejection};
 use super::maintenance::UNHEALTHY;
 use super::{failed, unary};
 use crate::Context;
 use crate::call::{Code, Router, Status};
 use crate::core::handle::RequestError;
-use crate::doors::native::members::{CHANGE_TIMEOUT, change, host_port, is_removed, is_voter, wait_until};
-use crate::doors::native::sessions::random_id;
-use crate::doors::refusals::{self, EtcdError, etcd_rejection};
+use crate::membership::{CHANGE_TIMEOUT, change, host_port, is_removed, is_voter, wait_until};
+use crate::random_id;
 
 const PEER_URL_EXISTS: EtcdError = EtcdError(Code::FailedPrecondition, "etcdserver: Peer URLs already exists");
 const LEARNER_NOT_READY: EtcdError =
@@ -37,7 +38,7 @@ pub(crate) fn mount(router: &mut Router, context: &Context) {
 
 /// The header of this service has no revision.
 fn header(context: &Context) -> Option<pb::ResponseHeader> {
-    Some(context.identity.header(tenure_machine::Revision(0)))
+    Some(encode::header(&context.identity, tenure_machine::Revision(0)))
 }
 
 /// Converts a member to etcd's message. As in etcd, the name is empty until the member has started,
@@ -102,14 +103,14 @@ fn peer_of(urls: &[String]) -> Result<Box<str>, Status> {
         Some([_, _, ..]) => {
             Err(Status::new(Code::InvalidArgument, "tenure: a member can only have one peer URL: choose one of them"))
         }
-        _ => Err(refusals::MEMBER_BAD_URLS.into()),
+        _ => Err(errors::MEMBER_BAD_URLS.into()),
     }
 }
 
 /// The record of a live member.
 async fn live_member(context: &Context, id: u64) -> Result<MemberRecord, Status> {
     let found = context.query(true, move |view| view.machine.member(MemberId(id)).cloned()).await.map_err(failed)?;
-    found.filter(MemberRecord::is_live).ok_or_else(|| refusals::MEMBER_NOT_FOUND.into())
+    found.filter(MemberRecord::is_live).ok_or_else(|| errors::MEMBER_NOT_FOUND.into())
 }
 
 fn rejected(rejection: &Rejection) -> Status {
@@ -234,7 +235,7 @@ async fn member_promote(
     let id = record.id;
     let votes = move |status: &MemberStatus| is_voter(status, id);
     if context.query(true, move |view| votes(&view.member.status())).await.map_err(failed)? {
-        return Err(refusals::MEMBER_NOT_LEARNER.into());
+        return Err(errors::MEMBER_NOT_LEARNER.into());
     }
     // As in etcd, a member that has never started cannot be promoted.
     if !record.has_registered() {
@@ -247,7 +248,7 @@ async fn member_promote(
         Ok(true) => Ok(pb::MemberPromoteResponse { header: header(&context), members: members(&context).await? }),
         // The promotion continues in the background. The client sees the result when it retries.
         Ok(false) => Err(LEARNER_NOT_READY.into()),
-        Err(RequestError::Stopping) => Err(refusals::STOPPED.into()),
+        Err(RequestError::Stopping) => Err(errors::STOPPED.into()),
         Err(failure) => Err(failed(failure)),
     }
 }

@@ -9,59 +9,16 @@ use tenure_wire::etcd::etcdserverpb as pb;
 use tenure_wire::etcd::etcdserverpb::request_op::Request;
 
 use crate::core::identity::Identity;
+use crate::protobuf::{bytes_len, number_len, put_bytes, put_message_head, put_number, records_capacity, varint_len};
 
-impl Identity {
-    /// The header as a message, for less frequent calls.
-    pub(crate) fn header(&self, revision: Revision) -> pb::ResponseHeader {
-        pb::ResponseHeader {
-            cluster_id: self.cluster(),
-            member_id: self.member(),
-            revision: revision.0 as i64,
-            raft_term: self.term(),
-        }
+/// The header as a message, for less frequent calls.
+pub(crate) fn header(identity: &Identity, revision: Revision) -> pb::ResponseHeader {
+    pb::ResponseHeader {
+        cluster_id: identity.cluster(),
+        member_id: identity.member(),
+        revision: revision.0 as i64,
+        raft_term: identity.term(),
     }
-}
-
-pub(crate) const fn varint_len(n: u64) -> usize {
-    ((63 - (n | 1).leading_zeros()) / 7 + 1) as usize
-}
-
-pub(crate) fn put_varint(out: &mut BytesMut, mut n: u64) {
-    while n >= 0x80 {
-        out.put_u8(n as u8 | 0x80);
-        n >>= 7;
-    }
-    out.put_u8(n as u8);
-}
-
-/// Writes a numeric field. The field number must be below 16. As in proto3, zero is omitted.
-pub(crate) fn put_number(out: &mut BytesMut, field: u8, n: u64) {
-    if n != 0 {
-        out.put_u8(field << 3);
-        put_varint(out, n);
-    }
-}
-
-const fn number_len(n: u64) -> usize {
-    if n == 0 { 0 } else { 1 + varint_len(n) }
-}
-
-/// Writes a bytes or message field. The field number must be below 16. An empty value is omitted.
-pub(crate) fn put_bytes(out: &mut BytesMut, field: u8, bytes: &[u8]) {
-    if !bytes.is_empty() {
-        put_message_head(out, field, bytes.len());
-        out.put_slice(bytes);
-    }
-}
-
-const fn bytes_len(len: usize) -> usize {
-    if len == 0 { 0 } else { 1 + varint_len(len as u64) + len }
-}
-
-/// Writes the tag and the length of an embedded message or of bytes.
-pub(crate) fn put_message_head(out: &mut BytesMut, field: u8, len: usize) {
-    out.put_u8(field << 3 | 2);
-    put_varint(out, len as u64);
 }
 
 /// Writes the whole header, field 1 of every response.
@@ -184,11 +141,6 @@ pub(crate) fn range_capacity(reply: &RangeReply) -> usize {
     64 + records_capacity(&reply.records)
 }
 
-pub(crate) fn records_capacity(records: &[Record]) -> usize {
-    // A record has about the same size in memory.
-    records.iter().map(|record| record.as_bytes().len() + 16).sum()
-}
-
 /// Encodes a `RangeResponse`. `capacity` is the result of [`range_capacity`].
 pub(crate) fn range(
     identity: &Identity,
@@ -224,18 +176,6 @@ fn delete_body(out: &mut BytesMut, deleted: u64, prev: &[Record]) {
     for record in prev {
         put_key_value(out, 3, record, KeyFields::All);
     }
-}
-
-/// The approximate size of the records in a response.
-pub(crate) fn txn_capacity(reply: &TxnReply) -> usize {
-    let of_one = |result: &OpReply| match result {
-        OpReply::Range(range) => records_capacity(&range.records),
-        OpReply::Delete { prev, .. } => records_capacity(prev),
-        OpReply::Put { prev } => records_capacity(prev.as_slice()),
-        OpReply::Txn(inner) => txn_capacity(inner),
-        _ => 0,
-    };
-    reply.results.iter().map(of_one).sum()
 }
 
 pub(super) fn txn(identity: &Identity, revision: Revision, reply: &TxnReply, request: &pb::TxnRequest) -> Bytes {
@@ -356,15 +296,6 @@ mod tests {
     }
 
     #[test]
-    fn varints() {
-        for n in [0, 1, 127, 128, 16_383, 16_384, u64::from(u32::MAX), u64::MAX] {
-            let mut out = BytesMut::new();
-            put_varint(&mut out, n);
-            assert_eq!(out.len(), varint_len(n), "{n}");
-        }
-    }
-
-    #[test]
     fn range_decodes() {
         let reply = RangeReply {
             records: vec![record(b"a", b"", 5), record(b"b", &[1; 300], 600)],
@@ -373,7 +304,7 @@ mod tests {
             keys_only: false,
         };
         let decoded = pb::RangeResponse::decode(range(&identity(), Revision(700), &reply, KeyFields::All, 64)).unwrap();
-        assert_eq!(decoded.header.unwrap(), identity().header(Revision(700)));
+        assert_eq!(decoded.header.unwrap(), header(&identity(), Revision(700)));
         assert_eq!((decoded.count, decoded.more, decoded.kvs.len()), (900, true, 2));
         assert_eq!(decoded.kvs[1].value.len(), 300);
         assert_eq!((decoded.kvs[0].lease, decoded.kvs[0].version, decoded.kvs[0].mod_revision), (9, 3, 5));

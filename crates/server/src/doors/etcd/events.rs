@@ -9,11 +9,13 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 use tenure_machine::{Change, Record, Revision};
 
-use super::encode::{self, KeyFields, KeyValueRef, varint_len};
+use super::encode::{self, KeyFields, KeyValueRef};
 use crate::call::attach_permit;
 use crate::core::identity::Identity;
 use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryUse};
 use crate::limits::shared::SharedValues;
+use crate::protobuf;
+use crate::protobuf::varint_len;
 
 /// Tails and values of at least this size are shared, not copied.
 const SHARED_BYTES: usize = 16 << 10;
@@ -70,7 +72,7 @@ impl EventEncoder<'_> {
         let mut parts = TailBuilder { encoder: self, copied: BytesMut::with_capacity(copied), done: Vec::new() };
         encode::put_header(&mut parts.copied, self.identity, revision.0);
         events.iter().try_for_each(|event| event.put(&mut parts))?;
-        encode::put_number(&mut parts.copied, FRAGMENT, u64::from(has_more));
+        protobuf::put_number(&mut parts.copied, FRAGMENT, u64::from(has_more));
         parts.finish_part()?;
         let len = parts.done.iter().map(Bytes::len).sum();
         Ok(ResponseTail { parts: parts.done.into(), len })
@@ -118,8 +120,8 @@ impl<'c> EventRef<'c> {
     }
 
     fn put(&self, parts: &mut TailBuilder<'_>) -> Result<(), BudgetExceeded> {
-        encode::put_message_head(&mut parts.copied, EVENTS, self.len);
-        encode::put_number(&mut parts.copied, 1, u64::from(self.is_deletion));
+        protobuf::put_message_head(&mut parts.copied, EVENTS, self.len);
+        protobuf::put_number(&mut parts.copied, 1, u64::from(self.is_deletion));
         self.kv.put_head(&mut parts.copied, 2);
         parts.put_value(self.record, self.kv.value)?;
         if let Some((before, kv)) = &self.before {

@@ -18,11 +18,12 @@ use tenure_machine::{Key, NamespaceId, Record, Rejection, Revision, Space, Span}
 use tenure_wire::etcd::etcdserverpb as pb;
 use tenure_wire::etcd::mvccpb;
 
+use super::encode;
+use super::errors::{self, etcd_rejection};
 use super::failed;
 use crate::Context;
 use crate::call::Status;
 use crate::core::handle::View;
-use crate::doors::refusals::{self, etcd_rejection};
 use crate::lock;
 
 /// How many bytes of changes are read in one driver iteration.
@@ -70,7 +71,7 @@ pub(super) async fn hash_kv(
         let read = |view: &View<'_>| (view.machine.compacted(), view.machine.revision());
         let (compacted, current) = context.query(true, read).await.map_err(failed)?;
         let to_response = |hash: KvHash| pb::HashKvResponse {
-            header: Some(context.identity.header(current)),
+            header: Some(encode::header(&context.identity, current)),
             hash: hash.sum,
             compact_revision: hash.compacted,
             hash_revision: hash.revision,
@@ -80,10 +81,10 @@ pub(super) async fn hash_kv(
             return Ok(to_response(hash));
         }
         if requested > 0 && requested < compacted.0 as i64 {
-            return Err(refusals::COMPACTED.into());
+            return Err(errors::COMPACTED.into());
         }
         if requested > current.0 as i64 {
-            return Err(refusals::FUTURE_REVISION.into());
+            return Err(errors::FUTURE_REVISION.into());
         }
         let revision = if requested == 0 { current.0 as i64 } else { requested };
         match sum(&context, compacted, revision).await? {
@@ -97,7 +98,7 @@ pub(super) async fn hash_kv(
             None => continue,
         }
     }
-    Err(refusals::COMPACTED.into())
+    Err(errors::COMPACTED.into())
 }
 
 fn all_keys() -> Span {
@@ -154,7 +155,7 @@ async fn live_at(context: &Context, revision: u64) -> Result<Option<Vec<Record>>
             return Ok(Some(live));
         }
     }
-    Err(refusals::STOPPED.into())
+    Err(errors::STOPPED.into())
 }
 
 /// Adds a row of etcd's table to the checksum.

@@ -15,15 +15,16 @@ use tenure_wire::etcd::etcdserverpb as pb;
 
 use super::chunked::{self, CHUNKED_BYTES_MIN, ChunkedList, list_bytes};
 use super::encode::{self, KeyFields};
+use super::errors::{self, EtcdError, etcd_rejection};
 use super::{admit, decode, encoded, failed, require_leader};
 use crate::Context;
 use crate::call::{
     Code, FRAME_HEAD, Incoming, Outgoing, RequestMetadata, Router, Status, UnaryResponse, response_not_sent,
 };
 use crate::core::handle::ReadReply;
-use crate::doors::refusals::{self, EtcdError, etcd_rejection};
 use crate::limits::memory_budget::ConnectionBudget;
 use crate::limits::offload::{LARGE_BYTES, drop_in_background, try_offload};
+use crate::protobuf;
 
 /// A chunk of RangeStream is sent when it reaches this size.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -113,7 +114,7 @@ async fn delete_range(context: Context, call: RequestMetadata, message: Bytes) -
     check_size(&context, size)?;
     let reply = write(&context, Txn::of(delete_op(&request))).await?;
     match results(&reply)? {
-        [OpReply::Delete { deleted, prev }] if encode::records_capacity(prev) > CHUNKED_BYTES_MIN => {
+        [OpReply::Delete { deleted, prev }] if protobuf::records_capacity(prev) > CHUNKED_BYTES_MIN => {
             let response = ChunkedList::delete(&context.identity, &call.budget, reply.revision, *deleted, prev.clone());
             let failed = |exceeded| {
                 Status::new(Code::Unknown, format!("the keys are deleted, but cannot be returned: {exceeded}"))
@@ -157,7 +158,7 @@ async fn txn_response(
     reply: TxnReply,
     request: pb::TxnRequest,
 ) -> Result<Bytes, Status> {
-    if encode::txn_capacity(&reply) < LARGE_BYTES {
+    if protobuf::txn_capacity(&reply) < LARGE_BYTES {
         return Ok(encode::txn(&context.identity, revision, &reply, &request));
     }
     let identity = context.identity.clone();
@@ -169,7 +170,7 @@ async fn txn_response(
 async fn compact(context: Context, request: pb::CompactionRequest) -> Result<pb::CompactionResponse, Status> {
     let reply = write(&context, Txn::of(Op::Compact { revision: request.revision })).await?;
     results(&reply)?;
-    Ok(pb::CompactionResponse { header: Some(context.identity.header(reply.revision)) })
+    Ok(pb::CompactionResponse { header: Some(encode::header(&context.identity, reply.revision)) })
 }
 
 async fn write(context: &Context, txn: Txn) -> Result<Reply, Status> {
@@ -201,7 +202,7 @@ async fn range_stream(context: Context, mut incoming: Incoming, outgoing: Outgoi
     if request.count_only {
         let (reply, revision) = read(context.range(range_op(&request), request.serializable).await)?;
         let range_response = pb::RangeResponse {
-            header: Some(context.identity.header(revision)),
+            header: Some(encode::header(&context.identity, revision)),
             count: reply.count as i64,
             ..Default::default()
         };
@@ -231,8 +232,8 @@ async fn range_stream(context: Context, mut incoming: Incoming, outgoing: Outgoi
         }
         if slice.is_last {
             encode::put_header(&mut body, &context.identity, slice.current.0);
-            encode::put_number(&mut body, 3, u64::from(count > sent));
-            encode::put_number(&mut body, 4, count);
+            protobuf::put_number(&mut body, 3, u64::from(count > sent));
+            protobuf::put_number(&mut body, 4, count);
         } else if body.is_empty() {
             // Nothing is buffered: the records were all sent, or are beyond the limit and only
             // counted.
@@ -243,7 +244,7 @@ async fn range_stream(context: Context, mut incoming: Incoming, outgoing: Outgoi
             return Ok(());
         }
     }
-    Err(refusals::STOPPED.into())
+    Err(errors::STOPPED.into())
 }
 
 /// etcd accepts a sort target without an order. It then sorts each chunk separately.
@@ -261,22 +262,18 @@ fn sort_chunk(records: &mut [Record], sort_target: i32) {
 
 /// A `RangeStreamResponse` with this `range_response`, framed.
 fn framed_range(body: &[u8]) -> Bytes {
-    let head = 1 + encode::varint_len(body.len() as u64);
+    let head = 1 + protobuf::varint_len(body.len() as u64);
     let mut out = BytesMut::with_capacity(FRAME_HEAD + head + body.len());
     out.put_u8(0);
     out.put_u32((head + body.len()) as u32);
-    encode::put_message_head(&mut out, 1, body.len());
+    protobuf::put_message_head(&mut out, 1, body.len());
     out.put_slice(body);
     out.freeze()
 }
 
-pub(crate) fn cancelled() -> Status {
-    Status::new(Code::Cancelled, "context canceled")
-}
-
 fn check_size(context: &Context, size: usize) -> Result<(), Status> {
     if size + ENVELOPE_BYTES > context.settings.max_request_bytes {
-        Err(refusals::REQUEST_TOO_LARGE.into())
+        Err(errors::REQUEST_TOO_LARGE.into())
     } else {
         Ok(())
     }
@@ -284,28 +281,28 @@ fn check_size(context: &Context, size: usize) -> Result<(), Status> {
 
 fn check_range(request: &pb::RangeRequest) -> Result<(), EtcdError> {
     if request.key.is_empty() {
-        return Err(refusals::EMPTY_KEY);
+        return Err(errors::EMPTY_KEY);
     }
     let is_known = pb::range_request::SortOrder::try_from(request.sort_order).is_ok()
         && pb::range_request::SortTarget::try_from(request.sort_target).is_ok();
-    if is_known { Ok(()) } else { Err(refusals::INVALID_SORT_OPTION) }
+    if is_known { Ok(()) } else { Err(errors::INVALID_SORT_OPTION) }
 }
 
 fn check_put(request: &pb::PutRequest) -> Result<(), EtcdError> {
     if request.key.is_empty() {
-        return Err(refusals::EMPTY_KEY);
+        return Err(errors::EMPTY_KEY);
     }
     if request.ignore_value && !request.value.is_empty() {
-        return Err(refusals::VALUE_PROVIDED);
+        return Err(errors::VALUE_PROVIDED);
     }
     if request.ignore_lease && request.lease != 0 {
-        return Err(refusals::LEASE_PROVIDED);
+        return Err(errors::LEASE_PROVIDED);
     }
     Ok(())
 }
 
 fn check_delete(request: &pb::DeleteRangeRequest) -> Result<(), EtcdError> {
-    if request.key.is_empty() { Err(refusals::EMPTY_KEY) } else { Ok(()) }
+    if request.key.is_empty() { Err(errors::EMPTY_KEY) } else { Ok(()) }
 }
 
 /// Checks the number of operations, then the compares, then each operation. As in etcd, a nested
@@ -313,10 +310,10 @@ fn check_delete(request: &pb::DeleteRangeRequest) -> Result<(), EtcdError> {
 fn check_txn(request: &pb::TxnRequest, ops_max: usize) -> Result<(), EtcdError> {
     let ops = request.compare.len().max(request.success.len()).max(request.failure.len());
     if ops > ops_max {
-        return Err(refusals::TOO_MANY_OPS);
+        return Err(errors::TOO_MANY_OPS);
     }
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
-        return Err(refusals::EMPTY_KEY);
+        return Err(errors::EMPTY_KEY);
     }
     for op in request.success.iter().chain(&request.failure) {
         check_op(op, ops_max - ops)?;
@@ -331,7 +328,7 @@ fn check_op(op: &pb::RequestOp, ops_max: usize) -> Result<(), EtcdError> {
         Some(Request::RequestPut(request)) => check_put(request),
         Some(Request::RequestDeleteRange(request)) => check_delete(request),
         Some(Request::RequestTxn(request)) => check_txn(request, ops_max),
-        None => Err(refusals::KEY_NOT_FOUND),
+        None => Err(errors::KEY_NOT_FOUND),
     }
 }
 
@@ -482,7 +479,7 @@ mod tests {
     #[test]
     fn nested_transactions_share_the_limit() {
         assert_eq!(check_txn(&nested(2), 3), Ok(()));
-        assert_eq!(check_txn(&nested(3), 3), Err(refusals::TOO_MANY_OPS));
+        assert_eq!(check_txn(&nested(3), 3), Err(errors::TOO_MANY_OPS));
     }
 
     #[test]
@@ -492,12 +489,12 @@ mod tests {
             sort_order,
             ..Default::default()
         };
-        assert_eq!(check_range(&range(b"", 99)), Err(refusals::EMPTY_KEY));
-        assert_eq!(check_range(&range(b"k", 99)), Err(refusals::INVALID_SORT_OPTION));
+        assert_eq!(check_range(&range(b"", 99)), Err(errors::EMPTY_KEY));
+        assert_eq!(check_range(&range(b"k", 99)), Err(errors::INVALID_SORT_OPTION));
         let put = pb::PutRequest { key: Bytes::from_static(b"k"), lease: 1, ignore_lease: true, ..Default::default() };
-        assert_eq!(check_put(&put), Err(refusals::LEASE_PROVIDED));
+        assert_eq!(check_put(&put), Err(errors::LEASE_PROVIDED));
         let empty = pb::TxnRequest { success: vec![pb::RequestOp { request: None }], ..Default::default() };
-        assert_eq!(check_txn(&empty, 128), Err(refusals::KEY_NOT_FOUND));
+        assert_eq!(check_txn(&empty, 128), Err(errors::KEY_NOT_FOUND));
         assert!(is_read_only(&pb::TxnRequest::default()) && is_serializable(&pb::TxnRequest::default()));
         assert!(!is_read_only(&nested(1)));
     }

@@ -13,11 +13,11 @@ use tenure_machine::{
 use tenure_replica::TTL_QUERY;
 use tenure_wire::etcd::etcdserverpb as pb;
 
+use super::errors::{self, etcd_rejection};
 use super::{decode, encode, failed, unary};
 use crate::Context;
 use crate::call::{FRAME_HEAD, Incoming, Outgoing, Router, Status};
 use crate::core::handle::View;
-use crate::doors::refusals::{self, etcd_rejection};
 
 /// etcd's largest TTL, in seconds.
 const TTL_MAX: i64 = 9_000_000_000;
@@ -36,10 +36,10 @@ pub(crate) fn mount(router: &mut Router, context: &Context) {
 
 pub(super) async fn grant(context: Context, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Status> {
     if request.ttl > TTL_MAX {
-        return Err(refusals::LEASE_TTL_TOO_LARGE.into());
+        return Err(errors::LEASE_TTL_TOO_LARGE.into());
     }
     let ttl = request.ttl.max(context.settings.min_lease_ttl);
-    let id = if request.id == 0 { crate::doors::native::sessions::random_id()? } else { SessionId(request.id as u64) };
+    let id = if request.id == 0 { crate::random_id()? } else { SessionId(request.id as u64) };
     let create = SessionCreate {
         id,
         api: SessionApi::Etcd,
@@ -53,7 +53,7 @@ pub(super) async fn grant(context: Context, request: pb::LeaseGrantRequest) -> R
     let reply = context.write(Txn::of(Op::SessionCreate(create))).await.map_err(failed)?;
     reply.result.map_err(|rejection| etcd_rejection(&rejection))?;
     Ok(pb::LeaseGrantResponse {
-        header: Some(context.identity.header(reply.revision)),
+        header: Some(encode::header(&context.identity, reply.revision)),
         id: id.0 as i64,
         ttl,
         error: String::new(),
@@ -64,7 +64,7 @@ async fn revoke(context: Context, request: pb::LeaseRevokeRequest) -> Result<pb:
     let op = Op::SessionEnd { session: SessionId(request.id as u64), token: None };
     let reply = context.write(Txn::of(op)).await.map_err(failed)?;
     reply.result.map_err(|rejection| etcd_rejection(&rejection))?;
-    Ok(pb::LeaseRevokeResponse { header: Some(context.identity.header(reply.revision)) })
+    Ok(pb::LeaseRevokeResponse { header: Some(encode::header(&context.identity, reply.revision)) })
 }
 
 async fn time_to_live(
@@ -81,8 +81,8 @@ async fn time_to_live(
         Ok((found, view.machine.revision()))
     };
     let found = context.expensive_query(false, read).await.map_err(failed)?;
-    let (found, revision) = found.map_err(|refusal: RuleError| refusals::etcd_denied(&refusal))?;
-    let header = Some(context.identity.header(revision));
+    let (found, revision) = found.map_err(|refusal: RuleError| errors::etcd_denied(&refusal))?;
+    let header = Some(encode::header(&context.identity, revision));
     let Some((ttl_ms, remaining_ms, keys)) = found else {
         return Ok(pb::LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, ..Default::default() });
     };
@@ -123,7 +123,7 @@ async fn leases(context: Context, _: pb::LeaseLeasesRequest) -> Result<pb::Lease
             Ok((leases, last, view.machine.revision()))
         };
         let listed = context.expensive_query(true, read).await.map_err(failed)?;
-        let (mut leases, last, revision) = listed.map_err(|refusal: RuleError| refusals::etcd_denied(&refusal))?;
+        let (mut leases, last, revision) = listed.map_err(|refusal: RuleError| errors::etcd_denied(&refusal))?;
         found.append(&mut leases);
         match last {
             Some(id) => after = id,
@@ -131,7 +131,10 @@ async fn leases(context: Context, _: pb::LeaseLeasesRequest) -> Result<pb::Lease
                 // As in etcd, the list is sorted by remaining time.
                 found.sort_unstable();
                 let leases = found.into_iter().map(|(_, id)| pb::LeaseStatus { id }).collect();
-                return Ok(pb::LeaseLeasesResponse { header: Some(context.identity.header(revision)), leases });
+                return Ok(pb::LeaseLeasesResponse {
+                    header: Some(encode::header(&context.identity, revision)),
+                    leases,
+                });
             }
         }
     }

@@ -7,12 +7,13 @@ use tenure_machine::{Kind, MemberId, Memory};
 use tenure_replica::{AdmissionError, Alarm, Role};
 use tenure_wire::etcd::etcdserverpb as pb;
 
+use super::encode;
+use super::errors::{self, EtcdError};
 use super::{failed, hash, unary};
 use crate::Context;
 use crate::call::{Code, Router, Status};
 use crate::core::handle::{RequestError, View};
-use crate::doors::native::members::{CHANGE_TIMEOUT, is_voter, wait_until};
-use crate::doors::refusals::{self, EtcdError};
+use crate::membership::{CHANGE_TIMEOUT, is_voter, wait_until};
 use crate::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 
 pub(super) const UNHEALTHY: EtcdError = EtcdError(Code::Unavailable, "etcdserver: unhealthy cluster");
@@ -48,7 +49,7 @@ async fn member_status(context: Context, _: pb::StatusRequest) -> Result<pb::Sta
         errors.push(format!("memberID:{} alarm:NOSPACE ", context.identity.member()));
     }
     Ok(pb::StatusResponse {
-        header: Some(context.identity.header(revision)),
+        header: Some(encode::header(&context.identity, revision)),
         version: ETCD_VERSION.to_owned(),
         // Report the memory that counts towards the quota. The log on disk does not count.
         db_size: memory.used as i64,
@@ -79,7 +80,7 @@ async fn alarm(context: Context, request: pb::AlarmRequest) -> Result<pb::AlarmR
     use pb::alarm_request::AlarmAction;
     if request.action != AlarmAction::Get as i32 {
         let may = context.query(true, |view| view.machine.may_manage(view.asker, Kind::Members)).await;
-        may.map_err(failed)?.map_err(|refusal| refusals::etcd_denied(&refusal))?;
+        may.map_err(failed)?.map_err(|refusal| errors::etcd_denied(&refusal))?;
     }
     if request.action == AlarmAction::Activate as i32 && request.alarm != pb::AlarmType::None as i32 {
         return Err(Status::unimplemented(
@@ -100,7 +101,7 @@ async fn alarm(context: Context, request: pb::AlarmRequest) -> Result<pb::AlarmR
     if is_full && is_requested && is_this_member {
         alarms.push(pb::AlarmMember { member_id: own, alarm: pb::AlarmType::Nospace.into() });
     }
-    Ok(pb::AlarmResponse { header: Some(context.identity.header(revision)), alarms })
+    Ok(pb::AlarmResponse { header: Some(encode::header(&context.identity, revision)), alarms })
 }
 
 /// There is nothing to defragment. Like in etcd, the response has no header.
@@ -111,7 +112,7 @@ async fn defragment(_: Context, _: pb::DefragmentRequest) -> Result<pb::Defragme
 async fn hash_state(context: Context, _: pb::HashRequest) -> Result<pb::HashResponse, Status> {
     let read = |view: &View<'_>| (view.machine.checksum(), view.machine.revision());
     let (sum, revision) = context.query(true, read).await.map_err(failed)?;
-    Ok(pb::HashResponse { header: Some(context.identity.header(revision)), hash: fold(sum) })
+    Ok(pb::HashResponse { header: Some(encode::header(&context.identity, revision)), hash: fold(sum) })
 }
 
 fn fold(sum: u64) -> u32 {
@@ -121,7 +122,7 @@ fn fold(sum: u64) -> u32 {
 async fn move_leader(context: Context, request: pb::MoveLeaderRequest) -> Result<pb::MoveLeaderResponse, Status> {
     let status = context.query(true, |view| view.member.status()).await.map_err(failed)?;
     if status.role != Role::Leader {
-        return Err(refusals::NOT_LEADER.into());
+        return Err(errors::NOT_LEADER.into());
     }
     let to = MemberId(request.target_id);
     // As in etcd, moving the leader to itself succeeds.
@@ -129,7 +130,7 @@ async fn move_leader(context: Context, request: pb::MoveLeaderRequest) -> Result
         return Ok(pb::MoveLeaderResponse { header: None });
     }
     if !is_voter(&status, to) {
-        return Err(refusals::BAD_LEADER_TRANSFEREE.into());
+        return Err(errors::BAD_LEADER_TRANSFEREE.into());
     }
     match context.transfer_leadership(Some(to)).await {
         Ok(_) => {}
@@ -151,7 +152,7 @@ async fn downgrade(context: Context, request: pb::DowngradeRequest) -> Result<pb
             let is_number = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
             let parts = request.version.split('.').count();
             if !(2..=3).contains(&parts) || !request.version.split('.').all(is_number) {
-                return Err(refusals::WRONG_DOWNGRADE_VERSION_FORMAT.into());
+                return Err(errors::WRONG_DOWNGRADE_VERSION_FORMAT.into());
             }
             // Tenure cannot downgrade to any etcd version, so return etcd's error for an invalid
             // target.
@@ -160,8 +161,8 @@ async fn downgrade(context: Context, request: pb::DowngradeRequest) -> Result<pb
         Ok(DowngradeAction::Cancel) => {
             let revision = context.query(true, |view| view.machine.revision()).await.map_err(failed)?;
             let version = ETCD_CLUSTER_VERSION.rsplit_once('.').map_or("", |(short, _)| short).to_owned();
-            Ok(pb::DowngradeResponse { header: Some(context.identity.header(revision)), version })
+            Ok(pb::DowngradeResponse { header: Some(encode::header(&context.identity, revision)), version })
         }
-        Err(_) => Err(refusals::UNKNOWN_METHOD.into()),
+        Err(_) => Err(errors::UNKNOWN_METHOD.into()),
     }
 }

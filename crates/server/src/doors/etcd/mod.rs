@@ -9,6 +9,7 @@ pub(crate) mod auth;
 pub(crate) mod chunked;
 pub(crate) mod cluster;
 pub(crate) mod encode;
+pub(crate) mod errors;
 pub(crate) mod events;
 pub(crate) mod hash;
 pub(crate) mod kv;
@@ -25,7 +26,6 @@ use crate::Context;
 use crate::call::{Encoding, Incoming, Outgoing, RequestMetadata, Router, Status};
 use crate::core::handle::RequestError;
 use crate::core::quorum_loss::Interruption;
-use crate::doors::refusals;
 
 pub(crate) fn mount(router: &mut Router, context: &Context) {
     kv::mount(router, context);
@@ -46,7 +46,7 @@ pub(crate) fn encoded(message: &impl Message) -> Bytes {
 }
 
 pub(crate) fn failed(failure: RequestError) -> Status {
-    refusals::etcd_failure(&failure)
+    errors::etcd_failure(&failure)
 }
 
 /// True if the call must fail without a leader. etcd's gateway turns headers that start with
@@ -57,24 +57,24 @@ fn requires_leader(call: &RequestMetadata) -> bool {
 }
 
 pub(crate) fn require_leader(context: &Context, call: &RequestMetadata) -> Result<(), Status> {
-    if requires_leader(call) && !context.has_leader() { Err(refusals::NO_LEADER.into()) } else { Ok(()) }
+    if requires_leader(call) && !context.has_leader() { Err(errors::NO_LEADER.into()) } else { Ok(()) }
 }
 
 /// Authenticates the caller. The returned context acts with the caller's permissions.
 pub(crate) async fn admit(context: Context, call: &RequestMetadata, path: &'static str) -> Result<Context, Status> {
-    context.admit(call, path).await.map_err(refusals::etcd_auth_error)
+    context.admit(call, path).await.map_err(errors::etcd_auth_error)
 }
 
 /// Mounts a streaming method. If the caller requires a leader, the stream ends when the leader is
 /// lost. Otherwise it stays open, as in etcd.
 pub(crate) fn stream<F, R>(router: &mut Router, context: &Context, path: &'static str, method: F)
 where
-    F: Fn(Context, Incoming, Outgoing) -> R + Copy + Send + Sync + 'static,
+    F: Fn(Context, Incoming, Outgoing) -> R + Clone + Send + Sync + 'static,
     R: Future<Output = Result<(), Status>> + Send + 'static,
 {
     let context = context.clone();
     router.stream(path, move |call, incoming, outgoing| {
-        let context = context.clone();
+        let (context, method) = (context.clone(), method.clone());
         async move {
             require_leader(&context, &call)?;
             let context = admit(context, &call, path).await?;
@@ -82,7 +82,7 @@ where
             let requires_leader = requires_leader(&call);
             tokio::select! {
                 ended = method(context, incoming, outgoing) => ended,
-                () = caller.invalidated() => Err(refusals::INVALID_AUTH_TOKEN.into()),
+                () = caller.invalidated() => Err(errors::INVALID_AUTH_TOKEN.into()),
                 failure = interruption.wait(), if requires_leader => Err(failed(failure)),
             }
         }

@@ -16,12 +16,13 @@ use tenure_wire::etcd::mvccpb::KeyValue;
 use tenure_wire::etcd::v3electionpb as election;
 use tenure_wire::etcd::v3lockpb as lock;
 
+use super::encode;
+use super::errors::etcd_rejection;
 use super::kv::{delete_op, key_span, put_op, range_op, read};
 use super::{decode, encoded, failed, lease, stream, unary};
 use crate::Context;
 use crate::call::{Closed, Code, Incoming, Outgoing, Router, Status};
 use crate::core::subscription::{Subscription, SubscriptionEvent};
-use crate::doors::refusals::etcd_rejection;
 
 /// The TTL, in seconds, of the lease that is granted to a caller that did not specify a lease.
 const LEASE_TTL: i64 = 60;
@@ -53,13 +54,13 @@ async fn acquire_lock(context: Context, request: lock::LockRequest) -> Result<lo
         revision = own.1;
     }
     contender.keep();
-    Ok(lock::LockResponse { header: Some(context.identity.header(revision)), key })
+    Ok(lock::LockResponse { header: Some(encode::header(&context.identity, revision)), key })
 }
 
 async fn unlock(context: Context, request: lock::UnlockRequest) -> Result<lock::UnlockResponse, Status> {
     let delete = delete_op(&pb::DeleteRangeRequest { key: request.key, ..Default::default() });
     let (revision, ..) = write(&context, Txn::of(delete)).await?;
-    Ok(lock::UnlockResponse { header: Some(context.identity.header(revision)) })
+    Ok(lock::UnlockResponse { header: Some(encode::header(&context.identity, revision)) })
 }
 
 // ---- Elections ----
@@ -80,12 +81,12 @@ async fn campaign(context: Context, request: election::CampaignRequest) -> Resul
     contender.wait().await?;
     let revision = contender.revision;
     contender.keep();
-    Ok(election::CampaignResponse { header: Some(context.identity.header(revision)), leader: Some(key) })
+    Ok(election::CampaignResponse { header: Some(encode::header(&context.identity, revision)), leader: Some(key) })
 }
 
 async fn proclaim(context: Context, request: election::ProclaimRequest) -> Result<election::ProclaimResponse, Status> {
     let revision = publish(&context, &require_leader_key(request.leader)?, request.value).await?;
-    Ok(election::ProclaimResponse { header: Some(context.identity.header(revision)) })
+    Ok(election::ProclaimResponse { header: Some(encode::header(&context.identity, revision)) })
 }
 
 async fn publish(context: &Context, leader: &election::LeaderKey, value: Bytes) -> Result<Revision, Status> {
@@ -98,7 +99,7 @@ async fn resign(context: Context, request: election::ResignRequest) -> Result<el
     let leader = require_leader_key(request.leader)?;
     let delete = delete_op(&pb::DeleteRangeRequest { key: leader.key.clone(), ..Default::default() });
     let (revision, ..) = write(&context, if_created_at(&leader.key, leader.rev, delete)).await?;
-    Ok(election::ResignResponse { header: Some(context.identity.header(revision)) })
+    Ok(election::ResignResponse { header: Some(encode::header(&context.identity, revision)) })
 }
 
 async fn leader(context: Context, request: election::LeaderRequest) -> Result<election::LeaderResponse, Status> {
@@ -164,7 +165,7 @@ fn leader_response(context: &Context, revision: Revision, leader: &Record) -> el
         version: meta.version as i64,
         lease: meta.owner.0 as i64,
     };
-    election::LeaderResponse { header: Some(context.identity.header(revision)), kv: Some(kv) }
+    election::LeaderResponse { header: Some(encode::header(&context.identity, revision)), kv: Some(kv) }
 }
 
 // ---- The queue of keys ----

@@ -29,11 +29,11 @@ use tenure_wire::etcd::authpb;
 use tenure_wire::etcd::etcdserverpb as pb;
 use tenure_wire::etcd::mvccpb::KeyValue;
 
-use super::encode::varint_len;
 use crate::backup::ReadOnlyDisk;
 use crate::call::{Code, Incoming, Outgoing, Status, frame_message};
-use crate::doors::native::snapshots::{run_blocking, take_snapshot, unreadable};
 use crate::limits::memory_budget::MemoryUse;
+use crate::protobuf::varint_len;
+use crate::snapshot::{run_blocking, take_snapshot, unreadable};
 use crate::{Context, ETCD_CLUSTER_VERSION};
 
 /// The size of a message, as in etcd.
@@ -53,7 +53,7 @@ pub(super) async fn send(context: Context, mut incoming: Incoming, outgoing: Out
             format!("a snapshot needs {bytes} bytes to sort its keys: raise --memory-buffer-limit, or try again");
         Status::new(Code::ResourceExhausted, reason)
     })?;
-    let (_, file, _) = take_snapshot(&context).await?;
+    let (_, file, _) = take_snapshot(&context, super::failed).await?;
     let mut export = run_blocking(move || EtcdExport::open(file)).await.map_err(unreadable)?;
     let mut remaining = export.bytes;
     let mut sum = Sha256::new();

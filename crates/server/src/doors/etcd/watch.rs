@@ -23,18 +23,23 @@ use tenure_machine::{Change, NamespaceId, Revision, Space, Span};
 use tenure_wire::etcd::etcdserverpb as pb;
 use tokio::time::Instant;
 
+use super::errors;
 use super::events::{EventEncoder, EventRef, ResponseTail};
 use super::{decode, encode, failed};
 use crate::Context;
 use crate::call::{FRAME_HEAD, Incoming, Outgoing, Router, Status};
+use crate::context::{ApiMetrics, ApiStatus};
 use crate::core::dispatcher::{HistorySlice, WatchError, WatchRequest};
+use crate::core::handle::MemberStats;
 use crate::core::quorum_loss::Interruption;
 use crate::core::response_queue::{ResponseReceiver, StreamItem, Tag, is_same};
 use crate::core::span_index::WatcherId;
 use crate::core::subscription::MEMORY_RETRY_INTERVAL;
-use crate::doors::refusals;
 use crate::limits::memory_budget::{MemoryPermit, MemoryUse};
-use crate::metrics::WatchMetrics;
+use crate::metrics::Exposition;
+use crate::protobuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 /// The number of requests that are taken from the client at a time.
 const REQUESTS_MAX: usize = 64;
@@ -53,16 +58,22 @@ const WATCHER_BYTES: usize = 4 << 10;
 const CANCELLED_BYTES: usize = 64;
 
 pub(crate) fn mount(router: &mut Router, context: &Context) {
-    super::stream(router, context, "/etcdserverpb.Watch/Watch", |context, incoming, outgoing| async move {
-        let slot = context.acquire_stream_permit(Some(outgoing.budget()));
-        let _slot = slot.map_err(|_| Status::from(refusals::TOO_MANY_REQUESTS))?;
-        outgoing.mark_resumable();
-        WatchStream::new(context, outgoing).run(incoming).await
+    let metrics = Arc::new(WatchMetrics::default());
+    context.register_metrics(metrics.clone());
+    super::stream(router, context, "/etcdserverpb.Watch/Watch", move |context, incoming, outgoing| {
+        let metrics = metrics.clone();
+        async move {
+            let slot = context.acquire_stream_permit(Some(outgoing.budget()));
+            let _slot = slot.map_err(|_| Status::from(errors::TOO_MANY_REQUESTS))?;
+            outgoing.mark_resumable();
+            WatchStream::new(context, metrics, outgoing).run(incoming).await
+        }
     });
 }
 
 struct WatchStream {
     context: Context,
+    metrics: Arc<WatchMetrics>,
     outgoing: Outgoing,
     receiver: ResponseReceiver,
     /// Responses that are being collected.
@@ -136,14 +147,15 @@ struct EncodedEvents {
 }
 
 impl WatchStream {
-    fn new(context: Context, outgoing: Outgoing) -> Self {
-        let opened = context.settings.watches.streams.fetch_add(1, Ordering::Relaxed);
+    fn new(context: Context, metrics: Arc<WatchMetrics>, outgoing: Outgoing) -> Self {
+        let opened = metrics.streams.fetch_add(1, Ordering::Relaxed);
         let interval = context.settings.watch_progress;
         // Add jitter, so that streams opened together do not report progress at the same time.
         let jitter = interval.mul_f64((opened % 16) as f64 / 160.0);
         Self {
             receiver: ResponseReceiver::new(Some(outgoing.budget().clone())),
             context,
+            metrics,
             outgoing,
             buffer: BytesMut::new(),
             unsent: VecDeque::new(),
@@ -172,7 +184,7 @@ impl WatchStream {
             self.handle_requests().await?;
             self.request_history().await?;
             self.last = None;
-            self.context.settings.watches.events.fetch_add(std::mem::take(&mut self.events), Ordering::Relaxed);
+            self.metrics.events.fetch_add(std::mem::take(&mut self.events), Ordering::Relaxed);
             self.flush()?;
             let may_read = self.requests.is_empty() && self.reserve_for_responses();
             let is_blocked = !self.unsent.is_empty();
@@ -192,7 +204,7 @@ impl WatchStream {
                     self.unsent_bytes -= self.unsent.pop_front().map_or(0, |(_, bytes)| bytes);
                 }
                 () = tokio::time::sleep_until(self.report_at), if !is_blocked => self.report_progress().await?,
-                () = interruption.wait_for_shutdown() => return Err(refusals::STOPPED.into()),
+                () = interruption.wait_for_shutdown() => return Err(errors::STOPPED.into()),
             }
         }
     }
@@ -273,7 +285,7 @@ impl WatchStream {
         {
             (watcher.state, watcher.next) = (WatcherState::Behind, revision);
             self.behind.insert((revision, tag));
-            self.context.settings.watches.slow_watchers.fetch_add(1, Ordering::Relaxed);
+            self.metrics.slow_watchers.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -365,7 +377,7 @@ impl WatchStream {
                         // The response queue is ordered, so all changes before this slice have been
                         // handled.
                         self.received = self.received.max(now);
-                        self.context.settings.watches.slow_watchers.fetch_sub(1, Ordering::Relaxed);
+                        self.metrics.slow_watchers.fetch_sub(1, Ordering::Relaxed);
                     }
                     _ => {
                         watcher.next = if is_sent { next } else { from };
@@ -388,14 +400,14 @@ impl WatchStream {
                 // etcd leaves the revision of this header empty.
                 self.send_control(0, id, |out| {
                     put_flag(out, 4);
-                    encode::put_number(out, 5, lowest.0);
+                    protobuf::put_number(out, 5, lowest.0);
                 });
             }
             (Some(_), Err(WatchError::Denied(refusal))) => {
                 let Some((id, _)) = self.remove(tag) else { return Ok(()) };
                 self.send_control(self.newest().0, id, |out| {
                     put_flag(out, 4);
-                    encode::put_bytes(out, 6, refusals::etcd_watch_denied(&refusal).as_bytes());
+                    protobuf::put_bytes(out, 6, errors::etcd_watch_denied(&refusal).as_bytes());
                 });
             }
         }
@@ -413,7 +425,7 @@ impl WatchStream {
                 if let Some(entry) = &self.context.audited {
                     entry.log_denied_watch(watcher.span.start.name(), &watcher.range_end);
                 }
-                return self.refuse(&refusals::etcd_watch_denied(&refusal));
+                return self.refuse(&errors::etcd_watch_denied(&refusal));
             }
         };
         let id = match watcher.id {
@@ -433,7 +445,7 @@ impl WatchStream {
         self.ids.insert(id, WatchIdEntry::Watcher(tag));
         let Some(watcher) = self.watchers.get_mut(&tag) else { return };
         (watcher.id, watcher.next) = (id, next);
-        let metrics = &self.context.settings.watches;
+        let metrics = &self.metrics;
         metrics.watchers.fetch_add(1, Ordering::Relaxed);
         watcher.state = match live {
             Some(at) => WatcherState::Live(at),
@@ -452,7 +464,7 @@ impl WatchStream {
         let watcher = self.watchers.remove(&tag)?;
         self.ids.remove(&watcher.id);
         self.behind.remove(&(watcher.next, tag));
-        watcher.remove_from_metrics(&self.context.settings.watches);
+        watcher.remove_from_metrics(&self.metrics);
         Some((watcher.id, watcher.held))
     }
 
@@ -614,7 +626,7 @@ impl WatchStream {
         self.send_control(self.newest().0, -1, |out| {
             put_flag(out, 3);
             put_flag(out, 4);
-            encode::put_bytes(out, 6, reason.as_bytes());
+            protobuf::put_bytes(out, 6, reason.as_bytes());
         });
     }
 
@@ -642,11 +654,11 @@ impl WatchStream {
 
     /// Writes the frame head and the id of the watcher. Fields of a message may have any order.
     fn put_head(&mut self, id: i64, len: usize) {
-        let id_len = if id == 0 { 0 } else { 1 + encode::varint_len(id as u64) };
+        let id_len = if id == 0 { 0 } else { 1 + protobuf::varint_len(id as u64) };
         self.buffer.reserve(FRAME_HEAD + id_len + len.min(BUFFER_BYTES));
         self.buffer.put_u8(0);
         self.buffer.put_u32((id_len + len) as u32);
-        encode::put_number(&mut self.buffer, 2, id as u64);
+        protobuf::put_number(&mut self.buffer, 2, id as u64);
     }
 
     fn flush(&mut self) -> Result<(), Status> {
@@ -671,7 +683,7 @@ impl WatchStream {
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
-        let metrics = &self.context.settings.watches;
+        let metrics = &self.metrics;
         let started = self.watchers.values().filter(|watcher| watcher.state != WatcherState::Starting);
         started.for_each(|watcher| watcher.remove_from_metrics(metrics));
         metrics.streams.fetch_sub(1, Ordering::Relaxed);
@@ -728,5 +740,31 @@ async fn next_message(incoming: &mut Option<Incoming>) -> Result<Bytes, Status> 
 }
 
 fn put_flag(out: &mut BytesMut, field: u8) {
-    encode::put_number(out, field, 1);
+    protobuf::put_number(out, field, 1);
+}
+
+/// The counters of all watch streams, under etcd's metric names.
+#[derive(Debug, Default)]
+struct WatchMetrics {
+    streams: AtomicU64,
+    watchers: AtomicU64,
+    slow_watchers: AtomicU64,
+    events: AtomicU64,
+}
+
+impl ApiMetrics for WatchMetrics {
+    fn write(&self, out: &mut Exposition, _: &MemberStats) {
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64;
+        let help = "Total number of watch streams.";
+        out.gauge("etcd_debugging_mvcc_watch_stream_total", help, &[], load(&self.streams));
+        out.gauge("etcd_debugging_mvcc_watcher_total", "Total number of watchers.", &[], load(&self.watchers));
+        let help = "Total number of unsynced slow watchers.";
+        out.gauge("etcd_debugging_mvcc_slow_watcher_total", help, &[], load(&self.slow_watchers));
+        let help = "Total number of events sent by this member.";
+        out.counter("etcd_debugging_mvcc_events_total", help, &[], load(&self.events));
+    }
+
+    fn report(&self, status: &mut ApiStatus) {
+        status.etcd_watchers = self.watchers.load(Ordering::Relaxed);
+    }
 }

@@ -27,7 +27,7 @@ use crate::call::{
 };
 use crate::front::ClientInfo;
 use crate::limits::memory_budget::{self, ConnectionBudget};
-use crate::limits::reading;
+use crate::limits::offload;
 use crate::limits::recv_backlog::RecvBacklog;
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -164,7 +164,7 @@ async fn unary(
                 let Some(permit) = incoming.close() else { return method(call, message).await };
                 let bytes = message.len();
                 // Boxed, so that the future of a small call stays small.
-                Box::pin(memory_budget::with_call_permit(permit, reading::run(method(call, message), bytes))).await
+                Box::pin(memory_budget::with_call_permit(permit, offload::run_call(method(call, message), bytes))).await
             }
             Some(Err(status)) => Err(status),
             None => Err(Status::internal("EOF")),

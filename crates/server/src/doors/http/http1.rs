@@ -51,8 +51,8 @@ pub(super) async fn serve(app: Arc<ServerState>, mut socket: Socket, peer: Clien
     let mut connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(app.config.header_timeout)
-        // Scripts match response headers in Consul's capitalization.
-        .title_case_headers(app.is_for_consul)
+        // Scripts for Consul, the only API with a dedicated port, match its capitalization.
+        .title_case_headers(app.is_dedicated)
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(socket), service);
     let mut shutdown = app.stop.signal();

@@ -32,27 +32,29 @@ use std::sync::{Arc, OnceLock};
 use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout_at};
 
+use self::body::Body;
 pub(crate) use self::grpc::deadline;
 use self::route::TowerCall;
 use self::send::SendError;
 use self::socket::{HttpVersion, Socket};
 use crate::call::{Code, Method, RequestMetadata, Router, UnaryFuture};
 use crate::config::HttpConfig;
-use crate::doors::consul::ConsulApi;
 use crate::doors::pages::Health;
 use crate::doors::transcode::Transcoder;
+use crate::front::ClientInfo;
 use crate::front::{self, AcceptedConnection, ListenerTls, Port, Protocol};
 use crate::metrics::{Counter, DurationHistogram, Exposition};
 use crate::origin_check::OriginCheck;
+use futures_util::future::BoxFuture;
+use http::{HeaderMap, Request, Response};
+use std::time::Duration;
 
-/// The idle timeout for Consul clients. The Go client closes its idle connections after 90 s.
-const CONSUL_IDLE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(600);
+/// An API that routes and decodes its HTTP requests itself, instead of defining gRPC methods.
+pub(crate) trait HttpApi: Send + Sync {
+    /// Whether a request on a port that is shared with other APIs is meant for this one.
+    fn claims(&self, headers: &HeaderMap) -> bool;
 
-impl HttpConfig {
-    /// The size limit of a request, by the path of its method.
-    pub(crate) fn message_bytes_max_of(&self, path: &str) -> usize {
-        if path.starts_with("/tenure.") { self.native_message_bytes_max } else { self.message_bytes_max }
-    }
+    fn serve(self: Arc<Self>, request: Request<Body>, peer: ClientInfo) -> BoxFuture<'static, Response<Body>>;
 }
 
 /// An HTTP server with its services, ready to serve on listeners.
@@ -76,10 +78,9 @@ pub(crate) struct ServerState {
     pub(crate) origin_check: OriginCheck,
     /// The server whose metrics this one exposes. `None` if it exposes its own.
     metrics_source: Option<Arc<ServerState>>,
-    /// Serves the Consul API: every request if `is_for_consul` is set, and otherwise only requests
-    /// from agents.
-    consul: OnceLock<Arc<ConsulApi>>,
-    is_for_consul: bool,
+    /// Serves every request if `is_dedicated` is set, and otherwise only the requests that it claims.
+    mounted: OnceLock<Arc<dyn HttpApi>>,
+    is_dedicated: bool,
 }
 
 impl HttpServer {
@@ -105,8 +106,8 @@ impl HttpServer {
             calls,
             health,
             metrics_source: None,
-            consul: OnceLock::new(),
-            is_for_consul: false,
+            mounted: OnceLock::new(),
+            is_dedicated: false,
         };
         Self { app: Arc::new(app) }
     }
@@ -116,19 +117,17 @@ impl HttpServer {
         Self { app: Arc::new(self.sibling(None)) }
     }
 
-    /// Lets agents reach Consul's API on this port.
-    pub(crate) fn mount_consul(&self, api: Arc<ConsulApi>) {
-        self.app.consul.get_or_init(|| api);
+    /// Passes the requests that `api` claims to it. A server has at most one such API.
+    pub(crate) fn mount(&self, api: Arc<dyn HttpApi>) {
+        self.app.mounted.get_or_init(|| api);
     }
 
-    /// Serves only Consul's API.
-    pub(crate) fn for_consul(&self, tls: Option<Arc<ListenerTls>>) -> Self {
-        let mut app = ServerState { consul: self.app.consul.clone(), is_for_consul: true, ..self.sibling(tls) };
-        // Clients find a member as `consul.service.consul`.
-        app.origin_check = OriginCheck::new(&[&app.config.allowed_hosts[..], &[".consul".to_owned()]].concat());
-        // Consul clients are idle between session renewals, and do not retry a write on a closed
-        // connection.
-        app.port.config.header_timeout = CONSUL_IDLE_TIMEOUT;
+    /// Serves only the mounted API, for a port of its own. That port also accepts `host` in the
+    /// `Host` header, and closes connections that are idle for `idle_timeout`.
+    pub(crate) fn dedicated(&self, tls: Option<Arc<ListenerTls>>, host: &str, idle_timeout: Duration) -> Self {
+        let mut app = ServerState { mounted: self.app.mounted.clone(), is_dedicated: true, ..self.sibling(tls) };
+        app.origin_check = OriginCheck::new(&[&app.config.allowed_hosts[..], &[host.to_owned()]].concat());
+        app.port.config.header_timeout = idle_timeout;
         Self { app: Arc::new(app) }
     }
 
@@ -145,8 +144,8 @@ impl HttpServer {
             calls: HashMap::new(),
             health: self.app.health.clone(),
             metrics_source: Some(self.app.clone()),
-            consul: OnceLock::new(),
-            is_for_consul: false,
+            mounted: OnceLock::new(),
+            is_dedicated: false,
         }
     }
 

@@ -1,4 +1,4 @@
-//! Routes a request to a generated gRPC service, the JSON API, the Consul API or a page.
+//! Routes a request to a generated gRPC service, the JSON API, a mounted API or a page.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -14,7 +14,6 @@ use http_body_util::BodyExt;
 use super::body::{Body, full, plain};
 use super::{ServerState, grpc};
 use crate::call::{Code, Status};
-use crate::doors::consul::{self, AGENT_HEADER, ConsulApi};
 use crate::front::{ClientInfo, TlsRejection};
 use crate::limits::memory_budget::{MemoryPermit, MemoryUse, SMALL};
 use crate::origin_check::is_health;
@@ -88,11 +87,16 @@ pub(super) async fn handle_request(
     if is_head {
         *request.method_mut() = Method::GET;
     }
-    let consul = app.consul.get().filter(|_| app.is_for_consul || request.headers().contains_key(AGENT_HEADER));
-    let uri = consul.is_none().then(|| request.uri().clone());
+    let mounted = app.mounted.get().filter(|api| app.is_dedicated || api.claims(request.headers()));
+    let uri = mounted.is_none().then(|| request.uri().clone());
     // Both are boxed, so that a connection keeps no memory for the branch it does not take.
-    let response = match consul {
-        Some(api) => serve_consul(app, api, request, peer).boxed().await,
+    let response = match mounted {
+        Some(api) => {
+            match peer.rejection.map_or_else(|| app.origin_check.check(&request), |it| Err(it.status().message)) {
+                Ok(()) => api.clone().serve(request, peer).await,
+                Err(reason) => plain(StatusCode::FORBIDDEN, reason),
+            }
+        }
         None => dispatch(app, request, peer).boxed().await,
     };
     if is_head {
@@ -141,18 +145,6 @@ struct BudgetedBody {
 impl AsRef<[u8]> for BudgetedBody {
     fn as_ref(&self) -> &[u8] {
         &self.data
-    }
-}
-
-async fn serve_consul(
-    app: &ServerState,
-    api: &Arc<ConsulApi>,
-    request: Request<Body>,
-    peer: ClientInfo,
-) -> Response<Body> {
-    match peer.rejection.map_or_else(|| app.origin_check.check(&request), |barred| Err(barred.status().message)) {
-        Ok(()) => consul::serve(api, request, peer).await,
-        Err(reason) => plain(StatusCode::FORBIDDEN, reason),
     }
 }
 

@@ -5,12 +5,12 @@ use prost::Message as _;
 use tenure_machine::{AccessMode, Call, Op, RequestId, Txn, v1};
 
 use super::Routes;
+use super::errors;
 use super::sessions::native_unary;
 use super::{ApiError, Plan, ResponseEncoder, refuse};
 use crate::Context;
 use crate::access::AuthError;
 use crate::core::handle::Request;
-use crate::doors::refusals;
 
 pub(super) fn mount(router: &mut Routes<'_>, context: &Context) {
     native_unary(router, context, "/tenure.v1.Access/Login", login);
@@ -18,12 +18,12 @@ pub(super) fn mount(router: &mut Routes<'_>, context: &Context) {
 }
 
 fn auth_error(error: AuthError) -> ApiError {
-    Box::new(refusals::native_auth_error(error))
+    Box::new(errors::native_auth_error(error))
 }
 
 async fn login(context: Context, request: v1::LoginRequest) -> Result<v1::LoginReply, ApiError> {
     if context.access.borrow().mode == AccessMode::Off {
-        return Err(Box::new(refusals::no_users()));
+        return Err(Box::new(errors::no_users()));
     }
     let (user, since, login) = match &*request.user {
         // Certificate users get no token, because it would outlive an expired or revoked
@@ -47,7 +47,7 @@ async fn login(context: Context, request: v1::LoginRequest) -> Result<v1::LoginR
 
 async fn logout(context: Context, _: v1::LogoutRequest) -> Result<v1::LogoutReply, ApiError> {
     if context.access.borrow().mode == AccessMode::Off {
-        return Err(Box::new(refusals::no_users()));
+        return Err(Box::new(errors::no_users()));
     }
     if context.caller().is_some_and(|(_, proof)| proof.is_none_or(|proof| proof.login.is_none())) {
         return Err(refuse("authorization", "the call has no token: send a token of the login to end".to_owned()));

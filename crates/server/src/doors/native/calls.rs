@@ -4,20 +4,19 @@
 use std::net::IpAddr;
 
 use bytes::Bytes;
-use tenure_machine::{
-    Call, CallEnvelope, LoggedCall, NamespaceId, Op, Query, QueryContext, QueryReply, RequestId, ServerInput, Txn,
-};
+use tenure_machine::{Call, CallEnvelope, LoggedCall, NamespaceId, Op, Query, QueryReply, RequestId, ServerInput, Txn};
 use tenure_wire::tenure::v1;
 
 use super::Routes;
+use super::errors::CallKind;
+use super::sessions::{fill_remaining_from_leader, granted_ttl, id_for, query};
 use super::{
     ApiError, Caller, PendingState, Plan, PlanFn, ResponseEncoder, access, admit, check_rate_limit, header_of,
     mount_planned, namespace, refusal, refuse, registry, request_id, schedules, to_error,
 };
 use crate::Context;
 use crate::core::handle::View;
-use crate::doors::native::sessions::{fill_remaining_from_leader, granted_ttl, id_for, query};
-use crate::doors::refusals::CallKind;
+use crate::core::handle::with_query_context;
 
 pub(super) fn mount(router: &mut Routes<'_>, context: &Context) {
     for &(path, number) in Call::PATHS {
@@ -100,18 +99,6 @@ fn op(
         _ => {}
     }
     Ok((Op::Call(Box::new(LoggedCall { call, server_input: added })), pending_state))
-}
-
-/// Calls `read` with a query context: this member's state and the current times.
-pub(crate) fn with_query_context<T>(
-    view: &View<'_>,
-    namespace: NamespaceId,
-    read: impl FnOnce(&QueryContext<'_>) -> T,
-) -> T {
-    let remaining_ms = |session| view.member.remaining_ms(session, view.now).unwrap_or(0);
-    let (machine, wall, asker) = (view.machine, view.member.wall(), view.asker);
-    let idle_ms = view.member.idle_ms(view.now);
-    read(&QueryContext { machine, namespace, wall, idle_ms, remaining_ms: &remaining_ms, principal: asker })
 }
 
 async fn run_query(context: &Context, path: &str, message: Bytes) -> Result<Bytes, ApiError> {

@@ -29,6 +29,7 @@ use tokio::sync::{Semaphore, oneshot};
 use v1::config_watch_reply::Type;
 
 use super::Routes;
+use super::errors::{self, CallKind};
 use super::sessions::query;
 use super::{ApiError, Plan, ResponseEncoder, decode_rate_limited, namespace, refusal, refuse, text, to_error};
 use crate::Context;
@@ -39,7 +40,6 @@ use crate::core::subscription::{
     Subscription, SubscriptionEvent, append_cluster_suffix, check_resume_position, object_span, split_cluster_suffix,
 };
 use crate::doors::json;
-use crate::doors::refusals::{self, CallKind};
 use crate::limits::memory_budget::MemoryPermit;
 use crate::schema::{self, Schema, ValidationError, Violation};
 
@@ -132,7 +132,7 @@ async fn check(context: &Context, txn: &mut Txn) -> Result<(), ApiError> {
         Ok::<Vec<_>, Rejection>(keys.iter().map(one).collect())
     });
     let refused = |rejection: Rejection| {
-        Box::new(refusals::native_rejection(&rejection, CallKind::Change, context.identity.stamp()))
+        Box::new(errors::native_rejection(&rejection, CallKind::Change, context.identity.stamp()))
     };
     for (logged, (config, copied)) in contents.into_iter().zip(found.await?.map_err(refused)?) {
         logged.server_input = ServerInput::check(check_one(&logged.call, config, copied).await?);
@@ -216,7 +216,7 @@ static VALIDATION_PERMITS: Semaphore = Semaphore::const_new(1);
 /// `schema/mod.rs`). The next validation starts only when the thread has ended, even if the caller
 /// has disconnected.
 async fn run_check(schema: Arc<[u8]>, content: Option<Arc<[u8]>>, field: &'static str) -> Result<(), ApiError> {
-    let failed = || Box::new(refusals::native_failure(&RequestError::Overloaded, CallKind::Change));
+    let failed = || Box::new(errors::native_failure(&RequestError::Overloaded, CallKind::Change));
     let permit = VALIDATION_PERMITS.acquire().await.map_err(|_| failed())?;
     let (sender, verdict) = oneshot::channel();
     let work = move || {
@@ -260,7 +260,8 @@ fn value(text: &[u8]) -> Result<Value, serde_json::Error> {
 async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Err(Status::invalid_argument("no request came")) };
     let request: v1::ConfigWatchRequest = decode_rate_limited(&context, message?).map_err(refusal)?;
-    let _slot = context.acquire_stream_permit(Some(outgoing.budget())).map_err(|none| refusal(none.into()))?;
+    let _slot =
+        context.acquire_stream_permit(Some(outgoing.budget())).map_err(errors::no_stream_permit).map_err(refusal)?;
     let mut watcher = ConfigWatcher::read(context, &request, &outgoing).map_err(refusal)?;
     let (resume, cluster_mark) = split_cluster_suffix(&request.resume);
     let resume = ConfigWatcher::parse_resume(resume).map_err(refusal)?;

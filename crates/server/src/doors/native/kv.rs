@@ -11,13 +11,13 @@ use tenure_machine::{
 use tenure_wire::tenure::v1;
 
 use super::Routes;
+use super::errors;
 use super::{
     ApiError, Caller, PendingState, Plan, ResponseEncoder, either, encoded, key, namespace, planned, record, refuse,
     request_id, session_id,
 };
 use crate::Context;
 use crate::core::handle::{Read, Request};
-use crate::doors::refusals;
 
 /// The number of keys in a page, unless the caller sets `limit`.
 const PAGE_DEFAULT: u32 = 1_000;
@@ -67,7 +67,7 @@ pub(super) fn get_response(
         None => {
             let facts =
                 [("name", String::from_utf8_lossy(key).into_owned()), ("revision", header.revision.to_string())];
-            Err(Box::new(refusals::not_found("the key does not exist", &facts)))
+            Err(Box::new(errors::not_found("the key does not exist", &facts)))
         }
     }
 }

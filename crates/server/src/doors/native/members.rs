@@ -9,25 +9,24 @@
 
 use std::time::Duration;
 
-use tenure_machine::{MemberId, MemberRecord, MemberRole, Op, OpReply, Rejection, Txn};
-use tenure_replica::{AdmissionError, PeerStatus, Role, Status, is_loopback, is_unspecified, join_digest};
+use tenure_machine::{MemberId, MemberRecord, MemberRole, Op, Rejection};
+use tenure_replica::{AdmissionError, PeerStatus, Role, Status, is_loopback, join_digest};
 use tenure_wire::tenure::v1;
 
 use super::ApiError;
 use super::Routes;
-use super::sessions::{native_unary, query, random_id};
+use super::errors::{self, CallKind};
+use super::sessions::{native_unary, query};
 use crate::Context;
 use crate::advertise;
 use crate::certs::authority::{Authority, Secrets};
 use crate::clock::unix_ms;
 use crate::core::handle::{RequestError, View};
 use crate::core::quorum_loss;
-use crate::doors::refusals::{self, CallKind};
+use crate::membership::{CHANGE_TIMEOUT, change, host_port, is_removed, is_voter, wait_until};
 use crate::peers::join_token::{self, JoinToken};
+use crate::random_id;
 
-/// How long a call waits for the leader to apply a committed membership change to the Raft
-/// configuration.
-pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// How long a running member may take to connect at a new address before the change is undone.
 const NEW_ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -152,7 +151,7 @@ async fn get_member(context: &Context, id: MemberId) -> Result<Option<v1::Member
 async fn record(context: &Context, id: u64) -> Result<MemberRecord, ApiError> {
     let id = MemberId(id);
     let found = query(context, true, move |view| view.machine.member(id).cloned()).await?;
-    let none = || refusals::not_found("unknown member", &[("member", format!("{:016x}", id.0))]);
+    let none = || errors::not_found("unknown member", &[("member", format!("{:016x}", id.0))]);
     match found {
         Some(record) if record.is_live() => Ok(record),
         Some(_) => Err(rejected(context, &Rejection::MemberRemoved { id })),
@@ -160,60 +159,20 @@ async fn record(context: &Context, id: u64) -> Result<MemberRecord, ApiError> {
     }
 }
 
-/// Polls the status of this member until `holds` is true. Returns false if `limit` ends first.
-pub(crate) async fn wait_until(
-    context: &Context,
-    limit: Duration,
-    holds: impl Fn(&Status) -> bool + Copy + Send + 'static,
-) -> Result<bool, RequestError> {
-    let end = tokio::time::Instant::now() + limit;
-    loop {
-        if context.query(true, move |view| holds(&view.member.status())).await? {
-            return Ok(true);
-        }
-        if tokio::time::Instant::now() >= end {
-            return Ok(false);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-pub(crate) fn is_voter(status: &Status, id: MemberId) -> bool {
-    status.voters.contains(&id)
-}
-
-/// True if the member is neither in the configuration nor about to join it.
-pub(crate) fn is_removed(status: &Status, id: MemberId) -> bool {
-    status.members.iter().all(|peer| peer.record.id != id)
-}
-
 // ---- Changes ----
 
 fn rejected(context: &Context, rejection: &Rejection) -> ApiError {
-    Box::new(refusals::native_rejection(rejection, CallKind::Change, context.identity.stamp()))
+    Box::new(errors::native_rejection(rejection, CallKind::Change, context.identity.stamp()))
 }
 
 fn failed(failure: &RequestError) -> ApiError {
-    Box::new(refusals::native_failure(failure, CallKind::Change))
+    Box::new(errors::native_failure(failure, CallKind::Change))
 }
 
 /// Marks an error from a step that follows a committed change, so that the caller knows that the
 /// change itself was made.
 fn after_change<T>(result: Result<T, ApiError>) -> Result<T, ApiError> {
-    result.map_err(|error| Box::new(refusals::after_change(*error)))
-}
-
-/// Changes the table of members and returns the new record.
-pub(crate) async fn change(context: &Context, op: Op) -> Result<Result<MemberRecord, Rejection>, RequestError> {
-    let reply = context.write(Txn::of(op)).await?;
-    match reply.result.map(|mut done| done.results.pop()) {
-        Ok(Some(OpReply::Member(record))) => Ok(Ok(*record)),
-        Ok(_) => {
-            tracing::error!("the state machine returned a reply of the wrong kind");
-            Err(RequestError::Unknown)
-        }
-        Err(rejection) => Ok(Err(rejection)),
-    }
+    result.map_err(|error| Box::new(errors::after_change(*error)))
 }
 
 async fn apply_change(context: &Context, op: Op) -> Result<MemberRecord, ApiError> {
@@ -228,16 +187,6 @@ fn name(text: &str) -> Result<Box<str>, ApiError> {
         return Err(super::refuse("name", "a member's name has 1 to 128 letters, digits, `-`, `_` and `.`"));
     }
     Ok(text.into())
-}
-
-/// `host:port`, with or without a scheme before it.
-pub(crate) fn host_port(text: &str) -> Option<&str> {
-    let plain = crate::strip_scheme(text);
-    let plain = plain.strip_suffix('/').unwrap_or(plain);
-    let (host, port) = plain.rsplit_once(':')?;
-    let is_host =
-        !host.is_empty() && !host.contains(['/', '@', '?', '#', ',', '=']) && !host.contains(char::is_whitespace);
-    (is_host && port.parse::<u16>().is_ok() && !is_unspecified(plain)).then_some(plain)
 }
 
 fn peer_address(text: &str) -> Result<Box<str>, ApiError> {
@@ -503,29 +452,6 @@ async fn move_leader(context: Context, request: v1::MoveLeaderRequest) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn addresses_of_members() {
-        for (text, expected) in [
-            ("10.0.0.1:2380", Some("10.0.0.1:2380")),
-            ("http://db-1.example:2380", Some("db-1.example:2380")),
-            ("https://[::1]:2380/", Some("[::1]:2380")),
-            ("", None),
-            ("db-1", None),
-            (":2380", None),
-            ("db-1:", None),
-            ("db-1:0", None),
-            ("0.0.0.0:2380", None),
-            ("http://[::]:2380", None),
-            ("db-1:70000", None),
-            ("unix://x:1", None),
-            ("a=b:1", None),
-            ("a b:1", None),
-            ("http://x:1/path", None),
-        ] {
-            assert_eq!(host_port(text), expected, "{text}");
-        }
-    }
 
     #[test]
     fn names_of_members() {

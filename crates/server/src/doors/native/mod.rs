@@ -9,8 +9,10 @@
 //! same command.
 
 mod access;
+mod audit;
 pub(crate) mod calls;
 mod configs;
+pub(crate) mod errors;
 pub(crate) mod kv;
 pub(crate) mod members;
 pub(crate) mod pipeline;
@@ -35,16 +37,15 @@ use tenure_machine::{
 use tenure_wire::Method;
 use tenure_wire::tenure::v1;
 
+use self::errors::CallKind;
 use crate::Context;
 use crate::access::AuthError;
 use crate::call::{Encoding, Incoming, Outgoing, RequestMetadata, Router, Status};
 use crate::core::handle::{DriverReply, ReadResult, Request, RequestError, View, WriteResult};
 use crate::core::identity::{Identity, LastContact};
 use crate::core::response_queue::Outcome;
-use crate::doors::etcd::encode::txn_capacity;
-use crate::doors::refusals;
-use crate::doors::refusals::CallKind;
 use crate::limits::offload::{LARGE_BYTES, try_offload};
+use crate::protobuf::txn_capacity;
 
 /// How to execute a call: the request for the driver, and how to encode its response.
 pub(crate) enum Plan {
@@ -109,7 +110,7 @@ impl Routes<'_> {
         R: Future<Output = Result<Bytes, Status>> + Send + 'static,
     {
         let is_change = is_change(path);
-        let with_outcome = move |status| if is_change { refusals::change_status(status) } else { status };
+        let with_outcome = move |status| if is_change { errors::change_status(status) } else { status };
         self.router.unary(path, move |call, message| method(call, message).map_err(with_outcome));
     }
 }
@@ -144,7 +145,7 @@ fn mount_planned(router: &mut Routes<'_>, context: &Context, path: &'static str,
 
 /// Authenticates the caller. The returned context acts with the caller's permissions.
 pub(crate) async fn admit(context: Context, call: &RequestMetadata, path: &'static str) -> Result<Context, Status> {
-    context.admit(call, path).await.map_err(|unknown| refusal(Box::new(refusals::native_auth_error(unknown))))
+    context.admit(call, path).await.map_err(|unknown| refusal(Box::new(errors::native_auth_error(unknown))))
 }
 
 /// Mounts a streaming method. The stream ends when its caller logs out or the user is deleted.
@@ -161,7 +162,7 @@ where
             let caller = context.clone();
             tokio::select! {
                 ended = method(context, call, incoming, outgoing) => ended,
-                () = caller.invalidated() => Err(refusal(Box::new(refusals::native_auth_error(AuthError::Token)))),
+                () = caller.invalidated() => Err(refusal(Box::new(errors::native_auth_error(AuthError::Token)))),
             }
         }
     });
@@ -187,7 +188,7 @@ pub(crate) fn decode_rate_limited<Q: Method>(context: &Context, message: Bytes) 
 }
 
 pub(crate) fn check_rate_limit(context: &Context, namespace: NamespaceId, kind: CallKind) -> Result<(), ApiError> {
-    context.check_rate(namespace).map_err(|early| Box::new(refusals::rate_limited(early, kind)))
+    context.check_rate(namespace).map_err(|early| Box::new(errors::rate_limited(early, kind)))
 }
 
 /// Charges a plan to the rate limit of its namespace. Calls that only release or renew something
@@ -260,16 +261,16 @@ where
 
 pub(crate) fn check_size(context: &Context, len: usize) -> Result<(), Status> {
     let max = context.settings.max_request_bytes;
-    if len > max { Err(refusal(Box::new(refusals::too_large(len, max)))) } else { Ok(()) }
+    if len > max { Err(refusal(Box::new(errors::too_large(len, max)))) } else { Ok(()) }
 }
 
 pub(crate) fn refusal(error: ApiError) -> Status {
-    refusals::native_status(*error)
+    errors::native_status(*error)
 }
 
 /// The status for a stream that ends because a request to the driver failed.
 pub(crate) fn failed(failure: RequestError) -> Status {
-    refusal(Box::new(refusals::native_failure(&failure, CallKind::Read)))
+    refusal(Box::new(errors::native_failure(&failure, CallKind::Read)))
 }
 
 /// Runs the plan of a single call.
@@ -310,7 +311,7 @@ pub(crate) async fn complete(
         encoder if is_large => {
             let context = context.clone();
             let response = Box::pin(try_offload(move || encoder.encode(&context, outcome, stale))).await;
-            response.unwrap_or_else(|| Err(Box::new(refusals::response_not_built())))
+            response.unwrap_or_else(|| Err(Box::new(errors::response_not_built())))
         }
         encoder => encoder.encode(context, outcome, stale),
     }
@@ -320,7 +321,7 @@ impl ResponseEncoder {
     fn encode(self, context: &Context, outcome: Outcome, stale: Option<LastContact>) -> Result<Bytes, ApiError> {
         let driver_reply = outcome.map_err(|failure| {
             let kind = if matches!(self, Self::Get(_) | Self::Range(_)) { CallKind::Read } else { CallKind::Change };
-            Box::new(refusals::native_failure(&failure, kind))
+            Box::new(errors::native_failure(&failure, kind))
         })?;
         match driver_reply {
             DriverReply::Write(written) => self.encode_write(context, written),
@@ -343,7 +344,7 @@ impl ResponseEncoder {
         header: v1::Header,
     ) -> Result<Bytes, ApiError> {
         let found = found
-            .map_err(|rejection| refusals::native_rejection(&rejection, CallKind::Read, context.identity.stamp()))?;
+            .map_err(|rejection| errors::native_rejection(&rejection, CallKind::Read, context.identity.stamp()))?;
         match (self, found) {
             (Self::Get(key), ReadResult::Record(record)) => kv::get_response(&key, record.as_ref(), header),
             (Self::Get(key), ReadResult::Range(range)) => {
@@ -374,9 +375,9 @@ impl ResponseEncoder {
         if let [OpReply::ResultNotRetained] = result.results[..] {
             return Err(Box::new(match self {
                 Self::Change(PendingState::Expectation { is_negated }) if result.succeeded == is_negated => {
-                    refusals::conflict_not_retained()
+                    errors::conflict_not_retained()
                 }
-                _ => refusals::not_retained(),
+                _ => errors::not_retained(),
             }));
         }
         let pending_state = match self {
@@ -392,7 +393,7 @@ impl ResponseEncoder {
         match results.pop().ok_or_else(wrong_reply_kind)? {
             OpReply::Call(reply) => Ok(pending_state.complete(std::sync::Arc::unwrap_or_clone(reply)).encode(&header)),
             // The expectation failed, so the transaction read the current key instead.
-            OpReply::Range(range) => Err(Box::new(refusals::conflict(range.records.first().map(record)))),
+            OpReply::Range(range) => Err(Box::new(errors::conflict(range.records.first().map(record)))),
             OpReply::Put { prev } => Ok(encoded(&kv::put_reply(Some(header), prev.as_ref()))),
             OpReply::Delete { deleted, prev } => Ok(encoded(&kv::delete_reply(Some(header), deleted, &prev))),
             OpReply::SessionCreated { id, token, ttl_ms } => {
@@ -419,7 +420,7 @@ impl ResponseEncoder {
             let end = Op::SessionEnd { session: *session, token: None };
             context.write_detached(Txn { namespace: *namespace, ..Txn::of(end) });
         }
-        let mut error = refusals::native_rejection(&rejection, CallKind::Change, context.identity.stamp());
+        let mut error = errors::native_rejection(&rejection, CallKind::Change, context.identity.stamp());
         // The session of the caller has ended, so a retry cannot help.
         if error.code == "SESSION_EXPIRED" && error.facts.is_empty() {
             error.retryable = false;
@@ -441,7 +442,7 @@ impl ResponseEncoder {
 /// unknown outcome.
 fn wrong_reply_kind() -> ApiError {
     tracing::error!("the state machine returned a reply of the wrong kind");
-    Box::new(refusals::native_failure(&RequestError::Unknown, CallKind::Change))
+    Box::new(errors::native_failure(&RequestError::Unknown, CallKind::Change))
 }
 
 /// Converts bytes to text, replacing invalid UTF-8.
@@ -474,7 +475,7 @@ pub(crate) fn header_of(view: &View<'_>, is_stale: bool) -> Option<v1::Header> {
 /// Looks up a namespace. A caller without permissions in it gets the same error as for an unknown
 /// namespace.
 pub(crate) fn namespace(context: &Context, name: &str) -> Result<NamespaceId, ApiError> {
-    let missing = || refusals::not_found(&format!("unknown namespace `{name}`"), &[("namespace", name.to_owned())]);
+    let missing = || errors::not_found(&format!("unknown namespace `{name}`"), &[("namespace", name.to_owned())]);
     context.namespace_id(name).ok_or_else(|| Box::new(missing()))
 }
 
@@ -495,11 +496,11 @@ fn is_unknown_namespace(error: &v1::Error) -> bool {
 }
 
 async fn catch_up(context: &Context) -> Result<(), ApiError> {
-    context.catch_up().await.map_err(|unknown| Box::new(refusals::native_auth_error(unknown)))
+    context.catch_up().await.map_err(|unknown| Box::new(errors::native_auth_error(unknown)))
 }
 
 pub(crate) fn refuse(field: &str, reason: impl Into<String>) -> ApiError {
-    Box::new(refusals::invalid(field, reason))
+    Box::new(errors::invalid(field, reason))
 }
 
 /// The value of a field that can be given as text or as bytes.
@@ -527,7 +528,7 @@ pub(crate) fn session_id(field: &str, id: u64) -> Result<SessionId, ApiError> {
 /// Turns a refusal of the state machine into an error for the caller.
 pub(crate) fn to_error(refusal: tenure_machine::RuleError) -> ApiError {
     // The facts of such a refusal contain no ages, so the log time is irrelevant.
-    Box::new(refusals::native_rejection(&refusal.into(), CallKind::Change, tenure_machine::LogTime(0)))
+    Box::new(errors::native_rejection(&refusal.into(), CallKind::Change, tenure_machine::LogTime(0)))
 }
 
 /// A record as the native API returns it: text wherever the bytes are UTF-8.

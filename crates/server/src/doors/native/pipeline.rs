@@ -29,6 +29,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::Routes;
+use super::audit::PipelineAudit;
+use super::errors;
 use super::waits::OpenWaits;
 use super::{
     ApiError, Caller, PendingPlan, Plan, Plans, ResponseEncoder, catch_up, complete, is_change, is_unknown_namespace,
@@ -40,12 +42,10 @@ use crate::core::handle::{Read, Request, RequestError};
 use crate::core::identity::LastContact;
 use crate::core::quorum_loss::Interruption;
 use crate::core::response_queue::{ResponseQueue, ResponseReceiver, StreamItem, Tag};
-use crate::doors::audited::PipelineAudit;
-use crate::doors::etcd::encode;
-use crate::doors::refusals;
 use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse};
-use crate::limits::reading::{LARGE, run_blocking};
+use crate::limits::offload::{LARGE_REQUEST_BYTES, run_blocking};
 use crate::lock;
+use crate::protobuf;
 
 /// The maximum number of slots for the open requests of one stream, excluding requests that may
 /// wait.
@@ -193,7 +193,7 @@ async fn stream(
 }
 
 fn stopping(_: RequestError) -> Status {
-    refusals::STOPPED.into()
+    stopped_status()
 }
 
 /// A request whose plan depends on the state, with its id and its bytes.
@@ -284,7 +284,7 @@ impl Pipeline {
                     plans.spawn(async move { (id, bytes, plan.await) });
                     continue;
                 }
-                Some(planned) = plans.join_next() => planned.map_err(|_| Status::from(refusals::STOPPED))?,
+                Some(planned) = plans.join_next() => planned.map_err(|_| stopped_status())?,
             };
             let planned = planned.inspect_err(|_| self.open.bytes.remove(bytes));
             match planned.and_then(|plan| open_request(&self.context, &self.open, id, bytes, plan)) {
@@ -305,7 +305,7 @@ impl Pipeline {
             tokio::select! {
                 biased;
                 () = receiver.ready() => send_ready_responses(&self.context, &self.open, &mut receiver, &self.outgoing).await?,
-                () = interruption.wait_for_shutdown() => return Err(refusals::STOPPED.into()),
+                () = interruption.wait_for_shutdown() => return Err(stopped_status()),
             }
         }
     }
@@ -368,7 +368,7 @@ impl ResponseFrame {
         let reply = v1::Reply { id, result };
         let len = reply.encoded_len();
         self.bytes.reserve(len + 8);
-        encode::put_message_head(&mut self.bytes, 1, len);
+        protobuf::put_message_head(&mut self.bytes, 1, len);
         // A `BytesMut` grows on demand, so encoding cannot fail.
         let encoded = reply.encode(&mut self.bytes);
         debug_assert!(encoded.is_ok(), "a BytesMut grows on demand");
@@ -394,11 +394,11 @@ impl RequestBatch {
         let Pipeline { context, plans, caller, open, .. } = pipeline;
         let (whole, sent) = (message.len(), message.clone());
         let read = || v1::Requests::decode(message);
-        let message = if whole > LARGE { run_blocking(read) } else { read() };
+        let message = if whole > LARGE_REQUEST_BYTES { run_blocking(read) } else { read() };
         let message = message.map_err(|error| Status::undecodable(&error))?;
         let bytes = whole / message.requests.len().max(1);
         if let Err(exceeded) = open.bytes.add(bytes * message.requests.len()) {
-            let error = || Box::new(refusals::budget_exceeded(&exceeded, refusals::CallKind::Change));
+            let error = || Box::new(errors::budget_exceeded(&exceeded, errors::CallKind::Change));
             self.refused.extend(message.requests.iter().map(|request| (request.id, error())));
             return Ok(());
         }
@@ -407,7 +407,7 @@ impl RequestBatch {
             let id = request.id;
             let (len, max) = (request.body.len(), context.settings.max_request_bytes);
             if len > max {
-                self.refused.push((id, Box::new(refusals::too_large(len, max))));
+                self.refused.push((id, Box::new(errors::too_large(len, max))));
                 open.bytes.remove(bytes);
                 continue;
             }
@@ -448,7 +448,7 @@ fn open_request(
     let waits = matches!(&request, Request::Write(txn) if txn.may_wait());
     if waits && open.waits.load(Ordering::Relaxed) >= WAITS_MAX {
         open.bytes.remove(bytes);
-        return Err(Box::new(refusals::native_failure(&RequestError::Overloaded, refusals::CallKind::Change)));
+        return Err(Box::new(errors::native_failure(&RequestError::Overloaded, errors::CallKind::Change)));
     }
     let slots = slots(&request) + bytes / BYTES_PER_SLOT;
     open.counter(waits).fetch_add(slots, Ordering::Relaxed);
@@ -479,7 +479,7 @@ fn plan(context: &Context, plans: &Plans, caller: &Caller, request: v1::Request)
         return Err(refuse("method", format!("`{}` cannot be sent on a pipeline", request.method)));
     };
     let with_outcome =
-        |error: ApiError| if is_change(path) { Box::new(refusals::with_change_outcome(*error)) } else { error };
+        |error: ApiError| if is_change(path) { Box::new(errors::with_change_outcome(*error)) } else { error };
     plan(context, caller, request.body).map_err(with_outcome)
 }
 
@@ -499,6 +499,12 @@ async fn plan_later(
         Plan::Pending(pending) => pending.await,
         plan => Ok(plan),
     }
+}
+
+/// Ends a pipeline when the member stops. The status has no outcome, because the open requests may
+/// or may not have been applied.
+fn stopped_status() -> Status {
+    Status::unavailable("this member is stopping")
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use tenure_wire::tenure::v1::{self, service_check::Kind as Check};
 use tokio::time::Instant;
 
 use super::Routes;
+use super::errors::{self, CallKind};
 use super::sessions::query;
 use super::{ApiError, decode_rate_limited, failed, namespace, refusal, refuse, text, to_error};
 use crate::Context;
@@ -23,7 +24,6 @@ use crate::call::{Closed, Incoming, Outgoing, RequestMetadata, Status};
 use crate::core::dispatcher::authorize;
 use crate::core::handle::RequestError;
 use crate::core::subscription::{Subscription, SubscriptionEvent, append_cluster_suffix, object_span};
-use crate::doors::refusals::{self, CallKind};
 use crate::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse};
 
 /// How often a subscription reports progress. Long polls and streams ignore progress events.
@@ -57,7 +57,7 @@ pub(super) async fn wait(context: &Context, query_request: &v1::ServiceGetReques
     }
     check_get(query_request).map_err(to_error)?;
     let deadline = Instant::now() + Duration::from_millis(query_request.wait_ms);
-    let _slot = context.acquire_stream_permit(None)?;
+    let _slot = context.acquire_stream_permit(None).map_err(errors::no_stream_permit)?;
     let (namespace, after) = (namespace(context, &query_request.namespace)?, Revision(query_request.after));
     let service = query_request.service.clone();
     let found = query(context, false, move |view| {
@@ -86,7 +86,7 @@ pub(super) async fn wait(context: &Context, query_request: &v1::ServiceGetReques
     };
     match tokio::time::timeout_at(deadline, changed).await {
         Err(_) | Ok(Ok(())) => Ok(()),
-        Ok(Err(failure)) => Err(Box::new(refusals::native_failure(&failure, CallKind::Read))),
+        Ok(Err(failure)) => Err(Box::new(errors::native_failure(&failure, CallKind::Read))),
     }
 }
 
@@ -104,7 +104,8 @@ async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, out
     let v1::ServiceWatchRequest { service, health, tags, all, resume: mut known, namespace } = request;
     let query_request = v1::ServiceGetRequest { service, health, tags, all, namespace, ..Default::default() };
     check_get(&query_request).map_err(|wrong| refusal(to_error(wrong)))?;
-    let _slot = context.acquire_stream_permit(Some(outgoing.budget())).map_err(|none| refusal(none.into()))?;
+    let _slot =
+        context.acquire_stream_permit(Some(outgoing.budget())).map_err(errors::no_stream_permit).map_err(refusal)?;
     let run = async {
         loop {
             let (mut followed, first) =
@@ -117,7 +118,7 @@ async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, out
             while let Some(response) = followed.next().await.map_err(failed)? {
                 followed
                     .recount()
-                    .map_err(|exceeded| refusal(Box::new(refusals::budget_exceeded(&exceeded, CallKind::Read))))?;
+                    .map_err(|exceeded| refusal(Box::new(errors::budget_exceeded(&exceeded, CallKind::Read))))?;
                 let resume = resume_after(&context, Revision(response.index));
                 outgoing.send_message(v1::ServiceWatchReply { resume, ..response }, None).await?;
             }
@@ -173,7 +174,7 @@ impl ServiceWatch {
             authorize(machine, view.asker, &service_span(namespace, &service)).map_err(|denied| to_error(*denied))?;
             let all = machine.instances(namespace, &service);
             let permit = budget.reserve(MemoryUse::Watch, all.iter().map(|(_, one, _)| instance_bytes(one)).sum());
-            let permit = permit.map_err(|exceeded| Box::new(refusals::budget_exceeded(&exceeded, CallKind::Read)))?;
+            let permit = permit.map_err(|exceeded| Box::new(errors::budget_exceeded(&exceeded, CallKind::Read)))?;
             let all: BTreeMap<_, _> =
                 all.into_iter().map(|(id, one, _)| (id.to_owned(), Arc::new(one.clone()))).collect();
             let service = machine.object::<Service>(namespace, service.as_bytes()).cloned().map(Arc::new);

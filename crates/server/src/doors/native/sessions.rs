@@ -17,6 +17,7 @@ use tenure_wire::Method;
 use tenure_wire::tenure::v1;
 
 use super::Routes;
+use super::errors::{self, CallKind};
 use super::{
     ApiError, Caller, PendingState, Plan, ResponseEncoder, decode_rate_limited, decode_request, header_of, namespace,
     planned, refusal, refuse, request_id, session_id, to_error,
@@ -24,7 +25,7 @@ use super::{
 use crate::Context;
 use crate::call::{Incoming, Outgoing, RequestMetadata, Status};
 use crate::core::handle::{RenewReply, Renewals, RenewedSession, Request, RequestError, View};
-use crate::doors::refusals::{self, CallKind};
+use crate::random_id;
 
 const TTL_DEFAULT_MS: u64 = 15_000;
 const TTL_MAX_MS: u64 = 86_400_000;
@@ -63,14 +64,6 @@ where
             Ok(response.encode_to_vec().into())
         }
     });
-}
-
-/// A new session id: 63 random bits, so it is unique and cannot be guessed.
-pub(crate) fn random_id() -> Result<SessionId, Status> {
-    let mut bytes = [0; 8];
-    getrandom::fill(&mut bytes)
-        .map_err(|error| Status::internal(format!("could not get random numbers from the system: {error}")))?;
-    Ok(SessionId((u64::from_le_bytes(bytes) >> 1).max(1)))
 }
 
 /// The id of the session that a call creates. It is derived from the request id if there is one, so
@@ -187,15 +180,15 @@ pub(crate) fn renew_response(
     ids: &[u64],
     replies: Result<(Vec<RenewReply>, Revision), RequestError>,
 ) -> Result<v1::SessionRenewReply, ApiError> {
-    let (replies, revision) = replies.map_err(|failure| refusals::native_failure(&failure, CallKind::Change))?;
+    let (replies, revision) = replies.map_err(|failure| errors::native_failure(&failure, CallKind::Change))?;
     let one = |(&id, reply): (&u64, _)| match reply {
         Ok(RenewedSession { renewal: tenure_replica::Renewal { session, token, ttl_ms }, yields }) => {
             let should_yield = yields.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
             v1::SessionRenewal { id: session.0, token, ttl_ms, remaining_ms: ttl_ms, error: None, should_yield }
         }
         Err(rejection) => {
-            let error = match refusals::native_rejection(&rejection, CallKind::Change, context.identity.stamp()) {
-                error if error.code == "SESSION_EXPIRED" => refusals::session_expired(id),
+            let error = match errors::native_rejection(&rejection, CallKind::Change, context.identity.stamp()) {
+                error if error.code == "SESSION_EXPIRED" => errors::session_expired(id),
                 error => error,
             };
             v1::SessionRenewal { id, error: Some(error), ..Default::default() }
@@ -217,7 +210,7 @@ async fn keep_alive(
         // The response reports sessions that have ended. An error would end the stream, and with it
         // the renewals of other sessions.
         let response = renew_response(&context, &ids, context.renew(sessions).await).map_err(refusal)?;
-        outgoing.send(response.encode_to_vec().into()).await.map_err(|_| crate::doors::etcd::kv::cancelled())?;
+        outgoing.send(response.encode_to_vec().into()).await.map_err(|_| Status::cancelled())?;
     }
     Ok(())
 }
@@ -242,7 +235,7 @@ async fn get(context: Context, request: v1::SessionGetRequest) -> Result<v1::Ses
             fill_remaining_from_leader(&context, request.stale, vec![(session.id, &mut session.remaining_ms)]).await;
             Ok(v1::SessionGetReply { header, session: Some(session) })
         }
-        None => Err(Box::new(refusals::not_found("unknown session", &[("session", request.id.to_string())]))),
+        None => Err(Box::new(errors::not_found("unknown session", &[("session", request.id.to_string())]))),
     }
 }
 
@@ -288,7 +281,7 @@ pub(crate) async fn query<T: Send + 'static>(
     context
         .expensive_query(stale, read)
         .await
-        .map_err(|failure| Box::new(refusals::native_failure(&failure, CallKind::Read)))
+        .map_err(|failure| Box::new(errors::native_failure(&failure, CallKind::Read)))
 }
 
 fn to_session(view: &View<'_>, info: &SessionInfo) -> v1::Session {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tenure_wire::tenure::v1;
 
 use super::Routes;
+use super::errors;
 use super::sessions::{native_unary, query};
 use super::{ApiError, decode_request, members, refusal, refuse};
 use crate::Context;
@@ -30,7 +31,8 @@ async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, out
         Some(ms @ 250..=60_000) => Duration::from_millis(ms),
         _ => return Err(refusal(refuse("every_ms", "`every_ms` must be from 250 to 60000"))),
     };
-    let _slot = context.acquire_stream_permit(Some(outgoing.budget())).map_err(|none| refusal(none.into()))?;
+    let _slot =
+        context.acquire_stream_permit(Some(outgoing.budget())).map_err(errors::no_stream_permit).map_err(refusal)?;
     let run = async {
         let (mut last, mut sent_at) = (None, tokio::time::Instant::now());
         loop {
@@ -72,17 +74,16 @@ impl StatusSummary {
 }
 
 async fn get(context: Context) -> Result<v1::StatusGetReply, ApiError> {
-    let load = |count: &std::sync::atomic::AtomicU64| count.load(std::sync::atomic::Ordering::Relaxed);
-    let (watchers, requests) = (load(&context.settings.watches.watchers), load(&context.metrics.requests));
+    let apis = context.api_status();
+    let (watchers, requests) =
+        (apis.etcd_watchers, context.metrics.requests.load(std::sync::atomic::Ordering::Relaxed));
     let syncs = context.syncs.snapshot();
     let (label, unix_ms) = (context.settings.label.clone(), (context.settings.clock)());
     let uptime_ms = context.settings.started.elapsed().as_millis() as u64;
     let encrypted = members::is_encrypted(&context);
-    let zookeeper_metrics = &context.settings.zookeeper;
-    let (address, connections) = (zookeeper_metrics.address.get().copied(), zookeeper_metrics.connections.get());
+    let (address, connections) = (apis.zookeeper_address, apis.zookeeper_connections);
     let watches = if address.is_some() { context.stats().znode_watches } else { 0 };
-    let ports = [&context.settings.consul.address, &context.settings.consul.dns_address];
-    let ports = ports.map(|port| port.get().map(ToString::to_string).unwrap_or_default());
+    let ports = [apis.consul_address, apis.dns_address].map(|port| port.map(|it| it.to_string()).unwrap_or_default());
     let read = move |view: &View<'_>| {
         let status = view.member.status();
         let machine = view.machine;

@@ -18,6 +18,7 @@ use tenure_wire::tenure::v1;
 use v1::watch_reply::Type;
 
 use super::Routes;
+use super::errors::{self, CallKind};
 use super::{
     ApiError, decode_rate_limited, either, failed, header, namespace, refusal, refuse, render, sessions, text_or_bytes,
 };
@@ -30,7 +31,6 @@ use crate::core::subscription::{
     Subscription, SubscriptionEvent, append_cluster_suffix, check_resume_position, object_span, prefix_end,
     split_cluster_suffix,
 };
-use crate::doors::refusals::{self, CallKind};
 use crate::limits::memory_budget::MemoryPermit;
 
 const BOOKMARK_DEFAULT_MS: u64 = 5_000;
@@ -212,7 +212,8 @@ async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, out
     let Some(message) = incoming.next().await else { return Err(Status::invalid_argument("no request came")) };
     let request: v1::WatchRequest = decode_rate_limited(&context, message?).map_err(refusal)?;
     let spec = WatchSpec::read(&context, &request).map_err(refusal)?;
-    let _slot = context.acquire_stream_permit(Some(outgoing.budget())).map_err(|none| refusal(none.into()))?;
+    let _slot =
+        context.acquire_stream_permit(Some(outgoing.budget())).map_err(errors::no_stream_permit).map_err(refusal)?;
     outgoing.mark_resumable();
     let run = async {
         let mut sender = EventSender { batcher: MessageBatcher::new(&outgoing), handle: &context.handle };
@@ -460,7 +461,7 @@ async fn page(
 
 fn compacted(lowest: Revision) -> Status {
     let rejection = tenure_machine::Rejection::Compacted { lowest };
-    refusal(Box::new(refusals::native_rejection(&rejection, CallKind::Read, tenure_machine::LogTime(0))))
+    refusal(Box::new(errors::native_rejection(&rejection, CallKind::Read, tenure_machine::LogTime(0))))
 }
 
 fn resync(lowest: Revision) -> v1::WatchReply {
@@ -540,7 +541,7 @@ async fn poll(context: Context, request: v1::WatchPollRequest) -> Result<v1::Wat
     };
     let mut spec = WatchSpec::read(&context, &request)?;
     spec.bookmark_interval = Duration::from_millis(wait);
-    let _slot = context.acquire_stream_permit(None)?;
+    let _slot = context.acquire_stream_permit(None).map_err(errors::no_stream_permit)?;
     let refused = |status: Status| status.problem.unwrap_or_else(|| refuse("watch", status.message));
     let (mut events, after) = poll_events(&context, &spec).await.map_err(refused)?;
     let is_change = |event: &v1::WatchReply| matches!(event.r#type(), Type::Put | Type::Delete);
@@ -634,7 +635,7 @@ async fn poll_snapshot(context: &Context, spec: &WatchSpec) -> Result<(Vec<v1::W
             "a snapshot by poll has at most {PAGE} objects and {} MiB: use a longer prefix or a stream",
             POLL_BYTES >> 20
         );
-        return Err(refusal(Box::new(refusals::too_many(reason, PAGE))));
+        return Err(refusal(Box::new(errors::too_many(reason, PAGE))));
     }
     let events = page.records.iter().map(|record| snapshot_event(record, page.revision)).collect();
     Ok((events, Position::end_of(page.revision)))

@@ -15,7 +15,7 @@ use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Re
 
 use crate::call::Status;
 use crate::doors::json::{ValueCounter, base64};
-use crate::limits::reading::{LARGE, run_blocking};
+use crate::limits::offload::{LARGE_REQUEST_BYTES, run_blocking};
 
 /// The maximum depth of nested messages. Only transactions can nest, and real ones stay far below
 /// this.
@@ -60,7 +60,7 @@ impl StreamingDecoder {
                 self.scanner = Scanner::default();
                 let message = self.text.split_to(to);
                 let read = || decode(kind, &message[from..]);
-                Ok(Some(if message.len() > LARGE { run_blocking(read)? } else { read()? }))
+                Ok(Some(if message.len() > LARGE_REQUEST_BYTES { run_blocking(read)? } else { read()? }))
             }
             Scan::Empty => {
                 self.scanner = Scanner::default();

@@ -21,6 +21,7 @@ use tenure_machine::{
 use tenure_replica::AdmissionError;
 
 use super::jute::Reader;
+use super::metrics::ZooKeeperMetrics;
 use super::reads::ReadBatch;
 use super::requests::{self, DecodedRequest, WriteKind};
 use super::session::Session;
@@ -29,10 +30,8 @@ use super::{JUTE_MAX, ZooKeeperApi, balance};
 use crate::core::handle::{DriverReply, Read, ReadResult, Request, RequestError};
 use crate::core::quorum_loss::Interruption;
 use crate::core::response_queue::{Outcome, StreamItem, Tag};
-use crate::doors::refusals::{CallKind, native_failure};
 use crate::front::ClientInfo;
 use crate::limits::memory_budget::{ConnectionBudget, MemoryPermit, MemoryUse, SMALL};
-use crate::metrics::ZooKeeperMetrics;
 use crate::{Context, lock};
 
 /// The maximum frame size, unless the write limit is higher. ZooKeeper closes the connection on an
@@ -116,7 +115,7 @@ impl<'a> ClientConnection<'a> {
         peer: ClientInfo,
         socket: &'a mut Socket,
     ) -> Self {
-        let metrics = &server.context.settings.zookeeper;
+        let metrics = &*server.metrics;
         metrics.connections.add(1);
         lock(&server.balance).record_connection();
         let identities: Arc<[_]> = Arc::new([("ip".into(), peer.address.ip().to_canonical().to_string().into())]);
@@ -157,7 +156,7 @@ impl<'a> ClientConnection<'a> {
             // for these failures.
             Err(CloseReason::Failed(
                 failure @ RequestError::Refused(AdmissionError::Memory(_) | AdmissionError::DiskFull),
-            )) => Err(CloseReason::Refused(native_failure(&failure, CallKind::Change).message)),
+            )) => Err(CloseReason::Refused(failure.to_string())),
             ended => ended,
         }
     }

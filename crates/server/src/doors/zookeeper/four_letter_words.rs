@@ -58,7 +58,7 @@ async fn render_stats(word: &str, server: &ZooKeeperApi) -> Result<String, Reque
         Role::Leader => "leader",
         _ => "follower",
     };
-    let (metrics, stats) = (&own.settings.zookeeper, own.stats());
+    let (metrics, stats) = (&server.metrics, own.stats());
     let (received, sent, connections) = (metrics.received.get(), metrics.sent.get(), metrics.connections.get());
     // Whole milliseconds, as older clients expect.
     let mean = metrics.latency.get() / received.max(1) / 1_000;

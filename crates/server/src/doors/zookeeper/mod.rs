@@ -20,6 +20,7 @@ mod balance;
 mod connection;
 mod four_letter_words;
 mod jute;
+mod metrics;
 mod reads;
 mod requests;
 mod session;
@@ -37,11 +38,11 @@ use tokio::time::timeout_at;
 
 use self::balance::Rebalancer;
 use self::connection::ClientConnection;
+use self::metrics::ZooKeeperMetrics;
 use self::session::{ConnectRequest, Session};
 use self::socket::{CloseReason, Socket};
 use crate::access::AuthError;
 use crate::call::{Encoding, RequestMetadata};
-use crate::doors::refusals::native_auth_error;
 use crate::front::{AcceptedConnection, ClientInfo, Port, Protocol};
 use crate::{Config, Context, lock};
 
@@ -55,6 +56,7 @@ pub(crate) struct ZooKeeperApi {
     port: Port,
     address: SocketAddr,
     context: Context,
+    metrics: Arc<ZooKeeperMetrics>,
     /// The range of session timeouts, in milliseconds.
     timeouts: RangeInclusive<u64>,
     /// The maximum size of a write, in bytes.
@@ -70,7 +72,8 @@ pub(crate) struct ZooKeeperApi {
 
 impl ZooKeeperApi {
     pub(crate) fn new(port: Port, address: SocketAddr, context: Context, config: &Config) -> Self {
-        context.settings.zookeeper.address.get_or_init(|| address);
+        let metrics = Arc::new(ZooKeeperMetrics::new(address));
+        context.register_metrics(metrics.clone());
         let ms = |time: Duration| time.as_millis() as u64;
         // Default to ZooKeeper's limit. Otherwise a client could write a znode that no client with
         // default settings can read.
@@ -79,6 +82,7 @@ impl ZooKeeperApi {
             port,
             address,
             context,
+            metrics,
             timeouts: ms(config.zookeeper_min_session_timeout)..=ms(config.zookeeper_max_session_timeout),
             write_max: if is_default { JUTE_MAX } else { config.max_request_bytes as usize },
             per_address_max: config.zookeeper_max_client_connections,
@@ -97,7 +101,7 @@ impl ZooKeeperApi {
             let links = peers.stats().links;
             let links: Vec<_> =
                 links.iter().map(|it| (it.member, it.is_connected.then_some(it.connected_for))).collect();
-            let connections = self.context.settings.zookeeper.connections.get();
+            let connections = self.metrics.connections.get();
             lock(&self.balance).tick(Instant::now(), &links, connections);
         }
     }
@@ -140,7 +144,7 @@ impl ZooKeeperApi {
         let admitted = self.context.clone().admit(&call, "/tenure.v1.Sessions/Create").await;
         let admitted = admitted.map_err(|unknown| match unknown {
             AuthError::Failed(failure) => CloseReason::Failed(failure),
-            unknown => CloseReason::Refused(native_auth_error(unknown).message),
+            unknown => CloseReason::Refused(unknown.message().to_owned()),
         });
         if let Some(entry) = &call.audit_entry {
             let is_refused = matches!(admitted, Err(CloseReason::Refused(_)));
@@ -155,7 +159,7 @@ impl ZooKeeperApi {
         let mut per_address = lock(&self.per_address);
         let open = per_address.entry(address).or_default();
         if *open >= max.get() {
-            self.context.settings.zookeeper.refused_connections.add(1);
+            self.metrics.refused_connections.add(1);
             let reason = format!("its address already has {max} connections (--zookeeper-max-client-connections)");
             return Err(CloseReason::Refused(reason));
         }

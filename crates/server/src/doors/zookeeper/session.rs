@@ -20,8 +20,8 @@ use super::socket::{CloseReason, Socket};
 use crate::Context;
 use crate::core::dispatcher::WatchRequest;
 use crate::core::response_queue::ResponseReceiver;
-use crate::doors::native::sessions::random_id;
 use crate::front::ClientInfo;
+use crate::random_id;
 
 /// The first message that a client sends.
 pub(super) struct ConnectRequest {

@@ -1,8 +1,7 @@
-//! Turns refusals into API errors. Only this module assigns their codes and texts.
+//! The errors of the native API. Only this module builds them.
 //!
-//! The etcd API returns the exact codes and texts of etcd 3.7, because its clients compare both. A
-//! native error has a code from the table in `errors.proto` and the facts behind the decision. It
-//! also states whether a retry can help, and whether the call took effect.
+//! An error has a code from the table in `errors.proto` and the facts behind the decision. It also
+//! states whether a retry can help, and whether the call took effect.
 
 use std::collections::BTreeMap;
 
@@ -12,15 +11,16 @@ use tenure_machine::{Holder, LogTime, Rejection, RuleErrorCode};
 use tenure_replica::AdmissionError;
 use tenure_wire::tenure::v1;
 
+use super::kv::omit_value;
+use super::{record, text};
 use crate::access::AuthError;
 use crate::call::{Code, Status};
 use crate::context::StreamPermitError;
 use crate::core::handle::RequestError;
-use crate::doors::etcd::encode;
-use crate::doors::native::kv::omit_value;
-use crate::doors::native::{record, text};
+use crate::error_codes::{code_of, native_code};
 use crate::limits::memory_budget::BudgetExceeded;
 use crate::limits::watch_slots::WatchLimitExceeded;
+use crate::protobuf;
 
 /// The maximum size of a native error in the response headers, which contain it twice and in
 /// encoded form. Some clients reject headers above 8 KiB, and then see neither the code nor the
@@ -29,126 +29,6 @@ const ERROR_BYTES_MAX: usize = 3 << 10;
 /// How many bytes at the start and at the end of a long message are kept. The middle is usually a
 /// long name, which is also in the facts.
 const MESSAGE_ENDS: usize = 400;
-
-/// An error of etcd: its code and its text.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct EtcdError(pub(crate) Code, pub(crate) &'static str);
-
-impl From<EtcdError> for Status {
-    fn from(EtcdError(code, text): EtcdError) -> Self {
-        Self::new(code, text)
-    }
-}
-
-macro_rules! etcd_errors {
-    ($($name:ident = $code:ident, $text:literal;)*) => {
-        $(pub(crate) const $name: EtcdError = EtcdError(Code::$code, concat!("etcdserver: ", $text));)*
-    };
-}
-
-etcd_errors! {
-    EMPTY_KEY = InvalidArgument, "key is not provided";
-    KEY_NOT_FOUND = InvalidArgument, "key not found";
-    VALUE_PROVIDED = InvalidArgument, "value is provided";
-    LEASE_PROVIDED = InvalidArgument, "lease is provided";
-    TOO_MANY_OPS = InvalidArgument, "too many operations in txn request";
-    DUPLICATE_KEY = InvalidArgument, "duplicate key given in txn request";
-    INVALID_SORT_OPTION = InvalidArgument, "invalid sort option";
-    COMPACTED = OutOfRange, "mvcc: required revision has been compacted";
-    FUTURE_REVISION = OutOfRange, "mvcc: required revision is a future revision";
-    NO_SPACE = ResourceExhausted, "mvcc: database space exceeded";
-    LEASE_NOT_FOUND = NotFound, "requested lease not found";
-    LEASE_EXISTS = FailedPrecondition, "lease already exists";
-    LEASE_TTL_TOO_LARGE = OutOfRange, "too large lease TTL";
-    MEMBER_BAD_URLS = InvalidArgument, "given member URLs are invalid";
-    MEMBER_NOT_FOUND = NotFound, "member not found";
-    MEMBER_NOT_LEARNER = FailedPrecondition, "can only promote a learner member";
-    REQUEST_TOO_LARGE = InvalidArgument, "request is too large";
-    TOO_MANY_REQUESTS = ResourceExhausted, "too many requests";
-    ROOT_USER_NOT_EXIST = FailedPrecondition, "root user does not exist";
-    ROOT_ROLE_NOT_EXIST = FailedPrecondition, "root user does not have root role";
-    USER_ALREADY_EXIST = FailedPrecondition, "user name already exists";
-    USER_EMPTY = InvalidArgument, "user name is empty";
-    USER_NOT_FOUND = FailedPrecondition, "user name not found";
-    ROLE_ALREADY_EXIST = FailedPrecondition, "role name already exists";
-    ROLE_EMPTY = InvalidArgument, "role name is empty";
-    ROLE_NOT_GRANTED = FailedPrecondition, "role is not granted to the user";
-    PERMISSION_NOT_GIVEN = InvalidArgument, "permission not given";
-    PERMISSION_NOT_GRANTED = FailedPrecondition, "permission is not granted to the role";
-    PERMISSION_DENIED = PermissionDenied, "permission denied";
-    AUTH_FAILED = InvalidArgument, "authentication failed, invalid user ID or password";
-    INVALID_AUTH_TOKEN = Unauthenticated, "invalid auth token";
-    INVALID_AUTH_MGMT = InvalidArgument, "invalid auth management";
-    ROLE_NOT_FOUND = FailedPrecondition, "role name not found";
-    AUTH_NOT_ENABLED = FailedPrecondition, "authentication is not enabled";
-    NO_LEADER = Unavailable, "no leader";
-    NOT_LEADER = FailedPrecondition, "not leader";
-    STOPPED = Unavailable, "server stopped";
-    TIMEOUT = Unavailable, "request timed out";
-    BAD_LEADER_TRANSFEREE = FailedPrecondition, "bad leader transferee";
-    WRONG_DOWNGRADE_VERSION_FORMAT = InvalidArgument, "wrong downgrade target version format";
-    UNKNOWN_METHOD = Unknown, "unknown method";
-}
-
-/// The etcd error for a rejection. If etcd has no equivalent, uses Tenure's text and the closest
-/// code.
-pub(crate) fn etcd_rejection(rejection: &Rejection) -> Status {
-    let error = match rejection.cause() {
-        Rejection::EmptyKey => EMPTY_KEY,
-        Rejection::DuplicateKey => DUPLICATE_KEY,
-        Rejection::TooManyOps { .. } => TOO_MANY_OPS,
-        Rejection::KeyNotFound => KEY_NOT_FOUND,
-        Rejection::Compacted { .. } => COMPACTED,
-        Rejection::FutureRevision { .. } => FUTURE_REVISION,
-        Rejection::SessionNotFound { .. } | Rejection::SessionExpired { .. } => LEASE_NOT_FOUND,
-        Rejection::SessionExists { .. } => LEASE_EXISTS,
-        Rejection::NotFound { subject: "member", .. } | Rejection::MemberRemoved { .. } => MEMBER_NOT_FOUND,
-        Rejection::Refused(refusal) if is_denial(refusal) => return etcd_denied(refusal),
-        Rejection::Refused(refusal) if refusal.code == RuleErrorCode::Quota => NO_SPACE,
-        // The transaction is too expensive. etcd has no text for this, but its clients handle the
-        // code.
-        Rejection::Refused(refusal) if refusal.code == RuleErrorCode::TooLarge => {
-            return Status::new(Code::ResourceExhausted, format!("etcdserver: {}", refusal.reason));
-        }
-        other => return Status::new(native_code(code_of(other)), format!("etcdserver: {other}")),
-    };
-    error.into()
-}
-
-fn is_denial(refusal: &tenure_machine::RuleError) -> bool {
-    matches!(refusal.code, RuleErrorCode::Denied | RuleErrorCode::Unauthenticated)
-}
-
-/// The etcd error for a caller that is not authenticated or lacks a permission.
-pub(crate) fn etcd_denied(refusal: &tenure_machine::RuleError) -> Status {
-    let has = |fact: &str| refusal.facts.iter().any(|(name, _)| **name == *fact);
-    if has("login") {
-        // This error makes etcd clients log in again.
-        return INVALID_AUTH_TOKEN.into();
-    }
-    if has("user") { PERMISSION_DENIED.into() } else { USER_EMPTY.into() }
-}
-
-/// The error of [`etcd_denied`] as the cancel reason of a watch. etcd sends the error as Go prints
-/// it, and its clients compare the whole text.
-pub(crate) fn etcd_watch_denied(refusal: &tenure_machine::RuleError) -> String {
-    let status = etcd_denied(refusal);
-    format!("rpc error: code = {:?} desc = {}", status.code, status.message)
-}
-
-/// The etcd error for a caller that failed authentication.
-pub(crate) fn etcd_auth_error(auth_error: AuthError) -> Status {
-    match auth_error {
-        AuthError::RemoteCaller => Status::new(Code::Unauthenticated, auth_error.message()),
-        AuthError::Token => INVALID_AUTH_TOKEN.into(),
-        AuthError::Password => AUTH_FAILED.into(),
-        AuthError::Busy => TOO_MANY_REQUESTS.into(),
-        // etcd returns this error without a gRPC code, so clients see Unknown.
-        AuthError::NoSigner => Status::new(Code::Unknown, "auth: token signing attempted with verify-only key"),
-        AuthError::Refused(refusal) => etcd_denied(&refusal),
-        AuthError::Failed(failure) => etcd_failure(&failure),
-    }
-}
 
 /// The native error for a caller that failed authentication.
 pub(crate) fn native_auth_error(auth_error: AuthError) -> v1::Error {
@@ -167,27 +47,6 @@ pub(crate) fn native_auth_error(auth_error: AuthError) -> v1::Error {
 pub(crate) fn no_users() -> v1::Error {
     let reason = "access control is off, so no login is needed: `tenure access enable` turns it on";
     error("CONFLICT", reason.to_owned(), CallKind::Change)
-}
-
-/// The etcd error for a failure.
-pub(crate) fn etcd_failure(failure: &RequestError) -> Status {
-    let error = match failure {
-        RequestError::Overloaded => TOO_MANY_REQUESTS,
-        RequestError::Unknown => TIMEOUT,
-        RequestError::Stopping => STOPPED,
-        RequestError::Denied(refusal) => return etcd_denied(refusal),
-        RequestError::Refused(refusal) => match refusal {
-            AdmissionError::Overloaded => TOO_MANY_REQUESTS,
-            AdmissionError::NoQuorum => NO_LEADER,
-            AdmissionError::Memory(_) | AdmissionError::DiskFull => NO_SPACE,
-            AdmissionError::TooExpensive(rejection) => return etcd_rejection(rejection),
-            AdmissionError::TooLarge { .. } => REQUEST_TOO_LARGE,
-            // Unreachable in practice: the first behaviour version supports all etcd calls.
-            AdmissionError::NotYet { .. } => UNKNOWN_METHOD,
-            AdmissionError::Stopping => STOPPED,
-        },
-    };
-    error.into()
 }
 
 /// Marks the error of a change as "not applied", unless it has an outcome. The error may come from
@@ -219,78 +78,6 @@ pub(crate) fn after_change(mut error: v1::Error) -> v1::Error {
 pub(crate) enum CallKind {
     Read,
     Change,
-}
-
-/// The stable code of a rejection.
-fn code_of(rejection: &Rejection) -> &'static str {
-    match rejection {
-        Rejection::EmptyKey
-        | Rejection::DuplicateKey
-        | Rejection::TooManyOps { .. }
-        | Rejection::FutureRevision { .. }
-        | Rejection::SessionExists { .. }
-        | Rejection::Invalid { .. }
-        | Rejection::NotYetSupported { .. } => "INVALID",
-        Rejection::KeyNotFound | Rejection::NotFound { .. } => "NOT_FOUND",
-        Rejection::Compacted { .. } => "COMPACTED",
-        Rejection::SessionNotFound { .. } | Rejection::SessionExpired { .. } => "SESSION_EXPIRED",
-        Rejection::Quota { .. } => "QUOTA",
-        Rejection::RateLimited { .. } => "RATE_LIMITED",
-        Rejection::Mismatch => "MISMATCH",
-        Rejection::Held { .. } => "HELD",
-        Rejection::TimeoutWaiting { .. } => "TIMEOUT_WAITING",
-        Rejection::Cancelled { .. } => "CANCELLED",
-        Rejection::Deadlock { .. } => "DEADLOCK",
-        Rejection::Fenced { .. } => "FENCED",
-        Rejection::MemberExists { .. } | Rejection::OtherStorage { .. } | Rejection::RolledBack { .. } => "CONFLICT",
-        Rejection::KeyConflict { .. } => "CONFLICT",
-        Rejection::MemberRemoved { .. } => "NOT_FOUND",
-        Rejection::Refused(refusal) => code_of_refusal(refusal.code),
-        Rejection::At { reason, .. } => code_of(reason),
-    }
-}
-
-fn code_of_refusal(code: RuleErrorCode) -> &'static str {
-    match code {
-        RuleErrorCode::Conflict => "CONFLICT",
-        RuleErrorCode::Held => "HELD",
-        RuleErrorCode::TimeoutWaiting => "TIMEOUT_WAITING",
-        RuleErrorCode::Cancelled => "CANCELLED",
-        RuleErrorCode::Deadlock => "DEADLOCK",
-        RuleErrorCode::Fenced => "FENCED",
-        RuleErrorCode::SessionExpired => "SESSION_EXPIRED",
-        RuleErrorCode::InFlight => "IN_FLIGHT",
-        RuleErrorCode::Mismatch => "MISMATCH",
-        RuleErrorCode::NeedsReconcile => "NEEDS_RECONCILE",
-        RuleErrorCode::Compacted => "COMPACTED",
-        RuleErrorCode::TooLarge => "TOO_LARGE",
-        RuleErrorCode::ResultNotRetained => "RESULT_NOT_RETAINED",
-        RuleErrorCode::Quota => "QUOTA",
-        RuleErrorCode::RateLimited => "RATE_LIMITED",
-        RuleErrorCode::NotFound => "NOT_FOUND",
-        RuleErrorCode::Invalid => "INVALID",
-        RuleErrorCode::Duplicate => "DUPLICATE",
-        RuleErrorCode::Denied => "DENIED",
-        RuleErrorCode::Unauthenticated => "UNAUTHENTICATED",
-    }
-}
-
-/// The gRPC code of a native code, from the table in `errors.proto`.
-fn native_code(code: &str) -> Code {
-    match code {
-        "CONFLICT" | "FENCED" | "NEEDS_RECONCILE" | "RESULT_NOT_RETAINED" => Code::FailedPrecondition,
-        "HELD" | "DEADLOCK" | "IN_FLIGHT" => Code::Aborted,
-        "TIMEOUT_WAITING" => Code::DeadlineExceeded,
-        "SESSION_EXPIRED" | "NOT_FOUND" => Code::NotFound,
-        "COMPACTED" => Code::OutOfRange,
-        "QUOTA" | "RATE_LIMITED" => Code::ResourceExhausted,
-        "NO_QUORUM" => Code::Unavailable,
-        "UNAUTHENTICATED" => Code::Unauthenticated,
-        "DENIED" => Code::PermissionDenied,
-        "CANCELLED" => Code::Cancelled,
-        "DUPLICATE" => Code::AlreadyExists,
-        _ => Code::InvalidArgument,
-    }
 }
 
 /// Whether a retry may succeed, and after how many milliseconds to try.
@@ -341,13 +128,12 @@ pub(crate) fn rate_limited((rate, early): (u64, std::time::Duration), kind: Call
     e
 }
 
-impl From<StreamPermitError> for Box<v1::Error> {
-    fn from(refused: StreamPermitError) -> Self {
-        Self::new(match refused {
-            StreamPermitError::Memory(spent) => self::budget_exceeded(&spent, CallKind::Read),
-            StreamPermitError::Streams(full) => too_many_streams(full),
-        })
-    }
+/// The error for a stream or long poll that would exceed a limit of this member.
+pub(crate) fn no_stream_permit(refused: StreamPermitError) -> Box<v1::Error> {
+    Box::new(match refused {
+        StreamPermitError::Memory(exceeded) => budget_exceeded(&exceeded, CallKind::Read),
+        StreamPermitError::Streams(exceeded) => too_many_streams(exceeded),
+    })
 }
 
 /// The error for a caller with too many open watches, streams and long polls.
@@ -467,48 +253,31 @@ fn describe_holder(e: &mut v1::Error, holder: &Holder, stamp: LogTime) {
 /// The native error for a failure. The outcome of a change is only unknown if its response was
 /// lost.
 pub(crate) fn native_failure(failure: &RequestError, kind: CallKind) -> v1::Error {
-    match failure {
-        RequestError::Overloaded | RequestError::Refused(AdmissionError::Overloaded) => {
-            error("RATE_LIMITED", "this member has too many waiting requests: try again later".to_owned(), kind)
-        }
-        RequestError::Stopping | RequestError::Refused(AdmissionError::Stopping) => {
-            error("NO_QUORUM", "this member is stopping".to_owned(), kind)
-        }
-        RequestError::Unknown => {
-            let mut e =
-                error("NO_QUORUM", "the response was lost: the call may or may not have taken effect".to_owned(), kind);
-            if kind == CallKind::Change {
-                e.outcome = v1::Outcome::Unknown.into();
-            }
-            e
-        }
-        RequestError::Refused(AdmissionError::NoQuorum) => {
-            error("NO_QUORUM", "this member knows no leader with a majority".to_owned(), kind)
-        }
-        RequestError::Refused(AdmissionError::Memory(overload)) => {
-            let reason =
-                format!("the state is full ({overload}, --memory-hard-limit); deleting and releasing still work");
-            let mut e = error("QUOTA", reason, kind);
-            add_fact(&mut e, "limit", overload.limit);
-            add_fact(&mut e, "flag", "--memory-hard-limit");
-            e
-        }
-        RequestError::Denied(refusal) => native_rejection(&(**refusal).clone().into(), kind, LogTime(0)),
+    let (code, flag) = match failure {
+        RequestError::Denied(refusal) => return native_rejection(&(**refusal).clone().into(), kind, LogTime(0)),
         // The facts of such a rejection contain no ages, so the log time is irrelevant.
-        RequestError::Refused(AdmissionError::TooExpensive(rejection)) => native_rejection(rejection, kind, LogTime(0)),
-        RequestError::Refused(AdmissionError::DiskFull) => {
-            let mut e =
-                error("QUOTA", "the disk of this member is full; deleting and releasing still work".to_owned(), kind);
-            add_fact(&mut e, "flag", "--disk-reserve");
-            e
+        RequestError::Refused(AdmissionError::TooExpensive(rejection)) => {
+            return native_rejection(rejection, kind, LogTime(0));
         }
-        RequestError::Refused(refusal @ AdmissionError::NotYet { .. }) => error("INVALID", refusal.to_string(), kind),
-        RequestError::Refused(refusal @ AdmissionError::TooLarge { .. }) => {
-            let mut e = error("TOO_LARGE", refusal.to_string(), kind);
-            add_fact(&mut e, "flag", "--max-request-bytes");
-            e
-        }
+        RequestError::Overloaded | RequestError::Refused(AdmissionError::Overloaded) => ("RATE_LIMITED", None),
+        RequestError::Stopping
+        | RequestError::Unknown
+        | RequestError::Refused(AdmissionError::Stopping | AdmissionError::NoQuorum) => ("NO_QUORUM", None),
+        RequestError::Refused(AdmissionError::Memory(_)) => ("QUOTA", Some("--memory-hard-limit")),
+        RequestError::Refused(AdmissionError::DiskFull) => ("QUOTA", Some("--disk-reserve")),
+        RequestError::Refused(AdmissionError::NotYet { .. }) => ("INVALID", None),
+        RequestError::Refused(AdmissionError::TooLarge { .. }) => ("TOO_LARGE", Some("--max-request-bytes")),
+    };
+    let mut e = error(code, failure.to_string(), kind);
+    if let Some(flag) = flag {
+        add_fact(&mut e, "flag", flag);
     }
+    match failure {
+        RequestError::Unknown if kind == CallKind::Change => e.outcome = v1::Outcome::Unknown.into(),
+        RequestError::Refused(AdmissionError::Memory(overload)) => add_fact(&mut e, "limit", overload.limit),
+        _ => {}
+    }
+    e
 }
 
 /// The error for an invalid field of a request.
@@ -609,12 +378,12 @@ fn shortened(mut error: v1::Error) -> v1::Error {
 /// An encoded `google.rpc.Status` with `error` packed into its details.
 fn details(code: Code, error: &v1::Error) -> Bytes {
     let mut any = BytesMut::new();
-    encode::put_bytes(&mut any, 1, b"type.googleapis.com/tenure.v1.Error");
-    encode::put_bytes(&mut any, 2, &error.encode_to_vec());
+    protobuf::put_bytes(&mut any, 1, b"type.googleapis.com/tenure.v1.Error");
+    protobuf::put_bytes(&mut any, 2, &error.encode_to_vec());
     let mut status = BytesMut::with_capacity(any.len() + error.message.len() + 16);
-    encode::put_number(&mut status, 1, u64::from(code.number()));
-    encode::put_bytes(&mut status, 2, error.message.as_bytes());
-    encode::put_message_head(&mut status, 3, any.len());
+    protobuf::put_number(&mut status, 1, u64::from(code.number()));
+    protobuf::put_bytes(&mut status, 2, error.message.as_bytes());
+    protobuf::put_message_head(&mut status, 3, any.len());
     status.put_slice(&any);
     status.freeze()
 }
@@ -622,23 +391,8 @@ fn details(code: Code, error: &v1::Error) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error_codes::code_of_refusal;
     use tenure_machine::{Revision, SessionId};
-
-    #[test]
-    fn etcd_texts() {
-        let check = |rejection: Rejection, code: Code, text: &str| {
-            let status = etcd_rejection(&rejection);
-            assert_eq!((status.code, status.message.as_str()), (code, text));
-        };
-        check(
-            Rejection::Compacted { lowest: Revision(9) },
-            Code::OutOfRange,
-            "etcdserver: mvcc: required revision has been compacted",
-        );
-        let session = SessionId(4);
-        check(Rejection::SessionNotFound { session }, Code::NotFound, "etcdserver: requested lease not found");
-        check(Rejection::DuplicateKey, Code::InvalidArgument, "etcdserver: duplicate key given in txn request");
-    }
 
     #[test]
     fn a_refusal_explains_its_cause() {
@@ -670,7 +424,7 @@ mod tests {
 
     #[test]
     fn every_code_has_its_grpc_code_and_retry_hint() {
-        let table = include_str!("../../../../tests/errors.txt");
+        let table = include_str!("../../../../../tests/errors.txt");
         let rows = table.lines().filter(|line| !line.starts_with('#')).map(|line| line.split_whitespace().collect());
         let mut codes = Vec::new();
         for row in rows {
