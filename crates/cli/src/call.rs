@@ -11,7 +11,7 @@ use std::time::Duration;
 use clap::Args;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 use serde_json::{Value, json};
-use tenure_server::json::{self, MessageLayout};
+use tenure_http::json::{self, MessageLayout};
 
 use crate::common::{CommandResult, CommonArgs, Failure, exit, payload, print_failure, read_file};
 use crate::output::{document_of, print_table, show_all, show_document, show_json};

@@ -11,9 +11,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use tenure_certs::{CertFiles, CertInfo, Certs, CertsError};
 use tenure_client::file::NewFile;
-use tenure_server::certs::{CertFiles, CertInfo, Certs, CertsError};
-use tenure_server::{REVOKED_FILE, TLS_ONLY_FILE};
+use tenure_runtime::config::{REVOKED_FILE, TLS_ONLY_FILE};
 
 use crate::common::{CommandResult, Failure, duration, exit, quoted};
 use crate::serve::{SECRET_VARIABLE, read_cluster_secret};

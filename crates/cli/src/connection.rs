@@ -332,7 +332,7 @@ impl CommonArgs {
         let mut tls = TlsOptions::default().with(&self.ca, |it, ca| it.ca_file(ca));
         if let Some(cert) = &self.cert {
             let key = self.key.as_ref().unwrap_or(cert);
-            tenure_server::certs::check_pair(cert, key).map_err(Failure::usage)?;
+            tenure_certs::check_pair(cert, key).map_err(Failure::usage)?;
             tls = tls.cert_files(cert, key);
         }
         Ok(Some(if skip { tls.danger_skip_verify() } else { tls }))

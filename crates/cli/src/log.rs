@@ -4,12 +4,15 @@
 //! An entry must be skipped on every member or on none: otherwise, members refuse to connect to
 //! each other. So `skip` prints the command to run on the other members.
 
-use crate::common::{CommandResult, Failure, exit};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+
 use tenure_machine::{Batch, Key, Op, Txn};
 use tenure_replica::LogEntry;
-use tenure_server::{DirectoryError, LogError, StoppedLog};
+use tenure_runtime::driver::crash_loop::{LogError, StoppedLog};
+use tenure_server::DirectoryError;
+
+use crate::common::{CommandResult, Failure, exit};
 
 /// The limits of `log show`: how many transactions it prints, and how many bytes of each.
 const PRINTED_TXNS_MAX: usize = 20;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use prost::{Message as _, Name as _};
-use tenure_server::ClusterSecret;
+use tenure_certs::authority::ClusterSecret;
 use tenure_wire::Method;
 use tenure_wire::tenure::v1::{self, Member};
 
@@ -254,7 +254,7 @@ fn client_flags(common: &CommonArgs, peer: &str) -> &'static str {
     match by_tls {
         true if common.cert.is_some() => " --auto-tls --client-cert-auth",
         true => " --auto-tls",
-        false if tenure_server::is_loopback(peer) => "",
+        false if tenure_replica::is_loopback(peer) => "",
         false => " --insecure",
     }
 }
@@ -308,7 +308,7 @@ fn print_added(common: &CommonArgs, response: &v1::MemberAddReply, replaced: Opt
 }
 
 fn print_serve_command(common: &CommonArgs, member: &Member, token: &str) {
-    let peer_tls = tenure_server::join_needs_tls(token);
+    let peer_tls = tenure_runtime::peers::join_token::join_needs_tls(token);
     let (line, is_local) = serve_command(member, token, peer_tls, client_flags(common, &member.peer));
     let machine = if is_local { "this machine" } else { "its machine" };
     out!("Start it on {machine} with the command below, within a day. Until then keep the command secret:");

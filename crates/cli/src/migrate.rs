@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use tenure_client::{AuthToken, grpc};
-use tenure_server::import::{self, Checksum, ChecksumBuilder, ImportError, ImportedState, NewCluster};
-use tenure_server::zookeeper_source::{Mirror, SourceError, Tree};
+use tenure_migrate::import::{self, Checksum, ChecksumBuilder, ImportError, ImportedState, NewCluster};
+use tenure_migrate::zookeeper::{Mirror, SourceError, Tree};
 use tenure_wire::etcd::etcdserverpb as pb;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_stream::StreamExt as _;
@@ -178,7 +178,7 @@ fn bootstrap_from_etcd(copy: ImportedState, args: &FromEtcdArgs, source_sum: Opt
 }
 
 fn import_failure(error: ImportError) -> Failure {
-    use tenure_server::backup::RestoreError;
+    use tenure_runtime::backup::RestoreError;
     match &error {
         ImportError::NoHash(_) => Failure::new(exit::DAMAGED, error.to_string())
             .hint("save it again with `etcdctl snapshot save`, or use --skip-hash-check"),

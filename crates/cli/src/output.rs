@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use prost::{Message, Name};
 use prost_reflect::{DynamicMessage, FieldDescriptor, MessageDescriptor};
 use serde_json::Value;
-use tenure_server::json::{self, MessageLayout, descriptors};
+use tenure_http::json::{self, MessageLayout, descriptors};
 use unicode_width::UnicodeWidthStr as _;
 
 use crate::common::{CommandResult, Failure, escaped, exit, locked, print_raw, readable};

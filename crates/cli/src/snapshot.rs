@@ -5,22 +5,24 @@
 //! A pipe or a device gets the bytes as they arrive: check them at the other end with `tenure
 //! snapshot status`.
 
-use crate::common::{CommandResult, CommonArgs, Failure, exit, explain_tls_failure, quoted};
-use crate::output::{format_timestamp, print_fields, show_document};
-use serde_json::{Value, json};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
+
+use serde_json::{Value, json};
 use tenure_client::file::NewFile;
 use tenure_client::{AuthToken, grpc};
-use tenure_server::backup::{self, Backup, BackupError, RestoreConfig, RestoreError, RestoredMember};
-use tenure_server::import;
+use tenure_migrate::import;
+use tenure_runtime::backup::{self, Backup, BackupError, RestoreConfig, RestoreError, RestoredMember};
 use tenure_wire::etcd::etcdserverpb::{AuthenticateRequest, AuthenticateResponse, SnapshotRequest, StatusRequest};
 use tenure_wire::tenure::v1::SnapshotSaveRequest;
 use tonic::Code;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
+
+use crate::common::{CommandResult, CommonArgs, Failure, exit, explain_tls_failure, quoted};
+use crate::output::{format_timestamp, print_fields, show_document};
 
 /// How long to wait for the next chunk of a snapshot. A member writes its snapshot to disk before
 /// it sends the first chunk, and the disk may be slow.

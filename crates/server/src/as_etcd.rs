@@ -5,13 +5,13 @@
 //! join token, so it requests its identity from the members in `--initial-cluster`
 //! (`peers/invite.rs`).
 
+use tenure_runtime::driver::disk_fs::FsDisk;
+use tenure_runtime::peers::invite;
+use tenure_runtime::peers::join_token::JoinToken;
+use tenure_runtime::{Config, StartError, advertise};
 use tokio::net::TcpListener;
 
-use crate::core::disk_fs::FsDisk;
-use crate::peers::invite;
-use crate::peers::join_token::JoinToken;
 use crate::startup::check_clients;
-use crate::{Config, StartError, advertise};
 
 /// Opens the additional client ports and metrics ports. The metrics ports reveal nothing about the
 /// member's data.

@@ -9,41 +9,36 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _, try_join_all};
+use tenure_api_consul::dns::DnsListener;
+use tenure_api_consul::{ConsulAddresses, ConsulApi};
+use tenure_api_zookeeper::ZooKeeperApi;
+use tenure_http::server::HttpServer;
+use tenure_http::transcode::problem;
 use tenure_machine::MemberId;
 use tenure_replica::{Member, Status};
+use tenure_runtime::audit::Audit;
+use tenure_runtime::auth::Logins;
+use tenure_runtime::call::{Encoding, RequestMetadata, Router, UnaryResponse};
+use tenure_runtime::config::{
+    Config, HttpConfig, MESSAGE_OVERHEAD_BYTES, accepts_plain_text, client_tls, zookeeper_accepts_plain_text,
+};
+use tenure_runtime::context::{Context, Settings, propose_limits, settings};
+use tenure_runtime::driver::crash_loop::CrashLoopGuard;
+use tenure_runtime::driver::disk_fs::FsDisk;
+use tenure_runtime::driver::event_loop::{Driver, DriverExit, PeerTransport};
+use tenure_runtime::driver::handle::View;
+use tenure_runtime::listener::ListenerTls;
+use tenure_runtime::peers::trust::{PeerSecurity, TrustSource};
+use tenure_runtime::peers::{PeerLimits, Peers};
+use tenure_runtime::tasks::{checks, missing_peers, probes, quorum_loss, schedules};
+use tenure_runtime::{StartError, advertise, clock};
 use tenure_wire::tenure::v1;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::JoinHandle;
 
-use crate::StartError;
-use crate::access::Logins;
-use crate::advertise;
 use crate::as_etcd;
-use crate::audit::Audit;
-use crate::call::{Encoding, RequestMetadata, Router, UnaryResponse};
-use crate::certs;
-use crate::clock;
-use crate::config::{
-    Config, HttpConfig, MESSAGE_OVERHEAD_BYTES, accepts_plain_text, client_tls, zookeeper_accepts_plain_text,
-};
-use crate::context::{Context, Settings, propose_limits, settings};
-use crate::core::crash_loop::CrashLoopGuard;
-use crate::core::disk_fs::FsDisk;
-use crate::core::driver::{Driver, DriverExit, PeerTransport};
-use crate::core::handle::View;
-use crate::core::{missing_peers, quorum_loss};
-use crate::doors::consul::dns::DnsListener;
-use crate::doors::consul::{self, ConsulAddresses, ConsulApi};
-use crate::doors::health::MemberHealth;
-use crate::doors::http::HttpServer;
-use crate::doors::transcode::problem;
-use crate::doors::zookeeper::ZooKeeperApi;
-use crate::doors::{audited, etcd, native};
-use crate::duties::{checks, probes, schedules};
-use crate::front::{self, ListenerTls};
-use crate::peers::trust::{PeerSecurity, TrustSource};
-use crate::peers::{PeerLimits, Peers};
+use crate::health::MemberHealth;
 use crate::startup::{check, check_clients, max_client_connections, member_config, peer_listen_address};
 
 /// If a limit could not be proposed, it is tried again after this time.
@@ -164,7 +159,7 @@ impl Server {
         }
         tasks.push(tokio::spawn(schedules::run(internal.clone())));
         tasks.push(tokio::spawn(quorum_loss::watch_leader(internal.clone())));
-        tasks.push(tokio::spawn(certs::expiry::watch(certificates_of_operator(&config))));
+        tasks.push(tokio::spawn(tenure_certs::expiry::watch(certificates_of_operator(&config))));
         let zookeeper = zookeeper_listener(&config)?;
         let http = http_server(&config, &own_peer, tls, &context, audit.as_ref());
         let (services, pages) = (http.clone(), http.pages());
@@ -187,7 +182,7 @@ impl Server {
                 &context.settings,
                 is_joining,
             )?;
-            all.push((consul::dedicated_server(&http, tls), listener));
+            all.push((tenure_api_consul::dedicated_server(&http, tls), listener));
         }
         if let Some(port) = dns_port {
             tracing::info!("DNS for the domain `consul` is served on {}", port.address);
@@ -209,7 +204,7 @@ impl Server {
             let zookeeper_tls = listener_tls(&config, address, plain_text, &own_peer, &context.settings, is_joining)?;
             let protocol = Arc::new(ZooKeeperApi::new(pages.port(zookeeper_tls), address, context.clone(), &config));
             tasks.push(tokio::spawn(protocol.clone().run_rebalancer()));
-            serving.push(async move { front::serve(&protocol, listener, stopped).await }.boxed());
+            serving.push(async move { tenure_runtime::listener::serve(&protocol, listener, stopped).await }.boxed());
         }
         let listeners = tokio::spawn(async move { try_join_all(serving).await.map(drop) });
         let (stop_listeners, listeners) = (Mutex::new(Some(stop_listeners)), Mutex::new(Some(listeners)));
@@ -321,10 +316,10 @@ fn http_server(
     audit: Option<&Arc<Audit>>,
 ) -> HttpServer {
     let mut router = Router::new();
-    etcd::mount(&mut router, context);
-    native::mount(&mut router, context);
+    tenure_api_etcd::mount(&mut router, context);
+    tenure_api_native::mount(&mut router, context);
     if let Some(audit) = audit {
-        audited::wrap_router(audit, &mut router);
+        crate::audit::wrap_router(audit, &mut router);
     }
     let http_config = HttpConfig {
         allowed_hosts: advertise::own_names(config, own_peer),

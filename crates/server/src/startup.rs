@@ -3,17 +3,17 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use tenure_http::origin_check;
 use tenure_machine::{MemberId, MemoryLimits};
 use tenure_replica::{AutoCompact, is_unspecified};
-
-use crate::access::Jwt;
-use crate::config::{
+use tenure_runtime::auth::Jwt;
+use tenure_runtime::config::{
     Compaction, Config, DEFAULT_CLUSTER_TOKEN, MESSAGE_OVERHEAD_BYTES, accepts_plain_text, member_id, strip_scheme,
 };
-use crate::core::disk_fs::FsDisk;
-use crate::limits::probe_targets::ProbePolicy;
-use crate::peers::join_token::JoinToken;
-use crate::{StartError, advertise, origin_check};
+use tenure_runtime::driver::disk_fs::FsDisk;
+use tenure_runtime::limits::probe_targets::ProbePolicy;
+use tenure_runtime::peers::join_token::JoinToken;
+use tenure_runtime::{StartError, advertise};
 
 pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> {
     let wrong = |reason: &str| Err(StartError::Setting(reason.to_owned()));
@@ -231,7 +231,7 @@ pub(crate) fn max_client_connections(wanted: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::AsEtcd;
+    use tenure_runtime::config::AsEtcd;
 
     #[test]
     fn history_is_kept_as_etcd_keeps_it() {

@@ -6,7 +6,6 @@
 #[path = "it/caller.rs"]
 mod caller;
 
-use caller::Caller;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,16 +16,19 @@ use h2::client::SendRequest;
 use http::{HeaderMap, Request, Response};
 use prost::Message;
 use serde_json::{Value, json};
-use tenure_server::call::{Code, Encoding, Router, Status, frame};
-use tenure_server::metrics::Exposition;
-use tenure_server::pages::{CheckFuture, Health};
-use tenure_server::{HttpConfig, HttpServer};
+use tenure_http::pages::{CheckFuture, Health};
+use tenure_http::server::HttpServer;
+use tenure_runtime::call::{Code, Encoding, Router, Status, frame};
+use tenure_runtime::metrics::Exposition;
+use tenure_server::HttpConfig;
 use tenure_wire::etcd::etcdserverpb as pb;
 use tenure_wire::etcd::mvccpb::KeyValue;
 use tenure_wire::tenure::v1;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, oneshot};
+
+use caller::Caller;
 
 /// The timeout that ends a hanging test.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -16,9 +16,12 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
+use tenure_api_consul::dns::{DnsListener, Transport};
 use tenure_client::units::duration;
-use tenure_server::OriginCheck;
-use tenure_server::consul::{CheckResult, DnsListener, ProbeRunner, ProbedCheck, Transport, listen, source_for};
+use tenure_http::origin_check::OriginCheck;
+use tenure_machine::consul::CheckResult;
+use tenure_runtime::advertise::{listen, resolve, source_for};
+use tenure_runtime::tasks::probes::{ProbeRunner, ProbedCheck};
 use tenure_wire::tenure::v1::Health;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -82,7 +85,8 @@ pub(crate) async fn run(common: &CommonArgs, args: AgentArgs) -> CommandResult {
     let mut terminate = signal(SignalKind::terminate())?;
     let name = args.name.clone().unwrap_or_else(hostname);
     let members = MemberPool::new(common, &args.join, &name)?;
-    let listener = listen(&args.consul, "--consul").map_err(serve::start_failure)?;
+    let listener =
+        resolve(&args.consul).and_then(|address| listen(address, "--consul")).map_err(serve::start_failure)?;
     let address = listener.local_addr()?;
     if !address.ip().is_loopback() {
         return Err(Failure::usage(format!("--consul {address} is not a loopback address"))
@@ -142,7 +146,7 @@ impl Agent {
         let urls = self.members.json(Method::PUT, "/v1/tenure/attach", &node).await?;
         // A member's loopback address would lead to another program on this machine.
         let is_reachable =
-            |url: &&str| address.is_loopback() || !tenure_server::is_loopback(url.rsplit("://").next().unwrap_or(url));
+            |url: &&str| address.is_loopback() || !tenure_replica::is_loopback(url.rsplit("://").next().unwrap_or(url));
         let urls = urls.as_array().into_iter().flatten().filter_map(Value::as_str).filter(is_reachable);
         urls.for_each(|url| drop(self.members.add(url)));
         Ok(())

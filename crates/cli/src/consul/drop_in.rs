@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tenure_server::consul::CONSUL_VERSION;
+use tenure_api_consul::CONSUL_VERSION;
 
 use super::agent::{self, AgentArgs};
 use crate::common::{CommandResult, Failure, hostname};

@@ -18,7 +18,8 @@ mod yaml;
 use std::ffi::OsString;
 use std::path::Path;
 
-use tenure_server::{ETCD_VERSION, Server};
+use tenure_http::pages::ETCD_VERSION;
+use tenure_server::Server;
 
 use crate::common::{CommandResult, Failure};
 use crate::output::wrapped;

@@ -6,7 +6,8 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
 
-use tenure_server::{AsEtcd, Compaction, Config, is_loopback};
+use tenure_replica::is_loopback;
+use tenure_server::{AsEtcd, Compaction, Config};
 
 use super::flags::{self, FLAGS, Flag, FlagSupport};
 use super::yaml;

@@ -5,7 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
-use tenure_server::{Config, is_loopback};
+use tenure_replica::is_loopback;
+use tenure_server::Config;
 
 use super::properties::{self, Properties};
 

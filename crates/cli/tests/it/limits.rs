@@ -277,7 +277,7 @@ mod watchers {
     use h2::client::SendRequest;
     use h2::{RecvStream, SendStream};
     use prost::Message as _;
-    use tenure_server::call::{FRAME_HEAD, frame};
+    use tenure_runtime::call::{FRAME_HEAD, frame};
     use tenure_wire::etcd::etcdserverpb as pb;
     use tenure_wire::etcd::etcdserverpb::watch_request::RequestUnion;
 

@@ -24,7 +24,7 @@ fn post(server: &Server, call: &str, request: &serde_json::Value) -> serde_json:
 /// The kinds come from the API: each has a call that lists it.
 #[test]
 fn everything_that_can_be_listed_has_list_get_and_delete() {
-    let services = tenure_server::json::descriptors().services().filter(|it| it.package_name() == "tenure.v1");
+    let services = tenure_http::json::descriptors().services().filter(|it| it.package_name() == "tenure.v1");
     let requests: Vec<_> = services.flat_map(|it| it.methods().map(|call| call.input()).collect::<Vec<_>>()).collect();
     let kinds = requests.iter().filter_map(|request| Some(request.name().strip_suffix("ListRequest")?.to_lowercase()));
     let mut kinds: Vec<String> =

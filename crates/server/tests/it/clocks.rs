@@ -1,10 +1,10 @@
 //! Times of day from callers, with a clock that is wrong for a while, and during outages.
 
-use crate::caller::Caller;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use tenure_wire::tenure::v1;
 
+use crate::caller::Caller;
 use crate::schedules::{get, ticks};
 use crate::{Fixture, HOUR_MS, checks_time_limits, unix_ms, until};
 

@@ -1,8 +1,8 @@
 //! The directory and the port: what survives a restart, and what refuses to start.
 
-use crate::caller::Caller;
 use tenure_server::{DirectoryError, Server, StartError};
 
+use crate::caller::Caller;
 use crate::etcd::{put, range_request};
 use crate::{Fixture, config};
 

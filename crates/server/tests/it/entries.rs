@@ -1,10 +1,9 @@
 //! How long a log entry can block all others under a large but ordinary load.
 
-use crate::caller::Caller;
-
 use tenure_wire::tenure::v1;
 use tenure_wire::tenure::v1::lock_acquire_request::Wait;
 
+use crate::caller::Caller;
 use crate::{Fixture, checks_time_limits};
 
 const WORKERS: usize = 2_000;

@@ -1,10 +1,10 @@
 //! The etcd API: keys, transactions, leases and maintenance, with the same responses as etcd.
 
-use crate::caller::Caller;
 use bytes::Bytes;
 use tenure_wire::etcd::etcdserverpb as pb;
 use tonic::Code;
 
+use crate::caller::Caller;
 use crate::{Fixture, until};
 
 pub(crate) type Kv = Caller;

@@ -122,7 +122,9 @@ fn unix_ms() -> u64 {
 /// Private copies of the test keys, because the server refuses a key that others can read.
 fn private_keys() -> tempfile::TempDir {
     let copies = tempfile::tempdir().unwrap();
-    for key in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/keys")).unwrap().map(Result::unwrap) {
+    for key in
+        std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../runtime/tests/keys")).unwrap().map(Result::unwrap)
+    {
         let copy = copies.path().join(key.file_name());
         std::fs::copy(key.path(), &copy).unwrap();
         std::fs::set_permissions(copy, std::fs::Permissions::from_mode(0o600)).unwrap();

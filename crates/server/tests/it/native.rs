@@ -1,6 +1,5 @@
 //! The native API: keys with expectations, sessions, locks and the pipeline.
 
-use crate::caller::{Caller, piped};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
+use crate::caller::{Caller, piped};
 use crate::{Fixture, HOUR_MS, TIMEOUT, until};
 
 /// The native error inside a status.

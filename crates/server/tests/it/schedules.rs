@@ -1,11 +1,10 @@
 //! Schedules with the real clock: ticks come once and not during a pause. After an outage, the
 //! settings of the schedule decide about missed ticks.
 
-use crate::caller::Caller;
-
 use tenure_wire::tenure::v1;
 use tonic::Code;
 
+use crate::caller::Caller;
 use crate::native::error;
 use crate::{Fixture, HOUR_MS, checks_time_limits, unix_ms, until};
 

@@ -1,19 +1,19 @@
 //! Responses that are read slowly or never: they cost a limited amount of memory and do not slow
 //! down other clients.
 
-use crate::caller::Caller;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use h2::client::SendRequest;
-use tenure_server::call::frame;
+use tenure_runtime::call::frame;
 use tenure_wire::etcd::etcdserverpb as pb;
 use tenure_wire::etcd::mvccpb::KeyValue;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
+use crate::caller::Caller;
 use crate::{Fixture, TIMEOUT, checks_time_limits};
 
 /// Puts keys with the prefix `k`. Their values have `len` bytes and depend on the key.

@@ -1,6 +1,5 @@
 //! etcd watches: order, history, filters, ids, progress, compaction and slow readers.
 
-use crate::caller::Caller;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,6 +7,7 @@ use tenure_wire::etcd::etcdserverpb as pb;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
+use crate::caller::Caller;
 use crate::etcd::{put, put_request};
 use crate::{Fixture, TIMEOUT};
 

@@ -1,7 +1,6 @@
 //! Native watches: keys and objects, resuming inside a revision, snapshots, bookmarks, slow
 //! readers, server-sent events and long polls.
 
-use crate::caller::Caller;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 use v1::watch_reply::Type;
 
+use crate::caller::Caller;
 use crate::{Fixture, HOUR_MS, TIMEOUT};
 
 type Kv = Caller;

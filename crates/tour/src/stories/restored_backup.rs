@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use tenure_client::{Client, grpc};
 use tenure_guard::files;
-use tenure_server::backup::{self, RestoreConfig};
+use tenure_runtime::backup::{self, RestoreConfig};
 use tenure_server::{Config, Server};
 use tenure_wire::tenure::v1::SnapshotSaveRequest;
 use tonic::transport::Endpoint;

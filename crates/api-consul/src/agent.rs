@@ -1,0 +1,552 @@
+//! `/v1/agent` and `/v1/status`, for this member's node or for that of a `tenure agent`.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{HeaderValue, StatusCode, Uri};
+use serde_json::{Value, json};
+use tenure_certs::authority::{ClusterSecret, unused_root};
+use tenure_machine::consul::{
+    Agent, AgentOp, CatalogCheck, CatalogNode, CatalogService, CheckResult, CheckRunner, CheckSpec, ConsulOp,
+    MEMBERS_SERVICE, SERF_CHECK,
+};
+use tenure_machine::{Health, Kind, MemberRole, Revision, ServiceEntry};
+use tenure_runtime::driver::handle::View;
+use tenure_runtime::limits::probe_targets::is_loopback_host;
+use tenure_runtime::tasks::checks::is_multi_host;
+use tenure_runtime::tasks::probes::{Probe, ProbeProtocol};
+
+use crate::api::{self, CONSUL_VERSION, ConsulError, agent_node, new_uuid};
+use crate::blocking::{QueryResult, topic};
+use crate::call::{Call, HandlerResult, Payload, TEXT};
+use crate::catalog::{any_change, by_field, removal};
+use crate::catalog_json::{self, millis};
+use crate::fields::{Fields, check_name, duration_text, is_blank};
+
+/// Consul's limits and defaults.
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(10);
+const DEREGISTER_MIN: Duration = Duration::from_secs(60);
+/// Fields of a check that have no effect here.
+const IGNORED: [&str; 7] =
+    ["Token", "Namespace", "Partition", "Shell", "OutputMaxSize", "DisableRedirects", "H2PingUseTLS"];
+
+/// Stale and heavy read flags. As in Consul, an agent describes itself from its local state.
+const LOCAL: (bool, bool) = (true, true);
+
+// ---- The cluster ----
+
+pub(crate) async fn leader(call: &Call) -> HandlerResult {
+    call.reply(&json!(call.context.query(true, leader_address).await?))
+}
+
+/// The leader's peer address, or an empty string if no leader is known.
+fn leader_address(view: &View<'_>) -> Box<str> {
+    view.member.leader().0.and_then(|id| view.machine.member(id)).map(|it| it.peer.clone()).unwrap_or_default()
+}
+
+pub(crate) async fn peers(call: &Call) -> HandlerResult {
+    let voters = |view: &View<'_>| {
+        view.machine.members().filter(|it| it.role == MemberRole::Voter).map(|it| json!(it.peer)).collect()
+    };
+    call.reply(&call.context.query(true, voters).await?)
+}
+
+pub(crate) async fn agent_self(call: &Call) -> HandlerResult {
+    let name = call.node();
+    let read = move |view: &View<'_>| {
+        (view.machine.catalog_node(&name).cloned(), view.member.is_leader(), leader_address(view))
+    };
+    let (node, leads, leader) = call.query(LOCAL, read).await?;
+    let node = node.ok_or_else(|| ConsulError::internal("the node of this agent is not registered yet"))?;
+    let datacenter = &*call.api.datacenter;
+    let config = json!({
+        "Datacenter": datacenter, "PrimaryDatacenter": datacenter, "NodeName": node.spec.name, "NodeID": node.spec.id,
+        "Server": node.is_member(), "Version": CONSUL_VERSION, "Revision": format!("tenure-{}", env!("CARGO_PKG_VERSION")),
+    });
+    let debug = json!({"NodeName": node.spec.name, "Datacenter": datacenter, "AdvertiseAddrLAN": node.spec.address});
+    let (server, leads) = (node.is_member().to_string(), (leads && call.agent.is_none()).to_string());
+    call.reply(&json!({
+        "Config": config, "DebugConfig": debug, "Member": member(&node, datacenter), "Meta": catalog_json::node(&node, "")["Meta"],
+        "Stats": {"consul": {"server": server, "leader": leads, "leader_addr": leader}}, "Coord": null, "xDS": null,
+    }))
+}
+
+pub(crate) async fn members(call: &Call) -> HandlerResult {
+    let agents = |view: &View<'_>| {
+        view.machine.consul_objects::<CatalogNode>().filter(|node| node.agent.is_some()).cloned().collect::<Vec<_>>()
+    };
+    let (mut nodes, is_wan) = (call.query(LOCAL, agents).await?, call.params.flag("wan")?);
+    nodes.retain(|node| node.is_member() || !is_wan);
+    let datacenter = &*call.api.datacenter;
+    let rendered = nodes.iter().map(|node| {
+        let mut rendered = member(node, datacenter);
+        if is_wan {
+            rendered["Name"] = json!(format!("{}.{datacenter}", node.spec.name));
+        }
+        rendered
+    });
+    call.reply(&call.filter()?.apply(rendered)?.into())
+}
+
+/// Renders a node as a member of Consul's gossip pool.
+fn member(node: &CatalogNode, datacenter: &str) -> Value {
+    const ALIVE: u8 = 1;
+    const FAILED: u8 = 4;
+    let role = if node.is_member() { "consul" } else { "node" };
+    let tags = json!({
+        "role": role, "dc": datacenter, "id": node.spec.id, "build": format!("{CONSUL_VERSION}:tenure"), "vsn": "2",
+        "segment": "",
+    });
+    let status = if node.is_attached { ALIVE } else { FAILED };
+    json!({"Name": node.spec.name, "Addr": node.spec.address, "Port": 0, "Tags": tags, "Status": status})
+}
+
+/// Removes a node whose agent has stopped. As in Consul, a live node is not removed.
+pub(crate) async fn force_leave(call: &Call) -> HandlerResult {
+    let name = call.required_name("node name")?;
+    let node = call.query((false, false), move |view| view.machine.catalog_node(&name).cloned()).await?;
+    let node = node.filter(|node| node.agent.is_some());
+    let node = node.ok_or_else(|| ConsulError::internal(format!("agent: No node found with name '{}'", call.name)))?;
+    if !node.is_attached {
+        call.write(removal(node.spec.name.clone(), Box::default(), Box::default())).await?;
+    }
+    Ok(call.respond(Payload::empty(StatusCode::OK)))
+}
+
+/// Returns a placeholder CA root that signs nothing, because some clients wait for a service mesh
+/// root before they start.
+pub(crate) async fn roots(call: &Call) -> HandlerResult {
+    static WITHOUT_SECRET: std::sync::OnceLock<Option<ClusterSecret>> = std::sync::OnceLock::new();
+    let secret = call.context.settings.peer_tls.get().and_then(|tls| Some(tls.secrets()?.first().clone()));
+    let secret = secret.or_else(|| WITHOUT_SECRET.get_or_init(|| ClusterSecret::generate().ok()).clone());
+    let secret = secret.ok_or_else(|| ConsulError::internal("there are no random numbers"))?;
+    let (id, pem) = unused_root(&secret).map_err(ConsulError::internal)?;
+    let root = json!({
+        "ID": id, "Name": "Tenure", "RootCert": pem, "Active": true, "CreateIndex": 1, "ModifyIndex": 1,
+        "NotBefore": "1975-01-01T00:00:00Z", "NotAfter": "4096-01-01T00:00:00Z",
+    });
+    let roots = json!({"ActiveRootID": id, "TrustDomain": format!("{id}.consul"), "Roots": [root]});
+    let query = call.blocking_query(move |_| {
+        let page = Payload::json(&roots);
+        Ok(QueryResult::new((1, topic::<CatalogNode>("", false)), 0, move || Ok(page)))
+    });
+    call.run_query(query?).await
+}
+
+// ---- Reading services and checks ----
+
+/// The services of the caller's agent, with their health.
+async fn local_services(
+    call: &Call,
+    is_wanted: impl Fn(&CatalogService) -> bool + Clone + Send + Sync + 'static,
+) -> Result<Vec<ServiceEntry>, ConsulError> {
+    let name = call.node();
+    let read = move |View { machine, asker, .. }: &View<'_>| {
+        let Some(node) = machine.catalog_node(&name) else { return Vec::new() };
+        let is_own = |it: &CatalogService| !(node.is_member() && &*it.spec.id == MEMBERS_SERVICE);
+        let services = machine.on_node::<CatalogService>(&name).filter(|it| is_own(it) && is_wanted(it));
+        let listed = |service: &Arc<CatalogService>| {
+            let checks =
+                machine.checks_of(node, service).filter(|check| &*check.spec.id != SERF_CHECK).cloned().collect();
+            ServiceEntry { node: node.clone(), service: service.clone(), checks }
+        };
+        services.filter(|it| machine.can_list(*asker, Kind::Services, &it.spec.name)).map(listed).collect()
+    };
+    call.query(read_mode(call), read).await
+}
+
+/// A `tenure agent` may switch members between a write and a read, so its reads are linearizable.
+fn read_mode(call: &Call) -> (bool, bool) {
+    (call.agent.is_none(), true)
+}
+
+fn render_service(service: &CatalogService, datacenter: &str) -> Value {
+    let mut rendered = catalog_json::agent_service(service);
+    rendered["Datacenter"] = json!(datacenter);
+    rendered
+}
+
+fn render_check(check: &CatalogCheck) -> Value {
+    let mut rendered = catalog_json::check(check);
+    rendered["Output"] = json!(check.newest_output);
+    rendered
+}
+
+pub(crate) async fn services(call: &Call) -> HandlerResult {
+    let all = local_services(call, |_| true).await?;
+    let rendered = call.filter()?.apply(all.iter().map(|it| render_service(&it.service, &call.api.datacenter)))?;
+    call.reply(&by_field(rendered, "ID"))
+}
+
+/// Returns one service of the agent. Blocking queries use the `hash` parameter, which here is just
+/// the index.
+pub(crate) async fn service(call: &Call) -> HandlerResult {
+    let (id, node, datacenter) = (call.required_name("service ID")?, call.node(), call.api.datacenter.clone());
+    let mut query = call.blocking_query(move |View { machine, asker, .. }| {
+        let service =
+            machine.agent_service(&node, &id).filter(|it| machine.can_list(*asker, Kind::Services, &it.spec.name));
+        let service = service.ok_or_else(|| ConsulError::not_found(format!("unknown service ID: {id}")))?;
+        let mut rendered = render_service(service, &datacenter);
+        rendered["ContentHash"] = json!(service.modified.to_string());
+        Ok(QueryResult::new((service.modified.0, any_change(machine).1), 0, move || Ok(Payload::json(&rendered))))
+    })?;
+    query.client_index = call.params.get("hash").and_then(|hash| hash.parse().ok()).unwrap_or(0);
+    let mut response = call.run_query(query).await?;
+    let hash: Option<HeaderValue> = response.headers().get("x-consul-index").cloned();
+    response.headers_mut().extend(hash.map(|hash| (http::HeaderName::from_static("x-consul-contenthash"), hash)));
+    Ok(response)
+}
+
+pub(crate) async fn checks(call: &Call) -> HandlerResult {
+    let node = call.node();
+    let read = move |View { machine, asker, .. }: &View<'_>| {
+        let is_visible = |it: &CatalogCheck| {
+            it.spec.service.is_empty() || machine.can_list(*asker, Kind::Services, &it.service_name)
+        };
+        let own = machine.on_node::<CatalogCheck>(&node).filter(|it| &*it.spec.id != SERF_CHECK && is_visible(it));
+        own.cloned().collect::<Vec<_>>()
+    };
+    let checks = call.query(read_mode(call), read).await?;
+    call.reply(&by_field(call.filter()?.apply(checks.iter().map(|check| render_check(check)))?, "CheckID"))
+}
+
+pub(crate) async fn health_by_id(call: &Call) -> HandlerResult {
+    let id = call.required_name("service ID")?;
+    health(call, local_services(call, move |service| *service.spec.id == *id).await?, true)
+}
+
+pub(crate) async fn health_by_name(call: &Call) -> HandlerResult {
+    let name = call.required_name("service name")?;
+    health(call, local_services(call, move |service| *service.spec.name == *name).await?, false)
+}
+
+/// Reports the health of instances. The HTTP status reflects the worst instance, for load
+/// balancers.
+fn health(call: &Call, instances: Vec<ServiceEntry>, is_one: bool) -> HandlerResult {
+    let status_of = |it: &ServiceEntry| match it.checks.iter().any(|check| check.is_maintenance()) {
+        true => "maintenance",
+        false => catalog_json::status_text(it.health()),
+    };
+    let has = |status: &(&str, StatusCode)| instances.iter().any(|it| status_of(it) == status.0);
+    let statuses = [
+        ("maintenance", StatusCode::SERVICE_UNAVAILABLE),
+        ("critical", StatusCode::SERVICE_UNAVAILABLE),
+        ("warning", StatusCode::TOO_MANY_REQUESTS),
+        ("passing", StatusCode::OK),
+    ];
+    let worst = statuses.into_iter().find(has);
+    let (worst, status) = worst.ok_or_else(|| ConsulError::not_found(format!("Service {} not found", call.name)))?;
+    let mut rendered = instances.iter().map(|it| {
+        let checks: Vec<_> = it.checks.iter().map(|check| render_check(check)).collect();
+        json!({"AggregatedStatus": status_of(it), "Service": render_service(&it.service, &call.api.datacenter), "Checks": checks})
+    });
+    let page = match call.params.get("format") {
+        Some("text") => Payload::new(TEXT, worst),
+        _ if is_one => Payload::json(&rendered.next().into()),
+        _ => Payload::json(&rendered.collect()),
+    };
+    Ok(call.respond(Payload { status, ..page }))
+}
+
+// ---- Changing services and checks ----
+
+async fn change(call: &Call, request: AgentOp) -> HandlerResult {
+    call.write(ConsulOp::Agent { node: call.node(), request }).await?;
+    Ok(call.respond(Payload::empty(StatusCode::OK)))
+}
+
+fn id_in_path(call: &Call, label: &str) -> Result<Box<str>, ConsulError> {
+    let id = call.required_name(label)?;
+    // The limit is higher than for names, because the id of a service's check adds a prefix and a
+    // number.
+    if id.len() > 512 || id.contains('\0') {
+        Err(ConsulError::bad_request(format!("Invalid {label}")))
+    } else {
+        Ok((*id).into())
+    }
+}
+
+pub(crate) async fn register_service(call: &Call) -> HandlerResult {
+    let mut fields = call.fields()?;
+    let (one, more) = (fields.object("Check")?, fields.objects("Checks")?);
+    let spec = catalog_json::read_service(&mut fields, catalog_json::ServiceFormat::Agent)?;
+    fields.finish(&["Token", "Namespace", "Partition"])?;
+    if spec.name.is_empty() {
+        return Err(ConsulError::bad_request("Missing service name"));
+    }
+    if spec.details.to_ascii_lowercase().replace('_', "").contains("\"sidecarservice\":{") {
+        return Err(ConsulError::bad_request("Invalid Connect.SidecarService: Tenure has no service mesh"));
+    }
+    let given: Vec<_> = [one].into_iter().chain(more).filter(|check| !check.is_blank()).collect();
+    let (count, mut checks) = (given.len(), Vec::new());
+    for (number, check) in (1..).zip(given) {
+        let (mut check, result) = read_check(call, check).await?;
+        if check.id.is_empty() {
+            let suffix = if count > 1 { format!(":{number}") } else { String::new() };
+            check.id = format!("service:{}{suffix}", spec.id).into();
+        }
+        if check.name.is_empty() {
+            check.name = format!("Service '{}' check", spec.name).into();
+        }
+        checks.push((CheckSpec { service: spec.id.clone(), ..check }, result));
+    }
+    change(call, AgentOp::AddService { spec, checks, replaces: call.params.flag("replace-existing-checks")? }).await
+}
+
+pub(crate) async fn deregister_service(call: &Call) -> HandlerResult {
+    change(call, AgentOp::RemoveService(id_in_path(call, "service ID")?)).await
+}
+
+pub(crate) async fn register_check(call: &Call) -> HandlerResult {
+    let (mut spec, result) = read_check(call, call.fields()?).await?;
+    if spec.name.is_empty() {
+        return Err(ConsulError::bad_request("Missing check name"));
+    }
+    if spec.id.is_empty() {
+        check_name("Name", &spec.name).and_then(|()| catalog_json::check_own_id(&spec.name))?;
+        spec.id = spec.name.clone();
+    }
+    change(call, AgentOp::AddCheck((spec, result))).await
+}
+
+pub(crate) async fn deregister_check(call: &Call) -> HandlerResult {
+    change(call, AgentOp::RemoveCheck(id_in_path(call, "check ID")?)).await
+}
+
+pub(crate) async fn pass(call: &Call) -> HandlerResult {
+    heartbeat(call, "passing", call.params.get("note").unwrap_or_default()).await
+}
+
+pub(crate) async fn warn(call: &Call) -> HandlerResult {
+    heartbeat(call, "warning", call.params.get("note").unwrap_or_default()).await
+}
+
+pub(crate) async fn fail(call: &Call) -> HandlerResult {
+    heartbeat(call, "critical", call.params.get("note").unwrap_or_default()).await
+}
+
+pub(crate) async fn update(call: &Call) -> HandlerResult {
+    let mut fields = call.fields()?;
+    let status = Some(fields.text("Status")?).filter(|status| !status.is_empty());
+    heartbeat(call, &status.ok_or_else(|| ConsulError::bad_request("Missing check status"))?, &fields.text("Output")?)
+        .await
+}
+
+async fn heartbeat(call: &Call, status: &str, output: &str) -> HandlerResult {
+    let result = catalog_json::read_result(status, output)?;
+    change(call, AgentOp::Heartbeat { check: id_in_path(call, "check ID")?, result }).await
+}
+
+pub(crate) async fn node_maintenance(call: &Call) -> HandlerResult {
+    maintenance(call, Box::default(), "node").await
+}
+
+pub(crate) async fn service_maintenance(call: &Call) -> HandlerResult {
+    maintenance(call, id_in_path(call, "service ID")?, "service").await
+}
+
+async fn maintenance(call: &Call, service: Box<str>, label: &str) -> HandlerResult {
+    if call.params.get("enable").is_none_or(str::is_empty) {
+        return Err(ConsulError::bad_request("Missing value for enable"));
+    }
+    let reason = match call.params.get("reason").unwrap_or_default() {
+        "" => format!("Maintenance mode is enabled for this {label}, but no reason was provided.").into(),
+        reason => reason.into(),
+    };
+    change(call, AgentOp::Maintenance { service, reason: call.params.flag("enable")?.then_some(reason) }).await
+}
+
+/// Parses the definition of a check that an agent runs. The id and the name may be empty.
+async fn read_check(call: &Call, mut fields: Fields) -> Result<(CheckSpec, CheckResult), ConsulError> {
+    let mut is_set = |name: &&str| !is_blank(&fields.take(name));
+    if let Some(name) = ["Args", "ScriptArgs", "Script", "DockerContainerID"].into_iter().find(&mut is_set) {
+        return Err(ConsulError::bad_request(format!(
+            "Invalid check: {name} is refused, because it would run what a client sends"
+        )));
+    }
+    if let Some(name) = ["UDP", "H2PING", "OSService", "AliasNode", "AliasService"].into_iter().find(&mut is_set) {
+        return Err(ConsulError::bad_request(format!(
+            "Invalid check: {name} is not supported: use TTL, HTTP, TCP or GRPC"
+        )));
+    }
+    let (id, other_id) = (fields.name("CheckID")?, fields.name("ID")?);
+    let id = if id.is_empty() { other_id } else { id };
+    catalog_json::check_own_id(&id)?;
+    let (name, service, notes) = (fields.text("Name")?, fields.name("ServiceID")?, fields.text("Notes")?);
+    let (ttl, after) = (fields.duration("TTL")?, fields.duration("DeregisterCriticalServiceAfter")?);
+    let deregister_after_ms = if after.is_zero() { 0 } else { millis(after.max(DEREGISTER_MIN)) };
+    let result = CheckResult { output: Box::default(), ..catalog_json::read_result(&fields.text("Status")?, "")? };
+    let probe = read_probe(&mut fields, call.context.peer)?;
+    fields.finish(&IGNORED)?;
+    let (runner, details) = match probe {
+        None if !ttl.is_zero() => (CheckRunner::Ttl(millis(ttl)), catalog_json::details([("Type", json!("ttl"))])),
+        Some(probe) if ttl.is_zero() => {
+            let text = |duration| json!(duration_text(duration));
+            let rendered = [
+                ("Type", json!(probe.protocol.name())),
+                ("Interval", text(probe.interval)),
+                ("Timeout", text(probe.timeout)),
+            ];
+            (
+                runner_of(call, &probe).await?,
+                catalog_json::details(rendered.into_iter().chain([("Probe", probe.to_json())])),
+            )
+        }
+        _ => {
+            return Err(ConsulError::bad_request(
+                "Invalid check: specify either TTL, or one of HTTP, TCP and GRPC with an Interval",
+            ));
+        }
+    };
+    Ok((CheckSpec { id, name, service, notes, runner, deregister_after_ms, details }, result))
+}
+
+/// Decides who runs a probe. The leader runs the probes registered on members, unless the target is
+/// a loopback address and the members are on different machines.
+async fn runner_of(call: &Call, probe: &Probe) -> Result<CheckRunner, ConsulError> {
+    if call.agent.as_ref().is_some_and(|node| !node.eq_ignore_ascii_case(&call.api.node.name)) {
+        return Ok(CheckRunner::Agent);
+    }
+    if probe.host.parse::<IpAddr>().is_ok() || is_loopback_host(&probe.host) {
+        let admitted = call.context.settings.probe_targets.admit(&probe.host, probe.caller);
+        admitted.map_err(|reason| ConsulError::bad_request(format!("Invalid check: {reason}")))?;
+    }
+    let is_local =
+        is_loopback_host(&probe.host) && call.query((true, false), |view| is_multi_host(view.machine)).await?;
+    Ok(if is_local { CheckRunner::Agent } else { CheckRunner::Leader })
+}
+
+fn read_probe(fields: &mut Fields, caller: Option<SocketAddr>) -> Result<Option<Probe>, ConsulError> {
+    let invalid = |reason: &str| ConsulError::bad_request(format!("Invalid check: {reason}"));
+    let (http, tcp, grpc) = (fields.text("HTTP")?, fields.text("TCP")?, fields.text("GRPC")?);
+    let (method, headers, body) = (fields.text("Method")?, fields.take("Header"), fields.text("Body")?);
+    let wants_tls = fields.flag("TCPUseTLS")? | fields.flag("GRPCUseTLS")?;
+    let (server_name, skips_verify) = (fields.text("TLSServerName")?.into(), fields.flag("TLSSkipVerify")?);
+    let (interval, timeout) = (fields.duration("Interval")?, fields.duration("Timeout")?);
+    let successes = fields.number_u16("SuccessBeforePassing")?;
+    let (warns, failures) = (fields.number_u16("FailuresBeforeWarning")?, fields.number_u16("FailuresBeforeCritical")?);
+    let (url, is_http) = match (&*http, &*tcp, &*grpc) {
+        ("", "", "") => return Ok(None),
+        (url, "", "") => (url.to_owned(), true),
+        ("", target, "") | ("", "", target) if target.starts_with(':') => (format!("tcp://localhost{target}"), false),
+        ("", target, "") | ("", "", target) => (format!("tcp://{target}"), false),
+        _ => return Err(invalid("specify only one of HTTP, TCP and GRPC")),
+    };
+    let url: Uri = url.parse().map_err(|_| invalid("its address is not valid"))?;
+    let (uses_tls, default_port) = match url.scheme_str() {
+        Some("http") => (false, Some(80)),
+        Some("https") => (true, Some(443)),
+        _ if is_http => return Err(invalid("HTTP must begin with http:// or https://")),
+        _ => (wants_tls, None),
+    };
+    let (Some(host), Some(port)) = (url.host(), url.port_u16().or(default_port)) else {
+        return Err(invalid("its address needs a host and a port"));
+    };
+    if interval.is_zero() {
+        return Err(invalid("Interval must be > 0 for HTTP, TCP and GRPC checks"));
+    }
+    let protocol = match (is_http, grpc.is_empty()) {
+        (true, _) => ProbeProtocol::Http(
+            http_request(&url, &method, headers, &body).ok_or_else(|| invalid("its Method or Header is not valid"))?,
+        ),
+        (false, true) => ProbeProtocol::Tcp,
+        (false, false) => ProbeProtocol::Grpc(url.path().trim_start_matches('/').to_owned()),
+    };
+    // A server that listens on all interfaces is often registered with its wildcard bind address.
+    let host = host.trim_matches(['[', ']']);
+    let host = if host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) { "localhost" } else { host };
+    Ok(Some(Probe {
+        protocol,
+        host: host.to_owned(),
+        port,
+        uses_tls,
+        server_name,
+        skips_verify,
+        interval: interval.max(INTERVAL_MIN),
+        timeout: if timeout.is_zero() { TIMEOUT } else { timeout.min(Duration::from_secs(60)) },
+        successes,
+        failures: (if warns == 0 { failures } else { warns }, failures),
+        caller: caller.map(|caller| caller.ip().to_canonical()),
+    }))
+}
+
+/// Builds the raw request of an HTTP check. Returns `None` if the method or a header is invalid,
+/// which could allow request injection.
+fn http_request(url: &Uri, method: &str, headers: Value, body: &str) -> Option<String> {
+    use base64::Engine as _;
+    let method: http::Method = if method.is_empty() { "GET" } else { method }.parse().ok()?;
+    let mut all = http::HeaderMap::new();
+    for (name, values) in headers.as_object().into_iter().flatten() {
+        for value in values.as_array()? {
+            all.try_append(name.parse::<http::HeaderName>().ok()?, value.as_str()?.parse().ok()?).ok()?;
+        }
+    }
+    let authority = url.authority()?.as_str();
+    let (login, host) = authority.rsplit_once('@').map_or((None, authority), |(login, host)| (Some(login), host));
+    let login = login.map(|login| format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(login)));
+    let defaults = [("host", host), ("user-agent", "Consul Health Check"), ("accept", "text/plain, text/*, */*")];
+    for (name, value) in defaults.into_iter().chain(login.as_deref().map(|login| ("authorization", login))) {
+        all.entry(name).or_insert(value.parse().ok()?);
+    }
+    all.remove("transfer-encoding");
+    all.insert("content-length", body.len().into());
+    all.insert("connection", HeaderValue::from_static("close"));
+    let lines = all.iter().map(|(name, value)| Some(format!("{name}: {}\r\n", value.to_str().ok()?)));
+    let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
+    Some(format!("{method} {}{query} HTTP/1.1\r\n{}\r\n{body}", url.path(), lines.collect::<Option<String>>()?))
+}
+
+// ---- Internal endpoints for `tenure agent` ----
+
+/// Keeps the node of the agent alive. Returns the addresses of all members.
+pub(crate) async fn attach(call: &Call) -> HandlerResult {
+    let mut fields = call.fields()?;
+    let (name, address) = (fields.name("Node")?, fields.name("Address")?);
+    if name.is_empty() || address.is_empty() {
+        return Err(ConsulError::bad_request("an agent needs a name and an address"));
+    }
+    // The id is derived from the name, so that it survives restarts of the stateless agent.
+    let digest = <sha2::Sha256 as sha2::Digest>::digest(name.as_bytes());
+    let id = tenure_machine::consul::Uuid { bytes: std::array::from_fn(|at| digest[at]) };
+    let agent = Agent { session: new_uuid()?, is_member: false, remove_after_ms: fields.number("LeaveAfterMs")? };
+    api::attach(&call.context, agent_node(&name, &id.to_string(), &address, json!(fields.map("Meta")?)), agent, 0)
+        .await?;
+    let urls = |view: &View<'_>| {
+        view.machine
+            .members()
+            .filter(|it| it.is_live())
+            .flat_map(|it| it.clients.first())
+            .map(|url| json!(url))
+            .collect()
+    };
+    call.reply(&call.query((true, false), urls).await?)
+}
+
+/// The checks that the agent has to run.
+pub(crate) async fn probes(call: &Call) -> HandlerResult {
+    let node = call.node();
+    let query = call.blocking_query(move |View { machine, asker, .. }| {
+        let name = tenure_machine::NameSet::One(node.as_bytes());
+        machine.may_read(*asker, tenure_machine::NamespaceId::DEFAULT, Kind::Services, name)?;
+        let own = machine.on_node::<CatalogCheck>(&node).filter(|check| check.spec.runner == CheckRunner::Agent);
+        let own: Vec<_> = own.cloned().collect();
+        let rendered = |check: &Arc<CatalogCheck>| {
+            let (status, details) = (check.result.status as i32, &check.spec.details);
+            json!({"ID": check.spec.id, "Token": check.token.0, "Status": status, "Output": check.result.output, "Details": details})
+        };
+        let changes = (any_change(machine).0, topic::<CatalogCheck>(&format!("{}\0", node.to_ascii_lowercase()), true));
+        Ok(QueryResult::new(changes, 0, move || Ok(Payload::json(&own.iter().map(rendered).collect()))))
+    });
+    call.run_query(query?).await
+}
+
+pub(crate) async fn report_probe(call: &Call) -> HandlerResult {
+    let mut fields = call.fields()?;
+    let status = Health::try_from(i32::from(fields.number_u16("Status")?))
+        .map_err(|_| ConsulError::bad_request("unknown status"))?;
+    let result = catalog_json::read_result(catalog_json::status_text(status), &fields.text("Output")?)?;
+    let token = Revision(fields.number("Token")?);
+    change(call, AgentOp::Probed { check: id_in_path(call, "check ID")?, token, result }).await
+}

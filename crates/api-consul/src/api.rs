@@ -1,0 +1,300 @@
+//! State shared by all Consul API requests: the settings, this member's node, and the error type.
+
+use std::collections::HashMap;
+use std::fmt::Display;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use http::{Response, StatusCode};
+use serde_json::{Value, json};
+use tenure_http::body::{Body, plain};
+use tenure_machine::consul::{
+    Agent, ConsulOp, ConsulReply, ConsulWrite, MEMBERS_SERVICE, NodeSpec, SERF_CHECK, TableIndex, Uuid,
+};
+use tenure_machine::{Health, OpReply, Rejection, RuleErrorCode, Txn};
+use tenure_replica::{AdmissionError, is_loopback};
+use tenure_runtime::context::{ApiMetrics, ApiStatus};
+use tenure_runtime::driver::handle::{RequestError, View};
+use tenure_runtime::tasks::quorum_loss::ServiceState;
+use tenure_runtime::{Config, Context, lock, strip_scheme};
+use tokio::time::Instant;
+
+/// The release of Consul whose behaviour is followed.
+pub const CONSUL_VERSION: &str = "1.16.3";
+/// The start of the error text from a member without a quorum. Such a request had no effect.
+pub const NO_LEADER: &str = "No cluster leader";
+
+/// How often a member renews the session of its node.
+const RENEW_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the node of a removed member stays in the catalog.
+const LEAVE_AFTER_MS: u64 = 3_600_000;
+/// A request waits for a leader for at most this many election timeouts.
+const ELECTION_TIMEOUTS_MAX: u32 = 5;
+/// The minimum number of response digests that are cached. See `blocking.rs`.
+const DIGEST_CACHE_SIZE: usize = 1 << 16;
+
+/// Where this member serves Consul clients and DNS. An address is `None` if its port is off.
+#[derive(Clone, Copy, Debug)]
+pub struct ConsulAddresses {
+    pub http: Option<SocketAddr>,
+    pub dns: Option<SocketAddr>,
+}
+
+impl ConsulAddresses {
+    pub fn is_used(self) -> bool {
+        self.http.or(self.dns).is_some()
+    }
+}
+
+impl ApiMetrics for ConsulAddresses {
+    fn report(&self, status: &mut ApiStatus) {
+        (status.consul_address, status.dns_address) = (self.http, self.dns);
+    }
+}
+
+/// Serves the Consul API.
+pub struct ConsulApi {
+    /// The base context, before a caller is authenticated.
+    pub(crate) context: Context,
+    pub(crate) datacenter: Arc<str>,
+    pub(crate) max_wait: Duration,
+    pub(crate) request_timeout: Duration,
+    /// The catalog node of this member.
+    pub(crate) node: NodeSpec,
+    addresses: ConsulAddresses,
+    /// Whether this member has registered its node since it started. Until then its state may be
+    /// very stale.
+    is_attached: AtomicBool,
+    /// Response digests by query and index, in two generations: the current one, then the previous
+    /// one.
+    digests: Mutex<[HashMap<u64, u64>; 2]>,
+}
+
+impl ConsulApi {
+    pub fn new(context: Context, config: &Config, addresses: ConsulAddresses) -> Self {
+        context.register_metrics(Arc::new(addresses));
+        let settings = &context.settings;
+        let listens =
+            addresses.http.filter(|address| !address.ip().is_unspecified()).map(|address| address.to_string());
+        let urls =
+            || listens.iter().chain(&settings.client_urls).chain(&settings.peer_urls).map(|url| strip_scheme(url));
+        let reached_at = urls().find(|url| !is_loopback(url)).or(urls().next()).unwrap_or_default();
+        let host = reached_at.rsplit_once(':').map_or(reached_at, |(host, _)| host).trim_matches(['[', ']']);
+        let id = Uuid { bytes: (u128::from(context.identity.member()) * ((1 << 64) + 1)).to_be_bytes() };
+        let id = config.consul_node_id.clone().unwrap_or(id.to_string());
+        Self {
+            datacenter: config.consul_datacenter.to_ascii_lowercase().into(),
+            max_wait: config.consul_max_wait,
+            request_timeout: config.http.request_timeout,
+            node: agent_node(&config.name, &id, host, json!(config.consul_node_meta)),
+            addresses,
+            is_attached: AtomicBool::new(false),
+            digests: Mutex::default(),
+            context,
+        }
+    }
+
+    /// Keeps the node of this member in the catalog, until the server ends.
+    pub async fn keep_node_registered(self: Arc<Self>) {
+        loop {
+            if let Err(ConsulError(_, reason)) = self.attach_self().await {
+                tracing::debug!("could not register the node of this member: {reason}");
+            }
+            tokio::time::sleep(RENEW_INTERVAL).await;
+        }
+    }
+
+    async fn attach_self(&self) -> Result<(), ConsulError> {
+        let agent = Agent { session: new_uuid()?, is_member: true, remove_after_ms: LEAVE_AFTER_MS };
+        let port = self.addresses.http.map_or(0, |address| address.port());
+        attach(&self.context.clone().into_member(), self.node.clone(), agent, port).await?;
+        self.is_attached.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Returns once this member has registered its node, which proves that it has caught up with
+    /// the log.
+    pub(crate) async fn ensure_attached(&self) -> Result<(), ConsulError> {
+        let has_node = self.addresses.is_used();
+        if self.is_attached.load(Ordering::Relaxed) || !has_node { Ok(()) } else { Box::pin(self.attach_self()).await }
+    }
+
+    pub(crate) fn cache_digest(&self, query_key: u64, digest: u64) {
+        let mut digests = lock(&self.digests);
+        if digests[0].len() >= DIGEST_CACHE_SIZE {
+            digests[1] = std::mem::take(&mut digests[0]);
+        }
+        digests[0].insert(query_key, digest);
+    }
+
+    pub(crate) fn cached_digest(&self, query_key: u64) -> Option<u64> {
+        lock(&self.digests).iter().find_map(|digests| digests.get(&query_key).copied())
+    }
+}
+
+/// The description of a node that has an agent.
+pub(crate) fn agent_node(name: &str, id: &str, address: &str, mut meta: Value) -> NodeSpec {
+    let family = if address.contains(':') { "ipv6" } else { "ipv4" };
+    let tagged =
+        json!({"lan": address, "wan": address, format!("lan_{family}"): address, format!("wan_{family}"): address});
+    meta["consul-network-segment"] = json!("");
+    meta["consul-version"] = json!(CONSUL_VERSION);
+    let details = json!({"TaggedAddresses": tagged, "Meta": meta}).to_string().into();
+    NodeSpec { name: name.into(), id: id.into(), address: address.into(), details }
+}
+
+/// Renews an agent's session. Registers the agent's node if it has no session or its description
+/// has changed.
+pub(crate) async fn attach(context: &Context, spec: NodeSpec, agent: Agent, port: u16) -> Result<(), ConsulError> {
+    let (wanted, settings) = (spec.clone(), agent.clone());
+    let current = move |view: &View<'_>| {
+        let (machine, name) = (view.machine, &wanted.name);
+        let node = machine.catalog_node(name).filter(|node| node.is_attached && node.spec == wanted)?;
+        let known = node.agent.as_ref().filter(|known| Agent { session: known.session, ..settings } == **known)?;
+        // A member also attaches again in each new term, which restarts the TTLs of checks.
+        let is_term_recorded = machine.table_index(TableIndex::TERM) == machine.position().term.0;
+        let is_listed = machine.catalog_service(name, MEMBERS_SERVICE).is_some_and(|it| it.spec.port == port);
+        let is_alive = machine.catalog_check(name, SERF_CHECK).is_some_and(|it| it.result.status == Health::Passing);
+        (is_alive && (!known.is_member || (is_term_recorded && is_listed))).then_some(known.session)
+    };
+    let session = retry_during_election(context, || context.query(false, current.clone())).await?;
+    if let Some(session) = session
+        && renew(context, session).await?
+    {
+        return Ok(());
+    }
+    write(context, ConsulWrite::of(ConsulOp::Attach { spec, agent, port })).await?.map(drop)?;
+    Ok(())
+}
+
+/// Returns false if the session has ended.
+pub(crate) async fn renew(context: &Context, session: Uuid) -> Result<bool, ConsulError> {
+    let renew = async || context.renew(vec![(session.session(), 0)].into()).await.map_err(unknown_as_retryable);
+    match retry_during_election(context, renew).await?.0.pop() {
+        Some(Ok(_)) => Ok(true),
+        Some(Err(Rejection::Refused(reason))) => Err((*reason).into()),
+        _ => Ok(false),
+    }
+}
+
+/// Proposes a write. The inner error is a rejection by the state machine.
+pub(crate) async fn write(
+    context: &Context,
+    write: ConsulWrite,
+) -> Result<Result<ConsulReply, Rejection>, ConsulError> {
+    let op = tenure_machine::Op::Consul(write);
+    let reply = retry_during_election(context, || context.write(Txn::of(op.clone()))).await?;
+    Ok(match reply.result.map(|mut reply| reply.results.pop()) {
+        Ok(Some(OpReply::Consul(reply))) => Ok(reply),
+        Ok(_) => return Err(RequestError::Unknown.into()),
+        Err(rejection) => Err(rejection),
+    })
+}
+
+/// Makes an unknown outcome retryable. Only for requests that are safe to run twice.
+pub(crate) fn unknown_as_retryable(failure: RequestError) -> RequestError {
+    if failure == RequestError::Unknown { RequestError::Refused(AdmissionError::NoQuorum) } else { failure }
+}
+
+/// Retries a request while an election is in progress. A member that has lost its quorum fails at
+/// once, so that a lock holder finds out quickly.
+pub(crate) async fn retry_during_election<T, F>(context: &Context, attempt: impl Fn() -> F) -> Result<T, RequestError>
+where
+    F: Future<Output = Result<T, RequestError>>,
+{
+    let mut until = None;
+    loop {
+        let result = attempt().await;
+        if !matches!(result, Err(RequestError::Refused(AdmissionError::NoQuorum)))
+            || *context.service.borrow() != ServiceState::Normal
+        {
+            return result;
+        }
+        let retry_for = Duration::from_millis(context.settings.election_ms) * ELECTION_TIMEOUTS_MAX;
+        if *until.get_or_insert_with(|| Instant::now() + retry_for) <= Instant::now() {
+            return result;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+pub(crate) fn new_uuid() -> Result<Uuid, ConsulError> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes).map_err(ConsulError::internal)?;
+    Ok(Uuid { bytes })
+}
+
+/// An HTTP status and a human-readable message.
+#[derive(Debug)]
+pub(crate) struct ConsulError(pub(crate) StatusCode, pub(crate) String);
+
+impl ConsulError {
+    pub(crate) fn bad_request(reason: impl Display) -> Self {
+        Self(StatusCode::BAD_REQUEST, reason.to_string())
+    }
+
+    pub(crate) fn denied(reason: impl Display) -> Self {
+        Self(StatusCode::FORBIDDEN, format!("Permission denied: {reason}"))
+    }
+
+    pub(crate) fn not_found(reason: impl Display) -> Self {
+        Self(StatusCode::NOT_FOUND, reason.to_string())
+    }
+
+    pub(crate) fn too_large(reason: impl Display) -> Self {
+        Self(StatusCode::PAYLOAD_TOO_LARGE, reason.to_string())
+    }
+
+    pub(crate) fn internal(reason: impl Display) -> Self {
+        Self(StatusCode::INTERNAL_SERVER_ERROR, reason.to_string())
+    }
+}
+
+impl From<ConsulError> for Response<Body> {
+    fn from(ConsulError(status, reason): ConsulError) -> Self {
+        plain(status, reason)
+    }
+}
+
+impl From<tenure_machine::RuleError> for ConsulError {
+    fn from(refusal: tenure_machine::RuleError) -> Self {
+        match refusal.code {
+            RuleErrorCode::Denied | RuleErrorCode::Unauthenticated => Self::denied(refusal.reason),
+            RuleErrorCode::Quota => Self::bad_request(refusal.reason),
+            RuleErrorCode::NotFound => Self::not_found(refusal.reason),
+            RuleErrorCode::TooLarge => Self::too_large(refusal.reason),
+            _ => Self::internal(refusal.reason),
+        }
+    }
+}
+
+impl From<Rejection> for ConsulError {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::Refused(refusal) => (*refusal).into(),
+            other => Self::internal(other),
+        }
+    }
+}
+
+impl From<RequestError> for ConsulError {
+    fn from(failure: RequestError) -> Self {
+        match failure {
+            RequestError::Refused(AdmissionError::NoQuorum) => {
+                Self::internal(format!("{NO_LEADER}: this member reaches no majority"))
+            }
+            RequestError::Stopping | RequestError::Refused(AdmissionError::Stopping) => {
+                Self::internal(format!("{NO_LEADER}: this member is stopping"))
+            }
+            RequestError::Refused(refusal @ AdmissionError::TooLarge { .. }) => Self::too_large(refusal),
+            RequestError::Refused(refusal) => Self::internal(refusal),
+            RequestError::Overloaded => Self::internal(AdmissionError::Overloaded),
+            RequestError::Unknown => {
+                Self::internal("the leader was lost: the request may or may not have taken effect")
+            }
+            RequestError::Denied(refusal) => (*refusal).into(),
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! A request to the Consul API: its parameters, and helpers to read, write and respond.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::header::{CONTENT_TYPE, HeaderValue};
+use http::{Response, StatusCode};
+use serde_json::Value;
+use tenure_http::body::{Body, full};
+use tenure_machine::consul::{ConsulOp, ConsulReply, ConsulWrite};
+use tenure_runtime::Context;
+use tenure_runtime::driver::handle::View;
+use tenure_runtime::limits::memory_budget::{ConnectionBudget, MemoryPermit};
+
+use crate::api::{self, ConsulApi, ConsulError, retry_during_election, unknown_as_retryable};
+use crate::fields::Fields;
+use crate::filter::Filter;
+
+pub(crate) type HandlerResult = Result<Response<Body>, ConsulError>;
+
+pub(crate) struct Call {
+    pub(crate) api: Arc<ConsulApi>,
+    /// The context for reads and writes, with the caller's permissions.
+    pub(crate) context: Context,
+    /// The path of the endpoint, and the name after it.
+    pub(crate) path: &'static str,
+    pub(crate) name: String,
+    pub(crate) params: Params,
+    pub(crate) body: Bytes,
+    /// The node of the `tenure agent` that has forwarded the request.
+    pub(crate) agent: Option<Box<str>>,
+    pub(crate) budget: Arc<ConnectionBudget>,
+    /// The memory permit for the body.
+    pub(crate) _permit: Option<MemoryPermit>,
+}
+
+impl Call {
+    /// The node name of the agent that the caller is connected to.
+    pub(crate) fn node(&self) -> Box<str> {
+        self.agent.as_ref().unwrap_or(&self.api.node.name).clone()
+    }
+
+    /// The name at the end of the path, which must not be empty.
+    pub(crate) fn required_name(&self, label: &str) -> Result<Arc<str>, ConsulError> {
+        if self.name.is_empty() {
+            Err(ConsulError::bad_request(format!("Missing {label}")))
+        } else {
+            Ok(self.name.as_str().into())
+        }
+    }
+
+    pub(crate) fn fields(&self) -> Result<Fields, ConsulError> {
+        Fields::of(self.json()?)
+    }
+
+    /// Parses the body as JSON. An empty body is `null`.
+    pub(crate) fn json(&self) -> Result<Value, ConsulError> {
+        if self.body.is_empty() {
+            return Ok(Value::Null);
+        }
+        serde_json::from_slice(&self.body)
+            .map_err(|error| ConsulError::bad_request(format!("Request decode failed: {error}")))
+    }
+
+    pub(crate) fn filter(&self) -> Result<Filter, ConsulError> {
+        Filter::parse(self.params.get("filter").unwrap_or_default())
+    }
+
+    /// Whether the request allows a stale read from this member's local state.
+    pub(crate) fn is_stale(&self) -> Result<bool, ConsulError> {
+        let is_stale = self.params.has("stale") || self.params.has("max_stale");
+        if is_stale && self.params.has("consistent") {
+            return Err(ConsulError::bad_request("Cannot specify ?stale with ?consistent, conflicting semantics."));
+        }
+        let max_age_ms = self.params.duration("max_stale")?.map(|max| max.as_millis() as u64).filter(|max| *max > 0);
+        Ok(is_stale && max_age_ms.is_none_or(|max| self.context.identity.contact().age_ms() <= max))
+    }
+
+    /// Reads the state. Set `is_heavy` if the cost of the read grows with the size of the state.
+    pub(crate) async fn query<T: Send + 'static>(
+        &self,
+        (is_stale, is_heavy): (bool, bool),
+        read: impl Fn(&View<'_>) -> T + Clone + Send + Sync + 'static,
+    ) -> Result<T, ConsulError> {
+        self.api.ensure_attached().await?;
+        let context = &self.context;
+        let attempt = async || match is_heavy {
+            true => context.expensive_query(is_stale, read.clone()).await.map_err(unknown_as_retryable),
+            false => context.query(is_stale, read.clone()).await.map_err(unknown_as_retryable),
+        };
+        Ok(retry_during_election(context, attempt).await?)
+    }
+
+    pub(crate) async fn write_all(&self, write: ConsulWrite) -> Result<ConsulReply, ConsulError> {
+        self.api.ensure_attached().await?;
+        Ok(api::write(&self.context, write).await??)
+    }
+
+    pub(crate) async fn write(&self, op: ConsulOp) -> Result<ConsulReply, ConsulError> {
+        self.write_all(ConsulWrite::of(op)).await
+    }
+
+    /// Responds with JSON.
+    pub(crate) fn reply(&self, value: &Value) -> HandlerResult {
+        Ok(self.respond(Payload::json(value)))
+    }
+
+    pub(crate) fn respond(&self, Payload { status, content_type, mut body }: Payload) -> Response<Body> {
+        if content_type == Some(JSON)
+            && self.params.has("pretty")
+            && let Ok(value) = serde_json::from_slice::<Value>(&body)
+        {
+            body = format!("{value:#}\n").into();
+        }
+        let mut response = Response::new(full(body));
+        *response.status_mut() = status;
+        let headers = response.headers_mut();
+        headers.extend(content_type.map(|content_type| (CONTENT_TYPE, HeaderValue::from_static(content_type))));
+        if content_type == Some(TEXT) {
+            // A browser must not run what a client has stored.
+            headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
+            headers.insert("content-security-policy", HeaderValue::from_static("sandbox"));
+        }
+        response
+    }
+}
+
+pub(crate) const JSON: &str = "application/json";
+pub(crate) const TEXT: &str = "text/plain";
+
+/// A response without its headers.
+#[derive(Hash)]
+pub(crate) struct Payload {
+    pub(crate) status: StatusCode,
+    pub(crate) content_type: Option<&'static str>,
+    pub(crate) body: Bytes,
+}
+
+impl Payload {
+    pub(crate) fn new(content_type: &'static str, body: impl Into<Bytes>) -> Self {
+        Self { status: StatusCode::OK, content_type: Some(content_type), body: body.into() }
+    }
+
+    pub(crate) fn json(value: &Value) -> Self {
+        Self::new(JSON, value.to_string())
+    }
+
+    pub(crate) fn empty(status: StatusCode) -> Self {
+        Self { status, content_type: None, body: Bytes::new() }
+    }
+}
+
+/// The parameters of a URL.
+#[derive(Clone, Default)]
+pub(crate) struct Params(pub(crate) Vec<(String, String)>);
+
+impl Params {
+    pub(crate) fn of(query: &str) -> Self {
+        Self(form_urlencoded::parse(query.as_bytes()).into_owned().collect())
+    }
+
+    pub(crate) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        self.0.iter().filter(move |(known, _)| known == name).map(|(_, value)| value.as_str())
+    }
+
+    pub(crate) fn get<'a>(&'a self, name: &'a str) -> Option<&'a str> {
+        self.all(name).next()
+    }
+
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.get(name).is_some()
+    }
+
+    pub(crate) fn number(&self, name: &str) -> Result<Option<u64>, ConsulError> {
+        let invalid = |_| ConsulError::bad_request(format!("Invalid {name}: it must be a number"));
+        self.get(name).map(|text| text.parse().map_err(invalid)).transpose()
+    }
+
+    pub(crate) fn duration(&self, name: &str) -> Result<Option<std::time::Duration>, ConsulError> {
+        self.get(name).filter(|text| !text.is_empty()).map(|text| crate::fields::duration(name, text)).transpose()
+    }
+
+    /// Parses a boolean parameter. A parameter without a value is true.
+    pub(crate) fn flag(&self, name: &str) -> Result<bool, ConsulError> {
+        match self.get(name).map(str::to_ascii_lowercase).as_deref() {
+            None | Some("0" | "f" | "false") => Ok(false),
+            Some("" | "1" | "t" | "true") => Ok(true),
+            Some(_) => Err(ConsulError::bad_request(format!("Invalid value for ?{name}: use true or false"))),
+        }
+    }
+}
+
+impl ConsulApi {
+    /// Refuses a request for another datacenter, namespace, partition or peer.
+    pub(crate) fn check_scope(&self, params: &Params) -> Result<(), ConsulError> {
+        self.check_datacenter(params.get("dc").unwrap_or_default())?;
+        let is_named = |name: &&str| params.get(name).is_some_and(|value| !["", "default"].contains(&value));
+        match ["ns", "partition", "peer"].into_iter().find(is_named) {
+            Some(name) => {
+                Err(ConsulError::bad_request(format!("Invalid query parameter: \"{name}\" is not supported by Tenure")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) fn check_datacenter(&self, name: &str) -> Result<(), ConsulError> {
+        match name.is_empty() || name.eq_ignore_ascii_case(&self.datacenter) {
+            true => Ok(()),
+            false => {
+                Err(ConsulError::internal(format!("No path to datacenter: this is {}, the only one", self.datacenter)))
+            }
+        }
+    }
+}

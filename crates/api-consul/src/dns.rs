@@ -1,0 +1,507 @@
+//! DNS for the domain `consul`: the addresses of nodes, and of instances that are not critical.
+//!
+//! | Name | Records |
+//! |---|---|
+//! | `[TAG.]NAME.service[.DC].consul`, `_NAME._TAG.service[.DC].consul` | A, AAAA, SRV |
+//! | `NODE.node[.DC].consul`, `HEX.addr[.DC].consul` | A, AAAA |
+//!
+//! Responses come from this member's local state, so DNS keeps working during an election. All TTLs
+//! are zero, including the negative caching TTL.
+//!
+//! The source address of a datagram can be spoofed. To prevent amplification attacks, a public
+//! address gets at most twice the size of its query, and must use TCP for more.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use simple_dns::rdata::{A, AAAA, CNAME, OPT, RData, SOA, SRV};
+use simple_dns::{CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, TYPE};
+use tenure_machine::{Health, Kind, NamespaceId};
+use tenure_runtime::driver::handle::View;
+use tenure_runtime::{Context, StartError, advertise};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::api::{ConsulApi, ConsulError};
+use crate::call::{Call, HandlerResult, Payload};
+
+const HEADER_BYTES: usize = 12;
+const QUESTION_MAX: usize = 1 << 10;
+/// The limits of a UDP response without EDNS: its size, and its number of records as in Consul.
+const PLAIN_BYTES: usize = 512;
+const PLAIN_RECORDS: usize = 3;
+/// The most that a datagram can carry.
+const DATAGRAM_MAX: usize = 65_000;
+/// The maximum numbers of concurrent UDP queries and of open TCP connections.
+const QUESTIONS_MAX: usize = 4_096;
+const CONNECTIONS_MAX: usize = 512;
+const IDLE: Duration = Duration::from_secs(10);
+/// With port 0, how many ports are tried to find one whose number is also free for UDP.
+const PORTS_MAX: usize = 100;
+
+/// The transport over which a query arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transport {
+    Tcp,
+    /// UDP from this machine or from a private network.
+    PrivateUdp,
+    PublicUdp,
+}
+
+impl Transport {
+    pub const ALL: [Self; 3] = [Self::Tcp, Self::PrivateUdp, Self::PublicUdp];
+
+    fn of_datagram(from: IpAddr) -> Self {
+        let is_private = match from.to_canonical() {
+            // The last range is 100.64.0.0/10, used for carrier-grade NAT and overlay networks.
+            IpAddr::V4(ip) => ip.is_loopback() || ip.is_private() || ip.is_link_local() || ip.to_bits() >> 22 == 0x191,
+            IpAddr::V6(ip) => ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local(),
+        };
+        if is_private { Self::PrivateUdp } else { Self::PublicUdp }
+    }
+}
+
+/// Resolves a well-formed query. `None` becomes SERVFAIL.
+pub type Resolver = Arc<dyn Fn(Bytes, Transport) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
+
+/// A UDP socket and a TCP listener on the same port.
+pub struct DnsListener {
+    udp: Arc<UdpSocket>,
+    tcp: TcpListener,
+    pub address: SocketAddr,
+}
+
+impl DnsListener {
+    /// # Errors
+    /// If the address is not valid or not free.
+    pub async fn bind(address: &str) -> Result<Self, StartError> {
+        Self::bind_with(advertise::resolve(address)?, UdpSocket::bind).await
+    }
+
+    async fn bind_with<F: Future<Output = io::Result<UdpSocket>>>(
+        wanted: SocketAddr,
+        mut bind_udp: impl FnMut(SocketAddr) -> F,
+    ) -> Result<Self, StartError> {
+        const FLAG: &str = "--dns";
+        // Rejected listeners stay open, so that the OS does not pick their ports again.
+        let mut rejected = Vec::new();
+        let (udp, tcp, address) = loop {
+            let tcp = advertise::listen(wanted, FLAG)?;
+            let address = tcp.local_addr().map_err(StartError::Thread)?;
+            match bind_udp(address).await {
+                Ok(udp) => break (udp, tcp, address),
+                Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+                    return Err(StartError::Listen { address, flag: FLAG, error });
+                }
+                Err(_) if wanted.port() == 0 && rejected.len() < PORTS_MAX => rejected.push(tcp),
+                Err(_) => return Err(StartError::AddressInUse { address, flag: FLAG }),
+            }
+        };
+        // The default receive buffer drops packets during bursts. The OS may grant less than
+        // requested.
+        let _ = socket2::SockRef::from(&udp).set_recv_buffer_size(4 << 20);
+        Ok(Self { udp: Arc::new(udp), tcp, address })
+    }
+
+    /// Serves queries until this future is dropped.
+    pub fn serve(self, resolver: Resolver) -> BoxFuture<'static, ()> {
+        futures_util::future::join(serve_udp(self.udp, resolver.clone()), serve_tcp(self.tcp, resolver))
+            .map(drop)
+            .boxed()
+    }
+}
+
+async fn serve_udp(socket: Arc<UdpSocket>, resolver: Resolver) {
+    let (permits, mut buffer) = (Arc::new(Semaphore::new(QUESTIONS_MAX)), [0; QUESTION_MAX]);
+    loop {
+        let Ok((len, from)) = socket.recv_from(&mut buffer).await else { continue };
+        // Under overload, drop the query: the client will retry.
+        let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
+        let (socket, resolver, question) = (socket.clone(), resolver.clone(), Bytes::copy_from_slice(&buffer[..len]));
+        tokio::spawn(async move {
+            if let Some(response) = resolve(&resolver, question, Transport::of_datagram(from.ip())).await {
+                let _ = socket.send_to(&response, from).await;
+            }
+            drop(permit);
+        });
+    }
+}
+
+async fn serve_tcp(listener: TcpListener, resolver: Resolver) {
+    let mut open = JoinSet::new();
+    loop {
+        while open.try_join_next().is_some() {}
+        if open.len() >= CONNECTIONS_MAX {
+            open.join_next().await;
+        }
+        let Ok((mut stream, _)) = listener.accept().await else {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            continue;
+        };
+        let resolver = resolver.clone();
+        open.spawn(async move { while let Ok(Some(())) = timeout(IDLE, serve_one(&mut stream, &resolver)).await {} });
+    }
+}
+
+/// Serves one query on a TCP connection. `None` closes the connection.
+async fn serve_one(stream: &mut TcpStream, resolver: &Resolver) -> Option<()> {
+    let len = usize::from(stream.read_u16().await.ok()?);
+    let mut question = (len <= QUESTION_MAX).then(|| vec![0; len])?;
+    stream.read_exact(&mut question).await.ok()?;
+    let response = resolve(resolver, question.into(), Transport::Tcp).await?;
+    stream.write_all(&[&u16::try_from(response.len()).ok()?.to_be_bytes(), &response[..]].concat()).await.ok()
+}
+
+async fn resolve(resolver: &Resolver, message: Bytes, transport: Transport) -> Option<Bytes> {
+    // Replying to a response could start a loop between two servers.
+    let is_question = message.len() >= HEADER_BYTES && message[2] & 0x80 == 0;
+    let mut failure = match is_question.then(|| parse(&message))? {
+        Some(question) => match resolver(message.clone(), transport).await {
+            Some(response) => return Some(response),
+            None => reply_to(&question, RCODE::ServerFailure),
+        },
+        None => reply_to(&Packet::new_query(0), RCODE::FormatError),
+    };
+    failure.set_id(u16::from_be_bytes([message[0], message[1]]));
+    failure.build_bytes_vec().ok().map(Into::into)
+}
+
+/// Accepts only one uncompressed question and an optional EDNS record. So untrusted input never
+/// makes the parser follow a pointer or decode other record types.
+fn parse(message: &[u8]) -> Option<Packet<'_>> {
+    let [0, 1, 0, 0, 0, 0, 0, extras @ 0..=1] = *message.get(4..HEADER_BYTES)? else { return None };
+    let mut at = HEADER_BYTES;
+    while let len @ 1.. = usize::from(*message.get(at).filter(|len| **len < 64)?) {
+        at += 1 + len;
+    }
+    // After the end of the name come type and class. EDNS has an empty name, and type 41.
+    let is_plain = extras == 0 || message.get(at + 5..at + 8)? == [0, 0, 41];
+    is_plain.then(|| Packet::parse(message).ok())?
+}
+
+fn reply_to<'a>(question: &Packet<'a>, code: RCODE) -> Packet<'a> {
+    let mut reply = Packet::new_reply(question.id());
+    reply.questions.clone_from(&question.questions);
+    *reply.rcode_mut() = code;
+    if question.has_flags(PacketFlag::RECURSION_DESIRED) {
+        reply.set_flags(PacketFlag::RECURSION_DESIRED);
+    }
+    *reply.opt_mut() = question.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: 4_096, version: 0 });
+    reply
+}
+
+// ---- Names ----
+
+/// What a queried name in the `consul` domain refers to.
+#[derive(Clone, Debug, PartialEq)]
+enum LookupTarget {
+    Service {
+        name: String,
+        tag: String,
+    },
+    Node(String),
+    Address(IpAddr),
+    /// The domain itself, or an empty non-terminal: the name exists, but has no address.
+    Inner,
+    Unknown,
+}
+
+/// `labels` are in lower case, without the domain.
+fn lookup_target(labels: &[&str], datacenter: &str) -> LookupTarget {
+    let labels = match labels {
+        [rest @ .., "service" | "node" | "addr", last] if *last == datacenter => &labels[..=rest.len()],
+        [only] if *only == datacenter => &[],
+        _ => labels,
+    };
+    match labels {
+        [] | ["service" | "node" | "addr"] => LookupTarget::Inner,
+        [only, "service"] if only.starts_with('_') => LookupTarget::Inner,
+        [name, tag, "service"] if name.starts_with('_') && tag.starts_with('_') => LookupTarget::Service {
+            name: name[1..].into(),
+            tag: if *tag == "_tcp" { String::new() } else { tag[1..].into() },
+        },
+        [tag @ .., name, "service"] => LookupTarget::Service { name: (*name).into(), tag: tag.join(".") },
+        [name @ .., "node"] => LookupTarget::Node(name.join(".")),
+        [hex, "addr"] => match (hex.len(), u128::from_str_radix(hex, 16)) {
+            (8, Ok(bits)) => LookupTarget::Address(IpAddr::V4((bits as u32).into())),
+            (32, Ok(bits)) => LookupTarget::Address(IpAddr::V6(bits.into())),
+            _ => LookupTarget::Unknown,
+        },
+        _ => LookupTarget::Unknown,
+    }
+}
+
+/// An address that a name resolves to.
+#[derive(Default)]
+struct ResolvedHost {
+    /// An IP address, or the name of a host.
+    address: String,
+    /// The instance's node, if the instance uses that node's address.
+    node: Option<Box<str>>,
+    port: u16,
+    weight: u16,
+}
+
+fn targets(
+    View { machine, asker, .. }: &View<'_>,
+    lookup_target: &LookupTarget,
+    needs_nodes: bool,
+) -> Vec<ResolvedHost> {
+    let only = |address: &str| ResolvedHost { address: address.to_owned(), ..ResolvedHost::default() };
+    let (name, tag) = match lookup_target {
+        LookupTarget::Service { name, tag } => (name, tag),
+        LookupTarget::Node(name) => {
+            return machine.catalog_node(name).map(|node| only(&node.spec.address)).into_iter().collect();
+        }
+        LookupTarget::Address(address) => return vec![only(&address.to_string())],
+        LookupTarget::Inner | LookupTarget::Unknown => return Vec::new(),
+    };
+    let spellings = machine.services_ignoring_case(name);
+    let visible = spellings.iter().filter(|(name, _)| machine.can_list(*asker, Kind::Services, name));
+    let instances = visible.flat_map(|(name, _)| machine.instances(NamespaceId::DEFAULT, name));
+    let serving = instances.filter(|(_, it, is_kept)| !it.draining && (it.checked != Health::Critical || *is_kept));
+    let specs = serving.map(|(_, instance, _)| &instance.spec);
+    let tagged = specs.filter(|spec| tag.is_empty() || spec.tags.iter().any(|own| own.eq_ignore_ascii_case(tag)));
+    let targets = tagged.map(|spec| {
+        let node = needs_nodes.then(|| machine.catalog_node(&spec.host)).flatten();
+        let node = node.filter(|node| *node.spec.address == *spec.address).map(|node| node.spec.name.clone());
+        ResolvedHost { node, port: spec.port as u16, weight: spec.weight as u16, ..only(&spec.address) }
+    });
+    targets.collect()
+}
+
+// ---- Responses ----
+
+impl ConsulApi {
+    /// Returns a resolver that reads with the member's permissions, because DNS queries carry no
+    /// credentials.
+    pub fn resolver(self: Arc<Self>) -> Resolver {
+        let context = Arc::new(self.context.clone().into_member());
+        Arc::new(move |message, transport| {
+            let (api, context) = (self.clone(), context.clone());
+            async move { api.respond(&context, &message, transport).await }.boxed()
+        })
+    }
+
+    async fn respond(&self, context: &Context, message: &[u8], transport: Transport) -> Option<Bytes> {
+        let question = parse(message)?;
+        let (name, kind) = question.questions.first().map(|it| (&it.qname, it.qtype))?;
+        let lower = name.to_string().to_ascii_lowercase();
+        let labels: Vec<_> = lower.split('.').collect();
+        let refusal = |code| reply_to(&question, code).build_bytes_vec().ok().map(Into::into);
+        let ([labels @ .., "consul"], OPCODE::StandardQuery) = (&labels[..], question.opcode()) else {
+            return refusal(if question.opcode() == OPCODE::StandardQuery {
+                RCODE::Refused
+            } else {
+                RCODE::NotImplemented
+            });
+        };
+        self.ensure_attached().await.ok()?;
+        let lookup_target = lookup_target(labels, &self.datacenter);
+        let (is_inner, is_service) =
+            (lookup_target == LookupTarget::Inner, matches!(lookup_target, LookupTarget::Service { .. }));
+        let is_srv = kind == QTYPE::TYPE(TYPE::SRV);
+        let mut targets =
+            context.expensive_query(true, move |view| targets(view, &lookup_target, is_srv)).await.ok()?;
+        shuffle(&mut targets);
+        let mut reply =
+            reply_to(&question, if targets.is_empty() && !is_inner { RCODE::NameError } else { RCODE::NoError });
+        reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
+        if is_srv && is_service {
+            targets.iter().for_each(|target| self.add_service_record(&mut reply, name, target));
+        } else {
+            add_addresses(&mut reply, name, kind, &targets);
+        }
+        if reply.answers.is_empty() {
+            let is_soa_query = labels.is_empty() && kind == QTYPE::TYPE(TYPE::SOA);
+            if is_soa_query { &mut reply.answers } else { &mut reply.name_servers }.push(authority());
+        }
+        let offered = question.opt().map_or(0, |opt| usize::from(opt.udp_packet_size)).clamp(PLAIN_BYTES, DATAGRAM_MAX);
+        if transport != Transport::Tcp && question.opt().is_none() && reply.answers.len() > PLAIN_RECORDS {
+            // Any three addresses are enough. An SRV client wants all instances, so make it retry
+            // over TCP.
+            if is_srv {
+                reply.set_flags(PacketFlag::TRUNCATION);
+            }
+            truncate_records(&mut reply, PLAIN_RECORDS);
+        }
+        match transport {
+            Transport::Tcp => encode_within(reply, usize::from(u16::MAX)),
+            Transport::PrivateUdp => encode_within(reply, offered),
+            Transport::PublicUdp => encode_within(reply, offered.min(2 * message.len())),
+        }
+    }
+
+    /// Adds an SRV record. Its target must be a host name, so an IP address gets a synthetic name
+    /// in the domain.
+    fn add_service_record<'a>(&self, reply: &mut Packet<'a>, name: &Name<'a>, target: &ResolvedHost) {
+        let (ip, datacenter) = (target.address.parse::<IpAddr>().ok(), &self.datacenter);
+        let of_node = target.node.as_ref().and_then(|node| host_name(&format!("{node}.node.{datacenter}.consul")));
+        let host = match ip {
+            None => host_name(&target.address),
+            Some(_) if of_node.is_some() => of_node,
+            Some(IpAddr::V4(ip)) => host_name(&format!("{:08x}.addr.{datacenter}.consul", ip.to_bits())),
+            Some(IpAddr::V6(ip)) => host_name(&format!("{:032x}.addr.{datacenter}.consul", ip.to_bits())),
+        };
+        let Some(host) = host else { return };
+        let srv = SRV { priority: 1, weight: target.weight, port: target.port, target: host.clone() };
+        reply.answers.push(record(name.clone(), RData::SRV(srv)));
+        reply.additional_records.extend(ip.map(|ip| record(host, address_data(ip))));
+    }
+}
+
+/// Resolves a DNS query that `tenure agent` has forwarded.
+pub(crate) async fn forwarded(call: &Call) -> HandlerResult {
+    let transport = Transport::ALL.get(call.params.number("transport")?.unwrap_or(0) as usize);
+    let transport = *transport.ok_or_else(|| ConsulError::bad_request("unknown transport"))?;
+    let response = call.api.respond(&call.context, &call.body, transport).await;
+    Ok(call.respond(Payload::new(
+        "application/dns-message",
+        response.ok_or_else(|| ConsulError::internal("the question cannot be answered"))?,
+    )))
+}
+
+/// Adds A and AAAA records. Falls back to a CNAME only if no target has an IP address, because a
+/// CNAME cannot coexist with other records.
+fn add_addresses<'a>(reply: &mut Packet<'a>, name: &Name<'a>, kind: QTYPE, targets: &[ResolvedHost]) {
+    let mut known = std::collections::HashSet::new();
+    let addresses =
+        targets.iter().filter_map(|target| target.address.parse::<IpAddr>().ok()).filter(|ip| known.insert(*ip));
+    let records = addresses.map(|ip| record(name.clone(), address_data(ip)));
+    reply.answers.extend(records.filter(|record| record.match_qtype(kind)));
+    if known.is_empty() {
+        let host = targets.iter().find_map(|target| host_name(&target.address));
+        reply.answers.extend(host.map(|host| record(name.clone(), RData::CNAME(CNAME(host)))));
+    }
+}
+
+fn host_name(text: &str) -> Option<Name<'static>> {
+    let is_label =
+        |label: &str| (1..64).contains(&label.len()) && label.bytes().all(|it| it.is_ascii_graphic() && it != b'\\');
+    let text = text.trim_end_matches('.');
+    (text.len() <= 253 && text.split('.').all(is_label)).then(|| Name::new_unchecked(text).into_owned())
+}
+
+fn record<'a>(name: Name<'a>, data: RData<'a>) -> ResourceRecord<'a> {
+    ResourceRecord::new(name, CLASS::IN, 0, data)
+}
+
+fn address_data(ip: IpAddr) -> RData<'static> {
+    match ip {
+        IpAddr::V4(ip) => RData::A(A { address: ip.to_bits() }),
+        IpAddr::V6(ip) => RData::AAAA(AAAA { address: ip.to_bits() }),
+    }
+}
+
+/// The SOA record of the domain. Its `minimum` field is the negative caching TTL.
+fn authority() -> ResourceRecord<'static> {
+    let (mname, rname) = (Name::new_unchecked("ns.consul"), Name::new_unchecked("hostmaster.consul"));
+    let soa = SOA { mname, rname, serial: 1, refresh: 3_600, retry: 600, expire: 86_400, minimum: 0 };
+    record(Name::new_unchecked("consul"), RData::SOA(soa))
+}
+
+fn shuffle(targets: &mut [ResolvedHost]) {
+    use std::hash::BuildHasher as _;
+    let random = std::hash::RandomState::new();
+    for last in 1..targets.len() {
+        targets.swap(last, random.hash_one(last) as usize % (last + 1));
+    }
+}
+
+/// Keeps the first `count` records of the answer section, and one additional address record for
+/// each host that they name.
+fn truncate_records(reply: &mut Packet<'_>, count: usize) {
+    reply.answers.truncate(count);
+    let hosts = reply
+        .answers
+        .iter()
+        .filter_map(|it| if let RData::SRV(srv) = &it.rdata { Some(srv.target.to_string()) } else { None });
+    let mut hosts: std::collections::HashSet<_> = hosts.collect();
+    reply.additional_records.retain(|address| hosts.remove(&address.name.to_string()));
+}
+
+/// Encodes a reply in at most `limit` bytes. Additional records are dropped first. If records of
+/// the answer section must be dropped too, the reply is marked as truncated.
+fn encode_within(mut reply: Packet<'_>, limit: usize) -> Option<Bytes> {
+    // No record is shorter than 16 bytes.
+    let mut count = reply.answers.len().min(limit / 16);
+    loop {
+        if count < reply.answers.len() {
+            reply.set_flags(PacketFlag::TRUNCATION);
+        }
+        truncate_records(&mut reply, count);
+        let bytes = reply.build_bytes_vec_compressed().ok()?;
+        let Some(excess @ 1..) = bytes.len().checked_sub(limit) else { return Some(bytes.into()) };
+        if !reply.additional_records.is_empty() {
+            let kept = reply.additional_records.len().saturating_sub(excess.div_ceil(64));
+            reply.additional_records.truncate(kept);
+        } else if count > 0 {
+            count -= (count * excess / bytes.len()).max(1);
+        } else if reply.name_servers.pop().is_none() {
+            return None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names() {
+        let of = |name: &str| lookup_target(&name.split('.').filter(|it| !it.is_empty()).collect::<Vec<_>>(), "dc1");
+        let service = |name: &str, tag: &str| LookupTarget::Service { name: name.into(), tag: tag.into() };
+        assert_eq!(
+            [of("web.service"), of("web.service.dc1"), of("_web._tcp.service")],
+            [(); 3].map(|()| service("web", ""))
+        );
+        assert_eq!(
+            [of("v1.2.web.service"), of("_web._v2.service.dc1")],
+            [service("web", "v1.2"), service("web", "v2")]
+        );
+        assert_eq!(of("a.example.node.dc1"), LookupTarget::Node("a.example".into()));
+        assert_eq!(of("0a000001.addr.dc1"), LookupTarget::Address([10, 0, 0, 1].into()));
+        assert!(["", "dc1", "service", "node.dc1", "_tcp.service"].iter().all(|name| of(name) == LookupTarget::Inner));
+        assert!(
+            ["web.service.dc2", "web", "xyz.addr", "web.query"].iter().all(|name| of(name) == LookupTarget::Unknown)
+        );
+    }
+
+    #[tokio::test]
+    async fn port_zero_skips_numbers_that_are_taken_for_udp() {
+        let mut taken = Vec::new();
+        let bind_udp = |address| {
+            if taken.len() < 3 {
+                // The bind fails only if another process has taken the port, which also serves the
+                // test.
+                taken.push((address, std::net::UdpSocket::bind(address)));
+            }
+            UdpSocket::bind(address)
+        };
+        let port = DnsListener::bind_with(([127, 0, 0, 1], 0).into(), bind_udp).await.unwrap();
+        assert!(taken.iter().all(|(address, socket)| socket.is_err() || *address != port.address));
+        assert_eq!([port.udp.local_addr().unwrap(), port.tcp.local_addr().unwrap()], [port.address; 2]);
+    }
+
+    /// A panic in the parser would crash the member.
+    #[test]
+    fn mutated_queries_never_panic_the_parser() {
+        let question = b"\0\x07\x01\0\0\x01\0\0\0\0\0\x01\x03web\x06consul\0\0\x21\0\x01\0\0\x29\x10\0\0\0\0\0\0\x06\0\x0a\0\x02ab";
+        assert!(parse(question).is_some());
+        for (at, byte) in (0..question.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
+            let mut changed = question.to_vec();
+            changed[at] = byte;
+            for message in [&changed[..], &changed[..=at]] {
+                parse(message).map(|parsed| encode_within(reply_to(&parsed, RCODE::NoError), PLAIN_BYTES));
+            }
+        }
+    }
+}

@@ -1,0 +1,342 @@
+//! `/v1/kv` and `/v1/txn`.
+
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use http::StatusCode;
+use serde_json::{Value, json};
+use tenure_machine::consul::{
+    CatalogVerb, ConsulKey, ConsulOp, ConsulReply, ConsulWrite, KeyOp, KeyVerb, Row, TableIndex, Uuid,
+};
+use tenure_machine::{Kind, NameSet, NamespaceId, Rejection, Revision, RuleErrorCode};
+use tenure_runtime::driver::handle::View;
+
+use crate::api::{self, ConsulError};
+use crate::blocking::{QueryResult, topic};
+use crate::call::{Call, HandlerResult, JSON, Payload, TEXT};
+use crate::catalog_json;
+use crate::fields::Fields;
+
+/// Consul's limits.
+pub(crate) const VALUE_MAX: usize = 512 << 10;
+const OPS_MAX: usize = 128;
+/// Tenure's own limit: Consul does not limit the length of keys.
+const KEY_MAX: usize = 16 << 10;
+
+/// A placeholder for a session id that is not a UUID. It matches no session.
+pub(crate) const UNKNOWN_SESSION: Uuid = Uuid { bytes: [0; 16] };
+
+/// What a GET returns.
+#[derive(Clone)]
+enum ReadMode {
+    One,
+    Raw,
+    Tree,
+    /// Only key names, each cut off after this separator.
+    Keys(Arc<str>),
+    /// The keys of a tree that have changed after this revision, even if they were deleted.
+    Changes(u64),
+}
+
+pub(crate) async fn get(call: &Call) -> HandlerResult {
+    let params = &call.params;
+    let mode = match () {
+        () if params.has("keys") => {
+            ReadMode::Keys(params.get("separator").or(params.get("seperator")).unwrap_or("").into())
+        }
+        () if params.has("recurse") && params.has("changes") => ReadMode::Changes(params.number("index")?.unwrap_or(0)),
+        () if params.has("recurse") => ReadMode::Tree,
+        () if params.has("raw") => ReadMode::Raw,
+        () => ReadMode::One,
+    };
+    let is_one = matches!(mode, ReadMode::One | ReadMode::Raw);
+    let key = if is_one { call.required_name("key name")? } else { call.name.as_str().into() };
+    let mut query = call.blocking_query(move |view| read(view, key.clone(), mode.clone()))?;
+    query.is_light = is_one;
+    call.run_query(query).await
+}
+
+fn read(view: &View<'_>, key: Arc<str>, mode: ReadMode) -> Result<QueryResult, ConsulError> {
+    let (machine, is_one) = (view.machine, matches!(mode, ReadMode::One | ReadMode::Raw));
+    let mut pairs: Vec<_> = if is_one {
+        machine.may_read(view.asker, NamespaceId::DEFAULT, Kind::Keys, NameSet::One(key.as_bytes()))?;
+        machine.consul_key(&key).into_iter().cloned().collect()
+    } else {
+        machine.consul_keys(&key).filter(|pair| machine.can_list(view.asker, Kind::Keys, &pair.key)).cloned().collect()
+    };
+    let exact = pairs.iter().map(|pair| pair.modified.0).max().unwrap_or(0);
+    // A key in this span may have been deleted and its tombstone purged.
+    let forgotten = if is_one && exact > 0 { 0 } else { machine.table_index(TableIndex::REAPED_TOMBSTONES) };
+    let index = if exact > 0 && exact >= forgotten { exact } else { machine.revision().0 };
+    match mode {
+        ReadMode::Changes(after) if after > 0 && (after < forgotten || after > machine.revision().0) => {
+            let reason = format!("the changes after index {after} are not known: read the tree again with index=0");
+            return Err(ConsulError(StatusCode::GONE, reason));
+        }
+        ReadMode::Changes(after) if after > 0 => pairs.retain(|pair| pair.modified.0 > after),
+        _ => pairs.retain(|pair| !pair.is_deleted),
+    }
+    let value_bytes =
+        |pair: &ConsulKey| if matches!(mode, ReadMode::Keys(_)) { 0 } else { 100 + pair.value.len() / 3 * 4 };
+    let bytes = pairs.iter().map(|pair| pair.key.len() + value_bytes(pair)).sum();
+    let topic = topic::<ConsulKey>(&key, !is_one);
+    let result = QueryResult::new((index, topic), bytes, move || Ok(render(&pairs, &key, &mode, bytes)));
+    Ok(QueryResult { changed: exact.max(forgotten), ..result })
+}
+
+fn render(pairs: &[Arc<ConsulKey>], prefix: &str, mode: &ReadMode, bytes: usize) -> Payload {
+    match (mode, pairs) {
+        (ReadMode::Keys(_), []) if prefix.is_empty() => Payload::new(JSON, "[]"),
+        (ReadMode::Changes(_), []) => Payload::new(JSON, "[]"),
+        (_, []) => Payload::empty(StatusCode::NOT_FOUND),
+        (ReadMode::Raw, [pair, ..]) => Payload::new(TEXT, Bytes::from_owner(pair.value.clone())),
+        (ReadMode::Keys(separator), _) => {
+            let end = |key: &str| match key[prefix.len()..].find(&**separator).filter(|_| !separator.is_empty()) {
+                Some(at) => prefix.len() + at + separator.len(),
+                None => key.len(),
+            };
+            let mut names: Vec<_> = pairs.iter().map(|pair| &pair.key[..end(&pair.key)]).collect();
+            names.dedup();
+            Payload::json(&json!(names))
+        }
+        _ => Payload::new(JSON, list(pairs, bytes, |out, pair| write_pair(out, pair))),
+    }
+}
+
+/// Builds a JSON array. `bytes` is its estimated size.
+fn list<T>(items: &[T], bytes: usize, write: impl Fn(&mut String, &T)) -> String {
+    let mut out = String::with_capacity(bytes + 64);
+    for item in items {
+        out.push(if out.is_empty() { '[' } else { ',' });
+        write(&mut out, item);
+    }
+    if out.is_empty() { "[]".to_owned() } else { out + "]" }
+}
+
+/// Writes a key's JSON by hand, because this is on the hot path of every read.
+fn write_pair(out: &mut String, pair: &ConsulKey) {
+    use std::fmt::Write as _;
+    let ConsulKey { lock_index, flags, created, modified, .. } = pair;
+    let key = json!(pair.key);
+    // Writing to a string cannot fail.
+    let _ = write!(out, r#"{{"LockIndex":{lock_index},"Key":{key},"Flags":{flags},"Value":"#);
+    if pair.value.is_empty() {
+        out.push_str("null");
+    } else {
+        out.push('"');
+        STANDARD.encode_string(&pair.value, out);
+        out.push('"');
+    }
+    if let Some(holder) = pair.holder {
+        let _ = write!(out, r#","Session":"{holder}""#);
+    }
+    let deleted = if pair.is_deleted { r#","Deleted":true"# } else { "" };
+    let _ = write!(out, r#","CreateIndex":{created},"ModifyIndex":{modified}{deleted}}}"#);
+}
+
+pub(crate) async fn put(call: &Call) -> HandlerResult {
+    let params = &call.params;
+    let verb = one_of(call, &[("cas", KeyVerb::Cas), ("acquire", KeyVerb::Lock), ("release", KeyVerb::Unlock)])?;
+    let verb = verb.unwrap_or(KeyVerb::Set);
+    let ttl_ms = params.duration("ttl")?.map(catalog_json::millis);
+    if ttl_ms == Some(0) || (ttl_ms.is_some() && verb == KeyVerb::Lock) {
+        return Err(ConsulError::bad_request(
+            "Invalid ttl: it must be greater than zero, and a lock ends with its session instead",
+        ));
+    }
+    let op = KeyOp {
+        value: call.body[..].into(),
+        flags: params.number("flags")?.unwrap_or(0),
+        index: Revision(params.number("cas")?.unwrap_or(0)),
+        session: match params.get("release") {
+            Some(id) => session(id).unwrap_or(Some(UNKNOWN_SESSION)),
+            None => session(params.get("acquire").unwrap_or(""))?,
+        },
+        ttl_ms: ttl_ms.unwrap_or(0),
+        ..key_op(verb, &call.name)?
+    };
+    change(call, op).await
+}
+
+pub(crate) async fn delete(call: &Call) -> HandlerResult {
+    let verb = one_of(call, &[("recurse", KeyVerb::DeleteTree), ("cas", KeyVerb::DeleteCas)])?;
+    let index = Revision(call.params.number("cas")?.unwrap_or(0));
+    change(call, KeyOp { index, ..key_op(verb.unwrap_or(KeyVerb::Delete), &call.name)? }).await
+}
+
+async fn change(call: &Call, op: KeyOp) -> HandlerResult {
+    let is_done = call.write(ConsulOp::Key(op)).await? != ConsulReply::PreconditionFailed;
+    Ok(call.respond(Payload::new(JSON, if is_done { "true" } else { "false" })))
+}
+
+/// The verb that the query parameters select. At most one of `verbs` may be given.
+fn one_of(call: &Call, verbs: &[(&str, KeyVerb)]) -> Result<Option<KeyVerb>, ConsulError> {
+    let mut given = verbs.iter().filter(|(name, _)| call.params.has(name));
+    match (given.next(), given.next()) {
+        (Some((one, _)), Some((other, _))) => {
+            Err(ConsulError::bad_request(format!("Conflicting flags: {one} and {other}")))
+        }
+        (given, _) => Ok(given.map(|(_, verb)| *verb)),
+    }
+}
+
+pub(crate) fn key_op(verb: KeyVerb, key: &str) -> Result<KeyOp, ConsulError> {
+    match key.len() {
+        0 if !verb.is_tree() => Err(ConsulError::bad_request("Missing key name")),
+        len if len > KEY_MAX => Err(ConsulError::bad_request(format!("a key can have at most {KEY_MAX} bytes"))),
+        _ => Ok(KeyOp::new(verb, key)),
+    }
+}
+
+/// Parses a session id. Clients recognize a lost session by the prefix "invalid session", and then
+/// create a new one.
+fn session(text: &str) -> Result<Option<Uuid>, ConsulError> {
+    let invalid = || ConsulError::internal(format!("invalid session {text:?}: it is not a UUID"));
+    (!text.is_empty()).then(|| Uuid::parse(text).ok_or_else(invalid)).transpose()
+}
+
+// ---- Transactions ----
+
+pub(crate) async fn txn(call: &Call) -> HandlerResult {
+    let Value::Array(ops) = call.json()? else {
+        return Err(ConsulError::bad_request("Failed to parse body: expected a list"));
+    };
+    if ops.len() > OPS_MAX {
+        return Err(ConsulError::too_large(format!(
+            "Transaction contains too many operations ({} > {OPS_MAX})",
+            ops.len()
+        )));
+    }
+    let ops: Vec<_> = ops.into_iter().map(|op| read_op(Fields::of(op)?)).collect::<Result<_, _>>()?;
+    let (only_reads, is_stale) = (ops.iter().all(ConsulOp::only_reads), call.is_stale()?);
+    let (result, revision) = if only_reads {
+        let ops = Arc::new(ops);
+        let read_txn =
+            move |view: &View<'_>| (view.machine.read_consul_txn(view.asker, &ops), view.machine.revision().0);
+        call.query((is_stale, true), read_txn).await?
+    } else {
+        call.api.ensure_attached().await?;
+        let reply = api::write(&call.context, ConsulWrite { ops, is_txn: true }).await?;
+        (reply.map(|reply| if let ConsulReply::Done(rows) = reply { rows } else { Vec::new() }), 0)
+    };
+    let page = match result {
+        Ok(rows) => {
+            let size = |row: &Row| {
+                if let Row::Key(pair) = row { 128 + pair.key.len() + pair.value.len() / 3 * 4 } else { 1_000 }
+            };
+            let (bytes, datacenter) = (rows.iter().map(size).sum(), call.api.datacenter.clone());
+            let render = move || {
+                let results = list(&rows, bytes, |out, row| write_row(out, row, &datacenter));
+                Ok(Payload::new(JSON, format!(r#"{{"Results":{results},"Errors":null}}"#)))
+            };
+            call.render(bytes, Box::new(render)).await.map_err(|ConsulError(status, reason)| match only_reads {
+                true => ConsulError(status, reason),
+                false => ConsulError(
+                    status,
+                    format!("the transaction was committed, but its response cannot be sent: {reason}"),
+                ),
+            })?
+        }
+        Err(Rejection::Refused(refusal)) if refusal.code == RuleErrorCode::Conflict => {
+            let errors =
+                refusal.facts.iter().map(|(at, message)| json!({"OpIndex": at.parse::<u32>().ok(), "What": message}));
+            let body = json!({"Results": null, "Errors": errors.collect::<Vec<_>>()});
+            Payload { status: StatusCode::CONFLICT, ..Payload::json(&body) }
+        }
+        Err(rejection) => return Err(rejection.into()),
+    };
+    let mut response = call.respond(page);
+    if only_reads {
+        call.add_meta(&mut response, revision, is_stale);
+    }
+    Ok(response)
+}
+
+fn write_row(out: &mut String, row: &Row, datacenter: &str) {
+    let rendered = match row {
+        Row::Key(pair) => {
+            out.push_str(r#"{"KV":"#);
+            write_pair(out, pair);
+            return out.push('}');
+        }
+        Row::Node(node) => json!({"Node": catalog_json::node(node, datacenter)}),
+        Row::Service(service) => json!({"Service": catalog_json::service(service)}),
+        Row::Check(check) => json!({"Check": catalog_json::check(check)}),
+        Row::Event(_) | Row::Count(_) => json!({}),
+    };
+    out.push_str(&rendered.to_string());
+}
+
+fn read_op(mut op: Fields) -> Result<ConsulOp, ConsulError> {
+    let kind = ["KV", "Node", "Service", "Check"].into_iter().find(|kind| op.has(kind));
+    let kind =
+        kind.ok_or_else(|| ConsulError::bad_request("no operation specified: each needs KV, Node, Service or Check"))?;
+    let mut op = op.object(kind)?;
+    let verb = op.text("Verb")?;
+    let unknown = || Ok(ConsulOp::Invalid(format!("unknown {kind} verb {verb:?}").into()));
+    if kind == "KV" {
+        return key_verb(&verb).map_or_else(unknown, |verb| read_key_op(verb, op));
+    }
+    let mut object = op.object(kind)?;
+    let index = Some(Revision(object.number("ModifyIndex")?));
+    let verb = match &*verb {
+        "get" => CatalogVerb::Get,
+        "set" => CatalogVerb::Set(None),
+        "cas" => CatalogVerb::Set(index),
+        "delete" => CatalogVerb::Delete(None),
+        "delete-cas" => CatalogVerb::Delete(index),
+        _ => return unknown(),
+    };
+    Ok(match kind {
+        "Node" => ConsulOp::Node { verb, spec: catalog_json::read_node(&mut object, "Meta")? },
+        "Service" => match catalog_json::read_service(&mut object, catalog_json::ServiceFormat::Catalog)? {
+            spec if spec.id.is_empty() || (spec.name.is_empty() && matches!(verb, CatalogVerb::Set(_))) => {
+                return Err(ConsulError::bad_request("Must provide service name (Service.Service)"));
+            }
+            spec => ConsulOp::Service { verb, node: op.name("Node")?, spec },
+        },
+        _ => {
+            let (spec, result) = catalog_json::read_check(&mut object)?;
+            ConsulOp::Check { verb, node: object.name("Node")?, spec, result }
+        }
+    })
+}
+
+fn key_verb(name: &str) -> Option<KeyVerb> {
+    Some(match name {
+        "set" => KeyVerb::Set,
+        "cas" => KeyVerb::Cas,
+        "lock" => KeyVerb::Lock,
+        "unlock" => KeyVerb::Unlock,
+        "delete" => KeyVerb::Delete,
+        "delete-cas" => KeyVerb::DeleteCas,
+        "delete-tree" => KeyVerb::DeleteTree,
+        "get" => KeyVerb::Get,
+        "get-or-empty" => KeyVerb::GetOrEmpty,
+        "get-tree" => KeyVerb::GetTree,
+        "check-session" => KeyVerb::CheckSession,
+        "check-index" => KeyVerb::CheckIndex,
+        "check-not-exists" => KeyVerb::CheckNotExists,
+        _ => return None,
+    })
+}
+
+fn read_key_op(verb: KeyVerb, mut op: Fields) -> Result<ConsulOp, ConsulError> {
+    let (key, value) = (op.text("Key")?, op.bytes("Value")?);
+    if value.len() > VALUE_MAX {
+        return Err(ConsulError::too_large(format!(
+            "Value for key {key:?} is too large ({} > {VALUE_MAX} bytes)",
+            value.len()
+        )));
+    }
+    let (flags, index) = (op.number("Flags")?, Revision(op.number("Index")?));
+    // An invalid key or session fails like any other operation, so that the response includes the
+    // operation's index.
+    let base = if key.is_empty() { Ok(KeyOp::new(verb, "")) } else { key_op(verb, &key) };
+    Ok(match (base, session(&op.text("Session")?)) {
+        (Ok(base), Ok(session)) => ConsulOp::Key(KeyOp { value: value.into(), flags, index, session, ..base }),
+        (Err(ConsulError(_, reason)), _) | (_, Err(ConsulError(_, reason))) => ConsulOp::Invalid(reason.into()),
+    })
+}

@@ -1,0 +1,275 @@
+//! Consul's HTTP API and DNS interface, so that Consul clients work with Tenure unchanged.
+//!
+//! What a client can rely on:
+//!
+//! - Reads are linearizable unless they ask for `stale`. Even then, a response is never older than
+//!   the index in the request.
+//! - A blocking query returns early only when its own result changes. See `blocking.rs`.
+//! - A request waits for an election to finish. If it still fails, the status is 500, because that
+//!   is the only status on which the Go client's `Lock` retries.
+//!
+//! This file identifies the caller and finds the endpoint. The API is served on a port of its own,
+//! and on Tenure's port to requests with [`AGENT_HEADER`]. `COMPAT.md` lists every path.
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod agent;
+mod api;
+mod blocking;
+mod call;
+mod catalog;
+mod catalog_json;
+pub mod dns;
+mod fields;
+mod filter;
+mod kv;
+mod sessions;
+mod snapshot;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use http::header::{ALLOW, AUTHORIZATION, HeaderMap, HeaderValue};
+use http::{Method, Request, Response, StatusCode};
+
+use self::api::ConsulError;
+pub use self::api::{CONSUL_VERSION, NO_LEADER};
+pub use self::api::{ConsulAddresses, ConsulApi};
+use self::call::{Call, HandlerResult, Params};
+use std::time::Duration;
+use tenure_http::body::{Body, percent_decode, plain, read_whole};
+use tenure_http::server::{HttpApi, HttpServer};
+use tenure_runtime::auth::AuthError;
+use tenure_runtime::call::Encoding;
+use tenure_runtime::listener::ClientInfo;
+use tenure_runtime::listener::ListenerTls;
+
+/// Marks a request on any port as a Consul API request. The value is the node name of the
+/// forwarding agent, or empty if the member itself acts as the agent.
+pub const AGENT_HEADER: &str = "x-tenure-agent";
+
+/// The idle timeout on Consul's port. Its clients are idle between session renewals, and do not
+/// retry a write on a closed connection. The Go client closes its idle connections after 90 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+
+type Handler = for<'a> fn(&'a Call) -> BoxFuture<'a, HandlerResult>;
+
+struct Endpoint {
+    method: Method,
+    /// The path after `/v1/`. If it ends with a slash, a name follows.
+    path: &'static str,
+    body_max: usize,
+    handler: Handler,
+}
+
+macro_rules! endpoints {
+    ($($method:ident $path:literal $(, $body_max:expr)? => $handler:path;)*) => {
+        &[$(Endpoint {
+            method: Method::$method,
+            path: $path,
+            body_max: [$($body_max,)? 64 << 10][0],
+            handler: |call| $handler(call).boxed(),
+        },)*]
+    };
+}
+
+/// The routing table. The first matching path wins.
+static ENDPOINTS: &[Endpoint] = endpoints! {
+    GET "kv/" => kv::get;
+    PUT "kv/", kv::VALUE_MAX => kv::put;
+    DELETE "kv/" => kv::delete;
+    PUT "txn", 4 << 20 => kv::txn;
+    PUT "session/create" => sessions::create;
+    PUT "session/renew/" => sessions::renew;
+    PUT "session/destroy/" => sessions::destroy;
+    PUT "session/destroy" => sessions::destroy_without_ttl;
+    GET "session/info/" => sessions::info;
+    GET "session/node/" => sessions::of_node;
+    GET "session/list" => sessions::list;
+    PUT "event/fire/", 4 << 10 => sessions::fire;
+    GET "event/list" => sessions::events;
+    GET "status/leader" => agent::leader;
+    GET "status/peers" => agent::peers;
+    GET "snapshot" => snapshot::save;
+    PUT "snapshot", snapshot::FILE_MAX => snapshot::restore;
+    PUT "catalog/register", 512 << 10 => catalog::register;
+    PUT "catalog/deregister" => catalog::deregister;
+    GET "catalog/datacenters" => catalog::datacenters;
+    GET "catalog/nodes" => catalog::nodes;
+    GET "catalog/services" => catalog::services;
+    GET "catalog/service/" => catalog::service;
+    GET "catalog/node/" => catalog::node;
+    GET "catalog/node-services/" => catalog::node_services;
+    GET "health/service/" => catalog::health_of_service;
+    GET "health/checks/" => catalog::checks_of_service;
+    GET "health/node/" => catalog::checks_of_node;
+    GET "health/state/" => catalog::checks_in_state;
+    GET "agent/self" => agent::agent_self;
+    GET "agent/members" => agent::members;
+    PUT "agent/force-leave/" => agent::force_leave;
+    PUT "agent/maintenance" => agent::node_maintenance;
+    GET "agent/services" => agent::services;
+    PUT "agent/service/register" => agent::register_service;
+    PUT "agent/service/deregister/" => agent::deregister_service;
+    PUT "agent/service/maintenance/" => agent::service_maintenance;
+    GET "agent/service/" => agent::service;
+    GET "agent/health/service/id/" => agent::health_by_id;
+    GET "agent/health/service/name/" => agent::health_by_name;
+    GET "agent/checks" => agent::checks;
+    PUT "agent/check/register" => agent::register_check;
+    PUT "agent/check/deregister/" => agent::deregister_check;
+    PUT "agent/check/pass/" => agent::pass;
+    PUT "agent/check/warn/" => agent::warn;
+    PUT "agent/check/fail/" => agent::fail;
+    PUT "agent/check/update/", 512 << 10 => agent::update;
+    GET "agent/connect/ca/roots" => agent::roots;
+    // Internal endpoints for `tenure agent`.
+    PUT "tenure/attach" => agent::attach;
+    GET "tenure/probes" => agent::probes;
+    PUT "tenure/probed/" => agent::report_probe;
+    PUT "tenure/dns" => dns::forwarded;
+};
+
+/// Finds the endpoint and the name at the end of the path. On failure, returns the response to
+/// send.
+fn endpoint<'a>(method: &Method, path: &'a str) -> Result<(&'static Endpoint, &'a str), Box<Response<Body>>> {
+    let name_in = |endpoint: &Endpoint| {
+        let name = path.strip_prefix("/v1/")?.strip_prefix(endpoint.path)?;
+        (name.is_empty() || endpoint.path.ends_with('/')).then_some(name)
+    };
+    let Some((first, name)) = ENDPOINTS.iter().find_map(|endpoint| Some((endpoint, name_in(endpoint)?))) else {
+        let reason = "Invalid URL path: this is Tenure, and COMPAT.md lists the paths of Consul that it serves";
+        return Err(plain(StatusCode::NOT_FOUND, reason).into());
+    };
+    let of_path = || ENDPOINTS.iter().filter(|endpoint| endpoint.path == first.path);
+    of_path().find(|endpoint| endpoint.method == method).map(|endpoint| (endpoint, name)).ok_or_else(|| {
+        let allowed = of_path().fold("OPTIONS".to_owned(), |all, endpoint| format!("{all},{}", endpoint.method));
+        let mut response = match *method {
+            Method::OPTIONS => plain(StatusCode::OK, ""),
+            _ => plain(StatusCode::METHOD_NOT_ALLOWED, format!("method {method} not allowed")),
+        };
+        response.headers_mut().extend(HeaderValue::from_str(&allowed).ok().map(|allowed| (ALLOW, allowed)));
+        response.into()
+    })
+}
+
+/// The server for Consul's own port. The API must be mounted on `shared`.
+pub fn dedicated_server(shared: &HttpServer, tls: Option<Arc<ListenerTls>>) -> HttpServer {
+    // Clients find a member as `consul.service.consul`.
+    shared.dedicated(tls, ".consul", IDLE_TIMEOUT)
+}
+
+impl HttpApi for ConsulApi {
+    fn claims(&self, headers: &HeaderMap) -> bool {
+        headers.contains_key(AGENT_HEADER)
+    }
+
+    fn serve(self: Arc<Self>, request: Request<Body>, peer: ClientInfo) -> BoxFuture<'static, Response<Body>> {
+        async move { serve(&self, request, peer).await }.boxed()
+    }
+}
+
+async fn serve(api: &Arc<ConsulApi>, request: Request<Body>, peer: ClientInfo) -> Response<Body> {
+    let (endpoint, name) = match endpoint(request.method(), request.uri().path()) {
+        Ok((endpoint, name)) => (endpoint, String::from_utf8(percent_decode(name))),
+        Err(response) => return *response,
+    };
+    let Ok(name) = name else { return ConsulError::bad_request("the path is not UTF-8").into() };
+    let audit_entry = api.context.settings.audit.as_ref().map(|audit| {
+        let names = [format!("/v1/{}{name}", endpoint.path).into()];
+        (Arc::new(audit.new_entry(audit_path(endpoint), Some(peer.address), None)), names)
+    });
+    // Boxed, so that a blocking query does not keep this future's memory while it waits.
+    let reading =
+        read_call(api, request, peer, (endpoint, name), audit_entry.as_ref().map(|(entry, _)| entry.clone())).boxed();
+    let result = match reading.await {
+        Ok(call) => (endpoint.handler)(&call).await,
+        Err(problem) => Err(problem),
+    };
+    let response = result.unwrap_or_else(Into::into);
+    if let Some((entry, names)) = audit_entry {
+        let status = response.status();
+        entry.end_with_paths(
+            status.canonical_reason().unwrap_or_default(),
+            status == StatusCode::FORBIDDEN,
+            None,
+            &names,
+        );
+    }
+    response
+}
+
+/// The name of an endpoint in the audit log. Heartbeats count as reads there.
+fn audit_path(endpoint: &Endpoint) -> &'static str {
+    let heartbeats = ["session/renew/", "agent/check/pass/", "agent/check/update/", "tenure/attach", "tenure/dns"];
+    match endpoint.method {
+        Method::GET if endpoint.path == "snapshot" => "/consul/Snapshot",
+        Method::GET => "/consul/Get",
+        _ if heartbeats.contains(&endpoint.path) => "/consul/Heartbeat",
+        Method::DELETE => "/consul/Delete",
+        _ => "/consul/Put",
+    }
+}
+
+/// Identifies the caller, and reads its request.
+async fn read_call(
+    api: &Arc<ConsulApi>,
+    request: Request<Body>,
+    peer: ClientInfo,
+    (endpoint, name): (&Endpoint, String),
+    audit_entry: Option<Arc<tenure_runtime::audit::AuditEntry>>,
+) -> Result<Box<Call>, ConsulError> {
+    let (head, body) = request.into_parts();
+    let params = Params::of(head.uri.query().unwrap_or_default());
+    api.check_scope(&params)?;
+    if let Some(entry) = audit_entry.as_ref().filter(|entry| entry.must_be_refused()) {
+        return Err(ConsulError::internal(format!("the audit log {} cannot be written", entry.file())));
+    }
+    let (address, certified, budget) = (Some(peer.address), peer.certified, peer.budget);
+    let metadata = credentials(&head.headers, &params);
+    let caller = tenure_runtime::call::RequestMetadata {
+        encoding: Encoding::Grpc,
+        metadata,
+        peer: address,
+        client_cn: certified,
+        budget,
+        audit_entry,
+        deadline: None,
+    };
+    // As in Consul, anyone may read the `status/` endpoints.
+    let need = if endpoint.path.starts_with("status/") { "/tenure.v1.Kv/Get" } else { "/tenure.v1.Sessions/Create" };
+    let context = api.context.clone().admit(&caller, need).await.map_err(|unknown| match unknown {
+        AuthError::Failed(failure) => ConsulError::from(failure),
+        AuthError::Busy => ConsulError(StatusCode::TOO_MANY_REQUESTS, unknown.message().into()),
+        unknown => ConsulError::denied(unknown.message()),
+    })?;
+    let (mut permit, max) = (None, endpoint.body_max);
+    let body = match head.method {
+        Method::PUT => {
+            tokio::time::timeout(api.request_timeout, read_whole(body, max, &caller.budget, &mut permit)).await
+        }
+        _ => Ok(Ok(Ok(Bytes::new()))),
+    };
+    let body = body.map_err(|_| ConsulError(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time".into()))?;
+    let body = body.map_err(|status| ConsulError::internal(status.message))?;
+    let body = body.map_err(|_| ConsulError::too_large(format!("Request body too large, max size: {max} bytes")))?;
+    let agent = head.headers.get(AGENT_HEADER).and_then(|node| node.to_str().ok()).filter(|node| !node.is_empty());
+    let (api, agent, budget) = (api.clone(), agent.map(Into::into), caller.budget);
+    Ok(Box::new(Call { api, context, path: endpoint.path, name, params, body, agent, budget, _permit: permit }))
+}
+
+/// Converts a Consul token to an `Authorization` header. A token with a colon is a user name and a
+/// password.
+fn credentials(headers: &HeaderMap, params: &Params) -> HeaderMap {
+    use base64::Engine as _;
+    let token = headers.get("x-consul-token").and_then(|token| token.to_str().ok()).or(params.get("token"));
+    let value = match token.filter(|token| !token.is_empty()) {
+        Some(login) if login.contains(':') => {
+            HeaderValue::try_from(format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(login))).ok()
+        }
+        Some(token) => HeaderValue::try_from(token).ok(),
+        None => headers.get(AUTHORIZATION).cloned(),
+    };
+    value.into_iter().map(|value| (AUTHORIZATION, value)).collect()
+}

@@ -1,0 +1,224 @@
+//! `/v1/session` and `/v1/event`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+use tenure_json_schema::Regex;
+use tenure_machine::consul::{
+    CatalogService, ConsulOp, ConsulReply, ConsulSession, Event, Row, SERF_CHECK, TableIndex, Uuid,
+};
+use tenure_machine::{Kind, Machine, NamespaceId, Revision};
+use tenure_runtime::driver::handle::View;
+
+use crate::api::{self, ConsulError, new_uuid};
+use crate::blocking::{QueryResult, topic};
+use crate::call::{Call, HandlerResult, Payload};
+use crate::catalog_json::{millis, with_details};
+use crate::fields::{check_name, duration};
+use crate::kv::UNKNOWN_SESSION;
+
+/// Consul's defaults and limits.
+const LOCK_DELAY: Duration = Duration::from_secs(15);
+const TTL_MIN: Duration = Duration::from_secs(10);
+const TTL_MAX: Duration = Duration::from_secs(86_400);
+
+pub(crate) async fn create(call: &Call) -> HandlerResult {
+    let mut fields = call.fields()?;
+    let lock_delay = match fields.has("LockDelay").then(|| fields.duration("LockDelay")).transpose()? {
+        None => LOCK_DELAY,
+        // Consul interprets values below 1,000 as seconds, not nanoseconds.
+        Some(delay) if delay.as_nanos() < 1_000 => delay * 1_000_000_000,
+        Some(delay) => delay,
+    };
+    let deletes = match &*fields.text("Behavior")? {
+        "" | "release" => false,
+        "delete" => true,
+        other => return Err(ConsulError::internal(format!("Invalid Behavior setting '{other}'"))),
+    };
+    let ttl_text = fields.text("TTL")?;
+    let invalid = |_| ConsulError::internal(format!("Session TTL '{ttl_text}' invalid: write it like 15s or 1m30s"));
+    let ttl = if ttl_text.is_empty() { Duration::ZERO } else { duration("TTL", &ttl_text).map_err(invalid)? };
+    if !ttl.is_zero() && !(TTL_MIN..=TTL_MAX).contains(&ttl) {
+        return Err(ConsulError::internal(format!(
+            "Invalid Session TTL '{}', must be between [10s=24h0m0s]",
+            ttl.as_nanos()
+        )));
+    }
+    // `Checks` is the older name. As in Consul, an empty list under either name means no check.
+    let serf = || vec![Box::from(SERF_CHECK)];
+    let mut list = |name| if fields.has(name) { fields.texts(name) } else { Ok(serf()) };
+    let (mut old, mut of_node) = (list("Checks")?, list("NodeChecks")?);
+    if old.is_empty() {
+        of_node.clear();
+    } else if old == serf() || of_node.is_empty() {
+        old.clear();
+    }
+    let of_services = fields.objects("ServiceChecks")?.into_iter().map(|mut check| check.text("ID"));
+    let of_services = of_services.collect::<Result<Vec<_>, _>>()?;
+    let rendered: Vec<_> = of_services.iter().map(|id| json!({"ID": id, "Namespace": ""})).collect();
+    let rendered = (!rendered.is_empty()).then_some(rendered);
+    let mut details = json!({"TTL": ttl_text, "NodeChecks": of_node, "ServiceChecks": rendered});
+    if !old.is_empty() {
+        details["Checks"] = json!(old);
+    }
+    let (id, node) = (new_uuid()?, fields.name("Node")?);
+    let new = ConsulSession {
+        id,
+        name: fields.text("Name")?,
+        node: if node.is_empty() { call.node() } else { node },
+        lock_delay_ns: lock_delay.as_nanos() as u64,
+        deletes,
+        ttl_ms: millis(ttl),
+        checks: [old, of_node, of_services].concat(),
+        details: details.to_string().into(),
+        created: Revision(0),
+    };
+    call.write(ConsulOp::SessionCreate(new)).await?;
+    call.reply(&json!({"ID": id.to_string()}))
+}
+
+fn named_session(call: &Call) -> Result<Uuid, ConsulError> {
+    Ok(Uuid::parse(&call.required_name("session")?).unwrap_or(UNKNOWN_SESSION))
+}
+
+pub(crate) async fn renew(call: &Call) -> HandlerResult {
+    let id = named_session(call)?;
+    let read = move |view: &View<'_>| view.machine.consul_session(id).cloned();
+    let is_renewed = api::renew(&call.context, id).await?;
+    match call.query((true, false), read).await?.filter(|_| is_renewed) {
+        Some(session) => call.reply(&json!([render_session(&session)])),
+        None => Err(ConsulError::not_found(format!("Session id '{}' not found", call.name))),
+    }
+}
+
+pub(crate) async fn destroy(call: &Call) -> HandlerResult {
+    call.write(ConsulOp::SessionDestroy(named_session(call)?)).await?;
+    call.reply(&json!(true))
+}
+
+/// Ends the sessions without a TTL that an application has left behind.
+pub(crate) async fn destroy_without_ttl(call: &Call) -> HandlerResult {
+    let node = call
+        .params
+        .get("node")
+        .ok_or_else(|| ConsulError::bad_request("Missing session: add its id, or ?node=NAME"))?;
+    let reply = call.write(ConsulOp::SessionsDestroy { node: node.into() }).await?;
+    let ConsulReply::Done(rows) = reply else { unreachable!("ending sessions has no condition") };
+    let [Row::Count(ended)] = rows[..] else { unreachable!("the response is a count") };
+    call.reply(&json!(ended))
+}
+
+pub(crate) async fn info(call: &Call) -> HandlerResult {
+    let id = named_session(call)?;
+    sessions(call, move |machine| machine.consul_session(id).into_iter().collect()).await
+}
+
+pub(crate) async fn of_node(call: &Call) -> HandlerResult {
+    let node = call.required_name("node name")?;
+    sessions(call, move |machine| machine.sessions_of_node(&node).collect()).await
+}
+
+pub(crate) async fn list(call: &Call) -> HandlerResult {
+    sessions(call, |machine| machine.consul_objects().collect()).await
+}
+
+async fn sessions(
+    call: &Call,
+    find: impl Fn(&Machine) -> Vec<&Arc<ConsulSession>> + Send + Sync + 'static,
+) -> HandlerResult {
+    let query = call.blocking_query(move |View { machine, asker, .. }| {
+        let is_visible =
+            |it: &&Arc<ConsulSession>| machine.visible_session(*asker, NamespaceId::DEFAULT, it.id.session()).is_some();
+        let found: Vec<_> = find(machine).into_iter().filter(is_visible).cloned().collect();
+        let changes = (machine.table_index(TableIndex::SESSIONS), topic::<TableIndex>(TableIndex::SESSIONS, false));
+        Ok(QueryResult::new(changes, 1_000 * found.len(), move || {
+            Ok(Payload::json(&found.iter().map(|it| render_session(it)).collect()))
+        }))
+    });
+    call.run_query(query?).await
+}
+
+fn render_session(session: &ConsulSession) -> Value {
+    let rendered = json!({
+        "ID": session.id.to_string(), "Name": session.name, "Node": session.node, "LockDelay": session.lock_delay_ns,
+        "Behavior": if session.deletes { "delete" } else { "release" },
+        "CreateIndex": session.created.0, "ModifyIndex": session.created.0,
+    });
+    with_details(rendered, &session.details)
+}
+
+// ---- Events ----
+
+pub(crate) async fn fire(call: &Call) -> HandlerResult {
+    let name = call.required_name("name")?;
+    check_name("name", &name)?;
+    let filter = |of: &str| {
+        let pattern = call.params.get(of).unwrap_or_default();
+        check_name(of, pattern)?;
+        Regex::new(pattern)
+            .map(|_| pattern.into())
+            .map_err(|reason| ConsulError::bad_request(format!("Invalid {of} filter: {reason}")))
+    };
+    let event = Event {
+        id: new_uuid()?,
+        name: (*name).into(),
+        payload: call.body[..].into(),
+        node_filter: filter("node")?,
+        service_filter: filter("service")?,
+        tag_filter: filter("tag")?,
+        fired: Revision(0),
+    };
+    if event.service_filter.is_empty() && !event.tag_filter.is_empty() {
+        return Err(ConsulError::bad_request("Cannot provide tag filter without service filter"));
+    }
+    let ConsulReply::Done(rows) = call.write(ConsulOp::Fire(event)).await? else {
+        unreachable!("an event has no condition")
+    };
+    let [Row::Event(event)] = &rows[..] else { unreachable!("the response is the event") };
+    call.reply(&render_event(event))
+}
+
+/// Lists events. As in Consul, the index of the list is not a revision: it is derived from the last
+/// event's id.
+pub(crate) async fn events(call: &Call) -> HandlerResult {
+    let (name, node) = (call.params.get("name").unwrap_or_default().to_owned(), call.node());
+    let known = call.params.number("index").ok().flatten();
+    let query = call.blocking_query(move |View { machine, asker, .. }| {
+        let is_listed = |event: &&Arc<Event>| {
+            let is_named = name.is_empty() || *event.name == *name;
+            is_named && machine.can_list(*asker, Kind::Keys, &event.name) && targets_node(event, &node, machine)
+        };
+        let events: Vec<_> = machine.consul_objects::<Event>().filter(is_listed).cloned().collect();
+        let id = events.last().map(|last| u128::from_be_bytes(last.id.bytes));
+        let index = id.map_or(1, |id| (id >> 64) as u64 ^ id as u64);
+        let render = move || Ok(Payload::json(&events.iter().map(|it| render_event(it)).collect()));
+        let result = QueryResult::new((index, topic::<Event>("", true)), 0, render);
+        Ok(QueryResult { changed: if known == Some(index) { 0 } else { u64::MAX }, ..result })
+    });
+    call.run_query(query?).await
+}
+
+/// Whether the filters of an event select a node.
+fn targets_node(event: &Event, node: &str, machine: &Machine) -> bool {
+    let matcher = |pattern: &str| {
+        let regex = (!pattern.is_empty()).then(|| Regex::new(pattern).ok()).flatten();
+        move |text: &str| regex.as_ref().is_none_or(|regex| regex.is_match(text) == Ok(true))
+    };
+    let (is_service, is_tag) = (matcher(&event.service_filter), matcher(&event.tag_filter));
+    let is_selected = |it: &Arc<CatalogService>| {
+        is_service(&it.spec.name) && (event.tag_filter.is_empty() || it.spec.tags.iter().any(|tag| is_tag(tag)))
+    };
+    let has_service = event.service_filter.is_empty() || machine.on_node(node).any(is_selected);
+    has_service && matcher(&event.node_filter)(node)
+}
+
+fn render_event(event: &Event) -> Value {
+    let payload = (!event.payload.is_empty()).then(|| STANDARD.encode(&event.payload));
+    json!({
+        "ID": event.id.to_string(), "Name": event.name, "Payload": payload, "NodeFilter": event.node_filter,
+        "ServiceFilter": event.service_filter, "TagFilter": event.tag_filter, "Version": 1, "LTime": event.fired.0,
+    })
+}

@@ -1,0 +1,173 @@
+//! etcd's Lease service. A lease is a session whose end deletes its keys.
+//!
+//! The TTL follows etcd's rules: whole seconds, at least one and a half election timeouts, at most
+//! 9,000,000,000. The response to a keep-alive waits for a read-index round that started after the
+//! request arrived. Keep-alives that arrive together share a round.
+//!
+//! The state machine only records that a lease exists. The leader keeps the deadlines.
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use tenure_machine::{
+    NamespaceId, OnExpire, Op, Rejection, RuleError, SessionApi, SessionCreate, SessionId, Span, Txn,
+};
+use tenure_replica::TTL_QUERY;
+use tenure_runtime::Context;
+use tenure_runtime::call::{FRAME_HEAD, Incoming, Outgoing, Router, Status};
+use tenure_runtime::driver::handle::View;
+use tenure_wire::etcd::etcdserverpb as pb;
+
+use crate::errors::{self, etcd_rejection};
+use crate::{decode, encode, failed, unary};
+
+/// etcd's largest TTL, in seconds.
+const TTL_MAX: i64 = 9_000_000_000;
+/// The maximum number of keep-alives that share a read-index round.
+const KEEP_ALIVES_MAX: usize = 1024;
+/// The number of sessions that each query reads while listing leases.
+const LIST_PAGE_SIZE: usize = 10_000;
+
+pub(crate) fn mount(router: &mut Router, context: &Context) {
+    unary(router, context, "/etcdserverpb.Lease/LeaseGrant", grant);
+    unary(router, context, "/etcdserverpb.Lease/LeaseRevoke", revoke);
+    unary(router, context, "/etcdserverpb.Lease/LeaseTimeToLive", time_to_live);
+    unary(router, context, "/etcdserverpb.Lease/LeaseLeases", leases);
+    crate::stream(router, context, "/etcdserverpb.Lease/LeaseKeepAlive", keep_alive);
+}
+
+pub(crate) async fn grant(context: Context, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Status> {
+    if request.ttl > TTL_MAX {
+        return Err(errors::LEASE_TTL_TOO_LARGE.into());
+    }
+    let ttl = request.ttl.max(context.settings.min_lease_ttl);
+    let id = if request.id == 0 { tenure_runtime::random_id()? } else { SessionId(request.id as u64) };
+    let create = SessionCreate {
+        id,
+        api: SessionApi::Etcd,
+        ttl_ms: ttl as u64 * 1000,
+        on_expire: OnExpire::Delete,
+        name: Box::default(),
+        metadata: Vec::new(),
+        alias: None,
+        secret: None,
+    };
+    let reply = context.write(Txn::of(Op::SessionCreate(create))).await.map_err(failed)?;
+    reply.result.map_err(|rejection| etcd_rejection(&rejection))?;
+    Ok(pb::LeaseGrantResponse {
+        header: Some(encode::header(&context.identity, reply.revision)),
+        id: id.0 as i64,
+        ttl,
+        error: String::new(),
+    })
+}
+
+async fn revoke(context: Context, request: pb::LeaseRevokeRequest) -> Result<pb::LeaseRevokeResponse, Status> {
+    let op = Op::SessionEnd { session: SessionId(request.id as u64), token: None };
+    let reply = context.write(Txn::of(op)).await.map_err(failed)?;
+    reply.result.map_err(|rejection| etcd_rejection(&rejection))?;
+    Ok(pb::LeaseRevokeResponse { header: Some(encode::header(&context.identity, reply.revision)) })
+}
+
+async fn time_to_live(
+    context: Context,
+    request: pb::LeaseTimeToLiveRequest,
+) -> Result<pb::LeaseTimeToLiveResponse, Status> {
+    let id = SessionId(request.id as u64);
+    let with_keys = request.keys;
+    let read = move |view: &View<'_>| {
+        let keys = if with_keys { view.machine.session_keys(id) } else { Vec::new() };
+        keys.iter().try_for_each(|key| view.machine.may_read_span(view.asker, &Span::one(key.clone())))?;
+        let lease = view.machine.session(id).filter(|info| info.namespace == NamespaceId::DEFAULT);
+        let found = lease.map(|info| (info.ttl_ms, view.member.remaining_ms(id, view.now), keys));
+        Ok((found, view.machine.revision()))
+    };
+    let found = context.expensive_query(false, read).await.map_err(failed)?;
+    let (found, revision) = found.map_err(|refusal: RuleError| errors::etcd_denied(&refusal))?;
+    let header = Some(encode::header(&context.identity, revision));
+    let Some((ttl_ms, remaining_ms, keys)) = found else {
+        return Ok(pb::LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, ..Default::default() });
+    };
+    let remaining_ms = match remaining_ms {
+        Some(remaining_ms) => remaining_ms,
+        // Only the leader knows the remaining time.
+        None => {
+            let (responses, _) = context.renew(vec![(id, TTL_QUERY)].into()).await.map_err(failed)?;
+            responses.into_iter().flatten().next().map_or(ttl_ms, |reply| reply.renewal.ttl_ms)
+        }
+    };
+    Ok(pb::LeaseTimeToLiveResponse {
+        header,
+        id: request.id,
+        ttl: (remaining_ms / 1000) as i64,
+        granted_ttl: (ttl_ms / 1000) as i64,
+        keys: keys.iter().map(|key| Bytes::copy_from_slice(key.name())).collect(),
+    })
+}
+
+async fn leases(context: Context, _: pb::LeaseLeasesRequest) -> Result<pb::LeaseLeasesResponse, Status> {
+    let mut found: Vec<(u64, i64)> = Vec::new();
+    let mut after = SessionId(0);
+    loop {
+        let read = move |view: &View<'_>| {
+            let page = view.machine.sessions(after, LIST_PAGE_SIZE);
+            let last = page.last().map(|info| info.id).filter(|_| page.len() == LIST_PAGE_SIZE);
+            let is_lease = |info: &&tenure_machine::SessionInfo| info.api == SessionApi::Etcd;
+            let remaining =
+                |info: &tenure_machine::SessionInfo| view.member.remaining_ms(info.id, view.now).unwrap_or(info.ttl_ms);
+            let leases: Vec<(u64, i64)> =
+                page.iter().filter(is_lease).map(|info| (remaining(info), info.id.0 as i64)).collect();
+            // As in etcd, the caller needs permission to read every key with a lease.
+            if view.machine.require_root(view.asker).is_err() {
+                let mut keys = page.iter().filter(is_lease).flat_map(|info| view.machine.session_keys(info.id));
+                keys.try_for_each(|key| view.machine.may_read_span(view.asker, &Span::one(key)))?;
+            }
+            Ok((leases, last, view.machine.revision()))
+        };
+        let listed = context.expensive_query(true, read).await.map_err(failed)?;
+        let (mut leases, last, revision) = listed.map_err(|refusal: RuleError| errors::etcd_denied(&refusal))?;
+        found.append(&mut leases);
+        match last {
+            Some(id) => after = id,
+            None => {
+                // As in etcd, the list is sorted by remaining time.
+                found.sort_unstable();
+                let leases = found.into_iter().map(|(_, id)| pb::LeaseStatus { id }).collect();
+                return Ok(pb::LeaseLeasesResponse {
+                    header: Some(encode::header(&context.identity, revision)),
+                    leases,
+                });
+            }
+        }
+    }
+}
+
+async fn keep_alive(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
+    while let Some(message) = incoming.next().await {
+        let mut ids = vec![keep_alive_id(message?)?];
+        while ids.len() < KEEP_ALIVES_MAX
+            && let Some(message) = incoming.try_next_ready()
+        {
+            ids.push(keep_alive_id(message?)?);
+        }
+        let sessions: Vec<_> = ids.iter().map(|&id| (SessionId(id as u64), 0)).collect();
+        let (renewals, revision) = context.renew(sessions.into()).await.map_err(failed)?;
+        let mut frames = BytesMut::with_capacity(ids.len() * 48);
+        for (&id, renewal) in ids.iter().zip(&renewals) {
+            let ttl = match renewal {
+                Ok(renewed) => (renewed.renewal.ttl_ms / 1000) as i64,
+                Err(Rejection::SessionNotFound { .. } | Rejection::SessionExpired { .. }) => 0,
+                Err(rejection) => return Err(etcd_rejection(rejection)),
+            };
+            let response = encode::keep_alive(&context.identity, revision, id, ttl);
+            frames.reserve(FRAME_HEAD + response.len());
+            frames.put_u8(0);
+            frames.put_u32(response.len() as u32);
+            frames.put_slice(&response);
+        }
+        outgoing.send_framed(frames.freeze()).await?;
+    }
+    Ok(())
+}
+
+fn keep_alive_id(message: Bytes) -> Result<i64, Status> {
+    Ok(decode::<pb::LeaseKeepAliveRequest>(message)?.id)
+}

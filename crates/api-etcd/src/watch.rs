@@ -1,0 +1,768 @@
+//! etcd's Watch service: many watchers on one stream.
+//!
+//! What a watcher can rely on:
+//!
+//! - It gets every change of its range from its start revision on, once, in revision order. Without
+//!   a start revision, it gets exactly what is committed after its `created` response.
+//! - The changes of one revision come in one response, unless the watcher allowed fragments.
+//! - A progress response with revision R comes after all changes up to R on that stream.
+//! - If the changes that it needs are compacted, it is cancelled with the compact revision.
+//!
+//! The dispatcher (`core/dispatcher.rs`) puts matching changes into the stream's response queue,
+//! and one task encodes them as responses. If the client reads too slowly, the task stops draining
+//! the queue. The queue fills up, and the watchers fall behind. They then catch up from history,
+//! one slice at a time. Requests are still handled meanwhile, because a client may create thousands
+//! of watchers before it reads.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::iter;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use tenure_machine::{Change, NamespaceId, Revision, Space, Span};
+use tenure_runtime::call::{FRAME_HEAD, Incoming, Outgoing, Router, Status};
+use tenure_runtime::context::{ApiMetrics, ApiStatus};
+use tenure_runtime::driver::handle::MemberStats;
+use tenure_runtime::driver::response_queue::{ResponseReceiver, StreamItem, Tag, is_same};
+use tenure_runtime::limits::memory_budget::{MemoryPermit, MemoryUse};
+use tenure_runtime::metrics::Exposition;
+use tenure_runtime::tasks::quorum_loss::Interruption;
+use tenure_runtime::watch::dispatcher::{HistorySlice, WatchError, WatchRequest};
+use tenure_runtime::watch::range_index::WatcherId;
+use tenure_runtime::watch::subscription::MEMORY_RETRY_INTERVAL;
+use tenure_runtime::{Context, protobuf};
+use tenure_wire::etcd::etcdserverpb as pb;
+use tokio::time::Instant;
+
+use crate::events::{EventEncoder, EventRef, ResponseTail};
+use crate::{decode, encode, errors, failed};
+
+/// The number of requests that are taken from the client at a time.
+const REQUESTS_MAX: usize = 64;
+/// The maximum number of history slices that one stream requests at a time.
+const SLICES_MAX: usize = 8;
+/// How many bytes of responses may be unsent before they are charged to the memory budget.
+const UNCOUNTED_BYTES: usize = 8 << 10;
+/// The server stops reading requests while this many bytes of responses are unsent.
+const UNSENT_BYTES_MAX: usize = 1 << 20;
+/// A buffer of responses is sent when it reaches this size.
+const BUFFER_BYTES: usize = 64 << 10;
+/// The memory charged for a watcher, excluding its keys. A watcher really uses a tenth of this, but
+/// the charge also limits the time spent on a change that matches many watchers.
+const WATCHER_BYTES: usize = 4 << 10;
+/// The memory charged for a watcher that the server has cancelled, until its client cancels it too.
+const CANCELLED_BYTES: usize = 64;
+
+pub fn mount(router: &mut Router, context: &Context) {
+    let metrics = Arc::new(WatchMetrics::default());
+    context.register_metrics(metrics.clone());
+    crate::stream(router, context, "/etcdserverpb.Watch/Watch", move |context, incoming, outgoing| {
+        let metrics = metrics.clone();
+        async move {
+            let slot = context.acquire_stream_permit(Some(outgoing.budget()));
+            let _slot = slot.map_err(|_| Status::from(errors::TOO_MANY_REQUESTS))?;
+            outgoing.mark_resumable();
+            WatchStream::new(context, metrics, outgoing).run(incoming).await
+        }
+    });
+}
+
+struct WatchStream {
+    context: Context,
+    metrics: Arc<WatchMetrics>,
+    outgoing: Outgoing,
+    receiver: ResponseReceiver,
+    /// Responses that are being collected.
+    buffer: BytesMut,
+    /// Responses that wait for the client to read, each with the number of its bytes that are not
+    /// yet charged to the memory budget.
+    unsent: VecDeque<(Bytes, usize)>,
+    unsent_bytes: usize,
+    held: Option<MemoryPermit>,
+    /// Requests that wait until the watchers created before them have started.
+    requests: VecDeque<pb::watch_request::RequestUnion>,
+    watchers: HashMap<Tag, Watcher>,
+    next_tag: Tag,
+    /// The watch ids that have been reported to the client.
+    ids: BTreeMap<i64, WatchIdEntry>,
+    next_id: i64,
+    /// The number of watchers that the driver has not started yet.
+    starting: usize,
+    /// Watchers that need history, with the lowest revision that each one needs.
+    behind: BTreeSet<(Revision, Tag)>,
+    /// Watchers whose next slice of history has been requested.
+    history_pending: BTreeSet<Tag>,
+    /// Live watchers have received everything up to this revision.
+    received: Revision,
+    last: Option<EncodedEvents>,
+    /// The number of events sent since the metrics were last updated.
+    events: u64,
+    report_at: Instant,
+}
+
+struct Watcher {
+    id: i64,
+    span: Span,
+    range_end: Bytes,
+    prev_kv: bool,
+    no_put: bool,
+    no_delete: bool,
+    fragment: bool,
+    progress: bool,
+    /// The lowest revision that the watcher still needs.
+    next: Revision,
+    state: WatcherState,
+    /// Whether the watcher had events since the last periodic progress response. If so, it skips
+    /// the next one.
+    had_events: bool,
+    held: MemoryPermit,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WatcherState {
+    Starting,
+    Live(WatcherId),
+    Behind,
+}
+
+enum WatchIdEntry {
+    Watcher(Tag),
+    /// Cancelled by compaction: the id stays taken until the client cancels it, as in etcd.
+    Cancelled {
+        _permit: MemoryPermit,
+    },
+}
+
+/// The most recently encoded events, cached because several watchers often get the same events.
+struct EncodedEvents {
+    changes: Vec<Change>,
+    revision: Revision,
+    prev_kv: bool,
+    fragment: bool,
+    tails: Vec<ResponseTail>,
+}
+
+impl WatchStream {
+    fn new(context: Context, metrics: Arc<WatchMetrics>, outgoing: Outgoing) -> Self {
+        let opened = metrics.streams.fetch_add(1, Ordering::Relaxed);
+        let interval = context.settings.watch_progress;
+        // Add jitter, so that streams opened together do not report progress at the same time.
+        let jitter = interval.mul_f64((opened % 16) as f64 / 160.0);
+        Self {
+            receiver: ResponseReceiver::new(Some(outgoing.budget().clone())),
+            context,
+            metrics,
+            outgoing,
+            buffer: BytesMut::new(),
+            unsent: VecDeque::new(),
+            unsent_bytes: 0,
+            held: None,
+            requests: VecDeque::new(),
+            watchers: HashMap::new(),
+            next_tag: 0,
+            ids: BTreeMap::new(),
+            next_id: 0,
+            starting: 0,
+            behind: BTreeSet::new(),
+            history_pending: BTreeSet::new(),
+            received: Revision(0),
+            last: None,
+            events: 0,
+            report_at: Instant::now() + interval + jitter,
+        }
+    }
+
+    async fn run(mut self, incoming: Incoming) -> Result<(), Status> {
+        let mut interruption = Interruption::of(&self.context.handle);
+        let mut incoming = Some(incoming);
+        loop {
+            self.handle_items().await?;
+            self.handle_requests().await?;
+            self.request_history().await?;
+            self.last = None;
+            self.metrics.events.fetch_add(std::mem::take(&mut self.events), Ordering::Relaxed);
+            self.flush()?;
+            let may_read = self.requests.is_empty() && self.reserve_for_responses();
+            let is_blocked = !self.unsent.is_empty();
+            tokio::select! {
+                () = self.receiver.ready(), if !is_blocked || self.starting > 0 || !self.history_pending.is_empty() => {}
+                message = next_message(&mut incoming), if may_read => {
+                    let mut message = Some(message?);
+                    // Requests that arrived together are handled together.
+                    while let Some(some) = message {
+                        self.requests.extend(decode::<pb::WatchRequest>(some)?.request_union);
+                        let next = if self.requests.len() < REQUESTS_MAX { incoming.as_mut() } else { None };
+                        message = next.and_then(Incoming::try_next_ready).transpose()?;
+                    }
+                }
+                sent = send(&self.outgoing, self.unsent.front().map(|(response, _)| response)) => {
+                    sent?;
+                    self.unsent_bytes -= self.unsent.pop_front().map_or(0, |(_, bytes)| bytes);
+                }
+                () = tokio::time::sleep_until(self.report_at), if !is_blocked => self.report_progress().await?,
+                () = interruption.wait_for_shutdown() => return Err(errors::STOPPED.into()),
+            }
+        }
+    }
+
+    /// Reserves memory for the unsent responses. Returns whether more requests may be read.
+    fn reserve_for_responses(&mut self) -> bool {
+        if self.unsent_bytes <= UNCOUNTED_BYTES {
+            self.held = None;
+            return true;
+        }
+        let wanted = self.unsent_bytes.next_power_of_two();
+        if wanted > UNSENT_BYTES_MAX {
+            return false;
+        }
+        match &mut self.held {
+            Some(held) => held.bytes() >= wanted || held.resize(wanted).is_ok(),
+            None => {
+                self.held = self.outgoing.budget().reserve(MemoryUse::Watch, wanted).ok();
+                self.held.is_some()
+            }
+        }
+    }
+
+    /// Handles the items in the response queue. While the client is not reading, the queue is only
+    /// drained as needed to start new watchers and to release requested history.
+    async fn handle_items(&mut self) -> Result<(), Status> {
+        while self.unsent.is_empty() || self.starting > 0 || !self.history_pending.is_empty() {
+            let Some((tag, item)) = self.receiver.try_next() else { break };
+            match item {
+                StreamItem::Change(change, others) => {
+                    let revision = change.record.mod_revision();
+                    // Other watchers may fall behind between the changes of a revision.
+                    let of_revision = |item: &StreamItem| match item {
+                        StreamItem::Change(change, _) => change.record.mod_revision() == revision,
+                        StreamItem::Behind(at) => *at == revision,
+                        _ => false,
+                    };
+                    let mut changes = vec![change];
+                    // Pairs of a watcher and the index of its change in `changes`.
+                    let mut wanted: Vec<(Tag, usize)> = iter::once(tag).chain(others).map(|tag| (tag, 0)).collect();
+                    while let Some((tag, item)) = self.receiver.try_next_if(of_revision) {
+                        match item {
+                            StreamItem::Change(change, others) => {
+                                wanted.extend(iter::once(tag).chain(others).map(|tag| (tag, changes.len())));
+                                changes.push(change);
+                            }
+                            _ => self.fall_behind(tag, revision),
+                        }
+                    }
+                    // Each watcher gets its changes in one response.
+                    wanted.sort_unstable();
+                    for of_one in wanted.chunk_by(|one, next| one.0 == next.0) {
+                        let tag = of_one[0].0;
+                        let events = of_one.iter().map(|(_, at)| &changes[*at]);
+                        if !self.send_events(tag, revision, events, false)?
+                            && let Some(Watcher { state: WatcherState::Live(at), .. }) = self.watchers.get(&tag)
+                        {
+                            self.context.unwatch(self.receiver.queue(), tag, *at).await.map_err(failed)?;
+                            self.fall_behind(tag, revision);
+                        }
+                    }
+                    self.received = self.received.max(revision);
+                }
+                StreamItem::Behind(revision) => self.fall_behind(tag, revision),
+                StreamItem::History(history) => self.handle_history(tag, history).await?,
+                // A watch stream never subscribes to these items.
+                StreamItem::Reply(_) | StreamItem::Znodes(_) | StreamItem::Progress(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Marks a live watcher as behind: it will read `revision` and everything after it from
+    /// history.
+    fn fall_behind(&mut self, tag: Tag, revision: Revision) {
+        if let Some(watcher) = self.watchers.get_mut(&tag)
+            && matches!(watcher.state, WatcherState::Live(_))
+        {
+            (watcher.state, watcher.next) = (WatcherState::Behind, revision);
+            self.behind.insert((revision, tag));
+            self.metrics.slow_watchers.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Queues the events that pass a watcher's filters. `revision` goes into the header. A watcher
+    /// that is behind only accepts events if `history` is set. Returns false if the events cannot
+    /// be queued now.
+    fn send_events<'c>(
+        &mut self,
+        tag: Tag,
+        revision: Revision,
+        changes: impl Iterator<Item = &'c Change> + Clone,
+        history: bool,
+    ) -> Result<bool, Status> {
+        let Some(watcher) = self.watchers.get_mut(&tag) else { return Ok(true) };
+        if !history && !matches!(watcher.state, WatcherState::Live(_)) {
+            return Ok(true);
+        }
+        let (no_put, no_delete) = (watcher.no_put, watcher.no_delete);
+        let is_wanted = move |change: &&Change| if change.record.is_tombstone() { !no_delete } else { !no_put };
+        let changes = changes.filter(is_wanted);
+        let count = changes.clone().count();
+        if count == 0 {
+            return Ok(true);
+        }
+        if !self.unsent.is_empty() {
+            return Ok(false);
+        }
+        watcher.had_events = true;
+        let (id, prev_kv, fragment) = (watcher.id, watcher.prev_kv, watcher.fragment);
+        let last = self.last.take().filter(|last| last.matches(changes.clone(), revision, prev_kv, fragment));
+        let encode = || self.encode(changes.cloned().collect(), revision, prev_kv, fragment);
+        let Some(last) = last.or_else(encode) else { return Ok(false) };
+        for tail in &last.tails {
+            self.put(id, tail)?;
+        }
+        self.last = Some(last);
+        self.events += count as u64;
+        Ok(true)
+    }
+
+    /// Encodes changes as events. Returns `None` if the memory budget is exhausted.
+    fn encode(&self, changes: Vec<Change>, revision: Revision, prev_kv: bool, fragment: bool) -> Option<EncodedEvents> {
+        let settings = &self.context.settings;
+        let (identity, values, budget) = (&self.context.identity, &settings.shared_values, self.outgoing.budget());
+        let events: Vec<EventRef<'_>> = changes.iter().map(|change| EventRef::new(change, prev_kv)).collect();
+        let max = if fragment { settings.fragment_bytes } else { usize::MAX };
+        let tails = EventEncoder { identity, values, budget }.tails(revision, &events, max).ok()?;
+        Some(EncodedEvents { changes, revision, prev_kv, fragment, tails })
+    }
+
+    async fn handle_history(&mut self, tag: Tag, history: Result<HistorySlice, WatchError>) -> Result<(), Status> {
+        self.history_pending.remove(&tag);
+        match (self.watchers.get(&tag).map(|watcher| watcher.state), history) {
+            (None, Ok(HistorySlice { live: Some(at), .. })) => {
+                self.context.unwatch(self.receiver.queue(), tag, at).await.map_err(failed)?;
+            }
+            (None, _) => {}
+            (Some(WatcherState::Starting), history) => {
+                self.starting -= 1;
+                let live = history.as_ref().ok().and_then(|history| history.live);
+                self.on_started(tag, history);
+                // The watcher was rejected if its id was already in use, so unregister it again.
+                if let Some(at) = live
+                    && !self.watchers.contains_key(&tag)
+                {
+                    self.context.unwatch(self.receiver.queue(), tag, at).await.map_err(failed)?;
+                }
+            }
+            (Some(_), Ok(HistorySlice { changes, next, now, live, memory: held })) => {
+                let Some(from) = self.watchers.get(&tag).map(|watcher| watcher.next) else { return Ok(()) };
+                let is_complete = self.send_events(tag, now, changes.iter(), true)?;
+                let (mut is_sent, mut next) = (is_complete, next);
+                // If the memory budget is too small for the whole slice, try its first revision
+                // alone.
+                if !is_complete
+                    && self.unsent.is_empty()
+                    && let Some(first) = changes.first().map(|change| change.record.mod_revision())
+                {
+                    let of_first = changes.iter().take_while(|change| change.record.mod_revision() == first);
+                    is_sent = self.send_events(tag, now, of_first, true)?;
+                    next = first.next();
+                }
+                drop((changes, held));
+                let made_progress = is_sent && (next > from || live.is_some());
+                let Some(watcher) = self.watchers.get_mut(&tag) else { return Ok(()) };
+                match live {
+                    Some(at) if is_complete => {
+                        (watcher.next, watcher.state) = (next, WatcherState::Live(at));
+                        // The response queue is ordered, so all changes before this slice have been
+                        // handled.
+                        self.received = self.received.max(now);
+                        self.metrics.slow_watchers.fetch_sub(1, Ordering::Relaxed);
+                    }
+                    _ => {
+                        watcher.next = if is_sent { next } else { from };
+                        self.behind.insert((watcher.next, tag));
+                        if let Some(at) = live {
+                            self.context.unwatch(self.receiver.queue(), tag, at).await.map_err(failed)?;
+                        }
+                    }
+                }
+                if !made_progress && self.unsent.is_empty() {
+                    self.flush()?;
+                    tokio::time::sleep(MEMORY_RETRY_INTERVAL).await;
+                }
+            }
+            (Some(_), Err(WatchError::Compacted(lowest))) => {
+                let Some((id, mut held)) = self.remove(tag) else { return Ok(()) };
+                // Shrinking a permit never fails.
+                let _ = held.resize(CANCELLED_BYTES);
+                self.ids.insert(id, WatchIdEntry::Cancelled { _permit: held });
+                // etcd leaves the revision of this header empty.
+                self.send_control(0, id, |out| {
+                    put_flag(out, 4);
+                    protobuf::put_number(out, 5, lowest.0);
+                });
+            }
+            (Some(_), Err(WatchError::Denied(refusal))) => {
+                let Some((id, _)) = self.remove(tag) else { return Ok(()) };
+                self.send_control(self.newest().0, id, |out| {
+                    put_flag(out, 4);
+                    protobuf::put_bytes(out, 6, errors::etcd_watch_denied(&refusal).as_bytes());
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Responds to a create request, once the driver has started or denied the watcher.
+    fn on_started(&mut self, tag: Tag, history: Result<HistorySlice, WatchError>) {
+        let Some(watcher) = self.watchers.get(&tag) else { return };
+        let HistorySlice { next, now, live, .. } = match history {
+            Ok(history) => history,
+            Err(stopped) => {
+                let Some(watcher) = self.watchers.remove(&tag) else { return };
+                let WatchError::Denied(refusal) = stopped else { return };
+                if let Some(entry) = &self.context.audited {
+                    entry.log_denied_watch(watcher.span.start.name(), &watcher.range_end);
+                }
+                return self.refuse(&errors::etcd_watch_denied(&refusal));
+            }
+        };
+        let id = match watcher.id {
+            0 => {
+                while self.ids.contains_key(&self.next_id) {
+                    self.next_id += 1;
+                }
+                self.next_id += 1;
+                self.next_id - 1
+            }
+            id if self.ids.contains_key(&id) => {
+                self.watchers.remove(&tag);
+                return self.refuse("mvcc: duplicate watch ID provided on the WatchStream");
+            }
+            id => id,
+        };
+        self.ids.insert(id, WatchIdEntry::Watcher(tag));
+        let Some(watcher) = self.watchers.get_mut(&tag) else { return };
+        (watcher.id, watcher.next) = (id, next);
+        let metrics = &self.metrics;
+        metrics.watchers.fetch_add(1, Ordering::Relaxed);
+        watcher.state = match live {
+            Some(at) => WatcherState::Live(at),
+            None => {
+                self.behind.insert((next, tag));
+                metrics.slow_watchers.fetch_add(1, Ordering::Relaxed);
+                WatcherState::Behind
+            }
+        };
+        self.received = self.received.max(now);
+        self.send_control(now.0, id, |out| put_flag(out, 3));
+    }
+
+    /// Removes a started watcher, and returns its id and its memory permit.
+    fn remove(&mut self, tag: Tag) -> Option<(i64, MemoryPermit)> {
+        let watcher = self.watchers.remove(&tag)?;
+        self.ids.remove(&watcher.id);
+        self.behind.remove(&(watcher.next, tag));
+        watcher.remove_from_metrics(&self.metrics);
+        Some((watcher.id, watcher.held))
+    }
+
+    async fn handle_requests(&mut self) -> Result<(), Status> {
+        use pb::watch_request::RequestUnion;
+        let mut started = Vec::new();
+        while self.starting == 0
+            && let Some(request) = self.requests.pop_front()
+        {
+            match request {
+                RequestUnion::CreateRequest(create) => match self.watcher(&create) {
+                    Ok((watch, watcher)) => {
+                        self.watchers.insert(watch.tag, watcher);
+                        started.push(watch);
+                        if matches!(self.requests.front(), Some(RequestUnion::CreateRequest(_))) {
+                            continue;
+                        }
+                    }
+                    // The responses to earlier requests come first.
+                    Err(_) if !started.is_empty() => self.requests.push_front(RequestUnion::CreateRequest(create)),
+                    Err(reason) => {
+                        self.refuse(&reason);
+                        continue;
+                    }
+                },
+                RequestUnion::CancelRequest(cancel) => {
+                    self.cancel(cancel.watch_id).await?;
+                    continue;
+                }
+                RequestUnion::ProgressRequest(_) => {
+                    self.progress().await?;
+                    continue;
+                }
+            }
+            self.starting = started.len();
+            self.context.watch(std::mem::take(&mut started)).await.map_err(failed)?;
+        }
+        Ok(())
+    }
+
+    /// Validates a create request, and builds the watcher and its registration for the dispatcher.
+    fn watcher(&mut self, create: &pb::WatchCreateRequest) -> Result<(WatchRequest, Watcher), String> {
+        use pb::watch_create_request::FilterType;
+        if create.start_revision < 0 {
+            return Err("etcdserver: mvcc: required revision has been compacted".to_owned());
+        }
+        // An empty key means the smallest possible key.
+        let key: &[u8] = if create.key.is_empty() { &[0] } else { &create.key };
+        let is_open_ended = create.range_end[..] == [0];
+        if !is_open_ended && !create.range_end.is_empty() && key >= &create.range_end[..] {
+            return Err("mvcc: watcher range is empty".to_owned());
+        }
+        let budget = self.outgoing.budget();
+        // Charge the keys several times: the span, the index and the request each hold a copy.
+        let held = budget.reserve(MemoryUse::Watch, WATCHER_BYTES + 4 * (key.len() + create.range_end.len()));
+        let held = held.map_err(|exceeded| format!("etcdserver: too many watchers: {exceeded}"))?;
+        let span = Span::etcd(Space::Keys, NamespaceId::DEFAULT, key, &create.range_end);
+        self.next_tag += 1;
+        let next = Revision(create.start_revision as u64);
+        let has = |filter: FilterType| create.filters.contains(&(filter as i32));
+        let watcher = Watcher {
+            id: create.watch_id,
+            span: span.clone(),
+            range_end: create.range_end.clone(),
+            prev_kv: create.prev_kv,
+            no_put: has(FilterType::Noput),
+            no_delete: has(FilterType::Nodelete),
+            fragment: create.fragment,
+            progress: create.progress_notify,
+            next,
+            state: WatcherState::Starting,
+            had_events: false,
+            held,
+        };
+        Ok((self.watch(self.next_tag, span, next, false), watcher))
+    }
+
+    fn watch(&self, tag: Tag, span: Span, from: Revision, reads: bool) -> WatchRequest {
+        let (queue, principal) = (self.receiver.queue().clone(), self.context.principal.clone());
+        // History slices are not charged: this task handles them at once, and they share their
+        // values with the state.
+        WatchRequest { queue, tag, span, principal, from, reads_history: reads, wants_progress: false, budget: None }
+    }
+
+    async fn cancel(&mut self, id: i64) -> Result<(), Status> {
+        match self.ids.remove(&id) {
+            // An unknown id gets no response, as in etcd.
+            None => return Ok(()),
+            Some(WatchIdEntry::Cancelled { .. }) => {}
+            Some(WatchIdEntry::Watcher(tag)) => {
+                let state = self.watchers.get(&tag).map(|watcher| watcher.state);
+                self.remove(tag);
+                if let Some(WatcherState::Live(at)) = state {
+                    self.context.unwatch(self.receiver.queue(), tag, at).await.map_err(failed)?;
+                }
+            }
+        }
+        self.send_control(self.newest().0, id, |out| put_flag(out, 4));
+        Ok(())
+    }
+
+    /// Handles a progress request. It only gets a response if all watchers are live and none starts
+    /// at a future revision.
+    async fn progress(&mut self) -> Result<(), Status> {
+        let revision = self.catch_up().await?;
+        let is_current = |watcher: &Watcher| watcher.is_current(revision);
+        if !self.watchers.is_empty() && self.watchers.values().all(is_current) {
+            self.send_control(revision.0, -1, |_| {});
+        }
+        Ok(())
+    }
+
+    /// Sends progress to the watchers that want it and had no events.
+    async fn report_progress(&mut self) -> Result<(), Status> {
+        self.report_at = Instant::now() + self.context.settings.watch_progress;
+        let revision = self.catch_up().await?;
+        let mut quiet = Vec::new();
+        for watcher in self.watchers.values_mut() {
+            let had_events = std::mem::take(&mut watcher.had_events);
+            if watcher.progress && !had_events && watcher.is_current(revision) {
+                quiet.push(watcher.id);
+            }
+        }
+        quiet.into_iter().for_each(|id| self.send_control(revision.0, id, |_| {}));
+        Ok(())
+    }
+
+    /// Drains the response queue. Returns the revision up to which live watchers have received
+    /// everything.
+    async fn catch_up(&mut self) -> Result<Revision, Status> {
+        // Changes reach the response queue before their revision is published.
+        let published = self.newest();
+        self.handle_items().await?;
+        // While responses are unsent, the queue may not have been drained completely.
+        if self.unsent.is_empty() {
+            self.received = self.received.max(published);
+        }
+        Ok(self.received)
+    }
+
+    fn newest(&self) -> Revision {
+        self.received.max(Revision(self.context.published.load(Ordering::Acquire)))
+    }
+
+    async fn request_history(&mut self) -> Result<(), Status> {
+        let mut watches = Vec::new();
+        while self.unsent.is_empty()
+            && self.history_pending.len() < SLICES_MAX
+            && let Some((from, tag)) = self.behind.pop_first()
+        {
+            let Some(watcher) = self.watchers.get(&tag) else { continue };
+            watches.push(self.watch(tag, watcher.span.clone(), from, true));
+            self.history_pending.insert(tag);
+        }
+        if watches.is_empty() { Ok(()) } else { self.context.watch(watches).await.map_err(failed) }
+    }
+
+    fn refuse(&mut self, reason: &str) {
+        self.send_control(self.newest().0, -1, |out| {
+            put_flag(out, 3);
+            put_flag(out, 4);
+            protobuf::put_bytes(out, 6, reason.as_bytes());
+        });
+    }
+
+    /// Queues a response without events.
+    fn send_control(&mut self, revision: u64, id: i64, body: impl FnOnce(&mut BytesMut)) {
+        let mut tail = BytesMut::with_capacity(48);
+        encode::put_header(&mut tail, &self.context.identity, revision);
+        body(&mut tail);
+        self.put_head(id, tail.len());
+        self.buffer.put_slice(&tail);
+    }
+
+    fn put(&mut self, id: i64, tail: &ResponseTail) -> Result<(), Status> {
+        self.put_head(id, tail.len);
+        if let [small] = &*tail.parts
+            && small.len() < BUFFER_BYTES
+        {
+            self.buffer.put_slice(small);
+            return if self.buffer.len() < BUFFER_BYTES { Ok(()) } else { self.flush() };
+        }
+        self.flush()?;
+        // Long parts are already charged to the memory budget, or belong to the state.
+        tail.parts.iter().try_for_each(|part| self.push(part.clone(), 0))
+    }
+
+    /// Writes the frame head and the id of the watcher. Fields of a message may have any order.
+    fn put_head(&mut self, id: i64, len: usize) {
+        let id_len = if id == 0 { 0 } else { 1 + protobuf::varint_len(id as u64) };
+        self.buffer.reserve(FRAME_HEAD + id_len + len.min(BUFFER_BYTES));
+        self.buffer.put_u8(0);
+        self.buffer.put_u32((id_len + len) as u32);
+        protobuf::put_number(&mut self.buffer, 2, id as u64);
+    }
+
+    fn flush(&mut self) -> Result<(), Status> {
+        if self.buffer.is_empty() {
+            return Ok(());
+        }
+        // Split off a small remainder, so that the large buffer can be reused.
+        let bytes =
+            if self.buffer.len() < BUFFER_BYTES / 8 { self.buffer.split() } else { std::mem::take(&mut self.buffer) };
+        let len = bytes.len();
+        self.push(bytes.freeze(), len)
+    }
+
+    fn push(&mut self, response: Bytes, uncounted: usize) -> Result<(), Status> {
+        if !self.unsent.is_empty() || !self.outgoing.try_send_framed(&response)? {
+            self.unsent_bytes += uncounted;
+            self.unsent.push_back((response, uncounted));
+        }
+        Ok(())
+    }
+}
+
+impl Drop for WatchStream {
+    fn drop(&mut self) {
+        let metrics = &self.metrics;
+        let started = self.watchers.values().filter(|watcher| watcher.state != WatcherState::Starting);
+        started.for_each(|watcher| watcher.remove_from_metrics(metrics));
+        metrics.streams.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Watcher {
+    fn remove_from_metrics(&self, metrics: &WatchMetrics) {
+        metrics.watchers.fetch_sub(1, Ordering::Relaxed);
+        if self.state == WatcherState::Behind {
+            metrics.slow_watchers.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Watcher {
+    /// Whether the watcher has received every change up to `revision`.
+    fn is_current(&self, revision: Revision) -> bool {
+        matches!(self.state, WatcherState::Live(_)) && self.next <= revision.next()
+    }
+}
+
+impl EncodedEvents {
+    fn matches<'c>(
+        &self,
+        mut changes: impl Iterator<Item = &'c Change>,
+        revision: Revision,
+        prev_kv: bool,
+        fragment: bool,
+    ) -> bool {
+        (self.revision, self.prev_kv, self.fragment) == (revision, prev_kv, fragment)
+            && self.changes.iter().all(|ours| changes.next().is_some_and(|change| is_same(ours, change)))
+            && changes.next().is_none()
+    }
+}
+
+/// Sends a response, waiting until the client has read enough. Cancel-safe.
+async fn send(outgoing: &Outgoing, response: Option<&Bytes>) -> Result<(), Status> {
+    match response {
+        Some(response) => outgoing.send_framed(response.clone()).await.map_err(Status::from),
+        None => std::future::pending().await,
+    }
+}
+
+/// The next message of the client. A client may close its side and continue to watch, as in etcd.
+async fn next_message(incoming: &mut Option<Incoming>) -> Result<Bytes, Status> {
+    if let Some(open) = incoming {
+        if let Some(message) = open.next().await {
+            return message;
+        }
+        *incoming = None;
+    }
+    std::future::pending().await
+}
+
+fn put_flag(out: &mut BytesMut, field: u8) {
+    protobuf::put_number(out, field, 1);
+}
+
+/// The counters of all watch streams, under etcd's metric names.
+#[derive(Debug, Default)]
+struct WatchMetrics {
+    streams: AtomicU64,
+    watchers: AtomicU64,
+    slow_watchers: AtomicU64,
+    events: AtomicU64,
+}
+
+impl ApiMetrics for WatchMetrics {
+    fn write(&self, out: &mut Exposition, _: &MemberStats) {
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64;
+        let help = "Total number of watch streams.";
+        out.gauge("etcd_debugging_mvcc_watch_stream_total", help, &[], load(&self.streams));
+        out.gauge("etcd_debugging_mvcc_watcher_total", "Total number of watchers.", &[], load(&self.watchers));
+        let help = "Total number of unsynced slow watchers.";
+        out.gauge("etcd_debugging_mvcc_slow_watcher_total", help, &[], load(&self.slow_watchers));
+        let help = "Total number of events sent by this member.";
+        out.counter("etcd_debugging_mvcc_events_total", help, &[], load(&self.events));
+    }
+
+    fn report(&self, status: &mut ApiStatus) {
+        status.etcd_watchers = self.watchers.load(Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,128 @@
+//! Mounts the calls whose request message goes into the log unchanged, and whose reply is the
+//! response: see `tenure_machine::Call`. This module only handles what those calls have in common.
+
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use tenure_machine::{Call, CallEnvelope, LoggedCall, NamespaceId, Op, Query, QueryReply, RequestId, ServerInput, Txn};
+use tenure_runtime::Context;
+use tenure_runtime::driver::handle::{View, with_query_context};
+use tenure_wire::tenure::v1;
+
+use crate::errors::CallKind;
+use crate::sessions::{fill_remaining_from_leader, granted_ttl, id_for, query};
+use crate::{
+    ApiError, Caller, PendingState, Plan, PlanFn, ResponseEncoder, Routes, access, admit, check_rate_limit, header_of,
+    mount_planned, namespace, refusal, refuse, registry, request_id, schedules, to_error,
+};
+
+pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
+    for &(path, number) in Call::PATHS {
+        let planned: PlanFn = std::sync::Arc::new(move |context, caller, message| {
+            plan(context, caller, Call::read(number, message).map_err(|error| refuse("body", error.to_string()))?)
+        });
+        mount_planned(router, context, path, planned);
+    }
+    for path in Query::PATHS {
+        let context = context.clone();
+        router.unary(path, move |call, message| {
+            let context = context.clone();
+            async move {
+                let context = admit(context, &call, path).await?;
+                run_query(&context, path, message).await.map_err(refusal)
+            }
+        });
+    }
+}
+
+/// Plans a call outside of a transaction.
+pub(crate) fn plan(
+    context: &Context,
+    caller: &Caller,
+    (mut call, frame): (Call, CallEnvelope),
+) -> Result<Plan, ApiError> {
+    let namespace = namespace(context, &frame.namespace)?;
+    let mut request = request_id(frame.request.as_ref(), caller)?;
+    call.prepare().map_err(to_error)?;
+    if request.is_none() && call.may_wait() {
+        let remaining = |at: tokio::time::Instant| at.saturating_duration_since(tokio::time::Instant::now());
+        let random_id = id_for(None)?.0;
+        call.without_request_id(caller.deadline.map(|at| remaining(at).as_millis() as u64), random_id);
+        request = call.generated_id(random_id);
+    }
+    let (op, pending_state) = op(context, caller.address, namespace, call, request.as_ref())?;
+    let txn = Txn { namespace, request, ..Txn::of(op) };
+    access::plan(context, txn, ResponseEncoder::Change(pending_state))
+}
+
+/// The operation of a call inside a transaction.
+pub(crate) fn txn_op(
+    context: &Context,
+    caller: Option<IpAddr>,
+    namespace: NamespaceId,
+    mut call: Call,
+    request: Option<&RequestId>,
+) -> Result<(Op, PendingState), ApiError> {
+    call.prepare().map_err(to_error)?;
+    op(context, caller, namespace, call, request)
+}
+
+/// The operation of a call, after the checks and additions that only the server can make.
+fn op(
+    context: &Context,
+    caller: Option<IpAddr>,
+    namespace: NamespaceId,
+    mut call: Call,
+    request: Option<&RequestId>,
+) -> Result<(Op, PendingState), ApiError> {
+    let (mut pending_state, mut added) = (PendingState::Empty, ServerInput::Nothing);
+    match &mut call {
+        Call::LockAcquire(v1::LockAcquireRequest { session: 0, ttl_ms: ttl_ms @ 1.., .. })
+        | Call::LockAcquireMany(v1::LockAcquireManyRequest { session: 0, ttl_ms: ttl_ms @ 1.., .. }) => {
+            *ttl_ms = granted_ttl(context, Some(*ttl_ms))?;
+            let session = id_for(request)?;
+            (pending_state, added) = (PendingState::Session(namespace, session), ServerInput::Session(session));
+        }
+        Call::LockForceRelease(it) => {
+            tracing::warn!(
+                lock = it.name,
+                token = it.expected_token,
+                reason = it.reason,
+                "a caller requests the forced release of a lock"
+            );
+        }
+        Call::ServiceRegister(it) => registry::check_probe_target(context, caller, it)?,
+        Call::SchedulePut(it) => pending_state = PendingState::Ticks(schedules::ticks_of(it)?),
+        Call::IdempotencyComplete(_) if context.identity.is_short_of_memory() => added = ServerInput::WithoutBody,
+        _ => {}
+    }
+    Ok((Op::Call(Box::new(LoggedCall { call, server_input: added })), pending_state))
+}
+
+async fn run_query(context: &Context, path: &str, message: Bytes) -> Result<Bytes, ApiError> {
+    let request = Query::read(path, message).map_err(|error| refuse("body", error.to_string()))?;
+    if let Query::ServiceGet(get) = &request {
+        registry::wait(context, get).await?;
+    }
+    let (namespace, is_stale) = (namespace(context, request.namespace())?, request.is_stale());
+    check_rate_limit(context, namespace, CallKind::Read)?;
+    let found = query(context, is_stale, move |view: &View<'_>| {
+        let found = with_query_context(view, namespace, |state| request.run(state));
+        (found, header_of(view, is_stale).unwrap_or_default())
+    });
+    let (found, header): (_, v1::Header) = found.await?;
+    let mut found = found.map_err(|refusal| {
+        let mut refused = to_error(refusal);
+        refused.outcome = v1::Outcome::None.into();
+        refused
+    })?;
+    let locks = match &mut found {
+        QueryReply::LockGet(reply) => reply.lock.as_mut_slice(),
+        QueryReply::LockList(reply) => &mut reply.locks,
+        _ => &mut [],
+    };
+    let holders = locks.iter_mut().flat_map(|lock| &mut lock.holders).filter(|holder| holder.depth > 0);
+    let times = holders.map(|holder| (holder.session, &mut holder.remaining_ms)).collect();
+    fill_remaining_from_leader(context, is_stale, times).await;
+    Ok(schedules::with_next(found).encode(&header))
+}

@@ -1,0 +1,530 @@
+//! The pipeline: one stream with many requests in flight, several to a message.
+//!
+//! All requests from one read of the stream go to the driver as one message, and the responses from
+//! one driver iteration are sent as one message. Responses may arrive in any order. A rejected
+//! request gets its own error and does not affect other requests.
+//!
+//! Limits:
+//! - A stream has at most `OPEN_MAX` open requests. At the limit the server stops reading. A large
+//!   request counts as several, and so does one whose response may be large.
+//! - Requests that may wait for other clients are counted separately, up to `WAITS_MAX`. Further
+//!   ones are refused.
+//! - Open requests are charged to the memory budget, and the server stops reading while responses
+//!   are unread.
+//! - A request may be as large as a single call.
+//!
+//! When the client closes its side, the server responds to the open requests, except for those
+//! requests that may wait, and then ends the stream.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use prost::Message as _;
+use slab::Slab;
+use tenure_machine::Op;
+use tenure_runtime::call::{FRAME_HEAD, Incoming, Outgoing, RequestMetadata, Status};
+use tenure_runtime::driver::handle::{Read, Request, RequestError};
+use tenure_runtime::driver::identity::LastContact;
+use tenure_runtime::driver::response_queue::{ResponseQueue, ResponseReceiver, StreamItem, Tag};
+use tenure_runtime::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse};
+use tenure_runtime::limits::offload::{LARGE_REQUEST_BYTES, run_blocking};
+use tenure_runtime::tasks::quorum_loss::Interruption;
+use tenure_runtime::{Context, lock, protobuf};
+use tenure_wire::tenure::v1;
+use tenure_wire::tenure::v1::reply::Result as ReplyResult;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use crate::audit::PipelineAudit;
+use crate::waits::OpenWaits;
+use crate::{
+    ApiError, Caller, PendingPlan, Plan, Plans, ResponseEncoder, Routes, catch_up, complete, errors, is_change,
+    is_unknown_namespace, refuse,
+};
+
+/// The maximum number of slots for the open requests of one stream, excluding requests that may
+/// wait.
+const OPEN_MAX: usize = 4_096;
+/// The maximum number of open requests that may wait: for locks, jobs, an attempt or a pool.
+const WAITS_MAX: usize = 10_000;
+/// A request takes one more slot for each `KEYS_PER_SLOT` keys that its response may have.
+const KEYS_PER_SLOT: usize = 256;
+/// A request takes one more slot for each `BYTES_PER_SLOT` bytes of its size.
+const BYTES_PER_SLOT: usize = 4 << 10;
+/// The memory permit of a stream grows and shrinks in steps of this size.
+const BYTES_STEP: usize = 16 << 10;
+/// The number of slots taken by a transaction that returns ranges.
+const LONG_TXN_SLOTS: usize = 256;
+/// The maximum number of requests passed to the driver in one message.
+const BATCH_MAX: usize = 1_024;
+/// A message of responses is sent when it reaches this size.
+const REPLIES_BYTES: usize = 1 << 20;
+
+pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
+    let plans = Arc::new(std::mem::take(&mut router.plans));
+    crate::stream(router, context, "/tenure.v1.Pipeline/Stream", move |context, call, incoming, outgoing| {
+        stream(context, plans.clone(), call, incoming, outgoing)
+    });
+}
+
+/// The state needed to build the response to an open request.
+struct OpenRequest {
+    id: u64,
+    finish: ResponseEncoder,
+    /// For a stale read, the last contact with the leader, from which the response reports its
+    /// staleness.
+    stale: Option<LastContact>,
+    waits: bool,
+    /// How many slots the request takes.
+    slots: usize,
+    /// The request's share of the bytes of the message that it arrived in.
+    bytes: usize,
+}
+
+/// The requests whose responses have not been sent yet. Shared by the reading and the writing half
+/// of the stream.
+struct OpenRequests {
+    /// The requests submitted to the driver, indexed by their tags in the response queue.
+    sent: Mutex<Slab<OpenRequest>>,
+    requests: AtomicUsize,
+    waits: AtomicUsize,
+    slot_freed: tokio::sync::Notify,
+    bytes: OpenBytes,
+    /// Whether responses are waiting for the client to read them.
+    is_blocked: AtomicBool,
+    /// Cancels the remaining waits when the stream ends.
+    waiting: OpenWaits,
+    audited: Option<PipelineAudit>,
+}
+
+/// The total size of all open requests, and the memory permit that covers it. The permit changes in
+/// large steps, so that most requests need not touch it.
+struct OpenBytes {
+    now: AtomicUsize,
+    counted: AtomicUsize,
+    permit: Mutex<MemoryPermit>,
+}
+
+impl OpenBytes {
+    fn new(budget: &Arc<ConnectionBudget>) -> Result<Self, BudgetExceeded> {
+        let permit = budget.reserve(MemoryUse::Request, BYTES_STEP)?;
+        Ok(Self { now: AtomicUsize::new(0), counted: AtomicUsize::new(BYTES_STEP), permit: Mutex::new(permit) })
+    }
+
+    fn add(&self, bytes: usize) -> Result<(), BudgetExceeded> {
+        let now = self.now.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        if now <= self.counted.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        self.count(now).inspect_err(|_| {
+            self.now.fetch_sub(bytes, Ordering::Relaxed);
+        })
+    }
+
+    fn remove(&self, bytes: usize) {
+        let now = self.now.fetch_sub(bytes, Ordering::Relaxed) - bytes;
+        if self.counted.load(Ordering::Relaxed) > 4 * (now + BYTES_STEP) {
+            // Shrinking cannot fail.
+            let _ = self.count(now);
+        }
+    }
+
+    fn count(&self, bytes: usize) -> Result<(), BudgetExceeded> {
+        let wanted = bytes.next_multiple_of(BYTES_STEP).max(BYTES_STEP);
+        lock(&self.permit).resize(wanted)?;
+        self.counted.store(wanted, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+impl OpenRequests {
+    fn new(context: &Context, budget: &Arc<ConnectionBudget>) -> Result<Self, BudgetExceeded> {
+        Ok(Self {
+            sent: Mutex::default(),
+            requests: AtomicUsize::new(0),
+            waits: AtomicUsize::new(0),
+            slot_freed: tokio::sync::Notify::new(),
+            bytes: OpenBytes::new(budget)?,
+            is_blocked: AtomicBool::new(false),
+            waiting: OpenWaits::of(context),
+            audited: context.audited.clone().map(PipelineAudit::new),
+        })
+    }
+
+    fn take(&self, tag: Tag) -> OpenRequest {
+        // The driver replies to each request exactly once, with its tag.
+        lock(&self.sent).remove(tag as usize)
+    }
+
+    fn has_capacity(&self) -> bool {
+        self.requests.load(Ordering::Relaxed) < OPEN_MAX
+    }
+
+    fn counter(&self, waits: bool) -> &AtomicUsize {
+        if waits { &self.waits } else { &self.requests }
+    }
+}
+
+async fn stream(
+    context: Context,
+    plans: Arc<Plans>,
+    call: RequestMetadata,
+    incoming: Incoming,
+    outgoing: Outgoing,
+) -> Result<(), Status> {
+    let open = OpenRequests::new(&context, &call.budget)?;
+    let receiver = ResponseReceiver::new(None);
+    // The deadline and the idempotency key of the stream do not apply to its requests.
+    let caller = Caller { address: call.peer.map(|peer| peer.ip()), ..Caller::default() };
+    drop(call);
+    let (pending, to_plan) = mpsc::unbounded_channel();
+    let queue = receiver.queue().clone();
+    let pipeline = Pipeline { context, plans, caller, queue, open, pending, outgoing };
+    tokio::select! {
+        ended = pipeline.read(incoming) => ended,
+        ended = pipeline.finish_plans(to_plan) => ended,
+        ended = pipeline.send_responses(receiver) => ended,
+    }
+}
+
+fn stopping(_: RequestError) -> Status {
+    stopped_status()
+}
+
+/// A request whose plan depends on the state, with its id and its bytes.
+type PendingRequest = (u64, usize, PendingPlan);
+
+/// One open stream, shared by the three parts of its task: `read`, `finish_plans` and
+/// `send_responses`.
+struct Pipeline {
+    context: Context,
+    plans: Arc<Plans>,
+    caller: Caller,
+    queue: Arc<ResponseQueue>,
+    open: OpenRequests,
+    pending: mpsc::UnboundedSender<PendingRequest>,
+    outgoing: Outgoing,
+}
+
+impl Pipeline {
+    /// Reads requests until the client has closed its side and has its responses.
+    async fn read(&self, mut incoming: Incoming) -> Result<(), Status> {
+        while let Some(message) = incoming.next().await {
+            let mut batch = RequestBatch::default();
+            batch.add(self, message?)?;
+            while batch.planned.len() < BATCH_MAX
+                && let Some(message) = incoming.try_next_ready()
+            {
+                batch.add(self, message?)?;
+            }
+            self.submit_all(batch).await?;
+        }
+        // Wait for the open requests, except for those requests that may wait: they get no
+        // response.
+        while self.open.requests.load(Ordering::Relaxed) > 0 {
+            self.open.slot_freed.notified().await;
+        }
+        Ok(())
+    }
+
+    /// Submits requests to the driver, waiting for free slots if too many are open.
+    async fn submit_all(&self, batch: RequestBatch) -> Result<(), Status> {
+        let (mut planned, mut refused) = (batch.planned.into_iter(), batch.refused);
+        loop {
+            let mut requests = Vec::with_capacity(planned.len().min(OPEN_MAX));
+            while self.open.has_capacity()
+                && let Some((id, bytes, plan)) = planned.next()
+            {
+                if let Plan::Pending(plan) = plan {
+                    // `finish_plans` keeps receiving while this function runs, so sending cannot
+                    // fail.
+                    self.open.requests.fetch_add(1, Ordering::Relaxed);
+                    drop(self.pending.send((id, bytes, plan)));
+                    continue;
+                }
+                match open_request(&self.context, &self.open, id, bytes, plan) {
+                    Ok(request) => requests.push(request),
+                    Err(error) => refused.push((id, error)),
+                }
+            }
+            if !refused.is_empty() {
+                self.refuse(std::mem::take(&mut refused)).await?;
+            }
+            if !requests.is_empty() {
+                self.context.request_all(&self.queue, requests).await.map_err(stopping)?;
+            }
+            while !self.open.has_capacity() || self.open.is_blocked.load(Ordering::Relaxed) {
+                self.open.slot_freed.notified().await;
+            }
+            if planned.len() == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn refuse(&self, refused: Vec<(u64, ApiError)>) -> Result<(), Status> {
+        let mut replies = ResponseFrame::new();
+        for (id, error) in refused {
+            replies.push(&self.open, id, Err(error));
+        }
+        self.outgoing.send_framed(replies.finish()).await.map_err(Status::from)
+    }
+
+    /// Resolves the plans that depend on the state, without delaying other requests.
+    async fn finish_plans(&self, mut to_plan: mpsc::UnboundedReceiver<PendingRequest>) -> Result<(), Status> {
+        let mut plans = JoinSet::new();
+        loop {
+            let (id, bytes, planned) = tokio::select! {
+                Some((id, bytes, plan)) = to_plan.recv() => {
+                    plans.spawn(async move { (id, bytes, plan.await) });
+                    continue;
+                }
+                Some(planned) = plans.join_next() => planned.map_err(|_| stopped_status())?,
+            };
+            let planned = planned.inspect_err(|_| self.open.bytes.remove(bytes));
+            match planned.and_then(|plan| open_request(&self.context, &self.open, id, bytes, plan)) {
+                Ok(request) => self.context.request_all(&self.queue, vec![request]).await.map_err(stopping)?,
+                Err(error) => self.refuse(vec![(id, error)]).await?,
+            }
+            // Release the pending plan's slot: `open_request` has counted the request again, or it
+            // was rejected.
+            self.open.requests.fetch_sub(1, Ordering::Relaxed);
+            self.open.slot_freed.notify_one();
+        }
+    }
+
+    /// Forwards the driver's replies to the client.
+    async fn send_responses(&self, mut receiver: ResponseReceiver) -> Result<(), Status> {
+        let mut interruption = Interruption::of(&self.context.handle);
+        loop {
+            tokio::select! {
+                biased;
+                () = receiver.ready() => send_ready_responses(&self.context, &self.open, &mut receiver, &self.outgoing).await?,
+                () = interruption.wait_for_shutdown() => return Err(stopped_status()),
+            }
+        }
+    }
+}
+
+/// Sends the responses from one driver iteration, in as few messages as their size allows.
+async fn send_ready_responses(
+    context: &Context,
+    open: &OpenRequests,
+    receiver: &mut ResponseReceiver,
+    outgoing: &Outgoing,
+) -> Result<(), Status> {
+    let (mut replies, mut completed) = (ResponseFrame::new(), [0; 2]);
+    while let Some((tag, item)) = receiver.try_next() {
+        let StreamItem::Reply(outcome) = item else { continue };
+        let OpenRequest { id, finish: encoder, stale, waits, slots, bytes } = open.take(tag);
+        completed[usize::from(waits)] += slots;
+        open.bytes.remove(bytes);
+        open.waiting.complete(id);
+        replies.push(open, id, complete(context, encoder, outcome, stale).await);
+        if replies.bytes.len() >= REPLIES_BYTES {
+            let full = std::mem::replace(&mut replies, ResponseFrame::new());
+            send(open, full.finish(), std::mem::take(&mut completed), outgoing).await?;
+        }
+    }
+    send(open, replies.finish(), completed, outgoing).await
+}
+
+/// Sends responses, and only then frees their slots, because the stream may end once no request is
+/// open. `completed` has two slot counts: for ordinary requests, and for requests that may wait.
+async fn send(open: &OpenRequests, replies: Bytes, completed: [usize; 2], outgoing: &Outgoing) -> Result<(), Status> {
+    // Pause `submit_all` while waiting for the client to read.
+    open.is_blocked.store(true, Ordering::Relaxed);
+    outgoing.send_framed(replies).await?;
+    open.is_blocked.store(false, Ordering::Relaxed);
+    for (waits, count) in [false, true].into_iter().zip(completed) {
+        open.counter(waits).fetch_sub(count, Ordering::Relaxed);
+    }
+    open.slot_freed.notify_one();
+    Ok(())
+}
+
+/// A framed message of responses that is being built.
+struct ResponseFrame {
+    bytes: BytesMut,
+}
+
+impl ResponseFrame {
+    fn new() -> Self {
+        let mut bytes = BytesMut::with_capacity(4096);
+        bytes.put_bytes(0, FRAME_HEAD);
+        Self { bytes }
+    }
+
+    fn push(&mut self, open: &OpenRequests, id: u64, response: Result<Bytes, ApiError>) {
+        if let Some(audited) = &open.audited {
+            audited.end(id, response.clone());
+        }
+        let result = Some(response.map_or_else(|error| ReplyResult::Error(*error), ReplyResult::Message));
+        let reply = v1::Reply { id, result };
+        let len = reply.encoded_len();
+        self.bytes.reserve(len + 8);
+        protobuf::put_message_head(&mut self.bytes, 1, len);
+        // A `BytesMut` grows on demand, so encoding cannot fail.
+        let encoded = reply.encode(&mut self.bytes);
+        debug_assert!(encoded.is_ok(), "a BytesMut grows on demand");
+    }
+
+    fn finish(mut self) -> Bytes {
+        let len = (self.bytes.len() - FRAME_HEAD) as u32;
+        self.bytes[1..FRAME_HEAD].copy_from_slice(&len.to_be_bytes());
+        self.bytes.freeze()
+    }
+}
+
+/// The requests that one read of the stream delivered.
+#[derive(Default)]
+struct RequestBatch {
+    /// The plan of each request, with its id and its size in bytes.
+    planned: Vec<(u64, usize, Plan)>,
+    refused: Vec<(u64, ApiError)>,
+}
+
+impl RequestBatch {
+    fn add(&mut self, pipeline: &Pipeline, message: Bytes) -> Result<(), Status> {
+        let Pipeline { context, plans, caller, open, .. } = pipeline;
+        let (whole, sent) = (message.len(), message.clone());
+        let read = || v1::Requests::decode(message);
+        let message = if whole > LARGE_REQUEST_BYTES { run_blocking(read) } else { read() };
+        let message = message.map_err(|error| Status::undecodable(&error))?;
+        let bytes = whole / message.requests.len().max(1);
+        if let Err(exceeded) = open.bytes.add(bytes * message.requests.len()) {
+            let error = || Box::new(errors::budget_exceeded(&exceeded, errors::CallKind::Change));
+            self.refused.extend(message.requests.iter().map(|request| (request.id, error())));
+            return Ok(());
+        }
+        self.planned.reserve(message.requests.len());
+        for request in message.requests {
+            let id = request.id;
+            let (len, max) = (request.body.len(), context.settings.max_request_bytes);
+            if len > max {
+                self.refused.push((id, Box::new(errors::too_large(len, max))));
+                open.bytes.remove(bytes);
+                continue;
+            }
+            if let Some(audited) = &open.audited
+                && let Some((path, _)) = plans.get_key_value(&request.method[..])
+                && let Err(error) = audited.begin(id, path, request.body.clone())
+            {
+                open.bytes.remove(bytes);
+                self.refused.push((id, error));
+                continue;
+            }
+            match plan(context, plans, caller, request) {
+                Ok(plan) => self.planned.push((id, bytes, plan)),
+                Err(error) if is_unknown_namespace(&error) => {
+                    let plan = plan_later(context.clone(), plans.clone(), caller.clone(), sent.clone(), id);
+                    self.planned.push((id, bytes, Plan::Pending(Box::pin(plan))));
+                }
+                Err(error) => {
+                    open.bytes.remove(bytes);
+                    self.refused.push((id, error));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn open_request(
+    context: &Context,
+    open: &OpenRequests,
+    id: u64,
+    bytes: usize,
+    plan: Plan,
+) -> Result<(Tag, Request), ApiError> {
+    crate::check_plan_rate_limit(context, &plan).inspect_err(|_| open.bytes.remove(bytes))?;
+    // A pending plan always resolves to a ready plan.
+    let Plan::Ready(request, encoder) = plan else { return Err(crate::wrong_reply_kind()) };
+    let waits = matches!(&request, Request::Write(txn) if txn.may_wait());
+    if waits && open.waits.load(Ordering::Relaxed) >= WAITS_MAX {
+        open.bytes.remove(bytes);
+        return Err(Box::new(errors::native_failure(&RequestError::Overloaded, errors::CallKind::Change)));
+    }
+    let slots = slots(&request) + bytes / BYTES_PER_SLOT;
+    open.counter(waits).fetch_add(slots, Ordering::Relaxed);
+    open.waiting.register(id, &request);
+    let stale = crate::contact_of(context, &request);
+    let sent = OpenRequest { id, finish: encoder, stale, waits, slots, bytes };
+    let tag = lock(&open.sent).insert(sent);
+    Ok((tag as Tag, request))
+}
+
+/// How many slots a request takes, based on the possible size of its response.
+fn slots(request: &Request) -> usize {
+    let returns_many = |op: &Op| match op {
+        Op::Range(range) => range.span.end.is_some(),
+        Op::Delete(delete) => delete.prev && delete.span.end.is_some(),
+        Op::Txn(_) => true,
+        _ => false,
+    };
+    match request {
+        Request::Read(Read::Range(range), _) => 1 + usize::try_from(range.limit).unwrap_or(0) / KEYS_PER_SLOT,
+        Request::Write(txn) if txn.then.iter().chain(&txn.otherwise).any(returns_many) => LONG_TXN_SLOTS,
+        _ => 1,
+    }
+}
+
+fn plan(context: &Context, plans: &Plans, caller: &Caller, request: v1::Request) -> Result<Plan, ApiError> {
+    let Some((path, plan)) = plans.get_key_value(&request.method[..]) else {
+        return Err(refuse("method", format!("`{}` cannot be sent on a pipeline", request.method)));
+    };
+    let with_outcome =
+        |error: ApiError| if is_change(path) { Box::new(errors::with_change_outcome(*error)) } else { error };
+    plan(context, caller, request.body).map_err(with_outcome)
+}
+
+/// Plans the request `id` of a message after this member has caught up with the log: another member
+/// may have just created the namespace.
+async fn plan_later(
+    context: Context,
+    plans: Arc<Plans>,
+    caller: Caller,
+    sent: Bytes,
+    id: u64,
+) -> Result<Plan, ApiError> {
+    catch_up(&context).await?;
+    let requests = v1::Requests::decode(sent).map_err(|_| crate::wrong_reply_kind())?.requests;
+    let request = requests.into_iter().find(|request| request.id == id).ok_or_else(crate::wrong_reply_kind)?;
+    match plan(&context, &plans, &caller, request)? {
+        Plan::Pending(pending) => pending.await,
+        plan => Ok(plan),
+    }
+}
+
+/// Ends a pipeline when the member stops. The status has no outcome, because the open requests may
+/// or may not have been applied.
+fn stopped_status() -> Status {
+    Status::unavailable("this member is stopping")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tenure_runtime::limits::memory_budget::MemoryBudget;
+
+    #[test]
+    fn open_requests_are_counted_in_steps() {
+        let account = MemoryBudget::new(1 << 20);
+        let open = OpenBytes::new(&account.connection_budget()).unwrap();
+        let counted = |expected| assert_eq!(account.used(), expected);
+        counted(BYTES_STEP);
+        open.add(BYTES_STEP).unwrap();
+        counted(BYTES_STEP);
+        open.add(10 * BYTES_STEP).unwrap();
+        counted(11 * BYTES_STEP);
+        // A refused request changes nothing.
+        assert!(open.add(1 << 20).is_err());
+        counted(11 * BYTES_STEP);
+        open.remove(10 * BYTES_STEP);
+        open.remove(BYTES_STEP);
+        counted(BYTES_STEP);
+        drop(open);
+        counted(0);
+    }
+}

@@ -1,0 +1,296 @@
+//! Service discovery: watches, long polls, and the check of probe targets. The state machine
+//! handles the other service calls.
+//!
+//! A watch starts with all instances, unless the caller already has them. Each later response
+//! updates the caller to the state at one revision. A watch may skip intermediate states, but never
+//! the newest.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message;
+use tenure_machine::{Instance, NamespaceId, Object, Revision, Service, Span, Stored, WatchedValue, check_get};
+use tenure_runtime::Context;
+use tenure_runtime::call::{Closed, Incoming, Outgoing, RequestMetadata, Status};
+use tenure_runtime::driver::handle::RequestError;
+use tenure_runtime::limits::memory_budget::{BudgetExceeded, ConnectionBudget, MemoryPermit, MemoryUse};
+use tenure_runtime::watch::dispatcher::authorize;
+use tenure_runtime::watch::subscription::{Subscription, SubscriptionEvent, append_cluster_suffix, object_span};
+use tenure_wire::tenure::v1::{self, service_check::Kind as Check};
+use tokio::time::Instant;
+
+use crate::errors::{self, CallKind};
+use crate::sessions::query;
+use crate::{ApiError, Routes, decode_rate_limited, failed, namespace, refusal, refuse, text, to_error};
+
+/// How often a subscription reports progress. Long polls and streams ignore progress events.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
+
+pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
+    crate::stream(router, context, "/tenure.v1.Services/Watch", watch);
+}
+
+/// Rejects a registration whose health check would probe an address that this caller may not
+/// target.
+pub(crate) fn check_probe_target(
+    context: &Context,
+    caller: Option<IpAddr>,
+    query_request: &v1::ServiceRegisterRequest,
+) -> Result<(), ApiError> {
+    match query_request.check.as_ref().and_then(|check| check.kind.as_ref()) {
+        None | Some(Check::TtlMs(_)) => Ok(()),
+        Some(_) => context
+            .settings
+            .probe_targets
+            .admit(&query_request.address, caller)
+            .map_err(|reason| refuse("address", reason)),
+    }
+}
+
+/// Waits until the service has changed after the revision `after`, or until `wait_ms` has passed.
+pub(crate) async fn wait(context: &Context, query_request: &v1::ServiceGetRequest) -> Result<(), ApiError> {
+    if query_request.wait_ms == 0 {
+        return Ok(());
+    }
+    check_get(query_request).map_err(to_error)?;
+    let deadline = Instant::now() + Duration::from_millis(query_request.wait_ms);
+    let _slot = context.acquire_stream_permit(None).map_err(errors::no_stream_permit)?;
+    let (namespace, after) = (namespace(context, &query_request.namespace)?, Revision(query_request.after));
+    let service = query_request.service.clone();
+    let found = query(context, false, move |view| {
+        authorize(view.machine, view.asker, &service_span(namespace, &service))?;
+        let known = view.machine.service(namespace, &service);
+        Ok((known.map_or(0, |service| service.index), view.machine.revision()))
+    });
+    let (index, at) = found.await?.map_err(|denied: Box<tenure_machine::RuleError>| to_error(*denied))?;
+    if index > after.0 {
+        return Ok(());
+    }
+    if after > at {
+        let reason = format!("the newest revision of this cluster is {at}, below {after}: ask without `after` first");
+        return Err(refuse("after", reason));
+    }
+    // Watching the service is enough, because it changes whenever one of its instances does.
+    let mut subscription = Subscription::new(
+        &context.handle,
+        service_span(namespace, &query_request.service),
+        at.next(),
+        PROGRESS_INTERVAL,
+    );
+    let changed = async {
+        while let SubscriptionEvent::Progress(_) = subscription.next().await? {}
+        Ok::<_, RequestError>(())
+    };
+    match tokio::time::timeout_at(deadline, changed).await {
+        Err(_) | Ok(Ok(())) => Ok(()),
+        Ok(Err(failure)) => Err(Box::new(errors::native_failure(&failure, CallKind::Read))),
+    }
+}
+
+fn service_span(namespace: NamespaceId, service: &str) -> Span {
+    object_span(namespace, Service::KIND, service.as_bytes(), false)
+}
+
+fn instances_span(namespace: NamespaceId, service: &str) -> Span {
+    object_span(namespace, Instance::KIND, &[service.as_bytes(), &[0]].concat(), true)
+}
+
+async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
+    let Some(message) = incoming.next().await else { return Err(Status::invalid_argument("no request came")) };
+    let request: v1::ServiceWatchRequest = decode_rate_limited(&context, message?).map_err(refusal)?;
+    let v1::ServiceWatchRequest { service, health, tags, all, resume: mut known, namespace } = request;
+    let query_request = v1::ServiceGetRequest { service, health, tags, all, namespace, ..Default::default() };
+    check_get(&query_request).map_err(|wrong| refusal(to_error(wrong)))?;
+    let _slot =
+        context.acquire_stream_permit(Some(outgoing.budget())).map_err(errors::no_stream_permit).map_err(refusal)?;
+    let run = async {
+        loop {
+            let (mut followed, first) =
+                ServiceWatch::start(&context, &query_request, outgoing.budget()).await.map_err(refusal)?;
+            // Skip the first response if the caller is up to date, for example after this member
+            // restarted.
+            if std::mem::take(&mut known) != first.resume {
+                outgoing.send_message(first, None).await?;
+            }
+            while let Some(response) = followed.next().await.map_err(failed)? {
+                followed
+                    .recount()
+                    .map_err(|exceeded| refusal(Box::new(errors::budget_exceeded(&exceeded, CallKind::Read))))?;
+                let resume = resume_after(&context, Revision(response.index));
+                outgoing.send_message(v1::ServiceWatchReply { resume, ..response }, None).await?;
+            }
+            // The next changes have been compacted, so send all instances again.
+        }
+    };
+    tokio::select! {
+        ended = run => ended,
+        () = outgoing.closed() => Err(Closed.into()),
+    }
+}
+
+/// The `resume` of a caller that has all changes up to `index`.
+fn resume_after(context: &Context, index: Revision) -> String {
+    let mut resume = index.to_string();
+    append_cluster_suffix(&context.handle, &mut resume);
+    resume
+}
+
+/// The state of one watch stream: the current instances, and which of them the caller has received.
+struct ServiceWatch {
+    query_request: v1::ServiceGetRequest,
+    instances: BTreeMap<String, Arc<Instance>>,
+    service: Option<Arc<Service>>,
+    /// The instances that were sent to the caller, and whether each was sent as kept by the guard.
+    sent: BTreeMap<String, bool>,
+    guarded: bool,
+    /// The subscription to the service, which changes whenever one of its instances does. Only this
+    /// subscription wakes the stream.
+    services: Subscription,
+    /// The subscription to the instances.
+    changes: Subscription,
+    /// Memory for the instances and for a response with all of them.
+    permit: MemoryPermit,
+}
+
+/// The memory charged for an instance, which exists three times: in the watch, in a response, and
+/// in the encoded response.
+fn instance_bytes(instance: &Instance) -> usize {
+    3 * (512 + instance.spec.encoded_len() + instance.reason.len())
+}
+
+impl ServiceWatch {
+    async fn start(
+        context: &Context,
+        query_request: &v1::ServiceGetRequest,
+        budget: &Arc<ConnectionBudget>,
+    ) -> Result<(Self, v1::ServiceWatchReply), ApiError> {
+        let (namespace, service, budget) =
+            (namespace(context, &query_request.namespace)?, query_request.service.clone(), budget.clone());
+        let found = query(context, false, move |view| {
+            let machine = view.machine;
+            authorize(machine, view.asker, &service_span(namespace, &service)).map_err(|denied| to_error(*denied))?;
+            let all = machine.instances(namespace, &service);
+            let permit = budget.reserve(MemoryUse::Watch, all.iter().map(|(_, one, _)| instance_bytes(one)).sum());
+            let permit = permit.map_err(|exceeded| Box::new(errors::budget_exceeded(&exceeded, CallKind::Read)))?;
+            let all: BTreeMap<_, _> =
+                all.into_iter().map(|(id, one, _)| (id.to_owned(), Arc::new(one.clone()))).collect();
+            let service = machine.object::<Service>(namespace, service.as_bytes()).cloned().map(Arc::new);
+            let index = service.as_ref().map_or(machine.revision(), |service| service.index);
+            Ok::<_, ApiError>((machine.revision(), index, service, all, permit))
+        })
+        .await?;
+        let (at, index, service, instances, permit) = found?;
+        let follow = |span| Subscription::new(&context.handle, span, at.next(), PROGRESS_INTERVAL);
+        let mut watch_state = Self {
+            query_request: query_request.clone(),
+            instances,
+            service,
+            sent: BTreeMap::new(),
+            guarded: false,
+            services: follow(service_span(namespace, &query_request.service)),
+            changes: follow(instances_span(namespace, &query_request.service)),
+            permit,
+        };
+        let changed = watch_state.instances.keys().cloned().collect();
+        let response = watch_state.build_response(changed);
+        // A service that does not exist has no revision.
+        let resume = resume_after(context, watch_state.service.as_ref().map_or(Revision(0), |service| service.index));
+        Ok((watch_state, v1::ServiceWatchReply { index: index.0, whole: true, resume, ..response }))
+    }
+
+    /// Resizes the memory permit to cover the current instances.
+    fn recount(&mut self) -> Result<(), BudgetExceeded> {
+        self.permit.resize(self.instances.values().map(|instance| instance_bytes(instance)).sum())
+    }
+
+    /// Waits for the next change that the caller can see. Returns `None` if changes were lost.
+    async fn next(&mut self) -> Result<Option<v1::ServiceWatchReply>, RequestError> {
+        loop {
+            let mut followed = Some(self.services.next().await?);
+            let (mut at, mut changed) = (Revision(0), BTreeSet::new());
+            // The service and its instances change in one commit, but either subscription may be
+            // ahead. So drain both. A change left behind would only be sent together with the next
+            // change.
+            while let Some(of_service) = followed.take() {
+                match of_service {
+                    SubscriptionEvent::Progress(_) => {}
+                    SubscriptionEvent::Compacted(_) => return Ok(None),
+                    SubscriptionEvent::Changes(changes) => {
+                        at = self.apply_service_changes(&changes);
+                        self.services.wait_until_published(at).await;
+                    }
+                }
+                while let Some(of_instances) = self.changes.try_next().await? {
+                    match of_instances {
+                        SubscriptionEvent::Progress(_) => {}
+                        SubscriptionEvent::Compacted(_) => return Ok(None),
+                        SubscriptionEvent::Changes(changes) => self.apply_instance_changes(&changes, &mut changed),
+                    }
+                }
+                followed = self.services.try_next().await?;
+            }
+            if at == Revision(0) {
+                continue;
+            }
+            let was_guarded = self.guarded;
+            let response = self.build_response(changed);
+            if !response.instances.is_empty() || !response.removed.is_empty() || was_guarded != response.guarded {
+                return Ok(Some(v1::ServiceWatchReply { index: at.0, ..response }));
+            }
+        }
+    }
+
+    fn apply_service_changes(&mut self, changes: &[tenure_machine::Change]) -> Revision {
+        let mut at = Revision(0);
+        for tenure_machine::Change { record, .. } in changes {
+            at = record.mod_revision();
+            self.service = match WatchedValue::of(record) {
+                Some(WatchedValue::Object(Object::Service(service))) => Some(service),
+                _ => None,
+            };
+        }
+        at
+    }
+
+    fn apply_instance_changes(&mut self, changes: &[tenure_machine::Change], changed: &mut BTreeSet<String>) {
+        for tenure_machine::Change { record, .. } in changes {
+            let id = text(record.key().rsplit(|byte| *byte == 0).next().unwrap_or_default());
+            match WatchedValue::of(record) {
+                Some(WatchedValue::Object(Object::Instance(instance))) => {
+                    drop(self.instances.insert(id.clone(), instance))
+                }
+                _ => drop(self.instances.remove(&id)),
+            }
+            changed.insert(id);
+        }
+    }
+
+    /// Builds the response for the `changed` instances, and for those instances that the guard has
+    /// started or stopped keeping.
+    fn build_response(&mut self, mut changed: BTreeSet<String>) -> v1::ServiceWatchReply {
+        self.guarded = self.service.as_ref().is_some_and(|service| service.guarded.is_some());
+        for (id, instance) in &self.instances {
+            if self.is_kept(instance) != self.sent.get(id).copied().unwrap_or(false) {
+                changed.insert(id.clone());
+            }
+        }
+        let mut response = v1::ServiceWatchReply { guarded: self.guarded, ..Default::default() };
+        for id in changed {
+            match self.instances.get(&id).map(|instance| (instance, self.is_kept(instance))) {
+                Some((instance, kept)) if instance.is_wanted(&self.query_request, kept) => {
+                    response.instances.push(instance.to_message(&id, kept));
+                    self.sent.insert(id, kept);
+                }
+                _ if self.sent.remove(&id).is_some() => response.removed.push(id),
+                _ => {}
+            }
+        }
+        response
+    }
+
+    fn is_kept(&self, instance: &Instance) -> bool {
+        self.service.as_ref().is_some_and(|service| service.keeps(instance))
+    }
+}

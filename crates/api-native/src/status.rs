@@ -1,0 +1,159 @@
+//! The status of this member, as a unary call and as a stream. Neither needs a quorum.
+//!
+//! A stream reads the status once per interval, however much changes meanwhile.
+
+use std::time::Duration;
+
+use tenure_runtime::Context;
+use tenure_runtime::call::{Closed, Incoming, Outgoing, RequestMetadata, Status};
+use tenure_runtime::driver::handle::View;
+use tenure_runtime::tasks::quorum_loss;
+use tenure_wire::tenure::v1;
+
+use crate::sessions::{native_unary, query};
+use crate::{ApiError, Routes, decode_request, errors, members, refusal, refuse};
+
+/// A stream sends a response after this time even if nothing has changed.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+
+pub fn mount(router: &mut Routes<'_>, context: &Context) {
+    native_unary(router, context, "/tenure.v1.Status/Get", |context, _: v1::StatusGetRequest| get(context));
+    crate::stream(router, context, "/tenure.v1.Status/Watch", watch);
+}
+
+async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
+    let Some(message) = incoming.next().await else { return Err(Status::invalid_argument("no request came")) };
+    let request: v1::StatusWatchRequest = decode_request(&context, message?).map_err(refusal)?;
+    let every = match request.every_ms {
+        None => Duration::from_secs(1),
+        Some(ms @ 250..=60_000) => Duration::from_millis(ms),
+        _ => return Err(refusal(refuse("every_ms", "`every_ms` must be from 250 to 60000"))),
+    };
+    let _slot =
+        context.acquire_stream_permit(Some(outgoing.budget())).map_err(errors::no_stream_permit).map_err(refusal)?;
+    let run = async {
+        let (mut last, mut sent_at) = (None, tokio::time::Instant::now());
+        loop {
+            let status = get(context.clone()).await.map_err(refusal)?;
+            let summary = StatusSummary::of(&status);
+            if last.as_ref() != Some(&summary) || sent_at.elapsed() >= HEARTBEAT_INTERVAL {
+                (last, sent_at) = (Some(summary), tokio::time::Instant::now());
+                outgoing.send_message(status, None).await?;
+            }
+            tokio::time::sleep(every).await;
+        }
+    };
+    tokio::select! {
+        ended = run => ended,
+        () = outgoing.closed() => Err(Closed.into()),
+    }
+}
+
+/// The parts of the status whose change triggers a new response on a stream. The other parts change
+/// constantly.
+#[derive(PartialEq, Eq)]
+struct StatusSummary {
+    numbers: [u64; 6],
+    flags: [bool; 2],
+    alarms: Vec<String>,
+    members: Vec<(u64, i32, bool)>,
+}
+
+impl StatusSummary {
+    fn of(status: &v1::StatusGetReply) -> Self {
+        let v1::StatusGetReply { revision, raft_term, leader, sessions, waiters, watchers, .. } = *status;
+        Self {
+            numbers: [revision, raft_term, leader, sessions, waiters, watchers],
+            flags: [status.has_majority, status.handing_over],
+            alarms: status.alarm_texts.clone(),
+            members: status.members.iter().map(|member| (member.id, member.role, member.connected)).collect(),
+        }
+    }
+}
+
+async fn get(context: Context) -> Result<v1::StatusGetReply, ApiError> {
+    let apis = context.api_status();
+    let (watchers, requests) =
+        (apis.etcd_watchers, context.metrics.requests.load(std::sync::atomic::Ordering::Relaxed));
+    let syncs = context.syncs.snapshot();
+    let (label, unix_ms) = (context.settings.label.clone(), (context.settings.clock)());
+    let uptime_ms = context.settings.started.elapsed().as_millis() as u64;
+    let encrypted = members::is_encrypted(&context);
+    let (address, connections) = (apis.zookeeper_address, apis.zookeeper_connections);
+    let watches = if address.is_some() { context.stats().znode_watches } else { 0 };
+    let ports = [apis.consul_address, apis.dns_address].map(|port| port.map(|it| it.to_string()).unwrap_or_default());
+    let read = move |view: &View<'_>| {
+        let status = view.member.status();
+        let machine = view.machine;
+        let memory = machine.memory();
+        // The counts cover all namespaces, so not everyone may see them.
+        let may_see_stats = machine.can_read_all_metrics(view.asker);
+        let counts = if may_see_stats { machine.counts() } else { tenure_machine::Counts::default() };
+        let zookeeper = (address.is_some() || machine.znode_count() > 0).then(|| {
+            let stats = if may_see_stats { [connections, watches, machine.znode_count()] } else { [0; 3] };
+            let [connections, watches, nodes] = stats;
+            let address = address.map(|address| address.to_string()).unwrap_or_default();
+            v1::ZookeeperStatus { address, connections, watches, nodes }
+        });
+        let (node, endless_sessions) =
+            machine.most_sessions_without_ttl().filter(|_| may_see_stats).unwrap_or_default();
+        let [address, dns_address] = ports.clone();
+        let consul = v1::ConsulStatus { address, dns_address, endless_node: node.to_owned(), endless_sessions };
+        v1::StatusGetReply {
+            consul: Some(consul).filter(|consul| *consul != v1::ConsulStatus::default()),
+            member_id: status.member.0,
+            cluster_id: machine.cluster(),
+            issuer_id: machine.issuer().iter().map(|byte| format!("{byte:02x}")).collect(),
+            leader: status.leader.map_or(0, |leader| leader.0),
+            raft_term: status.term,
+            committed_index: status.committed,
+            applied_index: status.applied,
+            revision: machine.revision().0,
+            compact_revision: machine.compacted().0,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            behaviour_version: u32::from(machine.behaviour()),
+            memory_used_bytes: memory.used,
+            memory_soft_limit_bytes: memory.soft,
+            memory_hard_limit_bytes: memory.hard,
+            db_bytes: status.log_file_bytes + status.snapshot_bytes,
+            log_bytes: status.log_file_bytes,
+            snapshot_bytes: status.snapshot_bytes,
+            keys: counts.keys,
+            sessions: counts.sessions,
+            locks: counts.locks_held,
+            waiters: counts.waiters,
+            watchers,
+            alarms: status.alarms.iter().map(|alarm| alarm_name(alarm).to_owned()).collect(),
+            uptime_ms,
+            role: members::role_of(&status, status.member).into(),
+            has_majority: quorum_loss::has_majority(&status),
+            handing_over: status.transferring_leadership,
+            disk_free_bytes: status.disk_free,
+            fetched_bytes: status.snapshot_progress.map_or(0, |(here, _)| here),
+            fetch_bytes: status.snapshot_progress.map_or(0, |(_, all)| all),
+            alarm_texts: status.alarms.iter().map(ToString::to_string).collect(),
+            members: members::to_members(&status, memory.used, encrypted),
+            label,
+            unix_ms,
+            requests,
+            syncs: syncs.counts.iter().sum(),
+            sync_us: (syncs.sum * 1e6) as u64,
+            zookeeper,
+            name: status.name,
+        }
+    };
+    query(&context, true, read).await
+}
+
+/// The stable names of alarms.
+pub(crate) fn alarm_name(alarm: &tenure_replica::Alarm) -> &'static str {
+    use tenure_replica::Alarm;
+    match alarm {
+        Alarm::DiskFull { .. } => "NOSPACE",
+        Alarm::JobFailed { .. } => "JOB_FAILED",
+        Alarm::SnapshotDamaged { .. } => "SNAPSHOT_DAMAGED",
+        Alarm::TornTail { .. } => "TORN_TAIL",
+        Alarm::ClockSkew { .. } => "CLOCK_SKEW",
+        Alarm::Peer { .. } => "PEER",
+    }
+}

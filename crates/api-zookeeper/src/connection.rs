@@ -1,0 +1,555 @@
+//! Serves the requests of one ZooKeeper connection, in order.
+//!
+//! There are two kinds of requests. Reads are served from this member's state, several in one
+//! batch. Writes, `sync` and pings need the leader, and any number of them may be in flight. The
+//! two kinds alternate: a batch of reads starts when all earlier requests have their responses, and
+//! nothing else starts while it runs. So a read sees all earlier writes and no later ones, and the
+//! event of its watch can never overtake its response.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use base64::Engine as _;
+use tenure_machine::{
+    Identity, Op, OpReply, Rejection, Reply, RuleErrorCode, TreeChange, TreeReply, TreeWrite, Txn, ZnodeError,
+    ZnodeLifetime, acl_allows, perms,
+};
+use tenure_replica::AdmissionError;
+use tenure_runtime::driver::handle::{DriverReply, Read, ReadResult, Request, RequestError};
+use tenure_runtime::driver::response_queue::{Outcome, StreamItem, Tag};
+use tenure_runtime::limits::memory_budget::{ConnectionBudget, MemoryPermit, MemoryUse, SMALL};
+use tenure_runtime::listener::ClientInfo;
+use tenure_runtime::tasks::quorum_loss::Interruption;
+use tenure_runtime::{Context, lock};
+
+use crate::jute::Reader;
+use crate::metrics::ZooKeeperMetrics;
+use crate::reads::ReadBatch;
+use crate::requests::{self, DecodedRequest, WriteKind};
+use crate::session::Session;
+use crate::socket::{CloseReason, Socket};
+use crate::{JUTE_MAX, ZooKeeperApi, balance};
+
+/// The maximum frame size, unless the write limit is higher. ZooKeeper closes the connection on an
+/// oversized write, and its clients then resend that write forever. Tenure rejects just the write.
+const FRAME_MAX: usize = 4 << 20;
+/// The server stops reading while this many requests, or bytes of requests, await a response.
+const OPEN_MAX: usize = 1_000;
+const OPEN_BYTES_MAX: usize = 1 << 20;
+/// The server stops producing responses while this many bytes wait for the client to read.
+const UNSENT_MAX: usize = 256 << 10;
+/// The limits for `addauth`: every write carries the identities of its client.
+const IDENTITIES_MAX: usize = 32;
+const CREDENTIALS_MAX: usize = 1 << 10;
+/// A busy session is renewed at this interval, or six times per timeout if that is more often. So
+/// the session expires at most one interval after its timeout, as in ZooKeeper, and never before.
+const RENEW_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The tags of a batch of reads, and of a renewal that is not a ping. The tags of other requests
+/// count up from 0.
+const READS: Tag = Tag::MAX;
+const RENEWAL: Tag = Tag::MAX - 1;
+
+pub(crate) struct ClientConnection<'a> {
+    server: &'a ZooKeeperApi,
+    metrics: &'a ZooKeeperMetrics,
+    socket: &'a mut Socket,
+    address: SocketAddr,
+    /// The context for reads and writes, with the client's permissions.
+    context: Context,
+    session: Session,
+    since: Instant,
+    /// All requests without a response, in order. The first `sent` of them have started.
+    open: VecDeque<OpenRequest>,
+    sent: usize,
+    open_bytes: usize,
+    /// The tag of the first request in `open`.
+    first: Tag,
+    /// The batch of reads that have started. `None` while the driver is running it.
+    reads: Option<Box<ReadBatch>>,
+    identities: Arc<[Identity]>,
+    /// The sequence number of the next write.
+    writes: u64,
+    /// The zxid for response headers: the client has received all events up to it.
+    zxid: u64,
+    renewed: Instant,
+    /// Whether a request has arrived since the last renewal.
+    must_renew: bool,
+    /// Whether the connection's last request has started, such as `closeSession`.
+    is_closing: bool,
+    has_ephemerals: bool,
+    watch_bytes: usize,
+    budget: Arc<ConnectionBudget>,
+    permit: Option<MemoryPermit>,
+}
+
+struct OpenRequest {
+    xid: i32,
+    since: Instant,
+    bytes: usize,
+    state: RequestState,
+}
+
+enum RequestState {
+    Waiting(DecodedRequest),
+    Reading,
+    /// A write in flight, with its paths for the audit log, if that is enabled.
+    Writing(WriteKind, Vec<Box<str>>),
+    Syncing(Vec<u8>),
+    Pinging,
+    Closing,
+    /// The response is ready and waits for earlier responses. If the flag is set, the connection
+    /// closes after it.
+    Responded(Vec<u8>, bool),
+}
+
+impl<'a> ClientConnection<'a> {
+    pub(crate) fn new(
+        server: &'a ZooKeeperApi,
+        context: Context,
+        session: Session,
+        peer: ClientInfo,
+        socket: &'a mut Socket,
+    ) -> Self {
+        let metrics = &*server.metrics;
+        metrics.connections.add(1);
+        lock(&server.balance).record_connection();
+        let identities: Arc<[_]> = Arc::new([("ip".into(), peer.address.ip().to_canonical().to_string().into())]);
+        Self {
+            server,
+            metrics,
+            socket,
+            address: peer.address,
+            reads: Some(Box::new(ReadBatch::new(session.id, identities.clone(), context.audited.clone()))),
+            context,
+            zxid: session.seen.0,
+            session,
+            since: Instant::now(),
+            open: VecDeque::new(),
+            sent: 0,
+            open_bytes: 0,
+            first: 0,
+            identities,
+            writes: 0,
+            renewed: Instant::now(),
+            must_renew: false,
+            is_closing: false,
+            has_ephemerals: false,
+            watch_bytes: 0,
+            budget: peer.budget,
+            permit: None,
+        }
+    }
+
+    pub(crate) async fn serve(mut self) -> Result<(), CloseReason> {
+        let ended = self.run().await;
+        if self.must_renew {
+            // Renew once more, because the session timeout runs from the last request.
+            self.renew(RENEWAL).await?;
+        }
+        match ended {
+            // Log the reason: the operator has to act, and ZooKeeper's protocol has no error code
+            // for these failures.
+            Err(CloseReason::Failed(
+                failure @ RequestError::Refused(AdmissionError::Memory(_) | AdmissionError::DiskFull),
+            )) => Err(CloseReason::Refused(failure.to_string())),
+            ended => ended,
+        }
+    }
+
+    async fn run(&mut self) -> Result<(), CloseReason> {
+        let mut interruption = Interruption::of(&self.context.handle);
+        let mut interrupted = pin!(interruption.wait());
+        let mut renewal = pin!(tokio::time::sleep(Duration::ZERO));
+        let renew_every = RENEW_INTERVAL.min(Duration::from_millis(self.session.ttl_ms / 6));
+        loop {
+            while self.socket.unsent() < UNSENT_MAX
+                && let Some((tag, item)) = self.session.receiver.try_next()
+            {
+                self.handle_item(tag, item)?;
+            }
+            self.read_requests()?;
+            self.start_requests().await?;
+            self.charge_memory()?;
+            let renew_at = tokio::time::Instant::from(self.renewed + renew_every);
+            if self.must_renew && renew_at <= tokio::time::Instant::now() {
+                self.renew(RENEWAL).await?;
+            } else if self.must_renew && renewal.deadline() != renew_at {
+                renewal.as_mut().reset(renew_at);
+            }
+            let (may_read, may_respond) = (self.may_read(), self.socket.unsent() < UNSENT_MAX);
+            tokio::select! {
+                biased;
+                exchanged = self.socket.exchange(may_read) => exchanged?,
+                () = self.session.receiver.ready(), if may_respond => {}
+                () = &mut renewal, if self.must_renew => {}
+                failure = &mut interrupted => return Err(failure.into()),
+            }
+        }
+    }
+
+    fn may_read(&self) -> bool {
+        self.open.len() < OPEN_MAX && self.open_bytes < OPEN_BYTES_MAX
+    }
+
+    /// Charges the connection's buffers and watches to the memory budget.
+    fn charge_memory(&mut self) -> Result<(), CloseReason> {
+        let bytes = self.socket.bytes() + self.open_bytes + self.watch_bytes;
+        let counted = match &mut self.permit {
+            Some(permit) => permit.resize(bytes),
+            None if bytes < SMALL => Ok(()),
+            None => self.budget.reserve(MemoryUse::Response, bytes).map(|permit| self.permit = Some(permit)),
+        };
+        let reason = "of requests, responses and watches, which --memory-buffer-limit does not allow";
+        counted.map_err(|_| CloseReason::Refused(format!("it needs {bytes} bytes {reason}")))
+    }
+
+    fn read_requests(&mut self) -> Result<(), CloseReason> {
+        let (before, write_max) = (self.open.len(), self.server.write_max);
+        while self.may_read()
+            && let Some(frame) = self.socket.try_frame(FRAME_MAX.max(write_max + JUTE_MAX))?
+        {
+            let (bytes, r) = (frame.len(), &mut Reader(frame));
+            let (xid, number) = (r.int()?, r.int()?);
+            let mut work = requests::decode(number, r).unwrap_or(DecodedRequest::Respond(requests::MARSHALLING));
+            if let DecodedRequest::Write(changes, _) = &work
+                && bytes > write_max
+            {
+                if self.server.may_log("write") {
+                    let (client, path) = (self.address, changes.first().map_or("", TreeChange::path));
+                    let limit = format!("the limit is {write_max} (--max-request-bytes)");
+                    tracing::warn!(%client, "refused a write of {bytes} bytes to {path:.500}: {limit}");
+                }
+                work = DecodedRequest::Respond(requests::BAD_ARGUMENTS);
+            }
+            self.open_bytes += bytes;
+            self.open.push_back(OpenRequest { xid, since: Instant::now(), bytes, state: RequestState::Waiting(work) });
+        }
+        if self.open.len() > before {
+            self.metrics.received.add((self.open.len() - before) as u64);
+            self.must_renew = true;
+        }
+        Ok(())
+    }
+
+    /// Starts the waiting requests that the ordering rules allow.
+    async fn start_requests(&mut self) -> Result<(), CloseReason> {
+        while self.reads.is_some() && !self.is_closing && self.socket.unsent() < UNSENT_MAX {
+            match self.open.front().map(|open| &open.state) {
+                Some(RequestState::Reading | RequestState::Waiting(DecodedRequest::Read(_))) => {
+                    return self.start_reads().await;
+                }
+                _ => {
+                    let sent = self.sent;
+                    self.start_non_reads().await?;
+                    if self.sent == sent {
+                        break;
+                    }
+                    self.send_responses()?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn start_reads(&mut self) -> Result<(), CloseReason> {
+        let Some(mut reads) = self.reads.take() else { return Ok(()) };
+        while let Some(open @ OpenRequest { state: RequestState::Waiting(DecodedRequest::Read(_)), .. }) =
+            self.open.get_mut(self.sent)
+        {
+            if let RequestState::Waiting(DecodedRequest::Read(read)) =
+                std::mem::replace(&mut open.state, RequestState::Reading)
+            {
+                reads.waiting.push_back((open.xid, read));
+            }
+            self.sent += 1;
+        }
+        (reads.zxid, reads.identities) = (self.zxid, self.identities.clone());
+        let batch = vec![(READS, Request::Read(Read::Custom(reads), true))];
+        Ok(self.context.request_all(self.session.receiver.queue(), batch).await?)
+    }
+
+    /// Starts all waiting requests up to the next read.
+    async fn start_non_reads(&mut self) -> Result<(), CloseReason> {
+        let mut requests = Vec::new();
+        while !self.is_closing
+            && let Some(open) = self.open.get_mut(self.sent)
+            && !matches!(open.state, RequestState::Waiting(DecodedRequest::Read(_)))
+        {
+            let tag = self.first + self.sent as u64;
+            let RequestState::Waiting(work) = std::mem::replace(&mut open.state, RequestState::Reading) else {
+                panic!("a request has begun twice")
+            };
+            self.open[self.sent].state = match work {
+                DecodedRequest::Read(_) => panic!("reads begin in batches"),
+                DecodedRequest::Respond(code) => RequestState::Responded(requests::code_only(code), false),
+                DecodedRequest::Refuse(code) => self.refuse(code),
+                DecodedRequest::Digest(credentials) => self.add_identity(&credentials),
+                DecodedRequest::Write(changes, kind) => {
+                    let paths = self.audited_paths(&changes, &kind)?;
+                    requests.push((tag, Request::Write(Txn::of(self.write(changes)))));
+                    RequestState::Writing(kind, paths)
+                }
+                DecodedRequest::Sync(response) => {
+                    // A sync is a linearizable read of an empty transaction.
+                    requests.push((tag, Request::Read(Read::Txn(Txn::default()), false)));
+                    RequestState::Syncing(response)
+                }
+                // Only the leader can renew the session, so a partitioned member does not respond
+                // to pings.
+                DecodedRequest::Ping => {
+                    self.renew(tag).await?;
+                    RequestState::Pinging
+                }
+                DecodedRequest::Close => {
+                    self.submit(std::mem::take(&mut requests)).await?;
+                    (self.is_closing, self.must_renew) = (true, false);
+                    // The empty write fails if the session has moved to another connection
+                    // meanwhile.
+                    let then = vec![self.write(Vec::new()), Op::SessionEnd { session: self.session.id, token: None }];
+                    let end = Request::Write(Txn { then, ..Txn::default() });
+                    self.session.member_context.request_all(self.session.receiver.queue(), vec![(tag, end)]).await?;
+                    RequestState::Closing
+                }
+            };
+            self.sent += 1;
+        }
+        self.submit(requests).await
+    }
+
+    async fn submit(&mut self, requests: Vec<(Tag, Request)>) -> Result<(), CloseReason> {
+        if !requests.is_empty() {
+            self.context.request_all(self.session.receiver.queue(), requests).await?;
+        }
+        Ok(())
+    }
+
+    async fn renew(&mut self, tag: Tag) -> Result<(), RequestError> {
+        (self.renewed, self.must_renew) = (Instant::now(), false);
+        let renewal = Request::Renew(vec![(self.session.id, 0)].into());
+        self.session.member_context.request_all(self.session.receiver.queue(), vec![(tag, renewal)]).await
+    }
+
+    /// Rejects a request with `code`, as the last response of the connection. No later request
+    /// starts.
+    fn refuse(&mut self, code: i32) -> RequestState {
+        self.is_closing = true;
+        RequestState::Responded(requests::code_only(code), true)
+    }
+
+    fn add_identity(&mut self, credentials: &[u8]) -> RequestState {
+        let identity = ("digest".into(), digest(credentials));
+        if !self.identities.contains(&identity) {
+            if self.identities.len() > IDENTITIES_MAX || credentials.len() > CREDENTIALS_MAX {
+                return self.refuse(requests::AUTH_FAILED);
+            }
+            self.identities = self.identities.iter().cloned().chain([identity]).collect();
+        }
+        RequestState::Responded(requests::code_only(0), false)
+    }
+
+    fn write(&mut self, changes: Vec<TreeChange>) -> Op {
+        let is_ephemeral =
+            |change: &TreeChange| matches!(change, TreeChange::Create(new) if new.lifetime == ZnodeLifetime::Session);
+        self.has_ephemerals |= changes.iter().any(is_ephemeral);
+        let (Session { id, connection, .. }, number) = (&self.session, self.writes);
+        self.writes += 1;
+        let identities = self.identities.to_vec();
+        let write = TreeWrite { session: *id, connection: *connection, number, identities, changes };
+        Op::Tree(Box::new(write))
+    }
+
+    /// The paths of a write, if the audit log is enabled. Fails if the write could not be recorded.
+    fn audited_paths(&self, changes: &[TreeChange], kind: &WriteKind) -> Result<Vec<Box<str>>, CloseReason> {
+        let Some(entry) = &self.context.audited else { return Ok(Vec::new()) };
+        if entry.for_request(kind.call(), Default::default()).must_be_refused() {
+            return Err(CloseReason::Refused(format!("the audit log {} cannot be written", entry.file())));
+        }
+        Ok(changes.iter().map(|change| change.path().into()).collect())
+    }
+
+    fn audit(&self, kind: &WriteKind, paths: &[Box<str>], code: &str, revision: Option<u64>) {
+        if let Some(entry) = &self.context.audited {
+            let entry = entry.for_request(kind.call(), Default::default());
+            entry.end_with_paths(code, code == "PermissionDenied", revision, paths);
+        }
+    }
+
+    /// Handles a reply or a watch event from the response queue.
+    fn handle_item(&mut self, tag: Tag, item: StreamItem) -> Result<(), CloseReason> {
+        match item {
+            StreamItem::Reply(outcome) => return self.handle_reply(tag, outcome),
+            StreamItem::Znodes(events) => {
+                for event in events.iter().filter(|event| acl_allows(&event.acl, &self.identities, perms::READ)) {
+                    requests::put_event(&mut self.socket.out, event.kind, &event.path, event.revision.0 as i64);
+                }
+                self.metrics.sent.add(events.len() as u64);
+            }
+            // The session has ended or moved to another connection. If the client asked to close
+            // it, wait for that response instead.
+            StreamItem::Change(change, _)
+                if change.record.mod_revision() > self.session.connection && !self.is_closing =>
+            {
+                return Err(CloseReason::Normal);
+            }
+            // Events were lost. Close the connection, so that the client reconnects and sets its
+            // watches again.
+            StreamItem::Behind(_) | StreamItem::History(Err(_)) => return Err(CloseReason::Normal),
+            StreamItem::Change(..) | StreamItem::History(Ok(_)) | StreamItem::Progress(_) => {}
+        }
+        Ok(())
+    }
+
+    fn handle_reply(&mut self, tag: Tag, outcome: Outcome) -> Result<(), CloseReason> {
+        let reply = match outcome? {
+            DriverReply::Renewed(replies, _) if !replies.iter().all(Result::is_ok) && !self.is_closing => {
+                return Err(CloseReason::Normal);
+            }
+            DriverReply::Renewed(..) if tag == RENEWAL => return Ok(()),
+            DriverReply::Read(Ok(ReadResult::Custom(reads)), _) => {
+                let reads: Box<dyn std::any::Any> = reads;
+                self.finish_reads(reads.downcast().expect("the core returns what it was given"));
+                return Ok(());
+            }
+            reply => reply,
+        };
+        let index = (tag - self.first) as usize;
+        let is_only_one = self.sent == 1;
+        let (response, revision, is_last) = match (&self.open[index].state, reply) {
+            (RequestState::Writing(kind, paths), DriverReply::Write(written)) => {
+                let Reply { revision, result, .. } = written.reply;
+                let response = match result.as_ref().map(|done| done.results.first()).map_err(Rejection::cause) {
+                    Ok(Some(OpReply::Tree(reply))) => {
+                        let is_done = matches!(reply, TreeReply::Done(_));
+                        self.audit(kind, paths, audit_code(reply), is_done.then_some(revision.0));
+                        kind.encode_response(reply)
+                    }
+                    // The user lacks the permission. The write did not consume its sequence number,
+                    // so the next write reuses it. That only works if no later write is in flight.
+                    Err(Rejection::Refused(refusal)) if refusal.code == RuleErrorCode::Denied && is_only_one => {
+                        self.audit(kind, paths, "PermissionDenied", None);
+                        self.writes -= 1;
+                        requests::code_only(requests::NO_AUTH)
+                    }
+                    Err(Rejection::SessionExpired { .. }) => return Err(CloseReason::Normal),
+                    Err(Rejection::Refused(refusal)) if refusal.code == RuleErrorCode::Fenced => {
+                        return Err(CloseReason::Normal);
+                    }
+                    Err(refused) => return Err(CloseReason::Refused(refused.to_string())),
+                    Ok(other) => panic!("a write got the reply {other:?}"),
+                };
+                (response, revision, false)
+            }
+            (RequestState::Syncing(response), DriverReply::Read(_, revision)) => (response.clone(), revision, false),
+            (RequestState::Pinging, DriverReply::Renewed(_, revision)) => {
+                (requests::code_only(0), revision, self.should_move())
+            }
+            (RequestState::Closing, DriverReply::Write(written)) if written.reply.result.is_err() => {
+                return Err(CloseReason::Normal);
+            }
+            (RequestState::Closing, DriverReply::Write(written)) => {
+                (requests::code_only(0), written.reply.revision, true)
+            }
+            _ => panic!("the response does not belong to request {tag}"),
+        };
+        self.zxid = self.zxid.max(revision.0);
+        self.open[index].state = RequestState::Responded(response, is_last);
+        self.send_responses()
+    }
+
+    /// True if this client is idle and should connect to another member.
+    fn should_move(&self) -> bool {
+        let client = balance::Candidate {
+            session: self.session.id,
+            since: self.since,
+            is_resumed: self.session.is_resumed,
+            has_ephemerals: self.has_ephemerals,
+        };
+        let is_idle = self.open.len() == 1 && !self.socket.has_more();
+        is_idle && lock(&self.server.balance).should_disconnect(Instant::now(), &client, self.metrics.connections.get())
+    }
+
+    fn finish_reads(&mut self, mut reads: Box<ReadBatch>) {
+        match self.socket.out.is_empty() {
+            true => std::mem::swap(&mut self.socket.out, &mut reads.out),
+            false => self.socket.out.append(&mut std::mem::take(&mut reads.out)),
+        }
+        while self.sent > reads.waiting.len() {
+            self.finish_first();
+        }
+        (self.zxid, self.watch_bytes) = (reads.zxid, reads.watch_bytes);
+        if let Some((path, bytes)) = reads.longest.take().filter(|(_, bytes)| *bytes > self.server.write_max)
+            && self.server.may_log("answer")
+        {
+            let hint = "clients may refuse that (jute.maxbuffer)";
+            tracing::warn!(client = %self.address, "the response for {path:.500} has {bytes} bytes: {hint}");
+        }
+        self.reads = Some(reads);
+    }
+
+    /// Sends the ready responses that have no pending request before them.
+    fn send_responses(&mut self) -> Result<(), CloseReason> {
+        while let Some(OpenRequest { xid, state: RequestState::Responded(response, is_last), .. }) = self.open.front() {
+            let is_last = *is_last;
+            requests::put_frame(&mut self.socket.out, *xid, self.zxid as i64, |out| out.extend_from_slice(response));
+            self.finish_first();
+            if is_last {
+                return Err(CloseReason::Normal);
+            }
+        }
+        Ok(())
+    }
+
+    fn finish_first(&mut self) {
+        let done = self.open.pop_front().expect("a request gets one response");
+        (self.first, self.sent) = (self.first + 1, self.sent - 1);
+        self.open_bytes -= done.bytes;
+        let took = done.since.elapsed().as_micros() as u64;
+        self.metrics.sent.add(1);
+        self.metrics.latency.add(took);
+        self.metrics.latency_max.fetch_max(took, Ordering::Relaxed);
+    }
+}
+
+impl Drop for ClientConnection<'_> {
+    fn drop(&mut self) {
+        self.metrics.connections.sub(1);
+        for open in &self.open {
+            if let RequestState::Writing(kind, paths) = &open.state {
+                self.audit(kind, paths, "Unknown", None);
+            }
+        }
+    }
+}
+
+/// The audit log uses the codes of gRPC for all calls.
+fn audit_code(reply: &TreeReply) -> &'static str {
+    match reply {
+        TreeReply::Done(_) => "OK",
+        TreeReply::Failed { reason: ZnodeError::NoAuth, .. } => "PermissionDenied",
+        TreeReply::Failed { .. } => "FailedPrecondition",
+    }
+}
+
+/// The ACL id for `user:password`: the user name and a SHA-1 digest.
+fn digest(credentials: &[u8]) -> Box<str> {
+    let hash = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, credentials);
+    let user = credentials.split(|byte| *byte == b':').next().unwrap_or_default();
+    let hash = base64::engine::general_purpose::STANDARD.encode(hash);
+    format!("{}:{hash}", String::from_utf8_lossy(user)).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The example from ZooKeeper's documentation.
+    #[test]
+    fn a_digest_matches_zookeeper() {
+        assert_eq!(&*digest(b"super:test"), "super:D/InIHSb7yEEbrWz8b9l71RjZJU=");
+    }
+}

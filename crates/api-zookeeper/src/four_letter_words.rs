@@ -1,0 +1,101 @@
+//! ZooKeeper's four-letter words: commands that monitoring tools send instead of a connect request.
+
+use std::sync::atomic::Ordering;
+
+use tenure_replica::Role;
+use tenure_runtime::driver::handle::{RequestError, View};
+use tenure_runtime::tasks::quorum_loss::has_majority;
+
+use crate::ZooKeeperApi;
+
+const WORDS: [&str; 9] = ["ruok", "srvr", "stat", "mntr", "isro", "conf", "envi", "wchs", "crst"];
+/// The commands that are rejected, because they expose other clients' data or reset shared
+/// statistics.
+const REFUSED: [&str; 8] = ["cons", "dump", "wchc", "wchp", "dirs", "srst", "gtmk", "hash"];
+
+/// The version reported to clients, which use it to detect the supported features.
+const VERSION: &str = concat!("3.9.4-tenure-", env!("CARGO_PKG_VERSION"));
+/// Monitoring tools match this exact sentence.
+const NOT_SERVING: &str = "This ZooKeeper instance is not currently serving requests\n";
+
+/// Parses the first four bytes of a connection as a command. A valid frame length never consists of
+/// four letters.
+pub(crate) fn parse(head: [u8; 4]) -> Option<&'static str> {
+    WORDS.into_iter().chain(REFUSED).find(|word| *word.as_bytes() == head)
+}
+
+pub(crate) async fn respond(word: &str, server: &ZooKeeperApi) -> Result<String, RequestError> {
+    Ok(match word {
+        "ruok" => "imok".to_owned(),
+        "envi" => format!("Environment:\nzookeeper.version={VERSION}, built on 2026-01-01 00:00 UTC\n"),
+        // Nothing to reset: Tenure keeps no per-connection statistics.
+        "crst" => "Connection stats reset.\n".to_owned(),
+        "conf" => format!(
+            "clientPort={}\ndataDir={}\ntickTime=2000\nmaxClientCnxns={}\nminSessionTimeout={}\nmaxSessionTimeout={}\n\
+             serverId={}\n",
+            server.address.port(),
+            server.context.settings.data_dir.display(),
+            server.per_address_max.map_or(0, u32::from),
+            server.timeouts.start(),
+            server.timeouts.end(),
+            server.context.settings.name,
+        ),
+        _ if REFUSED.contains(&word) => format!("{word} is not executed because it is not in the whitelist.\n"),
+        _ => render_stats(word, server).await?,
+    })
+}
+
+async fn render_stats(word: &str, server: &ZooKeeperApi) -> Result<String, RequestError> {
+    let own = server.context.clone().into_member();
+    let read = |view: &View<'_>| (view.member.status(), view.machine.znode_count(), view.machine.revision().0);
+    let (status, nodes, zxid) = own.query(true, read).await?;
+    if !has_majority(&status) {
+        return Ok(if word == "isro" { "null" } else { NOT_SERVING }.to_owned());
+    }
+    let mode = match status.role {
+        // The membership table is briefly empty after the first election.
+        _ if status.voters.len() + status.learners.len() <= 1 => "standalone",
+        Role::Leader => "leader",
+        _ => "follower",
+    };
+    let (metrics, stats) = (&server.metrics, own.stats());
+    let (received, sent, connections) = (metrics.received.get(), metrics.sent.get(), metrics.connections.get());
+    // Whole milliseconds, as older clients expect.
+    let mean = metrics.latency.get() / received.max(1) / 1_000;
+    let (longest, watches) = (metrics.latency_max.load(Ordering::Relaxed) / 1_000, stats.znode_watches);
+    let outstanding = (status.queued + status.proposed) as u64;
+    Ok(match word {
+        "isro" => "rw".to_owned(),
+        "wchs" => format!("{connections} connections watching {watches} paths\nTotal watches:{watches}\n"),
+        "mntr" => {
+            let mut numbers = vec![
+                ("avg_latency", mean),
+                ("max_latency", longest),
+                ("min_latency", 0),
+                ("packets_received", received),
+                ("packets_sent", sent),
+                ("num_alive_connections", connections),
+                ("connection_rejected", metrics.refused_connections.get()),
+                ("outstanding_requests", outstanding),
+                ("znode_count", nodes),
+                ("watch_count", watches),
+                ("approximate_data_size", stats.memory.used),
+                ("uptime", own.settings.started.elapsed().as_millis() as u64),
+            ];
+            if mode == "leader" {
+                let links = own.peers.get().map_or_else(Vec::new, |peers| peers.stats().links);
+                let followers = links.iter().filter(|link| link.is_connected && status.voters.contains(&link.member));
+                let followers = followers.count() as u64;
+                numbers.extend([("followers", followers), ("synced_followers", followers)]);
+            }
+            let lines: String = numbers.iter().map(|(name, number)| format!("zk_{name}\t{number}\n")).collect();
+            format!("zk_version\t{VERSION}\nzk_server_state\t{mode}\n{lines}")
+        }
+        _ => format!(
+            "Zookeeper version: {VERSION}, built on 01/01/2026 00:00 GMT\n{}Latency min/avg/max: 0/{mean}/{longest}\n\
+             Received: {received}\nSent: {sent}\nConnections: {connections}\nOutstanding: {outstanding}\n\
+             Zxid: {zxid:#x}\nMode: {mode}\nNode count: {nodes}\n",
+            if word == "stat" { "Clients:\n\n" } else { "" },
+        ),
+    })
+}

@@ -1,0 +1,212 @@
+//! ZooKeeper's protocol, so that ZooKeeper clients work with Tenure unchanged.
+//!
+//! What a connection can rely on:
+//!
+//! - Responses arrive in request order. Writes take effect in that order, and reads see the
+//!   connection's earlier writes.
+//! - A watch event arrives before any response that reflects the change, and after the response
+//!   that set the watch.
+//! - A read may be stale, but never older than what the client has seen on any member.
+//!
+//! The state machine enforces the order of writes: it rejects a write if the previous write was
+//! lost, or if the session has a newer connection. The connection is then closed, and the client
+//! reconnects and sets its watches again.
+//!
+//! This file accepts and authenticates connections. `session.rs` creates or resumes a session, and
+//! `connection.rs` serves its requests, which `requests.rs` decodes. `reads.rs` serves reads from
+//! the state.
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod balance;
+mod connection;
+mod four_letter_words;
+pub mod jute;
+mod metrics;
+mod reads;
+pub mod requests;
+mod session;
+mod socket;
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU32;
+use std::ops::RangeInclusive;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tenure_runtime::auth::AuthError;
+use tenure_runtime::call::{Encoding, RequestMetadata};
+use tenure_runtime::listener::{AcceptedConnection, ClientInfo, Port, Protocol};
+use tenure_runtime::{Config, Context, lock};
+use tokio::time::timeout_at;
+
+use self::balance::Rebalancer;
+use self::connection::ClientConnection;
+use self::metrics::ZooKeeperMetrics;
+use self::session::{ConnectRequest, Session};
+use self::socket::{CloseReason, Socket};
+
+/// ZooKeeper's default for `jute.maxbuffer`. Its Java client accepts no larger response.
+const JUTE_MAX: usize = 0xf_ffff;
+/// The size limit of the connect request, which normally has 45 bytes.
+const CONNECT_REQUEST_MAX: usize = 1 << 10;
+
+/// Serves ZooKeeper clients.
+pub struct ZooKeeperApi {
+    port: Port,
+    address: SocketAddr,
+    context: Context,
+    metrics: Arc<ZooKeeperMetrics>,
+    /// The range of session timeouts, in milliseconds.
+    timeouts: RangeInclusive<u64>,
+    /// The maximum size of a write, in bytes.
+    write_max: usize,
+    per_address_max: Option<NonZeroU32>,
+    /// Open connections by address, if there is a limit.
+    per_address: Mutex<HashMap<IpAddr, u32>>,
+    balance: Mutex<Rebalancer>,
+    /// Rate limits for log messages: for each topic, the start of the current minute and the number
+    /// of lines since then.
+    logged: Mutex<HashMap<&'static str, (Instant, u32)>>,
+}
+
+impl ZooKeeperApi {
+    pub fn new(port: Port, address: SocketAddr, context: Context, config: &Config) -> Self {
+        let metrics = Arc::new(ZooKeeperMetrics::new(address));
+        context.register_metrics(metrics.clone());
+        let ms = |time: Duration| time.as_millis() as u64;
+        // Default to ZooKeeper's limit. Otherwise a client could write a znode that no client with
+        // default settings can read.
+        let is_default = config.max_request_bytes == Config::default().max_request_bytes;
+        Self {
+            port,
+            address,
+            context,
+            metrics,
+            timeouts: ms(config.zookeeper_min_session_timeout)..=ms(config.zookeeper_max_session_timeout),
+            write_max: if is_default { JUTE_MAX } else { config.max_request_bytes as usize },
+            per_address_max: config.zookeeper_max_client_connections,
+            per_address: Mutex::default(),
+            balance: Mutex::default(),
+            logged: Mutex::default(),
+        }
+    }
+
+    /// Detects members that return to the cluster and plans the rebalancing of clients, until the
+    /// server stops.
+    pub async fn run_rebalancer(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(balance::TICK).await;
+            let Some(peers) = self.context.peers.get() else { continue };
+            let links = peers.stats().links;
+            let links: Vec<_> =
+                links.iter().map(|it| (it.member, it.is_connected.then_some(it.connected_for))).collect();
+            let connections = self.metrics.connections.get();
+            lock(&self.balance).tick(Instant::now(), &links, connections);
+        }
+    }
+
+    async fn serve_connection(
+        &self,
+        socket: &mut Socket,
+        peer: ClientInfo,
+        deadline: tokio::time::Instant,
+    ) -> Result<(), CloseReason> {
+        let _counted = self.count_address(peer.address.ip().to_canonical())?;
+        // Load balancers connect and send nothing, which is not worth logging.
+        let head = timeout_at(deadline, socket.head()).await.map_err(|_| CloseReason::Normal)??;
+        if let Some(barred) = peer.rejection.filter(|_| head != *b"ruok") {
+            return Err(CloseReason::Refused(barred.status().message));
+        }
+        if let Some(word) = four_letter_words::parse(head) {
+            socket.out.extend_from_slice(four_letter_words::respond(word, self).await?.as_bytes());
+            return Ok(());
+        }
+        let hello =
+            timeout_at(deadline, socket.frame(CONNECT_REQUEST_MAX)).await.map_err(|_| CloseReason::Normal)??;
+        let hello = ConnectRequest::read(hello)?;
+        let context = self.admit(&peer).await?;
+        let session = Session::open(self, &hello, &peer, socket).await?;
+        ClientConnection::new(self, context, session, peer, socket).serve().await
+    }
+
+    /// Authenticates the client. Its permissions are checked later, on each read and write.
+    async fn admit(&self, peer: &ClientInfo) -> Result<Context, CloseReason> {
+        let audit = self.context.settings.audit.as_ref();
+        let call = RequestMetadata {
+            peer: Some(peer.address),
+            client_cn: peer.certified.clone(),
+            budget: peer.budget.clone(),
+            audit_entry: audit.map(|audit| Arc::new(audit.new_entry("/zookeeper/Connect", Some(peer.address), None))),
+            ..RequestMetadata::local(Encoding::Grpc)
+        };
+        // Like the calls of native sessions, this needs a known user once access control is on.
+        let admitted = self.context.clone().admit(&call, "/tenure.v1.Sessions/Create").await;
+        let admitted = admitted.map_err(|unknown| match unknown {
+            AuthError::Failed(failure) => CloseReason::Failed(failure),
+            unknown => CloseReason::Refused(unknown.message().to_owned()),
+        });
+        if let Some(entry) = &call.audit_entry {
+            let is_refused = matches!(admitted, Err(CloseReason::Refused(_)));
+            let code = if is_refused { "Unauthenticated" } else { "Unavailable" };
+            entry.end(if admitted.is_ok() { "OK" } else { code }, is_refused, &[]);
+        }
+        admitted
+    }
+
+    fn count_address(&self, address: IpAddr) -> Result<Option<CountedAddress<'_>>, CloseReason> {
+        let Some(max) = self.per_address_max else { return Ok(None) };
+        let mut per_address = lock(&self.per_address);
+        let open = per_address.entry(address).or_default();
+        if *open >= max.get() {
+            self.metrics.refused_connections.add(1);
+            let reason = format!("its address already has {max} connections (--zookeeper-max-client-connections)");
+            return Err(CloseReason::Refused(reason));
+        }
+        *open += 1;
+        Ok(Some(CountedAddress(self, address)))
+    }
+
+    /// Whether a log line about `topic` may be written. Clients retry rejected requests, often
+    /// forever, so each topic gets only a few lines a minute.
+    fn may_log(&self, topic: &'static str) -> bool {
+        let mut logged = lock(&self.logged);
+        let (since, lines) = logged.entry(topic).or_insert_with(|| (Instant::now(), 0));
+        if since.elapsed() > Duration::from_secs(60) {
+            (*since, *lines) = (Instant::now(), 0);
+        }
+        *lines = lines.saturating_add(1);
+        *lines <= 10
+    }
+}
+
+/// Counts a connection towards the per-address limit until dropped.
+struct CountedAddress<'a>(&'a ZooKeeperApi, IpAddr);
+
+impl Drop for CountedAddress<'_> {
+    fn drop(&mut self) {
+        let mut per_address = lock(&self.0.per_address);
+        let open = per_address.remove(&self.1).unwrap_or(0);
+        if open > 1 {
+            per_address.insert(self.1, open - 1);
+        }
+    }
+}
+
+impl Protocol for ZooKeeperApi {
+    fn port(&self) -> &Port {
+        &self.port
+    }
+
+    async fn serve(self: Arc<Self>, AcceptedConnection { stream, peer, usage, deadline }: AcceptedConnection) {
+        let (client, mut socket) = (peer.address, Socket::new(stream, usage));
+        match self.serve_connection(&mut socket, peer, deadline).await {
+            Err(CloseReason::Refused(reason)) if self.may_log("closed") => {
+                tracing::warn!(%client, "closed the connection of a ZooKeeper client: {reason}");
+            }
+            Ok(()) | Err(CloseReason::Normal) => {}
+            Err(reason) => tracing::debug!(%client, ?reason, "closed the connection of a ZooKeeper client"),
+        }
+        socket.close().await;
+    }
+}

@@ -1,0 +1,217 @@
+//! Serves a batch of reads from this member's state, and sets their watches.
+//!
+//! A batch runs on the driver's thread. It pauses when it reaches a time or size limit, and
+//! continues once the client has read the responses. So a client that requests a lot and reads
+//! nothing costs little, and delays no other client.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tenure_machine::{AclEntry, Identity, Kind, NameSet, NamespaceId, SessionId, Znode, ZnodeError, perms};
+use tenure_runtime::audit::AuditEntry;
+use tenure_runtime::driver::handle::{CustomRead, View};
+use tenure_runtime::watch::znode_watches::{CHILDREN, DATA, EventKind, ZnodeWatcher};
+
+use crate::JUTE_MAX;
+use crate::jute::Write as _;
+use crate::requests::{self, ReadRequest, RestoredWatch, op};
+
+const BATCH_BYTES: usize = 64 << 10;
+const BATCH_TIME: Duration = Duration::from_micros(500);
+/// The limits for one `multiRead`, which may name the same large znode thousands of times.
+const MULTI_BYTES: usize = 64 << 20;
+const MULTI_TIME: Duration = Duration::from_secs(1);
+
+pub(crate) struct ReadBatch {
+    session: SessionId,
+    pub(crate) identities: Arc<[Identity]>,
+    audited: Option<Arc<AuditEntry>>,
+    /// The reads that have not run yet, each with its xid.
+    pub(crate) waiting: VecDeque<(i32, ReadRequest)>,
+    /// Encoded frames: responses, and events that the client has missed.
+    pub(crate) out: Vec<u8>,
+    /// Once the client has received `out`, it has all events up to this zxid.
+    pub(crate) zxid: u64,
+    /// The memory of the connection's watches.
+    pub(crate) watch_bytes: usize,
+    /// The path of a znode whose response was too long for clients with default settings, and that
+    /// length.
+    pub(crate) longest: Option<(Box<str>, usize)>,
+}
+
+impl CustomRead for ReadBatch {
+    fn run(&mut self, view: &View<'_>, mut watcher: ZnodeWatcher<'_>) {
+        let (started_at, mut out) = (Instant::now(), std::mem::take(&mut self.out));
+        while let Some((xid, lookup)) = self.waiting.pop_front() {
+            match &lookup {
+                // Do not advance the zxid. A client may send its watches in several requests, and
+                // if the connection breaks in between, it must restore the remaining watches from
+                // the same zxid.
+                ReadRequest::SetWatches { seen, watches } => {
+                    self.set_watches(view, *seen, watches, &mut watcher, &mut out)
+                }
+                _ => self.zxid = view.machine.revision().0,
+            }
+            let start = out.len();
+            requests::put_frame(&mut out, xid, self.zxid as i64, |out| {
+                let start = out.len();
+                out.int(0);
+                if let Err(code) = self.respond(view, &lookup, &mut watcher, out) {
+                    out.truncate(start);
+                    out.int(code);
+                }
+            });
+            if let ReadRequest::Node { path, .. } = lookup
+                && out.len() - start > JUTE_MAX
+            {
+                self.longest = Some((path, out.len() - start));
+            }
+            if out.len() >= BATCH_BYTES || (!self.waiting.is_empty() && started_at.elapsed() >= BATCH_TIME) {
+                break;
+            }
+        }
+        (self.out, self.watch_bytes) = (out, watcher.bytes());
+    }
+}
+
+impl ReadBatch {
+    pub(crate) fn new(session: SessionId, identities: Arc<[Identity]>, audited: Option<Arc<AuditEntry>>) -> Self {
+        let (waiting, out) = Default::default();
+        Self { session, identities, audited, waiting, out, zxid: 0, watch_bytes: 0, longest: None }
+    }
+
+    /// Appends the body of a successful response, or returns a ZooKeeper error code.
+    fn respond(
+        &self,
+        view: &View<'_>,
+        lookup: &ReadRequest,
+        watcher: &mut ZnodeWatcher<'_>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), i32> {
+        match lookup {
+            ReadRequest::Node { number, path, watches } => {
+                let read = self.read_node(view, *number, path, out);
+                // Only `exists` sets a watch on a znode that does not exist.
+                if *watches && (read.is_ok() || (*number, read) == (op::EXISTS, Err(ZnodeError::NoNode))) {
+                    watcher.add(path, if [op::EXISTS, op::GET_DATA].contains(number) { DATA } else { CHILDREN });
+                }
+                read.map_err(requests::code)?;
+            }
+            ReadRequest::Many(parts) => {
+                let (started_at, start) = (Instant::now(), out.len());
+                for (number, path) in parts {
+                    if out.len() - start > MULTI_BYTES || started_at.elapsed() > MULTI_TIME {
+                        return Err(requests::BAD_ARGUMENTS);
+                    }
+                    let head = out.len();
+                    requests::put_part(out, Ok(*number));
+                    if let Err(error) = self.read_node(view, *number, path, out) {
+                        out.truncate(head);
+                        requests::put_part(out, Err(requests::code(error)));
+                    }
+                }
+                requests::end_parts(out);
+            }
+            ReadRequest::Ephemerals(prefix) => {
+                let mut paths = view.machine.ephemeral_znodes(self.session);
+                paths.retain(|path| path.starts_with(&**prefix));
+                out.texts(&paths);
+            }
+            ReadRequest::WhoAmI => {
+                out.int(self.identities.len() as i32);
+                for (scheme, id) in self.identities.iter() {
+                    out.text(scheme);
+                    out.text(id.split_once(':').filter(|_| **scheme == *"digest").map_or(id, |(name, _)| name));
+                }
+            }
+            ReadRequest::SetWatches { .. } => {}
+            ReadRequest::AddWatch(path, kinds) => {
+                watcher.add(path, *kinds);
+                // The body of this response repeats the error code.
+                out.int(0);
+            }
+            ReadRequest::RemoveWatch { path, kinds, only_checks } => {
+                if watcher.remove(path, if *only_checks { 0 } else { *kinds }) & kinds == 0 {
+                    return Err(requests::NO_WATCHER);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn read_node(&self, view: &View<'_>, number: i32, path: &str, out: &mut Vec<u8>) -> Result<(), ZnodeError> {
+        let node = self.node(view, path, if number == op::GET_ACL { perms::READ | perms::ADMIN } else { perms::READ });
+        if let Some(entry) = &self.audited {
+            let is_refused = node == Err(ZnodeError::NoAuth);
+            let code = if is_refused { "PermissionDenied" } else { node.map_or("NotFound", |_| "OK") };
+            let entry = entry.for_request("/zookeeper/Get", Default::default());
+            entry.end_with_paths(code, is_refused, None, &[path.into()]);
+        }
+        let node = node?;
+        match number {
+            op::GET_DATA => out.bytes(node.data.as_deref()),
+            op::GET_CHILDREN | op::GET_CHILDREN2 => out.texts(&view.machine.znode_children(path)),
+            op::GET_ACL => put_acl(out, node, self.node(view, path, perms::ADMIN).is_ok()),
+            op::GET_ALL_CHILDREN_NUMBER if path == "/" => out.int(view.machine.znode_count() as i32 - 1),
+            op::GET_ALL_CHILDREN_NUMBER => out.int(view.machine.znodes_below(path).count() as i32),
+            _ => {}
+        }
+        if ![op::GET_CHILDREN, op::GET_ALL_CHILDREN_NUMBER].contains(&number) {
+            out.stat(node);
+        }
+        Ok(())
+    }
+
+    /// Looks up a znode, and checks both its ACL and the permissions of the Tenure user.
+    fn node<'a>(&self, view: &View<'a>, path: &str, permissions: u32) -> Result<&'a Znode, ZnodeError> {
+        let name = NameSet::One(path.as_bytes());
+        view.machine.may_read(view.asker, NamespaceId::DEFAULT, Kind::Znodes, name).map_err(|_| ZnodeError::NoAuth)?;
+        view.machine.znode(path, &self.identities, permissions).map(|node| &**node)
+    }
+
+    /// Sends the events that the client has missed since `seen`, and sets its other watches again.
+    fn set_watches(
+        &self,
+        view: &View<'_>,
+        seen: u64,
+        watches: &[(Box<str>, RestoredWatch)],
+        watcher: &mut ZnodeWatcher<'_>,
+        out: &mut Vec<u8>,
+    ) {
+        for (path, missed) in watches {
+            // As in ZooKeeper, skip the ACL check: a client may authenticate after this request.
+            let (kind, zxid) = match (self.node(view, path, 0), missed) {
+                (Ok(node), RestoredWatch::Creation) => (EventKind::Created, node.created.0 as i64),
+                (Ok(node), RestoredWatch::Data) if node.changed.0 > seen => {
+                    (EventKind::DataChanged, node.changed.0 as i64)
+                }
+                (Ok(node), RestoredWatch::Children) if node.children_changed.0 > seen => {
+                    (EventKind::ChildrenChanged, node.children_changed.0 as i64)
+                }
+                // The revision of a deletion is not stored, so the event has no zxid.
+                (Err(ZnodeError::NoNode), RestoredWatch::Data | RestoredWatch::Children) => (EventKind::Deleted, -1),
+                _ => {
+                    watcher.add(path, missed.kinds());
+                    continue;
+                }
+            };
+            requests::put_event(out, kind, path, zxid);
+        }
+    }
+}
+
+/// Writes the ACL of a znode. Only its administrators see the password digests.
+fn put_acl(out: &mut Vec<u8>, node: &Znode, is_admin: bool) {
+    let open = [AclEntry::anyone(perms::ALL)];
+    let acl = if node.acl.is_empty() { &open[..] } else { &node.acl };
+    out.int(acl.len() as i32);
+    for AclEntry { perms, scheme, id } in acl {
+        out.int(*perms as i32);
+        out.text(scheme);
+        match id.split_once(':') {
+            Some((name, _)) if &**scheme == "digest" && !is_admin => out.text(&format!("{name}:x")),
+            _ => out.text(id),
+        }
+    }
+}

@@ -1,0 +1,376 @@
+//! Decodes requests, and encodes frames, events and the responses to writes.
+//!
+//! A response is an error code followed by a body. The response to a failed request has only the
+//! code.
+
+use tenure_machine::{NewZnode, TreeChange, TreeReply, TreeResult, ZnodeError, ZnodeLifetime};
+use tenure_runtime::watch::znode_watches::{CHILDREN, DATA, EventKind, PERSISTENT, RECURSIVE, WatchKinds};
+
+use crate::jute::{Malformed, Reader, Write as _};
+
+/// ZooKeeper's opcodes.
+pub mod op {
+    pub const CREATE: i32 = 1;
+    pub const DELETE: i32 = 2;
+    pub const EXISTS: i32 = 3;
+    pub const GET_DATA: i32 = 4;
+    pub const SET_DATA: i32 = 5;
+    pub const GET_ACL: i32 = 6;
+    pub const SET_ACL: i32 = 7;
+    pub const GET_CHILDREN: i32 = 8;
+    pub const SYNC: i32 = 9;
+    pub const PING: i32 = 11;
+    pub const GET_CHILDREN2: i32 = 12;
+    pub const CHECK: i32 = 13;
+    pub const MULTI: i32 = 14;
+    pub const CREATE2: i32 = 15;
+    pub const RECONFIG: i32 = 16;
+    pub const CHECK_WATCHES: i32 = 17;
+    pub const REMOVE_WATCHES: i32 = 18;
+    pub const CREATE_CONTAINER: i32 = 19;
+    pub const CREATE_TTL: i32 = 21;
+    pub const MULTI_READ: i32 = 22;
+    pub const AUTH: i32 = 100;
+    pub const SET_WATCHES: i32 = 101;
+    pub const SASL: i32 = 102;
+    pub const GET_EPHEMERALS: i32 = 103;
+    pub const GET_ALL_CHILDREN_NUMBER: i32 = 104;
+    pub const SET_WATCHES2: i32 = 105;
+    pub const ADD_WATCH: i32 = 106;
+    pub const WHO_AM_I: i32 = 107;
+    pub const CLOSE: i32 = -11;
+}
+
+/// ZooKeeper error codes that do not come from the state machine.
+pub(crate) const RUNTIME_INCONSISTENCY: i32 = -2;
+pub(crate) const MARSHALLING: i32 = -5;
+pub(crate) const UNIMPLEMENTED: i32 = -6;
+pub(crate) const BAD_ARGUMENTS: i32 = -8;
+pub const NO_NODE: i32 = -101;
+pub const NO_AUTH: i32 = -102;
+pub const AUTH_FAILED: i32 = -115;
+pub(crate) const NO_WATCHER: i32 = -121;
+
+/// The xid of an event.
+const EVENT: i32 = -1;
+
+pub(crate) enum DecodedRequest {
+    /// Respond with only this error code.
+    Respond(i32),
+    /// Respond with this error code, and then close the connection.
+    Refuse(i32),
+    Read(ReadRequest),
+    Write(Vec<TreeChange>, WriteKind),
+    /// A `sync`: brings this member up to date, and then sends this encoded response.
+    Sync(Vec<u8>),
+    /// An `addauth digest` request with its `user:password`.
+    Digest(Vec<u8>),
+    Ping,
+    Close,
+}
+
+/// A request that this member serves from its local state.
+pub(crate) enum ReadRequest {
+    /// A read of one znode. `number` is the opcode.
+    Node {
+        number: i32,
+        path: Box<str>,
+        watches: bool,
+    },
+    Many(Vec<(i32, Box<str>)>),
+    /// Lists the session's ephemeral znodes whose paths have this prefix.
+    Ephemerals(Box<str>),
+    WhoAmI,
+    /// Restores the watches of the client's previous connection, on which it had received all
+    /// events up to `seen`.
+    SetWatches {
+        seen: u64,
+        watches: Vec<(Box<str>, RestoredWatch)>,
+    },
+    AddWatch(Box<str>, WatchKinds),
+    RemoveWatch {
+        path: Box<str>,
+        kinds: WatchKinds,
+        only_checks: bool,
+    },
+}
+
+/// The type of a watch that is restored, which determines the events that it may have missed.
+#[derive(Clone, Copy)]
+pub(crate) enum RestoredWatch {
+    Data,
+    Creation,
+    Children,
+    /// A persistent watch is only set again, without events for missed changes.
+    Persistent(WatchKinds),
+}
+
+impl RestoredWatch {
+    pub(crate) fn kinds(self) -> WatchKinds {
+        match self {
+            Self::Data | Self::Creation => DATA,
+            Self::Children => CHILDREN,
+            Self::Persistent(kinds) => kinds,
+        }
+    }
+}
+
+/// The opcode of a write, or the opcodes of a `multi`. They determine the format of the response.
+pub(crate) enum WriteKind {
+    One(i32),
+    Many(Vec<i32>),
+}
+
+pub(crate) fn code_only(code: i32) -> Vec<u8> {
+    code.to_be_bytes().to_vec()
+}
+
+pub(crate) fn code(error: ZnodeError) -> i32 {
+    -(match error {
+        ZnodeError::Unimplemented => 6,
+        ZnodeError::BadArguments => 8,
+        ZnodeError::NoNode => 101,
+        ZnodeError::NoAuth => 102,
+        ZnodeError::BadVersion => 103,
+        ZnodeError::NoChildrenForEphemerals => 108,
+        ZnodeError::NodeExists => 110,
+        ZnodeError::NotEmpty => 111,
+        ZnodeError::InvalidAcl => 114,
+    })
+}
+
+/// Appends a frame. `put_body` appends the error code and the response body.
+pub(crate) fn put_frame(out: &mut Vec<u8>, xid: i32, zxid: i64, put_body: impl FnOnce(&mut Vec<u8>)) {
+    let start = out.len();
+    out.int(0);
+    out.int(xid);
+    out.long(zxid);
+    put_body(out);
+    let len = (out.len() - start - 4) as i32;
+    out[start..start + 4].copy_from_slice(&len.to_be_bytes());
+}
+
+pub(crate) fn put_event(out: &mut Vec<u8>, kind: EventKind, path: &str, zxid: i64) {
+    /// The `SyncConnected` keeper state.
+    const CONNECTED: i32 = 3;
+    put_frame(out, EVENT, zxid, |out| {
+        out.int(0);
+        out.int(match kind {
+            EventKind::Created => 1,
+            EventKind::Deleted => 2,
+            EventKind::DataChanged => 3,
+            EventKind::ChildrenChanged => 4,
+        });
+        out.int(CONNECTED);
+        out.text(path);
+    });
+}
+
+/// Decodes the body of a request with the opcode `number`.
+pub(crate) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, Malformed> {
+    Ok(match number {
+        op::PING => DecodedRequest::Ping,
+        op::CLOSE => DecodedRequest::Close,
+        op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => match create(number, r)? {
+            Some(create) => DecodedRequest::Write(vec![create], WriteKind::One(number)),
+            None => DecodedRequest::Respond(BAD_ARGUMENTS),
+        },
+        op::DELETE | op::SET_DATA | op::SET_ACL | op::CHECK => {
+            DecodedRequest::Write(vec![change(number, r)?], WriteKind::One(number))
+        }
+        op::MULTI => multi(r)?,
+        op::MULTI_READ => DecodedRequest::Read(multi_read(r)?),
+        op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => {
+            DecodedRequest::Read(ReadRequest::Node { number, path: r.text()?.into(), watches: r.flag()? })
+        }
+        op::GET_ACL | op::GET_ALL_CHILDREN_NUMBER => {
+            DecodedRequest::Read(ReadRequest::Node { number, path: r.text()?.into(), watches: false })
+        }
+        op::GET_EPHEMERALS => DecodedRequest::Read(ReadRequest::Ephemerals(r.text()?.into())),
+        op::WHO_AM_I => DecodedRequest::Read(ReadRequest::WhoAmI),
+        op::SYNC => {
+            let mut out = code_only(0);
+            out.text(r.text()?);
+            DecodedRequest::Sync(out)
+        }
+        op::AUTH => match (r.int()?, r.text()?, r.bytes()?) {
+            (_, "digest", credentials) => DecodedRequest::Digest(credentials.unwrap_or_default().to_vec()),
+            // These schemes need no credentials: the client's address is already known.
+            (_, "ip" | "world", _) => DecodedRequest::Respond(0),
+            _ => DecodedRequest::Refuse(AUTH_FAILED),
+        },
+        op::SET_WATCHES | op::SET_WATCHES2 => {
+            let (seen, mut watches) = (r.long()?.max(0) as u64, Vec::new());
+            let persistent = [PERSISTENT, RECURSIVE]
+                .map(RestoredWatch::Persistent)
+                .into_iter()
+                .filter(|_| number == op::SET_WATCHES2);
+            for missed in
+                [RestoredWatch::Data, RestoredWatch::Creation, RestoredWatch::Children].into_iter().chain(persistent)
+            {
+                watches.extend(r.list(|r| Ok((r.text()?.into(), missed)))?);
+            }
+            DecodedRequest::Read(ReadRequest::SetWatches { seen, watches })
+        }
+        op::ADD_WATCH => match (r.text()?.into(), r.int()?) {
+            (path, 0) => DecodedRequest::Read(ReadRequest::AddWatch(path, PERSISTENT)),
+            (path, 1) => DecodedRequest::Read(ReadRequest::AddWatch(path, RECURSIVE)),
+            _ => DecodedRequest::Respond(BAD_ARGUMENTS),
+        },
+        op::CHECK_WATCHES | op::REMOVE_WATCHES => {
+            let path = r.text()?.into();
+            let kinds = match r.int()? {
+                1 => CHILDREN,
+                2 => DATA,
+                3 => CHILDREN | DATA | PERSISTENT | RECURSIVE,
+                4 => PERSISTENT,
+                5 => RECURSIVE,
+                _ => 0,
+            };
+            DecodedRequest::Read(ReadRequest::RemoveWatch { path, kinds, only_checks: number == op::CHECK_WATCHES })
+        }
+        op::RECONFIG | op::SASL => DecodedRequest::Respond(UNIMPLEMENTED),
+        // Like ZooKeeper, close the connection after an unknown opcode.
+        _ => DecodedRequest::Refuse(UNIMPLEMENTED),
+    })
+}
+
+/// Decodes a create request. Returns `None` if the flags are unknown, or need a TTL that the
+/// request lacks.
+fn create(number: i32, r: &mut Reader<'_>) -> Result<Option<TreeChange>, Malformed> {
+    let (path, data, acl, flags) = (r.text()?.into(), r.bytes()?.map(Into::into), r.acl()?, r.int()?);
+    let ttl = if number == op::CREATE_TTL { r.long()? } else { 0 };
+    let (lasts, is_sequential) = match flags {
+        0 | 2 => (ZnodeLifetime::UntilDeleted, flags == 2),
+        1 | 3 => (ZnodeLifetime::Session, flags == 3),
+        4 => (ZnodeLifetime::Children, false),
+        5 | 6 if ttl > 0 => (ZnodeLifetime::Unused(ttl as u64), flags == 6),
+        _ => return Ok(None),
+    };
+    Ok(Some(TreeChange::Create(NewZnode { path, data, acl, lifetime: lasts, is_sequential })))
+}
+
+fn change(number: i32, r: &mut Reader<'_>) -> Result<TreeChange, Malformed> {
+    let path = r.text()?.into();
+    Ok(match number {
+        op::SET_DATA => TreeChange::SetData { path, data: r.bytes()?.map(Into::into), version: r.int()? },
+        op::SET_ACL => TreeChange::SetAcl { path, acl: r.acl()?, version: r.int()? },
+        op::DELETE => TreeChange::Delete { path, version: r.int()? },
+        op::CHECK => TreeChange::Check { path, version: r.int()? },
+        _ => return Err(Malformed),
+    })
+}
+
+/// Reads the header of the next operation in a `multi`. Returns its opcode, or `None` at the end
+/// marker.
+fn next_part(r: &mut Reader<'_>) -> Result<Option<i32>, Malformed> {
+    let (number, is_over, _) = (r.int()?, r.flag()?, r.int()?);
+    Ok((!is_over).then_some(number))
+}
+
+fn multi(r: &mut Reader<'_>) -> Result<DecodedRequest, Malformed> {
+    let (mut changes, mut numbers) = (Vec::new(), Vec::new());
+    while let Some(number) = next_part(r)? {
+        changes.push(match number {
+            op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => create(number, r)?.ok_or(Malformed)?,
+            _ => change(number, r)?,
+        });
+        numbers.push(number);
+    }
+    Ok(DecodedRequest::Write(changes, WriteKind::Many(numbers)))
+}
+
+fn multi_read(r: &mut Reader<'_>) -> Result<ReadRequest, Malformed> {
+    let mut parts: Vec<(i32, Box<str>)> = Vec::new();
+    while let Some(number) = next_part(r)? {
+        if ![op::GET_DATA, op::GET_CHILDREN].contains(&number) {
+            return Err(Malformed);
+        }
+        let path = r.text()?.into();
+        // Ignore the watch flag: a `multiRead` sets no watches.
+        r.flag()?;
+        parts.push((number, path));
+    }
+    Ok(ReadRequest::Many(parts))
+}
+
+/// Writes the header of one result in a `multi` response: its opcode, or an error code, which is
+/// then the whole result.
+pub(crate) fn put_part(out: &mut Vec<u8>, part: Result<i32, i32>) {
+    out.int(part.unwrap_or(-1));
+    out.flag(false);
+    out.int(part.err().unwrap_or(0));
+    if let Err(code) = part {
+        out.int(code);
+    }
+}
+
+pub(crate) fn end_parts(out: &mut Vec<u8>) {
+    out.int(-1);
+    out.flag(true);
+    out.int(-1);
+}
+
+impl WriteKind {
+    /// The name of the write in the audit log.
+    pub(crate) fn call(&self) -> &'static str {
+        match self {
+            Self::Many(_) => "/zookeeper/Multi",
+            Self::One(op::DELETE) => "/zookeeper/Delete",
+            Self::One(op::SET_DATA) => "/zookeeper/SetData",
+            Self::One(op::SET_ACL) => "/zookeeper/SetACL",
+            Self::One(op::CHECK) => "/zookeeper/Check",
+            Self::One(_) => "/zookeeper/Create",
+        }
+    }
+
+    pub(crate) fn encode_response(&self, reply: &TreeReply) -> Vec<u8> {
+        match (self, reply) {
+            (Self::One(_), TreeReply::Failed { reason, .. }) => code_only(code(*reason)),
+            (Self::One(number), TreeReply::Done(results)) => {
+                let mut out = code_only(0);
+                results.iter().for_each(|result| put_result(&mut out, *number, result));
+                out
+            }
+            (Self::Many(numbers), reply) => {
+                let mut out = code_only(0);
+                for (index, number) in numbers.iter().enumerate() {
+                    // Clients only recognize `CREATE` and `CREATE2` as the result of a create.
+                    let number =
+                        if matches!(*number, op::CREATE_CONTAINER | op::CREATE_TTL) { op::CREATE2 } else { *number };
+                    match reply {
+                        TreeReply::Done(results) => {
+                            put_part(&mut out, Ok(number));
+                            put_result(&mut out, number, &results[index]);
+                        }
+                        TreeReply::Failed { at, reason } => {
+                            // Operations before the failed one report success, and later ones
+                            // report that they were not tried.
+                            let code = match index.cmp(&(*at as usize)) {
+                                std::cmp::Ordering::Less => 0,
+                                std::cmp::Ordering::Equal => code(*reason),
+                                std::cmp::Ordering::Greater => RUNTIME_INCONSISTENCY,
+                            };
+                            put_part(&mut out, Err(code));
+                        }
+                    }
+                }
+                end_parts(&mut out);
+                out
+            }
+        }
+    }
+}
+
+fn put_result(out: &mut Vec<u8>, number: i32, result: &TreeResult) {
+    match result {
+        TreeResult::Created { path, node } => {
+            out.text(path);
+            if number != op::CREATE {
+                out.stat(node);
+            }
+        }
+        TreeResult::Set(node) => out.stat(node),
+        TreeResult::Done => {}
+    }
+}

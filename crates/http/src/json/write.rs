@@ -1,0 +1,145 @@
+//! Writes an encoded message as JSON.
+
+use base64::Engine as _;
+use prost::Message as _;
+use prost::encoding::decode_varint;
+use serde::Serialize;
+use tenure_runtime::descriptors::{Cardinality, Field, FieldType, MessageLayout, RawValue, next_field};
+use tenure_wire::tenure::v1;
+
+use super::ERROR;
+use crate::transcode::problem::problem_of;
+
+/// Converts an encoded message to JSON. Returns `None` if the bytes are not a valid message of that
+/// type.
+pub fn write(layout: &MessageLayout, message: &[u8]) -> Option<Vec<u8>> {
+    let mut writer = JsonWriter { text: Vec::with_capacity(256 + message.len()), found: Vec::with_capacity(24) };
+    writer.message(layout, message)?;
+    Some(writer.text)
+}
+
+struct JsonWriter<'m> {
+    text: Vec<u8>,
+    /// The decoded fields of all messages that are being written. The innermost message's fields
+    /// come last.
+    found: Vec<(u32, RawValue<'m>)>,
+}
+
+impl<'m> JsonWriter<'m> {
+    fn message(&mut self, layout: &MessageLayout, mut message: &'m [u8]) -> Option<()> {
+        if layout.name == ERROR {
+            return self.plain(&problem_of(&v1::Error::decode(message).ok()?));
+        }
+        let first = self.found.len();
+        self.found.extend(std::iter::from_fn(|| next_field(&mut message)));
+        message.is_empty().then_some(())?;
+        self.text.push(b'{');
+        for field in &layout.fields {
+            let last = |number| self.found[first..].iter().rfind(|(found, _)| *found == number).map(|(_, raw)| *raw);
+            let is_set =
+                |raw: Option<RawValue<'_>>| !matches!(raw, None | Some(RawValue::Number(0) | RawValue::Bytes([])));
+            let raw = last(field.number);
+            let is_written = match (field.form, field.twin) {
+                (Cardinality::Optional, _) => raw.is_some(),
+                (Cardinality::List | Cardinality::Map, _) => layout.is_native || raw.is_some(),
+                _ if !layout.is_native || (field.twin.is_some() && matches!(field.kind, FieldType::Bytes)) => {
+                    is_set(raw)
+                }
+                (Cardinality::Plain, twin) => !is_set(twin.and_then(last)),
+            };
+            if !is_written {
+                continue;
+            }
+            for part in [b"\"", field.name.as_bytes(), b"\":"] {
+                self.text.extend_from_slice(part);
+            }
+            match field.form {
+                Cardinality::Plain | Cardinality::Optional => self.value(&field.kind, raw)?,
+                Cardinality::List | Cardinality::Map => self.items(field, first)?,
+            }
+            self.text.push(b',');
+        }
+        self.found.truncate(first);
+        self.close(b'}');
+        Some(())
+    }
+
+    /// Writes a list or a map. The fields of the enclosing message start at index `first` of
+    /// `found`.
+    fn items(&mut self, field: &Field, first: usize) -> Option<()> {
+        let (open, close) = if field.form == Cardinality::Map { (b'{', b'}') } else { (b'[', b']') };
+        self.text.push(open);
+        for at in first..self.found.len() {
+            match (self.found[at], &field.kind) {
+                ((number, _), _) if number != field.number => continue,
+                ((_, RawValue::Bytes(entry)), FieldType::Message(inner)) if field.form == Cardinality::Map => {
+                    self.entry(inner.layout(), entry)?;
+                }
+                ((_, RawValue::Bytes(mut packed)), kind)
+                    if !matches!(kind, FieldType::String | FieldType::Bytes | FieldType::Message(_)) =>
+                {
+                    while !packed.is_empty() {
+                        self.value(kind, Some(RawValue::Number(decode_varint(&mut packed).ok()?)))?;
+                        self.text.push(b',');
+                    }
+                    continue;
+                }
+                ((_, raw), kind) => self.value(kind, Some(raw))?,
+            }
+            self.text.push(b',');
+        }
+        self.close(close);
+        Some(())
+    }
+
+    fn entry(&mut self, layout: &MessageLayout, mut entry: &'m [u8]) -> Option<()> {
+        let (mut key, mut value) = (None, None);
+        while let Some((number, raw)) = next_field(&mut entry) {
+            *(if number == 1 { &mut key } else { &mut value }) = Some(raw);
+        }
+        self.value(&FieldType::String, key)?;
+        self.text.push(b':');
+        self.value(&layout.fields[1].kind, value)
+    }
+
+    /// Writes one value, or the default value of the type if `raw` is `None`.
+    fn value(&mut self, kind: &FieldType, raw: Option<RawValue<'m>>) -> Option<()> {
+        let (number, bytes) = match raw {
+            Some(RawValue::Number(number)) => (Some(number), None),
+            Some(RawValue::Bytes(bytes)) => (None, Some(bytes)),
+            None => (Some(0), Some(&[][..])),
+        };
+        match kind {
+            FieldType::Bool => self.plain(&(number? != 0)),
+            FieldType::Int32 => self.plain(&(number? as i32)),
+            FieldType::Uint32 => self.plain(&(number? as u32)),
+            // Many programs read JSON numbers as doubles, which are not exact above 2^53.
+            FieldType::Int64 => self.quoted(&(number? as i64)),
+            FieldType::Uint64 | FieldType::Fixed64 => self.quoted(&number?),
+            FieldType::String => self.plain(str::from_utf8(bytes?).ok()?),
+            FieldType::Bytes => self.plain(base64::engine::general_purpose::STANDARD.encode(bytes?).as_str()),
+            FieldType::Enum(kind) => match kind.get_value(number? as i32) {
+                Some(value) => self.plain(value.name()),
+                None => self.plain(&(number? as i32)),
+            },
+            FieldType::Message(inner) => self.message(inner.layout(), bytes?),
+        }
+    }
+
+    fn plain(&mut self, value: &(impl Serialize + ?Sized)) -> Option<()> {
+        serde_json::to_writer(&mut self.text, value).ok()
+    }
+
+    fn quoted(&mut self, number: &impl Serialize) -> Option<()> {
+        self.text.push(b'"');
+        self.plain(number)?;
+        self.text.push(b'"');
+        Some(())
+    }
+
+    /// Closes an object or a list, and removes the trailing comma of its last item.
+    fn close(&mut self, bracket: u8) {
+        self.text.pop_if(|last| *last == b',');
+        self.text.push(bracket);
+    }
+}

@@ -1,0 +1,102 @@
+//! HTTP/1.1 for JSON and pages, served by hyper. gRPC needs HTTP/2.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::Request;
+use http_body::{Body as _, Frame, SizeHint};
+use http_body_util::BodyExt;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tenure_runtime::limits::memory_budget::SMALL;
+use tenure_runtime::listener::{ClientInfo, ConnectionUsage, OpenCall};
+
+use super::ServerState;
+use super::route::handle_request;
+use super::socket::Socket;
+use crate::body::{Body, BoxError};
+
+/// Bytes of headers that hyper buffers for one request.
+const BUFFER_BYTES_MAX: usize = 64 << 10;
+
+/// How long a client may continue to send a request that was refused.
+const LINGER: Duration = Duration::from_secs(30);
+
+pub(super) async fn serve(app: Arc<ServerState>, mut socket: Socket, peer: ClientInfo, usage: Arc<ConnectionUsage>) {
+    socket.charge_headers(usage.clone());
+    let (shared, address) = (app.clone(), peer.address);
+    // Whether the last request had a body and was rejected, possibly before the body was fully
+    // read.
+    let refused_body = Arc::new(AtomicBool::new(false));
+    let flag = refused_body.clone();
+    let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
+        let (app, peer, open, refused_body) = (shared.clone(), peer.clone(), usage.call(), flag.clone());
+        async move {
+            let has_body = !request.body().is_end_stream();
+            let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
+            let response = handle_request(&app, request, peer).await;
+            refused_body.store(has_body && !response.status().is_success(), Ordering::Relaxed);
+            Ok::<_, Infallible>(response.map(|body| match body.size_hint().exact() {
+                Some(len) if len <= SMALL as u64 => body,
+                // Sending a large body may take a while, and the connection counts as busy until
+                // then.
+                _ => TrackedBody { body, _open: open }.boxed_unsync(),
+            }))
+        }
+    });
+    let mut connection = hyper::server::conn::http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(app.config.header_timeout)
+        // Scripts for Consul, the only API with a dedicated port, match its capitalization.
+        .title_case_headers(app.is_dedicated)
+        .max_buf_size(BUFFER_BYTES_MAX)
+        .serve_connection(TokioIo::new(socket), service);
+    let mut shutdown = app.stop.signal();
+    let mut stopping = false;
+    let served = std::future::poll_fn(|cx| {
+        if !stopping && shutdown.is_triggered(&app.stop, cx) {
+            stopping = true;
+            Pin::new(&mut connection).graceful_shutdown();
+        }
+        Pin::new(&mut connection).poll(cx)
+    })
+    .await;
+    if let Err(error) = served {
+        tracing::debug!(peer = %address, %error, "an HTTP/1.1 connection ended early");
+    } else if !stopping && refused_body.load(Ordering::Relaxed) {
+        // Closing a socket with unread data resets the connection. A client that is still sending
+        // would get that error instead of the refusal (RFC 9112, section 9.6).
+        let socket = connection.into_parts().io.into_inner();
+        tokio::select! {
+            () = socket.discard_input(LINGER) => {}
+            () = shutdown.wait(&app.stop) => {}
+        }
+    }
+}
+
+/// A response body that counts as an open call until it has been sent.
+struct TrackedBody {
+    body: Body,
+    _open: OpenCall,
+}
+
+impl http_body::Body for TrackedBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        Pin::new(&mut self.body).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

@@ -1,0 +1,148 @@
+//! The web page: serves the files of `web/`, which are part of the binary.
+//!
+//! The path of each module contains the build id, so a page never mixes modules of two releases.
+//! All paths are relative, so a proxy can serve the page under any prefix. The content security
+//! policy only lets the browser load and run files from this member.
+
+use std::sync::OnceLock;
+
+use base64::Engine as _;
+use bytes::Bytes;
+use http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, REFERRER_POLICY};
+use http::{Response, StatusCode};
+use sha2::{Digest as _, Sha256};
+
+use crate::body::{Body, full, plain};
+
+const INDEX: &str = include_str!("../../../web/index.html");
+
+macro_rules! files {
+    ($($name:literal)*) => { [$(($name, include_str!(concat!("../../../web/", $name)))),*] };
+}
+
+const FILES: [(&str, &str); 21] = files! {
+    "data.js" "diff.js" "dom.js" "events.js" "icon.svg" "lanes.js" "lists.js" "live.js" "locks.js" "login.js"
+    "main.js" "members.js" "now.js" "dialog.js" "permissions.js" "search.js" "server.js" "services.js" "style.css"
+    "users.js" "work.js"
+};
+
+/// The data derived from the embedded files, computed once.
+struct Site {
+    /// The build id: a digest of all files.
+    build: String,
+    index: String,
+    /// The contents of the files without comments, in the order of `FILES`.
+    texts: Vec<Bytes>,
+    policy: HeaderValue,
+}
+
+fn site() -> &'static Site {
+    static SITE: OnceLock<Site> = OnceLock::new();
+    SITE.get_or_init(|| {
+        let mut all = Sha256::new();
+        FILES.iter().for_each(|(name, text)| all.update([name.as_bytes(), &[0], text.as_bytes(), &[0]].concat()));
+        let build: String = all.finalize()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+        let index = INDEX.replace("BUILD", &build);
+        // The policy allows the inline script of the page by its digest.
+        let script = index.split_once("<script type=\"module\">").and_then(|(_, rest)| rest.split_once("</script>"));
+        let digest = Sha256::digest(script.map_or("", |(script, _)| script));
+        let digest = base64::engine::general_purpose::STANDARD.encode(digest);
+        let policy = format!(
+            "default-src 'none'; script-src 'self' 'sha256-{digest}'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+             worker-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+        );
+        let policy = HeaderValue::try_from(policy).unwrap_or(HeaderValue::from_static("default-src 'none'"));
+        let texts = FILES.iter().map(|(_, text)| without_comments(text).into()).collect();
+        Site { build, index, texts, policy }
+    })
+}
+
+/// Strips comments and indentation, which are a quarter of the page. It works line by line, so
+/// strings must not span lines, and trailing comments are kept.
+fn without_comments(text: &str) -> String {
+    let mut is_in_block = false;
+    let is_code = |line: &&str| {
+        let is_comment = is_in_block || line.starts_with("/*");
+        is_in_block = is_comment && !line.contains("*/");
+        !(is_comment || line.is_empty() || line.starts_with("//"))
+    };
+    text.lines().map(str::trim_start).filter(is_code).flat_map(|line| [line, "\n"]).collect()
+}
+
+/// Serves a file under `/ui/`, or the page itself at `/`.
+pub fn serve(path: &str) -> Response<Body> {
+    let site = site();
+    let Some(path) = path.strip_prefix("/ui/") else {
+        return file_response("text/html; charset=utf-8", site.index.as_bytes().to_vec(), "no-cache");
+    };
+    let file = path.strip_prefix(site.build.as_str()).and_then(|rest| rest.strip_prefix('/'));
+    match FILES.iter().zip(&site.texts).find(|((name, _), _)| Some(*name) == file) {
+        Some(((name, _), text)) => file_response(kind_of(name), text.clone(), "max-age=31536000, immutable"),
+        None => plain(StatusCode::NOT_FOUND, "this member has another build of the page: reload it\n"),
+    }
+}
+
+fn kind_of(name: &str) -> &'static str {
+    match name.rsplit_once('.') {
+        Some((_, "css")) => "text/css; charset=utf-8",
+        Some((_, "svg")) => "image/svg+xml",
+        _ => "text/javascript; charset=utf-8",
+    }
+}
+
+fn file_response(kind: &'static str, body: impl Into<Bytes>, cache: &'static str) -> Response<Body> {
+    let mut response = Response::new(full(body));
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static(cache));
+    headers.insert(CONTENT_SECURITY_POLICY, site().policy.clone());
+    headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+    headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_modules_of_another_build_are_not_served() {
+        let index = serve("/");
+        assert_eq!(index.status(), StatusCode::OK);
+        assert!(index.headers()[CONTENT_SECURITY_POLICY].to_str().unwrap().contains("'sha256-"));
+        assert_eq!(serve(&format!("/ui/{}/main.js", site().build)).status(), StatusCode::OK);
+        assert_eq!(serve("/ui/0000000000000000/main.js").status(), StatusCode::NOT_FOUND);
+        assert_eq!(serve(&format!("/ui/{}/../main.js", site().build)).status(), StatusCode::NOT_FOUND);
+    }
+
+    #[test]
+    fn the_page_is_below_64_kb_when_it_is_compressed() {
+        let mut all = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
+        let texts = site().texts.iter().map(|text| &text[..]).chain([site().index.as_bytes()]);
+        texts.for_each(|text| std::io::Write::write_all(&mut all, text).unwrap());
+        let bytes = all.finish().unwrap().len();
+        assert!(bytes < 64_000, "{bytes} bytes");
+    }
+
+    #[test]
+    fn dropping_comments_drops_no_code() {
+        assert_eq!(without_comments("// a\n/**\n * b\n */\n  c();\n\n/* d */\n* { e }"), "c();\n* { e }\n");
+        for line in FILES.iter().flat_map(|(_, text)| text.lines()).map(str::trim) {
+            let is_comment = ["//", "/*", "*"].iter().any(|start| line.starts_with(start));
+            assert!(!is_comment || line.split_once("*/").is_none_or(|(_, rest)| rest.is_empty()), "{line}");
+            let quotes = line.matches('`').count() - line.matches("\\`").count();
+            assert!(is_comment || quotes.is_multiple_of(2), "a string spans lines: {line}");
+        }
+    }
+
+    #[test]
+    fn every_module_that_is_imported_is_there() {
+        for (file, text) in FILES.iter().chain([&("index.html", INDEX)]) {
+            let paths = text.split(['"', '\'']).filter_map(|word| word.strip_prefix("./"));
+            for wanted in paths.filter(|path| *path != "tour/") {
+                let name = wanted.strip_prefix("ui/BUILD/").unwrap_or(wanted);
+                assert!(FILES.iter().any(|(known, _)| *known == name), "{file} wants {name}");
+            }
+        }
+    }
+}

@@ -1,0 +1,715 @@
+//! The audit log, which records changes, logins and refusals, each with its caller and time.
+//!
+//! When a call ends, it becomes one line of JSON at the member that received it. A line contains
+//! the names that the call is about, and never a value, payload, password or token: only the fields
+//! in [`NAMES`] are read from a message.
+//!
+//! # How it works
+//!
+//! `doors/audited.rs` wraps every API method, so it sees both gRPC and JSON calls. Without an audit
+//! log, calls do no extra work. Each request of a pipeline has its own line. Lines wait in a queue,
+//! and a separate thread writes them.
+//!
+//! # What you can rely on
+//!
+//! - No call waits for the log. If the queue is full, lines are lost and counted, and the log later
+//!   reports how many are missing.
+//! - With `--audit-required`, changes are refused while the log cannot be written. Reads, logins
+//!   and renewals continue.
+//! - The file may be renamed or truncated while it is written. No line is split between two files.
+//! - Refused callers cannot fill the log. Their lines are short. After a few of them, further
+//!   refusals are only counted, with one line for each [`WINDOW`].
+//!
+//! A line is written after the response, so the last lines are lost if the process is killed.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::fs::{File, Metadata};
+use std::io::{self, Read as _, Seek as _, Write as _};
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use prost::Message as _;
+use serde::Serializer as _;
+use serde_json::Value;
+use tenure_machine::{Call, Query};
+use tenure_wire::tenure::v1;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::Notify;
+
+use crate::call::{Code, Status};
+use crate::config::Config;
+use crate::descriptors::{Cardinality, FieldType, MessageLayout, RawValue, descriptors, next_field};
+use crate::limits::network;
+use crate::lock;
+use crate::metrics::{Counter, Exposition};
+
+/// The maximum total size of the lines that wait to be written.
+const QUEUE_BYTES_MAX: usize = 8 << 20;
+/// The pause before a failed write is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// How often an idle thread checks whether the file was renamed.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// A write to the log file that takes longer than this counts as failed.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long shutdown waits for the last lines to be written.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Size limits for the names in one line, as (total, per name). Refused calls have lower limits.
+const NAMES_BYTES: (usize, usize) = (16 << 10, 1 << 10);
+const REFUSED_NAMES_BYTES: (usize, usize) = (256, 128);
+/// The period in which refusals are counted.
+const WINDOW: Duration = Duration::from_secs(10);
+/// How many refusals are logged individually in each window: per user, and per network of
+/// unauthenticated callers.
+const USER_LINES: u64 = 100;
+const ANONYMOUS_LINES: u64 = 10;
+/// The maximum number of networks whose refusals are counted separately. Further networks share one
+/// count.
+const NETWORKS_MAX: usize = 1_000;
+const PIPELINE: &str = "/tenure.v1.Pipeline/Stream";
+/// The maximum nesting depth to which a message is searched for names.
+const DEPTH: usize = 64;
+
+/// The fields that are logged, in all messages. No other field is ever read.
+const NAMES: &str = "ID end end_bytes id ids instance key key_bytes kind lease name name_bytes names namespace path \
+    peer pool prefix queue queues range_end reason role roles scope service session user";
+/// The methods that only read or keep something alive, by the last part of their path. Calls of
+/// native primitives are classified by the state machine's list of calls.
+const READS: &str = "AuthStatus Get Hash HashKV Heartbeat KeepAlive Leader LeaseKeepAlive LeaseLeases LeaseTimeToLive \
+    List MemberList Observe Poll Range Renew RoleGet RoleList Status Stream UserGet UserList Watch";
+
+/// The kind of a call, which decides whether it is logged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AuditCategory {
+    Change,
+    Login,
+    /// Always logged, although it is not a change: backups, logouts and alarms.
+    Notable,
+    /// A read or a keepalive. Logged only with `--audit-reads`, or if it is refused.
+    Read,
+}
+
+fn category_of(path: &str) -> AuditCategory {
+    let method = path.rsplit_once('/').map_or(path, |(_, method)| method);
+    match path {
+        "/etcdserverpb.Auth/Authenticate" | "/tenure.v1.Access/Login" => AuditCategory::Login,
+        "/tenure.v1.Access/Logout"
+        | "/etcdserverpb.Maintenance/Snapshot"
+        | "/etcdserverpb.Maintenance/Alarm"
+        | "/consul/Snapshot"
+        | "/tenure.v1.Snapshots/Save" => AuditCategory::Notable,
+        _ if Query::PATHS.contains(&path) => AuditCategory::Read,
+        _ if Call::PATHS.iter().any(|(known, _)| *known == path) && method != "Heartbeat" => AuditCategory::Change,
+        _ if has_word(READS, method) => AuditCategory::Read,
+        // A new method counts as a change until it is listed as a read.
+        _ => AuditCategory::Change,
+    }
+}
+
+fn has_word(words: &str, wanted: &str) -> bool {
+    words.split(' ').any(|word| word == wanted)
+}
+
+/// The log: a queue of lines, and the thread that writes them.
+#[derive(Debug)]
+pub struct Audit {
+    member: String,
+    clock: fn() -> u64,
+    /// `-` is standard error.
+    path: PathBuf,
+    logs_reads: bool,
+    is_required: bool,
+    queue: Mutex<LineQueue>,
+    wake: Condvar,
+    /// Notified when the writer thread has ended.
+    done: Notify,
+    lines: Counter,
+    lost: Counter,
+}
+
+#[derive(Debug, Default)]
+struct LineQueue {
+    lines: VecDeque<Vec<u8>>,
+    bytes: usize,
+    /// The number of lost lines that have not been reported in the log yet.
+    lost: u64,
+    /// The last write failed.
+    is_failing: bool,
+    /// When the write in progress started, if any.
+    busy: Option<Instant>,
+    is_ending: bool,
+    refusals: HashMap<RefusedCaller, RefusalWindow>,
+    /// When the writer thread last checked for expired refusal windows.
+    windows_checked_at: Option<Instant>,
+}
+
+/// A user, or the network of unidentified callers.
+type RefusedCaller = (Option<Arc<str>>, Option<IpAddr>);
+
+/// The refusals of one caller in one [`WINDOW`].
+#[derive(Debug)]
+struct RefusalWindow {
+    started: Instant,
+    /// The start of the window, formatted for the log.
+    since: Value,
+    count: u64,
+    /// The number of refusals that were counted but not logged individually.
+    omitted: u64,
+}
+
+impl LineQueue {
+    fn push(&mut self, line: Vec<u8>) {
+        self.bytes += line.len();
+        self.lines.push_back(line);
+    }
+
+    fn is_writable(&self) -> bool {
+        !self.is_failing
+            && self.bytes < QUEUE_BYTES_MAX / 2
+            && self.busy.is_none_or(|since| since.elapsed() < WRITE_TIMEOUT)
+    }
+}
+
+impl Audit {
+    /// Opens the audit log, if one is configured. Also returns the function that the writer thread
+    /// must run. The error is a message for the operator.
+    pub fn open(config: &Config) -> Result<Option<(Arc<Self>, impl FnOnce() + Send + use<>)>, String> {
+        let Some(path) = &config.audit_log else { return Ok(None) };
+        let audit = Arc::new(Self {
+            member: config.name.clone(),
+            clock: config.clock,
+            path: path.clone(),
+            logs_reads: config.audit_reads,
+            is_required: config.audit_required,
+            queue: Mutex::default(),
+            wake: Condvar::new(),
+            done: Notify::new(),
+            lines: Counter::default(),
+            lost: Counter::default(),
+        });
+        // Opening a pipe blocks until it has a reader, so the writer thread opens it later.
+        let is_pipe = std::fs::metadata(path).is_ok_and(|found| found.file_type().is_fifo());
+        let mut file = if is_pipe { None } else { Some(open(path).map_err(|error| cannot_open(path, &error))?) };
+        if !audit.is_stderr() {
+            // Log rotation tools send SIGHUP, which would end the process. The writer thread
+            // detects a renamed file without the signal.
+            let _ = signal(SignalKind::hangup());
+        }
+        // A weak reference lets the writer thread end if the server fails to start.
+        let log = Arc::downgrade(&audit);
+        let write_lines = move || {
+            while let Some(log) = log.upgrade()
+                && let Some(line) = log.next()
+            {
+                log.finish_write(write(&mut file, &log.path, &line), line);
+            }
+        };
+        Ok(Some((audit, write_lines)))
+    }
+
+    /// Creates the audit entry for a new call. `request` is its message, unless it is a stream.
+    pub fn new_entry(
+        self: &Arc<Self>,
+        path: &'static str,
+        address: Option<SocketAddr>,
+        request: Option<Bytes>,
+    ) -> AuditEntry {
+        let request = request.map(OnceLock::from).unwrap_or_default();
+        AuditEntry {
+            audit: self.clone(),
+            category: category_of(path),
+            path,
+            address,
+            caller: Mutex::default(),
+            request,
+        }
+    }
+
+    /// Waits a limited time for the remaining lines to be written.
+    pub async fn finish(&self) {
+        lock(&self.queue).is_ending = true;
+        self.wake.notify_one();
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.done.notified()).await.is_err() {
+            tracing::warn!("the last lines of the audit log {} could not be written", self.path.display());
+        }
+    }
+
+    pub fn metrics(&self, out: &mut Exposition) {
+        out.counter("tenure_audit_lines_total", "Lines of the audit log.", &[], self.lines.get() as f64);
+        let help = "Lines missing in the audit log because it could not be written.";
+        out.counter("tenure_audit_lost_lines_total", help, &[], self.lost.get() as f64);
+        let help = "Whether the audit log can be written.";
+        out.gauge("tenure_audit_writable", help, &[], f64::from(u8::from(lock(&self.queue).is_writable())));
+    }
+
+    /// True if the audit log goes to standard error. The server log does too, so while it blocks,
+    /// problems cannot be reported.
+    fn is_stderr(&self) -> bool {
+        self.path.as_os_str() == "-"
+    }
+
+    fn time(&self) -> Value {
+        let time = jiff::Timestamp::from_millisecond((self.clock)() as i64).unwrap_or_default();
+        format!("{time:.3}").into()
+    }
+
+    /// Adds a line. Half of the queue is reserved for changes.
+    fn put(&self, line: Vec<u8>, is_change: bool) {
+        let max = if is_change { QUEUE_BYTES_MAX } else { QUEUE_BYTES_MAX / 2 };
+        let mut queue = lock(&self.queue);
+        if queue.bytes + line.len() <= max {
+            self.report_lost(&mut queue);
+            queue.push(line);
+            self.lines.add(1);
+            self.wake.notify_one();
+            return;
+        }
+        queue.lost += 1;
+        self.lost.add(1);
+        let is_first = queue.lost == 1;
+        drop(queue);
+        if is_first && !self.is_stderr() {
+            tracing::error!("the audit log {} loses lines: see tenure_audit_lost_lines_total", self.path.display());
+        }
+    }
+
+    /// If lines were lost, adds a line that reports how many.
+    fn report_lost(&self, queue: &mut LineQueue) {
+        if queue.lost > 0 {
+            let lost = std::mem::take(&mut queue.lost);
+            queue.push(to_line(vec![("time", self.time()), ("lost_lines", lost.into())]));
+        }
+    }
+
+    /// Counts a refusal. Returns true if it should be logged individually.
+    fn count_refusal(&self, mut caller: RefusedCaller) -> bool {
+        let mut queue = lock(&self.queue);
+        let max = if caller.0.is_some() { USER_LINES } else { ANONYMOUS_LINES };
+        if caller.0.is_none() && queue.refusals.len() >= NETWORKS_MAX && !queue.refusals.contains_key(&caller) {
+            caller.1 = None;
+        }
+        let new = || RefusalWindow { started: Instant::now(), since: self.time(), count: 0, omitted: 0 };
+        let refusals = queue.refusals.entry(caller).or_insert_with(new);
+        refusals.count += 1;
+        let has_line = refusals.count <= max;
+        refusals.omitted += u64::from(!has_line);
+        has_line
+    }
+
+    /// Closes the expired refusal windows, or all windows at shutdown. Adds a summary line for each
+    /// window that omitted refusals.
+    fn end_windows(&self, queue: &mut LineQueue) {
+        let is_ending = queue.is_ending;
+        let is_over = |refusals: &RefusalWindow| is_ending || refusals.started.elapsed() >= WINDOW;
+        let over: Vec<_> = queue.refusals.extract_if(|_, refusals| is_over(refusals)).collect();
+        for ((user, network), refusals) in over.into_iter().filter(|(_, refusals)| refusals.omitted > 0) {
+            queue.push(to_line(vec![
+                ("time", self.time()),
+                ("member", self.member.as_str().into()),
+                ("user", user.as_deref().into()),
+                ("address", network.map(|network| network.to_string()).into()),
+                ("refused", true.into()),
+                ("refusals_left_out", refusals.omitted.into()),
+                ("since", refusals.since),
+            ]));
+        }
+    }
+
+    /// Returns the next line for the writer thread, an empty line if none arrives within a short
+    /// wait, or `None` at shutdown.
+    fn next(&self) -> Option<Vec<u8>> {
+        let queue = lock(&self.queue);
+        let pause = if queue.is_failing { RETRY_INTERVAL } else { IDLE_INTERVAL };
+        let waits = |queue: &mut LineQueue| !queue.is_ending && (queue.is_failing || queue.lines.is_empty());
+        let waited = self.wake.wait_timeout_while(queue, pause, waits);
+        let mut queue = waited.unwrap_or_else(PoisonError::into_inner).0;
+        // The queue of a busy log is never empty, so also check the windows periodically.
+        if queue.lines.is_empty() || queue.windows_checked_at.is_none_or(|at| at.elapsed() >= IDLE_INTERVAL) {
+            queue.windows_checked_at = Some(Instant::now());
+            self.end_windows(&mut queue);
+        }
+        if queue.lines.is_empty() {
+            self.report_lost(&mut queue);
+        }
+        if queue.is_ending && (queue.is_failing || queue.lines.is_empty()) {
+            self.done.notify_one();
+            return None;
+        }
+        queue.busy = Some(Instant::now());
+        let line = queue.lines.pop_front().unwrap_or_default();
+        queue.bytes -= line.len();
+        Some(line)
+    }
+
+    /// Records the result of a write. A line that was not written returns to the head of the queue.
+    fn finish_write(&self, result: io::Result<()>, line: Vec<u8>) {
+        let mut queue = lock(&self.queue);
+        queue.busy = None;
+        let has_changed = queue.is_failing != result.is_err();
+        queue.is_failing = result.is_err();
+        if queue.is_failing {
+            queue.bytes += line.len();
+            queue.lines.push_front(line);
+        }
+        drop(queue);
+        if has_changed && !self.is_stderr() {
+            let path = self.path.display();
+            match result {
+                Ok(()) => tracing::warn!("the audit log {path} can be written again"),
+                Err(error) => {
+                    tracing::warn!("the audit log {path} cannot be written: {error}; calls continue, and lines wait");
+                }
+            }
+        }
+    }
+}
+
+/// A JSON object on a line of its own, with its fields in this order.
+fn to_line(fields: Vec<(&str, Value)>) -> Vec<u8> {
+    let mut line = Vec::with_capacity(512);
+    let written = serde_json::Serializer::new(&mut line).collect_map(fields);
+    debug_assert!(written.is_ok(), "writing to memory cannot fail, and all keys are strings");
+    line.push(b'\n');
+    line
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    if path.as_os_str() == "-" {
+        return Ok(io::stderr().as_fd().try_clone_to_owned()?.into());
+    }
+    let mut file = File::options().append(true).create(true).mode(0o600).open(path)?;
+    // A crash may have truncated the last line, so terminate it. If the newline does not fit on the
+    // disk, only the next line is damaged.
+    if ends_within_a_line(path).unwrap_or(false) {
+        let _ = file.write_all(b"\n");
+    }
+    Ok(file)
+}
+
+fn cannot_open(path: &Path, error: &io::Error) -> String {
+    let hint = match error.kind() {
+        io::ErrorKind::NotFound => "create its directory first",
+        io::ErrorKind::PermissionDenied => "this user must be allowed to write it",
+        _ => "name a file that can be written, or `-` for standard error",
+    };
+    format!("--audit-log {}: {error}: {hint}", path.display())
+}
+
+fn ends_within_a_line(path: &Path) -> io::Result<bool> {
+    if !std::fs::metadata(path)?.is_file() {
+        return Ok(false);
+    }
+    let mut file = File::open(path)?;
+    // Seeking fails if the file is empty.
+    file.seek(io::SeekFrom::End(-1))?;
+    let mut last = [0];
+    file.read_exact(&mut last)?;
+    Ok(last != *b"\n")
+}
+
+/// Writes a whole line. If the file was renamed or removed, begins a new one.
+fn write(file: &mut Option<File>, path: &Path, line: &[u8]) -> io::Result<()> {
+    let is_stderr = path.as_os_str() == "-";
+    let id = |found: Metadata| (found.dev(), found.ino());
+    let is_there = |file: &File| io::Result::Ok(id(std::fs::metadata(path)?) == id(file.metadata()?));
+    if !is_stderr && !file.as_ref().is_some_and(|file| is_there(file).unwrap_or(false)) {
+        match open(path) {
+            Ok(new) => *file = Some(new),
+            Err(error) if file.is_none() => return Err(error),
+            Err(error) => tracing::debug!(%error, "the audit log keeps its old file"),
+        }
+    }
+    let Some(file) = file else { return Ok(()) };
+    let before = file.metadata()?.len();
+    let written = file.write_all(line);
+    if written.is_err() && !is_stderr {
+        // A full disk may have left a partial line. Remove it, because the line will be written
+        // again.
+        let _ = file.set_len(before);
+    }
+    written
+}
+
+/// Collects the details of one call for its line in the audit log.
+#[derive(Debug)]
+pub struct AuditEntry {
+    audit: Arc<Audit>,
+    path: &'static str,
+    category: AuditCategory,
+    address: Option<SocketAddr>,
+    caller: Mutex<AuditCaller>,
+    /// The message of the call, or the start of the first message of a stream.
+    request: OnceLock<Bytes>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct AuditCaller {
+    /// The user, if there is one, and how the caller was identified.
+    identity: Option<(Option<Arc<str>>, &'static str)>,
+    /// The name that an unidentified caller claims to have.
+    claimed: Option<String>,
+    /// The caller was authenticated, or needed no authentication.
+    is_admitted: bool,
+}
+
+impl AuditEntry {
+    /// Records the caller's user, if any, and how the caller was identified. `is_admitted` means
+    /// that the caller was authenticated, or needed no authentication.
+    pub(crate) fn set_identity(&self, identity: Option<(Option<&str>, &'static str)>, is_admitted: bool) {
+        let mut caller = lock(&self.caller);
+        caller.identity = identity.map(|(user, known_by)| (user.map(Into::into), known_by));
+        caller.is_admitted = is_admitted;
+    }
+
+    pub fn is_identified(&self) -> bool {
+        lock(&self.caller).identity.is_some()
+    }
+
+    pub(crate) fn set_claimed_name(&self, name: &str) {
+        lock(&self.caller).claimed = Some(truncate_name(name.as_bytes(), REFUSED_NAMES_BYTES.1));
+    }
+
+    /// Records the first request of a stream. Requests of a pipeline have entries of their own.
+    pub fn set_request(&self, message: &Bytes) {
+        if self.path != PIPELINE {
+            // The entry lives as long as the stream, and the message may be long.
+            self.request.get_or_init(|| Bytes::copy_from_slice(&message[..message.len().min(NAMES_BYTES.0)]));
+        }
+    }
+
+    /// An entry for a request on this pipeline. `path` and `request` are those of a single call.
+    pub fn for_request(&self, path: &'static str, request: Bytes) -> Self {
+        let caller = lock(&self.caller).clone().into();
+        Self { caller, ..self.audit.new_entry(path, self.address, Some(request)) }
+    }
+
+    /// True if the call must be refused, because it is a change that could not be recorded.
+    pub fn must_be_refused(&self) -> bool {
+        self.audit.is_required && self.category == AuditCategory::Change && !lock(&self.audit.queue).is_writable()
+    }
+
+    /// The file of the log.
+    pub fn file(&self) -> std::path::Display<'_> {
+        self.audit.path.display()
+    }
+
+    /// Writes the line of a call that has ended with a gRPC code. `response` is the start of the
+    /// encoded response, including the whole header.
+    pub fn end(&self, code: &str, is_refused: bool, response: &[u8]) {
+        if !self.is_logged(is_refused) {
+            return;
+        }
+        let shapes = self.shapes();
+        let revision = shapes.and_then(|(_, output)| output.number(response, "header.revision"));
+        self.write(code, is_refused, revision, |names| {
+            if let (Some((input, _)), Some(request)) = (shapes, self.request.get()) {
+                names.collect(input, request, DEPTH);
+            }
+        });
+    }
+
+    /// Like `end`, for a call that has no protobuf message and affects the given znode paths.
+    pub fn end_with_paths(&self, code: &str, is_refused: bool, revision: Option<u64>, paths: &[Box<str>]) {
+        if self.is_logged(is_refused) {
+            self.write(code, is_refused, revision, |names| {
+                paths.iter().for_each(|it| names.put("path", it.as_bytes()))
+            });
+        }
+    }
+
+    fn is_logged(&self, is_refused: bool) -> bool {
+        self.category != AuditCategory::Read || self.audit.logs_reads || is_refused
+    }
+
+    /// Writes a line for a watch that was refused on a stream that continues.
+    pub fn log_denied_watch(&self, start: &[u8], end: &[u8]) {
+        self.write("PermissionDenied", true, None, |names| {
+            names.put("key", start);
+            names.put("range_end", end);
+        });
+    }
+
+    /// The message descriptors of the call's request and response.
+    fn shapes(&self) -> Option<(&'static MessageLayout, &'static MessageLayout)> {
+        let (service, method) = self.path.strip_prefix('/')?.split_once('/')?;
+        let method = descriptors().get_service_by_name(service)?.methods().find(|known| known.name() == method)?;
+        Some((MessageLayout::named(method.input().full_name()), MessageLayout::named(method.output().full_name())))
+    }
+
+    fn write(&self, code: &str, is_refused: bool, revision: Option<u64>, read: impl FnOnce(&mut LoggedNames)) {
+        let audit = &self.audit;
+        let is_ok = code == "OK";
+        let AuditCaller { identity, claimed, is_admitted } = lock(&self.caller).clone();
+        let is_anonymous = !is_admitted || self.category == AuditCategory::Login;
+        let mut names = LoggedNames { limits: NAMES_BYTES, ..LoggedNames::default() };
+        if is_refused || (is_anonymous && !is_ok) {
+            let caller = match &identity {
+                Some((user, _)) => (user.clone(), None),
+                None => (None, self.address.map(|address| network(address.ip()))),
+            };
+            if !audit.count_refusal(caller) {
+                return;
+            }
+            names.limits = REFUSED_NAMES_BYTES;
+        }
+        read(&mut names);
+        let login = if self.category == AuditCategory::Login { names.user() } else { None };
+        let (user, known_by, claimed) = match (login, &identity) {
+            (Some(user), _) if is_ok => (Some(user), Some("password"), None),
+            (Some(user), _) => (None, None, Some(user)),
+            (None, Some((user, known_by))) => (user.as_deref(), Some(*known_by), None),
+            (None, None) => (None, None, claimed.as_deref()),
+        };
+        let mut line = vec![("time", audit.time()), ("member", audit.member.as_str().into()), ("user", user.into())];
+        line.extend(known_by.map(|known_by| ("known_by", known_by.into())));
+        line.extend(claimed.map(|claimed| ("claimed", claimed.into())));
+        line.push(("address", self.address.map(|address| address.to_string()).into()));
+        line.push(("call", self.path.into()));
+        line.push(("names", names.found.into_iter().collect()));
+        line.extend((names.omitted > 0).then(|| ("names_left_out", names.omitted.into())));
+        line.extend(names.request.map(|request| ("request", request.into())));
+        line.extend([("code", code.into()), ("refused", is_refused.into())]);
+        line.extend(revision.map(|revision| ("revision", revision.into())));
+        audit.put(to_line(line), self.category == AuditCategory::Change);
+    }
+}
+
+/// The names of the keys and objects that a call refers to.
+#[derive(Default)]
+struct LoggedNames {
+    found: BTreeMap<String, Vec<String>>,
+    bytes: usize,
+    /// The size limits for names, as (total, per name).
+    limits: (usize, usize),
+    /// The number of names that were omitted because of the size limit.
+    omitted: usize,
+    /// The id of the request.
+    request: Option<String>,
+}
+
+impl LoggedNames {
+    /// Adds the names in a message. If it is invalid, adds those before the error.
+    fn collect(&mut self, shape: &MessageLayout, mut message: &[u8], depth: usize) {
+        while let Some((number, raw)) = next_field(&mut message) {
+            // Callers choose the keys of a map, so these are not names.
+            let field = shape.fields.iter().find(|field| field.number == number && field.form != Cardinality::Map);
+            let Some(field) = field else { continue };
+            match (&field.kind, raw) {
+                (FieldType::Message(inner), RawValue::Bytes(content)) if depth > 0 => {
+                    match inner.layout().name.as_str() {
+                        "tenure.v1.RequestMeta" => self.request = request_id(content),
+                        // The path of an HTTP probe is part of a URL, which may contain a secret.
+                        "tenure.v1.HttpProbe" => {}
+                        _ => self.collect(inner.layout(), content, depth - 1),
+                    }
+                }
+                _ if !has_word(NAMES, &field.name) => {}
+                (FieldType::String | FieldType::Bytes, RawValue::Bytes(name)) => self.put(&field.name, name),
+                (FieldType::Int64 | FieldType::Uint64, RawValue::Number(id @ 1..)) => {
+                    self.put(&field.name, id.to_string().as_bytes())
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn put(&mut self, field: &str, name: &[u8]) {
+        let (all_max, one_max) = self.limits;
+        // A name may have a text field and a bytes field, and one of the two is empty.
+        if name.is_empty() {
+            return;
+        }
+        if self.bytes + name.len().min(one_max) > all_max {
+            self.omitted += 1;
+            return;
+        }
+        let text = truncate_name(name, one_max);
+        self.bytes += text.len();
+        self.found.entry(field.trim_end_matches("_bytes").to_owned()).or_default().push(text);
+    }
+
+    /// The user that logs in.
+    fn user(&self) -> Option<&str> {
+        self.found.get("user").or_else(|| self.found.get("name"))?.first().map(String::as_str)
+    }
+}
+
+/// Truncates a name to `max` bytes, and appends an ellipsis if it was longer.
+fn truncate_name(name: &[u8], max: usize) -> String {
+    let mut text = String::from_utf8_lossy(&name[..name.len().min(max)]).into_owned();
+    if name.len() > max {
+        text.push('…');
+    }
+    text
+}
+
+fn request_id(meta: &[u8]) -> Option<String> {
+    use v1::request_meta::Id;
+    Some(match v1::RequestMeta::decode(meta).ok()?.id? {
+        Id::Uuid(text) => text.chars().take(64).collect(),
+        Id::UuidBytes(bytes) => bytes.iter().take(16).map(|byte| format!("{byte:02x}")).collect(),
+        Id::Session(at) => format!("session {}, {}", at.session, at.seq),
+        Id::Series(at) => format!("series {}, {}", at.series, at.seq),
+    })
+}
+
+/// The audit record of a call in progress. Dropping it before `end` records the call as cancelled.
+#[derive(Debug)]
+pub struct OpenRecord {
+    pub entry: Arc<AuditEntry>,
+    is_open: bool,
+}
+
+impl OpenRecord {
+    pub fn new(entry: AuditEntry) -> Self {
+        Self { entry: Arc::new(entry), is_open: true }
+    }
+
+    /// Writes the record, with the encoded response or the error of the call.
+    pub fn end(&mut self, response: Result<&[u8], &Status>) {
+        self.is_open = false;
+        match response {
+            Ok(response) => self.entry.end(Code::Ok.name(), false, response),
+            Err(status) => {
+                let is_refused = matches!(status.code, Code::PermissionDenied | Code::Unauthenticated);
+                self.entry.end(status.code.name(), is_refused, &[]);
+            }
+        }
+    }
+
+    /// Writes the record of a call that failed authentication, whatever the code of `status` is.
+    pub fn end_refused(&mut self, status: &Status) {
+        self.is_open = false;
+        self.entry.end(status.code.name(), true, &[]);
+    }
+}
+
+impl Drop for OpenRecord {
+    fn drop(&mut self) {
+        if self.is_open {
+            self.end(Err(&Status::new(Code::Cancelled, "")));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The server ignores unknown fields and runs the call, so the audit log must still find its
+    /// names.
+    #[test]
+    fn an_unknown_field_hides_no_name() {
+        let put = tenure_wire::etcd::etcdserverpb::PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
+        // Field 15 as a number, 32 bits, 64 bits, bytes and a group.
+        for unknown in [&b"\x78\x01"[..], b"\x7d1234", b"\x7912345678", b"\x7a\x01a", b"\x7b\x08\x01\x7c"] {
+            let mut names = LoggedNames { limits: NAMES_BYTES, ..LoggedNames::default() };
+            names.collect(MessageLayout::named("etcdserverpb.PutRequest"), &[unknown, &put].concat(), DEPTH);
+            assert_eq!(names.found.get("key"), Some(&vec!["k".to_owned()]), "{unknown:?}");
+        }
+    }
+}

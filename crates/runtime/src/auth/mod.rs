@@ -1,0 +1,402 @@
+//! Authenticates callers, and checks their permissions before a call starts.
+//!
+//! A caller is identified by a token, by name and password, or by the common name of its
+//! certificate. Credentials sent with the call take precedence over the certificate.
+//!
+//! - Only members of this cluster can issue valid tokens. A token becomes invalid when its user is
+//!   deleted, gets a new password or logs out.
+//! - A stream ends within one driver iteration after its caller's credentials become invalid.
+//! - Passwords are checked sequentially on a dedicated thread, so that a thousand logins do not
+//!   delay a session renewal. If too many checks are queued, further callers must retry later.
+//!
+//! The state machine authorizes requests (`machine/rules/access`) when it applies the log or serves
+//! a read. This module only authorizes calls that do neither.
+//!
+//! A member learns of a new password or a logout at another member some milliseconds later, or much
+//! later if it is partitioned. Until then it accepts the old login for stale reads, but for nothing
+//! else: writes are checked again when the log is applied, and all other calls need the newest
+//! state.
+
+mod jwt;
+mod passwords;
+mod tokens;
+
+use std::io::{self, Write as _};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use http::header::{AUTHORIZATION, HeaderValue};
+use ring::hmac;
+use tenure_machine::{AccessMode, Call, Kind, LoginProof, NamespaceId, Op, Query, RuleError, Txn};
+
+use crate::call::RequestMetadata;
+use crate::driver::handle::{RequestError, View};
+use crate::driver::principal::{AccessView, AuthenticatedUser, CERTIFICATE, Principal};
+use crate::{Config, Context};
+
+pub use jwt::Jwt;
+use passwords::LoginAttempt;
+pub(crate) use passwords::Passwords;
+use tokens::LoginToken;
+pub(crate) use tokens::Tokens;
+
+/// The authentication state that all calls share: tokens, passwords and the admin token.
+#[derive(Debug)]
+pub struct Logins {
+    pub tokens: Tokens,
+    pub passwords: Passwords,
+    /// The digest of the token in [`ADMIN_FILE`].
+    admin: Vec<u8>,
+}
+
+/// The file in the data directory that holds the admin token. Anyone who can read it has full
+/// access, so a lost password does not lock the operator out.
+const ADMIN_FILE: &str = "admin.token";
+/// How long a call waits to learn whether access control is still off. Stale reads must work
+/// without a majority, so the call continues after this time.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Logins {
+    /// `address` is where this member serves clients, for programs that read the file.
+    pub fn new(config: &Config, address: SocketAddr) -> io::Result<Self> {
+        let mut token = [0; 32];
+        getrandom::fill(&mut token).map_err(io::Error::other)?;
+        let token: String = token.iter().map(|byte| format!("{byte:02x}")).collect();
+        let path = config.data_dir.join(ADMIN_FILE);
+        // A file left by an earlier start may have different permissions, so remove it.
+        match std::fs::remove_file(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+        let ip = if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
+        let scheme = if crate::config::is_tls_only(config, address) { "https://" } else { "" };
+        file.write_all(format!("{token}\n{scheme}{}\n", SocketAddr::new(ip, address.port())).as_bytes())?;
+        let passwords = Passwords::new(config.bcrypt_cost);
+        let admin = passwords.digest("", &token);
+        // The startup checks have already rejected invalid keys.
+        let jwt = Jwt::of(&config.auth_token).map_err(io::Error::other)?;
+        Ok(Self { tokens: Tokens::new(config.auth_token_ttl, jwt), passwords, admin })
+    }
+}
+
+/// Why authentication or authorization of a caller failed.
+#[derive(Debug)]
+pub enum AuthError {
+    /// The caller is on another machine, and cannot be identified while access control is off.
+    RemoteCaller,
+    /// A token that is not from this cluster, has expired, or whose user has changed.
+    Token,
+    /// A wrong name or password.
+    Password,
+    /// Too many logins are queued, so the caller must retry later.
+    Busy,
+    /// Another system issues the tokens: this member can only verify them.
+    NoSigner,
+    /// The caller is authenticated, but lacks the permission.
+    Refused(RuleError),
+    Failed(RequestError),
+}
+
+impl AuthError {
+    /// The error message for the caller.
+    pub fn message(&self) -> &str {
+        match self {
+            Self::RemoteCaller => {
+                "this member only serves other machines when access control is on: run `tenure access enable` on its own machine, or start it with --client-cert-auth or --insecure"
+            }
+            Self::Token => "this token is not valid, or it has expired: log in again",
+            Self::Password => "the name or the password is wrong",
+            Self::Busy => "too many logins at once: try again later",
+            Self::NoSigner => {
+                "this member can only check tokens, because --auth-token has no priv-key: get one from their issuer"
+            }
+            Self::Refused(refusal) => &refusal.reason,
+            Self::Failed(_) => "this member cannot check the caller now",
+        }
+    }
+}
+
+/// The permission that a call requires in addition to the state machine's own checks.
+#[derive(Clone, Copy)]
+enum RequiredAccess {
+    /// No check here: the state machine authorizes the request, or the call is open to everyone.
+    Nothing,
+    /// The caller must be authenticated.
+    Login,
+    Manage(Kind),
+    Read(Kind),
+}
+
+/// Returns the access that the call at `path` requires. Unlisted calls need the role `root`.
+fn required_access(path: &str) -> Option<RequiredAccess> {
+    if Call::PATHS.iter().any(|(known, _)| *known == path) || Query::PATHS.contains(&path) {
+        return Some(RequiredAccess::Nothing);
+    }
+    let (service, method) = path.strip_prefix('/')?.rsplit_once('/')?;
+    Some(match (service, method) {
+        ("etcdserverpb.KV" | "etcdserverpb.Watch", _)
+        | ("tenure.v1.Kv" | "tenure.v1.Txns" | "tenure.v1.Watches", _)
+        | ("tenure.v1.Configs" | "tenure.v1.Services", "Watch")
+        | ("tenure.v1.Access", "Login")
+        // The state machine authorizes calls on users and roles, as for the native API.
+        | ("etcdserverpb.Auth", _) => RequiredAccess::Nothing,
+        // These calls only need a login here; any further permission is checked later.
+        ("etcdserverpb.Lease" | "v3lockpb.Lock" | "v3electionpb.Election", _)
+        | ("etcdserverpb.Maintenance", "Status" | "Alarm")
+        | ("etcdserverpb.Cluster", "MemberList")
+        | ("tenure.v1.Members", "List")
+        | ("tenure.v1.Access", "Logout")
+        | ("tenure.v1.Sessions" | "tenure.v1.Pipeline" | "tenure.v1.Status", _) => RequiredAccess::Login,
+        ("etcdserverpb.Maintenance", "Snapshot") | ("tenure.v1.Snapshots", "Save") => RequiredAccess::Read(Kind::Backups),
+        ("etcdserverpb.Maintenance" | "etcdserverpb.Cluster" | "tenure.v1.Members", _) => RequiredAccess::Manage(Kind::Members),
+        _ => return None,
+    })
+}
+
+/// The token, or the name and password, that a caller has sent.
+fn credentials(call: &RequestMetadata) -> Option<&HeaderValue> {
+    call.metadata.get("token").or_else(|| call.metadata.get(AUTHORIZATION))
+}
+
+impl Context {
+    /// Returns this context with the member itself as the principal, for internal requests.
+    pub fn into_member(mut self) -> Self {
+        self.handle.principal = Principal::Member;
+        self
+    }
+
+    /// Authenticates and authorizes the caller of a call, and returns this context with the caller
+    /// as the principal.
+    pub async fn admit(mut self, call: &RequestMetadata, path: &'static str) -> Result<Self, AuthError> {
+        self.audited.clone_from(&call.audit_entry);
+        self.peer = call.peer;
+        // The caller may have logged in at a member that has already enabled access control. If
+        // this member treated the caller as anonymous, it would refuse the caller as soon as it
+        // caught up.
+        if self.access.borrow().mode == AccessMode::Off && credentials(call).is_some() {
+            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.catch_up()).await;
+        }
+        let mode = self.access.borrow().mode;
+        let is_local = || call.peer.is_none_or(|peer| peer.ip().to_canonical().is_loopback());
+        if self.settings.needs_users && mode != AccessMode::On && !is_local() {
+            return Err(AuthError::RemoteCaller);
+        }
+        if mode == AccessMode::Off {
+            if let Some(entry) = &self.audited {
+                entry.set_identity(call.client_cn.as_deref().map(|name| (Some(name), CERTIFICATE)), true);
+            }
+            return Ok(self);
+        }
+        // A login request may still carry an old token, and no caller is refused while access
+        // control is in observe mode.
+        let is_lenient = mode == AccessMode::Observe
+            || ["/etcdserverpb.Auth/Authenticate", "/tenure.v1.Access/Login"].contains(&path);
+        self.handle.principal = match self.identify(call).await {
+            Err(_) if is_lenient => Principal::Anonymous,
+            identified => identified?,
+        };
+        if let Some(entry) = &self.audited {
+            let identity = self.principal.identity();
+            entry.set_identity(identity, mode == AccessMode::Observe || identity.is_some());
+        }
+        self.check_required_access(path).await?;
+        Ok(self)
+    }
+
+    async fn check_required_access(&self, path: &'static str) -> Result<(), AuthError> {
+        let required = required_access(path);
+        match (&required, &self.principal) {
+            (Some(RequiredAccess::Nothing), _) | (_, Principal::Member) => return Ok(()),
+            (Some(RequiredAccess::Login), Principal::User(user))
+                if self.access.borrow().users.contains_key(&user.name) =>
+            {
+                return Ok(());
+            }
+            _ => {}
+        }
+        let authorize = move |view: &View<'_>| match required {
+            Some(RequiredAccess::Nothing) => Ok(()),
+            Some(RequiredAccess::Login) => view.machine.require_login(view.asker),
+            Some(RequiredAccess::Manage(kind)) => view.machine.may_manage(view.asker, kind),
+            Some(RequiredAccess::Read(kind)) => {
+                view.machine.may_read(view.asker, NamespaceId::DEFAULT, kind, tenure_machine::NameSet::Prefix(b""))
+            }
+            None => view.machine.require_root(view.asker),
+        };
+        // Calls that bypass the log are authorized only here, so the check needs the newest state.
+        // But status and backup calls must also work without a majority.
+        let authorized = match required {
+            Some(RequiredAccess::Login) => self.query(true, authorize).await,
+            Some(RequiredAccess::Read(_)) => match self.query(false, authorize).await {
+                Err(RequestError::Refused(_)) => self.query(true, authorize).await,
+                authorized => authorized,
+            },
+            _ => self.query(false, authorize).await,
+        };
+        authorized.map_err(AuthError::Failed)?.map_err(AuthError::Refused)
+    }
+
+    /// The namespaces whose metrics a caller may see; `None` if it may see the metrics of the whole
+    /// cluster. Without access control or namespaces, all metrics are public, as in etcd.
+    pub async fn visible_namespaces(&self, call: &RequestMetadata) -> Result<Option<Vec<Box<str>>>, AuthError> {
+        let access = self.access.borrow().clone();
+        if access.mode != AccessMode::On || access.namespaces.is_empty() {
+            return Ok(None);
+        }
+        let mut caller = Self { peer: call.peer, ..self.clone() };
+        caller.handle.principal = caller.identify(call).await?;
+        let may_see_all = |view: &View<'_>| {
+            view.machine.may_read(view.asker, NamespaceId::DEFAULT, Kind::Members, tenure_machine::NameSet::Prefix(b""))
+        };
+        let Err(refusal) = caller.query(true, may_see_all).await.map_err(AuthError::Failed)? else { return Ok(None) };
+        let visible = access.namespaces.iter().filter(|(_, id)| access.can_access(&caller.principal, **id));
+        let visible: Vec<_> = visible.map(|(name, _)| name.clone()).collect();
+        if visible.is_empty() { Err(AuthError::Refused(refusal)) } else { Ok(Some(visible)) }
+    }
+
+    /// Identifies the caller of a call.
+    async fn identify(&self, call: &RequestMetadata) -> Result<Principal, AuthError> {
+        let Some(sent) = credentials(call) else {
+            return Ok(call.client_cn.as_deref().map_or(Principal::Anonymous, Principal::certified));
+        };
+        let sent = sent.to_str().map_err(|_| AuthError::Token)?;
+        let (scheme, rest) = sent.split_once(' ').unwrap_or(("", sent));
+        if scheme.eq_ignore_ascii_case("basic") {
+            let (name, password) = passwords::read_basic(rest).ok_or(AuthError::Password)?;
+            if let Some(entry) = &self.audited {
+                entry.set_claimed_name(&name);
+            }
+            let known = self.settings.logins.passwords.verified(&name, &password);
+            let is_current = |since: &u64| self.access.borrow().users.get(&*name).is_some_and(|it| it.since == *since);
+            let known = known.filter(is_current);
+            let since = match known {
+                Some(since) => since,
+                None => self.check_password(&name, &password).await?,
+            };
+            return Ok(Principal::with_password(&name, since));
+        }
+        if self.settings.logins.passwords.digest("", rest) == self.settings.logins.admin {
+            return Ok(Principal::Member);
+        }
+        if let Some(principal) = self.logged_in(rest) {
+            return Ok(principal);
+        }
+        // The token may belong to a new user that has not been replicated to this member yet.
+        self.catch_up().await?;
+        self.logged_in(rest).ok_or(AuthError::Token)
+    }
+
+    /// The user that a token belongs to.
+    fn logged_in(&self, token: &str) -> Option<Principal> {
+        let access = self.access.borrow().clone();
+        let is_accepted = |token: &LoginToken| {
+            access.users.get(&*token.name).is_some_and(|known| known.accepts(&token.proof(), &access.ended_logins))
+        };
+        let token = self.settings.logins.tokens.read(token, &self.token_keys(&access), is_accepted)?;
+        let (proof, login) = (Some(token.proof()), Some(token.login));
+        let user = AuthenticatedUser { name: token.name.into(), proof, login, auth_method: "token" };
+        Some(Principal::User(Arc::new(user)))
+    }
+
+    fn token_keys(&self, access: &AccessView) -> Vec<hmac::Key> {
+        tokens::keys(&access.token_key, self.settings.peer_tls.get().map(|tls| &**tls))
+    }
+
+    /// Waits until this member has applied everything that was committed before this call.
+    pub async fn catch_up(&self) -> Result<(), AuthError> {
+        self.query(false, |_| ()).await.map_err(AuthError::Failed)
+    }
+
+    /// Checks a password, and returns the revision that set it.
+    pub async fn check_password(&self, name: &str, password: &str) -> Result<u64, AuthError> {
+        let claim = LoginAttempt { peer: self.peer, name };
+        let user_name = name.to_owned();
+        let found = self.query(false, move |view: &View<'_>| view.machine.user(&user_name).cloned());
+        let user = found.await.map_err(AuthError::Failed)?;
+        self.settings.logins.passwords.check(claim, user, password).await
+    }
+
+    /// Hashes a new password, if the caller may change users. Hashing takes as long as a login.
+    pub async fn hash_password(&self, password: String, seed: [u8; 16]) -> Result<String, AuthError> {
+        let authorized = self.query(false, |view: &View<'_>| view.machine.require_root(view.asker));
+        authorized.await.map_err(AuthError::Failed)?.map_err(AuthError::Refused)?;
+        self.settings.logins.passwords.hash(password, seed).await
+    }
+
+    /// Issues a token for a user whose password was verified. The token continues `login`, or
+    /// starts a new login.
+    pub async fn issue_token(
+        &self,
+        name: &str,
+        since: u64,
+        login: Option<u64>,
+        ttl: Duration,
+    ) -> Result<String, AuthError> {
+        let login = login.map_or_else(getrandom::u64, Ok).map_err(|_| AuthError::Busy)?;
+        if let Some(jwt) = self.settings.logins.tokens.jwt() {
+            // Use `since` and not the newest revision: the password may have changed since it was
+            // verified.
+            return jwt.issue(name, since, login, ttl).ok_or(AuthError::NoSigner);
+        }
+        if self.access.borrow().token_key.is_empty() {
+            let mut key = vec![0; 32];
+            getrandom::fill(&mut key).map_err(|_| AuthError::Busy)?;
+            let member = self.clone().into_member();
+            member.write(Txn::of(Op::SetTokenKey { key: key.into() })).await.map_err(AuthError::Failed)?;
+            // The driver publishes the token key no later than it replies to this read.
+            self.catch_up().await?;
+        }
+        let access = self.access.borrow().clone();
+        let keys = self.token_keys(&access);
+        let key = keys.first().ok_or(AuthError::Busy)?;
+        Ok(self.settings.logins.tokens.issue(name, since, login, ttl, key))
+    }
+
+    /// The calling user and the proof of its identity. Callers with a certificate have no proof.
+    pub fn caller(&self) -> Option<(Box<str>, Option<LoginProof>)> {
+        let Principal::User(user) = &self.principal else { return None };
+        Some((user.name.clone(), user.proof))
+    }
+
+    /// Ends the login that the caller's token belongs to.
+    pub async fn end_login(&self) -> Result<(), AuthError> {
+        let Principal::User(user) = &self.principal else { return Err(AuthError::Token) };
+        let login = user.login.ok_or(AuthError::Token)?;
+        let for_ms = self.settings.logins.tokens.revocation_retention_ms(login);
+        let end = Op::EndLogin { user: user.name.clone(), login: login.id, for_ms };
+        self.clone().into_member().write(Txn::of(end)).await.map(drop).map_err(AuthError::Failed)
+    }
+
+    /// Completes when the caller's credentials become invalid.
+    pub async fn invalidated(&self) {
+        let mut access = self.access.subscribe();
+        let principal = self.principal.clone();
+        if access.wait_for(|access| !access.is_valid(&principal)).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Counts a request against a namespace's rate limit. If the limit is exceeded, returns the
+    /// limit and how long to wait.
+    pub fn check_rate(&self, namespace: NamespaceId) -> Result<(), (u64, Duration)> {
+        if namespace == NamespaceId::DEFAULT {
+            return Ok(());
+        }
+        let Some(rate) = self.access.borrow().rates.get(&namespace).copied() else { return Ok(()) };
+        self.settings.rates.take(namespace, rate, Instant::now()).map_err(|early| (rate, early))
+    }
+
+    /// The id of a namespace. `None` if it does not exist, or if the caller has no permission in
+    /// it.
+    pub fn namespace_id(&self, name: &str) -> Option<NamespaceId> {
+        if name.is_empty() || name == "default" {
+            return Some(NamespaceId::DEFAULT);
+        }
+        let access = self.access.borrow();
+        let id = access.namespaces.get(name)?;
+        access.can_access(&self.principal, *id).then_some(*id)
+    }
+}

@@ -1,0 +1,227 @@
+//! Offline backup handling: reads a backup file, and restores it into the data directory of a new
+//! single-member cluster.
+//!
+//! The first revision of a restored state is derived from the clock, but only if the clock is not
+//! behind the time of the backup. Otherwise the caller must choose a revision. The state has no
+//! time of its own, so the time of a backup is that of the file's last change, and a copy must keep
+//! it. `tenure_replica::Backup` explains the rest.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+pub use tenure_machine::{MemberId, Revision};
+pub use tenure_replica::{Backup, BackupError};
+use tenure_replica::{Disk, RestoreOptions, revision_at};
+
+use crate::driver::disk_fs::{DirectoryError, FsDisk, read_at_most};
+use crate::member_id;
+
+/// The settings of a restore.
+#[derive(Clone, Debug)]
+pub struct RestoreConfig {
+    pub file: PathBuf,
+    pub data_dir: PathBuf,
+    /// The name of the new member, as `serve` will use it.
+    pub name: String,
+    pub cluster_token: String,
+    /// Generate new cluster and issuer ids, instead of keeping the backup's ids.
+    pub clone: bool,
+    /// The first revision. `None` derives it from the clock.
+    pub revision: Option<u64>,
+}
+
+/// Describes the member that a restore has created.
+#[derive(Clone, Debug)]
+pub struct RestoredMember {
+    pub member: MemberId,
+    pub cluster: u64,
+    pub issuer: [u8; 16],
+    pub revision: Revision,
+    pub index: u64,
+    pub backup_revision: Revision,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    #[error("{0}")]
+    Backup(BackupError),
+    #[error(transparent)]
+    Directory(#[from] DirectoryError),
+    #[error(
+        "the clock of this machine is {} s behind the time of the backup, so revisions derived from it may have been issued before: set the clock, or set the first revision with --revision", .0.as_secs().max(1)
+    )]
+    ClockBehind(Duration),
+    #[error(
+        "the clock of this machine gives revision {by_clock}, and the backup is at {backup} already: set the clock, or set the first revision with --revision"
+    )]
+    ClockTooLow { by_clock: Revision, backup: Revision },
+    #[error(
+        "a pipe does not say when the backup was saved, and the first revision depends on that: restore from a file that has kept its time, or set the first revision with --revision"
+    )]
+    NoTime,
+    #[error("the system gives no random numbers: {0}")]
+    Random(getrandom::Error),
+}
+
+/// Reads and checks a whole file or pipe; `-` is standard input.
+pub fn read(file: &Path) -> Result<Backup, BackupError> {
+    let name = file.display().to_string();
+    match ReadOnlyDisk::open(file) {
+        Ok(mut disk) => Backup::read(&mut disk, &name),
+        Err(error) => Err(BackupError::Unreadable { file: name, error }),
+    }
+}
+
+fn is_stream(file: &Path) -> bool {
+    file.as_os_str() == "-" || std::fs::metadata(file).is_ok_and(|there| !there.is_file() && !there.is_dir())
+}
+
+pub fn restore(config: &RestoreConfig) -> Result<RestoredMember, RestoreError> {
+    let backup = read(&config.file).map_err(RestoreError::Backup)?;
+    let backup_revision = backup.machine.revision();
+    let revision = match config.revision {
+        Some(revision) => Revision(revision),
+        None => revision_from_clock(&config.file, backup_revision)?,
+    };
+    check_empty(&config.data_dir)?;
+    let identity = if config.clone { Some((cluster_id()?, random()?)) } else { None };
+    let (cluster, issuer) = identity.unwrap_or((backup.machine.cluster(), backup.machine.issuer()));
+    let storage = random()?;
+    let (name, cluster_token) = (config.name.clone(), config.cluster_token.clone());
+    let member = member_id(&name, &cluster_token);
+    let mut directory = FsDisk::open(&config.data_dir, true)?;
+    let wanted = RestoreOptions { member, name, cluster_token, revision, identity, storage };
+    let position = backup.restore(&mut directory, &wanted).map_err(RestoreError::Backup)?;
+    directory.make_private();
+    Ok(RestoredMember { member, cluster, issuer, revision, index: position.index.0, backup_revision })
+}
+
+fn revision_from_clock(file: &Path, backup: Revision) -> Result<Revision, RestoreError> {
+    if is_stream(file) {
+        return Err(RestoreError::NoTime);
+    }
+    let unreadable = |error| BackupError::Unreadable { file: file.display().to_string(), error };
+    let changed =
+        std::fs::metadata(file).and_then(|m| m.modified()).map_err(unreadable).map_err(RestoreError::Backup)?;
+    let now = SystemTime::now();
+    if let Ok(behind) = changed.duration_since(now)
+        && !behind.is_zero()
+    {
+        return Err(RestoreError::ClockBehind(behind));
+    }
+    let unix = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let by_clock = revision_at(unix.as_millis() as u64);
+    if by_clock <= backup {
+        return Err(RestoreError::ClockTooLow { by_clock, backup });
+    }
+    Ok(by_clock)
+}
+
+/// Fails unless the directory is empty or missing; subdirectories count as content. Call this
+/// before writing anything, because the directory may belong to another program.
+pub fn check_empty(directory: &Path) -> Result<(), RestoreError> {
+    let entries = match std::fs::read_dir(directory) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(DirectoryError::Access(directory.to_owned(), error).into()),
+    };
+    for entry in entries {
+        let name = entry.map_err(|error| DirectoryError::Access(directory.to_owned(), error))?.file_name();
+        // A freshly formatted volume contains `lost+found`.
+        if name != "lost+found" {
+            let file = directory.join(name).display().to_string();
+            return Err(RestoreError::Backup(BackupError::NotEmpty { file }));
+        }
+    }
+    Ok(())
+}
+
+pub fn random<const N: usize>() -> Result<[u8; N], RestoreError> {
+    let mut random = [0; N];
+    getrandom::fill(&mut random).map_err(RestoreError::Random)?;
+    Ok(random)
+}
+
+/// A new id for a cluster, which is never zero.
+pub fn cluster_id() -> Result<u64, RestoreError> {
+    Ok(u64::from_le_bytes(random()?).max(1))
+}
+
+/// A `Disk` that consists of a single file, and refuses all writes.
+pub enum ReadOnlyDisk {
+    File(File),
+    /// The content of a pipe, which can be read only once and in order. The state has to fit into
+    /// memory anyway.
+    Bytes(Vec<u8>),
+}
+
+impl ReadOnlyDisk {
+    fn open(path: &Path) -> io::Result<Self> {
+        let mut bytes = Vec::new();
+        if path.as_os_str() == "-" {
+            io::stdin().lock().read_to_end(&mut bytes)?;
+        } else if is_stream(path) {
+            File::open(path)?.read_to_end(&mut bytes)?;
+        } else {
+            return File::open(path).map(Self::File);
+        }
+        Ok(Self::Bytes(bytes))
+    }
+}
+
+fn refused() -> io::Error {
+    io::Error::new(io::ErrorKind::Unsupported, "a backup is only read")
+}
+
+impl Disk for ReadOnlyDisk {
+    fn len(&mut self, _: &str) -> io::Result<u64> {
+        Ok(match self {
+            Self::File(file) => file.metadata()?.len(),
+            Self::Bytes(bytes) => bytes.len() as u64,
+        })
+    }
+
+    fn read(&mut self, _: &str, offset: u64, len: usize) -> io::Result<Vec<u8>> {
+        match self {
+            Self::File(file) => read_at_most(file, offset, len),
+            Self::Bytes(bytes) => {
+                let from = bytes.len().min(offset as usize);
+                Ok(bytes[from..bytes.len().min(from.saturating_add(len))].to_vec())
+            }
+        }
+    }
+
+    fn list(&mut self) -> io::Result<Vec<String>> {
+        Err(refused())
+    }
+
+    fn create(&mut self, _: &str, _: u64) -> io::Result<()> {
+        Err(refused())
+    }
+
+    fn write(&mut self, _: &str, _: u64, _: &[u8]) -> io::Result<()> {
+        Err(refused())
+    }
+
+    fn sync(&mut self, _: &str) -> io::Result<()> {
+        Err(refused())
+    }
+
+    fn rename(&mut self, _: &str, _: &str) -> io::Result<()> {
+        Err(refused())
+    }
+
+    fn remove(&mut self, _: &str) -> io::Result<()> {
+        Err(refused())
+    }
+
+    fn sync_directory(&mut self) -> io::Result<()> {
+        Err(refused())
+    }
+
+    fn free_bytes(&mut self) -> io::Result<u64> {
+        Err(refused())
+    }
+}

@@ -1,0 +1,418 @@
+//! The settings of a member. `startup.rs` checks them and derives what each part needs.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::num::NonZeroU32;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use tenure_machine::{Limit, MemberId};
+
+use crate::clock;
+
+/// The token of clusters whose operator has not chosen one.
+pub const DEFAULT_CLUSTER_TOKEN: &str = "tenure-cluster";
+/// A message may exceed the request limit by this much, as in etcd.
+pub const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
+/// The name of the certificate revocation list in the data directory.
+pub const REVOKED_FILE: &str = "revoked.crl";
+/// While this file is in the data directory, clients cannot speak plain text.
+pub const TLS_ONLY_FILE: &str = "tls-only";
+
+/// All settings of `tenure serve`.
+#[derive(Clone, Debug)]
+pub struct Config {
+    pub name: String,
+    /// The display name of the cluster. May be empty.
+    pub label: String,
+    pub data_dir: PathBuf,
+    /// Where clients connect; port 0 lets the system choose.
+    pub listen: String,
+    /// The listen address for ZooKeeper clients.
+    pub zookeeper: Option<String>,
+    /// The range of session timeouts that ZooKeeper clients can negotiate.
+    pub zookeeper_min_session_timeout: Duration,
+    pub zookeeper_max_session_timeout: Duration,
+    /// The maximum number of ZooKeeper connections from one address. With `None`, only the port's
+    /// connection limit applies.
+    pub zookeeper_max_client_connections: Option<NonZeroU32>,
+    /// The listen addresses for Consul's HTTP API and for DNS.
+    pub consul: Option<String>,
+    pub dns: Option<String>,
+    pub consul_datacenter: String,
+    /// The longest time for which a Consul blocking query may wait.
+    pub consul_max_wait: Duration,
+    /// The id and the metadata of this member's node, from Consul's configuration file.
+    pub consul_node_id: Option<String>,
+    pub consul_node_meta: BTreeMap<String, String>,
+    /// The address advertised to clients; the listen address if `None`.
+    pub advertise: Option<String>,
+    /// The listen address for peers. The port is opened once the cluster has other members.
+    pub peer_listen: String,
+    /// The address advertised to peers; the one in `cluster` or the listen address if `None`.
+    pub peer_advertise: Option<String>,
+    /// The output of `tenure member secret`, which enables peer TLS. All members need the same
+    /// secret.
+    pub cluster_secret: Option<String>,
+    /// The operator's certificates for connections between members, instead of a secret.
+    pub peer_tls: Option<TlsFiles>,
+    /// TLS for the client port. The derived fields (`plain_text`, `tls_only` and the data
+    /// directory's revocation list) are filled in at startup.
+    pub client_tls: Option<TlsSettings>,
+    /// The output of `tenure member add`: this is a new member of a running cluster.
+    pub join: Option<String>,
+    /// `name=host:port` of every member, with or without a scheme. Empty for a single member.
+    pub cluster: Vec<String>,
+    /// Distinguishes clusters that were started with the same flags.
+    pub cluster_token: String,
+    /// Further names by which browsers may call this member: `name`, `.domain` or `*`.
+    pub allowed_hosts: Vec<String>,
+    /// Allow plain text with other machines, on the client and peer ports. Relaxes no other check.
+    pub insecure: bool,
+    pub memory_soft_limit: u64,
+    pub memory_hard_limit: u64,
+    pub max_request_bytes: u64,
+    pub max_txn_ops: u64,
+    /// The maximum number of keys that one transaction may scan, and the maximum size of its
+    /// response.
+    pub max_txn_keys: u64,
+    pub max_txn_response_bytes: u64,
+    /// The maximum number of open watches and long polls across all clients, including etcd
+    /// clients.
+    pub max_watch_streams: u64,
+    /// The kind of login tokens: `simple`, or `jwt` with options as in etcd.
+    pub auth_token: String,
+    /// A token expires when it was not used for this long.
+    pub auth_token_ttl: Duration,
+    /// The bcrypt cost of new passwords: each step doubles the time to check one.
+    pub bcrypt_cost: u32,
+    /// The file of the audit log; `-` is standard error.
+    pub audit_log: Option<PathBuf>,
+    /// Record reads, too.
+    pub audit_reads: bool,
+    /// Refuse changes while the audit log cannot be written.
+    pub audit_required: bool,
+    pub tick: Duration,
+    pub election_timeout: Duration,
+    pub heartbeat: Duration,
+    /// A snapshot is taken after this many bytes were written to the log.
+    pub snapshot_log_bytes: u64,
+    /// Writes are refused while the disk has less free space than this.
+    pub disk_reserve: u64,
+    /// Sync writes to disk. Without it, acknowledged writes are lost when the machine crashes.
+    pub fsync: bool,
+    /// History is kept for at least this time and this number of revisions, as long as it takes at
+    /// most this share of the memory.
+    pub history: Duration,
+    pub history_revisions: u64,
+    pub history_share_percent: u64,
+    pub watch_progress_interval: Duration,
+    /// Probe registered instances while this member leads.
+    pub active_checks: bool,
+    /// Networks whose addresses may be probed for every caller, such as `10.0.0.0/8`.
+    pub check_networks: Vec<String>,
+    /// Returns milliseconds since 1970. Tests use a wrong clock.
+    pub clock: fn() -> u64,
+    pub http: HttpConfig,
+    /// The settings of `tenure etcd`; `None` for `tenure serve`.
+    pub as_etcd: Option<AsEtcd>,
+    pub as_zookeeper: Option<AsZooKeeper>,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            name: "n0".to_owned(),
+            label: String::new(),
+            data_dir: PathBuf::from("tenure-data"),
+            listen: "127.0.0.1:2379".to_owned(),
+            zookeeper: None,
+            zookeeper_min_session_timeout: Duration::from_secs(4),
+            zookeeper_max_session_timeout: Duration::from_secs(40),
+            zookeeper_max_client_connections: None,
+            consul: None,
+            dns: None,
+            consul_datacenter: "dc1".to_owned(),
+            consul_max_wait: Duration::from_secs(600),
+            consul_node_id: None,
+            consul_node_meta: BTreeMap::new(),
+            advertise: None,
+            peer_listen: "127.0.0.1:2380".to_owned(),
+            peer_advertise: None,
+            cluster_secret: None,
+            peer_tls: None,
+            client_tls: None,
+            join: None,
+            cluster: Vec::new(),
+            cluster_token: DEFAULT_CLUSTER_TOKEN.to_owned(),
+            allowed_hosts: Vec::new(),
+            insecure: false,
+            memory_soft_limit: 3 << 30,
+            memory_hard_limit: 4 << 30,
+            max_request_bytes: 1536 << 10,
+            max_txn_ops: 128,
+            max_txn_keys: Limit::TxnKeys.default_value(),
+            max_txn_response_bytes: Limit::TxnReplyBytes.default_value(),
+            max_watch_streams: 20_000,
+            auth_token: "simple".to_owned(),
+            auth_token_ttl: Duration::from_secs(300),
+            bcrypt_cost: 10,
+            audit_log: None,
+            audit_reads: false,
+            audit_required: false,
+            tick: Duration::from_millis(100),
+            election_timeout: Duration::from_millis(1000),
+            heartbeat: Duration::from_millis(100),
+            snapshot_log_bytes: 256 << 20,
+            disk_reserve: 64 << 20,
+            fsync: true,
+            history: Duration::from_secs(3600),
+            history_revisions: 10_000,
+            history_share_percent: 25,
+            watch_progress_interval: Duration::from_secs(600),
+            active_checks: true,
+            check_networks: Vec::new(),
+            clock: clock::unix_ms,
+            http: HttpConfig::default(),
+            as_etcd: None,
+            as_zookeeper: None,
+        }
+    }
+}
+
+/// Limits of the HTTP server. Each is a flag or a constant; none is part of the replicated state.
+#[derive(Clone, Debug)]
+pub struct HttpConfig {
+    /// The largest request of the etcd API. etcd's own limit is 1.5 MiB plus 512 KiB.
+    pub message_bytes_max: usize,
+    /// The largest request of the native API, where one message may carry many requests.
+    pub native_message_bytes_max: usize,
+    /// The memory that all callers together may use, besides the state.
+    pub buffer_bytes_max: usize,
+    /// Host names by which browsers may call this member, besides the names that no attacker can
+    /// own; see `origin_check.rs`.
+    pub allowed_hosts: Vec<String>,
+    /// The maximum number of open connections across all ports. A further connection evicts an idle
+    /// one, or waits.
+    pub connections_max: usize,
+    /// The maximum number of concurrent calls on one connection.
+    pub streams_max: u32,
+    /// HTTP/2 windows: how much a client may send before the services have read it.
+    pub stream_window: u32,
+    pub connection_window: u32,
+    /// The maximum size of one request's headers.
+    pub header_bytes_max: u32,
+    /// A response stream accepts messages while fewer than this many bytes are unread.
+    pub outgoing_bytes_max: usize,
+    /// If a caller reads no byte of its response for this long, its stream or connection is closed.
+    pub unread_timeout: Duration,
+    /// The time allowed from a request's headers to its last byte. For a stream, the time from the
+    /// first to the last byte of each message.
+    pub request_timeout: Duration,
+    /// The time allowed from the start of a connection to the headers of its first request (with
+    /// HTTP/1.1, of every request).
+    pub header_timeout: Duration,
+    /// A connection that is silent for this long gets a ping. If it is still silent after
+    /// `keepalive_timeout`, it is closed.
+    pub keepalive_interval: Duration,
+    pub keepalive_timeout: Duration,
+    /// How long calls may continue after shutdown begins.
+    pub stop_grace: Duration,
+    /// How long a PING acknowledgement may be delayed, to send it together with the response. Zero
+    /// turns this off.
+    pub ping_hold: Duration,
+    /// Handles the requests below `/tour/`. The binary supplies the hook, because the tour crate
+    /// depends on this crate.
+    pub tour: Option<TourHook>,
+}
+
+/// Serves a tour request, given the method, the path below `/tour/`, and whether the caller may
+/// start a story.
+pub type TourHook = fn(&http::Method, &str, bool) -> http::Response<TourBody>;
+pub type TourBody = http_body_util::combinators::UnsyncBoxBody<bytes::Bytes, std::convert::Infallible>;
+
+impl Default for HttpConfig {
+    fn default() -> Self {
+        Self {
+            message_bytes_max: 2 << 20,
+            native_message_bytes_max: 4 << 20,
+            buffer_bytes_max: 512 << 20,
+            allowed_hosts: Vec::new(),
+            connections_max: 65_536,
+            streams_max: 16_384,
+            stream_window: 1 << 20,
+            connection_window: 16 << 20,
+            header_bytes_max: 32 << 10,
+            outgoing_bytes_max: 1 << 20,
+            // The server writes to an open web page every five seconds. If the browser has
+            // disappeared, its connection must be closed within thirty seconds.
+            unread_timeout: Duration::from_secs(20),
+            request_timeout: Duration::from_secs(30),
+            header_timeout: Duration::from_secs(10),
+            keepalive_interval: Duration::from_secs(30),
+            keepalive_timeout: Duration::from_secs(20),
+            stop_grace: Duration::from_secs(5),
+            // Go's client sends a PING with each request. Writing the acknowledgement in a system
+            // call of its own costs a fifth of a put.
+            ping_hold: Duration::from_millis(2),
+            tour: None,
+        }
+    }
+}
+
+/// The TLS settings of the client port.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TlsSettings {
+    /// Certificate and key files. With `None`, the cluster's built-in authority issues them.
+    pub pair: Option<(PathBuf, PathBuf)>,
+    /// Authorities that sign certificates of callers.
+    pub trusted_ca: Option<PathBuf>,
+    /// A list of revoked certificates.
+    pub crl: Option<PathBuf>,
+    /// The data directory's own revocation list. The file may not exist.
+    pub own_crl: PathBuf,
+    /// Callers need a certificate.
+    pub client_cert_auth: bool,
+    /// The lowest and the highest TLS version. `None` allows all safe versions.
+    pub min_version: Option<TlsVersion>,
+    pub max_version: Option<TlsVersion>,
+    /// Cipher suites of TLS 1.2, by their names. Empty allows all that are safe.
+    pub cipher_suites: Vec<String>,
+    /// Accept plain text on the same port, too.
+    pub plain_text: bool,
+    /// While this file exists, plain text is refused, regardless of `plain_text`.
+    pub tls_only: PathBuf,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TlsVersion {
+    Tls12,
+    Tls13,
+}
+
+impl FromStr for TlsVersion {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "TLS1.2" => Ok(Self::Tls12),
+            "TLS1.3" => Ok(Self::Tls13),
+            _ => Err("use TLS1.2 or TLS1.3; older versions are not safe".to_owned()),
+        }
+    }
+}
+
+impl TlsSettings {
+    /// True if callers must present a client certificate.
+    pub(crate) fn needs_certificate(&self) -> bool {
+        // Naming an authority means that its certificates are required, as in etcd.
+        self.client_cert_auth || self.trusted_ca.is_some()
+    }
+}
+
+/// The paths of the PEM files.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TlsFiles {
+    pub cert: PathBuf,
+    pub key: PathBuf,
+    pub ca: PathBuf,
+    /// A list of certificates that were revoked.
+    pub revoked: Option<PathBuf>,
+}
+
+/// Settings that only etcd's flags have.
+#[derive(Clone, Debug, Default)]
+pub struct AsEtcd {
+    /// More addresses for clients, besides [`Config::listen`].
+    pub listen_more: Vec<String>,
+    /// Addresses that serve health and metrics only, in plain text.
+    pub listen_metrics: Vec<String>,
+    /// More URLs for clients, besides [`Config::advertise`].
+    pub advertise_more: Vec<String>,
+    /// Clients on other machines may use plain text. Separate from `Config::insecure`, which may
+    /// have been set only for peers.
+    pub plain_clients: bool,
+    /// Peers use plain text, so a single member generates no cluster secret.
+    pub plain_peers: bool,
+    /// This member was added through etcd's member API, and has no join token.
+    pub is_added: bool,
+    /// Members can be changed only after the existing ones have been connected for a while.
+    pub strict_reconfig: bool,
+    /// The automatic compaction policy; `None` if only clients compact history.
+    pub compaction: Option<Compaction>,
+}
+
+/// Settings from ZooKeeper's configuration file that replace [`Config::insecure`]. They control
+/// access to the ZooKeeper client port, and let peers without certificates or a secret use plain
+/// text.
+#[derive(Clone, Copy, Debug)]
+pub struct AsZooKeeper {
+    /// If true, the ZooKeeper client port accepts plain text from every machine; otherwise from
+    /// none.
+    pub plain_clients: bool,
+}
+
+/// The retention policy that `--auto-compaction-mode` selects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compaction {
+    /// Keeps changes that are younger than this.
+    Periodic(Duration),
+    /// Keeps this many revisions.
+    Revisions(u64),
+}
+
+/// True if clients may speak plain text: always on this machine, elsewhere if the operator allows
+/// it.
+pub fn accepts_plain_text(config: &Config, address: SocketAddr) -> bool {
+    let is_requested = config.as_etcd.as_ref().is_none_or(|etcd| etcd.plain_clients);
+    address.ip().is_loopback() || (config.insecure && is_requested)
+}
+
+/// True if ZooKeeper clients may use plain text on the port at `address`.
+pub fn zookeeper_accepts_plain_text(config: &Config, address: SocketAddr) -> bool {
+    config.as_zookeeper.map_or_else(|| accepts_plain_text(config, address), |file| file.plain_clients)
+}
+
+pub(crate) fn is_tls_only(config: &Config, address: SocketAddr) -> bool {
+    let has_tls_only_file = config.data_dir.join(TLS_ONLY_FILE).exists();
+    config.client_tls.is_some() && (has_tls_only_file || !accepts_plain_text(config, address))
+}
+
+/// True if callers from other machines are served only while access control is on, because nothing
+/// else identifies them. In etcd mode, any TLS client is accepted, as etcd does.
+pub(crate) fn needs_users(config: &Config, address: SocketAddr) -> bool {
+    let needs_certificate = config.client_tls.as_ref().is_some_and(TlsSettings::needs_certificate);
+    !(accepts_plain_text(config, address) || needs_certificate || config.as_etcd.is_some())
+}
+
+/// The TLS settings of a client port, with the derived fields filled in.
+pub fn client_tls(config: &Config, plain_text: bool) -> Option<TlsSettings> {
+    let mut settings = config.client_tls.clone()?;
+    settings.plain_text = plain_text;
+    settings.tls_only = config.data_dir.join(TLS_ONLY_FILE);
+    settings.own_crl = config.data_dir.join(REVOKED_FILE);
+    Some(settings)
+}
+
+/// An address without its scheme.
+pub fn strip_scheme(address: &str) -> &str {
+    address.strip_prefix("http://").or_else(|| address.strip_prefix("https://")).unwrap_or(address)
+}
+
+/// Derives a member id from name and token, so that all members of a statically configured cluster
+/// compute the same id (FNV-1a; never zero).
+pub fn member_id(name: &str, token: &str) -> MemberId {
+    let mut hash = 0xcbf2_9ce4_8422_2325_u64;
+    for byte in token.bytes().chain([0]).chain(name.bytes()) {
+        hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    }
+    MemberId((hash >> 1).max(1))
+}
+
+impl HttpConfig {
+    /// The size limit of a request, by the path of its method.
+    pub fn message_bytes_max_of(&self, path: &str) -> usize {
+        if path.starts_with("/tenure.") { self.native_message_bytes_max } else { self.message_bytes_max }
+    }
+}

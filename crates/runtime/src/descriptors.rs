@@ -1,0 +1,204 @@
+//! The field layout of each protobuf message, computed once from the descriptors. The JSON
+//! converter and the audit log use it to work directly on encoded messages.
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use prost_reflect::{DescriptorPool, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor};
+
+/// The protobuf descriptors of all APIs.
+pub fn descriptors() -> &'static DescriptorPool {
+    static POOL: LazyLock<DescriptorPool> =
+        LazyLock::new(|| DescriptorPool::decode(tenure_wire::DESCRIPTORS).expect("the descriptors are generated"));
+    &POOL
+}
+
+/// The layouts of all messages except Google's, sorted by name.
+static LAYOUTS: LazyLock<Vec<MessageLayout>> = LazyLock::new(|| {
+    let mut all: Vec<_> =
+        descriptors().all_messages().filter(|kind| !kind.full_name().starts_with("google.")).collect();
+    all.sort_by(|a, b| a.full_name().cmp(b.full_name()));
+    let indexes = all.iter().enumerate().map(|(index, kind)| (kind.full_name(), index)).collect();
+    all.iter().map(|kind| MessageLayout::new(kind, &indexes)).collect()
+});
+
+/// The fields of a message.
+pub struct MessageLayout {
+    pub name: String,
+    /// The fields, in the order of their numbers.
+    pub fields: Vec<Field>,
+    /// Whether the message belongs to the native API rather than to etcd's.
+    pub is_native: bool,
+}
+
+pub struct Field {
+    pub name: String,
+    /// The camel-case name of the field, such as `ttlMs` for `ttl_ms`.
+    pub json_name: String,
+    pub number: u32,
+    pub kind: FieldType,
+    pub form: Cardinality,
+    /// Identifies the field's `oneof`, if any, by the number of its first member.
+    pub oneof: Option<u32>,
+    /// The number of the twin field that holds the same value as bytes or as a string, such as
+    /// `key_bytes` for `key`.
+    pub twin: Option<u32>,
+    pub is_never_empty: bool,
+}
+
+/// The protobuf field types that the APIs use.
+pub enum FieldType {
+    Bool,
+    Int32,
+    Int64,
+    Uint32,
+    Uint64,
+    Fixed64,
+    String,
+    Bytes,
+    Enum(EnumDescriptor),
+    Message(MessageIndex),
+}
+
+/// The type of a nested message, as an index. It cannot be a reference, because messages may
+/// contain each other.
+#[derive(Clone, Copy)]
+pub struct MessageIndex(usize);
+
+impl MessageIndex {
+    pub fn layout(self) -> &'static MessageLayout {
+        &LAYOUTS[self.0]
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Cardinality {
+    /// A field without presence: its default value is the same as being absent.
+    Plain,
+    Optional,
+    List,
+    /// A list of messages with the fields `key` and `value`. All map keys in the APIs are strings.
+    Map,
+}
+
+impl MessageLayout {
+    fn new(kind: &MessageDescriptor, indexes: &HashMap<&str, usize>) -> Self {
+        let field = |field: FieldDescriptor| Field {
+            name: field.name().to_owned(),
+            json_name: field.json_name().to_owned(),
+            number: field.number(),
+            kind: match field.kind() {
+                Kind::Bool => FieldType::Bool,
+                Kind::Int32 => FieldType::Int32,
+                Kind::Int64 => FieldType::Int64,
+                Kind::Uint32 => FieldType::Uint32,
+                Kind::Uint64 => FieldType::Uint64,
+                Kind::Fixed64 => FieldType::Fixed64,
+                Kind::String => FieldType::String,
+                Kind::Bytes => FieldType::Bytes,
+                Kind::Enum(kind) => FieldType::Enum(kind),
+                Kind::Message(kind) => FieldType::Message(MessageIndex(indexes[kind.full_name()])),
+                other => panic!("{} has the type {other:?}: add that to `FieldType`", field.full_name()),
+            },
+            form: match (field.is_map(), field.is_list(), field.supports_presence()) {
+                (true, ..) => Cardinality::Map,
+                (_, true, _) => Cardinality::List,
+                (.., true) => Cardinality::Optional,
+                _ => Cardinality::Plain,
+            },
+            oneof: field.containing_oneof().and_then(|choices| Some(choices.fields().next()?.number())),
+            twin: twin(&field).map(|twin| twin.number()),
+            is_never_empty: is_never_empty(&field),
+        };
+        let (name, is_native) = (kind.full_name().to_owned(), kind.package_name() == "tenure.v1");
+        Self { name, fields: kind.fields().map(field).collect(), is_native }
+    }
+
+    /// The layout of a message, such as `tenure.v1.PutRequest`.
+    ///
+    /// # Panics
+    /// If the APIs have no message with this name.
+    pub fn named(name: &str) -> &'static Self {
+        &LAYOUTS[LAYOUTS.binary_search_by(|layout| (*layout.name).cmp(name)).expect("the name is from the descriptors")]
+    }
+
+    pub fn has(&self, name: &str) -> bool {
+        self.fields.iter().any(|field| field.name == name)
+    }
+
+    /// Reads a number or a boolean at a dotted path, such as `header.revision`, from an encoded
+    /// message. `None` if it is absent.
+    pub fn number(&self, message: &[u8], path: &str) -> Option<u64> {
+        if let RawValue::Number(number) = self.get(message, path)? { Some(number) } else { None }
+    }
+
+    /// Reads a string at a dotted path from an encoded message. `None` if it is absent.
+    pub fn text<'m>(&self, message: &'m [u8], path: &str) -> Option<&'m [u8]> {
+        if let RawValue::Bytes(text) = self.get(message, path)? { Some(text) } else { None }
+    }
+
+    fn get<'m>(&self, mut message: &'m [u8], path: &str) -> Option<RawValue<'m>> {
+        let (name, rest) = path.split_once('.').unwrap_or((path, ""));
+        let field = self.fields.iter().find(|field| field.name == name)?;
+        let (_, raw) = std::iter::from_fn(|| next_field(&mut message)).find(|(number, _)| *number == field.number)?;
+        match (raw, &field.kind) {
+            (RawValue::Bytes(message), FieldType::Message(inner)) => inner.layout().get(message, rest),
+            _ => Some(raw),
+        }
+    }
+}
+
+/// The value of a field in its wire encoding.
+#[derive(Clone, Copy)]
+pub enum RawValue<'m> {
+    Number(u64),
+    Bytes(&'m [u8]),
+}
+
+/// Takes the next field from the start of a message. If the field is invalid, returns `None` and
+/// leaves the message unchanged.
+pub fn next_field<'m>(message: &mut &'m [u8]) -> Option<(u32, RawValue<'m>)> {
+    let mut rest = Some(*message).filter(|rest| !rest.is_empty())?;
+    loop {
+        let (number, wire_type) = decode_key(&mut rest).ok()?;
+        let raw = match wire_type {
+            WireType::Varint => RawValue::Number(decode_varint(&mut rest).ok()?),
+            WireType::SixtyFourBit => RawValue::Number(u64::from_le_bytes(rest.split_off(..8)?.try_into().ok()?)),
+            WireType::LengthDelimited => {
+                let len = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
+                RawValue::Bytes(rest.split_off(..len)?)
+            }
+            // The APIs use none of these wire types, but a caller may add unknown fields.
+            WireType::ThirtyTwoBit | WireType::StartGroup | WireType::EndGroup => {
+                skip_field(wire_type, number, &mut rest, DecodeContext::default()).ok()?;
+                continue;
+            }
+        };
+        *message = rest;
+        return Some((number, raw));
+    }
+}
+
+/// The twin of a field: the field that holds the same value as bytes or as a string, such as
+/// `key_bytes` for `key`.
+pub fn twin(field: &FieldDescriptor) -> Option<FieldDescriptor> {
+    let (name, kind) = match field.kind() {
+        Kind::String if !field.is_list() => (format!("{}_bytes", field.name()), Kind::Bytes),
+        Kind::Bytes if !field.is_list() => (field.name().strip_suffix("_bytes")?.to_owned(), Kind::String),
+        _ => return None,
+    };
+    field.parent_message().get_field_by_name(&name).filter(|twin| twin.kind() == kind)
+}
+
+/// Whether a string field must not be empty, because omitting it has a different meaning. An empty
+/// string usually comes from an unset variable. It would disable the deduplication of a job, or put
+/// a key into the namespace `default`.
+pub fn is_never_empty(field: &FieldDescriptor) -> bool {
+    match field.parent_message().name() {
+        "NewJob" => matches!(field.name(), "dedup_key" | "group" | "tenant"),
+        "RedriveRequest" if matches!(field.name(), "group" | "to") => true,
+        kind if kind.ends_with("Request") => matches!(field.name(), "namespace" | "owner_id"),
+        _ => false,
+    }
+}

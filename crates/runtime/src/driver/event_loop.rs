@@ -1,0 +1,1022 @@
+//! The driver: the loop that owns the member.
+//!
+//! Each iteration takes all queued events, puts the pending writes into one log entry and syncs it
+//! once. Watchers receive the changes before the callers get their replies. The replies of an
+//! iteration are sent together, so that the driver wakes one task and not one for each caller.
+//! Iterations run on the driver's own thread, or on the thread of the only active caller
+//! (`executor.rs`).
+//!
+//! - When the queue is full, a request fails with `RequestError::Overloaded`; the queue never
+//!   grows.
+//! - Long reads and watchers that fell behind are served in slices between iterations. An iteration
+//!   also serves only a few of the requests that scan many keys (`expensive_requests.rs`). So small
+//!   requests do not wait for large ones.
+//! - After a fault the member stops serving at once. No pending request gets a reply as if it had
+//!   been applied.
+//!
+//! Otherwise, requests are served in queue order. Time comes from a monotonic clock that pauses
+//! while the computer is suspended, so that a suspension expires no session early.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasherDefault, Hasher};
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::Receiver;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use tenure_machine::{AccessMode, MemberId, OpReply, Rejection, Revision, Ticket, Txn};
+use tenure_replica::{Alarm, Completion, Effects, Job, JobResult, Lane, Member, Millis, TTL_QUERY, run_job};
+use tokio::sync::oneshot;
+
+use crate::clock::{WallClock, now, unix_ms};
+use crate::driver::disk_fs::FsDisk;
+use crate::driver::executor::{self, EventLoop, EventQueue, IterationResult, LoopSender, NextIteration};
+use crate::driver::expensive_requests::{EXPENSIVE_KEYS_MIN, ExpensiveWrites};
+use crate::driver::handle::{
+    DriverReply, DriverShared, Handle, MemberStats, QueryFn, RenewReply, Renewals, RenewedSession, Request,
+    RequestError, SessionRef, SliceRequest, View, WriteResult,
+};
+use crate::driver::identity::Identity;
+use crate::driver::peer_rtt::PeerRtt;
+use crate::driver::principal::{AccessView, Principal};
+use crate::driver::reads::{ReadContext, ReadScheduler, ReadTask};
+use crate::driver::response_queue::{ReplyTo, ResponseBatch, ResponseQueue, Tag};
+use crate::lock;
+use crate::peers::{PeerEvent, Peers, invite};
+use crate::watch::dispatcher::{Dispatcher, WatchRequest};
+use crate::watch::range_index::WatcherId;
+
+/// The length of the driver's queue. When it is full, requests fail with
+/// `RequestError::Overloaded`.
+const QUEUE_MAX: usize = 16_384;
+/// How long a stopping leader waits for the leadership transfer.
+const LEADERSHIP_TRANSFER_MS: u64 = 1_500;
+/// The thread wakes up at least this often, for progress reports and to notice closed streams.
+const IDLE_MS: u64 = 500;
+
+pub enum DriverEvent {
+    Request {
+        request: Request,
+        principal: Principal,
+        caller: ReplyTo,
+    },
+    /// Requests of a stream that arrived together.
+    Requests {
+        response_queue: Arc<ResponseQueue>,
+        principal: Principal,
+        requests: Vec<(Tag, Request)>,
+    },
+    Query {
+        query: QueryFn,
+        is_expensive: bool,
+        serializable: bool,
+        principal: Principal,
+    },
+    Slices {
+        request: SliceRequest,
+        serializable: bool,
+        principal: Principal,
+    },
+    Watch(Vec<WatchRequest>),
+    Unwatch {
+        response_queue: Arc<ResponseQueue>,
+        tag: Tag,
+        at: WatcherId,
+    },
+    JobDone(JobResult),
+    Peer(PeerEvent),
+    TransferLeadership {
+        to: Option<MemberId>,
+        reply: oneshot::Sender<Result<MemberId, RequestError>>,
+    },
+    WantSnapshot {
+        reply: oneshot::Sender<u64>,
+    },
+    /// Wakes the driver, because the channel of a long read may have capacity again.
+    Wake,
+    /// The majority is lost: fail all pending writes with an unknown outcome.
+    FailPendingWrites,
+    Stop,
+}
+
+impl DriverEvent {
+    /// The number of callers that wait for this event.
+    fn requests(&self) -> usize {
+        match self {
+            Self::Request { .. } | Self::Query { .. } | Self::Slices { .. } => 1,
+            Self::Requests { requests, .. } => requests.len(),
+            _ => 0,
+        }
+    }
+}
+
+/// The recipient of a ticket's completion.
+enum TicketWaiter {
+    Write(ReplyTo),
+    Renew {
+        batch: u64,
+        index: usize,
+    },
+    Barrier(Vec<(PendingRead, Principal)>),
+    /// Signals that this member is ready to serve reads.
+    Ready(oneshot::Sender<()>),
+}
+
+/// A request that waits at the read barrier until the state is up to date.
+enum PendingRead {
+    Read(ReadTask),
+    /// Renewals of sessions that this member has not applied yet: see `DriverLoop::renew`.
+    Renew(Renewals, ReplyTo),
+}
+
+impl PendingRead {
+    fn fail(self, failure: &RequestError, responses: &mut ResponseBatch) {
+        match self {
+            Self::Read(reader) => reader.fail(failure, responses),
+            Self::Renew(_, caller) => responses.reply(caller, Err(failure.clone())),
+        }
+    }
+}
+
+/// The renewals of one request, which share one reply.
+struct RenewBatch {
+    replies: Vec<Option<RenewReply>>,
+    left: usize,
+    failed: Option<RequestError>,
+    /// The newest revision when the request arrived.
+    revision: Revision,
+    caller: ReplyTo,
+}
+
+/// Tickets are numbered consecutively, so a multiplication spreads them well enough.
+#[derive(Default)]
+struct TicketHasher(u64);
+
+impl Hasher for TicketHasher {
+    fn finish(&self) -> u64 {
+        self.0
+    }
+
+    fn write(&mut self, bytes: &[u8]) {
+        for &byte in bytes {
+            self.write_u64(u64::from(byte) ^ self.0);
+        }
+    }
+
+    fn write_u64(&mut self, n: u64) {
+        self.0 = n.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(26);
+    }
+}
+
+type TicketMap<T> = HashMap<u64, T, BuildHasherDefault<TicketHasher>>;
+
+/// Why the driver ended.
+#[derive(Clone, Debug)]
+pub enum DriverExit {
+    /// The driver was asked to stop.
+    Stopped,
+    /// The driver cannot continue. The text describes what failed, and where.
+    Fault(String),
+}
+
+/// The running driver.
+pub struct Driver {
+    pub handle: Handle,
+    /// The driver thread and the worker thread. Both keep the data directory open.
+    threads: Mutex<Vec<JoinHandle<()>>>,
+    ending: tokio::sync::watch::Receiver<Option<DriverExit>>,
+}
+
+/// The connections to other members, once there are any, and the list of members to connect to.
+pub struct PeerTransport {
+    pub peers: Arc<OnceLock<Peers>>,
+    pub peer_rtt: Arc<PeerRtt>,
+    pub wanted: tokio::sync::watch::Sender<Vec<(MemberId, String, Vec<String>)>>,
+}
+
+impl PeerTransport {
+    /// Sends a message to a peer, or drops it if there are no connections yet: consensus tolerates
+    /// lost messages.
+    fn send(&self, to: MemberId, lane: Lane, message: Vec<u8>) {
+        if let Some(peers) = self.peers.get() {
+            self.peer_rtt.on_send(to, &message);
+            peers.send(to, lane, message);
+        }
+    }
+
+    fn disconnect(&self, member: MemberId, reason: &str) {
+        if let Some(peers) = self.peers.get() {
+            peers.disconnect(member, reason);
+        }
+    }
+}
+
+impl Driver {
+    /// Starts the threads. `ready` is signalled once the member can serve linearizable reads.
+    pub fn start(
+        member: Member<FsDisk>,
+        disk: FsDisk,
+        clock: fn() -> u64,
+        transport: PeerTransport,
+        ready: oneshot::Sender<()>,
+    ) -> std::io::Result<Self> {
+        let (events, queue) = executor::event_queue(QUEUE_MAX);
+        let handle = Handle::new(DriverShared {
+            events: events.clone(),
+            access: Arc::new(tokio::sync::watch::Sender::new(Arc::new(AccessView::of(member.machine())))),
+            identity: Arc::new(Identity::new(member.status().member.0)),
+            metrics: Arc::default(),
+            published: Arc::default(),
+            service: Arc::default(),
+            syncs: disk.syncs(),
+            peer_rtt: transport.peer_rtt.clone(),
+            stats: Arc::default(),
+            stopping: Arc::default(),
+        });
+        let (jobs, job_queue) = std::sync::mpsc::channel::<Job>();
+        let worker_events = events;
+        let worker = std::thread::Builder::new()
+            .name("worker".to_owned())
+            .spawn(move || run_worker(disk.for_jobs(), &job_queue, &worker_events))?;
+        let (batch_sender, responses) = tokio::sync::mpsc::unbounded_channel();
+        tokio::spawn(deliver_responses(responses));
+        let (ending_to, ending) = tokio::sync::watch::channel(None);
+        let own = handle.clone();
+        let thread = std::thread::Builder::new().name("driver".to_owned()).spawn(move || {
+            let ending = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+                let (ended, queue) =
+                    queue.run(DriverLoop::new(member, clock, &own, jobs, batch_sender, transport, ready));
+                ended.end(&queue)
+            }))
+            .unwrap_or_else(|_| DriverExit::Fault("the driver panicked; see the message above".to_owned()));
+            own.stopping.store(true, Ordering::Release);
+            // The response queues will receive nothing more, so end their streams.
+            own.end_streams();
+            let _ = ending_to.send(Some(ending));
+        })?;
+        Ok(Self { handle, threads: Mutex::new(vec![thread, worker]), ending })
+    }
+
+    /// Waits until the driver has ended.
+    pub async fn ended(&self) -> DriverExit {
+        let mut ending = self.ending.clone();
+        match ending.wait_for(Option::is_some).await {
+            Ok(ending) => ending.clone().unwrap_or(DriverExit::Stopped),
+            Err(_) => DriverExit::Fault("the driver ended unexpectedly".to_owned()),
+        }
+    }
+
+    /// If this member is the leader, transfers leadership and waits for the transfer. Requests are
+    /// still served meanwhile.
+    pub async fn begin_stop(&self) {
+        let limit = tokio::time::Instant::now() + Duration::from_millis(LEADERSHIP_TRANSFER_MS);
+        let leads = |view: &View<'_>| view.member.is_leader();
+        if self.handle.query(true, leads).await != Ok(true) || self.handle.transfer_leadership(None).await.is_err() {
+            return;
+        }
+        while tokio::time::Instant::now() < limit && self.handle.query(true, leads).await == Ok(true) {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    }
+
+    /// Stops the driver, and waits for its threads to end: then the data directory is free.
+    pub async fn stop(&self) -> DriverExit {
+        self.handle.stopping.store(true, Ordering::Release);
+        let _ = self.handle.send_waiting(DriverEvent::Stop).await;
+        let ending = self.ended().await;
+        let threads = std::mem::take(&mut *lock(&self.threads));
+        for thread in threads {
+            let _ = thread.join();
+        }
+        ending
+    }
+}
+
+/// The worker thread: runs the disk jobs that would block the driver.
+fn run_worker(mut disk: FsDisk, jobs: &Receiver<Job>, events: &LoopSender<DriverLoop>) {
+    for job in jobs {
+        let done = run_job(&mut disk, job);
+        if events.send(DriverEvent::JobDone(done)).is_err() {
+            return;
+        }
+    }
+}
+
+async fn deliver_responses(mut responses: tokio::sync::mpsc::UnboundedReceiver<ResponseBatch>) {
+    while let Some(responses) = responses.recv().await {
+        responses.deliver();
+    }
+}
+
+/// True if both are the same alarm. Details such as the free space change all the time.
+fn is_same(one: &Alarm, other: &Alarm) -> bool {
+    match (one, other) {
+        (Alarm::DiskFull { .. }, Alarm::DiskFull { .. }) => true,
+        (Alarm::ClockSkew { member: one, .. }, Alarm::ClockSkew { member: other, .. }) => one == other,
+        _ => one == other,
+    }
+}
+
+pub struct DriverLoop {
+    member: Member<FsDisk>,
+    wall: WallClock,
+    transport: PeerTransport,
+    /// The version of the peer list that was last sent to the transport.
+    peers_version: Option<u64>,
+    /// The response queues have received all changes up to this revision.
+    published: Revision,
+    /// The leader and the term that were logged last.
+    logged_leader: (Option<MemberId>, u64),
+    dispatcher: Dispatcher,
+    waiters: TicketMap<TicketWaiter>,
+    renewals: TicketMap<RenewBatch>,
+    next_renewal: u64,
+    /// The reads of this iteration, which share one read barrier.
+    waiting: Vec<(PendingRead, Principal)>,
+    reads: ReadScheduler,
+    expensive: ExpensiveWrites<(Txn, ReplyTo)>,
+    handle: Handle,
+    jobs: std::sync::mpsc::Sender<Job>,
+    batch_sender: tokio::sync::mpsc::UnboundedSender<ResponseBatch>,
+    responses: ResponseBatch,
+    effects: Effects,
+    /// Signals that this member is ready to serve reads. `None` while the first read is in
+    /// progress, and after it has succeeded.
+    ready: Option<oneshot::Sender<()>>,
+    stats_due_at: u64,
+    /// Alarms that were already logged.
+    logged_alarms: Vec<Alarm>,
+    stopping: bool,
+    fault: Option<String>,
+}
+
+impl EventLoop for DriverLoop {
+    type Event = DriverEvent;
+
+    fn iterate(&mut self, events: impl Iterator<Item = DriverEvent>) -> IterationResult {
+        let mut requests = 0;
+        for event in events {
+            requests += event.requests();
+            self.handle_event(event);
+        }
+        let next = match self.iterate() {
+            Ok(_) if self.stopping => NextIteration::End,
+            Ok(wait) => NextIteration::Within(wait),
+            Err(fault) => {
+                self.fault = Some(fault);
+                NextIteration::End
+            }
+        };
+        // Messages to peers are sent by the threads that also serve callers, so a sync must not
+        // block those threads. Only in a single-member cluster may a caller's thread run the
+        // driver.
+        IterationResult { requests, allows_inline: self.member.can_read_now(), next }
+    }
+}
+
+impl DriverLoop {
+    fn new(
+        member: Member<FsDisk>,
+        clock: fn() -> u64,
+        handle: &Handle,
+        jobs: std::sync::mpsc::Sender<Job>,
+        batch_sender: tokio::sync::mpsc::UnboundedSender<ResponseBatch>,
+        transport: PeerTransport,
+        ready: oneshot::Sender<()>,
+    ) -> Self {
+        let published = member.machine().revision();
+        handle.published.store(published.0, Ordering::Release);
+        Self {
+            member,
+            wall: WallClock::new(clock),
+            transport,
+            peers_version: None,
+            published,
+            logged_leader: (None, 0),
+            dispatcher: Dispatcher::new(published),
+            waiters: TicketMap::default(),
+            renewals: TicketMap::default(),
+            next_renewal: 0,
+            waiting: Vec::new(),
+            reads: ReadScheduler::default(),
+            expensive: ExpensiveWrites::default(),
+            handle: handle.clone(),
+            jobs,
+            batch_sender,
+            responses: ResponseBatch::default(),
+            effects: Effects::default(),
+            ready: Some(ready),
+            stats_due_at: 0,
+            logged_alarms: Vec::new(),
+            stopping: false,
+            fault: None,
+        }
+    }
+
+    /// Shuts the member down after the last iteration.
+    fn end(mut self, queue: &EventQueue<Self>) -> DriverExit {
+        if let Some(fault) = self.fault.take() {
+            tracing::error!(%fault, "the member stops");
+            self.fail_all_pending();
+            return DriverExit::Fault(fault);
+        }
+        self.refuse_queue(queue);
+        self.stop()
+    }
+
+    /// Runs one iteration: propose, persist, apply, reply. Returns how long the driver may sleep.
+    fn iterate(&mut self) -> Result<Duration, String> {
+        self.check_readiness();
+        self.barrier();
+        let time = now();
+        self.submit_expensive_writes(time);
+        self.member.set_wall(self.wall.read(time));
+        let mut effects = std::mem::take(&mut self.effects);
+        // Messages are sent as soon as the member produces them, so a leader replicates entries
+        // before its own sync.
+        let Self { member, transport, .. } = self;
+        let handled =
+            member.handle_messages(time, &mut effects, &mut |to, lane, bytes| transport.send(to, lane, bytes));
+        let handled = handled.map_err(|fault| fault.to_string())?;
+        self.publish_and_reply(&mut effects);
+        let Self { member, transport, .. } = self;
+        let done =
+            member.propose_and_apply(handled, &mut effects, &mut |to, lane, bytes| transport.send(to, lane, bytes));
+        done.map_err(|fault| fault.to_string())?;
+        self.publish_and_reply(&mut effects);
+        self.update_peer_list();
+        for (member, reason) in self.member.take_invalid_senders() {
+            self.transport.disconnect(member, reason);
+        }
+        self.log_leader();
+        for job in effects.jobs.drain(..) {
+            // The send cannot fail, because the worker thread outlives the driver.
+            let _ = self.jobs.send(job);
+        }
+        let wake_at = effects.wake_at;
+        self.effects = effects;
+        let busy = self.slices(time);
+        self.flush_responses();
+        // A new leader makes its first read at once, not at the next timer.
+        let may_be_ready = self.ready.is_some() && self.member.is_leader();
+        if busy || may_be_ready {
+            return Ok(Duration::ZERO);
+        }
+        let until = wake_at.map_or(IDLE_MS, |at| at.0.saturating_sub(now().0)).min(IDLE_MS);
+        Ok(Duration::from_millis(until))
+    }
+
+    fn publish_and_reply(&mut self, effects: &mut Effects) {
+        self.update_identity();
+        self.update_access();
+        // Watchers get the changes before callers get their replies.
+        self.publish(effects);
+        for (ticket, completion) in effects.completions.drain(..) {
+            self.handle_completion(ticket, completion);
+        }
+    }
+
+    fn publish(&mut self, effects: &mut Effects) {
+        let mut replaced = None;
+        if std::mem::take(&mut effects.restored) {
+            // Some changes of this iteration may be older than the snapshot.
+            let last = effects.changes.last().map_or(self.published, |change| change.record.mod_revision());
+            replaced = Some(self.published.max(last));
+        }
+        self.dispatcher.publish(&effects.changes, replaced, self.member.machine(), &mut self.responses);
+        self.published = self.member.machine().revision();
+        effects.changes.clear();
+    }
+
+    fn log_leader(&mut self) {
+        let now = self.member.leader();
+        if now == self.logged_leader {
+            return;
+        }
+        self.logged_leader = now;
+        match now {
+            (Some(leader), term) => {
+                let message = match self.member.peers().into_iter().find(|(id, ..)| *id == leader) {
+                    Some((_, name, _)) => format!("member {name} leads"),
+                    None => "this member leads".to_owned(),
+                };
+                tracing::info!(term, "{message}");
+            }
+            (None, term) => tracing::info!(term, "no member leads"),
+        }
+    }
+
+    /// Updates the list of members to connect to, if it has changed.
+    fn update_peer_list(&mut self) {
+        let version = self.member.peers_version();
+        if self.peers_version != Some(version) {
+            self.peers_version = Some(version);
+            self.transport.wanted.send_replace(self.member.peers());
+        }
+    }
+
+    fn peer_event(&mut self, event: PeerEvent) {
+        match event {
+            PeerEvent::OwnHello { reply } => {
+                let _ = reply.send(self.member.hello(unix_ms()));
+            }
+            PeerEvent::Greeting { hello, lane, reply } => {
+                let wall = unix_ms();
+                tracing::debug!(member = hello.name, ?lane, "a member says hello");
+                let checked = self.member.handle_hello(&hello, wall).map(|()| self.member.hello(wall));
+                if let Err(refusal) = &checked {
+                    // An alarm reports the refusal once. The peer retries constantly, so a warning
+                    // would flood the log.
+                    tracing::debug!(member = hello.name, "a member was refused: {refusal}");
+                }
+                let _ = reply.send(checked);
+            }
+            PeerEvent::Closed { member, boot, left } => {
+                tracing::debug!(%member, left, "a connection with a member has closed");
+                if left == 0 {
+                    self.member.handle_disconnect(member, boot);
+                }
+            }
+            PeerEvent::Refused { by, refusal } => {
+                tracing::debug!(%by, "refused by a member: {refusal}");
+                self.member.handle_refusal(by, &refusal);
+            }
+            PeerEvent::Joining { member, reply } => {
+                let _ = reply.send(self.member.machine().member(member).cloned());
+            }
+            PeerEvent::Invite { address, reply } => {
+                let _ = reply.send(invite::expected_at(&self.member, &address));
+            }
+            PeerEvent::Frames { from, boot, lane, frames, credit } => {
+                tracing::trace!(%from, boot, ?lane, count = frames.len(), "messages");
+                for frame in &frames {
+                    self.transport.peer_rtt.on_receive(from, frame);
+                    self.member.receive(from, frame);
+                }
+                drop(credit);
+            }
+        }
+    }
+
+    /// The server is ready after its first linearizable read: then an entry of the current term is
+    /// applied.
+    fn check_readiness(&mut self) {
+        let Some(reply) = self.ready.take() else { return };
+        match self.member.read() {
+            Ok(ticket) => drop(self.waiters.insert(ticket.number, TicketWaiter::Ready(reply))),
+            Err(_) => self.ready = Some(reply),
+        }
+    }
+
+    /// Updates the fields of response headers. The term is that of the newest applied entry.
+    fn update_identity(&mut self) {
+        let machine = self.member.machine();
+        self.handle.identity.advance(
+            machine.cluster(),
+            machine.position().term.0,
+            machine.stamp(),
+            self.member.contact_at(),
+        );
+        self.handle.identity.set_dropped(machine.dropped_bytes());
+        self.handle.identity.set_memory(machine.memory());
+    }
+
+    /// Publishes users and namespaces before any reply of this iteration, and ends the watches of
+    /// callers that have lost their permission.
+    fn update_access(&mut self) {
+        let machine = self.member.machine();
+        if self.handle.access.borrow().matches_state(machine) {
+            return;
+        }
+        self.handle.access.send_replace(Arc::new(AccessView::of(machine)));
+        self.dispatcher.recheck_access(machine, &mut self.responses);
+    }
+
+    /// Does the work that is split into slices. Returns true if there is more to do at once.
+    fn slices(&mut self, time: Millis) -> bool {
+        self.dispatcher.tick(time.0, self.published, &mut self.responses);
+        let mut is_busy = self.dispatcher.slices(self.member.machine(), &mut self.responses);
+        let Self { member, handle, responses, reads, dispatcher, .. } = self;
+        is_busy |= reads.slices(&mut ReadContext { member, identity: &handle.identity, responses, dispatcher });
+        if time.0 >= self.stats_due_at {
+            self.stats_due_at = time.0 + 1000;
+            self.publish_stats();
+        }
+        is_busy || self.expensive.is_ready()
+    }
+
+    /// Logs each alarm once when it begins, and once when it ends.
+    fn log_alarms(&mut self, alarms: &[Alarm]) {
+        for alarm in alarms.iter().filter(|alarm| !self.logged_alarms.iter().any(|known| is_same(known, alarm))) {
+            tracing::warn!("{alarm}");
+        }
+        for known in self.logged_alarms.iter().filter(|known| !alarms.iter().any(|alarm| is_same(known, alarm))) {
+            tracing::info!("resolved: {known}");
+        }
+        self.logged_alarms = alarms.to_vec();
+    }
+
+    fn publish_stats(&mut self) {
+        let status = self.member.status();
+        self.log_alarms(&status.alarms);
+        let machine = self.member.machine();
+        let namespaces = machine.namespaces().iter();
+        let namespaces = namespaces.map(|(id, (name, _))| (name.clone(), machine.usage(*id), machine.open_jobs(*id)));
+        let stats = MemberStats {
+            status: Some(status),
+            counts: machine.counts(),
+            lock_counts: machine.lock_counts(),
+            jobs: machine.job_counts(),
+            counters: machine.metrics().clone(),
+            memory: machine.memory(),
+            znodes: machine.znode_count(),
+            znode_watches: self.dispatcher.znode_watch_count(),
+            namespaces: namespaces.collect(),
+            revision: machine.revision().0,
+            compacted: machine.compacted().0,
+            failed: self.handle.metrics.failed.load(Ordering::Relaxed),
+        };
+        *lock(&self.handle.stats) = stats;
+    }
+
+    fn handle_event(&mut self, event: DriverEvent) {
+        match event {
+            DriverEvent::Request { request, principal, caller } => self.request(request, &principal, caller),
+            DriverEvent::Requests { response_queue, principal, requests } => {
+                for (tag, request) in requests {
+                    self.request(request, &principal, ReplyTo::Stream(response_queue.clone(), tag));
+                }
+            }
+            DriverEvent::Query { query, is_expensive, serializable, principal } => {
+                let reader = if is_expensive { ReadTask::ExpensiveQuery(query) } else { ReadTask::Query(query) };
+                self.read(reader, serializable, principal);
+            }
+            DriverEvent::Slices { request, serializable, principal } => {
+                self.read(ReadTask::Slices(request), serializable, principal)
+            }
+            DriverEvent::Watch(watches) => {
+                for watch in watches {
+                    self.dispatcher.watch(watch, self.member.machine(), &mut self.responses);
+                }
+            }
+            DriverEvent::Unwatch { response_queue, tag, at } => self.dispatcher.unwatch(&response_queue, tag, at),
+            DriverEvent::JobDone(done) => self.member.job_done(done),
+            DriverEvent::Peer(event) => self.peer_event(event),
+            DriverEvent::TransferLeadership { to, reply } => {
+                let _ = reply.send(self.member.request_leadership_transfer(to).map_err(RequestError::Refused));
+            }
+            DriverEvent::WantSnapshot { reply } => {
+                let _ = reply.send(self.member.request_snapshot());
+            }
+            DriverEvent::Wake => {}
+            DriverEvent::FailPendingWrites => self.fail_pending_writes(),
+            DriverEvent::Stop => self.stopping = true,
+        }
+    }
+
+    fn request(&mut self, request: Request, principal: &Principal, caller: ReplyTo) {
+        match request {
+            Request::Write(txn) => self.write(txn, caller),
+            Request::Read(read, stale) => self.read(ReadTask::Read(read, caller), stale, principal.clone()),
+            Request::Renew(renewals) => self.renew(renewals, principal, caller),
+        }
+    }
+
+    /// Serves a stale read at once. A linearizable read waits for the read barrier.
+    fn read(&mut self, reader: ReadTask, stale: bool, principal: Principal) {
+        if stale {
+            self.serve(PendingRead::Read(reader), principal)
+        } else {
+            self.waiting.push((PendingRead::Read(reader), principal))
+        }
+    }
+
+    fn write(&mut self, txn: Txn, caller: ReplyTo) {
+        // A transaction that exceeds the cost limits counts as cheap here, because the member
+        // refuses it.
+        let keys = self.member.machine().cost(&txn).map_or(0, |cost| cost.keys);
+        if keys < EXPENSIVE_KEYS_MIN {
+            self.submit_write(txn, caller);
+            return;
+        }
+        let user = txn.principal.clone();
+        if let Err((_, caller)) = self.expensive.add(&user, (txn, caller), keys) {
+            self.responses.reply(caller, Err(RequestError::Overloaded));
+        }
+    }
+
+    fn submit_write(&mut self, txn: Txn, caller: ReplyTo) -> Option<Ticket> {
+        if let [tenure_machine::Op::Compact { .. }] = txn.then[..] {
+            self.dispatcher.report_progress(self.published, &mut self.responses);
+        }
+        match self.member.submit(txn) {
+            Ok(ticket) => {
+                self.waiters.insert(ticket.number, TicketWaiter::Write(caller));
+                Some(ticket)
+            }
+            Err(refusal) => {
+                self.handle.metrics.failed.fetch_add(1, Ordering::Relaxed);
+                self.responses.reply(caller, Err(RequestError::Refused(refusal)));
+                None
+            }
+        }
+    }
+
+    fn submit_expensive_writes(&mut self, time: Millis) {
+        while let Some(((txn, caller), keys)) = self.expensive.next(time.0) {
+            if let Some(ticket) = self.submit_write(txn, caller) {
+                self.expensive.started(ticket.number, keys, time.0);
+            }
+        }
+    }
+
+    /// Renews sessions. This member may not have applied a new session or a logout yet. If that
+    /// could affect the result, the renewals wait at the read barrier.
+    fn renew(&mut self, renewals: Renewals, principal: &Principal, caller: ReplyTo) {
+        let machine = self.member.machine();
+        let is_known = |(session, _): &SessionRef| machine.session_exists(renewals.namespace, *session);
+        let can_authorize = machine.access_mode() == AccessMode::Off || self.member.is_leader();
+        if can_authorize && renewals.sessions.iter().all(is_known) {
+            self.renew_now(&renewals, principal, caller);
+        } else {
+            self.waiting.push((PendingRead::Renew(renewals, caller), principal.clone()));
+        }
+    }
+
+    fn renew_now(&mut self, Renewals { namespace, sessions }: &Renewals, principal: &Principal, caller: ReplyTo) {
+        self.next_renewal += 1;
+        let number = self.next_renewal;
+        let (left, revision) = (sessions.len(), self.member.machine().revision());
+        let batch = RenewBatch { replies: vec![None; left], left, failed: None, revision, caller };
+        if batch.left == 0 {
+            return self.finish_renewals(batch);
+        }
+        self.renewals.insert(number, batch);
+        for (index, &(session, token)) in sessions.iter().enumerate() {
+            let machine = self.member.machine();
+            let checked = match token {
+                // Querying the remaining time of a session needs no permission.
+                TTL_QUERY => Ok(()),
+                _ if !machine.session_exists(*namespace, session) => Err(Rejection::SessionExpired { session }),
+                _ => machine.may_use(principal.principal_ref_in(machine), *namespace, session).map_err(Rejection::from),
+            };
+            if let Err(refusal) = checked {
+                self.complete_renewal(number, index, Completion::Renewed(Err(refusal)));
+                continue;
+            }
+            let ticket = self.member.renew(session, token);
+            self.waiters.insert(ticket.number, TicketWaiter::Renew { batch: number, index });
+        }
+    }
+
+    fn finish_renewals(&mut self, batch: RenewBatch) {
+        let outcome = match batch.failed {
+            Some(failure) => Err(failure),
+            None => Ok(DriverReply::Renewed(batch.replies.into_iter().flatten().collect(), batch.revision)),
+        };
+        self.responses.reply(batch.caller, outcome);
+    }
+
+    /// Starts the reads of this iteration behind one shared read barrier.
+    fn barrier(&mut self) {
+        if self.waiting.is_empty() {
+            return;
+        }
+        let waiting = std::mem::take(&mut self.waiting);
+        if self.member.can_read_now() {
+            // A single member need not confirm its leadership, so its reads do not wait for
+            // concurrent writes.
+            return waiting.into_iter().for_each(|(read, principal)| self.serve(read, principal));
+        }
+        match self.member.read() {
+            Ok(ticket) => drop(self.waiters.insert(ticket.number, TicketWaiter::Barrier(waiting))),
+            Err(refusal) => self.fail(waiting, &RequestError::Refused(refusal)),
+        }
+    }
+
+    fn fail(&mut self, waiting: Vec<(PendingRead, Principal)>, failure: &RequestError) {
+        waiting.into_iter().for_each(|(read, _)| read.fail(failure, &mut self.responses));
+    }
+
+    fn serve(&mut self, read: PendingRead, principal: Principal) {
+        match read {
+            PendingRead::Renew(renewals, caller) => self.renew_now(&renewals, &principal, caller),
+            PendingRead::Read(reader) => {
+                let Self { member, handle, responses, reads, dispatcher, .. } = self;
+                reads.serve(
+                    reader,
+                    principal,
+                    &mut ReadContext { member, identity: &handle.identity, responses, dispatcher },
+                );
+            }
+        }
+    }
+
+    fn handle_completion(&mut self, ticket: Ticket, completion: Completion) {
+        self.expensive.completed(ticket.number);
+        let Some(waiter) = self.waiters.remove(&ticket.number) else { return };
+        match waiter {
+            TicketWaiter::Write(caller) => {
+                let outcome = self.write_result(completion).map(DriverReply::Write);
+                self.responses.reply(caller, outcome);
+            }
+            TicketWaiter::Renew { batch, index } => self.complete_renewal(batch, index, completion),
+            TicketWaiter::Barrier(waiting) => match completion {
+                Completion::ReadReady => waiting.into_iter().for_each(|(read, principal)| self.serve(read, principal)),
+                Completion::Refused(refusal) => self.fail(waiting, &RequestError::Refused(refusal)),
+                _ => self.fail(waiting, &RequestError::Unknown),
+            },
+            TicketWaiter::Ready(reply) => match completion {
+                Completion::ReadReady => drop(reply.send(())),
+                // The cluster has no leader yet, so retry the read.
+                _ => self.ready = Some(reply),
+            },
+        }
+    }
+
+    fn write_result(&self, completion: Completion) -> Result<WriteResult, RequestError> {
+        match completion {
+            Completion::Done(mut reply) => {
+                if let Ok(result) = &mut reply.result {
+                    self.fill_in_times(&mut result.results);
+                }
+                let held = reply.result.as_ref().ok().and_then(|result| match result.results.first() {
+                    Some(OpReply::SessionCreated { id, .. }) => Some(*id),
+                    _ => None,
+                });
+                let remaining_ms = held.and_then(|session| self.member.remaining_ms(session, now())).unwrap_or(0);
+                Ok(WriteResult { reply, remaining_ms })
+            }
+            Completion::Refused(refusal) => Err(RequestError::Refused(refusal)),
+            // A write cannot have any other kind of completion.
+            _ => Err(RequestError::Unknown),
+        }
+    }
+
+    /// Adds the remaining times of sessions, which are not in the log.
+    fn fill_in_times(&self, results: &mut [OpReply]) {
+        for result in results {
+            match result {
+                OpReply::Call(reply) => {
+                    if let Some((session, remaining_ms)) = reply.held_session() {
+                        *remaining_ms = self.member.remaining_ms(session, now()).unwrap_or(0);
+                    }
+                }
+                OpReply::Txn(reply) => self.fill_in_times(&mut reply.results),
+                _ => {}
+            }
+        }
+    }
+
+    fn complete_renewal(&mut self, number: u64, index: usize, completion: Completion) {
+        let Some(batch) = self.renewals.get_mut(&number) else { return };
+        match completion {
+            Completion::Renewed(renewal) => {
+                let machine = self.member.machine();
+                let yields = |session| machine.locks_to_yield(session);
+                let renewed = renewal.map(|renewal| RenewedSession { yields: yields(renewal.session), renewal });
+                batch.replies[index] = Some(renewed);
+            }
+            Completion::Refused(refusal) => batch.failed = Some(RequestError::Refused(refusal)),
+            _ => batch.failed = Some(RequestError::Unknown),
+        }
+        batch.left -= 1;
+        if batch.left == 0
+            && let Some(batch) = self.renewals.remove(&number)
+        {
+            self.finish_renewals(batch);
+        }
+    }
+
+    /// Delivers the responses of this iteration. If there are several callers, one task wakes them
+    /// all.
+    fn flush_responses(&mut self) {
+        self.responses.complete();
+        self.handle.published.store(self.published.0, Ordering::Release);
+        if self.responses.is_empty() {
+            return;
+        }
+        let responses = std::mem::take(&mut self.responses);
+        if responses.is_single() {
+            responses.deliver();
+        } else {
+            let _ = self.batch_sender.send(responses);
+        }
+    }
+
+    /// Stops in an orderly way. Callers whose proposals are still open get an unknown outcome.
+    fn stop(mut self) -> DriverExit {
+        let mut effects = std::mem::take(&mut self.effects);
+        let transport = &self.transport;
+        let stopped = self.member.stop(now(), &mut effects, &mut |to, lane, bytes| transport.send(to, lane, bytes));
+        self.publish(&mut effects);
+        for (ticket, completion) in effects.completions {
+            self.handle_completion(ticket, completion);
+        }
+        self.fail_all_pending();
+        match stopped {
+            Ok(()) => DriverExit::Stopped,
+            Err(fault) => DriverExit::Fault(fault.to_string()),
+        }
+    }
+
+    /// Fails pending writes with an unknown outcome. Without a majority they stay in the log, and
+    /// may still be committed without this member noticing.
+    fn fail_pending_writes(&mut self) {
+        let is_change = |_: &u64, waiter: &mut TicketWaiter| matches!(waiter, TicketWaiter::Write(_));
+        for (_, waiter) in self.waiters.extract_if(is_change) {
+            if let TicketWaiter::Write(caller) = waiter {
+                self.responses.reply(caller, Err(RequestError::Unknown));
+            }
+        }
+    }
+
+    /// Fails all pending requests, because the driver is ending.
+    fn fail_all_pending(&mut self) {
+        for waiter in std::mem::take(&mut self.waiters).into_values() {
+            match waiter {
+                TicketWaiter::Write(caller) => self.responses.reply(caller, Err(RequestError::Unknown)),
+                TicketWaiter::Renew { batch, index } => self.complete_renewal(batch, index, Completion::Unknown),
+                TicketWaiter::Barrier(waiting) => self.fail(waiting, &RequestError::Stopping),
+                // The receiver notices that the sender is gone.
+                TicketWaiter::Ready(_) => {}
+            }
+        }
+        let waiting = std::mem::take(&mut self.waiting);
+        self.fail(waiting, &RequestError::Stopping);
+        self.reads.end(&mut self.responses);
+        self.expensive.take_all().for_each(|(_, caller)| self.responses.reply(caller, Err(RequestError::Stopping)));
+        self.flush_responses();
+    }
+
+    /// Refuses requests that arrived after the last iteration.
+    fn refuse_queue(&mut self, queue: &EventQueue<Self>) {
+        for event in queue.ready() {
+            match event {
+                DriverEvent::Request { caller, .. } => self.responses.reply(caller, Err(RequestError::Stopping)),
+                DriverEvent::Requests { response_queue, requests, .. } => {
+                    for (tag, _) in requests {
+                        self.responses.reply(ReplyTo::Stream(response_queue.clone(), tag), Err(RequestError::Stopping));
+                    }
+                }
+                DriverEvent::Query { query, .. } => query(Err(RequestError::Stopping)),
+                _ => {}
+            }
+        }
+    }
+}
+
+impl std::fmt::Display for DriverExit {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Stopped => f.write_str("stopped"),
+            Self::Fault(reason) => f.write_str(reason),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The read that proves readiness is refused without a leader. Then the driver must try again.
+    #[test]
+    fn a_member_becomes_ready_after_a_refused_read() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = crate::Config { data_dir: directory.path().to_owned(), ..crate::Config::default() };
+        let mut disk = FsDisk::open(&config.data_dir, config.fsync).unwrap();
+        let own = tenure_replica::Config::alone(tenure_machine::MemberId(1), &config.name, 1, [1; 32]);
+        let member = Member::open(disk.clone(), own, now()).unwrap();
+        let (handle, _) = Handle::without_driver(8);
+        let (jobs, job_queue) = std::sync::mpsc::channel();
+        let (batch_sender, _) = tokio::sync::mpsc::unbounded_channel();
+        let (ready, mut is_ready) = oneshot::channel();
+        let transport = PeerTransport {
+            peers: Arc::default(),
+            peer_rtt: Arc::default(),
+            wanted: tokio::sync::watch::Sender::new(Vec::new()),
+        };
+        let mut driver = DriverLoop::new(member, unix_ms, &handle, jobs, batch_sender, transport, ready);
+        let until = now().0 + 10_000;
+        let mut iterate = |driver: &mut DriverLoop| {
+            assert!(now().0 < until, "the member did not become ready");
+            driver.iterate().unwrap();
+            while let Ok(job) = job_queue.try_recv() {
+                driver.handle_event(DriverEvent::JobDone(run_job(&mut disk, job)));
+            }
+        };
+        driver.check_readiness();
+        while driver.waiters.is_empty() {
+            iterate(&mut driver);
+            driver.check_readiness();
+        }
+        let number = *driver.waiters.keys().next().unwrap();
+        let ticket = Ticket { number, member: driver.member.status().member, boot: 0 };
+        driver.handle_completion(ticket, Completion::Refused(tenure_replica::AdmissionError::NoQuorum));
+        while let Err(error) = is_ready.try_recv() {
+            assert_eq!(error, oneshot::error::TryRecvError::Empty, "the sender was dropped");
+            iterate(&mut driver);
+        }
+    }
+}

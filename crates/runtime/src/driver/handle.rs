@@ -1,0 +1,590 @@
+//! Requests to the driver, their replies, and the handle that sends them.
+//!
+//! A protocol sends a [`Request`] and receives a [`DriverReply`]. It reads any other information
+//! about the member with a query: a function that runs on the driver's thread.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tenure_machine::{
+    Counts, JobCounts, Key, LockCounts, Machine, MachineMetrics, MemberId, Memory, NamespaceId, PrincipalRef, Range,
+    RangeReply, Record, Rejection, Reply, Revision, SessionId, SessionToken, Span, Txn, TxnReply, Usage,
+};
+use tenure_replica::{AdmissionError, Member, Millis, Renewal, Status};
+use tokio::sync::oneshot;
+
+use crate::driver::disk_fs::FsDisk;
+use crate::driver::event_loop::{DriverEvent, DriverLoop};
+#[cfg(test)]
+use crate::driver::executor::{self, EventQueue};
+use crate::driver::executor::{EnqueueError, LoopSender};
+use crate::driver::identity::Identity;
+use crate::driver::peer_rtt::PeerRtt;
+use crate::driver::principal::{AccessView, Principal};
+use crate::driver::response_queue::{Outcome, ReplyTo, ResponseQueue, Tag};
+use crate::limits::memory_budget;
+use crate::limits::offload::offload;
+use crate::lock;
+use crate::metrics::{DurationHistogram, ScheduleMetrics};
+use crate::peers::PeerEvent;
+use crate::tasks::quorum_loss::ServiceState;
+use crate::watch::dispatcher::WatchRequest;
+use crate::watch::range_index::WatcherId;
+use crate::watch::znode_watches::ZnodeWatcher;
+use tenure_machine::QueryContext;
+
+/// Why a request got no reply from the state machine.
+#[derive(Clone, Debug, PartialEq)]
+pub enum RequestError {
+    /// The queue to the driver is full; nothing was run.
+    Overloaded,
+    /// The member refused the request; nothing was run.
+    Refused(AdmissionError),
+    /// The request was proposed, but this member does not know the outcome.
+    Unknown,
+    /// The server is stopping; nothing was run.
+    Stopping,
+    /// The caller lacks permission to read the requested data.
+    Denied(Box<tenure_machine::RuleError>),
+}
+
+impl std::fmt::Display for RequestError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Overloaded | Self::Refused(AdmissionError::Overloaded) => {
+                f.write_str("this member has too many waiting requests: try again later")
+            }
+            Self::Stopping | Self::Refused(AdmissionError::Stopping) => f.write_str("this member is stopping"),
+            Self::Unknown => f.write_str("the response was lost: the call may or may not have taken effect"),
+            Self::Refused(AdmissionError::NoQuorum) => f.write_str("this member knows no leader with a majority"),
+            Self::Refused(AdmissionError::Memory(overload)) => {
+                write!(f, "the state is full ({overload}, --memory-hard-limit); deleting and releasing still work")
+            }
+            Self::Refused(AdmissionError::DiskFull) => {
+                f.write_str("the disk of this member is full; deleting and releasing still work")
+            }
+            Self::Refused(error) => error.fmt(f),
+            Self::Denied(error) => f.write_str(&error.reason),
+        }
+    }
+}
+
+/// A request from a protocol to the driver.
+pub enum Request {
+    Write(Txn),
+    /// A read. If the flag is true, this member may serve it from its local state, which may be
+    /// stale.
+    Read(Read, bool),
+    Renew(Renewals),
+}
+
+impl Request {
+    /// Adds the caller to the request.
+    fn with_principal(mut self, principal: &Principal) -> Self {
+        if let Self::Write(txn) | Self::Read(Read::Txn(txn), _) = &mut self {
+            principal.attach_to(txn);
+        }
+        self
+    }
+}
+
+pub enum Read {
+    Get(Key),
+    Range(Box<Range>),
+    Txn(Txn),
+    /// A protocol-specific read, only for callers with a response queue. The same object is
+    /// returned as the reply.
+    Custom(Box<dyn CustomRead>),
+}
+
+impl Read {
+    /// The keys that the read covers. `None` if its permissions are checked elsewhere.
+    pub fn span(&self) -> Option<Span> {
+        match self {
+            Self::Get(key) => Some(Span::one(key.clone())),
+            Self::Range(range) => Some(range.span.clone()),
+            Self::Txn(_) | Self::Custom(_) => None,
+        }
+    }
+
+    pub fn namespace(&self) -> NamespaceId {
+        match self {
+            Self::Get(key) => Key::namespace_of(key.as_bytes()),
+            Self::Range(range) => Key::namespace_of(range.span.start.as_bytes()),
+            Self::Txn(txn) => txn.namespace,
+            Self::Custom(_) => NamespaceId::DEFAULT,
+        }
+    }
+}
+
+pub enum DriverReply {
+    Write(WriteResult),
+    /// The result of a read, and the newest revision that it saw.
+    Read(Result<ReadResult, Rejection>, Revision),
+    /// The renewal results in request order, and the newest revision when the request arrived. A
+    /// renewed session may have ended since, but it was alive at that revision.
+    Renewed(Vec<RenewReply>, Revision),
+}
+
+/// The reply to a write, and the remaining time of the session that it created.
+pub struct WriteResult {
+    pub reply: Reply,
+    pub remaining_ms: u64,
+}
+
+pub enum ReadResult {
+    Record(Option<Record>),
+    Range(RangeResult),
+    Txn(TxnReply),
+    Custom(Box<dyn CustomRead>),
+}
+
+/// The result of a range read.
+pub struct RangeResult {
+    pub reply: RangeReply,
+    /// The range, if its records still have to be sorted or filtered.
+    pub unfinished: Option<Box<Range>>,
+}
+
+impl RangeResult {
+    pub fn finish(self) -> RangeReply {
+        match self.unfinished {
+            Some(range) => range.finish(self.reply.records, self.reply.count),
+            None => self.reply,
+        }
+    }
+}
+
+/// The reply to a read: its result, and the newest revision that it saw.
+pub type ReadReply<T> = Result<(Result<T, Rejection>, Revision), RequestError>;
+
+pub type RenewReply = Result<RenewedSession, Rejection>;
+
+/// A renewed session, with the information that its owner needs.
+#[derive(Clone)]
+pub struct RenewedSession {
+    pub renewal: Renewal,
+    /// The locks that the session should release to a waiter.
+    pub yields: Vec<Box<[u8]>>,
+}
+
+/// A session id and its incarnation; incarnation 0 means the current one.
+pub type SessionRef = (SessionId, SessionToken);
+
+/// Sessions of one namespace to renew.
+pub struct Renewals {
+    pub namespace: NamespaceId,
+    pub sessions: Vec<SessionRef>,
+}
+
+/// The leases of etcd's clients are in the default namespace.
+impl From<Vec<SessionRef>> for Renewals {
+    fn from(sessions: Vec<SessionRef>) -> Self {
+        Self { namespace: NamespaceId::DEFAULT, sessions }
+    }
+}
+
+/// What a query can see of the member. Queries run on the driver's thread, so they must be short.
+pub struct View<'a> {
+    pub machine: &'a Machine,
+    pub member: &'a Member<FsDisk>,
+    pub identity: &'a Identity,
+    pub now: Millis,
+    /// The caller. A query that returns names must ask the machine whether the caller may see them.
+    pub asker: PrincipalRef<'a>,
+}
+
+pub(crate) type QueryFn = Box<dyn FnOnce(Result<&View<'_>, RequestError>) + Send>;
+
+/// A read that a protocol implements itself, including the permission check.
+pub trait CustomRead: std::any::Any + Send + Sync {
+    /// Runs on the driver's thread, so nothing changes between reading a znode and watching it.
+    fn run(&mut self, view: &View<'_>, watcher: ZnodeWatcher<'_>);
+}
+
+/// A long read at one revision, delivered in pieces.
+pub struct SliceRequest {
+    pub span: Span,
+    /// The revision to read at; 0 means the newest.
+    pub revision: i64,
+    pub pieces: tokio::sync::mpsc::Sender<Result<Slice, Rejection>>,
+}
+
+/// One piece of a long read.
+pub struct Slice {
+    pub records: Vec<Record>,
+    /// The newest revision when the read began.
+    pub current: Revision,
+    pub is_last: bool,
+}
+
+/// Receives the pieces of a long read.
+pub struct Slices {
+    receiver: tokio::sync::mpsc::Receiver<Result<Slice, Rejection>>,
+    events: LoopSender<DriverLoop>,
+}
+
+impl Slices {
+    /// Returns the next piece. `None` before the last piece means that the server is stopping.
+    pub async fn next(&mut self) -> Option<Result<Slice, Rejection>> {
+        let piece = self.receiver.recv().await;
+        // The driver may be asleep because the channel was full. If the driver's queue is full, the
+        // driver is awake anyway.
+        let _ = self.events.try_send(DriverEvent::Wake);
+        piece
+    }
+}
+
+/// The driver's counters, for metrics.
+#[derive(Debug, Default)]
+pub struct DriverMetrics {
+    pub requests: AtomicU64,
+    pub overloaded: AtomicU64,
+    pub failed: AtomicU64,
+    pub schedules: ScheduleMetrics,
+}
+
+/// Statistics about the member, updated about once a second.
+#[derive(Clone, Debug, Default)]
+pub struct MemberStats {
+    pub status: Option<Status>,
+    pub counts: Counts,
+    pub lock_counts: LockCounts,
+    pub jobs: JobCounts,
+    pub counters: MachineMetrics,
+    pub memory: Memory,
+    pub znodes: u64,
+    pub znode_watches: u64,
+    /// Name, usage and open jobs of each namespace except `default`.
+    pub namespaces: Vec<(Box<str>, Usage, u64)>,
+    pub revision: u64,
+    pub compacted: u64,
+    pub failed: u64,
+}
+
+/// Sends requests to the driver. Cheap to clone.
+#[derive(Clone)]
+pub struct Handle {
+    shared: Arc<DriverShared>,
+    /// The principal on whose behalf requests are sent.
+    pub principal: Principal,
+}
+
+impl std::ops::Deref for Handle {
+    type Target = DriverShared;
+
+    fn deref(&self) -> &DriverShared {
+        &self.shared
+    }
+}
+
+/// What all handles share with the driver. Each call clones a handle, so this is behind one `Arc`.
+pub struct DriverShared {
+    pub events: LoopSender<DriverLoop>,
+    /// This member's current view of users and namespaces.
+    pub access: Arc<tokio::sync::watch::Sender<Arc<AccessView>>>,
+    pub identity: Arc<Identity>,
+    pub metrics: Arc<DriverMetrics>,
+    /// All response queues have received the changes up to this revision.
+    pub published: Arc<AtomicU64>,
+    /// Whether this member can serve streams: see `quorum_loss.rs`.
+    pub service: Arc<tokio::sync::watch::Sender<ServiceState>>,
+    pub syncs: Arc<DurationHistogram>,
+    pub peer_rtt: Arc<PeerRtt>,
+    pub stats: Arc<Mutex<MemberStats>>,
+    pub stopping: Arc<AtomicBool>,
+}
+
+#[cfg(test)]
+impl Handle {
+    /// A handle without a driver: the test takes the events from the queue.
+    pub(crate) fn without_driver(queue_max: usize) -> (Self, EventQueue<DriverLoop>) {
+        let (events, queue) = executor::event_queue(queue_max);
+        let handle = Self::new(DriverShared {
+            events,
+            access: Arc::default(),
+            identity: Arc::default(),
+            metrics: Arc::default(),
+            published: Arc::default(),
+            service: Arc::default(),
+            syncs: Arc::new(DurationHistogram::new(&[1.0])),
+            peer_rtt: Arc::default(),
+            stats: Arc::default(),
+            stopping: Arc::default(),
+        });
+        (handle, queue)
+    }
+}
+
+impl Handle {
+    pub fn new(shared: DriverShared) -> Self {
+        Self { shared: Arc::new(shared), principal: Principal::default() }
+    }
+
+    fn send(&self, event: DriverEvent) -> Result<(), RequestError> {
+        self.count(self.events.request(event))
+    }
+
+    fn count<T>(&self, sent: Result<T, EnqueueError<DriverEvent>>) -> Result<T, RequestError> {
+        self.metrics.requests.fetch_add(1, Ordering::Relaxed);
+        match sent {
+            Ok(sent) => Ok(sent),
+            Err(EnqueueError::Full(_)) => {
+                self.metrics.overloaded.fetch_add(1, Ordering::Relaxed);
+                Err(RequestError::Overloaded)
+            }
+            Err(EnqueueError::Disconnected) => Err(RequestError::Stopping),
+        }
+    }
+
+    /// Sends an event for a stream, which cannot be refused and retried. Waits while the queue is
+    /// more than half full, to leave capacity for other callers.
+    async fn send_low_priority(&self, event: DriverEvent) -> Result<(), RequestError> {
+        while self.events.is_half_full() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        self.send_waiting(event).await
+    }
+
+    /// Sends an event that must reach the driver. Waits while the queue is full.
+    pub(crate) async fn send_waiting(&self, mut event: DriverEvent) -> Result<(), RequestError> {
+        loop {
+            match self.events.request(event) {
+                Ok(()) => return Ok(()),
+                Err(EnqueueError::Disconnected) => return Err(RequestError::Stopping),
+                Err(EnqueueError::Full(back)) => event = *back,
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
+
+    /// Sends one request and waits for its reply.
+    pub async fn request(&self, request: Request) -> Outcome {
+        // The driver replies to every caller before it ends, unless it panicked. After a panic, a
+        // write may have been applied.
+        let lost = if matches!(request, Request::Write(_)) { RequestError::Unknown } else { RequestError::Stopping };
+        let (reply, receiver) = oneshot::channel();
+        let caller = ReplyTo::Call { sender: reply, _memory: memory_budget::call_permit() };
+        let event = DriverEvent::Request {
+            request: request.with_principal(&self.principal),
+            principal: self.principal.clone(),
+            caller,
+        };
+        let iteration = self.count(self.events.gather(event))?;
+        iteration.await;
+        receiver.await.unwrap_or(Err(lost))
+    }
+
+    pub async fn write(&self, txn: Txn) -> Result<Reply, RequestError> {
+        Ok(self.write_with_ttl(txn).await?.reply)
+    }
+
+    /// Like `write`, but also returns the remaining time of a session that it creates.
+    pub(crate) async fn write_with_ttl(&self, txn: Txn) -> Result<WriteResult, RequestError> {
+        match self.request(Request::Write(txn)).await? {
+            DriverReply::Write(written) => Ok(written),
+            _ => Err(RequestError::Unknown),
+        }
+    }
+
+    /// Sends a write for a caller that has already disconnected. Waits for queue capacity in the
+    /// background, and drops the reply.
+    pub fn write_detached(&self, txn: Txn) {
+        let handle = self.clone();
+        tokio::spawn(async move {
+            let request = Request::Write(txn).with_principal(&handle.principal);
+            let caller = ReplyTo::Call { sender: oneshot::channel().0, _memory: None };
+            handle.send_waiting(DriverEvent::Request { request, principal: handle.principal.clone(), caller }).await
+        });
+    }
+
+    pub async fn read(&self, read: Read, stale: bool) -> ReadReply<ReadResult> {
+        match self.request(Request::Read(read, stale)).await? {
+            DriverReply::Read(found, revision) => Ok((found, revision)),
+            _ => Err(RequestError::Unknown),
+        }
+    }
+
+    pub async fn range(&self, range: Range, serializable: bool) -> ReadReply<RangeReply> {
+        match self.read(Read::Range(Box::new(range)), serializable).await? {
+            (Ok(ReadResult::Range(RangeResult { reply, unfinished: None })), revision) => Ok((Ok(reply), revision)),
+            (Ok(ReadResult::Range(ranged)), revision) => {
+                // Sorting very many records would block this thread for its other callers.
+                let reply = offload(move || ranged.finish()).await.ok_or(RequestError::Stopping)?;
+                Ok((Ok(reply), revision))
+            }
+            (Ok(_), _) => Err(RequestError::Unknown),
+            (Err(rejection), revision) => Ok((Err(rejection), revision)),
+        }
+    }
+
+    pub async fn read_txn(&self, txn: Txn, serializable: bool) -> ReadReply<TxnReply> {
+        match self.read(Read::Txn(txn), serializable).await? {
+            (Ok(ReadResult::Txn(reply)), revision) => Ok((Ok(reply), revision)),
+            (Ok(_), _) => Err(RequestError::Unknown),
+            (Err(rejection), revision) => Ok((Err(rejection), revision)),
+        }
+    }
+
+    /// The replies in the order of the sessions, and the newest revision when the request arrived.
+    pub async fn renew(&self, renewals: Renewals) -> Result<(Vec<RenewReply>, Revision), RequestError> {
+        match self.request(Request::Renew(renewals)).await? {
+            DriverReply::Renewed(replies, revision) => Ok((replies, revision)),
+            _ => Err(RequestError::Unknown),
+        }
+    }
+
+    /// Sends requests of a stream. The replies arrive in the stream's response queue.
+    pub async fn request_all(
+        &self,
+        queue: &Arc<ResponseQueue>,
+        requests: Vec<(Tag, Request)>,
+    ) -> Result<(), RequestError> {
+        let requests: Vec<_> =
+            requests.into_iter().map(|(tag, request)| (tag, request.with_principal(&self.principal))).collect();
+        self.metrics.requests.fetch_add(requests.len() as u64, Ordering::Relaxed);
+        self.send_low_priority(DriverEvent::Requests {
+            response_queue: queue.clone(),
+            principal: self.principal.clone(),
+            requests,
+        })
+        .await
+    }
+
+    /// Starts watches, or requests their next slices of history.
+    pub async fn watch(&self, watches: Vec<WatchRequest>) -> Result<(), RequestError> {
+        self.send_low_priority(DriverEvent::Watch(watches)).await
+    }
+
+    /// Cancels a live watch. Its response queue stays open.
+    pub async fn unwatch(&self, queue: &Arc<ResponseQueue>, tag: Tag, at: WatcherId) -> Result<(), RequestError> {
+        self.send_low_priority(DriverEvent::Unwatch { response_queue: queue.clone(), tag, at }).await
+    }
+
+    /// Runs `query` on the driver's thread, after a read barrier unless `serializable`.
+    pub async fn query<T: Send + 'static>(
+        &self,
+        serializable: bool,
+        query: impl FnOnce(&View<'_>) -> T + Send + 'static,
+    ) -> Result<T, RequestError> {
+        self.run(query, false, serializable).await
+    }
+
+    /// Like `query`, but for queries whose cost depends on the request. They are scheduled round
+    /// robin with other expensive reads.
+    pub async fn expensive_query<T: Send + 'static>(
+        &self,
+        serializable: bool,
+        query: impl FnOnce(&View<'_>) -> T + Send + 'static,
+    ) -> Result<T, RequestError> {
+        self.run(query, true, serializable).await
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&View<'_>) -> T + Send + 'static,
+        is_expensive: bool,
+        serializable: bool,
+    ) -> Result<T, RequestError> {
+        let (reply, receiver) = oneshot::channel();
+        let query: QueryFn = Box::new(move |view| {
+            // The query may be expensive, so skip it if the caller has stopped waiting.
+            if !reply.is_closed() {
+                let _ = reply.send(view.map(query));
+            }
+        });
+        self.send(DriverEvent::Query { query, is_expensive, serializable, principal: self.principal.clone() })?;
+        receiver.await.unwrap_or(Err(RequestError::Stopping))
+    }
+
+    /// Starts a long read, and returns the receiver of its pieces.
+    pub fn slices(&self, span: Span, revision: i64, serializable: bool) -> Result<Slices, RequestError> {
+        let (pieces, receiver) = tokio::sync::mpsc::channel(4);
+        let request = SliceRequest { span, revision, pieces };
+        self.send(DriverEvent::Slices { request, serializable, principal: self.principal.clone() })?;
+        Ok(Slices { receiver, events: self.events.clone() })
+    }
+
+    /// Starts a leadership transfer, and returns the chosen member. Poll `status` for the end of
+    /// the transfer.
+    pub async fn transfer_leadership(&self, to: Option<MemberId>) -> Result<MemberId, RequestError> {
+        let (reply, receiver) = oneshot::channel();
+        self.send(DriverEvent::TransferLeadership { to, reply })?;
+        receiver.await.unwrap_or(Err(RequestError::Stopping))
+    }
+
+    /// Requests a snapshot, and returns the lowest index that it can have. Poll `status` for its
+    /// completion.
+    pub(crate) async fn request_snapshot(&self) -> Result<u64, RequestError> {
+        let (reply, receiver) = oneshot::channel();
+        self.send(DriverEvent::WantSnapshot { reply })?;
+        receiver.await.map_err(|_| RequestError::Stopping)
+    }
+
+    /// Returns a function that passes events of the peer connections to the driver.
+    pub fn peer_event_sender(&self) -> impl Fn(PeerEvent) + Send + Sync + 'static {
+        let events = self.events.clone();
+        move |event| {
+            // After the driver has ended, such events have no effect.
+            let _ = events.send(DriverEvent::Peer(event));
+        }
+    }
+
+    /// Fails all pending writes with an unknown outcome, because this member can no longer learn
+    /// their results.
+    pub(crate) async fn fail_pending_writes(&self) {
+        let _ = self.send_waiting(DriverEvent::FailPendingWrites).await;
+    }
+
+    /// Returns the member's statistics, which are updated about once a second.
+    pub fn stats(&self) -> MemberStats {
+        lock(&self.stats).clone()
+    }
+
+    /// Ends watches and pipelines, so that a graceful stop does not wait for them.
+    pub fn end_streams(&self) {
+        self.service.send_replace(ServiceState::Ending);
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Acquire)
+    }
+}
+
+/// Calls `read` with a query context: this member's state and the current times.
+pub fn with_query_context<T>(view: &View<'_>, namespace: NamespaceId, read: impl FnOnce(&QueryContext<'_>) -> T) -> T {
+    let remaining_ms = |session| view.member.remaining_ms(session, view.now).unwrap_or(0);
+    let (machine, wall, asker) = (view.machine, view.member.wall(), view.asker);
+    let idle_ms = view.member.idle_ms(view.now);
+    read(&QueryContext { machine, namespace, wall, idle_ms, remaining_ms: &remaining_ms, principal: asker })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_full_queue_fails_the_request() {
+        let (handle, queue) = Handle::without_driver(1);
+        assert_eq!(handle.send(DriverEvent::Wake), Ok(()));
+        assert_eq!(handle.write(Txn::default()).await.err(), Some(RequestError::Overloaded));
+        assert_eq!(handle.query(true, |_| ()).await, Err(RequestError::Overloaded));
+        assert_eq!(handle.metrics.overloaded.load(Ordering::Relaxed), 2);
+        drop(queue);
+        assert_eq!(handle.write(Txn::default()).await.err(), Some(RequestError::Stopping));
+    }
+
+    /// If the driver accepted a request and then died, the caller must not assume that nothing
+    /// happened.
+    #[tokio::test]
+    async fn a_lost_reply_is_an_unknown_outcome() {
+        let (handle, queue) = Handle::without_driver(8);
+        let caller = tokio::spawn(async move { handle.write(Txn::default()).await.err() });
+        while queue.ready().next().is_none() {
+            tokio::task::yield_now().await;
+        }
+        drop(queue);
+        assert_eq!(caller.await.unwrap(), Some(RequestError::Unknown));
+    }
+}

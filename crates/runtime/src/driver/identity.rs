@@ -1,0 +1,89 @@
+//! The member's fields in response headers, and the age of its data.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use tenure_machine::{LogTime, Memory};
+use tenure_replica::Millis;
+
+use crate::clock::now;
+
+/// When the member last had contact with the cluster. Zero if it never had.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LastContact(u64);
+
+impl LastContact {
+    /// The maximum age of the data in a stale read. It is computed when the reply is made, because
+    /// the driver may have been delayed.
+    pub fn age_ms(self) -> u64 {
+        if self.0 == 0 { u64::MAX } else { now().0.saturating_sub(self.0) }
+    }
+}
+
+/// The fields of every header except the revision. The driver writes them, and all calls read them.
+#[derive(Debug, Default)]
+pub struct Identity {
+    cluster: AtomicU64,
+    member: AtomicU64,
+    term: AtomicU64,
+    /// The newest log time, for computing ages.
+    stamp: AtomicU64,
+    /// When the member last had contact with the cluster; see `LastContact`.
+    contact_at: AtomicU64,
+    /// See `Machine::dropped_bytes`.
+    dropped: AtomicU64,
+    is_short_of_memory: AtomicBool,
+}
+
+impl Identity {
+    pub fn new(member: u64) -> Self {
+        Self { member: AtomicU64::new(member), ..Self::default() }
+    }
+
+    pub fn advance(&self, cluster: u64, term: u64, stamp: LogTime, contact_at: Option<Millis>) {
+        self.contact_at.store(contact_at.map_or(0, |at| at.0), Ordering::Relaxed);
+        self.cluster.store(cluster, Ordering::Relaxed);
+        self.term.store(term, Ordering::Relaxed);
+        self.stamp.store(stamp.0, Ordering::Relaxed);
+    }
+
+    pub fn set_dropped(&self, bytes: u64) {
+        self.dropped.store(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_memory(&self, memory: Memory) {
+        let is_short = memory.hard > 0 && memory.used > memory.hard / 4 * 3;
+        self.is_short_of_memory.store(is_short, Ordering::Relaxed);
+    }
+
+    /// True if the state uses more than three quarters of its limit.
+    pub fn is_short_of_memory(&self) -> bool {
+        self.is_short_of_memory.load(Ordering::Relaxed)
+    }
+
+    /// How many bytes of past versions the state has dropped so far.
+    pub fn dropped(&self) -> u64 {
+        self.dropped.load(Ordering::Relaxed)
+    }
+
+    /// The last contact with the cluster. Call this before reading the state, to know how old the
+    /// data is.
+    pub fn contact(&self) -> LastContact {
+        LastContact(self.contact_at.load(Ordering::Relaxed))
+    }
+
+    pub fn stamp(&self) -> LogTime {
+        LogTime(self.stamp.load(Ordering::Relaxed))
+    }
+
+    pub fn cluster(&self) -> u64 {
+        self.cluster.load(Ordering::Relaxed)
+    }
+
+    pub fn member(&self) -> u64 {
+        self.member.load(Ordering::Relaxed)
+    }
+
+    pub fn term(&self) -> u64 {
+        self.term.load(Ordering::Relaxed)
+    }
+}

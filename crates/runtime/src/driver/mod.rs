@@ -1,0 +1,17 @@
+//! The driver: the event loop that owns the member, with its threads and its disk, and the way of
+//! requests into it and of responses out of it.
+//!
+//! An API sends requests through a `handle::Handle`, and receives replies and watch events in a
+//! `response_queue::ResponseQueue`.
+
+pub mod crash_loop;
+pub mod disk_fs;
+pub mod event_loop;
+pub mod executor;
+pub(crate) mod expensive_requests;
+pub mod handle;
+pub mod identity;
+pub mod peer_rtt;
+pub mod principal;
+pub mod reads;
+pub mod response_queue;

@@ -1,0 +1,339 @@
+//! Mutual TLS between members, with certificates of the cluster's own authority or of the operator.
+//!
+//! Both sides of a connection present a certificate:
+//!
+//! - With the cluster's own authority, it must belong to the very member that the hello names.
+//!   Members renew these certificates at each start and long before they expire.
+//! - With the operator's CA, it must name the host that was dialled (a DNS name or an IP address).
+//!   It does not identify the member. Anyone with a certificate from that CA can impersonate any
+//!   member, so the CA must be used for this cluster only. A certificate must allow use as server
+//!   and as client, or not restrict its use.
+//!
+//! When files change, new connections use them without a restart. If they cannot be used, an error
+//! is logged once, and the old certificates stay in use. An open connection continues after its
+//! certificate has expired.
+//!
+//! While a cluster migrates to TLS, a member with TLS uses plain text only with members that lack
+//! it, and only until the operator ends the migration.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use tenure_certs::authority::{self, Authority, AuthorityKey, Secrets};
+use tenure_certs::{ClientVerifier, RevocationList};
+use tenure_machine::MemberId;
+use tokio_rustls::rustls::client::Resumption;
+use tokio_rustls::rustls::crypto::ring::default_provider;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use tokio_rustls::rustls::server::WebPkiClientVerifier;
+use tokio_rustls::rustls::server::danger::ClientCertVerifier as _;
+use tokio_rustls::rustls::version::TLS13;
+use tokio_rustls::rustls::{
+    AlertDescription as Alert, CertificateError, ClientConfig, Error, RootCertStore, ServerConfig,
+};
+
+use crate::clock::unix_ms;
+use crate::config::TlsFiles;
+use crate::lock;
+
+/// A self-issued certificate is valid for this long before and after it was issued, so clocks may
+/// differ by as much.
+pub(crate) const CERT_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+/// The fatal TLS alert `insufficient_security`. A plain-text member responds to a TLS handshake
+/// with it, so that both sides can report the reason.
+pub(super) const PLAIN_TEXT_ALERT: &[u8] = &[0x15, 3, 3, 0, 2, 2, 71];
+
+#[derive(Debug)]
+enum CertSource {
+    Files(TlsFiles),
+    /// Certificates are issued from the cluster secrets in `file`.
+    Secret {
+        file: PathBuf,
+        member: MemberId,
+        lifetime: Duration,
+    },
+}
+
+/// The certificates in use. They are reloaded when their files change.
+#[derive(Debug)]
+pub struct PeerTls {
+    source: CertSource,
+    /// Members without TLS are accepted while the first file exists and the second does not.
+    migration: Option<(PathBuf, PathBuf)>,
+    current: Mutex<LoadedCerts>,
+}
+
+#[derive(Debug)]
+struct LoadedCerts {
+    stamps: Vec<Option<SystemTime>>,
+    /// The cluster secrets; `None` with operator-supplied certificates.
+    secrets: Option<Secrets>,
+    /// When the certificate was issued, as the time since 1970.
+    issued_at: Duration,
+    configs: TlsConfigs,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct TlsConfigs {
+    pub(super) accept: Arc<ServerConfig>,
+    pub(super) dial: Arc<ClientConfig>,
+}
+
+/// The identity of a peer, according to its certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PeerIdentity {
+    /// The peer presented no certificate.
+    NoCertificate,
+    /// The certificate is from the operator's CA, or the connection does not use TLS: the hello is
+    /// trusted.
+    Unchecked,
+    Member(MemberId),
+    /// The certificate is not a member certificate; for example, it belongs to a client.
+    NotAMember,
+}
+
+impl PeerIdentity {
+    /// Fails if the other side cannot be `member`, which it claims to be.
+    pub(super) fn check(self, member: MemberId) -> Result<(), &'static str> {
+        match self {
+            Self::Unchecked => Ok(()),
+            Self::Member(certified) if certified == member => Ok(()),
+            Self::Member(_) => Err("it shows the certificate of another member"),
+            Self::NoCertificate => Err("it shows no certificate, so it can only join with a token"),
+            Self::NotAMember => Err("its certificate does not belong to a member"),
+        }
+    }
+}
+
+impl PeerTls {
+    /// Loads operator-supplied certificates. The error is a message for the operator.
+    pub fn load(files: TlsFiles) -> Result<Self, String> {
+        Self::new(CertSource::Files(files))
+    }
+
+    /// Uses the secrets in `file`.
+    pub(crate) fn of_secret(file: PathBuf, member: MemberId, lifetime: Duration) -> Result<Self, String> {
+        Self::new(CertSource::Secret { file, member, lifetime })
+    }
+
+    fn new(source: CertSource) -> Result<Self, String> {
+        let (stamps, secrets, issued_at) = (source.stamps(), source.secrets()?, since_1970());
+        let configs = source.configs(secrets.as_ref(), issued_at)?;
+        Ok(Self { source, migration: None, current: Mutex::new(LoadedCerts { stamps, secrets, issued_at, configs }) })
+    }
+
+    /// Accepts plain-text peers while `start_file` exists and `end_file` does not, for a cluster
+    /// that is migrating to TLS.
+    pub(crate) fn with_migration(self, start_file: PathBuf, end_file: PathBuf) -> Self {
+        Self { migration: Some((start_file, end_file)), ..self }
+    }
+
+    /// True if members may also speak plain text.
+    pub fn accepts_plain_text(&self) -> bool {
+        self.migration.as_ref().is_some_and(|(start_file, end_file)| start_file.exists() && !end_file.exists())
+    }
+
+    /// The settings for a new connection. Reloads changed files, and renews an old certificate.
+    pub(super) fn configs(&self) -> TlsConfigs {
+        let mut current = lock(&self.current);
+        let (stamps, now) = (self.source.stamps(), since_1970());
+        let has_changed = stamps != current.stamps;
+        // Also renew the certificate if the clock was set far back.
+        let is_old = match self.source {
+            CertSource::Files(_) => false,
+            CertSource::Secret { lifetime, .. } => now.abs_diff(current.issued_at) >= lifetime / 3,
+        };
+        if !has_changed && !is_old {
+            return current.configs.clone();
+        }
+        // Record the timestamps even if the new files are unusable: they are tried again after
+        // their next change.
+        current.stamps = stamps;
+        let mut failure = None;
+        if has_changed {
+            match self.source.secrets() {
+                Ok(secrets) => current.secrets = secrets,
+                Err(reason) => failure = Some(reason),
+            }
+        }
+        match self.source.configs(current.secrets.as_ref(), now) {
+            Ok(configs) => (current.configs, current.issued_at) = (configs, now),
+            Err(reason) => failure = Some(reason),
+        }
+        match failure {
+            Some(reason) => tracing::error!(reason, "the changed TLS files for members cannot be used"),
+            None if has_changed => tracing::info!("the changed TLS files for members are in use"),
+            None => tracing::debug!("this member has a new certificate"),
+        }
+        current.configs.clone()
+    }
+
+    /// The secrets in use, if the cluster has its own authority.
+    pub fn secrets(&self) -> Option<Secrets> {
+        // Reloads the secrets if their file has changed.
+        self.configs();
+        lock(&self.current).secrets.clone()
+    }
+
+    /// The name that the certificate of a member at this address must have.
+    pub(super) fn name_at(&self, address: &str) -> Option<ServerName<'static>> {
+        let host = match self.source {
+            CertSource::Files(_) => host_of(address),
+            CertSource::Secret { .. } => authority::MEMBER_NAME,
+        };
+        ServerName::try_from(host.to_owned()).ok()
+    }
+
+    pub(super) fn identity(&self, certificates: Option<&[CertificateDer<'static>]>) -> PeerIdentity {
+        match (&self.source, certificates.and_then(<[_]>::first)) {
+            (_, None) => PeerIdentity::NoCertificate,
+            (CertSource::Files(_), _) => PeerIdentity::Unchecked,
+            (CertSource::Secret { .. }, Some(certificate)) => {
+                authority::member_of(certificate).map_or(PeerIdentity::NotAMember, PeerIdentity::Member)
+            }
+        }
+    }
+
+    /// Explains in plain words why a connection failed, and what to do.
+    pub(super) fn explain(&self, error: &io::Error) -> String {
+        let is_own = matches!(self.source, CertSource::Secret { .. });
+        let clocks = "the clocks of the two machines differ too much, or the certificate has expired";
+        match error.get_ref().and_then(|error| error.downcast_ref::<Error>()) {
+            Some(
+                // The second error of each pair occurs if two CAs have the same name.
+                Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)
+                | Error::AlertReceived(Alert::UnknownCA | Alert::DecryptError),
+            ) => if is_own {
+                "it has another secret: give all members of a cluster the same one (--cluster-secret-file), or let them join with a token"
+            } else {
+                "its certificate and this member's are not from the same CA: --peer-ca must name the CA of all members"
+            }
+            .to_owned(),
+            Some(Error::InvalidCertificate(
+                CertificateError::Expired
+                | CertificateError::ExpiredContext { .. }
+                | CertificateError::NotValidYet
+                | CertificateError::NotValidYetContext { .. },
+            )) => format!("its certificate is not valid by this member's clock: {clocks}"),
+            Some(Error::AlertReceived(Alert::CertificateExpired)) => {
+                format!("this member's certificate is not valid by its clock: {clocks}")
+            }
+            Some(Error::AlertReceived(Alert::InsufficientSecurity)) => {
+                "it speaks plain text, but this member speaks TLS: start both with the same secret (--cluster-secret-file)"
+                    .to_owned()
+            }
+            _ if is_own => error.to_string(),
+            _ => format!("{error}; all members must have certificates from the same CA that name their hosts"),
+        }
+    }
+}
+
+/// True if the other side has refused TLS because it speaks plain text.
+pub(super) fn is_refusal_of_tls(error: &io::Error) -> bool {
+    let error = error.get_ref().and_then(|error| error.downcast_ref::<Error>());
+    matches!(error, Some(Error::AlertReceived(Alert::InsufficientSecurity)))
+}
+
+impl CertSource {
+    fn stamps(&self) -> Vec<Option<SystemTime>> {
+        let stamp = |file: &PathBuf| fs::metadata(file).and_then(|found| found.modified()).ok();
+        match self {
+            Self::Files(files) => {
+                [&files.cert, &files.key, &files.ca].into_iter().chain(&files.revoked).map(stamp).collect()
+            }
+            Self::Secret { file, .. } => vec![stamp(file)],
+        }
+    }
+
+    fn secrets(&self) -> Result<Option<Secrets>, String> {
+        let Self::Secret { file, .. } = self else { return Ok(None) };
+        read_secrets(file).map(Some)
+    }
+
+    fn configs(&self, secrets: Option<&Secrets>, now: Duration) -> Result<TlsConfigs, String> {
+        match (self, secrets) {
+            (Self::Files(files), _) => {
+                let chain = tenure_certs::own_chain(&files.cert, &tenure_certs::read(&files.cert)?)?;
+                let key = tenure_certs::key(&files.key, &tenure_certs::read(&files.key)?)?;
+                let roots = tenure_certs::roots(&files.ca, &tenure_certs::read(&files.ca)?)?;
+                let mut revoked = RevocationList::default();
+                if let Some(file) = &files.revoked {
+                    revoked.add(file, &tenure_certs::read(file)?)?;
+                }
+                configs(roots.into(), revoked, chain, key, false)
+                    .map_err(|error| format!("{} cannot be used: {error}", files.cert.display()))
+            }
+            (Self::Secret { member, lifetime, .. }, Some(secrets)) => {
+                let unusable = |error: &dyn std::fmt::Display| format!("no certificate can be made: {error}");
+                let authority = Authority::of(secrets.first())?;
+                let (chain, key) = authority.certificate(*member, now, *lifetime).map_err(|error| unusable(&error))?;
+                configs(authority::roots(&secrets.keys()?), RevocationList::default(), vec![chain], key, true)
+                    .map_err(|error| unusable(&error))
+            }
+            (Self::Secret { file, .. }, None) => Err(format!("{} was not read", file.display())),
+        }
+    }
+}
+
+/// Reads the cluster secrets from a file. The error is a message for the operator.
+fn read_secrets(file: &Path) -> Result<Secrets, String> {
+    let text = fs::read_to_string(file).map_err(|error| format!("{} cannot be read: {error}", file.display()))?;
+    Secrets::parse(&text).map_err(|reason| format!("{}: {reason}", file.display()))
+}
+
+fn since_1970() -> Duration {
+    Duration::from_millis(unix_ms())
+}
+
+/// The host of `host:port`, without the brackets of IPv6.
+pub(super) fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
+}
+
+/// Builds the TLS configurations. With `allows_anonymous`, connections without a certificate are
+/// accepted too, but can only request to join.
+fn configs(
+    roots: Arc<RootCertStore>,
+    revoked: RevocationList,
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+    allows_anonymous: bool,
+) -> Result<TlsConfigs, Box<dyn std::error::Error>> {
+    let provider = Arc::new(default_provider());
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
+    let verifier = if allows_anonymous { verifier.allow_unauthenticated() } else { verifier };
+    let verifier = ClientVerifier { inner: verifier.build()?, revoked };
+    if let Some((own, others)) = chain.split_first()
+        && let Err(Error::InvalidCertificate(
+            CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
+        )) = verifier.verify_client_cert(own, others, UnixTime::now())
+    {
+        return Err("it is for servers only, as public authorities make them, but members also act as clients: get one for both uses, server and client, or give the members a secret instead (--cluster-secret-file)".into());
+    }
+    let mut accept = ServerConfig::builder_with_provider(provider.clone())
+        .with_protocol_versions(&[&TLS13])?
+        .with_client_cert_verifier(Arc::new(verifier))
+        .with_single_cert(chain.clone(), key.clone_key())?;
+    // A resumed session would not check the certificate again.
+    accept.send_tls13_tickets = 0;
+    let mut dial = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&TLS13])?
+        .with_root_certificates(roots)
+        .with_client_auth_cert(chain, key)?;
+    dial.resumption = Resumption::disabled();
+    Ok(TlsConfigs { accept: Arc::new(accept), dial: Arc::new(dial) })
+}
+
+/// The TLS configuration for a new member, which has no certificate yet. It verifies the cluster by
+/// the authority's public key, or by several keys during a secret rotation.
+pub(super) fn join_config(keys: &[AuthorityKey]) -> Result<Arc<ClientConfig>, Error> {
+    let mut dial = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        .with_protocol_versions(&[&TLS13])?
+        .with_root_certificates(authority::roots(keys))
+        .with_no_client_auth();
+    dial.resumption = Resumption::disabled();
+    Ok(Arc::new(dial))
+}

@@ -1,0 +1,219 @@
+//! How members identify each other: by the secret of their cluster, by certificates of the
+//! operator, or not at all.
+//!
+//! The first of these that exists is used:
+//!
+//! 1. the certificate of `--peer-cert`
+//! 2. the secret that was given by a flag
+//! 3. the secret in the data directory
+//! 4. the secret that the members of a join token send
+//! 5. a new secret, if this is the only member
+//!
+//! Otherwise peers use plain text, which is allowed between machines only with `--insecure`.
+//!
+//! If the members of a cluster that speaks plain text are given a secret, they switch to TLS one by
+//! one. A member with the secret speaks TLS with others that have it, and plain text with the rest,
+//! until the operator ends this (`tenure certs tls-only`).
+//!
+//! The secret is in the file `cluster-secret` of the data directory, which only its owner can read.
+//! It is never in the log, in a snapshot or in a backup.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tenure_certs::authority::Secrets;
+use tenure_machine::MemberId;
+
+use crate::config::{TLS_ONLY_FILE, TlsFiles};
+use crate::peers::join_token::JoinToken;
+use crate::peers::{CERT_LIFETIME, PeerEvent, PeerTls, fetch_secrets};
+use crate::{Config, StartError};
+
+const FILE: &str = "cluster-secret";
+/// The temporary file for writing the secret. The replica ignores files that begin with a dot.
+const TEMPORARY: &str = ".cluster-secret.tmp";
+/// While this file is in the data directory, members may also speak plain text.
+const MIGRATION_FILE: &str = "members-without-tls";
+const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const NEW_SECRET_HINT: &str = ". If you have no copy: this is the only member, so delete the file, and it makes a new secret. \
+    Logins and certificates that were made with the old one become invalid";
+
+/// The source of peer authentication that the flags and the data directory specify.
+#[derive(Debug)]
+pub enum TrustSource {
+    Files(TlsFiles),
+    Configured(Secrets),
+    /// The secret is in the data directory.
+    Stored,
+    Join(Box<JoinToken>),
+    Nothing,
+}
+
+/// How peer connections are secured.
+pub enum PeerSecurity {
+    Plain,
+    Tls(Arc<PeerTls>),
+    /// TLS, once another member has sent the secret.
+    Join(Box<JoinToken>),
+}
+
+impl TrustSource {
+    pub fn of(config: &Config) -> Result<Self, StartError> {
+        match (&config.peer_tls, &config.cluster_secret) {
+            (Some(_), Some(_)) => {
+                let reason =
+                    "members identify each other by the cluster secret or by --peer-cert: use only one of them";
+                return Err(StartError::Setting(reason.to_owned()));
+            }
+            (Some(files), None) => return Ok(Self::Files(files.clone())),
+            (None, Some(text)) => return Secrets::parse(text).map(Self::Configured).map_err(StartError::Secret),
+            (None, None) => {}
+        }
+        if path(config).exists() {
+            return Ok(Self::Stored);
+        }
+        let token = config.join.as_deref().map(JoinToken::decode).transpose().map_err(StartError::Join)?;
+        Ok(match token {
+            Some(token) if token.authority.is_some() => Self::Join(Box::new(token)),
+            _ => Self::Nothing,
+        })
+    }
+
+    pub fn is_secure(&self) -> bool {
+        !matches!(self, Self::Nothing)
+    }
+
+    /// True if this member has used plain text with its peers, and has been given a secret since.
+    pub fn is_migrating(&self, config: &Config, is_new: bool) -> bool {
+        match self {
+            Self::Configured(_) if !path(config).exists() => !is_new,
+            Self::Configured(_) | Self::Stored => config.data_dir.join(MIGRATION_FILE).exists(),
+            _ => false,
+        }
+    }
+
+    /// Stores or generates the secret, and decides how peer connections are secured. Call this once
+    /// the directory is known to belong to this member.
+    pub fn resolve(
+        self,
+        config: &Config,
+        member: MemberId,
+        is_alone: bool,
+        is_migrating: bool,
+    ) -> Result<PeerSecurity, StartError> {
+        if is_migrating && !is_alone {
+            // Write the migration file before the secret: after a crash in between, the next start
+            // would otherwise assume that the cluster has always used TLS.
+            let written = std::fs::write(config.data_dir.join(MIGRATION_FILE), "");
+            written.map_err(|error| StartError::Secret(cannot_store(config, &error)))?;
+        }
+        let secrets = match self {
+            Self::Files(files) => {
+                let tls = PeerTls::load(files).map_err(StartError::PeerTls)?;
+                return Ok(PeerSecurity::Tls(Arc::new(tls)));
+            }
+            Self::Join(token) => return Ok(PeerSecurity::Join(token)),
+            Self::Configured(secrets) => Some(secrets),
+            Self::Stored => None,
+            Self::Nothing if is_alone && config.as_etcd.as_ref().is_none_or(|etcd| !etcd.plain_peers) => {
+                Some(Secrets::generate().map_err(StartError::Random)?)
+            }
+            Self::Nothing => return Ok(PeerSecurity::Plain),
+        };
+        if let Some(secrets) = secrets {
+            store(config, &secrets).map_err(|error| StartError::Secret(cannot_store(config, &error)))?;
+        }
+        tls(config, member).map(PeerSecurity::Tls).map_err(|reason| {
+            // Only advise a single member to delete a readable file. A member of a larger cluster
+            // would fall back to plain text, and an unreadable file may hold an intact secret.
+            let can_make_one = is_alone && std::fs::read(path(config)).is_ok();
+            StartError::Secret(if can_make_one { reason + NEW_SECRET_HINT } else { reason })
+        })
+    }
+}
+
+impl PeerSecurity {
+    /// Waits until there is a secret. `Err` means that this member cannot join; the reason was sent
+    /// as an event.
+    pub async fn wait(
+        self,
+        config: &Config,
+        member: MemberId,
+        send_event: &(impl Fn(PeerEvent) + Sync),
+    ) -> Result<Option<Arc<PeerTls>>, ()> {
+        let token = match self {
+            Self::Plain => return Ok(None),
+            Self::Tls(tls) => return Ok(Some(tls)),
+            Self::Join(token) => token,
+        };
+        let secrets = fetch_secrets(&token, send_event).await.ok_or(())?;
+        loop {
+            let reason = match store(config, &secrets) {
+                Ok(()) => match tls(config, member) {
+                    Ok(tls) => return Ok(Some(tls)),
+                    Err(reason) => reason,
+                },
+                Err(error) => cannot_store(config, &error),
+            };
+            tracing::error!("{reason}; trying again");
+            tokio::time::sleep(STORE_RETRY_INTERVAL).await;
+        }
+    }
+}
+
+fn path(config: &Config) -> PathBuf {
+    config.data_dir.join(FILE)
+}
+
+fn tls(config: &Config, member: MemberId) -> Result<Arc<PeerTls>, String> {
+    let tls = PeerTls::of_secret(path(config), member, CERT_LIFETIME)?;
+    Ok(Arc::new(tls.with_migration(config.data_dir.join(MIGRATION_FILE), config.data_dir.join(TLS_ONLY_FILE))))
+}
+
+fn cannot_store(config: &Config, error: &io::Error) -> String {
+    format!("cannot store the cluster secret in {}: {error}", path(config).display())
+}
+
+/// Replaces the file as a whole. If it has the right content, nothing is written, because the disk
+/// may be full.
+fn store(config: &Config, secrets: &Secrets) -> io::Result<()> {
+    let text = secrets.to_text();
+    if std::fs::read_to_string(path(config)).is_ok_and(|there| there == text) {
+        return Ok(());
+    }
+    let temporary = config.data_dir.join(TEMPORARY);
+    let mut file = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
+    file.write_all(text.as_bytes())?;
+    if config.fsync {
+        file.sync_all()?;
+    }
+    std::fs::rename(&temporary, path(config))?;
+    if config.fsync { File::open(&config.data_dir)?.sync_all() } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_single_member_is_advised_to_make_a_new_secret() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = Config { data_dir: directory.path().to_owned(), fsync: false, ..Config::default() };
+        let resolve = |trust: TrustSource, is_alone| trust.resolve(&config, MemberId(1), is_alone, false);
+        for damaged in ["", "tenure-secret1-AAAA"] {
+            std::fs::write(path(&config), damaged).unwrap();
+            for is_alone in [true, false] {
+                let reason = resolve(TrustSource::Stored, is_alone).err().unwrap().to_string();
+                assert_eq!(reason.contains("delete the file"), is_alone, "{reason}");
+            }
+        }
+        std::fs::remove_file(path(&config)).unwrap();
+        let reason = resolve(TrustSource::Stored, true).err().unwrap().to_string();
+        assert!(!reason.contains("delete the file"), "{reason}");
+        assert!(matches!(resolve(TrustSource::Nothing, true), Ok(PeerSecurity::Tls(_))), "the advice helps");
+    }
+}

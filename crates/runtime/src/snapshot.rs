@@ -1,0 +1,73 @@
+//! Makes this member write a snapshot and opens the file, for APIs that stream a backup.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::Context;
+use crate::call::Status;
+use crate::driver::handle::RequestError;
+
+/// How often to check whether the snapshot file has been written.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The call fails if the member has not started to write a snapshot after this time.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Makes this member write a snapshot. Returns its log index, the open file, and its size in bytes.
+/// `failed` converts an error of the driver to the status of the caller's API.
+pub async fn take_snapshot(context: &Context, failed: fn(RequestError) -> Status) -> Result<(u64, File, u64), Status> {
+    let wanted = context.request_snapshot().await.map_err(failed)?;
+    open(context, wanted, failed).await
+}
+
+/// Waits for a snapshot at or above the index `wanted`, and opens it. The open file stays readable
+/// even if it is deleted.
+async fn open(context: &Context, wanted: u64, failed: fn(RequestError) -> Status) -> Result<(u64, File, u64), Status> {
+    let mut idle_since = Instant::now();
+    loop {
+        let status = context.expensive_query(true, |view| view.member.status()).await.map_err(failed)?;
+        if status.snapshot_index >= wanted {
+            let path = context.settings.data_dir.join(format!("snapshot-{:016x}", status.snapshot_index));
+            match open_file(&path).await {
+                Ok((file, len)) => return Ok((status.snapshot_index, file, len)),
+                // A newer snapshot has replaced the file, so try again.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(unreadable(error)),
+            }
+        }
+        if status.snapshot_running {
+            idle_since = Instant::now();
+        } else if idle_since.elapsed() > START_TIMEOUT {
+            let alarms: Vec<String> = status.alarms.iter().map(ToString::to_string).collect();
+            let reason = if alarms.is_empty() {
+                "the disk must have enough free space for another one".to_owned()
+            } else {
+                alarms.join("; ")
+            };
+            return Err(Status::unavailable(format!("this member does not write a snapshot: {reason}")));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn open_file(path: &Path) -> io::Result<(File, u64)> {
+    let path = path.to_owned();
+    run_blocking(move || {
+        let file = File::open(path)?;
+        let len = file.metadata()?.len();
+        Ok((file, len))
+    })
+    .await
+}
+
+/// Runs disk access on a blocking thread: the threads of the runtime must not wait for it.
+pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
+}
+
+pub fn unreadable(error: io::Error) -> Status {
+    Status::internal(format!("the snapshot file cannot be read: {error}"))
+}

@@ -1,0 +1,238 @@
+//! Finds the ticks of schedules that are due by the wall clock, and proposes them.
+//!
+//! - The leader proposes, and the state decides whether a tick is new. So a member that has lost
+//!   the leadership does no harm. Its successor continues from the state, within `CHECK_EVERY`.
+//! - If several ticks are due at once, only the last one is proposed. If it is later than the
+//!   schedule's grace period, it is skipped, unless the schedule asks for missed ticks.
+//! - A refused tick is tried again at growing intervals, and is logged and counted.
+//! - If a wrong clock has moved a schedule into the future, it continues by the right clock within
+//!   `CHECK_AHEAD_EVERY`: see [`Calendar::max_clock_skew_ms`].
+//!
+//! Ticks that came too early because of a wrong clock are not undone.
+
+use std::collections::HashMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tenure_cron::Calendar;
+use tenure_machine::{DueSchedule, NamespaceId, Op, OpReply, Revision, Schedule, ScheduleTick, TickOutcome, Txn};
+use tenure_wire::tenure::v1::MissedTicks;
+use tokio::time::Instant;
+
+use crate::Context;
+use crate::driver::handle::{RequestError, View};
+
+const CHECK_EVERY: Duration = Duration::from_millis(200);
+/// How often to check for schedules whose last tick is ahead of the clock.
+const CHECK_AHEAD_EVERY: Duration = Duration::from_secs(1);
+/// The shortest pause between two checks, however many ticks there are.
+const CHECK_PAUSE: Duration = Duration::from_millis(5);
+/// The number of schedules whose ticks are proposed together.
+const PAGE: usize = 256;
+const RETRY_MIN: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(30);
+
+type ScheduleKey = (NamespaceId, Box<str>);
+
+/// The retry state of a schedule whose tick was refused.
+struct TickBackoff {
+    changed: Revision,
+    retry_at: Instant,
+    pause: Duration,
+}
+
+/// Proposes ticks while this member is the leader, until the server stops.
+pub async fn run(context: Context) {
+    let mut runner = Scheduler { context, backoff: HashMap::new(), check_ahead_at: Instant::now() };
+    while !runner.context.is_stopping() {
+        let next = runner.propose_due().await;
+        tokio::time::sleep(next.clamp(CHECK_PAUSE, CHECK_EVERY)).await;
+    }
+}
+
+struct Scheduler {
+    context: Context,
+    backoff: HashMap<ScheduleKey, TickBackoff>,
+    check_ahead_at: Instant,
+}
+
+impl Scheduler {
+    /// Proposes everything that is due, and returns the time until the next tick. If a query is
+    /// refused, it is repeated.
+    async fn propose_due(&mut self) -> Duration {
+        let mut last: Option<DueSchedule> = None;
+        loop {
+            let after = last.take();
+            let started = Instant::now();
+            let checks_ahead = started >= self.check_ahead_at;
+            let query = move |view: &View<'_>| {
+                let (machine, now) = (view.machine, view.member.wall().0);
+                let ahead = if checks_ahead { machine.schedules_ahead(now, PAGE) } else { Vec::new() };
+                let due = || machine.due_schedules(now, after.as_ref(), PAGE);
+                view.member.is_leader().then(|| (due(), machine.next_schedule(now), ahead, now))
+            };
+            let Ok(Some((page, next, ahead, now))) = self.context.query(true, query).await else {
+                self.backoff.clear();
+                return CHECK_EVERY;
+            };
+            if checks_ahead {
+                self.check_ahead_at = started + CHECK_AHEAD_EVERY;
+                let is_too_far = |due: &DueSchedule| {
+                    let Schedule { plan, last, .. } = &due.schedule;
+                    Calendar::read(&plan.calendar, &plan.time_zone)
+                        .is_ok_and(|calendar| is_ahead(&calendar, *last, now))
+                };
+                self.propose(ahead.into_iter().filter(is_too_far).collect(), now).await;
+            }
+            let is_last = page.len() < PAGE;
+            last = page.last().cloned();
+            self.propose(page, now).await;
+            if is_last {
+                let left = next.map(|next| Duration::from_millis(next.saturating_sub(now)));
+                return left.map_or(CHECK_EVERY, |left| left.saturating_sub(started.elapsed()));
+            }
+        }
+    }
+
+    async fn propose(&mut self, page: Vec<DueSchedule>, now: u64) {
+        let at = Instant::now();
+        // Forget schedules that were deleted or paused meanwhile.
+        self.backoff.retain(|_, waiting| waiting.retry_at + RETRY_MAX > at);
+        let this = &*self;
+        let is_ready = |due: &DueSchedule| {
+            let waiting = this.backoff.get(&(due.namespace, due.name.clone()));
+            waiting.is_none_or(|waiting| waiting.retry_at <= at || waiting.changed != due.schedule.changed)
+        };
+        let ticks = page.into_iter().filter(is_ready).map(|due| async move {
+            let outcome = this.tick(&due, now).await;
+            (due, outcome)
+        });
+        let ticks = join_all(ticks).await;
+        for (due, outcome) in ticks {
+            self.record_outcome(due, outcome);
+        }
+    }
+
+    /// Proposes a tick. Returns the tick, `None` if it was not new, or the reason why it was
+    /// refused.
+    async fn tick(&self, due: &DueSchedule, now: u64) -> Result<Option<ScheduleTick>, String> {
+        let tick = tick_of(due, now)?;
+        let txn = Txn { namespace: due.namespace, ..Txn::of(Op::Tick(Box::new(tick.clone()))) };
+        let written = self.context.write(txn).await;
+        let reply = written.map_err(|failure| match failure {
+            RequestError::Refused(refusal) => refusal.to_string(),
+            other => format!("{other:?}"),
+        })?;
+        let done = reply.result.map_err(|reason| reason.to_string())?;
+        match done.results.into_iter().next() {
+            Some(OpReply::Ticked(TickOutcome::Accepted)) => Ok(Some(tick)),
+            Some(OpReply::Ticked(TickOutcome::Refused(reason))) => Err(reason.into()),
+            _ => Ok(None),
+        }
+    }
+
+    fn record_outcome(&mut self, due: DueSchedule, outcome: Result<Option<ScheduleTick>, String>) {
+        let metrics = &self.context.metrics.schedules;
+        let (key, schedule) = ((due.namespace, due.name), due.schedule);
+        match outcome {
+            Ok(tick) => {
+                self.backoff.remove(&key);
+                let Some(tick) = tick else { return };
+                if tick.at < schedule.last {
+                    tracing::warn!(schedule = %key.1, last_ms = schedule.last, "the clock was ahead: the schedule continues from now");
+                } else if tick.run {
+                    metrics.done.fetch_add(1, Ordering::Relaxed);
+                } else if schedule.next.is_some() {
+                    metrics.skipped.fetch_add(1, Ordering::Relaxed);
+                    tracing::warn!(schedule = %key.1, tick_ms = tick.at, "missed ticks are skipped");
+                }
+            }
+            Err(reason) => {
+                metrics.refused.fetch_add(1, Ordering::Relaxed);
+                tracing::warn!(schedule = %key.1, tick_ms = schedule.next, reason, "a tick was refused, and will be tried again");
+                let before = self.backoff.get(&key).filter(|waiting| waiting.changed == schedule.changed);
+                let pause = before.map_or(RETRY_MIN, |waiting| (waiting.pause * 2).min(RETRY_MAX));
+                let waiting = TickBackoff { changed: schedule.changed, retry_at: Instant::now() + pause, pause };
+                self.backoff.insert(key, waiting);
+            }
+        }
+    }
+}
+
+/// The tick to propose for a schedule that is due, or why its calendar cannot be read here.
+fn tick_of(due: &DueSchedule, now: u64) -> Result<ScheduleTick, String> {
+    let Schedule { plan, changed, last, next, .. } = &due.schedule;
+    let calendar = Calendar::read(&plan.calendar, &plan.time_zone).map_err(|wrong| wrong.reason)?;
+    let (at, run) = match next {
+        // The schedule starts from now. It never restarts before its last tick, unless that tick
+        // came from a wrong clock.
+        _ if is_ahead(&calendar, *last, now) => (now, false),
+        None => (now.max(*last), false),
+        Some(next) => {
+            let at = calendar.last_until(*next, now);
+            (at, plan.missed() == MissedTicks::RunLastMissed || now.saturating_sub(at) <= plan.grace_ms)
+        }
+    };
+    let next = calendar.next_after(at).ok_or("the calendar has no more ticks")?;
+    Ok(ScheduleTick { name: due.name.clone(), changed: *changed, seen: *last, at, run, next })
+}
+
+/// True if the last tick is so far ahead of the clock that it must come from a wrong clock.
+fn is_ahead(calendar: &Calendar, last: u64, now: u64) -> bool {
+    last.saturating_sub(now) > calendar.max_clock_skew_ms()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tenure_wire::tenure::v1;
+
+    use super::*;
+
+    fn due(calendar: &str, missed: MissedTicks, last: u64, next: Option<u64>) -> DueSchedule {
+        let (calendar, missed) = (calendar.into(), missed.into());
+        let plan = v1::Schedule { calendar, missed, grace_ms: 60_000, ..Default::default() };
+        let schedule = Schedule {
+            plan: Arc::new(plan),
+            paused: false,
+            changed: Revision(2),
+            last,
+            next,
+            enqueued: 0,
+            job_id: "".into(),
+            tick_failure: None,
+        };
+        DueSchedule { namespace: NamespaceId::DEFAULT, name: "s".into(), schedule }
+    }
+
+    #[test]
+    fn t2_only_the_last_tick_runs_and_only_within_its_grace() {
+        let check = |due: &DueSchedule, now: u64, expected: (u64, bool, u64)| {
+            let tick = tick_of(due, now).unwrap();
+            assert_eq!((tick.at, tick.run, tick.next), expected, "{due:?} at {now}");
+        };
+        // A new schedule counts from now. A schedule that is a little ahead counts from its last
+        // tick.
+        check(&due("@every 5s", MissedTicks::SkipMissed, 0, None), 1_000, (1_000, false, 6_000));
+        check(&due("@every 5s", MissedTicks::SkipMissed, 1_900, None), 1_000, (1_900, false, 6_900));
+        // If the last tick is further ahead, the clock was wrong: see cron(8) on time changes of
+        // less than three hours.
+        check(&due("@every 5s", MissedTicks::SkipMissed, 9_000, Some(14_000)), 1_000, (1_000, false, 6_000));
+        check(&due("* * * * *", MissedTicks::SkipMissed, 600_000, Some(660_000)), 61_000, (61_000, false, 120_000));
+        assert!(!is_ahead(&Calendar::read("0 2 * * *", "").unwrap(), 7_200_000, 1_000));
+        let daily = due("0 4 * * *", MissedTicks::SkipMissed, 14_400_000, Some(100_800_000));
+        check(&daily, 1_000, (1_000, false, 14_400_000));
+        check(&due("* * * * *", MissedTicks::SkipMissed, 0, None), 61_000, (61_000, false, 120_000));
+        let skip = due("* * * * *", MissedTicks::SkipMissed, 60_000, Some(120_000));
+        check(&skip, 120_000, (120_000, true, 180_000));
+        check(&skip, 250_000, (240_000, true, 300_000));
+        let daily = due("@daily", MissedTicks::SkipMissed, 0, Some(86_400_000));
+        check(&daily, 86_460_000, (86_400_000, true, 172_800_000));
+        check(&daily, 86_460_001, (86_400_000, false, 172_800_000));
+        let once = due("@daily", MissedTicks::RunLastMissed, 0, Some(86_400_000));
+        check(&once, 300_000_000, (259_200_000, true, 345_600_000));
+        assert!(tick_of(&due("nonsense", MissedTicks::SkipMissed, 0, None), 0).is_err());
+    }
+}

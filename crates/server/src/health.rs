@@ -1,0 +1,305 @@
+//! The health checks and the metrics of a member, for `pages.rs`.
+//!
+//! Each check has a time limit. Metrics come from stats that the driver publishes about once a
+//! second, so reading them costs the driver nothing.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tenure_api_etcd::errors::etcd_failure;
+use tenure_api_etcd::maintenance::is_out_of_space;
+use tenure_api_native::errors::native_auth_error;
+use tenure_api_native::refusal;
+use tenure_http::pages::{CheckFuture, Health, MetricsFuture};
+use tenure_machine::{AccessMode, BEGIN_OUTCOMES, FENCED_KINDS, JOB_STATES, MemberId, Usage, WAIT_BOUNDS_MS};
+use tenure_runtime::Context;
+use tenure_runtime::call::RequestMetadata;
+use tenure_runtime::driver::handle::MemberStats;
+use tenure_runtime::metrics::{Exposition, HistogramSnapshot};
+use tenure_runtime::peers::{LaneStats, PeerStats};
+
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+async fn read(context: &Context, serializable: bool) -> Result<(), String> {
+    match tokio::time::timeout(CHECK_TIMEOUT, context.query(serializable, |_| ())).await {
+        Ok(read) => read.map_err(|failure| etcd_failure(&failure).message),
+        Err(_) => Err("the member did not respond in time".to_owned()),
+    }
+}
+
+/// Fails until the cluster has chosen its behaviour version. A new cluster takes a moment to do so,
+/// and until then refuses calls that need the version. This check is part of `linearizable_read`,
+/// because the list of checks must match etcd's.
+async fn behaviour(context: &Context) -> Result<(), String> {
+    match context.query(true, |view| view.machine.awaits_behaviour(MemberId(view.identity.member()))).await {
+        Ok(false) => Ok(()),
+        Ok(true) => Err("the cluster has not settled on its behaviour version yet".to_owned()),
+        Err(failure) => Err(etcd_failure(&failure).message),
+    }
+}
+
+/// Serves the health checks and the metrics of the member that the context belongs to.
+pub(crate) struct MemberHealth(pub(crate) Context);
+
+impl std::ops::Deref for MemberHealth {
+    type Target = Context;
+
+    fn deref(&self) -> &Context {
+        &self.0
+    }
+}
+
+impl Health for MemberHealth {
+    fn cluster(&self) -> u64 {
+        self.identity.cluster()
+    }
+
+    fn has_access_control(&self) -> bool {
+        self.access.borrow().mode != AccessMode::Off
+    }
+
+    fn run(&self, name: &'static str) -> CheckFuture<'_> {
+        Box::pin(async move {
+            match name {
+                "serializable_read" => read(self, true).await,
+                "linearizable_read" => {
+                    read(self, false).await?;
+                    behaviour(self).await
+                }
+                "non_learner" => {
+                    let is_learner = self.stats().status.is_some_and(|s| s.learners.contains(&s.member));
+                    if is_learner { Err("this member is a learner: it has no vote yet".to_owned()) } else { Ok(()) }
+                }
+                // `data_corruption` always passes, because a member with corrupt data does not run.
+                _ => Ok(()),
+            }
+        })
+    }
+
+    fn health(&self, serializable: bool, excluded: &[String]) -> CheckFuture<'_> {
+        let counts_space = !excluded.iter().any(|alarm| alarm == "NOSPACE");
+        Box::pin(async move {
+            if self.is_stopping() {
+                return Err("RAFT NO LEADER".to_owned());
+            }
+            let stats = self.stats();
+            let alarms = stats.status.map(|status| status.alarms).unwrap_or_default();
+            if counts_space && is_out_of_space(&alarms, &stats.memory, self.settings.max_request_bytes) {
+                return Err("ALARM NOSPACE".to_owned());
+            }
+            read(self, serializable).await.map_err(|reason| format!("RANGE ERROR:{reason}"))
+        })
+    }
+
+    fn metrics_for<'a>(&'a self, caller: &'a RequestMetadata) -> MetricsFuture<'a> {
+        Box::pin(async move {
+            let visible = self.visible_namespaces(caller).await;
+            let visible = visible.map_err(|unknown| refusal(Box::new(native_auth_error(unknown))))?;
+            Ok(visible.map(|visible| {
+                let mut out = Exposition::new();
+                namespaces(&mut out, &self.stats(), |name| visible.iter().any(|known| **known == *name));
+                out.into_text()
+            }))
+        })
+    }
+
+    fn metrics(&self, out: &mut Exposition) {
+        let stats = self.stats();
+        namespaces(out, &stats, |_| true);
+        consensus(out, &stats);
+        storage(out, &stats);
+        primitives(out, &stats);
+        if let Some(peers) = self.peers.get() {
+            connections(out, &peers.stats());
+        }
+        self.write_api_metrics(out, &stats);
+        let handle = &self.handle;
+        for (member, times) in handle.peer_rtt.histograms() {
+            let help = "Round-Trip-Time histogram between peers.";
+            let to = format!("{:x}", member.0);
+            out.histogram("etcd_network_peer_round_trip_time_seconds", help, &[("To", &to)], &times);
+        }
+        let load = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed) as f64;
+        let help = "Open streams and long polls that watch or observe, including those of etcd clients.";
+        out.gauge("tenure_watch_streams", help, &[], self.watch_streams() as f64);
+        if let Some(audit) = &self.settings.audit {
+            audit.metrics(out);
+        }
+        let metrics = &handle.metrics;
+        out.counter("tenure_requests_total", "Requests handed to the driver.", &[], load(&metrics.requests));
+        let help = "Requests refused because the queue was full.";
+        out.counter("tenure_requests_overloaded_total", help, &[], load(&metrics.overloaded));
+        let ticks = &metrics.schedules;
+        for (result, count) in [("done", &ticks.done), ("left_out", &ticks.skipped), ("refused", &ticks.refused)] {
+            let help = "Ticks of schedules that this member proposed as a leader, by result.";
+            out.counter("tenure_schedule_ticks_total", help, &[("result", result)], load(count));
+        }
+        let help = "The latency distributions of fsync called by WAL.";
+        out.histogram("etcd_disk_wal_fsync_duration_seconds", help, &[], &self.syncs.snapshot());
+        let applying = &self.settings.crash_loop;
+        let help = "How long each log entry blocked all others while it was applied.";
+        out.histogram("tenure_apply_duration_seconds", help, &[], &applying.times());
+        let help = "The longest time for which a log entry has blocked all others since the start.";
+        out.gauge("tenure_apply_duration_seconds_max", help, &[], applying.longest());
+        let help = "Which version is running. 1 for 'server_version' label with current version.";
+        out.gauge("etcd_server_version", help, &[("server_version", tenure_http::pages::ETCD_VERSION)], 1.0);
+        let version = [("version", env!("CARGO_PKG_VERSION"))];
+        out.gauge("tenure_build_info", "The version of the program; always 1.", &version, 1.0);
+    }
+}
+
+/// The usage of each namespace.
+fn namespaces(out: &mut Exposition, stats: &MemberStats, is_visible: impl Fn(&str) -> bool) {
+    type NamespaceMetric = (&'static str, &'static str, fn(&(Box<str>, Usage, u64)) -> u64);
+    let all: [NamespaceMetric; 3] = [
+        ("tenure_namespace_memory_bytes", "Bytes of state of a namespace as accounted.", |it| it.1.bytes),
+        ("tenure_namespace_sessions", "Live sessions and leases of a namespace.", |it| it.1.sessions),
+        ("tenure_namespace_jobs", "Jobs of a namespace that are not finished.", |it| it.2),
+    ];
+    for (name, help, value_of) in all {
+        for it in stats.namespaces.iter().filter(|it| is_visible(&it.0)) {
+            out.gauge(name, help, &[("namespace", &it.0)], value_of(it) as f64);
+        }
+    }
+}
+
+fn consensus(out: &mut Exposition, stats: &MemberStats) {
+    let Some(status) = &stats.status else { return };
+    let flag = |set: bool| if set { 1.0 } else { 0.0 };
+    let is_leader = status.leader == Some(status.member);
+    let help = "Whether or not a leader exists. 1 is existence, 0 is not.";
+    out.gauge("etcd_server_has_leader", help, &[], flag(status.leader.is_some()));
+    let help = "Whether or not this member is a leader. 1 if is, 0 otherwise.";
+    out.gauge("etcd_server_is_leader", help, &[], flag(is_leader));
+    let is_learner = status.learners.contains(&status.member);
+    let help = "Whether or not this member is a learner. 1 if is, 0 otherwise.";
+    out.gauge("etcd_server_is_learner", help, &[], flag(is_learner));
+    let help = "The number of leader changes seen.";
+    out.counter("etcd_server_leader_changes_seen_total", help, &[], status.leader_changes as f64);
+    let help = "The total number of consensus proposals committed.";
+    out.gauge("etcd_server_proposals_committed_total", help, &[], status.committed as f64);
+    let help = "The total number of consensus proposals applied.";
+    out.gauge("etcd_server_proposals_applied_total", help, &[], status.applied as f64);
+    let help = "The current number of pending proposals to commit.";
+    out.gauge("etcd_server_proposals_pending", help, &[], (status.queued + status.proposed) as f64);
+    let help = "The total number of failed proposals seen.";
+    out.counter("etcd_server_proposals_failed_total", help, &[], stats.failed as f64);
+    let help = "Messages from other members that a correct member never sends.";
+    out.counter("tenure_peer_messages_impossible_total", help, &[], status.refused_messages as f64);
+    out.gauge("tenure_alarms", "Active alarms, which an operator should check.", &[], status.alarms.len() as f64);
+}
+
+/// A metric for each peer: its name, its help text, its label, and its value in one lane.
+type PeerMetric = (&'static str, &'static str, &'static str, fn(&LaneStats) -> u64);
+
+fn connections(out: &mut Exposition, metrics: &PeerStats) {
+    let stats: [PeerMetric; 8] = [
+        ("etcd_network_peer_sent_failures_total", "The total number of send failures from peers.", "To", |it| {
+            it.dropped_full + it.dropped_down
+        }),
+        ("etcd_network_peer_sent_bytes_total", "The total number of bytes sent to peers.", "To", |it| it.sent_bytes),
+        ("etcd_network_peer_received_bytes_total", "The total number of bytes received from peers.", "From", |it| {
+            it.received_bytes
+        }),
+        ("tenure_peer_messages_sent_total", "Messages sent to a member.", "to", |it| it.sent_frames),
+        ("tenure_peer_messages_received_total", "Messages received from a member.", "from", |it| it.received_frames),
+        (
+            "tenure_peer_messages_dropped_total",
+            "Messages dropped because there was no connection or the queue was full.",
+            "to",
+            |it| it.dropped_full + it.dropped_down,
+        ),
+        ("tenure_peer_connects_total", "Connections made to a member.", "to", |it| it.connects),
+        ("tenure_peer_queued_bytes", "Bytes that wait to be sent to a member.", "to", |it| it.queued_bytes as u64),
+    ];
+    for (name, help, label, value_of) in stats {
+        let add = if name.ends_with("_total") { Exposition::counter } else { Exposition::gauge };
+        for link in &metrics.links {
+            let id = format!("{:x}", link.member.0);
+            // etcd labels a peer only with its id.
+            let labels = [(label, id.as_str()), ("name", link.name.as_str())];
+            let labels = if name.starts_with("etcd_") { &labels[..1] } else { &labels[..] };
+            add(out, name, help, labels, (value_of(&link.messages) + value_of(&link.bulk)) as f64);
+        }
+    }
+    for link in &metrics.links {
+        let labels = [("name", link.name.as_str()), ("address", link.address.as_str())];
+        let help = "Whether there is a connection for messages to a member.";
+        out.gauge("tenure_peer_connected", help, &labels, if link.is_connected { 1.0 } else { 0.0 });
+    }
+    let help = "Connections from other members.";
+    out.gauge("tenure_peer_connections_inbound", help, &[], metrics.inbound as f64);
+    let help =
+        "Unauthenticated connections that were closed at the connection limit, and messages for unknown members.";
+    let refused = [("what", "inbound"), ("what", "unknown")];
+    out.counter("tenure_peer_refused_total", help, &refused[..1], metrics.inbound_excess as f64);
+    out.counter("tenure_peer_refused_total", help, &refused[1..], metrics.dropped_unknown as f64);
+}
+
+/// Adds the metrics of the native primitives. The counters cover what this member has applied since
+/// it started. All members apply the same entries, so do not sum the counters across members.
+fn primitives(out: &mut Exposition, stats: &MemberStats) {
+    let (jobs, counters) = (&stats.jobs, &stats.counters);
+    for (state, count) in JOB_STATES.iter().zip(jobs.states) {
+        out.gauge("tenure_jobs", "Jobs of all queues by state.", &[("state", state)], count as f64);
+    }
+    let help = "Age of the oldest ready job in all queues.";
+    out.gauge("tenure_job_oldest_ready_seconds", help, &[], seconds(jobs.oldest_ready_ms));
+    let help = "Jobs delivered to workers.";
+    out.counter("tenure_job_deliveries_total", help, &[], counters.deliveries as f64);
+    let help = "Jobs delivered to workers again.";
+    out.counter("tenure_job_redeliveries_total", help, &[], counters.redeliveries as f64);
+    for (outcome, count) in BEGIN_OUTCOMES.iter().zip(counters.begins) {
+        let help = "Attempts to begin under an idempotency key, by result.";
+        out.counter("tenure_idempotency_begins_total", help, &[("outcome", outcome)], count as f64);
+    }
+    for kind in FENCED_KINDS {
+        let count = counters.fenced.get(kind).copied().unwrap_or(0);
+        let help = "Requests refused because of a stale token, by the kind of object.";
+        out.counter("tenure_fenced_total", help, &[("kind", kind)], count as f64);
+    }
+    let waits = HistogramSnapshot {
+        bounds: WAIT_BOUNDS_MS.map(seconds).into(),
+        counts: counters.lock_waits.counts.into(),
+        sum: seconds(counters.lock_waits.sum_ms),
+    };
+    out.histogram("tenure_lock_wait_seconds", "How long callers waited for the locks that they got.", &[], &waits);
+}
+
+fn seconds(ms: u64) -> f64 {
+    ms as f64 / 1000.0
+}
+
+fn storage(out: &mut Exposition, stats: &MemberStats) {
+    let Some(status) = &stats.status else { return };
+    let (memory, counts) = (&stats.memory, &stats.counts);
+    // Both metrics show what counts towards the quota. The log on disk does not, and its size
+    // changes with every snapshot. Alerts would mistake that for a database that needs
+    // defragmentation.
+    let help = "Total size of the underlying database physically allocated in bytes.";
+    out.gauge("etcd_mvcc_db_total_size_in_bytes", help, &[], memory.used as f64);
+    let help = "Total size of the underlying database logically in use in bytes.";
+    out.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", help, &[], memory.used as f64);
+    let help = "Current backend storage quota size in bytes.";
+    out.gauge("etcd_server_quota_backend_bytes", help, &[], memory.hard as f64);
+    out.gauge("etcd_debugging_mvcc_keys_total", "Total number of keys.", &[], counts.keys as f64);
+    let help = "The current revision of store.";
+    out.gauge("etcd_debugging_mvcc_current_revision", help, &[], stats.revision as f64);
+    let help = "The revision of the last compaction in store.";
+    out.gauge("etcd_debugging_mvcc_compact_revision", help, &[], stats.compacted as f64);
+    out.gauge("tenure_memory_used_bytes", "Bytes of state as accounted.", &[], memory.used as f64);
+    out.gauge("tenure_memory_history_bytes", "Bytes that compaction could free.", &[], memory.history as f64);
+    out.gauge("tenure_sessions", "Live sessions and leases.", &[], counts.sessions as f64);
+    out.gauge("tenure_locks_held", "Held locks.", &[], counts.locks_held as f64);
+    out.gauge("tenure_lock_waiters", "Waiters of all locks.", &[], counts.waiters as f64);
+    let locks = &stats.lock_counts;
+    let help = "Waits for locks that were refused because of a deadlock.";
+    out.counter("tenure_lock_deadlocks_total", help, &[], locks.deadlocks as f64);
+    let help = "Searches for deadlocks that gave up because there was too much to check.";
+    out.counter("tenure_lock_deadlock_searches_given_up_total", help, &[], locks.searches_given_up as f64);
+    out.gauge("tenure_remembered_requests", "Requests whose responses are remembered.", &[], counts.requests as f64);
+    let on_disk = (status.log_file_bytes + status.snapshot_bytes) as f64;
+    out.gauge("tenure_disk_used_bytes", "Bytes of the log and the newest snapshot on disk.", &[], on_disk);
+    out.gauge("tenure_log_segments", "Files of the log.", &[], status.log_segments as f64);
+    out.gauge("tenure_snapshot_index", "Log index of the newest snapshot.", &[], status.snapshot_index as f64);
+}
