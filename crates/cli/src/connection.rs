@@ -38,10 +38,8 @@ use tenure_client::{AuthToken, Client, ClientOptions, Code, Problem, Remote, Tls
 use tenure_wire::tenure::v1;
 use tonic::transport::Channel;
 
-use crate::common::{
-    BuilderExt as _, CommandResult, Failure, NO_CERTIFICATE, escaped, exit, found, locked, print_deleted, quoted,
-    read_file, unreachable_failure,
-};
+use crate::common::{BuilderExt as _, escaped, locked, print_deleted, quoted, read_file};
+use crate::error::{CommandResult, Failure, NO_CERTIFICATE, exit, found, unreachable_failure};
 use crate::output::{OutputFormat, output_format, print_table, record_response, show_all};
 
 // ---- Flags ----

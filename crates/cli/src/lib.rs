@@ -1,54 +1,22 @@
 //! The program `tenure`: the server, and all commands.
 //!
-//! Related commands share a file, such as `lock` and `elect`. All use `connection.rs` (endpoints
-//! and logins), `common.rs` (messages and exit codes), `output.rs` (output formats) and `supervise`
-//! (which runs the commands of `lock`, `once`, `queue work` and others). The flags use the words of
-//! `docs/glossary.md`.
+//! The commands are in `commands/`, and those that imitate other servers are in `compat/`. They
+//! share `connection.rs` (endpoints and logins), `error.rs` (messages and exit codes), `output/`,
+//! and `supervise/`, which runs the programs of `lock`, `once`, `queue work` and others. The flags
+//! use the words of `docs/glossary.md`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 #[macro_use]
 mod common;
 
-mod access;
-mod call;
-mod certs;
-mod completion;
-mod config;
+mod arguments;
+mod commands;
+mod compat;
 mod connection;
-mod consul;
-mod counter;
-mod etcd;
-mod gate;
-mod guard;
-mod job;
-mod kv;
-mod lock;
-mod log;
-mod member;
-mod migrate;
-mod namespace;
-mod once;
+mod error;
 mod output;
-mod pool;
-mod queue;
-mod reserve;
-mod serve;
-mod service;
-mod session;
-mod signals;
-mod simulate;
-mod snapshot;
-mod status;
 mod supervise;
-mod temp_data;
-mod tour;
-mod verbs;
-mod waiting;
-mod watch;
-mod zero;
-mod znode;
-mod zookeeper;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -57,8 +25,16 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use clap::{Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-use common::{CommandResult, CommonArgs, Failure};
-use output::OutputArg;
+use crate::arguments::{verbs, zero};
+use crate::commands::{
+    access, call, certs, completion, config, counter, gate, guard, job, kv, lock, log, member, migrate, namespace,
+    once, pool, queue, reserve, serve, service, session, simulate, snapshot, status, tour, watch, znode,
+};
+use crate::compat::{consul, etcd, zookeeper};
+use crate::connection::CommonArgs;
+use crate::error::{CommandResult, Failure};
+use crate::output::OutputArg;
+use crate::supervise::signals;
 
 /// Locks, queues, settings and counters that stay right when machines fail
 #[derive(Parser)]
@@ -241,17 +217,17 @@ pub fn main() -> ExitCode {
     let all: Vec<OsString> = std::env::args_os().collect();
     // etcd's flags are parsed separately, because some have the same names as ours.
     if let Some(words) = etcd::etcd_args(&all) {
-        return etcd::run(words).unwrap_or_else(common::report);
+        return etcd::run(words).unwrap_or_else(crate::error::report);
     }
     if let Some(done) = zookeeper::run_if_script(&all).or_else(|| consul::drop_in::run_if_named(&all)) {
-        return done.unwrap_or_else(common::report);
+        return done.unwrap_or_else(crate::error::report);
     }
     completion::complete_if_requested(command_line);
     let done = signals::handle_signals_as_pid1().and_then(|()| parse()).and_then(|(common, command)| {
         run(&common, command)
-            .or_else(|failure| block_on(async { Err(common::resolve_session_name(&common, failure).await) }))
+            .or_else(|failure| block_on(async { Err(crate::error::resolve_session_name(&common, failure).await) }))
     });
-    done.unwrap_or_else(common::report)
+    done.unwrap_or_else(crate::error::report)
 }
 
 /// Adds `--output` to the commands that print a response. `path` is the subcommand path of
@@ -391,7 +367,7 @@ fn matches(all: &[OsString]) -> clap::ArgMatches {
         }
         if e.kind() == ErrorKind::MissingSubcommand {
             err!("{}", help(all).trim_end());
-            std::process::exit(common::exit::USAGE.into());
+            std::process::exit(crate::error::exit::USAGE.into());
         }
         if e.use_stderr() {
             let mut cli = command_line();
@@ -401,11 +377,11 @@ fn matches(all: &[OsString]) -> clap::ArgMatches {
                 let text = e.render().to_string();
                 err!("{}", text.split("\n\n").next().unwrap_or_default().trim_end());
                 err!("hint: {hint}");
-                std::process::exit(common::exit::USAGE.into());
+                std::process::exit(crate::error::exit::USAGE.into());
             }
         }
         // The exit code for invalid arguments is always 64. Help and version are not errors.
-        let code = if e.use_stderr() { common::exit::USAGE } else { 0 };
+        let code = if e.use_stderr() { crate::error::exit::USAGE } else { 0 };
         let _ = e.print();
         std::process::exit(code.into())
     })

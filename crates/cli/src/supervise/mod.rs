@@ -31,6 +31,7 @@
 //! Because of these limits, writes should carry the fencing token.
 
 mod keeper;
+pub(crate) mod signals;
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind, Read, Write};
@@ -55,8 +56,10 @@ use self::keeper::{
     ALL_DESCENDANTS, COMMAND_ONLY, DETACH, KILL_ALL, KeeperEvent, OUTSIDE_GROUP, contains_supervisor, descendants,
     order, parent_of, process_ids, send_command,
 };
-use crate::common::{CommandResult, CommonArgs, Failure, exit, locked, quoted};
-use crate::signals::mark_handled;
+use crate::common::{locked, quoted};
+use crate::connection::CommonArgs;
+use crate::error::{CommandResult, Failure, exit};
+use crate::supervise::signals::mark_handled;
 
 pub(crate) use self::keeper::run_if_keeper;
 

@@ -1,0 +1,522 @@
+//! `tenure gate`: a reverse proxy that runs each request with an idempotency key once, and the
+//! commands that settle requests with an unknown outcome.
+//!
+//! The gate stores its idempotency records in the server that other commands use, or in a member
+//! embedded in this process. The proxy itself is the crate `tenure-gate`.
+
+use std::collections::BTreeSet;
+use std::io::Write as _;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use tenure_client::http::percent_decoded;
+use tenure_client::{Client, ClientOptions, Code, Registration};
+use tenure_gate::config::{Pattern, Settings, normalize_path};
+use tenure_gate::{Gate, RESPONSE_CHECKPOINT, SCOPE_PREFIX, Upstream};
+use tenure_server::{DirectoryError, Server, StartError};
+use tenure_wire::tenure::v1::{self, IdempotencyRecord};
+use tokio::net::TcpListener;
+use tokio::signal::unix::SignalKind;
+
+use crate::commands::once::{DecisionArg, ResultArgs};
+use crate::commands::serve;
+use crate::common::{duration, print_deleted, quoted};
+use crate::connection::{CommonArgs, command_prefix};
+use crate::error::{CommandResult, Failure, exit, found, optional};
+use crate::output::{format_duration_ms, print_table};
+
+/// The service name under which gates with shared records find each other.
+const SERVICE: &str = "tenure-gate";
+/// The default data directory of a gate's embedded member.
+const DIRECTORY: &str = "tenure-gate";
+/// The file in a gate's directory that lists the servers which store its records. Only used if the
+/// gate has no embedded member.
+const SERVERS_FILE: &str = "servers";
+/// The registry metadata key that marks a gate whose embedded member stores the records.
+const OWNS_RECORDS: &str = "owns-records";
+/// The state of a request with an unknown outcome.
+const UNKNOWN: &str = "needs-reconcile";
+
+#[derive(Debug, Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    after_help = "Examples:
+  tenure gate http://127.0.0.1:8000
+  curl -H 'Idempotency-Key: 8f14e45f-ceea-467f' -d item=3 127.0.0.1:8080/orders
+
+Send the same request again: the application sees it once, and you get the same response. \
+docs/gate.md describes how the gate treats each response, and the settings file."
+)]
+pub(crate) struct GateArgs {
+    #[command(subcommand)]
+    verb: Option<GateCommand>,
+    /// The application, such as http://127.0.0.1:8000
+    #[arg(value_name = "URL")]
+    upstream: Option<String>,
+    /// Where clients connect
+    #[arg(long, env = "TENURE_GATE_LISTEN", default_value = "127.0.0.1:8080", value_name = "HOST:PORT")]
+    listen: String,
+    /// Name of the application. Gates of the same name share their keys [default: its HOST:PORT]
+    #[arg(long, env = "TENURE_GATE_SERVICE", value_name = "NAME")]
+    service: Option<String>,
+    /// Settings and routes as TOML
+    #[arg(long, env = "TENURE_GATE_CONFIG", value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Keep the keys in the gate's own member, in this directory [default: tenure-gate, if no
+    /// server runs]
+    #[arg(long, env = "TENURE_GATE_DATA_DIR", value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Address of that member for other gates and commands [default: 127.0.0.1:2379, or a free
+    /// port]
+    #[arg(long, env = "TENURE_GATE_RECORDS_LISTEN", value_name = "HOST:PORT")]
+    records_listen: Option<String>,
+    /// Address for metrics and health checks of the gate [default: a free port of 127.0.0.1]
+    #[arg(long, env = "TENURE_GATE_ADMIN_LISTEN", value_name = "HOST:PORT")]
+    admin_listen: Option<String>,
+    /// Allow plain text between this member and gates on other machines
+    #[arg(long, env = "TENURE_GATE_INSECURE")]
+    insecure: bool,
+}
+
+#[derive(Debug, Subcommand)]
+enum GateCommand {
+    /// List requests with an unknown outcome
+    List {
+        #[command(flatten)]
+        filter: RequestFilter,
+        /// Include requests that are running or finished
+        #[arg(long, short)]
+        all: bool,
+    },
+    /// Show the requests with a key, in any state
+    Get { key: String },
+    /// Forget a key, so that its request can run again
+    Delete {
+        key: String,
+        /// Forget it even if several callers or services have used it
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Decide about requests with an unknown outcome
+    Settle {
+        /// What happened
+        #[arg(value_enum)]
+        decision: DecisionArg,
+        #[command(flatten)]
+        filter: RequestFilter,
+        /// Settle all matching requests, not only one key
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        result: ResultArgs,
+    },
+}
+
+/// The flags that select which requests a subcommand applies to.
+#[derive(Debug, Default, Args)]
+struct RequestFilter {
+    /// Idempotency key [default: every key]
+    key: Option<String>,
+    /// Method and path; `*` matches any text
+    #[arg(long, value_name = "ROUTE", value_parser = |text: &str| Pattern::try_from(text.to_owned()))]
+    route: Option<Pattern>,
+    /// Only requests for which the application returned this status
+    #[arg(id = "answered", long = "answered", value_name = "STATUS")]
+    response_status: Option<String>,
+    /// Only requests that arrived within this time
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    since: Option<Duration>,
+}
+
+impl GateArgs {
+    fn directory(&self) -> &Path {
+        self.data_dir.as_deref().unwrap_or(Path::new(DIRECTORY))
+    }
+}
+
+pub(crate) fn run(common: &CommonArgs, args: GateArgs) -> CommandResult {
+    match args.verb {
+        Some(verb) => crate::block_on(run_subcommand(common, verb)),
+        None => serve_gate(common, &args),
+    }
+}
+
+// ---- The gate ----
+
+fn serve_gate(common: &CommonArgs, args: &GateArgs) -> CommandResult {
+    let settings = match &args.config {
+        Some(path) => {
+            let wrong = |reason: String| Failure::usage(format!("{}: {reason}", path.display()));
+            let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
+            Settings::read(&text).map_err(wrong)?
+        }
+        None => Settings::standard(),
+    };
+    let url = args.upstream.as_ref().or(settings.upstream.as_ref()).ok_or_else(|| {
+        Failure::usage("the URL of the application is missing").hint("for example: `tenure gate http://127.0.0.1:8000`")
+    })?;
+    let upstream = Upstream::new(url).map_err(Failure::usage)?;
+    if upstream.path() != "/" {
+        return Err(Failure::usage(format!(
+            "`{url}`: the gate does not change paths, so leave out `{}`",
+            upstream.path()
+        )));
+    }
+    serve::prepare_process(&serve::embedded_member_args(args.directory(), "127.0.0.1:0", args.insecure)?)?;
+    let runtime = serve::runtime()?;
+    let ended = runtime.block_on(async {
+        // Install the signal handler first, because the gate may be stopped as soon as it is ready.
+        let mut terminate = tokio::signal::unix::signal(SignalKind::terminate())?;
+        let (gate, member, registered) = tokio::select! {
+            running = start(common, args, upstream, settings) => running?,
+            _ = terminate.recv() => return Ok(ExitCode::SUCCESS),
+        };
+        let fault = async {
+            match &member {
+                Some(member) => member.wait().await,
+                None => std::future::pending().await,
+            }
+        };
+        let code = tokio::select! {
+            _ = terminate.recv() => ExitCode::SUCCESS,
+            _ = tokio::signal::ctrl_c() => ExitCode::SUCCESS,
+            fault = fault => {
+                tracing::error!("the member that keeps the records has stopped: {fault}");
+                ExitCode::from(exit::FAILURE)
+            }
+        };
+        tracing::info!("stopping");
+        gate.stop().await;
+        if let Some(registered) = registered {
+            let _ = registered.deregister().await;
+        }
+        if let Some(member) = member {
+            member.stop().await;
+        }
+        Ok(code)
+    });
+    runtime.shutdown_timeout(Duration::from_secs(1));
+    ended
+}
+
+/// Starts and registers the gate. Also starts an embedded member if no other server stores the
+/// records.
+async fn start(
+    common: &CommonArgs,
+    args: &GateArgs,
+    upstream: Upstream,
+    settings: Settings,
+) -> Result<(Gate, Option<Server>, Option<Registration>), Failure> {
+    let listener = bind("--listen", &args.listen).await?;
+    let pages = bind("--admin-listen", args.admin_listen.as_deref().unwrap_or("127.0.0.1:0")).await?;
+    let had_data = has_files(args.directory());
+    let servers = find_record_servers(common, args).await?;
+    let member = if servers.is_some() { None } else { Some(start_embedded_member(args).await?) };
+    let endpoints = match (&member, servers) {
+        (Some(member), _) => vec![serve::connectable_address(member.address()).to_string()],
+        (None, servers) => servers.unwrap_or_default(),
+    };
+    // The member in this process has no users and no namespaces, and uses plain text.
+    let client = match &member {
+        Some(member) => {
+            let options = ClientOptions::default().timeout(common.command_timeout).in_process(member.in_process());
+            Client::with_options(endpoints.iter().map(|own| format!("http://{own}")), options)?
+        }
+        None => common.quiet_client(&endpoints)?,
+    };
+    let records = endpoints.join(",");
+    let command = command_for(common, &records, member.is_some())?;
+    let (address, pages_address) = (listener.local_addr()?, pages.local_addr()?);
+    let authority = upstream.authority();
+    let service = args.service.clone().unwrap_or_else(|| authority.clone());
+    let (registered, others) = register_and_find_peers(&client, address, &service, member.is_some()).await;
+    // Large bodies go to the data directory if there is one: /tmp may be in memory.
+    let directory = if member.is_some() { args.directory().to_owned() } else { std::env::temp_dir() };
+    let gate = Gate::start(tenure_gate::Config {
+        listener,
+        pages,
+        upstream,
+        settings,
+        client,
+        service: service.clone(),
+        command,
+        directory,
+    })?;
+
+    let kept = match &member {
+        Some(_) => {
+            let directory = std::path::absolute(args.directory()).unwrap_or_else(|_| args.directory().to_owned());
+            // A gate that starts in another directory or a new container has lost its keys.
+            let new = if had_data { "" } else { ", which is new: no earlier key is known" };
+            format!("kept by this gate in {}{new}", directory.display())
+        }
+        None if common.endpoints_given => "kept by the servers that --endpoints names".to_owned(),
+        None => "kept by the running server; with --data-dir DIR, the gate runs its own".to_owned(),
+    };
+    let shared = match others.is_empty() {
+        true => format!(
+            "no other gate shares them; to share them, start a gate with --endpoints {records} --service {}",
+            quoted(&service)
+        ),
+        false => format!("shared with the gates {}", others.join(", ")),
+    };
+    let mut out = std::io::stdout();
+    // The gate keeps running even if standard output is closed.
+    let _ = writeln!(
+        out,
+        "gate: http://{address}\nupstream: http://{authority}\nrecords: {records} ({kept}; {shared})\npages: http://{pages_address}"
+    );
+    let _ = out.flush();
+    Ok((gate, member, registered))
+}
+
+async fn bind(flag: &str, address: &str) -> Result<TcpListener, Failure> {
+    TcpListener::bind(address).await.map_err(|error| {
+        Failure::usage(format!("{flag} {address}: {error}")).hint(format!("{flag} 127.0.0.1:0 takes any free port"))
+    })
+}
+
+fn has_files(directory: &Path) -> bool {
+    std::fs::read_dir(directory).is_ok_and(|mut found| found.next().is_some())
+}
+
+/// Returns the servers that store the records, or `None` if the gate runs an embedded member.
+///
+/// Without a flag these are the servers that every other command uses, so that `gate list` finds
+/// the keys. The choice is stored in the gate's directory. Otherwise the gate would start its own
+/// member while that server is down, and run every request again.
+async fn find_record_servers(common: &CommonArgs, args: &GateArgs) -> Result<Option<Vec<String>>, Failure> {
+    if common.endpoints_given {
+        return Ok(Some(common.endpoints.clone()));
+    }
+    let file = args.directory().join(SERVERS_FILE);
+    if let Ok(servers) = std::fs::read_to_string(&file) {
+        return Ok(Some(servers.trim().split(',').map(str::to_owned).collect()));
+    }
+    if args.data_dir.is_some() || args.records_listen.is_some() || has_files(args.directory()) {
+        return Ok(None);
+    }
+    // Run an embedded member if no server responds, or if the server requires a login. Also do so
+    // if the server is embedded in another gate, because it stops with that gate.
+    let Ok(found) = common.client()?.registry().find(SERVICE).await else { return Ok(None) };
+    if found.instances.iter().any(|gate| gate.meta.contains_key(OWNS_RECORDS)) {
+        return Ok(None);
+    }
+    let kept =
+        std::fs::create_dir_all(args.directory()).and_then(|()| std::fs::write(&file, common.endpoints.join(",")));
+    kept.map_err(|error| Failure::new(exit::FAILURE, format!("{}: {error}", file.display())))?;
+    Ok(Some(common.endpoints.clone()))
+}
+
+/// Returns the start of a suggested command, with all the flags that it needs to find the records.
+fn command_for(common: &CommonArgs, records: &str, is_own: bool) -> Result<String, Failure> {
+    let is_usual = !common.endpoints_given && records == common.endpoints.join(",");
+    if !is_own {
+        let again = command_prefix();
+        let is_named = is_usual || ["endpoints", "context"].iter().any(|flag| again.contains(&format!(" --{flag}=")));
+        let endpoints = if is_named { String::new() } else { format!(" --endpoints={}", quoted(records)) };
+        let namespace = common.identity.namespace.as_ref().filter(|_| !again.contains(" --namespace="));
+        let namespace = namespace.map_or_else(String::new, |name| format!(" --namespace={}", quoted(name)));
+        return Ok(format!("{again}{endpoints}{namespace}"));
+    }
+    if is_usual && common.identity.namespace.is_none() && common.tls()?.is_none() {
+        return Ok("tenure".to_owned());
+    }
+    // The environment may name another namespace, or certificates.
+    let namespace = if common.identity.namespace.is_some() { " --namespace=default" } else { "" };
+    let scheme = if common.tls()?.is_some() { "http://" } else { "" };
+    Ok(format!("tenure --endpoints={scheme}{records}{namespace}"))
+}
+
+/// Starts a member in this process, on the default port if that is free.
+async fn start_embedded_member(args: &GateArgs) -> Result<Server, Failure> {
+    let config = |listen: &str| serve::config(serve::embedded_member_args(args.directory(), listen, args.insecure)?);
+    let started = match &args.records_listen {
+        Some(listen) => Server::start(config(listen)?).await,
+        None => match Server::start(config("127.0.0.1:2379")?).await {
+            Err(StartError::AddressInUse { .. }) => Server::start(config("127.0.0.1:0")?).await,
+            started => started,
+        },
+    };
+    started.map_err(|error| {
+        let is_locked = matches!(error, StartError::Directory(DirectoryError::Locked(_)));
+        let hint = "to share the keys of the gate that uses it, start this one with --endpoints and the address in its \
+                    line `records:`; otherwise use another --data-dir";
+        if is_locked { Failure::new(exit::FAILURE, error.to_string()).hint(hint) } else { serve::start_failure(error) }
+    })
+}
+
+/// Registers this gate, and returns the other gates that share its records. The gate works even if
+/// registration fails.
+async fn register_and_find_peers(
+    client: &Client,
+    address: SocketAddr,
+    service: &str,
+    owns_records: bool,
+) -> (Option<Registration>, Vec<String>) {
+    let registry = client.registry();
+    let others = registry.find(SERVICE).await.map(|found| found.instances).unwrap_or_default();
+    let others = others.iter().filter(|other| other.meta.get("service").is_some_and(|name| name == service));
+    let others = others.map(|other| format!("{} on {}", other.authority(), other.host)).collect();
+    let name = format!("{}-{}", crate::common::hostname(), address.port());
+    let ip = address.ip().to_string();
+    let mut registering = registry.register(SERVICE, name, ip, address.port()).meta("service", service);
+    if owns_records {
+        registering = registering.meta(OWNS_RECORDS, "");
+    }
+    (registering.await.ok(), others)
+}
+
+// ---- Requests with an unknown outcome ----
+
+async fn run_subcommand(common: &CommonArgs, verb: GateCommand) -> CommandResult {
+    let client = common.client()?;
+    match verb {
+        GateCommand::List { filter, all: true } => print_requests(&list_requests(&client, &filter, "").await?),
+        GateCommand::Get { key } => {
+            let matching =
+                list_requests(&client, &RequestFilter { key: Some(key.clone()), ..RequestFilter::default() }, "")
+                    .await?;
+            found(matching.iter().find(|(it, _)| is_request(it)), "a request with the key", key)?;
+            print_requests(&matching);
+        }
+        GateCommand::Delete { key, yes } => {
+            let matching =
+                list_requests(&client, &RequestFilter { key: Some(key), ..RequestFilter::default() }, "").await?;
+            let count = matching.iter().filter(|(it, _)| is_request(it)).count();
+            if count > 1 && !yes {
+                print_requests(&matching);
+                let reason = format!("{count} requests have this key, and nothing was deleted");
+                return Err(Failure::usage(reason).hint("--yes deletes all of them"));
+            }
+            for (it, _) in &matching {
+                let (scope, key, attempt) = (it.scope.clone(), it.key.clone(), Some(it.attempt));
+                client.change(v1::IdempotencyDeleteRequest { scope, key, attempt, ..Default::default() }).await?;
+            }
+            print_deleted(count > 0);
+        }
+        GateCommand::List { filter, all: false } => {
+            let open = list_requests(&client, &filter, UNKNOWN).await?;
+            print_requests(&open);
+            err!("note: only requests with an unknown outcome are listed; --all includes the others");
+            let again = command_prefix();
+            match open.first() {
+                Some((first, _)) => {
+                    let end = if first.key.starts_with('-') { " --" } else { "" };
+                    let key = quoted(&first.key);
+                    err!(
+                        "check whether the application did {}, then run one of these:\n  \
+                         {again} gate settle complete{end} {key}\n    it did: retries get the result that you give\n  \
+                         {again} gate settle release{end} {key}\n    it did not: the next retry runs",
+                        if open.len() == 1 { "it" } else { "them" }
+                    );
+                }
+                None => print_owners(common, &client).await,
+            }
+        }
+        GateCommand::Settle { decision, filter, yes, result } => {
+            let open = list_requests(&client, &filter, UNKNOWN).await?;
+            let one = filter.key.as_ref().filter(|_| open.len() <= 1);
+            if open.is_empty() {
+                let of_key =
+                    filter.key.as_ref().map_or_else(String::new, |key| format!(" under the key {}", quoted(key)));
+                let reason = format!("no matching request{of_key} has an unknown outcome");
+                print_owners(common, &client).await;
+                return Err(Failure::new(exit::NOT_FOUND, reason));
+            }
+            if one.is_none() && !yes {
+                print_requests(&open);
+                let reason = format!("{} requests match, and nothing was decided", open.len());
+                return Err(Failure::usage(reason).hint("--yes settles all of them"));
+            }
+            let decision = decision.with(result)?;
+            let mut settled = 0;
+            for (record, _) in &open {
+                let records = client.idempotent(&record.scope);
+                match records.reconcile(&record.key, record.attempt, decision.clone()).await {
+                    Ok(()) => settled += 1,
+                    Err(error) if error.code() == Some(Code::NotFound) => {}
+                    Err(error) => err!("warning: {}: {error}", quoted(&record.key)),
+                }
+            }
+            out!("settled {settled} of {}", open.len());
+            if settled < open.len() {
+                return Ok(ExitCode::from(exit::FAILURE));
+            }
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Prints which gates store their records in this cluster, because the user's gate may use another
+/// one.
+async fn print_owners(common: &CommonArgs, client: &Client) {
+    let Ok(found) = client.registry().find(SERVICE).await else { return };
+    let services: BTreeSet<&str> =
+        found.instances.iter().filter_map(|gate| Some(gate.meta.get("service")?.as_str())).collect();
+    let owners = match services.is_empty() {
+        true => "no gate keeps its keys".to_owned(),
+        false => format!("only the gates of {} keep their keys", Vec::from_iter(services).join(", ")),
+    };
+    let here = common.endpoints.join(",");
+    err!("{owners} at {here}. Any other gate prints the right address in its line `records:`; use it with --endpoints");
+}
+
+/// Lists the requests in `state`, or in any state if it is empty. Each is paired with the status of
+/// the application's response.
+async fn list_requests(
+    client: &Client,
+    filter: &RequestFilter,
+    state: &str,
+) -> Result<Vec<(IdempotencyRecord, String)>, Failure> {
+    let mut open = Vec::new();
+    let page = |after, limit| v1::IdempotencyListRequest {
+        all_scopes: true,
+        state: state.to_owned(),
+        limit: Some(limit),
+        after,
+        ..Default::default()
+    };
+    for record in client.list(usize::MAX, page, |reply| (reply.records, reply.next)).await? {
+        let (method, path) = record.note.split_once(' ').unwrap_or_default();
+        let is_match = record.scope.starts_with(SCOPE_PREFIX)
+            && filter.key.as_ref().is_none_or(|key| *key == record.key)
+            && filter.since.is_none_or(|since| Duration::from_millis(record.since_ms) <= since)
+            && filter.route.as_ref().is_none_or(|route| {
+                method.parse().is_ok_and(|method| route.captures(&method, &normalize_path(path)).is_some())
+            });
+        if !is_match {
+            continue;
+        }
+        // The record may have expired since it was listed.
+        let Some(full_record) = optional(client.idempotent(&record.scope).get(&record.key).await)? else { continue };
+        let response_status = full_record
+            .checkpoints
+            .iter()
+            .rfind(|point| point.name == RESPONSE_CHECKPOINT)
+            .map(|point| point.data.clone());
+        let response_status = full_record.result.map(|result| result.status.to_string()).or(response_status);
+        let response_status = response_status.unwrap_or_else(|| "no response".to_owned());
+        if filter.response_status.as_ref().is_none_or(|wanted| *wanted == response_status) {
+            open.push((record, response_status));
+        }
+    }
+    Ok(open)
+}
+
+/// Whether a record represents a request. For many requests the gate stores a second record, to
+/// recognise a retry with other credentials. That record has no method and path.
+fn is_request(record: &IdempotencyRecord) -> bool {
+    !record.note.is_empty()
+}
+
+fn print_requests(open: &[(IdempotencyRecord, String)]) {
+    let rows = open.iter().filter(|(it, _)| is_request(it)).map(|(it, response_status)| {
+        let caller = percent_decoded(it.scope.trim_start_matches(SCOPE_PREFIX).split(' ').nth(1).unwrap_or_default());
+        row![it.key, it.note, it.state, response_status, format_duration_ms(it.since_ms), caller]
+    });
+    print_table("KEY, REQUEST, STATE, RESPONSE, SINCE, CALLER", rows);
+}

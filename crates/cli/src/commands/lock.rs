@@ -1,0 +1,738 @@
+//! `tenure lock NAME -- command`: runs a command only while it holds a lock. `tenure elect NAME --
+//! command`: runs a command as the only leader.
+//!
+//! An election is a lock whose holder publishes a value, so `elect` is `lock` with other defaults:
+//! it waits without a limit, and without a command it shows the leader.
+//!
+//! The command starts when the lock is granted, and finds the fencing token in its environment. It
+//! is stopped when the lock is lost or this program ends; `supervise` explains how. After a freeze
+//! of the machine it may still run for a moment. So writes should carry the token: `tenure put
+//! KEY VALUE --require-lock NAME:TOKEN`.
+
+use std::convert::Infallible;
+use std::ffi::OsString;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::builder::TypedValueParser;
+use clap::{Args, Subcommand, ValueEnum};
+use rustix::process::Signal;
+use tenure_client::{Acquire, Client, Code, Error, LockGuard, Session};
+use tenure_wire::tenure::v1;
+use tokio::time::timeout;
+
+use crate::arguments::verbs::verb_as_name_hint;
+use crate::arguments::zero::ZeroIsAValue;
+use crate::commands::watch::watch_object;
+use crate::common::{BuilderExt as _, duration, hostname, one_of, quoted, text_or_bytes};
+use crate::connection::{CommonArgs, command_prefix};
+use crate::error::{CommandResult, Failure, exit};
+use crate::output::waiting::{WaitStatus, describe_owner, with_wait_status};
+use crate::output::{
+    ListArgs, OutputFormat, format_duration, format_duration_ms, preview, print_extra_table, set_output_format, show,
+    single_line,
+};
+use crate::supervise::{self, CommandExit, LeaseStatus, Leftovers, Signals};
+
+/// How long to wait for a server to release the lock or the session after the command.
+pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The shorter release timeout after a signal, when a person may be waiting.
+const RELEASE_TIMEOUT_AFTER_SIGNAL: Duration = Duration::from_millis(600);
+/// How long to wait for a server to end the session. By then the session usually holds nothing.
+const SESSION_END_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Run a command while holding a lock; the short flags are those of flock(1)
+#[derive(Debug, Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    override_usage = "tenure lock [OPTIONS] NAME COMMAND [ARGS]...\n       tenure lock list|get|release|resize ...",
+    after_help = format!("Examples:
+  tenure lock nightly-report --wait 5m ./report.sh
+  tenure lock gpu --permits 1 --of 4 ./train.sh   $TENURE_SLOTS says which
+  tenure lock get nightly-report                  holder, waiters and history
+  tenure lock list                                the locks that are held
+  tenure lock -w 5m -- release ./release.sh       a lock named like a verb
+
+Exit code: the command's own, or 128 + the signal that ended it; 1 (-E) another holds the lock; \
+76 (--lost-code) the lock was lost while the command ran; 69 no server; 64 invalid arguments; \
+126, 127 the command cannot be started.
+
+The command finds in its environment TENURE_LOCK, TENURE_TOKEN, TENURE_ISSUER, TENURE_SLOTS, \
+TENURE_SESSION, TENURE_DEADLINE_MS and TENURE_ENDPOINTS. For scripts written for etcd or Consul \
+it also has ETCD_LOCK_KEY, ETCD_LOCK_REV and CONSUL_LOCK_HELD.
+
+{}", supervise::SUPERVISION_HELP)
+)]
+pub(crate) struct LockArgs {
+    #[command(subcommand)]
+    verb: Option<LockCommand>,
+    /// Name of the lock
+    #[arg(required_unless_present = "list", add = ZeroIsAValue)]
+    name: Option<String>,
+    /// Wait at most this long for the lock
+    #[arg(long, short = 'w', visible_alias = "timeout", conflicts_with = "nonblock")]
+    #[arg(default_value = "30s", value_name = "DURATION", value_parser = duration, add = ZeroIsAValue)]
+    wait: Duration,
+    #[command(flatten)]
+    hold: HoldArgs,
+    /// Hold it together with other readers
+    #[arg(long, short = 's', conflicts_with = "exclusive")]
+    shared: bool,
+    /// Take this many of its permits (needs --of)
+    #[arg(long, value_name = "K", requires = "of", conflicts_with_all = ["shared", "exclusive"])]
+    permits: Option<u32>,
+    /// Number of permits that the lock has; the first caller sets it
+    #[arg(long, value_name = "N", requires = "permits")]
+    of: Option<u32>,
+    /// Waiters with a higher priority get the lock first
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, allow_negative_numbers = true, hide_default_value = true)]
+    priority: i32,
+    /// Name of the owner, shown to people and used to detect deadlocks [default: this process]
+    #[arg(long, value_name = "NAME")]
+    owner: Option<String>,
+    /// After a loss, only the same --owner can take the lock for this long, at most 60s
+    #[arg(long, value_name = "DURATION", value_parser = duration, add = ZeroIsAValue)]
+    lock_delay: Option<Duration>,
+    /// Keep the lock at least this long, even if the command ends sooner
+    #[arg(long, value_name = "DURATION", value_parser = duration, add = ZeroIsAValue)]
+    min_hold: Option<Duration>,
+    /// The same as the verb `list`. This flag and the following ones work with any name, even a
+    /// verb
+    #[arg(long, hide = true, conflicts_with_all = ["show", "force_release", "resize"])]
+    list: bool,
+    #[arg(long, hide = true, conflicts_with_all = ["force_release", "resize"])]
+    show: bool,
+    #[arg(long, hide = true, requires = "token", requires = "reason", conflicts_with = "resize")]
+    force_release: bool,
+    #[arg(long, hide = true, value_name = "N", requires = "force_release")]
+    token: Option<u64>,
+    #[arg(long, hide = true, value_name = "TEXT", requires = "force_release")]
+    reason: Option<String>,
+    #[arg(long, hide = true, value_name = "N")]
+    resize: Option<u32>,
+    /// Hold it alone; this is the default
+    #[arg(long, short = 'x')]
+    exclusive: bool,
+    /// Release the lock when the command ends, even if processes it started still run
+    #[arg(long, short = 'o')]
+    close: bool,
+    /// The command and its arguments, including all flags after it
+    #[arg(trailing_var_arg = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+}
+
+#[derive(Debug, Subcommand)]
+enum LockCommand {
+    #[command(flatten)]
+    Shared(LockVerb),
+    /// Change the number of permits of a lock
+    Resize { name: String, permits: u32 },
+}
+
+/// The verbs of both `lock` and `elect`.
+#[derive(Debug, Subcommand)]
+enum LockVerb {
+    /// List the locks and elections that have a holder
+    List(ListArgs),
+    /// Show the holders, the waiters and the history
+    Get { name: String },
+    /// Take it away from its holder, by force
+    #[command(visible_alias = "delete")]
+    Release {
+        name: String,
+        /// Token of the grant to take away; without it, the holder and its token are only shown
+        #[arg(long, value_name = "N")]
+        token: Option<u64>,
+        /// Why it is taken away; `get` shows it
+        #[arg(long, default_value = "no reason was given", hide_default_value = true, value_name = "TEXT")]
+        reason: String,
+    },
+}
+
+/// How a command runs while it holds a lock.
+#[derive(Debug, Args)]
+struct HoldArgs {
+    /// How long it stays held after the last renewal
+    #[arg(long, default_value = "15s", value_name = "DURATION", value_parser = duration)]
+    ttl: Duration,
+    /// Do not wait: fail immediately if another client holds it
+    #[arg(long, short = 'n', visible_alias = "nb")]
+    nonblock: bool,
+    /// Exit code if another client holds it
+    #[arg(long, short = 'E', value_name = "CODE", default_value_t = exit::FAILURE)]
+    conflict_exit_code: u8,
+    /// Exit code if it was lost while the command ran
+    #[arg(long, visible_alias = "lost-exit-code", value_name = "CODE", default_value_t = exit::LOST)]
+    lost_code: u8,
+    /// The signal that asks the command to stop
+    #[arg(long, value_parser = signal(), default_value = "term", value_name = "SIGNAL")]
+    warn_signal: Signal,
+    /// If the lock cannot be renewed, warn the command this long before the deadline [default: a
+    /// tenth of the ttl, 200ms to 10s]
+    #[arg(long, value_name = "DURATION", value_parser = duration, add = ZeroIsAValue)]
+    grace: Option<Duration>,
+}
+
+impl HoldArgs {
+    fn check(&self) -> Result<(), Failure> {
+        if self.ttl < Duration::from_secs(1) {
+            return Err(Failure::usage("--ttl must be at least 1s: a short pause of the machine would lose the lock"));
+        }
+        if self.grace.is_some_and(|grace| grace > self.ttl / 2) {
+            return Err(Failure::usage("--grace must be at most half of --ttl")
+                .hint("give a command that needs longer to stop a longer --ttl"));
+        }
+        Ok(())
+    }
+}
+
+/// Parses the name of a signal.
+pub(crate) fn signal() -> impl TypedValueParser<Value = Signal> {
+    one_of([
+        ("term", "end", Signal::TERM),
+        ("int", "interrupt, as Ctrl-C", Signal::INT),
+        ("hup", "often: reload the settings", Signal::HUP),
+        ("quit", "end, with a core dump", Signal::QUIT),
+        ("usr1", "the command's own", Signal::USR1),
+        ("usr2", "the command's own", Signal::USR2),
+    ])
+}
+
+impl LockArgs {
+    fn name(&self) -> &str {
+        self.name.as_deref().unwrap_or_default()
+    }
+
+    /// Without a command, `-o` sets the output format instead of flock's `--close`. clap has then
+    /// parsed the format as the lock name or as a command, so it is extracted from there.
+    fn read_format(&mut self) -> Result<(), Failure> {
+        if self.close {
+            let at = self.command.iter().rposition(|word| parse_format(word).is_some());
+            let word = at.map(|at| self.command.remove(at)).or_else(|| self.name.take().map(OsString::from));
+            let wrong = || Failure::usage("-o takes table, json, yaml, jsonl or name");
+            set_output_format(word.as_deref().and_then(parse_format).ok_or_else(wrong)?);
+        }
+        if self.name.is_none() && !self.command.is_empty() {
+            self.name = Some(self.command.remove(0).to_string_lossy().into_owned());
+        }
+        if self.command.is_empty() {
+            return Ok(());
+        }
+        Err(Failure::usage("--list, --show, --force-release and --resize do not run a command")
+            .hint("leave them out to run one"))
+    }
+
+    fn command_from_flags(&self) -> LockCommand {
+        let name = self.name().to_owned();
+        LockCommand::Shared(match (self.resize, self.reason.clone()) {
+            (Some(permits), _) => return LockCommand::Resize { name, permits },
+            (_, Some(reason)) => LockVerb::Release { name, token: self.token, reason },
+            _ if self.list => LockVerb::List(ListArgs { prefix: name, limit: None }),
+            _ => LockVerb::Get { name },
+        })
+    }
+
+    fn check(&self) -> Result<(), Failure> {
+        let name = self.name();
+        if let (Some(permits), Some(of)) = (self.permits, self.of)
+            && !(1..=of.min(10_000)).contains(&permits)
+        {
+            return Err(Failure::usage("--permits must be 1 to --of, and --of at most 10,000"));
+        }
+        if self.lock_delay.is_some_and(|delay| delay > Duration::from_secs(60)) {
+            return Err(Failure::usage("--lock-delay must be at most 60s"));
+        }
+        if self.command.is_empty() {
+            return Err(Failure::usage(format!("no command to run while `{name}` is held")).hint(format!(
+                "`{} lock get {}` shows who holds it",
+                command_prefix(),
+                quoted(name)
+            )));
+        }
+        if name.is_empty() || name.len() > 1_024 {
+            return Err(Failure::usage("the name of a lock must have 1 to 1,024 bytes"));
+        }
+        Ok(())
+    }
+
+    fn acquire<'a>(&self, session: &'a Session) -> Acquire<'a> {
+        let acquire = session.lock(self.name()).priority(self.priority);
+        acquire
+            .set_if(self.shared, |it| it.shared())
+            .with(self.permits.zip(self.of), |it, (permits, of)| it.permits(permits, of))
+            .with(&self.owner, |it, owner| it.owner(owner))
+            .with(self.lock_delay, |it, delay| it.lock_delay(delay))
+            .with(self.min_hold, |it, least| it.min_hold(least))
+    }
+}
+
+fn parse_format(word: &std::ffi::OsStr) -> Option<OutputFormat> {
+    OutputFormat::from_str(word.to_str()?, true).ok()
+}
+
+pub(crate) async fn run(common: &CommonArgs, mut args: LockArgs) -> CommandResult {
+    if args.list || args.show || args.force_release || args.resize.is_some() {
+        args.read_format()?;
+        args.verb = Some(args.command_from_flags());
+    }
+    match args.verb.take() {
+        Some(LockCommand::Shared(verb)) => return run_verb(&common.client()?, "lock", verb).await,
+        Some(LockCommand::Resize { name, permits }) => return resize(&common.client()?, &name, permits).await,
+        None => {}
+    }
+    args.check()?;
+    let locked = LockedCommand {
+        name: args.name(),
+        hold: &args.hold,
+        wait: Some(args.wait),
+        leftovers: if args.close { Leftovers::Leave } else { Leftovers::Await },
+        yields: false,
+        command: &args.command,
+    };
+    locked.run(common, |session| args.acquire(session)).await
+}
+
+/// Run a command as the only leader, or show who leads
+#[derive(Debug, Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    override_usage = "tenure elect [OPTIONS] NAME COMMAND [ARGS]...\n       tenure elect NAME [--watch]\n       tenure elect list|get|release ...",
+    after_help = format!("Examples:
+  tenure elect scheduler --value $(hostname):8080 ./scheduler
+  tenure elect scheduler   shows the leader, and who would be next
+
+An election is a lock with a value: `tenure elect list` lists both, and writes are guarded with \
+--require-lock \"$TENURE_LOCK:$TENURE_TOKEN\". To use a verb as a name, put the flags first, then `--`.
+
+Exit code: the command's own, or 128 + the signal that ended it; 1 (-E) there is another leader, \
+and the wait is over; 76 (--lost-code) the lock was lost while the command ran; 69 no server; 64 \
+invalid arguments; 126, 127 the command cannot be started.
+
+The command finds in its environment TENURE_LOCK, TENURE_TOKEN, TENURE_ISSUER, TENURE_SESSION, \
+TENURE_DEADLINE_MS and TENURE_ENDPOINTS.
+
+{}", supervise::SUPERVISION_HELP)
+)]
+pub(crate) struct ElectArgs {
+    #[command(subcommand)]
+    verb: Option<LockVerb>,
+    #[arg(required = true)]
+    name: Option<String>,
+    /// Value that the leader publishes, such as its address
+    #[arg(long, default_value = "", hide_default_value = true, add = ZeroIsAValue)]
+    value: String,
+    /// Waiters with a higher priority are elected first
+    #[arg(long, default_value_t = 0, allow_negative_numbers = true, hide_default_value = true, value_name = "N")]
+    priority: i32,
+    /// Wait at most this long to be elected [default: no limit]
+    #[arg(long, short = 'w', value_name = "DURATION", value_parser = duration, conflicts_with = "nonblock", add = ZeroIsAValue)]
+    wait: Option<Duration>,
+    #[command(flatten)]
+    hold: HoldArgs,
+    /// Ask the command to stop when a waiter has a higher priority
+    #[arg(long = "yield")]
+    yields: bool,
+    /// Print each change of the leader and its value
+    #[arg(long, conflicts_with = "command")]
+    watch: bool,
+    /// The command and its arguments, including all flags after it
+    #[arg(trailing_var_arg = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+}
+
+pub(crate) async fn elect(common: &CommonArgs, args: ElectArgs) -> CommandResult {
+    if let Some(verb) = args.verb {
+        return run_verb(&common.client()?, "elect", verb).await;
+    }
+    let name = args.name.as_deref().unwrap_or_default();
+    if args.watch {
+        return watch_object(common, "lock", name).await;
+    }
+    if args.command.is_empty() {
+        return show_lock(&common.client()?, name).await;
+    }
+    let (yields, command) = (args.yields, &args.command);
+    let locked = LockedCommand { name, hold: &args.hold, wait: args.wait, leftovers: Leftovers::End, yields, command };
+    locked.run(common, |session| session.lock(name).value(args.value.clone()).priority(args.priority)).await
+}
+
+/// Returns the start of a command line, for display to users on other machines. Passwords are
+/// masked where they can be recognised.
+fn redacted_command(command: &[OsString]) -> String {
+    const SECRETS: [&str; 4] = ["password", "passwd", "secret", "token"];
+    let is_secret = |name: &str| SECRETS.iter().any(|secret| name.to_lowercase().contains(secret));
+    let mut is_value = false;
+    let words = command.iter().map(|word| {
+        let word = word.to_string_lossy();
+        if std::mem::take(&mut is_value) {
+            return "***".to_owned();
+        }
+        match word.split_once('=') {
+            Some((name, _)) if is_secret(name) && !name.contains(' ') => format!("{name}=***"),
+            _ => {
+                is_value = word.starts_with("--") && is_secret(&word);
+                without_password(&word)
+            }
+        }
+    });
+    words.collect::<Vec<_>>().join(" ").chars().take(120).collect()
+}
+
+/// `postgres://user:password@host/db` without the password.
+fn without_password(word: &str) -> String {
+    let url = || {
+        let (scheme, rest) = word.split_once("://")?;
+        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let (user, host) = authority.rsplit_once('@')?;
+        let (name, _) = user.split_once(':')?;
+        Some(format!("{scheme}://{name}:***@{host}{path}"))
+    };
+    url().unwrap_or_else(|| word.to_owned())
+}
+
+/// Releases the lock after the command. Fails if it was lost before the command ended.
+async fn release_after_command(
+    common: &CommonArgs,
+    guard: LockGuard,
+    lost_code: u8,
+    ended: CommandExit,
+) -> CommandResult {
+    let label = format!("lock `{}` (token {})", guard.name(), guard.token());
+    let lost = |when: &str, reason: &dyn fmt::Display, hint: &str| {
+        Err(Failure::new(lost_code, format!("{label} was lost {when}: {reason}")).hint(hint))
+    };
+    if let Some(reason) = &ended.stopped {
+        let hint =
+            "the command was stopped. The next owner has a higher token: writes that carry the old one are refused";
+        return lost("while the command ran", reason, hint);
+    }
+    let release_timeout =
+        if ended.is_interrupted || ended.was_killed() { RELEASE_TIMEOUT_AFTER_SIGNAL } else { RELEASE_TIMEOUT };
+    match timeout(common.scale_timeout(release_timeout), guard.release()).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error))
+            if matches!(error, Error::Lost(_)) || matches!(error.code(), Some(Code::Fenced | Code::SessionExpired)) =>
+        {
+            let hint = "another may have run at the same time: check what it wrote, and let writes carry the token";
+            return lost("before the command ended", &error, hint);
+        }
+        Ok(Err(error)) => err!("warning: {label} was not released ({error}); it ends after its ttl"),
+        Err(_) => err!("warning: {label} was not released (no response); it ends after its ttl"),
+    }
+    ended.exit_result()
+}
+
+// ---- Holding a lock ----
+
+/// A command that runs while it holds a lock.
+struct LockedCommand<'a> {
+    name: &'a str,
+    hold: &'a HoldArgs,
+    /// How long to wait for the lock. `None` means no limit.
+    wait: Option<Duration>,
+    leftovers: Leftovers,
+    /// Ask the command to stop when a waiter has a higher priority.
+    yields: bool,
+    command: &'a [OsString],
+}
+
+impl LockedCommand<'_> {
+    /// Runs the command under a session that ends when the command does. The session's metadata
+    /// shows other waiters the host, the process and the command.
+    async fn run(&self, common: &CommonArgs, acquire: impl for<'s> Fn(&'s Session) -> Acquire<'s>) -> CommandResult {
+        self.hold.check()?;
+        let mut signals = Signals::catch()?;
+        let client = common.client()?;
+        let session = client.session().ttl(self.hold.ttl).name(format!("tenure lock {}", self.name));
+        let session = session.metadata("command", redacted_command(self.command)).metadata("host", hostname());
+        let session = session.metadata("pid", std::process::id().to_string()).metadata("user", login_name()).await?;
+        let work = async {
+            let guard = signals.or_terminate(self.take(acquire(&session), &session)).await??;
+            self.run_under(common, guard, &mut signals).await
+        };
+        let done = work.await;
+        // If this request is lost, the session expires after its TTL.
+        let _ = timeout(common.scale_timeout(SESSION_END_TIMEOUT), session.end()).await;
+        done
+    }
+
+    async fn take(&self, acquire: Acquire<'_>, session: &Session) -> Result<LockGuard, Failure> {
+        let acquire = match self.wait {
+            // The server responds to a request without a wait immediately, so the client can soon
+            // fail over to another member.
+            _ if self.hold.nonblock => acquire,
+            Some(wait) if wait.is_zero() => acquire,
+            Some(wait) => acquire.wait(wait),
+            None => acquire.wait_for_ever(),
+        };
+        let client = session.client();
+        let label = format!("lock `{}`", self.name);
+        match with_wait_status(&label, async { acquire.await }, || wait_status(client, self.name, session.id())).await {
+            Ok(guard) => Ok(guard),
+            Err(error) if matches!(error.code(), Some(Code::Held | Code::TimeoutWaiting)) => {
+                Err(self.held_failure(client, &error).await)
+            }
+            Err(error) => {
+                let of = error.problem().and_then(|problem| problem.number("permits")).filter(|permits| *permits > 0);
+                let hint = of.map(|of| format!("--permits 1 --of {of} takes one of its permits"));
+                Err(Failure::from(error).hint_if(hint))
+            }
+        }
+    }
+
+    async fn held_failure(&self, client: &Client, error: &Error) -> Failure {
+        let name = self.name;
+        let wait = if self.hold.nonblock { "--wait 30s waits for it" } else { "--wait sets how long to wait" };
+        let now = client.lock_info(name).await.ok();
+        let message = match (now.as_ref().and_then(describe_holders), self.wait) {
+            (Some((owner_text, _)), Some(wait)) if !self.hold.nonblock => {
+                format!("lock `{name}` was not free within {}: {owner_text}", format_duration(wait))
+            }
+            (Some((owner_text, held_ms)), _) => {
+                format!("lock `{name}` is {owner_text} for {}", format_duration_ms(held_ms))
+            }
+            // The lock has just been released.
+            (None, _) => error.to_string(),
+        };
+        let hint = format!("`{} lock get {}` shows more; {wait}", command_prefix(), quoted(name));
+        Failure::new(self.hold.conflict_exit_code, message).hint(hint)
+    }
+
+    async fn run_under(&self, common: &CommonArgs, guard: LockGuard, signals: &mut Signals) -> CommandResult {
+        let guard = Arc::new(guard);
+        let (name, held) = (guard.name(), Arc::clone(&guard));
+        let mut command = supervise::Command::new(common, self.command)
+            .env("TENURE_LOCK", name)
+            .token(supervise::Grant::Lock, guard.token(), guard.session().client())
+            .env("TENURE_SLOTS", slots(guard.slots()))
+            .env("TENURE_SESSION", guard.session().id().to_string())
+            .env("TENURE_DEADLINE_MS", guard.deadline().unix_ms().to_string())
+            .env("ETCD_LOCK_KEY", name)
+            .env("ETCD_LOCK_REV", guard.token().to_string())
+            .env("CONSUL_LOCK_HELD", "true")
+            .with_lease(move || LeaseStatus::of(held.check(), held.deadline()));
+        (command.grace, command.warning) = (self.hold.grace, self.hold.warn_signal);
+        command.leftovers = self.leftovers;
+        let yielding = async {
+            guard.should_yield().await;
+            supervise::print_nonblocking("a waiter has a higher priority: asking the command to stop".to_owned());
+            supervise::forward_signal(self.hold.warn_signal);
+            std::future::pending::<Infallible>().await
+        };
+        let ended = tokio::select! {
+            // Poll the command first, because its first poll opens the connection through which
+            // signals are forwarded.
+            biased;
+            ended = signals.forward_during(command.run()) => ended?,
+            never = yielding, if self.yields => match never {},
+        };
+        let guard = Arc::into_inner(guard).expect("the supervisor of the command has ended with it");
+        release_after_command(common, guard, self.hold.lost_code, ended).await
+    }
+}
+
+/// The holder of a lock, and the position of this session in its queue.
+async fn wait_status(client: &Client, name: &str, session: u64) -> Option<WaitStatus> {
+    let info = client.lock_info(name).await.ok()?;
+    let position = info.waiters.iter().find(|waiter| waiter.session == session).map(|waiter| waiter.position);
+    // The request has not reached the queue yet. Report nothing, because a line without the
+    // position would remain in logs.
+    if position.is_none() && info.waiters.len() as u64 == info.waiter_count {
+        return None;
+    }
+    let position =
+        position.map_or_else(String::new, |position| format!("; position {position} of {}", info.waiter_count));
+    let (holder, held_ms) = describe_holders(&info)?;
+    Some(WaitStatus { holder, since: Some(Duration::from_millis(held_ms)), detail: position })
+}
+
+/// A short description of the holder, and how many milliseconds it has held the lock.
+fn describe_holders(info: &v1::Lock) -> Option<(String, u64)> {
+    let first = info.holders.first()?;
+    let owner_text = describe_owner(&first.metadata, &first.session_name, first.session);
+    let holders = match first.kept_ms {
+        0 => format!("held by {owner_text}{}", and_others(info)),
+        kept => format!("lost by {owner_text}, and kept from others for {}", format_duration_ms(kept)),
+    };
+    Some((holders, first.held_ms))
+}
+
+/// The first holder that has not lost the lock.
+fn holder(info: &v1::Lock) -> Option<&v1::LockHolder> {
+    info.holders.iter().find(|holder| holder.kept_ms == 0)
+}
+
+fn and_others(info: &v1::Lock) -> String {
+    if info.holder_count > 1 { format!(" and {} more", info.holder_count - 1) } else { String::new() }
+}
+
+// ---- Showing and changing locks ----
+
+/// Runs a subcommand that `lock` and `elect` share. `command` is `lock` or `elect`, and is used in
+/// hints.
+async fn run_verb(client: &Client, command: &str, verb: LockVerb) -> CommandResult {
+    match verb {
+        LockVerb::List(ListArgs { prefix, limit }) => {
+            list!(client, LockListRequest { prefix: prefix } => locks, limit, "LOCK, TOKEN, HELD, WAITING, HOLDER", row)
+        }
+        LockVerb::Get { name } => show_lock(client, &name).await,
+        // The holder may still be working, so the user must identify the grant by its token.
+        LockVerb::Release { name, token: None, .. } => {
+            let info = client.lock_info(&name).await?;
+            let Some(((holders, _), first)) = describe_holders(&info).zip(info.holders.first()) else {
+                // Fail, because the user may have meant to run the command `name` under a lock
+                // called "release".
+                let free = Failure::new(exit::NOT_FOUND, format!("lock `{name}` is not held"));
+                return Err(free.hint(verb_as_name_hint(command, "release")));
+            };
+            let release = format!("{} {command} release {} --token {}", command_prefix(), quoted(&name), first.token);
+            Err(Failure::usage(format!("lock `{name}` is {holders}, and was not released"))
+                .hint(format!("it is released when its command ends; `{release}` takes it away by force")))
+        }
+        LockVerb::Release { name, token: Some(token), reason } => {
+            let request =
+                v1::LockForceReleaseRequest { name: name.clone(), expected_token: token, reason, ..Default::default() };
+            let done = client.change(request).await.map_err(|error| {
+                let hint =
+                    format!("`{} lock get {}` shows who holds it, under which token", command_prefix(), quoted(&name));
+                let is_other = error.code() == Some(Code::Fenced);
+                Failure::from(error).hint_if(is_other.then_some(hint))
+            })?;
+            show::<v1::LockForceReleaseReply>(&name, || {
+                out!("took lock `{name}` away from {} under token {token}", done.taken);
+            })
+        }
+    }
+}
+
+async fn resize(client: &Client, name: &str, permits: u32) -> CommandResult {
+    let request = v1::LockResizeRequest { name: name.to_owned(), of: permits, ..Default::default() };
+    let before = client.change(request).await?.before;
+    show::<v1::LockResizeReply>(name, || out!("lock `{name}` has {permits} permits, {before} before"))
+}
+
+async fn show_lock(client: &Client, name: &str) -> CommandResult {
+    let info = client.lock_info(name).await?;
+    show::<v1::LockGetReply>(name, || print_lock(&info))
+}
+
+fn row(info: &v1::Lock) -> Vec<String> {
+    match holder(info).or_else(|| info.holders.first()) {
+        None => row![info.name, "-", "-", info.waiter_count, "-"],
+        Some(first) => {
+            let owner_text = describe_owner(&first.metadata, &first.session_name, first.session) + &and_others(info);
+            row![info.name, first.token, format_duration_ms(first.held_ms), info.waiter_count, owner_text]
+        }
+    }
+}
+
+fn print_lock(info: &v1::Lock) {
+    let free = match info.permits {
+        0 => String::new(),
+        all => format!(", {} of {all} permits free", info.permits_free),
+    };
+    let held = match info.holder_count {
+        0 => "free".to_owned(),
+        holders => format!("held by {holders}"),
+    };
+    out!("lock `{}`: {held}{free}, {} waiting", single_line(&info.name), info.waiter_count);
+    let holders = info.holders.iter().map(|it| {
+        let held = if it.kept_ms == 0 {
+            format_duration_ms(it.held_ms)
+        } else {
+            format!("kept {}", format_duration_ms(it.kept_ms))
+        };
+        let (mode, owner_text) = (mode(it.mode()), describe_owner(&it.metadata, &it.session_name, it.session));
+        row![
+            it.token,
+            held,
+            format_duration_ms(it.remaining_ms),
+            mode,
+            slots(&it.slots),
+            it.session,
+            owner(&it.owner_id),
+            owner_text
+        ]
+    });
+    if let Some(value) =
+        holder(info).map(|it| text_or_bytes(&it.value, &it.value_bytes)).filter(|value| !value.is_empty())
+    {
+        out!("value: {}", preview(value));
+    }
+    if info.should_yield {
+        out!("the holder should yield: a waiter has a higher priority");
+    }
+    print_extra_table("TOKEN, HELD, TTL LEFT, MODE, SLOTS, SESSION, OWNER, HOLDER", holders);
+    let waiters = info.waiters.iter().map(|it| {
+        let owner_text = describe_owner(&it.metadata, &it.session_name, it.session);
+        row![
+            it.position,
+            format_duration_ms(it.waited_ms),
+            mode(it.mode()),
+            it.priority,
+            it.session,
+            owner(&it.owner_id),
+            owner_text
+        ]
+    });
+    print_extra_table("POSITION, WAITED, MODE, PRIORITY, SESSION, OWNER, WAITS", waiters);
+    let events = info.events.iter().map(|it| {
+        let [ago, after] = [it.ago_ms, it.after_ms].map(format_duration_ms);
+        let known = ["user", "host", "command"].iter().filter_map(|name| it.metadata.get(*name));
+        let owner_text = known.map(String::as_str).collect::<Vec<_>>().join(", ");
+        row![ago, it.kind, it.token, it.session, owner(&it.owner_id), after, owner_text, it.detail]
+    });
+    print_extra_table("AGO, EVENT, TOKEN, SESSION, OWNER, AFTER, WHO, DETAIL", events);
+}
+
+/// The user who runs this command, for the history of the lock. Cron only sets `LOGNAME`.
+fn login_name() -> String {
+    let name = ["SUDO_USER", "USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok());
+    name.unwrap_or_else(|| format!("uid {}", rustix::process::getuid().as_raw()))
+}
+
+fn slots(slots: &[u32]) -> String {
+    slots.iter().map(u32::to_string).collect::<Vec<_>>().join(" ")
+}
+
+fn mode(mode: v1::LockMode) -> String {
+    format!("{mode:?}").to_lowercase()
+}
+
+/// Returns an owner id for display. Clients build it from the process name and a random suffix,
+/// which is removed here.
+fn owner(name: &str) -> &str {
+    let is_random = |text: &str| text.len() >= 16 && text.chars().all(|c| c.is_ascii_hexdigit() || c == '-');
+    match name.rsplit_once('/') {
+        Some((process, suffix)) if is_random(suffix) => process,
+        _ if is_random(name) => "-",
+        _ => name,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_owner_is_displayed_as_its_process() {
+        assert_eq!(owner("web-1/412/01c229c90e684dbcb915ab8facd33449"), "web-1/412");
+        assert_eq!(owner("6057c30890855c56-01c229c90e684dbcb915ab8facd33449"), "-");
+        assert_eq!(owner("team/worker 1"), "team/worker 1");
+    }
+
+    #[test]
+    fn passwords_in_the_command_are_masked() {
+        let check = |command: &str, expected: &str| {
+            assert_eq!(redacted_command(&command.split(' ').map(OsString::from).collect::<Vec<_>>()), expected);
+        };
+        check("./report.sh --day=1 x", "./report.sh --day=1 x");
+        check("pg_dump postgres://ann:hush@db:5432/shop", "pg_dump postgres://ann:***@db:5432/shop");
+        check("curl https://host/a@b:c", "curl https://host/a@b:c");
+        check("env PGPASSWORD=hush pg_dump", "env PGPASSWORD=*** pg_dump");
+        check("send --api-token hush --password=hush all", "send --api-token *** --password=*** all");
+    }
+}

@@ -1,0 +1,364 @@
+//! `tenure member`: shows and changes the cluster's membership.
+//!
+//! Members are named by their name or id, as `tenure member list` shows them. A command that adds a
+//! member prints the command line that starts it.
+
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Subcommand;
+use prost::{Message as _, Name as _};
+use tenure_certs::authority::ClusterSecret;
+use tenure_wire::Method;
+use tenure_wire::tenure::v1::{self, Member};
+
+use crate::common::quoted;
+use crate::connection::{CommonArgs, command_prefix};
+use crate::error::{CommandResult, Failure, exit, explain_tls_failure};
+use crate::output::{LimitArg, list, record_response, replace_response, report_limit, show, show_fields};
+
+/// The extra request timeout for membership changes. It is slightly longer than the few seconds
+/// that the server waits for a change to complete.
+const SERVER_WAIT: Duration = Duration::from_secs(6);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum MemberCommand {
+    /// List the members, as one of them sees the others
+    List(LimitArg),
+    /// Show a member
+    Get {
+        #[arg(value_name = "ID|NAME")]
+        member: String,
+    },
+    /// Add a member, and print the command that starts it
+    ///
+    /// The new member is a learner until it has caught up. Then it becomes a voter automatically.
+    Add {
+        /// Name of the new member
+        name: String,
+        /// Address where the other members connect to it
+        #[arg(long, value_name = "HOST:PORT")]
+        peer: String,
+        /// Keep it a learner until `tenure member promote`
+        #[arg(long)]
+        learner: bool,
+    },
+    /// Make a learner a voter as soon as it has caught up
+    Promote {
+        #[arg(value_name = "ID|NAME")]
+        member: String,
+    },
+    /// Change the address where the other members connect to a member
+    Update {
+        #[arg(value_name = "ID|NAME")]
+        member: String,
+        /// The new address
+        #[arg(long, value_name = "HOST:PORT")]
+        peer: String,
+    },
+    /// Remove a member permanently; its process stops automatically
+    #[command(visible_alias = "delete")]
+    Remove {
+        #[arg(value_name = "ID|NAME")]
+        member: String,
+        /// Return immediately instead of waiting until it is done
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// Replace a dead member by a new one, and print the command that starts it
+    ///
+    /// One change removes the old member and makes the new one a voter.
+    Replace {
+        #[arg(value_name = "ID|NAME")]
+        member: String,
+        /// Name of the new member
+        new_name: String,
+        /// Address where the other members connect to it; it may be the one of the old member
+        #[arg(long, value_name = "HOST:PORT")]
+        peer: String,
+    },
+    /// Print a new secret, with which members that start together recognise each other
+    ///
+    /// Write it to a file that only its owner can read, and give the file to each member: `tenure
+    /// serve --cluster-secret-file FILE`.
+    Secret,
+    /// Transfer leadership to a member, or to any other voter
+    MoveLeader {
+        #[arg(value_name = "ID|NAME")]
+        member: Option<String>,
+    },
+    /// Print a new command that starts a member which has not started yet
+    ///
+    /// Commands that were printed earlier may no longer work.
+    Token {
+        #[arg(value_name = "ID|NAME")]
+        member: String,
+    },
+}
+
+pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandResult {
+    match command {
+        MemberCommand::List(LimitArg { limit }) => {
+            let mut now = call(common, v1::MemberListRequest {}).await?;
+            now.members.sort_by(|a, b| a.name.cmp(&b.name));
+            let count = now.members.len();
+            now.members.truncate(limit.unwrap_or(usize::MAX));
+            replace_response(&now);
+            let headings = "NAME, ID, ROLE, CONNECTED, TLS, LAG, PEER, CLIENTS, VERSION";
+            let exit_code = list::<v1::MemberListReply, _>(&now.members, headings, |it| {
+                let yes = |yes: bool| if yes { "yes" } else { "no" };
+                let lag = it.lag.map_or_else(|| "?".to_owned(), |lag| lag.to_string());
+                let (id, clients) = (format!("{:016x}", it.id), it.client_urls.join(","));
+                row![it.name, id, role(it), yes(it.connected), yes(it.encrypted), lag, it.peer, clients, it.version]
+            })?;
+            report_limit(now.members.len(), now.members.len() < count);
+            if !now.has_majority {
+                err!("NO MAJORITY: this member knows no leader with a majority");
+            }
+            Ok(exit_code)
+        }
+        MemberCommand::Get { member } => {
+            let member = find(common, &member).await?;
+            // The API has no call that returns one member, but `MemberUpdateReply` has the right
+            // shape for printing.
+            replace_response(&v1::MemberUpdateReply { member: Some(member.clone()) });
+            show_fields::<v1::MemberUpdateReply>(member.name)
+        }
+        MemberCommand::Promote { member } => {
+            let Member { id, name, .. } = find(common, &member).await?;
+            let response = call(common, v1::MemberPromoteRequest { id, wait: None }).await?;
+            let now = if response.done { "is a voter" } else { "becomes a voter when it has caught up" };
+            show::<v1::MemberPromoteReply>(&name, || out!("member `{name}` {now}"))
+        }
+        MemberCommand::Update { member, peer } => {
+            let Member { id, name, .. } = find(common, &member).await?;
+            call(common, v1::MemberUpdateRequest { id, peer: peer.clone() }).await?;
+            show::<v1::MemberUpdateReply>(&name, || out!("member `{name}` has the address {peer}"))
+        }
+        MemberCommand::Add { name, peer, learner } => {
+            let response = call(common, v1::MemberAddRequest { name, peer, learner }).await?;
+            let exit_code = print_added(common, &response, None)?;
+            let members = call(common, v1::MemberListRequest {}).await.map(|now| now.members).unwrap_or_default();
+            if members.iter().filter(|it| it.wanted() == v1::MemberRole::Voter).count() == 2 {
+                err!(
+                    "warning: with two voters, every write needs both: add a third one as soon as this one has joined"
+                );
+            }
+            Ok(exit_code)
+        }
+        MemberCommand::Replace { member, new_name, peer } => {
+            let old_member = find(common, &member).await?;
+            let request = v1::MemberReplaceRequest { id: old_member.id, name: new_name, peer };
+            print_added(common, &call(common, request).await?, Some(&old_member))
+        }
+        MemberCommand::Remove { member, no_wait } => {
+            let Member { id, name, .. } = find(common, &member).await?;
+            let response = call(common, v1::MemberRemoveRequest { id, wait: Some(!no_wait) }).await?;
+            let now = if response.done { "is removed" } else { "will be removed as soon as the leader can do it" };
+            show::<v1::MemberRemoveReply>(&name, || out!("member `{name}` {now}"))
+        }
+        MemberCommand::Secret => {
+            let secret = ClusterSecret::generate()
+                .map_err(|error| Failure::new(exit::FAILURE, format!("the system gives no random numbers: {error}")))?;
+            out!("{}", secret.to_text());
+            Ok(ExitCode::SUCCESS)
+        }
+        MemberCommand::MoveLeader { member } => move_leader(common, member.as_deref()).await,
+        MemberCommand::Token { member } => {
+            let member = find(common, &member).await?;
+            let response = call(common, v1::MemberTokenRequest { id: member.id }).await?;
+            show::<v1::MemberTokenReply>(&member.name, || print_serve_command(common, &member, &response.join_token))
+        }
+    }
+}
+
+async fn move_leader(common: &CommonArgs, member: Option<&str>) -> CommandResult {
+    let members = call(common, v1::MemberListRequest {}).await?.members;
+    let id = member.map(|text| find_in(&members, text)).transpose()?.map(|to| to.id);
+    let moved = call(common, v1::MoveLeaderRequest { id }).await?;
+    let name = members.iter().find(|member| member.id == moved.leader).map_or("", |member| &member.name);
+    show::<v1::MoveLeaderReply>(name, || out!("{name} leads"))
+}
+
+/// Sends a request to the first member that accepts a connection. It is never retried, because the
+/// change may have been made even if the response was lost.
+async fn call<Q: Method + 'static>(common: &CommonArgs, request: Q) -> Result<Q::Reply, Failure> {
+    let (proof, (remote, channel)) = (common.credentials().await?, common.connect(SERVER_WAIT).await?);
+    let response = tenure_client::grpc::call(channel, &proof, request).await;
+    let response = response.map_err(|status| explain_tls_failure(&remote, status_failure(&status)))?;
+    record_response(Q::Reply::NAME, response.encode_to_vec());
+    Ok(response)
+}
+
+async fn find(common: &CommonArgs, text: &str) -> Result<Member, Failure> {
+    find_in(&call(common, v1::MemberListRequest {}).await?.members, text)
+}
+
+fn status_failure(status: &tonic::Status) -> Failure {
+    use tonic::Code;
+    if let Some(denial) = tenure_client::grpc::denial(status) {
+        return denial.into();
+    }
+    let message = status.message().to_owned();
+    match status.code() {
+        Code::NotFound => Failure::new(exit::NOT_FOUND, message).hint("`tenure member list` shows the members"),
+        Code::InvalidArgument => Failure::usage(message),
+        Code::FailedPrecondition => Failure::new(exit::CONFLICT, message),
+        Code::ResourceExhausted => Failure::new(exit::QUOTA, message),
+        // The request may have removed the member that received it, which then exits before it
+        // responds.
+        Code::Unknown => Failure::new(exit::UNAVAILABLE, format!("the connection ended without a response: {message}"))
+            .hint("the change may have been made: check with `tenure member list`, and use another member with --endpoints"),
+        Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded => Failure::new(exit::UNAVAILABLE, message)
+            .hint("changing members needs a majority of the voters: `tenure status` shows which are up, and `tenure member list` whether the change was made"),
+        _ => Failure::new(exit::FAILURE, message),
+    }
+}
+
+/// Finds a member by its name or its id: hexadecimal as in tables, or decimal as in JSON.
+fn find_in(members: &[Member], text: &str) -> Result<Member, Failure> {
+    let by_id = |member: &&Member| {
+        let digits = text.trim_start_matches("0x").trim_start_matches('0');
+        !digits.is_empty() && (format!("{:x}", member.id) == digits.to_lowercase() || member.id.to_string() == text)
+    };
+    let found = members.iter().find(|member| member.name == text).or_else(|| members.iter().find(by_id));
+    found.cloned().ok_or_else(|| {
+        let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
+        Failure::new(exit::NOT_FOUND, format!("member `{text}` does not exist"))
+            .hint(format!("the members are {}", names.join(", ")))
+    })
+}
+
+/// Describes the role of a member, including a pending role change.
+pub(crate) fn role(member: &Member) -> String {
+    use v1::MemberRole::{Learner, Outside, Voter};
+    let is = match member.role() {
+        _ if member.leader => "leader",
+        Voter => "voter",
+        Learner => "learner",
+        Outside if !member.started => "not started",
+        Outside => "outside",
+    };
+    match (member.role(), member.wanted()) {
+        (Voter | Learner, Outside) => format!("{is}, being removed"),
+        (Learner | Outside, Voter) if member.replaces != 0 => format!("{is}, replacing"),
+        (Learner, Voter) => format!("{is}, catching up"),
+        _ => is.to_owned(),
+    }
+}
+
+/// The client port flags for a new member, whose security must match that of the existing members.
+fn client_flags(common: &CommonArgs, peer: &str) -> &'static str {
+    let by_tls = matches!(common.tls(), Ok(Some(_))) || common.endpoints.iter().any(|it| it.starts_with("https://"));
+    match by_tls {
+        true if common.cert.is_some() => " --auto-tls --client-cert-auth",
+        true => " --auto-tls",
+        false if tenure_replica::is_loopback(peer) => "",
+        false => " --insecure",
+    }
+}
+
+/// The command line that starts a member, and whether it must run on this machine.
+fn serve_command(member: &Member, token: &str, peer_tls: bool, clients: &str) -> (String, bool) {
+    let (name, peer) = (&member.name, &member.peer);
+    let host = peer.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
+    let is_free = |address: &str| address != peer && TcpListener::bind(address).is_ok();
+    let is_local = is_free(&format!("{host}:0"));
+    // On this machine, another member already uses the default port. The new port is derived from
+    // the peer port, so that members added at the same time get different ports.
+    let peer_port = peer.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok()).unwrap_or(2380);
+    let mut ports = (1..600).map(|n| peer_port.checked_add(100 * n).unwrap_or(peer_port - 100 * (n % 100 + 1)));
+    let port = if is_local { ports.find(|port| is_free(&format!("{host}:{port}"))) } else { None };
+    let port = port.unwrap_or(2379);
+    let directory = |n: u32| if n == 1 { format!("{name}-data") } else { format!("{name}-data-{n}") };
+    let data = if is_local { (1..100).map(directory).find(|directory| !Path::new(directory).exists()) } else { None };
+    let data = data.unwrap_or_else(|| directory(1));
+    let mut more = String::new();
+    if peer_tls {
+        let [cert, key] = ["crt", "key"].map(|ending| quoted(&format!("{name}.{ending}")));
+        more += &format!(" --peer-cert {cert} --peer-key {key} --peer-ca ca.crt");
+    }
+    more += clients;
+    let program = std::env::args().next().filter(|called| called.contains('/')).unwrap_or_else(|| "tenure".to_owned());
+    let line = format!(
+        "{} serve --name {} --data-dir {} --listen {} --peer-listen {}{more} --join {token}",
+        quoted(&program),
+        quoted(name),
+        quoted(&data),
+        quoted(&format!("{host}:{port}")),
+        quoted(peer)
+    );
+    (line, is_local)
+}
+
+fn print_added(common: &CommonArgs, response: &v1::MemberAddReply, replaced: Option<&Member>) -> CommandResult {
+    let member = response.member.clone().unwrap_or_default();
+    let then = match replaced {
+        Some(old_member) => format!("it replaces `{}` when it has caught up", old_member.name),
+        None if member.wanted() == v1::MemberRole::Learner => {
+            format!("it stays a learner until `{} member promote {}`", command_prefix(), quoted(&member.name))
+        }
+        None => "it becomes a voter when it has caught up".to_owned(),
+    };
+    show::<v1::MemberAddReply>(&member.name, || {
+        out!("member `{}` ({:016x}) is added; {then}.", member.name, member.id);
+        print_serve_command(common, &member, &response.join_token);
+    })
+}
+
+fn print_serve_command(common: &CommonArgs, member: &Member, token: &str) {
+    let peer_tls = tenure_runtime::peers::join_token::join_needs_tls(token);
+    let (line, is_local) = serve_command(member, token, peer_tls, client_flags(common, &member.peer));
+    let machine = if is_local { "this machine" } else { "its machine" };
+    out!("Start it on {machine} with the command below, within a day. Until then keep the command secret:");
+    out!("anyone who has it can become this member. Use the same command for every later start: without");
+    out!("--join, a member that has lost its directory would start a new cluster.");
+    if peer_tls {
+        out!("--peer-cert, --peer-key and --peer-ca must name its certificate, its key and your CA.");
+    }
+    out!("\n{line}\n");
+    if is_local {
+        out!("To start it on another machine, change --listen and --peer-listen to addresses of that machine.");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(id: u64, name: &str) -> v1::Member {
+        v1::Member { id, name: name.to_owned(), ..Default::default() }
+    }
+
+    #[test]
+    fn members_are_found_by_name_and_by_id() {
+        let members = [member(0xabc, "n0"), member(7, "abc"), member(12, "n2")];
+        let check = |text: &str, expected: Option<u64>| {
+            assert_eq!(find_in(&members, text).ok().map(|m| m.id), expected, "{text}");
+        };
+        check("n0", Some(0xabc));
+        check("abc", Some(7));
+        check("0000000000000ABC", Some(0xabc));
+        check("0xc", Some(12));
+        check("12", Some(12));
+        check("", None);
+        check("0", None);
+        check("n3", None);
+    }
+
+    #[test]
+    fn roles_include_the_pending_change() {
+        use v1::MemberRole::{Learner, Outside, Voter};
+        let check = |is: v1::MemberRole, wanted: v1::MemberRole, expected: &str| {
+            let member = v1::Member { role: is.into(), wanted: wanted.into(), ..member(1, "n") };
+            assert_eq!(role(&member), expected);
+        };
+        check(Voter, Voter, "voter");
+        check(Learner, Learner, "learner");
+        check(Learner, Voter, "learner, catching up");
+        check(Voter, Outside, "voter, being removed");
+        check(Outside, Voter, "not started");
+    }
+}

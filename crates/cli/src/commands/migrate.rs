@@ -1,0 +1,748 @@
+//! `tenure migrate`: creates the data directory of a new member from a running etcd or its
+//! snapshot, or from a running ZooKeeper.
+//!
+//! The copy is kept in memory. The directory is written only at the end, after both sides were
+//! compared. So an interrupted command leaves nothing behind, and can simply be run again. The copy
+//! serves no clients, so no lease expires before the switch, however long it takes.
+//!
+//! With `--follow` the copy keeps applying changes from a watch. The user decides when to switch:
+//! when no client writes to the old cluster any more, Ctrl-C ends the copy. It then catches up,
+//! copies the current leases or compares every znode, and checks that nothing has changed
+//! meanwhile.
+
+use std::fs::{self, File, OpenOptions};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+use tenure_client::{AuthToken, grpc};
+use tenure_migrate::import::{self, Checksum, ChecksumBuilder, ImportError, ImportedState, NewCluster};
+use tenure_migrate::zookeeper::{Mirror, SourceError, Tree};
+use tenure_wire::etcd::etcdserverpb as pb;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio_stream::StreamExt as _;
+use tonic::transport::Channel;
+use tonic::{Code, Status, Streaming};
+
+use crate::commands::snapshot::{NewMemberArgs, backup_failure, connect_to_etcd, fetch_for_etcd, hex, with_timeout};
+use crate::connection::CommonArgs;
+use crate::error::{CommandResult, Failure, exit};
+use crate::output::show_document;
+use crate::supervise::signals::mark_handled;
+
+/// How long the copy waits for the next change while it catches up.
+const CATCH_UP_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the switch waits for a moment without writes.
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY: Duration = Duration::from_secs(1);
+const REPORT_EVERY: Duration = Duration::from_secs(10);
+/// How often the copy is compacted to the source etcd's compaction revision.
+const COMPACT_EVERY: Duration = Duration::from_secs(60);
+/// How often the copy of a ZooKeeper is compared, to find the changes that fire no event.
+const COMPARE_EVERY: Duration = Duration::from_secs(60);
+/// The switch tries at least this many comparisons, because one may take longer than
+/// `QUIESCE_TIMEOUT`.
+const COMPARISONS_MIN: u32 = 3;
+/// The number of lease requests that run at the same time.
+const LEASE_CONCURRENCY: usize = 64;
+/// The size of a page of keys, approximately.
+const PAGE_BYTES: usize = 4 << 20;
+const PAGE_KEYS_MAX: i64 = 10_000;
+
+#[derive(Debug, clap::Subcommand)]
+#[expect(clippy::enum_variant_names, reason = "they are the names of the commands")]
+pub(crate) enum MigrateCommand {
+    /// Create the data directory of a new member from a running etcd or its snapshot, with history
+    /// and leases
+    FromEtcd(FromEtcdArgs),
+    /// Create the data directory of a new member from the znodes of a running ZooKeeper
+    FromZookeeper(FromZookeeperArgs),
+    /// Copy the keys and external nodes of a running Consul into a running Tenure
+    FromConsul(crate::compat::consul::migrate::FromConsulArgs),
+}
+
+#[derive(Debug, clap::Args)]
+#[command(override_usage = "tenure migrate from-zookeeper [OPTIONS] --data-dir DIR --name NAME SOURCE")]
+pub(crate) struct FromZookeeperArgs {
+    /// Members of the ZooKeeper as HOST:PORT, comma separated. With a chroot such as /kafka at the
+    /// end, only that subtree is copied
+    source: String,
+    #[command(flatten)]
+    member: NewMemberArgs,
+    /// Keep copying changes until Ctrl-C; stop the clients of the ZooKeeper first
+    #[arg(long)]
+    follow: bool,
+    /// Log in as with `addauth digest`, to read znodes with restricted access; repeatable
+    #[arg(long, env = "TENURE_ZOOKEEPER_LOGIN", hide_env_values = true, value_name = "USER:PASSWORD")]
+    login: Vec<String>,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(override_usage = "tenure migrate from-etcd [OPTIONS] --data-dir DIR --name NAME SOURCE")]
+pub(crate) struct FromEtcdArgs {
+    /// Members of the etcd as http://HOST:PORT, comma separated; or a file that `etcdctl snapshot
+    /// save` wrote
+    source: String,
+    #[command(flatten)]
+    member: NewMemberArgs,
+    /// Keep copying changes until Ctrl-C; stop the clients of the etcd first
+    #[arg(long)]
+    follow: bool,
+    /// Accept a file without a hash at its end, such as a copy of `member/snap/db`
+    #[arg(long)]
+    skip_hash_check: bool,
+}
+
+pub(crate) async fn run(common: &CommonArgs, command: MigrateCommand) -> CommandResult {
+    match command {
+        MigrateCommand::FromEtcd(args) => from_etcd(common, args).await,
+        MigrateCommand::FromZookeeper(args) => from_zookeeper(args).await,
+        MigrateCommand::FromConsul(args) => crate::compat::consul::migrate::run(common, args).await,
+    }
+}
+
+async fn from_etcd(common: &CommonArgs, args: FromEtcdArgs) -> CommandResult {
+    check_empty(&args.member.data_dir)?;
+    let path = Path::new(&args.source);
+    if path.exists() {
+        if args.follow {
+            return Err(Failure::usage("--follow needs a running etcd, but SOURCE is a file"));
+        }
+        let file =
+            File::open(path).map_err(|error| Failure::new(exit::FAILURE, format!("{}: {error}", args.source)))?;
+        let mut copy = import::read(file, path, args.skip_hash_check).map_err(import_failure)?;
+        copy.finalize();
+        return bootstrap_from_etcd(copy, &args, None);
+    }
+    let is_address = args.source.contains("://") || (args.source.contains(':') && !args.source.contains('/'));
+    if !is_address {
+        return Err(Failure::usage(format!("file {} does not exist", args.source))
+            .hint("to copy from a running etcd, use http://HOST:PORT"));
+    }
+    let endpoints = args.source.split(',').map(|endpoint| endpoint.trim().to_owned()).collect();
+    let source = EtcdSource { common: CommonArgs { endpoints, ..common.clone() } };
+    let mut copy = source.copy(&args.member.data_dir).await?;
+    if args.follow {
+        source.follow(&mut copy, &args.member.data_dir).await?;
+    }
+    copy.finalize();
+    let source_sum = source.sum(&copy).await?;
+    let copy_sum = copy.sum();
+    if source_sum.as_ref().is_some_and(|source_sum| *source_sum != copy_sum) {
+        let source_sum = source_sum.unwrap_or_default();
+        return Err(Failure::new(
+            exit::FAILURE,
+            format!("the copy differs: {source_sum} in the etcd, {copy_sum} in the copy"),
+        )
+        .hint("nothing was written. Please report this; meanwhile, copy from a snapshot file"));
+    }
+    bootstrap_from_etcd(copy, &args, source_sum)
+}
+
+/// Writes the data directory and prints a summary. `source_sum` is the checksum of the source, if
+/// it was compared.
+fn bootstrap_from_etcd(copy: ImportedState, args: &FromEtcdArgs, source_sum: Option<Checksum>) -> CommandResult {
+    let (revision, compacted, versions, leases) = (copy.revision(), copy.compacted(), copy.versions(), copy.leases());
+    let (orphans, users, left_out) = (copy.orphans, copy.users(), copy.left_out.clone());
+    let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
+    let made = copy.create_cluster(data_dir, name, cluster_token).map_err(import_failure)?;
+    let NewCluster { member, cluster, issuer, sum } = made;
+    let (directory, sha256) = (data_dir.display(), hex(&sum.sha256));
+    let document = json!({
+        "source": args.source, "data_dir": directory.to_string(), "name": name,
+        "revision": revision.to_string(), "compact_revision": compacted.to_string(), "keys": sum.keys.to_string(),
+        "revisions_kept": versions.to_string(), "leases": leases.to_string(), "sha256": sha256,
+        "compared_with_source": source_sum.is_some(), "keys_without_their_lease": orphans.to_string(),
+        "users": users.to_string(), "left_out": left_out,
+        "member_id": member.0.to_string(), "cluster_id": cluster.to_string(), "issuer_id": hex(&issuer),
+    });
+    show_document(name, document, || {
+        out!("copied {} into {directory}: revision {revision}, compacted up to {compacted}", args.source);
+        out!("{} keys in {versions} versions, {leases} leases", sum.keys);
+        match source_sum {
+            Some(_) => out!("the copy equals the etcd: sha256 {sha256}"),
+            None => out!("the directory was verified: sha256 {sha256}"),
+        }
+        if orphans > 0 {
+            out!("{orphans} keys have a lease that no longer exists; they are kept, as in etcd");
+        }
+        if users > 0 {
+            out!("{users} users with their passwords and roles");
+        }
+        if !left_out.is_empty() {
+            out!("not copied, because these names are not allowed in Tenure: {}", left_out.join(", "));
+        }
+        args.member.print_next_steps();
+        out!("leases start to run when the member serves; later changes in the etcd are not copied");
+    })
+}
+
+fn import_failure(error: ImportError) -> Failure {
+    use tenure_runtime::backup::RestoreError;
+    match &error {
+        ImportError::NoHash(_) => Failure::new(exit::DAMAGED, error.to_string())
+            .hint("save it again with `etcdctl snapshot save`, or use --skip-hash-check"),
+        ImportError::WrongHash(_) | ImportError::Damaged { .. } => {
+            Failure::new(exit::DAMAGED, error.to_string()).hint("save it again with `etcdctl snapshot save`")
+        }
+        ImportError::Directory(RestoreError::Backup(error)) => backup_failure(error),
+        _ => Failure::new(exit::FAILURE, error.to_string()),
+    }
+}
+
+/// Checks that the directory is empty before the copy starts, because copying may take an hour.
+fn check_empty(data_dir: &Path) -> Result<(), Failure> {
+    match fs::read_dir(data_dir) {
+        Ok(mut entries) => match entries.find_map(|entry| entry.ok().filter(|it| it.file_name() != "lost+found")) {
+            None => Ok(()),
+            Some(entry) => {
+                let reason = format!(
+                    "the directory is not empty ({} is there): use an empty or a new one",
+                    entry.path().display()
+                );
+                Err(Failure::usage(reason))
+            }
+        },
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(Failure::new(exit::FAILURE, format!("{}: {error}", data_dir.display()))),
+    }
+}
+
+/// Installs a SIGINT handler, so that Ctrl-C starts the switch instead of ending the program.
+fn interrupts() -> Result<Signal, Failure> {
+    let interrupts = signal(SignalKind::interrupt())?;
+    mark_handled(&[rustix::process::Signal::INT]);
+    Ok(interrupts)
+}
+
+/// Announces the switch, and resolves to a failure if the user cancels it with a second Ctrl-C.
+async fn second_interrupt(interrupts: &mut Signal) -> Failure {
+    err!("catching up; press Ctrl-C again to cancel");
+    interrupts.recv().await;
+    Failure::new(exit::CANCELLED, "cancelled; nothing was written")
+}
+
+/// The etcd that is copied.
+struct EtcdSource {
+    common: CommonArgs,
+}
+
+/// Why a watch ended.
+enum WatchEnd {
+    /// The user wants to switch.
+    Interrupted,
+    /// The connection failed. A new watch can continue.
+    Disconnected(String),
+    /// The next revision is already compacted.
+    Compacted,
+}
+
+impl EtcdSource {
+    async fn connect(&self) -> Result<(Channel, AuthToken), Failure> {
+        connect_to_etcd(&self.common).await.map_err(|failure| Failure { hint: None, ..failure })
+    }
+
+    /// Fetches a snapshot and imports it. The temporary file, and the directory if it is new, are
+    /// unlinked immediately, so that a crash leaves nothing behind.
+    async fn copy(&self, data_dir: &Path) -> Result<ImportedState, Failure> {
+        let unwritable = |error| Failure::new(exit::FAILURE, format!("{}: {error}", data_dir.display()));
+        let connected = self.connect().await?;
+        let is_new = !data_dir.exists();
+        fs::create_dir_all(data_dir).map_err(unwritable)?;
+        let path = data_dir.join(".copy");
+        let open = OpenOptions::new().read(true).write(true).create_new(true).open(&path);
+        let file = open.and_then(|file| fs::remove_file(&path).map(|()| file));
+        if is_new {
+            let _ = fs::remove_dir(data_dir);
+        }
+        let mut file = file.map_err(unwritable)?;
+        let mut reported = Instant::now();
+        fetch_for_etcd(connected, &mut file, unwritable, |received, total| {
+            if reported.elapsed() >= REPORT_EVERY {
+                reported = Instant::now();
+                err!("copying: {} of {} MiB", received >> 20, total >> 20);
+            }
+        })
+        .await?;
+        import::read(file, Path::new("the snapshot that was sent"), false).map_err(import_failure)
+    }
+
+    /// Applies changes until the user wants to switch.
+    async fn follow(&self, copy: &mut ImportedState, data_dir: &Path) -> Result<(), Failure> {
+        let mut interrupts = interrupts()?;
+        err!(
+            "copied up to revision {}; following: stop the clients of the etcd, then press Ctrl-C to switch",
+            copy.revision()
+        );
+        loop {
+            match self.watch(copy, &mut interrupts).await? {
+                WatchEnd::Interrupted => break,
+                WatchEnd::Compacted => {
+                    err!("the etcd has already compacted the next revision: copying again");
+                    *copy = self.copy(data_dir).await?;
+                }
+                WatchEnd::Disconnected(reason) => {
+                    err!("warning: the etcd does not respond ({reason}); still trying");
+                    tokio::select! {
+                        _ = interrupts.recv() => break,
+                        () = tokio::time::sleep(RETRY) => {}
+                    }
+                }
+            }
+        }
+        tokio::select! {
+            biased;
+            cancelled = second_interrupt(&mut interrupts) => Err(cancelled),
+            done = self.cut_over(copy, data_dir) => done,
+        }
+    }
+
+    /// Applies changes until the user wants to switch, or the watch ends.
+    async fn watch(&self, copy: &mut ImportedState, interrupts: &mut Signal) -> Result<WatchEnd, Failure> {
+        let mut changes = match self.changes(copy.revision() + 1).await {
+            Ok(changes) => changes,
+            Err(reason) => return Ok(WatchEnd::Disconnected(reason)),
+        };
+        let (mut reported, mut compacted) = (Instant::now(), Instant::now());
+        let mut reported_revision = copy.revision();
+        loop {
+            let next = tokio::select! {
+                _ = interrupts.recv() => return Ok(WatchEnd::Interrupted),
+                next = changes.next(copy) => next?,
+                () = tokio::time::sleep(REPORT_EVERY) => None,
+            };
+            if let Some(ended) = next {
+                return Ok(ended);
+            }
+            if reported.elapsed() >= REPORT_EVERY && copy.revision() > reported_revision {
+                (reported, reported_revision) = (Instant::now(), copy.revision());
+                err!("following: revision {reported_revision}");
+            }
+            if compacted.elapsed() >= COMPACT_EVERY {
+                compacted = Instant::now();
+                if let Ok(to) = self.compacted(copy.compacted(), copy.revision()).await {
+                    copy.compact(to);
+                }
+            }
+        }
+    }
+
+    async fn changes(&self, from: u64) -> Result<ChangeStream, String> {
+        let (channel, proof) = self.connect().await.map_err(|failure| failure.message)?;
+        let create = pb::WatchCreateRequest {
+            key: ALL_KEYS.into(),
+            range_end: ALL_KEYS.into(),
+            start_revision: from as i64,
+            // Without fragmentation, a response could exceed the message size limit.
+            fragment: true,
+            ..Default::default()
+        };
+        let request = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) };
+        // The watch ends when the request stream ends, so keep the stream open forever.
+        let requests = tokio_stream::once(request).chain(tokio_stream::pending());
+        let responses =
+            grpc::exchange(channel, &proof, requests).await.map_err(|status| status.message().to_owned())?;
+        Ok(ChangeStream { responses, pending_events: Vec::new() })
+    }
+
+    /// Waits for a moment without writes, so that the copy has all changes and the leases that
+    /// belong to them.
+    async fn cut_over(&self, copy: &mut ImportedState, data_dir: &Path) -> Result<(), Failure> {
+        // A watch does not send users and roles. An etcd before 3.5 does not report whether they
+        // changed.
+        let users = request_optional(self.call(pb::AuthStatusRequest {}), Code::Unimplemented).await?;
+        if users.is_none_or(|now| now.auth_revision != copy.access_revision()) {
+            err!("users or roles may have changed: copying again");
+            *copy = self.copy(data_dir).await?;
+        }
+        let started = Instant::now();
+        let first = copy.revision();
+        while started.elapsed() < QUIESCE_TIMEOUT {
+            let (now, _) = self.revision().await?;
+            if now > copy.revision() && !self.catch_up(copy, now).await? {
+                *copy = self.copy(data_dir).await?;
+                continue;
+            }
+            let leases = self.leases().await?;
+            if self.revision().await?.0 == copy.revision() {
+                copy.set_leases(leases);
+                let to = self.compacted(copy.compacted(), copy.revision()).await?;
+                copy.compact(to);
+                return Ok(());
+            }
+        }
+        let reason = format!("the etcd is still written to: {} revisions since Ctrl-C", copy.revision() - first);
+        Err(Failure::new(exit::CONFLICT, reason)
+            .hint("nothing was written. Stop its clients first, or leave out --follow to copy a single revision"))
+    }
+
+    /// Applies all changes up to a revision. Returns `false` if some of them are already compacted.
+    async fn catch_up(&self, copy: &mut ImportedState, to: u64) -> Result<bool, Failure> {
+        let broken = |reason: String| Failure::new(exit::UNAVAILABLE, format!("the etcd does not respond: {reason}"));
+        let mut changes = self.changes(copy.revision() + 1).await.map_err(broken)?;
+        while copy.revision() < to {
+            match tokio::time::timeout(CATCH_UP_IDLE_TIMEOUT, changes.next(copy)).await {
+                Ok(next) => match next? {
+                    None => {}
+                    Some(WatchEnd::Compacted) => return Ok(false),
+                    Some(WatchEnd::Disconnected(reason)) => return Err(broken(reason)),
+                    Some(WatchEnd::Interrupted) => {}
+                },
+                Err(_) => return Err(broken(format!("no change came for {} s", CATCH_UP_IDLE_TIMEOUT.as_secs()))),
+            }
+        }
+        Ok(true)
+    }
+
+    async fn call<Q: tenure_wire::Method + 'static>(&self, request: Q) -> Result<Q::Reply, Status> {
+        let (channel, proof) = self.connect().await.map_err(|failure| Status::unavailable(failure.message))?;
+        grpc::call(channel, &proof, request).await
+    }
+
+    /// The current revision and the number of keys, by a linearizable read.
+    async fn revision(&self) -> Result<(u64, i64), Failure> {
+        let request = pb::RangeRequest {
+            key: ALL_KEYS.into(),
+            range_end: ALL_KEYS.into(),
+            count_only: true,
+            ..Default::default()
+        };
+        let reply = request_with_timeout(self.call(request)).await?;
+        Ok((reply.header.unwrap_or_default().revision as u64, reply.count))
+    }
+
+    /// The compacted revision. etcd has no call that returns it, so this searches for the lowest
+    /// revision that can be read.
+    async fn compacted(&self, mut low: u64, high: u64) -> Result<u64, Failure> {
+        let is_readable = async |revision: u64| {
+            let key = ALL_KEYS.into();
+            let request = pb::RangeRequest { key, revision: revision as i64, count_only: true, ..Default::default() };
+            match request_optional(self.call(request), Code::OutOfRange).await? {
+                Some(_) => Ok::<bool, Failure>(true),
+                None => Ok(false),
+            }
+        };
+        if is_readable(low.max(1)).await? {
+            return Ok(low);
+        }
+        // `high` can be read, and `low` cannot.
+        let mut high = high;
+        while high - low > 1 {
+            let middle = low + (high - low) / 2;
+            if is_readable(middle).await? { high = middle } else { low = middle }
+        }
+        Ok(high)
+    }
+
+    /// Every lease with its granted TTL.
+    async fn leases(&self) -> Result<Vec<(i64, i64)>, Failure> {
+        let (channel, proof) = self.connect().await?;
+        let ids = request_with_timeout(grpc::call(channel.clone(), &proof, pb::LeaseLeasesRequest {})).await?.leases;
+        let mut leases = Vec::with_capacity(ids.len());
+        for some in ids.chunks(LEASE_CONCURRENCY) {
+            let mut requests = tokio::task::JoinSet::new();
+            for lease in some {
+                let request = pb::LeaseTimeToLiveRequest { id: lease.id, keys: false };
+                let (channel, proof) = (channel.clone(), proof.clone());
+                requests.spawn(async move { request_with_timeout(grpc::call(channel, &proof, request)).await });
+            }
+            while let Some(response) = requests.join_next().await {
+                let lease = response.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))??;
+                // A lease that has ended since it was listed reports a TTL of -1.
+                if lease.granted_ttl > 0 {
+                    leases.push((lease.id, lease.granted_ttl));
+                }
+            }
+        }
+        Ok(leases)
+    }
+
+    /// The checksum of the source at the revision of the copy; `None` if that was compacted
+    /// meanwhile.
+    async fn sum(&self, copy: &ImportedState) -> Result<Option<Checksum>, Failure> {
+        let (channel, proof) = self.connect().await?;
+        let (mut sum, mut limit) = (ChecksumBuilder::default(), 40);
+        let mut key = ALL_KEYS.to_vec();
+        loop {
+            let request = pb::RangeRequest {
+                key: key.clone().into(),
+                range_end: ALL_KEYS.into(),
+                revision: copy.revision() as i64,
+                limit,
+                ..Default::default()
+            };
+            let page = match request_optional(grpc::call(channel.clone(), &proof, request), Code::OutOfRange).await? {
+                Some(page) => page,
+                None => return Ok(None),
+            };
+            let bytes: usize = page.kvs.iter().map(|key| key.key.len() + key.value.len() + 32).sum();
+            if let Some(last) = page.kvs.last() {
+                key = last.key.to_vec();
+                key.push(0);
+            }
+            page.kvs.into_iter().for_each(|key| sum.add(&copy.as_imported(key)));
+            if !page.more {
+                return Ok(Some(sum.finish()));
+            }
+            let fits = limit * PAGE_BYTES as i64 / bytes.max(1) as i64;
+            limit = fits.clamp(1, (2 * limit).min(PAGE_KEYS_MAX));
+        }
+    }
+}
+
+/// In etcd's API, this value means the first key as the start of a range, and no limit as its end.
+const ALL_KEYS: &[u8] = &[0];
+
+async fn request_with_timeout<T>(work: impl Future<Output = Result<T, Status>>) -> Result<T, Failure> {
+    // Drop the hint, which only applies to saving a backup.
+    with_timeout(work).await.map_err(|failure| Failure { hint: None, ..failure })
+}
+
+/// Like [`request_with_timeout`], but returns `None` if the call fails with `code`.
+async fn request_optional<T>(work: impl Future<Output = Result<T, Status>>, code: Code) -> Result<Option<T>, Failure> {
+    let work = async {
+        match work.await {
+            Ok(response) => Ok(Some(response)),
+            Err(status) if status.code() == code => Ok(None),
+            Err(status) => Err(status),
+        }
+    };
+    request_with_timeout(work).await
+}
+
+/// A watch of all keys in the source etcd.
+struct ChangeStream {
+    responses: Streaming<pb::WatchResponse>,
+    /// The events received so far for a fragmented revision, which must be applied as a whole.
+    pending_events: Vec<tenure_wire::etcd::mvccpb::Event>,
+}
+
+impl ChangeStream {
+    /// Applies the next response of the watch. The future may be dropped while it waits.
+    async fn next(&mut self, copy: &mut ImportedState) -> Result<Option<WatchEnd>, Failure> {
+        let mut response = match self.responses.message().await {
+            Ok(Some(response)) => response,
+            Ok(None) => return Ok(Some(WatchEnd::Disconnected("it ended the watch".to_owned()))),
+            Err(status) => return Ok(Some(WatchEnd::Disconnected(status.message().to_owned()))),
+        };
+        if response.compact_revision > 0 {
+            return Ok(Some(WatchEnd::Compacted));
+        }
+        if response.canceled {
+            let reason = format!("the etcd refuses the watch: {}", response.cancel_reason);
+            return Err(Failure::new(exit::DENIED, reason));
+        }
+        self.pending_events.append(&mut response.events);
+        if !response.fragment {
+            copy.follow(&std::mem::take(&mut self.pending_events)).map_err(import_failure)?;
+        }
+        Ok(None)
+    }
+}
+
+async fn from_zookeeper(args: FromZookeeperArgs) -> CommandResult {
+    let address = args.source.parse().map_err(|reason: String| {
+        Failure::usage(reason).hint("use HOST:PORT, or a connect string such as zk1:2181,zk2:2181/kafka")
+    })?;
+    let logins: Vec<String> = args.login.iter().filter(|login| !login.is_empty()).cloned().collect();
+    if logins.iter().any(|login| !login.contains(':')) {
+        return Err(Failure::usage("--login needs USER:PASSWORD"));
+    }
+    check_empty(&args.member.data_dir)?;
+    let mut mirror = Mirror::open(address, logins).await.map_err(|error| match error {
+        SourceError::Lost(reason) => Failure::new(exit::UNAVAILABLE, format!("no ZooKeeper responds ({reason})"))
+            .hint("use its clientPort, without TLS, and check that it has a leader"),
+        error => source_failure(error),
+    })?;
+    if args.follow && !mirror.is_watching() {
+        err!("warning: this ZooKeeper has no recursive watches, which came with 3.6. The copy");
+        err!("compares all nodes every {} s instead, and the switch takes longer", COMPARE_EVERY.as_secs());
+    }
+    copy_zookeeper(&mut mirror).await?;
+    let tree = match args.follow {
+        true => follow_zookeeper(&mut mirror).await?,
+        false => cut_over_zookeeper(&mut mirror).await?,
+    };
+    bootstrap_from_zookeeper(mirror, tree, &args).await
+}
+
+/// Reads every znode once.
+async fn copy_zookeeper(mirror: &mut Mirror) -> Result<(), Failure> {
+    let (mut reported, mut waited) = (Instant::now(), Duration::ZERO);
+    while !mirror.is_complete() {
+        if let Err(error) = mirror.step().await {
+            let started = Instant::now();
+            reconnect(mirror, error, || waited + started.elapsed() >= QUIESCE_TIMEOUT).await?;
+            waited += started.elapsed();
+        }
+        if reported.elapsed() >= REPORT_EVERY {
+            reported = Instant::now();
+            err!("copying: {} nodes", mirror.count());
+        }
+    }
+    Ok(())
+}
+
+/// Connects again if the error is a lost connection, until that works or `gives_up` returns true.
+async fn reconnect(mirror: &mut Mirror, mut error: SourceError, gives_up: impl Fn() -> bool) -> Result<(), Failure> {
+    let mut reported: Option<Instant> = None;
+    loop {
+        if !matches!(error, SourceError::Lost(_)) || gives_up() {
+            return Err(source_failure(error));
+        }
+        if reported.is_none_or(|reported| reported.elapsed() >= REPORT_EVERY) {
+            reported = Some(Instant::now());
+            err!("warning: the ZooKeeper does not respond ({error}); still trying");
+        }
+        tokio::time::sleep(RETRY).await;
+        match mirror.reconnect().await {
+            Ok(()) => break,
+            Err(next) => error = next,
+        }
+    }
+    err!("connected again; comparing all nodes to find the missed changes");
+    Ok(())
+}
+
+/// Applies changes until the user wants to switch, and then switches.
+async fn follow_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
+    let mut interrupts = interrupts()?;
+    err!("copied {} nodes up to zxid {:#x}", mirror.count(), mirror.zxid());
+    err!("following: stop the clients of the ZooKeeper, then press Ctrl-C to switch");
+    // A step of the mirror cannot be interrupted, so the loop checks this between steps.
+    let switch_wanted = AtomicBool::new(false);
+    let cancel = async {
+        interrupts.recv().await;
+        switch_wanted.store(true, Ordering::Relaxed);
+        second_interrupt(&mut interrupts).await
+    };
+    let work = async {
+        let (mut reported, mut compared, mut reported_zxid) = (Instant::now(), Instant::now(), mirror.zxid());
+        while !switch_wanted.load(Ordering::Relaxed) {
+            let stepped = if mirror.is_complete() && compared.elapsed() >= COMPARE_EVERY {
+                mirror.begin_comparison().await
+            } else {
+                mirror.step().await
+            };
+            if let Err(error) = stepped {
+                // The reconnect timeout starts only after the user has requested the switch.
+                let started = std::sync::OnceLock::new();
+                let is_late = || started.get_or_init(Instant::now).elapsed() >= QUIESCE_TIMEOUT;
+                reconnect(mirror, error, || switch_wanted.load(Ordering::Relaxed) && is_late()).await?;
+            }
+            // The pause between two comparisons begins when the first one ends.
+            if mirror.is_comparing() {
+                compared = Instant::now();
+            }
+            if reported.elapsed() >= REPORT_EVERY && mirror.zxid() > reported_zxid && mirror.is_watching() {
+                (reported, reported_zxid) = (Instant::now(), mirror.zxid());
+                err!("following: zxid {reported_zxid:#x}, {} nodes", mirror.count());
+            }
+        }
+        cut_over_zookeeper(mirror).await
+    };
+    tokio::select! {
+        biased;
+        cancelled = cancel => Err(cancelled),
+        tree = work => tree,
+    }
+}
+
+/// Compares all znodes repeatedly, until one comparison sees no concurrent writes.
+async fn cut_over_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
+    let started = Instant::now();
+    let (mut comparisons, mut losses) = (0, 0);
+    while started.elapsed() < QUIESCE_TIMEOUT || comparisons < COMPARISONS_MIN {
+        let tree = async {
+            mirror.begin_comparison().await?;
+            let mut reported = Instant::now();
+            while !mirror.is_complete() {
+                mirror.step().await?;
+                if reported.elapsed() >= REPORT_EVERY {
+                    reported = Instant::now();
+                    err!("still comparing {} nodes", mirror.count());
+                }
+            }
+            match mirror.is_exact().await? {
+                true => mirror.take_tree().await.map(Some),
+                false => mirror.wait().await.map(|()| None),
+            }
+        };
+        match tree.await {
+            Ok(Some(tree)) => return Ok(tree),
+            Ok(None) => comparisons += 1,
+            Err(error) => {
+                let limit = QUIESCE_TIMEOUT + started.elapsed();
+                reconnect(mirror, error, || started.elapsed() >= limit || losses >= COMPARISONS_MIN).await?;
+                losses += 1;
+            }
+        }
+    }
+    let reason = format!("the ZooKeeper is still written to: {comparisons} comparisons found changes");
+    Err(Failure::new(exit::CONFLICT, reason).hint("nothing was written. Stop its clients before the copy ends"))
+}
+
+/// Writes the directory and prints a summary.
+async fn bootstrap_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZookeeperArgs) -> CommandResult {
+    let Tree { nodes, zxid, ephemeral, left_out, unknown_schemes } = tree;
+    let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
+    let (count, directory) = (nodes.len(), data_dir.display());
+    err!("all nodes are compared; writing the directory");
+    let writing = tokio::task::spawn_blocking({
+        let (data_dir, name, cluster_token) = (data_dir.clone(), name.clone(), cluster_token.clone());
+        move || ImportedState::of_nodes(nodes, zxid).create_cluster(&data_dir, &name, &cluster_token)
+    });
+    // Keep watching while the directory is written, to detect clients that were not stopped.
+    let mut is_connected = true;
+    while is_connected && !writing.is_finished() {
+        is_connected = mirror.wait().await.is_ok();
+    }
+    let made =
+        writing.await.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?.map_err(import_failure)?;
+    let changed = if is_connected { mirror.close().await.ok().flatten() } else { None };
+    if let Some(path) = &changed {
+        err!("warning: the ZooKeeper is still written to; the directory lacks a later change of");
+        err!("{path}");
+    }
+    for (scheme, entries) in &unknown_schemes {
+        err!("warning: Tenure has no `{scheme}` logins; such ACL entries ({entries}) match no client");
+    }
+    let sha256 = hex(&made.sum.sha256);
+    let document = json!({
+        "source": args.source, "data_dir": directory.to_string(), "name": name, "revision": zxid.to_string(),
+        "nodes": count.to_string(), "sha256": sha256, "compared_with_source": true,
+        "ephemeral_nodes_left_out": ephemeral.to_string(), "left_out": left_out,
+        "unknown_acl_schemes": unknown_schemes.keys().collect::<Vec<_>>(), "changed_after_the_copy": changed,
+        "member_id": made.member.0.to_string(), "cluster_id": made.cluster.to_string(), "issuer_id": hex(&made.issuer),
+    });
+    show_document(name, document, || {
+        out!("copied {} into {directory}", args.source);
+        out!("{count} nodes with their ACLs, versions and counters, up to zxid {zxid:#x}");
+        out!("the copy equals the ZooKeeper, and the directory was read back and verified:");
+        out!("sha256 {sha256}");
+        if ephemeral > 0 {
+            out!("not copied: ephemeral nodes ({ephemeral}); their clients create them again");
+        }
+        for item in &left_out {
+            out!("not copied: {item}");
+        }
+        out!("any containers and TTL nodes are now persistent: ZooKeeper hides their type");
+        args.member.print_next_steps();
+        out!("add --zookeeper HOST:PORT to `tenure serve`; later changes are not copied");
+    })
+}
+
+fn source_failure(error: SourceError) -> Failure {
+    let reason = error.to_string();
+    match error {
+        SourceError::Lost(_) => Failure::new(exit::UNAVAILABLE, format!("the ZooKeeper does not respond: {reason}"))
+            .hint("nothing was written. Try again"),
+        SourceError::Unreadable(_) | SourceError::HiddenAcl(_) => Failure::new(exit::DENIED, reason)
+            .hint("add --login for a user with READ and ADMIN there, or for the super user"),
+        SourceError::Login => Failure::new(exit::DENIED, reason),
+        SourceError::NoRoot(_) => Failure::new(exit::NOT_FOUND, reason),
+        SourceError::Malformed => Failure::new(exit::FAILURE, "the ZooKeeper sent an invalid response"),
+        SourceError::Refused { .. } => Failure::new(exit::FAILURE, reason),
+    }
+}

@@ -1,0 +1,547 @@
+//! `tenure once`: runs a command once per key, and replays its output and exit code.
+//!
+//! The command starts only if it is granted an attempt. Storing its output and exit code is retried
+//! until a server has them, and later runs of the key print them. If the command or its machine
+//! dies, it is unknown whether the work was done, and `--on-death` decides what the next run does.
+//! A command that could not start leaves no record.
+//!
+//! Without a command, `tenure once` shows the record. Marking a key as done needs a flag, because
+//! the command in a script may be an empty variable.
+//!
+//! TENURE_KEY contains a key for other systems, so that they can detect a second attempt.
+
+use std::ffi::OsString;
+use std::io::{IsTerminal as _, Write as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use clap::builder::TypedValueParser;
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use tenure_client::{
+    BeginOutcome, BodySink, BootTime, Code, Decision, Error, FOREVER, Fingerprint, Idempotent, OnDeath, Replay,
+    StoredResult, check_once_key,
+};
+use tenure_wire::tenure::v1;
+
+use crate::arguments::zero::ZeroIsAValue;
+use crate::common::{
+    BuilderExt as _, default_holder_name, duration, locked, one_of, parse_pair, print_deleted, print_value, quoted,
+    read_file, text_or_bytes,
+};
+use crate::connection::{CommonArgs, command_prefix};
+use crate::error::{CommandResult, Failure, exit, found, optional, print_failure};
+use crate::output::waiting::{WaitStatus, with_wait_status};
+use crate::output::{ListArgs, format_duration_ms, preview, print_table, show};
+use crate::supervise::{self, LeaseStatus, Signals};
+
+const WAIT_HINT: &str = "--wait 30s waits for its result";
+const HEADINGS: &str = "KEY, SCOPE, STATE, ATTEMPT, NO, SINCE, LEFT, CHECKPOINTS, NOTE";
+
+#[derive(Debug, Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    group = ArgGroup::new("work").args(["command", "mark_done"]),
+    group = ArgGroup::new("options").multiple(true).requires("work").args([
+        "retention", "wait", "quiet", "on_death", "by", "ttl", "retry_failures", "any_command",
+    ]),
+    override_usage = "tenure once [OPTIONS] KEY [COMMAND [ARGS]...]\n       tenure once get|list|reconcile|delete ...",
+    after_help = format!("Examples:
+  tenure once order-42 ./charge.sh           a second run prints the same output
+  tenure once type=welcome,user=42 ./send-welcome.sh
+  tenure once \"nightly=$(date +%F)\" --wait 2h --quiet ./report.sh
+  tenure once order-42                       show its record
+  tenure once migration=7 --mark-done        it was done by other means
+  tenure once list nightly=                  what was done, when, and by whom
+
+With the third line in the crontab of every machine, only one of them runs the report.
+
+Exit code: the command's own, now or the first time; 128 + the signal that ended it; 14 another \
+run is doing it; 15 the key was used for another command; 16 the last attempt died, and someone \
+must decide (`tenure once reconcile`); 12 the attempt was replaced while the command ran; 76 its \
+lease has expired; 21 it is done, but its output is not stored (no error with --quiet); 19 the \
+key has no record; 69 no server; 64 invalid \
+arguments; 126, 127 the command cannot be started.
+
+The command finds in its environment TENURE_KEY, TENURE_ONCE_TOKEN, TENURE_ONCE_ISSUER, \
+TENURE_ONCE_ATTEMPT and TENURE_ENDPOINTS.
+
+{}
+
+{}", supervise::BACKGROUND_HELP, supervise::SUPERVISION_HELP)
+)]
+pub(crate) struct OnceArgs {
+    #[command(subcommand)]
+    action: Option<OnceCommand>,
+    /// What the command does: any text, or fields in any order, such as type=welcome,user=42
+    #[arg(required = true)]
+    key: Option<String>,
+    #[command(flatten)]
+    scope: ScopeArg,
+    /// How long the result is stored, from its completion: a duration, or `forever` [default: 30d]
+    ///
+    /// If the key is already done, a longer time extends its record. A shorter one changes nothing.
+    #[arg(long, value_name = "DURATION", value_parser = retention)]
+    retention: Option<Duration>,
+    /// If another run is doing it, wait at most this long for its result
+    #[arg(long, short = 'w', default_value = "0", hide_default_value = true, value_name = "DURATION", value_parser = duration, add = ZeroIsAValue)]
+    wait: Duration,
+    /// Print nothing if it was done before, so that cron(8) sends no mail. It still warns if the
+    /// work may never have been done
+    #[arg(long, short = 'q')]
+    quiet: bool,
+    /// What the next run does if this one dies before it can report its result
+    #[arg(long, value_parser = on_death(), default_value = "ask", value_name = "POLICY")]
+    on_death: OnDeath,
+    /// Who does it, for people who check later [default: host and process]
+    #[arg(long, value_name = "NAME")]
+    by: Option<String>,
+    /// How long the attempt lasts after the last sign of life of this process
+    #[arg(long, default_value = "60s", value_name = "DURATION", value_parser = duration)]
+    ttl: Duration,
+    /// Store nothing if the command fails, so that the next run tries again
+    #[arg(long)]
+    retry_failures: bool,
+    /// Accept a different command than the first one with this key
+    #[arg(long)]
+    any_command: bool,
+    /// Run nothing, and mark the key as done, so that its command never runs
+    #[arg(long)]
+    mark_done: bool,
+    /// The command and its arguments, including all flags after it. Without a command, the record
+    /// of the key is shown
+    #[arg(trailing_var_arg = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+}
+
+#[derive(Debug, Args)]
+struct ScopeArg {
+    /// Separates equal keys of different callers or services
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
+    scope: String,
+}
+
+#[derive(Debug, Subcommand)]
+enum OnceCommand {
+    /// Show the record of a key, with its result
+    #[command(alias = "show")]
+    Get {
+        key: String,
+        #[command(flatten)]
+        scope: ScopeArg,
+    },
+    /// List keys by name
+    #[command(visible_alias = "ls")]
+    List {
+        #[command(flatten)]
+        of: ListArgs,
+        /// Only keys of this scope; '' is for keys without one [default: all scopes, or '' with a
+        /// prefix]
+        #[arg(long, value_name = "TEXT", add = ZeroIsAValue)]
+        scope: Option<String>,
+        /// Keys of all scopes, which is the default
+        #[arg(long, hide = true, conflicts_with_all = ["prefix", "scope"])]
+        all_scopes: bool,
+        /// Only keys in this state
+        #[arg(long, value_parser = state(), value_name = "STATE")]
+        state: Option<String>,
+    },
+    /// Decide about an attempt that died
+    Reconcile {
+        key: String,
+        /// What is known of its work
+        decision: DecisionArg,
+        #[command(flatten)]
+        scope: ScopeArg,
+        /// Decide only about this attempt [default: the newest]
+        #[arg(long, value_name = "N")]
+        token: Option<u64>,
+        #[command(flatten)]
+        result: ResultArgs,
+    },
+    /// Forget a key, so that its work can run again
+    #[command(visible_aliases = ["del", "rm"])]
+    Delete {
+        key: String,
+        #[command(flatten)]
+        scope: ScopeArg,
+        /// Why, for the audit log
+        #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
+        reason: String,
+        /// Only if this is the newest attempt; required while it is running
+        #[arg(long, value_name = "N")]
+        token: Option<u64>,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ResultArgs {
+    /// Your own number, such as an HTTP status or an exit code
+    #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N", add = ZeroIsAValue)]
+    status: u32,
+    /// The output that later runs get
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT", conflicts_with = "file", add = ZeroIsAValue)]
+    body: String,
+    /// Read the output from this file; `-` is standard input
+    #[arg(long, short = 'f', value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// A header to replay; repeatable
+    #[arg(long, value_name = "NAME=VALUE", value_parser = header)]
+    header: Vec<(String, String)>,
+}
+
+impl ResultArgs {
+    fn read(self) -> Result<StoredResult, Failure> {
+        let body = self.file.as_deref().map(read_file).transpose()?.unwrap_or(self.body.into_bytes());
+        Ok(StoredResult { headers: self.header, ..StoredResult::new(body).status(self.status) })
+    }
+}
+
+/// Parses `NAME=VALUE`, or `Name: value` as in HTTP.
+fn header(text: &str) -> Result<(String, String), String> {
+    match text.split_once(':') {
+        Some((name, value)) if !name.contains('=') => Ok((name.trim().to_owned(), value.trim().to_owned())),
+        _ => parse_pair(text),
+    }
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum DecisionArg {
+    /// It was done, with this result
+    Complete,
+    /// It may be tried again, from its checkpoints
+    Release,
+}
+
+impl DecisionArg {
+    pub(crate) fn with(self, result: ResultArgs) -> Result<Decision, Failure> {
+        Ok(match self {
+            Self::Complete => Decision::Complete(result.read()?),
+            Self::Release => Decision::Release,
+        })
+    }
+}
+
+fn on_death() -> impl TypedValueParser<Value = OnDeath> {
+    one_of([
+        ("ask", "nothing: someone must decide", OnDeath::Ask),
+        ("retry", "it runs the command again, perhaps for the second time", OnDeath::Retry),
+        ("skip", "it treats the work as done, though it may never have been", OnDeath::Skip),
+    ])
+}
+
+fn state() -> impl TypedValueParser<Value = String> {
+    let states = [
+        ("running", "an attempt is running"),
+        ("completed", "it is done"),
+        ("failed", "it failed, and the failure is stored"),
+        ("needs-reconcile", "its attempt died, and someone must decide"),
+        ("skipped", "its attempt died, and it counts as done"),
+        ("abandoned", "its attempt died, and the next run tries again"),
+        ("released", "it failed, and the next run tries again"),
+    ];
+    one_of(states.map(|(word, meaning)| (word, meaning, word.to_owned())))
+}
+
+fn retention(text: &str) -> Result<Duration, String> {
+    if text == "forever" { Ok(FOREVER) } else { duration(text) }
+}
+
+pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResult {
+    let Some(action) = args.action.take() else { return once(common, args).await };
+    let client = common.client()?;
+    match action {
+        OnceCommand::Get { key, scope } => show_record(&client.idempotent(scope.scope), &key).await,
+        OnceCommand::List { of, scope, all_scopes: _, state } => {
+            // The server can search for a prefix only within one scope.
+            let (all_scopes, omits_scopes) =
+                (scope.is_none() && of.prefix.is_empty(), scope.is_none() && !of.prefix.is_empty());
+            let (scope, state) = (scope.unwrap_or_default(), state.unwrap_or_default());
+            let listed = list!(client, IdempotencyListRequest {
+                scope: scope, prefix: of.prefix, all_scopes: all_scopes, state: state
+            } => records, of.limit, HEADINGS, row);
+            if omits_scopes {
+                err!("note: keys with a scope are left out: add --scope TEXT, or remove the prefix to list all scopes");
+            }
+            listed
+        }
+        OnceCommand::Reconcile { key, decision, scope, token, result } => {
+            let decision = decision.with(result)?;
+            client.idempotent(scope.scope).reconcile(&key, token.unwrap_or_default(), decision).await?;
+            show::<v1::IdempotencyReconcileReply>(key, || out!("decided"))
+        }
+        OnceCommand::Delete { key, scope, reason, token } => {
+            let (name, scope) = (key.clone(), scope.scope);
+            if token.is_none()
+                && let Some(record) = optional(client.idempotent(scope.clone()).get(&key).await)?
+                && record.state == "running"
+            {
+                let reason = format!("`{key}` is running, and without its record a second run could overlap it");
+                let hint = format!("wait for its end, or add --token {}", record.attempt);
+                return Err(Failure::new(exit::IN_FLIGHT, reason).hint(hint));
+            }
+            let request = v1::IdempotencyDeleteRequest { scope, key, attempt: token, reason, ..Default::default() };
+            let existed = client.change(request).await?.deleted;
+            show::<v1::IdempotencyDeleteReply>(name, || print_deleted(existed))
+        }
+    }
+}
+
+// ---- Output ----
+
+fn row(it: &v1::IdempotencyRecord) -> Vec<String> {
+    let (since, left) = (
+        format_duration_ms(it.since_ms),
+        if it.left_ms == 0 { "-".to_owned() } else { format_duration_ms(it.left_ms) },
+    );
+    row![it.key, it.scope, it.state, it.attempt, it.attempt_no, since, left, it.checkpoint_count, it.note]
+}
+
+async fn show_record(records: &Idempotent, key: &str) -> CommandResult {
+    let record = found(optional(records.get(key).await)?, "record", key)
+        .map_err(|missing| missing.hint(format!("`{} once list` shows the keys of all scopes", command_prefix())))?;
+    show::<v1::IdempotencyGetReply>(key, || print_record(&record))
+}
+
+fn print_record(record: &v1::IdempotencyRecord) {
+    print_table(HEADINGS, [row(record)]);
+    for point in &record.checkpoints {
+        out!("checkpoint {}: {}", point.name, preview(text_or_bytes(&point.data, &point.data_bytes)));
+    }
+    out!("key for other systems: {}", record.effect_key);
+    if let Some(user) = &record.decided_by {
+        out!("decided by {}", if user.is_empty() { "someone without a login" } else { user });
+    }
+    if let Some(result) = &record.result {
+        out!("status {}", result.status);
+        for header in &result.headers {
+            out!("{}: {}", header.name, header.value);
+        }
+        let body = text_or_bytes(&result.body, &result.body_bytes);
+        match (&result.not_retained, std::str::from_utf8(body)) {
+            (Some(lost), _) => out!("{} bytes, not stored", lost.size),
+            (None, Ok(text)) => out!("{text}"),
+            (None, Err(_)) => out!("{} bytes that are not text; `-o json` shows them", body.len()),
+        }
+    }
+}
+
+fn reconcile_hint(key: &str, scope: &str) -> String {
+    let scope = if scope.is_empty() { String::new() } else { format!(" --scope {}", quoted(scope)) };
+    let reconcile = format!("{} once reconcile {}", command_prefix(), quoted(key));
+    format!(
+        "check whether the work was done, then run one of these:\n  {reconcile} complete{scope}   it was: never run it again\n  {reconcile} release{scope}    it was not: the next run does it"
+    )
+}
+
+/// Reports that the key was used before. Work that may never have been done is always reported.
+fn report_repeat(note: &str, since_ms: u64, failed: bool, unconfirmed: bool, quiet: bool) {
+    let by = if note.is_empty() { String::new() } else { format!(" by `{note}`") };
+    if unconfirmed {
+        err!("may already be done: it was started{by} {} ago, and that run died", format_duration_ms(since_ms));
+    } else if !quiet {
+        err!("already done{by} {} ago{}", format_duration_ms(since_ms), if failed { ", and it failed" } else { "" });
+    }
+}
+
+// ---- Running a command ----
+
+/// Requests an attempt for a key. While it waits for another attempt to finish, it displays that
+/// attempt.
+async fn begin(records: &Idempotent, key: &str, quiet: bool) -> Result<BeginOutcome, Error> {
+    let reason = || async {
+        let record = records.get(key).await.ok().filter(|record| record.state == "running" && !quiet)?;
+        let holder = format!("attempt {} is running", record.attempt_no);
+        Some(WaitStatus { holder, since: Some(Duration::from_millis(record.since_ms)), detail: String::new() })
+    };
+    with_wait_status(&format!("the result of `{key}`"), async { records.begin(key).await }, reason).await
+}
+
+/// The exit code of a stored result. Programs can store a failure without a status.
+fn stored_exit(status: u64, failed: bool) -> u8 {
+    u8::try_from(status).ok().filter(|code| *code != 0 || !failed).unwrap_or(exit::FAILURE)
+}
+
+/// If the error reports finished work whose output was not stored, returns the status of that work
+/// and whether it failed.
+fn stored_without_output(error: &Error) -> Option<(u64, bool)> {
+    let problem = error.problem().filter(|problem| problem.code == Code::ResultNotRetained)?;
+    Some((problem.number("status")?, problem.facts.get("state").is_some_and(|state| state == "failed")))
+}
+
+/// Ends a run that got no attempt. A missing output is not an error if the caller does not need
+/// it, and never hides that the work failed.
+fn finish_without_attempt(error: Error, key: &str, scope: &str, needs_output: bool) -> CommandResult {
+    if let Some((status, failed)) = stored_without_output(&error) {
+        let code = stored_exit(status, failed);
+        return match (needs_output, failed) {
+            (false, _) => Ok(ExitCode::from(code)),
+            (true, true) => {
+                Err(Failure::new(code, format!("`{key}` has run and failed, and its output is not stored")))
+            }
+            (true, false) => Err(Failure::from(error).hint("with --quiet, this is not an error")),
+        };
+    }
+    let is_undecided = error.code() == Some(Code::NeedsReconcile);
+    Err(Failure::from(error).hint_if(is_undecided.then(|| reconcile_hint(key, scope))))
+}
+
+/// Prints the output of the first run, and returns its exit code.
+fn replay(replay: &Replay, quiet: bool) -> CommandResult {
+    report_repeat(&replay.note, replay.finished.as_millis() as u64, replay.failed, replay.unconfirmed, quiet);
+    let StoredResult { status, headers, body, .. } = &replay.result;
+    // Results that programs store have a content type. The output of a command has none.
+    let content_type = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("content-type"));
+    if !quiet && !body.is_empty() {
+        let mut out = std::io::stdout();
+        if content_type.is_some() && out.is_terminal() {
+            print_value(body);
+        } else {
+            let is_json = content_type.is_some_and(|(_, value)| value.starts_with("application/json"));
+            let line_end: &[u8] = if is_json && !body.ends_with(b"\n") { b"\n" } else { b"" };
+            // Ignore write errors, so that the exit code is correct even if standard output is
+            // closed.
+            let _ = out.write_all(&[body, line_end].concat()).and_then(|()| out.flush());
+        }
+    }
+    Ok(ExitCode::from(stored_exit((*status).into(), replay.failed)))
+}
+
+async fn mark_done(records: &Idempotent, key: &str, args: &OnceArgs) -> CommandResult {
+    let stored = match records.store(key, StoredResult::default()).await {
+        Ok(stored) => stored,
+        Err(error) if stored_without_output(&error).is_some_and(|(_, failed)| failed) => {
+            return Err(mark_done_failure(key));
+        }
+        Err(error) => return finish_without_attempt(error, key, &args.scope.scope, false),
+    };
+    let first = stored.record.as_ref().filter(|_| stored.already_done);
+    if first.is_some_and(|record| record.state == "failed") {
+        return Err(mark_done_failure(key));
+    }
+    show::<v1::IdempotencyOnceReply>(key, || {
+        if let Some(record) = first {
+            report_repeat(&record.note, record.since_ms, false, stored.unconfirmed, args.quiet);
+        }
+    })
+}
+
+fn mark_done_failure(key: &str) -> Failure {
+    Failure::new(exit::FAILURE, format!("`{key}` was not marked as done, because it has a stored failure"))
+        .hint("`tenure once delete` forgets the failure")
+}
+
+async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
+    let (key, scope) = (args.key.as_deref().unwrap_or_default(), &*args.scope.scope);
+    check_once_key(key)?;
+    let client = common.client()?;
+    let words = args.command.iter().map(|word| word.as_bytes()).collect::<Vec<_>>().join(&0);
+    let records = client
+        .idempotent(scope)
+        .attempt_ttl(args.ttl)
+        .with(args.retention, Idempotent::retention)
+        .wait(args.wait)
+        .on_death(args.on_death)
+        .note(args.by.clone().unwrap_or_else(default_holder_name));
+    if args.mark_done {
+        return mark_done(&records, key, &args).await;
+    }
+    if args.command.is_empty() {
+        return show_record(&records, key).await;
+    }
+    let without_fingerprint = records.clone();
+    let records = records.set_if(!args.any_command, |it| it.fingerprint(Fingerprint::of(words)));
+    // Without `--wait`, print no waiting message: on a slow server, it would describe this run's
+    // own attempt.
+    let quiet = args.quiet || args.wait.is_zero();
+    let begin = async || {
+        let begun = begin(&records, key, quiet).await;
+        let is_mismatch = begun.as_ref().is_err_and(|error| error.code() == Some(Code::Mismatch));
+        // A record stored by `--mark-done` or by a program has no command fingerprint to compare.
+        let is_mark = |record: v1::IdempotencyRecord| record.fingerprint.is_none() && record.result.is_some();
+        if is_mismatch && records.get(key).await.is_ok_and(is_mark) {
+            return begin(&without_fingerprint, key, quiet).await;
+        }
+        begun
+    };
+    let mut signals = Signals::catch()?;
+    let begun = match args.wait.is_zero() {
+        // Do not stop on a signal here: the response arrives soon, and may be a grant that must be
+        // released.
+        true => begin().await,
+        false => signals.or_terminate(begin()).await?,
+    };
+    let attempt = match begun {
+        Ok(BeginOutcome::Granted(attempt)) => attempt,
+        Ok(BeginOutcome::InFlight(flight)) => {
+            return Err(Failure::new(exit::IN_FLIGHT, format!("`{key}` is running: {flight}")).hint(WAIT_HINT));
+        }
+        Ok(BeginOutcome::Replay(first)) => return replay(&first, args.quiet),
+        Err(error) => return finish_without_attempt(error, key, scope, !args.quiet),
+    };
+    let consequence = format!("the key may need a decision; {}", reconcile_hint(key, scope));
+    if let Err(stopped) = signals.or_terminate(std::future::ready(())).await {
+        supervise::report_with_retries(&mut signals, &consequence, async || attempt.nothing_ran().await).await?;
+        return Err(stopped);
+    }
+    let (output, checked_attempt) = (Arc::new(Mutex::new(BodySink::default())), attempt.clone());
+    let captured = output.clone();
+    let command = supervise::Command::new(common, &args.command)
+        .env("TENURE_KEY", attempt.effect_key())
+        .token(supervise::Grant::Once, attempt.token(), &client)
+        .env("TENURE_ONCE_ATTEMPT", attempt.number().to_string())
+        .with_lease(move || match (checked_attempt.check(), checked_attempt.deadline()) {
+            // Nothing is repeated without a decision, so the command may finish without a server.
+            (Ok(()), None) => LeaseStatus::Unlimited,
+            (check, deadline) => LeaseStatus::of(check, deadline.unwrap_or_else(BootTime::now)),
+        })
+        .finishing_leftovers()
+        .tap_stdout(move |bytes| locked(&captured).push(bytes));
+    let ended = match signals.forward_during(command.run()).await {
+        Ok(ended) => ended,
+        Err(not_run) => {
+            supervise::report_with_retries(&mut signals, &consequence, async || attempt.nothing_ran().await).await?;
+            return Err(not_run);
+        }
+    };
+    if let Err(replaced @ Error::Refused(_)) = attempt.check() {
+        return Err(replaced.into());
+    }
+    if ended.stopped.is_some() || ended.was_killed() {
+        supervise::report_with_retries(&mut signals, &consequence, async || attempt.abandon().await).await?;
+        let reason = match &ended.stopped {
+            Some(reason) => format!("the command was stopped: {reason}"),
+            None => format!("signal {} ended the command", ended.code().saturating_sub(128)),
+        };
+        let hint = match args.on_death {
+            OnDeath::Retry => "the next run does it again, because of --on-death retry".to_owned(),
+            OnDeath::Skip => "it counts as done, because of --on-death skip".to_owned(),
+            OnDeath::Ask => reconcile_hint(key, scope),
+        };
+        print_failure(&format!("{reason}; it is unknown whether its work was done"), Some(&hint));
+        return if ended.stopped.is_some() { Ok(ExitCode::from(exit::LOST)) } else { ended.exit_result() };
+    }
+    let result = std::mem::take(&mut *locked(&output)).finish().status(ended.code().into());
+    let has_failed = !ended.status.success();
+    let report = async || match has_failed && args.retry_failures {
+        true => attempt.release().await,
+        false => attempt.finish(&result, has_failed).await,
+    };
+    supervise::report_with_retries(&mut signals, &consequence, report).await?;
+    ended.exit_result()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_header_may_be_written_as_in_http() {
+        let is = |text, name: &str, value: &str| assert_eq!(header(text), Ok((name.to_owned(), value.to_owned())));
+        is("Content-Type: text/html; charset=utf-8", "Content-Type", "text/html; charset=utf-8");
+        is("Location=http://a/b", "Location", "http://a/b");
+    }
+}

@@ -1,0 +1,119 @@
+//! `tenure pool`: creates, shows and changes pools. `tenure reserve` has the same verbs, and holds
+//! units.
+
+use clap::Subcommand;
+use tenure_client::{Client, Code};
+use tenure_wire::tenure::v1;
+
+use crate::arguments::zero::ZeroIsAValue;
+use crate::common::{print_deleted, quoted};
+use crate::connection::{CommonArgs, command_prefix};
+use crate::error::{CommandResult, Failure, optional};
+use crate::output::{ListArgs, format_duration_ms, print_extra_table, print_table, show};
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  tenure pool create concert 100
+  tenure reserve concert 2 ./pay.sh   sells two if it succeeds
+  tenure pool get concert             its holds and waiters
+  tenure pool return concert 2        the two can be sold again
+  tenure pool delete concert";
+
+const HEADINGS: &str = "POOL, CAPACITY, AVAILABLE, HELD, CONFIRMED, WAITING";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum PoolCommand {
+    /// Create a pool
+    Create {
+        pool: String,
+        /// Number of units of the pool
+        #[arg(add = ZeroIsAValue)]
+        units: u64,
+    },
+    /// List pools
+    #[command(alias = "pools")]
+    List(ListArgs),
+    /// Show a pool with its holds and waiters
+    Get { pool: String },
+    /// Set the capacity of a pool
+    Resize {
+        pool: String,
+        #[arg(add = ZeroIsAValue)]
+        units: u64,
+    },
+    /// Add to the capacity of a pool
+    Restock { pool: String, units: u64 },
+    /// Make confirmed units available again
+    Return { pool: String, units: u64 },
+    /// Delete a pool that has no holds and no waiters
+    Delete { pool: String },
+}
+
+pub(crate) async fn run(common: &CommonArgs, command: PoolCommand) -> CommandResult {
+    let client = common.client()?;
+    let changed = match command {
+        PoolCommand::List(ListArgs { prefix, limit }) => {
+            return list!(client, PoolListRequest { prefix: prefix } => pools, limit, HEADINGS, row);
+        }
+        PoolCommand::Get { pool } => return get(&client, &pool).await,
+        PoolCommand::Delete { pool } => {
+            let reply = client.change(v1::PoolDeleteRequest { name: pool.clone(), ..Default::default() }).await;
+            let reply = optional(reply).map_err(|error| {
+                let hint = (error.code() == Some(Code::Held)).then(|| holds_hint(&pool));
+                Failure::from(error).hint_if(hint)
+            })?;
+            return show::<v1::PoolReply>(pool, || print_deleted(reply.is_some()));
+        }
+        PoolCommand::Create { pool: name, units } => {
+            client.change(v1::PoolCreateRequest { name, capacity: units, ..Default::default() }).await?
+        }
+        PoolCommand::Resize { pool: name, units } => {
+            client.change(v1::PoolResizeRequest { name, capacity: Some(units), ..Default::default() }).await?
+        }
+        PoolCommand::Restock { pool: name, units } => {
+            client.change(v1::PoolRestockRequest { name, quantity: units, ..Default::default() }).await?
+        }
+        PoolCommand::Return { pool: name, units } => {
+            client.change(v1::PoolReturnRequest { name, quantity: units, ..Default::default() }).await?
+        }
+    };
+    let pool = changed.pool.unwrap_or_default();
+    show::<v1::PoolReply>(&pool.name, || print_table(HEADINGS, [row(&pool)]))
+}
+
+pub(crate) fn holds_hint(pool: &str) -> String {
+    format!("`{} pool get {}` shows the holds", command_prefix(), quoted(pool))
+}
+
+async fn get(client: &Client, name: &str) -> CommandResult {
+    let page = |after| v1::PoolGetRequest { name: name.to_owned(), limit: Some(1_000), after, ..Default::default() };
+    let mut reply = client.read(page(0)).await?;
+    while reply.next != 0 {
+        let more = client.read(page(reply.next)).await?;
+        reply.holds.extend(more.holds);
+        reply.next = more.next;
+    }
+    // Every page repeats the waiters, so the pages cannot simply be joined.
+    crate::output::replace_response(&reply);
+    show::<v1::PoolGetReply>(name, || {
+        print_table(HEADINGS, reply.pool.iter().map(row));
+        let holds = reply.holds.iter().map(|it| {
+            let left =
+                if it.state() == v1::hold::State::Held { format_duration_ms(it.left_ms) } else { "-".to_owned() };
+            row![it.id, it.token, it.quantity, state(it.state()), format_duration_ms(it.age_ms), left, it.owner_id]
+        });
+        print_extra_table("HOLD, TOKEN, UNITS, STATE, AGE, LEFT, OWNER", holds);
+        let waiters = reply
+            .waiters
+            .iter()
+            .map(|it| row![it.position, it.quantity, format_duration_ms(it.waited_ms), it.owner_id]);
+        print_extra_table("POSITION, UNITS, WAITED, OWNER", waiters);
+    })
+}
+
+pub(crate) fn state(state: v1::hold::State) -> String {
+    format!("{state:?}").to_lowercase()
+}
+
+fn row(pool: &v1::Pool) -> Vec<String> {
+    row![pool.name, pool.capacity, pool.available, pool.held, pool.confirmed, pool.waiter_count]
+}

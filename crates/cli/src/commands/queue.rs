@@ -1,0 +1,697 @@
+//! `tenure queue`: adds jobs, shows and configures queues, and runs a command for each job. `tenure
+//! schedule` adds jobs at certain times.
+//!
+//! `work` passes the payload of a job on standard input, and its id and token in the environment.
+//! While the command runs, the delivery is extended. If the delivery is lost or the job is
+//! cancelled, the command is stopped. Exit code 0 acknowledges the job, 75 (EX_TEMPFAIL) releases
+//! it, and any other is a failed attempt. The worker retries reporting the result until a server
+//! responds. If the command cannot be started, the worker exits, and no job loses an attempt.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::process::ExitCode;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use clap::builder::PossibleValuesParser;
+use clap::{Args, Subcommand};
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use rustix::process::Signal;
+use tenure_client::{BootTime, Client, Delivery, JobFailure, Work};
+use tenure_wire::tenure::v1;
+use tenure_wire::tenure::v1::schedule_expect::Fact;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::arguments::zero::ZeroIsAValue;
+use crate::commands::job;
+use crate::common::{
+    BuilderExt as _, default_holder_name, duration, duration_ms, locked, parse_pair, payload, print_deleted,
+    text_or_bytes,
+};
+use crate::connection::CommonArgs;
+use crate::error::{CommandResult, Failure, exit, optional};
+use crate::output::{
+    ListArgs, format_duration, format_duration_ms, preview, print_fields, replace_response, show, show_fields,
+};
+use crate::supervise::{self, LeaseStatus, Signals};
+
+/// With this exit code, the job is tried again without losing an attempt.
+const TEMPFAIL: i32 = 75;
+/// If a command fails, the last this many bytes of its standard error are stored as the reason.
+const REASON_BYTES: usize = 500;
+/// How long a command may take to end after it was asked to stop. Includes the time to kill it.
+const STOP_TIMEOUT: Duration = Duration::from_secs(8);
+/// A deadline that is further away than any job runs.
+const FOREVER: Duration = Duration::from_secs(365 * 24 * 3_600);
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  tenure queue put mails '{\"to\": 42}'
+  tenure queue work mails --concurrency 4 ./send-mail.sh
+  tenure queue list
+  tenure queue jobs mails --state dead   what failed for good, and why
+  tenure queue redrive mails             try it again
+  tenure queue delete mails              with all its jobs";
+
+pub(crate) const SCHEDULE_EXAMPLES: &str = "Examples:
+  tenure schedule put nightly '0 3 * * *' reports
+  tenure schedule run nightly     adds its job now
+  tenure schedule pause nightly
+  tenure schedule delete nightly";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum QueueCommand {
+    /// Add a job
+    #[command(aliases = ["add", "enqueue"])]
+    Put(Box<EnqueueArgs>),
+    /// Run a command for each job, with its payload on standard input
+    Work(WorkArgs),
+    /// List queues with their counts
+    List(ListArgs),
+    /// Show the settings and the counts of a queue
+    Get { queue: String },
+    /// List jobs in every state, without taking them
+    #[command(alias = "peek")]
+    Jobs(job::JobListArgs),
+    /// Try dead letters again
+    Redrive {
+        queue: String,
+        /// Only these jobs
+        jobs: Vec<String>,
+        /// Only if the reason or the last error contains this
+        #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
+        contains: String,
+        /// Only from this FIFO group
+        #[arg(long, default_value = "", hide_default_value = true, value_name = "GROUP")]
+        group: String,
+        /// Move them to another queue
+        #[arg(long, default_value = "", hide_default_value = true, value_name = "QUEUE")]
+        to: String,
+        /// This many a second [default: all at once]
+        #[arg(long, value_name = "N")]
+        rate: Option<u64>,
+    },
+    /// Create a queue, or change its settings
+    #[command(visible_alias = "create")]
+    Configure(Box<ConfigureArgs>),
+    /// Deliver no jobs until `resume`
+    Pause { queue: String },
+    /// Deliver jobs again, even if the breaker has paused the queue
+    Resume { queue: String },
+    /// Delete the jobs that wait to be delivered, and keep the queue
+    Purge {
+        queue: String,
+        /// Delete the jobs in this state instead; repeatable
+        #[arg(long, value_parser = PossibleValuesParser::new(job::STATES))]
+        state: Vec<String>,
+    },
+    /// Delete a queue with its settings and all its jobs
+    Delete {
+        queue: String,
+        /// Delete it even if jobs are running
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct EnqueueArgs {
+    queue: String,
+    /// The payload; `-` reads standard input
+    payload: OsString,
+    /// Add no second job with this key until this one is done, dead or cancelled
+    #[arg(long, value_name = "KEY")]
+    key: Option<String>,
+    /// With --key: only for this long, whatever happens to the job
+    #[arg(long, value_name = "DURATION", value_parser = duration_ms, requires = "key", conflicts_with = "until_started")]
+    window: Option<u64>,
+    /// With --key: only until it is delivered for the first time
+    #[arg(long, requires = "key")]
+    until_started: bool,
+    /// With --key: replace the payload of the existing job
+    #[arg(long, requires = "key", conflicts_with = "unique")]
+    replace: bool,
+    /// With --key: fail if there is such a job (exit code 10)
+    #[arg(long, requires = "key")]
+    unique: bool,
+    /// Ready at this time, such as 2026-12-24T09:00+01:00
+    #[arg(long, value_name = "TIME", conflicts_with = "delay", value_parser = parse_timestamp)]
+    at: Option<Timestamp>,
+    #[command(flatten)]
+    job: JobArgs,
+}
+
+/// The job options that `queue put` and `schedule put` share.
+#[derive(Debug, Args)]
+struct JobArgs {
+    /// Ready after this time; in a schedule, after each tick
+    #[arg(long, value_name = "DURATION", value_parser = duration_ms, add = ZeroIsAValue)]
+    delay: Option<u64>,
+    /// Priority from -8 to 7; higher ones run first
+    #[arg(long, default_value_t = 0, allow_negative_numbers = true, hide_default_value = true)]
+    priority: i32,
+    /// Jobs of a group run in order
+    #[arg(long, default_value = "", hide_default_value = true)]
+    group: String,
+    /// Tenants are served round robin
+    #[arg(long, default_value = "", hide_default_value = true)]
+    tenant: String,
+    /// Dead after this many attempts [default: the setting of the queue]
+    #[arg(long, value_name = "N")]
+    max_attempts: Option<u32>,
+    /// How long a delivery lasts without a heartbeat [default: the setting of the queue]
+    #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
+    visibility: Option<u64>,
+    /// Dead if it is not delivered within this time
+    #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
+    ttl: Option<u64>,
+    /// More data for its worker; repeatable
+    #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_pair)]
+    headers: Vec<(String, String)>,
+}
+
+impl JobArgs {
+    fn job(self, text: OsString) -> Result<v1::NewJob, Failure> {
+        Ok(v1::NewJob {
+            payload_bytes: payload(text)?.into(),
+            delay_ms: self.delay.unwrap_or(0),
+            priority: self.priority,
+            group: self.group,
+            tenant: self.tenant,
+            max_attempts: self.max_attempts,
+            visibility_ms: self.visibility,
+            ttl_ms: self.ttl,
+            headers: self.headers.into_iter().collect(),
+            ..Default::default()
+        })
+    }
+}
+
+/// Parses a time with its offset from UTC.
+fn parse_timestamp(text: &str) -> Result<Timestamp, String> {
+    text.parse().map_err(|_| format!("`{text}` is not a time such as 2026-12-24T09:00+01:00 or 2026-12-24T08:00Z"))
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "`tenure call queues:configure` sets the others; docs/http.md lists them.")]
+pub(crate) struct ConfigureArgs {
+    /// The queue; it is created if it does not exist
+    queue: String,
+    /// How long a delivery lasts without a heartbeat
+    #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
+    visibility: Option<u64>,
+    /// A job is dead after this many attempts
+    #[arg(long, value_name = "N")]
+    max_attempts: Option<u32>,
+    /// The pause after the first failure; it doubles each time
+    #[arg(long, value_name = "DURATION", value_parser = duration_ms, add = ZeroIsAValue)]
+    backoff: Option<u64>,
+    /// How long records of done jobs are kept
+    #[arg(long, value_name = "DURATION", value_parser = duration_ms, add = ZeroIsAValue)]
+    retention: Option<u64>,
+    /// At most this many unfinished jobs; 0 means no limit
+    #[arg(long, value_name = "N", add = ZeroIsAValue)]
+    jobs_max: Option<u64>,
+    /// Parallel deliveries of the whole queue; 0 means no limit
+    #[arg(long, value_name = "N", add = ZeroIsAValue)]
+    in_flight: Option<u64>,
+    /// Deliver nothing
+    #[arg(long, conflicts_with = "resume")]
+    pause: bool,
+    /// Deliver again, even if the breaker has paused the queue
+    #[arg(long)]
+    resume: bool,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = format!("Example:
+  tenure queue work mails --concurrency 4 ./send-mail.sh
+
+The exit code of the command decides: 0 acknowledges the job, 75 releases it without losing an \
+attempt, and any other is a failed attempt, with the end of its standard error as the reason. If \
+the command cannot be started, the job is released, and the worker ends with 127 or 126.
+
+Ctrl-C takes no new jobs, and finishes the running ones. A second Ctrl-C stops and releases them. \
+SIGTERM does the first, and the second after --grace. SIGHUP (the terminal was closed) stops and \
+releases them at once.
+
+The command finds in its environment TENURE_QUEUE, TENURE_JOB, TENURE_JOB_TOKEN, \
+TENURE_JOB_ISSUER, TENURE_ATTEMPT, TENURE_MAX_ATTEMPTS, TENURE_GROUP, TENURE_TENANT, \
+TENURE_ENDPOINTS, TRACEPARENT, and TENURE_HEADER_NAME for each header.
+
+{}", supervise::BACKGROUND_HELP))]
+pub(crate) struct WorkArgs {
+    queue: String,
+    /// Number of jobs to run at the same time
+    #[arg(long, short = 'j', default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1_000))]
+    concurrency: u16,
+    /// How long a delivery lasts without a heartbeat
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    visibility: Option<Duration>,
+    /// Stop a command that runs longer, with TERM, then KILL. This counts as a failed attempt
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    timeout: Option<Duration>,
+    /// How long running jobs may continue after SIGTERM. Then they are stopped and released
+    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "30s", add = ZeroIsAValue)]
+    grace: Duration,
+    /// Name of the worker, for people [default: host and process]
+    #[arg(long, alias = "worker", value_name = "NAME")]
+    by: Option<String>,
+    /// The command and its arguments, including all flags after it
+    #[arg(trailing_var_arg = true, required = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+}
+
+pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandResult {
+    if let QueueCommand::Work(args) = command {
+        return work(common, args).await;
+    }
+    let client = common.client()?;
+    match command {
+        QueueCommand::Put(args) => put(&client, *args).await,
+        QueueCommand::List(args) => {
+            let headings = "QUEUE, READY, LATER, LEASED, DEAD, RECEIVERS, OLDEST";
+            list!(client, QueueListRequest { prefix: args.prefix } => queues, args.limit, headings, |it| {
+                let later = it.scheduled + it.backoff + it.held;
+                row![it.name, it.ready, later, it.leased, it.dead, it.receivers, format_duration_ms(it.oldest_ready_ms)]
+            })
+        }
+        QueueCommand::Get { queue } => {
+            read(&client, &queue).await?;
+            show_fields::<v1::QueueGetReply>(queue)
+        }
+        QueueCommand::Jobs(args) => job::list(&client, args).await,
+        QueueCommand::Pause { queue } => set_paused(&client, &queue, true).await,
+        QueueCommand::Resume { queue } => set_paused(&client, &queue, false).await,
+        QueueCommand::Purge { queue, state } => {
+            let purged = purge(&client, &queue, state, false).await?;
+            show::<v1::SweepReply>(queue, || out!("purged {}, skipped {}", purged.count, purged.skipped))
+        }
+        QueueCommand::Delete { queue, force } => delete(&client, &queue, force).await,
+        QueueCommand::Redrive { queue, jobs: ids, contains, group, to, rate } => {
+            let (name, mut skipped) = (queue.clone(), 0);
+            let mut request = v1::RedriveRequest { queue, ids, contains, group, to, rate, ..Default::default() };
+            loop {
+                let reply = client.change(request.clone()).await?;
+                request.before += reply.count;
+                skipped += reply.skipped;
+                if reply.next.is_empty() {
+                    break;
+                }
+                request.after = reply.next;
+            }
+            show::<v1::SweepReply>(name, || out!("redriven {}, skipped {skipped}", request.before))
+        }
+        QueueCommand::Configure(args) => configure(&client, *args).await,
+        QueueCommand::Work(_) => unreachable!("it was handled above"),
+    }
+}
+
+pub(crate) async fn read(client: &Client, name: &str) -> Result<v1::Queue, tenure_client::Error> {
+    let reply = client.read(v1::QueueGetRequest { name: name.to_owned(), ..Default::default() }).await?;
+    Ok(reply.queue.unwrap_or_default())
+}
+
+async fn set_paused(client: &Client, name: &str, paused: bool) -> CommandResult {
+    // Check that the queue exists. Otherwise, a typo would create a new queue and leave the real
+    // one unchanged.
+    read(client, name).await?;
+    let settings = Some(v1::QueueSettings { paused: Some(paused), ..Default::default() });
+    client.change(v1::QueueConfigureRequest { queue: name.to_owned(), settings, ..Default::default() }).await?;
+    show::<v1::QueueConfigureReply>(name, || out!("{}", if paused { "paused" } else { "resumed" }))
+}
+
+/// Purges a queue in as many calls as needed, and returns the combined result.
+async fn purge(client: &Client, name: &str, states: Vec<String>, remove: bool) -> Result<v1::SweepReply, Failure> {
+    let (queue, confirm) = (name.to_owned(), name.to_owned());
+    let request = v1::PurgeRequest { queue, confirm, states, remove, ..Default::default() };
+    let mut count = 0;
+    loop {
+        let part = client.change(request.clone()).await?;
+        count += part.count;
+        // Each call starts with the jobs that the previous call skipped, so stop when a call purges
+        // nothing.
+        if part.next.is_empty() || part.count == 0 {
+            let all = v1::SweepReply { count, ..part };
+            replace_response(&all);
+            return Ok(all);
+        }
+    }
+}
+
+async fn delete(client: &Client, name: &str, force: bool) -> CommandResult {
+    let Some(queue) = optional(read(client, name).await)? else {
+        return show::<v1::SweepReply>(name, || print_deleted(false));
+    };
+    if queue.leased > 0 && !force {
+        let failure = Failure::new(exit::CONFLICT, format!("queue `{name}` stays, because it has running jobs"));
+        return Err(failure.hint("stop its workers first, or add --force"));
+    }
+    let purged = purge(client, name, job::STATES.map(str::to_owned).into(), true).await?;
+    if purged.skipped > 0 {
+        let reason = format!("queue `{name}` stays: some done jobs keep their keys until the end of their --window");
+        return Err(Failure::new(exit::CONFLICT, reason).hint("its other jobs were deleted; try again after that time"));
+    }
+    show::<v1::SweepReply>(name, || match purged.count {
+        0 => print_deleted(true),
+        1 => out!("deleted, with 1 job"),
+        count => out!("deleted, with {count} jobs"),
+    })
+}
+
+pub(crate) async fn put(client: &Client, args: EnqueueArgs) -> CommandResult {
+    let on_duplicate = match (args.replace, args.unique) {
+        (true, _) => v1::OnDuplicate::ReplacePayload,
+        (_, true) => v1::OnDuplicate::Error,
+        _ => v1::OnDuplicate::ReturnExisting,
+    };
+    let dedup_scope = match (args.window, args.until_started) {
+        (Some(_), _) => v1::DedupScope::Window,
+        (_, true) => v1::DedupScope::UntilStarted,
+        _ => v1::DedupScope::UntilDone,
+    };
+    let job = v1::NewJob {
+        run_at_unix_ms: args.at.map_or(0, |at| u64::try_from(at.as_millisecond()).unwrap_or(0).max(1)),
+        dedup_key: args.key.unwrap_or_default(),
+        dedup_scope: dedup_scope.into(),
+        dedup_window_ms: args.window,
+        on_duplicate: on_duplicate.into(),
+        ..args.job.job(args.payload)?
+    };
+    let request = v1::EnqueueRequest { queue: args.queue, jobs: vec![job], ..Default::default() };
+    let job = client.change(request).await?.jobs.pop().unwrap_or_default();
+    show::<v1::EnqueueReply>(&job.id, || out!("{}{}", job.id, if job.duplicate { " duplicate" } else { "" }))
+}
+
+async fn configure(client: &Client, args: ConfigureArgs) -> CommandResult {
+    let settings = v1::QueueSettings {
+        visibility_ms: args.visibility,
+        max_attempts: args.max_attempts,
+        backoff_first_ms: args.backoff,
+        retention_ms: args.retention,
+        jobs_max: args.jobs_max,
+        in_flight: args.in_flight,
+        paused: (args.pause || args.resume).then_some(args.pause),
+        ..Default::default()
+    };
+    let (queue, settings) = (args.queue.clone(), Some(settings));
+    client.change(v1::QueueConfigureRequest { queue, settings, ..Default::default() }).await?;
+    show_fields::<v1::QueueConfigureReply>(args.queue)
+}
+
+// ---- Schedules ----
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ScheduleCommand {
+    /// Create or change a schedule, and print its next ticks
+    #[command(aliases = ["set", "add", "create"])]
+    Put(Box<SchedulePutArgs>),
+    /// List schedules
+    List(ListArgs),
+    /// Show a schedule with its next ticks
+    Get { name: String },
+    /// Add the job of a schedule now, even if it is paused
+    JobRunner { name: String },
+    /// Skip all ticks until `resume`
+    Pause { name: String },
+    /// Continue a paused schedule from now
+    Resume { name: String },
+    /// Delete a schedule; the jobs that it has added stay
+    Delete { name: String },
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  tenure schedule put nightly '0 3 * * *' reports full --zone Europe/Berlin
+  tenure schedule put poll '@every 90s' feeds --no-overlap")]
+pub(crate) struct SchedulePutArgs {
+    name: String,
+    /// Minute, hour, day of the month, month, day of the week; or @hourly, @daily, @weekly,
+    /// @monthly, @yearly, '@every 90s'
+    calendar: String,
+    /// The queue for its jobs
+    queue: String,
+    /// The payload of its jobs; `-` reads standard input
+    #[arg(default_value = "")]
+    payload: OsString,
+    /// The time zone of the calendar, such as Europe/Berlin [default: UTC]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "ZONE")]
+    zone: String,
+    /// After an outage, run the last missed tick late [default: skip missed ticks]
+    #[arg(long)]
+    run_missed: bool,
+    /// How late a tick may be before it counts as missed [default: 1m]
+    #[arg(long, alias = "grace", value_name = "DURATION", value_parser = duration_ms)]
+    max_late: Option<u64>,
+    /// A tick adds no job while the previous one is not done
+    #[arg(long, conflicts_with = "key")]
+    no_overlap: bool,
+    /// A tick adds no job while one with this key is not done
+    #[arg(long, value_name = "KEY")]
+    key: Option<String>,
+    #[command(flatten)]
+    job: JobArgs,
+    /// Only if the schedule does not exist (exit code 10)
+    #[arg(long, conflicts_with = "if_revision")]
+    if_absent: bool,
+    /// Only if its last change has this revision (exit code 10)
+    #[arg(long, value_name = "N")]
+    if_revision: Option<u64>,
+}
+
+pub(crate) async fn schedule(common: &CommonArgs, command: ScheduleCommand) -> CommandResult {
+    let client = common.client()?;
+    match command {
+        ScheduleCommand::Put(args) => put_schedule(&client, *args).await,
+        ScheduleCommand::List(args) => {
+            list!(client, ScheduleListRequest { prefix: args.prefix } => schedules, args.limit, SCHEDULE_HEADINGS, row)
+        }
+        ScheduleCommand::Get { name } => {
+            let reply = client.read(v1::ScheduleGetRequest { name: name.clone(), ..Default::default() }).await?;
+            show::<v1::ScheduleGetReply>(name, || print_schedule(&reply.schedule.unwrap_or_default()))
+        }
+        ScheduleCommand::JobRunner { name } => {
+            let job =
+                client.change(v1::ScheduleRunRequest { name, ..Default::default() }).await?.job.unwrap_or_default();
+            show::<v1::ScheduleRunReply>(&job.id, || {
+                out!("{}{}", job.id, if job.duplicate { " duplicate" } else { "" })
+            })
+        }
+        ScheduleCommand::Pause { name } => {
+            client.change(v1::SchedulePauseRequest { name: name.clone(), ..Default::default() }).await?;
+            show::<v1::SchedulePauseReply>(name, || out!("paused"))
+        }
+        ScheduleCommand::Resume { name } => {
+            client.change(v1::ScheduleResumeRequest { name: name.clone(), ..Default::default() }).await?;
+            show::<v1::ScheduleResumeReply>(name, || out!("resumed"))
+        }
+        ScheduleCommand::Delete { name } => {
+            let reply = client.change(v1::ScheduleDeleteRequest { name: name.clone(), ..Default::default() }).await?;
+            show::<v1::ScheduleDeleteReply>(name, || print_deleted(reply.deleted))
+        }
+    }
+}
+
+const SCHEDULE_HEADINGS: &str = "NAME, CALENDAR, QUEUE, STATE, LAST, NEXT";
+
+fn print_schedule(it: &v1::Schedule) {
+    let mut fields: Vec<_> = SCHEDULE_HEADINGS.split(", ").map(str::to_lowercase).zip(row(it)).collect();
+    fields.extend(it.next_unix_ms.iter().skip(1).map(|at| ("then".to_owned(), format_in_zone(*at, &it.time_zone))));
+    let payload =
+        it.job.as_ref().map(|job| preview(text_or_bytes(&job.payload, &job.payload_bytes))).unwrap_or_default();
+    let more = [("zone", &it.time_zone), ("payload", &payload), ("last job", &it.job_id), ("error", &it.last_error)];
+    fields.extend(more.map(|(name, value)| (name.to_owned(), value.clone())));
+    print_fields(&fields);
+}
+
+async fn put_schedule(client: &Client, args: SchedulePutArgs) -> CommandResult {
+    let missed = if args.run_missed { v1::MissedTicks::RunLastMissed } else { v1::MissedTicks::SkipMissed };
+    let expect = if args.if_absent { Some(Fact::Absent(true)) } else { args.if_revision.map(Fact::Revision) };
+    let request = v1::SchedulePutRequest {
+        name: args.name.clone(),
+        calendar: args.calendar,
+        time_zone: args.zone.clone(),
+        queue: args.queue,
+        job: Some(v1::NewJob { dedup_key: args.key.unwrap_or_default(), ..args.job.job(args.payload)? }),
+        missed: missed.into(),
+        no_overlap: args.no_overlap,
+        expect: expect.map(|fact| v1::ScheduleExpect { fact: Some(fact) }),
+        grace_ms: args.max_late,
+        ..Default::default()
+    };
+    let stored = client.change(request).await?;
+    show::<v1::SchedulePutReply>(&args.name, || {
+        out!("{} at revision {}", if stored.created { "created" } else { "stored" }, stored.revision);
+        stored.next_unix_ms.iter().for_each(|at| out!("next {}", format_in_zone(*at, &args.zone)));
+    })
+}
+
+/// Formats a time in the zone of the schedule, or in UTC if this machine does not know the zone.
+fn format_in_zone(unix_ms: u64, zone: &str) -> String {
+    let zone = jiff::tz::db().get(zone).unwrap_or(TimeZone::UTC);
+    let at = i64::try_from(unix_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    at.unwrap_or_default().to_zoned(zone).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
+}
+
+fn row(it: &v1::Schedule) -> Vec<String> {
+    let state = match it {
+        it if it.paused => "paused".to_owned(),
+        it if it.late_ms == 0 => "ok".to_owned(),
+        it => format!("late by {}", format_duration_ms(it.late_ms)),
+    };
+    let format_time = |at: Option<u64>| at.map_or_else(|| "-".to_owned(), |at| format_in_zone(at, &it.time_zone));
+    // Before the first job, `last` is the time when the schedule was created.
+    let last = Some(it.last_unix_ms).filter(|at| *at > 0 && it.enqueued > 0);
+    row![it.name, it.calendar, it.queue, state, format_time(last), format_time(it.next_unix_ms.first().copied())]
+}
+
+// ---- Work ----
+
+async fn work(common: &CommonArgs, args: WorkArgs) -> CommandResult {
+    let (client, mut signals) = (common.retrying_client()?, Signals::catch()?);
+    if let Some(program) = args.command.first().filter(|program| !exists(program)) {
+        let missing = Failure::new(exit::NO_SUCH_COMMAND, format!("program `{}` not found", program.display()));
+        return Err(missing.hint_if(supervise::shell_hint(&args.command)));
+    }
+    let (stopping, stopped) = watch::channel(None);
+    let stopping = Arc::new(stopping);
+    let cannot_run = Arc::new(Mutex::new(None));
+    let run = Arc::new(JobRunner {
+        common: common.clone(),
+        client: client.clone(),
+        command: args.command,
+        timeout: args.timeout,
+    });
+    let handler = {
+        let (stopping, cannot_run) = (stopping.clone(), cannot_run.clone());
+        move |job: Arc<Delivery>| {
+            let (run, stopping, cannot_run) = (run.clone(), stopping.clone(), cannot_run.clone());
+            async move {
+                run.once(&job).await.unwrap_or_else(|failure| {
+                    // The command cannot run for the next job either, so the worker ends. If only
+                    // the delivery was lost, it continues.
+                    if failure.exit != exit::LOST {
+                        locked(&cannot_run).get_or_insert(failure);
+                        stopping.send_modify(|end| *end = end.or_else(|| Some(Instant::now() + FOREVER)));
+                    }
+                    Err(JobFailure::release())
+                })
+            }
+        }
+    };
+    let work = client.queue(&args.queue).work(handler).concurrency(args.concurrency.into()).stop_time(STOP_TIMEOUT);
+    let work = work.worker(args.by.unwrap_or_else(default_holder_name)).with(args.visibility, Work::visibility);
+    let mut working = std::pin::pin!(work.run_under(stopped));
+    let done = loop {
+        tokio::select! {
+            done = &mut working => break done,
+            signal = signals.next() => match signal {
+                Signal::INT | Signal::TERM if stopping.borrow().is_none() => {
+                    let time = if signal == Signal::INT { FOREVER } else { args.grace };
+                    stopping.send_replace(Some(Instant::now() + time));
+                    err!("stopping: finishing the running jobs (Ctrl-C again stops and releases them)");
+                }
+                Signal::INT | Signal::TERM | Signal::HUP | Signal::QUIT => {
+                    err!("stopping at once: stopping and releasing the running jobs");
+                    stopping.send_replace(Some(Instant::now()));
+                }
+                signal => supervise::forward_signal(signal),
+            },
+        }
+    };
+    if let Some(failure) = locked(&cannot_run).take() {
+        return Err(failure.hint("the job was released without losing an attempt, and the worker has ended"));
+    }
+    let done = done?;
+    err!("{} done, {} failed, {} lost, {} released", done.acked, done.failed, done.lost, done.released);
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Whether the program exists.
+fn exists(program: &OsStr) -> bool {
+    if program.as_bytes().contains(&b'/') {
+        return Path::new(program).exists();
+    }
+    std::env::var_os("PATH")
+        .is_none_or(|path| std::env::split_paths(&path).any(|directory| directory.join(program).exists()))
+}
+
+/// Runs the command for each job.
+struct JobRunner {
+    common: CommonArgs,
+    client: Client,
+    command: Vec<OsString>,
+    timeout: Option<Duration>,
+}
+
+impl JobRunner {
+    /// Runs the command for one job. The inner result is the outcome to report for the job. The
+    /// outer error means that the command has not run.
+    async fn once(&self, job: &Arc<Delivery>) -> Result<Result<(), JobFailure>, Failure> {
+        let stderr_tail = Arc::new(Mutex::new(Vec::new()));
+        let tail = stderr_tail.clone();
+        let command = self.command(job).tap_stderr(move |bytes| {
+            let mut tail = locked(&tail);
+            tail.extend_from_slice(bytes);
+            let excess = tail.len().saturating_sub(REASON_BYTES);
+            tail.drain(..excess);
+        });
+        let ended = command.run().await?;
+        let name = format!("job {} (attempt {} of {})", job.id(), job.attempt(), job.max_attempts());
+        let failed = |reason: &dyn std::fmt::Display| {
+            // Log only the reason, because the command's standard error has already been printed.
+            err!("{name} failed: {reason}");
+            Err(JobFailure::retry(format!("{reason}: {}", String::from_utf8_lossy(&locked(&stderr_tail)).trim())))
+        };
+        Ok(match (&ended.stopped, ended.status.code()) {
+            (Some(reason), _) if job.check().is_ok() && (job.must_stop() || job.is_cancel_requested()) => {
+                err!("{name} was stopped: {reason}");
+                Err(JobFailure::release())
+            }
+            (Some(reason), _) => failed(reason),
+            (None, Some(0)) => Ok(()),
+            (None, Some(TEMPFAIL)) => Err(JobFailure::release()),
+            (None, _) => failed(&ended.status),
+        })
+    }
+
+    fn command(&self, job: &Arc<Delivery>) -> supervise::Command {
+        let (delivery, started, timeout) = (job.clone(), BootTime::now(), self.timeout);
+        // This worker may itself run as the command of an outer job. Do not pass on that job's
+        // headers and trace.
+        let is_nested = std::env::var_os("TENURE_JOB").is_some();
+        let command = supervise::Command::new(&self.common, &self.command)
+            .without_env(|name| name.starts_with("TENURE_HEADER_") || (is_nested && name == "TRACEPARENT"))
+            .env("TENURE_QUEUE", job.queue())
+            .env("TENURE_JOB", job.id())
+            .token(supervise::Grant::Job, job.token(), &self.client)
+            .env("TENURE_ATTEMPT", job.attempt().to_string())
+            .env("TENURE_MAX_ATTEMPTS", job.max_attempts().to_string())
+            .env("TENURE_GROUP", job.group())
+            .env("TENURE_TENANT", job.tenant())
+            .finishing_leftovers()
+            .input(job.payload())
+            .with(Some(job.trace().0).filter(|trace| !trace.is_empty()), |it, trace| it.env("TRACEPARENT", trace))
+            .with(job.headers(), |it, (name, value)| {
+                let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
+                it.env(format!("TENURE_HEADER_{}", name.chars().map(plain).collect::<String>()), value)
+            });
+        command.with_lease(move || {
+            let is_too_long = |timeout: &Duration| BootTime::now().since(started) >= *timeout;
+            if delivery.check().is_err() {
+                // Check for a lost delivery first, because it leaves no time for a graceful stop.
+                LeaseStatus::of(delivery.check(), delivery.deadline())
+            } else if delivery.is_cancel_requested() {
+                LeaseStatus::StopRequested("the job was cancelled".to_owned())
+            } else if delivery.must_stop() {
+                LeaseStatus::StopRequested("the worker is stopping".to_owned())
+            } else if let Some(timeout) = timeout.filter(is_too_long) {
+                LeaseStatus::StopRequested(format!("it ran for longer than {} (--timeout)", format_duration(timeout)))
+            } else {
+                LeaseStatus::of(delivery.check(), delivery.deadline())
+            }
+        })
+    }
+}

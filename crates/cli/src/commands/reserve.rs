@@ -1,0 +1,279 @@
+//! `tenure reserve`: holds units of a pool, and runs a command while it holds them.
+//!
+//! The hold is extended while the command runs. If the command succeeds, the hold is confirmed,
+//! except with `--give-back`. If it fails, the hold is cancelled. If the hold is lost, the command
+//! is stopped, even if no server responds (see `supervise`).
+//!
+//! Without a command, the caller has to confirm the hold before it expires.
+
+use std::convert::Infallible;
+use std::ffi::OsString;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use tenure_client::{Client, Code, Error, Reservation};
+use tenure_wire::tenure::v1;
+use tokio::time::timeout;
+
+use crate::arguments::zero::ZeroIsAValue;
+use crate::commands::lock::RELEASE_TIMEOUT;
+use crate::commands::pool::{self, PoolCommand};
+use crate::common::{BuilderExt as _, default_holder_name, duration, duration_ms, locked, quoted};
+use crate::connection::{CommonArgs, command_prefix};
+use crate::error::{CommandResult, Failure, exit};
+use crate::output::show;
+use crate::output::waiting::{WaitStatus, with_wait_status};
+use crate::supervise::signals::wait_for_termination;
+use crate::supervise::{self, LeaseStatus, Signals};
+
+/// The longest time until the command notices that its hold was cancelled.
+const EXTEND_EVERY: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    override_usage = "tenure reserve [OPTIONS] POOL QUANTITY [COMMAND [ARGS]...]\n       tenure reserve VERB ...",
+    after_help = format!("Examples:
+  tenure reserve create concert 100              creates a pool of 100 seats
+  tenure reserve concert 2 --wait 10s ./pay.sh   sells two if it succeeds
+  tenure reserve concert 2 --ttl 10m             holds two for ten minutes
+  tenure reserve get concert                     shows the holds
+
+To use a verb as the name of a pool, put the flags first, then `--`.
+
+Exit code: the command's own, or 128 + the signal that ended it; 1 there are not enough units; \
+76 the hold was lost while the command ran; 69 no server; 64 invalid arguments; 126, 127 the \
+command cannot be started.
+
+The command finds in its environment TENURE_POOL, TENURE_RESERVATION, TENURE_QUANTITY, \
+TENURE_RESERVATION_TOKEN, TENURE_RESERVATION_ISSUER and TENURE_ENDPOINTS.
+
+{}
+
+{}", supervise::BACKGROUND_HELP, supervise::SUPERVISION_HELP)
+)]
+pub(crate) struct ReserveArgs {
+    #[command(subcommand)]
+    command: Option<ReserveCommand>,
+    pool: Option<String>,
+    /// Number of units
+    quantity: Option<u64>,
+    /// How long the hold lasts if it is not confirmed or extended
+    #[arg(long, alias = "hold", default_value = "60s", value_name = "DURATION", value_parser = duration)]
+    ttl: Duration,
+    /// Wait at most this long for the units [default: do not wait]
+    #[arg(long, short = 'w', value_name = "DURATION", value_parser = duration, add = ZeroIsAValue)]
+    wait: Option<Duration>,
+    /// Do not wait: fail immediately if there are not enough units; this is the default
+    #[arg(long, short = 'n', conflicts_with = "wait")]
+    nonblock: bool,
+    /// Name of the owner, for people [default: host and process]
+    #[arg(long, alias = "owner", value_name = "NAME")]
+    by: Option<String>,
+    /// Cancel the hold, even if the command succeeds
+    #[arg(long, requires = "run")]
+    give_back: bool,
+    /// A command to run while the units are held, and its arguments, including all flags after it
+    #[arg(trailing_var_arg = true, value_name = "COMMAND")]
+    run: Vec<OsString>,
+}
+
+#[derive(Debug, Subcommand)]
+enum ReserveCommand {
+    /// Make a hold permanent
+    Confirm(HoldId),
+    /// End a hold, and return its units
+    Cancel(HoldId),
+    /// Make a hold last longer
+    Extend {
+        #[command(flatten)]
+        hold: HoldId,
+        /// How long it lasts from now on
+        #[arg(long, default_value = "60s", value_name = "DURATION", value_parser = duration_ms)]
+        ttl: u64,
+    },
+    #[command(flatten)]
+    Pool(PoolCommand),
+}
+
+#[derive(Debug, Args)]
+struct HoldId {
+    pool: String,
+    /// Number of the hold, as `tenure reserve get POOL` shows it
+    #[arg(value_name = "HOLD")]
+    id: u64,
+    /// Token of the hold
+    #[arg(long, value_name = "N")]
+    token: u64,
+}
+
+pub(crate) async fn run(common: &CommonArgs, args: ReserveArgs) -> CommandResult {
+    let client = common.client()?;
+    let hold = match args.command {
+        None => return take_hold(common, &client, &args).await,
+        Some(ReserveCommand::Pool(command)) => return pool::run(common, command).await,
+        Some(ReserveCommand::Confirm(HoldId { pool, id, token })) => {
+            client.change(v1::ReservationConfirmRequest { pool, id, token, ..Default::default() }).await?
+        }
+        Some(ReserveCommand::Cancel(HoldId { pool, id, token })) => {
+            client.change(v1::ReservationCancelRequest { pool, id, token, ..Default::default() }).await?
+        }
+        Some(ReserveCommand::Extend { hold: HoldId { pool, id, token }, ttl }) => {
+            let hold_ms = Some(ttl);
+            client.change(v1::ReservationExtendRequest { pool, id, token, hold_ms, ..Default::default() }).await?
+        }
+    };
+    show::<v1::ReservationReply>(hold.id, || out!("hold {} is {}", hold.id, pool::state(hold.state())))
+}
+
+// ---- Taking a hold, and running a command under it ----
+
+async fn take_hold(common: &CommonArgs, client: &Client, take: &ReserveArgs) -> CommandResult {
+    let (Some(pool), Some(quantity)) = (&take.pool, take.quantity) else {
+        return Err(Failure::usage("set a pool and a quantity, such as `concert 2`"));
+    };
+    let reserve =
+        client.reserve(pool, quantity).hold(take.ttl).owner(take.by.clone().unwrap_or_else(default_holder_name));
+    let reserve = reserve.with(take.wait, |it, wait| it.wait(wait));
+    let label = format!("{quantity} of `{pool}`");
+    let hold = async {
+        let hold = with_wait_status(&label, async { reserve.await }, || wait_status(client, pool)).await;
+        hold.map_err(|error| reserve_failure(pool, error))
+    };
+    if take.run.is_empty() {
+        let hold = tokio::select! {
+            hold = hold => hold?,
+            code = wait_for_termination() => return Err(cancel_wait(common, client, Failure::new(code, "")).await),
+        };
+        let (id, token) = (hold.id(), hold.token());
+        hold.forget();
+        return show::<v1::ReserveReply>(id, || {
+            out!("{quantity} of {pool} held: id {id}, token {token}");
+            out!("confirm with: {}", confirm_command(pool, id, token));
+        });
+    }
+    let mut signals = Signals::catch()?;
+    let hold = match signals.or_terminate(hold).await {
+        Ok(hold) => hold?,
+        Err(stopped) => return Err(cancel_wait(common, client, stopped).await),
+    };
+    run_under(common, client, take, hold, &mut signals).await
+}
+
+/// Cancels the pending wait, and then returns `stopped`. An abandoned wait would block later
+/// waiters, and could be granted units that are never used.
+async fn cancel_wait(common: &CommonArgs, client: &Client, stopped: Failure) -> Failure {
+    let _ = timeout(common.scale_timeout(RELEASE_TIMEOUT), client.reservations_returned()).await;
+    stopped
+}
+
+/// Describes the state of the pool while the command waits for units.
+async fn wait_status(client: &Client, pool: &str) -> Option<WaitStatus> {
+    let request = v1::PoolGetRequest { name: pool.to_owned(), limit: Some(1_000), ..Default::default() };
+    let info = client.read(request).await.ok()?;
+    let v1::Pool { available, capacity, waiter_count, .. } = info.pool?;
+    let by = match (info.holds.first(), info.holds.len()) {
+        (None, _) => String::new(),
+        (Some(hold), 1) => format!(", `{}` holds some", hold.owner_id),
+        (Some(hold), holds) => format!(", `{}` and {} more hold some", hold.owner_id, holds - 1),
+    };
+    let holder = format!("{available} of {capacity} units are available{by}");
+    Some(WaitStatus { holder, since: None, detail: format!("; {waiter_count} wait") })
+}
+
+fn reserve_failure(pool: &str, error: Error) -> Failure {
+    let holds = pool::holds_hint(pool);
+    let hint = match error.code() {
+        Some(Code::Held) => format!("--wait 30s waits for it; {holds}"),
+        Some(Code::TimeoutWaiting) => format!("--wait sets how long to wait; {holds}"),
+        Some(Code::NotFound) => {
+            format!("`{} reserve create {} 100` creates one with 100 units", command_prefix(), quoted(pool))
+        }
+        _ => return error.into(),
+    };
+    Failure::from(error).hint(hint)
+}
+
+/// The command that confirms a hold.
+fn confirm_command(pool: &str, id: u64, token: u64) -> String {
+    let end = if pool.starts_with('-') { " --" } else { "" };
+    format!("{} reserve confirm --token {token}{end} {} {id}", command_prefix(), quoted(pool))
+}
+
+/// Runs the command. Afterwards, confirms or cancels the hold, depending on the exit code.
+async fn run_under(
+    common: &CommonArgs,
+    client: &Client,
+    take: &ReserveArgs,
+    mut hold: Reservation,
+    signals: &mut Signals,
+) -> CommandResult {
+    let lease = Arc::new(Mutex::new(LeaseStatus::Until(hold.deadline())));
+    let shared_lease = Arc::clone(&lease);
+    let command = supervise::Command::new(common, &take.run)
+        .env("TENURE_POOL", hold.pool())
+        .env("TENURE_RESERVATION", hold.id().to_string())
+        .token(supervise::Grant::Reservation, hold.token(), client)
+        .env("TENURE_QUANTITY", hold.quantity().to_string())
+        .finishing_leftovers()
+        .with_lease(move || locked(&shared_lease).clone());
+    let ended = signals.forward_during(async {
+        tokio::select! {
+            ended = command.run() => ended,
+            never = extend(&mut hold, take.ttl, &lease) => match never {},
+        }
+    });
+    let ended = match ended.await {
+        Ok(ended) => ended,
+        Err(failure) => {
+            cancel_hold(hold).await;
+            return Err(failure);
+        }
+    };
+    let (pool, id, token) = (hold.pool().to_owned(), hold.id(), hold.token());
+    if let Some(reason) = &ended.stopped {
+        hold.forget();
+        let failure =
+            Failure::new(exit::LOST, format!("the hold on `{pool}` was lost while the command ran: {reason}"));
+        return Err(failure.hint("the command was stopped; others may already have its units"));
+    }
+    if !ended.status.success() || take.give_back {
+        cancel_hold(hold).await;
+        return ended.exit_result();
+    }
+    hold.forget();
+    let consequence =
+        format!("the command has run; confirm its hold before it ends: `{}`", confirm_command(&pool, id, token));
+    let request = v1::ReservationConfirmRequest { pool, id, token, ..Default::default() };
+    let confirm = async || client.change(request.clone()).await;
+    supervise::report_with_retries(signals, &consequence, confirm).await.map_err(|failure| match failure.exit {
+        exit::FENCED => Failure { exit: exit::LOST, ..failure }
+            .hint("the command has run, but its hold ended before it was confirmed: others may have its units"),
+        _ => failure,
+    })?;
+    ended.exit_result()
+}
+
+async fn cancel_hold(hold: Reservation) {
+    if let Err(error) = hold.cancel().await {
+        err!("warning: the hold was not cancelled ({error}); it ends after its ttl");
+    }
+}
+
+/// Extends the hold periodically until the future is dropped, and stores the new deadline in
+/// `lease`.
+async fn extend(hold: &mut Reservation, length: Duration, lease: &Mutex<LeaseStatus>) -> Infallible {
+    loop {
+        tokio::time::sleep((length / 3).min(EXTEND_EVERY)).await;
+        match hold.extend(length).await {
+            Ok(()) => *locked(lease) = LeaseStatus::Until(hold.deadline()),
+            Err(error) if matches!(error.code(), Some(Code::Fenced | Code::NotFound)) => {
+                *locked(lease) = LeaseStatus::Lost(error.to_string());
+                return std::future::pending().await;
+            }
+            // The hold may or may not be lost. The next attempt or the deadline decides.
+            Err(_) => {}
+        }
+    }
+}

@@ -1,0 +1,459 @@
+//! `tenure service`: finds and watches instances of services, and registers one while a command
+//! runs.
+
+use std::cell::Cell;
+use std::ffi::OsString;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use clap::builder::TypedValueParser;
+use clap::{Args, Subcommand};
+use rustix::process::Signal;
+use tenure_client::{
+    Client, Code, Error, FindInstances, FollowInstances, Health, RegisterInstance, Registration, Registry,
+    ServiceCheck, ServiceInstances,
+};
+use tenure_wire::tenure::v1;
+use tokio::time::{sleep, timeout};
+
+use crate::arguments::zero::ZeroIsAValue;
+use crate::commands::lock::RELEASE_TIMEOUT;
+use crate::commands::watch::open_with_retries;
+use crate::common::{BuilderExt as _, duration, hostname, one_of, parse_pair, print_deleted, quoted};
+use crate::connection::{CommonArgs, command_prefix};
+use crate::error::{CommandResult, Failure, exit, exit_code_for};
+use crate::output::{LimitArg, OutputFormat, list_names, output_format, print_table, show, show_change, take_response};
+use crate::supervise::{self, Signals};
+
+/// The pause between attempts to register an instance whose command is already running.
+const REGISTER_EVERY: Duration = Duration::from_secs(1);
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  tenure service run web --port 8080 ./web            registers it while it runs
+  tenure service get web                              shows its instances
+  tenure service watch web";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ServiceCommand {
+    /// List services
+    List(LimitArg),
+    /// Show the instances of a service that can be called
+    #[command(visible_alias = "find")]
+    Get(InstanceFilter),
+    /// Show the instances of a service, now and after every change
+    Watch(InstanceFilter),
+    /// Give an instance no new callers
+    Drain {
+        service: String,
+        instance: String,
+        /// Give it callers again
+        #[arg(long)]
+        undo: bool,
+    },
+    /// Keep instances listed if too many of them become critical within a minute
+    Guard {
+        service: String,
+        /// How many are too many; 0 turns the guard off
+        #[arg(value_parser = clap::value_parser!(u32).range(0..=100), add = ZeroIsAValue)]
+        percent: u32,
+    },
+    /// Remove an instance, or a service with all its instances
+    ///
+    /// A client that is still running registers its instance again. Use `drain` for that one.
+    #[command(visible_alias = "deregister")]
+    Delete { service: String, instance: Option<String> },
+    /// Register an instance while a command runs
+    ///
+    /// The registration is removed when the command ends or is asked to stop. Without a check, this
+    /// program sends the heartbeats. If no server responds, the command still starts, and is
+    /// registered as soon as one does.
+    #[command(after_help = format!("The command finds in its environment TENURE_SERVICE, TENURE_INSTANCE, \
+TENURE_INSTANCE_TOKEN, TENURE_INSTANCE_ISSUER and TENURE_ENDPOINTS. Token and issuer are empty if \
+no server responded at the start.\n\n{}", supervise::SUPERVISION_HELP))]
+    Run {
+        service: String,
+        /// Name of the instance [default: the name of this machine and the port]
+        #[arg(long, value_name = "NAME")]
+        instance: Option<String>,
+        /// Host name or address for callers
+        #[arg(long, value_name = "HOST", default_value = "127.0.0.1")]
+        address: String,
+        #[command(flatten)]
+        spec: Box<InstanceArgs>,
+        /// The command and its arguments, including all flags after it
+        #[arg(trailing_var_arg = true, required = true, value_name = "COMMAND")]
+        command: Vec<OsString>,
+    },
+}
+
+/// The description of an instance.
+#[derive(Debug, Args)]
+pub(crate) struct InstanceArgs {
+    /// Its port
+    #[arg(long, default_value = "0", hide_default_value = true)]
+    port: u16,
+    /// Tag to filter by; repeatable
+    #[arg(long = "tag", value_name = "TAG")]
+    tags: Vec<String>,
+    /// More data for callers; repeatable
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_pair)]
+    meta: Vec<(String, String)>,
+    /// Its share of the callers, relative to the other instances
+    #[arg(long, default_value = "1", value_parser = clap::value_parser!(u32).range(1..=65535))]
+    weight: u32,
+    /// Probe it: a GET of this path must return 2xx
+    #[arg(long, value_name = "PATH", group = "probe")]
+    http: Option<String>,
+    /// Probe it: the port must accept connections
+    #[arg(long, group = "probe")]
+    tcp: bool,
+    /// Probe it: grpc.health.v1 must report that this service is serving; without a name, the whole
+    /// server
+    #[arg(long, value_name = "SERVICE", num_args = 0..=1, default_missing_value = "", group = "probe", add = ZeroIsAValue)]
+    grpc: Option<String>,
+    /// Probe this port [default: the port of the instance]
+    #[arg(long, value_name = "PORT", requires = "probe")]
+    check_port: Option<u16>,
+    /// Probe this often [default: 10s]
+    #[arg(long, value_parser = duration, value_name = "DURATION", requires = "probe")]
+    interval: Option<Duration>,
+    /// Time limit of a probe [default: 5s]
+    #[arg(long, value_parser = duration, value_name = "DURATION", requires = "probe")]
+    timeout: Option<Duration>,
+    /// Make it critical after this many failures in a row [default: 3]
+    #[arg(long, requires = "probe")]
+    failures: Option<u32>,
+    /// Make it passing again after this many successes in a row [default: 1]
+    #[arg(long, requires = "probe")]
+    successes: Option<u32>,
+    /// Remove it after it was critical for this long
+    #[arg(long, value_parser = duration, value_name = "DURATION", default_value = "10m")]
+    deregister_after: Duration,
+    /// Replace the registration with this token, even that of another owner
+    #[arg(long, value_name = "TOKEN", default_value = "0", hide_default_value = true)]
+    replace: u64,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct InstanceFilter {
+    service: String,
+    /// Only instances with this tag; repeatable, then they need all tags
+    #[arg(long = "tag", value_name = "TAG")]
+    tags: Vec<String>,
+    /// Only instances with this health; repeatable
+    #[arg(long, value_parser = health(), conflicts_with = "all")]
+    health: Vec<Health>,
+    /// Show instances of any health
+    #[arg(long, short)]
+    all: bool,
+}
+
+fn health() -> impl TypedValueParser<Value = Health> {
+    one_of([
+        ("passing", "it can be called", Health::Passing),
+        ("warning", "it can be called, but has a problem", Health::Warning),
+        ("critical", "it cannot be called", Health::Critical),
+        ("draining", "it gets no new callers", Health::Draining),
+    ])
+}
+
+pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> CommandResult {
+    let client = common.client()?;
+    let registry = client.registry();
+    match command {
+        ServiceCommand::List(LimitArg { limit }) => {
+            let headings = "SERVICE, PASSING, WARNING, CRITICAL, DRAINING, GUARD";
+            list!(client, ServiceListRequest {} => services, limit, headings, |it| {
+                let guard = match (it.guard_percent, it.guarded) {
+                    (0, _) => "-".to_owned(),
+                    (percent, false) => format!("{percent}%"),
+                    (percent, true) => format!("{percent}%, ON"),
+                };
+                row![it.service, it.passing, it.warning, it.critical, it.draining, guard]
+            })
+        }
+        ServiceCommand::Get(filter) => {
+            let found = filter.find(&registry).await.map_err(|error| service_failure(&filter.service, error))?;
+            let names: Vec<&str> = found.instances.iter().map(|it| it.instance.as_str()).collect();
+            let exit_code = list_names::<v1::ServiceGetReply>(&names, || print_instances(&found))?;
+            if filter.is_default() {
+                let all = InstanceFilter { all: true, ..filter }.find(&registry).await?.instances.len();
+                if all > names.len() {
+                    err!(
+                        "note: {} of {all} instances are critical or draining; --all includes them",
+                        all - names.len()
+                    );
+                }
+            }
+            Ok(exit_code)
+        }
+        ServiceCommand::Watch(filter) => {
+            if filter.is_default() && output_format() == OutputFormat::Table {
+                err!("note: critical and draining instances are left out; --all includes them");
+            }
+            watch(&common.retrying_client()?.registry(), &filter).await
+        }
+        ServiceCommand::Drain { service, instance, undo } => {
+            let request = v1::ServiceDrainRequest { service, instance: instance.clone(), undo, ..Default::default() };
+            client.change(request).await?;
+            let state = if undo { "no longer draining" } else { "draining" };
+            show::<v1::ServiceDrainReply>(&instance, || out!("instance `{instance}` is {state}"))
+        }
+        ServiceCommand::Guard { service, percent } => {
+            client.change(v1::ServiceGuardRequest { service: service.clone(), percent, ..Default::default() }).await?;
+            show::<v1::ServiceGuardReply>(service, || out!("the guard is {}", if percent == 0 { "off" } else { "on" }))
+        }
+        ServiceCommand::Delete { service, instance } => delete(&client, &service, instance).await,
+        ServiceCommand::Run { service, instance, address, spec, command } => {
+            let instance = instance.unwrap_or_else(|| format!("{}:{}", hostname(), spec.port));
+            let check = spec.check();
+            // A missing port is allowed, because the address may be complete without one. But
+            // usually the user forgot `--port`, so warn.
+            if spec.port == 0 {
+                err!("warning: callers get `{address}` without a port: set --port");
+            }
+            let register = async || {
+                let registering = registry.register(&service, &instance, &address, spec.port);
+                spec.describe(registering.with(check.clone(), RegisterInstance::check)).await
+            };
+            let mut signals = Signals::catch()?;
+            let registered = match register().await {
+                Err(error) if is_outage(&error) => {
+                    err!("warning: {error}; the command starts, and is registered as soon as a server responds");
+                    None
+                }
+                registered => Some(registered.map_err(|error| service_failure(&service, error))?),
+            };
+            // Check for a signal only after the response. Otherwise, the instance could be
+            // registered and never removed.
+            if let Err(stopped) = signals.or_terminate(std::future::ready(())).await {
+                if let Some(registered) = registered {
+                    let _ = timeout(common.scale_timeout(RELEASE_TIMEOUT), spawn_deregister(registered)).await;
+                }
+                return Err(stopped);
+            }
+            let command = supervise::Command::new(common, &command)
+                .env("TENURE_SERVICE", &service)
+                .env("TENURE_INSTANCE", &instance);
+            let (token, issuer) = supervise::Grant::Instance.variables();
+            let command = match &registered {
+                Some(registered) => command.token(supervise::Grant::Instance, registered.token(), &client),
+                // Clear the variables, so that the command does not inherit the token of an outer
+                // `service run`.
+                None => command.env(token, "").env(issuer, ""),
+            };
+            run_registered(common, &registry, registered, register, command, &mut signals).await
+        }
+    }
+}
+
+async fn delete(client: &Client, service: &str, instance: Option<String>) -> CommandResult {
+    let mut existed = false;
+    let instances = match instance {
+        Some(instance) => vec![instance],
+        None => {
+            let request = v1::ServiceGetRequest { service: service.to_owned(), all: true, ..Default::default() };
+            let found = client.read(request).await?;
+            // A service with a guard stays listed even without instances.
+            if found.guard_percent > 0 {
+                client.change(v1::ServiceGuardRequest { service: service.to_owned(), ..Default::default() }).await?;
+                existed = true;
+            }
+            found.instances.into_iter().map(|it| it.instance).collect()
+        }
+    };
+    for instance in instances {
+        let request = v1::ServiceDeregisterRequest { service: service.to_owned(), instance, ..Default::default() };
+        existed |= client.change(request).await?.deregistered;
+    }
+    show::<v1::ServiceDeregisterReply>(service, || print_deleted(existed))
+}
+
+/// Converts a client error, with a hint if the instance is registered by another owner.
+fn service_failure(service: &str, error: Error) -> Failure {
+    let hint = match error.code() {
+        Some(Code::Held) => "choose another --instance, or replace the other one with --replace TOKEN".to_owned(),
+        Some(Code::Fenced) => {
+            format!("`{} service get {} --all` shows the current registration", command_prefix(), quoted(service))
+        }
+        _ => return error.into(),
+    };
+    Failure::from(error).hint(hint)
+}
+
+impl InstanceFilter {
+    /// Whether no health filter was given, in which case only callable instances are listed.
+    fn is_default(&self) -> bool {
+        !self.all && self.health.is_empty()
+    }
+
+    async fn find(&self, registry: &Registry) -> Result<ServiceInstances, Error> {
+        let finding = registry.find(&self.service).with(&self.tags, |it, tag| it.tag(tag));
+        let finding = finding.with(&self.health, |it, health| it.health(*health));
+        finding.set_if(self.all, FindInstances::all).await
+    }
+}
+
+impl InstanceArgs {
+    fn check(&self) -> Option<ServiceCheck> {
+        let check = self.http.as_ref().map(ServiceCheck::http).or_else(|| self.tcp.then(ServiceCheck::tcp));
+        let check = check.or_else(|| self.grpc.as_ref().map(ServiceCheck::grpc))?;
+        let check = check
+            .with(self.check_port, ServiceCheck::port)
+            .with(self.interval, ServiceCheck::interval)
+            .with(self.timeout, ServiceCheck::timeout)
+            .with(self.failures, ServiceCheck::failures_before_critical)
+            .with(self.successes, ServiceCheck::success_before_passing);
+        Some(check)
+    }
+
+    fn describe<'a>(&self, registering: RegisterInstance<'a>) -> RegisterInstance<'a> {
+        let registering = registering.with(&self.tags, |it, tag| it.tag(tag));
+        let registering = registering.with(&self.meta, |it, (name, value)| it.meta(name, value)).weight(self.weight);
+        let registering = registering.deregister_critical_after(self.deregister_after);
+        registering.set_if(self.replace > 0, |it| it.replace(self.replace))
+    }
+}
+
+async fn watch(registry: &Registry, filter: &InstanceFilter) -> CommandResult {
+    let follow = || async {
+        let following = registry.follow(&filter.service).with(&filter.tags, |it, tag| it.tag(tag));
+        let following = following.with(&filter.health, |it, health| it.health(*health));
+        following.set_if(filter.all, FollowInstances::all).await
+    };
+    let mut cache = open_with_retries(follow).await?;
+    loop {
+        if output_format() != OutputFormat::Table {
+            // Machine-readable formats print a complete response, so query the service again.
+            open_with_retries(|| filter.find(registry)).await?;
+        }
+        show_change(&filter.service, take_response::<v1::ServiceGetReply>, || print_instances(&cache.now()))?;
+        cache.changed().await;
+        if output_format() == OutputFormat::Table {
+            out!();
+        }
+    }
+}
+
+/// Runs a command, and keeps its instance registered. If the instance is not registered yet because
+/// no server has responded, `register` is retried.
+async fn run_registered(
+    common: &CommonArgs,
+    registry: &Registry,
+    mut registered: Option<Registration>,
+    register: impl AsyncFn() -> Result<Registration, Error>,
+    command: supervise::Command,
+    signals: &mut Signals,
+) -> CommandResult {
+    let mut running = std::pin::pin!(command.run());
+    let is_in_flight = Cell::new(false);
+    let mut registering = std::pin::pin!(register_later(register, &is_in_flight));
+    let (mut is_missing, mut deregistration) = (registered.is_none(), None);
+    let ended = loop {
+        tokio::select! {
+            biased;
+            ended = &mut running => break ended,
+            signal = signals.next() => {
+                supervise::forward_signal(signal);
+                // Deregister concurrently with stopping the command, so that an unresponsive server
+                // cannot delay the stop.
+                if [Signal::TERM, Signal::INT, Signal::QUIT].contains(&signal) {
+                    is_missing = false;
+                    deregistration = deregistration.or(registered.take().map(spawn_deregister));
+                }
+            }
+            done = &mut registering, if is_missing => {
+                is_missing = false;
+                match done {
+                    Ok(done) => {
+                        supervise::print_nonblocking(format!("registered instance `{}`", done.instance()));
+                        registered = Some(done);
+                    }
+                    Err(error) => supervise::print_nonblocking(format!("warning: the command is not registered: {error}")),
+                }
+            }
+            () = replaced(registered.as_ref()) => {
+                if let Some(it) = registered.take() {
+                    warn_replaced(registry, &it).await;
+                }
+            }
+        }
+    };
+    let removal = async {
+        // Wait for a registration that is in flight, because the server may already have applied
+        // it.
+        let response = |cx: &mut Context<'_>| match registering.as_mut().poll(cx) {
+            Poll::Pending if is_in_flight.get() => Poll::Pending,
+            Poll::Pending => Poll::Ready(None),
+            Poll::Ready(done) => Poll::Ready(done.ok()),
+        };
+        if is_in_flight.get() {
+            registered = std::future::poll_fn(response).await;
+        }
+        if let Some(deregistration) = deregistration.or(registered.map(spawn_deregister)) {
+            let _ = deregistration.await;
+        }
+    };
+    if timeout(common.scale_timeout(RELEASE_TIMEOUT), removal).await.is_err() {
+        err!("warning: the registration was not removed (no response); it ends with its check or its ttl");
+    }
+    ended?.exit_result()
+}
+
+fn is_outage(error: &Error) -> bool {
+    exit_code_for(error) == exit::UNAVAILABLE
+}
+
+/// Registers as soon as a server responds. `is_in_flight` is true while a request is outstanding.
+async fn register_later(
+    register: impl AsyncFn() -> Result<Registration, Error>,
+    is_in_flight: &Cell<bool>,
+) -> Result<Registration, Error> {
+    loop {
+        sleep(REGISTER_EVERY).await;
+        is_in_flight.set(true);
+        let result = register().await;
+        is_in_flight.set(false);
+        match result {
+            Err(error) if is_outage(&error) => {}
+            done => return done,
+        }
+    }
+}
+
+/// Waits until another registration has replaced this one.
+async fn replaced(registered: Option<&Registration>) {
+    match registered {
+        Some(registered) => registered.replaced().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Warns that callers now get another instance. The command continues.
+async fn warn_replaced(registry: &Registry, registered: &Registration) {
+    let (service, instance) = (registered.service(), registered.instance());
+    let found = registry.find(service).all().await.ok();
+    let other = found.and_then(|found| found.instances.into_iter().find(|one| one.instance == instance));
+    let by = other.map_or_else(String::new, |one| format!(": by host `{}`, at {}", one.host, one.authority()));
+    err!("warning: another process has registered instance `{instance}` of service `{service}`{by}");
+}
+
+fn spawn_deregister(registered: Registration) -> tokio::task::JoinHandle<()> {
+    tokio::spawn(async move {
+        if let Err(error) = registered.deregister().await {
+            err!("warning: the registration was not removed ({error}); it ends with its check or its ttl");
+        }
+    })
+}
+
+fn print_instances(found: &ServiceInstances) {
+    let rows = found.instances.iter().map(|it| {
+        let health = it.health.as_str_name().trim_start_matches("HEALTH_").to_lowercase();
+        let health = health + if it.kept { ", kept" } else { "" };
+        row![it.instance, it.authority(), health, it.weight, it.tags.join(","), it.token, it.why]
+    });
+    print_table("INSTANCE, ADDRESS, HEALTH, WEIGHT, TAGS, TOKEN, REASON", rows);
+    if found.guarded {
+        out!("the guard is active: too many instances are critical, so they stay in the list");
+    }
+}

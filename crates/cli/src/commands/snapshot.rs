@@ -1,0 +1,403 @@
+//! `tenure snapshot`: saves a backup of a running member, and shows and checks backups. `tenure
+//! restore` creates the data directory of a single new member from one.
+//!
+//! A backup gets its file name only after it is completely on disk and every checksum was verified.
+//! A pipe or a device gets the bytes as they arrive: check them at the other end with `tenure
+//! snapshot status`.
+
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{Duration, SystemTime};
+
+use serde_json::{Value, json};
+use tenure_client::file::NewFile;
+use tenure_client::{AuthToken, grpc};
+use tenure_migrate::import;
+use tenure_runtime::backup::{self, Backup, BackupError, RestoreConfig, RestoreError, RestoredMember};
+use tenure_wire::etcd::etcdserverpb::{AuthenticateRequest, AuthenticateResponse, SnapshotRequest, StatusRequest};
+use tenure_wire::tenure::v1::SnapshotSaveRequest;
+use tonic::Code;
+use tonic::metadata::AsciiMetadataValue;
+use tonic::transport::Channel;
+
+use crate::common::quoted;
+use crate::connection::CommonArgs;
+use crate::error::{CommandResult, Failure, exit, explain_tls_failure};
+use crate::output::{format_timestamp, print_fields, show_document};
+
+/// How long to wait for the next chunk of a snapshot. A member writes its snapshot to disk before
+/// it sends the first chunk, and the disk may be slow.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum SnapshotCommand {
+    /// Save the state of a running member to a file, at one revision; writes continue meanwhile
+    Save {
+        /// File to write; `-` is standard output. An existing file is replaced when the new one is
+        /// complete
+        file: PathBuf,
+        /// Save the state of this member, even if it is behind the others or has no majority
+        #[arg(long)]
+        stale: bool,
+        /// `tenure` saves everything. `etcd` saves keys and leases, for `etcdutl snapshot restore`
+        #[arg(long, value_enum, default_value = "tenure")]
+        format: Format,
+        /// Save into the directory FILE, in a file named after the cluster and the time, and keep
+        /// only the newest N of this cluster and format
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+        rotate: Option<u32>,
+    },
+    /// Verify every checksum of a backup, and show what it contains
+    #[command(aliases = ["get", "show", "verify"])]
+    Status {
+        /// Backup file; `-` is standard input
+        file: PathBuf,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Format {
+    Tenure,
+    Etcd,
+}
+
+pub(crate) async fn run(common: &CommonArgs, command: SnapshotCommand) -> CommandResult {
+    match command {
+        SnapshotCommand::Save { file: directory, stale, format, rotate: Some(count) } => {
+            let names = rotation_pattern(common, format).await?;
+            let file = directory.join(jiff::Timestamp::now().strftime(&names).to_string());
+            let saved = save(common, &file, stale, format).await?;
+            delete_older(&directory, &names, &file, count as usize - 1)?;
+            Ok(saved)
+        }
+        SnapshotCommand::Save { file, stale, format, rotate: None } => save(common, &file, stale, format).await,
+        SnapshotCommand::Status { file } => show(&file, &read(&file)?),
+    }
+}
+
+/// The pattern for the names of the backups that `--rotate` writes and deletes. It has the id of
+/// the cluster, because other clusters may save into the same directory in the same second.
+async fn rotation_pattern(common: &CommonArgs, format: Format) -> Result<String, Failure> {
+    let (channel, proof) = connect_to_etcd(common).await?;
+    let status = with_timeout(grpc::call(channel, &proof, StatusRequest {})).await?;
+    let cluster = status.header.unwrap_or_default().cluster_id;
+    let format = if format == Format::Etcd { "etcd" } else { "tenure" };
+    Ok(format!("{format}-{cluster:016x}-%Y%m%dT%H%M%SZ"))
+}
+
+/// Deletes old backups, keeping `new` and the newest `others`. `new` is exempt because it may have
+/// the oldest name if the clock was set back.
+fn delete_older(directory: &Path, names: &str, new: &Path, others: usize) -> Result<(), Failure> {
+    let wrong = |path: &Path, error| Failure::new(exit::FAILURE, format!("{}: {error}", path.display()));
+    let files = std::fs::read_dir(directory).map_err(|error| wrong(directory, error))?;
+    let is_by_time = |path: &PathBuf| {
+        let name = path.file_name().and_then(|name| name.to_str());
+        path != new && name.is_some_and(|name| jiff::civil::DateTime::strptime(names, name).is_ok())
+    };
+    let mut old: Vec<PathBuf> = files.filter_map(|file| Some(file.ok()?.path())).filter(is_by_time).collect();
+    old.sort_unstable_by(|a, b| b.cmp(a));
+    old.iter().skip(others).try_for_each(|file| match std::fs::remove_file(file) {
+        // Another machine that backs up this cluster has already deleted the file.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        removed => removed.map_err(|error| wrong(file, error)),
+    })
+}
+
+async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> CommandResult {
+    let unwritable = |error| Failure::new(exit::FAILURE, format!("{} cannot be written: {error}", file.display()));
+    let (new, bytes) = match format {
+        Format::Tenure => {
+            let (proof, (remote, channel)) = (common.credentials().await?, common.connect(CHUNK_TIMEOUT).await?);
+            let mut new = NewFile::create(file).map_err(unwritable)?;
+            let bytes = fetch(channel, &proof, &mut new, stale, unwritable).await;
+            (new, bytes.map_err(|failure| explain_tls_failure(&remote, failure))?)
+        }
+        // With this format, the server may also be a real etcd.
+        Format::Etcd => {
+            let connected = connect_to_etcd(common).await?;
+            let mut new = NewFile::create(file).map_err(unwritable)?;
+            let bytes = fetch_for_etcd(connected, &mut new, unwritable, |_, _| ()).await?;
+            (new, bytes)
+        }
+    };
+    let backup = match (new.temp_path(), format) {
+        (Some(written), Format::Tenure) => Some(read(written)?),
+        (Some(written), Format::Etcd) => {
+            let mut written = std::fs::File::open(written).map_err(unwritable)?;
+            import::check(&mut written, file).map_err(|error| Failure::new(exit::DAMAGED, error.to_string()))?;
+            None
+        }
+        (None, _) => None,
+    };
+    new.commit().map_err(unwritable)?;
+    match backup {
+        Some(backup) => show(file, &backup),
+        None if format == Format::Etcd && file.as_os_str() != "-" => {
+            let document = json!({ "file": file.display().to_string(), "bytes": bytes.to_string() });
+            show_document(file.display(), document, || {
+                out!("saved {bytes} bytes into {}, for `etcdutl snapshot restore`", file.display());
+            })
+        }
+        // Print to standard error, because the backup itself may have been written to standard
+        // output.
+        None => {
+            err!("saved {bytes} bytes");
+            Ok(ExitCode::SUCCESS)
+        }
+    }
+}
+
+/// Connects to a server with etcd's API, and logs in there: etcd has its own kind of login.
+pub(crate) async fn connect_to_etcd(common: &CommonArgs) -> Result<(Channel, AuthToken), Failure> {
+    let (_, channel) = common.connect(CHUNK_TIMEOUT).await?;
+    let Some(name) = common.identity.user.clone().filter(|_| common.identity.token.is_none()) else {
+        return Ok((channel, common.credentials().await?));
+    };
+    let password = common.identity.password(&name)?;
+    match grpc::call(channel.clone(), &None, AuthenticateRequest { name, password }).await {
+        Ok(AuthenticateResponse { token, .. }) => {
+            let mut proof: AsciiMetadataValue =
+                token.parse().map_err(|_| Failure::new(exit::FAILURE, "the server sent no usable token"))?;
+            proof.set_sensitive(true);
+            Ok((channel, Some(proof)))
+        }
+        // Authentication is off.
+        Err(status) if status.code() == Code::FailedPrecondition => Ok((channel, None)),
+        Err(status) if status.code() == Code::InvalidArgument => Err(Failure::new(exit::DENIED, status.message())),
+        Err(status) => Err(status_failure(&status)),
+    }
+}
+
+/// Fetches a snapshot over etcd's API, with the hash at its end. `progress` gets the number of
+/// bytes received so far, and the total.
+pub(crate) async fn fetch_for_etcd(
+    (channel, proof): (Channel, AuthToken),
+    file: &mut impl std::io::Write,
+    unwritable: impl Fn(std::io::Error) -> Failure,
+    mut progress: impl FnMut(u64, u64),
+) -> Result<u64, Failure> {
+    let mut chunks = with_timeout(grpc::stream(channel, &proof, SnapshotRequest {})).await?;
+    let mut received = 0;
+    while let Some(chunk) = with_timeout(chunks.message()).await? {
+        received += chunk.blob.len() as u64;
+        file.write_all(&chunk.blob).map_err(&unwritable)?;
+        progress(received, received + chunk.remaining_bytes);
+    }
+    // A complete snapshot has whole pages, and then a hash of 32 bytes.
+    if received % 512 != 32 {
+        let reason = format!("the snapshot ended after {received} bytes, before the hash that ends it");
+        return Err(Failure::new(exit::UNAVAILABLE, reason));
+    }
+    Ok(received)
+}
+
+async fn fetch(
+    channel: Channel,
+    proof: &AuthToken,
+    file: &mut NewFile,
+    stale: bool,
+    unwritable: impl Fn(std::io::Error) -> Failure,
+) -> Result<u64, Failure> {
+    let mut chunks = with_timeout(grpc::stream(channel, proof, SnapshotSaveRequest { stale })).await?;
+    let (mut total, mut received) = (None, 0);
+    while let Some(chunk) = with_timeout(chunks.message()).await? {
+        total.get_or_insert(chunk.total_bytes);
+        received += chunk.bytes.len() as u64;
+        file.write_all(&chunk.bytes).map_err(&unwritable)?;
+    }
+    if total != Some(received) {
+        let reason = format!("the backup ended after {received} bytes of {}", total.unwrap_or(0));
+        return Err(Failure::new(exit::UNAVAILABLE, reason));
+    }
+    Ok(received)
+}
+
+pub(crate) async fn with_timeout<T>(work: impl Future<Output = Result<T, tonic::Status>>) -> Result<T, Failure> {
+    match tokio::time::timeout(CHUNK_TIMEOUT, work).await {
+        Ok(response) => response.map_err(|status| status_failure(&status)),
+        Err(_) => Err(Failure::new(exit::UNAVAILABLE, format!("no response for {} s", CHUNK_TIMEOUT.as_secs()))),
+    }
+}
+
+fn status_failure(status: &tonic::Status) -> Failure {
+    if let Some(denial) = grpc::denial(status) {
+        return denial.into();
+    }
+    // An etcd with authentication enabled returns this error for a call without a login.
+    if status.message().ends_with("user name is empty") {
+        return Failure::new(exit::DENIED, "this cluster requires a login: specify a user")
+            .hint("--user root asks for the password of root, and --password-file FILE reads it from a file");
+    }
+    let unavailable = matches!(status.code(), tonic::Code::Unavailable | tonic::Code::DeadlineExceeded);
+    let failure = Failure::new(if unavailable { exit::UNAVAILABLE } else { exit::FAILURE }, status.message());
+    if unavailable { failure.hint("--stale saves the state of this member without a majority") } else { failure }
+}
+
+fn read(file: &Path) -> Result<Backup, Failure> {
+    backup::read(file).map_err(|error| backup_failure(&error))
+}
+
+pub(crate) fn backup_failure(error: &BackupError) -> Failure {
+    match error {
+        BackupError::Damaged { .. } => {
+            Failure::new(exit::DAMAGED, error.to_string()).hint("use another backup: a damaged one cannot be restored")
+        }
+        BackupError::OtherFormat { .. } => Failure::new(exit::DAMAGED, error.to_string()),
+        BackupError::Refused { .. } | BackupError::NotEmpty { .. } => Failure::usage(error.to_string()),
+        BackupError::Unreadable { .. } | BackupError::Directory(_) => Failure::new(exit::FAILURE, error.to_string()),
+    }
+}
+
+fn document(file: &Path, backup: &Backup) -> Value {
+    let (machine, counts) = (&backup.machine, backup.machine.counts());
+    let members = machine.members().filter(|member| member.is_live()).map(|member| {
+        let is_voter = backup.voters.contains(&member.id);
+        json!({ "id": member.id.0.to_string(), "name": member.name, "peer": member.peer, "voter": is_voter })
+    });
+    json!({
+        "file": file.display().to_string(), "time": modification_time(file),
+        "bytes": backup.bytes.to_string(), "sha256": hex(&backup.digest),
+        "revision": machine.revision().0.to_string(), "compact_revision": machine.compacted().0.to_string(),
+        "index": backup.position.index.0.to_string(), "term": backup.position.term.0.to_string(),
+        "cluster_id": machine.cluster().to_string(), "issuer_id": hex(&machine.issuer()),
+        "behaviour_version": machine.behaviour(), "keys": counts.keys.to_string(),
+        "revisions_kept": counts.revisions_kept.to_string(), "sessions": counts.sessions.to_string(),
+        "locks": counts.locks_held.to_string(), "waiters": counts.waiters.to_string(),
+        "members": members.collect::<Vec<_>>(),
+    })
+}
+
+fn show(file: &Path, backup: &Backup) -> CommandResult {
+    let (machine, counts) = (&backup.machine, backup.machine.counts());
+    let members = machine.members().filter(|member| member.is_live());
+    let members: Vec<_> = members.map(|it| format!("{} ({:016x}, {})", it.name, it.id.0, it.peer)).collect();
+    let fields = [
+        ("file", format!("{}, {} bytes", file.display(), backup.bytes)),
+        ("sha256", hex(&backup.digest)),
+        ("time", modification_time(file)),
+        ("revision", format!("{} (compacted up to {})", machine.revision(), machine.compacted())),
+        ("log", format!("entry {} of term {}", backup.position.index, backup.position.term)),
+        ("cluster", format!("{:016x}", machine.cluster())),
+        ("issuer", hex(&machine.issuer())),
+        ("keys", format!("{} in {} versions", counts.keys, counts.revisions_kept)),
+        ("sessions", counts.sessions.to_string()),
+        ("locks", format!("{} held, {} waiting", counts.locks_held, counts.waiters)),
+        ("members", members.join(", ")),
+    ];
+    show_document(file.display(), document(file, backup), || print_fields(&fields))
+}
+
+/// When the file was written.
+fn modification_time(file: &Path) -> String {
+    let written = std::fs::metadata(file).and_then(|metadata| metadata.modified()).ok();
+    let since_1970 = written.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
+    since_1970.map_or_else(|| "unknown".to_owned(), |since| format_timestamp(since.as_millis() as u64))
+}
+
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+// ---- `tenure restore` ----
+
+#[derive(Debug, clap::Args)]
+#[command(
+    group(clap::ArgGroup::new("fate").required(true).args(["replace", "clone"])),
+    override_usage = "tenure restore [OPTIONS] --data-dir DIR --name NAME --replace FILE\n       tenure restore [OPTIONS] --data-dir DIR --name NAME --clone FILE"
+)]
+pub(crate) struct RestoreArgs {
+    /// Backup from `tenure snapshot save`; `-` is standard input, and needs --revision
+    file: PathBuf,
+    #[command(flatten)]
+    member: NewMemberArgs,
+    /// Replace the old cluster, which must never run again: tokens stay comparable, and new ones
+    /// are higher
+    #[arg(long)]
+    replace: bool,
+    /// Make a copy beside the old cluster, with its own id and its own issuer of tokens
+    #[arg(long)]
+    clone: bool,
+    /// First revision, if the clock cannot be trusted; it must be above every earlier revision
+    /// [default: 2^20 for each second since 2020]
+    #[arg(long, value_name = "N")]
+    revision: Option<u64>,
+}
+
+/// The flags that describe the member whose data directory is created.
+#[derive(Debug, clap::Args)]
+pub(crate) struct NewMemberArgs {
+    /// Directory of the new member; it must be empty or not exist
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data_dir: PathBuf,
+    /// Name of the new member, the same as for `tenure serve`
+    #[arg(long)]
+    pub(crate) name: String,
+    /// Cluster token, the same as for `tenure serve`
+    #[arg(long, default_value = DEFAULT_TOKEN, value_name = "TEXT")]
+    pub(crate) cluster_token: String,
+}
+
+const DEFAULT_TOKEN: &str = "tenure-cluster";
+
+impl NewMemberArgs {
+    /// Prints the commands that start the member and grow its cluster.
+    pub(crate) fn print_next_steps(&self) {
+        let Self { data_dir, name, cluster_token } = self;
+        let token = match cluster_token.as_str() {
+            DEFAULT_TOKEN => String::new(),
+            token => format!(" --cluster-token {}", quoted(token)),
+        };
+        let (name, directory) = (quoted(name), quoted(&data_dir.display().to_string()));
+        out!("start it:     tenure serve --name {name} --data-dir {directory}{token}");
+        out!("then grow it: tenure member add NAME --peer HOST:PORT");
+    }
+}
+
+pub(crate) fn restore(args: RestoreArgs) -> CommandResult {
+    let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
+    let config = RestoreConfig {
+        file: args.file,
+        data_dir: data_dir.clone(),
+        name: name.clone(),
+        cluster_token: cluster_token.clone(),
+        clone: args.clone,
+        revision: args.revision,
+    };
+    let made = backup::restore(&config).map_err(restore_failure)?;
+    let (file, directory, issuer) = (config.file.display(), data_dir.display(), hex(&made.issuer));
+    let document = json!({
+        "file": file.to_string(), "data_dir": directory.to_string(), "name": name,
+        "backup_revision": made.backup_revision.0.to_string(), "revision": made.revision.0.to_string(),
+        "member_id": made.member.0.to_string(), "cluster_id": made.cluster.to_string(), "issuer_id": issuer,
+    });
+    show_document(name, document, || {
+        let RestoredMember { member, cluster, revision, backup_revision, .. } = made;
+        out!("restored {file} into {directory}: revision {backup_revision} became {revision}");
+        out!("member {:016x}, cluster {cluster:016x}, issuer {issuer}", member.0);
+        args.member.print_next_steps();
+        out!(
+            "it has a new certificate authority: all clients need the new `tenure certs ca`, and those with \
+             certificates need new ones (tenure certs client NAME)"
+        );
+        if args.replace {
+            out!(
+                "to keep the old ones, add --cluster-secret-file DIR/cluster-secret, where DIR is the data directory of \
+                 any old member"
+            );
+            out!("never start a member of the old cluster again: both clusters would issue the same tokens");
+        }
+    })
+}
+
+fn restore_failure(error: RestoreError) -> Failure {
+    match &error {
+        RestoreError::Backup(error) => backup_failure(error),
+        RestoreError::ClockBehind(_) | RestoreError::ClockTooLow { .. } => {
+            Failure::new(exit::CONFLICT, error.to_string())
+                .hint("with a revision that is too low, tokens would be issued twice: when in doubt, correct the clock")
+        }
+        RestoreError::NoTime => Failure::usage(error.to_string()),
+        RestoreError::Directory(_) | RestoreError::Random(_) => Failure::new(exit::FAILURE, error.to_string()),
+    }
+}

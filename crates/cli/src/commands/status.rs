@@ -1,0 +1,358 @@
+//! `tenure status`: the state of the cluster and of each member, at a glance.
+//!
+//! It queries every endpoint, and every member that the responses mention. If a member does not
+//! respond, its row shows what another member reports about it. Without a majority the first line
+//! reports that, and the exit code is the same as without a server.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use prost::Message as _;
+use serde_json::{Value, json};
+use tenure_client::{AuthToken, TlsOptions, grpc};
+use tenure_wire::tenure::v1::{self, StatusGetReply, StatusGetRequest};
+
+use crate::common::quoted;
+use crate::connection::{CommonArgs, command_prefix, dial};
+use crate::error::{CommandResult, Failure, exit, unreachable_failure};
+use crate::output::{format_duration_ms, print_table, show_all, value_of};
+
+/// The timeout for querying members that are not among the given endpoints.
+const OTHERS_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// The response of one endpoint.
+struct Probe {
+    endpoint: String,
+    /// The name of the member at the endpoint. Empty if it is unknown.
+    name: String,
+    response: Result<StatusGetReply, String>,
+}
+
+pub(crate) async fn run(common: &CommonArgs) -> CommandResult {
+    // Logging in needs a majority, but members may still report their status, so continue without a
+    // login.
+    let proof = match tokio::time::timeout(common.command_timeout, common.credentials()).await {
+        Ok(Err(failure)) if failure.exit != exit::UNAVAILABLE => return Err(failure),
+        proof => proof.ok().and_then(Result::ok).flatten(),
+    };
+    let named = common.endpoints.iter().map(|endpoint| (endpoint.clone(), String::new())).collect();
+    let access = (common.tls()?, proof);
+    let mut all = probe_all(named, &access, common.command_timeout).await;
+    if let Some(view) = best_view(&all) {
+        let others: Vec<(String, String)> = view
+            .members
+            .iter()
+            .filter(|member| !responses(&all).any(|response| response.member_id == member.id))
+            .filter_map(|member| Some((member.client_urls.first()?.clone(), member.name.clone())))
+            .collect();
+        // An endpoint that did not respond may be the address of a known member.
+        for (url, name) in &others {
+            let probe = all
+                .iter_mut()
+                .find(|probe| probe.response.is_err() && without_scheme(&probe.endpoint) == without_scheme(url));
+            probe.into_iter().for_each(|probe| probe.name.clone_from(name));
+        }
+        let others = others.into_iter().filter(|(_, name)| all.iter().all(|probe| probe.name != *name)).collect();
+        all.extend(probe_all(others, &access, common.command_timeout.min(OTHERS_TIMEOUT)).await);
+    }
+    let view = best_view(&all);
+    let documents = all.iter().map(document).collect::<Result<Vec<_>, Failure>>()?;
+    let exit_code = show_all("name", &documents, || view.into_iter().for_each(|view| print(view, &all)))?;
+    let Some(view) = view else {
+        let reason =
+            all.iter().filter_map(|it| it.response.as_ref().err().map(|reason| format!("{}: {reason}", it.endpoint)));
+        return Err(unreachable_failure(&reason.collect::<Vec<_>>()));
+    };
+    Ok(if view.has_majority { exit_code } else { ExitCode::from(exit::UNAVAILABLE) })
+}
+
+/// The TLS options and the login for all endpoints.
+type Credentials = (Option<TlsOptions>, AuthToken);
+
+async fn probe_all(endpoints: Vec<(String, String)>, access: &Credentials, timeout: Duration) -> Vec<Probe> {
+    let probes =
+        endpoints.into_iter().map(|(endpoint, name)| tokio::spawn(probe_one(endpoint, name, access.clone(), timeout)));
+    let mut all = Vec::new();
+    for probe in probes.collect::<Vec<_>>() {
+        all.extend(probe.await);
+    }
+    all
+}
+
+async fn probe_one(endpoint: String, name: String, (tls, proof): Credentials, timeout: Duration) -> Probe {
+    let response = match dial(&endpoint, tls.as_ref(), timeout, Duration::ZERO).await {
+        Ok((remote, channel)) => {
+            let response = grpc::call(channel, &proof, StatusGetRequest {}).await;
+            response.map_err(|status| remote.explain(status.message().to_owned()))
+        }
+        Err(reason) => Err(reason),
+    };
+    let name = response.as_ref().map_or(name, |response| response.name.clone());
+    Probe { endpoint, name, response }
+}
+
+fn without_scheme(endpoint: &str) -> &str {
+    endpoint.split_once("://").map_or(endpoint, |(_, plain)| plain).trim_end_matches('/')
+}
+
+fn responses(all: &[Probe]) -> impl Iterator<Item = &StatusGetReply> {
+    all.iter().filter_map(|probe| probe.response.as_ref().ok())
+}
+
+/// Selects the most reliable response. Prefers a member with a majority, then the leader, then the
+/// newest term.
+fn best_view(all: &[Probe]) -> Option<&StatusGetReply> {
+    let rank = |s: &&StatusGetReply| (s.has_majority, s.leader == s.member_id, s.raft_term, s.applied_index);
+    responses(all).max_by_key(rank)
+}
+
+fn print(view: &StatusGetReply, all: &[Probe]) {
+    // A member belongs to another cluster if it was started on an empty directory without `--join`.
+    // It may even have the same member id.
+    let is_other = |response: &StatusGetReply| ![0, view.cluster_id].contains(&response.cluster_id);
+    let response_of =
+        |member: &v1::Member| responses(all).find(|response| response.member_id == member.id && !is_other(response));
+    // A member that is running but cut off from the majority cannot serve clients.
+    let serves = |response: &StatusGetReply| response.has_majority || !view.has_majority;
+    let down = down_voters(view, |member| response_of(member).is_some_and(serves));
+    out!("{}", summary_line(view, &down));
+    let StatusGetReply { revision, keys, sessions, locks, waiters, .. } = view;
+    let counted = |(count, noun): (&u64, &str)| format!("{count} {noun}{}", if *count == 1 { "" } else { "s" });
+    let counts = [(keys, "key"), (sessions, "session"), (locks, "lock")].map(counted).join(", ");
+    out!("revision {revision}, {counts} held (+{waiters} waiting)");
+    let mut members: Vec<&v1::Member> = view.members.iter().collect();
+    members.sort_by(|a, b| a.name.cmp(&b.name));
+    let transport = match &*members {
+        [] | [_] => "",
+        members if members.iter().all(|member| member.encrypted) => ", members speak TLS",
+        _ => ", members speak PLAIN TEXT",
+    };
+    let release =
+        |member: &v1::Member| response_of(member).map_or(&member.version, |response| &response.version).clone();
+    // Releases differ during an upgrade.
+    let differs = |member: &&&v1::Member| !["", &view.version].contains(&release(member).as_str());
+    let others = members.iter().filter(differs).map(|it| format!(" ({} has {})", it.name, release(it)));
+    let others = others.collect::<String>();
+    out!("release {}{others}, rules of version {}{transport}", view.version, view.behaviour_version);
+    out!();
+    let rows = members.iter().map(|member| row(member, response_of(member), all));
+    // Keep the table within 80 columns. `-o json` has the remaining fields.
+    print_table("NAME, ENDPOINT, ROLE, STATE, LAG, MEMORY, DISK FREE, UPTIME", rows);
+    let ports = members.iter().filter_map(|member| Some((&member.name, response_of(member)?.zookeeper.as_ref()?)));
+    print_zookeeper(&ports.collect::<Vec<_>>());
+    let ports = members.iter().filter_map(|member| Some((&member.name, response_of(member)?.consul.as_ref()?)));
+    print_consul(&ports.collect::<Vec<_>>());
+    for probe in all.iter().filter(|probe| probe.response.is_err() && !members.iter().any(|m| m.name == probe.name)) {
+        out!("{}: no response ({})", probe.endpoint, probe.response.as_ref().err().map_or("", String::as_str));
+    }
+    for probe in all.iter().filter(|probe| probe.response.as_ref().is_ok_and(is_other)) {
+        out!(
+            "DANGER: {} serves ANOTHER CLUSTER. Two clients could hold the same lock: stop this member",
+            probe.endpoint
+        );
+    }
+    for member in members {
+        let alarms = response_of(member).map_or(&member.alarms, |response| &response.alarm_texts);
+        alarms.iter().for_each(|alarm| out!("ALARM at {}: {alarm}", member.name));
+    }
+    if let Some(hint) = recovery_hint(view, &down) {
+        err!("hint: {hint}");
+    }
+}
+
+/// Prints a row for each member that responded, if the ZooKeeper protocol is in use.
+fn print_zookeeper(members: &[(&String, &v1::ZookeeperStatus)]) {
+    if members.is_empty() {
+        return;
+    }
+    out!();
+    let rows = members.iter().map(|(name, it)| {
+        let address = if it.address.is_empty() { "no port" } else { &it.address };
+        row![name, address, it.connections, it.watches, it.nodes]
+    });
+    print_table("NAME, ZOOKEEPER, CONNECTIONS, WATCHES, NODES", rows);
+}
+
+/// A row for each member that has a port for Consul's clients or for DNS.
+fn print_consul(members: &[(&String, &v1::ConsulStatus)]) {
+    /// An application with this many sessions without a TTL is probably leaking them.
+    const MANY_SESSIONS: u64 = 1_000;
+    let with_port = || members.iter().filter(|(_, it)| !it.address.is_empty() || !it.dns_address.is_empty());
+    if with_port().next().is_some() {
+        out!();
+        let port = |address: &String| if address.is_empty() { "no port".to_owned() } else { address.clone() };
+        print_table(
+            "NAME, CONSUL, DNS",
+            with_port().map(|(name, it)| row![name, port(&it.address), port(&it.dns_address)]),
+        );
+    }
+    if let Some((_, it)) = members.iter().find(|(_, it)| it.endless_sessions >= MANY_SESSIONS) {
+        let (node, address) = (&it.endless_node, if it.address.is_empty() { "127.0.0.1:8500" } else { &it.address });
+        out!("node {node} has {} sessions of Consul without a TTL. To end them:", it.endless_sessions);
+        out!("  curl -X PUT {}", quoted(&format!("http://{address}/v1/session/destroy?node={node}")));
+    }
+}
+
+/// Returns the voters that are down, sorted by name. `is_serving` returns whether a member has
+/// responded and is not cut off from the majority.
+fn down_voters(view: &StatusGetReply, is_serving: impl Fn(&v1::Member) -> bool) -> Vec<&v1::Member> {
+    let is_down =
+        |member: &&v1::Member| member.role() == v1::MemberRole::Voter && !is_serving(member) && !member.connected;
+    let mut down: Vec<&v1::Member> = view.members.iter().filter(is_down).collect();
+    down.sort_by(|a, b| a.name.cmp(&b.name));
+    down
+}
+
+/// Returns a hint on how to restore the members that are down.
+fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> {
+    let first = down.first()?;
+    let names = down.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(" and ");
+    let start = format!("start {names} again, with the same flags and directory: no acknowledged write is lost");
+    let tenure = command_prefix();
+    if let Some(next) = view.members.iter().find(|member| member.replaces == first.id && view.has_majority) {
+        let (old_name, name) = (&first.name, &next.name);
+        return Some(match next.started {
+            true => format!("{name} replaces {old_name} as soon as it has caught up"),
+            false => format!(
+                "{name} is to replace {old_name}, and has not started yet. Another line that starts it:\n  \
+                 {tenure} member token {}",
+                quoted(name)
+            ),
+        });
+    }
+    Some(match view.has_majority {
+        true => format!(
+            "{start}. If the directory is lost, replace the member, here or on another machine:\n  \
+             {tenure} member replace {} {} --peer {}",
+            quoted(&first.name),
+            quoted(&format!("{}b", first.name)),
+            quoted(&first.peer)
+        ),
+        false => format!(
+            "{start}. Only if a majority is gone for good, save what is left, stop this member and restore:\n  \
+             {tenure} snapshot save last --stale\n  \
+             tenure restore last --data-dir restored --name r0 --replace"
+        ),
+    })
+}
+
+/// The state of the cluster in one line.
+fn summary_line(view: &StatusGetReply, down: &[&v1::Member]) -> String {
+    let down: Vec<&str> = down.iter().map(|member| member.name.as_str()).collect();
+    let are_down = format!("{} {} down", down.join(", "), if down.len() == 1 { "is" } else { "are" });
+    let all = view.members.iter().filter(|member| member.role() == v1::MemberRole::Voter).count();
+    let up = all - down.len();
+    let quorum = all / 2 + 1;
+    let cluster = format!("cluster {:016x}", view.cluster_id);
+    if !view.has_majority {
+        let missing = if down.is_empty() { String::new() } else { format!(" (not {})", down.join(", ")) };
+        let consequence = if up >= quorum {
+            "an election is under way, or the members do not reach each other".to_owned()
+        } else {
+            format!("writes and consistent reads are refused until {quorum} are up")
+        };
+        return format!("{cluster}: NO MAJORITY: {up} of {all} voters are up{missing}; {consequence}");
+    }
+    let leader = view.members.iter().find(|m| m.leader).map_or("?", |m| m.name.as_str());
+    let alarmed = view.members.iter().any(|m| !m.alarms.is_empty());
+    let health = match (down.is_empty(), up.saturating_sub(quorum)) {
+        (true, _) if alarmed => format!("{up} of {all} voters are up, with alarms"),
+        (true, _) => format!("healthy, {up} of {all} voters are up"),
+        (false, 0) => format!("DEGRADED: {are_down}, and losing ONE MORE voter stops the cluster"),
+        (false, more) => format!("DEGRADED: {are_down}, and {more} more may fail"),
+    };
+    format!("{cluster}: {health}; {leader} leads in term {}", view.raft_term)
+}
+
+fn row(member: &v1::Member, response: Option<&StatusGetReply>, all: &[Probe]) -> Vec<String> {
+    let size_or = |own: Option<u64>, known: Option<u64>| own.or(known).map_or_else(|| "?".to_owned(), format_size);
+    let probe = all.iter().find(|probe| probe.name == member.name);
+    let endpoint = probe.map(|probe| without_scheme(&probe.endpoint).to_owned());
+    let state = match response {
+        Some(s) if s.fetch_bytes > 0 => format!("fetching {}%", s.fetched_bytes * 100 / s.fetch_bytes),
+        Some(s) if s.handing_over => "transferring".to_owned(),
+        Some(s) if !s.has_majority => "no majority".to_owned(),
+        Some(s) if !s.alarms.is_empty() => format!("up, {}", s.alarms.join(", ")),
+        Some(_) => "up".to_owned(),
+        None if member.connected => "up, not reached".to_owned(),
+        None if !member.started => "not started".to_owned(),
+        None => "DOWN".to_owned(),
+    };
+    vec![
+        member.name.clone(),
+        endpoint.unwrap_or_else(|| "?".to_owned()),
+        crate::commands::member::role(member),
+        state,
+        member.lag.filter(|_| response.is_some() || member.connected).map_or_else(|| "?".to_owned(), |n| n.to_string()),
+        size_or(response.map(|s| s.memory_used_bytes), member.memory_used_bytes),
+        size_or(response.map(|s| s.disk_free_bytes), member.disk_free_bytes),
+        response.map_or_else(|| "?".to_owned(), |s| format_duration_ms(s.uptime_ms)),
+    ]
+}
+
+pub(crate) fn format_size(bytes: u64) -> String {
+    match bytes {
+        b if b >= 1 << 30 => format!("{:.1} GiB", b as f64 / f64::from(1 << 30)),
+        b if b >= 1 << 20 => format!("{:.1} MiB", b as f64 / f64::from(1 << 20)),
+        b => format!("{:.1} KiB", b as f64 / 1024.0),
+    }
+}
+
+/// The response of `GET /v1/status` at an endpoint, with the endpoint itself.
+fn document(probe: &Probe) -> Result<Value, Failure> {
+    let mut document = match &probe.response {
+        Ok(response) => value_of::<StatusGetReply>(&[response.encode_to_vec()])?,
+        Err(reason) => json!({ "name": probe.name, "error": reason }),
+    };
+    document["endpoint"] = json!(probe.endpoint);
+    Ok(document)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn view(has_majority: bool, connected: &[bool]) -> StatusGetReply {
+        let member = |(n, connected): (usize, &bool)| v1::Member {
+            id: n as u64 + 1,
+            name: format!("n{n}"),
+            role: v1::MemberRole::Voter.into(),
+            leader: has_majority && n == 0,
+            connected: *connected,
+            ..Default::default()
+        };
+        let members = connected.iter().enumerate().map(member).collect();
+        StatusGetReply { has_majority, raft_term: 4, members, ..Default::default() }
+    }
+
+    #[test]
+    fn the_summary_line_reports_cluster_health() {
+        let check = |has_majority: bool, connected: &[bool], expected: &str| {
+            let view = view(has_majority, connected);
+            let summary_line = summary_line(&view, &down_voters(&view, |_| false));
+            assert!(summary_line.contains(expected), "{summary_line}");
+        };
+        check(true, &[true], "healthy, 1 of 1 voters are up; n0 leads in term 4");
+        check(true, &[true, true, true], "healthy, 3 of 3");
+        check(
+            true,
+            &[true, true, false],
+            "DEGRADED: n2 is down, and losing ONE MORE voter stops the cluster; n0 leads",
+        );
+        check(true, &[true, true, true, true, false], "DEGRADED: n4 is down, and 1 more may fail; n0 leads");
+        check(false, &[true, false, false], "NO MAJORITY: 1 of 3 voters are up (not n1, n2); writes");
+        check(false, &[true, true, false], "NO MAJORITY: 2 of 3 voters are up (not n2); an election");
+    }
+
+    /// The command that starts a new member may be lost before it was used.
+    #[test]
+    fn the_hint_for_a_replaced_member_names_its_successor() {
+        let mut view = view(true, &[true, true, false]);
+        let cure_now = |view: &StatusGetReply| recovery_hint(view, &down_voters(view, |_| false)).unwrap();
+        assert!(cure_now(&view).contains("member replace n2 n2b"), "{}", cure_now(&view));
+        view.members.push(v1::Member { id: 9, name: "n2b".into(), replaces: 3, ..Default::default() });
+        assert!(cure_now(&view).contains("member token n2b"), "{}", cure_now(&view));
+        view.members[3].started = true;
+        assert!(cure_now(&view).contains("as soon as it has caught up"), "{}", cure_now(&view));
+    }
+}

@@ -1,0 +1,62 @@
+//! `tenure znode`: lists, reads and deletes the znodes that ZooKeeper clients create.
+
+use clap::Subcommand;
+use tenure_wire::tenure::v1;
+
+use crate::common::{print_value, text_or_bytes};
+use crate::connection::CommonArgs;
+use crate::error::{CommandResult, optional};
+use crate::output::{LimitArg, format_timestamp, replace_response, show};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ZnodeCommand {
+    /// List the children of a znode
+    List {
+        #[arg(default_value = "/")]
+        path: String,
+        #[command(flatten)]
+        limit: LimitArg,
+    },
+    /// Print the data of a znode
+    Get { path: String },
+    /// Delete a znode
+    Delete {
+        path: String,
+        /// Also delete all znodes below it
+        #[arg(long, short)]
+        recursive: bool,
+        /// Delete znodes even if an ACL protects them
+        #[arg(long)]
+        ignore_acl: bool,
+    },
+}
+
+pub(crate) async fn run(common: &CommonArgs, command: ZnodeCommand) -> CommandResult {
+    let client = common.client()?;
+    match command {
+        ZnodeCommand::List { path, limit } => {
+            list!(client, NodeListRequest { path: path } => nodes, limit.limit, "PATH, CHILDREN, SIZE, CHANGED", |it| {
+                match it.protected {
+                    true => row![it.path, "?", "?", "?"],
+                    false => row![it.path, it.children, it.size.unwrap_or(0), format_timestamp(it.changed_ms)],
+                }
+            })
+        }
+        ZnodeCommand::Get { path } => {
+            let znode = client.read(v1::NodeGetRequest { path, ..Default::default() }).await?.node.unwrap_or_default();
+            show::<v1::NodeGetReply>(&znode.path, || print_value(text_or_bytes(&znode.data, &znode.data_bytes)))
+        }
+        ZnodeCommand::Delete { path, recursive, ignore_acl } => {
+            let request = v1::NodeDeleteRequest { path: path.clone(), recursive, ignore_acl, ..Default::default() };
+            let mut all = v1::NodeDeleteReply::default();
+            while let Some(part) = optional(client.change(request.clone()).await)? {
+                all = v1::NodeDeleteReply { deleted: all.deleted + part.deleted, ..part };
+                if !all.more {
+                    break;
+                }
+            }
+            replace_response(&all);
+            show::<v1::NodeDeleteReply>(path, || out!("{} deleted", all.deleted))
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! `tenure agent`: serves Consul's API and DNS to the programs of one machine.
+//!
+//! The agent is stateless: it forwards every request to a member, together with the name of this
+//! node. It also renews the node's session, and runs the probes for the node's checks.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::net::{IpAddr, SocketAddr};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName};
+use http::{Method, Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use serde_json::{Value, json};
+use tenure_api_consul::dns::{DnsListener, Transport};
+use tenure_client::units::duration;
+use tenure_http::origin_check::OriginCheck;
+use tenure_machine::consul::CheckResult;
+use tenure_runtime::advertise::{listen, resolve, source_for};
+use tenure_runtime::tasks::probes::{ProbeRunner, ProbedCheck};
+use tenure_wire::tenure::v1::Health;
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{sleep, timeout};
+use tonic::body::Body;
+
+use super::members::{MemberPool, percent_encode};
+use crate::commands::serve;
+use crate::common::{hostname, parse_pair};
+use crate::connection::CommonArgs;
+use crate::error::{CommandResult, Failure};
+
+/// How often the agent renews the node's session, which lasts 20 s.
+const RENEW_EVERY: Duration = Duration::from_secs(2);
+const RETRY: Duration = Duration::from_millis(250);
+/// Limits on the number of open connections, and on the duration and size of a request.
+const CONNECTIONS_MAX: usize = 20_000;
+const IDLE: Duration = Duration::from_secs(600);
+const BODY_TIME: Duration = Duration::from_secs(30);
+const BODY_MAX: usize = 4 << 20;
+const SNAPSHOT_MAX: usize = 128 << 20;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  tenure agent --join n0.internal:2379
+  tenure agent --join n0:2379 --user agent --password-file /etc/tenure/agent
+
+A request without a token has the permissions of the agent's user. See docs/consul.md.")]
+pub(crate) struct AgentArgs {
+    /// Members to connect to, comma separated; they name the others
+    #[arg(long, env = "TENURE_AGENT_JOIN", required = true, value_delimiter = ',', value_name = "HOST:PORT,...")]
+    pub(super) join: Vec<String>,
+    /// Name of this node in the catalog [default: the name of this machine]
+    #[arg(long, env = "TENURE_AGENT_NAME")]
+    pub(super) name: Option<String>,
+    /// Address at which other machines reach this one [default: its address towards the members]
+    #[arg(long, env = "TENURE_AGENT_ADVERTISE", value_name = "IP")]
+    pub(super) advertise: Option<IpAddr>,
+    /// Loopback address for clients of Consul
+    #[arg(long, env = "TENURE_CONSUL", default_value = "127.0.0.1:8500", value_name = "HOST:PORT")]
+    pub(super) consul: String,
+    /// Address for DNS, over UDP and TCP
+    #[arg(long, env = "TENURE_DNS", default_value = "127.0.0.1:8600", value_name = "HOST:PORT")]
+    pub(super) dns: String,
+    /// Metadata of this node; repeatable
+    #[arg(long, value_parser = parse_pair, value_name = "KEY=VALUE")]
+    pub(super) node_meta: Vec<(String, String)>,
+    /// Remove this node and its services when the agent has been gone for this long
+    #[arg(long, default_value = "1h", value_parser = duration, value_name = "DURATION")]
+    pub(super) deregister_after: Duration,
+}
+
+struct Agent {
+    members: MemberPool,
+    /// `Ok` once the node is registered. Until then, the reason why registration has not succeeded.
+    attached: watch::Sender<Result<(), String>>,
+}
+
+pub(crate) async fn run(common: &CommonArgs, args: AgentArgs) -> CommandResult {
+    serve::prepare_system()?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let name = args.name.clone().unwrap_or_else(hostname);
+    let members = MemberPool::new(common, &args.join, &name)?;
+    let listener =
+        resolve(&args.consul).and_then(|address| listen(address, "--consul")).map_err(serve::start_failure)?;
+    let address = listener.local_addr()?;
+    if !address.ip().is_loopback() {
+        return Err(Failure::usage(format!("--consul {address} is not a loopback address"))
+            .hint("an agent serves its own machine only; other machines run their own, or use a member"));
+    }
+    let dns = DnsListener::bind(&args.dns).await.map_err(serve::start_failure)?;
+    err!("node {name}: clients of Consul connect to {address}, and DNS is served on {}", dns.address);
+    let agent = Arc::new(Agent { members, attached: watch::Sender::new(Err("it has just started".to_owned())) });
+    let resolver = agent.clone();
+    let dns = dns.serve(Arc::new(move |question, transport| {
+        let (agent, number) = (resolver.clone(), Transport::ALL.iter().position(|it| *it == transport).unwrap_or(0));
+        Box::pin(async move {
+            agent.members.call(Method::PUT, &format!("/v1/tenure/dns?transport={number}"), question).await.ok()
+        })
+    }));
+    tokio::select! {
+        () = agent.keep_node_registered(&name, &args) => {}
+        () = agent.run_probes(&name) => {}
+        () = agent.accept(listener) => {}
+        () = dns => {}
+        _ = terminate.recv() => {}
+        _ = tokio::signal::ctrl_c() => {}
+    }
+    // Do not deregister. The node remains until its session expires, so restarting the agent has no
+    // effect.
+    Ok(ExitCode::SUCCESS)
+}
+
+impl Agent {
+    async fn keep_node_registered(&self, name: &str, args: &AgentArgs) {
+        let (mut address, mut last) = (args.advertise, None);
+        loop {
+            let result = self.attach(name, &mut address, args).await;
+            if last.replace(result.is_ok()) != Some(result.is_ok()) {
+                match &result {
+                    Ok(()) => err!("node {name} is registered"),
+                    Err(reason) => err!("warning: node {name} cannot be registered, still trying: {reason}"),
+                }
+            }
+            let pause = if result.is_ok() { RENEW_EVERY } else { RETRY };
+            self.attached.send_if_modified(|known| known.is_err() && std::mem::replace(known, result) != *known);
+            sleep(pause).await;
+        }
+    }
+
+    async fn attach(&self, name: &str, address: &mut Option<IpAddr>, args: &AgentArgs) -> Result<(), String> {
+        for member in args.join.iter().map(|member| member.rsplit("://").next().unwrap_or(member)) {
+            if address.is_none() {
+                let found: Option<SocketAddr> =
+                    tokio::net::lookup_host(member).await.ok().and_then(|mut all| all.next());
+                *address = found.and_then(|member| source_for(member.ip()).ok());
+            }
+        }
+        let address = address.ok_or("this machine has no route to any member of --join")?;
+        let meta: BTreeMap<_, _> = args.node_meta.iter().cloned().collect();
+        let node = json!({"Node": name, "Address": address, "Meta": meta, "LeaveAfterMs": args.deregister_after.as_millis() as u64});
+        let urls = self.members.json(Method::PUT, "/v1/tenure/attach", &node).await?;
+        // A member's loopback address would lead to another program on this machine.
+        let is_reachable =
+            |url: &&str| address.is_loopback() || !tenure_replica::is_loopback(url.rsplit("://").next().unwrap_or(url));
+        let urls = urls.as_array().into_iter().flatten().filter_map(Value::as_str).filter(is_reachable);
+        urls.for_each(|url| drop(self.members.add(url)));
+        Ok(())
+    }
+
+    /// Watches this node's checks and runs their probes. The probes keep running while no member
+    /// responds.
+    async fn run_probes(self: &Arc<Self>, node: &str) {
+        let reporter = self.clone();
+        let mut probes = ProbeRunner::of_agent(Arc::new(move |ProbedCheck { id, token, result, .. }| {
+            let (agent, path) = (reporter.clone(), format!("/v1/tenure/probed/{}", percent_encode(&id)));
+            let report = json!({"Token": token, "Status": result.status as i32, "Output": result.output});
+            Box::pin(async move { drop(agent.members.json(Method::PUT, &path, &report).await) })
+        }));
+        let mut index = String::new();
+        loop {
+            match self.checks(node, &mut index).await {
+                Some(checks) => probes.update(checks),
+                None => sleep(RETRY).await,
+            }
+        }
+    }
+
+    /// Waits until the checks differ from those at `index`.
+    async fn checks(&self, node: &str, index: &mut String) -> Option<Vec<ProbedCheck>> {
+        let path = format!("/v1/tenure/probes?index={index}");
+        let (head, body) =
+            self.members.send((&Method::GET, &path), Default::default(), Default::default()).await.ok()?.into_parts();
+        let checks: Vec<Value> = serde_json::from_slice(&body.collect().await.ok()?.to_bytes()).ok()?;
+        head.headers.get("x-consul-index")?.to_str().ok()?.clone_into(index);
+        let read = |check: &Value| {
+            let text = |name: &str| check[name].as_str().map(Box::from);
+            let result = CheckResult {
+                status: Health::try_from(check["Status"].as_i64()? as i32).ok()?,
+                output: text("Output")?,
+            };
+            Some(ProbedCheck {
+                node: node.into(),
+                id: text("ID")?,
+                token: check["Token"].as_u64()?,
+                result,
+                details: text("Details")?,
+            })
+        };
+        checks.iter().map(read).collect()
+    }
+
+    async fn accept(self: &Arc<Self>, listener: TcpListener) {
+        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        while let Ok(permit) = permits.clone().acquire_owned().await {
+            let Ok((stream, _)) = listener.accept().await else {
+                sleep(RETRY).await;
+                continue;
+            };
+            // Setting TCP_NODELAY fails only if the socket is already closed.
+            let _ = stream.set_nodelay(true);
+            let agent = self.clone();
+            let service = hyper::service::service_fn(move |request| {
+                let agent = agent.clone();
+                async move { Ok::<_, Infallible>(agent.forward(request).await.unwrap_or_else(error_response)) }
+            });
+            let mut http = hyper::server::conn::http1::Builder::new();
+            http.title_case_headers(true);
+            let connection =
+                http.timer(TokioTimer::new()).header_read_timeout(IDLE).serve_connection(TokioIo::new(stream), service);
+            tokio::spawn(async move { drop((connection.await, permit)) });
+        }
+    }
+
+    async fn forward(&self, request: Request<Incoming>) -> Result<Response<Body>, (StatusCode, String)> {
+        let failed = |reason| (StatusCode::INTERNAL_SERVER_ERROR, reason);
+        OriginCheck::default().check(&request).map_err(|reason| (StatusCode::FORBIDDEN, reason))?;
+        let (head, body) = request.into_parts();
+        let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
+        if path.starts_with("/v1/tenure/") {
+            return Err((StatusCode::NOT_FOUND, "Invalid URL path: it is for the agent itself".to_owned()));
+        }
+        let max = if head.uri.path() == "/v1/snapshot" { SNAPSHOT_MAX } else { BODY_MAX };
+        let body = timeout(BODY_TIME, Limited::new(body, max).collect()).await;
+        let body = body.map_err(|_| (StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time".to_owned()))?;
+        let body = body
+            .map_err(|_| (StatusCode::PAYLOAD_TOO_LARGE, format!("Request body too large, max size: {max} bytes")))?;
+        let mut attached = self.attached.subscribe();
+        let _ = timeout(RENEW_EVERY, async { drop(attached.wait_for(Result::is_ok).await) }).await;
+        attached.borrow().clone().map_err(|reason| failed(format!("this agent has not joined yet: {reason}")))?;
+        let names = [HeaderName::from_static("x-consul-token"), AUTHORIZATION];
+        let headers =
+            names.into_iter().filter_map(|name| Some((name.clone(), head.headers.get(name)?.clone()))).collect();
+        self.members.send((&head.method, path), headers, body.to_bytes()).await.map_err(failed)
+    }
+}
+
+fn error_response((status, reason): (StatusCode, String)) -> Response<Body> {
+    let response = Response::builder().status(status).header(CONTENT_TYPE, "text/plain; charset=utf-8");
+    response.body(Body::new(Full::new(bytes::Bytes::from(reason)))).expect("status and header are valid")
+}

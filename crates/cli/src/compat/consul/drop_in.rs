@@ -1,0 +1,257 @@
+//! A drop-in replacement for the `consul` binary. `consul agent` starts a member or an agent from
+//! Consul's configuration, and `consul version` prints the Consul release that Tenure is compatible
+//! with.
+//!
+//! Settings without an effect are listed once in the log. A security setting is never ignored: the
+//! process refuses to start.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tenure_api_consul::CONSUL_VERSION;
+
+use super::agent::{self, AgentArgs};
+use crate::commands::serve;
+use crate::common::hostname;
+use crate::connection::CommonArgs;
+use crate::error::{CommandResult, Failure};
+
+/// The flags that take a value, each with the configuration key that it sets.
+const FLAGS: [(&str, &str); 15] = [
+    ("advertise", "advertise_addr"),
+    ("bind", "bind_addr"),
+    ("bootstrap-expect", "bootstrap_expect"),
+    ("client", "client_addr"),
+    ("data-dir", "data_dir"),
+    ("datacenter", "datacenter"),
+    ("dns-port", "ports.dns"),
+    ("grpc-port", "ports.grpc"),
+    ("http-port", "ports.http"),
+    ("join", "retry_join"),
+    ("log-level", "log_level"),
+    ("node", "node_name"),
+    ("node-id", "node_id"),
+    ("retry-join", "retry_join"),
+    ("server-port", "ports.server"),
+];
+const SWITCHES: [&str; 5] = ["dev", "server", "bootstrap", "ui", "rejoin"];
+/// Keys that restrict who may connect, if they are `true`.
+const SECURITY_KEYS: [&str; 5] = [
+    "verify_incoming",
+    "verify_incoming_https",
+    "verify_incoming_rpc",
+    "tls.defaults.verify_incoming",
+    "tls.https.verify_incoming",
+];
+
+/// Runs the command if this program has Consul's name, or if its first word is `consul`.
+pub(crate) fn run_if_named(all: &[OsString]) -> Option<CommandResult> {
+    let (program, words) = all.split_first()?;
+    let words =
+        if Path::new(program).file_name()? == "consul" { words } else { words.strip_prefix(&["consul".into()])? };
+    let words: Vec<_> = words.iter().map(|word| word.to_string_lossy().into_owned()).collect();
+    Some(match words.split_first() {
+        Some((verb, flags)) if verb == "agent" => ConsulConfig::read(flags).and_then(start),
+        Some((verb, flags)) if verb == "version" => {
+            let revision = format!("tenure-{}", env!("CARGO_PKG_VERSION"));
+            match flags.iter().any(|flag| flag.ends_with("json")) {
+                true => out!("{}", json!({"Version": CONSUL_VERSION, "Revision": revision})),
+                false => out!("Consul v{CONSUL_VERSION}\nRevision {revision}"),
+            }
+            Ok(ExitCode::SUCCESS)
+        }
+        _ => Err(Failure::usage("this is Tenure, which only supports `consul agent` and `consul version`")
+            .hint("Consul's own program works as a client of Tenure")),
+    })
+}
+
+/// The Consul settings that have not been consumed yet, keyed by path, such as `ports.http`.
+#[derive(Default)]
+struct ConsulConfig(BTreeMap<String, Value>);
+
+impl ConsulConfig {
+    /// Flags win over files, and a later file over an earlier one.
+    fn read(flags: &[String]) -> Result<Self, Failure> {
+        let (mut settings, mut given, mut words) = (Self::default(), BTreeMap::new(), flags.iter());
+        while let Some(word) = words.next() {
+            let flag = word.trim_start_matches('-');
+            let (flag, value) = flag.split_once('=').map_or((flag, None), |(flag, value)| (flag, Some(value)));
+            if SWITCHES.contains(&flag) {
+                given.insert(flag.to_owned(), json!(value != Some("false")));
+                continue;
+            }
+            let key = FLAGS.iter().find(|(known, _)| *known == flag).map(|(_, key)| *key);
+            if key.is_none() && !["config-file", "config-dir"].contains(&flag) {
+                return Err(
+                    Failure::usage(format!("`{word}` is not supported")).hint("COMPAT.md lists the flags that work")
+                );
+            }
+            let value = value.or_else(|| words.next().map(String::as_str));
+            let value = value.ok_or_else(|| Failure::usage(format!("-{flag} needs a value")))?;
+            match key {
+                Some(key @ "retry_join") => given
+                    .entry(key.to_owned())
+                    .or_insert(json!([]))
+                    .as_array_mut()
+                    .into_iter()
+                    .for_each(|all| all.push(json!(value))),
+                Some(key) => drop(given.insert(key.to_owned(), json!(value))),
+                None if flag == "config-file" => settings.add_file(Path::new(value))?,
+                None => files_in(value)?.iter().try_for_each(|file| settings.add_file(file))?,
+            }
+        }
+        settings.0.extend(given);
+        Ok(settings)
+    }
+
+    fn add_file(&mut self, file: &Path) -> Result<(), Failure> {
+        let wrong = |reason: String| Failure::usage(format!("{}: {reason}", file.display()));
+        let text = std::fs::read_to_string(file).map_err(|error| wrong(error.to_string()))?;
+        if !text.trim().is_empty() {
+            let read = serde_json::from_str::<serde_json::Map<_, _>>(&text);
+            self.add("", read.map_err(|error| wrong(error.to_string()).hint("only JSON is read, not HCL"))?);
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, prefix: &str, fields: serde_json::Map<String, Value>) {
+        for (name, value) in fields {
+            match value {
+                Value::Object(inner) => self.add(&format!("{prefix}{name}."), inner),
+                Value::Null => {}
+                value => drop(self.0.insert(format!("{prefix}{name}"), value)),
+            }
+        }
+    }
+
+    /// Removes a setting and returns its value. An empty string is treated as missing.
+    fn take(&mut self, key: &str) -> Option<String> {
+        let value = self.0.remove(key)?;
+        Some(value.as_str().map_or_else(|| value.to_string(), str::to_owned)).filter(|text| !text.is_empty())
+    }
+
+    fn is_on(&mut self, key: &str) -> bool {
+        self.take(key).is_some_and(|value| value == "true")
+    }
+
+    /// Removes the settings of the `http` or `dns` listener, and returns its address. `None` if its
+    /// port is disabled.
+    fn address(&mut self, setting: &str, host: &str, port: &str) -> Option<String> {
+        let host = self.take(&format!("addresses.{setting}")).unwrap_or(host.to_owned());
+        let port = self.take(&format!("ports.{setting}")).unwrap_or(port.to_owned());
+        (port != "-1").then(|| join_host_port(&host, &port))
+    }
+
+    fn node_meta(&mut self) -> BTreeMap<String, String> {
+        let keys: Vec<_> = self.0.keys().filter_map(|key| key.strip_prefix("node_meta.")).map(str::to_owned).collect();
+        keys.into_iter().map(|key| (key.clone(), self.take(&format!("node_meta.{key}")).unwrap_or_default())).collect()
+    }
+
+    fn refuse_security_settings(&mut self) -> Result<(), Failure> {
+        let denies = self.0.get("acl.default_policy").is_some_and(|policy| policy == "deny");
+        if denies && self.is_on("acl.enabled") {
+            return Err(Failure::usage("`acl.enabled` with the policy `deny`: Consul's policies are not supported")
+                .hint("remove `acl`, and give Tenure's users their permissions: see docs/access.md"));
+        }
+        let Some(key) = SECURITY_KEYS.into_iter().find(|key| self.is_on(key)) else { return Ok(()) };
+        Err(Failure::usage(format!("`{key}` would not be enforced"))
+            .hint("remove it, and set TENURE_CERT_FILE, TENURE_KEY_FILE and TENURE_CLIENT_CERT_AUTH"))
+    }
+
+    fn ignored_settings_warning(&self) -> Option<String> {
+        let mut keys: Vec<_> = self
+            .0
+            .keys()
+            .map(|key| if key.starts_with("ports.") { key } else { key.split('.').next().unwrap_or(key) })
+            .collect();
+        keys.dedup();
+        (!keys.is_empty()).then(|| format!("these settings of Consul have no effect: {}", keys.join(", ")))
+    }
+}
+
+fn files_in(directory: &str) -> Result<Vec<PathBuf>, Failure> {
+    let entries = std::fs::read_dir(directory).map_err(|error| Failure::usage(format!("{directory}: {error}")))?;
+    let is_read = |file: &PathBuf| file.extension().is_some_and(|end| end == "json" || end == "hcl");
+    let mut files: Vec<_> = entries.flatten().map(|entry| entry.path()).filter(is_read).collect();
+    files.sort();
+    Ok(files)
+}
+
+fn join_host_port(host: &str, port: &str) -> String {
+    if host.parse::<std::net::Ipv6Addr>().is_ok() { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+fn start(mut settings: ConsulConfig) -> CommandResult {
+    settings.refuse_security_settings()?;
+    let (name, meta) = (settings.take("node_name").unwrap_or_else(hostname), settings.node_meta());
+    let host = settings.take("client_addr").unwrap_or("127.0.0.1".to_owned());
+    let has_own_ports = settings.0.contains_key("ports.http");
+    let (http, dns) = (settings.address("http", &host, "8500"), settings.address("dns", &host, "8600"));
+    let http = http.ok_or_else(|| Failure::usage("`ports.http` is turned off, and `ports.https` is not supported"))?;
+    let (is_dev, is_server) = (settings.is_on("dev"), settings.is_on("server"));
+    let has_servers = settings.0.get("retry_join").and_then(Value::as_array).is_some_and(|all| !all.is_empty());
+    if !is_dev && !is_server && has_servers {
+        // The addresses in `retry_join` have Consul's gossip port, so replace it with the HTTP
+        // port.
+        let servers = settings.0.remove("retry_join").unwrap_or_default();
+        let hosts = servers.as_array().into_iter().flatten().filter_map(Value::as_str);
+        let join = hosts.map(|it| join_host_port(it.strip_suffix(":8301").unwrap_or(it), "8500")).collect();
+        let advertise = settings.take("advertise_addr").or(settings.take("bind_addr")).and_then(|it| it.parse().ok());
+        let advertise = advertise.filter(|address: &IpAddr| !address.is_unspecified());
+        let (dns, node_meta) = (dns.unwrap_or("127.0.0.1:0".to_owned()), meta.into_iter().collect());
+        let deregister_after = Duration::from_secs(3_600);
+        settings.ignored_settings_warning().iter().for_each(|note| err!("warning: {note}"));
+        let args = AgentArgs { join, name: Some(name), advertise, consul: http, dns, node_meta, deregister_after };
+        return crate::block_on(agent::run(&CommonArgs::from_env()?, args));
+    }
+    // As in Consul, `-dev` does not persist any data.
+    let temp_data = is_dev.then(serve::temp_data).transpose()?;
+    let directory = settings.take("data_dir").or(temp_data.as_ref().map(|data| data.path().display().to_string()));
+    let directory = directory.ok_or_else(|| Failure::usage("specify `data_dir`, or -dev"))?;
+    // Tenure's client port exposes much more than Consul's API, so bind it to loopback only.
+    let own_port = settings.take("ports.grpc").filter(|port| port != "-1");
+    let own_port = own_port.unwrap_or(if has_own_ports { "0" } else { "2379" }.to_owned());
+    let mut flags = vec![
+        ("name", name),
+        ("data-dir", directory),
+        ("consul", http),
+        ("listen", join_host_port("127.0.0.1", &own_port)),
+    ];
+    flags.extend(dns.map(|dns| ("dns", dns)));
+    flags.extend(settings.take("datacenter").map(|name| ("consul-datacenter", name)));
+    flags.extend(settings.take("ports.server").map(|port| ("peer-listen", join_host_port("127.0.0.1", &port))));
+    let args = serve::with_defaults(&flags, &[])?;
+    serve::prepare_process(&args)?;
+    let mut config = serve::config(args.clone())?;
+    (config.consul_node_id, config.consul_node_meta) = (settings.take("node_id"), meta);
+    check_start(
+        &config,
+        has_servers || settings.take("bootstrap_expect").is_some_and(|count| count != "1" && count != "0"),
+    )?;
+    settings.take("bootstrap");
+    settings.ignored_settings_warning().iter().for_each(|note| tracing::warn!("{note}"));
+    serve::run_prepared(config, &args)
+}
+
+/// Refuses to start without the data or the other servers that the configuration implies.
+fn check_start(config: &tenure_server::Config, has_others: bool) -> Result<(), Failure> {
+    if has_others && config.cluster.is_empty() && config.join.is_none() {
+        return Err(Failure::usage(
+            "the configuration names several servers, but each would start a cluster of its own",
+        )
+        .hint("list the members in TENURE_CLUSTER, or use `tenure serve --consul`: see docs/consul.md"));
+    }
+    if config.data_dir.join("raft").exists() && !config.data_dir.join("identity").exists() {
+        let reason =
+            format!("{} contains Consul's data, and this member would start without it", config.data_dir.display());
+        return Err(
+            Failure::usage(reason).hint("use another `data_dir`, and copy the data with `tenure migrate from-consul`")
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,552 @@
+//! Translates etcd's flags, environment variables or configuration file into a member's
+//! configuration.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::path::Path;
+use std::time::Duration;
+
+use tenure_replica::is_loopback;
+use tenure_server::{AsEtcd, Compaction, Config};
+
+use super::flags::{self, FLAGS, Flag, FlagSupport};
+use super::yaml;
+use crate::commands::serve;
+use crate::common::duration;
+use crate::error::Failure;
+
+/// etcd's default storage quota, which differs from the default of `tenure serve`.
+const DEFAULT_QUOTA: u64 = 2 << 30;
+const ELECTION_MS_MAX: u64 = 50_000;
+/// The value for a negative quota: a limit that is never reached.
+const NO_QUOTA: u64 = 1 << 60;
+/// The TLS flags of the client port.
+const CLIENT_TLS_FLAGS: &str = "cert-file key-file client-cert-auth trusted-ca-file client-crl-file auto-tls \
+    tls-min-version tls-max-version cipher-suites";
+
+/// The etcd flags that were set, with their unparsed values.
+#[derive(Debug, Default)]
+pub(super) struct EtcdFlags {
+    values: BTreeMap<&'static str, String>,
+    /// Warnings to emit once logging is initialised.
+    pub(super) warnings: Vec<String>,
+}
+
+impl EtcdFlags {
+    /// Parses the arguments as Go's `flag` package does: a flag has one dash or two, and its value
+    /// follows `=` or is the next argument. The last value of a flag wins.
+    pub(super) fn from_args(words: &[OsString]) -> Result<Self, Failure> {
+        let mut given = Self::default();
+        let mut words = words.iter().map(|word| word.to_string_lossy().into_owned());
+        while let Some(word) = words.next() {
+            let name = word.strip_prefix("--").or_else(|| word.strip_prefix('-')).filter(|name| !name.is_empty());
+            let Some(name) = name else {
+                return Err(Failure::usage(format!("`{word}` is not a flag: etcd only accepts flags")));
+            };
+            let (name, value) = match name.split_once('=') {
+                Some((name, value)) => (name, Some(value.to_owned())),
+                None => (name, None),
+            };
+            let Some(flag) = flags::find(name) else {
+                return Err(Failure::usage(format!("etcd 3.7 has no flag --{name}"))
+                    .hint("`tenure etcd --help` lists all flags; `tenure serve --help` lists those of Tenure"));
+            };
+            let value = value.or_else(|| if flag.is_switch { Some("true".to_owned()) } else { words.next() });
+            let value = value.ok_or_else(|| Failure::usage(format!("--{name} needs a value: --{name}=VALUE")))?;
+            given.values.insert(flag.name, value);
+        }
+        Ok(given)
+    }
+
+    /// Adds the `ETCD_` environment variables. As in etcd, setting both a flag and its variable is
+    /// an error, and an unknown variable only causes a warning.
+    pub(super) fn add_variables(&mut self, all: impl Iterator<Item = (String, String)>) -> Result<(), Failure> {
+        let by_flags: BTreeSet<&str> = self.values.keys().copied().collect();
+        for (variable, value) in all.filter(|(name, _)| name.starts_with("ETCD_")) {
+            // `--data-dir` is `ETCD_DATA_DIR`.
+            let is_of = |flag: &Flag| format!("ETCD_{}", flag.name.to_uppercase().replace('-', "_")) == variable;
+            let flag = FLAGS.iter().find(|flag| is_of(flag) && flag.name != "version");
+            match flag {
+                None => self.warnings.push(format!("the variable {variable} is unknown in etcd, and ignored")),
+                Some(flag) if by_flags.contains(flag.name) => {
+                    return Err(Failure::usage(format!("--{} and {variable} are both set", flag.name))
+                        .hint(format!("unset {variable}, or leave the flag out")));
+                }
+                Some(_) if value.is_empty() => {}
+                Some(flag) => drop(self.values.insert(flag.name, value)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads a settings file of etcd. As in etcd, flags and variables are then ignored.
+    pub(super) fn from_file(file: &Path) -> Result<Self, Failure> {
+        let wrong = |reason: String| Failure::usage(format!("{}: {reason}", file.display()));
+        let text = std::fs::read_to_string(file).map_err(|error| wrong(error.to_string()))?;
+        let mut given = Self::default();
+        for yaml::YamlSetting { group, key, value } in yaml::read(&text).map_err(wrong)? {
+            let flag = match group.as_str() {
+                "" => flags::find(&key).map(|flag| flag.name),
+                group => flags::find_in_group(group, &key),
+            };
+            match flag {
+                // An empty value counts as not set.
+                Some(_) if value.is_empty() => {}
+                Some(flag) => drop(given.values.insert(flag, value)),
+                None => {
+                    let name = if group.is_empty() { key } else { format!("{group}.{key}") };
+                    given.warnings.push(format!("the settings file has `{name}`, which etcd 3.7 does not know"));
+                }
+            }
+        }
+        Ok(given)
+    }
+
+    pub(super) fn get(&self, flag: &str) -> Option<&str> {
+        debug_assert!(flags::find(flag).is_some(), "{flag}");
+        self.values.get(flag).map(String::as_str)
+    }
+
+    pub(super) fn is_on(&self, flag: &str, default: bool) -> Result<bool, Failure> {
+        self.get(flag).map_or(Ok(default), |value| parse_bool(flag, value))
+    }
+
+    fn number<N: std::str::FromStr>(&self, flag: &str, default: N) -> Result<N, Failure> {
+        let Some(value) = self.get(flag) else { return Ok(default) };
+        value.parse().map_err(|_| Failure::usage(format!("--{flag}={value}: this must be a whole number")))
+    }
+
+    fn urls(&self, flag: &str, default: &str) -> Result<Vec<Url>, Failure> {
+        let all = self.get(flag).unwrap_or(default).split(',').map(str::trim).filter(|url| !url.is_empty());
+        all.map(|url| Url::read(flag, url)).collect()
+    }
+}
+
+fn parse_bool(flag: &str, value: &str) -> Result<bool, Failure> {
+    match value {
+        "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
+        "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
+        _ => Err(Failure::usage(format!("--{flag}={value}: this must be true or false"))),
+    }
+}
+
+/// A URL in one of etcd's flags.
+#[derive(Clone, Debug, PartialEq)]
+struct Url {
+    is_tls: bool,
+    /// `host:port`.
+    address: String,
+}
+
+impl Url {
+    fn read(flag: &str, text: &str) -> Result<Self, Failure> {
+        let wrong = |reason: &str| Failure::usage(format!("--{flag}: `{text}` {reason}"));
+        if text.starts_with("unix") {
+            return Err(wrong("is a Unix socket, which is not supported: use http://HOST:PORT"));
+        }
+        let split = text.split_once("://").filter(|(scheme, _)| matches!(*scheme, "http" | "https"));
+        let (scheme, address) =
+            split.ok_or_else(|| wrong("is not a URL: write http://HOST:PORT or https://HOST:PORT"))?;
+        let address = address.trim_end_matches('/');
+        let has_port =
+            address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
+        if !has_port || address.contains('/') {
+            return Err(wrong("must be a scheme, a host and a port: http://HOST:PORT"));
+        }
+        Ok(Self { is_tls: scheme == "https", address: address.to_owned() })
+    }
+
+    fn text(&self) -> String {
+        format!("{}://{}", if self.is_tls { "https" } else { "http" }, self.address)
+    }
+}
+
+fn addresses(urls: &[Url]) -> Vec<String> {
+    urls.iter().map(|url| url.address.clone()).collect()
+}
+
+/// Returns the member's configuration, and notes to log for the operator, such as flags that have
+/// no effect.
+pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Failure> {
+    let mut notes = given.warnings.clone();
+    let name = given.get("name").unwrap_or("default");
+    let clients = given.urls("listen-client-urls", "http://localhost:2379")?;
+    let peers = given.urls("listen-peer-urls", "http://localhost:2380")?;
+    let advertised = given.urls("advertise-client-urls", "http://localhost:2379")?;
+    let own_peer = given.urls("initial-advertise-peer-urls", "http://localhost:2380")?;
+    let metrics = given.urls("listen-metrics-urls", "")?;
+    if given.get("listen-client-urls").is_some() && given.get("advertise-client-urls").is_none() {
+        return Err(Failure::usage("--listen-client-urls also needs --advertise-client-urls")
+            .hint("set it to the URLs where clients on other machines reach this member"));
+    }
+    let (Some(client), Some(peer), Some(own_peer_url)) = (clients.first(), peers.first(), own_peer.first()) else {
+        return Err(Failure::usage("a member needs one URL for clients and one for other members"));
+    };
+    if peers.len() > 1 || own_peer.len() > 1 {
+        notes.push(format!(
+            "a member has only one URL for other members. It uses {} and {}",
+            peer.text(),
+            own_peer_url.text()
+        ));
+    }
+    let cluster = members(given, name, own_peer_url, &mut notes)?;
+    let (clients_tls, peers_tls) = (clients.iter().any(|url| url.is_tls), own_peer_url.is_tls || peer.is_tls);
+    if metrics.iter().any(|url| url.is_tls) {
+        return Err(Failure::usage("--listen-metrics-urls: metrics are only served in plain text: write http://"));
+    }
+
+    // Either all ports of a member accept plain text from other machines, or none does. So a single
+    // plain URL would let any client bypass the certificates.
+    let http = given.urls("listen-client-http-urls", "")?;
+    let is_open = |(_, url): &(&str, &Url)| !url.is_tls && !is_loopback(&url.address);
+    let has_any = |files: [&str; 2]| files.iter().any(|flag| given.get(flag).is_some_and(|file| !file.is_empty()));
+    let of_clients = clients.iter().map(|url| ("listen-client-urls", url));
+    let open_client = of_clients.chain(http.iter().map(|url| ("listen-client-http-urls", url))).find(is_open);
+    let open_peer = Some(("listen-peer-urls", peer)).filter(|listener| !peers_tls && is_open(listener));
+    let unwanted = open_client
+        .filter(|_| clients_tls || has_any(["cert-file", "trusted-ca-file"]))
+        .or(open_peer.filter(|_| has_any(["peer-cert-file", "peer-trusted-ca-file"])));
+    if let Some((flag, url)) = unwanted {
+        let reason =
+            format!("--{flag}: {} serves other machines without TLS, although there are certificates", url.text());
+        return Err(Failure::usage(reason).hint("write https:// there, or leave the certificates out"));
+    }
+
+    // Flags that `tenure serve` also has are passed to its parser, so that both commands validate
+    // them in the same way.
+    let mut words: Vec<String> = vec!["serve".to_owned()];
+    let mut set = |flag: &str, value: &str| words.push(format!("--{flag}={value}"));
+    set("name", name);
+    set("data-dir", given.get("data-dir").unwrap_or(&format!("{name}.etcd")));
+    set("listen", &client.address);
+    set("peer-listen", &peer.address);
+    set("peer-advertise", &own_peer_url.address);
+    set("cluster", &cluster.join(","));
+    set("cluster-token", given.get("initial-cluster-token").unwrap_or("etcd-cluster"));
+    if let Some(first) = advertised.first() {
+        set("advertise", &first.text());
+    }
+    let (heartbeat, election) = (given.number("heartbeat-interval", 100)?, given.number("election-timeout", 1000)?);
+    if heartbeat == 0 || election < 5 * heartbeat {
+        return Err(Failure::usage(format!(
+            "--election-timeout={election} must be at least five times --heartbeat-interval={heartbeat}"
+        )));
+    }
+    if election > ELECTION_MS_MAX {
+        return Err(Failure::usage(format!("--election-timeout={election} is too long: at most {ELECTION_MS_MAX}")));
+    }
+    set("heartbeat", &format!("{heartbeat}ms"));
+    set("election-timeout", &format!("{election}ms"));
+    let quota = match given.number::<i64>("quota-backend-bytes", 0)? {
+        0 => DEFAULT_QUOTA,
+        quota => u64::try_from(quota).unwrap_or(NO_QUOTA),
+    };
+    set("memory-soft-limit", &quota.to_string());
+    set("memory-hard-limit", &quota.to_string());
+    if let Some(text) = given.get("watch-progress-notify-interval") {
+        set(
+            "watch-progress-interval",
+            &format!("{}ms", parse_duration("watch-progress-notify-interval", text)?.as_millis()),
+        );
+    }
+    if let Some(hosts) = given.get("host-whitelist") {
+        set("allowed-hosts", hosts);
+    }
+    for (&name, value) in given.values.iter().filter(|(_, value)| !value.is_empty()) {
+        let Flag { is_switch, support: does, .. } = flags::find(name).expect("only known flags are stored");
+        let is_of_clients = CLIENT_TLS_FLAGS.split(' ').any(|flag| flag == name);
+        let is_unused_tls = (is_of_clients && !clients_tls) || (name.starts_with("peer-") && !peers_tls);
+        match does {
+            FlagSupport::Translated => {}
+            FlagSupport::Ignored(reason) => notes.push(format!("--{name} has no effect: {reason}")),
+            FlagSupport::Forwarded if is_unused_tls => {
+                notes.push(format!("--{name} has no effect, because the URLs have http://"));
+            }
+            FlagSupport::Forwarded if !*is_switch => words.push(format!("--{name}={value}")),
+            FlagSupport::Forwarded => words.extend(parse_bool(name, value)?.then(|| format!("--{name}"))),
+            FlagSupport::Only(only, reason) => {
+                let chosen = if *is_switch { parse_bool(name, value)?.to_string() } else { value.clone() };
+                if chosen != *only {
+                    return Err(Failure::usage(format!("--{name}={value} is not supported: {reason}")));
+                }
+            }
+        }
+    }
+    if clients_tls && given.get("cert-file").is_none() && !given.is_on("auto-tls", false)? {
+        return Err(Failure::usage("--listen-client-urls has https://, but a certificate is missing")
+            .hint("add --cert-file and --key-file, or --auto-tls"));
+    }
+    let args = serve::parse_args(words.into_iter().map(OsString::from).collect())?;
+    let mut config = serve::config(args)?;
+    check_peer_tls(given, &config, peers_tls)?;
+    // The operator has written http://, which is how etcd allows plain text.
+    config.insecure = true;
+    let plain = clients.iter().filter(|url| !url.is_tls).chain(peers.iter().filter(|_| !peers_tls));
+    let open: Vec<String> = plain.filter(|url| !is_loopback(&url.address)).map(Url::text).collect();
+    if !open.is_empty() {
+        notes.push(format!(
+            "plain text to other machines, which others can read: {}; use https:// and certificates to encrypt it",
+            open.join(", ")
+        ));
+    }
+    config.http.streams_max = given.number("max-concurrent-streams", u32::MAX)?.clamp(1, config.http.streams_max);
+    let mut listen_more = addresses(&clients[1..]);
+    listen_more.extend(addresses(&http));
+    config.as_etcd = Some(AsEtcd {
+        listen_more,
+        listen_metrics: addresses(&metrics),
+        advertise_more: advertised.iter().skip(1).map(Url::text).collect(),
+        plain_clients: open_client.is_some(),
+        plain_peers: !peers_tls && config.cluster_secret.is_none(),
+        is_added: joins_existing_cluster(given)?,
+        strict_reconfig: given.is_on("strict-reconfig-check", true)?,
+        compaction: compaction(given)?,
+    });
+    Ok((config, notes))
+}
+
+/// Converts `--initial-cluster` to the format of `serve --cluster`.
+fn members(given: &EtcdFlags, name: &str, own: &Url, notes: &mut Vec<String>) -> Result<Vec<String>, Failure> {
+    const FLAG: &str = "initial-cluster";
+    let Some(text) = given.get(FLAG) else { return Ok(vec![format!("{name}={}", own.address)]) };
+    let mut members: Vec<(&str, String)> = Vec::new();
+    for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
+        let (member, url) = entry.split_once('=').ok_or_else(|| {
+            Failure::usage(format!("--{FLAG}: `{entry}` is not a member: write NAME=http://HOST:PORT"))
+        })?;
+        let url = Url::read(FLAG, url)?;
+        if members.iter().any(|(known, _)| *known == member) {
+            notes.push(format!("--{FLAG}: {member} has several URLs; only the first is used"));
+            continue;
+        }
+        members.push((member, url.address));
+    }
+    match members.iter().find(|(member, _)| *member == name) {
+        None => Err(Failure::usage(format!("--{FLAG} does not have this member, `{name}`"))
+            .hint("add it there, or correct --name")),
+        Some((_, address)) if *address != own.address => Err(Failure::usage(format!(
+            "--{FLAG} has {name} at {address}, and --initial-advertise-peer-urls at {}: they must be equal",
+            own.address
+        ))),
+        Some(_) => Ok(members.iter().map(|(member, address)| format!("{member}={address}")).collect()),
+    }
+}
+
+fn joins_existing_cluster(given: &EtcdFlags) -> Result<bool, Failure> {
+    match given.get("initial-cluster-state").unwrap_or("new") {
+        "new" => Ok(false),
+        "existing" => Ok(true),
+        other => Err(Failure::usage(format!("--initial-cluster-state={other}: this must be `new` or `existing`"))),
+    }
+}
+
+/// Checks that members with TLS can recognise each other, by certificates or by a secret.
+fn check_peer_tls(given: &EtcdFlags, config: &Config, peers_tls: bool) -> Result<(), Failure> {
+    if !peers_tls || config.peer_tls.is_some() || config.cluster_secret.is_some() {
+        return Ok(());
+    }
+    if given.is_on("peer-auto-tls", false)? {
+        // A single member makes its own secret.
+        if config.cluster.len() <= 1 {
+            return Ok(());
+        }
+        return Err(Failure::usage(
+            "--peer-auto-tls alone would accept anyone as a member, so the members also need a secret",
+        )
+        .hint("`tenure member secret > FILE` makes one: give it to each member in TENURE_CLUSTER_SECRET_FILE"));
+    }
+    Err(Failure::usage("the peer URLs have https://, but their certificate is missing")
+        .hint("add --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"))
+}
+
+fn compaction(given: &EtcdFlags) -> Result<Option<Compaction>, Failure> {
+    let (mode, text) = (given.get("auto-compaction-mode"), given.get("auto-compaction-retention").unwrap_or("0"));
+    let number = text.parse::<u64>().ok();
+    if number == Some(0) {
+        return Ok(None);
+    }
+    match (mode.unwrap_or("periodic"), number) {
+        ("periodic", Some(hours)) => Ok(Some(Compaction::Periodic(Duration::from_secs(hours.saturating_mul(3600))))),
+        ("periodic", None) => {
+            let keep = parse_duration("auto-compaction-retention", text)?;
+            Ok((!keep.is_zero()).then_some(Compaction::Periodic(keep)))
+        }
+        ("revision", Some(revisions)) => Ok(Some(Compaction::Revisions(revisions))),
+        ("revision", None) => Err(Failure::usage(format!(
+            "--auto-compaction-retention={text}: in the mode `revision` this must be a number"
+        ))),
+        (other, _) => {
+            Err(Failure::usage(format!("--auto-compaction-mode={other}: this must be `periodic` or `revision`")))
+        }
+    }
+}
+
+/// Parses a duration in Go's format. In the configuration file it may also be a plain number of
+/// nanoseconds.
+fn parse_duration(flag: &str, text: &str) -> Result<Duration, Failure> {
+    if let Ok(nanos) = text.parse() {
+        return Ok(Duration::from_nanos(nanos));
+    }
+    duration(text).map_err(|reason| Failure::usage(format!("--{flag}: {reason}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn given(words: &[&str]) -> Result<EtcdFlags, Failure> {
+        EtcdFlags::from_args(&words.iter().map(OsString::from).collect::<Vec<_>>())
+    }
+
+    fn config_for(words: &[&str]) -> Result<(Config, Vec<String>), Failure> {
+        to_config(&given(words)?)
+    }
+
+    fn error_for(words: &[&str]) -> String {
+        config_for(words).map(|_| String::new()).unwrap_or_else(|failure| failure.message)
+    }
+
+    #[test]
+    fn arguments_are_parsed_as_in_go() {
+        let given =
+            given(&["--name=a", "-data-dir", "d", "--pre-vote", "-name", "b", "--strict-reconfig-check=F"]).unwrap();
+        assert_eq!(given.get("name"), Some("b"));
+        assert_eq!(given.get("data-dir"), Some("d"));
+        assert!(given.is_on("pre-vote", false).unwrap() && !given.is_on("strict-reconfig-check", true).unwrap());
+        for (words, expected) in [
+            (&["--nmae=a"][..], "etcd 3.7 has no flag --nmae"),
+            (&["x"], "`x` is not a flag"),
+            (&["--name"], "--name needs a value"),
+        ] {
+            assert!(error_for(words).contains(expected), "{}", error_for(words));
+        }
+    }
+
+    #[test]
+    fn typical_cluster_flags_are_translated() {
+        let (config, notes) = config_for(&[
+            "--name=infra1",
+            "--data-dir=/var/lib/etcd",
+            "--listen-client-urls=http://10.0.0.2:2379,http://127.0.0.1:2379",
+            "--advertise-client-urls=http://10.0.0.2:2379",
+            "--listen-peer-urls=http://10.0.0.2:2380",
+            "--initial-advertise-peer-urls=http://10.0.0.2:2380",
+            "--initial-cluster=infra0=http://10.0.0.1:2380,infra1=http://10.0.0.2:2380",
+            "--initial-cluster-token=t",
+            "--auto-compaction-retention=1",
+            "--snapshot-count=5000",
+        ])
+        .unwrap();
+        let etcd = config.as_etcd.clone().unwrap();
+        assert_eq!((config.name.as_str(), config.listen.as_str()), ("infra1", "10.0.0.2:2379"));
+        assert_eq!(config.cluster, ["infra0=10.0.0.1:2380", "infra1=10.0.0.2:2380"]);
+        assert_eq!(config.advertise.as_deref(), Some("http://10.0.0.2:2379"));
+        assert_eq!(etcd.listen_more, ["127.0.0.1:2379"]);
+        assert_eq!(etcd.compaction, Some(Compaction::Periodic(Duration::from_secs(3600))));
+        assert!(etcd.plain_peers && etcd.strict_reconfig && !etcd.is_added);
+        assert!(notes.iter().any(|note| note.contains("--snapshot-count has no effect")), "{notes:?}");
+        assert!(notes.iter().any(|note| note.contains("plain text to other machines")), "{notes:?}");
+    }
+
+    #[test]
+    fn unsupported_settings_are_refused_with_a_reason() {
+        for (words, expected) in [
+            (&["--force-new-cluster"][..], "is not supported: the directory of one member"),
+            (&["--discovery-srv=example.com"], "discovery is not supported"),
+            (&["--cors=https://a.example"], "web pages of other sites"),
+            (&["--listen-client-urls=http://127.0.0.1:1"], "also needs --advertise-client-urls"),
+            (&["--listen-peer-urls=127.0.0.1:1"], "is not a URL"),
+            (&["--initial-cluster=other=http://127.0.0.1:2380"], "does not have this member, `default`"),
+            (&["--initial-cluster=default=http://127.0.0.1:2381"], "they must be equal"),
+            (&["--initial-cluster-state=old"], "`new` or `existing`"),
+            (
+                &["--cert-file=/c", "--listen-client-urls=http://0.0.0.0:1", "--advertise-client-urls=http://a:1"],
+                "--listen-client-urls: http://0.0.0.0:1 serves other machines without TLS",
+            ),
+            (
+                &[
+                    "--auto-tls",
+                    "--listen-client-urls=https://0.0.0.0:1,http://a:2",
+                    "--advertise-client-urls=https://a:1",
+                ],
+                "http://a:2 serves other machines without TLS",
+            ),
+            (
+                &[
+                    "--peer-cert-file=/c",
+                    "--listen-peer-urls=http://0.0.0.0:1",
+                    "--initial-advertise-peer-urls=http://a:1",
+                ],
+                "--listen-peer-urls: http://0.0.0.0:1 serves other machines without TLS",
+            ),
+            (&["--election-timeout=100"], "five times"),
+            (&["--auto-compaction-mode=revision", "--auto-compaction-retention=5m"], "this must be a number"),
+            (&["--quota-backend-bytes=2G"], "whole number"),
+        ] {
+            assert!(error_for(words).contains(expected), "{words:?}: {}", error_for(words));
+        }
+        // Plain text on loopback alone exposes no other port, and needs no certificate.
+        let urls = ["--listen-client-urls=https://0.0.0.0:1,http://127.0.0.1:2", "--advertise-client-urls=https://a:1"];
+        let (beside, _) = config_for(&[&["--auto-tls"][..], &urls].concat()).unwrap();
+        assert!(!beside.as_etcd.unwrap().plain_clients);
+        let (other, _) = config_for(&["--listen-client-http-urls=http://0.0.0.0:1"]).unwrap();
+        assert!(other.as_etcd.unwrap().plain_clients);
+        assert!(config_for(&["--cert-file=/c", "--key-file=/k"]).is_ok());
+        // Default values may be set explicitly.
+        assert!(config_for(&["--force-new-cluster=false", "--cors=*", "--discovery-srv=", "--logger=zap"]).is_ok());
+    }
+
+    /// The flags that kubeadm writes for etcd 3.5.
+    #[test]
+    fn etcd_3_5_flags_are_accepted() {
+        let words = [
+            "--experimental-initial-corrupt-check=true",
+            "--experimental-watch-progress-notify-interval=5s",
+            "--enable-v2=false",
+        ];
+        let (config, notes) = config_for(&words).unwrap();
+        assert_eq!(config.watch_progress_interval, Duration::from_secs(5));
+        assert!(notes.iter().any(|note| note.contains("--experimental-initial-corrupt-check has no effect")));
+        assert!(error_for(&["--experimental-free"]).contains("has no flag --experimental-free"));
+    }
+
+    #[test]
+    fn variables_set_flags() {
+        let set = |name: &str, value: &str| (name.to_owned(), value.to_owned());
+        let variables =
+            [set("ETCD_NAME", "v"), set("ETCD_PORT", "tcp://1"), set("ETCD_DATA_DIR", ""), set("TENURE_X", "")];
+        let mut by_variables = EtcdFlags::default();
+        by_variables.add_variables(variables.clone().into_iter()).unwrap();
+        assert_eq!((by_variables.get("name"), by_variables.get("data-dir")), (Some("v"), None));
+        assert_eq!(by_variables.warnings, ["the variable ETCD_PORT is unknown in etcd, and ignored"]);
+        let failure = given(&["--name=a"]).unwrap().add_variables(variables.into_iter()).unwrap_err();
+        assert_eq!(failure.message, "--name and ETCD_NAME are both set");
+    }
+
+    #[test]
+    fn a_settings_file_has_groups_for_tls() {
+        let directory = std::env::temp_dir().join(format!("tenure-etcd-yaml-{}", std::process::id()));
+        let text = "# a comment\nname: 'n1'\nheartbeat-interval: 200\nstrict-reconfig-check: false\nlog-outputs: [stderr]\n\
+                    watch-progress-notify-interval: 60000000000\npeer-transport-security:\n  cert-file: /p.crt\n  allowed-cn: [a]\n\
+                    client-transport-security:\n  auto-tls: true\nfree: 1\n";
+        std::fs::write(&directory, text).unwrap();
+        let given = EtcdFlags::from_file(&directory).unwrap();
+        std::fs::remove_file(&directory).unwrap();
+        for (flag, value) in [
+            ("name", "n1"),
+            ("heartbeat-interval", "200"),
+            ("strict-reconfig-check", "false"),
+            ("log-outputs", "stderr"),
+            ("peer-cert-file", "/p.crt"),
+            ("peer-cert-allowed-cn", "a"),
+            ("auto-tls", "true"),
+        ] {
+            assert_eq!(given.get(flag), Some(value), "{flag}");
+        }
+        assert_eq!(given.warnings, ["the settings file has `free`, which etcd 3.7 does not know"]);
+        assert_eq!(
+            parse_duration("x", given.get("watch-progress-notify-interval").unwrap()).unwrap(),
+            Duration::from_secs(60)
+        );
+    }
+}

@@ -1,0 +1,93 @@
+//! `tenure zookeeper zoo.cfg`, or this program under the name `zkServer.sh`: starts a member with
+//! ZooKeeper's configuration file.
+//!
+//! The file becomes flags of `tenure serve`. The member serves the same clients as ZooKeeper would,
+//! or the file is refused with the reason. Keys without an effect are listed once in the log.
+//!
+//! Setting `clientPort` is how ZooKeeper allows plain text, like `http://` in etcd. That does not
+//! extend to Tenure's own client port, which exposes much more: it stays on loopback unless a flag
+//! moves it.
+//!
+//! ZooKeeper's data files cannot be used: `tenure migrate` copies the znodes.
+
+mod properties;
+mod settings;
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use tenure_server::AsZooKeeper;
+
+use crate::commands::serve;
+use crate::common::quoted;
+use crate::error::{CommandResult, Failure};
+use settings::ZooCfg;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  tenure zookeeper conf/zoo.cfg
+  tenure zookeeper conf/zoo.cfg --label production
+
+A link named zkServer.sh to this program does the same for `zkServer.sh start-foreground FILE`. \
+COMPAT.md lists the keys that work.")]
+pub(crate) struct ZookeeperArgs {
+    /// ZooKeeper's configuration file, usually zoo.cfg
+    file: PathBuf,
+    /// Flags of `tenure serve`; they win over the file
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "FLAGS")]
+    flags: Vec<OsString>,
+}
+
+/// Runs the member if this program has the name of ZooKeeper's script.
+pub(crate) fn run_if_script(all: &[OsString]) -> Option<CommandResult> {
+    let (program, words) = all.split_first()?;
+    (Path::new(program).file_name()? == "zkServer.sh").then(|| match words {
+        [verb, file, flags @ ..] if verb == "start-foreground" => {
+            run(ZookeeperArgs { file: file.into(), flags: flags.to_vec() })
+        }
+        _ => Err(Failure::usage("this is Tenure, which only supports `zkServer.sh start-foreground FILE`")
+            .hint("SIGTERM stops a member, and `tenure status` shows its state")),
+    })
+}
+
+pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult {
+    // ZooKeeper's start script passes these variables to Java in this order.
+    let jvm_flags = ["SERVER_JVMFLAGS", "JVMFLAGS"].map(|name| std::env::var(name).unwrap_or_default()).join(" ");
+    let settings =
+        ZooCfg::read(&file, &jvm_flags).map_err(|reason| Failure::usage(format!("{}: {reason}", file.display())))?;
+    let args = serve::with_defaults(&settings.flags, &flags)?;
+    serve::prepare_process(&args)?;
+    let mut config = serve::config(args.clone())?;
+    config.as_zookeeper = Some(AsZooKeeper { plain_clients: settings.plain_clients });
+    // A member's data directory always contains the file `identity`. A joining member needs no
+    // data, because it gets the znodes from the cluster.
+    let is_empty = config.join.is_none() && !config.data_dir.join("identity").exists();
+    if let Some(directory) = settings.directories.iter().find(|directory| is_empty && has_zookeeper_data(directory)) {
+        let reason =
+            format!("{} contains ZooKeeper's data, and this member would start without it", directory.display());
+        return Err(Failure::usage(reason).hint(format!(
+            "copy the nodes while the ZooKeeper runs:\n  \
+             tenure migrate from-zookeeper HOST:PORT --data-dir {} --name {}\n  \
+             In an ensemble, do this for one member. Add the others with `tenure member add`, and start each with \
+             --join TOKEN after the file.\n  To start without the nodes, move the directory `version-2` away",
+            quoted(&config.data_dir.display().to_string()),
+            quoted(&config.name)
+        )));
+    }
+    settings.notes(&config).iter().for_each(|note| tracing::warn!("{note}"));
+    serve::run_prepared(config, &args).map_err(|failure| match &failure.hint {
+        Some(hint) if hint.contains("--listen HOST:PORT") => {
+            failure.hint("this is Tenure's own port: admin.serverPort chooses another one, and 0 any free port")
+        }
+        _ => failure,
+    })
+}
+
+fn has_zookeeper_data(directory: &Path) -> bool {
+    let is_data = |name: &str| name.starts_with("snapshot.") || name.starts_with("log.");
+    match std::fs::read_dir(directory.join("version-2")) {
+        Ok(files) => files.flatten().any(|file| is_data(&file.file_name().to_string_lossy())),
+        // An unreadable directory may belong to ZooKeeper's user, so assume that it has data.
+        Err(error) => error.kind() == std::io::ErrorKind::PermissionDenied,
+    }
+}
