@@ -39,7 +39,7 @@ pub(crate) fn spawner() -> (Spawner, mpsc::UnboundedReceiver<Subtask>) {
 pub(crate) async fn in_one_task(work: impl Future<Output = ()>, mut spawned: mpsc::UnboundedReceiver<Subtask>) {
     let mut work = pin!(futures_util::future::maybe_done(work));
     let mut subtasks = FuturesUnordered::new();
-    tenure_rounds::poll_loop(|cx| {
+    tenure_poll_loop::poll_loop(|cx| {
         while let Poll::Ready(Some(())) = subtasks.poll_next_unpin(cx) {}
         let is_done = work.as_mut().poll(cx).is_ready();
         while let Poll::Ready(Some(subtask)) = spawned.poll_recv(cx) {

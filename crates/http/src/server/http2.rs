@@ -97,7 +97,7 @@ pub(super) async fn serve(app: Arc<ServerState>, socket: Socket, peer: ClientInf
         h2,
     };
     let mut shutdown = app.stop.signal();
-    let iterations = tenure_rounds::poll_loop(|cx| {
+    let iterations = tenure_poll_loop::poll_loop(|cx| {
         if !connection.stopping && shutdown.is_triggered(&app.stop, cx) {
             connection.stop();
         }

@@ -26,7 +26,7 @@ const ITERATIONS_MAX: usize = 16;
 ///
 /// # futures_util::future::FutureExt::now_or_never(async {
 /// let mut left = 3;
-/// let countdown = tenure_rounds::poll_loop(|cx| {
+/// let countdown = tenure_poll_loop::poll_loop(|cx| {
 ///     left -= 1;
 ///     // Wake this task, as a channel would after receiving a message for it.
 ///     cx.waker().wake_by_ref();
