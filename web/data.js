@@ -602,7 +602,7 @@ const pool = {
           ["By", hold => hold.owner_id || `hold ${hold.id}`],
           numberColumn("Units", "quantity"),
           ["For", hold => since(hold.age_ms), null, "age_ms"],
-          ["Lease", hold => hold.state === "HELD" && left(hold.left_ms)],
+          ["Lease", hold => hold.state === "HELD" && left(hold.remaining_ms)],
           [
             "Action",
             hold =>

@@ -51,14 +51,14 @@ export function drawError(error) {
     " ",
     error.consequence,
     error.retryable && wait ? ` Try again in ${Math.ceil(wait / 1_000)} s.` : "",
-    error.facts.right ? [ASK_ADMIN, grant(error.facts)] : "",
+    error.facts.permission ? [ASK_ADMIN, grant(error.facts)] : "",
   );
 }
 
 export const ASK_ADMIN = " Ask an administrator to run:";
 
 /** The command that grants a missing permission. */
-export const grant = missing => shell(command(`role grant ROLE ${missing.right}`, flags(missing)));
+export const grant = missing => shell(command(`role grant ROLE ${missing.permission}`, flags(missing)));
 
 /** Draws a response, or the error that replaced it: see `readLists`. */
 export const drawResponse = (reply, draw) =>
@@ -391,7 +391,7 @@ function explain(text, right) {
     h("p", { class: "quiet" }, fullLabel()),
     h("h2", { id: "question" }, `Not allowed: ${text}`),
     h("p", {}, `Your roles do not let you ${right}.${ASK_ADMIN}`),
-    grant({ right }),
+    grant({ permission: right }),
     h("div", { class: "buttons" }, h("button", { type: "button", onclick: () => dialog.close() }, "Close")),
   );
   document.body.append(dialog);

@@ -96,7 +96,7 @@ export function hidden(kind, prefix = "") {
           ASK_ADMIN,
         )
       : h("p", {}, "Your roles do not let you see ", subject, ".", ASK_ADMIN),
-    grant({ right: `read ${kind}`, prefix }),
+    grant({ permission: `read ${kind}`, prefix }),
   );
 }
 

@@ -304,7 +304,7 @@ const lock = {
                 ["Position", waiter => waiter.position],
                 ["Priority", waiter => waiter.priority || ""],
                 ["For", waiter => since(waiter.waited_ms)],
-                ["Gives up", waiter => (Number(waiter.wait_left_ms) ? left(waiter.wait_left_ms) : "")],
+                ["Gives up", waiter => (Number(waiter.wait_remaining_ms) ? left(waiter.wait_remaining_ms) : "")],
               ],
               empty: "",
             }),

@@ -148,7 +148,7 @@ const OWNED = {
   RESERVATION: ["pool", "holds units of"],
   RESERVATION_WAIT: ["pool", "waits for"],
   INSTANCE: ["service", "provides"],
-  NODE: ["node"],
+  ZNODE: ["node"],
 };
 
 function owned({ kind, name }) {

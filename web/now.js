@@ -37,7 +37,7 @@ const WAITS_MAX = 12;
 const CHECKED = ["idempotency", "queues", "schedules", "services", "locks"];
 
 const isIdle = queue =>
-  Number(queue.ready) && !queue.settings.paused && ![queue.leased, queue.receivers, queue.tripped_ms].some(Number);
+  Number(queue.ready) && !queue.settings.paused && ![queue.leased, queue.receivers, queue.pause_remaining_ms].some(Number);
 
 async function queues(of) {
   const before = await all("queues", of);
@@ -244,7 +244,7 @@ const KINDS = [
     "work",
     "queue",
     "stopped",
-    of => of.queues.filter(queue => Number(queue.tripped_ms)),
+    of => of.queues.filter(queue => Number(queue.pause_remaining_ms)),
     queue => [link("queue", queue.name), wrong("paused: too many jobs fail")],
   ],
   [

@@ -332,7 +332,7 @@ export const batch = (call, messages) =>
       body: { ...within(call), ...message, ...(isRead(call) && staleness()) },
       idempotency_key: isRead(call) ? undefined : ids[at],
     }));
-    const { answers: responses } = await request("batch", json({ calls }), !isRead(call));
+    const { replies: responses } = await request("batch", json({ calls }), !isRead(call));
     return responses.map(({ status, body }) => (status < 300 ? body : new ApiError(body)));
   });
 

@@ -86,7 +86,7 @@ const service = {
             h("h3", {}, one.instance, " ", state(TONES[one.health], one.health.toLowerCase())),
             facts([
               ["Address", copyButton(`${one.address.includes(":") ? `[${one.address}]` : one.address}:${one.port}`)],
-              ["Reason", one.why],
+              ["Reason", one.reason],
               ["Host", one.host],
               ["Tags", one.tags.join(", ")],
               ["Weight", one.weight !== 1 && one.weight],

@@ -120,7 +120,7 @@ export function draw({ queues, schedules, records }, route) {
 }
 
 const stopped = queue =>
-  queue.settings.paused ? ["over", "paused"] : Number(queue.tripped_ms) > 0 && ["wrong", "paused: too many failures"];
+  queue.settings.paused ? ["over", "paused"] : Number(queue.pause_remaining_ms) > 0 && ["wrong", "paused: too many failures"];
 
 const queueStates = queue => [
   Number(queue.dead) && ["wrong", "dead jobs"],
@@ -295,7 +295,7 @@ const once = {
         [record.result ? "Finished" : "Last attempt", ago(record.since_ms)],
         [
           record.state === "running" ? "Lease" : "Stored",
-          Number(record.left_ms) ? left(record.left_ms) : "until you decide",
+          Number(record.remaining_ms) ? left(record.remaining_ms) : "until you decide",
         ],
         ["Checkpoints", record.checkpoint_count || ""],
         ["Status", record.result?.status || ""],
@@ -358,7 +358,7 @@ const queue = {
         `${plural(queue.receivers, "worker")} waiting. `,
         stopped(queue) && state(...stopped(queue)),
       ),
-      h("div", { class: "buttons" }, pause(!queue.settings.paused && !Number(queue.tripped_ms))),
+      h("div", { class: "buttons" }, pause(!queue.settings.paused && !Number(queue.pause_remaining_ms))),
       tabs(
         route,
         STATES.map(name => [name, `${JOB_WORDS[name] ?? name} ${count(queue[name])}`]),

@@ -265,24 +265,24 @@ func (b *batcher) finish(f *flight, whole rawResponse, err error) {
 	b.dispatch(true)
 
 	var batch struct {
-		Responses []struct {
+		Replies []struct {
 			Status int             `json:"status"`
 			Body   json.RawMessage `json:"body"`
-		} `json:"answers"`
+		} `json:"replies"`
 	}
 	if err == nil && len(calls) > 1 {
 		if whole.status == http.StatusNotFound {
 			b.isDisabled.Store(true)
 			err = errNoBatches
 		} else if whole.status == http.StatusOK &&
-			(json.Unmarshal(whole.text, &batch) != nil || len(batch.Responses) != len(calls)) {
+			(json.Unmarshal(whole.text, &batch) != nil || len(batch.Replies) != len(calls)) {
 			err = fmt.Errorf("status %d is not a response of Tenure", whole.status)
 		}
 	}
 	for i, q := range calls {
 		q.response, q.err = whole, err
-		if err == nil && batch.Responses != nil {
-			q.response = rawResponse{batch.Responses[i].Status, mediaReply, batch.Responses[i].Body}
+		if err == nil && batch.Replies != nil {
+			q.response = rawResponse{batch.Replies[i].Status, mediaReply, batch.Replies[i].Body}
 			if q.response.status != http.StatusOK {
 				q.response.media = mediaProblem
 			}

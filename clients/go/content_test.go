@@ -22,7 +22,7 @@ func readExamples(t *testing.T, sections any) {
 func TestKeysScopesAndFingerprintsAreThoseOfAllClients(t *testing.T) {
 	var shared struct {
 		Fingerprints []struct {
-			Description string `json:"why"`
+			Description string `json:"description"`
 			Digest      string
 			Requests    []struct{ Method, Target, Type, Body, Bytes string }
 		}

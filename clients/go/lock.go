@@ -59,10 +59,10 @@ func (c *Client) lockAtOnce(ctx context.Context, name string, o options) (*Lock,
 	create["id"] = id
 	body := Fields{"then": []Fields{{"session_create": create}, {"lock_acquire": o.acquire(name, id, owner)}}}
 	var reply struct {
-		Responses [2]struct {
+		Replies [2]struct {
 			Session sessionCreated `json:"session_create"`
 			Lock    lockGranted    `json:"lock_acquire"`
-		} `json:"answers"`
+		} `json:"replies"`
 	}
 	withdraw := func(ctx context.Context, _ request) error {
 		err := c.Change(ctx, "sessions:end", Fields{"id": id}, nil)
@@ -75,11 +75,11 @@ func (c *Client) lockAtOnce(ctx context.Context, name string, o options) (*Lock,
 	if err := c.grant(ctx, context.WithoutCancel(ctx), "txn:run", body, options{}, &reply, withdraw); err != nil {
 		return nil, err
 	}
-	s := c.keepSession(ctx, reply.Responses[0].Session, sent)
+	s := c.keepSession(ctx, reply.Replies[0].Session, sent)
 	if lost := s.Check(); lost != nil {
 		return nil, lost // this process may have been frozen before it read the response
 	}
-	return s.hold(ctx, name, owner, reply.Responses[1].Lock, true), nil
+	return s.hold(ctx, name, owner, reply.Replies[1].Lock, true), nil
 }
 
 // Lock takes a lock under this session.
@@ -208,7 +208,7 @@ func (s *Session) withdrawLock(ctx context.Context, name, owner string, id *requ
 		}
 	}
 	body := Fields{"name": name, "session": s.id, "owner_id": owner, "acquire": id}
-	if err := s.client.Change(ctx, "locks:cancel", body, &reply); err != nil || reply.Granted == nil {
+	if err := s.client.Change(ctx, "locks:cancel-wait", body, &reply); err != nil || reply.Granted == nil {
 		return err
 	}
 	return s.release(ctx, name, owner, reply.Granted.Token)

@@ -132,11 +132,11 @@ func TestALongerRetentionExtendsARecord(t *testing.T) {
 	days := func(key string) int64 {
 		var reply struct {
 			Record struct {
-				Left int64 `json:"left_ms,string"`
+				Remaining int64 `json:"remaining_ms,string"`
 			}
 		}
 		check(t, client.Read(t.Context(), "idempotency:get", Fields{"key": key}, &reply))
-		return int64(millis(reply.Record.Left).Round(24*time.Hour) / (24 * time.Hour))
+		return int64(millis(reply.Record.Remaining).Round(24*time.Hour) / (24 * time.Hour))
 	}
 	for _, c := range []struct {
 		options []OnceOption

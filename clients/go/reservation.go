@@ -57,11 +57,11 @@ func (c *Client) Reserve(
 
 // cancelWait leaves the queue of a pool, and cancels the reservation if it was already granted.
 func (c *Client) cancelWait(ctx context.Context, pool string, r request) error {
-	var left struct {
-		Waiters int `json:"waiters,string"`
+	var reply struct {
+		Waits int `json:"waits,string"`
 	}
-	err := c.Change(ctx, "reservations:give-up", Fields{"pool": pool, "reserve": r.id}, &left)
-	if err != nil || left.Waiters > 0 {
+	err := c.Change(ctx, "reservations:cancel-wait", Fields{"pool": pool, "reserve": r.id}, &reply)
+	if err != nil || reply.Waits > 0 {
 		return err
 	}
 	// The request no longer waits, so a retry with the same id returns its outcome at once. If the

@@ -176,7 +176,7 @@ func (s *Settings[T]) listen(ctx context.Context, at int, resume *string) error 
 		}
 		silence.Reset(silenceMax)
 		// If the key is deleted, the program keeps its settings.
-		if line.Result.Type == "GIVEN" {
+		if line.Result.Type == "PUT" {
 			s.apply(line.Result.Version)
 		}
 		if line.Result.Resume != "" {

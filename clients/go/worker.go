@@ -231,7 +231,7 @@ func (w *Worker) receive(ctx context.Context, receiver string) ([]*Job, error) {
 	stopping, done := w.releaseContext(ctx)
 	defer done()
 	for stopping.Err() == nil {
-		w.client.Change(stopping, "queues:leave", Fields{"receiver": receiver}, nil)
+		w.client.Change(stopping, "queues:cancel-wait", Fields{"receiver": receiver}, nil)
 		select {
 		case got := <-results:
 			return got.jobs, got.err

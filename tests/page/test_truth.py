@@ -308,7 +308,7 @@ def test_problems_are_sorted_by_severity(member, browser):
     for at in (1, 2):
         name = {"namespace": "shop", "service": "checkout", "instance": f"c-{at}"}
         member.call("services:register", **name, address="10.0.0.1", port=80, check=check)
-        member.call("services:heartbeat", **name, health="CRITICAL", why="no database")
+        member.call("services:heartbeat", **name, health="CRITICAL", reason="no database")
     expect(sentence).to_have_text("1 problem needs attention.")
     expect(needs).to_have_text([re.compile("Namespace shop.*1 service down")])
     # This record needs no decision: the work counts as done if its worker dies.

@@ -175,7 +175,7 @@ def services(shop):
                 shop.call("services:drain", service=service, instance=name)
             else:
                 reason = {"WARNING": "slow: 900 ms", "CRITICAL": "no response of the database"}.get(health, "")
-                shop.call("services:heartbeat", service=service, instance=name, health=health, why=reason)
+                shop.call("services:heartbeat", service=service, instance=name, health=health, reason=reason)
 
 
 def data(shop):

@@ -227,7 +227,7 @@ def member(path: str, body: Json) -> bytes:
     if path != "/v1/batch":
         return http(200, added(body))
     responses = [{"status": 200, "body": added(call["body"])} for call in body["calls"]]
-    return http(200, {"answers": responses})
+    return http(200, {"replies": responses})
 
 
 def run(address: str, test: Callable[[tenure.AsyncClient], Awaitable[None]]) -> None:
@@ -286,7 +286,7 @@ def test_waits_and_renewals_go_alone() -> None:
     [
         Scripted.CLOSE,
         http(502, "a proxy"),
-        http(200, {"answers": []}),
+        http(200, {"replies": []}),
         http(429, {"code": "RATE_LIMITED"}),
     ],
 )

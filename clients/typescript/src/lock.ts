@@ -220,7 +220,7 @@ async function cancel(calls: Calls, acquire: Acquire, id: object, session: Sessi
   for (let missed = 0; missed < 2 && !session.isLost;) {
     try {
       const body = { name, session: session.id, owner_id, acquire: id };
-      const { granted } = await calls.change<{ granted?: Grant }>("/v1/locks:cancel", body);
+      const { granted } = await calls.change<{ granted?: Grant }>("/v1/locks:cancel-wait", body);
       if (granted) await release(calls, releaseOf(acquire, granted), session, false);
       return;
     } catch (error) {

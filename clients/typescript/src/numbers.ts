@@ -106,12 +106,13 @@ export class Pool {
       id.close();
       return new Reservation(this.#calls, this.name, hold);
     } catch (error) {
-      const leave = async () => {
+      const cancelWait = async () => {
         // After a refusal, there is no wait to cancel.
         if (error instanceof RefusedError) return;
-        await this.#calls.change("/v1/reservations:give-up", { pool: this.name, reserve: id.meta }).catch(() => {});
+        const wait = { pool: this.name, reserve: id.meta };
+        await this.#calls.change("/v1/reservations:cancel-wait", wait).catch(() => {});
       };
-      void leave().finally(() => id.close());
+      void cancelWait().finally(() => id.close());
       throw error;
     }
   }

@@ -373,17 +373,18 @@ class Worker {
       : ["/v1/queues:receive", receive];
     const broken = new AbortController();
     let isOpen = true;
-    const leave = async () => {
+    const cancelWait = async () => {
       const limit = { timeoutMs: this.#calls.workerStopMs };
       // Repeat the cancellation: it uses another connection, so it can arrive before the wait has
       // started.
       while (isOpen) {
-        await this.#calls.change("/v1/queues:leave", { receiver: receive["receiver"] }, limit);
+        await this.#calls.change("/v1/queues:cancel-wait", { receiver: receive["receiver"] }, limit);
         await idle(LEAVE_AGAIN_MS);
       }
     };
     // If no server can be reached, the wait ends with its connection.
-    const forget = onAbort(this.stopping.signal, () => void leave().catch((error: unknown) => broken.abort(error)));
+    const stop = () => void cancelWait().catch((error: unknown) => broken.abort(error));
+    const forget = onAbort(this.stopping.signal, stop);
     const sent = notAfterNow();
     try {
       type Received = { jobs: WireJob[]; waited_ms: string };

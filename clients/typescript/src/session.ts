@@ -86,13 +86,13 @@ export class Session implements AsyncDisposable {
     const id = ((BigInt(randomInt(2 ** 31)) << 32n) | BigInt(randomInt(2 ** 32))).toString();
     const then = [{ session_create: { id, ttl_ms, name, metadata } }, ...(change ? [change(id)] : [])];
     signal?.throwIfAborted();
-    type Created = { "answers": [{ session_create: { token: string; ttl_ms: string } }, Record<string, A>] };
+    type Created = { replies: [{ session_create: { token: string; ttl_ms: string } }, Record<string, A>] };
     // Read the clock before the first try: a retry may get the remembered response, whose TTL
     // started then.
     const sent = notAfterNow();
     try {
-      const { "answers": responses } = await calls.change<Created>("/v1/txn:run", { then }, { signal });
-      const [{ session_create: created }, made] = responses;
+      const { replies } = await calls.change<Created>("/v1/txn:run", { then }, { signal });
+      const [{ session_create: created }, made] = replies;
       const lease = new Lease(`session ${id}`, Number(created.ttl_ms), sent);
       const session = new Session(calls, id, created.token, lease);
       return { session, response: Object.values(made ?? {})[0] as A };

@@ -37,7 +37,7 @@ interface Version {
 }
 
 interface Event {
-  type: "GIVEN" | "DELETED" | "SYNCED" | "BOOKMARK" | "RESET";
+  type: "PUT" | "DELETED" | "SYNCED" | "BOOKMARK" | "RESET";
   version?: Version;
 }
 
@@ -121,7 +121,7 @@ export class Settings<T> implements Disposable {
         let isGiven = false;
         for await (const event of this.#calls.lines<Event>("/v1/configs:watch", this.#request, SILENCE_MS, signal)) {
           pause = PAUSE_MIN_MS;
-          if (event.type === "GIVEN" && event.version) isGiven = await this.#change(event.version);
+          if (event.type === "PUT" && event.version) isGiven = await this.#change(event.version);
           if (event.type === "DELETED" || event.type === "RESET") isGiven = false;
           this.#isStale = !isGiven;
         }

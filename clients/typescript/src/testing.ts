@@ -98,8 +98,8 @@ async function expireAttempt(client: Client, text: string): Promise<void> {
     { idempotency_fail: { scope, key, attempt, retryable: true } },
     { idempotency_begin: { scope, key, on_death, retention_ms, fingerprint, note } },
   ];
-  type Replaced = { "answers": [unknown, { idempotency_begin: { granted: { attempt: string } } }] };
-  const { granted } = (await client.change<Replaced>("txn:run", { then }))["answers"][1].idempotency_begin;
+  type Replaced = { replies: [unknown, { idempotency_begin: { granted: { attempt: string } } }] };
+  const { granted } = (await client.change<Replaced>("txn:run", { then })).replies[1].idempotency_begin;
   await client.change("idempotency:fail", { scope, key, attempt: granted.attempt, unknown: true });
 }
 

@@ -57,8 +57,8 @@ export interface Transaction {
 export interface TransactionResult {
   /** Whether `then` happened. */
   succeeded: boolean;
-  /** The responses to the changes, in the same order, with the names of the HTTP API. */
-  "answers": Record<string, Body>[];
+  /** The replies to the changes, in the same order, with the names of the HTTP API. */
+  replies: Record<string, Body>[];
   /** The first condition that was not true, and what the server found instead. */
   failed?: { index: number; message: string; facts: Record<string, string>; current?: WireRecord };
 }

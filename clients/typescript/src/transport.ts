@@ -315,7 +315,7 @@ export class Server {
       this.#acceptsBatches = false;
       for (const call of calls) this.#start("calls", [call]);
     } else if (calls.length > 1 && whole.status < 400) {
-      const responses = whole.json?.["answers"];
+      const responses = whole.json?.["replies"];
       calls.forEach((call, at) => {
         const own = responses?.length === calls.length ? responses[at] : undefined;
         call.respond({ status: own?.status ?? whole.status, json: own?.body });

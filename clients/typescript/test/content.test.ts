@@ -21,7 +21,7 @@ const text = readFileSync("../../tests/conformance/idempotency.json", "utf8");
 const shared = JSON.parse(text);
 
 test("keys, scopes and fingerprints are the same as in all clients", () => {
-  for (const { "why": description, digest, requests } of shared.fingerprints) {
+  for (const { description, digest, requests } of shared.fingerprints) {
     for (const { method = "POST", target = "/orders", type = "application/json", body = "", bytes } of requests) {
       const content = bytes ? Buffer.from(bytes, "latin1") : Buffer.from(body);
       const print = fingerprint(method, target, { "content-type": type }, content);

@@ -96,7 +96,7 @@ describe("workers", { concurrency: true }, () => {
     const working = new Client({ endpoints: proxy.address }).worker("overtaken", { signal: stop.signal }, () => {});
     await until("the receive", () => proxy.count("queues:receive") > 0);
     stop.abort();
-    await until("a second try", () => proxy.count("queues:leave") > 1);
+    await until("a second try", () => proxy.count("queues:cancel-wait") > 1);
     proxy.cut();
     await soon("it ends", working);
   });

@@ -421,7 +421,7 @@ impl<'a> ConfigWatcher<'a> {
                 if self.sent.insert(key.to_owned(), now) == Some(now) {
                     return Ok(());
                 }
-                v1::ConfigWatchReply { r#type: Type::Given.into(), version: Some(version), resume }
+                v1::ConfigWatchReply { r#type: Type::Put.into(), version: Some(version), resume }
             }
             None => {
                 self.sent.remove(key);

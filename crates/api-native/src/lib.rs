@@ -382,9 +382,9 @@ impl ResponseEncoder {
         }
         let pending_state = match self {
             Self::Txn(steps) => {
-                let v1::TxnBodyReply { succeeded, answers: responses, failed } =
+                let v1::TxnBodyReply { succeeded, replies: responses, failed } =
                     steps.response(result, remaining_ms)?;
-                return Ok(encoded(&v1::TxnRunReply { header: Some(header), succeeded, answers: responses, failed }));
+                return Ok(encoded(&v1::TxnRunReply { header: Some(header), succeeded, replies: responses, failed }));
             }
             Self::Change(pending_state) => pending_state,
             _ => return Err(wrong_reply_kind()),

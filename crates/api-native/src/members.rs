@@ -83,7 +83,7 @@ fn to_member(status: &Status, memory: u64, peer: &PeerStatus) -> v1::Member {
         leader: status.leader == Some(record.id),
         started: record.has_registered(),
         connected: peer.is_connected,
-        heard_ms: own(0, peer.last_contact_ms),
+        last_contact_ms: own(0, peer.last_contact_ms),
         lag: lag(status, peer),
         disk_free_bytes: own(status.disk_free, facts.map(|f| f.disk_free)),
         log_bytes: own(status.log_file_bytes, facts.map(|f| f.log_bytes)),

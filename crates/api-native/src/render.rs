@@ -136,7 +136,7 @@ fn render_object(object: &Object, facts: &mut FactMap) {
                 facts.put(&format!("meta.{name}"), value);
             }
             facts.put("health", instance.health_name());
-            facts.put("why", &instance.reason);
+            facts.put("reason", &instance.reason);
         }
         Object::Config(config) => {
             facts.put("revision", config.revision);
@@ -145,7 +145,7 @@ fn render_object(object: &Object, facts: &mut FactMap) {
             facts.put("version", current.number);
             facts.put("author", &current.author);
             facts.put("comment", &current.comment);
-            facts.put("media", &current.media);
+            facts.put("media_type", &current.media);
             facts.bytes("content", &current.content);
         }
         Object::Service(service) => facts.put("index", service.index),

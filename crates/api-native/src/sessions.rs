@@ -324,7 +324,7 @@ fn owned_objects(view: &View<'_>, id: SessionId) -> Vec<v1::Owned> {
             ResourceKind::Instance => Kind::Instance,
             ResourceKind::LockWait => Kind::LockWait,
             ResourceKind::ReservationWait => Kind::ReservationWait,
-            ResourceKind::Znode => Kind::Node,
+            ResourceKind::Znode => Kind::Znode,
         };
         owned(kind, &object.name, object.token)
     };

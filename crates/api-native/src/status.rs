@@ -64,7 +64,7 @@ impl StatusSummary {
         let v1::StatusGetReply { revision, raft_term, leader, sessions, waiters, watchers, .. } = *status;
         Self {
             numbers: [revision, raft_term, leader, sessions, waiters, watchers],
-            flags: [status.has_majority, status.handing_over],
+            flags: [status.has_majority, status.transferring_leadership],
             alarms: status.alarm_texts.clone(),
             members: status.members.iter().map(|member| (member.id, member.role, member.connected)).collect(),
         }
@@ -127,7 +127,7 @@ async fn get(context: Context) -> Result<v1::StatusGetReply, ApiError> {
             uptime_ms,
             role: members::role_of(&status, status.member).into(),
             has_majority: quorum_loss::has_majority(&status),
-            handing_over: status.transferring_leadership,
+            transferring_leadership: status.transferring_leadership,
             disk_free_bytes: status.disk_free,
             fetched_bytes: status.snapshot_progress.map_or(0, |(here, _)| here),
             fetch_bytes: status.snapshot_progress.map_or(0, |(_, all)| all),

@@ -17,8 +17,8 @@ use tenure_machine::{
 };
 use tenure_runtime::Context;
 use tenure_wire::tenure::v1;
-use tenure_wire::tenure::v1::txn_answer::Answer as WireReply;
 use tenure_wire::tenure::v1::txn_op::Op as WireOp;
+use tenure_wire::tenure::v1::txn_op_reply::Reply as WireReply;
 
 use crate::{
     ApiError, Caller, PendingState, Plan, ResponseEncoder, Routes, calls, configs, kv, namespace, planned, record,
@@ -289,7 +289,7 @@ impl Steps {
         let failed = if !succeeded && self.explains { results.next().as_ref().map(failed).transpose()? } else { None };
         let steps = if succeeded { self.then } else { self.otherwise };
         let responses = op_responses(steps, results.skip(self.required), remaining_ms)?;
-        Ok(v1::TxnBodyReply { succeeded, answers: responses, failed })
+        Ok(v1::TxnBodyReply { succeeded, replies: responses, failed })
     }
 }
 
@@ -297,7 +297,7 @@ fn op_responses(
     steps: Vec<Step>,
     mut results: impl Iterator<Item = OpReply>,
     remaining_ms: u64,
-) -> Result<Vec<v1::TxnAnswer>, ApiError> {
+) -> Result<Vec<v1::TxnOpReply>, ApiError> {
     let mut responses = Vec::with_capacity(steps.len());
     for step in steps {
         let result = results.next().ok_or_else(wrong_reply_kind)?;
@@ -305,7 +305,7 @@ fn op_responses(
             continue;
         }
         let response = step.response(result, remaining_ms)?;
-        responses.push(v1::TxnAnswer { answer: Some(response) });
+        responses.push(v1::TxnOpReply { reply: Some(response) });
     }
     Ok(responses)
 }
@@ -334,7 +334,7 @@ impl Step {
                 let v1::IdempotencyOnceReply { already_done, record, unconfirmed, .. } = put;
                 let steps = if reply.succeeded { steps } else { Vec::new() };
                 let responses = op_responses(steps, results, remaining_ms)?;
-                Ok(WireReply::Once(v1::TxnOnceReply { already_done, record, answers: responses, unconfirmed }))
+                Ok(WireReply::Once(v1::TxnOnceReply { already_done, record, replies: responses, unconfirmed }))
             }
             _ => Err(wrong_reply_kind()),
         }

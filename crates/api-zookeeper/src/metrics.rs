@@ -43,7 +43,7 @@ impl ApiMetrics for ZooKeeperMetrics {
         out.gauge("tenure_zookeeper_connections", help, &[], self.connections.get() as f64);
         let help = "Connections that were refused because their address has too many.";
         out.counter("tenure_zookeeper_connections_refused_total", help, &[], self.refused_connections.get() as f64);
-        out.gauge("tenure_zookeeper_nodes", "Znodes in the tree.", &[], stats.znodes as f64);
+        out.gauge("tenure_zookeeper_znodes", "Znodes in the tree.", &[], stats.znodes as f64);
         out.gauge("tenure_zookeeper_watches", "Znode watches on this member.", &[], stats.znode_watches as f64);
         out.counter("tenure_zookeeper_requests_total", "Requests, including pings.", &[], self.received.get() as f64);
         let help = "Total time from requests to their responses.";

@@ -623,7 +623,7 @@ pub(crate) fn hint(problem: &Problem) -> Option<String> {
         let login = || format!("`{} login {user}` logs you in; or use --user NAME", login_command_prefix());
         return Some(WITHHELD_LOGIN_HINT.get().cloned().unwrap_or_else(login));
     }
-    let right = fact("right")?;
+    let right = fact("permission")?;
     let names = match (fact("name"), fact("prefix")) {
         (Some(name), _) => format!(" --name {}", quoted(name)),
         (_, Some(prefix)) => format!(" --prefix {}", quoted(prefix)),

@@ -132,7 +132,7 @@ impl Client {
 #[non_exhaustive]
 pub enum ConfigEvent {
     /// From now on, the instance gets this version.
-    Given(ConfigVersion),
+    Put(ConfigVersion),
     /// The key was deleted.
     Deleted(String),
 }
@@ -209,12 +209,12 @@ impl ConfigWatch {
     fn handle_reply(&mut self, reply: v1::ConfigWatchReply) -> Type {
         let kind = reply.r#type();
         match (kind, reply.version) {
-            (Type::Given, Some(version)) => {
+            (Type::Put, Some(version)) => {
                 let version = ConfigVersion::from(version);
                 let now = (version.version, version.revision);
                 self.unconfirmed.remove(&version.key);
                 if self.known.insert(version.key.clone(), now) != Some(now) {
-                    self.events.push_back(ConfigEvent::Given(version));
+                    self.events.push_back(ConfigEvent::Put(version));
                 }
             }
             (Type::Deleted, Some(version)) => self.handle_delete(version.key),
@@ -386,7 +386,7 @@ async fn keep_updated<T, R>(
         let progress = watch.advance().await;
         // The application keeps its value when the key is deleted.
         while let Some(event) = watch.events.pop_front() {
-            let ConfigEvent::Given(version) = event else { continue };
+            let ConfigEvent::Put(version) = event else { continue };
             let value = read(&version.content);
             is_valid = value.is_some();
             let Some(value) = value else {

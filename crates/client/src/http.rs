@@ -423,7 +423,7 @@ impl Retry {
 
 /// An error response that is sent instead of the service's, as problem+json (RFC 9457).
 #[derive(Clone, Debug)]
-pub struct Refusal {
+pub struct Rejection {
     /// The status of the response.
     pub status: StatusCode,
     /// The type of the problem, after [`PROBLEM_TYPES`]. A kind that contains a colon, such as
@@ -439,7 +439,7 @@ pub struct Refusal {
     pub facts: Vec<(&'static str, serde_json::Value)>,
 }
 
-impl Refusal {
+impl Rejection {
     /// A refusal without additional members.
     #[must_use]
     pub fn new(status: StatusCode, kind: &'static str, retry: Retry, reason: impl Into<String>) -> Self {
@@ -889,9 +889,9 @@ mod tests {
                 };
                 let print = fingerprint(&head.into_parts().0, &[], &body.into(), &[]);
                 let digest: String = print.digest.iter().map(|byte| format!("{byte:02x}")).collect();
-                assert_eq!(digest, group["digest"].as_str().unwrap(), "{}", group["why"]);
+                assert_eq!(digest, group["digest"].as_str().unwrap(), "{}", group["description"]);
             }
-            assert!(digests.insert(group["digest"].to_string()), "two groups are equal: {}", group["why"]);
+            assert!(digests.insert(group["digest"].to_string()), "two groups are equal: {}", group["description"]);
         }
     }
 
@@ -996,7 +996,7 @@ mod tests {
         let reason = "10.0.0.7:2379: connection refused";
         let full = Problem { code: Code::Quota, message: reason.to_owned(), ..Problem::default() };
         for error in [Error::Unavailable { reason: reason.to_owned() }, Error::Refused(Box::new(full))] {
-            let response = Refusal::of(&error).into_response::<Bytes>();
+            let response = Rejection::of(&error).into_response::<Bytes>();
             assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
             let body = String::from_utf8_lossy(response.body());
             assert!(!body.contains("10.0.0.7"), "{body}");

@@ -217,7 +217,7 @@ mirror! {
         /// How long the attempt has been running.
         pub running: Duration = flight.running_ms,
         /// The remaining time of the attempt's lease.
-        pub lease_remaining: Duration = flight.lease_left_ms,
+        pub lease_remaining: Duration = flight.lease_remaining_ms,
         /// When to try again.
         pub retry_after: Duration = flight.retry_after_ms,
     }
@@ -238,7 +238,7 @@ mirror! {
         /// How long ago the first attempt began.
         pub first_seen: Duration = replay.first_seen_ms,
         /// How much longer the result is stored.
-        pub retention_remaining: Duration = replay.kept_ms,
+        pub retention_remaining: Duration = replay.retention_remaining_ms,
         /// The attempt died, and its policy was [`OnDeath::Skip`]: the work may never have been
         /// done.
         pub unconfirmed: bool,
@@ -451,8 +451,9 @@ impl Idempotent {
                 (self.client.clone(), begin.scope.clone(), begin.key.clone(), begin.waiter.clone());
             // Cancelling the wait also undoes an attempt that was granted in the meantime.
             let undo_begin = |_| async move {
-                let leave = v1::IdempotencyLeaveRequest { scope, key, waiter, ..Default::default() };
-                undo(|| client.change_raw(client.plan::<v1::IdempotencyLeaveRequest>(), leave.clone())).await;
+                let cancel_wait = v1::IdempotencyCancelWaitRequest { scope, key, waiter, ..Default::default() };
+                undo(|| client.change_raw(client.plan::<v1::IdempotencyCancelWaitRequest>(), cancel_wait.clone()))
+                    .await;
             };
             let (records, sent) = (self.clone(), begin.clone());
             let beginning = async move { records.send(sent, None).await };

@@ -296,7 +296,7 @@ async fn cancel(waiter: &Waiter) -> Option<u64> {
 
 async fn cancel_once(waiter: &Waiter) -> Result<Option<u64>, Error> {
     let acquire = &waiter.request;
-    let request = v1::LockCancelRequest {
+    let request = v1::LockCancelWaitRequest {
         name: acquire.name.clone(),
         session: acquire.session,
         acquire: acquire.request.clone(),
@@ -304,7 +304,7 @@ async fn cancel_once(waiter: &Waiter) -> Result<Option<u64>, Error> {
         ..Default::default()
     };
     Ok(match waiter.core.client.change(request).await?.result {
-        Some(v1::lock_cancel_reply::Result::Granted(grant)) => Some(grant.token),
+        Some(v1::lock_cancel_wait_reply::Result::Granted(grant)) => Some(grant.token),
         _ => None,
     })
 }
@@ -571,7 +571,8 @@ async fn is_held(client: &Client, name: &str, token: u64, session: u64) -> bool 
 
 impl Client {
     /// Returns a lock's holders, with the values that they publish, and its waiters. A holder with
-    /// `kept_ms` has lost the lock, which stays blocked only by that holder's lock delay.
+    /// `delay_remaining_ms` has lost the lock, which stays blocked only by that holder's lock
+    /// delay.
     ///
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {

@@ -234,9 +234,9 @@ async fn abandon_receive(
 }
 
 /// Cancels a receiver's wait, so that its pending call returns.
-pub(crate) async fn cancel_wait(client: &Client, receiver: &str) -> Result<v1::LeaveReply, Error> {
-    let request = v1::LeaveRequest { receiver: receiver.to_owned(), ..Default::default() };
-    client.change_raw(client.plan::<v1::LeaveRequest>(), request).await
+pub(crate) async fn cancel_wait(client: &Client, receiver: &str) -> Result<v1::QueueCancelWaitReply, Error> {
+    let request = v1::QueueCancelWaitRequest { receiver: receiver.to_owned(), ..Default::default() };
+    client.change_raw(client.plan::<v1::QueueCancelWaitRequest>(), request).await
 }
 
 /// A job that was delivered to this process.

@@ -116,10 +116,10 @@ mirror! {
         /// The instance's health.
         pub health: Health,
         /// The reason for the instance's health status.
-        pub why: String,
+        pub reason: String,
         /// The instance is critical, but is still returned because too many instances became
         /// critical at the same time.
-        pub kept: bool,
+        pub kept_by_guard: bool,
         /// The session whose end removes the registration, or zero.
         pub session: u64,
         /// The revision of the instance's last change.
@@ -467,8 +467,7 @@ impl RegistrationCore {
 
     async fn heartbeat(&self, health: Health, reason: String) -> Result<(), Error> {
         let ((service, instance, token), health) = (self.identity(), health.into());
-        let request =
-            v1::ServiceHeartbeatRequest { service, instance, token, health, why: reason, ..Default::default() };
+        let request = v1::ServiceHeartbeatRequest { service, instance, token, health, reason, ..Default::default() };
         self.client.change(request).await.map(drop)
     }
 

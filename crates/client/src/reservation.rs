@@ -90,11 +90,11 @@ impl<'a> Reserve<'a> {
         let reserving = async move { sender.change_raw(plan, sent).await };
         // Keep the request id open until the last try.
         let (canceller, open) = (client.clone(), Arc::new((id, client.returning())));
-        let give_up = |_| async move {
+        let undo = |_| async move {
             undo(|| cancel(&canceller, &request)).await;
             drop(open);
         };
-        let grant = undo_if_lost(client, reserving, give_up).await?;
+        let grant = undo_if_lost(client, reserving, undo).await?;
         // At the service, the hold began after the call was sent and the wait was over.
         let deadline = first_sent.plus(Duration::from_millis(grant.waited_ms + grant.hold_ms));
         Ok(Reservation { client: client.clone(), grant, deadline, resolved: false })
@@ -106,8 +106,8 @@ awaitable!(Reserve<'a> => Result<Reservation, Error>);
 /// Cancels the wait, or the hold that it got.
 async fn cancel(client: &Client, request: &v1::ReserveRequest) -> Result<(), Error> {
     let (pool, reserve) = (request.pool.clone(), request.request.clone());
-    let leave = v1::ReservationGiveUpRequest { pool, reserve, ..Default::default() };
-    if client.change(leave).await.is_ok_and(|reply| reply.waiters > 0) {
+    let cancel_wait = v1::ReservationCancelWaitRequest { pool, reserve, ..Default::default() };
+    if client.change(cancel_wait).await.is_ok_and(|reply| reply.waits > 0) {
         return Ok(());
     }
     // The request was granted or refused, or has not arrived yet. Repeat it under the same id to

@@ -92,7 +92,7 @@ pub use crate::http::{
     Verdict, keep_errors, standard, success_only,
 };
 use crate::http::{
-    KEY_RETENTION, MAX_BODY, NOT_STORED_HEADERS, RETENTION, Refusal, Retry, WAIT, check_guest_key, fingerprint,
+    KEY_RETENTION, MAX_BODY, NOT_STORED_HEADERS, RETENTION, Rejection, Retry, WAIT, check_guest_key, fingerprint,
     has_forgery_token, is_guest, is_login, is_placeholder, key_in, replayed, replayed_trailers, scope, service_of_host,
 };
 use crate::idempotent::{Attempt, BeginOutcome, BoxError, Idempotent, Replay};
@@ -301,7 +301,7 @@ where
                         resume_unwind(panic)
                     }
                     None => {
-                        let mut response = refuse(Refusal::superseded());
+                        let mut response = refuse(Rejection::superseded());
                         cors.apply(response.headers_mut());
                         Ok((response, None))
                     }
@@ -311,7 +311,7 @@ where
             let (response, on_discard) = match tokio::spawn(work.in_current_span()).await {
                 Ok(recorded) => recorded?,
                 Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
-                Err(_) => (refuse(Refusal::unavailable("the service is stopping")), None),
+                Err(_) => (refuse(Rejection::unavailable("the service is stopping")), None),
             };
             Ok(response.map(|body| ResponseBody::new(body, on_discard)))
         })
@@ -323,7 +323,7 @@ async fn begin(
     settings: &IdempotencyLayer,
     parts: &Parts,
     mut body: BoxBody,
-    key: Result<String, Refusal>,
+    key: Result<String, Rejection>,
 ) -> Result<(Attempt, Bytes), Response<BoxBody>> {
     let read = async {
         let key = key?;
@@ -346,23 +346,23 @@ async fn begin(
     match begun {
         Ok(BeginOutcome::Granted(attempt)) => Ok((attempt, content)),
         Ok(BeginOutcome::Replay(stored)) => Err(replay(&stored)),
-        Ok(BeginOutcome::InFlight(flight)) => Err(refuse(Refusal::in_flight(&flight))),
-        Err(error) => Err(refuse(Refusal::of(&error))),
+        Ok(BeginOutcome::InFlight(flight)) => Err(refuse(Rejection::in_flight(&flight))),
+        Err(error) => Err(refuse(Rejection::of(&error))),
     }
 }
 
-async fn read(body: &mut BoxBody, max: usize) -> Result<Bytes, Refusal> {
+async fn read(body: &mut BoxBody, max: usize) -> Result<Bytes, Rejection> {
     let mut content = Vec::new();
     while let Some(frame) = body.frame().await {
         let Ok(frame) = frame else {
             let reason = "the request is incomplete: nothing was done";
-            return Err(Refusal::new(StatusCode::BAD_REQUEST, "request-unreadable", Retry::SameKey, reason));
+            return Err(Rejection::new(StatusCode::BAD_REQUEST, "request-unreadable", Retry::SameKey, reason));
         };
         let data = frame.into_data().unwrap_or_default();
         if content.len() + data.len() > max {
             let reason =
                 format!("a request with a key can have at most {max} bytes here: `request_bytes_max` sets this");
-            return Err(Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "request-too-large", Retry::NewKey, reason));
+            return Err(Rejection::new(StatusCode::PAYLOAD_TOO_LARGE, "request-too-large", Retry::NewKey, reason));
         }
         content.extend_from_slice(&data);
     }
@@ -377,12 +377,12 @@ fn replay(stored: &Replay) -> Response<BoxBody> {
     replayed(stored, boxed(body.with_trailers(std::future::ready(Some(Ok(trailers))))))
 }
 
-fn refuse(refusal: Refusal) -> Response<BoxBody> {
+fn refuse(refusal: Rejection) -> Response<BoxBody> {
     refusal.into_response::<Full<Bytes>>().map(boxed)
 }
 
 /// Returns the key, or `None` if the request has none and does not need one.
-fn key_of(settings: &IdempotencyLayer, parts: &Parts) -> Result<Option<String>, Refusal> {
+fn key_of(settings: &IdempotencyLayer, parts: &Parts) -> Result<Option<String>, Rejection> {
     // An outer idempotency layer may have begun the key already. This layer would then wait for its
     // own request.
     let is_begun = parts.extensions.get::<Attempt>().is_some();
@@ -391,20 +391,20 @@ fn key_of(settings: &IdempotencyLayer, parts: &Parts) -> Result<Option<String>, 
     }
     match key_in(&parts.headers, &IDEMPOTENCY_KEY) {
         Ok(None) if settings.required && [Method::POST, Method::PATCH].contains(&parts.method) => {
-            Err(Refusal::missing("Idempotency-Key"))
+            Err(Rejection::missing("Idempotency-Key"))
         }
-        key => key.map_err(Refusal::malformed),
+        key => key.map_err(Rejection::malformed),
     }
 }
 
 /// The scope of a key: who owns it.
-fn scope_of(settings: &IdempotencyLayer, parts: &Parts, key: &str) -> Result<String, Refusal> {
+fn scope_of(settings: &IdempotencyLayer, parts: &Parts, key: &str) -> Result<String, Rejection> {
     let caller = (settings.principal)(parts).filter(|name| !is_placeholder(name)).ok_or_else(|| {
         let reason = "a request with a key needs a known caller";
-        Refusal::new(StatusCode::UNAUTHORIZED, "caller-missing", Retry::SameKey, reason)
+        Rejection::new(StatusCode::UNAUTHORIZED, "caller-missing", Retry::SameKey, reason)
     })?;
     if is_guest(&caller) {
-        check_guest_key(key).map_err(Refusal::malformed)?;
+        check_guest_key(key).map_err(Rejection::malformed)?;
     }
     let service = settings.service.clone().or_else(|| {
         let host = parts.uri.host().or_else(|| parts.headers.get(HOST)?.to_str().ok());

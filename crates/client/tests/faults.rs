@@ -74,7 +74,7 @@ calls! {
     Get(GetRequest, GetReply);
     LockAcquire(LockAcquireRequest, LockAcquireReply);
     LockRelease(LockReleaseRequest, LockReleaseReply);
-    LockCancel(LockCancelRequest, LockCancelReply);
+    LockCancelWait(LockCancelWaitRequest, LockCancelWaitReply);
     SessionCreate(SessionCreateRequest, SessionCreateReply);
     SessionRenew(SessionRenewRequest, SessionRenewReply);
 }
@@ -546,10 +546,10 @@ async fn a_grant_to_a_dropped_caller_is_released() {
             acquire_sent.send(()).unwrap();
             Action::Silence
         }
-        Call::LockCancel(_) => {
+        Call::LockCancelWait(_) => {
             let granted = v1::LockAcquireReply { token: 41, session: 5, ..Default::default() };
-            let result = Some(v1::lock_cancel_reply::Result::Granted(granted));
-            Action::Respond(Reply::LockCancel(v1::LockCancelReply { header: None, result }))
+            let result = Some(v1::lock_cancel_wait_reply::Result::Granted(granted));
+            Action::Respond(Reply::LockCancelWait(v1::LockCancelWaitReply { header: None, result }))
         }
         Call::LockRelease(release) => {
             release_sent.send(release.token).unwrap();

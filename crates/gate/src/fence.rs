@@ -15,7 +15,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use http::{HeaderMap, HeaderName, StatusCode};
-use tenure_client::http::{Refusal, Retry};
+use tenure_client::http::{Rejection, Retry};
 use tenure_client::{Client, Error, Record};
 use tokio::sync::OwnedMutexGuard;
 
@@ -33,14 +33,14 @@ pub(crate) struct Fences {
 /// Reads the resource and the token of a request. If the route sets the resource, the header may
 /// have only the token. In this case a token for this resource is required. Otherwise a stale
 /// client could avoid the check.
-pub(crate) fn token_in(headers: &HeaderMap, resource: Option<String>) -> Result<Option<(String, u64)>, Refusal> {
+pub(crate) fn token_in(headers: &HeaderMap, resource: Option<String>) -> Result<Option<(String, u64)>, Rejection> {
     let mut values = headers.get_all(FENCING_TOKEN).iter();
     let Some(value) = values.next() else {
         return match resource {
             None => Ok(None),
             Some(resource) => {
                 let reason = format!("writes to `{resource}` need the token of its lock: send `Fencing-Token: TOKEN`");
-                Err(Refusal::new(StatusCode::BAD_REQUEST, "guard:token-missing", Retry::SameKey, reason))
+                Err(Rejection::new(StatusCode::BAD_REQUEST, "guard:token-missing", Retry::SameKey, reason))
             }
         };
     };
@@ -62,7 +62,7 @@ pub(crate) fn token_in(headers: &HeaderMap, resource: Option<String>) -> Result<
             let reason = format!(
                 "send one header `Fencing-Token: RESOURCE;TOKEN` with the token of the lock, such as `{resource};34`"
             );
-            Err(Refusal::new(StatusCode::BAD_REQUEST, "guard:token-malformed", Retry::SameKey, reason))
+            Err(Rejection::new(StatusCode::BAD_REQUEST, "guard:token-malformed", Retry::SameKey, reason))
         }
     }
 }
@@ -74,7 +74,7 @@ impl Fences {
         &self,
         client: &Client,
         fence: Option<&(String, u64)>,
-    ) -> Result<Option<OwnedMutexGuard<()>>, Refusal> {
+    ) -> Result<Option<OwnedMutexGuard<()>>, Rejection> {
         let Some((resource, token)) = fence else { return Ok(None) };
         let mutex = {
             let mut mutexes = self.mutexes.lock().unwrap_or_else(PoisonError::into_inner);
@@ -89,11 +89,11 @@ impl Fences {
                 let reason = format!(
                     "token {token} for `{resource}` is stale, the newest is {highest}: another client has the lock now, so nothing was done"
                 );
-                let refusal = Refusal::new(StatusCode::PRECONDITION_FAILED, "guard:fenced", Retry::Ask, reason);
+                let refusal = Rejection::new(StatusCode::PRECONDITION_FAILED, "guard:fenced", Retry::Ask, reason);
                 Err(refusal.fact("highest", highest.to_string()).fact("presented", token.to_string()))
             }
             Ok(_) => Ok(Some(guard)),
-            Err(error) => Err(Refusal::of(&error)),
+            Err(error) => Err(Rejection::of(&error)),
         }
     }
 }

@@ -50,7 +50,7 @@ use hyper::body::Incoming;
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 use tenure_client::http::{
-    NOT_STORED_HEADERS, Refusal, Retry, TRAILER, Verdict, call_status, check_guest_key, fingerprint, form_field,
+    NOT_STORED_HEADERS, Rejection, Retry, TRAILER, Verdict, call_status, check_guest_key, fingerprint, form_field,
     has_forgery_token, leads_to_login, replayed, replayed_trailers, scope, stored_headers, stored_trailers,
     take_outcome_header, verdict,
 };
@@ -146,17 +146,19 @@ impl GateState {
         key: Option<String>,
         fence: Option<(String, u64)>,
     ) -> Result<Result<KeyedRequest, (Parts, BufferedBody)>, Response<ResponseBody>> {
-        let body = self.body(body, route.max_body).await.map_err(Refusal::into_response)?;
+        let body = self.body(body, route.max_body).await.map_err(Rejection::into_response)?;
         let (text, reading) =
             self.text(route, &parts, &body).await.map_err(|error| spool_full(&error).into_response())?;
         let key = match (&route.key, key) {
             (_, Some(key)) => key,
             (KeyLocation::Body(pointer), None) => {
                 match key_in_body(&parts, &text, pointer)
-                    .map_err(|reason| Refusal::malformed(reason).into_response())?
+                    .map_err(|reason| Rejection::malformed(reason).into_response())?
                 {
                     Some(key) => key,
-                    None if route.requires_key(&parts.method) => return Err(Refusal::missing(pointer).into_response()),
+                    None if route.requires_key(&parts.method) => {
+                        return Err(Rejection::missing(pointer).into_response());
+                    }
                     None => return Ok(Err((parts, body))),
                 }
             }
@@ -197,7 +199,7 @@ impl GateState {
                             "the response {} to `check` has no `{pointer}`, which names the caller",
                             head.status
                         );
-                        return Err(Refusal::new(StatusCode::BAD_GATEWAY, "caller-unknown", Retry::SameKey, reason)
+                        return Err(Rejection::new(StatusCode::BAD_GATEWAY, "caller-unknown", Retry::SameKey, reason)
                             .into_response());
                     }
                 }
@@ -206,7 +208,7 @@ impl GateState {
         };
         // The ids of events may be short, because a single provider chooses all of them.
         if caller.name.as_deref() == Some(GUEST) && !is_event {
-            check_guest_key(&key).map_err(|reason| Refusal::malformed(reason).into_response())?;
+            check_guest_key(&key).map_err(|reason| Rejection::malformed(reason).into_response())?;
         }
         let scope = |caller: &str| self.scope(route, &parts, caller, &address);
         let of_content = format!("content {}", hex(&content.digest[..16]));
@@ -255,13 +257,13 @@ impl GateState {
     }
 
     /// Reads the body of a request with a key.
-    pub(crate) async fn body(&self, mut body: Incoming, max: u64) -> Result<BufferedBody, Refusal> {
+    pub(crate) async fn body(&self, mut body: Incoming, max: u64) -> Result<BufferedBody, Rejection> {
         let too_large = |rest| {
             drain(rest);
             let reason = format!(
                 "a request with a key can have at most {max} bytes here: `max_body` of the gate sets this limit"
             );
-            Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "request-too-large", Retry::NewKey, reason)
+            Rejection::new(StatusCode::PAYLOAD_TOO_LARGE, "request-too-large", Retry::NewKey, reason)
         };
         if http_body::Body::size_hint(&body).lower() > max {
             return Err(too_large(body));
@@ -270,7 +272,7 @@ impl GateState {
         loop {
             let frame = timeout(BODY_PAUSE_MAX, body.frame()).await.map_err(|_| {
                 let reason = "the rest of the request did not arrive in time: nothing was done";
-                Refusal::new(StatusCode::REQUEST_TIMEOUT, "request-unreadable", Retry::SameKey, reason)
+                Rejection::new(StatusCode::REQUEST_TIMEOUT, "request-unreadable", Retry::SameKey, reason)
             })?;
             match frame {
                 None => return Ok(all.finish()),
@@ -286,7 +288,7 @@ impl GateState {
                 }
                 Some(Err(_)) => {
                     let reason = "the request is incomplete: nothing was done";
-                    return Err(Refusal::new(StatusCode::BAD_REQUEST, "request-unreadable", Retry::SameKey, reason));
+                    return Err(Rejection::new(StatusCode::BAD_REQUEST, "request-unreadable", Retry::SameKey, reason));
                 }
             }
         }
@@ -338,10 +340,10 @@ impl GateState {
         });
         match timeout(limit, response).await {
             Ok(Ok(response)) => response,
-            Ok(Err(_)) => Refusal::unavailable("the gate is stopping").into_response(),
+            Ok(Err(_)) => Rejection::unavailable("the gate is stopping").into_response(),
             Err(_) => {
                 let reason = "the application is still working on the request: send it again later with the same key";
-                let refusal = Refusal::new(StatusCode::GATEWAY_TIMEOUT, "in-flight", Retry::SameKey, reason);
+                let refusal = Rejection::new(StatusCode::GATEWAY_TIMEOUT, "in-flight", Retry::SameKey, reason);
                 refusal.retry_after(Duration::from_secs(5)).into_response()
             }
         }
@@ -383,7 +385,7 @@ impl GateState {
                 Run { attempt, second: None }.end(AttemptEnd::NothingRan).await;
             }
             let is_same_request = has_name && error.code() == Some(Code::Mismatch);
-            return Err(self.refuse(if is_same_request { caller_unsure(keyed) } else { Refusal::of(&error) }));
+            return Err(self.refuse(if is_same_request { caller_unsure(keyed) } else { Rejection::of(&error) }));
         }
         // Each iteration resolves one obstacle, and a record may disappear between two calls, so
         // allow several.
@@ -401,7 +403,7 @@ impl GateState {
                     }
                     run.end(AttemptEnd::NothingRan).await;
                     tracing::error!("{REPLACED}");
-                    return Err(self.refuse(Refusal::unavailable(REPLACED)));
+                    return Err(self.refuse(Rejection::unavailable(REPLACED)));
                 }
                 Ok(BeginOutcome::InFlight(_)) if !has_waited => {
                     // Only wait once the key is known to be in flight. In the first call, the wait
@@ -410,7 +412,7 @@ impl GateState {
                     has_waited = true;
                     continue;
                 }
-                Ok(BeginOutcome::InFlight(flight)) => return Err(self.refuse(Refusal::in_flight(&flight))),
+                Ok(BeginOutcome::InFlight(flight)) => return Err(self.refuse(Rejection::in_flight(&flight))),
                 Ok(BeginOutcome::Replay(replay)) => {
                     // A corrected request may use the key, even after a repeat of the wrong one.
                     if replay.result.replaceable {
@@ -430,12 +432,12 @@ impl GateState {
                     true => continue,
                     false => return Err(self.refuse(self.undecided(keyed, &error))),
                 },
-                _ => return Err(self.refuse(Refusal::of(&error))),
+                _ => return Err(self.refuse(Rejection::of(&error))),
             }
             let stored = match records.get(&keyed.key).await {
                 Ok(record) => record.fingerprint.map(Fingerprint::from),
                 Err(error) if error.code() == Some(Code::NotFound) => continue,
-                Err(error) => return Err(self.refuse(Refusal::of(&error))),
+                Err(error) => return Err(self.refuse(Rejection::of(&error))),
             };
             let content = stored.as_ref().and_then(|print| print.digest.get(..32));
             if content == Some(&keyed.content.digest[..]) {
@@ -448,10 +450,10 @@ impl GateState {
                 records = records.fingerprint(stored.expect("the fingerprint was read above"));
             } else {
                 release_second(second.as_ref()).await;
-                return Err(self.refuse(Refusal::of(&error)));
+                return Err(self.refuse(Rejection::of(&error)));
             }
         }
-        Err(self.refuse(Refusal::unavailable("the record of the key kept changing: nothing was done")))
+        Err(self.refuse(Rejection::unavailable("the record of the key kept changing: nothing was done")))
     }
 
     /// Asks the application whether it still accepts the caller. If not, `Err` has its response.
@@ -476,7 +478,7 @@ impl GateState {
             Ok(Ok(response)) => Err(without_hops(response).map(ResponseBody::App)),
             Ok(Err(failure)) => Err(self.upstream_refusal(&failure).into_response()),
             Err(_) => {
-                Err(Refusal::unavailable("the application did not respond to the `check` request: nothing was done")
+                Err(Rejection::unavailable("the application did not respond to the `check` request: nothing was done")
                     .into_response())
             }
         }
@@ -493,7 +495,7 @@ impl GateState {
         };
         let sending = self.upstream.send(request(&keyed), Reuse::Never);
         let response = tokio::select! {
-            _ = run.attempt.fenced() => return drop(reply.send(Refusal::superseded().into_response())),
+            _ = run.attempt.fenced() => return drop(reply.send(Rejection::superseded().into_response())),
             response = timeout(RUN_MAX, sending) => response,
         };
         match response {
@@ -599,9 +601,9 @@ impl GateState {
             let response = match end {
                 Err(error) => {
                     let reason = format!("the response is incomplete, so it is unknown what was done: {error}");
-                    Refusal::new(StatusCode::BAD_GATEWAY, "answer-broken", Retry::Ask, reason).into_response()
+                    Rejection::new(StatusCode::BAD_GATEWAY, "response-broken", Retry::Ask, reason).into_response()
                 }
-                Ok(()) if is_fenced => Refusal::superseded().into_response(),
+                Ok(()) if is_fenced => Rejection::superseded().into_response(),
                 Ok(()) => Response::from_parts(parts, ResponseBody::Buffered { buffered: held, rest: None }),
             };
             drop(reply.send(response));
@@ -644,7 +646,7 @@ impl GateState {
             .as_ref()
             .and_then(|record| record.checkpoints.iter().rfind(|point| point.name == RESPONSE_CHECKPOINT));
         let facts = serde_json::json!({
-            "answered": checkpoint.map(|point| &point.data),
+            "response_status": checkpoint.map(|point| &point.data),
             "key": keyed.key,
             "request": note(&keyed.parts),
             "query": keyed.parts.uri.query(),
@@ -666,8 +668,8 @@ impl GateState {
         }
     }
 
-    fn undecided(&self, keyed: &KeyedRequest, error: &Error) -> Refusal {
-        let mut refusal = Refusal::of(error);
+    fn undecided(&self, keyed: &KeyedRequest, error: &Error) -> Rejection {
+        let mut refusal = Rejection::of(error);
         // The request may come from anyone, so do not reveal the address of the records.
         if self.command == "tenure" {
             refusal = refusal.fact("settle", settle_command(&keyed.key, &self.command));
@@ -679,9 +681,9 @@ impl GateState {
     }
 
     /// The error for a request that got no response from the application.
-    pub(crate) fn upstream_refusal(&self, failure: &Failure) -> Refusal {
+    pub(crate) fn upstream_refusal(&self, failure: &Failure) -> Rejection {
         tracing::warn!(%failure, "no response from the application");
-        let refuse = |kind, retry, reason: String| Refusal::new(StatusCode::BAD_GATEWAY, kind, retry, reason);
+        let refuse = |kind, retry, reason: String| Rejection::new(StatusCode::BAD_GATEWAY, kind, retry, reason);
         match failure {
             // Do not include the failure's text: it contains the application's address, which
             // clients must not see.
@@ -757,9 +759,9 @@ async fn headers_to_store(route: &Route, response: &http::response::Parts) -> Ve
     kept.map(|(name, value)| (casing.get(&name).cloned().unwrap_or(name), value)).chain(omitted).collect()
 }
 
-fn spool_full(error: &io::Error) -> Refusal {
+fn spool_full(error: &io::Error) -> Rejection {
     tracing::warn!(%error, "no space for the body of a request");
-    Refusal::unavailable("the gate currently has no space for a request of this size: nothing was done")
+    Rejection::unavailable("the gate currently has no space for a request of this size: nothing was done")
 }
 
 fn with_proof(content: &Fingerprint, caller: &Caller) -> Fingerprint {
@@ -776,7 +778,7 @@ async fn release_second(second: Option<&Attempt>) {
     }
 }
 
-fn caller_unsure(keyed: &KeyedRequest) -> Refusal {
+fn caller_unsure(keyed: &KeyedRequest) -> Rejection {
     let how = match &keyed.caller.name {
         Some(_) => "To let the application confirm the caller, set `check` in the settings of the gate",
         None => {
@@ -787,7 +789,7 @@ fn caller_unsure(keyed: &KeyedRequest) -> Refusal {
         "the same request was sent before with this key, but with other credentials. If that was you, its response is stored, \
          and it will not run again. {how}. If a provider signs events again for each try, use `profile = \"webhook\"`"
     );
-    Refusal::new(StatusCode::CONFLICT, "caller-unsure", Retry::Ask, reason)
+    Rejection::new(StatusCode::CONFLICT, "caller-unsure", Retry::Ask, reason)
 }
 
 /// Finds the key in a JSON document or in a form.

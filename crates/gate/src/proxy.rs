@@ -32,7 +32,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tenure_client::Client;
-use tenure_client::http::{IDEMPOTENCY_KEY, IDEMPOTENCY_RETRY, IDEMPOTENT_REPLAYED, Refusal, Retry, key_in};
+use tenure_client::http::{IDEMPOTENCY_KEY, IDEMPOTENCY_RETRY, IDEMPOTENT_REPLAYED, Rejection, Retry, key_in};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
@@ -236,8 +236,8 @@ impl GateState {
         } else {
             let key = match &route.key {
                 KeyLocation::Header(name) => match key_in(&parts.headers, key_header(name, &parts.headers)) {
-                    Ok(None) if route.requires_key(&parts.method) => Err(Refusal::missing(name.as_str())),
-                    key => key.map_err(Refusal::malformed),
+                    Ok(None) if route.requires_key(&parts.method) => Err(Rejection::missing(name.as_str())),
+                    key => key.map_err(Rejection::malformed),
                 },
                 KeyLocation::Body(_) => Ok(None),
             };
@@ -273,7 +273,7 @@ impl GateState {
 
     /// Refuses a request whose body has not been read. Reads a short body first: if the response
     /// arrives before its end, some HTTP/2 clients, such as curl, only report a broken stream.
-    async fn refuse_unread(&self, body: Option<Incoming>, refusal: Refusal) -> Response<ResponseBody> {
+    async fn refuse_unread(&self, body: Option<Incoming>, refusal: Rejection) -> Response<ResponseBody> {
         if let Some(mut body) = body {
             let _ = timeout(UNREAD_WAIT, Limited::new(&mut body, SMALL_BODY_BYTES as usize).collect()).await;
             drain(body);
@@ -281,7 +281,7 @@ impl GateState {
         self.refuse(refusal)
     }
 
-    pub(crate) fn refuse(&self, refusal: Refusal) -> Response<ResponseBody> {
+    pub(crate) fn refuse(&self, refusal: Rejection) -> Response<ResponseBody> {
         self.metrics.count(Outcome::of(refusal.kind));
         refusal.into_response()
     }
@@ -307,7 +307,7 @@ impl GateState {
                 Err(refusal) => gate.refuse(refusal),
             }
         });
-        passing.await.unwrap_or_else(|_| Refusal::unavailable("the gate is stopping").into_response())
+        passing.await.unwrap_or_else(|_| Rejection::unavailable("the gate is stopping").into_response())
     }
 
     /// Streams a request to the application, and the response to the client.
@@ -335,7 +335,7 @@ impl GateState {
                 let reason = format!(
                     "the application has not responded within {limit:?}: it may still be working on the request"
                 );
-                return self.refuse(Refusal::new(StatusCode::GATEWAY_TIMEOUT, "outcome-unknown", Retry::Ask, reason));
+                return self.refuse(Rejection::new(StatusCode::GATEWAY_TIMEOUT, "outcome-unknown", Retry::Ask, reason));
             }
         };
         self.metrics.count(Outcome::Passed);
@@ -451,7 +451,7 @@ async fn to_grpc_error(response: Response<ResponseBody>) -> Response<ResponseBod
 }
 
 fn bad_request(reason: &str) -> Response<ResponseBody> {
-    let refusal = Refusal::new(StatusCode::BAD_REQUEST, "request-malformed", Retry::NewKey, reason);
+    let refusal = Rejection::new(StatusCode::BAD_REQUEST, "request-malformed", Retry::NewKey, reason);
     let mut response: Response<ResponseBody> = refusal.into_response();
     // Close the connection, because it is unclear where the next request would start.
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));

@@ -74,12 +74,12 @@ impl Token {
     }
 
     /// Refuses this token if `highest` is newer or has another issuer.
-    pub(crate) fn check(self, highest: Token) -> Result<(), Refusal> {
+    pub(crate) fn check(self, highest: Token) -> Result<(), Rejection> {
         if highest.issuer.is_some() && highest.issuer != self.issuer {
-            return Err(Refusal::OtherIssuer { token: self, highest });
+            return Err(Rejection::OtherIssuer { token: self, highest });
         }
         if self.number < highest.number {
-            return Err(Refusal::Stale { token: self.number, highest: highest.number });
+            return Err(Rejection::Stale { token: self.number, highest: highest.number });
         }
         Ok(())
     }
@@ -112,7 +112,7 @@ pub struct InvalidToken;
 
 /// Why a token may not write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum Rejection {
     /// Another worker has taken over. This one must stop.
     #[error("token {token} is stale, token {highest} has already written: stop, another worker has taken over")]
     Stale {
@@ -147,7 +147,7 @@ pub struct Error {
 impl Error {
     /// True if a newer token has written. The worker has lost its lock and must stop.
     pub fn is_stale(&self) -> bool {
-        matches!(self.problem, Problem::Refused(Refusal::Stale { .. }))
+        matches!(self.problem, Problem::Refused(Rejection::Stale { .. }))
     }
 }
 
@@ -156,7 +156,7 @@ impl Error {
 pub enum Problem {
     /// The token may not write here.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] Rejection),
     /// Another process has been writing for ten seconds.
     #[error(
         "{} has been writing it for {} s. If that process hangs, end it and try again",
@@ -207,7 +207,7 @@ pub fn raise(path: impl AsRef<Path>, token: Token) -> Result<(), Error> {
 /// is still running.
 pub fn change_issuer(path: impl AsRef<Path>, token: Token) -> Result<(), Error> {
     locked(path.as_ref(), |fence| match fence.raise(token) {
-        Err(Problem::Refused(Refusal::OtherIssuer { .. })) => fence.store(token),
+        Err(Problem::Refused(Rejection::OtherIssuer { .. })) => fence.store(token),
         raised => raised,
     })
 }

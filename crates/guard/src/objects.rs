@@ -58,7 +58,7 @@ use futures_util::future::join_all;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, PutPayload, UpdateVersion};
 
-use crate::files::{InvalidToken, Refusal, Token};
+use crate::files::{InvalidToken, Rejection, Token};
 
 /// The start of the first line.
 const MARK: &str = "tenure-fence ";
@@ -84,7 +84,7 @@ pub struct Error {
 impl Error {
     /// True if a newer token has written. The worker has lost its lock and must stop.
     pub fn is_stale(&self) -> bool {
-        matches!(self.problem, ObjectProblem::Refused(Refusal::Stale { .. }))
+        matches!(self.problem, ObjectProblem::Refused(Rejection::Stale { .. }))
     }
 }
 
@@ -93,7 +93,7 @@ impl Error {
 pub enum ObjectProblem {
     /// The token may not write here. Nothing was written.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] Rejection),
     /// The first line has no fencing token.
     #[error("its first line has no fencing token: call `adopt` to guard it, when all its readers can skip that line")]
     NotGuarded,
@@ -193,7 +193,7 @@ impl GuardedStore {
         };
         let (known, mut content) = self.get_version(path).await?;
         match known.fence.map(|fence| token.check(fence.highest)) {
-            Some(Err(Refusal::OtherIssuer { .. })) if adopt => {}
+            Some(Err(Rejection::OtherIssuer { .. })) if adopt => {}
             Some(checked) => checked?,
             None if known.version.is_some() && !adopt => return Err(ObjectProblem::NotGuarded),
             None => {}

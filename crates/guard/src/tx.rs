@@ -177,9 +177,9 @@ impl<DB: Dialect> Tx<DB> {
     ///
     /// # Errors
     /// [`Error::Unchanged`] without an earlier [`Tx::idem`], or an error of the database.
-    pub async fn store_response(&mut self, key: &str, store_response: &str) -> Result<(), Error> {
+    pub async fn store_response(&mut self, key: &str, response: &str) -> Result<(), Error> {
         let update = "update tenure_idem set answer = $1, done_at = current_timestamp where idem_key = $2";
-        let changed = self.execute(update, &[Value::Text(Some(store_response)), name(key)?]).await?;
+        let changed = self.execute(update, &[Value::Text(Some(response)), name(key)?]).await?;
         if changed == 0 { Err(Error::Unchanged) } else { Ok(()) }
     }
 

@@ -13,7 +13,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
-use tenure_guard::files::{self, Problem, Refusal, Token};
+use tenure_guard::files::{self, Problem, Rejection, Token};
 use worker::Worker;
 
 /// Large enough to interrupt a process while it writes.
@@ -251,7 +251,7 @@ fn tokens_of_another_issuer_are_refused_until_the_issuer_is_changed() {
 
     for stranger in [token(1000, new), Token::new(1000)] {
         let error = files::write(guarded.file(), stranger, "new").unwrap_err();
-        assert!(matches!(error.problem, Problem::Refused(Refusal::OtherIssuer { .. })), "{error}");
+        assert!(matches!(error.problem, Problem::Refused(Rejection::OtherIssuer { .. })), "{error}");
     }
     files::change_issuer(guarded.file(), token(5, new)).unwrap();
     assert!(files::change_issuer(guarded.file(), token(4, new)).unwrap_err().is_stale(), "no number is lowered");

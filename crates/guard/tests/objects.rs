@@ -28,7 +28,7 @@ use object_store::{
     ClientOptions, CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
     ObjectStoreExt as _, PutMode, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UpdateVersion,
 };
-use tenure_guard::files::{Refusal, Token};
+use tenure_guard::files::{Rejection, Token};
 use tenure_guard::objects::{GuardedStore, ObjectProblem};
 use worker::Worker;
 
@@ -489,7 +489,7 @@ async fn an_object_is_guarded_from_its_adoption_on() {
     assert_eq!(old.read().await.unwrap(), "two\nlines");
     let mut new = store.open(path.clone(), token(34)).await.unwrap();
     let error = store.open(path.clone(), Token::new(35)).await.unwrap_err();
-    assert!(matches!(error.problem, ObjectProblem::Refused(Refusal::OtherIssuer { .. })), "{error}");
+    assert!(matches!(error.problem, ObjectProblem::Refused(Rejection::OtherIssuer { .. })), "{error}");
     let bytes = s3.get(&path).await.unwrap().bytes().await.unwrap();
     assert_eq!(bytes, format!("tenure-fence 34 {issuer} 2\ntwo\nlines"));
 

@@ -118,7 +118,7 @@ fn batch_operation() -> Value {
         "description": "Makes several independent calls at once. Streams and calls that may wait are refused.",
         "requestBody": { "required": true, "content": list("calls", &["path"], calls) },
         "responses": {
-            "200": { "description": "A response for each call, in order.", "content": list("answers", &["status", "body"], responses) },
+            "200": { "description": "A response for each call, in order.", "content": list("replies", &["status", "body"], responses) },
             "default": error_response(),
         },
     })

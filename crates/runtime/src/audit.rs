@@ -313,7 +313,7 @@ impl Audit {
                 ("user", user.as_deref().into()),
                 ("address", network.map(|network| network.to_string()).into()),
                 ("refused", true.into()),
-                ("refusals_left_out", refusals.omitted.into()),
+                ("refusals_omitted", refusals.omitted.into()),
                 ("since", refusals.since),
             ]));
         }
@@ -570,7 +570,7 @@ impl AuditEntry {
         line.push(("address", self.address.map(|address| address.to_string()).into()));
         line.push(("call", self.path.into()));
         line.push(("names", names.found.into_iter().collect()));
-        line.extend((names.omitted > 0).then(|| ("names_left_out", names.omitted.into())));
+        line.extend((names.omitted > 0).then(|| ("names_omitted", names.omitted.into())));
         line.extend(names.request.map(|request| ("request", request.into())));
         line.extend([("code", code.into()), ("refused", is_refused.into())]);
         line.extend(revision.map(|revision| ("revision", revision.into())));

@@ -130,7 +130,7 @@ impl Health for MemberHealth {
         let help = "Requests refused because the queue was full.";
         out.counter("tenure_requests_overloaded_total", help, &[], load(&metrics.overloaded));
         let ticks = &metrics.schedules;
-        for (result, count) in [("done", &ticks.done), ("left_out", &ticks.skipped), ("refused", &ticks.refused)] {
+        for (result, count) in [("done", &ticks.done), ("skipped", &ticks.skipped), ("refused", &ticks.refused)] {
             let help = "Ticks of schedules that this member proposed as a leader, by result.";
             out.counter("tenure_schedule_ticks_total", help, &[("result", result)], load(count));
         }
@@ -231,7 +231,7 @@ fn connections(out: &mut Exposition, metrics: &PeerStats) {
     out.gauge("tenure_peer_connections_inbound", help, &[], metrics.inbound as f64);
     let help =
         "Unauthenticated connections that were closed at the connection limit, and messages for unknown members.";
-    let refused = [("what", "inbound"), ("what", "unknown")];
+    let refused = [("reason", "inbound"), ("reason", "unknown")];
     out.counter("tenure_peer_refused_total", help, &refused[..1], metrics.inbound_excess as f64);
     out.counter("tenure_peer_refused_total", help, &refused[1..], metrics.dropped_unknown as f64);
 }

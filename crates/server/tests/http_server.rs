@@ -915,7 +915,7 @@ fn unfinished() -> Bytes {
 /// The bytes of requests that are charged to the memory budget.
 async fn counted(address: SocketAddr) -> f64 {
     let (_, _, page) = http1(address, "GET", "/metrics", "", "").await;
-    let line = page.lines().find_map(|line| line.strip_prefix("tenure_buffer_bytes{what=\"request\"} ")).unwrap();
+    let line = page.lines().find_map(|line| line.strip_prefix("tenure_buffer_bytes{kind=\"request\"} ")).unwrap();
     line.parse().unwrap()
 }
 

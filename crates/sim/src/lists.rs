@@ -510,7 +510,7 @@ impl EntryGenerator {
             let session = self.session_id().0;
             let own = self.earlier_requests.iter().filter_map(|t| t.request).next();
             let acquire = own.filter(|_| self.random.coin()).map(Into::into);
-            return v1::LockCancelRequest { name, session, acquire, ..Default::default() }.into();
+            return v1::LockCancelWaitRequest { name, session, acquire, ..Default::default() }.into();
         }
         let (session, token) = match self.model.holder(name.as_bytes()) {
             Some(holder) if self.random.chance(4, 5) => (holder.session, holder.token),

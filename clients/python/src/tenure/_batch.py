@@ -257,7 +257,7 @@ def _split(reply: Reply, count: int) -> Sequence[Optional[Reply]]:
         may_have_run = whole.get("outcome") == "unknown"
         return [reply if may_have_run else None] * count
     try:
-        responses = [ApiResponse(int(one["status"]), one["body"]) for one in whole["answers"]]
+        responses = [ApiResponse(int(one["status"]), one["body"]) for one in whole["replies"]]
     except (KeyError, TypeError, ValueError):
         responses = []
     if reply.status == 200 and len(responses) == count:

@@ -202,7 +202,7 @@ class TxnResult:
     """The outcome of a transaction. It is true if all conditions were met."""
 
     succeeded: bool
-    responses: Sequence[Json]
+    replies: Sequence[Json]
     """The response to each operation, in the format of the HTTP API."""
     failed: Optional[Json] = field(default=None)
     """The first condition that was not met, and the current state."""
@@ -214,7 +214,7 @@ class TxnResult:
 def run(on: HasCore, txn: Txn, *, timeout: Optional[float] = None) -> Steps[TxnResult]:
     """Runs a transaction in one step."""
     response = yield from on._core.change("/v1/txn:run", txn._body, timeout)
-    return TxnResult(response["succeeded"], response["answers"], response.get("failed"))
+    return TxnResult(response["succeeded"], response["replies"], response.get("failed"))
 
 
 def change(

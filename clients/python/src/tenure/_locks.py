@@ -266,7 +266,7 @@ def _withdraw(core: Core, wait: Json, request: Request, lease: Lease) -> Steps[N
     # final.
     while unknown < 2 and lease.lost() is None:
         try:
-            response = yield from core.change("/v1/locks:cancel", wait)
+            response = yield from core.change("/v1/locks:cancel-wait", wait)
         except NotFound:
             unknown += 1
         except Error:

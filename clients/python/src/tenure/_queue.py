@@ -188,14 +188,14 @@ class WorkerBase(HasCore):
         if not self._stopping:
             self._quiet_since, self._stopping = now(), True
         for receiver in list(self._waiting):
-            self._core.background.spawn(self._leave(receiver))
+            self._core.background.spawn(self._cancel_wait(receiver))
 
-    def _leave(self, receiver: str) -> Steps[None]:
+    def _cancel_wait(self, receiver: str) -> Steps[None]:
         """Cancels an open receive call. That call may not have reached the server yet, so the
         cancellation is repeated until the call has ended."""
         while receiver in self._waiting:
             with contextlib.suppress(Error):
-                yield from self._core.read("/v1/queues:leave", {"receiver": receiver})
+                yield from self._core.read("/v1/queues:cancel-wait", {"receiver": receiver})
             yield Pause(RETRY_PAUSE)
 
     def _loop(self) -> Steps[None]:

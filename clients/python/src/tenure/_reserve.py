@@ -122,9 +122,9 @@ def reserve(
 def _withdraw(core: Core, body: Json, request: Request) -> Steps[None]:
     """Stops waiting, or cancels the reservation if it was granted first."""
     try:
-        leaving = {"pool": body["pool"], "reserve": request.meta}
-        response = yield from core.change("/v1/reservations:give-up", leaving)
-        if response["waiters"] == "0":
+        wait = {"pool": body["pool"], "reserve": request.meta}
+        response = yield from core.change("/v1/reservations:cancel-wait", wait)
+        if response["waits"] == "0":
             held = yield from core.wait("/v1/reservations:reserve", body, request, 0)
             name = {"pool": body["pool"], "id": held["id"], "token": held["token"]}
             yield from core.retry_until_response("/v1/reservations:cancel", name)

@@ -102,7 +102,7 @@ def start_with(
     except BaseException:
         core.deliver_later("/v1/sessions:end", {"id": id})
         raise
-    created, *others = response["answers"]
+    created, *others = response["replies"]
     token = int(created["session_create"]["token"])
     lease = Lease(f"session {id}", int(created["session_create"]["ttl_ms"]) / 1000, sent)
     session = kind(core, id, token, lease)

@@ -64,7 +64,7 @@ class Server:
             {"idempotency_fail": {**name, "attempt": record["attempt"], "retryable": True}},
             {"idempotency_begin": {**name, **same}},
         ]
-        _, begun = self.client.change("txn:run", {"then": replace})["answers"]
+        _, begun = self.client.change("txn:run", {"then": replace})["replies"]
         attempt = begun["idempotency_begin"]["granted"]["attempt"]
         self.client.change("idempotency:fail", {**name, "attempt": attempt, "unknown": True})
 

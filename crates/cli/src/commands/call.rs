@@ -143,7 +143,7 @@ fn print(reply: &Value, succeeded: bool) {
     let list = if succeeded { "then" } else { "otherwise" };
     out!("{list} ran, revision {}", reply["header"]["revision"].as_str().unwrap_or("0"));
     let mut rows = Vec::new();
-    collect_rows(&mut rows, "", &reply["answers"]);
+    collect_rows(&mut rows, "", &reply["replies"]);
     if !rows.is_empty() {
         print_table("OP, WHAT, RESPONSE", rows);
     }
@@ -160,7 +160,7 @@ fn collect_rows(rows: &mut Vec<Vec<String>>, path: &str, responses: &Value) {
         let path = format!("{path}{index}");
         let Some((operation, response)) = response.as_object().and_then(|one| one.iter().next()) else { continue };
         let mut fields = response.clone();
-        let nested = fields.as_object_mut().and_then(|fields| fields.remove("answers"));
+        let nested = fields.as_object_mut().and_then(|fields| fields.remove("replies"));
         let is_empty = fields.as_object().is_some_and(serde_json::Map::is_empty);
         rows.push(row![path, operation, if is_empty { "ok".to_owned() } else { fields.to_string() }]);
         collect_rows(rows, &format!("{path}."), &nested.unwrap_or_default());

@@ -378,7 +378,7 @@ async fn watch(watching: WatchConfig, key: &str, limit: Option<u64>) -> CommandR
         let event = watching.next().await.map_err(|error| config_failure(key, error))?;
         remaining -= 1;
         match &event {
-            ConfigEvent::Given(version) => {
+            ConfigEvent::Put(version) => {
                 let document = || take_latest_response::<v1::ConfigWatchReply>().map(without_position);
                 let candidate_label = if version.candidate { ", candidate" } else { "" };
                 show_change(&version.key, document, || {
@@ -537,7 +537,7 @@ async fn run_once(
                 continue;
             }
         };
-        let ConfigEvent::Given(version) = event else {
+        let ConfigEvent::Put(version) = event else {
             print_nonblocking(format!(
                 "warning: `{}` was deleted; the command continues with its current settings",
                 args.key

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand, ValueEnum};
-use tenure_guard::files::{self, Problem, Refusal};
+use tenure_guard::files::{self, Problem, Rejection};
 use tenure_guard::{Pack, Token};
 
 use crate::common;
@@ -134,7 +134,7 @@ fn write_file(args: &FileArgs) -> CommandResult {
     let inherited = inherited_tokens().find(|(_, value, _)| *value == number && args.issuer.is_none());
     let done = apply(token).or_else(|error| {
         match (&error.problem, inherited.and_then(|(.., issuer)| token.of_issuer(&issuer).ok())) {
-            (Problem::Refused(Refusal::OtherIssuer { .. }), Some(token)) => apply(token),
+            (Problem::Refused(Rejection::OtherIssuer { .. }), Some(token)) => apply(token),
             _ => Err(error),
         }
     });

@@ -553,7 +553,7 @@ async fn wait_status(client: &Client, name: &str, session: u64) -> Option<WaitSt
 fn describe_holders(info: &v1::Lock) -> Option<(String, u64)> {
     let first = info.holders.first()?;
     let owner_text = describe_owner(&first.metadata, &first.session_name, first.session);
-    let holders = match first.kept_ms {
+    let holders = match first.delay_remaining_ms {
         0 => format!("held by {owner_text}{}", and_others(info)),
         kept => format!("lost by {owner_text}, and kept from others for {}", format_duration_ms(kept)),
     };
@@ -562,7 +562,7 @@ fn describe_holders(info: &v1::Lock) -> Option<(String, u64)> {
 
 /// The first holder that has not lost the lock.
 fn holder(info: &v1::Lock) -> Option<&v1::LockHolder> {
-    info.holders.iter().find(|holder| holder.kept_ms == 0)
+    info.holders.iter().find(|holder| holder.delay_remaining_ms == 0)
 }
 
 fn and_others(info: &v1::Lock) -> String {
@@ -640,10 +640,10 @@ fn print_lock(info: &v1::Lock) {
     };
     out!("lock `{}`: {held}{free}, {} waiting", single_line(&info.name), info.waiter_count);
     let holders = info.holders.iter().map(|it| {
-        let held = if it.kept_ms == 0 {
+        let held = if it.delay_remaining_ms == 0 {
             format_duration_ms(it.held_ms)
         } else {
-            format!("kept {}", format_duration_ms(it.kept_ms))
+            format!("kept {}", format_duration_ms(it.delay_remaining_ms))
         };
         let (mode, owner_text) = (mode(it.mode()), describe_owner(&it.metadata, &it.session_name, it.session));
         row![

@@ -154,7 +154,7 @@ fn bootstrap_from_etcd(copy: ImportedState, args: &FromEtcdArgs, source_sum: Opt
         "revision": revision.to_string(), "compact_revision": compacted.to_string(), "keys": sum.keys.to_string(),
         "revisions_kept": versions.to_string(), "leases": leases.to_string(), "sha256": sha256,
         "compared_with_source": source_sum.is_some(), "keys_without_their_lease": orphans.to_string(),
-        "users": users.to_string(), "left_out": left_out,
+        "users": users.to_string(), "skipped": left_out,
         "member_id": member.0.to_string(), "cluster_id": cluster.to_string(), "issuer_id": hex(&issuer),
     });
     show_document(name, document, || {
@@ -712,7 +712,7 @@ async fn bootstrap_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZoo
     let document = json!({
         "source": args.source, "data_dir": directory.to_string(), "name": name, "revision": zxid.to_string(),
         "nodes": count.to_string(), "sha256": sha256, "compared_with_source": true,
-        "ephemeral_nodes_left_out": ephemeral.to_string(), "left_out": left_out,
+        "ephemeral_znodes_skipped": ephemeral.to_string(), "skipped": left_out,
         "unknown_acl_schemes": unknown_schemes.keys().collect::<Vec<_>>(), "changed_after_the_copy": changed,
         "member_id": made.member.0.to_string(), "cluster_id": made.cluster.to_string(), "issuer_id": hex(&made.issuer),
     });

@@ -295,7 +295,7 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
 fn row(it: &v1::IdempotencyRecord) -> Vec<String> {
     let (since, left) = (
         format_duration_ms(it.since_ms),
-        if it.left_ms == 0 { "-".to_owned() } else { format_duration_ms(it.left_ms) },
+        if it.remaining_ms == 0 { "-".to_owned() } else { format_duration_ms(it.remaining_ms) },
     );
     row![it.key, it.scope, it.state, it.attempt, it.attempt_no, since, left, it.checkpoint_count, it.note]
 }

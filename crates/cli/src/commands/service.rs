@@ -449,8 +449,8 @@ fn spawn_deregister(registered: Registration) -> tokio::task::JoinHandle<()> {
 fn print_instances(found: &ServiceInstances) {
     let rows = found.instances.iter().map(|it| {
         let health = it.health.as_str_name().trim_start_matches("HEALTH_").to_lowercase();
-        let health = health + if it.kept { ", kept" } else { "" };
-        row![it.instance, it.authority(), health, it.weight, it.tags.join(","), it.token, it.why]
+        let health = health + if it.kept_by_guard { ", kept" } else { "" };
+        row![it.instance, it.authority(), health, it.weight, it.tags.join(","), it.token, it.reason]
     });
     print_table("INSTANCE, ADDRESS, HEALTH, WEIGHT, TAGS, TOKEN, REASON", rows);
     if found.guarded {

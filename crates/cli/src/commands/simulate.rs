@@ -123,11 +123,11 @@ fn summary(args: &SimulateArgs, played: &RunReport, repeat_command: &str) -> Vec
 }
 
 fn document(seed: u64, args: &SimulateArgs, played: &RunReport) -> Value {
-    let moment = |it: &TimelineEvent| json!({ "at_ms": it.at_us / 1_000, "who": it.subject.to_string(), "what": it.event_kind.to_string() });
+    let moment = |it: &TimelineEvent| json!({ "at_ms": it.at_us / 1_000, "subject": it.subject.to_string(), "event": it.event_kind.to_string() });
     json!({
         "seed": seed.to_string(), "members": args.members, "length_ms": args.length.as_millis() as u64,
         "moments": played.timeline.iter().map(moment).collect::<Vec<_>>(),
-        "answered": played.calls.completed, "refused": played.calls.refused, "unknown": played.calls.unknown,
+        "completed": played.calls.completed, "refused": played.calls.refused, "unknown": played.calls.unknown,
         "terms": played.terms, "recovery_ms": played.recovery_ms,
     })
 }

@@ -270,7 +270,7 @@ fn row(member: &v1::Member, response: Option<&StatusGetReply>, all: &[Probe]) ->
     let endpoint = probe.map(|probe| without_scheme(&probe.endpoint).to_owned());
     let state = match response {
         Some(s) if s.fetch_bytes > 0 => format!("fetching {}%", s.fetched_bytes * 100 / s.fetch_bytes),
-        Some(s) if s.handing_over => "transferring".to_owned(),
+        Some(s) if s.transferring_leadership => "transferring".to_owned(),
         Some(s) if !s.has_majority => "no majority".to_owned(),
         Some(s) if !s.alarms.is_empty() => format!("up, {}", s.alarms.join(", ")),
         Some(_) => "up".to_owned(),

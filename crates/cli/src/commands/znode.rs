@@ -35,7 +35,7 @@ pub(crate) async fn run(common: &CommonArgs, command: ZnodeCommand) -> CommandRe
     let client = common.client()?;
     match command {
         ZnodeCommand::List { path, limit } => {
-            list!(client, NodeListRequest { path: path } => nodes, limit.limit, "PATH, CHILDREN, SIZE, CHANGED", |it| {
+            list!(client, ZnodeListRequest { path: path } => nodes, limit.limit, "PATH, CHILDREN, SIZE, CHANGED", |it| {
                 match it.protected {
                     true => row![it.path, "?", "?", "?"],
                     false => row![it.path, it.children, it.size.unwrap_or(0), format_timestamp(it.changed_ms)],
@@ -43,20 +43,20 @@ pub(crate) async fn run(common: &CommonArgs, command: ZnodeCommand) -> CommandRe
             })
         }
         ZnodeCommand::Get { path } => {
-            let znode = client.read(v1::NodeGetRequest { path, ..Default::default() }).await?.node.unwrap_or_default();
-            show::<v1::NodeGetReply>(&znode.path, || print_value(text_or_bytes(&znode.data, &znode.data_bytes)))
+            let znode = client.read(v1::ZnodeGetRequest { path, ..Default::default() }).await?.node.unwrap_or_default();
+            show::<v1::ZnodeGetReply>(&znode.path, || print_value(text_or_bytes(&znode.data, &znode.data_bytes)))
         }
         ZnodeCommand::Delete { path, recursive, ignore_acl } => {
-            let request = v1::NodeDeleteRequest { path: path.clone(), recursive, ignore_acl, ..Default::default() };
-            let mut all = v1::NodeDeleteReply::default();
+            let request = v1::ZnodeDeleteRequest { path: path.clone(), recursive, ignore_acl, ..Default::default() };
+            let mut all = v1::ZnodeDeleteReply::default();
             while let Some(part) = optional(client.change(request.clone()).await)? {
-                all = v1::NodeDeleteReply { deleted: all.deleted + part.deleted, ..part };
+                all = v1::ZnodeDeleteReply { deleted: all.deleted + part.deleted, ..part };
                 if !all.more {
                     break;
                 }
             }
             replace_response(&all);
-            show::<v1::NodeDeleteReply>(path, || out!("{} deleted", all.deleted))
+            show::<v1::ZnodeDeleteReply>(path, || out!("{} deleted", all.deleted))
         }
     }
 }

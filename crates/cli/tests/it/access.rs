@@ -259,7 +259,7 @@ fn each_call_of_a_batch_needs_its_permission() {
     let statuses = |headers: &str| {
         let response = http(&server.address, "POST", "/v1/batch", headers, batch.as_bytes()).unwrap();
         let response: Value = serde_json::from_str(&response.body).unwrap();
-        [0, 1].map(|call| response["answers"][call]["status"].as_u64().unwrap())
+        [0, 1].map(|call| response["replies"][call]["status"].as_u64().unwrap())
     };
     assert_eq!(statuses(""), [401, 401]);
     assert_eq!(statuses(&format!("authorization: Bearer {}\r\n", login["token"].as_str().unwrap())), [404, 403]);

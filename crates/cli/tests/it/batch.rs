@@ -7,7 +7,7 @@ use crate::common::{Server, http, metric, wait_for};
 fn batch(server: &Server, calls: Value) -> Vec<Value> {
     let response = server.post("/v1/batch", json!({ "calls": calls }).to_string());
     assert_eq!(response.status, 200, "{}", response.body);
-    serde_json::from_value(serde_json::from_str::<Value>(&response.body).unwrap()["answers"].take()).unwrap()
+    serde_json::from_value(serde_json::from_str::<Value>(&response.body).unwrap()["replies"].take()).unwrap()
 }
 
 fn statuses(responses: &[Value]) -> Vec<u64> {

@@ -484,7 +484,7 @@ impl Claims<'_> {
                     std::thread::sleep(Duration::from_millis(10));
                     response = self.call(verb, call, String::new())(usize::MAX);
                 }
-            } else if word == "answered" {
+            } else if word == "responded" {
                 let waiting = self.waiting.pop_front().ok_or("no call is waiting")?;
                 let response = waiting.join().map_err(|_| "a wait broke off")?;
                 let (status, rest) = rest.split_once(' ').unwrap_or((rest, ""));

@@ -431,7 +431,7 @@ mod watchers {
         }
         let grown = server.resident_bytes().saturating_sub(before);
         assert!(grown < 200 << 20, "{} MiB more", grown >> 20);
-        assert!(metric(&server.address, "tenure_buffer_bytes{what=\"watch\"}") < 64e6);
+        assert!(metric(&server.address, "tenure_buffer_bytes{kind=\"watch\"}") < 64e6);
         // Each watcher gets every event once it reads.
         for watch in &mut watches[..20] {
             assert!(watch.read::<pb::WatchResponse>().await.created);

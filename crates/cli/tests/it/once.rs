@@ -328,7 +328,7 @@ fn bad_input_over_http_is_refused() {
         ("begin", json!({"key": "k", "namespace": "other"}), 404),
         ("once", json!({"key": "k", "retention_ms": "3155760000001"}), 400),
         ("once", json!({"key": "k", "note": "x".repeat(257)}), 400),
-        ("leave", json!({"key": "k"}), 400),
+        ("cancel-wait", json!({"key": "k"}), 400),
         ("heartbeat", json!({"key": "k"}), 400),
         ("heartbeat", json!({"key": "k", "attempt": "1"}), 412),
         ("checkpoint", of(json!({})), 400),

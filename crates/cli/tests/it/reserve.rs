@@ -146,7 +146,7 @@ fn bad_input_over_http_changes_nothing() {
     check("/v1/reservations:confirm", r#"{"pool": "a/b", "token": "9"}"#, 400, "INVALID");
     check("/v1/reservations:cancel", r#"{"pool": "a/b", "id": "1"}"#, 400, "INVALID");
     check("/v1/reservations:extend", r#"{"pool": "a/b", "id": "1", "token": "9", "hold_ms": 1}"#, 400, "INVALID");
-    check("/v1/reservations:give-up", r#"{"pool": "a/b"}"#, 400, "INVALID");
+    check("/v1/reservations:cancel-wait", r#"{"pool": "a/b"}"#, 400, "INVALID");
     let granted = server.post("/v1/reservations:reserve", r#"{"pool": "a/b", "quantity": 3, "hold_ms": 3600000}"#);
     assert_eq!(granted.status, 200, "{}", granted.body);
     check("/v1/reservations:reserve", r#"{"pool": "a/b", "quantity": 1}"#, 409, "HELD");

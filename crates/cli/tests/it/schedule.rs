@@ -114,7 +114,7 @@ fn schedules_over_http() {
     assert_eq!((status, refused["facts"]["op"].as_str()), (412, Some("2")), "{refused}");
     assert_eq!((server.get("/v1/schedules/t").status, server.get("/v1/schedules/a/b").status), (404, 200));
     let (status, done) = call("/v1/txn:run", &both(""));
-    assert_eq!((status, done["answers"][1]["schedule_delete"]["deleted"].as_bool()), (200, Some(true)), "{done}");
-    assert!(done["answers"][0]["schedule_put"]["next_unix_ms"].is_array(), "{done}");
+    assert_eq!((status, done["replies"][1]["schedule_delete"]["deleted"].as_bool()), (200, Some(true)), "{done}");
+    assert!(done["replies"][0]["schedule_put"]["next_unix_ms"].is_array(), "{done}");
     assert_eq!((server.get("/v1/schedules/t").status, server.get("/v1/schedules/a/b").status), (200, 404));
 }

@@ -112,7 +112,7 @@ fn the_command_line_shows_instances_and_why_they_are_unhealthy() {
     let change = |call: &str, field: &str, value: Value| {
         post(&server, call, &json!({ "service": "web", "instance": "a", field: value }))["health"].clone()
     };
-    let ill = json!({ "service": "web", "instance": "a", "health": "WARNING", "why": "slow" });
+    let ill = json!({ "service": "web", "instance": "a", "health": "WARNING", "reason": "slow" });
     post(&server, "heartbeat", &ill);
     assert!(ok(at, &["service", "get", "web"]).contains("slow"));
     assert_eq!(change("drain", "undo", json!(false)), "DRAINING");
@@ -156,7 +156,7 @@ fn probes_notice_failures_and_returns_over_http_tcp_and_grpc() {
     wait_for("the reason", || {
         instances(at, "mix")
             .iter()
-            .any(|one| one["instance"] == "unknown" && one["why"].as_str().unwrap().contains("gRPC"))
+            .any(|one| one["instance"] == "unknown" && one["reason"].as_str().unwrap().contains("gRPC"))
     });
 
     let revision = || server.get("/v1/services").body;
@@ -166,7 +166,7 @@ fn probes_notice_failures_and_returns_over_http_tcp_and_grpc() {
     for instance in ["http", "tcp", "grpc"] {
         wait_for_health(at, "mix", instance, "critical");
     }
-    let reason = instances(at, "mix").into_iter().find(|one| one["instance"] == "http").unwrap()["why"].clone();
+    let reason = instances(at, "mix").into_iter().find(|one| one["instance"] == "http").unwrap()["reason"].clone();
     assert!(reason.as_str().unwrap().contains("503"), "{reason}");
     // Probes whose result has not changed write nothing.
     let before = revision();
@@ -196,7 +196,7 @@ fn a_member_without_active_checks_probes_nothing() {
     canary.await_more_probes(2);
     assert_eq!(web.requests.load(Ordering::Relaxed), 0);
     let all = instances(at, "web");
-    assert_eq!((&all[0]["health"], &all[0]["why"]), (&json!("CRITICAL"), &json!("not checked yet")));
+    assert_eq!((&all[0]["health"], &all[0]["reason"]), (&json!("CRITICAL"), &json!("not checked yet")));
 }
 
 /// Users who may register an instance must not reach other hosts through the probes of a member.
@@ -233,7 +233,7 @@ fn probes_reach_only_allowed_targets_and_report_only_the_status() {
     let reason = |instance: &str| {
         let all = instances(&server.address, "x");
         let one = all.into_iter().find(|one| one["instance"] == instance).unwrap();
-        one["why"].as_str().unwrap().to_owned()
+        one["reason"].as_str().unwrap().to_owned()
     };
     wait_for("both to be probed", || ["banner", "own"].iter().all(|one| reason(one) != "not checked yet"));
     assert_eq!(reason("banner"), "HTTP status 500");

@@ -361,7 +361,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     ("Locks.ForceRelease", r#"{"name":"held","expected_token":"1","reason":"r"}"#, "FENCED"),
     ("Locks.Resize", r#"{"name":"held","of":3}"#, "MISMATCH"),
     ("Locks.Resize", r#"{"name":"free","of":3}"#, "NOT_FOUND"),
-    ("Locks.Cancel", r#"{"name":"held","session":"$other"}"#, "NOT_FOUND"),
+    ("Locks.CancelWait", r#"{"name":"held","session":"$other"}"#, "NOT_FOUND"),
     ("Locks.Publish", r#"{"name":"held","session":"$live","token":"1","value":"x"}"#, "FENCED"),
     ("Locks.Publish", r#"{"name":"free","session":"$live","token":"$lock","value":"x"}"#, "FENCED"),
     ("Locks.Release", r#"{"name":"held","session":"$live","token":"$lock","to":"$other"}"#, "NOT_FOUND"),

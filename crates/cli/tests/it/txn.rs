@@ -3,7 +3,7 @@
 
 use crate::common::{Server, http, ok, tenure_with_input};
 use serde_json::{Value, json};
-use tenure_client::v1::txn_answer::Answer;
+use tenure_client::v1::txn_op_reply::Reply;
 use tenure_client::{BeginOutcome, Check, Client, Code, Error, NewJob, Step, StoredResult, v1};
 
 fn run(server: &Server, txn: &Value) -> (u16, Value) {
@@ -38,11 +38,11 @@ fn one_commit_over_the_primitives() {
     };
     let (status, first) = run(&server, &once("job-1", "one"));
     assert_eq!((status, &first["succeeded"]), (200, &json!(true)), "{first}");
-    assert_eq!(first["answers"][0]["once"]["answers"], json!([{ "put": {} }]), "{first}");
-    assert_eq!(first["answers"][1]["counter_add"]["counter"]["value"], "1");
+    assert_eq!(first["replies"][0]["once"]["replies"], json!([{ "put": {} }]), "{first}");
+    assert_eq!(first["replies"][1]["counter_add"]["counter"]["value"], "1");
     let (_, second) = run(&server, &once("job-2", "two"));
-    assert_eq!(second["answers"][0]["once"]["already_done"], true, "{second}");
-    assert_eq!(second["answers"][0]["once"]["record"]["note"], "job-1");
+    assert_eq!(second["replies"][0]["once"]["already_done"], true, "{second}");
+    assert_eq!(second["replies"][0]["once"]["record"]["note"], "job-1");
     let value = |key: &str| {
         let record: Value = serde_json::from_str(&server.get(&format!("/v1/kv/{key}")).body).unwrap();
         record["record"]["value"].as_str().unwrap().to_owned()
@@ -51,7 +51,7 @@ fn one_commit_over_the_primitives() {
     // For the third, the counter is out of range, and the failed compare is named.
     let (_, third) = run(&server, &once("job-3", "three"));
     assert_eq!((third["failed"]["facts"]["value"].as_str(), value("last").as_str()), (Some("2"), "two"), "{third}");
-    assert_eq!(third["answers"][0]["range"]["records"][0]["value"], "two");
+    assert_eq!(third["replies"][0]["range"]["records"][0]["value"], "two");
     // A refused operation cancels the whole transaction, and its position is named.
     let (status, refused) = run(
         &server,
@@ -88,8 +88,8 @@ fn configuration_and_services_in_one_commit() {
     let (status, first) =
         run(&server, &json!({ "compares": [at("0")], "then": [publish("{\"n\": 1}"), register("a")] }));
     assert_eq!((status, &first["succeeded"]), (200, &json!(true)), "{first}");
-    assert_eq!(first["answers"][0]["config_publish"]["current_version"], "1", "{first}");
-    let token = first["answers"][1]["service_register"]["token"].as_str().unwrap().to_owned();
+    assert_eq!(first["replies"][0]["config_publish"]["current_version"], "1", "{first}");
+    let token = first["replies"][1]["service_register"]["token"].as_str().unwrap().to_owned();
     assert_eq!(first["header"]["revision"].as_str(), Some(token.as_str()), "one commit");
     let second = json!({
         "compares": [at("1"), passing],
@@ -102,7 +102,7 @@ fn configuration_and_services_in_one_commit() {
         "request": { "uuid": "00112233-4455-6677-8899-aabbccddee01" },
     });
     let (_, done) = run(&server, &second);
-    assert_eq!(done["answers"][2]["service_drain"]["health"], "DRAINING", "{done}");
+    assert_eq!(done["replies"][2]["service_drain"]["health"], "DRAINING", "{done}");
     // A retry is recognised as the same request, although its content is checked again.
     assert_eq!(run(&server, &second).1["header"]["replayed"], true);
     let again = |id: &str| {
@@ -142,12 +142,12 @@ fn configuration_and_services_in_one_commit() {
     let staged = json!({ "then": [
         { "config_publish": { "key": "web/flags", "content": "{\"n\": 3}", "rollout": { "share": 1000 } } },
     ] });
-    assert_eq!(run(&server, &staged).1["answers"][0]["config_publish"]["candidate_version"], "3");
+    assert_eq!(run(&server, &staged).1["replies"][0]["config_publish"]["candidate_version"], "3");
     let stage = json!({ "config_stage": { "key": "web/flags", "version": "3", "rollout": { "share": 5000 } } });
     let promote = json!({ "config_promote": { "key": "web/flags", "version": "3" } });
     let back = json!({ "config_rollback": { "key": "web/flags", "version": "1" } });
     let (_, moved) = run(&server, &json!({ "then": [stage, promote, back] }));
-    assert_eq!(moved["answers"][2]["config_rollback"]["current_version"], "4", "{moved}");
+    assert_eq!(moved["replies"][2]["config_rollback"]["current_version"], "4", "{moved}");
     let away = json!({ "then": [
         { "config_delete": { "key": "web/flags" } },
         { "service_deregister": { "service": "web", "instance": "a" } },
@@ -155,7 +155,7 @@ fn configuration_and_services_in_one_commit() {
         { "service_guard": { "service": "web", "percent": 50 } },
     ] });
     let (_, gone) = run(&server, &away);
-    assert_eq!(gone["answers"][1]["service_deregister"]["deregistered"], true, "{gone}");
+    assert_eq!(gone["replies"][1]["service_deregister"]["deregistered"], true, "{gone}");
     assert_eq!(server.get("/v1/configs/web/flags").status, 404);
     assert_eq!(server.get("/v1/kv/lost").status, 404);
     // The same works from a shell.
@@ -227,8 +227,8 @@ fn a_wait_must_be_the_only_operation() {
 }
 
 /// The value of a counter after a step.
-fn count(response: &v1::TxnAnswer) -> i64 {
-    let Some(Answer::CounterAdd(reply)) = &response.answer else { panic!("{response:?}") };
+fn count(response: &v1::TxnOpReply) -> i64 {
+    let Some(Reply::CounterAdd(reply)) = &response.reply else { panic!("{response:?}") };
     reply.counter.as_ref().unwrap().value
 }
 
@@ -261,10 +261,10 @@ async fn a_client_settles_a_job_an_attempt_and_a_key_in_one_commit() {
             .then(Step::enqueue("mail", NewJob::new("order 42 is paid").key("mail/42")))
     };
     let done = settle("paid").await.unwrap();
-    assert!(done.succeeded && done.failed.is_none() && done.answers.len() == 5, "{done:?}");
-    let Some(Answer::JobEnqueue(mail)) = &done.answers[4].answer else { panic!("{done:?}") };
+    assert!(done.succeeded && done.failed.is_none() && done.replies.len() == 5, "{done:?}");
+    let Some(Reply::JobEnqueue(mail)) = &done.replies[4].reply else { panic!("{done:?}") };
     assert!(!mail.jobs[0].duplicate, "{mail:?}");
-    assert_eq!(count(&done.answers[3]), 1);
+    assert_eq!(count(&done.replies[3]), 1);
     let written = client.get("orders/42").await.unwrap().unwrap();
     let revision = done.header.unwrap().revision;
     assert_eq!((written.value_str(), written.mod_revision), (Some("paid"), revision), "one commit");
@@ -275,7 +275,7 @@ async fn a_client_settles_a_job_an_attempt_and_a_key_in_one_commit() {
     // The second time nothing happens, and the failed check is named with the current value.
     let lost = settle("twice").await.unwrap();
     let failed = lost.failed.as_ref().unwrap();
-    assert!(!lost.succeeded && lost.answers.is_empty(), "{lost:?}");
+    assert!(!lost.succeeded && lost.replies.is_empty(), "{lost:?}");
     assert_eq!((failed.index, failed.facts["state"].as_str()), (0, "done"), "{failed:?}");
     assert!(failed.message.contains(job.id()), "{failed:?}");
     assert_eq!(client.get("orders/42").await.unwrap().unwrap().version, 1);
@@ -306,12 +306,12 @@ async fn a_client_runs_steps_once_and_the_rest_in_any_case() {
         let mail = Step::once(&mails, "type=welcome,user=42", [Step::enqueue("mail", NewJob::new("welcome 42"))]);
         client.transaction().then(mail).then(Step::add("deliveries", 1))
     };
-    let first = deliver().await.unwrap().answers;
-    let Some(Answer::Once(mail)) = &first[0].answer else { panic!("{first:?}") };
-    assert_eq!((mail.already_done, mail.answers.len(), count(&first[1])), (false, 1, 1));
-    let second = deliver().await.unwrap().answers;
-    let Some(Answer::Once(mail)) = &second[0].answer else { panic!("{second:?}") };
-    assert_eq!((mail.already_done, mail.answers.len(), count(&second[1])), (true, 0, 2));
+    let first = deliver().await.unwrap().replies;
+    let Some(Reply::Once(mail)) = &first[0].reply else { panic!("{first:?}") };
+    assert_eq!((mail.already_done, mail.replies.len(), count(&first[1])), (false, 1, 1));
+    let second = deliver().await.unwrap().replies;
+    let Some(Reply::Once(mail)) = &second[0].reply else { panic!("{second:?}") };
+    assert_eq!((mail.already_done, mail.replies.len(), count(&second[1])), (true, 0, 2));
     assert_eq!(mail.record.as_ref().unwrap().note, "job-1");
     let not_done = client.transaction().when(Check::not_done(&mails, "user=42,type=welcome"));
     let refused = not_done.then(Step::put("lost", "1")).await.unwrap();
@@ -329,8 +329,8 @@ async fn a_client_reserves_and_confirms_in_one_commit_with_other_steps() {
         v1::txn_op::Op::ConfigPublish(v1::ConfigPublishRequest { key, content, ..Default::default() })
     };
     let sell = |content: &str| client.transaction().then(flags(content)).then(client.reserve("seats", 2));
-    let responses = sell("one").await.unwrap().answers;
-    assert!(matches!(&responses[1].answer, Some(Answer::Reserve(hold)) if hold.quantity == 2), "{responses:?}");
+    let responses = sell("one").await.unwrap().replies;
+    assert!(matches!(&responses[1].reply, Some(Reply::Reserve(hold)) if hold.quantity == 2), "{responses:?}");
     // There are not enough seats, so a second version does not exist.
     let Err(Error::Refused(refused)) = sell("two").await else { panic!("there is one seat") };
     assert_eq!((refused.code, refused.facts["op"].as_str()), (Code::Held, "1"), "{refused:?}");
@@ -355,9 +355,9 @@ fn a_schedule_and_what_belongs_to_it_change_in_one_commit() {
         ] })
     };
     let (_, first) = run(&server, &begin("0 3 * * *"));
-    let stored = &first["answers"][0]["schedule_put"];
+    let stored = &first["replies"][0]["schedule_put"];
     assert_eq!((&stored["created"], &stored["revision"]), (&json!(true), &first["header"]["revision"]), "{first}");
-    assert!(first["answers"][1]["schedule_run"]["job"]["id"].is_string(), "{first}");
+    assert!(first["replies"][1]["schedule_run"]["job"]["id"].is_string(), "{first}");
     // The schedule exists by now, and the failed check names its revision.
     let (_, lost) = run(&server, &begin("0 4 * * *"));
     assert_eq!(lost["failed"]["facts"]["revision"], stored["revision"], "{lost}");
@@ -391,10 +391,10 @@ fn a_retry_gets_the_first_response_and_is_not_repeated() {
     });
     let (_, first) = run(&server, &txn);
     let (_, again) = run(&server, &txn);
-    let made = |reply: &Value| reply["answers"][0]["session_create"]["id"].clone();
+    let made = |reply: &Value| reply["replies"][0]["session_create"]["id"].clone();
     assert!(made(&first).is_string() && made(&first) == made(&again), "{first} {again}");
     assert_eq!(again["header"]["replayed"], true);
-    assert_eq!(again["answers"][1]["counter_add"]["counter"]["value"], "1");
+    assert_eq!(again["replies"][1]["counter_add"]["counter"]["value"], "1");
 }
 
 #[test]

@@ -160,7 +160,7 @@ fn status_and_sessions_show_the_clients_of_zookeeper() {
         ["web-1", "5", "world:anyone:cdrwa", &session]
     );
     let owned = &call(&server, "sessions:get", json!({"id": session, "owned": true}))["session"]["owned"];
-    assert_eq!(*owned, json!([{"kind": "NODE", "name": "/leader", "token": node["create_revision"]}]));
+    assert_eq!(*owned, json!([{"kind": "ZNODE", "name": "/leader", "token": node["create_revision"]}]));
     let has_row = |row: &str| {
         ok(at, &["status"]).lines().any(|line| line.split_whitespace().collect::<Vec<_>>().join(" ") == row)
     };

@@ -292,16 +292,16 @@ mod tests {
     fn fields_without_presence_are_always_written() {
         let pool = json!({
             "name": "", "capacity": "0", "held": "0", "confirmed": "0", "available": "0", "waiter_count": "0",
-            "created_revision": "0", "waited_ms": "0",
+            "create_revision": "0", "waited_ms": "0",
         });
         assert_eq!(written("Pool", &v1::Pool::default()), pool);
         let granted = written("IdempotencyOnceReply", &v1::IdempotencyOnceReply::default());
         assert_eq!(granted, json!({ "already_done": false, "unconfirmed": false }), "neither header nor record is set");
-        let cancelled = v1::lock_cancel_reply::Result::Cancelled(false);
-        let cancelled = v1::LockCancelReply { result: Some(cancelled), header: None };
-        assert_eq!(written("LockCancelReply", &cancelled), json!({ "cancelled": false }));
+        let cancelled = v1::lock_cancel_wait_reply::Result::Cancelled(false);
+        let cancelled = v1::LockCancelWaitReply { result: Some(cancelled), header: None };
+        assert_eq!(written("LockCancelWaitReply", &cancelled), json!({ "cancelled": false }));
         let member = written("Member", &v1::Member { lag: Some(0), ..Default::default() });
-        assert_eq!((&member["lag"], &member["heard_ms"]), (&json!("0"), &json!(null)));
+        assert_eq!((&member["lag"], &member["last_contact_ms"]), (&json!("0"), &json!(null)));
         assert_eq!((&member["alarms"], &member["role"]), (&json!([]), &json!("OUTSIDE")));
     }
 

@@ -281,7 +281,7 @@ impl ServerState {
         self.memory_budget.metrics(&mut out);
         let help = "Streams and connections ended because the caller did not read the responses.";
         for (kind, count) in [("stream", &stats.unread_streams), ("connection", &stats.unread_connections)] {
-            out.counter("tenure_unread_ended_total", help, &[("what", kind)], count.get() as f64);
+            out.counter("tenure_unread_ended_total", help, &[("kind", kind)], count.get() as f64);
         }
         self.health.metrics(&mut out);
         tenure_runtime::metrics::process(&mut out);

@@ -121,7 +121,7 @@ async fn buffer_response(response: Response<Body>) -> BatchResponse {
 
 fn join_responses(responses: &[BatchResponse]) -> Vec<u8> {
     let mut text = Vec::with_capacity(responses.iter().map(|buffered| buffered.body.len() + 24).sum::<usize>() + 16);
-    text.extend_from_slice(br#"{"answers":["#);
+    text.extend_from_slice(br#"{"replies":["#);
     for buffered in responses {
         for part in [br#"{"status":"#, buffered.status.as_str().as_bytes(), br#","body":"#, &buffered.body[..], b"},"] {
             text.extend_from_slice(part);

@@ -75,18 +75,18 @@ macro_rules! list_of_changes {
                 LockPublish(LockPublishRequest) = 126: write Locks name;
             }
             alone {
-                ReservationGiveUp(ReservationGiveUpRequest) = 19: write Pools pool;
+                ReservationCancelWait(ReservationCancelWaitRequest) = 19: write Pools pool;
                 // A transaction's `once` is decoded into this call, followed by the operations that
                 // it guards.
                 IdempotencyOnce(IdempotencyOnceRequest) = 58: write Idempotency scope;
-                IdempotencyLeave(IdempotencyLeaveRequest) = 56: write Idempotency scope;
-                JobLeave(LeaveRequest) = 67: user;
+                IdempotencyCancelWait(IdempotencyCancelWaitRequest) = 56: write Idempotency scope;
+                QueueCancelWait(QueueCancelWaitRequest) = 67: user;
                 JobRedrive(RedriveRequest) = 68: itself;
                 JobPurge(PurgeRequest) = 69: manage Queues queue;
                 QueueConfigure(QueueConfigureRequest) = 70: manage Queues queue;
                 ConfigSetSchema(ConfigSetSchemaRequest) = 106: manage Configs key;
                 LockAcquireMany(LockAcquireManyRequest) = 122: itself;
-                LockCancel(LockCancelRequest) = 123: write Locks name;
+                LockCancelWait(LockCancelWaitRequest) = 123: write Locks name;
                 LockForceRelease(LockForceReleaseRequest) = 124: manage Locks name;
                 LockResize(LockResizeRequest) = 125: manage Locks name;
                 AccessEnable(AccessEnableRequest) = 140: root;
@@ -103,7 +103,7 @@ macro_rules! list_of_changes {
                 NamespaceCreate(NamespaceCreateRequest) = 151: root;
                 NamespaceConfigure(NamespaceConfigureRequest) = 152: root;
                 NamespaceDelete(NamespaceDeleteRequest) = 153: root;
-                NodeDelete(NodeDeleteRequest) = 160: itself;
+                ZnodeDelete(ZnodeDeleteRequest) = 160: itself;
             }
         }
     };
@@ -136,8 +136,8 @@ macro_rules! list_of_reads {
             LockList(LockListRequest): list;
             // The znode reads check the permission themselves, after they have resolved the full
             // path.
-            NodeGet(NodeGetRequest): user;
-            NodeList(NodeListRequest): user;
+            ZnodeGet(ZnodeGetRequest): user;
+            ZnodeList(ZnodeListRequest): user;
             AccessStatus(AccessStatusRequest): anyone;
             UserGet(UserGetRequest): itself;
             UserList(UserListRequest): root;
@@ -187,9 +187,9 @@ macro_rules! declare_changes {
         impl CallReply {
             /// Converts the reply into its form inside a transaction's reply. `None` if the call
             /// cannot be part of a transaction.
-            pub fn into_txn(self) -> Option<v1::txn_answer::Answer> {
+            pub fn into_txn(self) -> Option<v1::txn_op_reply::Reply> {
                 match self {
-                    $(Self::$name(it) => Some(v1::txn_answer::Answer::$name(it)),)*
+                    $(Self::$name(it) => Some(v1::txn_op_reply::Reply::$name(it)),)*
                     $(Self::$alone(_) => None,)*
                 }
             }
@@ -338,7 +338,7 @@ impl CallReply {
     /// If the reply grants a lock: the holder's session, and the field for that session's remaining
     /// time, which only the leader can fill in.
     pub fn held_session(self: &mut Arc<Self>) -> Option<(SessionId, &mut u64)> {
-        use v1::lock_cancel_reply::Result::Granted;
+        use v1::lock_cancel_wait_reply::Result::Granted;
         // Avoid `make_mut` for this reply: it may be large, and all of its waiters share it.
         if matches!(**self, Self::IdempotencyBegin(_)) {
             return None;
@@ -346,7 +346,7 @@ impl CallReply {
         let (session, remaining_ms) = match Arc::make_mut(self) {
             Self::LockAcquire(it) => (it.session, &mut it.remaining_ms),
             Self::LockAcquireMany(it) => (it.session, &mut it.remaining_ms),
-            Self::LockCancel(v1::LockCancelReply { result: Some(Granted(it)), .. }) => {
+            Self::LockCancelWait(v1::LockCancelWaitReply { result: Some(Granted(it)), .. }) => {
                 (it.session, &mut it.remaining_ms)
             }
             _ => return None,

@@ -266,7 +266,7 @@ impl LoggedCall {
     /// The operation that cancels the wait with this request id.
     fn cancel_wait(&self, id: RequestId) -> Option<Op> {
         let id = Some(v1::RequestMeta::from(id));
-        let cancel = |name: &str, session| v1::LockCancelRequest {
+        let cancel = |name: &str, session| v1::LockCancelWaitRequest {
             name: name.to_owned(),
             session,
             acquire: id.clone(),
@@ -279,7 +279,7 @@ impl LoggedCall {
             Call::LockAcquireMany(it) => cancel(&it.locks.first()?.name, it.session).into(),
             Call::Reserve(it) => {
                 let pool = it.pool.clone();
-                v1::ReservationGiveUpRequest { pool, reserve: id, ..Default::default() }.into()
+                v1::ReservationCancelWaitRequest { pool, reserve: id, ..Default::default() }.into()
             }
             _ => return None,
         })
@@ -305,7 +305,7 @@ mod tests {
         let call = Call::LockAcquire(v1::LockAcquireRequest { name: "l".into(), session: 7, ..Default::default() });
         let request = call.generated_id(5);
         let acquire = request.map(v1::RequestMeta::from);
-        let cancel = v1::LockCancelRequest { name: "l".into(), session: 7, acquire, ..Default::default() };
+        let cancel = v1::LockCancelWaitRequest { name: "l".into(), session: 7, acquire, ..Default::default() };
         let txn = Txn { request, ..Txn::of(call.into()) };
         assert_eq!(txn.disconnect_txn().map(|leave| leave.then), Some(vec![cancel.into()]));
         // With its own request id, the caller may retry to get the reply.

@@ -178,7 +178,7 @@ impl Rule for Begin {
             return None;
         }
         let (scope, key, waiter) = (self.scope.clone(), self.key.clone(), self.waiter.clone());
-        Some(Call::IdempotencyLeave(v1::IdempotencyLeaveRequest { scope, key, waiter, ..Default::default() }))
+        Some(Call::IdempotencyCancelWait(v1::IdempotencyCancelWaitRequest { scope, key, waiter, ..Default::default() }))
     }
 
     fn timeout_reply(
@@ -396,7 +396,7 @@ impl Rule for v1::IdempotencyCheckpointRequest {
         open.checkpoints.push(Checkpoint { name: name.as_str().into(), data });
         let kept = open.checkpoints.len() as u32;
         commit.put_object(&key, IdempotencyRecord { state: RecordState::Open(Box::new(open)), ..record });
-        Ok(v1::IdempotencyCheckpointReply { kept, ..Default::default() })
+        Ok(v1::IdempotencyCheckpointReply { checkpoint_count: kept, ..Default::default() })
     }
 }
 
@@ -424,9 +424,9 @@ impl Rule for v1::IdempotencyCompleteRequest {
         let result = self.result.as_ref().unwrap_or(&nothing);
         let spared = commit.strip_body_if_full(result, commit.server_input == ServerInput::WithoutBody);
         let result = spared.as_ref().unwrap_or(result);
-        let kept_ms = commit.finish_attempt(&key, &self.key, self.attempt, false, result)?;
+        let retention_remaining_ms = commit.finish_attempt(&key, &self.key, self.attempt, false, result)?;
         let not_retained = result.not_retained.is_some();
-        Ok(v1::IdempotencyCompleteReply { kept_ms, not_retained, ..Default::default() })
+        Ok(v1::IdempotencyCompleteReply { retention_remaining_ms, not_retained, ..Default::default() })
     }
 }
 
@@ -462,9 +462,9 @@ impl Rule for v1::IdempotencyFailRequest {
         if let Some(How::Final(result)) = &self.how {
             let spared = commit.strip_body_if_full(result, false);
             let result = spared.as_ref().unwrap_or(result);
-            let kept_ms = commit.finish_attempt(&key, &self.key, self.attempt, true, result)?;
+            let retention_remaining_ms = commit.finish_attempt(&key, &self.key, self.attempt, true, result)?;
             let not_retained = result.not_retained.is_some();
-            return Ok(v1::IdempotencyFailReply { kept_ms, not_retained, ..Default::default() });
+            return Ok(v1::IdempotencyFailReply { retention_remaining_ms, not_retained, ..Default::default() });
         }
         let is_retryable = matches!(self.how, Some(How::Retryable(_)));
         if let Some(record) = commit.object::<IdempotencyRecord>(&key)
@@ -485,7 +485,7 @@ impl Rule for v1::IdempotencyFailRequest {
     }
 }
 
-impl Rule for v1::IdempotencyLeaveRequest {
+impl Rule for v1::IdempotencyCancelWaitRequest {
     const ONLY_FINALIZES: bool = true;
 
     fn normalize(&mut self) -> Result<(), RuleError> {
@@ -498,11 +498,11 @@ impl Rule for v1::IdempotencyLeaveRequest {
         ensure((1..=64).contains(&self.waiter.len()), "waiter", "set the `waiter` of the begin (1 to 64 bytes)")
     }
 
-    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyLeaveReply, Rejection> {
+    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyCancelWaitReply, Rejection> {
         // Does not handle an expired lease first: that could grant the next attempt to this caller.
         let key = commit.object_key::<IdempotencyRecord>(&object_name(&self.scope, &self.key));
-        let left = commit.cancel_waiter(&key, &self.waiter)?;
-        Ok(v1::IdempotencyLeaveReply { left, ..Default::default() })
+        let cancelled = commit.cancel_waiter(&key, &self.waiter)?;
+        Ok(v1::IdempotencyCancelWaitReply { cancelled, ..Default::default() })
     }
 }
 
@@ -561,7 +561,8 @@ impl Rule for v1::IdempotencyReconcileRequest {
         let mut reply = v1::IdempotencyReconcileReply::default();
         match &self.decision {
             Some(Decision::Complete(result)) => {
-                reply.kept_ms = commit.store_attempt_result(&key, record, false, result.encode_to_vec().into());
+                reply.retention_remaining_ms =
+                    commit.store_attempt_result(&key, record, false, result.encode_to_vec().into());
                 reply.not_retained = result.not_retained.is_some();
             }
             Some(Decision::Release(_)) | None => {
@@ -789,7 +790,7 @@ impl IdempotencyRecord {
             attempt: self.attempt.0,
             attempt_no: self.number,
             first_seen_ms: now.0.saturating_sub(self.first.0),
-            kept_ms: self.remaining_ms(now),
+            retention_remaining_ms: self.remaining_ms(now),
             note: self.note.to_string(),
             ..Default::default()
         }
@@ -878,20 +879,20 @@ impl IdempotencyRecord {
     }
 
     fn in_flight(&self, now: LogTime) -> v1::IdempotencyInFlight {
-        let (began, lease_left_ms) = match &self.state {
+        let (began, lease_remaining_ms) = match &self.state {
             RecordState::Open(open) => (open.began, open.until.0.saturating_sub(now.0)),
             RecordState::Done(done) => (done.at, 0),
         };
         let running_ms = now.0.saturating_sub(began.0);
         // Suggest waiting as long as the attempt has already run, but not beyond the end of its
         // lease.
-        let retry_after_ms = running_ms.clamp(RETRY_MS.0, RETRY_MS.1).min(lease_left_ms.max(RETRY_MS.0));
+        let retry_after_ms = running_ms.clamp(RETRY_MS.0, RETRY_MS.1).min(lease_remaining_ms.max(RETRY_MS.0));
         let (attempt, attempt_no) = (self.attempt.0, self.number);
         v1::IdempotencyInFlight {
             attempt,
             attempt_no,
             running_ms,
-            lease_left_ms,
+            lease_remaining_ms,
             retry_after_ms,
             note: self.note.to_string(),
         }
@@ -911,7 +912,7 @@ impl IdempotencyRecord {
             attempt_no: self.number,
             first_seen_ms: now.0.saturating_sub(self.first.0),
             since_ms: now.0.saturating_sub(since.0),
-            left_ms: self.remaining_ms(now),
+            remaining_ms: self.remaining_ms(now),
             retention_ms: self.retention_ms,
             on_death: on_death.into(),
             fingerprint: self.fingerprint(),

@@ -72,7 +72,7 @@ impl Pool {
             confirmed: self.confirmed,
             available: self.available(),
             waiter_count,
-            created_revision: self.created.0,
+            create_revision: self.created.0,
             waited_ms: 0,
         }
     }
@@ -343,7 +343,7 @@ impl Rule for v1::ReservationExtendRequest {
     }
 }
 
-impl Rule for v1::ReservationGiveUpRequest {
+impl Rule for v1::ReservationCancelWaitRequest {
     const ONLY_FINALIZES: bool = true;
 
     fn check(&self) -> Result<(), RuleError> {
@@ -351,7 +351,7 @@ impl Rule for v1::ReservationGiveUpRequest {
         wait_request_id(self).map(drop)
     }
 
-    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ReservationGiveUpReply, Rejection> {
+    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ReservationCancelWaitReply, Rejection> {
         let key = commit.object_key::<Pool>(self.pool.as_bytes());
         let waits = &commit.m.waits;
         let mut ours = waits.of_request_in(&key, &wait_request_id(self)?);
@@ -364,12 +364,12 @@ impl Rule for v1::ReservationGiveUpRequest {
         if !ours.is_empty() {
             commit.serve_waiters_of_pool(&key);
         }
-        Ok(v1::ReservationGiveUpReply { waiters: ours.len() as u64, ..Default::default() })
+        Ok(v1::ReservationCancelWaitReply { waits: ours.len() as u64, ..Default::default() })
     }
 }
 
 /// The request id of the wait to end.
-fn wait_request_id(request: &v1::ReservationGiveUpRequest) -> Result<RequestId, RuleError> {
+fn wait_request_id(request: &v1::ReservationCancelWaitRequest) -> Result<RequestId, RuleError> {
     let id = request_id(request.reserve.as_ref())?;
     id.ok_or_else(|| RuleError::invalid("reserve", "specify the request id of the `Reserve` call to cancel"))
 }
@@ -495,9 +495,9 @@ impl Commit<'_> {
     }
 
     fn hold_reply(&self, at: HoldRef<'_>, hold: &Hold, pool: Pool) -> v1::ReservationReply {
-        let left_ms = if hold.state == HoldState::Held { hold.until.0.saturating_sub(self.m.stamp.0) } else { 0 };
+        let remaining_ms = if hold.state == HoldState::Held { hold.until.0.saturating_sub(self.m.stamp.0) } else { 0 };
         let (state, available) = (hold.state.into(), pool.available());
-        v1::ReservationReply { header: None, id: at.id, state, quantity: hold.quantity, left_ms, available }
+        v1::ReservationReply { header: None, id: at.id, state, quantity: hold.quantity, remaining_ms, available }
     }
 }
 
@@ -607,7 +607,7 @@ impl Machine {
                 session: reserve.session,
                 owner_id: reserve.owner_id.clone(),
                 waited_ms: self.stamp.0 - waiter.since.0,
-                wait_left_ms: waiter.deadline.map_or(0, |deadline| deadline.0.saturating_sub(self.stamp.0)),
+                wait_remaining_ms: waiter.deadline.map_or(0, |deadline| deadline.0.saturating_sub(self.stamp.0)),
             },
         )
     }
@@ -626,7 +626,7 @@ impl Machine {
             session: hold.session.0,
             owner_id: hold.owner.to_string(),
             age_ms: self.stamp.0 - hold.since.0,
-            left_ms: hold.until.0.saturating_sub(self.stamp.0),
+            remaining_ms: hold.until.0.saturating_sub(self.stamp.0),
         })
     }
 }

@@ -32,18 +32,18 @@ const BATCH_BYTES: u64 = 4 << 20;
 
 const NOT_A_PATH: &str = "this is not the path of a node, such as `/app/config`";
 
-impl Read for v1::NodeGetRequest {
-    fn read(&self, view: &QueryContext<'_>) -> Result<v1::NodeGetReply, RuleError> {
+impl Read for v1::ZnodeGetRequest {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::ZnodeGetReply, RuleError> {
         let path = absolute(&self.path)?;
         let node = readable(view, &path)?;
         let (data, data_bytes) = text_or_bytes(node.data.as_deref().unwrap_or_default());
-        let node = v1::Node { data, data_bytes, ..to_message(path, node) };
-        Ok(v1::NodeGetReply { node: Some(node), ..Default::default() })
+        let node = v1::Znode { data, data_bytes, ..to_message(path, node) };
+        Ok(v1::ZnodeGetReply { node: Some(node), ..Default::default() })
     }
 }
 
-impl Read for v1::NodeListRequest {
-    fn read(&self, view: &QueryContext<'_>) -> Result<v1::NodeListReply, RuleError> {
+impl Read for v1::ZnodeListRequest {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::ZnodeListReply, RuleError> {
         let (path, limit) = (absolute(&self.path)?, page_limit(self.limit)?);
         // The root does not exist until the first client connects.
         if let Err(refusal) = readable(view, &path)
@@ -57,16 +57,16 @@ impl Read for v1::NodeListRequest {
             let name = path[prefix.len()..].to_owned();
             let listed = caller.sees(Kind::Znodes, key.name()).then(|| match acl_lets_read(view, &path, node) {
                 true => to_message(path, node),
-                false => v1::Node { path, protected: true, ..Default::default() },
+                false => v1::Znode { path, protected: true, ..Default::default() },
             });
             (name, listed)
         });
         let (nodes, next) = page(found, limit);
-        Ok(v1::NodeListReply { nodes, next, ..Default::default() })
+        Ok(v1::ZnodeListReply { nodes, next, ..Default::default() })
     }
 }
 
-impl CheckPermissions for v1::NodeDeleteRequest {
+impl CheckPermissions for v1::ZnodeDeleteRequest {
     fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
         let verb = if self.ignore_acl { Verb::Manage } else { Verb::Write };
         caller.may(Kind::Znodes, verb, NameSet::One(self.path.as_bytes()))?;
@@ -77,7 +77,7 @@ impl CheckPermissions for v1::NodeDeleteRequest {
     }
 }
 
-impl Rule for v1::NodeDeleteRequest {
+impl Rule for v1::ZnodeDeleteRequest {
     const ONLY_FINALIZES: bool = true;
 
     fn check(&self) -> Result<(), RuleError> {
@@ -89,10 +89,10 @@ impl Rule for v1::NodeDeleteRequest {
         Cost { keys: BATCH_ZNODES as u64, bytes: 8 << 10 }
     }
 
-    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::NodeDeleteReply, Rejection> {
+    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ZnodeDeleteReply, Rejection> {
         let key_of = |commit: &Commit<'_>, path: &str| commit.object_key::<Znode>(path.as_bytes());
         let top = key_of(commit, &self.path);
-        let Some(node) = commit.object::<Znode>(&top) else { return Ok(v1::NodeDeleteReply::default()) };
+        let Some(node) = commit.object::<Znode>(&top) else { return Ok(v1::ZnodeDeleteReply::default()) };
         if node.children > 0 && !self.recursive {
             let reason = format!("node `{}` has children: set `recursive` to delete them too", self.path);
             return Err(RuleError::conflict(&self.path, reason).fact("children", node.children).into());
@@ -115,13 +115,13 @@ impl Rule for v1::NodeDeleteRequest {
             }
         }
         let more = commit.object::<Znode>(&top).is_some();
-        Ok(v1::NodeDeleteReply { deleted, more, ..Default::default() })
+        Ok(v1::ZnodeDeleteReply { deleted, more, ..Default::default() })
     }
 }
 
 /// Returns the parent of a znode, unless the parent's ACL forbids the deletion.
 fn check_parent<'c>(
-    request: &v1::NodeDeleteRequest,
+    request: &v1::ZnodeDeleteRequest,
     commit: &'c Commit<'_>,
     key: &ObjectKey,
 ) -> Result<Option<&'c Znode>, RuleError> {
@@ -184,10 +184,10 @@ fn children<'a>(
 }
 
 /// Converts a znode to a message, without its data.
-fn to_message(path: String, node: &Znode) -> v1::Node {
+fn to_message(path: String, node: &Znode) -> v1::Znode {
     let lifetime = ZnodeLifetime::of_owner(node.owner);
     let open = [AclEntry::anyone(perms::ALL)];
-    v1::Node {
+    v1::Znode {
         path,
         size: node.data.as_ref().map(|data| data.len() as u64),
         children: node.children,

@@ -39,7 +39,7 @@ use std::ops::RangeInclusive;
 
 /// The name and value of the fact that marks an error after which it is unknown whether the request
 /// was applied.
-const REPLY_FACT: &str = "answer";
+const REPLY_FACT: &str = "reply";
 const FORGOTTEN: &str = "forgotten";
 
 /// How long the reply to a one-shot request is kept, in log time. Clients stop retrying after half

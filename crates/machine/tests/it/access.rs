@@ -109,7 +109,7 @@ fn a_user_without_permissions_can_call_nothing() {
     log.add_user("eve", "");
     // These calls name no object in an empty request, so there is nothing to check. They are tested
     // with names below.
-    let name_several = ["Receive", "Ack", "Leave", "Nack", "Release", "Heartbeat", "Cancel"];
+    let name_several = ["Receive", "Ack", "CancelWait", "Nack", "Release", "Heartbeat", "Cancel"];
     let name_several = name_several.map(|name| format!("Queues/{name}"));
     for &(path, number) in Call::PATHS {
         let (call, _) = Call::read(number, Default::default()).unwrap();

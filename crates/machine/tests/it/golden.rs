@@ -101,7 +101,7 @@ fn ops() -> Vec<(&'static str, Op)> {
         ("set limit one-shot requests", Op::SetLimit { limit: Limit::OneShotRequests, value: 1 }),
         ("set limit ring changes", Op::SetLimit { limit: Limit::RingChanges, value: 1 }),
         ("set limit txn keys", Op::SetLimit { limit: Limit::TxnKeys, value: 1 }),
-        ("set limit txn answer bytes", Op::SetLimit { limit: Limit::TxnReplyBytes, value: 1 }),
+        ("set limit txn reply bytes", Op::SetLimit { limit: Limit::TxnReplyBytes, value: 1 }),
         ("cut history", Op::CutHistory { namespace: NamespaceId(300), revision: Revision(301) }),
         ("make room", Op::ReclaimMemory { bytes: 300 }),
         ("checksum", Op::Checksum { at: Index(9), sum: 0x0102_0304_0506_0708 }),

@@ -103,7 +103,7 @@ fn release(name: &str, owner: &str, token: Revision) -> Op {
 
 fn cancel(name: &str, acquire: RequestId) -> Op {
     let (name, session, acquire) = (name.into(), SESSION.0, Some(acquire.into()));
-    v1::LockCancelRequest { name, session, acquire, ..Default::default() }.into()
+    v1::LockCancelWaitRequest { name, session, acquire, ..Default::default() }.into()
 }
 
 /// Limits on time are only checked by `cargo xtask proof latency`, on an idle machine.
@@ -316,7 +316,7 @@ fn callers_of_an_attempt_and_of_a_pool_give_up() {
         assert_eq!(world.waiters(), n);
         Box::new(move |world| {
             for i in (1..=n).rev() {
-                world.run(v1::IdempotencyLeaveRequest { key: key(), waiter: waiter(i), ..Default::default() });
+                world.run(v1::IdempotencyCancelWaitRequest { key: key(), waiter: waiter(i), ..Default::default() });
             }
             assert_eq!(world.waiters(), 0);
         })
@@ -332,7 +332,7 @@ fn callers_of_an_attempt_and_of_a_pool_give_up() {
         Box::new(move |world| {
             for i in (1..=n).rev() {
                 let reserve = Some(crate::script::meta(request(i)));
-                world.run(v1::ReservationGiveUpRequest { pool: "p".into(), reserve, ..Default::default() });
+                world.run(v1::ReservationCancelWaitRequest { pool: "p".into(), reserve, ..Default::default() });
             }
             assert_eq!(world.waiters(), 0);
         })

@@ -57,7 +57,7 @@ fn a_full_member_admits_operations_that_free_memory() {
         Op::SessionEnd { session: SessionId(7), token: None },
         Op::SessionExpire { session: SessionId(7), token: 1, term: Term(1) },
         v1::LockReleaseRequest { name: "l".into(), session: 7, token: 1, ..Default::default() }.into(),
-        v1::LockCancelRequest { name: "l".into(), session: 7, ..Default::default() }.into(),
+        v1::LockCancelWaitRequest { name: "l".into(), session: 7, ..Default::default() }.into(),
     ];
     for op in freeing {
         log.machine.admit(&Txn::of(op)).unwrap();

@@ -437,9 +437,9 @@ impl Script {
                 let (session, token) = (session.0, number("token"));
                 v1::LockReleaseRequest { name: name(), session, token, ..Default::default() }.into()
             }
-            "cancel" => {
+            "lock-cancel-wait" => {
                 let acquire = option("request").map(|id| request(id).into());
-                v1::LockCancelRequest { name: name(), session: session.0, acquire, ..Default::default() }.into()
+                v1::LockCancelWaitRequest { name: name(), session: session.0, acquire, ..Default::default() }.into()
             }
             "genesis" => Op::Genesis {
                 cluster: number("cluster"),
@@ -547,7 +547,7 @@ fn limit(name: &str) -> Limit {
         "one-shot-requests" => Limit::OneShotRequests,
         "ring-changes" => Limit::RingChanges,
         "txn-keys" => Limit::TxnKeys,
-        "txn-answer-bytes" => Limit::TxnReplyBytes,
+        "txn-reply-bytes" => Limit::TxnReplyBytes,
         _ => panic!("unknown limit {name}"),
     }
 }

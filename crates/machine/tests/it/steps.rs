@@ -296,8 +296,8 @@ fn reads(w: &mut World) {
     for (queue, state) in [("tenants", "ready"), ("tenants", "dead"), ("failing", "dead"), ("failing", "done")] {
         w.read(PAGE, m!(JobListRequest, queue: queue, state: state));
     }
-    w.read(FEW, m!(NodeListRequest, path: "/"));
-    w.read(PAGE, m!(NodeListRequest, path: "/many"));
+    w.read(FEW, m!(ZnodeListRequest, path: "/"));
+    w.read(PAGE, m!(ZnodeListRequest, path: "/many"));
 
     w.read(FEW, m!(CounterGetRequest, name: name));
     w.read(FEW, m!(SequenceGetRequest, name: name));
@@ -317,7 +317,7 @@ fn reads(w: &mut World) {
     w.read(FEW, m!(LockGetRequest, name: name));
     w.read(PAGE, m!(LockGetRequest, name: "wanted"));
     w.read(BATCH, m!(LockGetRequest, name: "shared"));
-    w.read(FEW, m!(NodeGetRequest, path: "/many"));
+    w.read(FEW, m!(ZnodeGetRequest, path: "/many"));
     w.read(FEW, m!(AccessStatusRequest));
     w.read(FEW, m!(UserGetRequest, name: GUEST));
     w.read(FEW, m!(RoleGetRequest, name: GUEST));
@@ -401,7 +401,7 @@ fn counters_and_pools(w: &mut World) {
     for pool in [name, "stock"] {
         let request = meta(w.request());
         w.call(FEW, reserve(pool));
-        w.call(FEW, m!(ReservationGiveUpRequest, pool: pool, reserve: request));
+        w.call(FEW, m!(ReservationCancelWaitRequest, pool: pool, reserve: request));
     }
 }
 
@@ -413,7 +413,7 @@ fn idempotency(w: &mut World) {
     let attempt = w.token();
     w.call(FEW, v1::IdempotencyBeginRequest { wait_ms: 1_000, ..begin("a") });
     w.run(v1::IdempotencyBeginRequest { wait_ms: 1_000, waiter: "other".into(), ..begin("a") });
-    w.call(FEW, m!(IdempotencyLeaveRequest, key: "a", waiter: "other"));
+    w.call(FEW, m!(IdempotencyCancelWaitRequest, key: "a", waiter: "other"));
     w.call(FEW, m!(IdempotencyHeartbeatRequest, key: "a", attempt: attempt));
     let checkpoint = m!(IdempotencyCheckpoint, name: "half");
     w.call(FEW, m!(IdempotencyCheckpointRequest, key: "a", attempt: attempt, checkpoint: checkpoint));
@@ -433,7 +433,7 @@ fn queues(w: &mut World) {
     // One of the many receivers waits for this job.
     w.call(FEW, enqueue("idle", m!(NewJob, group: nth(7))));
     w.call(FEW, m!(ReceiveRequest, queues: ["idle".to_owned()], wait_ms: 1_000u64, receiver: "r"));
-    w.call(FEW, m!(LeaveRequest, receiver: "r"));
+    w.call(FEW, m!(QueueCancelWaitRequest, receiver: "r"));
 
     let (id, token) = w.deliver(queue);
     w.call(FEW, m!(JobHeartbeatRequest, id: &id, token: token));
@@ -498,7 +498,7 @@ fn locks(w: &mut World) {
     // The owner holds a lock, so this searches for a deadlock.
     let request = meta(w.request());
     w.call(FEW, acquire("wanted", "me", OWN));
-    w.call(FEW, m!(LockCancelRequest, name: "wanted", session: OWN, acquire: request));
+    w.call(FEW, m!(LockCancelWaitRequest, name: "wanted", session: OWN, acquire: request));
     w.call(FEW, m!(LockReleaseRequest, name: "new", session: OWN, token: token, owner_id: "me"));
     let token = w.machine.lock_with_max_waiters(DEFAULT, b"wanted", 0).unwrap().newest.0;
     w.call(FEW, m!(LockForceReleaseRequest, name: "wanted", expected_token: token, reason: "test"));
@@ -524,7 +524,7 @@ fn tree(w: &mut World) {
     }
     w.change(FEW, "connect to the tree", connect());
     w.query(FEW, "the children of the root", |m| (m.znode_children("/").len(), m.ephemeral_znodes(OF_TREE)));
-    w.call(BATCH, m!(NodeDeleteRequest, path: "/many", recursive: true));
+    w.call(BATCH, m!(ZnodeDeleteRequest, path: "/many", recursive: true));
 }
 
 fn consul(w: &mut World) {

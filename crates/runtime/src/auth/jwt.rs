@@ -259,9 +259,9 @@ impl Jwt {
                 claims
             }
         };
-        let left_ms = ((claims.expires_at - now()) * 1000.0) as u64;
-        let login = Login::new(claims.login, left_ms);
-        (left_ms > 0).then_some(LoginToken { name: claims.user, since: claims.revision, login })
+        let remaining_ms = ((claims.expires_at - now()) * 1000.0) as u64;
+        let login = Login::new(claims.login, remaining_ms);
+        (remaining_ms > 0).then_some(LoginToken { name: claims.user, since: claims.revision, login })
     }
 
     /// The claims of a token, if its signature is valid.

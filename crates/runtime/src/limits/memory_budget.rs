@@ -96,12 +96,12 @@ impl MemoryBudget {
         for (usage, name) in MemoryUse::ALL {
             let help = "Memory used for clients besides the state: requests, responses, and backlogs of watchers.";
             let used = self.used[usage as usize].load(Ordering::Relaxed);
-            out.gauge("tenure_buffer_bytes", help, &[("what", name)], used as f64);
+            out.gauge("tenure_buffer_bytes", help, &[("kind", name)], used as f64);
         }
         for (usage, name) in MemoryUse::ALL {
             let help = "Requests refused and streams ended because clients used too much memory.";
             let refused = self.refused[usage as usize].get();
-            out.counter("tenure_buffer_refused_total", help, &[("what", name)], refused as f64);
+            out.counter("tenure_buffer_refused_total", help, &[("kind", name)], refused as f64);
         }
     }
 }

@@ -94,7 +94,7 @@ const OPEN_TO_ALL_USERS: [&str; 22] = [
     "/tenure.v1.Sessions/Get",
     "/tenure.v1.Sessions/End",
     "/tenure.v1.Status/",
-    "/tenure.v1.Queues/Leave",
+    "/tenure.v1.Queues/CancelWait",
     "/tenure.v1.Queues/Receive",
     "/tenure.v1.Queues/Ack",
     "/tenure.v1.Locks/AcquireMany",

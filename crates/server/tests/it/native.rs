@@ -633,7 +633,7 @@ async fn a_cancel_returns_only_its_owners_grant() {
     let session = session(&mut sessions).await;
     let held = v1::LockAcquireRequest { owner_id: "a".to_owned(), ..acquire("l", session) };
     let held = locks.call(held).await.unwrap().into_inner();
-    let cancel = |owner: &str| v1::LockCancelRequest {
+    let cancel = |owner: &str| v1::LockCancelWaitRequest {
         name: "l".to_owned(),
         session,
         owner_id: owner.to_owned(),
@@ -641,7 +641,7 @@ async fn a_cancel_returns_only_its_owners_grant() {
     };
     assert_eq!(error(&locks.call(cancel("b")).await.unwrap_err()).code, "NOT_FOUND");
     let result = locks.call(cancel("a")).await.unwrap().into_inner().result;
-    let Some(v1::lock_cancel_reply::Result::Granted(grant)) = result else { panic!("{result:?}") };
+    let Some(v1::lock_cancel_wait_reply::Result::Granted(grant)) = result else { panic!("{result:?}") };
     assert_eq!(grant.token, held.token);
 }
 

@@ -69,9 +69,9 @@ async fn worst_put(fixture: &Fixture, over: &Arc<AtomicBool>) -> Duration {
     puts.await.unwrap()
 }
 
-const HELD: &str = "tenure_buffer_bytes{what=\"response\"}";
+const HELD: &str = "tenure_buffer_bytes{kind=\"response\"}";
 
-const ENDED_CONNECTIONS: &str = "tenure_unread_ended_total{what=\"connection\"}";
+const ENDED_CONNECTIONS: &str = "tenure_unread_ended_total{kind=\"connection\"}";
 
 /// A client that never opens its flow control window for responses.
 async fn stalled_client(fixture: &Fixture) -> SendRequest<Bytes> {
@@ -215,7 +215,7 @@ async fn unread_ranges_cost_little_and_end() {
         assert!(worst < Duration::from_secs(2), "a small put took {worst:?}");
     }
     fixture.until_metric(HELD, |held| held == 0.0).await;
-    assert!(fixture.metric("tenure_unread_ended_total{what=\"stream\"}").await >= 1.0);
+    assert!(fixture.metric("tenure_unread_ended_total{kind=\"stream\"}").await >= 1.0);
 }
 
 /// The connection buffers small responses completely. It ends if they stay unread.

@@ -413,7 +413,7 @@ impl Model {
                 Op::Call(logged) => match &logged.call {
                     Call::LockAcquire(it) => self.acquire(it, logged.server_input, alone)?,
                     Call::LockRelease(it) => self.release(it)?,
-                    Call::LockCancel(it) => self.cancel(it)?,
+                    Call::LockCancelWait(it) => self.cancel(it)?,
                     other => unreachable!("the model knows nothing of {other:?}"),
                 },
                 _ if !alone => return invalid("alone"),
@@ -746,8 +746,8 @@ impl Model {
         released()
     }
 
-    fn cancel(&mut self, it: &v1::LockCancelRequest) -> Result<OpReply, Rejection> {
-        use v1::lock_cancel_reply::Result as Outcome;
+    fn cancel(&mut self, it: &v1::LockCancelWaitRequest) -> Result<OpReply, Rejection> {
+        use v1::lock_cancel_wait_reply::Result as Outcome;
         let (name, session) = (it.name.as_bytes(), SessionId(it.session));
         let request = request_id(it.acquire.as_ref())?.map(request_key);
         let is_its = |w: &Waiter| w.name == name && w.session == session && (request.is_none() || w.request == request);
@@ -762,7 +762,7 @@ impl Model {
             }
         };
         self.commit.ended_waits.extend(its.into_iter().map(|w| (w, Err(Rejection::Cancelled { name: name.into() }))));
-        Ok(CallReply::LockCancel(v1::LockCancelReply { result: Some(result), ..Default::default() }).into())
+        Ok(CallReply::LockCancelWait(v1::LockCancelWaitReply { result: Some(result), ..Default::default() }).into())
     }
 }
 

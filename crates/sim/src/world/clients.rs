@@ -292,7 +292,7 @@ fn basic(requester: &Requester<'_>, random: &mut Random) -> Option<Txn> {
         }
         8 => {
             let (name, session) = (lock_name(random), session.0);
-            Txn::of(v1::LockCancelRequest { name, session, ..Default::default() }.into())
+            Txn::of(v1::LockCancelWaitRequest { name, session, ..Default::default() }.into())
         }
         9 => Txn::of(Op::SessionEnd { session, token: random.coin().then_some(token) }),
         10 => Txn::of(Op::Compact { revision: requester.newest.saturating_sub(random.below(30)) as i64 }),

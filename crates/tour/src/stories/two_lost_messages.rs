@@ -1,7 +1,7 @@
 //! Why no sender can deliver exactly once.
 
 use anyhow::Result;
-use tenure_client::v1::txn_answer::Answer;
+use tenure_client::v1::txn_op_reply::Reply;
 use tenure_client::{Client, Step};
 
 use crate::{Ending, Lane, Stage, Tone};
@@ -58,9 +58,9 @@ impl Bank {
             true => Step::once(&self.client.idempotent(""), &format!("refund=7,to={}", self.account), [credit]),
             false => credit,
         };
-        let done = self.client.transaction().then(credit).await?.answers;
-        let (tone, does) = match done.first().and_then(|done| done.answer.as_ref()) {
-            Some(Answer::Once(once)) if once.already_done => (Tone::Done, "has it already"),
+        let done = self.client.transaction().then(credit).await?.replies;
+        let (tone, does) = match done.first().and_then(|done| done.reply.as_ref()) {
+            Some(Reply::Once(once)) if once.already_done => (Tone::Done, "has it already"),
             _ if self.balance().await? > 10 => (Tone::Wrong, "books 10 € a second time"),
             _ => (Tone::Done, "books 10 €"),
         };

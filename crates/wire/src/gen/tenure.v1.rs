@@ -17,7 +17,7 @@ pub mod request_meta {
         /// counting time without a leader. Stop retrying after 5 minutes.
         #[prost(string, tag = "1")]
         Uuid(::prost::alloc::string::String),
-        /// The same id as 16 bytes.
+        /// The uuid as 16 bytes.
         #[prost(bytes, tag = "2")]
         UuidBytes(::prost::bytes::Bytes),
         /// The number of the request within a session.
@@ -38,16 +38,15 @@ pub struct SessionSeq {
     /// numbers may be unacknowledged: RATE_LIMITED.
     #[prost(uint64, tag = "2")]
     pub seq: u64,
-    /// The caller has received all answers below this number, so the service may forget them. A
-    /// request below it is INVALID.
+    /// The caller has received the responses to all requests below this number, so the service may
+    /// forget them. A request with a lower number is INVALID.
     #[prost(uint64, tag = "3")]
     pub acked_below: u64,
 }
-/// An id for callers that make many changes. Answers are remembered until the caller
-/// acknowledges them, or until the series has not been used for 10 minutes; stop retrying
-/// after 5 minutes. The service remembers at most 500,000 uuids and series. A uuid occupies
-/// one of these places for the full 10 minutes; a series occupies one place for all of its
-/// requests.
+/// An id for callers that make many changes. Responses are remembered until the caller
+/// acknowledges them, or until the series has not been used for 10 minutes; stop retrying after
+/// 5 minutes. The service remembers at most 500,000 uuids and series. A uuid occupies one slot
+/// for the full 10 minutes; a series occupies one slot for all of its requests.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SeriesSeq {
     /// A random number that only this caller uses.
@@ -57,12 +56,12 @@ pub struct SeriesSeq {
     /// RATE_LIMITED.
     #[prost(uint64, tag = "2")]
     pub seq: u64,
-    /// The caller has received all answers below this number, so the service may forget them. A
-    /// request below it is INVALID.
+    /// The caller has received the responses to all requests below this number, so the service may
+    /// forget them. A request with a lower number is INVALID.
     #[prost(uint64, tag = "3")]
     pub acked_below: u64,
 }
-/// Which member answered, and at which revision.
+/// Identifies the member that responded, and the revision of the response.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Header {
     /// For a change, the revision of its commit. For a read, the newest revision that it saw.
@@ -136,9 +135,9 @@ pub enum OnDeath {
     /// The next attempt is refused with NEEDS_RECONCILE until someone has checked the outcome
     /// and decided.
     Ask = 0,
-    /// The next worker does the work again. It may happen twice.
+    /// The next worker repeats the work, so the work may be done twice.
     Retry = 1,
-    /// The work counts as done. It may never have happened.
+    /// The work is treated as done, although it may never have happened.
     Skip = 2,
 }
 impl OnDeath {
@@ -179,17 +178,18 @@ pub struct AccessStatusReply {
     /// Increases with each change of users and roles, like etcd's `auth_revision`.
     #[prost(uint64, tag = "3")]
     pub access_revision: u64,
-    /// The caller. Empty if it did not identify itself, or if access control is off.
+    /// The caller's user name. Empty if the caller did not identify itself, or if access control
+    /// is off.
     #[prost(string, tag = "4")]
     pub user: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "5")]
     pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The permissions from all of its roles.
+    /// The combined permissions of the caller's roles.
     #[prost(message, repeated, tag = "6")]
     pub permissions: ::prost::alloc::vec::Vec<Permission>,
-    /// Only for callers with the role `root`: how many requests `observe` would have refused
-    /// since the answering member started, by user. The empty name stands for callers who did
-    /// not identify themselves.
+    /// Only for callers with the role `root`: how many requests `observe` would have refused since
+    /// the responding member started, by user. The empty name stands for callers who did not
+    /// identify themselves.
     #[prost(btree_map = "string, uint64", tag = "7")]
     pub would_refuse: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
@@ -211,10 +211,10 @@ pub struct LoginRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LoginReply {
-    /// Send it as `Authorization: Bearer TOKEN`.
+    /// Send the token as `Authorization: Bearer TOKEN`.
     #[prost(string, tag = "1")]
     pub token: ::prost::alloc::string::String,
-    /// The token ends when it has not been used for this time at the member that issued it.
+    /// The token expires when it has not been used for this time at the member that issued it.
     #[prost(uint64, tag = "2")]
     pub ttl_ms: u64,
 }
@@ -377,12 +377,12 @@ pub struct UserRevokeReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
 }
-/// What may be done with things of one kind.
+/// The actions that are allowed on objects of one kind.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Permission {
-    /// keys, locks, counters (also sequences), pools, idempotency (by scope), queues,
-    /// schedules, configs, services, sessions, nodes (by path); `all` is all of these. members,
-    /// backups and history (compaction) belong to the whole cluster and have no names.
+    /// One of: keys, locks, counters (including sequences), pools, idempotency (by scope), queues,
+    /// schedules, configs, services, sessions, nodes (znodes, by path); `all` is all of these.
+    /// members, backups and history (compaction) belong to the whole cluster and have no names.
     #[prost(string, tag = "1")]
     pub kind: ::prost::alloc::string::String,
     /// All names with this prefix. Without prefix and name: all names.
@@ -391,19 +391,19 @@ pub struct Permission {
     /// Only this name.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
-    /// A range of names in etcd's form. Answers use it for ranges that are neither a prefix nor
+    /// A range of names in etcd's form. Responses use it for ranges that are neither a prefix nor
     /// a single name.
     #[prost(bytes = "bytes", tag = "4")]
     pub key: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "5")]
     pub range_end: ::prost::bytes::Bytes,
-    /// Read things, list them and watch them.
+    /// Read, list and watch objects.
     #[prost(bool, tag = "6")]
     pub read: bool,
-    /// Use and change things: put a key, take a lock, enqueue a job.
+    /// Use and change objects: put a key, take a lock, enqueue a job.
     #[prost(bool, tag = "7")]
     pub write: bool,
-    /// Override other users, and change the rules: release a lock by force, delete an
+    /// Administer objects, including those of other users: release a lock by force, delete an
     /// idempotency record, purge a queue.
     #[prost(bool, tag = "8")]
     pub manage: bool,
@@ -512,15 +512,15 @@ pub struct RoleRevokeReply {
 /// Limits of a namespace. 0: no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NamespaceQuota {
-    /// Memory for everything in the namespace, as the members count it.
+    /// The memory that the namespace's objects may use, as accounted by the members.
     #[prost(uint64, tag = "1")]
     pub bytes: u64,
     #[prost(uint64, tag = "2")]
     pub sessions: u64,
-    /// Unfinished jobs.
+    /// The maximum number of unfinished jobs.
     #[prost(uint64, tag = "3")]
     pub jobs: u64,
-    /// For each member separately.
+    /// Enforced by each member separately.
     #[prost(uint64, tag = "4")]
     pub requests_per_second: u64,
 }
@@ -530,7 +530,7 @@ pub struct Namespace {
     pub name: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub quota: ::core::option::Option<NamespaceQuota>,
-    /// Current use.
+    /// The namespace's current usage.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
     #[prost(uint64, tag = "4")]
@@ -549,7 +549,8 @@ pub struct NamespaceGetRequest {
 pub struct NamespaceGetReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// Named `found`, because `namespace` selects the namespace of a call.
+    /// The namespace. The field is not called `namespace`, because that name selects the namespace
+    /// of a call.
     #[prost(message, optional, tag = "2")]
     pub found: ::core::option::Option<Namespace>,
 }
@@ -699,8 +700,8 @@ pub struct ConfigPublishRequest {
     pub author: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
     pub comment: ::prost::alloc::string::String,
-    /// Publish only if this is the current version; 0: only if there is none. Absent: in any
-    /// case.
+    /// Publish only if this is the current version; 0: only if there is none. Absent: no
+    /// condition.
     #[prost(uint64, optional, tag = "7")]
     pub expect_version: ::core::option::Option<u64>,
     /// Publish as a candidate for these instances.
@@ -737,8 +738,8 @@ pub struct ConfigSetSchemaRequest {
     /// the current schema.
     #[prost(string, tag = "2")]
     pub schema: ::prost::alloc::string::String,
-    /// Change it only if the current schema has this number; 0: only if there is none. Absent:
-    /// in any case.
+    /// Change the schema only if the current one has this number; 0: only if there is none.
+    /// Absent: no condition.
     #[prost(uint64, optional, tag = "3")]
     pub expect_schema: ::core::option::Option<u64>,
     #[prost(string, tag = "14")]
@@ -750,7 +751,7 @@ pub struct ConfigSetSchemaRequest {
 pub struct ConfigStageRequest {
     #[prost(string, tag = "1")]
     pub key: ::prost::alloc::string::String,
-    /// The candidate.
+    /// The version number of the candidate.
     #[prost(uint64, tag = "2")]
     pub version: u64,
     #[prost(message, optional, tag = "3")]
@@ -764,7 +765,7 @@ pub struct ConfigStageRequest {
 pub struct ConfigPromoteRequest {
     #[prost(string, tag = "1")]
     pub key: ::prost::alloc::string::String,
-    /// The candidate.
+    /// The version number of the candidate.
     #[prost(uint64, tag = "2")]
     pub version: u64,
     #[prost(string, tag = "14")]
@@ -776,7 +777,7 @@ pub struct ConfigPromoteRequest {
 pub struct ConfigAbortRequest {
     #[prost(string, tag = "1")]
     pub key: ::prost::alloc::string::String,
-    /// The candidate.
+    /// The version number of the candidate.
     #[prost(uint64, tag = "2")]
     pub version: u64,
     #[prost(string, tag = "14")]
@@ -836,14 +837,14 @@ pub struct ConfigVersion {
     pub author: ::prost::alloc::string::String,
     #[prost(string, tag = "7")]
     pub comment: ::prost::alloc::string::String,
-    /// When it was published, in milliseconds since 1970 by the server's clock. For people
-    /// only.
+    /// When the version was published, in milliseconds since 1970 by the server's clock. For
+    /// information only.
     #[prost(uint64, tag = "8")]
     pub time_ms: u64,
     /// SHA-256 of the content, in hexadecimal.
     #[prost(string, tag = "9")]
     pub digest: ::prost::alloc::string::String,
-    /// The commit that published it.
+    /// The revision at which the version was published.
     #[prost(uint64, tag = "10")]
     pub revision: u64,
     /// The schema that the content was checked against. 0: none.
@@ -866,7 +867,7 @@ pub struct ConfigGetRequest {
     /// Return this version. Absent: the version that the instance gets.
     #[prost(uint64, optional, tag = "2")]
     pub version: ::core::option::Option<u64>,
-    /// A permanent name of the instance that asks. Without a name and labels, the response is the
+    /// A stable name of the calling instance. Without a name and labels, the response is the
     /// current version.
     #[prost(string, tag = "3")]
     pub instance: ::prost::alloc::string::String,
@@ -897,7 +898,7 @@ pub struct ConfigGetReply {
     pub candidate_version: u64,
     #[prost(message, optional, tag = "6")]
     pub rollout: ::core::option::Option<ConfigRollout>,
-    /// The commit of the last change of the key.
+    /// The revision of the last change of the key.
     #[prost(uint64, tag = "7")]
     pub revision: u64,
 }
@@ -950,7 +951,7 @@ pub struct ConfigListReply {
     /// The current versions, without contents.
     #[prost(message, repeated, tag = "2")]
     pub configs: ::prost::alloc::vec::Vec<ConfigVersion>,
-    /// Pass this as `after` to get the next page. Empty: this was the last one.
+    /// Pass this as `after` to get the next page. Empty on the last page.
     #[prost(string, tag = "3")]
     pub next: ::prost::alloc::string::String,
 }
@@ -1001,12 +1002,12 @@ pub mod config_watch_reply {
         /// Never sent.
         Unspecified = 0,
         /// The instance gets this version from now on.
-        Given = 1,
+        Put = 1,
         /// The key no longer has a version for this instance.
         Deleted = 2,
         /// All current versions have been sent.
         Synced = 3,
-        /// All changes up to here have been sent.
+        /// All changes up to this point have been sent.
         Bookmark = 4,
         /// Too much has changed to continue: all current versions follow. Forget each key that is
         /// not among them.
@@ -1020,7 +1021,7 @@ pub mod config_watch_reply {
         pub fn as_str_name(&self) -> &'static str {
             match self {
                 Self::Unspecified => "UNSPECIFIED",
-                Self::Given => "GIVEN",
+                Self::Put => "PUT",
                 Self::Deleted => "DELETED",
                 Self::Synced => "SYNCED",
                 Self::Bookmark => "BOOKMARK",
@@ -1031,7 +1032,7 @@ pub mod config_watch_reply {
         pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
             match value {
                 "UNSPECIFIED" => Some(Self::Unspecified),
-                "GIVEN" => Some(Self::Given),
+                "PUT" => Some(Self::Put),
                 "DELETED" => Some(Self::Deleted),
                 "SYNCED" => Some(Self::Synced),
                 "BOOKMARK" => Some(Self::Bookmark),
@@ -1073,8 +1074,8 @@ pub struct Counter {
     pub name: ::prost::alloc::string::String,
     #[prost(int64, tag = "2")]
     pub value: i64,
-    /// The commit of its last change. Each change has a different one, even if the counter is
-    /// deleted and created again.
+    /// The revision of the counter's last change. Each change has a different revision, even if
+    /// the counter is deleted and created again.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
 }
@@ -1093,7 +1094,7 @@ pub mod counter_expect {
         Absent(bool),
         #[prost(int64, tag = "2")]
         Value(i64),
-        /// The commit of its last change.
+        /// The revision of the last change.
         #[prost(uint64, tag = "3")]
         Revision(u64),
     }
@@ -1120,7 +1121,7 @@ pub struct CounterAddRequest {
 pub struct CounterAddReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// After the addition.
+    /// The counter after the addition.
     #[prost(message, optional, tag = "2")]
     pub counter: ::core::option::Option<Counter>,
 }
@@ -1131,7 +1132,7 @@ pub struct CounterSetRequest {
     /// Required.
     #[prost(int64, optional, tag = "2")]
     pub value: ::core::option::Option<i64>,
-    /// Absent: in any state.
+    /// Absent: no condition.
     #[prost(message, optional, tag = "3")]
     pub expect: ::core::option::Option<CounterExpect>,
     #[prost(string, tag = "14")]
@@ -1150,7 +1151,7 @@ pub struct CounterSetReply {
 pub struct CounterDeleteRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Absent: in any state.
+    /// Absent: no condition.
     #[prost(message, optional, tag = "2")]
     pub expect: ::core::option::Option<CounterExpect>,
     #[prost(string, tag = "14")]
@@ -1170,7 +1171,7 @@ pub struct CounterDeleteReply {
 pub struct CounterGetRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Answer from the state of this member, which may be behind.
+    /// Read from this member's local state, which may be out of date.
     #[prost(bool, tag = "2")]
     pub stale: bool,
     #[prost(string, tag = "14")]
@@ -1205,7 +1206,7 @@ pub struct CounterListReply {
     pub header: ::core::option::Option<Header>,
     #[prost(message, repeated, tag = "2")]
     pub counters: ::prost::alloc::vec::Vec<Counter>,
-    /// Pass this as `after` to get the next page. Empty: this was the last one.
+    /// Pass this as `after` to get the next page. Empty on the last page.
     #[prost(string, tag = "3")]
     pub next: ::prost::alloc::string::String,
 }
@@ -1216,7 +1217,7 @@ pub struct Sequence {
     /// The next number to be issued.
     #[prost(uint64, tag = "2")]
     pub next: u64,
-    /// The commit that last issued numbers.
+    /// The revision at which numbers were last issued.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
 }
@@ -1252,7 +1253,7 @@ pub struct SequenceNextReply {
 pub struct SequenceGetRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Answer from the state of this member, which may be behind.
+    /// Read from this member's local state, which may be out of date.
     #[prost(bool, tag = "2")]
     pub stale: bool,
     #[prost(string, tag = "14")]
@@ -1287,7 +1288,7 @@ pub struct SequenceListReply {
     pub header: ::core::option::Option<Header>,
     #[prost(message, repeated, tag = "2")]
     pub sequences: ::prost::alloc::vec::Vec<Sequence>,
-    /// Pass this as `after` to get the next page. Empty: this was the last one.
+    /// Pass this as `after` to get the next page. Empty on the last page.
     #[prost(string, tag = "3")]
     pub next: ::prost::alloc::string::String,
 }
@@ -1314,11 +1315,11 @@ reply!(SequenceListReply, "tenure.v1", "SequenceListReply", header);
 /// responses on a pipeline.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Error {
-    /// One of the codes above. New codes may be added: handle an unknown one by its gRPC code
-    /// or HTTP status.
+    /// One of the codes listed in errors.proto. New codes may be added: handle an unknown one by
+    /// its gRPC code or HTTP status.
     #[prost(string, tag = "1")]
     pub code: ::prost::alloc::string::String,
-    /// One sentence for people. Do not parse it.
+    /// A human-readable description. Do not parse it.
     #[prost(string, tag = "2")]
     pub message: ::prost::alloc::string::String,
     /// The same call may succeed later without any change.
@@ -1326,7 +1327,7 @@ pub struct Error {
     pub retryable: bool,
     #[prost(enumeration = "Outcome", tag = "4")]
     pub outcome: i32,
-    /// Wait at least this long before the next try. 0: no advice.
+    /// Wait at least this long before the next try. 0: no recommendation.
     #[prost(uint64, tag = "5")]
     pub retry_after_ms: u64,
     /// Details of the refusal, depending on the code: `name`, `holder` (owner id),
@@ -1403,8 +1404,8 @@ pub struct IdempotencyResult {
     /// At most 1,000 headers of 64 KiB together, in their order.
     #[prost(message, repeated, tag = "2")]
     pub headers: ::prost::alloc::vec::Vec<IdempotencyHeader>,
-    /// At most 256 KiB are stored. Of a larger body only the size and a digest are, and later
-    /// callers get RESULT_NOT_RETAINED.
+    /// At most 256 KiB are stored. For a larger body, only the size and a digest are stored, and
+    /// later callers get RESULT_NOT_RETAINED.
     #[prost(string, tag = "3")]
     pub body: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "4")]
@@ -1445,7 +1446,7 @@ pub struct IdempotencyCheckpoint {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct IdempotencyBeginRequest {
-    /// Keeps equal keys of different callers or services apart: at most 1,024 bytes, no control
+    /// Separates identical keys of different callers or services: at most 1,024 bytes, no control
     /// characters.
     #[prost(string, tag = "1")]
     pub scope: ::prost::alloc::string::String,
@@ -1453,11 +1454,11 @@ pub struct IdempotencyBeginRequest {
     /// be in any order.
     #[prost(string, tag = "2")]
     pub key: ::prost::alloc::string::String,
-    /// The first attempt that has a fingerprint sets it.
+    /// Identifies the request. The record stores the first fingerprint that an attempt provides.
     #[prost(message, optional, tag = "3")]
     pub fingerprint: ::core::option::Option<Fingerprint>,
-    /// Fingerprints of the same request by other algorithms, at most 3, to compare it with
-    /// records that were made with these.
+    /// Fingerprints of the same request by other algorithms, at most 3, for comparison with
+    /// records that were created with those algorithms.
     #[prost(message, repeated, tag = "4")]
     pub older_fingerprints: ::prost::alloc::vec::Vec<Fingerprint>,
     /// The lease of the attempt: 1,000 to 3,600,000. Absent: 60,000. Make it longer than any
@@ -1477,8 +1478,8 @@ pub struct IdempotencyBeginRequest {
     /// also sends RETRY. With SKIP it gets an empty result marked `unconfirmed`.
     #[prost(enumeration = "OnDeath", tag = "8")]
     pub on_death: i32,
-    /// Names the waiting caller for Leave: at most 64 bytes, random for each call. Other
-    /// callers do not need it.
+    /// Names the waiting caller for CancelWait: at most 64 bytes, random for each call. Optional
+    /// for callers that never cancel.
     #[prost(string, tag = "9")]
     pub waiter: ::prost::alloc::string::String,
     /// How long the key is remembered in total, from its completion, if that is longer than the
@@ -1486,8 +1487,8 @@ pub struct IdempotencyBeginRequest {
     /// A later call can extend it, like `retention_ms`.
     #[prost(uint64, tag = "10")]
     pub key_retention_ms: u64,
-    /// Shown in lists: what the request is or who sent it, such as `POST /orders`. At most 256
-    /// bytes, no control characters.
+    /// A description of the request or its sender that appears in lists, such as `POST /orders`.
+    /// At most 256 bytes, no control characters.
     #[prost(string, tag = "11")]
     pub note: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
@@ -1499,7 +1500,7 @@ pub struct IdempotencyBeginRequest {
 pub struct IdempotencyBeginReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// Not empty: the key is easy to guess, or to repeat by accident.
+    /// Set if the key is easy to guess, or to repeat by accident.
     #[prost(string, tag = "5")]
     pub warning: ::prost::alloc::string::String,
     #[prost(oneof = "idempotency_begin_reply::Result", tags = "2, 3, 4")]
@@ -1512,10 +1513,10 @@ pub mod idempotency_begin_reply {
         /// The caller does the work.
         #[prost(message, tag = "2")]
         Granted(super::IdempotencyGranted),
-        /// Another caller is doing it.
+        /// Another caller is doing the work.
         #[prost(message, tag = "3")]
         InFlight(super::IdempotencyInFlight),
-        /// It is done.
+        /// The work is already done.
         #[prost(message, tag = "4")]
         Replay(super::IdempotencyReplay),
     }
@@ -1525,12 +1526,12 @@ pub struct IdempotencyGranted {
     /// The token of the attempt: the revision of the commit that granted it.
     #[prost(uint64, tag = "1")]
     pub attempt: u64,
-    /// 1 for the first.
+    /// The number of the attempt, starting at 1.
     #[prost(uint32, tag = "2")]
     pub attempt_no: u32,
     #[prost(uint64, tag = "3")]
     pub attempt_ttl_ms: u64,
-    /// What earlier attempts stored, oldest first.
+    /// The checkpoints of earlier attempts, oldest first.
     #[prost(message, repeated, tag = "4")]
     pub checkpoints: ::prost::alloc::vec::Vec<IdempotencyCheckpoint>,
     /// The checkpoints have more than 8 KiB and are not included: read the record.
@@ -1548,15 +1549,15 @@ pub struct IdempotencyInFlight {
     pub attempt: u64,
     #[prost(uint32, tag = "2")]
     pub attempt_no: u32,
-    /// How long it has been running.
+    /// How long the attempt has been running.
     #[prost(uint64, tag = "3")]
     pub running_ms: u64,
-    /// Remaining time of its lease.
+    /// Time until the attempt's lease expires.
     #[prost(uint64, tag = "4")]
-    pub lease_left_ms: u64,
+    pub lease_remaining_ms: u64,
     #[prost(uint64, tag = "5")]
     pub retry_after_ms: u64,
-    /// As the attempt set it.
+    /// The `note` that the attempt set.
     #[prost(string, tag = "6")]
     pub note: ::prost::alloc::string::String,
 }
@@ -1564,27 +1565,27 @@ pub struct IdempotencyInFlight {
 pub struct IdempotencyReplay {
     #[prost(message, optional, tag = "1")]
     pub result: ::core::option::Option<IdempotencyResult>,
-    /// It failed permanently.
+    /// The work failed permanently.
     #[prost(bool, tag = "2")]
     pub failed: bool,
-    /// The attempt that finished it.
+    /// The attempt that finished the work.
     #[prost(uint64, tag = "3")]
     pub attempt: u64,
     #[prost(uint32, tag = "4")]
     pub attempt_no: u32,
-    /// Time since it finished.
+    /// Time since the work finished.
     #[prost(uint64, tag = "5")]
     pub finished_ms: u64,
     /// Time since the first attempt began.
     #[prost(uint64, tag = "6")]
     pub first_seen_ms: u64,
-    /// Remaining retention.
+    /// Time until the stored result expires.
     #[prost(uint64, tag = "7")]
-    pub kept_ms: u64,
+    pub retention_remaining_ms: u64,
     /// The attempt died, and its `on_death` was SKIP: the work may never have been done.
     #[prost(bool, tag = "8")]
     pub unconfirmed: bool,
-    /// As the newest attempt set it.
+    /// The `note` that the newest attempt set.
     #[prost(string, tag = "9")]
     pub note: ::prost::alloc::string::String,
 }
@@ -1601,7 +1602,7 @@ pub struct IdempotencyOnceRequest {
     pub retention_ms: ::core::option::Option<u64>,
     #[prost(string, tag = "11")]
     pub note: ::prost::alloc::string::String,
-    /// Absent: an empty one.
+    /// Absent: an empty result.
     #[prost(message, optional, tag = "12")]
     pub result: ::core::option::Option<IdempotencyResult>,
     #[prost(string, tag = "14")]
@@ -1645,7 +1646,7 @@ pub struct IdempotencyHeartbeatRequest {
 pub struct IdempotencyHeartbeatReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// The lease from this commit on.
+    /// The duration of the lease, counted from this commit.
     #[prost(uint64, tag = "2")]
     pub attempt_ttl_ms: u64,
 }
@@ -1670,7 +1671,7 @@ pub struct IdempotencyCheckpointReply {
     pub header: ::core::option::Option<Header>,
     /// Number of stored checkpoints.
     #[prost(uint32, tag = "2")]
-    pub kept: u32,
+    pub checkpoint_count: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct IdempotencyCompleteRequest {
@@ -1680,7 +1681,7 @@ pub struct IdempotencyCompleteRequest {
     pub key: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
     pub attempt: u64,
-    /// Absent: an empty one.
+    /// Absent: an empty result.
     #[prost(message, optional, tag = "4")]
     pub result: ::core::option::Option<IdempotencyResult>,
     #[prost(string, tag = "14")]
@@ -1694,7 +1695,7 @@ pub struct IdempotencyCompleteReply {
     pub header: ::core::option::Option<Header>,
     /// How long the result is stored.
     #[prost(uint64, tag = "2")]
-    pub kept_ms: u64,
+    pub retention_remaining_ms: u64,
     /// The body was too large: later callers get RESULT_NOT_RETAINED.
     #[prost(bool, tag = "3")]
     pub not_retained: bool,
@@ -1720,17 +1721,18 @@ pub mod idempotency_fail_request {
     /// Required.
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum How {
-        /// The work may be tried again at once; only `true`.
+        /// The work may be tried again at once. Must be `true` if set.
         #[prost(bool, tag = "4")]
         Retryable(bool),
-        /// It failed permanently: later callers get this result.
+        /// The work failed permanently: later callers get this result.
         #[prost(message, tag = "5")]
         Final(super::IdempotencyResult),
         /// Nothing was done. The record returns to its state before this attempt, and a new key is
-        /// free again; only `true`.
+        /// free again. Must be `true` if set.
         #[prost(bool, tag = "6")]
         NothingRan(bool),
-        /// The outcome is unknown, as if the worker had died: `on_death` applies; only `true`.
+        /// The outcome is unknown, as if the worker had died: `on_death` applies. Must be `true` if
+        /// set.
         #[prost(bool, tag = "7")]
         Unknown(bool),
     }
@@ -1741,12 +1743,12 @@ pub struct IdempotencyFailReply {
     pub header: ::core::option::Option<Header>,
     /// How long a final result is stored; 0 if the work may be tried again.
     #[prost(uint64, tag = "2")]
-    pub kept_ms: u64,
+    pub retention_remaining_ms: u64,
     #[prost(bool, tag = "3")]
     pub not_retained: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct IdempotencyLeaveRequest {
+pub struct IdempotencyCancelWaitRequest {
     #[prost(string, tag = "1")]
     pub scope: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
@@ -1760,12 +1762,12 @@ pub struct IdempotencyLeaveRequest {
     pub request: ::core::option::Option<RequestMeta>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct IdempotencyLeaveReply {
+pub struct IdempotencyCancelWaitReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// A wait or an unread attempt was taken back.
+    /// A wait was cancelled, or an attempt that the caller never saw was undone.
     #[prost(bool, tag = "2")]
-    pub left: bool,
+    pub cancelled: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct IdempotencyReconcileRequest {
@@ -1792,7 +1794,7 @@ pub mod idempotency_reconcile_request {
         /// The work was done, with this result.
         #[prost(message, tag = "4")]
         Complete(super::IdempotencyResult),
-        /// The work may be tried again, from its checkpoints; only `true`.
+        /// The work may be tried again, from its checkpoints. Must be `true` if set.
         #[prost(bool, tag = "5")]
         Release(bool),
     }
@@ -1803,7 +1805,7 @@ pub struct IdempotencyReconcileReply {
     pub header: ::core::option::Option<Header>,
     /// How long the result is stored; 0 after `release`.
     #[prost(uint64, tag = "2")]
-    pub kept_ms: u64,
+    pub retention_remaining_ms: u64,
     #[prost(bool, tag = "3")]
     pub not_retained: bool,
 }
@@ -1813,10 +1815,10 @@ pub struct IdempotencyDeleteRequest {
     pub scope: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub key: ::prost::alloc::string::String,
-    /// Delete it only if this is the newest attempt. Absent: any.
+    /// Delete the record only if this is the newest attempt. Absent: any.
     #[prost(uint64, optional, tag = "3")]
     pub attempt: ::core::option::Option<u64>,
-    /// Why, for the audit log: at most 1,024 bytes.
+    /// The reason, for the audit log: at most 1,024 bytes.
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
@@ -1838,9 +1840,10 @@ pub struct IdempotencyRecord {
     pub scope: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub key: ::prost::alloc::string::String,
-    /// `running`, `abandoned` (it died, and the next attempt may repeat it), `needs-reconcile`
-    /// (it died, and someone must decide), `skipped` (it died and counts as done), `released`
-    /// (it failed and may be tried again), `completed`, or `failed` (permanently).
+    /// `running`, `abandoned` (the worker died, and the next attempt may repeat the work),
+    /// `needs-reconcile` (the worker died, and Reconcile must be called), `skipped` (the worker
+    /// died, and the work is treated as done), `released` (the work failed and may be tried
+    /// again), `completed`, or `failed` (permanently).
     #[prost(string, tag = "3")]
     pub state: ::prost::alloc::string::String,
     /// The newest attempt.
@@ -1854,12 +1857,13 @@ pub struct IdempotencyRecord {
     /// Time since the newest attempt began, or since it finished.
     #[prost(uint64, tag = "7")]
     pub since_ms: u64,
-    /// Until the lease expires or the record is deleted; 0: until someone decides.
+    /// Time until the lease expires or the record is deleted. 0: the record stays until it is
+    /// reconciled.
     #[prost(uint64, tag = "8")]
-    pub left_ms: u64,
+    pub remaining_ms: u64,
     #[prost(uint64, tag = "9")]
     pub retention_ms: u64,
-    /// Of an attempt without a result.
+    /// The policy of the newest attempt, if it has no result.
     #[prost(enumeration = "OnDeath", tag = "10")]
     pub on_death: i32,
     #[prost(message, optional, tag = "11")]
@@ -1870,14 +1874,14 @@ pub struct IdempotencyRecord {
     pub checkpoints: ::prost::alloc::vec::Vec<IdempotencyCheckpoint>,
     #[prost(message, optional, tag = "14")]
     pub result: ::core::option::Option<IdempotencyResult>,
-    /// As the newest attempt set it.
+    /// The `note` that the newest attempt set.
     #[prost(string, tag = "15")]
     pub note: ::prost::alloc::string::String,
     /// As in IdempotencyGranted.
     #[prost(string, tag = "16")]
     pub effect_key: ::prost::alloc::string::String,
-    /// The user who last called Reconcile for this record; empty if access control was off.
-    /// Absent: no one has.
+    /// The user who last called Reconcile for this record; empty if access control was off. Absent
+    /// if the record was never reconciled.
     #[prost(string, optional, tag = "17")]
     pub decided_by: ::core::option::Option<::prost::alloc::string::String>,
 }
@@ -1887,7 +1891,7 @@ pub struct IdempotencyGetRequest {
     pub key: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub scope: ::prost::alloc::string::String,
-    /// Answer from this member's own state, which may be behind.
+    /// Read from this member's local state, which may be out of date.
     #[prost(bool, tag = "3")]
     pub stale: bool,
     #[prost(string, tag = "14")]
@@ -1967,10 +1971,10 @@ method!(
 );
 reply!(IdempotencyFailReply, "tenure.v1", "IdempotencyFailReply", header);
 method!(
-    IdempotencyLeaveRequest, "/tenure.v1.Idempotency/Leave", IdempotencyLeaveReply,
-    namespace
+    IdempotencyCancelWaitRequest, "/tenure.v1.Idempotency/CancelWait",
+    IdempotencyCancelWaitReply, namespace
 );
-reply!(IdempotencyLeaveReply, "tenure.v1", "IdempotencyLeaveReply", header);
+reply!(IdempotencyCancelWaitReply, "tenure.v1", "IdempotencyCancelWaitReply", header);
 method!(
     IdempotencyReconcileRequest, "/tenure.v1.Idempotency/Reconcile",
     IdempotencyReconcileReply, namespace
@@ -1999,7 +2003,7 @@ pub struct GetRequest {
     /// Read the key as it was at this revision. Absent: the newest.
     #[prost(uint64, optional, tag = "3")]
     pub revision: ::core::option::Option<u64>,
-    /// Answer from the state of this member, which may be behind.
+    /// Read from this member's local state, which may be out of date.
     #[prost(bool, tag = "4")]
     pub stale: bool,
     #[prost(string, tag = "14")]
@@ -2073,7 +2077,7 @@ pub struct PutRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutReply {
-    /// Its revision is the new `mod_revision` of the key.
+    /// The header's revision is the new `mod_revision` of the key.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
     /// The previous key and value, if requested and if the key existed.
@@ -2149,7 +2153,7 @@ pub struct RangeRequest {
     /// Return only the count.
     #[prost(bool, tag = "11")]
     pub count_only: bool,
-    /// Answer from the state of this member, which may be behind.
+    /// Read from this member's local state, which may be out of date.
     #[prost(bool, tag = "12")]
     pub stale: bool,
     #[prost(string, tag = "14")]
@@ -2164,7 +2168,7 @@ pub struct RangeReply {
     /// Number of keys in the whole range, not only in this page.
     #[prost(uint64, tag = "3")]
     pub count: u64,
-    /// Pass this as `resume` to get the next page. Empty: this was the last one.
+    /// Pass this as `resume` to get the next page. Empty on the last page.
     #[prost(bytes = "bytes", tag = "4")]
     pub next: ::prost::bytes::Bytes,
 }
@@ -2183,7 +2187,7 @@ pub struct Compare {
     pub end_bytes: ::prost::bytes::Bytes,
     #[prost(bool, tag = "5")]
     pub prefix: bool,
-    /// How the key must compare with the given fact: GREATER means that the key's version,
+    /// How the key must compare with the given operand: GREATER means that the key's version,
     /// revision, value or session is greater.
     #[prost(enumeration = "compare::Relation", tag = "6")]
     pub relation: i32,
@@ -2250,9 +2254,9 @@ pub mod compare {
         Session(u64),
     }
 }
-/// A node of the tree that ZooKeeper's clients share. Its revisions are their zxids.
+/// A znode of the ZooKeeper API. ZooKeeper clients see its revisions as zxids.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Node {
+pub struct Znode {
     #[prost(string, tag = "1")]
     pub path: ::prost::alloc::string::String,
     /// Empty in lists.
@@ -2266,7 +2270,7 @@ pub struct Node {
     /// The number of children.
     #[prost(uint32, tag = "5")]
     pub children: u32,
-    /// These count the changes of the data and of the ACL.
+    /// The number of changes to the data, and to the ACL.
     #[prost(int32, tag = "6")]
     pub version: i32,
     #[prost(int32, tag = "7")]
@@ -2274,7 +2278,7 @@ pub struct Node {
     /// The number that the next sequential child gets.
     #[prost(int32, tag = "8")]
     pub next_sequence: i32,
-    /// The revisions that created it, last changed its data, and last created or deleted a
+    /// The revisions that created the znode, last changed its data, and last created or deleted a
     /// child.
     #[prost(uint64, tag = "9")]
     pub create_revision: u64,
@@ -2282,47 +2286,47 @@ pub struct Node {
     pub mod_revision: u64,
     #[prost(uint64, tag = "11")]
     pub children_revision: u64,
-    /// When it was created and its data last changed, in milliseconds since 1970.
+    /// When the znode was created and its data last changed, in milliseconds since 1970.
     #[prost(uint64, tag = "12")]
     pub created_ms: u64,
     #[prost(uint64, tag = "13")]
     pub changed_ms: u64,
-    /// The session that an ephemeral node ends with. Otherwise 0.
+    /// The session that owns the znode if it is ephemeral, otherwise 0.
     #[prost(uint64, tag = "16")]
     pub session: u64,
-    /// It is deleted some time after its last child.
+    /// The znode is a container: it is deleted some time after its last child is.
     #[prost(bool, tag = "17")]
     pub container: bool,
-    /// It is deleted after this long without a child or a write. 0: it has no TTL.
+    /// The znode is deleted after this long without a child or a write. 0: no TTL.
     #[prost(uint64, tag = "18")]
     pub ttl_ms: u64,
     /// Entries such as `world:anyone:cdrwa`. `x` replaces the hash in a digest.
     #[prost(string, repeated, tag = "19")]
     pub acl: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// In a list: its ACL does not let the caller read it, so only `path` is set.
+    /// Only in lists: the ACL does not let the caller read the znode, so only `path` is set.
     #[prost(bool, tag = "20")]
     pub protected: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NodeGetRequest {
+pub struct ZnodeGetRequest {
     /// The first slash may be left out.
     #[prost(string, tag = "1")]
     pub path: ::prost::alloc::string::String,
-    /// Answer from the state of this member, which may be behind.
+    /// Read from this member's local state, which may be out of date.
     #[prost(bool, tag = "2")]
     pub stale: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NodeGetReply {
+pub struct ZnodeGetReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
     #[prost(message, optional, tag = "2")]
-    pub node: ::core::option::Option<Node>,
+    pub node: ::core::option::Option<Znode>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NodeListRequest {
+pub struct ZnodeListRequest {
     /// The parent. Empty: the root.
     #[prost(string, tag = "1")]
     pub path: ::prost::alloc::string::String,
@@ -2332,32 +2336,32 @@ pub struct NodeListRequest {
     /// `next` of the previous page: list the children after this name.
     #[prost(string, tag = "3")]
     pub after: ::prost::alloc::string::String,
-    /// Answer from the state of this member, which may be behind.
+    /// Read from this member's local state, which may be out of date.
     #[prost(bool, tag = "4")]
     pub stale: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct NodeListReply {
+pub struct ZnodeListReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// Without their data.
+    /// The children, without their data.
     #[prost(message, repeated, tag = "2")]
-    pub nodes: ::prost::alloc::vec::Vec<Node>,
-    /// Pass this as `after` to get the next page. Empty: this was the last one.
+    pub nodes: ::prost::alloc::vec::Vec<Znode>,
+    /// Pass this as `after` to get the next page. Empty on the last page.
     #[prost(string, tag = "3")]
     pub next: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NodeDeleteRequest {
+pub struct ZnodeDeleteRequest {
     /// The whole path, such as `/app/config`.
     #[prost(string, tag = "1")]
     pub path: ::prost::alloc::string::String,
-    /// Also delete all nodes below it.
+    /// Also delete all descendants.
     #[prost(bool, tag = "2")]
     pub recursive: bool,
-    /// Delete nodes even if an ACL protects them. This needs the permission to manage them.
+    /// Delete znodes even if an ACL protects them. This needs the permission to manage them.
     #[prost(bool, tag = "3")]
     pub ignore_acl: bool,
     #[prost(string, tag = "14")]
@@ -2366,13 +2370,13 @@ pub struct NodeDeleteRequest {
     pub request: ::core::option::Option<RequestMeta>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NodeDeleteReply {
+pub struct ZnodeDeleteReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// The number of nodes that this call deleted.
+    /// The number of znodes that this call deleted.
     #[prost(uint64, tag = "2")]
     pub deleted: u64,
-    /// The node still exists: call again, with a new request id.
+    /// The znode still exists: call again, with a new request id.
     #[prost(bool, tag = "3")]
     pub more: bool,
 }
@@ -2384,12 +2388,12 @@ method!(DeleteRequest, "/tenure.v1.Kv/Delete", DeleteReply, namespace);
 reply!(DeleteReply, "tenure.v1", "DeleteReply", header);
 method!(RangeRequest, "/tenure.v1.Kv/Range", RangeReply, namespace);
 reply!(RangeReply, "tenure.v1", "RangeReply", header);
-method!(NodeGetRequest, "/tenure.v1.Kv/NodeGet", NodeGetReply, namespace);
-reply!(NodeGetReply, "tenure.v1", "NodeGetReply", header);
-method!(NodeListRequest, "/tenure.v1.Kv/NodeList", NodeListReply, namespace);
-reply!(NodeListReply, "tenure.v1", "NodeListReply", header);
-method!(NodeDeleteRequest, "/tenure.v1.Kv/NodeDelete", NodeDeleteReply, namespace);
-reply!(NodeDeleteReply, "tenure.v1", "NodeDeleteReply", header);
+method!(ZnodeGetRequest, "/tenure.v1.Kv/ZnodeGet", ZnodeGetReply, namespace);
+reply!(ZnodeGetReply, "tenure.v1", "ZnodeGetReply", header);
+method!(ZnodeListRequest, "/tenure.v1.Kv/ZnodeList", ZnodeListReply, namespace);
+reply!(ZnodeListReply, "tenure.v1", "ZnodeListReply", header);
+method!(ZnodeDeleteRequest, "/tenure.v1.Kv/ZnodeDelete", ZnodeDeleteReply, namespace);
+reply!(ZnodeDeleteReply, "tenure.v1", "ZnodeDeleteReply", header);
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LockAcquireRequest {
     /// 1 to 1,024 bytes.
@@ -2400,8 +2404,8 @@ pub struct LockAcquireRequest {
     pub session: u64,
     #[prost(enumeration = "LockMode", tag = "3")]
     pub mode: i32,
-    /// Identifies the caller in the search for deadlocks, and to people. Empty: the session.
-    /// Guards in different tasks of one process need different ids.
+    /// Identifies the caller for deadlock detection and in lists. Empty: the session. Lock guards
+    /// in different tasks of one process need different ids.
     #[prost(string, tag = "4")]
     pub owner_id: ::prost::alloc::string::String,
     /// The TTL of the session to create, as in SessionCreateRequest. INVALID with `session`. It
@@ -2420,7 +2424,7 @@ pub struct LockAcquireRequest {
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     /// Recommended for calls that wait: a retry with the same id finds the same waiter or
-    /// grant, and Cancel uses the id if a session has several waits.
+    /// grant, and CancelWait uses the id if a session has several waits.
     #[prost(message, optional, tag = "15")]
     pub request: ::core::option::Option<RequestMeta>,
     /// For PERMITS: the number of permits to take, and the total of the lock, 1 to 10,000. The
@@ -2462,8 +2466,8 @@ pub mod lock_acquire_request {
     /// Absent: do not wait.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Wait {
-        /// Wait at most this long: up to 86,400,000. The service counts the time, even if its
-        /// leader changes. 0: do not wait.
+        /// Wait at most this long: up to 86,400,000. The service tracks the timeout across leader
+        /// changes. 0: do not wait.
         #[prost(uint64, tag = "5")]
         WaitMs(u64),
         /// Wait as long as the session lives. False: do not wait.
@@ -2552,7 +2556,7 @@ pub struct LockAcquireManyReply {
 pub struct LockPart {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// The numbers of its permits.
+    /// The numbers of the granted permits.
     #[prost(uint32, repeated, tag = "2")]
     pub slots: ::prost::alloc::vec::Vec<u32>,
 }
@@ -2563,7 +2567,7 @@ pub struct LockForceReleaseRequest {
     /// The token of the grant to take away.
     #[prost(uint64, tag = "2")]
     pub expected_token: u64,
-    /// Why, for people who check later: 1 to 1,024 bytes.
+    /// The reason, which is recorded in the lock's events: 1 to 1,024 bytes.
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
     /// Take the lock only from this session. Absent: from all holders with this token.
@@ -2623,7 +2627,7 @@ pub struct LockAcquireReply {
     /// From the arrival of the call to its grant.
     #[prost(uint64, tag = "7")]
     pub waited_ms: u64,
-    /// The numbers of its permits, from 0.
+    /// The numbers of the granted permits, from 0.
     #[prost(uint32, repeated, tag = "8")]
     pub slots: ::prost::alloc::vec::Vec<u32>,
     /// How often the lock must be released.
@@ -2680,12 +2684,12 @@ pub struct LockPublishReply {
 pub struct LockReleaseReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// How often the lock must still be released. 0: it was given back.
+    /// How often the lock must still be released. 0: the lock is fully released.
     #[prost(uint32, tag = "2")]
     pub depth: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LockCancelRequest {
+pub struct LockCancelWaitRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
@@ -2703,20 +2707,20 @@ pub struct LockCancelRequest {
     pub request: ::core::option::Option<RequestMeta>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LockCancelReply {
+pub struct LockCancelWaitReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    #[prost(oneof = "lock_cancel_reply::Result", tags = "2, 3")]
-    pub result: ::core::option::Option<lock_cancel_reply::Result>,
+    #[prost(oneof = "lock_cancel_wait_reply::Result", tags = "2, 3")]
+    pub result: ::core::option::Option<lock_cancel_wait_reply::Result>,
 }
-/// Nested message and enum types in `LockCancelReply`.
-pub mod lock_cancel_reply {
+/// Nested message and enum types in `LockCancelWaitReply`.
+pub mod lock_cancel_wait_reply {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Result {
         /// The wait has ended, and the lock will not be granted.
         #[prost(bool, tag = "2")]
         Cancelled(bool),
-        /// The lock was granted before: the session holds it.
+        /// The lock had already been granted, and the session holds it.
         #[prost(message, tag = "3")]
         Granted(super::LockAcquireReply),
     }
@@ -2725,7 +2729,7 @@ pub mod lock_cancel_reply {
 pub struct LockGetRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Answer from the state of this member, which may be behind.
+    /// Read from this member's local state, which may be out of date.
     #[prost(bool, tag = "2")]
     pub stale: bool,
     /// The largest number of waiters to return: 1 to 1,000. Absent: 100.
@@ -2754,7 +2758,7 @@ pub struct Lock {
     /// Empty if the lock is free.
     #[prost(message, repeated, tag = "3")]
     pub holders: ::prost::alloc::vec::Vec<LockHolder>,
-    /// In the order in which they will be served. Lists leave them out.
+    /// The waiters, in the order in which they will be served. Omitted in lists.
     #[prost(message, repeated, tag = "4")]
     pub waiters: ::prost::alloc::vec::Vec<LockWaiter>,
     /// The number of all waiters.
@@ -2768,7 +2772,7 @@ pub struct Lock {
     pub permits: u32,
     #[prost(uint32, tag = "8")]
     pub permits_free: u32,
-    /// What happened to the lock, oldest first. Lists only have it with `history_ms`.
+    /// The lock's recent events, oldest first. Lists include them only with `history_ms`.
     #[prost(message, repeated, tag = "9")]
     pub events: ::prost::alloc::vec::Vec<LockEvent>,
     /// How long the longest waiter has been waiting. 0 without waiters.
@@ -2785,10 +2789,10 @@ pub struct LockEvent {
     /// `cancelled`, `deadlock`, `delay-over` or `resized`.
     #[prost(string, tag = "1")]
     pub kind: ::prost::alloc::string::String,
-    /// How long ago.
+    /// Time since the event.
     #[prost(uint64, tag = "2")]
     pub ago_ms: u64,
-    /// Of the grant.
+    /// The token of the grant.
     #[prost(uint64, tag = "3")]
     pub token: u64,
     #[prost(uint64, tag = "4")]
@@ -2798,19 +2802,20 @@ pub struct LockEvent {
     /// How long the lock was held, or waited for.
     #[prost(uint64, tag = "6")]
     pub after_ms: u64,
-    /// For an action of an operator: who did it, and why.
+    /// For an operator's action: the operator and the reason.
     #[prost(string, tag = "7")]
     pub detail: ::prost::alloc::string::String,
-    /// Who had the session: the `host` and `command` of its metadata, and its `user`. Without a
-    /// `command`, the name of the session is used. `user` is the user who created the session, or
-    /// else the `user` of the metadata. Each is cut to 128 bytes, and left out if it is unknown.
+    /// The owner of the session: the `host` and `command` of its metadata, and its `user`. Without
+    /// a `command`, the name of the session is used. `user` is the user who created the session,
+    /// or else the `user` of the metadata. Each is truncated to 128 bytes, and left out if it is
+    /// unknown.
     #[prost(btree_map = "string, string", tag = "8")]
     pub metadata: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// When it happened, in milliseconds since 1970 by the leader's clock. Use this to show a
-    /// time of day: `ago_ms` does not count the time in which the cluster was stopped.
+    /// When the event happened, in milliseconds since 1970 by the leader's clock. Use this to show
+    /// a time of day: `ago_ms` does not count the time in which the cluster was stopped.
     #[prost(uint64, tag = "9")]
     pub unix_ms: u64,
 }
@@ -2824,11 +2829,11 @@ pub struct LockHolder {
     pub session_token: u64,
     #[prost(string, tag = "4")]
     pub owner_id: ::prost::alloc::string::String,
-    /// How long it has been held.
+    /// How long the lock has been held.
     #[prost(uint64, tag = "5")]
     pub held_ms: u64,
-    /// Time until the session may end, by the leader's count. 0 if it is not known: the read
-    /// was stale, or the leader did not answer in time.
+    /// Time until the session may end, as measured by the leader. 0 if it is not known: the read
+    /// was stale, or the leader did not respond in time.
     #[prost(uint64, tag = "6")]
     pub remaining_ms: u64,
     /// Name and metadata of the session.
@@ -2843,14 +2848,14 @@ pub struct LockHolder {
     pub mode: i32,
     #[prost(uint32, repeated, tag = "10")]
     pub slots: ::prost::alloc::vec::Vec<u32>,
-    /// How often the lock must be released. 0: the hold has ended, and the lock is only kept
-    /// from others.
+    /// How often the lock must be released. 0: the hold has ended, and the lock is only blocked by
+    /// a lock delay or a minimum hold time.
     #[prost(uint32, tag = "11")]
     pub depth: u32,
-    /// How much longer the lock is kept from others.
+    /// After the hold has ended: the time until other owners can take the lock.
     #[prost(uint64, tag = "12")]
-    pub kept_ms: u64,
-    /// The `lock_delay_ms` of its request.
+    pub delay_remaining_ms: u64,
+    /// The `lock_delay_ms` of the holder's request.
     #[prost(uint64, tag = "13")]
     pub lock_delay_ms: u64,
     #[prost(int32, tag = "14")]
@@ -2865,7 +2870,7 @@ pub struct LockHolder {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LockWaiter {
-    /// 1 is the next one to be served.
+    /// The position in the queue. The waiter at position 1 is served next.
     #[prost(uint64, tag = "1")]
     pub position: u64,
     #[prost(uint64, tag = "2")]
@@ -2876,7 +2881,7 @@ pub struct LockWaiter {
     pub waited_ms: u64,
     /// Time until the wait ends. 0: no limit.
     #[prost(uint64, tag = "5")]
-    pub wait_left_ms: u64,
+    pub wait_remaining_ms: u64,
     /// Name and metadata of the session.
     #[prost(string, tag = "6")]
     pub session_name: ::prost::alloc::string::String,
@@ -2919,10 +2924,10 @@ pub struct LockListRequest {
 pub struct LockListReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// Without their waiters.
+    /// The locks, without their waiters.
     #[prost(message, repeated, tag = "2")]
     pub locks: ::prost::alloc::vec::Vec<Lock>,
-    /// Pass this as `after` to get the next page. Empty: this was the last one.
+    /// Pass this as `after` to get the next page. Empty on the last page.
     #[prost(string, tag = "3")]
     pub next: ::prost::alloc::string::String,
 }
@@ -2931,8 +2936,8 @@ pub struct LockListReply {
 pub enum LockMode {
     /// One holder.
     Exclusive = 0,
-    /// Many holders, all of them readers. A guard compares their tokens, but does not raise its
-    /// mark.
+    /// Many holders, all of them readers. A guard compares their tokens, but does not raise the
+    /// highest token that it has recorded.
     Shared = 1,
     /// One or more of a fixed number of permits.
     Permits = 2,
@@ -2963,11 +2968,11 @@ impl LockMode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum OnDeadlock {
-    /// The new one, so that the least work is lost.
+    /// The new wait, so that the least work is lost.
     Newcomer = 0,
-    /// The one with the lowest priority; among equals the newest.
+    /// The wait with the lowest priority. Among equal priorities, the newest wait.
     LowestPriority = 1,
-    /// The one whose owner has held or waited for the shortest time.
+    /// The wait whose owner has held or waited for the shortest time.
     Youngest = 2,
 }
 impl OnDeadlock {
@@ -3010,13 +3015,15 @@ method!(LockReleaseRequest, "/tenure.v1.Locks/Release", LockReleaseReply, namesp
 reply!(LockReleaseReply, "tenure.v1", "LockReleaseReply", header);
 method!(LockPublishRequest, "/tenure.v1.Locks/Publish", LockPublishReply, namespace);
 reply!(LockPublishReply, "tenure.v1", "LockPublishReply", header);
-method!(LockCancelRequest, "/tenure.v1.Locks/Cancel", LockCancelReply, namespace);
-reply!(LockCancelReply, "tenure.v1", "LockCancelReply", header);
+method!(
+    LockCancelWaitRequest, "/tenure.v1.Locks/CancelWait", LockCancelWaitReply, namespace
+);
+reply!(LockCancelWaitReply, "tenure.v1", "LockCancelWaitReply", header);
 method!(LockGetRequest, "/tenure.v1.Locks/Get", LockGetReply, namespace);
 reply!(LockGetReply, "tenure.v1", "LockGetReply", header);
 method!(LockListRequest, "/tenure.v1.Locks/List", LockListReply, namespace);
 reply!(LockListReply, "tenure.v1", "LockListReply", header);
-/// A member as the answering one sees it.
+/// A member as seen by the responding member.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Member {
     #[prost(uint64, tag = "1")]
@@ -3032,43 +3039,45 @@ pub struct Member {
     /// The current role.
     #[prost(enumeration = "MemberRole", tag = "5")]
     pub role: i32,
-    /// The role that it should have. OUTSIDE: it is being removed.
+    /// The role that the member should have. OUTSIDE: the member is being removed.
     #[prost(enumeration = "MemberRole", tag = "6")]
     pub wanted: i32,
     /// The member that is removed when this one becomes a voter. 0: none.
     #[prost(uint64, tag = "7")]
     pub replaces: u64,
-    /// It is the leader, as far as the answering member knows.
+    /// The member is the leader, as far as the responding member knows.
     #[prost(bool, tag = "8")]
     pub leader: bool,
-    /// It has started at least once.
+    /// The member has started at least once.
     #[prost(bool, tag = "9")]
     pub started: bool,
-    /// The answering member is connected to it, or is this member.
+    /// The responding member is connected to this member, or is this member itself.
     #[prost(bool, tag = "10")]
     pub connected: bool,
-    /// Milliseconds since the last message from it. Absent if there was none.
+    /// Milliseconds since the last message from this member. Absent if there was none.
     #[prost(uint64, optional, tag = "11")]
-    pub heard_ms: ::core::option::Option<u64>,
-    /// Log entries that it is missing. Absent if the answering member cannot know.
+    pub last_contact_ms: ::core::option::Option<u64>,
+    /// The number of log entries that this member is missing. Absent if unknown.
     #[prost(uint64, optional, tag = "12")]
     pub lag: ::core::option::Option<u64>,
-    /// As it last reported them. Absent if it has not reported since it was connected.
+    /// Disk and memory usage, as last reported by the member. Absent if it has not reported since
+    /// it connected.
     #[prost(uint64, optional, tag = "13")]
     pub disk_free_bytes: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "14")]
     pub log_bytes: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "15")]
     pub memory_used_bytes: ::core::option::Option<u64>,
-    /// Version of its program, and of the newest rules that it supports.
+    /// The member's software version, and the newest behaviour version that it supports.
     #[prost(string, tag = "16")]
     pub version: ::prost::alloc::string::String,
     #[prost(uint32, tag = "17")]
     pub behaviour_version: u32,
-    /// How far its clock is ahead of the clock of the answering member. For information only.
+    /// How far the member's clock is ahead of the clock of the responding member. For information
+    /// only.
     #[prost(int64, tag = "18")]
     pub clock_skew_ms: i64,
-    /// Its current problems, one sentence each.
+    /// The member's current problems, one sentence each.
     #[prost(string, repeated, tag = "19")]
     pub alarms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The members use TLS with each other, and check certificates. False: plain text.
@@ -3081,19 +3090,19 @@ pub struct MemberListRequest {}
 pub struct MemberListReply {
     #[prost(uint64, tag = "1")]
     pub cluster_id: u64,
-    /// The answering member.
+    /// The responding member.
     #[prost(uint64, tag = "2")]
     pub member_id: u64,
-    /// 0: none is known.
+    /// The id of the leader. 0 if no leader is known.
     #[prost(uint64, tag = "3")]
     pub leader: u64,
     #[prost(uint64, tag = "4")]
     pub raft_term: u64,
-    /// The answering member knows a leader that a majority follows. Without one, changes and
+    /// The responding member knows a leader that a majority follows. Without one, changes and
     /// consistent reads are refused with NO_QUORUM.
     #[prost(bool, tag = "5")]
     pub has_majority: bool,
-    /// By ascending id.
+    /// Sorted by id.
     #[prost(message, repeated, tag = "6")]
     pub members: ::prost::alloc::vec::Vec<Member>,
 }
@@ -3102,10 +3111,10 @@ pub struct MemberAddRequest {
     /// 1 to 128 letters, digits, `-`, `_` and `.`.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// host:port at which the other members can reach it.
+    /// host:port at which the other members can reach the new member.
     #[prost(string, tag = "2")]
     pub peer: ::prost::alloc::string::String,
-    /// Keep it a learner until it is promoted.
+    /// Keep the new member a learner until it is promoted.
     #[prost(bool, tag = "3")]
     pub learner: bool,
 }
@@ -3113,8 +3122,8 @@ pub struct MemberAddRequest {
 pub struct MemberAddReply {
     #[prost(message, optional, tag = "1")]
     pub member: ::core::option::Option<Member>,
-    /// For `tenure serve --join`. It is shown once and valid for a day; anyone who has it can
-    /// become this member.
+    /// The token for `tenure serve --join`. It is returned only once and valid for a day; anyone
+    /// who has it can become this member.
     #[prost(string, tag = "2")]
     pub join_token: ::prost::alloc::string::String,
 }
@@ -3200,7 +3209,7 @@ pub enum MemberRole {
     Outside = 0,
     /// Receives the log, but does not vote.
     Learner = 1,
-    /// Counts for majorities, and may lead.
+    /// Votes, and may become the leader.
     Voter = 2,
 }
 impl MemberRole {
@@ -3247,22 +3256,22 @@ pub struct NewJob {
     pub payload: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "2")]
     pub payload_bytes: ::prost::bytes::Bytes,
-    /// Ready this long after the enqueue, even if the service was down in between.
+    /// The job becomes ready this long after the enqueue, even if the service was down in between.
     #[prost(uint64, tag = "3")]
     pub delay_ms: u64,
-    /// Ready at this time, in milliseconds since 1970 by the leader's clock; at most 366 days
-    /// ahead. A time in the past is ready at once. INVALID with `delay_ms`.
+    /// The job becomes ready at this time, in milliseconds since 1970 by the leader's clock; at
+    /// most 366 days ahead. A time in the past is ready at once. INVALID with `delay_ms`.
     #[prost(uint64, tag = "4")]
     pub run_at_unix_ms: u64,
     /// -8 to 7. Higher priorities are delivered first, but after 20 deliveries in a row that
-    /// passed over a job of lower priority, the oldest such job is next.
+    /// skipped a job of lower priority, the oldest such job is next.
     #[prost(int32, tag = "5")]
     pub priority: i32,
     /// Jobs of one group are delivered in the order in which they were enqueued, one at a time
     /// unless `group_in_flight` of the queue is higher.
     #[prost(string, tag = "6")]
     pub group: ::prost::alloc::string::String,
-    /// Tenants with ready jobs take turns.
+    /// Tenants with ready jobs are served round robin.
     #[prost(string, tag = "7")]
     pub tenant: ::prost::alloc::string::String,
     /// A second job with the same key is a duplicate, as `dedup_scope` defines.
@@ -3338,8 +3347,8 @@ pub struct ReceiveRequest {
     /// 1 to 64 queues, searched in this order.
     #[prost(string, repeated, tag = "1")]
     pub queues: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The largest number of jobs: 1 to 100. Absent: 1. Do not ask for more than you can work
-    /// on at once, because the visibility of all of them begins now.
+    /// The largest number of jobs: 1 to 100. Absent: 1. Do not ask for more than you can work on
+    /// at once, because the visibility timeouts of all of them start now.
     #[prost(uint32, optional, tag = "2")]
     pub max: ::core::option::Option<u32>,
     /// Wait up to this long for a job: at most 20,000.
@@ -3348,7 +3357,7 @@ pub struct ReceiveRequest {
     /// 1,000 to 43,200,000. Absent: the setting of the job or the queue.
     #[prost(uint64, optional, tag = "4")]
     pub visibility_ms: ::core::option::Option<u64>,
-    /// The name of the worker, for people.
+    /// The name of the worker, for display.
     #[prost(string, tag = "5")]
     pub worker: ::prost::alloc::string::String,
     /// Only jobs of these groups. Requires a single queue.
@@ -3398,7 +3407,7 @@ pub struct DeliveredJob {
     pub attempt: u32,
     #[prost(uint32, tag = "7")]
     pub max_attempts: u32,
-    /// How long this worker has the job, from the delivery on.
+    /// The visibility timeout: how long this worker has the job, counted from the delivery.
     #[prost(uint64, tag = "8")]
     pub visibility_ms: u64,
     /// Time between enqueue and delivery.
@@ -3471,7 +3480,7 @@ pub struct NackRequest {
     /// Pause before the next attempt. Absent: the backoff of the queue.
     #[prost(uint64, optional, tag = "3")]
     pub delay_ms: ::core::option::Option<u64>,
-    /// For people. The first 1,024 bytes are stored.
+    /// A human-readable reason. The first 1,024 bytes are stored.
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
     /// Do not try again: the job becomes dead.
@@ -3515,10 +3524,11 @@ pub struct JobHeartbeatRequest {
     pub id: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
     pub token: u64,
-    /// Time from now on: 1,000 to 43,200,000. Absent: the visibility of the delivery.
+    /// The new visibility timeout, counted from now: 1,000 to 43,200,000. Absent: the visibility
+    /// of the delivery.
     #[prost(uint64, optional, tag = "3")]
     pub extend_ms: ::core::option::Option<u64>,
-    /// Progress for people who look at the job: at most 16,384 bytes.
+    /// A human-readable progress report: at most 16,384 bytes.
     #[prost(string, tag = "4")]
     pub progress: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
@@ -3535,13 +3545,12 @@ pub struct JobHeartbeatReply {
     /// The job should be cancelled: stop, and nack it.
     #[prost(bool, tag = "3")]
     pub cancel_requested: bool,
-    /// The queue was paused, or something more urgent is ready. Release the job if that costs
-    /// little.
+    /// The queue was paused, or something more urgent is ready. Release the job if that is cheap.
     #[prost(bool, tag = "4")]
     pub should_yield: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LeaveRequest {
+pub struct QueueCancelWaitRequest {
     #[prost(string, tag = "1")]
     pub receiver: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
@@ -3550,7 +3559,7 @@ pub struct LeaveRequest {
     pub request: ::core::option::Option<RequestMeta>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LeaveReply {
+pub struct QueueCancelWaitReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
     /// The number of waits that ended.
@@ -3584,7 +3593,7 @@ pub struct RedriveRequest {
     pub contains: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
     pub group: ::prost::alloc::string::String,
-    /// Move them to this queue. Empty: they stay in their queue.
+    /// Move the jobs to this queue. Empty: they stay in their queue.
     #[prost(string, tag = "5")]
     pub to: ::prost::alloc::string::String,
     /// Jobs per second, beginning now. Absent: all at once.
@@ -3614,7 +3623,7 @@ pub struct SweepReply {
     /// must be kept, or because the target queue is full.
     #[prost(uint64, tag = "3")]
     pub skipped: u64,
-    /// Pass this as `after` in the next call. Empty: this was the last part.
+    /// Pass this as `after` in the next call. Empty if no jobs remain.
     #[prost(string, tag = "4")]
     pub next: ::prost::alloc::string::String,
     /// For Redrive: the job that has the key of the first skipped job.
@@ -3652,7 +3661,7 @@ pub struct QueueBreaker {
     /// The time over which failures are counted. Absent: 60,000.
     #[prost(uint64, optional, tag = "2")]
     pub window_ms: ::core::option::Option<u64>,
-    /// The smallest number of finished deliveries that can trip it. Absent: 10.
+    /// The smallest number of finished deliveries that can trip the breaker. Absent: 10.
     #[prost(uint64, optional, tag = "3")]
     pub min: ::core::option::Option<u64>,
     /// How long the queue pauses. Absent: 60,000.
@@ -3670,8 +3679,8 @@ pub struct QueueConfigureRequest {
     #[prost(message, optional, tag = "15")]
     pub request: ::core::option::Option<RequestMeta>,
 }
-/// Settings of a queue. In a request, fields that are left out stay the same. Answers have
-/// all of them.
+/// Settings of a queue. In a request, fields that are left out stay the same. Responses contain
+/// all fields.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct QueueSettings {
     /// How long a delivery lasts without a heartbeat: 1,000 to 43,200,000. Default: 30,000.
@@ -3707,8 +3716,8 @@ pub struct QueueSettings {
     /// Parallel deliveries for one tenant. 0, the default: no limit.
     #[prost(uint64, optional, tag = "11")]
     pub tenant_in_flight: ::core::option::Option<u64>,
-    /// Turns that a tenant gets in each round, by tenant: 1 to 1,000. Tenants that are not
-    /// named keep theirs; 1 is the default and removes the entry.
+    /// The round-robin weight of each tenant: 1 to 1,000. Tenants that are not listed keep their
+    /// weights; 1 is the default and removes the entry.
     #[prost(btree_map = "string, uint32", tag = "12")]
     pub weights: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
@@ -3739,7 +3748,7 @@ pub struct QueueConfigureReply {
 pub struct QueueGetRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Answer from the state of this member, which may be behind.
+    /// Read from this member's local state, which may be out of date.
     #[prost(bool, tag = "2")]
     pub stale: bool,
     #[prost(string, tag = "14")]
@@ -3778,18 +3787,18 @@ pub struct Queue {
     /// Waiting receivers.
     #[prost(uint64, tag = "11")]
     pub receivers: u64,
-    /// Age of the oldest job that is next for its tenant.
+    /// The age of the oldest job among those at the head of each tenant's queue.
     #[prost(uint64, tag = "12")]
     pub oldest_ready_ms: u64,
     /// FIFO groups with jobs.
     #[prost(uint64, tag = "13")]
     pub groups: u64,
-    /// At most 100, by name. Lists leave them out.
+    /// Job counts for at most 100 tenants, sorted by name. Omitted in lists.
     #[prost(message, repeated, tag = "15")]
     pub tenants: ::prost::alloc::vec::Vec<TenantCount>,
-    /// How long the breaker still pauses the queue.
+    /// Time until the circuit breaker resumes the queue.
     #[prost(uint64, tag = "16")]
-    pub tripped_ms: u64,
+    pub pause_remaining_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TenantCount {
@@ -3822,7 +3831,7 @@ pub struct QueueListReply {
     pub header: ::core::option::Option<Header>,
     #[prost(message, repeated, tag = "2")]
     pub queues: ::prost::alloc::vec::Vec<Queue>,
-    /// Pass this as `after` to get the next page. Empty: this was the last one.
+    /// Pass this as `after` to get the next page. Empty on the last page.
     #[prost(string, tag = "3")]
     pub next: ::prost::alloc::string::String,
 }
@@ -3867,8 +3876,8 @@ pub struct Job {
     /// Time since the last change of its state.
     #[prost(uint64, tag = "17")]
     pub since_ms: u64,
-    /// Time until the next automatic change: the job becomes ready, its visibility ends, or its
-    /// record is deleted. 0: never.
+    /// Time until the next automatic change: the job becomes ready, its visibility timeout
+    /// expires, or its record is deleted. 0: never.
     #[prost(uint64, tag = "18")]
     pub remaining_ms: u64,
     /// The current worker, and the progress that it last reported.
@@ -3878,7 +3887,7 @@ pub struct Job {
     pub progress: ::prost::alloc::string::String,
     #[prost(bool, tag = "21")]
     pub cancel_requested: bool,
-    /// Why it is dead or cancelled.
+    /// Why the job is dead or cancelled.
     #[prost(string, tag = "22")]
     pub reason: ::prost::alloc::string::String,
     #[prost(string, tag = "23")]
@@ -3888,7 +3897,7 @@ pub struct Job {
     /// Past deliveries, the newest last. At most 32.
     #[prost(message, repeated, tag = "25")]
     pub attempts: ::prost::alloc::vec::Vec<PastAttempt>,
-    /// How often in a row workers have released it. 255 means 255 or more.
+    /// How often in a row workers have released the job. 255 means 255 or more.
     #[prost(uint32, tag = "26")]
     pub returned: u32,
     /// Length of the payload in bytes, even if the payload is left out.
@@ -3956,7 +3965,7 @@ pub struct JobListRequest {
 pub struct JobListReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// Without payloads above 1,024 bytes.
+    /// Payloads above 1,024 bytes are omitted.
     #[prost(message, repeated, tag = "2")]
     pub jobs: ::prost::alloc::vec::Vec<Job>,
     #[prost(string, tag = "3")]
@@ -4002,7 +4011,7 @@ impl DedupScope {
 pub enum OnDuplicate {
     /// Returns the existing job, marked as a duplicate.
     ReturnExisting = 0,
-    /// Also replaces the payload of the existing job. Refused if that is being worked on or
+    /// Also replaces the payload of the existing job. Refused if that job is being worked on or
     /// finished.
     ReplacePayload = 1,
     /// Refuses the call with DUPLICATE.
@@ -4042,8 +4051,11 @@ method!(
     JobHeartbeatRequest, "/tenure.v1.Queues/Heartbeat", JobHeartbeatReply, namespace
 );
 reply!(JobHeartbeatReply, "tenure.v1", "JobHeartbeatReply", header);
-method!(LeaveRequest, "/tenure.v1.Queues/Leave", LeaveReply, namespace);
-reply!(LeaveReply, "tenure.v1", "LeaveReply", header);
+method!(
+    QueueCancelWaitRequest, "/tenure.v1.Queues/CancelWait", QueueCancelWaitReply,
+    namespace
+);
+reply!(QueueCancelWaitReply, "tenure.v1", "QueueCancelWaitReply", header);
 method!(JobCancelRequest, "/tenure.v1.Queues/Cancel", MoveReply, namespace);
 method!(RedriveRequest, "/tenure.v1.Queues/Redrive", SweepReply, namespace);
 reply!(SweepReply, "tenure.v1", "SweepReply", header);
@@ -4069,7 +4081,7 @@ pub struct Pool {
     /// Units in holds that are not confirmed.
     #[prost(uint64, tag = "3")]
     pub held: u64,
-    /// Units that are gone until they are returned.
+    /// Confirmed units, which are unavailable until they are returned.
     #[prost(uint64, tag = "4")]
     pub confirmed: u64,
     /// The remaining units. While there are waiters, they are reserved for them.
@@ -4078,9 +4090,9 @@ pub struct Pool {
     /// The number of waiters.
     #[prost(uint64, tag = "6")]
     pub waiter_count: u64,
-    /// The commit that created the pool.
+    /// The revision at which the pool was created.
     #[prost(uint64, tag = "7")]
-    pub created_revision: u64,
+    pub create_revision: u64,
     /// How long the longest waiter has been waiting. 0 without waiters.
     #[prost(uint64, tag = "8")]
     pub waited_ms: u64,
@@ -4174,10 +4186,10 @@ pub struct PoolGetReply {
     /// By ascending number: current holds, and holds that ended within the last minute.
     #[prost(message, repeated, tag = "3")]
     pub holds: ::prost::alloc::vec::Vec<Hold>,
-    /// In the order in which they will be served.
+    /// The waiters, in the order in which they will be served.
     #[prost(message, repeated, tag = "4")]
     pub waiters: ::prost::alloc::vec::Vec<PoolWaiter>,
-    /// Pass this as `after` to get the next page of holds. 0: this was the last one.
+    /// Pass this as `after` to get the next page of holds. 0 on the last page.
     #[prost(uint64, tag = "5")]
     pub next: u64,
 }
@@ -4206,7 +4218,7 @@ pub struct PoolListReply {
     pub header: ::core::option::Option<Header>,
     #[prost(message, repeated, tag = "2")]
     pub pools: ::prost::alloc::vec::Vec<Pool>,
-    /// Pass this as `after` to get the next page. Empty: this was the last one.
+    /// Pass this as `after` to get the next page. Empty on the last page.
     #[prost(string, tag = "3")]
     pub next: ::prost::alloc::string::String,
 }
@@ -4226,12 +4238,12 @@ pub struct Hold {
     pub session: u64,
     #[prost(string, tag = "6")]
     pub owner_id: ::prost::alloc::string::String,
-    /// Since the grant.
+    /// Time since the grant.
     #[prost(uint64, tag = "7")]
     pub age_ms: u64,
     /// Time until the hold expires or, if it has ended, until it is forgotten.
     #[prost(uint64, tag = "8")]
-    pub left_ms: u64,
+    pub remaining_ms: u64,
 }
 /// Nested message and enum types in `Hold`.
 pub mod hold {
@@ -4280,7 +4292,7 @@ pub mod hold {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PoolWaiter {
-    /// 1 is the next one to be served.
+    /// The position in the queue. The waiter at position 1 is served next.
     #[prost(uint64, tag = "1")]
     pub position: u64,
     #[prost(uint64, tag = "2")]
@@ -4293,7 +4305,7 @@ pub struct PoolWaiter {
     pub waited_ms: u64,
     /// Time until the wait ends. 0: no limit.
     #[prost(uint64, tag = "6")]
-    pub wait_left_ms: u64,
+    pub wait_remaining_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReserveRequest {
@@ -4309,7 +4321,7 @@ pub struct ReserveRequest {
     /// The hold is cancelled when this session ends. 0: no session.
     #[prost(uint64, tag = "4")]
     pub session: u64,
-    /// The caller, for people: at most 1,024 bytes.
+    /// The caller's name, for display: at most 1,024 bytes.
     #[prost(string, tag = "5")]
     pub owner_id: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
@@ -4327,8 +4339,8 @@ pub mod reserve_request {
     /// Absent: do not wait.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Wait {
-        /// Wait at most this long: up to 86,400,000. The service counts the time, even if its
-        /// leader changes. 0: do not wait.
+        /// Wait at most this long: up to 86,400,000. The service tracks the timeout across leader
+        /// changes. 0: do not wait.
         #[prost(uint64, tag = "6")]
         WaitMs(u64),
         /// Wait as long as the session lives. Requires a session. False: do not wait.
@@ -4349,12 +4361,13 @@ pub struct ReserveReply {
     pub token: u64,
     #[prost(uint64, tag = "5")]
     pub quantity: u64,
-    /// The granted time. Count it from when you sent the call, plus `waited_ms` if it waited.
+    /// The granted duration of the hold. Count it from when you sent the call, plus `waited_ms` if
+    /// it waited.
     #[prost(uint64, tag = "6")]
     pub hold_ms: u64,
     #[prost(uint64, tag = "7")]
     pub waited_ms: u64,
-    /// What is left in the pool.
+    /// The units that are still available in the pool.
     #[prost(uint64, tag = "8")]
     pub available: u64,
 }
@@ -4412,13 +4425,13 @@ pub struct ReservationReply {
     pub quantity: u64,
     /// While held: the time until it expires.
     #[prost(uint64, tag = "5")]
-    pub left_ms: u64,
-    /// What is left in the pool.
+    pub remaining_ms: u64,
+    /// The units that are still available in the pool.
     #[prost(uint64, tag = "6")]
     pub available: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReservationGiveUpRequest {
+pub struct ReservationCancelWaitRequest {
     #[prost(string, tag = "1")]
     pub pool: ::prost::alloc::string::String,
     /// The request id of the Reserve.
@@ -4430,12 +4443,12 @@ pub struct ReservationGiveUpRequest {
     pub request: ::core::option::Option<RequestMeta>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReservationGiveUpReply {
+pub struct ReservationCancelWaitReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
     /// The number of waits that ended: 1, or 0 if no call was waiting under this id.
     #[prost(uint64, tag = "2")]
-    pub waiters: u64,
+    pub waits: u64,
 }
 method!(PoolCreateRequest, "/tenure.v1.Pools/Create", PoolReply, namespace);
 reply!(PoolReply, "tenure.v1", "PoolReply", header);
@@ -4463,10 +4476,10 @@ method!(
     namespace
 );
 method!(
-    ReservationGiveUpRequest, "/tenure.v1.Reservations/GiveUp", ReservationGiveUpReply,
-    namespace
+    ReservationCancelWaitRequest, "/tenure.v1.Reservations/CancelWait",
+    ReservationCancelWaitReply, namespace
 );
-reply!(ReservationGiveUpReply, "tenure.v1", "ReservationGiveUpReply", header);
+reply!(ReservationCancelWaitReply, "tenure.v1", "ReservationCancelWaitReply", header);
 /// The expected state of a schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScheduleExpect {
@@ -4480,7 +4493,7 @@ pub mod schedule_expect {
         /// True: the schedule does not exist. False is INVALID.
         #[prost(bool, tag = "1")]
         Absent(bool),
-        /// The commit of its last change.
+        /// The revision of the last change.
         #[prost(uint64, tag = "2")]
         Revision(u64),
     }
@@ -4527,7 +4540,7 @@ pub struct SchedulePutRequest {
     /// Skip a tick while the previous job is unfinished. INVALID if the job has a `dedup_key`.
     #[prost(bool, tag = "7")]
     pub no_overlap: bool,
-    /// Absent: in any state.
+    /// Absent: no condition.
     #[prost(message, optional, tag = "8")]
     pub expect: ::core::option::Option<ScheduleExpect>,
     /// How late a tick may run and still count as in time: 1 to 86,400,000. Absent: 60,000.
@@ -4545,7 +4558,8 @@ pub struct SchedulePutReply {
     /// The schedule is new.
     #[prost(bool, tag = "2")]
     pub created: bool,
-    /// The commit of its last change. If nothing changed, that of the earlier put.
+    /// The revision of the schedule's last change. If nothing changed, the revision of the earlier
+    /// put.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
     /// The next five ticks from now, as if the schedule were not paused.
@@ -4582,7 +4596,8 @@ pub struct SchedulePauseRequest {
 pub struct SchedulePauseReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// The commit of its last change. If it was already paused, that of the earlier pause.
+    /// The revision of the schedule's last change. If it was already paused, the revision of the
+    /// earlier pause.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
 }
@@ -4629,7 +4644,7 @@ pub struct Schedule {
     pub time_zone: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
     pub queue: ::prost::alloc::string::String,
-    /// As it was put. Lists leave out payloads above 1,024 bytes.
+    /// The job template, as given to Put. Lists leave out payloads above 1,024 bytes.
     #[prost(message, optional, tag = "5")]
     pub job: ::core::option::Option<NewJob>,
     #[prost(enumeration = "MissedTicks", tag = "6")]
@@ -4638,21 +4653,21 @@ pub struct Schedule {
     pub no_overlap: bool,
     #[prost(bool, tag = "8")]
     pub paused: bool,
-    /// The commit that last put, paused or resumed it.
+    /// The revision at which the schedule was last put, paused or resumed.
     #[prost(uint64, tag = "9")]
     pub revision: u64,
-    /// The last tick that ran or was skipped, or when the calendar began to count. 0 before
+    /// The last tick that ran or was skipped, or the time at which the calendar started. 0 before
     /// that.
     #[prost(uint64, tag = "10")]
     pub last_unix_ms: u64,
     /// The next ticks; the first one may already be late. Empty while the schedule is paused.
     #[prost(uint64, repeated, tag = "11")]
     pub next_unix_ms: ::prost::alloc::vec::Vec<u64>,
-    /// How late the first of these ticks is, by the clock of the answering member. 0 if it is
-    /// at most a second late.
+    /// How late the first tick in `next_unix_ms` is, by the clock of the responding member. 0 if
+    /// it is at most a second late.
     #[prost(uint64, tag = "12")]
     pub late_ms: u64,
-    /// The number of jobs that it has enqueued. `job_id` is the newest of them.
+    /// The number of jobs that the schedule has enqueued. `job_id` is the newest of them.
     #[prost(uint64, tag = "13")]
     pub enqueued: u64,
     /// Why the queue refused the job of a tick. Empty after a later job was accepted.
@@ -4670,7 +4685,7 @@ pub struct Schedule {
 pub struct ScheduleGetRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Answer from the state of this member, which may be behind.
+    /// Read from this member's local state, which may be out of date.
     #[prost(bool, tag = "2")]
     pub stale: bool,
     #[prost(string, tag = "14")]
@@ -4705,7 +4720,7 @@ pub struct ScheduleListReply {
     pub header: ::core::option::Option<Header>,
     #[prost(message, repeated, tag = "2")]
     pub schedules: ::prost::alloc::vec::Vec<Schedule>,
-    /// Pass this as `after` to get the next page. Empty: this was the last one.
+    /// Pass this as `after` to get the next page. Empty on the last page.
     #[prost(string, tag = "3")]
     pub next: ::prost::alloc::string::String,
 }
@@ -4715,9 +4730,9 @@ pub struct ScheduleListReply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum MissedTicks {
-    /// They are skipped.
+    /// Missed ticks are skipped.
     SkipMissed = 0,
-    /// The last of them runs, however late it is.
+    /// The last missed tick runs, however late it is.
     RunLastMissed = 1,
 }
 impl MissedTicks {
@@ -4775,7 +4790,7 @@ pub struct ServiceCheck {
     /// Consecutive failures after which the instance is critical: 1 to 100. Absent: 3.
     #[prost(uint32, optional, tag = "8")]
     pub failures_before_critical: ::core::option::Option<u32>,
-    /// Consecutive successes after which it is passing again: 1 to 100. Absent: 1.
+    /// Consecutive successes after which the instance is passing again: 1 to 100. Absent: 1.
     #[prost(uint32, optional, tag = "9")]
     pub success_before_passing: ::core::option::Option<u32>,
     #[prost(oneof = "service_check::Kind", tags = "1, 2, 3, 4")]
@@ -4807,7 +4822,7 @@ pub struct HttpProbe {
 /// Passes if a connection can be opened.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TcpProbe {}
-/// Passes if `grpc.health.v1.Health/Check`, called without TLS, answers SERVING.
+/// Passes if `grpc.health.v1.Health/Check`, called without TLS, returns SERVING.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GrpcProbe {
     /// The gRPC service to ask for. Empty: the server as a whole.
@@ -4838,7 +4853,7 @@ pub struct ServiceRegisterRequest {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// The share of callers that it should get, relative to the other instances: at most
+    /// The share of callers that the instance should get, relative to the other instances: at most
     /// 65,535; 0 gets none. Absent: 1.
     #[prost(uint32, optional, tag = "7")]
     pub weight: ::core::option::Option<u32>,
@@ -4854,11 +4869,11 @@ pub struct ServiceRegisterRequest {
     /// Replace the registration that has this token, even if another session or host owns it.
     #[prost(uint64, optional, tag = "11")]
     pub replace_token: ::core::option::Option<u64>,
-    /// The machine that registers the instance, at most 255 bytes. It prevents two machines
-    /// from using the same id: while an instance without a session is not critical, a
-    /// registration from another host is refused with HELD. If one of the two names no host,
-    /// the addresses are compared instead. The facts have `host`, `address`, `port`, `since_ms`
-    /// and `token` of the current registration.
+    /// The machine that registers the instance, at most 255 bytes. It prevents two machines from
+    /// using the same id: while an instance without a session is not critical, a registration from
+    /// another host is refused with HELD. If either registration has no host, the addresses are
+    /// compared instead. The facts have `host`, `address`, `port`, `since_ms` and `token` of the
+    /// current registration.
     #[prost(string, tag = "12")]
     pub host: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
@@ -4876,7 +4891,7 @@ pub struct ServiceRegisterReply {
     /// An instance with a probe is critical until its first probe succeeds.
     #[prost(enumeration = "Health", tag = "3")]
     pub health: i32,
-    /// It was already registered in the same way.
+    /// The instance was already registered in the same way.
     #[prost(bool, tag = "4")]
     pub unchanged: bool,
 }
@@ -4914,9 +4929,10 @@ pub struct ServiceHeartbeatRequest {
     /// Unspecified is PASSING. To drain an instance, use Drain.
     #[prost(enumeration = "Health", tag = "4")]
     pub health: i32,
-    /// The reason, for people: at most 512 bytes. It is stored only when the health changes.
+    /// A human-readable reason for the health: at most 512 bytes. It is stored only when the
+    /// health changes.
     #[prost(string, tag = "5")]
-    pub why: ::prost::alloc::string::String,
+    pub reason: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -4992,7 +5008,7 @@ pub struct ServiceListReply {
     pub header: ::core::option::Option<Header>,
     #[prost(message, repeated, tag = "2")]
     pub services: ::prost::alloc::vec::Vec<ServiceSummary>,
-    /// Pass this as `after` to get the next page. Empty: this was the last one.
+    /// Pass this as `after` to get the next page. Empty on the last page.
     #[prost(string, tag = "3")]
     pub next: ::prost::alloc::string::String,
 }
@@ -5013,7 +5029,7 @@ pub struct ServiceSummary {
     pub draining: u64,
     #[prost(uint32, tag = "7")]
     pub guard_percent: u32,
-    /// The guard is active: answers include critical instances.
+    /// The guard is active: responses include critical instances.
     #[prost(bool, tag = "8")]
     pub guarded: bool,
 }
@@ -5047,7 +5063,7 @@ pub struct ServiceGetReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
     /// The revision of the last change of the instances, even of instances that the filter
-    /// excludes. It never goes back.
+    /// excludes. It never decreases.
     #[prost(uint64, tag = "2")]
     pub index: u64,
     #[prost(message, repeated, tag = "3")]
@@ -5080,22 +5096,22 @@ pub struct ServiceInstance {
     pub weight: u32,
     #[prost(enumeration = "Health", tag = "8")]
     pub health: i32,
-    /// The reason for its health, for people.
+    /// A human-readable reason for the instance's health.
     #[prost(string, tag = "9")]
-    pub why: ::prost::alloc::string::String,
-    /// It is critical, but the guard keeps it in the response.
+    pub reason: ::prost::alloc::string::String,
+    /// The instance is critical, but the guard keeps it in the response.
     #[prost(bool, tag = "10")]
-    pub kept: bool,
+    pub kept_by_guard: bool,
     #[prost(uint64, tag = "11")]
     pub session: u64,
     #[prost(message, optional, tag = "12")]
     pub check: ::core::option::Option<ServiceCheck>,
     #[prost(uint64, tag = "13")]
     pub deregister_critical_after_ms: u64,
-    /// The commit of its last change.
+    /// The revision of the last change.
     #[prost(uint64, tag = "14")]
     pub revision: u64,
-    /// The machine that registered it, if known.
+    /// The machine that registered the instance, if known.
     #[prost(string, tag = "15")]
     pub host: ::prost::alloc::string::String,
 }
@@ -5117,7 +5133,7 @@ pub struct ServiceWatchRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServiceWatchReply {
-    /// All changes up to this revision have been sent. It never goes back.
+    /// All changes up to this revision have been sent. It never decreases.
     #[prost(uint64, tag = "1")]
     pub index: u64,
     /// `instances` is the complete list: forget all earlier ones.
@@ -5140,10 +5156,10 @@ pub struct ServiceWatchReply {
 pub enum Health {
     Unspecified = 0,
     Passing = 1,
-    /// It works, but needs attention or less load.
+    /// The instance works, but needs attention or less load.
     Warning = 2,
     Critical = 3,
-    /// It works, but should get no new callers.
+    /// The instance works, but should get no new callers.
     Draining = 4,
 }
 impl Health {
@@ -5203,11 +5219,11 @@ pub struct SessionCreateRequest {
     /// (whichever is more) is raised to that; the response has the granted TTL.
     #[prost(uint64, optional, tag = "1")]
     pub ttl_ms: ::core::option::Option<u64>,
-    /// A description for people, such as host or process. At most 255 bytes.
+    /// A human-readable description, such as host or process. At most 255 bytes.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
-    /// Details for people who look up the holder of a lock, such as host, pid and trace id. At
-    /// most 16 entries and 4 KiB.
+    /// Details that help operators identify the holder of a lock, such as host, pid and trace id.
+    /// At most 16 entries and 4 KiB.
     #[prost(btree_map = "string, string", tag = "3")]
     pub metadata: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
@@ -5240,7 +5256,7 @@ pub struct SessionCreateReply {
     #[prost(uint64, tag = "5")]
     pub remaining_ms: u64,
 }
-/// A session, and optionally which one of several that had this id.
+/// Refers to a session. The optional token distinguishes sessions that have had the same id.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SessionRef {
     #[prost(uint64, tag = "1")]
@@ -5279,8 +5295,8 @@ pub struct SessionRenewal {
     /// it was renewed.
     #[prost(message, optional, tag = "5")]
     pub error: ::core::option::Option<Error>,
-    /// Locks that it holds and should release: a waiter has a higher priority. As the member
-    /// that answers knows it.
+    /// Locks that the session should release, because a waiter has a higher priority. Based on the
+    /// responding member's local state.
     #[prost(string, repeated, tag = "6")]
     pub should_yield: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -5288,7 +5304,7 @@ pub struct SessionRenewal {
 pub struct SessionGetRequest {
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Answer from the state of this member, which may be behind.
+    /// Read from this member's local state, which may be out of date.
     #[prost(bool, tag = "2")]
     pub stale: bool,
     /// Also list what the session owns.
@@ -5321,8 +5337,8 @@ pub struct Session {
     pub on_expire: i32,
     #[prost(uint64, tag = "6")]
     pub ttl_ms: u64,
-    /// Time until the session may end, by the leader's count. 0 if it is not known: the read
-    /// was stale, or the leader did not answer in time.
+    /// Time until the session may end, as measured by the leader. 0 if it is not known: the read
+    /// was stale, or the leader did not respond in time.
     #[prost(uint64, tag = "7")]
     pub remaining_ms: u64,
     #[prost(uint64, tag = "8")]
@@ -5330,15 +5346,15 @@ pub struct Session {
     /// Created through the etcd API, as a lease.
     #[prost(bool, tag = "9")]
     pub lease: bool,
-    /// Number of things that it owns, of all kinds in `Owned`.
+    /// The number of objects that the session owns, of all kinds in `Owned`.
     #[prost(uint64, tag = "10")]
     pub owned_count: u64,
-    /// What it owns, if requested: at most 1,000 things, keys last. For other users' sessions,
-    /// only what the caller may read.
+    /// The objects that the session owns, if requested: at most 1,000, keys last. For other users'
+    /// sessions, only what the caller may read.
     #[prost(message, repeated, tag = "11")]
     pub owned: ::prost::alloc::vec::Vec<Owned>,
 }
-/// Something that ends, or is freed, with its session.
+/// An object that is deleted or released when its session ends.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Owned {
     #[prost(enumeration = "owned::Kind", tag = "1")]
@@ -5348,8 +5364,7 @@ pub struct Owned {
     /// The name, if it is not valid UTF-8.
     #[prost(bytes = "bytes", tag = "3")]
     pub name_bytes: ::prost::bytes::Bytes,
-    /// For a key, the revision of its last change. For anything held, its token. 0 for a place
-    /// in a queue.
+    /// For a key, the revision of its last change. For anything held, its token. 0 for a wait.
     #[prost(uint64, tag = "4")]
     pub token: u64,
 }
@@ -5375,13 +5390,12 @@ pub mod owned {
         Reservation = 3,
         /// A registered instance, named `service/instance`.
         Instance = 5,
-        /// A place in the queue of a lock.
+        /// A wait for a lock.
         LockWait = 6,
-        /// A place in the queue of a pool.
+        /// A wait for units of a pool.
         ReservationWait = 8,
-        /// An ephemeral node of a client of ZooKeeper, named by its path. Its token is the revision
-        /// that created it.
-        Node = 9,
+        /// An ephemeral znode, named by its path. Its token is the revision that created it.
+        Znode = 9,
     }
     impl Kind {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -5396,7 +5410,7 @@ pub mod owned {
                 Self::Instance => "INSTANCE",
                 Self::LockWait => "LOCK_WAIT",
                 Self::ReservationWait => "RESERVATION_WAIT",
-                Self::Node => "NODE",
+                Self::Znode => "ZNODE",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -5408,7 +5422,7 @@ pub mod owned {
                 "INSTANCE" => Some(Self::Instance),
                 "LOCK_WAIT" => Some(Self::LockWait),
                 "RESERVATION_WAIT" => Some(Self::ReservationWait),
-                "NODE" => Some(Self::Node),
+                "ZNODE" => Some(Self::Znode),
                 _ => None,
             }
         }
@@ -5431,10 +5445,10 @@ pub struct SessionListRequest {
 pub struct SessionListReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// Without what they own.
+    /// The sessions, without the objects that they own.
     #[prost(message, repeated, tag = "2")]
     pub sessions: ::prost::alloc::vec::Vec<Session>,
-    /// Pass this as `after` to get the next page. 0: this was the last one.
+    /// Pass this as `after` to get the next page. 0 on the last page.
     #[prost(uint64, tag = "3")]
     pub next: u64,
 }
@@ -5460,9 +5474,9 @@ pub struct SessionEndReply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum OnExpire {
-    /// They are deleted, like the keys of an etcd lease.
+    /// The keys are deleted, like the keys of an etcd lease.
     Delete = 0,
-    /// They stay, and belong to no session.
+    /// The keys remain, and belong to no session.
     Release = 1,
 }
 impl OnExpire {
@@ -5499,15 +5513,17 @@ method!(SessionEndRequest, "/tenure.v1.Sessions/End", SessionEndReply, namespace
 reply!(SessionEndReply, "tenure.v1", "SessionEndReply", header);
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotSaveRequest {
-    /// Take the state of this member, which may be behind. This also works without a majority.
+    /// Back up this member's local state, which may be out of date. This also works without a
+    /// majority.
     #[prost(bool, tag = "1")]
     pub stale: bool,
 }
-/// One piece of the file, in order. The file is complete when `total_bytes` bytes have
+/// One chunk of the snapshot file, in order. The file is complete when `total_bytes` bytes have
 /// arrived.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotSaveReply {
-    /// Only in the first piece: the last log entry in the state, and the length of the file.
+    /// Only in the first chunk: the index of the last log entry in the snapshot, and the length of
+    /// the file.
     #[prost(uint64, tag = "1")]
     pub index: u64,
     #[prost(uint64, tag = "2")]
@@ -5522,7 +5538,7 @@ pub struct StatusGetRequest {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusWatchRequest {
     /// The shortest time between two responses: 250 to 60,000. Absent: 1,000. If nothing changes,
-    /// a response comes every 5 seconds.
+    /// a response is sent every 5 seconds.
     #[prost(uint64, optional, tag = "1")]
     pub every_ms: ::core::option::Option<u64>,
 }
@@ -5556,11 +5572,11 @@ pub struct StatusGetReply {
     /// Version of the program.
     #[prost(string, tag = "11")]
     pub version: ::prost::alloc::string::String,
-    /// Version of the rules that all members apply.
+    /// The behaviour version: the version of the state machine's rules that all members apply.
     #[prost(uint32, tag = "12")]
     pub behaviour_version: u32,
-    /// Memory that the state counts for. Above `soft`, old history is dropped; above `hard`,
-    /// changes that need more memory are refused with QUOTA.
+    /// The memory that the state is accounted to use. Above the soft limit, old history is
+    /// dropped; above the hard limit, changes that need more memory are refused with QUOTA.
     #[prost(uint64, tag = "13")]
     pub memory_used_bytes: u64,
     #[prost(uint64, tag = "14")]
@@ -5597,9 +5613,9 @@ pub struct StatusGetReply {
     /// reads are refused with NO_QUORUM.
     #[prost(bool, tag = "27")]
     pub has_majority: bool,
-    /// The leader is about to hand over to another member.
+    /// The leader is transferring leadership to another member.
     #[prost(bool, tag = "28")]
-    pub handing_over: bool,
+    pub transferring_leadership: bool,
     /// Free space on the disk of the data directory.
     #[prost(uint64, tag = "29")]
     pub disk_free_bytes: u64,
@@ -5615,7 +5631,7 @@ pub struct StatusGetReply {
     /// All members as this one sees them, including itself, by ascending id.
     #[prost(message, repeated, tag = "33")]
     pub members: ::prost::alloc::vec::Vec<Member>,
-    /// As set by `--label`, to tell clusters apart.
+    /// As set by `--label`, to distinguish clusters.
     #[prost(string, tag = "34")]
     pub label: ::prost::alloc::string::String,
     /// The clock of this member, in milliseconds since 1970.
@@ -5629,23 +5645,23 @@ pub struct StatusGetReply {
     pub syncs: u64,
     #[prost(uint64, tag = "38")]
     pub sync_us: u64,
-    /// Absent unless this member has a port for clients of ZooKeeper, or the cluster has nodes.
+    /// Absent unless this member has a port for clients of ZooKeeper, or the cluster has znodes.
     #[prost(message, optional, tag = "39")]
     pub zookeeper: ::core::option::Option<ZookeeperStatus>,
-    /// Absent unless this member has a port for clients of Consul or for DNS, or there are endless
-    /// sessions.
+    /// Absent unless this member has a port for clients of Consul or for DNS, or there are Consul
+    /// sessions without a TTL.
     #[prost(message, optional, tag = "40")]
     pub consul: ::core::option::Option<ConsulStatus>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConsulStatus {
-    /// Where this member listens for these clients, and for DNS. Empty: it does not.
+    /// Where this member listens for Consul clients, and for DNS. Empty if it does not listen.
     #[prost(string, tag = "1")]
     pub address: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub dns_address: ::prost::alloc::string::String,
-    /// The node with the most sessions that have no TTL, and their number. Empty for callers who may
-    /// not manage members.
+    /// The Consul node with the most sessions that have no TTL, and their number. Empty for
+    /// callers who may not manage members.
     #[prost(string, tag = "3")]
     pub endless_node: ::prost::alloc::string::String,
     #[prost(uint64, tag = "4")]
@@ -5654,7 +5670,7 @@ pub struct ConsulStatus {
 /// The counts are 0 for callers who may not manage members.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ZookeeperStatus {
-    /// Where this member listens for these clients. Empty: it does not.
+    /// Where this member listens for ZooKeeper clients. Empty if it does not listen.
     #[prost(string, tag = "1")]
     pub address: ::prost::alloc::string::String,
     /// Connections with a session at this member, and their watches.
@@ -5662,7 +5678,7 @@ pub struct ZookeeperStatus {
     pub connections: u64,
     #[prost(uint64, tag = "3")]
     pub watches: u64,
-    /// The nodes of the tree, including the four that always exist.
+    /// The number of znodes, including the four that always exist.
     #[prost(uint64, tag = "4")]
     pub nodes: u64,
 }
@@ -5681,8 +5697,8 @@ pub struct Request {
     /// request id for retries, which is inside the body.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// The path of a method, such as `/tenure.v1.Kv/Put`. All changes can be sent here, reads
-    /// of keys, and renewals of sessions. Any other path is INVALID.
+    /// The path of a method, such as `/tenure.v1.Kv/Put`. The pipeline accepts all changes, key
+    /// reads and session renewals. Any other path is INVALID.
     #[prost(string, tag = "2")]
     pub method: ::prost::alloc::string::String,
     /// The encoded request of that method.
@@ -5717,12 +5733,13 @@ method!(Requests, "/tenure.v1.Pipeline/Stream", Replies);
 reply!(Replies, "tenure.v1", "Replies");
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TxnRunRequest {
-    /// If one of them does not hold, the transaction is refused, with the code and facts of the
-    /// primitive: FENCED for a wrong token, SESSION_EXPIRED for a session, NOT_FOUND for an
-    /// instance that does not exist, and CONFLICT for the others. Not for keys.
+    /// Requirements. If one of them does not hold, the transaction is refused, with the code and
+    /// facts of the primitive: FENCED for a wrong token, SESSION_EXPIRED for a session, NOT_FOUND
+    /// for an instance that does not exist, and CONFLICT for the others. Conditions on keys are
+    /// not allowed here.
     #[prost(message, repeated, tag = "1")]
     pub requires: ::prost::alloc::vec::Vec<Check>,
-    /// If all of them hold, `then` runs; otherwise `otherwise`. Without compares, `then` runs.
+    /// If all compares hold, `then` runs; otherwise `otherwise`. Without compares, `then` runs.
     #[prost(message, repeated, tag = "2")]
     pub compares: ::prost::alloc::vec::Vec<Check>,
     #[prost(message, repeated, tag = "3")]
@@ -5741,9 +5758,9 @@ pub struct TxnRunReply {
     /// `then` ran.
     #[prost(bool, tag = "2")]
     pub succeeded: bool,
-    /// The responses of the operations that ran, in their order.
+    /// The replies to the operations that ran, in their order.
     #[prost(message, repeated, tag = "3")]
-    pub answers: ::prost::alloc::vec::Vec<TxnAnswer>,
+    pub replies: ::prost::alloc::vec::Vec<TxnOpReply>,
     /// The first compare that did not hold, with the state that it was decided on.
     #[prost(message, optional, tag = "4")]
     pub failed: ::core::option::Option<FailedCompare>,
@@ -5751,8 +5768,7 @@ pub struct TxnRunReply {
 /// One condition.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Check {
-    /// The check holds if its fact is false. Only for compares, and not for keys, which have a
-    /// `relation`.
+    /// Negates the condition. Only for compares, and not for keys, which have a `relation`.
     #[prost(bool, tag = "31")]
     pub not: bool,
     #[prost(oneof = "check::Fact", tags = "1, 2, 3, 4, 5, 6, 7, 9, 10, 11")]
@@ -5762,7 +5778,7 @@ pub struct Check {
 pub mod check {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Fact {
-        /// About a key, or about each key of a range.
+        /// A comparison on a key, or on each key of a range.
         #[prost(message, tag = "1")]
         Key(super::Compare),
         /// The session is alive.
@@ -5775,8 +5791,8 @@ pub mod check {
         /// may have done it.
         #[prost(message, tag = "4")]
         NotDone(super::IdempotencyKey),
-        /// This is the newest delivery of its job, and it can still acknowledge the job, even if
-        /// its visibility has ended.
+        /// This is the newest delivery of its job, and it can still acknowledge the job, even if its
+        /// visibility timeout has expired.
         #[prost(message, tag = "5")]
         ReceiptValid(super::ReceiptRef),
         /// This is the newest attempt of an idempotency record, and it has not ended.
@@ -5791,7 +5807,7 @@ pub mod check {
         /// The instance is registered, with this token and health if they are given.
         #[prost(message, tag = "10")]
         Registered(super::RegisteredInstance),
-        /// This was the last change of a schedule.
+        /// The schedule was last changed at this revision.
         #[prost(message, tag = "11")]
         Schedule(super::ScheduleAt),
     }
@@ -5866,10 +5882,10 @@ pub struct CounterRange {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FailedCompare {
-    /// Its index in `compares`.
+    /// The index of the failed compare in `compares`.
     #[prost(uint32, tag = "1")]
     pub index: u32,
-    /// One sentence for people; do not parse it.
+    /// A human-readable description. Do not parse it.
     #[prost(string, tag = "2")]
     pub message: ::prost::alloc::string::String,
     /// The same facts as in a refusal by this primitive.
@@ -5898,7 +5914,7 @@ pub struct TxnBodyReply {
     #[prost(bool, tag = "1")]
     pub succeeded: bool,
     #[prost(message, repeated, tag = "2")]
-    pub answers: ::prost::alloc::vec::Vec<TxnAnswer>,
+    pub replies: ::prost::alloc::vec::Vec<TxnOpReply>,
     #[prost(message, optional, tag = "3")]
     pub failed: ::core::option::Option<FailedCompare>,
 }
@@ -5920,7 +5936,7 @@ pub struct TxnOnceReply {
     pub record: ::core::option::Option<IdempotencyRecord>,
     /// Empty if `already_done`.
     #[prost(message, repeated, tag = "3")]
-    pub answers: ::prost::alloc::vec::Vec<TxnAnswer>,
+    pub replies: ::prost::alloc::vec::Vec<TxnOpReply>,
     #[prost(bool, tag = "4")]
     pub unconfirmed: bool,
 }
@@ -6046,19 +6062,19 @@ pub mod txn_op {
         ScheduleRun(super::ScheduleRunRequest),
     }
 }
-/// The response of the operation of the same name.
+/// The reply to one operation. Its field has the same name as the operation's field in TxnOp.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct TxnAnswer {
+pub struct TxnOpReply {
     #[prost(
-        oneof = "txn_answer::Answer",
+        oneof = "txn_op_reply::Reply",
         tags = "1, 2, 3, 4, 5, 10, 11, 20, 21, 22, 40, 41, 42, 43, 60, 61, 62, 63, 64, 65, 66, 80, 81, 82, 83, 84, 85, 86, 87, 88, 70, 71, 72, 73, 74, 75, 76, 100, 101, 102, 103, 104, 105, 110, 111, 112, 113, 114, 120, 121, 122, 123, 124"
     )]
-    pub answer: ::core::option::Option<txn_answer::Answer>,
+    pub reply: ::core::option::Option<txn_op_reply::Reply>,
 }
-/// Nested message and enum types in `TxnAnswer`.
-pub mod txn_answer {
+/// Nested message and enum types in `TxnOpReply`.
+pub mod txn_op_reply {
     #[derive(Clone, PartialEq, ::prost::Oneof)]
-    pub enum Answer {
+    pub enum Reply {
         #[prost(message, tag = "1")]
         Put(super::PutReply),
         #[prost(message, tag = "2")]
@@ -6182,8 +6198,8 @@ pub struct WatchRequest {
     pub end: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "4")]
     pub end_bytes: ::prost::bytes::Bytes,
-    /// Watch all keys that begin with `key`, or all things whose name begins with `name`.
-    /// Either may be empty. INVALID with an end.
+    /// Watch all keys that begin with `key`, or all objects whose name begins with `name`. Either
+    /// may be empty. INVALID with an end.
     #[prost(bool, tag = "5")]
     pub prefix: bool,
     /// What to watch. Empty or `key`: keys. `lock`, `config`, `counter`, `sequence` or `pool`.
@@ -6200,7 +6216,7 @@ pub struct WatchRequest {
     /// newest. Absent: begin with the next change.
     #[prost(uint64, optional, tag = "8")]
     pub revision: ::core::option::Option<u64>,
-    /// Continue right behind this response. INVALID with a revision.
+    /// Continue right after this response. INVALID with a revision.
     #[prost(string, tag = "9")]
     pub resume: ::prost::alloc::string::String,
     /// Send the current state first. INVALID with a revision. With `resume`, the state is sent
@@ -6220,24 +6236,24 @@ pub struct WatchRequest {
 pub struct WatchReply {
     #[prost(enumeration = "watch_reply::Type", tag = "1")]
     pub r#type: i32,
-    /// The revision of the change or, for other answers, of the state that they describe.
+    /// The revision of the change or, for other responses, of the state that they describe.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
     /// The position of the change within its revision.
     #[prost(uint32, tag = "3")]
     pub index: u32,
-    /// Pass this as `resume` to continue here. It consists of the revision and a mark of the
-    /// cluster; send it back unchanged.
+    /// Pass this as `resume` to continue here. It consists of the revision and an identifier of
+    /// the cluster; send it back unchanged.
     #[prost(string, tag = "4")]
     pub resume: ::prost::alloc::string::String,
-    /// Only for things that are not keys.
+    /// Only for objects that are not keys.
     #[prost(string, tag = "5")]
     pub kind: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
     pub name: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "7")]
     pub name_bytes: ::prost::bytes::Bytes,
-    /// The state of the thing, in the terms of its primitive: `token`, `holder`, `value`,
+    /// The state of the object, in the terms of its primitive: `token`, `holder`, `value`,
     /// `version`. Numbers are decimal. Empty if it was deleted.
     #[prost(btree_map = "string, string", tag = "8")]
     pub facts: ::prost::alloc::collections::BTreeMap<
@@ -6260,7 +6276,7 @@ pub struct WatchReply {
     #[prost(uint64, tag = "12")]
     pub from: u64,
     /// When the change happened, in milliseconds since 1970 by the leader's clock. Only in
-    /// answers to polls. 0 if the change is too old, or happened before the answering member
+    /// responses to polls. 0 if the change is too old, or happened before the responding member
     /// started.
     #[prost(uint64, tag = "13")]
     pub unix_ms: u64,

@@ -82,7 +82,7 @@ pub(crate) async fn run(common: &CommonArgs, FromConsulArgs { source }: FromCons
     let (keys, nodes) = (now.keys.len(), now.nodes.len());
     let (services, checks) = now.nodes.values().fold((0, 0), |sum, node| (sum.0 + node.1.len(), sum.1 + node.2.len()));
     let left_out = json!({"sessions": sessions, "lock_holders": held, "services_of_agents": now.agent_services});
-    let report = json!({"keys": keys, "nodes": nodes, "services": services, "checks": checks, "left_out": left_out, "only_in_tenure": extra});
+    let report = json!({"keys": keys, "nodes": nodes, "services": services, "checks": checks, "skipped": left_out, "only_in_tenure": extra});
     show_document(source, report, || {
         out!(
             "copied and compared:\n  keys: {keys}\n  external nodes: {nodes}, with services: {services}, checks: {checks}"

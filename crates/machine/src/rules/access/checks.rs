@@ -311,7 +311,7 @@ impl<'a> Caller<'a> {
             _ => format!("user `{}` may not {verb} {kind}: {scope}`{name}`", self.user),
         };
         let refusal = RuleError::new(RuleErrorCode::Denied, reason).fact("user", self.user);
-        let refusal = refusal.fact("right", format!("{verb} {kind}")).fact(fact, name);
+        let refusal = refusal.fact("permission", format!("{verb} {kind}")).fact(fact, name);
         self.denied(match self.machine.namespace_name(namespace) {
             "" => refusal,
             name => refusal.fact("namespace", name),
@@ -619,7 +619,9 @@ impl<'a> Caller<'a> {
         let (kind, name, session) = match call {
             Call::LockRelease(v1::LockReleaseRequest { name, session, .. })
             | Call::LockPublish(v1::LockPublishRequest { name, session, .. })
-            | Call::LockCancel(v1::LockCancelRequest { name, session, .. }) => (Kind::Locks, name, SessionId(*session)),
+            | Call::LockCancelWait(v1::LockCancelWaitRequest { name, session, .. }) => {
+                (Kind::Locks, name, SessionId(*session))
+            }
             Call::ReservationCancel(v1::ReservationCancelRequest { pool, id, .. }) => {
                 let hold = self.machine.object::<Hold>(self.namespace, &hold_name(pool, *id));
                 (Kind::Pools, pool, hold.map_or(SessionId(0), |hold| hold.session))
@@ -706,7 +708,7 @@ impl<'a> Caller<'a> {
             // A session's name may be a host name, so the error only includes it for callers that
             // may see the session.
             let reason = format!("session {} belongs to another user", id.0);
-            RuleError::new(RuleErrorCode::Denied, reason).fact("user", self.user).fact("right", "manage sessions")
+            RuleError::new(RuleErrorCode::Denied, reason).fact("user", self.user).fact("permission", "manage sessions")
         })
     }
 

@@ -269,7 +269,7 @@ impl Rule for v1::LockReleaseRequest {
     }
 }
 
-impl Rule for v1::LockCancelRequest {
+impl Rule for v1::LockCancelWaitRequest {
     const ONLY_FINALIZES: bool = true;
 
     fn check(&self) -> Result<(), RuleError> {
@@ -279,8 +279,8 @@ impl Rule for v1::LockCancelRequest {
     }
 
     /// Cancels the wait, or returns the hold if the grant came first.
-    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::LockCancelReply, Rejection> {
-        use v1::lock_cancel_reply::Result as Outcome;
+    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::LockCancelWaitReply, Rejection> {
+        use v1::lock_cancel_wait_reply::Result as Outcome;
         let acquire = request_id(self.acquire.as_ref())?;
         // The id of a session that the acquire created is derived from the request id.
         let session = match (self.session, &acquire) {
@@ -295,7 +295,7 @@ impl Rule for v1::LockCancelRequest {
             let nothing = || refuse(RuleErrorCode::NotFound, &key, "there is nothing to cancel");
             Outcome::Granted(held.ok_or_else(nothing)?)
         };
-        Ok(v1::LockCancelReply { result: Some(result), ..Default::default() })
+        Ok(v1::LockCancelWaitReply { result: Some(result), ..Default::default() })
     }
 }
 
@@ -622,7 +622,7 @@ impl Commit<'_> {
         let left = kept.until.0.saturating_sub(self.m.stamp.0);
         let reason = format!("lock `{name}` is kept back for another {left} ms after its last holder");
         let refusal = refuse(RuleErrorCode::Held, key, reason).fact("waiters", waiters);
-        refusal.fact("delay_left_ms", left).retry_after(left).into()
+        refusal.fact("delay_remaining_ms", left).retry_after(left).into()
     }
 
     fn find_deadlock(&mut self, want: &Acquire) -> Option<Vec<CycleStep>> {

@@ -263,15 +263,15 @@ impl Commit<'_> {
     pub(super) fn finish_job(&mut self, key: &ObjectKey, id: JobId, mut job: Job, outcome: JobOutcome<'_>) {
         let settings = &self.queue(key).settings;
         let at = self.m.stamp;
-        let kept_ms = match outcome {
+        let retention_ms = match outcome {
             JobOutcome::Dead(_) => settings.dead_retention_ms(),
             _ => job.options.as_ref().and_then(|options| options.retention_ms).unwrap_or(settings.retention_ms()),
         };
         let remove_at = match outcome {
-            JobOutcome::Cancelled(_) => at.plus(kept_ms),
+            JobOutcome::Cancelled(_) => at.plus(retention_ms),
             // The record must last as long as the deduplication window, or the key would be free
             // too early.
-            JobOutcome::Done(_) | JobOutcome::Dead(_) => at.plus(kept_ms).max(job.window_end().unwrap_or(at)),
+            JobOutcome::Done(_) | JobOutcome::Dead(_) => at.plus(retention_ms).max(job.window_end().unwrap_or(at)),
         };
         let end = |reason: &str, result: &[u8]| {
             Arc::new(JobEnd { at, remove_at, reason: reason.into(), result: result.into() })

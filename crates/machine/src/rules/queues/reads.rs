@@ -82,7 +82,7 @@ fn queue_message(view: &QueryContext<'_>, name: String, queue: &Queue, tenants: 
         tenants: tenants
             .map(|(tenant, ready, leased)| v1::TenantCount { tenant: tenant.to_string(), ready, leased })
             .collect(),
-        tripped_ms: queue.tripped.map_or(0, |until| until.0.saturating_sub(machine.stamp.0)),
+        pause_remaining_ms: queue.tripped.map_or(0, |until| until.0.saturating_sub(machine.stamp.0)),
     }
 }
 

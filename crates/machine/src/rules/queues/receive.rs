@@ -53,8 +53,8 @@ impl Rule for v1::ReceiveRequest {
     }
 
     fn on_disconnect(&self) -> Option<Call> {
-        let leave = || v1::LeaveRequest { receiver: self.receiver.clone(), ..Default::default() };
-        (self.wait_ms > 0 && !self.receiver.is_empty()).then(|| Call::JobLeave(leave()))
+        let cancel_wait = || v1::QueueCancelWaitRequest { receiver: self.receiver.clone(), ..Default::default() };
+        (self.wait_ms > 0 && !self.receiver.is_empty()).then(|| Call::QueueCancelWait(cancel_wait()))
     }
 
     fn cost(&self, _: &Machine, _: NamespaceId) -> Cost {
@@ -84,7 +84,7 @@ pub(super) fn check_receive(within: &str, receive: &v1::ReceiveRequest) -> Resul
     check_visibility(&field("visibility_ms"), receive.visibility_ms)
 }
 
-impl Rule for v1::LeaveRequest {
+impl Rule for v1::QueueCancelWaitRequest {
     const ONLY_FINALIZES: bool = true;
 
     fn check(&self) -> Result<(), RuleError> {
@@ -95,8 +95,8 @@ impl Rule for v1::LeaveRequest {
         )
     }
 
-    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::LeaveReply, Rejection> {
-        Ok(v1::LeaveReply { waits: commit.cancel_receiver_waits(&self.receiver), ..Default::default() })
+    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::QueueCancelWaitReply, Rejection> {
+        Ok(v1::QueueCancelWaitReply { waits: commit.cancel_receiver_waits(&self.receiver), ..Default::default() })
     }
 }
 

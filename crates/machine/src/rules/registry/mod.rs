@@ -23,8 +23,8 @@
 //! Each change of an instance raises the index of its service, which never goes back. A service can
 //! have a guard against mass failure. If too many of its instances become critical within a minute,
 //! it is more likely that the network has failed than all of them. They are then listed among the
-//! healthy ones, with the flag `kept`, until enough are up again. With a guard, an instance whose
-//! session ended also becomes critical first.
+//! healthy ones, with the flag `kept_by_guard`, until enough are up again. With a guard, an
+//! instance whose session ended also becomes critical first.
 //!
 //! # Limits
 //!
@@ -131,7 +131,7 @@ impl Rule for v1::ServiceHeartbeatRequest {
         let drains = self.health == Health::Draining as i32;
         ensure(!drains, "health", "a heartbeat cannot report DRAINING: use the call `Drain`")?;
         InstanceRef::new(&self.service, &self.instance, self.token).check()?;
-        ensure(self.why.len() <= REASON_BYTES_MAX, "why", "the reason can have at most 512 bytes")
+        ensure(self.reason.len() <= REASON_BYTES_MAX, "reason", "the reason can have at most 512 bytes")
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ServiceHeartbeatReply, Rejection> {
@@ -149,7 +149,7 @@ impl Rule for v1::ServiceHeartbeatRequest {
             health => health,
         };
         commit.restart_ttl(&key, Some(ttl_ms));
-        commit.set_health(&key, instance, health, &self.why);
+        commit.set_health(&key, instance, health, &self.reason);
         let health = commit.object::<Instance>(&key).map_or(health, Instance::health);
         Ok(v1::ServiceHeartbeatReply { health: health.into(), ..Default::default() })
     }

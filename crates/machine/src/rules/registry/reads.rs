@@ -83,8 +83,8 @@ impl Instance {
             token: self.token.0,
             revision: self.revision.0,
             health: self.health().into(),
-            why: self.reason.to_string(),
-            kept,
+            reason: self.reason.to_string(),
+            kept_by_guard: kept,
             ..(*self.spec).clone()
         }
     }
@@ -168,7 +168,7 @@ impl Machine {
         let word = instance.health_name();
         let reason = format!("instance `{}` of service `{}` is {word}", of.instance, of.service);
         let refusal = of.error(RuleErrorCode::Conflict, reason);
-        Err(refusal.fact("token", instance.token).fact("health", word).fact("why", &instance.reason))
+        Err(refusal.fact("token", instance.token).fact("health", word).fact("reason", &instance.reason))
     }
 
     /// Rises whenever `probed_instances` may have changed.

@@ -2,7 +2,7 @@
 //! [print=ALG:DIGEST,..] [known=] [note=]`, `idem-once KEY [new|done] [keep=] [note=]
 //! [result=RESULT]`, `idem-delete KEY [attempt=2]`, `idem-beat KEY 2 [ask|retry|skip]`,
 //! `idem-checkpoint KEY 2 NAME data=..`, `idem-complete KEY 2 RESULT`, `idem-fail KEY 2
-//! [final=RESULT|nothing-ran|unknown]`, `idem-leave KEY WAITER`, `idem-reconcile KEY
+//! [final=RESULT|nothing-ran|unknown]`, `idem-cancel-wait KEY WAITER`, `idem-reconcile KEY
 //! complete=RESULT|release [attempt=2]`. All of them accept `scope=`, and `key=a=1` for a key with
 //! fields. `100*x` is a long key or name, and `\t` in it a tab.
 //!
@@ -92,9 +92,9 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
             });
             v1::IdempotencyFailRequest { scope, key, attempt: attempt(), how, ..Default::default() }.into()
         }
-        "idem-leave" => {
+        "idem-cancel-wait" => {
             let waiter = line.plain(1).unwrap().into();
-            v1::IdempotencyLeaveRequest { scope, key, waiter, ..Default::default() }.into()
+            v1::IdempotencyCancelWaitRequest { scope, key, waiter, ..Default::default() }.into()
         }
         "idem-reconcile" => {
             let decision = Some(match line.option("complete") {
@@ -357,7 +357,7 @@ fn stored_bytes() {
         let result = log.apply(vec![Txn::of(op)]).pop().unwrap();
         let mut bytes = Vec::new();
         Reply { revision: log.machine.revision(), replayed: false, result }.encode(&mut bytes);
-        lines.push((format!("answer {n}"), golden::hex(&bytes)));
+        lines.push((format!("reply {n}"), golden::hex(&bytes)));
     }
     lines.push(("checksum".into(), golden::hex(&log.machine.checksum().to_le_bytes())));
     let blocks = snapshot(&mut log.machine, 1 << 20);

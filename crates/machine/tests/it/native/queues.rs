@@ -4,8 +4,9 @@
 //! duplicate=replace|error attempts= ttl= visibility= retention= header=`, `receive QUEUE[,QUEUE]`
 //! with `max= wait= worker= receiver= groups=a,b visibility=`, `ack JOB TOKEN...` with `result=
 //! each` and `receive=QUEUE`, `nack JOB TOKEN` with `delay= reason= dead`, `hand-back JOB TOKEN`
-//! with `stopping`, `beat JOB TOKEN` with `extend= progress=`, `leave RECEIVER`, `cancel-job JOB`,
-//! `redrive QUEUE [JOB...]`, `purge QUEUE` with `confirm= states=`, `queue QUEUE` with settings.
+//! with `stopping`, `beat JOB TOKEN` with `extend= progress=`, `queue-cancel-wait RECEIVER`,
+//! `cancel-job JOB`, `redrive QUEUE [JOB...]`, `purge QUEUE` with `confirm= states=`, `queue QUEUE`
+//! with settings.
 
 use super::ScriptLine;
 use tenure_machine::*;
@@ -40,7 +41,7 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
             let (extend_ms, progress) = (line.optional_ms("extend"), text("progress"));
             v1::JobHeartbeatRequest { id: id(), token: token(), extend_ms, progress, ..Default::default() }.into()
         }
-        "leave" => v1::LeaveRequest { receiver: id(), ..Default::default() }.into(),
+        "queue-cancel-wait" => v1::QueueCancelWaitRequest { receiver: id(), ..Default::default() }.into(),
         "cancel-job" => {
             let (reason, force) = (text("reason"), line.has("force"));
             v1::JobCancelRequest { id: id(), reason, force, ..Default::default() }.into()
@@ -194,7 +195,7 @@ pub(super) fn format_reply(reply: &CallReply) -> Option<String> {
             let cancel = if beat.cancel_requested { ", cancel" } else { "" };
             format!("{}ms left{cancel}{}", beat.remaining_ms, if beat.should_yield { ", yield" } else { "" })
         }
-        CallReply::JobLeave(left) => format!("left {}", left.waits),
+        CallReply::QueueCancelWait(left) => format!("left {}", left.waits),
         CallReply::JobRedrive(swept) | CallReply::JobPurge(swept) => {
             let next = if swept.next.is_empty() { String::new() } else { format!(", continue after {}", swept.next) };
             let holder = if swept.key_holder.is_empty() { "" } else { ": their key has " };
@@ -225,7 +226,11 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest:
             let counts = counts.into_iter().chain([queue.done, queue.dead, queue.cancelled]);
             let counts = JOB_STATES.iter().zip(counts).filter(|(_, count)| *count > 0);
             let counts: String = counts.map(|(state, count)| format!(" {state}={count}")).collect();
-            let tripped = if queue.tripped_ms > 0 { format!(" tripped {}ms", queue.tripped_ms) } else { String::new() };
+            let tripped = if queue.pause_remaining_ms > 0 {
+                format!(" tripped {}ms", queue.pause_remaining_ms)
+            } else {
+                String::new()
+            };
             let (name, receivers, groups) = (queue.name, queue.receivers, queue.groups);
             format!(
                 "queue {name}:{counts} receivers={receivers} groups={groups} oldest={}ms{tripped}",

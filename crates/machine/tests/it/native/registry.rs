@@ -1,6 +1,6 @@
 //! The registry of services in scripts: `register web/a port=80 ttl=10s`, `register web/a tcp
 //! interval=5s session=7`, `heartbeat web/a`, `deregister web/a token=3`, `drain web/a`, `undrain
-//! web/a`, `probed web/a token=3 term=1 critical why=down`, `guard web percent=50`.
+//! web/a`, `probed web/a token=3 term=1 critical reason=down`, `guard web percent=50`.
 
 use super::ScriptLine;
 use tenure_machine::v1::service_check::Kind;
@@ -11,7 +11,7 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
         let (service, instance) = line.plain(0)?.split_once('/')?;
         Some((service.to_owned(), instance.to_owned()))
     };
-    let (token, reason) = (line.optional("token"), line.option("why").unwrap_or_default());
+    let (token, reason) = (line.optional("token"), line.option("reason").unwrap_or_default());
     Some(match line.verb {
         "register" => register(line, named()?).into(),
         "deregister" => {
@@ -20,7 +20,7 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
         }
         "heartbeat" => {
             let ((service, instance), health, reason) = (named()?, health(line).into(), reason.into());
-            v1::ServiceHeartbeatRequest { service, instance, token, health, why: reason, ..Default::default() }.into()
+            v1::ServiceHeartbeatRequest { service, instance, token, health, reason, ..Default::default() }.into()
         }
         "drain" | "undrain" => {
             let ((service, instance), undo) = (named()?, line.verb == "undrain");

@@ -7,7 +7,7 @@ use tenure_machine::*;
 
 /// `pool-create P 10`, `pool-resize P 5`, `pool-restock P 3`, `pool-return P 2`, `pool-delete P`,
 /// `reserve P 2 hold=30s session=7 owner=x wait=10s`, `hold-confirm P id token`, `hold-cancel P id
-/// token`, `hold-extend P id token for=10s`, `give-up P request=u1`.
+/// token`, `hold-extend P id token for=10s`, `pool-cancel-wait P request=u1`.
 pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
     let name = || line.plain(0).unwrap().to_owned();
     let number = |n: usize| line.plain(n).unwrap().parse().unwrap();
@@ -37,9 +37,9 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
         "hold-confirm" => confirm(hold()),
         "hold-cancel" => cancel(hold()),
         "hold-extend" => extend(hold(), line.optional_ms("for")),
-        "give-up" => {
+        "pool-cancel-wait" => {
             let reserve = Some(script::meta(script::request(line.option("request").unwrap())));
-            v1::ReservationGiveUpRequest { pool: name(), reserve, ..Default::default() }.into()
+            v1::ReservationCancelWaitRequest { pool: name(), reserve, ..Default::default() }.into()
         }
         _ => return None,
     })
@@ -69,13 +69,13 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest:
     let now = machine.stamp().0;
     let hold = |hold: v1::Hold| {
         let owner = if hold.owner_id.is_empty() { String::new() } else { format!(" ({})", hold.owner_id) };
-        let (id, token, until) = (hold.id, hold.token, now + hold.left_ms);
+        let (id, token, until) = (hold.id, hold.token, now + hold.remaining_ms);
         let state = hold.state().as_str_name().to_lowercase();
         format!("\n  {id} token={token} {} {state}{owner} until {until}", hold.quantity)
     };
     let holds: Vec<_> = machine.pool_holds(namespace, name, 0).map(hold).collect();
     let waiter =
-        |waiter: v1::PoolWaiter| format!("\n  waits for {} until {}", waiter.quantity, now + waiter.wait_left_ms);
+        |waiter: v1::PoolWaiter| format!("\n  waits for {} until {}", waiter.quantity, now + waiter.wait_remaining_ms);
     let waiters: Vec<_> = machine.pool_waiters(namespace, name).map(waiter).collect();
     let (capacity, held, confirmed) = (pool.capacity, pool.held, pool.confirmed);
     let lists = format!("{}{}", holds.concat(), waiters.concat());
@@ -227,7 +227,7 @@ impl Buyers {
         standing.retain(|hold| hold.state() == HoldState::Held);
         assert_eq!(standing.iter().map(|hold| hold.quantity).sum::<u64>(), pool.held);
         for hold in standing {
-            assert!(hold.left_ms > 0, "an expired hold stands: {hold:?}");
+            assert!(hold.remaining_ms > 0, "an expired hold stands: {hold:?}");
             assert!(hold.session == 0 || m.session(SessionId(hold.session)).is_some(), "its session is gone: {hold:?}");
         }
         let waiters: Vec<_> = m.pool_waiters(NamespaceId::DEFAULT, "p").collect();
