@@ -37,7 +37,9 @@ const WAITS_MAX = 12;
 const CHECKED = ["idempotency", "queues", "schedules", "services", "locks"];
 
 const isIdle = queue =>
-  Number(queue.ready) && !queue.settings.paused && ![queue.leased, queue.receivers, queue.pause_remaining_ms].some(Number);
+  Number(queue.ready) &&
+  !queue.settings.paused &&
+  ![queue.leased, queue.receivers, queue.pause_remaining_ms].some(Number);
 
 async function queues(of) {
   const before = await all("queues", of);

@@ -120,7 +120,9 @@ export function draw({ queues, schedules, records }, route) {
 }
 
 const stopped = queue =>
-  queue.settings.paused ? ["over", "paused"] : Number(queue.pause_remaining_ms) > 0 && ["wrong", "paused: too many failures"];
+  queue.settings.paused
+    ? ["over", "paused"]
+    : Number(queue.pause_remaining_ms) > 0 && ["wrong", "paused: too many failures"];
 
 const queueStates = queue => [
   Number(queue.dead) && ["wrong", "dead jobs"],

@@ -136,8 +136,8 @@ fn document(seed: u64, args: &SimulateArgs, played: &RunReport) -> Value {
 fn scene(members: usize, moments: &[TimelineEvent]) -> Scene {
     let mut scene = Scene { by_time: true, ..Scene::default() };
     let all = (0..members).map(Subject::Member).chain([Subject::Network, Subject::Clients]);
-    for who in all {
-        scene.lane(&who.to_string());
+    for subject in all {
+        scene.lane(&subject.to_string());
     }
     let mut leads = vec![false; members];
     for TimelineEvent { at_us, subject, event_kind } in moments {
