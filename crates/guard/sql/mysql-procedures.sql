@@ -49,8 +49,8 @@ begin
   call tenure_restart(false);
 end//
 
--- Waits at most 5 s for another transaction. Runs with the rights of its caller. Otherwise it would
--- fail after the user who installed it was dropped.
+-- Waits at most 5 s for another transaction. Runs with the privileges of its caller. Otherwise it
+-- would fail after the user who installed it was dropped.
 create procedure if not exists tenure_fence(
   in in_resource varbinary(3072), in in_token bigint, in in_seq bigint, in in_issuer varbinary(64))
 modifies sql data sql security invoker
