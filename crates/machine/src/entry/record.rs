@@ -85,6 +85,7 @@ impl Record {
     }
 
     /// The key as its API shows it, without space and namespace.
+    #[inline]
     pub fn name(&self) -> &[u8] {
         &self.key()[Key::PREFIX..]
     }
@@ -95,9 +96,8 @@ impl Record {
 
     /// The position in the order of all changes: revision, and index within it.
     pub(crate) fn order(&self) -> (Revision, u32) {
-        let mut r = Reader::new(&self.0[4 + self.key().len() + 1..]);
-        let mut next = || r.varint(SUBJECT).expect(CHECKED);
-        (Revision(next()), next() as u32)
+        let rest = &mut &self.0[4 + self.key().len() + 1..];
+        (Revision(take_number(rest)), take_number(rest) as u32)
     }
 
     pub fn mod_revision(&self) -> Revision {
@@ -117,26 +117,41 @@ impl Record {
     }
 
     /// Decodes metadata, tail and value in one pass.
+    #[inline]
     pub fn parts(&self) -> (Meta, &[u8], &[u8]) {
-        let (flags, rest) = self.0[4 + self.key().len()..].split_first().expect(CHECKED);
-        let mut r = Reader::new(rest);
-        let n: [u64; 6] = std::array::from_fn(|_| r.varint(SUBJECT).expect(CHECKED));
-        let tail = r.take(n[5] as usize, SUBJECT).expect(CHECKED);
-        let value = r.take(r.remaining(), SUBJECT).expect(CHECKED);
+        let (flags, mut rest) = self.0[4 + self.key().len()..].split_first().expect(CHECKED);
         let meta = Meta {
             tombstone: flags & 1 == 1,
-            mod_revision: Revision(n[0]),
-            index: n[1] as u32,
-            create_revision: Revision(n[2]),
-            version: n[3],
-            owner: SessionId(n[4]),
+            mod_revision: Revision(take_number(&mut rest)),
+            index: take_number(&mut rest) as u32,
+            create_revision: Revision(take_number(&mut rest)),
+            version: take_number(&mut rest),
+            owner: SessionId(take_number(&mut rest)),
         };
+        let tail_len = take_number(&mut rest) as usize;
+        let (tail, value) = rest.split_at(tail_len);
         (meta, tail, value)
     }
 
     /// All bytes, as snapshots store them.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
+    }
+}
+
+/// Reads a LEB128 number of a record and advances `rest`. Records were validated when they were
+/// built or loaded, so this omits the checks of [`Reader::varint`], which large ranges would repeat
+/// for every key.
+#[inline]
+fn take_number(rest: &mut &[u8]) -> u64 {
+    let (mut number, mut shift) = (0, 0);
+    loop {
+        let byte = *rest.split_off_first().expect(CHECKED);
+        number |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return number;
+        }
+        shift += 7;
     }
 }
 

@@ -306,7 +306,13 @@ impl KeyStore {
         max: usize,
     ) -> (Vec<Record>, Option<Key>) {
         let after = after.map(Key::as_bytes);
-        let records: Vec<Record> = self.versions_at(span, at, after).take(max).cloned().collect();
+        let records = if self.is_newest(at) {
+            let (from, to) = self.bounds(&self.current, span);
+            let from = after.map_or(from, |key| self.current.seek(|r| r.key() <= key).clamp(from, to));
+            self.current_records(from, to, max)
+        } else {
+            self.versions_at(span, at, after).take(max).cloned().collect()
+        };
         let resume = records.last().filter(|_| records.len() == max).map(|r| Key::from_bytes(r.key()));
         (records, resume)
     }
@@ -322,20 +328,24 @@ impl KeyStore {
         }
     }
 
+    /// Up to `max` live records between two positions. This decodes none of them.
+    fn current_records(&self, from: ItemPosition, to: ItemPosition, max: usize) -> Vec<Record> {
+        let mut records = Vec::new();
+        for slice in self.current.slices(from, to) {
+            let rest = max - records.len();
+            records.extend_from_slice(&slice[..slice.len().min(rest)]);
+            if records.len() == max {
+                break;
+            }
+        }
+        records
+    }
+
     /// Up to `max` records of a span at a revision, and the number of all records.
     fn read(&self, span: &Span, at: Revision, max: usize) -> (Vec<Record>, u64) {
         if self.is_newest(at) {
             let (from, to) = self.bounds(&self.current, span);
-            let count = self.current.between(from, to);
-            let mut records = Vec::with_capacity(count.min(max));
-            for slice in self.current.slices(from, to) {
-                let rest = max - records.len();
-                records.extend_from_slice(&slice[..slice.len().min(rest)]);
-                if records.len() == max {
-                    break;
-                }
-            }
-            return (records, count as u64);
+            return (self.current_records(from, to, max), self.current.between(from, to) as u64);
         }
         let mut versions = self.versions_at(span, at, None);
         let records: Vec<Record> = versions.by_ref().take(max).cloned().collect();
