@@ -1,5 +1,6 @@
 //! Checks that files import only from their own layer or a lower one, and that import cycles do not
-//! grow. Re-exports from `lib.rs` are not followed.
+//! grow. Re-exports from `lib.rs` are not followed. Between crates, the compiler enforces the
+//! layers; this only adds that no API crate may depend on another.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -7,16 +8,19 @@ use std::path::Path;
 /// For each crate: its layers of files and directories, how many imports from a higher layer are
 /// still allowed, and how many files may form an import cycle. The numbers may only decrease.
 const CRATES: [(&str, &str, usize, usize); 4] =
-    [("machine", MACHINE, 0, 0), ("server", SERVER, 0, 8), ("client", "", 0, 0), ("replica", "", 0, 8)];
+    [("machine", MACHINE, 0, 0), ("runtime", "", 0, 8), ("client", "", 0, 0), ("replica", "", 0, 8)];
 
-const MACHINE: &str = "types entry < tables < state tallies commit < rules < \
-    apply query snapshot restore import excerpt watched room";
-const SERVER: &str = "clock metrics limits config audit call sites schema shape reach < core peers certs backup < \
-    access context < front < duties < doors < server startup import as_etcd";
+const MACHINE: &str = "types entry < tables < state metrics commit < rules < \
+    apply query snapshot restore import snapshot_items watched";
 
 /// Returns a message for each violation. `files` are all files of the repository.
 pub(crate) fn check(root: &Path, files: &[&str]) -> Vec<String> {
     let mut problems = Vec::new();
+    for manifest in files.iter().filter(|file| file.starts_with("crates/api-") && file.ends_with("/Cargo.toml")) {
+        if std::fs::read_to_string(root.join(manifest)).is_ok_and(|text| text.contains("\ntenure-api-")) {
+            problems.push(format!("{manifest}: depends on another API: move the shared code to `runtime`"));
+        }
+    }
     for (name, layers, allowed, allowed_cycle) in CRATES {
         let source = format!("crates/{name}/src/");
         let files = files.iter().filter_map(|file| file.strip_prefix(&source)?.strip_suffix(".rs"));

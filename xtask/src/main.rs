@@ -11,6 +11,7 @@ mod consul;
 mod dist;
 mod etcd;
 mod layers;
+mod names;
 mod needs;
 mod results;
 mod run;

@@ -1,8 +1,9 @@
 //! Checks that a compiler does not make: links have a target, modules have a header, comments are
 //! wrapped, no file contains unwanted words, and few contain phrases that are hard to read.
+//! `names.rs` and `layers.rs` check names and imports.
 
-use crate::layers;
 use crate::run::{Result, Runner};
+use crate::{layers, names};
 use std::collections::HashMap;
 use std::path::Path;
 use std::process::Command;
@@ -31,6 +32,7 @@ pub(crate) fn check(t: &Runner, root: &Path) -> Result {
     if files.is_empty() {
         complaints.push("git lists no files".to_owned());
     }
+    let mut own_files = Vec::new();
     for name in files {
         let Ok(text) = std::fs::read_to_string(root.join(name)) else { continue };
         for word in UNWANTED.map(|parts| parts.concat()).iter().filter(|word| text.contains(*word)) {
@@ -49,7 +51,11 @@ pub(crate) fn check(t: &Runner, root: &Path) -> Result {
         if is_our_text(name) {
             unclear.extend(phrases(&text).into_iter().map(|(line, phrase)| format!("{name}:{line}: says `{phrase}`")));
         }
+        if !is_copied(name) {
+            own_files.push((name, text));
+        }
     }
+    complaints.extend(names::check(&own_files));
     if unclear.len() > ALLOWED_PHRASES {
         let count = unclear.len();
         complaints.append(&mut unclear);
@@ -64,7 +70,7 @@ pub(crate) fn check(t: &Runner, root: &Path) -> Result {
 
 /// Whether people of this project write a file, and can reword it.
 fn is_our_text(name: &str) -> bool {
-    let others = ["CHANGELOG.md", "docs/record.md", "xtask/src/tidy.rs"];
+    let others = ["CHANGELOG.md", "docs/record.md", "xtask/src/names.rs", "xtask/src/tidy.rs"];
     let kinds = ["rs", "proto", "md", "py", "ts", "js", "go", "sql", "html", "sh", "yaml", "toml", "txt"];
     name.rsplit_once('.').is_some_and(|(_, kind)| kinds.contains(&kind)) && !is_copied(name) && !others.contains(&name)
 }
