@@ -120,7 +120,7 @@ func (c *Client) do(ctx context.Context, r request, reply any) error {
 			cause = err // keep an earlier error, which is more useful than a timeout
 		}
 		if len(c.endpoints) == 1 && errors.Is(err, errOtherCluster) {
-			break // there is no other endpoint to try
+			break // no other endpoint is left to try
 		}
 		at = (at + 1) % len(c.endpoints)
 		if waits && sent && refused == nil && errors.Is(err, context.DeadlineExceeded) {

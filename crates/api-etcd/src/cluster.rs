@@ -1,4 +1,4 @@
-//! etcd's Cluster service. `native/members.rs` makes the changes.
+//! etcd's Cluster service. `api-native/src/members.rs` makes the changes.
 //!
 //! Unlike in etcd, a new voter does not vote at once. It is a learner until it has caught up, so a
 //! member that never starts cannot break the quorum. A new member does not use `--initial-cluster`:

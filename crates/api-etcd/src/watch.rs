@@ -8,11 +8,11 @@
 //! - A progress response with revision R comes after all changes up to R on that stream.
 //! - If the changes that it needs are compacted, it is cancelled with the compact revision.
 //!
-//! The dispatcher (`core/dispatcher.rs`) puts matching changes into the stream's response queue,
-//! and one task encodes them as responses. If the client reads too slowly, the task stops draining
-//! the queue. The queue fills up, and the watchers fall behind. They then catch up from history,
-//! one slice at a time. Requests are still handled meanwhile, because a client may create thousands
-//! of watchers before it reads.
+//! The dispatcher (`runtime/src/watch/dispatcher.rs`) puts matching changes into the stream's
+//! response queue, and one task encodes them as responses. If the client reads too slowly, the task
+//! stops draining the queue. The queue fills up, and the watchers fall behind. They then catch up
+//! from history, one slice at a time. Requests are still handled meanwhile, because a client may
+//! create thousands of watchers before it reads.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::iter;

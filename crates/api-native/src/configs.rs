@@ -212,8 +212,8 @@ fn check_json(content: &[u8]) -> Result<(), ApiError> {
 static VALIDATION_PERMITS: Semaphore = Semaphore::const_new(1);
 
 /// Validates content on a dedicated thread, which finishes quickly for any input (see
-/// `schema/mod.rs`). The next validation starts only when the thread has ended, even if the caller
-/// has disconnected.
+/// `json-schema/src/lib.rs`). The next validation starts only when the thread has ended, even if
+/// the caller has disconnected.
 async fn run_check(schema: Arc<[u8]>, content: Option<Arc<[u8]>>, field: &'static str) -> Result<(), ApiError> {
     let failed = || Box::new(errors::native_failure(&RequestError::Overloaded, CallKind::Change));
     let permit = VALIDATION_PERMITS.acquire().await.map_err(|_| failed())?;

@@ -20,7 +20,7 @@ pub(crate) fn duration_ms(text: &str) -> Result<u64, String> {
     duration(text).map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Messages carry a value in either a text field or a bytes field. Returns the one that is set.
+/// Messages carry a value in either a text field or a bytes field. Returns whichever is set.
 pub(crate) fn text_or_bytes<'a>(text: &'a str, bytes: &'a [u8]) -> &'a [u8] {
     if text.is_empty() { bytes } else { text.as_bytes() }
 }

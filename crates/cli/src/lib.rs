@@ -1,9 +1,9 @@
 //! The program `tenure`: the server, and all commands.
 //!
-//! The commands are in `commands/`, and those that imitate other servers are in `compat/`. They
-//! share `connection.rs` (endpoints and logins), `error.rs` (messages and exit codes), `output/`,
-//! and `supervise/`, which runs the programs of `lock`, `once`, `queue work` and others. The flags
-//! use the words of `docs/glossary.md`.
+//! The commands are in `commands/`, and the commands that imitate other servers are in `compat/`.
+//! They share `connection.rs` (endpoints and logins), `error.rs` (messages and exit codes),
+//! `output/`, and `supervise/`, which runs the programs of `lock`, `once`, `queue work` and others.
+//! The flags use the words of `docs/glossary.md`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

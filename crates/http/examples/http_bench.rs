@@ -1,6 +1,6 @@
 //! Measures the CPU time that the HTTP server alone spends on each put of 256 bytes.
 //!
-//! `cargo run --release -p tenure-server --example http_bench -- [seconds]`
+//! `cargo run --release -p tenure-http --example http_bench -- [seconds]`
 //!
 //! The clients run in a separate process. Each has one open request, and sends an HTTP/2 PING with
 //! it, as Go's gRPC client does. The processor time of the server comes from `/proc/self/stat`.

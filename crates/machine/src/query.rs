@@ -603,7 +603,7 @@ impl Machine {
         self.members.get(id)
     }
 
-    /// The number of changes of the member table, except those that only raise `seen`. The number
+    /// The number of changes of the member table, except changes that only raise `seen`. The number
     /// is part of the replicated state.
     pub fn members_version(&self) -> u64 {
         self.members.version()

@@ -6,9 +6,9 @@
 //!
 //! # How it works
 //!
-//! `doors/audited.rs` wraps every API method, so it sees both gRPC and JSON calls. Without an audit
-//! log, calls do no extra work. Each request of a pipeline has its own line. Lines wait in a queue,
-//! and a separate thread writes them.
+//! `server/src/audit.rs` wraps every API method, so it sees both gRPC and JSON calls. Without an
+//! audit log, calls do no extra work. Each request of a pipeline has its own line. Lines wait in a
+//! queue, and a separate thread writes them.
 //!
 //! # What you can rely on
 //!

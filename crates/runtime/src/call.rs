@@ -1,7 +1,8 @@
 //! The common form of all calls, for gRPC, etcd's JSON and the native JSON.
 //!
 //! A service is written once, against encoded protobuf messages. The HTTP server (`doors/http`) and
-//! the transcoder (`transcode.rs`) feed and drain these types. Nothing here touches a socket.
+//! the transcoder (`http/src/transcode/mod.rs`) feed and drain these types. Nothing here touches a
+//! socket.
 //!
 //! - [`Incoming`] reads only what the service asks for, and only then lets the peer send more. Once
 //!   a message has started to arrive, it must be complete within a time limit.
@@ -532,8 +533,8 @@ enum IncomingSource {
     Messages(MessageStream),
 }
 
-/// Messages up to this size are not charged to the memory budget, because `http/http2.rs` already
-/// charges a fixed amount for each call.
+/// Messages up to this size are not charged to the memory budget, because
+/// `http/src/server/http2.rs` already charges a fixed amount for each call.
 const UNCOUNTED_BYTES: usize = 4 << 10;
 
 /// Reads gRPC messages from an HTTP/2 stream.

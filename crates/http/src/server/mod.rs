@@ -77,7 +77,8 @@ pub struct ServerState {
     pub origin_check: OriginCheck,
     /// The server whose metrics this one exposes. `None` if it exposes its own.
     metrics_source: Option<Arc<ServerState>>,
-    /// Serves every request if `is_dedicated` is set, and otherwise only the requests that it claims.
+    /// Serves every request if `is_dedicated` is set, and otherwise only the requests that it
+    /// claims.
     mounted: OnceLock<Arc<dyn HttpApi>>,
     is_dedicated: bool,
 }
