@@ -5,7 +5,8 @@ use crate::run::{Result, Runner, search_path};
 use crate::suite::{Suite, suite};
 use crate::tools::{self, build_go, ours};
 
-/// Two processes share the files, because the tests mostly wait for browsers and members.
+/// The web page's tests. Two pytest processes split the test files, because the tests mostly wait
+/// for browsers and servers.
 pub(crate) const PAGE: Suite = suite("page", &[PYTHON, CHROMIUM, NGINX], "-n 2 --dist loadfile", page).wanting(&[IP]);
 
 pub(crate) const PAGE_PROOF: Suite = PAGE.with_args("-s test_scale.py").with_environment(&[("PAGE_FULL", "1")]);

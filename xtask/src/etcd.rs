@@ -36,7 +36,7 @@ pub(crate) const PROOFS: &[Suite] = &[
         let clients = [etcd3(t, &["grpc_test.py"])?, etcd3_py(t, &["gateway_test.py"])?, node(t, &[])?, java(t, &[])?];
         (0..10).flat_map(|_| &clients).try_for_each(|client| client.run(t, "-lag 30ms"))
     }),
-    // The short form runs without TLS. Here the client has to log in.
+    // Unlike the short version of this suite, this one uses TLS and requires the client to log in.
     suite("clients/go", &[GO], "", |t, args| {
         beside(t, "tests", &format!("{SECURE} go test -count=1 ./clients/go"), args)
     }),

@@ -28,7 +28,7 @@ pub(crate) fn check(root: &Path, files: &[&str]) -> Vec<String> {
         let read = |file: &str| std::fs::read_to_string(root.join(format!("{source}{file}.rs"))).unwrap_or_default();
         let imports: BTreeMap<&str, _> = files.iter().map(|file| (*file, imports(&read(file), file, &files))).collect();
 
-        // A file without a layer may not import from any.
+        // A file that is assigned to no layer may not import from any layer.
         let is_in = |layer: &str, file: &str| layer.split(' ').any(|name| file.split('/').next() == Some(name));
         let layer_of = |file: &str| layers.split(" < ").position(|layer| is_in(layer, file));
         let mut upward = Vec::new();

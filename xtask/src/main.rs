@@ -106,7 +106,8 @@ fn tasks() -> Vec<Suite> {
 }
 
 fn proofs() -> Vec<Suite> {
-    // The tests measure some latencies, but only assert them with this variable.
+    // The tests always measure some latencies, but only assert limits if `TENURE_TIME_LIMITS` is
+    // set.
     let latency = [
         rust::TESTS.named("latency/rust"),
         clients::PAGE.named("latency/page").with_args(""),

@@ -9,7 +9,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-/// How long the output of a program may stay open after the program has ended.
+/// How long to wait for a program's output pipes to close after it has exited.
 const OUTPUT_LIMIT: Duration = Duration::from_secs(60);
 
 /// The flag that `cargo clippy -- -D warnings` passes to the compiler.
@@ -110,7 +110,7 @@ impl Runner {
         }
     }
 
-    /// Runs cargo with these words, and then with `more`.
+    /// Runs cargo with the space-separated arguments in `words`, followed by `more`.
     pub(crate) fn cargo(&self, words: &str, more: &[&str]) -> Result {
         self.building().run(env!("CARGO"), words, more)
     }

@@ -67,7 +67,7 @@ struct SuiteReport {
 
 /// One run of xtask.
 pub(crate) struct Session {
-    /// The command line before the name of a suite.
+    /// The start of the command line that runs a suite, up to the suite's name.
     command: &'static str,
     /// The suites in the order of the report.
     names: Vec<&'static str>,

@@ -1,4 +1,4 @@
-//! Checks that a compiler does not make: links have a target, modules have a header, comments are
+//! Lints beyond those of the compiler: links have a target, modules have a header, comments are
 //! wrapped, no file contains unwanted words, and few contain phrases that are hard to read.
 //! `names.rs` and `layers.rs` check names and imports.
 
@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::process::Command;
 
-/// Longer lines are hard to read.
+/// The maximum width of a comment line.
 const COMMENT_COLUMNS: usize = 100;
 
 /// How many [`PHRASES`] all texts together may contain. This number may only fall.

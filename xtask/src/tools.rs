@@ -80,7 +80,7 @@ pub(crate) fn openapi_validator(t: &Runner) -> Result<String> {
     Ok(python(t, "openapi", packages)? + "/bin/openapi-spec-validator")
 }
 
-/// A server for Django, which the tests put behind the gate.
+/// A server for Django, which the tests run behind the `tenure gate` proxy.
 pub(crate) fn gunicorn(t: &Runner) -> Result<String> {
     Ok(python(t, "gate", "Django==5.2.20 gunicorn==27.0.1")? + "/bin/gunicorn")
 }
@@ -90,7 +90,7 @@ pub(crate) fn json_schema_suite(t: &Runner) -> Result<String> {
     Ok(python_source(t, &own_python(t)?, "jsonschema", "4.23.0")? + "/json")
 }
 
-/// A reverse proxy in Go, which the tests put behind the gate.
+/// A reverse proxy in Go, which the tests run behind the `tenure gate` proxy.
 pub(crate) fn gate_proxy(t: &Runner) -> Result<String> {
     build_go(t, "tests", "./gate/proxy", "gate-proxy")
 }

@@ -31,7 +31,7 @@ const NODE_CLIENT: Suite = suite("zookeeper/node", &[PYTHON, NODE], "", |t, args
 pub(crate) const TESTS: &[Suite] = &[PROMISES, DIFF, MOVE, KAZOO, NODE_CLIENT];
 
 pub(crate) const PROOFS: &[Suite] = &[
-    // The number of times that a connection is cut between events.
+    // `CUTS` is how many times the test drops a connection between watch events.
     PROMISES.with_environment(&[("CUTS", "1000")]),
     DIFF.with_args("--seeds 200"),
     MOVE,
@@ -60,7 +60,7 @@ fn each(t: &Runner, script: &str, sizes: &[&str]) -> Result {
     sizes.iter().try_for_each(|members| t.run("python3", script, &[members]))
 }
 
-/// Runs a script that also starts the real ZooKeeper, which is among the packages of its client.
+/// Runs a script that also starts the real ZooKeeper server, from the jars of the Java client.
 fn with_zookeeper(t: &Runner, script: &str, args: &[&str]) -> Result {
     t.with("ZOOKEEPER", &jars(t, "client")?).run("python3", script, args)
 }

@@ -24,7 +24,7 @@ use crate::catalog::{any_change, by_field, removal};
 use crate::catalog_json::{self, millis};
 use crate::fields::{Fields, check_name, duration_text, is_blank};
 
-/// Consul's limits and defaults.
+/// Consul's limits and defaults for the timing of health checks.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(10);
 const DEREGISTER_MIN: Duration = Duration::from_secs(60);
@@ -32,7 +32,8 @@ const DEREGISTER_MIN: Duration = Duration::from_secs(60);
 const IGNORED: [&str; 7] =
     ["Token", "Namespace", "Partition", "Shell", "OutputMaxSize", "DisableRedirects", "H2PingUseTLS"];
 
-/// Stale and heavy read flags. As in Consul, an agent describes itself from its local state.
+/// The `(is_stale, is_heavy)` flags of a read from this member's local state, from which an agent
+/// describes itself, as in Consul.
 const LOCAL: (bool, bool) = (true, true);
 
 // ---- The cluster ----
@@ -180,8 +181,8 @@ pub(crate) async fn services(call: &Call) -> HandlerResult {
     call.reply(&by_field(rendered, "ID"))
 }
 
-/// Returns one service of the agent. Blocking queries use the `hash` parameter, which here is just
-/// the index.
+/// Returns one service of the agent. Blocking queries pass the `hash` parameter, for which Tenure
+/// uses the query index instead of a content hash.
 pub(crate) async fn service(call: &Call) -> HandlerResult {
     let (id, node, datacenter) = (call.required_name("service ID")?, call.node(), call.api.datacenter.clone());
     let mut query = call.blocking_query(move |View { machine, asker, .. }| {
@@ -259,8 +260,8 @@ async fn change(call: &Call, request: AgentOp) -> HandlerResult {
 
 fn id_in_path(call: &Call, label: &str) -> Result<Box<str>, ConsulError> {
     let id = call.required_name(label)?;
-    // The limit is higher than for names, because the id of a service's check adds a prefix and a
-    // number.
+    // A check id may be longer than a name, because the id of a service's check is the service id
+    // plus a prefix and a number.
     if id.len() > 512 || id.contains('\0') {
         Err(ConsulError::bad_request(format!("Invalid {label}")))
     } else {
@@ -403,8 +404,9 @@ async fn read_check(call: &Call, mut fields: Fields) -> Result<(CheckSpec, Check
     Ok((CheckSpec { id, name, service, notes, runner, deregister_after_ms, details }, result))
 }
 
-/// Decides who runs a probe. The leader runs the probes registered on members, unless the target is
-/// a loopback address and the members are on different machines.
+/// Decides whether the leader or an agent runs a health check probe. The leader runs the probes
+/// registered on members, unless the target is a loopback address and the members are on different
+/// machines.
 async fn runner_of(call: &Call, probe: &Probe) -> Result<CheckRunner, ConsulError> {
     if call.agent.as_ref().is_some_and(|node| !node.eq_ignore_ascii_case(&call.api.node.name)) {
         return Ok(CheckRunner::Agent);
@@ -507,7 +509,8 @@ pub(crate) async fn attach(call: &Call) -> HandlerResult {
     if name.is_empty() || address.is_empty() {
         return Err(ConsulError::bad_request("an agent needs a name and an address"));
     }
-    // The id is derived from the name, so that it survives restarts of the stateless agent.
+    // The node id is derived from the node name, so that it survives restarts of the stateless
+    // agent.
     let digest = <sha2::Sha256 as sha2::Digest>::digest(name.as_bytes());
     let id = tenure_machine::consul::Uuid { bytes: std::array::from_fn(|at| digest[at]) };
     let agent = Agent { session: new_uuid()?, is_member: false, remove_after_ms: fields.number("LeaveAfterMs")? };

@@ -153,7 +153,8 @@ pub(crate) async fn attach(context: &Context, spec: NodeSpec, agent: Agent, port
         let (machine, name) = (view.machine, &wanted.name);
         let node = machine.catalog_node(name).filter(|node| node.is_attached && node.spec == wanted)?;
         let known = node.agent.as_ref().filter(|known| Agent { session: known.session, ..settings } == **known)?;
-        // A member also attaches again in each new term, which restarts the TTLs of checks.
+        // A member also re-registers its node in each new Raft term, which restarts the TTLs of
+        // health checks.
         let is_term_recorded = machine.table_index(TableIndex::TERM) == machine.position().term.0;
         let is_listed = machine.catalog_service(name, MEMBERS_SERVICE).is_some_and(|it| it.spec.port == port);
         let is_alive = machine.catalog_check(name, SERF_CHECK).is_some_and(|it| it.result.status == Health::Passing);
@@ -169,7 +170,7 @@ pub(crate) async fn attach(context: &Context, spec: NodeSpec, agent: Agent, port
     Ok(())
 }
 
-/// Returns false if the session has ended.
+/// Renews an agent's session. Returns false if the session has ended.
 pub(crate) async fn renew(context: &Context, session: Uuid) -> Result<bool, ConsulError> {
     let renew = async || context.renew(vec![(session.session(), 0)].into()).await.map_err(unknown_as_retryable);
     match retry_during_election(context, renew).await?.0.pop() {

@@ -30,7 +30,7 @@ use tokio::time::Instant;
 use crate::api::ConsulError;
 use crate::call::{Call, HandlerResult, Payload};
 
-/// Consul's default.
+/// Consul's default wait time for a blocking query.
 const DEFAULT_WAIT: Duration = Duration::from_secs(300);
 /// Parameters that do not change the response.
 const IGNORED_PARAMS: [&str; 9] =
@@ -40,7 +40,7 @@ const IGNORED_PARAMS: [&str; 9] =
 pub(crate) struct QueryResult {
     /// The index reported to the client. Two results with the same index have the same response.
     pub(crate) index: u64,
-    /// The response has not changed after this revision.
+    /// The response has been the same since this revision.
     pub(crate) changed: u64,
     /// The key span to watch: the response can only change if a key in this span changes.
     pub(crate) topic: Span,
@@ -60,7 +60,7 @@ impl QueryResult {
     }
 }
 
-/// The objects of a kind with this name, or with this prefix.
+/// The key span to watch for objects of type `T` with this name, or with this name prefix.
 pub(crate) fn topic<T: Stored>(name: &str, is_prefix: bool) -> Span {
     object_span(NamespaceId::DEFAULT, T::KIND, name.as_bytes(), is_prefix)
 }
@@ -120,7 +120,7 @@ impl Call {
             };
             ConsulError(StatusCode::TOO_MANY_REQUESTS, format!("too many blocking queries are waiting: {reason}"))
         })?;
-        // An index from the future belongs to another cluster, or to the time before a restore.
+        // An index above the current revision comes from another cluster, or from before a restore.
         let is_foreign = client_index > current.revision;
         let (until, before) = (Instant::now() + self.jittered_wait(wait), digest(&current.page));
         let mut watch = None;
@@ -158,8 +158,8 @@ impl Call {
         if watch.as_ref().is_none_or(|(watched, _)| *watched != topic) {
             let receiver = ResponseReceiver::new(None);
             let (queue, span) = (receiver.queue().clone(), topic.clone());
-            // The watch only wakes the reader, so it can run as the member. Each read checks the
-            // caller's permissions.
+            // The watch only wakes the blocked query, so it can use the member's own permissions.
+            // Each read checks the caller's permissions.
             let (principal, from) = (Principal::Member, Revision(0));
             let begin = WatchRequest {
                 queue,
@@ -253,7 +253,7 @@ impl Call {
         headers.insert("x-consul-knownleader", text(if has_leader { "true" } else { "false" }));
         headers.insert("x-consul-lastcontact", age_ms.into());
         if self.params.has("cached") {
-            // A member's state is always in its memory.
+            // Always report a cache hit, because a member has its whole state in memory.
             headers.insert("x-cache", text("HIT"));
             headers.insert("age", text("0"));
         }

@@ -22,7 +22,7 @@ pub(crate) struct Call {
     pub(crate) api: Arc<ConsulApi>,
     /// The context for reads and writes, with the caller's permissions.
     pub(crate) context: Context,
-    /// The path of the endpoint, and the name after it.
+    /// The endpoint's path. `name` is the rest of the URL path, such as a key or a service name.
     pub(crate) path: &'static str,
     pub(crate) name: String,
     pub(crate) params: Params,
@@ -117,7 +117,7 @@ impl Call {
         let headers = response.headers_mut();
         headers.extend(content_type.map(|content_type| (CONTENT_TYPE, HeaderValue::from_static(content_type))));
         if content_type == Some(TEXT) {
-            // A browser must not run what a client has stored.
+            // Prevent browsers from executing a stored value as HTML or script.
             headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
             headers.insert("content-security-policy", HeaderValue::from_static("sandbox"));
         }

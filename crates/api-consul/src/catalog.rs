@@ -89,7 +89,7 @@ impl Selection {
     }
 }
 
-/// The index and the topic of the whole catalog.
+/// The catalog's current index, and the key span to watch for any change in the catalog.
 pub(crate) fn any_change(machine: &Machine) -> (u64, Span) {
     (machine.table_index(TableIndex::CATALOG), topic::<TableIndex>(TableIndex::CATALOG, false))
 }

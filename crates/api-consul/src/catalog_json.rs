@@ -18,13 +18,13 @@ const OUTPUT_BYTES_MAX: usize = 4 << 10;
 const META_MAX: usize = 64;
 /// Service fields that are stored and returned, but not interpreted.
 const SERVICE_DETAILS: [&str; 3] = ["Locality", "Proxy", "Connect"];
-/// The durations in the definition of a check, and its other fields.
+/// The duration fields of a check definition. `DEFINITION` lists its other fields.
 pub(crate) const DEFINITION_DURATIONS: [&str; 3] = ["Interval", "Timeout", "DeregisterCriticalServiceAfter"];
 const DEFINITION: &str = "HTTP Header Method Body TLSServerName TLSSkipVerify TCP TCPUseTLS UDP GRPC GRPCUseTLS H2PING H2PingUseTLS OSService";
 
 // ---- Reading ----
 
-/// `meta` is the name of the field with the metadata.
+/// Parses a catalog node. `meta` is the name of the JSON field that holds its metadata.
 pub(crate) fn read_node(fields: &mut Fields, meta: &str) -> Result<NodeSpec, ConsulError> {
     let (name, id, address) = (fields.name("Node")?, fields.name("ID")?, fields.name("Address")?);
     if name.is_empty() {
@@ -114,7 +114,7 @@ pub(crate) fn read_check(fields: &mut Fields) -> Result<(CheckSpec, CheckResult)
     Ok((CheckSpec { id, name, service, notes, details, ..CheckSpec::default() }, result))
 }
 
-/// Without a status, a check is critical.
+/// Parses the status and output of a health check. An empty status means critical.
 pub(crate) fn read_result(status: &str, output: &str) -> Result<CheckResult, ConsulError> {
     let status = match status {
         "passing" => Health::Passing,
@@ -129,7 +129,7 @@ pub(crate) fn read_result(status: &str, output: &str) -> Result<CheckResult, Con
     Ok(CheckResult { status, output: output[..output.floor_char_boundary(OUTPUT_BYTES_MAX)].into() })
 }
 
-/// The operations of a registration in the catalog.
+/// Parses a catalog registration into the operations that apply it.
 pub(crate) fn read_registration(mut fields: Fields) -> Result<Vec<ConsulOp>, ConsulError> {
     let (spec, set) = (read_node(&mut fields, "NodeMeta")?, CatalogVerb::Set(None));
     let verb = if fields.flag("SkipNodeUpdate")? { CatalogVerb::Ensure } else { set };

@@ -38,13 +38,13 @@ const QUESTION_MAX: usize = 1 << 10;
 /// The limits of a UDP response without EDNS: its size, and its number of records as in Consul.
 const PLAIN_BYTES: usize = 512;
 const PLAIN_RECORDS: usize = 3;
-/// The most that a datagram can carry.
+/// The maximum size of a UDP datagram, in bytes.
 const DATAGRAM_MAX: usize = 65_000;
 /// The maximum numbers of concurrent UDP queries and of open TCP connections.
 const QUESTIONS_MAX: usize = 4_096;
 const CONNECTIONS_MAX: usize = 512;
 const IDLE: Duration = Duration::from_secs(10);
-/// With port 0, how many ports are tried to find one whose number is also free for UDP.
+/// When binding to port 0, how many TCP ports to try until the same port is also free for UDP.
 const PORTS_MAX: usize = 100;
 
 /// The transport over which a query arrived.
@@ -182,7 +182,8 @@ fn parse(message: &[u8]) -> Option<Packet<'_>> {
     while let len @ 1.. = usize::from(*message.get(at).filter(|len| **len < 64)?) {
         at += 1 + len;
     }
-    // After the end of the name come type and class. EDNS has an empty name, and type 41.
+    // Skip the question's terminator, type and class. An EDNS record starts with an empty name and
+    // type 41.
     let is_plain = extras == 0 || message.get(at + 5..at + 8)? == [0, 0, 41];
     is_plain.then(|| Packet::parse(message).ok())?
 }
@@ -326,8 +327,8 @@ impl ConsulApi {
         }
         let offered = question.opt().map_or(0, |opt| usize::from(opt.udp_packet_size)).clamp(PLAIN_BYTES, DATAGRAM_MAX);
         if transport != Transport::Tcp && question.opt().is_none() && reply.answers.len() > PLAIN_RECORDS {
-            // Any three addresses are enough. An SRV client wants all instances, so make it retry
-            // over TCP.
+            // For an address query, any three records are enough. An SRV client wants all
+            // instances, so set the truncation flag to make it retry over TCP.
             if is_srv {
                 reply.set_flags(PacketFlag::TRUNCATION);
             }
@@ -480,8 +481,8 @@ mod tests {
         let mut taken = Vec::new();
         let bind_udp = |address| {
             if taken.len() < 3 {
-                // The bind fails only if another process has taken the port, which also serves the
-                // test.
+                // This bind fails only if another process has the UDP port. Either way the port is
+                // occupied, as the test requires.
                 taken.push((address, std::net::UdpSocket::bind(address)));
             }
             UdpSocket::bind(address)

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::api::ConsulError;
 
-/// The limit of names and ids.
+/// The maximum length of a name or an id, in bytes.
 const NAME_BYTES_MAX: usize = 255;
 
 /// The fields of a JSON object that have not been consumed yet, each with its original spelling.
@@ -72,7 +72,7 @@ impl Fields {
         self.typed(name, "a whole number, at least 0", |value| value.as_u64())
     }
 
-    /// A port or a weight.
+    /// Reads a field as a `u16`, such as a port or a weight.
     pub(crate) fn number_u16(&mut self, name: &str) -> Result<u16, ConsulError> {
         self.typed(name, "a number from 0 to 65535", |value| value.as_u64()?.try_into().ok())
     }

@@ -19,7 +19,7 @@ use crate::call::{Call, HandlerResult, JSON, Payload, TEXT};
 use crate::catalog_json;
 use crate::fields::Fields;
 
-/// Consul's limits.
+/// Consul's limits on the size of a value and on the operations in a transaction.
 pub(crate) const VALUE_MAX: usize = 512 << 10;
 const OPS_MAX: usize = 128;
 /// Tenure's own limit: Consul does not limit the length of keys.

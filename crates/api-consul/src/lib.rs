@@ -156,7 +156,7 @@ fn endpoint<'a>(method: &Method, path: &'a str) -> Result<(&'static Endpoint, &'
 
 /// The server for Consul's own port. The API must be mounted on `shared`.
 pub fn dedicated_server(shared: &HttpServer, tls: Option<Arc<ListenerTls>>) -> HttpServer {
-    // Clients find a member as `consul.service.consul`.
+    // Accept host names under `.consul`, because clients reach a member as `consul.service.consul`.
     shared.dedicated(tls, ".consul", IDLE_TIMEOUT)
 }
 
@@ -200,7 +200,7 @@ async fn serve(api: &Arc<ConsulApi>, request: Request<Body>, peer: ClientInfo) -
     response
 }
 
-/// The name of an endpoint in the audit log. Heartbeats count as reads there.
+/// The name of an endpoint in the audit log, which treats heartbeats as reads.
 fn audit_path(endpoint: &Endpoint) -> &'static str {
     let heartbeats = ["session/renew/", "agent/check/pass/", "agent/check/update/", "tenure/attach", "tenure/dns"];
     match endpoint.method {

@@ -20,7 +20,7 @@ use crate::catalog_json::{millis, with_details};
 use crate::fields::{check_name, duration};
 use crate::kv::UNKNOWN_SESSION;
 
-/// Consul's defaults and limits.
+/// Consul's default lock delay, and its limits on a session's TTL.
 const LOCK_DELAY: Duration = Duration::from_secs(15);
 const TTL_MIN: Duration = Duration::from_secs(10);
 const TTL_MAX: Duration = Duration::from_secs(86_400);
@@ -99,7 +99,7 @@ pub(crate) async fn destroy(call: &Call) -> HandlerResult {
     call.reply(&json!(true))
 }
 
-/// Ends the sessions without a TTL that an application has left behind.
+/// Ends a node's sessions that have no TTL, to clean up after an application that leaked them.
 pub(crate) async fn destroy_without_ttl(call: &Call) -> HandlerResult {
     let node = call
         .params

@@ -136,7 +136,8 @@ async fn authenticate(context: Context, request: pb::AuthenticateRequest) -> Res
 }
 
 async fn hash(context: &Context, password: String) -> Result<String, Status> {
-    // With a longer password, its first 72 bytes would be enough to log in. This is etcd's text.
+    // Reject longer passwords, because bcrypt would check only their first 72 bytes. The error text
+    // is etcd's.
     if password.len() > PASSWORD_MAX {
         return Err(Status::new(Code::Unknown, "bcrypt: password length exceeds 72 bytes"));
     }
@@ -198,7 +199,8 @@ async fn user_change_password(
     let read = move |view: &View<'_>| view.machine.user(&name).is_some_and(|user| user.no_password);
     let password_hash = match context.query(false, read).await.map_err(failed)? {
         true => String::new(),
-        // In etcd, no login works after a change to an empty password. So set a random one.
+        // In etcd, changing to an empty password makes every login fail. A random password has the
+        // same effect.
         false if request.password.is_empty() => {
             hash(&context, format!("{:x}{:x}", random_id()?.0, random_id()?.0)).await?
         }

@@ -39,7 +39,7 @@ pub(crate) struct ChunkedList {
     field: u8,
     fields: KeyFields,
     records: std::vec::IntoIter<Record>,
-    /// A record whose value is sent in parts, and the start of the next part.
+    /// The record whose value is being sent in parts, and the offset of the next part.
     value: Option<(Record, usize)>,
     len: usize,
     /// The length of the list as JSON, without its brackets.

@@ -21,8 +21,8 @@ use crate::{encode, failed, unary};
 const PEER_URL_EXISTS: EtcdError = EtcdError(Code::FailedPrecondition, "etcdserver: Peer URLs already exists");
 const LEARNER_NOT_READY: EtcdError =
     EtcdError(Code::FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader");
-/// The code is Unknown, because etcd's server returns an error of its client package here, which
-/// has no gRPC code.
+/// etcd's error for a membership change with too few started members. Its code is Unknown, because
+/// etcd returns an error from its client package that has no gRPC code.
 const NOT_ENOUGH_STARTED: EtcdError =
     EtcdError(Code::Unknown, "etcdserver: re-configuration failed due to not enough started members");
 
@@ -34,7 +34,7 @@ pub fn mount(router: &mut Router, context: &Context) {
     unary(router, context, "/etcdserverpb.Cluster/MemberPromote", member_promote);
 }
 
-/// The header of this service has no revision.
+/// Builds a response header without a revision, as etcd's Cluster service does.
 fn header(context: &Context) -> Option<pb::ResponseHeader> {
     Some(encode::header(&context.identity, tenure_machine::Revision(0)))
 }
@@ -145,7 +145,8 @@ impl VoterCounts {
                 voters.all += 1;
                 voters.started += usize::from(record.has_registered());
             }
-            // Check both: a frozen member keeps its TCP connections open.
+            // A connection alone does not prove that a member is up: a frozen member keeps its TCP
+            // connections open.
             let is_up = peer.is_connected && is_healthy(record.id);
             voters.healthy += usize::from(record.id == status.member || is_up);
         }

@@ -12,7 +12,8 @@ use tenure_runtime::protobuf::{
 use tenure_wire::etcd::etcdserverpb as pb;
 use tenure_wire::etcd::etcdserverpb::request_op::Request;
 
-/// The header as a message, for less frequent calls.
+/// Builds the response header as a protobuf struct, for less frequent calls that are not encoded by
+/// hand.
 pub(crate) fn header(identity: &Identity, revision: Revision) -> pb::ResponseHeader {
     pb::ResponseHeader {
         cluster_id: identity.cluster(),
@@ -137,7 +138,7 @@ pub(crate) fn put_range_end(out: &mut BytesMut, more: bool, count: u64) {
     put_number(out, 4, count);
 }
 
-/// The approximate size of the response.
+/// The approximate encoded size of a `RangeResponse`.
 pub(crate) fn range_capacity(reply: &RangeReply) -> usize {
     64 + records_capacity(&reply.records)
 }

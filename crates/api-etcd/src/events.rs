@@ -16,7 +16,7 @@ use tenure_runtime::protobuf::{self, varint_len};
 
 use crate::encode::{self, KeyFields, KeyValueRef};
 
-/// Tails and values of at least this size are shared, not copied.
+/// Encoded events and values of at least this size are shared between responses, not copied.
 const SHARED_BYTES: usize = 16 << 10;
 
 /// Fields of `WatchResponse`.
@@ -97,7 +97,7 @@ impl<'c> EventRef<'c> {
         let is_deletion = record.is_tombstone();
         let mut kv = KeyValueRef::new(record, KeyFields::All);
         if is_deletion {
-            // A deletion only has its key and its revision.
+            // A delete event carries only the key and the revision.
             kv = KeyValueRef { create: 0, version: 0, lease: 0, value: &[], ..kv };
         }
         let before = change.before.as_ref().filter(|_| with_prev);
@@ -131,7 +131,7 @@ impl<'c> EventRef<'c> {
     }
 }
 
-/// A tail that is being written.
+/// Builds a [`ResponseTail`]: the part of a watch response that follows the watch id.
 struct TailBuilder<'a> {
     encoder: &'a EventEncoder<'a>,
     copied: BytesMut,
@@ -149,7 +149,8 @@ impl TailBuilder<'_> {
         Ok(())
     }
 
-    /// Finishes the current copied part. Only a large part is charged to the memory budget.
+    /// Ends the current buffer of copied bytes as one part of the response. Only large parts are
+    /// charged to the memory budget.
     fn finish_part(&mut self) -> Result<(), BudgetExceeded> {
         if !self.copied.is_empty() {
             let bytes = self.copied.split().freeze();

@@ -24,7 +24,7 @@ use tenure_wire::etcd::mvccpb;
 use crate::errors::{self, etcd_rejection};
 use crate::{encode, failed};
 
-/// How many bytes of changes are read in one driver iteration.
+/// How many bytes of history are read at a time while computing a hash.
 const SLICE_BYTES: usize = 1 << 20;
 /// How often to try hashing. An attempt fails if the history is compacted while it is being read.
 const ATTEMPTS: usize = 3;
@@ -38,7 +38,7 @@ pub(crate) struct HashCache(Mutex<VecDeque<KvHash>>);
 #[derive(Clone, Copy, Debug)]
 struct KvHash {
     revision: i64,
-    /// -1 before the first compaction, like in etcd.
+    /// The compaction revision, or -1 before the first compaction, as in etcd.
     compacted: i64,
     sum: u32,
 }

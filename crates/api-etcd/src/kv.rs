@@ -217,7 +217,7 @@ async fn range_stream(context: Context, mut incoming: Incoming, outgoing: Outgoi
         let mut slice = slice.map_err(|rejection| etcd_rejection(&rejection))?;
         count += slice.records.len() as u64;
         let wanted = (limit - sent).min(slice.records.len() as u64);
-        // etcd sorts all records that it has read, which is one more than it sends.
+        // etcd reads one record more than it sends, and includes that record in the sort.
         let read = (wanted as usize + 1).min(slice.records.len());
         sort_chunk(&mut slice.records[..read], request.sort_target);
         sent += wanted;
@@ -246,7 +246,8 @@ async fn range_stream(context: Context, mut incoming: Incoming, outgoing: Outgoi
     Err(errors::STOPPED.into())
 }
 
-/// etcd accepts a sort target without an order. It then sorts each chunk separately.
+/// Sorts one chunk of a range stream. Given a sort target without a sort order, etcd sorts each
+/// chunk separately.
 fn sort_chunk(records: &mut [Record], sort_target: i32) {
     use pb::range_request::SortTarget;
     match SortTarget::try_from(sort_target) {
@@ -451,10 +452,11 @@ fn compare(compare: &pb::Compare) -> Option<Compare> {
     };
     let (relation, target) = match (relation, target) {
         (Some(relation), Some(target)) => (relation, target),
-        // A compare of values is only true for existing keys, even with an unknown relation.
+        // As in etcd, a value compare fails for a missing key even if its relation is unknown, so
+        // test that the key exists.
         (None, Some(CompareTarget::Value(_))) => (Relation::Greater, CompareTarget::Version(0)),
         (None, _) | (Some(Relation::Equal), None) => return None,
-        // Never true: versions are not negative.
+        // Return a compare that is always false: no version is negative.
         (Some(_), None) => (Relation::Less, CompareTarget::Version(0)),
     };
     Some(Compare { span: key_span(&compare.key, &compare.range_end), relation, target })

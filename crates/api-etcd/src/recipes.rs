@@ -45,7 +45,7 @@ async fn acquire_lock(context: Context, request: lock::LockRequest) -> Result<lo
     let (contender, _) = Contender::enqueue(&context, &request.name, lease, Bytes::new()).await?;
     let (mut revision, key) = (contender.revision, contender.key.clone());
     if contender.wait().await? {
-        // The lease may have ended meanwhile.
+        // Check that the lock key still exists, because its lease may have expired during the wait.
         let own = first_record(&context, &pb::RangeRequest { key: key.clone(), ..Default::default() }).await?;
         if own.0.is_none() {
             return Err(Status::new(Code::Unknown, "mutex: session is expired"));
@@ -73,7 +73,7 @@ async fn campaign(context: Context, request: election::CampaignRequest) -> Resul
         rev: contender.create_revision.0 as i64,
         lease,
     };
-    // The same lease has campaigned before, with another value.
+    // If this lease has already campaigned with a different value, update the value.
     if existing.is_some_and(|existing| existing.value() != &request.value[..]) {
         publish(&context, &key, request.value).await?;
     }
@@ -202,7 +202,7 @@ impl Contender {
         value: Bytes,
     ) -> Result<(Self, Option<Record>), Status> {
         let prefix = Bytes::from([name, b"/"].concat());
-        // Go prints negative numbers like this.
+        // Format a negative lease id as Go does: a minus sign, then the absolute value in hex.
         let sign = if lease < 0 { "-" } else { "" };
         let key = Bytes::from([&prefix[..], format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat());
         let put = put_op(&pb::PutRequest { key: key.clone(), value, lease, ..Default::default() });
@@ -228,7 +228,8 @@ impl Contender {
     /// Waits until the queue has no older key. Returns whether it had to wait.
     async fn wait(&self) -> Result<bool, Status> {
         use pb::range_request::{SortOrder, SortTarget};
-        // A caller that already has the lock must not lose it because of an error below.
+        // Return early if the caller already holds the lock, so that a failed read cannot make it
+        // lose the lock.
         if self.is_first {
             return Ok(false);
         }
@@ -295,7 +296,7 @@ async fn first_record(context: &Context, range: &pb::RangeRequest) -> Result<(Op
     Ok((reply.records.pop(), revision))
 }
 
-/// Returns the revision, whether the compares were true, and the results.
+/// Runs a write transaction. Returns its revision, whether its compares succeeded, and its results.
 async fn write(context: &Context, txn: Txn) -> Result<(Revision, bool, Vec<OpReply>), Status> {
     let reply = context.write(txn).await.map_err(failed)?;
     let result = reply.result.map_err(|rejection| etcd_rejection(&rejection))?;
@@ -306,7 +307,8 @@ fn subscribe(context: &Context, key: &[u8], range_end: &[u8], from: Revision) ->
     Subscription::new(&context.handle, key_span(key, range_end), from, PROGRESS_INTERVAL)
 }
 
-/// The next changes. `None` means that some were lost, and the state must be read again.
+/// Waits for the subscription's next changes. `None` means that changes were lost, and the state
+/// must be read again.
 async fn next_changes(subscription: &mut Subscription) -> Result<Option<Vec<Record>>, Status> {
     loop {
         match subscription.next().await.map_err(failed)? {

@@ -36,7 +36,7 @@ use tenure_wire::etcd::authpb;
 use tenure_wire::etcd::etcdserverpb as pb;
 use tenure_wire::etcd::mvccpb::KeyValue;
 
-/// The size of a message, as in etcd.
+/// The size of each message of the snapshot stream, as in etcd.
 const MESSAGE_BYTES: usize = 32 << 10;
 /// How many bytes of the file are generated at a time.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -46,7 +46,7 @@ pub(crate) async fn send(context: Context, mut incoming: Incoming, outgoing: Out
     crate::decode::<pb::SnapshotRequest>(message?)?;
     let versions = |view: &tenure_runtime::driver::handle::View<'_>| view.machine.counts().revisions_kept;
     let versions = context.query(true, versions).await.map_err(crate::failed)?;
-    // Writes continue, so allow for a few more versions in the snapshot.
+    // Reserve memory for extra key versions, because writes continue until the snapshot is taken.
     let bytes = (versions as usize + 1024) * size_of::<RecordIndexEntry>();
     let _permit = outgoing.budget().reserve(MemoryUse::Response, bytes).map_err(|_| {
         let reason =
@@ -276,9 +276,9 @@ impl SnapshotScan {
 
     fn finish(mut self) -> (Vec<RecordIndexEntry>, Metadata, BTreeSet<SessionId>) {
         self.entries.sort_unstable_by_key(|entry| entry.at);
-        // etcd uses the revision of its newest change as the current one. Here the revision may be
-        // higher, because a native object has changed. The deletion of a key that never existed
-        // fills the gap.
+        // etcd takes its current revision from its newest key change. Tenure's revision may be
+        // higher, because changes of native objects advance it too. If so, export a deletion of a
+        // nonexistent key at that revision.
         if self.revision > self.entries.last().map_or(1, |entry| entry.at.0) {
             let at = (self.revision, 0, true);
             self.entries.push(RecordIndexEntry { at, offset: 0, record_bytes: 0, value_bytes: 0, owner: SessionId(0) });

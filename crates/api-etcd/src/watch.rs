@@ -94,7 +94,8 @@ struct WatchStream {
     behind: BTreeSet<(Revision, Tag)>,
     /// Watchers whose next slice of history has been requested.
     history_pending: BTreeSet<Tag>,
-    /// Live watchers have received everything up to this revision.
+    /// Watchers that are not catching up from history have received all changes up to this
+    /// revision.
     received: Revision,
     last: Option<EncodedEvents>,
     /// The number of events sent since the metrics were last updated.
@@ -234,7 +235,8 @@ impl WatchStream {
             match item {
                 StreamItem::Change(change, others) => {
                     let revision = change.record.mod_revision();
-                    // Other watchers may fall behind between the changes of a revision.
+                    // Within one revision, changes may be interleaved with `Behind` items for other
+                    // watchers.
                     let of_revision = |item: &StreamItem| match item {
                         StreamItem::Change(change, _) => change.record.mod_revision() == revision,
                         StreamItem::Behind(at) => *at == revision,
@@ -345,7 +347,8 @@ impl WatchStream {
                 self.starting -= 1;
                 let live = history.as_ref().ok().and_then(|history| history.live);
                 self.on_started(tag, history);
-                // The watcher was rejected if its id was already in use, so unregister it again.
+                // If `on_started` rejected the watcher because its id is in use, unregister it from
+                // the dispatcher.
                 if let Some(at) = live
                     && !self.watchers.contains_key(&tag)
                 {
@@ -372,8 +375,8 @@ impl WatchStream {
                 match live {
                     Some(at) if is_complete => {
                         (watcher.next, watcher.state) = (next, WatcherState::Live(at));
-                        // The response queue is ordered, so all changes before this slice have been
-                        // handled.
+                        // The response queue is ordered, so all changes queued before this batch of
+                        // history have been handled.
                         self.received = self.received.max(now);
                         self.metrics.slow_watchers.fetch_sub(1, Ordering::Relaxed);
                     }
@@ -395,7 +398,7 @@ impl WatchStream {
                 // Shrinking a permit never fails.
                 let _ = held.resize(CANCELLED_BYTES);
                 self.ids.insert(id, WatchIdEntry::Cancelled { _permit: held });
-                // etcd leaves the revision of this header empty.
+                // etcd sends this compaction response without a revision in its header.
                 self.send_control(0, id, |out| {
                     put_flag(out, 4);
                     protobuf::put_number(out, 5, lowest.0);
@@ -481,7 +484,8 @@ impl WatchStream {
                             continue;
                         }
                     }
-                    // The responses to earlier requests come first.
+                    // Postpone the rejection until earlier create requests have their responses, to
+                    // keep the order.
                     Err(_) if !started.is_empty() => self.requests.push_front(RequestUnion::CreateRequest(create)),
                     Err(reason) => {
                         self.refuse(&reason);
@@ -542,8 +546,8 @@ impl WatchStream {
 
     fn watch(&self, tag: Tag, span: Span, from: Revision, reads: bool) -> WatchRequest {
         let (queue, principal) = (self.receiver.queue().clone(), self.context.principal.clone());
-        // History slices are not charged: this task handles them at once, and they share their
-        // values with the state.
+        // Batches of history are not charged to the memory budget: this task handles them at once,
+        // and they share their values with the state.
         WatchRequest { queue, tag, span, principal, from, reads_history: reads, wants_progress: false, budget: None }
     }
 
@@ -646,7 +650,8 @@ impl WatchStream {
             return if self.buffer.len() < BUFFER_BYTES { Ok(()) } else { self.flush() };
         }
         self.flush()?;
-        // Long parts are already charged to the memory budget, or belong to the state.
+        // The parts of a large response are already charged to the memory budget, or are shared
+        // with the state.
         tail.parts.iter().try_for_each(|part| self.push(part.clone(), 0))
     }
 

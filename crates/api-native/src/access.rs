@@ -54,7 +54,7 @@ async fn logout(context: Context, _: v1::LogoutRequest) -> Result<v1::LogoutRepl
     Ok(v1::LogoutReply {})
 }
 
-/// Plans a call. If it sets a password, the password is hashed first.
+/// Builds the execution [`Plan`] for a transaction, first hashing any password that it sets.
 pub(crate) fn plan(context: &Context, mut txn: Txn, encoder: ResponseEncoder) -> Result<Plan, ApiError> {
     let Some(password) = take_password(&mut txn) else { return crate::configs::planned(context, txn, encoder) };
     if password.is_empty() {

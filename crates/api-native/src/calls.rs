@@ -35,7 +35,7 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     }
 }
 
-/// Plans a call outside of a transaction.
+/// Builds the execution [`Plan`] for a call that is not part of a transaction.
 pub(crate) fn plan(
     context: &Context,
     caller: &Caller,
@@ -55,7 +55,7 @@ pub(crate) fn plan(
     access::plan(context, txn, ResponseEncoder::Change(pending_state))
 }
 
-/// The operation of a call inside a transaction.
+/// Converts a call inside a transaction to a state machine operation.
 pub(crate) fn txn_op(
     context: &Context,
     caller: Option<IpAddr>,
@@ -67,7 +67,8 @@ pub(crate) fn txn_op(
     op(context, caller, namespace, call, request)
 }
 
-/// The operation of a call, after the checks and additions that only the server can make.
+/// Converts a call to a state machine operation, after the checks and additions that only the
+/// server can make.
 fn op(
     context: &Context,
     caller: Option<IpAddr>,

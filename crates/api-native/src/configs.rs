@@ -107,7 +107,7 @@ fn key_to_check(call: &Call) -> Option<(&str, u64)> {
 
 /// Checks the contents of a transaction, and adds to each call what it was checked against.
 async fn check(context: &Context, txn: &mut Txn) -> Result<(), ApiError> {
-    // The signature is part of the digest that identifies a retry.
+    // Attach the caller's identity first, because it is part of the digest that identifies a retry.
     context.principal.attach_to(txn);
     let (namespace, principal, whole) = (txn.namespace, txn.principal.clone(), txn.clone());
     let request = txn.request.map(|request| (request, txn.digest()));
@@ -283,7 +283,7 @@ struct ConfigWatcher<'a> {
     prefix: bool,
     instance: String,
     labels: Vec<String>,
-    /// The last version sent for each key, as number and revision.
+    /// The version number and revision that were last sent for each key.
     sent: BTreeMap<String, (u64, u64)>,
     batcher: MessageBatcher<'a>,
 }
@@ -396,7 +396,7 @@ impl<'a> ConfigWatcher<'a> {
                             Some(Object::Config(config)) => Some(config),
                             _ => None,
                         };
-                        // The name of an object begins with the letter of its kind.
+                        // Strip the first byte of the stored name, which encodes the object's kind.
                         let name = record.name().get(1..).unwrap_or_default();
                         self.send(&text(name), config.as_deref(), resume).await?;
                     }

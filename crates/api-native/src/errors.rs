@@ -37,7 +37,7 @@ pub fn native_auth_error(auth_error: AuthError) -> v1::Error {
         AuthError::RemoteCaller | AuthError::Token | AuthError::Password => with_code("UNAUTHENTICATED"),
         AuthError::Busy => v1::Error { retry_after_ms: 2_000, ..with_code("RATE_LIMITED") },
         AuthError::NoSigner => with_code("CONFLICT"),
-        // The facts of such a refusal contain no ages, so the log time is irrelevant.
+        // The log time is only used to compute ages in error details, and this error has none.
         AuthError::Refused(refusal) => native_rejection(&refusal.into(), CallKind::Change, LogTime(0)),
         AuthError::Failed(failure) => native_failure(&failure, CallKind::Read),
     }
@@ -255,7 +255,7 @@ fn describe_holder(e: &mut v1::Error, holder: &Holder, stamp: LogTime) {
 pub(crate) fn native_failure(failure: &RequestError, kind: CallKind) -> v1::Error {
     let (code, flag) = match failure {
         RequestError::Denied(refusal) => return native_rejection(&(**refusal).clone().into(), kind, LogTime(0)),
-        // The facts of such a rejection contain no ages, so the log time is irrelevant.
+        // The log time is only used to compute ages in error details, and this error has none.
         RequestError::Refused(AdmissionError::TooExpensive(rejection)) => {
             return native_rejection(rejection, kind, LogTime(0));
         }

@@ -22,7 +22,7 @@ const PAGE_DEFAULT: u32 = 1_000;
 const PAGE_MAX: u32 = 10_000;
 /// A page ends early when it reaches this size.
 const PAGE_BYTES: usize = 1 << 20;
-/// The limit of `expect.any_revision`.
+/// The maximum number of revisions in `expect.any_revision`.
 const REVISIONS_MAX: usize = 16;
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {

@@ -60,21 +60,22 @@ pub(crate) type PendingPlan = Pin<Box<dyn Future<Output = Result<Plan, ApiError>
 /// How to build the response from an [`Outcome`]. Rare variants are boxed to keep this type small,
 /// because a pipeline holds one for each open request.
 pub enum ResponseEncoder {
-    /// The reply of the state machine is the response.
+    /// A write, whose state machine reply is sent as the response.
     Change(PendingState),
     Get(Box<[u8]>),
     Range(Box<kv::RangePage>),
     SessionRenew(Box<[u64]>),
-    /// The response has a part for each operation.
+    /// A transaction, whose response has a part for each operation.
     Txn(Box<txns::Steps>),
 }
 
 /// What the server must remember about a call until the reply arrives.
 pub enum PendingState {
     Empty,
-    /// The session that the call creates for itself. It is ended if the call waits without success.
+    /// The session that was created implicitly for the call. It is ended if the call waits and then
+    /// fails.
     Session(NamespaceId, SessionId),
-    /// The next ticks of the new schedule.
+    /// The upcoming run times of a new schedule.
     Ticks(Box<[u64]>),
     /// The write has an expectation. If `is_negated` is set, its compares succeed when the
     /// expectation is not met.
@@ -84,7 +85,7 @@ pub enum PendingState {
 }
 
 impl PendingState {
-    /// Adds the ticks to the response.
+    /// Adds the upcoming run times to the response for a new schedule.
     fn complete(self, mut response: CallReply) -> CallReply {
         if let (Self::Ticks(ticks), CallReply::SchedulePut(reply)) = (self, &mut response) {
             reply.next_unix_ms = ticks.into();
@@ -122,7 +123,8 @@ fn is_change(path: &str) -> bool {
     path.strip_prefix("/tenure.v1.").is_some_and(|call| !reads.contains(&call)) && !Query::PATHS.contains(&path)
 }
 
-/// Mounts a call that `planned` turns into a plan, by itself and for pipelines.
+/// Registers a method both as a unary call and for pipelines. `planned` converts its request to a
+/// [`Plan`].
 fn mount_planned(router: &mut Routes<'_>, context: &Context, path: &'static str, planned: PlanFn) {
     router.plans.insert(path, planned.clone());
     let context = context.clone();
@@ -248,7 +250,7 @@ pub fn mount(router: &mut Router, context: &Context) {
     pipeline::mount(router, context);
 }
 
-/// Mounts a call that `plan` turns into a plan.
+/// Registers a method whose request `plan` converts to a [`Plan`].
 pub(crate) fn planned<Q, F>(router: &mut Routes<'_>, context: &Context, path: &'static str, plan: F)
 where
     Q: Method + 'static,
@@ -288,8 +290,8 @@ pub async fn run(context: &Context, plan: Plan) -> Result<Bytes, Status> {
     complete(context, encoder, outcome, stale).await.map_err(refusal)
 }
 
-/// For a stale read, the last contact with the leader, from which the response reports its
-/// staleness.
+/// For a stale read, returns this member's last contact with the leader, so that the response can
+/// report how stale it may be.
 fn contact_of(context: &Context, request: &Request) -> Option<LastContact> {
     matches!(request, Request::Read(_, true)).then(|| context.identity.contact())
 }
@@ -362,8 +364,8 @@ impl ResponseEncoder {
             Ok(result) => result,
             Err(rejection) => {
                 let mut error = self.rejection_error(context, rejection);
-                // A retry under this id would get the same error for ten minutes, even if the lock
-                // is free by then.
+                // A retry with this request id would get the same stored error for ten minutes,
+                // even if the cause (such as a held lock) is gone by then.
                 if header.replayed && error.retryable {
                     error
                         .message
@@ -425,7 +427,8 @@ impl ResponseEncoder {
         if error.code == "SESSION_EXPIRED" && error.facts.is_empty() {
             error.retryable = false;
         }
-        // The caller never learned the id of this session, so it could not renew it.
+        // The session was created implicitly for this call, so the caller never learned its id and
+        // could not renew it.
         if let (Self::Change(PendingState::Session(_, created)), Rejection::SessionExpired { session }) =
             (self, &rejection)
             && created == session
@@ -527,7 +530,7 @@ pub(crate) fn session_id(field: &str, id: u64) -> Result<SessionId, ApiError> {
 
 /// Turns a refusal of the state machine into an error for the caller.
 pub(crate) fn to_error(refusal: tenure_machine::RuleError) -> ApiError {
-    // The facts of such a refusal contain no ages, so the log time is irrelevant.
+    // The log time is only used to compute ages in error details, and this error has none.
     Box::new(errors::native_rejection(&refusal.into(), CallKind::Change, tenure_machine::LogTime(0)))
 }
 

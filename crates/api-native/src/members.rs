@@ -276,7 +276,7 @@ async fn add_member(
     Ok(v1::MemberAddReply { member: after_change(get_member(context, record.id).await)?, join_token })
 }
 
-/// The secrets of a cluster that has its own certificate authority.
+/// The cluster secrets, if peer TLS uses the built-in certificate authority.
 fn secrets(context: &Context) -> Option<Secrets> {
     context.settings.peer_tls.get()?.secrets()
 }
@@ -407,7 +407,8 @@ async fn update(context: Context, request: v1::MemberUpdateRequest) -> Result<v1
     let was_at = connected_address(&context, id);
     apply_change(&context, Op::MemberUpdate { id, peer: peer.clone() }).await?;
     if let Some(was_at) = was_at.filter(|was_at| **was_at != *peer) {
-        // The member is running, so its new address can be tried.
+        // The member is running, so wait for it to connect at the new address, and undo the change
+        // if it does not.
         let end = tokio::time::Instant::now() + NEW_ADDRESS_TIMEOUT;
         while connected_address(&context, id).is_none_or(|at| *at != *peer) {
             if tokio::time::Instant::now() >= end {

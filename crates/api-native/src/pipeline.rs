@@ -46,7 +46,8 @@ use crate::{
 /// The maximum number of slots for the open requests of one stream, excluding requests that may
 /// wait.
 const OPEN_MAX: usize = 4_096;
-/// The maximum number of open requests that may wait: for locks, jobs, an attempt or a pool.
+/// The maximum number of open requests that may block on a lock, a job, an idempotency key or a
+/// pool.
 const WAITS_MAX: usize = 10_000;
 /// A request takes one more slot for each `KEYS_PER_SLOT` keys that its response may have.
 const KEYS_PER_SLOT: usize = 256;
@@ -72,8 +73,8 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
 struct OpenRequest {
     id: u64,
     finish: ResponseEncoder,
-    /// For a stale read, the last contact with the leader, from which the response reports its
-    /// staleness.
+    /// For a stale read, this member's last contact with the leader, so that the response can
+    /// report how stale it may be.
     stale: Option<LastContact>,
     waits: bool,
     /// How many slots the request takes.

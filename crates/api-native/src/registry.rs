@@ -130,7 +130,7 @@ async fn watch(context: Context, _: RequestMetadata, mut incoming: Incoming, out
     }
 }
 
-/// The `resume` of a caller that has all changes up to `index`.
+/// The resume token for a caller that has received all changes up to `index`.
 fn resume_after(context: &Context, index: Revision) -> String {
     let mut resume = index.to_string();
     append_cluster_suffix(&context.handle, &mut resume);
@@ -142,7 +142,8 @@ struct ServiceWatch {
     query_request: v1::ServiceGetRequest,
     instances: BTreeMap<String, Arc<Instance>>,
     service: Option<Arc<Service>>,
-    /// The instances that were sent to the caller, and whether each was sent as kept by the guard.
+    /// The instances sent to the caller, each with whether it was listed only because of the
+    /// service's guard against mass failures.
     sent: BTreeMap<String, bool>,
     guarded: bool,
     /// The subscription to the service, which changes whenever one of its instances does. Only this
@@ -267,8 +268,8 @@ impl ServiceWatch {
         }
     }
 
-    /// Builds the response for the `changed` instances, and for those instances that the guard has
-    /// started or stopped keeping.
+    /// Builds the response for the `changed` instances, and for instances that the service's guard
+    /// against mass failures has started or stopped keeping listed.
     fn build_response(&mut self, mut changed: BTreeSet<String>) -> v1::ServiceWatchReply {
         self.guarded = self.service.as_ref().is_some_and(|service| service.guarded.is_some());
         for (id, instance) in &self.instances {

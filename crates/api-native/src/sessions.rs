@@ -346,7 +346,7 @@ mod tests {
         let uuid = RequestId::Uuid([7; 16]);
         assert_eq!(id_for(Some(&uuid)).unwrap(), id_for(Some(&uuid)).unwrap());
         let at = |seq, acked_below| RequestId::Session { session: SessionId(5), seq, acked_below };
-        // `acked_below` may change between retries.
+        // The session id must not depend on `acked_below`, which may change between retries.
         assert_eq!(id_for(Some(&at(3, 0))).unwrap(), id_for(Some(&at(3, 2))).unwrap());
         assert_ne!(id_for(Some(&at(3, 0))).unwrap(), id_for(Some(&at(4, 0))).unwrap());
         assert!(id_for(None).unwrap() != id_for(None).unwrap());

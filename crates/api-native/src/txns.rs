@@ -69,9 +69,9 @@ struct Planner<'a> {
 
 /// How to make the response of one operation.
 enum Step {
-    /// A requirement of the next operation, which has no response.
+    /// A precondition of the next operation. It produces no response.
     Required,
-    /// The reply of the state machine is the response.
+    /// An operation whose state machine reply is used as its response.
     Reply(PendingState),
     Txn(Box<Steps>),
     Once(Vec<Step>),
@@ -267,7 +267,7 @@ impl Planner<'_> {
 }
 
 fn condition(about: Condition, relation: Relation) -> Compare {
-    // A compare of a condition ignores its span.
+    // The span is a placeholder: a compare with a `Condition` target ignores it.
     let span = Span::one(tenure_machine::Key::from_bytes(b""));
     Compare { span, relation, target: CompareTarget::Condition(Box::new(about)) }
 }

@@ -97,7 +97,7 @@ struct WatchSpec {
     is_keys: bool,
     /// The position to start after. `None` starts with the next change.
     after: Option<Position>,
-    /// The mark in `resume` that identifies the cluster that issued it.
+    /// The part of the resume token that identifies the cluster that issued it.
     mark: Option<String>,
     /// The request field that `after` came from, for error messages.
     field: &'static str,
@@ -291,7 +291,8 @@ async fn follow(
         from => {
             let after = match start_position(context, spec, from).await? {
                 Ok(after) => after,
-                // The client wants the state, so it gets a new snapshot.
+                // This cluster never reached the requested position. The client accepts snapshots,
+                // so send a new one instead of an error.
                 Err(newest) if spec.snapshot => return Ok(newest.next()),
                 Err(newest) => return Err(spec.never_reached(newest)),
             };
@@ -343,9 +344,9 @@ async fn start_position(
     Ok(known.map_err(failed)?.map(|()| after))
 }
 
-/// Sends all objects, then what changed meanwhile, up to a revision at which both together are the
-/// state. These responses have no `resume`: a client that loses the stream takes the snapshot
-/// again.
+/// Sends all objects, then the changes made meanwhile, so that the client has the consistent state
+/// at one revision. These responses have no resume token: a client that loses the stream starts a
+/// new snapshot.
 ///
 /// If changes were lost, the last value of the result is the lowest retained revision.
 async fn snapshot(
@@ -600,7 +601,7 @@ async fn poll_events(context: &Context, spec: &WatchSpec) -> Result<(Vec<v1::Wat
             SubscriptionEvent::Changes(changes) => {
                 let mut new =
                     changes.iter().filter(|change| Position::of(&change.record) > after).take(POLL_EVENTS).peekable();
-                // The client has already received all of these changes.
+                // Skip a batch of changes that the client has already received.
                 if new.peek().is_none() {
                     continue;
                 }

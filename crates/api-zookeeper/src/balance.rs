@@ -18,7 +18,8 @@ use tenure_machine::{MemberId, SessionId};
 pub(crate) const TICK: Duration = Duration::from_secs(1);
 /// How long a returned member gets to catch up before clients are moved.
 const CATCH_UP: Duration = Duration::from_secs(5);
-/// This long after `CATCH_UP`, clients that have never resumed a session are moved too.
+/// The extra delay after `CATCH_UP` before rebalancing also disconnects clients that have never
+/// resumed a session.
 const NEW_SESSIONS_AFTER: Duration = Duration::from_secs(20);
 const GIVE_UP_AFTER: Duration = Duration::from_secs(600);
 
@@ -56,7 +57,8 @@ impl Rebalancer {
         self.arrivals += 1;
     }
 
-    /// `links` are the other members, each with how long it has been connected.
+    /// Advances the rebalancer by one tick. `links` lists the other members, each with how long it
+    /// has been connected.
     pub(crate) fn tick(&mut self, now: Instant, links: &[(MemberId, Option<Duration>)], connections: u64) {
         let connected = || links.iter().filter_map(|(member, time)| Some((*member, (*time)?)));
         let share = connections / (connected().count() as u64 + 1);

@@ -49,8 +49,8 @@ const CREDENTIALS_MAX: usize = 1 << 10;
 /// the session expires at most one interval after its timeout, as in ZooKeeper, and never before.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The tags of a batch of reads, and of a renewal that is not a ping. The tags of other requests
-/// count up from 0.
+/// The response queue tags for a batch of reads, and for a session renewal that is not a ping. The
+/// tags of other requests count up from 0.
 const READS: Tag = Tag::MAX;
 const RENEWAL: Tag = Tag::MAX - 1;
 
@@ -69,7 +69,7 @@ pub(crate) struct ClientConnection<'a> {
     open_bytes: usize,
     /// The tag of the first request in `open`.
     first: Tag,
-    /// The batch of reads that have started. `None` while the driver is running it.
+    /// The current batch of reads. `None` while the driver is running it.
     reads: Option<Box<ReadBatch>>,
     identities: Arc<[Identity]>,
     /// The sequence number of the next write.
@@ -148,7 +148,8 @@ impl<'a> ClientConnection<'a> {
     pub(crate) async fn serve(mut self) -> Result<(), CloseReason> {
         let ended = self.run().await;
         if self.must_renew {
-            // Renew once more, because the session timeout runs from the last request.
+            // Renew the session a last time, because its timeout must run from the client's last
+            // request.
             self.renew(RENEWAL).await?;
         }
         match ended {
@@ -308,8 +309,8 @@ impl<'a> ClientConnection<'a> {
                 DecodedRequest::Close => {
                     self.submit(std::mem::take(&mut requests)).await?;
                     (self.is_closing, self.must_renew) = (true, false);
-                    // The empty write fails if the session has moved to another connection
-                    // meanwhile.
+                    // Precede the session's end with an empty write, which fails if the session has
+                    // moved to another connection.
                     let then = vec![self.write(Vec::new()), Op::SessionEnd { session: self.session.id, token: None }];
                     let end = Request::Write(Txn { then, ..Txn::default() });
                     self.session.member_context.request_all(self.session.receiver.queue(), vec![(tag, end)]).await?;

@@ -140,7 +140,8 @@ impl ZooKeeperApi {
             audit_entry: audit.map(|audit| Arc::new(audit.new_entry("/zookeeper/Connect", Some(peer.address), None))),
             ..RequestMetadata::local(Encoding::Grpc)
         };
-        // Like the calls of native sessions, this needs a known user once access control is on.
+        // With access control on, a ZooKeeper connection needs an authenticated user, like creating
+        // a native session.
         let admitted = self.context.clone().admit(&call, "/tenure.v1.Sessions/Create").await;
         let admitted = admitted.map_err(|unknown| match unknown {
             AuthError::Failed(failure) => CloseReason::Failed(failure),

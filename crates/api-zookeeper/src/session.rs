@@ -59,7 +59,7 @@ impl ConnectRequest {
     }
 }
 
-/// A session whose newest connection is this one.
+/// A ZooKeeper session that is attached to this connection.
 pub(crate) struct Session {
     pub(crate) id: SessionId,
     pub(crate) ttl_ms: u64,
@@ -113,7 +113,8 @@ impl Session {
         connect_request.respond(&mut socket.out, ttl_ms, id, secret);
         if connection == Revision(0) {
             // The session has a connection that is newer than this connect request. Take the
-            // session over only after a first request proves that the client is really here.
+            // session over only after a first request proves that the client still uses this
+            // connection.
             let request = async {
                 while !socket.has_more() {
                     socket.exchange(true).await?;

@@ -59,7 +59,8 @@ pub(crate) struct Socket {
     /// Whether the TLS layer may still buffer bytes that were counted as sent.
     must_flush: bool,
     usage: Arc<ConnectionUsage>,
-    /// Counts as an open call, so that the connection keeps its slot while it is idle.
+    /// Marks the connection as having an open call, so that it keeps its connection slot while
+    /// idle.
     in_use: Option<OpenCall>,
 }
 

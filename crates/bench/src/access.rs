@@ -22,10 +22,10 @@ const PASSWORD: &str = "bench's password";
 pub(crate) struct AccessArgs {
     #[command(flatten)]
     tenure: TenureArg,
-    /// How long to measure each cell of a round
+    /// How long to measure each table cell in each round
     #[arg(long, default_value = "3s", value_parser = duration)]
     duration: Duration,
-    /// How often each cell is measured
+    /// How many times each table cell is measured
     #[arg(long, default_value_t = 4)]
     rounds: usize,
 }

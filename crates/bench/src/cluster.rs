@@ -202,7 +202,7 @@ impl Cluster {
             let goal = status(&leader).await.map(|s| s.raft_index);
             tokio::time::sleep(POLL_INTERVAL).await;
             if let Some(id) = to_promote {
-                // etcd refuses this until the learner has nearly caught up.
+                // etcd refuses the promotion until the learner has nearly caught up.
                 let request = pb::MemberPromoteRequest { id };
                 if call(&leader, &request).await.is_ok() {
                     to_promote = None;
@@ -235,8 +235,8 @@ impl ElectionCounts {
     }
 }
 
-/// When the new member was requested, the id of the learner to promote (Tenure promotes
-/// automatically), and the flags to start it with.
+/// The result of adding a member: the time of the request, the id of the learner to promote (Tenure
+/// promotes automatically), and the flags to start it with.
 type Admission = (Instant, Option<u64>, Vec<String>);
 
 async fn call<Q: Method>(endpoint: &str, request: &Q) -> Result<Q::Reply> {

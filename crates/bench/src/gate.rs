@@ -22,7 +22,7 @@ use tokio::net::TcpStream;
 pub(crate) struct GateArgs {
     #[command(flatten)]
     tenure: TenureArg,
-    /// How long to measure each cell
+    /// How long to measure each table cell
     #[arg(long, default_value = "4s", value_parser = duration)]
     duration: Duration,
 }

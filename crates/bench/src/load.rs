@@ -150,7 +150,7 @@ impl Load for PutClient {
     }
 }
 
-/// Puts over the etcd API, a connection for each client.
+/// Measures puts over the etcd API, with one connection per client.
 pub(crate) async fn put(target: &Target) -> Result<RunStats> {
     Ok(put_during(target, tokio::time::sleep(target.duration)).await?.0)
 }
@@ -205,7 +205,7 @@ impl Load for RangeClient {
     }
 }
 
-/// Ranges of `keys` keys. Each key counts as an operation.
+/// Measures range reads of `keys` keys. Each key counts as an operation.
 pub(crate) async fn range(target: &Target, keys: u64) -> Result<RunStats> {
     let request = pb::RangeRequest { key: key(0).into(), range_end: key(keys).into(), ..Default::default() };
     let response = Rpc::connect(target.endpoint(0)).await?.unary(&request).await?;
@@ -433,7 +433,7 @@ pub(crate) async fn watch_fan_out(target: &Target, watchers: usize) -> Result<Ru
     let received = Arc::new(AtomicU64::new(0));
     let all_received = Arc::new(tokio::sync::Notify::new());
     let began = Instant::now();
-    // Nanoseconds from `began` to the newest put.
+    // When the latest put was sent, in nanoseconds since `began`.
     let sent_at = Arc::new(AtomicU64::new(0));
     let goal = Arc::new(AtomicU64::new(u64::MAX));
     let hot: Bytes = "bench-watch/hot".into();
@@ -512,7 +512,8 @@ pub(crate) async fn leases(target: &Target, leases: u64, ttl_seconds: i64) -> Re
             let mut rpc = Rpc::connect(&endpoint).await?;
             let mut ids = Vec::new();
             let grants: Vec<_> = (0..leases / streams as u64).collect();
-            // Grants 32 at once, so that the setup does not take longer than the measurement.
+            // Grant 32 leases concurrently, so that the setup does not take longer than the
+            // measurement.
             for chunk in grants.chunks(32) {
                 let mut inflight = tokio::task::JoinSet::new();
                 for _ in chunk {

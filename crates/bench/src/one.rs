@@ -202,7 +202,8 @@ async fn empty_server(kind: Kind, programs: &Programs) -> Result<[f64; 3]> {
     Ok([median(starts), member.rss_mib()?, idle_percent])
 }
 
-/// One synced write of a block. Together with a round trip, it is the minimum for a durable write.
+/// Measures a synced write of one block. This plus a network round trip is the minimum latency of a
+/// durable write.
 fn sync_ms() -> Result<f64> {
     let directory = Directory::new("floor")?;
     let mut file =
@@ -220,7 +221,7 @@ fn sync_ms() -> Result<f64> {
     Ok(median(times))
 }
 
-/// One round trip on loopback.
+/// Measures a TCP round trip on loopback, in milliseconds.
 fn round_trip_ms() -> Result<f64> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;

@@ -96,7 +96,7 @@ pub(crate) async fn run(programs: &Programs, duration: Duration, settings: &Sett
     Ok(())
 }
 
-/// etcd has no native puts, so it gets ordinary ones.
+/// Measures puts over Tenure's native API. etcd is measured over its own API.
 async fn native_put(kind: Kind, target: &Target) -> Result<RunStats> {
     match kind {
         Kind::Tenure => native::put(target).await,
@@ -236,7 +236,8 @@ impl Run<'_> {
         let both = self
             .both("elections", async |cluster| {
                 let target = filled(cluster, 256, duration, KEYS).await?;
-                // The metrics may be a second old, and the first election must not count.
+                // Wait before reading the baseline: the metrics may be a second old, and the
+                // initial election must not count.
                 tokio::time::sleep(Duration::from_secs(3)).await;
                 let before = cluster.elections().await?;
                 load::put(&target).await?.printed(cluster.name(), "full load");
@@ -251,10 +252,10 @@ impl Run<'_> {
     }
 }
 
-/// The number of distinct keys in all cells except growth.
+/// The number of distinct keys in every benchmark except `Growth`.
 const KEYS: u64 = 10_000;
 
-/// Writes the keys and returns the target for the load.
+/// Writes the initial keys, and returns the [`Target`] for the workload.
 async fn filled(cluster: &mut Cluster, clients: usize, duration: Duration, keys: u64) -> Result<Target> {
     let leader = cluster.leader().await?;
     load::fill(&cluster.endpoint(leader), keys, 256).await?;

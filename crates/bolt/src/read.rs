@@ -9,7 +9,8 @@ const PAGE_MIN: u64 = 1 << 10;
 const PAGE_MAX: u64 = 1 << 25;
 /// The longest page including its overflow. A value in etcd is at most as long as a request.
 const BYTES_MAX: u64 = 1 << 30;
-/// Even a tree with two children per page would exceed any disk long before this depth.
+/// The maximum tree depth. Even a tree with two children per page would exceed any disk long before
+/// this depth.
 const DEPTH_MAX: usize = 48;
 const BUCKETS_MAX: usize = 4096;
 

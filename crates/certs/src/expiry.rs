@@ -19,7 +19,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(60);
 /// When a certificate expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Expiry {
-    /// Seconds since 1970.
+    /// The expiry time, in seconds since 1970.
     at: i64,
     has_expired: bool,
 }

@@ -31,7 +31,7 @@ use self::der::DerReader;
 pub use self::issue::ClientPortAuthority;
 pub use self::issue::{CertFiles, Certs, CertsError, Role};
 
-/// Object identifiers in DER.
+/// The DER object identifiers of the common name and the subject alternative names.
 const COMMON_NAME: &[u8] = &[0x55, 4, 3];
 const ALTERNATIVE_NAMES: &[u8] = &[0x55, 0x1d, 0x11];
 
@@ -302,10 +302,10 @@ pub fn is_unsupported_version(error: &CertificateError) -> bool {
 pub struct CertInfo {
     pub owner: String,
     pub issuer: String,
-    /// In hexadecimal digits, like openssl.
+    /// The serial number in hexadecimal, as openssl prints it.
     pub serial: String,
     pub names: Vec<String>,
-    /// Seconds since 1970.
+    /// The start of the validity period, in seconds since 1970.
     pub not_before: i64,
     pub not_after: i64,
     /// The purpose of a certificate from the cluster's own authority.

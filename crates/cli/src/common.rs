@@ -171,7 +171,7 @@ pub(crate) fn payload(argument: OsString) -> Result<Vec<u8>, Failure> {
 
 /// Reads a file; `-` is standard input.
 pub(crate) fn read_file(path: &Path) -> Result<Vec<u8>, Failure> {
-    /// More than a server accepts.
+    /// The limit on the bytes read, which is more than any server accepts.
     const BYTES_MAX: usize = 64 << 20;
     let (mut bytes, limit) = (Vec::new(), BYTES_MAX as u64 + 1);
     let read = match path.as_os_str() == "-" {

@@ -158,7 +158,8 @@ fn explicit_flags(matches: &ArgMatches) -> Result<BTreeMap<String, FlagValue>, F
             }
             let is_file = flag.get_value_names().is_some_and(|names| names[0].as_str() == "FILE");
             let value = |value: &OsStr| match std::path::absolute(value) {
-                // The path will be used from other directories.
+                // Make file paths absolute, because they will be used from other working
+                // directories.
                 Ok(path) if is_file && value != "-" => path.to_string_lossy().into_owned(),
                 _ => value.to_string_lossy().into_owned(),
             };
@@ -838,7 +839,7 @@ pub(crate) struct LoginArgs {
     name: Option<String>,
 }
 
-/// The name of a context that was created without one.
+/// The default name of a context.
 const DEFAULT: &str = "default";
 /// A login expires after this much time without a command, which covers a working day.
 const LOGIN_IDLE_TIMEOUT: Duration = Duration::from_secs(12 * 3_600);

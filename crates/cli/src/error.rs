@@ -150,7 +150,7 @@ fn exit_code_for_code(code: Code) -> u8 {
         Code::NotFound => exit::NOT_FOUND,
         Code::Cancelled => exit::CANCELLED,
         Code::ResultNotRetained => exit::NOT_RETAINED,
-        // `Other`, and codes of newer services.
+        // `Code::Other`, and any error code that is added later.
         _ => exit::FAILURE,
     }
 }

@@ -387,8 +387,8 @@ impl Client {
             logins += 1;
             let is_newest = credentials.is_newest(&login);
             let renewed = match credentials.renew(&login).await {
-                // The newer login may have failed just before the new password was set, so log in
-                // once more.
+                // The client's newer login attempt may have failed just before the password was
+                // updated, so log in once more.
                 Err(_) if !is_newest => credentials.renew(&credentials.current()).await?,
                 renewed => renewed?,
             };
@@ -415,8 +415,8 @@ impl Client {
         response.map_err(|status| read_error(&status))
     }
 
-    /// Returns an error text if the member behind a channel belongs to another cluster than the
-    /// pipeline.
+    /// Returns an error message if the member behind `channel` is not in the cluster that this
+    /// client's shared connection uses.
     pub(crate) async fn wrong_cluster(&self, channel: Channel) -> Option<String> {
         let ours = self.inner.pipeline.cluster();
         if ours == 0 {
@@ -562,7 +562,8 @@ impl Client {
         request: Q,
     ) -> Result<Q::Reply, Error> {
         let mut body = self.with_namespace(request).to_bytes();
-        // All changes have their id in this field, which a test of the definitions checks.
+        // Every write request has its request id in this protobuf field. A test of the proto
+        // definitions checks that.
         prost::encoding::message::encode(REQUEST_FIELD, &id.meta(), &mut body);
         self.by_path::<Q>(plan, body).await
     }
@@ -761,8 +762,8 @@ impl Client {
         Ok(self.read(v1::StatusGetRequest {}).await?.issuer_id)
     }
 
-    /// The issuer of the last token that this client got. Makes no call, so it works even during an
-    /// outage. Empty before the first change.
+    /// The id of the issuer of the last fencing token that this client received. Makes no call, so
+    /// it works even during an outage. Empty before the first write.
     #[doc(hidden)]
     #[must_use]
     pub fn issuer_of_tokens(&self) -> String {

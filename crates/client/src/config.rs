@@ -53,7 +53,7 @@ mirror! {
         pub media_type: String,
         /// The revision of its commit.
         pub revision: u64,
-        /// This version is a candidate: only some instances get it.
+        /// Whether this version is still being rolled out, so that only some instances get it.
         pub candidate: bool,
     }
 }
@@ -145,7 +145,7 @@ pub struct WatchConfig {
 }
 
 setters! { impl WatchConfig;
-    /// Watches all keys that begin with the given one.
+    /// Treats the key as a prefix, and watches all keys that begin with it.
     fn prefix(it) { it.request.prefix = true }
 
     /// The name of the instance. Without a name or labels, the watch reports the current versions

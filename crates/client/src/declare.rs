@@ -44,8 +44,8 @@ macro_rules! setters {
 }
 pub(crate) use setters;
 
-/// Structures that are created from a message of the service. A field without `=` has the same name
-/// in the message. Its type decides how it is converted; see [`FromWire`].
+/// Declares structs that are converted from a protobuf message. A field without `=` has the same
+/// name in the message. Its type decides how it is converted; see [`FromWire`].
 macro_rules! mirror {
     ($(
         $(#[$meta:meta])*

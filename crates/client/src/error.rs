@@ -146,7 +146,7 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// Returns a fact as a number.
+    /// Returns the error detail named `fact`, parsed as a number.
     #[must_use]
     pub fn number(&self, fact: &str) -> Option<u64> {
         self.facts.get(fact).and_then(|text| text.parse().ok())

@@ -80,7 +80,7 @@ pub const NOT_STORED_HEADERS: [&str; 16] = [
     "x-correlation-id",
 ];
 
-/// Marks a trailer among the headers of a stored response.
+/// The name prefix that marks a trailer among the headers of a stored response.
 pub const TRAILER: &str = "trailer:";
 
 /// The default size limit of a request with a key, in bytes.
@@ -92,7 +92,7 @@ pub const RETENTION: Duration = Duration::from_secs(24 * 3_600);
 /// How long a key is remembered by default.
 pub const KEY_RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
 
-/// A path whose last segment is one of these is a login.
+/// A path is treated as a login endpoint if its last segment is one of these words.
 const LOGINS: [&str; 9] =
     ["login", "log_in", "log-in", "logon", "wp-login", "signin", "sign_in", "sign-in", "authenticate"];
 /// Words in the URLs of login pages. `auth` is not among them, because banks use it in the URLs
@@ -118,9 +118,9 @@ const SCOPE_BYTES_MAX: usize = 1_024;
 pub const GUEST_KEY_MIN: usize = 16;
 /// Faulty programs send these words if a value is missing.
 const MISSING_VALUES: [&str; 3] = ["undefined", "null", "nan"];
-/// A key that consists only of these words is not a real one.
+/// An idempotency key that consists only of these words is treated as a placeholder.
 const EMPTY_WORDS: [&str; 9] = ["none", "nil", "true", "false", "string", "object", "promise", "uuid", "guid"];
-/// Services use these names for all unknown callers.
+/// Names that services commonly give to unauthenticated callers.
 const GUESTS: [&str; 5] = ["guest", "anonymous", "anonymoususer", "nobody", "visitor"];
 /// How deep arrays and objects may be nested. Deeper documents are compared byte by byte.
 const DEPTH_MAX: usize = 100;
@@ -435,12 +435,12 @@ pub struct Rejection {
     pub retry: Retry,
     /// When to retry.
     pub retry_after: Option<Duration>,
-    /// Additional members of the problem.
+    /// Additional fields of the problem+json body.
     pub facts: Vec<(&'static str, serde_json::Value)>,
 }
 
 impl Rejection {
-    /// A refusal without additional members.
+    /// Creates an error response without additional fields.
     #[must_use]
     pub fn new(status: StatusCode, kind: &'static str, retry: Retry, reason: impl Into<String>) -> Self {
         Self { status, kind, reason: reason.into(), retry, retry_after: None, facts: Vec::new() }
@@ -452,7 +452,7 @@ impl Rejection {
         Self { retry_after: Some(after), ..self }
     }
 
-    /// Adds a member to the problem.
+    /// Adds a field to the problem+json body.
     #[must_use]
     pub fn fact(mut self, name: &'static str, value: impl Into<serde_json::Value>) -> Self {
         self.facts.push((name, value.into()));
@@ -481,14 +481,14 @@ impl Rejection {
         Self::new(StatusCode::CONFLICT, "in-flight", Retry::SameKey, reason).retry_after(flight.retry_after)
     }
 
-    /// Another attempt took over.
+    /// The error for a request whose attempt was replaced by another attempt while it was running.
     #[must_use]
     pub fn superseded() -> Self {
         let reason = "another attempt took over while this one was running: retry to get its response";
         Self::new(StatusCode::CONFLICT, "superseded", Retry::SameKey, reason).retry_after(Duration::from_secs(1))
     }
 
-    /// Nothing was done, and a retry may succeed.
+    /// The 503 error for a request that was not run, and may succeed if it is retried.
     #[must_use]
     pub fn unavailable(reason: impl Into<String>) -> Self {
         let refusal = Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", Retry::SameKey, reason);
@@ -520,8 +520,8 @@ impl Rejection {
                 // Only log the details: the HTTP client must not see internal addresses and host
                 // names.
                 tracing::warn!(%error, "a request is refused because its key cannot be checked");
-                // The messages speak only of this try, because an earlier try may have done its
-                // work.
+                // The error messages only claim that this try did not run, because an earlier try
+                // may have done the work.
                 Self::unavailable(match code {
                     _ if error.reason().contains(SPLIT_BRAIN) => {
                         "the stored keys were deleted or replaced, so earlier requests could run again: \
@@ -583,7 +583,7 @@ pub fn fingerprint(parts: &Parts, headers: &[HeaderName], body: &Bytes, without:
     let kind = media.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     add(&mut all, &kind);
     let content = if kind.starts_with("multipart/") {
-        // Each try has a different boundary.
+        // Compare multipart forms by their fields, because each try has a different boundary.
         let field = |(head, value): (&[u8], &'_ [u8])| FormField {
             name: parameter(head, "name").unwrap_or_else(|| head.to_vec()),
             file: parameter(head, "filename").unwrap_or_default(),

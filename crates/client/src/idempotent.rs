@@ -103,7 +103,8 @@ mirror! {
         pub body: Bytes = either(wire.body, wire.body_bytes),
         /// The size and the SHA-256 of a body that was not stored.
         pub not_retained: Option<v1::IdempotencyBodyLost>,
-        /// The request was refused, and a corrected one may use the key.
+        /// Whether this result is a rejection of the request, so that a corrected request may reuse
+        /// the idempotency key.
         pub replaceable: bool,
     }
 }
@@ -408,7 +409,8 @@ setters! { impl Idempotent;
 }
 
 impl Idempotent {
-    /// Begins a key. If the caller gets an attempt, heartbeats keep it alive from now on.
+    /// Requests an attempt to do the work for an idempotency key. If the attempt is granted,
+    /// heartbeats keep it alive.
     ///
     /// # Errors
     /// [`Code::Mismatch`], [`Code::NeedsReconcile`], [`Code::ResultNotRetained`], [`Code::Quota`],
@@ -418,7 +420,8 @@ impl Idempotent {
         if begin.wait_ms == 0 { self.begin_at_once(begin).await } else { self.begin_or_wait(begin).await }
     }
 
-    /// Begins without waiting. The call has a request id, so a retry recovers a lost response.
+    /// Requests an attempt without waiting for a running one. The call has a request id, so a retry
+    /// recovers a lost response.
     async fn begin_at_once(&self, begin: v1::IdempotencyBeginRequest) -> Result<BeginOutcome, Error> {
         let (records, id) = (self.clone(), Arc::new(self.client.request_id()?));
         let send = move || {
@@ -439,9 +442,10 @@ impl Idempotent {
         undo_if_lost(&self.client, beginning, undo_begin).await
     }
 
-    /// Begins as a named waiter, so that the wait can be cancelled by name. The call has no request
-    /// id, so the service also cancels the wait when the connection closes: a process that is
-    /// killed while waiting gets no attempt. If a response is lost, a new wait starts.
+    /// Requests an attempt, and waits if another is running. The wait has a name, by which it can
+    /// be cancelled. The call has no request id, so the service also cancels the wait when the
+    /// connection closes: a process that is killed while waiting gets no attempt. If a response is
+    /// lost, a new wait starts.
     async fn begin_or_wait(&self, mut begin: v1::IdempotencyBeginRequest) -> Result<BeginOutcome, Error> {
         let end = Instant::now() + Duration::from_millis(begin.wait_ms);
         loop {
@@ -704,8 +708,8 @@ struct AttemptState {
 }
 
 impl Attempt {
-    /// The token. It is larger for each later attempt at any key, so that other systems can refuse
-    /// old ones.
+    /// The attempt's fencing token. It is larger for each later attempt at any key, so that other
+    /// systems can refuse old attempts.
     #[must_use]
     pub fn token(&self) -> u64 {
         self.inner.token
@@ -717,8 +721,9 @@ impl Attempt {
         self.inner.number
     }
 
-    /// Send this with the work to other systems, so that they can detect a second attempt. It is
-    /// the same for every attempt at this work. Empty for an attempt that was begun elsewhere.
+    /// The idempotency key to pass to external systems, so that they can detect a second attempt.
+    /// It is the same for every attempt at this work. Empty for an attempt that was begun
+    /// elsewhere.
     #[must_use]
     pub fn effect_key(&self) -> &str {
         &self.inner.effect_key
@@ -802,7 +807,7 @@ impl Attempt {
         v1::IdempotencyCheckpointRequest { scope, key, attempt, checkpoint, ..Default::default() }
     }
 
-    /// Extends the lease now, and can change its length or the policy for a death. Regular
+    /// Extends the lease now, and optionally changes its TTL or the [`OnDeath`] policy. Regular
     /// heartbeats are sent automatically.
     ///
     /// # Errors
@@ -825,8 +830,9 @@ impl Attempt {
         v1::IdempotencyCompleteRequest { scope, key, attempt, result: Some(result.wire()), ..Default::default() }
     }
 
-    /// Ends the attempt with its result. `failed` means permanently. If the service refuses the
-    /// result, only its size and digest are stored, so that the work does not run again.
+    /// Ends the attempt with its result. `failed` marks the result as a permanent failure. If the
+    /// service refuses the result, only its size and digest are stored, so that the work does not
+    /// run again.
     ///
     /// # Errors
     /// [`Code::Fenced`]: a person has decided about this attempt, or another one has replaced it.

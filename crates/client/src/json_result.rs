@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn values_keep_their_type() {
-        // A fast parser reads the last number as one of its neighbours.
+        // A fast but inexact float parser would read the last number as an adjacent float.
         for value in [json!("42"), json!(42), json!(""), json!(null), json!("null"), json!([0.1, 0.9856906946328695])] {
             assert_eq!(decode::<Value>(&encode(&value).unwrap()).unwrap(), value);
         }

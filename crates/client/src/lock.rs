@@ -168,7 +168,8 @@ impl<'a> Acquire<'a> {
                 done = work => done,
             }
         };
-        // If a task of the work still has the guard, the lock is released when that task ends.
+        // If a task that `work` spawned still holds the guard, the lock is released when that task
+        // ends.
         if let Some(guard) = Arc::into_inner(guard) {
             match guard.release().await {
                 Err(error) if error.retryable() => tracing::debug!(%error, "the lock is released in the background"),
@@ -216,7 +217,8 @@ struct Waiter {
     names: Vec<String>,
     /// The request for the first lock. The remaining locks use the same settings.
     request: v1::LockAcquireRequest,
-    /// Keeps the request id open until the last try.
+    /// Held until the last try, so that the server keeps remembering the response for this request
+    /// id.
     _id: RequestId,
 }
 
@@ -312,8 +314,8 @@ async fn cancel_once(waiter: &Waiter) -> Result<Option<u64>, Error> {
 /// A release of one or several locks, which may be partly done.
 #[derive(Default)]
 struct PendingRelease {
-    /// Distinguishes grants of one commit to one session. Empty for an exclusive lock, which the
-    /// token alone identifies.
+    /// The owner name, which distinguishes grants that one commit made to the same session. Empty
+    /// for an exclusive lock, which the token alone identifies.
     owner: String,
     token: u64,
     /// The names that are not released yet. Each has one request id for all tries: an owner may
@@ -456,7 +458,8 @@ impl LockGuard {
         &self.grant.slots
     }
 
-    /// How many guards the owner had when this one was created, including this one.
+    /// The reentrancy depth: how many guards the owner had when this one was created, including
+    /// this one.
     #[must_use]
     pub fn depth(&self) -> u32 {
         self.grant.depth

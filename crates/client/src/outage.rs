@@ -18,7 +18,8 @@ pub(crate) struct Outage {
     listener: Option<Listener>,
     reported_after: Duration,
     current: Mutex<Option<OutageStart>>,
-    /// The reason, from the first failure until the next response. Only set without a listener.
+    /// The reason for the outage, from the first failure until the next response. Only set if there
+    /// is no listener.
     reason: watch::Sender<Option<String>>,
 }
 

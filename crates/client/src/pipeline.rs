@@ -302,7 +302,8 @@ impl Dispatcher {
                         self.next += 1;
                         continue;
                     }
-                    // The two cluster ids are equal, unless one is unknown (0).
+                    // The two cluster ids are equal unless one is unknown (0), so `max` picks the
+                    // known id.
                     self.info.cluster.store(ours.max(link.cluster), Ordering::Relaxed);
                     link.issuer.clone_into(&mut self.info.issuer.lock().unwrap_or_else(PoisonError::into_inner));
                     self.links += 1;

@@ -126,8 +126,8 @@ setters! { impl NewJob;
     /// this key is accepted.
     fn key(it, key: impl Into<String>) { it.0.dedup_key = key.into() }
 
-    /// With a key: blocks the key for this time after the enqueue instead, whatever happens to the
-    /// job.
+    /// Rejects jobs with the same deduplication key for this time after the enqueue, whatever
+    /// happens to this job.
     fn key_window(it, window: Duration) {
         it.0.dedup_scope = v1::DedupScope::Window.into();
         it.0.dedup_window_ms = Some(millis(window));
@@ -155,8 +155,8 @@ pub struct Receive {
 }
 
 setters! { impl Receive;
-    /// Receives up to `max` jobs, at most 100. Do not receive more than this process can do at the
-    /// same time, because the visibility of all of them starts at once.
+    /// Receives up to `max` jobs, at most 100. Do not receive more than this process can run
+    /// concurrently, because the visibility timeouts of all of them start immediately.
     fn max(it, max: u32) { it.request.max = Some(max) }
 
     /// Waits up to 20 s for a job. If this is dropped before the response, the wait ends, and jobs
@@ -325,7 +325,7 @@ impl Delivery {
         (&self.job.traceparent, &self.job.tracestate)
     }
 
-    /// The message of the service, with everything that is known about the job.
+    /// The protobuf message from the server, with all details of the job.
     #[must_use]
     pub fn message(&self) -> &v1::DeliveredJob {
         &self.job
@@ -370,7 +370,7 @@ impl Delivery {
         self.yielding.load(Ordering::Relaxed)
     }
 
-    /// Extends the delivery by its visibility, and reports the progress of the work (may be empty).
+    /// Extends the delivery by its visibility timeout, and reports `progress`, which may be empty.
     ///
     /// # Errors
     /// FENCED if another delivery has replaced this one, and the errors of every change.

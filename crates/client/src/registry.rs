@@ -156,7 +156,7 @@ mirror! {
         pub index: u64,
         /// Too many instances became critical at the same time, so the service still returns them.
         pub guarded: bool,
-        /// The instances, by id.
+        /// The instances, sorted by id.
         pub instances: Vec<ServiceInstance>,
     }
 }
@@ -587,7 +587,8 @@ async fn keep_alive(core: Arc<RegistrationCore>, every: Duration, beats: bool) {
 macro_rules! filters {
     ($name:ident) => {
         setters! { impl $name<'_>;
-            /// Only instances with this tag. If it is called several times, they need all tags.
+            /// Returns only instances with this tag. If called several times, instances must have
+            /// all of the tags.
             fn tag(it, tag: impl Into<String>) { it.request.tags.push(tag.into()) }
 
             /// Only instances with this health, whether or not they accept callers. May be called

@@ -36,7 +36,8 @@ impl SeqWindow {
         Self { next: 1, open: BTreeSet::new(), span: span as u64 }
     }
 
-    /// Opens the next request. Returns `None` if the oldest open one is too far away.
+    /// Allocates the next sequence number. Returns `None` if it would be too far ahead of the
+    /// oldest open request.
     fn begin(&mut self) -> Option<u64> {
         if self.next - self.acked_below() >= self.span {
             return None;

@@ -114,7 +114,8 @@ pub(crate) struct SessionCore {
     /// Notified when the session has changed at the service: renew it now, to check that it is
     /// alive.
     renew_now: Notify,
-    /// The locks that the session should release, as of the last renewal.
+    /// The locks for which a waiter has a higher priority than this session, as of the last
+    /// renewal.
     yields: watch::Sender<Vec<String>>,
 }
 
@@ -152,7 +153,7 @@ impl Session {
         self.core().id
     }
 
-    /// The token, which is different for each session with the same id.
+    /// The session's token, which distinguishes it from other sessions that have had the same id.
     #[must_use]
     pub fn token(&self) -> u64 {
         self.core().token

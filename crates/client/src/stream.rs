@@ -56,8 +56,8 @@ impl ResumableRequest for v1::ConfigWatchRequest {
 
     fn continue_after(&mut self, reply: &v1::ConfigWatchReply) {
         if reply.r#type() == v1::config_watch_reply::Type::Reset {
-            // If the stream is lost before everything was repeated, the next one must start from
-            // the beginning.
+            // After a reset, the server resends the whole state. If the stream is lost before that
+            // is complete, the next stream must start from the beginning.
             self.resume.clear();
         } else if !reply.resume.is_empty() {
             self.resume.clone_from(&reply.resume);
@@ -197,7 +197,8 @@ impl<Q: ResumableRequest> ResumableStream<Q> {
             return false;
         }
         let credentials = self.client.credentials();
-        // If a newer login exists, it may have ended at the same time, and then needs a second try.
+        // If the client already has a newer login, that one may have expired too, so allow one more
+        // try.
         let is_newest = credentials.is_newest(&self.login);
         match credentials.renew(&self.login).await {
             Ok(is_new) => {
@@ -229,7 +230,8 @@ fn check_permanent(status: &tonic::Status) -> Result<(), Error> {
         Error::Refused(problem) if problem.code == Code::Compacted => {
             Err(problem.lowest_revision.map_or_else(|| Error::Refused(problem), compacted_error))
         }
-        // A proxy may send these without marking them as retryable.
+        // Retry these codes even if they are not marked as retryable, because a proxy may omit the
+        // flag.
         Error::Refused(problem) if matches!(problem.code, Code::NoQuorum | Code::RateLimited) => Ok(()),
         Error::Refused(problem) if !problem.retryable => Err(Error::Refused(problem)),
         _ if status.code() == tonic::Code::Unimplemented => Err(read_error(status)),

@@ -250,7 +250,8 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        // Call the service that is ready, not its new clone.
+        // Call the service instance that `poll_ready` was called on, and leave the clone in its
+        // place.
         let spare = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, spare);
         let settings = self.settings.clone();
@@ -318,7 +319,8 @@ where
     }
 }
 
-/// Reads the whole request, and begins its key. If the request must not run, returns its response.
+/// Reads the whole request, and begins an attempt for its idempotency key. If the request must not
+/// run, returns the response to send instead.
 async fn begin(
     settings: &IdempotencyLayer,
     parts: &Parts,
@@ -338,8 +340,8 @@ async fn begin(
     let print = fingerprint(parts, &settings.headers, &content, &settings.ignored_fields);
     let records = settings.records.clone().scope(scope).fingerprint(print);
     let begun = match records.begin(&key).await {
-        // Only wait once the key is known to be in flight. In the first call, the wait would also
-        // be spent on an outage.
+        // Wait only after the key is known to be in flight. If the first call waited, an outage
+        // would delay the error by the whole wait.
         Ok(BeginOutcome::InFlight(_)) if !settings.wait.is_zero() => records.wait(settings.wait).begin(&key).await,
         begun => begun,
     };

@@ -234,9 +234,9 @@ impl Step {
         Op::Range(v1::RangeRequest { key_bytes: key, end_bytes: end, ..Default::default() }).into()
     }
 
-    /// Steps that run once: if the record of the key is new, it is stored with them. If it exists,
-    /// they are skipped, and the rest of the transaction still commits. The key must pass
-    /// [`check_once_key`].
+    /// Runs `steps` once per idempotency key. If the key has no record, the steps run and the
+    /// record is stored in the same commit. Otherwise they are skipped, and the rest of the
+    /// transaction still commits. The key must pass [`check_once_key`].
     #[must_use]
     pub fn once<S: Into<Self>>(records: &Idempotent, key: &str, steps: impl IntoIterator<Item = S>) -> Self {
         let ops = steps.into_iter().map(|step| step.into().into_wire()).collect();
@@ -305,8 +305,8 @@ pub struct Transaction<'a> {
 }
 
 setters! { impl Transaction<'_>;
-    /// Adds a requirement. If it is not met, the whole transaction is refused, with the facts of
-    /// its primitive.
+    /// Adds a requirement. If it is not met, the whole transaction is refused, and the error has
+    /// the state of the object that was checked.
     fn require(it, check: impl Into<Check>) { it.request.requires.push(check.into().wire) }
 
     /// Adds a condition. The `then` list runs if all conditions are met, or if there are none.

@@ -471,8 +471,8 @@ fn is_permanent(error: &Error) -> bool {
     matches!(error, Error::Invalid(_)) || error.code().is_some_and(is_final)
 }
 
-/// Whether a refused ack shows that an earlier one has succeeded, and no record of the job was
-/// kept. While the delivery lasts, no other worker can end its job.
+/// Whether an ack was refused only because an earlier try succeeded and the job's record was
+/// deleted. No other worker can have finished the job while this delivery is valid.
 fn was_acked(error: &Error, job: &Delivery) -> bool {
     let is_gone = |problem: &Problem| problem.facts.get("state").is_some_and(|state| state == "gone");
     error.code() == Some(Code::Fenced) && error.problem().is_some_and(is_gone) && job.check().is_ok()
@@ -506,8 +506,8 @@ async fn keep_alive<T>(job: &Delivery) -> T {
 async fn heartbeat_loop(job: &Delivery) -> JobOutcome {
     loop {
         let timing = job.lease().timing();
-        // A third of the visibility, so that there is time for two more tries. Never sleep past the
-        // deadline, which must be checked.
+        // Sleep for a third of the visibility timeout, which leaves time for two more tries. Never
+        // sleep past the deadline, which must be checked.
         let left = job.deadline().since(BootTime::now());
         sleep(timing.renew_every(jitter()).min(left)).await;
         if job.check().is_err() {

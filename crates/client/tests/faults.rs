@@ -598,7 +598,8 @@ async fn lead_returns_its_result_even_if_the_release_gets_no_response() {
         _ => Action::Silence,
     })
     .await;
-    // The release takes this whole time, and the other calls must succeed within it.
+    // Releasing the lock uses up the whole 4 s timeout. The other calls must succeed within that
+    // timeout.
     let client = client(&[address], 4_000);
     let session = client.session().ttl(TTL).await.unwrap();
     assert_eq!(session.lock("e").lead(|_| async { "done" }).await.unwrap(), "done");
@@ -696,8 +697,8 @@ async fn config_starts_with_its_default_if_no_value_is_available() {
     assert_eq!((settings.get().as_slice(), settings.is_stale()), (b"10".as_slice(), true));
 }
 
-/// A registration expires, and is repeated without a response. The next retry with the same id
-/// finds it, so the client does not think that it belongs to another process.
+/// A registration expires, and the response to the re-registration is lost. The retry uses the same
+/// request id, so the client recognizes the registration as its own instead of another process's.
 #[tokio::test]
 async fn a_reregistration_with_a_lost_response_is_recognized_as_our_own() {
     let registered = Arc::new(Mutex::new(Vec::new()));

@@ -94,7 +94,7 @@ pub struct Route {
     /// A request to which the application responds with 2xx as long as the caller may read its
     /// stored responses.
     pub check: Option<Check>,
-    /// Whether a stored response sets its cookies again.
+    /// Whether a replayed response includes the original `Set-Cookie` headers.
     pub keep_cookies: bool,
     /// Which part of a response is stored.
     pub store: Store,
@@ -209,7 +209,7 @@ impl Route {
         }
     }
 
-    /// True if a caller has the same name in each try.
+    /// Whether this route identifies callers by a name that stays the same across retries.
     pub(crate) fn names_callers(&self) -> bool {
         match self.caller {
             Some(CallerSource::Header(_) | CallerSource::Check(_)) => true,

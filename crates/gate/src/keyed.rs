@@ -74,7 +74,8 @@ use crate::upstream::{Failure, Reuse, Upstream, UpstreamRequestBody, UpstreamRes
 /// some HTTP clients automatically resend requests with that header when a connection breaks.
 pub(crate) const TENURE_KEY: HeaderName = HeaderName::from_static("tenure-key");
 pub(crate) const HIDDEN_KEYS: [&str; 2] = ["idempotency-key", "x-idempotency-key"];
-/// With one of these headers, an application may do something else for the same request.
+/// Headers that select the operation, so that requests with the same method, path and body may have
+/// different effects.
 const OPERATIONS: [&str; 5] =
     ["x-http-method-override", "x-http-method", "x-method-override", "soapaction", "x-amz-target"];
 /// Lists the headers of the original response that were not stored.
@@ -106,7 +107,8 @@ pub(crate) const READING_KIB_MAX: usize = 512 << 10;
 /// The longest note of a record.
 const NOTE_BYTES_MAX: usize = 256;
 
-/// The error for all requests with a key after the records were lost.
+/// The error for every request with an idempotency key after the server has lost the gate's
+/// records.
 pub(crate) const REPLACED: &str = "the stored keys were deleted or replaced while the gate was running, so earlier \
                                    requests could run again: restart the gate to continue without them";
 
@@ -122,8 +124,8 @@ pub(crate) struct KeyedRequest {
     /// The fingerprint of the content, without the caller.
     content: Fingerprint,
     records: Idempotent,
-    /// A second record, which detects the same request from another kind of caller, or a different
-    /// request with the same token.
+    /// A second idempotency record for the same key. It detects the same request with another kind
+    /// of credentials, or a different request with the same opaque token.
     second: Option<Idempotent>,
     /// The resource and the fencing token of the request.
     pub(crate) fence: Option<(String, u64)>,
@@ -132,7 +134,8 @@ pub(crate) struct KeyedRequest {
 /// The granted attempts under which a request runs.
 struct Run {
     attempt: Attempt,
-    /// The attempt of the second record. It is never completed, because it only marks the key.
+    /// The attempt on [`KeyedRequest::second`]. It is never completed, because that record only
+    /// marks the key as used.
     second: Option<Attempt>,
 }
 
@@ -217,7 +220,8 @@ impl GateState {
             records.on_death(OnDeath::Retry).retention(how_long)
         };
         let (owner, second) = match &caller.name {
-            // All callers of this route have names, so one record is enough.
+            // This route identifies every caller by a stable name, so one idempotency record is
+            // enough.
             Some(name) if route.names_callers() => (scope(name), None),
             Some(name) => {
                 let print = if name == GUEST { with_proof(&content, &caller) } else { content.clone() };
@@ -376,8 +380,8 @@ impl GateState {
             _ => (None, None),
         };
         let has_name = keyed.caller.name.is_some();
-        // A caller with a name gets its own stored response, even if another caller has sent the
-        // same request.
+        // An identified caller gets its own stored response, even if another caller has sent the
+        // same request with the same key.
         if let Some(error) = other
             && !(has_name && matches!(begun, Ok(BeginOutcome::Replay(_))))
         {
@@ -387,8 +391,8 @@ impl GateState {
             let is_same_request = has_name && error.code() == Some(Code::Mismatch);
             return Err(self.refuse(if is_same_request { caller_unsure(keyed) } else { Rejection::of(&error) }));
         }
-        // Each iteration resolves one obstacle, and a record may disappear between two calls, so
-        // allow several.
+        // Loop a few times: each iteration handles one reason why the attempt was not granted, and
+        // a record may disappear between two calls.
         let mut first = Some(begun);
         for _ in 0..6 {
             let begun = match first.take() {
@@ -406,15 +410,16 @@ impl GateState {
                     return Err(self.refuse(Rejection::unavailable(REPLACED)));
                 }
                 Ok(BeginOutcome::InFlight(_)) if !has_waited => {
-                    // Only wait once the key is known to be in flight. In the first call, the wait
-                    // would also be spent on an outage.
+                    // Wait only after the key is known to be in flight. If the first call waited,
+                    // an outage would delay the error by the whole wait.
                     records = records.wait(keyed.route.wait());
                     has_waited = true;
                     continue;
                 }
                 Ok(BeginOutcome::InFlight(flight)) => return Err(self.refuse(Rejection::in_flight(&flight))),
                 Ok(BeginOutcome::Replay(replay)) => {
-                    // A corrected request may use the key, even after a repeat of the wrong one.
+                    // The stored response is a rejection, so keep the key free for a corrected
+                    // request, even though the rejected one was repeated.
                     if replay.result.replaceable {
                         release_second(second.as_ref()).await;
                     }
@@ -533,7 +538,8 @@ impl GateState {
         let mut head = StoredResult {
             status: u32::from(parts.status.as_u16()),
             headers: headers_to_store(&keyed.route, &parts).await,
-            // A corrected request may use the same key, and so may the same request after a login.
+            // After a client error or a redirect to the login page, a corrected or authenticated
+            // request may reuse the idempotency key.
             replaceable: status.is_client_error() || leads_to_login(&parts),
             ..StoredResult::default()
         };
@@ -624,8 +630,8 @@ impl GateState {
             return self.unknown(keyed, run, status.as_str()).await;
         }
         self.metrics.count(Outcome::Released);
-        // With a header, the application may have done a part of the work. If there is only a
-        // status, the gate assumes that nothing was done.
+        // If the application released the key with a header, it may have done part of the work. If
+        // only the status released it, assume that nothing was done.
         run.end(if is_stated { AttemptEnd::Released } else { AttemptEnd::NothingRan }).await;
     }
 
@@ -769,7 +775,7 @@ fn with_proof(content: &Fingerprint, caller: &Caller) -> Fingerprint {
     Fingerprint { algorithm: content.algorithm.clone(), digest }
 }
 
-/// Frees the key in the second record.
+/// Undoes the attempt on [`KeyedRequest::second`], which frees the key in that record.
 async fn release_second(second: Option<&Attempt>) {
     if let Some(second) = second
         && let Err(error) = second.nothing_ran().await

@@ -70,7 +70,8 @@ pub struct Config {
     pub client: Client,
     /// The name of the application. Gates with the same name share their keys.
     pub service: String,
-    /// How to start a command for the same server, such as `tenure --endpoints=127.0.0.1:4000`.
+    /// The `tenure` command line that reaches the same server as `client`, such as
+    /// `tenure --endpoints=127.0.0.1:4000`.
     pub command: String,
     /// The directory for temporary files with large bodies.
     pub directory: PathBuf,

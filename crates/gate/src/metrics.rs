@@ -22,7 +22,7 @@ outcomes! {
     Executed = "ran",
     /// The request got a stored response.
     Replayed = "replayed",
-    /// The application did nothing, and the key is free.
+    /// The application did nothing, so the idempotency key can be used again.
     Released = "released",
     /// It is unknown whether the request ran.
     Unknown = "unknown",
@@ -34,7 +34,7 @@ outcomes! {
     Undecided = "undecided",
     /// The request's fencing token is stale.
     Fenced = "fenced",
-    /// The records or the application could not be reached.
+    /// The Tenure server or the application could not be reached.
     Unavailable = "unavailable",
     /// The request was invalid.
     Refused = "refused",

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use crate::keyed::REPLACED;
 use crate::proxy::GateState;
 
-/// How long a check of the records may take.
+/// The timeout of each readiness check: of the Tenure server and of the application.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) async fn serve(gate: Arc<GateState>, stream: TcpStream) {
@@ -43,8 +43,8 @@ async fn page(gate: &GateState, request: Request<Incoming>) -> Result<Response<F
     Ok(response)
 }
 
-/// Checks that the records and the application can be reached. This does not check the disk:
-/// requests without a key work even if it is full.
+/// Checks that the Tenure server and the application can be reached. This does not check the disk:
+/// requests without an idempotency key work even if it is full.
 async fn ready(gate: &GateState) -> (StatusCode, String) {
     let (records, application) = tokio::join!(
         timeout(CHECK_TIMEOUT, gate.client.get("tenure/gate/ready")),

@@ -91,7 +91,8 @@ pub(crate) struct GateState {
     pub(crate) reading: Semaphore,
     /// The name of the application, to which the keys belong.
     pub(crate) service: String,
-    /// How to start a command for the same server, such as `tenure --endpoints=10.0.0.1:2379`.
+    /// The `tenure` command line that reaches the gate's Tenure server, such as
+    /// `tenure --endpoints=10.0.0.1:2379`.
     pub(crate) command: String,
     /// Running tasks hold a clone of this sender. The gate has stopped when all clones are dropped.
     pub(crate) busy: mpsc::Sender<Infallible>,
@@ -101,7 +102,8 @@ pub(crate) struct GateState {
 #[derive(Debug)]
 pub(crate) struct Routes {
     settings: Settings,
-    /// The headers in which some route expects a caller, a key or an organisation.
+    /// The names of the headers from which any route reads a caller, an idempotency key or an
+    /// organisation.
     names: Vec<HeaderName>,
 }
 
@@ -214,7 +216,7 @@ impl GateState {
         }
     }
 
-    /// Serves a request that may change something.
+    /// Serves a request that may have side effects.
     async fn change(
         self: &Arc<Self>,
         mut parts: Parts,
@@ -246,7 +248,8 @@ impl GateState {
                 Err(refusal) => return self.refuse_unread(body, refusal).await,
             };
             if key.is_some() || (matches!(route.key, KeyLocation::Body(_)) && route.is_for(&parts.method)) {
-                // A request with a key has a single response, so it cannot upgrade the connection.
+                // A request with an idempotency key has a single response, so it cannot upgrade the
+                // connection.
                 [CONNECTION, UPGRADE].iter().for_each(|name| drop(parts.headers.remove(name)));
                 let body = body.take().expect("the body has not been read");
                 match self.read(route, parts, body, key, fence.clone()).await {
@@ -388,8 +391,8 @@ impl GateState {
     ) {
         let (origin, method, uri, host) = page;
         let headers = response.headers();
-        // A stored response may have the headers for a page of another origin, or none if the
-        // request was settled by hand. Pages of the application itself need no headers.
+        // A replayed response may have CORS headers for another origin, or none if an operator
+        // settled its outcome. Same-origin requests need no CORS headers.
         let scheme = host.as_ref().and_then(|host| origin.as_bytes().strip_suffix(host.as_bytes()));
         let is_own = scheme.is_some_and(|scheme| scheme.ends_with(b"//"));
         let is_for_another = headers.contains_key(IDEMPOTENT_REPLAYED)
@@ -494,7 +497,7 @@ pub(crate) fn without_hops<B>(mut response: Response<B>) -> Response<B> {
         response.headers_mut().remove(CONTENT_LENGTH);
     }
     without_hops_in(response.headers_mut(), |_| false);
-    // Only the gate may set this header.
+    // Only the gate may set `Idempotency-Retry`, so remove the application's value.
     response.headers_mut().remove(IDEMPOTENCY_RETRY);
     response
 }
@@ -504,7 +507,8 @@ fn normalize(parts: &mut Parts, upgrade: Option<&HeaderValue>, routes: &Routes) 
     if parts.method == Method::CONNECT {
         return Err("this proxy serves a single application and does not open tunnels");
     }
-    // Many applications treat `post` like POST, but the gate would ignore its key.
+    // Many applications treat `post` like POST, but the gate would ignore the idempotency key of
+    // such a request.
     let method = parts.method.as_str();
     if METHODS.iter().any(|tokens| *tokens != method && tokens.eq_ignore_ascii_case(method)) {
         return Err("the method must be in upper case, such as `POST`");
@@ -541,7 +545,7 @@ fn normalize(parts: &mut Parts, upgrade: Option<&HeaderValue>, routes: &Routes) 
         let cookies = HeaderValue::from_bytes(&cookies.join(&b"; "[..])).map_err(|_| "a cookie is malformed")?;
         parts.headers.insert(COOKIE, cookies);
     }
-    // Only the gate may set this header.
+    // Only the gate may set the `TENURE_KEY` header, so remove the client's value.
     parts.headers.remove(TENURE_KEY);
     let wants_trailers = names_in(&parts.headers, &TE).iter().any(|name| name == "trailers");
     without_hops_in(&mut parts.headers, |name| routes.is_protected(name));
@@ -588,7 +592,7 @@ fn key_header<'a>(name: &'a HeaderName, headers: &HeaderMap) -> &'a HeaderName {
     if is_older { &X_IDEMPOTENCY_KEY } else { name }
 }
 
-/// Headers that a page may send to the gate even if the application does not know them.
+/// Headers that CORS preflights allow for the gate, even if the application does not know them.
 const OWN_NAMES: [&str; 3] = ["idempotency-key", "x-idempotency-key", "fencing-token"];
 
 fn without_own_names(headers: &mut HeaderMap) {

@@ -1,4 +1,5 @@
-//! Detects that the records were deleted or replaced while the gate was running.
+//! Detects that the idempotency records in Tenure were deleted or replaced while the gate was
+//! running.
 //!
 //! If they were emptied or restored from a backup, keys are missing, and their requests could run
 //! again. So the gate refuses all requests with a key until it is restarted.
@@ -23,7 +24,7 @@ const REVISIONS_PER_SECOND: u64 = 1 << 20;
 /// A tolerance for the clocks of the machines.
 const SLACK_SECONDS: u64 = 60;
 
-/// The newest attempt that this gate was granted.
+/// The token of the newest idempotency attempt that this gate was granted, and when it was seen.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NewestToken {
     token: u64,
@@ -42,13 +43,13 @@ impl TokenTracker {
         *self.newest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// True if the records were replaced. This never becomes false again.
+    /// True if the idempotency records were deleted or replaced. This never becomes false again.
     pub(crate) fn are_replaced(&self) -> bool {
         self.newest().is_some_and(|newest| newest.token == u64::MAX)
     }
 
-    /// Remembers a token that was just granted. Returns true if it can come from the same records
-    /// as `before`.
+    /// Remembers a token that was just granted. Returns false if it is too low or too high to
+    /// follow `before`, which means that the idempotency records were replaced.
     pub(crate) fn observe(&self, before: Option<NewestToken>, token: u64, now: BootTime) -> bool {
         let fits = before.is_none_or(|before| {
             let seconds = now.since(before.at).as_secs() + SLACK_SECONDS;

@@ -93,7 +93,7 @@ impl SpoolFile {
     fn clear(&mut self) {
         self.spool_dir.release(self.len);
         self.len = 0;
-        // If this fails, the space stays in use, and the next bytes reuse it.
+        // If truncating the file fails, its disk space stays allocated, and later writes reuse it.
         let _ = self.file.set_len(0);
     }
 }

@@ -53,7 +53,7 @@ use crate::spool::{BoxError, BufferedBody};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of idle connections.
 const IDLE_MAX: usize = 256;
-/// Most servers keep idle connections for 2 s or longer.
+/// How long an idle connection is kept. Most servers close theirs after 2 s or more.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 /// A connection that was used this recently is assumed to be open.
 const FRESH: Duration = Duration::from_millis(100);
@@ -86,7 +86,7 @@ pub struct Upstream {
     idle: Mutex<Vec<(Sender, Instant)>>,
     /// True if the application is known to support only HTTP/2.
     speaks_http2: AtomicBool,
-    /// The HTTP/2 connection that all requests without a key share.
+    /// The HTTP/2 connection that all requests without an idempotency key share.
     shared: Mutex<Option<(http2::SendRequest<UpstreamRequestBody>, FirstByte)>>,
 }
 

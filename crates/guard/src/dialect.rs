@@ -8,7 +8,8 @@ use sqlx::{Database, Row as _};
 
 use crate::Pack;
 
-/// A database with guards: `Postgres`, `MySql` or `Sqlite` from `sqlx`. Hidden items may change.
+/// A database that the SQL guards support: `Postgres`, `MySql` or `Sqlite` from `sqlx`. The
+/// `#[doc(hidden)]` items are not a stable API.
 pub trait Dialect: Database {
     #[doc(hidden)]
     const INSTALL: &'static str;

@@ -121,7 +121,7 @@ pub enum Rejection {
         /// The highest token so far.
         highest: u64,
     },
-    /// The numbers cannot be compared.
+    /// The two tokens have different issuers, so they cannot be compared.
     #[error(
         "token `{token}` and the highest token `{highest}` are from different issuers: use the right issuer, \
          or change it if the locks have moved to another cluster"
@@ -167,10 +167,11 @@ pub enum Problem {
     /// The stored token cannot be read, so no token can be compared with it.
     #[error("{} is damaged: write a line into it with the highest token, such as `34 -`", .0.display())]
     Damaged(PathBuf),
-    /// The fence was deleted or moved during this write, so another write may have started.
+    /// The `.fence` directory was deleted or moved during this write, so another write may have
+    /// started.
     #[error("its `.fence` directory was deleted or moved during the write: nothing was written")]
     Displaced,
-    /// Locks are not reliable here.
+    /// The file is on a network file system, where locks are not reliable.
     #[error("it is on a network file system, where locks are not reliable: use a local disk")]
     Network,
     /// Only this file is mounted, which is common in containers. It cannot be replaced, and other
@@ -293,7 +294,7 @@ impl FenceDirectory {
 
     fn store(&self, token: Token) -> Result<(), Problem> {
         self.replace(&self.token_file(), format!("{token}\n").as_bytes())?;
-        // The directory of the fence may be new.
+        // The `.fence` directory may be new, so sync its parent too.
         Ok(sync_directory_of(&self.directory)?)
     }
 

@@ -265,8 +265,8 @@ impl GuardedStore {
             }
             let (now, content) = self.get_version(probe).await?;
             let is_changed = now.fence != known.fence;
-            // Another process may have run the same test and won. The content shows which form of
-            // ETags it used.
+            // Another process may have tested the store concurrently, and written the probe object
+            // first. The probe's content shows which form of ETags that process used.
             if !is_new && (winners == 1 || is_changed && content.starts_with(format!("{etags:?}").as_bytes())) {
                 break;
             }
@@ -280,7 +280,7 @@ impl GuardedStore {
                 Etags::Bare => return Err(ObjectProblem::CannotGuard("it refuses the right ETag in `If-Match`")),
             }
         }
-        // The probe exists now.
+        // The probe object exists now, so a create-only write must be refused.
         if self.write_probe(probe, &ObjectVersion::default(), etags, 0).await? {
             return Err(ObjectProblem::CannotGuard("it ignores `If-None-Match`"));
         }
@@ -342,7 +342,8 @@ impl GuardedObject {
         }
     }
 
-    /// Writes once. If another permitted write was faster, returns its content.
+    /// Writes the content with a conditional put. If another write with an accepted token came
+    /// first, returns the content of that write.
     async fn put(&mut self, content: &Bytes) -> Result<Option<Bytes>, ObjectProblem> {
         let fence = FenceLine { highest: self.token, writes: self.known.next() };
         let mut refusals = 0;

@@ -7,7 +7,7 @@
 //! programs can keep running while a newer pack is installed. Installing an older pack does not
 //! change a newer one.
 
-/// The databases that have a pack.
+/// The databases for which the guards exist as an SQL script, called a pack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pack {
     /// PostgreSQL 14 or later.
@@ -38,8 +38,8 @@ impl Pack {
                 "    and proname in ('tenure_fence', 'tenure_once', 'tenure_idem')\n",
                 "    and format('search_path=%I, pg_temp', current_schema()) = any(proconfig)) >= 3\n",
                 "  then return; end if;\n",
-                // The search path may start with the schema of the role. Do not install a second
-                // pack there: it would not have the tokens and keys of the first.
+                // The search path may start with the role's own schema. Do not install the guard
+                // tables there again: the copy would lack the stored tokens and idempotency keys.
                 "elsif current_setting('search_path') like '\"$user\"%' and to_regproc('tenure_fence') is not null\n",
                 "  then return;\nend if;\n",
                 include_str!("../sql/postgres-tables.sql"),

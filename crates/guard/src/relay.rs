@@ -172,7 +172,8 @@ impl<DB: Dialect> Relay<DB> {
         Ok(tx.commit().await?)
     }
 
-    /// The next rows, in the order of their ids. So skipped rows do not block later ones.
+    /// The next outbox rows after id `after`. Paging by id keeps skipped rows from blocking later
+    /// ones.
     async fn page(&self, after: i64, newest: i64) -> Result<Vec<Message>, Error> {
         // The cast column must not be named `id`, or PostgreSQL would sort by its text.
         let select = "select cast(id as char(20)) as id_text, dedup_key, queue, payload from tenure_outbox
@@ -201,7 +202,7 @@ impl<DB: Dialect> Relay<DB> {
             };
             let mut tx = Tx::begin(&self.pool).await?;
             tx.first(store, &[Value::Text(Some(&met))]).await?;
-            // Another relay may have stored its own service, so check again.
+            // Another relay may have stored a different issuer first, so check again.
             tx.commit().await?;
         }
     }

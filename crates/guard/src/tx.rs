@@ -225,7 +225,7 @@ impl<DB: Dialect> Tx<DB> {
         DB::execute(&mut self.0, sql, values).await.map_err(error::<DB>)
     }
 
-    /// Returns true if the insert was the first with its key.
+    /// Runs an insert. Returns false if a row with the same key already exists.
     pub(crate) async fn first(&mut self, sql: &'static str, values: &[Value<'_>]) -> Result<bool, Error> {
         match DB::execute(&mut self.0, sql, values).await {
             Ok(changed) => Ok(changed > 0),

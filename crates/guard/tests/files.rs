@@ -211,14 +211,15 @@ fn a_worker_that_is_killed_in_its_write_leaves_the_old_content_or_the_new_one() 
             assert_eq!(content.len(), LARGE, "round {round}");
             assert!(content == vec![content[0]; LARGE], "round {round}: a mix");
         }
-        // The lock is free, and this replaces the file that was left behind.
+        // The killed worker no longer holds the lock, and `raise` replaces its leftover temporary
+        // file.
         files::raise(guarded.file(), Token::new(2 * round + 1)).unwrap();
     }
     assert!(interrupted > 0, "no worker was killed in the middle");
 }
 
-/// Each write replaces the file by a new one. So several processes could hold a lock on the file
-/// itself, each on a different one.
+/// Each write replaces the file with a new inode. If writers locked the file instead of its
+/// `.fence` directory, each could lock a different inode.
 #[test]
 fn three_processes_never_write_over_a_newer_one() {
     let guarded = Guarded::new();
@@ -244,7 +245,7 @@ fn tokens_of_another_issuer_are_refused_until_the_issuer_is_changed() {
     let guarded = Guarded::new();
     let (old, new) = ("0123456789abcdef0123456789abcdef", "ffffffffffffffffffffffffffffffff");
     let token = |number, issuer| Token::new(number).of_issuer(issuer).unwrap();
-    // A file without an issuer accepts the first one.
+    // A file whose token has no issuer accepts the first token that has an issuer.
     files::write(guarded.file(), Token::new(30), "old").unwrap();
     files::write(guarded.file(), token(900, old), "old").unwrap();
     assert_eq!(fs::read_to_string(guarded.fence().join("token")).unwrap(), format!("900 {old}\n"));
@@ -296,7 +297,7 @@ fn a_write_that_fails_leaves_nothing_behind() {
     assert_eq!(left, ["token"]);
 }
 
-/// Like two users of a machine: both may write the file, but not its fence.
+/// Simulates a user who may write the file, but not its `.fence` directory.
 #[test]
 fn a_fence_that_cannot_be_used_is_named() {
     let guarded = Guarded::new();
@@ -333,7 +334,8 @@ fn the_shell_script_of_the_guide_keeps_to_the_same_fence() {
             .stdin(Stdio::piped())
             .spawn()
             .unwrap();
-        // A script that refuses the token may end before this.
+        // A script that refuses the token may exit without reading its input, so ignore write
+        // errors.
         let _ = shell.stdin.take().unwrap().write_all(format!("by {token}").as_bytes());
         shell.wait().unwrap().success()
     };

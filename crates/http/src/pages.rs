@@ -92,8 +92,8 @@ pub async fn serve(app: &ServerState, head: Parts, peer: ClientInfo) -> Response
             return response;
         }
         if let Some(below) = path.strip_prefix("/tour/") {
-            // A tour story starts programs, so only a local caller of a member without access
-            // control may run one. Such a caller can already change all data.
+            // The scenarios of the interactive tour start processes, so only a local caller of a
+            // member without access control may run one. Such a caller can already change all data.
             let may_run = is_from_this_machine(peer.address, &head.headers) && !app.health.has_access_control();
             return tour(verb, below, may_run).map(|body| body.map_err(Into::into).boxed_unsync());
         }

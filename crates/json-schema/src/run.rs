@@ -140,7 +140,7 @@ impl Validator<'_> {
             Value::Object(members) => members.len(),
             _ => 0,
         };
-        // Taking a step for each member also limits the memory of the marks.
+        // Charging one step for each member also limits the memory of the `EvaluatedFlags`.
         self.steps.take(count)?;
         Ok(vec![false; count])
     }

@@ -224,8 +224,8 @@ impl Machine {
                         known: self.supported_behaviour,
                     });
                 }
-                // If the raise will be refused because this member is too old, the member need not
-                // stop.
+                // If the member table will refuse the new behaviour version anyway, a member that
+                // does not support it need not stop.
                 Op::RaiseBehaviour { to }
                     if *to > self.supported_behaviour && self.members.check_behaviour(*to).is_ok() =>
                 {
@@ -349,7 +349,8 @@ impl Machine {
             return Some(self.reply(Err(denied)));
         }
         let outcome = self.run(txn, ticket, out);
-        // A transaction that ends its request's own session cannot be remembered.
+        // If the transaction has ended the session that its request id belongs to, the reply cannot
+        // be stored for retries.
         let rememberable = session.is_none_or(|id| self.token_of(id) == incarnation);
         match outcome {
             TxnOutcome::Waiting(number) => {

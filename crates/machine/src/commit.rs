@@ -101,14 +101,14 @@ pub(crate) struct Commit<'a> {
     /// The waits that the transaction has ended, with their replies.
     ended_waits: Vec<(WaiterNumber, Waiter, Result<OpReply, Rejection>)>,
     pub(crate) ended: Vec<SessionId>,
-    /// The sessions that were created in this commit. A token is the revision, so no session or
-    /// lock can get two tokens in one commit.
+    /// The sessions that were created in this commit. A fencing token is the commit's revision, so
+    /// no session or lock can get two tokens in one commit.
     pub(crate) created: Vec<SessionId>,
     granted: BTreeSet<ObjectKey>,
     /// The locks of `granted` that were granted exclusively.
     granted_exclusively: BTreeSet<ObjectKey>,
-    /// The wide locks that the transaction has changed. Watchers get one change for each, with its
-    /// final state.
+    /// The `Lock::Wide` locks that the transaction has changed. Watchers get one change for each,
+    /// with its final state.
     pub(crate) touched: BTreeSet<ObjectKey>,
     /// The semaphore permits that the transaction has granted, by lock and slot.
     pub(crate) granted_slots: BTreeSet<(ObjectKey, u32)>,
@@ -393,7 +393,7 @@ impl<'a> Commit<'a> {
 
     /// Sends the new state of a lock to watchers.
     fn push_lock_change(&mut self, key: &ObjectKey) {
-        // For a plain lock, the grant has already sent the change.
+        // For a `Lock::Plain`, watchers already got the change when the lock was granted.
         if matches!(self.m.locks.get(key), Some(Lock::Plain(_))) {
             return;
         }
@@ -479,7 +479,7 @@ impl<'a> Commit<'a> {
     /// object.
     pub(crate) fn issue_token(&mut self, key: &ObjectKey) -> Result<Revision, Rejection> {
         if self.tokens_issued.contains(key) {
-            // The name of an idempotency record begins with its scope.
+            // Strip the scope that precedes the name of an idempotency record.
             let name = key.name().rsplit(|&byte| byte == 0).next().map(text).unwrap_or_default();
             return Err(Rejection::invalid(format!("a transaction can give `{name}` only one token")));
         }

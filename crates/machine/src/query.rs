@@ -66,7 +66,7 @@ impl Txn {
     }
 }
 
-/// An upper bound of the values in a reply, which are remembered for a retry.
+/// An upper bound of the memory that the values in a reply take while it is stored for retries.
 fn reply_growth(ops: &[Op]) -> u64 {
     let returns_values = |op: &Op| match op {
         Op::Range(range) => !range.count_only,
@@ -279,7 +279,7 @@ impl Machine {
         self.lock_info(&lock_key(ns, name), waiters_max)
     }
 
-    /// The callers of all waits.
+    /// The tickets of all callers that are blocked in a wait queue.
     pub fn waiting_tickets(&self) -> impl Iterator<Item = Ticket> {
         self.waits.table.iter().flat_map(|(_, waiter)| waiter.callers.iter().copied())
     }
@@ -396,7 +396,7 @@ fn held_by(key: &ObjectKey, object: &Object) -> Option<SessionResource> {
     Some(SessionResource { kind, key: key.native_key(), name, token })
 }
 
-/// For callers whose entries this member never applied, because it loaded a snapshot instead.
+/// Reply lookup for callers whose log entries this member skipped by loading a snapshot.
 impl Machine {
     /// The remembered reply to a request, marked as replayed. If `digest` differs from that of the
     /// remembered transaction, the reply is a mismatch error. `None` if nothing is remembered, or

@@ -92,13 +92,13 @@ pub struct Machine {
     pub(crate) objects: Objects,
     pub(crate) requests: Requests,
     pub(crate) ring: ChangeRing,
-    /// The changes of busy kinds. They are not in snapshots, so after a restart of the member their
-    /// watchers must start anew.
+    /// The recent changes of frequently changing object kinds (see `is_busy`). They are not in
+    /// snapshots, so after a restart of the member their watchers must start anew.
     pub(crate) busy_ring: ChangeRing,
     pub(crate) members: Members,
     pub(crate) marks: CompactionMarks,
     pub(crate) sums: Checksums,
-    /// What searches for deadlocks have cost in the current entry: see `deadlocks.rs`.
+    /// The cost of the deadlock searches in the current log entry: see `deadlocks.rs`.
     pub(crate) deadlock_search_cost: (Index, usize),
     // The fields below are local to this member and not replicated. They never affect the result of
     // `apply`.

@@ -29,7 +29,7 @@ macro_rules! number {
 }
 
 number!(
-    /// The number of a commit. One counter for all spaces. As in etcd, the empty store is at
+    /// The number of a commit. All key spaces share one counter. As in etcd, the empty store is at
     /// revision 1.
     ///
     /// Every token (of a lock or a native session, for example) is the revision of the commit that
@@ -118,7 +118,7 @@ impl Coded for NamespaceId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Space {
-    /// Limits, namespaces, the issuer.
+    /// Cluster-wide settings: limits, namespaces and the issuer id.
     System = 0,
     /// etcd's keys, which are also the native keys of the namespace `default`. Keeps history.
     Keys = 1,

@@ -1,12 +1,12 @@
-//! The native space as its watchers see it: each object, lock or session as the record that its
-//! last change put into the ring.
+//! The native primitives as watchers see them: each object, lock or session is represented by the
+//! record of its last change.
 //!
 //! A watch starts with pages of the existing state. All records of a page are from one moment, and
 //! the pages follow one order. A record in a page has the same value as in its last change. Only
 //! the revision of objects is 0, because they do not store it.
 //!
-//! Kinds that are not watched are in no page, and neither are etcd's leases. Busy kinds only appear
-//! if the span names their kind.
+//! Pages omit etcd's leases and the kinds that cannot be watched. Frequently changing kinds
+//! (`WatchMode::Busy`) only appear if the span names their kind.
 
 use std::ops::Bound;
 
@@ -21,7 +21,7 @@ use crate::tables::objects;
 use crate::tables::schema::{LOCKS, Object, ObjectKey, SESSIONS, is_busy, is_watched, kind_of};
 use crate::types::*;
 
-/// The contents of a record of the native space.
+/// The decoded contents of a record that a watcher of native primitives receives.
 #[derive(Clone, Debug, PartialEq)]
 pub enum WatchedValue {
     Session(Box<SessionCreate>),
@@ -75,7 +75,8 @@ fn lock(format: u8, value: &[u8]) -> Option<WatchedValue> {
 }
 
 impl Machine {
-    /// The lowest revision from which the native space can be watched, except for busy kinds.
+    /// The lowest revision from which native primitives can be watched, except for the frequently
+    /// changing kinds (`WatchMode::Busy`).
     pub fn native_floor(&self) -> Revision {
         self.ring.floor()
     }
@@ -131,7 +132,7 @@ impl Machine {
         let first = match (after, names_of(span, SESSIONS)) {
             (_, None) => SessionId(u64::MAX),
             (Some(after), _) => session_of(after.as_bytes()),
-            // A single session is found without a walk.
+            // Start just before the requested session id, so that no scan is needed.
             (None, Some(id)) => SessionId(number_of(id).saturating_sub(1)),
         };
         let is_one = span.end.is_none();
@@ -162,7 +163,7 @@ fn is_below_end(span: &Span, key: &[u8]) -> bool {
 fn names_of(span: &Span, kind: u8) -> Option<&[u8]> {
     match span.start.as_bytes().get(Key::PREFIX..) {
         Some([first, name @ ..]) if *first == kind => Some(name),
-        // The whole space of a namespace.
+        // The span covers all kinds in the namespace, so every name matches.
         Some([]) => Some(b""),
         _ => None,
     }

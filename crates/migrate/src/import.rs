@@ -289,7 +289,7 @@ impl ImportedState {
         self.state.leases = leases.into_iter().map(in_ms).collect();
     }
 
-    /// Removes what the source has compacted.
+    /// Compacts the imported history up to the revision that the source etcd has compacted.
     pub fn compact(&mut self, to: u64) {
         self.state.compact(Revision(to));
     }

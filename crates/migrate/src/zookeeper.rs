@@ -34,14 +34,16 @@ use tokio::time::timeout;
 /// The number of znodes that are requested at once. ZooKeeper throttles all its clients when a
 /// thousand requests are outstanding.
 const BATCH_SIZE: usize = 200;
-/// A comparison sends this many `multiRead` requests together, for about this many bytes each.
+/// A comparison sends `MULTI_READS` `multiRead` requests at once, each for about `MULTI_READ_BYTES`
+/// of data.
 const MULTI_READS: usize = 8;
 const MULTI_READ_BYTES: usize = 256 << 10;
 /// The encoded size of a `Stat`.
 const STAT_BYTES: usize = 68;
 /// The maximum response size, enough for the names of ten million children.
 const FRAME_MAX: usize = 512 << 20;
-/// With more unread changes than this, the mirror drops them and compares instead.
+/// If more znodes than this have pending change events, the mirror drops the events and does a full
+/// comparison instead.
 const CHANGED_MAX: usize = 1_000_000;
 const SESSION_MS: i32 = 30_000;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -121,7 +123,7 @@ impl FromStr for Address {
     }
 }
 
-/// The result of a copy.
+/// The znodes copied from ZooKeeper, and a summary of what was left out.
 #[derive(Debug, Default)]
 pub struct Tree {
     pub nodes: BTreeMap<Box<str>, Znode>,
@@ -361,8 +363,8 @@ impl Mirror {
     /// Removes a znode and all its descendants.
     fn remove(&mut self, path: &str) {
         let Some(entry) = self.nodes.remove(path) else { return };
-        // Without events, count ephemeral znodes too: their removal could hide a new sibling in the
-        // parent's child count.
+        // If there is no watch, count removed ephemeral znodes as changes too: their removal could
+        // hide a new sibling in the parent's child count.
         self.changes += u64::from(!is_ephemeral(&entry.node) || !self.is_watching());
         if entry.known_children > 0 {
             // `0` is the character after `/` in ASCII.

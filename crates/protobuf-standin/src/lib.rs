@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-/// A value with a written encoding.
+/// A value that can be encoded to bytes and decoded, in place of `protobuf::Message`.
 pub trait Message {
     /// The length of the output of `write_to_bytes`. `raft` uses it to limit the size of messages.
     fn compute_size(&self) -> u32;

@@ -3,7 +3,7 @@
 use crate::eraftpb::{ConfChange, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
 use std::borrow::Cow;
 
-/// Either form of a configuration change.
+/// A configuration change in either format: `ConfChange` or `ConfChangeV2`.
 pub trait ConfChangeI {
     fn into_v2(self) -> ConfChangeV2;
 

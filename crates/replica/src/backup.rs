@@ -409,12 +409,12 @@ mod tests {
 
     #[test]
     fn revisions_are_derived_from_the_clock() {
-        // 2020-01-01.
+        // The Unix time of 2020-01-01, the epoch for revisions that are derived from the clock.
         const EPOCH_UNIX_MS: u64 = 1_577_836_800_000;
         assert_eq!(revision_at(EPOCH_UNIX_MS), Revision(0));
         assert_eq!(revision_at(EPOCH_UNIX_MS - 1), Revision(0));
         assert_eq!(revision_at(EPOCH_UNIX_MS + 3_500), Revision(7 << 19));
-        // 2292-01-01.
+        // Even on 2292-01-01, the revision is below 2^53.
         assert!(revision_at(8_583_840_000_000).0 < 1 << 53);
     }
 }

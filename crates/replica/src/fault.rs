@@ -125,7 +125,8 @@ pub enum Fault {
     Consensus {
         reason: String,
     },
-    /// The other members reject this data directory: it is not, or is no longer, a member's.
+    /// The other members reject this data directory, because it does not belong to a current
+    /// member.
     Expelled {
         reason: String,
     },

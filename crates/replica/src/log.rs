@@ -138,7 +138,8 @@ pub(crate) struct Log {
     preparing: bool,
     spares: BTreeSet<String>,
     next_id: u64,
-    /// A number that increases with each start: the id of the segment that the start created.
+    /// A number that increases with each start of the member: the id of the log segment created at
+    /// that start.
     pub(crate) life: u64,
     /// The write buffer: space for a segment header, followed by the pending records.
     pending: Vec<u8>,
@@ -598,7 +599,7 @@ impl Log {
         Ok(())
     }
 
-    // Jobs.
+    // Background jobs that prepare and remove segments.
 
     /// Returns the job that prepares the next segment, once the current segment is half full.
     pub(crate) fn prepare(&mut self) -> Option<Job> {
@@ -1049,7 +1050,7 @@ mod tests {
         let mut log = new_log(&mut disk);
         let count = if at_once { 1 } else { 40 };
         for i in 1..=count {
-            // No job has prepared a segment in time.
+            // The segment grows, because no background job has prepared the next one.
             log.entries(&[entry(i, 1, 40_000 / count as usize)]);
             log.flush(&mut disk).unwrap();
         }
@@ -1094,8 +1095,8 @@ mod tests {
             let error = Log::open(&mut disk, &identity(), SIZES, 0).err().unwrap().to_string();
             assert!(error.contains(&format!("{} at byte {cut}", segment_file(2))), "{error}");
         }
-        // A prepared segment that was never written, or whose first write was torn before its
-        // header.
+        // Zero the header, as in a prepared segment that was never written, or whose first write
+        // was torn.
         disk.edit(&segment_file(2), |b| b[..HEADER_BYTES].fill(0)).unwrap();
         let (_, recovered) = Log::open(&mut disk, &identity(), SIZES, 0).unwrap();
         assert_eq!(recovered.last().0, i - 1);
@@ -1141,7 +1142,7 @@ mod tests {
         log.flush(&mut disk).unwrap();
         let jobs = log.release(201);
         assert!(jobs.len() > 10);
-        // A crash may come between any two of the jobs.
+        // The log must be recoverable after a crash between any two jobs.
         for job in jobs {
             crate::run_job(&mut disk, job);
             let (_, recovered) = Log::open(&mut disk.copy(), &identity(), SIZES, 200).unwrap();

@@ -194,7 +194,8 @@ messages! {
     /// The response to `GetReadIndex`. The index is `None` if the sender cannot confirm its
     /// leadership.
     5 ReadIndex { to_boot: u64, number: u64, index: Option<u64> }
-    /// Renewals: the number of the ticket, the session, and its incarnation (0: any).
+    /// Session renewals forwarded to the leader, each as (ticket number, session id, session
+    /// token). Token 0 matches any incarnation.
     6 Renew { to_boot: u64, renewals: Vec<(u64, SessionId, SessionToken)> }
     7 Renewed { to_boot: u64, replies: Vec<(u64, RenewalReply)> }
     /// Requests a piece of a snapshot.
@@ -202,7 +203,7 @@ messages! {
     9 Piece { index: u64, offset: u64, bytes: &'a [u8] }
     /// The snapshot no longer exists, or cannot be read.
     10 NoPiece { index: u64 }
-    /// The sender cannot receive the snapshot now.
+    /// The sender of this message cannot fetch the offered snapshot now.
     11 CannotFetch { index: u64 }
     12 Stats { stats: PeerStats }
     /// Asks the leader of this term to transfer leadership to a member.

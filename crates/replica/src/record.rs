@@ -252,7 +252,7 @@ impl SegmentHeader {
         if body.len() < HEADER_FIELDS {
             return None;
         }
-        // Fields are read in the order in which they are written here.
+        // The fields are decoded in the order in which this struct literal lists them.
         let mut header = Self {
             cluster: body.get_u64_le(),
             member: body.get_u64_le(),

@@ -61,7 +61,7 @@ struct Session {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SessionState {
     Live,
-    /// The log has a checkpoint, which a renewal must clear.
+    /// The log has a checkpoint of the session's remaining time, which a renewal must clear.
     Checkpointed,
     Clearing,
     Expiring,
@@ -101,7 +101,7 @@ impl SessionDeadlines {
         }
         session.waiting.push(ticket);
         if session.state == SessionState::Checkpointed {
-            // `due` proposes to clear the checkpoint.
+            // The next call of `due` proposes the entry that clears the session's checkpoint.
             session.state = SessionState::Clearing;
             self.check_again(id, now);
         }

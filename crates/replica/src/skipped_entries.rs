@@ -9,9 +9,9 @@
 //! # All members or none
 //!
 //! Members that skip different entries have different states. So they refuse to connect to each
-//! other, and each reports why (`Member::greet`). The running checksum of the state covers the
-//! skipped entries, so it would differ in any case. An entry is identified by index and term, so a
-//! different entry at the same index is still applied.
+//! other, and each reports why (`Member::handle_hello`). The running checksum of the state covers
+//! the skipped entries, so it would differ in any case. An entry is identified by index and term,
+//! so a different entry at the same index is still applied.
 //!
 //! # Limits
 //!

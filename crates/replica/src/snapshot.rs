@@ -83,7 +83,7 @@ impl SnapshotMeta {
     }
 }
 
-/// Produces the pieces of one file, in order, with their positions.
+/// Encodes a snapshot file piece by piece, in order, and returns each piece with its file offset.
 #[derive(Debug)]
 pub(crate) struct Writer {
     pub(crate) meta: SnapshotMeta,

@@ -23,7 +23,7 @@ pub(crate) struct Store {
     pub(crate) conf: (u64, ConfState),
     /// The index and term of the entry just before the first one in the log.
     before: (u64, u64),
-    /// The first index of each term, and the term.
+    /// The terms of the log's entries, run-length encoded as (first index, term).
     terms: VecDeque<(u64, u64)>,
     last: u64,
     /// The newest entries, up to `last`.

@@ -60,7 +60,8 @@ pub fn certificate_hosts(config: &Config, address: SocketAddr, own_peer: &str) -
     let here = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
     names.extend(here.into_iter().chain([own_ip(false).to_string(), address.ip().to_string()]));
     let names = names.into_iter().map(|name| match name.strip_prefix('.') {
-        // `--allowed-hosts .example.com` allows all names below it.
+        // A leading dot, as in `--allowed-hosts .example.com`, allows all subdomains, so it becomes
+        // a wildcard.
         Some(top) => format!("*.{top}"),
         None => name.trim_matches(['[', ']']).trim_end_matches('.').to_owned(),
     });
@@ -97,7 +98,7 @@ fn search_domains(resolver: &str) -> impl Iterator<Item = &str> {
     search.flatten().map(|domain| domain.trim_matches('.')).filter(|domain| !domain.is_empty())
 }
 
-/// All URLs for clients. Only etcd's flags can add further ones.
+/// All advertised client URLs. There is more than one only if etcd-style flags list several.
 pub fn client_urls(config: &Config, address: SocketAddr) -> Vec<String> {
     let more = config.as_etcd.iter().flat_map(|etcd| etcd.advertise_more.iter().cloned());
     std::iter::once(client_url(config, address)).chain(more).collect()
@@ -123,7 +124,7 @@ fn external_address(address: SocketAddr) -> SocketAddr {
 
 /// This machine's source address for outbound traffic, or loopback if it has none.
 fn own_ip(v6: bool) -> IpAddr {
-    // These addresses are reserved for documentation, so no machine has them.
+    // Ask for the route to addresses that are reserved for documentation, which no machine has.
     let by_v4 = || source_for(Ipv4Addr::new(192, 0, 2, 1).into());
     let by_v6 = || source_for(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into());
     // `[::]` accepts IPv4 too, and is often used on machines without IPv6.
@@ -160,7 +161,7 @@ pub fn check_reachable(config: &Config, own: &str, others: &[(MemberId, String, 
     if config.peer_advertise.is_some() || !resolve(&config.peer_listen)?.ip().is_loopback() {
         return Ok(());
     }
-    // A host name may belong to this machine.
+    // Resolve host names, because a name may refer to this machine's loopback address.
     let is_elsewhere = |address: &str| {
         !is_loopback(address)
             && address.to_socket_addrs().is_ok_and(|mut found| found.all(|a| !a.ip().to_canonical().is_loopback()))

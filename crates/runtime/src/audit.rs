@@ -492,7 +492,7 @@ impl AuditEntry {
         self.audit.is_required && self.category == AuditCategory::Change && !lock(&self.audit.queue).is_writable()
     }
 
-    /// The file of the log.
+    /// The path of the audit log file, for display.
     pub fn file(&self) -> std::path::Display<'_> {
         self.audit.path.display()
     }
@@ -592,10 +592,11 @@ struct LoggedNames {
 }
 
 impl LoggedNames {
-    /// Adds the names in a message. If it is invalid, adds those before the error.
+    /// Collects the key and object names in an encoded message. If the message is invalid, keeps
+    /// the names before the error.
     fn collect(&mut self, shape: &MessageLayout, mut message: &[u8], depth: usize) {
         while let Some((number, raw)) = next_field(&mut message) {
-            // Callers choose the keys of a map, so these are not names.
+            // Skip map fields: their keys are chosen by callers, and are not object names.
             let field = shape.fields.iter().find(|field| field.number == number && field.form != Cardinality::Map);
             let Some(field) = field else { continue };
             match (&field.kind, raw) {
@@ -619,7 +620,8 @@ impl LoggedNames {
 
     fn put(&mut self, field: &str, name: &[u8]) {
         let (all_max, one_max) = self.limits;
-        // A name may have a text field and a bytes field, and one of the two is empty.
+        // Skip empty names: a name may have both a text field and a bytes field, and only one is
+        // set.
         if name.is_empty() {
             return;
         }
@@ -632,7 +634,7 @@ impl LoggedNames {
         self.found.entry(field.trim_end_matches("_bytes").to_owned()).or_default().push(text);
     }
 
-    /// The user that logs in.
+    /// The user name in a login request.
     fn user(&self) -> Option<&str> {
         self.found.get("user").or_else(|| self.found.get("name"))?.first().map(String::as_str)
     }
@@ -705,7 +707,7 @@ mod tests {
     #[test]
     fn an_unknown_field_hides_no_name() {
         let put = tenure_wire::etcd::etcdserverpb::PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
-        // Field 15 as a number, 32 bits, 64 bits, bytes and a group.
+        // Unknown field 15 in each protobuf wire type: varint, 32 bits, 64 bits, bytes and group.
         for unknown in [&b"\x78\x01"[..], b"\x7d1234", b"\x7912345678", b"\x7a\x01a", b"\x7b\x08\x01\x7c"] {
             let mut names = LoggedNames { limits: NAMES_BYTES, ..LoggedNames::default() };
             names.collect(MessageLayout::named("etcdserverpb.PutRequest"), &[unknown, &put].concat(), DEPTH);

@@ -1,8 +1,8 @@
 //! The common form of all calls, for gRPC, etcd's JSON and the native JSON.
 //!
-//! A service is written once, against encoded protobuf messages. The HTTP server (`doors/http`) and
-//! the transcoder (`http/src/transcode/mod.rs`) feed and drain these types. Nothing here touches a
-//! socket.
+//! A service is written once, against encoded protobuf messages. The HTTP server
+//! (`http/src/server`) and the transcoder (`http/src/transcode/mod.rs`) feed and drain these types.
+//! Nothing here touches a socket.
 //!
 //! - [`Incoming`] reads only what the service asks for, and only then lets the peer send more. Once
 //!   a message has started to arrive, it must be complete within a time limit.
@@ -268,7 +268,7 @@ pub fn response_not_sent() -> Status {
 /// The response of a unary call.
 pub enum UnaryResponse {
     Whole(Bytes),
-    /// Too large to encode at once: it is encoded while the caller reads it.
+    /// A response that is too large to encode at once, and is encoded while the caller reads it.
     Chunked(Box<dyn ChunkedResponse>),
 }
 
@@ -369,7 +369,7 @@ impl Router {
         self.unary_chunked(path, move |call, message| method(call, message).map_ok(UnaryResponse::Whole));
     }
 
-    /// Like [`Self::unary`], but the response may be [`Answer::Chunked`].
+    /// Like [`Self::unary`], but the response may be [`UnaryResponse::Chunked`].
     pub fn unary_chunked<F, R>(&mut self, path: &'static str, method: F)
     where
         F: Fn(RequestMetadata, Bytes) -> R + Send + Sync + 'static,
@@ -1006,8 +1006,8 @@ fn try_reserve(budget: &Arc<ConnectionBudget>, bytes: usize) -> Result<Option<Me
 /// Attaches the `memory` permit to `bytes`, so that both are released together.
 pub fn attach_permit(bytes: Bytes, memory: Option<MemoryPermit>) -> Bytes {
     let Some(mut permit) = memory else { return bytes };
-    // The permit usually shrinks. If it has to grow, the difference is small, so a failure is
-    // ignored.
+    // Resizing usually shrinks the permit. If the permit has to grow, the difference is small, so a
+    // failure is ignored.
     let _ = permit.resize(bytes.len());
     Bytes::from_owner(BudgetedBytes { bytes, _permit: permit })
 }

@@ -17,7 +17,7 @@ pub const DEFAULT_CLUSTER_TOKEN: &str = "tenure-cluster";
 pub const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 /// The name of the certificate revocation list in the data directory.
 pub const REVOKED_FILE: &str = "revoked.crl";
-/// While this file is in the data directory, clients cannot speak plain text.
+/// While this file is in the data directory, clients must use TLS.
 pub const TLS_ONLY_FILE: &str = "tls-only";
 
 /// All settings of `tenure serve`.
@@ -89,7 +89,7 @@ pub struct Config {
     pub bcrypt_cost: u32,
     /// The file of the audit log; `-` is standard error.
     pub audit_log: Option<PathBuf>,
-    /// Record reads, too.
+    /// Whether the audit log records reads as well as changes.
     pub audit_reads: bool,
     /// Refuse changes while the audit log cannot be written.
     pub audit_required: bool,
@@ -102,8 +102,8 @@ pub struct Config {
     pub disk_reserve: u64,
     /// Sync writes to disk. Without it, acknowledged writes are lost when the machine crashes.
     pub fsync: bool,
-    /// History is kept for at least this time and this number of revisions, as long as it takes at
-    /// most this share of the memory.
+    /// The key history is kept for at least `history` and `history_revisions`, unless it exceeds
+    /// its configured share of the memory.
     pub history: Duration,
     pub history_revisions: u64,
     pub history_share_percent: u64,
@@ -227,8 +227,8 @@ pub struct HttpConfig {
     pub tour: Option<TourHook>,
 }
 
-/// Serves a tour request, given the method, the path below `/tour/`, and whether the caller may
-/// start a story.
+/// Serves an HTTP request for the interactive tutorial, given the method, the path below `/tour/`,
+/// and whether the caller may start a demo (a story).
 pub type TourHook = fn(&http::Method, &str, bool) -> http::Response<TourBody>;
 pub type TourBody = http_body_util::combinators::UnsyncBoxBody<bytes::Bytes, std::convert::Infallible>;
 
@@ -306,7 +306,7 @@ impl FromStr for TlsVersion {
 impl TlsSettings {
     /// True if callers must present a client certificate.
     pub(crate) fn needs_certificate(&self) -> bool {
-        // Naming an authority means that its certificates are required, as in etcd.
+        // As in etcd, configuring a trusted CA makes client certificates mandatory.
         self.client_cert_auth || self.trusted_ca.is_some()
     }
 }
@@ -337,7 +337,7 @@ pub struct AsEtcd {
     pub plain_peers: bool,
     /// This member was added through etcd's member API, and has no join token.
     pub is_added: bool,
-    /// Members can be changed only after the existing ones have been connected for a while.
+    /// Refuses membership changes until the existing members have been connected for a while.
     pub strict_reconfig: bool,
     /// The automatic compaction policy; `None` if only clients compact history.
     pub compaction: Option<Compaction>,

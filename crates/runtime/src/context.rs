@@ -118,7 +118,7 @@ impl Context {
     }
 }
 
-/// The part of the configuration that services need, and what was determined at the start.
+/// The configuration that services need, plus values that were determined at startup.
 #[derive(Debug)]
 pub struct Settings {
     pub name: String,
@@ -148,7 +148,7 @@ pub struct Settings {
     pub logins: Logins,
     /// Callers from other machines are served only while access control is on.
     pub(crate) needs_users: bool,
-    /// Members can be changed only after all have been connected for a while, as in etcd.
+    /// Refuses membership changes until all members have been connected for a while, as in etcd.
     pub strict_reconfig: bool,
     pub audit: Option<Arc<Audit>>,
     pub(crate) rates: RateLimiter,

@@ -15,7 +15,7 @@ use crate::driver::handle::RequestError;
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Changes the table of members and returns the new record.
+/// Proposes a membership change, and returns the member's updated record.
 pub async fn change(context: &Context, op: Op) -> Result<Result<MemberRecord, Rejection>, RequestError> {
     let reply = context.write(Txn::of(op)).await?;
     match reply.result.map(|mut done| done.results.pop()) {
@@ -55,7 +55,7 @@ pub fn is_removed(status: &Status, id: MemberId) -> bool {
     status.members.iter().all(|peer| peer.record.id != id)
 }
 
-/// `host:port`, with or without a scheme before it.
+/// Extracts `host:port` from an address that may begin with a scheme.
 pub fn host_port(text: &str) -> Option<&str> {
     let plain = crate::strip_scheme(text);
     let plain = plain.strip_suffix('/').unwrap_or(plain);

@@ -57,7 +57,7 @@ pub fn put_message_head(out: &mut BytesMut, field: u8, len: usize) {
 
 /// Estimates how many bytes `records` take in a response.
 pub fn records_capacity(records: &[Record]) -> usize {
-    // A record has about the same size in memory.
+    // An encoded record has about the same size as the record in memory.
     records.iter().map(|record| record.as_bytes().len() + 16).sum()
 }
 

@@ -273,9 +273,9 @@ fn seconds(ms: u64) -> f64 {
 fn storage(out: &mut Exposition, stats: &MemberStats) {
     let Some(status) = &stats.status else { return };
     let (memory, counts) = (&stats.memory, &stats.counts);
-    // Both metrics show what counts towards the quota. The log on disk does not, and its size
-    // changes with every snapshot. Alerts would mistake that for a database that needs
-    // defragmentation.
+    // Both database size metrics report the bytes that count towards the quota. They exclude the
+    // log on disk, whose size changes with every snapshot: alerts would mistake that for a database
+    // that needs defragmentation.
     let help = "Total size of the underlying database physically allocated in bytes.";
     out.gauge("etcd_mvcc_db_total_size_in_bytes", help, &[], memory.used as f64);
     let help = "Total size of the underlying database logically in use in bytes.";

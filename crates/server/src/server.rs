@@ -41,7 +41,7 @@ use crate::as_etcd;
 use crate::health::MemberHealth;
 use crate::startup::{check, check_clients, max_client_connections, member_config, peer_listen_address};
 
-/// If a limit could not be proposed, it is tried again after this time.
+/// The delay before retrying a failed proposal of the transaction limits.
 const PROPOSE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often `ready` checks the member.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -145,7 +145,7 @@ impl Server {
                 if is_ready.await.is_err() {
                     return;
                 }
-                // There may be no leader yet.
+                // Retry until the proposal succeeds, because the cluster may have no leader yet.
                 while let Err(failure) = propose_limits(&context, &config).await {
                     tracing::debug!(?failure, "could not set the transaction limits; trying again");
                     tokio::time::sleep(PROPOSE_RETRY_INTERVAL).await;
@@ -353,7 +353,7 @@ fn consul_listener(config: &Config) -> Result<Option<(SocketAddr, TcpListener)>,
     Ok(Some((listener.local_addr().unwrap_or(address), listener)))
 }
 
-/// Certificates that only the operator can renew.
+/// The paths of the operator-supplied certificates, which the server cannot renew itself.
 fn certificates_of_operator(config: &Config) -> BTreeSet<PathBuf> {
     let of_clients = config.client_tls.iter().filter_map(|tls| tls.pair.as_ref()).map(|(cert, _)| cert);
     of_clients.chain(config.peer_tls.iter().map(|files| &files.cert)).cloned().collect()

@@ -195,7 +195,8 @@ pub(crate) fn member_config(
         seed: number()?,
         snapshot_log_bytes: config.snapshot_log_bytes,
         disk_reserve_bytes: config.disk_reserve,
-        // The APIs check the size of requests as they arrive; stored keys are a little longer.
+        // Allow some overhead: the APIs already check the size of incoming requests, and stored
+        // keys are a little longer.
         max_request_bytes: (config.max_request_bytes as usize + MESSAGE_OVERHEAD_BYTES).min(64 << 20),
         memory: MemoryLimits { soft: config.memory_soft_limit, hard: config.memory_hard_limit },
         autocompact: autocompact(config),
@@ -241,7 +242,8 @@ mod tests {
         };
         assert_eq!(kept(None), None);
         assert_eq!(kept(Some(Compaction::Periodic(Duration::from_secs(60)))), Some((60_000, 0)));
-        // A busy store makes thousands of revisions in a second.
+        // Revision-based compaction also keeps five minutes of history, because a busy store
+        // creates thousands of revisions per second.
         assert_eq!(kept(Some(Compaction::Revisions(1_000))), Some((300_000, 1_000)));
     }
 }

@@ -99,7 +99,8 @@ fn text(item: StreamItem) -> String {
         }
         StreamItem::Reply(Ok(DriverReply::Write(_))) => "ok".to_owned(),
         StreamItem::Reply(_) => "failed".to_owned(),
-        // A real protocol would read history here, and after `Behind`.
+        // A real protocol would replay the watch's history here, and whenever the watch falls
+        // behind.
         _ => "watching".to_owned(),
     }
 }

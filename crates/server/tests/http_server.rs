@@ -663,7 +663,7 @@ async fn etcd_json_streams() {
     let request = format!("POST /v3/watch HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut text = String::new();
-    // The second line arrives long after the end of the request.
+    // The second line of the streamed response arrives long after the request has ended.
     while !text.contains("99") {
         let mut buffer = [0; 1024];
         let read = stream.read(&mut buffer).await.unwrap();
@@ -867,7 +867,7 @@ async fn openapi_describes_the_native_api() {
     let get = &document["paths"]["/v1/locks/{name}"]["get"]["parameters"];
     assert!(get.as_array().unwrap().iter().any(|parameter| parameter["name"] == "name" && parameter["in"] == "path"));
     assert!(get.as_array().unwrap().iter().any(|parameter| parameter["name"] == "stale" && parameter["in"] == "query"));
-    // All references are valid.
+    // Every schema reference in the OpenAPI document must resolve.
     for reference in text.split("\"#/components/schemas/").skip(1).map(|rest| rest.split('"').next().unwrap()) {
         assert!(!document["components"]["schemas"][reference].is_null(), "{reference}");
     }
@@ -940,7 +940,7 @@ async fn a_request_must_be_complete_in_time() {
     let (response, mut send) = client.send_request(grpc_request("/etcdserverpb.Lease/LeaseKeepAlive"), false).unwrap();
     let mut replies = response.await.unwrap().into_body();
     for _ in 0..2 {
-        // The pause lasts until another request has timed out.
+        // Keep the stream paused until a second, incomplete request has timed out.
         let (canary, _unsent) = client.send_request(grpc_request("/etcdserverpb.KV/Put"), false).unwrap();
         assert_eq!(finish(canary.await.unwrap()).await.status(), too_slow);
         send.send_data(framed(&pb::LeaseKeepAliveRequest { id: 7 }), false).unwrap();

@@ -154,7 +154,8 @@ impl SimDisk {
     /// Whether a flipped bit lies in the last synced batch of its log segment. No later record on
     /// disk may have confirmed that sync yet.
     pub fn is_in_last_batch(&self, flip: &BitFlip) -> bool {
-        // A segment that was never synced may still be on disk, and no record confirms it.
+        // A segment that was never synced counts entirely as the last batch, because no later
+        // record confirms it.
         self.directory().synced.get(&flip.name).is_none_or(|start| flip.offset >= *start)
     }
 
@@ -180,7 +181,7 @@ impl SimDisk {
         }
         let name = random.pick(&full).clone();
         let content = self.content(&name)?;
-        // Most flips hit bytes that are in use: a young segment consists mostly of zeros that are
+        // Aim most bit flips at used bytes: a new log segment consists mostly of zeros that are
         // never read.
         let used = content.iter().rposition(|&b| b != 0).map_or(content.len(), |last| last + 1);
         let within = if random.chance(3, 4) { used } else { content.len() };

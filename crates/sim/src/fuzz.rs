@@ -79,7 +79,7 @@ fn load_mutated(blocks: &[Vec<u8>], random: &mut Random) {
     let chosen = random.index(blocks.len());
     blocks[chosen] = mutate(std::mem::take(&mut blocks[chosen]), random);
     let mut loader = SnapshotLoader::new();
-    // A state that loads must be readable.
+    // If the mutated snapshot loads, the resulting state must be readable.
     if blocks.iter().all(|block| loader.push(block).is_ok())
         && let Ok(machine) = loader.finish()
     {

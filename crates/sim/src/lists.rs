@@ -253,7 +253,8 @@ impl EntryGenerator {
         }
     }
 
-    /// Half of the lists have limits low enough to be reached.
+    /// In half of the runs, returns transactions that lower the limits enough for the run to reach
+    /// them.
     fn small_limits(&mut self) -> Vec<Txn> {
         let limits = [
             (Limit::LockWaiters, 3),

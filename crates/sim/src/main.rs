@@ -22,7 +22,7 @@ struct Args {
     /// Run this many seeds [default: as many as CI]
     #[arg(long, value_name = "N", conflicts_with = "seed")]
     seeds: Option<u64>,
-    /// First of these seeds
+    /// First seed to run with --seeds
     #[arg(long, value_name = "N", default_value_t = 0)]
     from: u64,
     /// Print every event
@@ -45,7 +45,7 @@ enum Case {
     /// Three members, and a peer that sends harmful messages
     #[value(name = "liar")]
     MaliciousPeer,
-    /// A cluster
+    /// A cluster under random faults
     Cluster,
     /// A cluster that grows to three members while the first one loses its power
     Grow,
@@ -76,7 +76,7 @@ impl Case {
         match self {
             Self::Ci => Err("it has no seeds of its own".to_owned()),
             Self::Member => simulate(seed, alone),
-            // Four scenarios alternate, and each time the crash comes one call later.
+            // The seed selects one of four scenarios, and the disk call at which the power fails.
             Self::Crash => simulate(seed % 4, Options { die_at: Some(seed / 4), ..alone }),
             Self::List => lists::run(seed, verbose),
             Self::Fuzz => fuzz::run(seed, verbose),

@@ -280,7 +280,7 @@ impl Group {
             self.boundary_value(to, random),
         ];
         head.into_iter().for_each(|n| put_varint(&mut bytes, n));
-        // Entries.
+        // Encode the message's log entries.
         let entries = if any && kind == APPEND { random.below(3) } else { 0 };
         put_varint(&mut bytes, entries);
         for n in 0..entries {
@@ -293,7 +293,7 @@ impl Group {
         let is_harmless = commit <= status.committed || commit > status.last_index;
         put_varint(&mut bytes, if any || is_harmless { commit } else { 0 });
         put_varint(&mut bytes, 0);
-        // The snapshot: its data, its members, and its position.
+        // Encode the message's snapshot: data, members and log position.
         if kind == SNAPSHOT {
             bytes.extend([8, 200, 0, 0, 0, 0, 0, 0, 0, 3, 1, 2, 3, 0, 0, 0, 0]);
         } else {

@@ -14,7 +14,7 @@ const STYLE: &str = "body{font:16px/1.55 system-ui,sans-serif;max-width:62rem;ma
     .rule{border-left:4px solid #2453b8;padding:.2rem 1rem;font-size:1.1rem}.harm{color:#b3261e}.well{color:#1d6f42}\
     dl{display:grid;grid-template-columns:max-content 1fr;gap:.1rem 1rem}dd{margin:0}";
 
-/// The address of the reader's own member, in the commands to try.
+/// The default server address in the example commands that the reader can try.
 pub const DEFAULT_ADDRESS: &str = "127.0.0.1:2379";
 
 pub fn needs_member(command: &str) -> bool {
@@ -40,7 +40,7 @@ fn head(title: &str) -> String {
     )
 }
 
-/// The heading of an act.
+/// The heading of an act (one run of a tutorial story).
 pub fn heading(act: &Act) -> &'static str {
     if act.guarded { "With it" } else { "Without" }
 }

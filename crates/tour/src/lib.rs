@@ -47,10 +47,10 @@ pub struct Act {
     pub play: fn(Stage) -> ActFuture,
 }
 
-/// How an act ended.
+/// The outcome of an act (one run of a tutorial story).
 #[derive(Clone, Debug)]
 pub struct Ending {
-    /// How many charges, writes or mails are too many or missing.
+    /// The number of duplicate or missing charges, writes or mails.
     pub damage: u64,
     /// The outcome, in a sentence.
     pub summary: String,

@@ -7,11 +7,11 @@
 
 use serde_json::{Value, json};
 
-/// The meaning of a colour. It is the same in every picture, and on the page of a member.
+/// The meaning of a colour, which is the same in all diagrams and on the server's web page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tone {
     Plain,
-    /// The actor holds something, leads, or works.
+    /// The actor holds a resource, is the leader, or is working.
     Held,
     Waiting,
     Done,

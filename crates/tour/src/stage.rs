@@ -63,8 +63,8 @@ impl Stage {
     pub async fn open(listener: Listener) -> Result<Self> {
         let directory = tempfile::Builder::new().prefix("tenure-tour-").tempdir()?;
         DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner).push(directory.path().to_owned());
-        // The default peer port may belong to the user's own server, and a member that joins with a
-        // token of this stage would connect to that.
+        // Avoid the default peer port: the user's own server may be using it, and a member that
+        // joins this demo cluster would connect to that server.
         let (peer_address, _peer_port) = reserve_address()?;
         let config = Config {
             name: "tour".to_owned(),
@@ -106,7 +106,8 @@ impl Stage {
         self.inner.directory.path()
     }
 
-    /// Adds an actor: a client, a program, a resource. The first one is at the top.
+    /// Adds a lane to the diagram for an actor, such as a client or a resource. The first lane is
+    /// at the top.
     pub fn lane(&self, name: &str) -> Lane {
         let number = self.scene().lane(name);
         Lane { stage: self.clone(), number }

@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 
 use crate::scene::{Kind, Scene, Step, Tone};
 
-/// Width of the names of lanes.
+/// The width of the column with the lane names.
 const NAMES: f64 = 118.0;
 const LANE: f64 = 58.0;
 const BAR: f64 = 24.0;
@@ -75,7 +75,7 @@ pub fn width(text: &str) -> f64 {
     text.chars().map(letter).sum()
 }
 
-/// The text beside a mark, with the sign of its colour.
+/// The label of a step's marker, prefixed with the symbol that stands for its colour.
 fn marked(step: &Step) -> String {
     if step.tone == Tone::Plain { step.text.clone() } else { format!("{} {}", step.tone.sign(), step.text) }
 }
@@ -95,7 +95,8 @@ fn positions(scene: &Scene) -> Vec<f64> {
         let last = scene.steps.last().map_or(1, |step| step.at_us.max(1));
         return scene.steps.iter().map(|step| NAMES + TIMED * step.at_us as f64 / last as f64).collect();
     }
-    // Where the texts of each row end. From the top, each lane has a row of bars and one of marks.
+    // The x coordinate at which the labels of each row end. Each lane has two rows: bars, then
+    // markers.
     let mut free = vec![NAMES + INSET; 2 * scene.lanes.len()];
     let (mut at, mut called) = (NAMES - GAP, None);
     let position = |step: &Step| {
@@ -145,7 +146,7 @@ pub fn draw(scene: &Scene, title: &str) -> String {
         axis(&mut svg, scene, bottom);
     }
     let group = |number: usize| format!(r#"<g class="{}" data-step="{number}">"#, scene.steps[number].tone.name());
-    // Where the texts below the bars of each lane end.
+    // For each lane, the x coordinate at which the captions below its bars end.
     let mut below = vec![0.0; scene.lanes.len()];
     for (number, step) in scene.steps.iter().enumerate() {
         if step.kind == Kind::State {
@@ -159,7 +160,7 @@ pub fn draw(scene: &Scene, title: &str) -> String {
             let is_inside = !scene.by_time || text_end + 14.0 < to;
             svg += &group(number);
             bar(&mut svg, step, from, to, is_inside);
-            // If it does not fit below either, the text is only shown as a tooltip.
+            // A label that fits neither inside nor below its bar is only shown as a tooltip.
             if !is_inside && from > below[step.lane] && text_end < right {
                 caption(&mut svg, step, from);
                 below[step.lane] = text_end + 10.0;
@@ -176,7 +177,7 @@ pub fn draw(scene: &Scene, title: &str) -> String {
         mark(&mut svg, scene, step, positions[number]);
         svg += "</g>\n";
     }
-    // The page moves the names over the lanes when it scrolls, so they have a background.
+    // Give the lane names a background, because they cover the lanes when the page scrolls.
     let wide = NAMES - INSET;
     let _ = write!(
         svg,
@@ -215,7 +216,7 @@ fn caption(svg: &mut String, step: &Step, from: f64) {
     let _ = write!(svg, r##"<text x="{from:.1}" y="{y:.0}" fill="{ink}">{text}</text>"##);
 }
 
-/// An arrow from the point of a step to the line of another lane, where its effect has a point.
+/// Draws an arrow from a step's marker to another lane, which has a marker for the effect.
 fn arrow(svg: &mut String, step: &Step, at: f64, to: usize) {
     let down = if to > step.lane { 1.0 } else { -1.0 };
     let (start, end) = (top_of(step.lane) + BAR, top_of(to) + BAR - 4.0 * down);
@@ -230,7 +231,7 @@ fn arrow(svg: &mut String, step: &Step, at: f64, to: usize) {
     );
 }
 
-/// A point in the lane, with its text below.
+/// Draws a step as a point in its lane, with its label below.
 fn mark(svg: &mut String, scene: &Scene, step: &Step, at: f64) {
     let (ink, text) = (ink(step.tone), escaped(&marked(step)));
     let line = top_of(step.lane) + BAR;

@@ -39,7 +39,7 @@ pub fn act(act: &Act) -> String {
     format!("\n{}", paragraph("  ", &format!("{}: {}", heading(act).to_uppercase(), act.description)))
 }
 
-/// The rule, and the commands for the member at `address`.
+/// Renders a story's closing rule, and its example commands for the server at `address`.
 pub fn rule(StoryRun { story, skipped, .. }: &StoryRun, address: &str) -> String {
     let commands: Vec<_> = story.commands.iter().map(|it| command(&with_endpoint(it, address))).collect();
     let parts = [

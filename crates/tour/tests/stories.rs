@@ -28,7 +28,8 @@ async fn shows(name: &str) {
     is_in_the_book(run);
 }
 
-/// A terminal breaks a longer line wherever it ends, even in a word.
+/// Asserts that no line exceeds 80 columns, because a terminal would wrap it in the middle of a
+/// word.
 fn fits_a_terminal(text: &str) {
     text.lines().for_each(|line| assert!(line.chars().count() <= 80, "too long: {line}"));
 }
@@ -77,7 +78,7 @@ fn is_in_the_book(run: StoryRun) {
     }
 }
 
-/// Times and positions differ between runs.
+/// Masks the numbers in a text, because times and positions differ between runs.
 fn without_numbers(text: &str) -> String {
     let mut words = String::new();
     for char in text.chars() {

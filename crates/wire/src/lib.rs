@@ -54,7 +54,7 @@ macro_rules! plain {
     };
 }
 
-/// The request of a method.
+/// A request message, with the path and reply type of its gRPC method.
 pub trait Method: Plain {
     /// `/package.Service/Method`, as gRPC sends it. If two methods share a request type, this is
     /// the first.
@@ -208,7 +208,8 @@ mod tests {
         check("tenure.v1.Pipeline", "Stream", None);
     }
 
-    /// The additional paths of the leases are easily lost, because they are rules inside a rule.
+    /// The lease methods' additional HTTP paths are easily lost in code generation, because they
+    /// are nested HTTP rules.
     #[test]
     fn additional_bindings_survive() {
         let pool = pool();
@@ -267,7 +268,7 @@ mod tests {
         assert_eq!(put.encode_to_vec(), b"\x0a\x01k\x12\x01v\x18\x07");
 
         let event = etcd::mvccpb::Event { r#type: etcd::mvccpb::event::EventType::Delete.into(), ..Default::default() };
-        // Events are field 11 of the response, with a gap after 7.
+        // `events` is field 11 of `WatchResponse`; the field numbers have a gap after 7.
         let watch = etcd::etcdserverpb::WatchResponse { watch_id: 1, events: vec![event], ..Default::default() };
         assert_eq!(watch.encode_to_vec(), b"\x10\x01\x5a\x02\x08\x01");
 

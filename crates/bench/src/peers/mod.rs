@@ -27,7 +27,7 @@ use std::time::Duration;
 pub(crate) struct PeersArgs {
     #[command(flatten)]
     tenure: TenureArg,
-    /// How long to measure each cell
+    /// How long to measure each table cell
     #[arg(long, default_value = "4s", value_parser = duration)]
     duration: Duration,
     /// Only the workloads whose name contains one of these, comma separated
@@ -51,8 +51,8 @@ enum WorkKind {
     Queue,
     /// Like `Queue`, but requests that need no earlier response are sent together.
     QueuePipelined,
-    /// Tenure begins and completes a record. The peers insert a key or return the existing one;
-    /// each key is requested twice.
+    /// Tenure begins and completes an idempotency record. The other servers insert a key or return
+    /// the existing one; each key is requested twice.
     Once,
     /// Like `Once`, with all callers on one connection.
     OnceShared,

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Engine {
-    /// `synchronous_commit` is on by default.
+    /// PostgreSQL, where `synchronous_commit` is on by default.
     Postgres,
-    /// `appendfsync always`.
+    /// Redis with `appendfsync always`.
     Redis,
-    /// `-f 0`: a sync for each write.
+    /// beanstalkd with `-f 0`, which syncs each write.
     Beanstalkd,
-    /// JetStream on disk. It cannot sync per write.
+    /// NATS with JetStream on disk. It cannot sync each write.
     Nats,
 }
 
@@ -59,7 +59,8 @@ pub(crate) fn find(name: &str) -> Option<PathBuf> {
     directories.find_map(|directory| Some(directory.join(name)).filter(|file| file.is_file()))
 }
 
-/// A running peer. Dropping it kills the process and removes its directory.
+/// A running server that Tenure is compared with. Dropping it kills the process and removes its
+/// directory.
 pub(crate) struct Server {
     name: &'static str,
     pub(crate) port: u16,

@@ -61,8 +61,8 @@ impl Load for OnceCaller {
     }
 }
 
-/// Begins and completes a new key. That takes two commits, where the other servers' insert takes
-/// one. With `shared`, all callers use one connection.
+/// Measures beginning and completing a new idempotency key. That takes two commits, whereas the
+/// other servers' insert takes one. With `shared`, all callers use one connection.
 pub(crate) async fn once(target: &Target, shared: bool) -> Result<RunStats> {
     let mut callers = Vec::new();
     let first = Client::connect([target.endpoint(0)]).await?;
@@ -89,7 +89,7 @@ pub(super) async fn enqueue(endpoint: &str, jobs: u64) -> Result<()> {
     .await
 }
 
-/// Creates completed records.
+/// Creates `records` completed idempotency records.
 pub(super) async fn complete(endpoint: &str, records: u64) -> Result<()> {
     let idempotent = Client::connect([endpoint]).await?.idempotent("bench");
     in_parallel(records, 256, move |n| {

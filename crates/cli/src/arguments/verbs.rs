@@ -38,7 +38,8 @@ const SYNONYMS: [(&str, &str); 7] = [
     ("unpause enable continue", "resume"),
 ];
 
-/// Further verbs that are not accepted as a name. They have no synonym that fits all commands.
+/// Verbs besides those in `SYNONYMS` that are refused as an object name. They have no synonym that
+/// fits all commands.
 const OTHER_VERBS: &str = "abort acquire begin campaign cancel claim clear commit complete confirm done end exec \
     expire extend fail finish help hold kill mark mark-done observe pause proclaim purge put reconcile refresh renew \
     reset resize resume retry revoke run set settle start stop take try wait watch";
@@ -114,7 +115,7 @@ impl CommandLine {
         Self(all.iter().skip(1).map(|word| word.to_string_lossy().into_owned()).collect())
     }
 
-    /// The line with `command verb` in place of the two words that the user wrote for them.
+    /// Returns the command line with the user's two `written` words replaced by `command verb`.
     fn corrected(&self, written: [&str; 2], command: &str, verb: &str) -> String {
         let mut words: Vec<&str> = self.0.iter().map(String::as_str).collect();
         let first = words.iter().position(|word| *word == written[0]).unwrap_or(0);
@@ -192,7 +193,8 @@ pub(crate) fn refuse_ambiguous(cli: &Command, matches: &ArgMatches, all: &[OsStr
 
     let takes_a_name = NAME_COMMANDS.iter().any(|(other, _)| *other == name);
     if let Some(verb) = verb.map(Command::get_name) {
-        // A script that calls its lock `list` must not believe that its command has run.
+        // Fail, because a script that names its lock `list` would otherwise succeed without running
+        // its program.
         if takes_a_name && first.starts_with("./") {
             let reason = format!("`{first}` looks like a program, but `tenure {name} {verb}` runs none");
             return Err(Failure::usage(reason).hint(verb_as_name_hint(name, verb)));
@@ -200,7 +202,8 @@ pub(crate) fn refuse_ambiguous(cli: &Command, matches: &ArgMatches, all: &[OsStr
         return Ok(());
     }
 
-    // These flags select the action, so the argument can only be a name.
+    // With `--list`, `--show` or `--force-release`, the flag selects the action, so the argument
+    // cannot be a verb.
     let is_set = |flag: &&str| matches.try_get_one::<bool>(flag).is_ok_and(|value| value == Some(&true));
     if !takes_a_name || ["list", "show", "force_release"].iter().any(is_set) {
         return Ok(());

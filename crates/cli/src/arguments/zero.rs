@@ -48,8 +48,8 @@ fn check(arg: &Arg, matches: &ArgMatches) -> Result<(), Failure> {
         || has(matches, id, |number: &u32| *number == 0)
         || has(matches, id, |number: &u64| *number == 0)
         || has(matches, id, |number: &usize| *number == 0);
-    // An empty connection flag removes the value of the context. An empty variable counts as not
-    // set.
+    // Allow empty connection flags, which clear the context's value, and empty environment
+    // variables, which count as unset.
     let is_empty = is_flag && arg.get_help_heading() != Some(HEADING) && has(matches, id, String::is_empty);
     let positional = || arg.to_string().trim_matches(['<', '>', '[', ']', '.']).to_owned();
     let name = arg.get_long().map_or_else(positional, |long| format!("--{long}"));

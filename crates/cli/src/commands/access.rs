@@ -301,7 +301,8 @@ pub(crate) async fn role(common: &CommonArgs, args: RoleArgs) -> CommandResult {
                     result => results.push(result),
                 }
             }
-            // With `all`, the role may have had only some of the kinds.
+            // Succeed if any revocation did: with `all`, the role may have had permissions for only
+            // some kinds of objects.
             results.into_iter().reduce(Result::or).transpose()?;
             show_role(&client, &name).await
         }
@@ -441,7 +442,7 @@ async fn check_root(client: &Client, now: &v1::AccessStatusReply, observe: bool)
     if !root.roles.iter().any(|role| role == ROOT) {
         return refuse("user `root` does not have the role `root`", "user grant root root");
     }
-    // With `--observe`, the certificate can be tested before it is needed.
+    // With `--observe` nothing is refused yet, so root's certificate can still be tested later.
     let is_authenticated_as_root = now.roles.iter().any(|role| role == ROOT);
     if root.no_password && !observe && !is_authenticated_as_root {
         return refuse("user `root` has no password, and you do not use its certificate", "user password root");

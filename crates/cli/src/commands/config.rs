@@ -384,7 +384,7 @@ async fn watch(watching: WatchConfig, key: &str, limit: Option<u64>) -> CommandR
                 show_change(&version.key, document, || {
                     out!("{} (version {}{candidate_label})", single_line(&version.key), version.version);
                     print_raw(&version.content);
-                    // The next change begins on a new line.
+                    // End the line, so that the next change is printed on a new one.
                     if !version.content.ends_with(b"\n") {
                         out!();
                     }
@@ -398,7 +398,7 @@ async fn watch(watching: WatchConfig, key: &str, limit: Option<u64>) -> CommandR
                 let document = || value_of::<v1::ConfigWatchReply>(&[reply.encode_to_vec()]).map(without_position);
                 show_change(key, document, || out!("{} (deleted)", single_line(key)))?;
             }
-            // A newer library may have more events.
+            // Ignore event types that a newer client library may add.
             _ => {}
         }
     }
@@ -514,8 +514,8 @@ async fn run_once(
     let (mut is_ending, mut is_watching) = (false, true);
     loop {
         let event = tokio::select! {
-            // Poll the command first, because its first poll opens the connection through which
-            // signals are forwarded.
+            // Poll the command first, because its first poll opens the socket through which signals
+            // are forwarded to it.
             biased;
             ended = &mut running => {
                 let ended = ended?;
@@ -530,7 +530,8 @@ async fn run_once(
         };
         let event = match event {
             Ok(event) => event,
-            // The watch itself survives outages, so this is a refusal. The command continues.
+            // The watch retries during outages, so an error means that the server refused it. Keep
+            // the command running.
             Err(error) => {
                 print_nonblocking(format!("warning: {error}; the command continues, but gets no further changes"));
                 is_watching = false;

@@ -249,7 +249,8 @@ async fn start(
     let kept = match &member {
         Some(_) => {
             let directory = std::path::absolute(args.directory()).unwrap_or_else(|_| args.directory().to_owned());
-            // A gate that starts in another directory or a new container has lost its keys.
+            // Point out a new data directory: a gate started in another directory or a new
+            // container has lost its idempotency keys.
             let new = if had_data { "" } else { ", which is new: no earlier key is known" };
             format!("kept by this gate in {}{new}", directory.display())
         }
@@ -325,7 +326,8 @@ fn command_for(common: &CommonArgs, records: &str, is_own: bool) -> Result<Strin
     if is_usual && common.identity.namespace.is_none() && common.tls()?.is_none() {
         return Ok("tenure".to_owned());
     }
-    // The environment may name another namespace, or certificates.
+    // Override any namespace or TLS settings from the environment, which the embedded member does
+    // not use.
     let namespace = if common.identity.namespace.is_some() { " --namespace=default" } else { "" };
     let scheme = if common.tls()?.is_some() { "http://" } else { "" };
     Ok(format!("tenure --endpoints={scheme}{records}{namespace}"))

@@ -39,7 +39,7 @@ use crate::supervise::{self, CommandExit, LeaseStatus, Leftovers, Signals};
 pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The shorter release timeout after a signal, when a person may be waiting.
 const RELEASE_TIMEOUT_AFTER_SIGNAL: Duration = Duration::from_millis(600);
-/// How long to wait for a server to end the session. By then the session usually holds nothing.
+/// How long to wait for a server to end the session. By then the lock is usually already released.
 const SESSION_END_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Run a command while holding a lock; the short flags are those of flock(1)
@@ -461,7 +461,7 @@ impl LockedCommand<'_> {
 
     async fn take(&self, acquire: Acquire<'_>, session: &Session) -> Result<LockGuard, Failure> {
         let acquire = match self.wait {
-            // The server responds to a request without a wait immediately, so the client can soon
+            // Set no wait time: the server then responds immediately, so the client can quickly
             // fail over to another member.
             _ if self.hold.nonblock => acquire,
             Some(wait) if wait.is_zero() => acquire,
@@ -494,7 +494,7 @@ impl LockedCommand<'_> {
             (Some((owner_text, held_ms)), _) => {
                 format!("lock `{name}` is {owner_text} for {}", format_duration_ms(held_ms))
             }
-            // The lock has just been released.
+            // There is no holder to report, because the lock has just been released.
             (None, _) => error.to_string(),
         };
         let hint = format!("`{} lock get {}` shows more; {wait}", command_prefix(), quoted(name));
@@ -523,8 +523,8 @@ impl LockedCommand<'_> {
             std::future::pending::<Infallible>().await
         };
         let ended = tokio::select! {
-            // Poll the command first, because its first poll opens the connection through which
-            // signals are forwarded.
+            // Poll the command first, because its first poll opens the socket through which signals
+            // are forwarded to it.
             biased;
             ended = signals.forward_during(command.run()) => ended?,
             never = yielding, if self.yields => match never {},

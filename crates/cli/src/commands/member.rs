@@ -266,8 +266,8 @@ fn serve_command(member: &Member, token: &str, peer_tls: bool, clients: &str) ->
     let host = peer.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
     let is_free = |address: &str| address != peer && TcpListener::bind(address).is_ok();
     let is_local = is_free(&format!("{host}:0"));
-    // On this machine, another member already uses the default port. The new port is derived from
-    // the peer port, so that members added at the same time get different ports.
+    // If the new member runs on this machine, the default client port is already in use. Derive
+    // another from the peer port, so that members added at the same time get different ports.
     let peer_port = peer.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok()).unwrap_or(2380);
     let mut ports = (1..600).map(|n| peer_port.checked_add(100 * n).unwrap_or(peer_port - 100 * (n % 100 + 1)));
     let port = if is_local { ports.find(|port| is_free(&format!("{host}:{port}"))) } else { None };

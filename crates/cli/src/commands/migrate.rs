@@ -33,16 +33,17 @@ use crate::supervise::signals::mark_handled;
 
 /// How long the copy waits for the next change while it catches up.
 const CATCH_UP_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the switch waits for a moment without writes.
+/// How long the cutover waits for a moment without writes on the source cluster.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_secs(1);
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 /// How often the copy is compacted to the source etcd's compaction revision.
 const COMPACT_EVERY: Duration = Duration::from_secs(60);
-/// How often the copy of a ZooKeeper is compared, to find the changes that fire no event.
+/// How often the copied znodes are compared with the source ZooKeeper, to find changes that fire no
+/// watch event.
 const COMPARE_EVERY: Duration = Duration::from_secs(60);
-/// The switch tries at least this many comparisons, because one may take longer than
-/// `QUIESCE_TIMEOUT`.
+/// The cutover compares the copy with the source at least this many times before it gives up,
+/// because one comparison may take longer than `QUIESCE_TIMEOUT`.
 const COMPARISONS_MIN: u32 = 3;
 /// The number of lease requests that run at the same time.
 const LEASE_CONCURRENCY: usize = 64;
@@ -209,14 +210,14 @@ fn check_empty(data_dir: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Installs a SIGINT handler, so that Ctrl-C starts the switch instead of ending the program.
+/// Installs a SIGINT handler, so that Ctrl-C starts the cutover instead of ending the program.
 fn interrupts() -> Result<Signal, Failure> {
     let interrupts = signal(SignalKind::interrupt())?;
     mark_handled(&[rustix::process::Signal::INT]);
     Ok(interrupts)
 }
 
-/// Announces the switch, and resolves to a failure if the user cancels it with a second Ctrl-C.
+/// Announces the cutover, and resolves to a failure if the user cancels it with a second Ctrl-C.
 async fn second_interrupt(interrupts: &mut Signal) -> Failure {
     err!("catching up; press Ctrl-C again to cancel");
     interrupts.recv().await;
@@ -230,7 +231,7 @@ struct EtcdSource {
 
 /// Why a watch ended.
 enum WatchEnd {
-    /// The user wants to switch.
+    /// The user pressed Ctrl-C to start the cutover.
     Interrupted,
     /// The connection failed. A new watch can continue.
     Disconnected(String),
@@ -268,7 +269,7 @@ impl EtcdSource {
         import::read(file, Path::new("the snapshot that was sent"), false).map_err(import_failure)
     }
 
-    /// Applies changes until the user wants to switch.
+    /// Applies the source etcd's changes to the copy until the user starts the cutover.
     async fn follow(&self, copy: &mut ImportedState, data_dir: &Path) -> Result<(), Failure> {
         let mut interrupts = interrupts()?;
         err!(
@@ -298,7 +299,8 @@ impl EtcdSource {
         }
     }
 
-    /// Applies changes until the user wants to switch, or the watch ends.
+    /// Applies the source etcd's changes to the copy until the user starts the cutover, or the
+    /// watch ends.
     async fn watch(&self, copy: &mut ImportedState, interrupts: &mut Signal) -> Result<WatchEnd, Failure> {
         let mut changes = match self.changes(copy.revision() + 1).await {
             Ok(changes) => changes,
@@ -495,7 +497,7 @@ impl EtcdSource {
 const ALL_KEYS: &[u8] = &[0];
 
 async fn request_with_timeout<T>(work: impl Future<Output = Result<T, Status>>) -> Result<T, Failure> {
-    // Drop the hint, which only applies to saving a backup.
+    // Drop the error's hint, which was written for `tenure snapshot save`.
     with_timeout(work).await.map_err(|failure| Failure { hint: None, ..failure })
 }
 
@@ -605,12 +607,14 @@ async fn reconnect(mirror: &mut Mirror, mut error: SourceError, gives_up: impl F
     Ok(())
 }
 
-/// Applies changes until the user wants to switch, and then switches.
+/// Applies the source ZooKeeper's changes to the copy until the user presses Ctrl-C, and then
+/// performs the cutover.
 async fn follow_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
     let mut interrupts = interrupts()?;
     err!("copied {} nodes up to zxid {:#x}", mirror.count(), mirror.zxid());
     err!("following: stop the clients of the ZooKeeper, then press Ctrl-C to switch");
-    // A step of the mirror cannot be interrupted, so the loop checks this between steps.
+    // A step of the ZooKeeper mirror cannot be interrupted, so the loop checks this flag between
+    // steps.
     let switch_wanted = AtomicBool::new(false);
     let cancel = async {
         interrupts.recv().await;
@@ -626,7 +630,7 @@ async fn follow_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
                 mirror.step().await
             };
             if let Err(error) = stepped {
-                // The reconnect timeout starts only after the user has requested the switch.
+                // The reconnect timeout starts only after the user has requested the cutover.
                 let started = std::sync::OnceLock::new();
                 let is_late = || started.get_or_init(Instant::now).elapsed() >= QUIESCE_TIMEOUT;
                 reconnect(mirror, error, || switch_wanted.load(Ordering::Relaxed) && is_late()).await?;

@@ -360,7 +360,8 @@ async fn begin(records: &Idempotent, key: &str, quiet: bool) -> Result<BeginOutc
     with_wait_status(&format!("the result of `{key}`"), async { records.begin(key).await }, reason).await
 }
 
-/// The exit code of a stored result. Programs can store a failure without a status.
+/// Converts the status of a stored result to an exit code. A failure that a program stored without
+/// a status still gets a nonzero code.
 fn stored_exit(status: u64, failed: bool) -> u8 {
     u8::try_from(status).ok().filter(|code| *code != 0 || !failed).unwrap_or(exit::FAILURE)
 }
@@ -469,8 +470,8 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
     };
     let mut signals = Signals::catch()?;
     let begun = match args.wait.is_zero() {
-        // Do not stop on a signal here: the response arrives soon, and may be a grant that must be
-        // released.
+        // Without `--wait`, do not abort on a signal: the response arrives soon, and may grant an
+        // attempt that must be released.
         true => begin().await,
         false => signals.or_terminate(begin()).await?,
     };
@@ -494,7 +495,8 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
         .token(supervise::Grant::Once, attempt.token(), &client)
         .env("TENURE_ONCE_ATTEMPT", attempt.number().to_string())
         .with_lease(move || match (checked_attempt.check(), checked_attempt.deadline()) {
-            // Nothing is repeated without a decision, so the command may finish without a server.
+            // Without a deadline, no other attempt starts automatically, so the command may finish
+            // even if no server responds.
             (Ok(()), None) => LeaseStatus::Unlimited,
             (check, deadline) => LeaseStatus::of(check, deadline.unwrap_or_else(BootTime::now)),
         })

@@ -44,7 +44,7 @@ const TEMPFAIL: i32 = 75;
 const REASON_BYTES: usize = 500;
 /// How long a command may take to end after it was asked to stop. Includes the time to kill it.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
-/// A deadline that is further away than any job runs.
+/// A duration longer than any job runs, used for "no deadline".
 const FOREVER: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -570,8 +570,8 @@ async fn work(common: &CommonArgs, args: WorkArgs) -> CommandResult {
             let (run, stopping, cannot_run) = (run.clone(), stopping.clone(), cannot_run.clone());
             async move {
                 run.once(&job).await.unwrap_or_else(|failure| {
-                    // The command cannot run for the next job either, so the worker ends. If only
-                    // the delivery was lost, it continues.
+                    // A command that cannot be started would fail for the next job too, so stop the
+                    // worker. If only this job's delivery was lost, continue.
                     if failure.exit != exit::LOST {
                         locked(&cannot_run).get_or_insert(failure);
                         stopping.send_modify(|end| *end = end.or_else(|| Some(Instant::now() + FOREVER)));

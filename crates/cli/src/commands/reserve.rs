@@ -272,7 +272,8 @@ async fn extend(hold: &mut Reservation, length: Duration, lease: &Mutex<LeaseSta
                 *locked(lease) = LeaseStatus::Lost(error.to_string());
                 return std::future::pending().await;
             }
-            // The hold may or may not be lost. The next attempt or the deadline decides.
+            // After any other error, the hold may still be valid. Keep trying to extend it until
+            // its deadline.
             Err(_) => {}
         }
     }

@@ -254,7 +254,8 @@ async fn delete(client: &Client, service: &str, instance: Option<String>) -> Com
         None => {
             let request = v1::ServiceGetRequest { service: service.to_owned(), all: true, ..Default::default() };
             let found = client.read(request).await?;
-            // A service with a guard stays listed even without instances.
+            // Turn off the service's guard (`tenure service guard`), which would keep it listed
+            // even without instances.
             if found.guard_percent > 0 {
                 client.change(v1::ServiceGuardRequest { service: service.to_owned(), ..Default::default() }).await?;
                 existed = true;

@@ -166,7 +166,7 @@ fn scene(members: usize, moments: &[TimelineEvent]) -> Scene {
             leads[lane] = tone == Tone::Held;
         }
         let text = match event_kind {
-            // The reason is too long for the picture.
+            // Omit why the member stopped, because the text is too long for the diagram.
             EventKind::Stops(_) => "stops".to_owned(),
             _ => event_kind.to_string(),
         };

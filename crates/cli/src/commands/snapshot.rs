@@ -113,7 +113,7 @@ async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> 
             let bytes = fetch(channel, &proof, &mut new, stale, unwritable).await;
             (new, bytes.map_err(|failure| explain_tls_failure(&remote, failure))?)
         }
-        // With this format, the server may also be a real etcd.
+        // With `--format etcd`, the server may be a real etcd instead of Tenure.
         Format::Etcd => {
             let connected = connect_to_etcd(common).await?;
             let mut new = NewFile::create(file).map_err(unwritable)?;
@@ -162,7 +162,7 @@ pub(crate) async fn connect_to_etcd(common: &CommonArgs) -> Result<(Channel, Aut
             proof.set_sensitive(true);
             Ok((channel, Some(proof)))
         }
-        // Authentication is off.
+        // The server has authentication disabled, so no token is needed.
         Err(status) if status.code() == Code::FailedPrecondition => Ok((channel, None)),
         Err(status) if status.code() == Code::InvalidArgument => Err(Failure::new(exit::DENIED, status.message())),
         Err(status) => Err(status_failure(&status)),

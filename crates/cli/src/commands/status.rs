@@ -129,7 +129,7 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     };
     let release =
         |member: &v1::Member| response_of(member).map_or(&member.version, |response| &response.version).clone();
-    // Releases differ during an upgrade.
+    // List the members that run a different release, as happens during an upgrade.
     let differs = |member: &&&v1::Member| !["", &view.version].contains(&release(member).as_str());
     let others = members.iter().filter(differs).map(|it| format!(" ({} has {})", it.name, release(it)));
     let others = others.collect::<String>();
@@ -344,7 +344,8 @@ mod tests {
         check(false, &[true, true, false], "NO MAJORITY: 2 of 3 voters are up (not n2); an election");
     }
 
-    /// The command that starts a new member may be lost before it was used.
+    /// The operator may have lost the printed command that starts the replacement member, so the
+    /// hint must name that member.
     #[test]
     fn the_hint_for_a_replaced_member_names_its_successor() {
         let mut view = view(true, &[true, true, false]);

@@ -30,7 +30,7 @@ pub(crate) enum OutputFormat {
     Table,
     /// The response of the HTTP API
     Json,
-    /// The same as YAML
+    /// The response of the HTTP API, as YAML
     Yaml,
     /// A line of JSON for each item or change
     Jsonl,

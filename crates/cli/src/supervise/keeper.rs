@@ -49,7 +49,7 @@ pub(super) const ALL_DESCENDANTS: u8 = 0x80;
 /// The order flag that sends the signal only to processes outside the command's group, for when the
 /// group has already received it.
 pub(super) const OUTSIDE_GROUP: u8 = 0x40;
-/// The order flag that sends the signal only to the command's own process.
+/// A flag in a supervisor's order: send the signal only to the command's own process.
 pub(super) const COMMAND_ONLY: u8 = 0x20;
 /// The order to kill every process that the command has started, repeatedly until none remains.
 pub(super) const KILL_ALL: u8 = ALL_DESCENDANTS | 9;
@@ -70,8 +70,8 @@ pub(super) enum KeeperEvent {
     Started(i32),
     /// The command could not be started, with this `errno`.
     NotStarted(i32),
-    /// The command was stopped by this signal without an order: it is waiting for the terminal, or
-    /// the user has typed Ctrl-Z.
+    /// The command was stopped by this signal, which the supervisor did not request: it is waiting
+    /// for the terminal, or the user has typed Ctrl-Z.
     Stopped(i32),
     /// The command has exited with this wait status.
     Ended(i32),
@@ -248,7 +248,7 @@ struct KeeperState {
     command: Pid,
     has_ended: bool,
     is_empty: bool,
-    /// Whether the command was stopped by an order.
+    /// Whether the command was stopped at the supervisor's request.
     is_stop_ordered: bool,
     /// The terminal, if the command may use it.
     terminal: Option<fs::File>,

@@ -81,7 +81,8 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 const OUTPUT_IDLE_TIMEOUT: Duration = Duration::from_millis(300);
 /// After Ctrl-Z: how long programs have to restore the terminal.
 const TERMINAL_TIME: Duration = Duration::from_millis(100);
-/// Shorter waits for leftover work are not reported, such as for a `tee` that is about to end.
+/// A wait for the command's background processes is reported only after this time, so a `tee` that
+/// is about to exit causes no message.
 const REPORT_WAIT_AFTER: Duration = Duration::from_secs(1);
 /// The time between two attempts to report how a command ended.
 const REPORT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -428,8 +429,8 @@ impl Signals {
         let mut work = std::pin::pin!(work);
         loop {
             tokio::select! {
-                // Poll `work` first, because its first poll opens the connection through which
-                // signals are forwarded.
+                // Poll `work` first, because its first poll opens the socket through which signals
+                // are forwarded to its commands.
                 biased;
                 done = &mut work => return done,
                 signal = self.next() => forward_signal(signal),
@@ -486,7 +487,8 @@ pub(crate) fn forward_signal(signal: Signal) {
     }
     if signal == Signal::TSTP {
         thread::sleep(TERMINAL_TIME);
-        // A program may ignore TSTP, and one in another group does not get it.
+        // Follow up with STOP, because a process may ignore TSTP, and processes in other groups do
+        // not receive it.
         locked(&RUNNING).iter().for_each(|socket| socket.order(ALL_DESCENDANTS | order(Signal::STOP)));
         let _ = kill_process(getpid(), Signal::STOP);
     }
@@ -616,8 +618,7 @@ impl KeeperSocket {
 #[derive(Clone, Copy)]
 enum StopState {
     Running,
-    /// The command was asked to stop. It is killed at this time, or with `None` when its lease
-    /// ends.
+    /// The command was asked to stop. It is killed at this time or, if `None`, when its lease ends.
     Stopping(Option<BootTime>),
     Killed(BootTime),
 }
@@ -791,8 +792,8 @@ impl Watchdog<'_> {
         };
         let next = match (lease_status, self.stop_state) {
             (LeaseStatus::Lost(reason), _) => {
-                // A command that had already ended was not stopped. But a lock is also held for the
-                // processes that the command left behind.
+                // Do not report a command that has already exited as stopped, unless the lease also
+                // covers the processes that it left behind.
                 if self.status.is_none() || self.command.leftovers != Leftovers::End {
                     self.stopped.get_or_insert(reason);
                 }
@@ -851,7 +852,8 @@ impl Watchdog<'_> {
         let (to, grace) = match self.command.leftovers {
             _ if self.is_interrupted() || self.stopped.is_some() => (OUTSIDE_GROUP, LEFTOVER_GRACE),
             Leftovers::Finish if self.status.is_some_and(|status| status.success()) => {
-                // The command has survived any earlier signal.
+                // The command succeeded, so an earlier signal did not interrupt it. Forget that
+                // signal.
                 self.socket.end_signal.store(0, Ordering::Relaxed);
                 return;
             }
@@ -939,8 +941,8 @@ impl Watchdog<'_> {
     fn kill_orphans(&mut self) -> Result<(), Failure> {
         let signal = self.keeper.wait().ok().and_then(|status| status.signal()).unwrap_or(0);
         if CAUGHT.map(Signal::as_raw).contains(&signal) {
-            // The keeper catches these signals before it starts the command, so the command cannot
-            // have run.
+            // The keeper process installs handlers for these signals before it starts the command.
+            // If one killed it, the command has not run.
             return Err(Failure::new(signal_exit_code(signal), "a signal came before the command was started"));
         }
         if self.status.is_none() || self.finishing.is_some() {

@@ -96,7 +96,7 @@ impl<'a> Person<'a> {
         (Client::with_options([&self.server.address], options).unwrap(), file)
     }
 
-    /// Returns when a session that begins now and is never renewed has expired.
+    /// Waits until a new session with this TTL, which is never renewed, has expired.
     fn outlast(&self, ttl: Duration) {
         self.ok(&["call", "locks:acquire", &json!({ "name": "canary", "ttl_ms": ttl.as_millis() }).to_string()]);
         self.ok(&["lock", "canary", "--", "true"]);
@@ -304,7 +304,8 @@ fn a_lost_root_password_is_set_anew_on_the_machine_of_a_member() {
     admin.refused(&["put", "a", "1"], 77, "hint: `tenure login");
     assert_eq!(other.run_fed(&["login", "root", "--password-file", "-"], "new one").code, 0);
     other.ok(&["put", "a", "1"]);
-    // The secret of the member is not sent to other servers from a variable.
+    // The secret in the member's data directory is not sent to a server that an environment
+    // variable names.
     let listed = other
         .command(TENURE)
         .args(["user", "list", "--data-dir", &data])
@@ -327,8 +328,8 @@ fn contexts_supply_defaults_for_flags() {
     assert_eq!(run(&["put", "a", "1"]).code, 0);
     assert_eq!(run(&["context", "set", "nowhere", "--endpoints", "127.0.0.1:9", "--namespace", "x"]).code, 0);
     assert_eq!(run(&["--context", "nowhere", "get", "a"]).code, 69);
-    // A variable may be for another cluster, for example in a command that `tenure lock` runs
-    // there.
+    // An environment variable may be meant for another cluster, for example if `tenure lock` set it
+    // for its child process.
     person.refused(&["--context", "nowhere", "get", "a"], 69, "127.0.0.1:9");
     assert_eq!(person.ok(&["get", "a"]).trim(), "1");
     // A flag wins, and an empty flag restores the default.
@@ -352,7 +353,7 @@ fn contexts_supply_defaults_for_flags() {
     assert_eq!((run(&["get", "a"]).code, run(&["options"]).code), (64, 0), "help needs no context");
 }
 
-/// Another server could use the login to act as this user.
+/// A server that received the login token of another cluster could use it to impersonate the user.
 #[test]
 fn a_login_is_sent_only_to_the_endpoints_of_its_context() {
     let (server, other) = (Server::start(&[CHEAP_HASHES]), Server::start(&[CHEAP_HASHES]));
@@ -382,7 +383,7 @@ fn a_login_is_sent_only_to_the_endpoints_of_its_context() {
     fs::write(&contexts, copy).unwrap();
     admin.refused(&["put", "a", "1"], 77, "this token is not valid");
 
-    // The other root has the same password.
+    // The root user of the other cluster has the same password.
     let file = admin.file("password", "very secret");
     admin.ok(&["context", "put", "default", "--user", "root", "--password-file", &file]);
     admin.ok(&["put", "a", "1"]);
@@ -409,7 +410,7 @@ fn a_proposed_login_is_at_the_same_cluster() {
     proposes(&["--context", "there", "get", "a"], 77, "`tenure --context=there login ");
 }
 
-/// A command that `tenure lock` runs has the login in variables.
+/// `tenure lock` passes its login to its child process in environment variables.
 #[test]
 fn a_password_file_is_for_its_user_and_its_cluster() {
     let (server, other) = (Server::start(&[CHEAP_HASHES]), Server::start(&[CHEAP_HASHES]));
@@ -547,7 +548,8 @@ async fn a_lock_is_kept_over_a_new_login() {
     assert_eq!(late.get("k").await.unwrap_err().code(), Some(Code::Unauthenticated));
 }
 
-/// The login is replaced while a call waits, and then a new password ends both.
+/// The login token is refreshed while a call waits, and then a password change invalidates both the
+/// old and the new token.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_password_does_not_end_a_long_wait() {
     let server = Server::start(&["--auth-token-ttl", "8s", CHEAP_HASHES]);

@@ -199,7 +199,7 @@ fn a_backup_goes_through_pipes_and_replaces_none() {
         let mut command = Command::new(crate::common::TENURE);
         isolated(&mut command).args(args).args(more).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut process = command.spawn().unwrap();
-        // A command that refuses may not read its input.
+        // A restore that fails early may not read its input, so ignore write errors.
         let _ = process.stdin.take().unwrap().write_all(&piped);
         let output = process.wait_with_output().unwrap();
         (output.status.code(), String::from_utf8(output.stderr).unwrap())
@@ -242,8 +242,8 @@ fn an_unsafe_restore_is_refused_with_the_reason() {
     fs::File::options().write(true).open(&later).unwrap().set_modified(tomorrow).unwrap();
     refuse(&later, &["--replace"], 10, "behind the time of the backup");
 
-    // The cluster was restored with a clock in the year 2100. By our clock, its tokens are in the
-    // future.
+    // Simulate a cluster that was restored on a machine whose clock was in the year 2100. Its
+    // fencing tokens are higher than the revision that a restore derives from our clock.
     let ahead = restored(&file, &["--replace", "--revision", "4503599627370496"]);
     let high = directory.path().join("high");
     save(&ahead, &high);

@@ -281,7 +281,8 @@ async fn grpc(server: &Server, path: &str, content_type: &str, body: &[u8]) -> G
     let request = http::Request::post(format!("http://{}{path}", server.address)).header("te", "trailers");
     let request = if content_type.is_empty() { request } else { request.header("content-type", content_type) };
     let (response, mut send) = client.send_request(request.body(()).unwrap(), false).unwrap();
-    // A server that refuses after the head may not read the body.
+    // The server may reject the request after its headers without reading the body, so ignore send
+    // errors.
     let _ = send.send_data(Bytes::copy_from_slice(body), true);
     let response = tokio::time::timeout(LIMIT, response).await.expect("a response in time");
     let response = match response {
@@ -436,8 +437,8 @@ async fn a_watcher_that_does_not_read_costs_little_and_catches_up() {
     for writer in writers {
         writer.await.unwrap();
     }
-    // The history has each value once. The backlog of the watcher comes on top of that, and must
-    // stay small.
+    // The history stores each value once. Any memory beyond that is the watcher's backlog, which
+    // must stay small.
     let history = EVENTS as u64 * VALUE as u64;
     let grown = server.resident_bytes().saturating_sub(before);
     assert!(grown < history + (64 << 20), "{} MiB for {} MiB of history", grown >> 20, history >> 20);
@@ -640,8 +641,8 @@ fn a_segment_that_was_cut_short_is_refused() {
         server.post("/v1/kv:put", format!(r#"{{"key":"k{i}","value":"{}"}}"#, "x".repeat(10_000)));
     }
     server.stop();
-    // Segments have their full size from the beginning. A shorter one comes from a bad copy or a
-    // repaired file system.
+    // Log segments are preallocated, so a short one can only come from a bad copy or a repaired
+    // file system.
     let segment = segments(&server.data).remove(0);
     let whole = fs::read(&segment).unwrap();
     fs::write(&segment, &whole[..100_000]).unwrap();
@@ -891,7 +892,8 @@ fn flags_override_environment_and_environment_overrides_file() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("settings.toml");
     fs::write(&file, "name = \"of-file\"\nmax-txn-ops = 0\nlisten = \"127.0.0.1:0\"\n").unwrap();
-    // One of the values is always wrong, and the error names the value that won.
+    // Flag, environment and file each set the same option. One value is always invalid, so the
+    // error shows which source took precedence.
     let refusal = |flag: Option<&str>, environment: Option<&str>, in_file: &str| {
         fs::write(&file, in_file).unwrap();
         let mut command = Command::new(TENURE);

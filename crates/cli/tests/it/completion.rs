@@ -47,7 +47,7 @@ fn completion_offers_commands_flags_and_names() {
     check("tenure call locks:f", &["locks:force-release"]);
     ok(address, &["lock", "jobs/nightly", "--min-hold", "10m", "true"]);
     check("tenure lock jobs/", &["jobs/nightly"]);
-    // The line itself may name the endpoints.
+    // Completion uses the `--endpoints` flag of the command line that is being completed.
     let line = format!("tenure queue jobs --endpoints {address} re");
     assert_eq!(offered("127.0.0.1:1", "1h", &line), ["reports"]);
 }
@@ -58,7 +58,8 @@ fn completion_without_a_server_is_quick_and_silent() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     for endpoint in ["127.0.0.1:1".to_owned(), silent.local_addr().unwrap().to_string()] {
         let asked = Instant::now();
-        // Completion has its own timeout. It would hang if it used the timeout in the line.
+        // Completion has its own timeout. It would hang if it used the `--command-timeout` of the
+        // command line that is being completed.
         let words = offered(&endpoint, "5s", "tenure --command-timeout 1h queue work ");
         assert!(!words.iter().any(|word| !word.starts_with('-')));
         assert_fast("a tab", asked.elapsed(), Duration::from_secs(4));

@@ -69,14 +69,15 @@ fn a_schema_violation_is_refused_with_its_location() {
     assert_eq!(tenure(at, &["config", "put", "limits", "no json"]).code, 64);
     assert_eq!(ok(at, &["config", "get", "limits"]), "{\"rate\": 5}");
     ok(at, &["config", "put", "limits", r#"{"rate": 6}"#]);
-    // The current version does not satisfy the first schema, the second one refers to another
-    // document, and the others are invalid.
+    // All of these schemas are refused: the stored configuration violates the first, the second
+    // refers to an external document, and the last two are invalid.
     for schema in [r#"{"maximum": 1, "type": "number"}"#, r#"{"$ref": "http://127.0.0.1:1/x"}"#, r#"{"type": 7}"#, " "]
     {
         assert_eq!(set_schema(schema), 64, "{schema}");
     }
     assert_eq!(set_schema(""), 0);
-    // The current version is JSON, so another format needs its media type.
+    // The stored configuration is JSON, so a new version in another format must state its media
+    // type.
     assert_eq!(tenure(at, &["config", "put", "limits", "no json"]).code, 64);
     ok(at, &["config", "put", "limits", "no json", "--media-type", "text/plain"]);
 }
@@ -168,7 +169,7 @@ async fn the_client_runs_on_the_last_known_good() {
     until(&mut limit, 30, false).await;
     server.kill();
     until(&mut limit, 30, true).await;
-    // The application restarts during an outage, with and without the file.
+    // The application restarts during an outage, with and without its cached configuration file.
     let patience = Duration::from_millis(100);
     let mut alone = open("limit", patience).await.unwrap();
     assert_eq!((*alone.get(), alone.is_stale(), alone.version().version), (30, true, 4));

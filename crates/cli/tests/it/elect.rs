@@ -9,7 +9,7 @@ fn elect(server: &Server, args: &[&str]) -> Process {
     Process::start(tenure_at(&server.address).arg("elect").args(args))
 }
 
-/// The value of the leader.
+/// The value that the leader of the election `e` has published.
 fn value(server: &Server) -> Value {
     json(&server.address, &["elect", "e"])["lock"]["holders"][0]["value"].clone()
 }

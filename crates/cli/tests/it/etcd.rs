@@ -57,7 +57,7 @@ fn a_cluster_grows_like_an_etcd_cluster() {
     }
     ok(members[0].address(), &["put", "k", "v"]);
 
-    // `etcdctl member add` sends this.
+    // Send the same request as `etcdctl member add`.
     let peer = free_address();
     let added = members[0].server.post("/v3/cluster/member/add", format!("{{\"peerURLs\": [\"http://{peer}\"]}}"));
     assert_eq!(added.status, 200, "{added:?}");
@@ -157,7 +157,8 @@ fn public_dashboards_and_alerts_have_their_metrics(members: &[Member]) {
             assert!(value.is_some_and(|value| value >= 0.0), "{line}");
         }
     }
-    // The panel for open streams subtracts one metric from the other.
+    // The dashboard computes the number of open streams as started minus handled, so both metrics
+    // must exist.
     for service in ["Watch", "Lease"] {
         for name in ["started", "handled"] {
             let labels = format!("grpc_service=\"etcdserverpb.{service}\",grpc_type=\"bidi_stream\"");
@@ -166,7 +167,7 @@ fn public_dashboards_and_alerts_have_their_metrics(members: &[Member]) {
             assert!(found, "{name} {service}");
         }
     }
-    // The values must be real ones of this member. They are up to a second old.
+    // The metrics must reflect this member's actual state. They are up to a second old.
     let value = |name: &str| {
         let pages = all();
         let line = pages.lines().find(|line| line.split(' ').next() == Some(name)).unwrap_or_else(|| panic!("{name}"));
@@ -246,7 +247,7 @@ fn unsupported_flags_are_refused_at_once() {
     assert!(code == 64 && text.contains("--name and ETCD_NAME are both set"), "{text}");
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0, "nothing was made");
 
-    // The name `etcd` is enough, and the version has the line that tools search for.
+    // Under the name `etcd`, `--version` prints the `etcd Version:` line that tools search for.
     let link = directory.path().join("etcd");
     std::os::unix::fs::symlink(TENURE, &link).unwrap();
     let version = run(isolated(Command::new(link).arg("--version")), "").stdout;

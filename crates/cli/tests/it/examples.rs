@@ -151,7 +151,8 @@ impl Shell {
             let file = self.directory.path().join(word);
             if PROGRAMS.contains(&word) || word.starts_with("./") && !word.ends_with("-data") {
                 let reads = if PROGRAMS.contains(&word) { "cat > /dev/null" } else { "" };
-                // A file that this process has open for writing could not be run by another thread.
+                // Write the script from a child process: while this process has a file open for
+                // writing, other threads cannot execute it.
                 let write = format!("printf '#!/bin/sh\\n{reads}\\necho ran\\n' > \"$0\"");
                 assert!(Command::new("sh").args(["-c", &write]).arg(&file).status().unwrap().success());
                 fs::set_permissions(file, fs::Permissions::from_mode(0o755)).unwrap();

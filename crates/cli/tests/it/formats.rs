@@ -61,7 +61,8 @@ fn check(words: &[String], format: &str, text: &str) {
             assert!(item.is_object(), "{words:?}: {text}");
         }),
         "yaml" => assert!(text.contains(':') || text.trim() == "[]", "{words:?}: {text}"),
-        // A response to `call` has no name, and stays JSON.
+        // With the format `name`, `tenure call` still prints JSON, because its response has no
+        // name.
         "name" if words[0] != "call" => {
             assert!(!text.contains('{') && !text.contains(':'), "{words:?} prints names alone: {text}")
         }

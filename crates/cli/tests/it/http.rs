@@ -50,7 +50,7 @@ impl Call {
     }
 
     fn run(&self, server: &Server, query: &str, body: &str) -> HttpResponse {
-        // A number is valid for every variable.
+        // Fill in each path parameter with a number, which is valid for all of them.
         let path = self.path.split('/').map(|part| if part.starts_with('{') { "7" } else { part });
         let path = format!("{}{query}", path.collect::<Vec<_>>().join("/"));
         http(&server.address, &self.verb.to_uppercase(), &path, JSON, body.as_bytes()).unwrap()
@@ -196,7 +196,8 @@ fn h2_a_public_validator_and_a_client_generator_accept_the_description() {
     let output = Command::new(&validator).arg(&file).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{text}");
-    // The same directory has a generator for clients, which must understand the whole document.
+    // A client generator is installed next to the validator. It must accept the OpenAPI document
+    // without warnings.
     let generator = Path::new(&validator).with_file_name("openapi-python-client");
     let target = server.directory.path().join("client");
     let mut generate = Command::new(&generator);
@@ -473,7 +474,7 @@ impl Claims<'_> {
             } else if let Ok(status) = word.parse::<u16>() {
                 self.check(line, status, rest, &response)?;
             } else if word == "until" {
-                // Repeat the call until the response fits.
+                // Repeat the last call until its response matches the expected one.
                 let (status, rest) = rest.split_once(' ').unwrap_or((rest, ""));
                 let (verb, call) = last.ok_or("nothing was called")?;
                 let until = std::time::Instant::now() + LIMIT;
@@ -509,8 +510,8 @@ impl Claims<'_> {
         Ok(())
     }
 
-    /// Prepares a request. The returned function sends it, and returns the status and at most that
-    /// many values.
+    /// Prepares a request. The returned function sends it, and returns the status and the response
+    /// values, up to the count that it is given.
     fn call(
         &mut self,
         verb: &str,
@@ -573,7 +574,7 @@ impl Claims<'_> {
         }
     }
 
-    /// Replaces names by their values.
+    /// Replaces the placeholders in `text` with the values captured from earlier responses.
     fn filled(&self, text: &str) -> String {
         // Longer names come first, because one name may be a prefix of another.
         let mut text = text.to_owned();
@@ -671,7 +672,8 @@ fn h4_conditions_of_configuration() {
     let (status, etag, _) = read(&format!("if-none-match: {first}\r\n"));
     assert_eq!((status, &etag), (200, &second));
     assert_eq!(exchange(&server, "GET", "/v1/configs/app?version=1", "", "").1, first);
-    // Instances that get the candidate see its tag, but conditions compare the current version.
+    // An instance in the roll-out gets the ETag of the candidate version, but `If-Match` is
+    // compared with the current version.
     let staged = json!({ "key": "app", "content": "three", "rollout": { "share": 10000 } });
     let (status, etag, _) = change(&format!("if-match: {second}\r\n"), "publish", staged);
     assert_eq!((status, &etag), (200, &second));

@@ -51,12 +51,12 @@ async fn serve(layer: IdempotencyLayer, orders: Arc<Orders>) -> String {
     address
 }
 
-/// The layer passes a response on before it is stored only after it has waited this long.
+/// How long the idempotency layer waits for a response to be stored before it sends it anyway.
 const STORE_WAIT: Duration = Duration::from_secs(5);
 /// Whether a response has taken [`STORE_WAIT`].
 static HAS_STALLED: AtomicBool = AtomicBool::new(false);
 
-/// Sends a request. Retries it while its key is in flight, but only if a response has stalled.
+/// Sends a request. If [`HAS_STALLED`] is set, retries it while its idempotency key is in flight.
 async fn send_retrying(
     address: &str,
     method: &'static str,

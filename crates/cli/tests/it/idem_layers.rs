@@ -23,7 +23,7 @@ use crate::common::{LIMIT, http};
 use crate::rust_client::{HOUR, within_limit};
 
 fn keys(server: &TestServer) -> IdempotencyLayer {
-    // A dead attempt must be reported as such, not be found by the end of its lease.
+    // Use a long lease, so that the tests fail unless the layer itself reports a dead attempt.
     IdempotencyLayer::new(server.client(), |_| Some("ann".to_owned())).attempt_ttl(HOUR).wait(LIMIT)
 }
 
@@ -99,7 +99,8 @@ async fn a_response_that_is_not_read_is_replayed() {
         "slow"
     };
     let effect = |Extension(attempt): Extension<Attempt>| async move { attempt.effect_key().to_owned() };
-    // The inner layer must not wait for the outer one.
+    // With two nested idempotency layers, the inner one must not wait for the key that the outer
+    // one holds.
     let app = Router::new().route("/slow", post(slow)).route("/effect", post(effect).layer(keys(&server)));
     let app = app.layer(keys(&server));
 
@@ -180,7 +181,8 @@ async fn replays_and_refusals_work_with_cors_and_compression_in_either_order() {
     let origins = ["https://a.example", "https://b.example"];
     let cors = CorsLayer::new().allow_origin(origins.map(|origin| origin.parse().unwrap())).allow_credentials(true);
     let others = (cors, CompressionLayer::new());
-    // As a tuple, the layer gets the body of the compression itself, not that of axum.
+    // Adding the layers as a tuple gives the idempotency layer the compression layer's body type
+    // instead of axum's.
     let inside = routes.clone().layer((keys(&server).service("inside"), others.clone()));
     let outside = routes.layer((others, keys(&server).service("outside")));
     let check = |headers: &HeaderMap, origin: &str| {

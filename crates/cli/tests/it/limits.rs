@@ -42,7 +42,7 @@ mod transactions {
         let range = json!({ "request_range": { "key": "aw==", "range_end": "bA==", "serializable": true } });
         let response = server.post("/v3/kv/txn", json!({ "success": vec![range; 128] }).to_string());
         assert_eq!(response.status, 429, "{}", response.body);
-        // The native API also returns the facts.
+        // The native API refuses the same transaction, and includes the details in its error.
         let range = json!({ "range": { "prefix": true, "key": "k" } });
         let inner = json!({ "txn": { "then": vec![range; 60] } });
         let response = server.post("/v1/txn:run", json!({ "then": vec![inner; 60] }).to_string());
@@ -152,8 +152,8 @@ mod arriving {
         let large = format!(r#"{{"key":"{}"}}"#, "A".repeat(2 << 20));
         let head = format!("POST /v3/kv/put HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n", large.len());
         let (most, last) = large.split_at(large.len() - 1);
-        // Which request is faster depends on the scheduler. But if the large one blocked the
-        // network, several others in a row would never overtake it.
+        // Scheduling decides which request finishes first, so retry. If parsing the large request
+        // blocked the network, several small requests in a row could never overtake it.
         wait_for("others to overtake a large request", || {
             let mut stream = send(&server, &format!("{head}{most}"));
             assert_eq!(server.post("/v1/kv:put", r#"{"key":"a","value":"b"}"#).status, 200);
@@ -489,8 +489,9 @@ mod watchers {
                 sent.set(sent.get() + 1);
             }
         };
-        // The server has stopped reading if it accepts nothing from the first stream while it
-        // serves over half a flow-control window of the same requests on a stream that is read.
+        // Detect backpressure: the server accepts nothing from the unread stream, while it serves
+        // more than half a flow-control window of the same requests on a second stream that is
+        // read.
         let stalled = async {
             let mut other = Call::open(&connect(&server).await, "/etcdserverpb.Watch/Watch").await;
             other.send(&create("k", 0)).await;

@@ -234,7 +234,7 @@ fn the_environment_names_the_grant() {
     assert_eq!(value("TENURE_ENDPOINTS"), server.0.address);
     assert!(value("TENURE_TOKEN").parse::<u64>().unwrap() > 1 && value("TENURE_SESSION").parse::<u64>().unwrap() > 0);
     let deadline: u128 = value("TENURE_DEADLINE_MS").parse().unwrap();
-    // The margin and the drift take 11 % of the TTL.
+    // The deadline is 11 % short of the TTL, for the safety margin and clock drift.
     assert!((began_ms + 3_000_000..now_ms() + 3_600_000).contains(&deadline), "{deadline} {began_ms}");
 }
 
@@ -271,7 +271,8 @@ fn without_a_server_the_command_is_warned_and_then_killed_before_the_lease_ends(
     assert!(!is_alive(&parent) && !is_alive(&child));
     let (warned, alive) = (last_time(&server.read("warned")), last_time(&server.read("alive")));
     assert!(warned < alive, "the warning comes while there is time left");
-    // The margin is for a supervisor that gets no processor. A unit test checks the exact moment.
+    // Allow 5 s of slack, because `tenure lock` may be starved of CPU. A unit test checks the exact
+    // moment of the kill.
     assert!(alive < lease_end + Duration::from_secs(5), "it ran {:?} after its lease", alive - lease_end);
     assert_fast("the kill after the warning", alive - warned, Duration::from_millis(3_200));
 }
@@ -400,7 +401,8 @@ fn a_free_lock_can_be_taken_in_any_mode() {
     for args in [&permit[..], &["gpu"], &["gpu", "-s"], &["gpu", "--permits", "1", "--of", "2"]] {
         assert_eq!(server.run(args, "true").status.code(), Some(0), "{args:?}");
     }
-    // While it is in use, the refusal explains the mode, and mentions no earlier request.
+    // While the lock is in use as a semaphore, an exclusive acquire is refused. The error names the
+    // permits, and does not mention an earlier request.
     let out = server.run(&permit, r#""$TENURE" lock gpu -n -- true; echo "whole $?""#);
     let (said, reason) = (text(&out.stdout), text(&out.stderr));
     assert!(said.contains("whole 15") && reason.contains("lock `gpu` is in use with 3 permits"), "{said} {reason}");

@@ -180,14 +180,15 @@ fn a_member_that_has_not_applied_access_control_yet_accepts_a_login() {
     post("/v3/auth/enable", json!({}));
     let login = post("/v3/auth/authenticate", json!({"name": "root", "password": "secret"}));
     let token = login["token"].as_str().unwrap_or_else(|| panic!("{login}"));
-    // The request is there when the member wakes up, before it has applied anything.
+    // Send the request while the member is frozen, so that it is handled before the member has
+    // caught up.
     let mut stream = TcpStream::connect(late.address()).unwrap();
     stream.set_read_timeout(Some(LIMIT)).unwrap();
     let head = format!("host: {}\r\nconnection: close\r\nauthorization: Bearer {token}", late.address());
     write!(stream, "GET /v1/kv/k HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
     late.server.thaw();
     let response = std::io::read_to_string(stream).unwrap();
-    // After a long freeze, it may first have to find the leader again.
+    // After a long freeze, the member may first have to find the leader again.
     assert!(response.starts_with("HTTP/1.1 200") || response.contains("NO_QUORUM"), "{response}");
 }
 
@@ -198,7 +199,8 @@ fn a_follower_knows_the_leases_and_moves_the_leader() {
     json(follower, &["call", "locks:acquire", r#"{"name": "l", "ttl_ms": 600000}"#]);
     let is_known =
         |it: &Value| (400_000..=600_000).contains(&it["remaining_ms"].as_str().unwrap().parse::<u64>().unwrap());
-    // If the leader needs more than two seconds, the time is left out.
+    // The remaining lease time is omitted if the leader takes more than two seconds to report it,
+    // so poll.
     wait_for("the lease", || is_known(&json(follower, &["call", "locks"])["locks"][0]["holders"][0]));
     wait_for("the lease", || is_known(&json(follower, &["call", "sessions"])["sessions"][0]));
     for heir in [&members[2], &members[1]] {
@@ -215,7 +217,7 @@ fn three_start_together_and_say_when_they_have_no_majority() {
         assert_eq!(ok(endpoint, &["get", "k"]), "v", "each member responds");
         wait_for_roles(endpoint, "n0 voter, n1 voter, n2 voter");
     }
-    // One endpoint is enough to see all of them.
+    // `status` lists all members even if it is given only one endpoint.
     let mut output = String::new();
     wait_for("a healthy cluster", || {
         output = ok(&endpoints[1], &["status"]);
@@ -250,7 +252,7 @@ fn three_start_together_and_say_when_they_have_no_majority() {
     assert!(output.out.contains("DEGRADED: n2 is down, and losing ONE MORE voter stops the cluster"), "{}", output.out);
     let hint = format!("tenure member replace n2 n2b --peer {}", members[2].peer);
     assert!(output.err.contains(&hint), "{}", output.err);
-    // The printed command has the same endpoints as this one.
+    // The command in the hint repeats the `--endpoints` flag of the original command.
     let output = tenure("127.0.0.1:1", &["--endpoints", &endpoints[0], "status"]);
     let hint = format!("tenure --endpoints={} member replace n2 n2b --peer {}", endpoints[0], members[2].peer);
     assert!(output.err.contains(&hint), "{}", output.err);
@@ -270,7 +272,7 @@ fn no_tick_of_a_schedule_comes_twice_when_the_leader_changes() {
         let heir = if leader(&endpoints[0]) == "n0" { "n1" } else { "n0" };
         ok(&all, &["member", "move-leader", heir]);
     }
-    // The leader dies, and the next one continues.
+    // Kill the leader. Another member must take over.
     let led = leader(&endpoints[0]);
     let dead = members.iter().position(|member| member.name == led).unwrap();
     members[dead].server.kill();
@@ -433,7 +435,8 @@ fn a_member_without_a_peer_port_cannot_add_members() {
     let hint = "so nothing was changed: restart it with --peer-listen HOST:PORT";
     assert!(output.code == 64 && output.err.contains(hint), "{}", output.err);
     assert_eq!(roles(first.address()), "n0 voter");
-    // Closing it would not be enough: a process that another test is starting may have a copy.
+    // Shut the socket down. Closing it is not enough, because a child process that another test is
+    // spawning may have inherited the descriptor.
     rustix::net::shutdown(&other, rustix::net::Shutdown::Both).unwrap();
     assert_eq!(add().code, 0);
 }
@@ -525,7 +528,7 @@ fn a_dead_member_is_replaced_by_one_command_and_does_not_come_back() {
     let added = json(&endpoint, &["member", "replace", "n2", "n3", "--peer", &peer]);
     let token = added["join_token"].as_str().unwrap().to_owned();
 
-    // The token is only valid for this member, and must be complete.
+    // A join token is only valid for the member it was issued for, and must not be truncated.
     let directory = tempfile::tempdir().unwrap();
     let refused = |name: &str, token: &str| {
         crate::common::refused_start(&directory.path().join("x"), &["--name", name, "--join", token])
@@ -639,7 +642,7 @@ fn one_secret_makes_three_members_speak_tls() {
     ok(&endpoint, &["put", "k", "v"]);
     assert!(speak_tls(&endpoint));
     assert!(ok(&endpoint, &["status"]).contains(", members speak TLS\n"));
-    // From now on the directory has the secret.
+    // The secret is now stored in the data directory, so a restart needs no flag for it.
     members[1].server.stop();
     members[1].begin_again(&[]);
     members[1].server.await_ready();
@@ -726,7 +729,7 @@ fn a_join_token_works_once() {
 fn a_peer_authentication_failure_is_logged_once() {
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let secrets = directories.each_ref().map(|directory| secret_in(directory.path()));
-    // The first two have one secret, and the third none or another.
+    // Two members share a secret. The third has a different secret, or none.
     for (third, by_it, to_it) in [
         (Some(&secrets[1]), "it has another secret", "it has another secret"),
         (None, "it speaks plain text", "members speak TLS here"),
@@ -737,8 +740,9 @@ fn a_peer_authentication_failure_is_logged_once() {
         });
         members[0].server.await_log(by_it);
         members[2].server.await_log(to_it);
-        // Both ends of each connection log the error, but they do not repeat it. This line comes
-        // after two seconds, in which they have dialled many times.
+        // Both ends of each connection log the error, but not on every reconnect. "waiting for a
+        // majority" is logged after two seconds, by which time the members have reconnected many
+        // times.
         members[2].server.await_log("waiting for a majority");
         for member in &members {
             let log = member.server.log();

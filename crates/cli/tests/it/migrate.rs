@@ -64,7 +64,7 @@ fn migration_from_a_file_or_a_live_server_keeps_history_and_leases() {
         put(&source, "leased", &i.to_string(), lease.as_str().unwrap());
     }
     etcd(&source, "kv/deleterange", &json!({ "key": text("a") }));
-    // The last change is not to a key.
+    // Change a counter last, so that the newest revision does not belong to a key.
     ok(&source.address, &["counter", "add", "c", "1"]);
     let file = source.directory.path().join("db");
     ok(&source.address, &["snapshot", "save", "--format", "etcd", file.to_str().unwrap()]);

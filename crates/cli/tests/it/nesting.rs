@@ -30,7 +30,7 @@ const KINDS: [(&str, &str); 7] = [
     ("config run settings --file #", "TENURE_FILE"),
 ];
 
-/// Only the outer job has these.
+/// Environment variables that only the outer job sets.
 const JOB_EXTRAS: &str = "TENURE_HEADER_COLOR TRACEPARENT";
 
 fn at_server(server: &Server, directory: &Path, words: &str) -> Command {
@@ -110,7 +110,8 @@ fn run_under(server: &Server, words: &str, script: &str) -> (Option<i32>, String
 #[test]
 fn a_step_under_a_stale_lock_does_not_pass_the_guard() {
     let server = Server::start(&[]);
-    // The next holder has written. The token of the step is higher still.
+    // A newer holder of the lock has written the file. The stale write must be refused, although
+    // the token of the nested `tenure once` is even higher.
     let script = r#"echo new | "$TENURE" guard file report --token $((TENURE_TOKEN + 1))
         "$TENURE" put a 1; "$TENURE" put a 2
         "$TENURE" once monday sh -c 'echo stale | "$TENURE" guard file report'"#;

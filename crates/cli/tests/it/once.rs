@@ -51,7 +51,7 @@ fn with_retry_failures_the_next_run_tries_again() {
     };
     let (failed, done, again) = (run("mail", 5), run("mail", 0), run("mail", 6));
     assert_eq!((failed.code, done.code, again.code), (5, 0, 0));
-    // Both attempts send the same key to other systems, which can detect the second one.
+    // Both attempts get the same effect key, which lets external systems detect the second attempt.
     let key = failed.out.strip_prefix("1 ").unwrap();
     assert_eq!((done.out.strip_prefix("2 "), &again.out), (Some(key), &done.out));
     assert_ne!(run("another mail", 0).out, failed.out);
@@ -177,7 +177,7 @@ fn a_result_that_a_program_stored_is_replayed() {
         let replayed = once(&server, key, &[], "echo ran");
         assert_eq!((replayed.code, &*replayed.out), (0, output), "{key}");
     }
-    // This failure has no status.
+    // Record a permanent failure that has no exit status.
     let attempt = post(&server, "begin", &json!({ "key": "failure" })).1["granted"]["attempt"].take();
     let (status, problem) = post(&server, "fail", &json!({ "key": "failure", "attempt": attempt, "final": {} }));
     assert_eq!(status, 200, "{problem}");
@@ -214,7 +214,8 @@ fn records_are_printed_and_deleted() {
     assert_eq!(tenure(at, &[&delete[..], &["--token", "1"]].concat()).code, 12, "another attempt");
     assert_eq!(ok(at, &delete), "deleted\n");
     assert_eq!(ok(at, &delete), "there was none\n");
-    // The work runs again, under a new key for other systems.
+    // After the record was deleted, the work runs again with a new effect key (the idempotency key
+    // for external systems).
     let again = run();
     assert!(again.err.is_empty() && again.out != first.out, "{again:?}");
 }
@@ -252,7 +253,8 @@ fn work_whose_outcome_is_unknown_is_not_repeated() {
     let replayed = again("ship", &[]);
     assert_eq!((replayed.code, &*replayed.out), (3, "receipt 12"));
 
-    // Work is repeated only if both runs allow it.
+    // After an attempt has died, the work is repeated only if both that run and the next have
+    // `--on-death retry`.
     assert_eq!(once(&server, "report", &["--on-death", "retry"], "kill -9 $$").code, 137);
     assert_eq!(again("report", &[]).code, 16);
     assert_eq!(again("report", &["--on-death", "retry"]).out, "again\n");

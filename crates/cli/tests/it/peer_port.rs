@@ -32,7 +32,8 @@ fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
     [&length[..], &crc32c(&[&[kind], body].concat()).to_le_bytes(), &[kind], body].concat()
 }
 
-/// Sends a hello and `more` to a member, and returns the kind and the body of its response.
+/// Sends the peer handshake message and `more` to a member, and returns the frame type and the body
+/// of its response.
 fn send_hello(member: &Member, hello: &Hello, more: &[u8]) -> (TcpStream, u8, Vec<u8>) {
     let bytes = [b"TNRP\x01\0\0\0", &frame(HELLO, &hello.encode())[..], more].concat();
     let first = Instant::now();

@@ -246,7 +246,7 @@ fn a_signal_lets_jobs_finish_and_a_second_one_releases_them() {
     let mut second = worker(at, &work);
     wait_for("the command", || lines(&began) == 2);
     second.signal(Signal::INT);
-    // If the second signal came too early, the worker would see only one.
+    // Wait until the worker has handled the first signal, or the two signals could be merged.
     second.await_stderr("finishing the running jobs");
     second.signal(Signal::INT);
     assert_eq!(second.wait(), Some(0));
@@ -277,7 +277,7 @@ fn a_command_that_succeeded_is_acknowledged_even_late() {
     let server = Server::start(&[]);
     let at = &server.address;
     ok(at, &["queue", "put", "q", "one", "--max-attempts", "1"]);
-    // The parent of the command is its keeper, and the keeper's parent is the worker.
+    // The worker is the command's grandparent, because a keeper process sits between them.
     let script = "read -r _ _ _ worker _ < /proc/$PPID/stat; kill -STOP $worker; echo $$";
     let works = worker(at, &["--visibility", SHORT_TTL, "--", "sh", "-c", script]);
     wait_for("the end of the command", || works.stdout().strip_suffix('\n').is_some_and(|pid| !is_alive(pid)));
@@ -429,7 +429,7 @@ async fn an_ack_goes_alone_while_its_worker_may_not_receive() {
     });
     let working = tokio::spawn(work.visibility(HOUR).run_until(async move { stopping.notified().await }));
     within_limit(taken.notified()).await;
-    // The largest number of waiting receivers. One connection carries at most 4,000.
+    // Open as many waiting receives as the server allows. One connection carries at most 4,000.
     let mut crowd = tokio::task::JoinSet::new();
     let (opened, was_slot_freed) = (Instant::now(), Arc::new(AtomicBool::new(false)));
     for _ in 0..4 {
@@ -448,8 +448,9 @@ async fn an_ack_goes_alone_while_its_worker_may_not_receive() {
     let began = Instant::now();
     go.notify_one();
     until("the job is done", async || counts(&client).await.done > 0).await;
-    // An ack that is stuck behind the receive gets through only when a wait of the crowd ends. If
-    // the list filled slowly, the first ones are about to end anyway.
+    // If the ack were blocked behind the worker's receive, it would get through only when another
+    // receiver's wait ends. Skip that check if the receivers were slow to start, because the first
+    // waits are then about to end anyway.
     let was_slow = began - opened > WAIT_MAX / 2;
     assert!(was_slow || !was_slot_freed.load(Ordering::SeqCst), "the ack has waited for a slot");
     assert_fast("the ack", began.elapsed(), Duration::from_secs(5));

@@ -125,7 +125,8 @@ fn a_wait_names_the_holder() {
     wait_for("both to be held", is_held);
     for ([kind, name], holder) in kinds.into_iter().zip(&holders) {
         let holder = format!("`sleep 600` (process {} on ", holder.process.id());
-        // On a busy machine, a short wait may end before it has printed its line.
+        // On a busy machine, a short wait may end before "waiting for" is printed, so that line is
+        // optional.
         let output = tenure(at, &[kind, name, "--wait", "2s", "true"]);
         assert_eq!((output.code, output.out.as_str()), (1, ""), "{}", output.err);
         let lines = output.err.lines().skip(usize::from(output.err.starts_with("waiting for ")));
@@ -141,7 +142,8 @@ fn a_wait_names_the_holder() {
             "{line}"
         );
     }
-    // The server's refusal only has a session number, and the command replaces it.
+    // The server's error only has a session id, which the CLI replaces with the name of the holding
+    // process.
     let stale = tenure(at, &["--command-timeout", "1h", "put", "k", "v", "--require-lock", "l:1"]);
     assert!(stale.code == 12 && stale.err.contains("`sleep 600` (process "), "{}", stale.err);
 }

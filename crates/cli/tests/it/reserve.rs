@@ -10,7 +10,7 @@ fn pool(at: &str, name: &str) -> Value {
     json(at, &["call", "pools:get", &json!({ "name": name }).to_string()])
 }
 
-/// Makes a call about a hold.
+/// Calls the API method `call` with the id and the token of a reservation.
 fn about(at: &str, call: &str, pool: &str, hold: &Value) -> CommandOutput {
     let request = json!({ "pool": pool, "id": hold["id"], "token": hold["token"] });
     tenure(at, &["call", call, &request.to_string()])
@@ -65,8 +65,8 @@ fn a_command_confirms_by_its_success_and_a_waiter_is_served_by_a_failure() {
     ok(at, &["reserve", "create", "slots", "2"]);
     ok(at, &["reserve", "create", "canary", "1"]);
     let shell = |ttl, script: &str| tenure(at, &["reserve", "slots", "2", "--ttl", ttl, "--", "sh", "-c", script]);
-    // The command waits for the end of a later hold with the same TTL, so its own hold must be
-    // extended.
+    // The command waits until a later reservation with the same TTL has expired, so it succeeds
+    // only if its own reservation is extended.
     let canary = format!("{TENURE} reserve canary 1 --ttl {SHORT_TTL} --wait 1h > /dev/null");
     let failed = shell(SHORT_TTL, &format!("{canary} && {canary} && echo $TENURE_POOL $TENURE_QUANTITY; exit 7"));
     assert_eq!((failed.code, failed.out.trim()), (7, "slots 2"));

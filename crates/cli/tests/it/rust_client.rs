@@ -61,7 +61,8 @@ async fn a_busy_client_leaves_little_to_remember() {
     few_are_kept(&server, 20).await;
 }
 
-/// Waits are numbered in series too, and so are rare requests, because together there are many.
+/// Blocking calls and rarely used calls also get sequential request ids, so that the server can
+/// forget their responses. Together they are numerous.
 #[tokio::test(flavor = "multi_thread")]
 async fn waits_sessions_and_the_rest_leave_little_to_remember() {
     let server = Server::start(&[]);
@@ -192,7 +193,7 @@ async fn an_unclaimed_grant_is_released() {
     session.check().unwrap();
 }
 
-/// Nothing has run, so the key does not change.
+/// The work never ran, so the idempotency key must be left as it was before the attempt.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_attempt_granted_after_its_caller_has_left_is_released() {
     let server = Server::start(&[]);
@@ -235,7 +236,7 @@ async fn a_leader_whose_work_is_cut_off_releases_its_lock() {
     });
     assert!(broken.await.unwrap_err().is_panic());
     until("the election has no leader", async || !is_led().await).await;
-    // Under the same session.
+    // The same session can become leader again.
     let token = session.lock("election").lead(async |leader| leader.token()).await.unwrap();
     assert!(token > 0);
 }
@@ -306,7 +307,7 @@ async fn a_client_in_a_hurry_waits_for_a_slow_server() {
         client
     };
     slow().await.put("k", "v").await.unwrap();
-    // Queries take another path than changes.
+    // Test a query too, because it uses a different code path than a write.
     slow().await.lock_info("l").await.unwrap();
 }
 

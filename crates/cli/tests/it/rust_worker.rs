@@ -15,7 +15,8 @@ use crate::rust_client::{until, within_limit};
 struct Log {
     file: tempfile::NamedTempFile,
     _subscribed: tracing::subscriber::DefaultGuard,
-    /// With a single subscriber, a thread without it can disable a log line for all threads.
+    /// A second `tracing` subscriber. With only one, a thread that has no subscriber can disable a
+    /// log statement for all threads.
     _second: tracing::Dispatch,
 }
 

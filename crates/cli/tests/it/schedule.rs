@@ -9,7 +9,8 @@ use serde_json::Value;
 fn schedules_from_a_shell() {
     let server = Server::start(&[]);
     let at = &server.address;
-    // Half a day from now in that zone, so that no tick comes during the test.
+    // Choose an hour that is half a day away in Asia/Kolkata, so that the schedule does not fire
+    // during the test.
     let hour = (SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3_600 + 17) % 24;
     let (calendar, time) = (format!("30 {hour} * * *"), format!("T{hour:02}:30:00+05:30"));
     let nightly = ["schedule", "put", "nightly", &calendar, "reports", "full", "--zone", "Asia/Kolkata"];
@@ -103,7 +104,7 @@ fn schedules_over_http() {
     assert_eq!(bad["detail"], "`0 0 31 4 *` never comes: no month has such a day", "{bad}");
     let (status, _) = call("/v1/schedules:pause", r#"{"name":"none"}"#);
     assert_eq!(status, 404);
-    // A transaction changes all of them or none.
+    // A transaction applies its schedule and counter changes atomically.
     let both = |counter: &str| {
         format!(
             r#"{{"then":[{{"schedule_put":{{"name":"t","calendar":"@daily","queue":"q"}}}},{{"schedule_delete":{{"name":"a/b"}}}},

@@ -121,7 +121,7 @@ fn the_command_line_shows_instances_and_why_they_are_unhealthy() {
     assert_eq!(change("heartbeat", "health", json!("CRITICAL")), "CRITICAL");
     assert_eq!(json(at, &["service", "get", "web", "--health", "critical"])["instances"].as_array().unwrap().len(), 1);
 
-    // The only instance is critical, so the guard keeps it.
+    // The only instance is critical, but the guard against mass failures keeps it in the results.
     post(&server, "guard", &json!({ "service": "web", "percent": 50 }));
     assert!(ok(at, &["service", "get", "web"]).contains("critical, kept"));
     assert!(ok(at, &["service", "list"]).contains("50%, ON"));
@@ -146,7 +146,7 @@ fn probes_notice_failures_and_returns_over_http_tcp_and_grpc() {
     let tcp_address = free_address();
     let tcp = TcpListener::bind(&tcp_address).unwrap();
     register("tcp", port(&tcp_address), "tcp", json!({}));
-    // Another member serves grpc.health.v1.
+    // A second Tenure server is the target of the gRPC probe, because it serves `grpc.health.v1`.
     let mut other = Server::start(&[]);
     register("grpc", port(&other.address), "grpc", json!({}));
     register("unknown", port(&other.address), "grpc", json!({ "service": "no.such.Service" }));
@@ -464,8 +464,8 @@ fn both_hosts_learn_that_they_have_registered_the_same_id() {
     assert_eq!(refused.code, 1, "{}", refused.err);
     assert!(refused.err.contains(" s ago by host `elsewhere`, at 10.0.0.9:9"), "{}", refused.err);
     post(&server, "deregister", &json!({ "service": "job", "instance": "j" }));
-    // With the roles reversed, the second registration is refused too, until it forces a
-    // replacement.
+    // Now the command registers first. A registration of the same instance from another machine is
+    // refused, unless it forces a replacement.
     let long = run_job(at, "exec sleep 600");
     wait_for_health(at, "job", "j", "passing");
     let (status, held) = elsewhere(json!({}));

@@ -81,8 +81,8 @@ impl Group {
         &self.servers[0].address
     }
 
-    /// Makes a change once, through a member that is not cut off. It retries until a leader is
-    /// elected.
+    /// Sends a write through a member that is not cut off. Retries with the same request id until a
+    /// leader is elected.
     fn post(&self, path: &str, body: &str) {
         static POSTED: AtomicU32 = AtomicU32::new(0);
         let id = POSTED.fetch_add(1, Ordering::Relaxed);
@@ -152,7 +152,8 @@ fn our_clients_continue_when_their_member_is_frozen() {
     continue_elsewhere(|group| group.servers[0].freeze());
 }
 
-/// The followers are connected to the first member, which `lose` then cuts off or freezes.
+/// Connects streaming commands to the first member, which `lose` then cuts off or freezes. They
+/// must continue at another member.
 fn continue_elsewhere(lose: impl FnOnce(&Group)) {
     let group = Group::start();
     let change = |word: &str| {

@@ -327,7 +327,8 @@ fn v6_a_command_can_ask_a_question() {
 fn v6_ctrl_c_ends_a_command_that_has_asked() {
     let server = Server::start(&[]);
     let run = Run::new(&server);
-    // Only built-in commands follow the file: dash misses a SIGINT that comes while it forks.
+    // After it writes `up`, the script runs only shell built-ins, because dash misses a SIGINT that
+    // arrives while it forks.
     let line = format!("{TENURE} lock l -- sh -c 'read one; echo x > up; read two'");
     let (mut terminal, mut keys) = type_into(&run, &line, "a\n");
     run.await_file("up");
@@ -367,7 +368,8 @@ fn container(run: &Run) -> Command {
     command
 }
 
-/// The session of the shell is outside of the container, so its number is 0 inside.
+/// The shell's Unix session is outside the container's PID namespace, so its session id appears as
+/// 0 inside.
 #[test]
 #[ignore = "needs user namespaces"]
 fn ctrl_z_stops_a_command_in_a_container() {
@@ -488,7 +490,7 @@ fn a_script_without_a_first_line_runs() {
     assert_eq!((output.code, output.out.as_str()), (4, "a b\n"), "{}", output.err);
 }
 
-/// The commands that record a success.
+/// The `tenure` commands that report their child's success to the server.
 const RECORDING: [&[&str]; 3] = [COMMANDS[2], COMMANDS[3], WORKER];
 
 fn is_recorded(at: &str, words: &[&str]) -> bool {
@@ -513,7 +515,8 @@ fn start_background_work<'a>(server: &'a Server, script: &str) -> [(&'static [&'
 
 #[test]
 fn work_in_the_background_is_finished_before_a_success_is_recorded() {
-    // The second process has left the group, and outlasts the first. The daemon is not awaited.
+    // The second background process has left the process group and outlives the first, but must be
+    // awaited too. The third, a daemon, is not awaited.
     const SCRIPT: &str = "
         (until [ -e go ]; do sleep 0.05; done; echo x > first) > /dev/null 2>&1 &
         setsid sh -c 'until [ -e first ]; do sleep 0.05; done; sleep 0.6; echo late; echo late >&2; echo x > second' &
@@ -559,8 +562,8 @@ fn work_in_the_background_that_is_interrupted_is_not_recorded_as_done() {
     }
 }
 
-/// After a failure, leftover processes continue after `lock`, as with flock(1), and end after the
-/// other commands, as with systemd.
+/// If the child fails, the processes that it left behind keep running under `tenure lock`, as with
+/// flock(1). The other commands kill them, as systemd does.
 #[test]
 fn what_a_command_leaves_behind_keeps_nothing_open() {
     let server = with_pool();
@@ -712,7 +715,8 @@ fn a_wait_for_a_result_outlives_an_outage() {
     second.await_stderr("waiting for the result");
     let directory = run.directory;
     server.kill();
-    // The first command shows that the outage lasts longer than the time limit of a request.
+    // Wait until the first command fails to report its result, which proves that the outage has
+    // outlasted the request timeout.
     fs::write(directory.path().join("go"), "x").unwrap();
     first.await_stderr(REPORT_FAILED);
     server.start_again(&[]);

@@ -315,7 +315,7 @@ fn certificates_follow_their_files() {
     // The key of another certificate is logged once, and has no effect.
     publish("..x", &second.cert, &first.key);
     server.await_log("is not the key of the certificate");
-    // The server notices this in its next check of the files.
+    // The server picks up `tls-only` the next time it polls its certificate files.
     ok(NOWHERE, &["certs", "tls-only", "--data-dir", &text(&server.data)]);
     server.await_log("plain text is no longer accepted");
     assert!(is_served(0));
@@ -368,7 +368,7 @@ fn a_revoked_certificate_ends_what_it_has_opened() {
     assert!(others.try_wait().unwrap().is_none(), "other clients keep their connection");
     let _ = others.kill();
     let _ = others.wait();
-    // An earlier TLS session does not help either.
+    // Resuming an earlier TLS session must be refused too.
     for version in ["-tls1_2", "-tls1_3"] {
         let mut more = vec![version];
         if Path::new(&session).exists() {

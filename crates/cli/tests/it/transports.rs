@@ -102,7 +102,7 @@ impl Outcome {
         Self { code: body["code"].as_str().unwrap_or(&response.body).to_owned(), facts }
     }
 
-    /// The names of the facts. The values may differ between calls, for example times.
+    /// The keys of the error's details. Their values, such as times, may differ between calls.
     fn names(&self) -> BTreeSet<&str> {
         self.facts.keys().map(String::as_str).collect()
     }
@@ -242,7 +242,7 @@ async fn f1_another_namespace_is_not_found_by_every_call() {
         let bindings = transports.bindings(&method);
         assert!(!bindings.is_empty() || method.is_client_streaming(), "{} has no JSON", short(&method));
         for (verb, path, has_body) in bindings {
-            // A number is valid for every variable.
+            // Fill in each path parameter with a number, which is valid for all of them.
             let parts: Vec<_> = path.split('/').map(|part| if part.starts_with('{') { "7" } else { part }).collect();
             let query = if has_body { "" } else { "?namespace=elsewhere" };
             let target = format!("{}{query}", parts.join("/"));
@@ -344,7 +344,8 @@ fn create_objects(transports: &Transports) -> BTreeMap<&'static str, String> {
     numbers
 }
 
-/// Method, request and code. Token 1 is always wrong, because the first commit granted nothing.
+/// Requests that must be refused: method, request and error code. Token 1 is always invalid,
+/// because the first commit granted no token.
 const REFUSED: &[(&str, &str, &str)] = &[
     ("Sessions.Create", r#"{"id":"$live"}"#, "INVALID"),
     ("Sessions.End", r#"{"id":"$live","token":"1"}"#, "SESSION_EXPIRED"),

@@ -48,7 +48,7 @@ fn one_commit_over_the_primitives() {
         record["record"]["value"].as_str().unwrap().to_owned()
     };
     assert_eq!((value("effect").as_str(), value("last").as_str()), ("one", "two"));
-    // For the third, the counter is out of range, and the failed compare is named.
+    // For the third job the counter is out of range, and the reply identifies the failed compare.
     let (_, third) = run(&server, &once("job-3", "three"));
     assert_eq!((third["failed"]["facts"]["value"].as_str(), value("last").as_str()), (Some("2"), "two"), "{third}");
     assert_eq!(third["replies"][0]["range"]["records"][0]["value"], "two");
@@ -116,8 +116,8 @@ fn configuration_and_services_in_one_commit() {
     drained["compares"][0] = at("2");
     let (_, lost) = run(&server, &drained);
     assert_eq!((lost["failed"]["index"].as_u64(), &lost["failed"]["facts"]["health"]), (Some(1), &json!("draining")));
-    // As requirements, the same conditions refuse the transaction with the codes of their
-    // primitives.
+    // When the same conditions are given as requirements, the whole transaction is refused with the
+    // error code of the object that was checked.
     for (fact, status, code) in [
         (at("1"), 412, "CONFLICT"),
         (passing.clone(), 412, "CONFLICT"),
@@ -158,7 +158,7 @@ fn configuration_and_services_in_one_commit() {
     assert_eq!(gone["replies"][1]["service_deregister"]["deregistered"], true, "{gone}");
     assert_eq!(server.get("/v1/configs/web/flags").status, 404);
     assert_eq!(server.get("/v1/kv/lost").status, 404);
-    // The same works from a shell.
+    // A transaction can publish a configuration through `tenure txn` too.
     let txn = json!({ "compares": [at("0")], "then": [publish("{\"n\": 5}")] }).to_string();
     assert!(tenure_with_input(&server.address, &["txn"], &txn).out.contains("config_publish"));
     assert_eq!(tenure_with_input(&server.address, &["txn"], &txn).code, 10);
@@ -272,14 +272,16 @@ async fn a_client_settles_a_job_an_attempt_and_a_key_in_one_commit() {
     assert_eq!(record.unwrap().state, "done");
     let BeginOutcome::Replay(replay) = orders.begin("order-42").await.unwrap() else { panic!("it is completed") };
     assert_eq!((replay.result.status, &replay.result.body[..], replay.attempt), (201, &b"paid"[..], attempt.token()));
-    // The second time nothing happens, and the failed check is named with the current value.
+    // Repeating the transaction changes nothing, and the reply reports the failed check with the
+    // current value.
     let lost = settle("twice").await.unwrap();
     let failed = lost.failed.as_ref().unwrap();
     assert!(!lost.succeeded && lost.replies.is_empty(), "{lost:?}");
     assert_eq!((failed.index, failed.facts["state"].as_str()), (0, "done"), "{failed:?}");
     assert!(failed.message.contains(job.id()), "{failed:?}");
     assert_eq!(client.get("orders/42").await.unwrap().unwrap().version, 1);
-    // Each check returns its own facts, and a refused step names its position.
+    // Each failed check returns its own details, and the error for a refused step has the step's
+    // index.
     for (check, fact, value) in [
         (Check::attempt_valid(&attempt), "state", "completed"),
         (Check::counter_within("paid", 2..), "value", "1"),
@@ -331,7 +333,8 @@ async fn a_client_reserves_and_confirms_in_one_commit_with_other_steps() {
     let sell = |content: &str| client.transaction().then(flags(content)).then(client.reserve("seats", 2));
     let responses = sell("one").await.unwrap().replies;
     assert!(matches!(&responses[1].reply, Some(Reply::Reserve(hold)) if hold.quantity == 2), "{responses:?}");
-    // There are not enough seats, so a second version does not exist.
+    // There are not enough seats, so the transaction is refused and publishes no second version of
+    // the configuration.
     let Err(Error::Refused(refused)) = sell("two").await else { panic!("there is one seat") };
     assert_eq!((refused.code, refused.facts["op"].as_str()), (Code::Held, "1"), "{refused:?}");
     assert_eq!(client.read_config("flags").await.unwrap().unwrap().text(), Some("one"));
@@ -375,7 +378,7 @@ fn a_schedule_and_what_belongs_to_it_change_in_one_commit() {
     let end = json!({ "then": [{ "schedule_delete": { "name": "nightly" } }, { "delete": { "key": "reports/by" } }] });
     assert_eq!(run(&server, &end).0, 200);
     assert_eq!([server.get("/v1/schedules/nightly").status, server.get("/v1/kv/lost").status], [404, 404]);
-    // From a shell.
+    // A transaction can create a schedule through `tenure txn` too.
     let txn = begin("@hourly").to_string();
     assert!(tenure_with_input(&server.address, &["txn"], &txn).out.contains("schedule_put"));
     assert_eq!(tenure_with_input(&server.address, &["txn"], &txn).code, 10);

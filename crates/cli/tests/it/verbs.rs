@@ -37,7 +37,7 @@ fn everything_that_can_be_listed_has_list_get_and_delete() {
         for words in [&["list", "ls"][..], &["get", "show"], &["delete", "del", "rm", "remove"]] {
             let verbs: Vec<_> =
                 words.iter().map(|word| command.find_subcommand(word).map(|it| it.get_name())).collect();
-            // A sequence that began again would repeat its numbers.
+            // Sequences have no `delete`, because a recreated sequence would repeat its numbers.
             let is_expected = (&*kind, words[0]) != ("sequence", "delete");
             assert!(verbs.iter().all(|verb| *verb == verbs[0] && verb.is_some() == is_expected), "{kind}: {verbs:?}");
         }
@@ -121,7 +121,8 @@ fn a_wrong_guess_is_refused_with_the_right_command() {
     }
 }
 
-/// These words are commands of `tenure` itself, or lead to one, and those work on keys.
+/// These words are, or resemble, top-level commands that work on keys. The hint for a subcommand of
+/// another kind of object must not suggest those commands.
 #[test]
 fn a_hint_stays_with_the_kind_of_object() {
     for kind in ["sequence", "session", "role", "member", "snapshot"] {
@@ -143,7 +144,8 @@ fn a_verb_is_a_name_after_two_dashes() {
         assert_eq!(out(&server, line), "ran\n", "{line}");
     }
     assert!(out(&server, "lock get release").contains("released"));
-    // A script that forgets the dashes must not believe that its command has run.
+    // A script that omits the `--` before its command must get an error, or it would assume that
+    // the command has run.
     assert_eq!(run(&server, "lock release ./release.sh").code, 64);
     assert_eq!(run(&server, "lock release deploy").code, 19);
     out(&server, "pool create cancel 1");

@@ -44,7 +44,8 @@ fn the_sample_file_starts_a_member_that_says_what_it_did() {
     server.await_log("have no effect: initLimit, syncLimit, zookeeper\n");
     server.await_log(&format!("other machines can connect to 0.0.0.0:{} in plain text", port(&clients)));
     server.await_log(&format!("serving on {own} "));
-    // Plain text for ZooKeeper's clients does not open Tenure's own port.
+    // Allowing plain text for ZooKeeper clients does not allow it on Tenure's own port for other
+    // machines.
     let (code, reason) = run_to_exit(self::command(server.directory.path()).args(["--listen", "0.0.0.0:0"]));
     assert!(code == 64 && reason.contains("0.0.0.0:0 can be reached from other machines"), "{reason}");
 }

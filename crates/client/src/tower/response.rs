@@ -132,7 +132,8 @@ impl Recorder {
         let head = StoredResult {
             status: u32::from(parts.status.as_u16()),
             headers: stored_headers(&parts.headers, &self.not_stored_headers),
-            // A corrected request may use the same key, and so may the same request after a login.
+            // After a client error or a redirect to the login page, a corrected or authenticated
+            // request may reuse the idempotency key.
             replaceable: status.is_client_error() || leads_to_login(&parts),
             ..StoredResult::default()
         };

@@ -26,7 +26,8 @@ pub struct Object {
     pub name: Vec<u8>,
     /// The revision of the object's last change, or of the snapshot if that is unknown.
     pub revision: u64,
-    /// The object's state, with the field names of its primitive. Empty if it was deleted.
+    /// The object's state, as field names and values that depend on its kind. Empty if it was
+    /// deleted.
     pub facts: BTreeMap<String, String>,
     /// The object's previous state, if it was requested.
     pub prev: BTreeMap<String, String>,
@@ -60,10 +61,10 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
-    /// use tenure_client::ThingEvent;
-    /// let mut locks = client.watch_things("lock").prefix("jobs/").snapshot().await?;
+    /// use tenure_client::ObjectEvent;
+    /// let mut locks = client.watch_objects("lock").prefix("jobs/").snapshot().await?;
     /// while let Some(event) = locks.next().await {
-    ///     if let ThingEvent::Put(lock) | ThingEvent::Snapshot(lock) = event? {
+    ///     if let ObjectEvent::Put(lock) | ObjectEvent::Snapshot(lock) = event? {
     ///         println!("{} is held by session {}", String::from_utf8_lossy(&lock.name), lock.facts["holder_session"]);
     ///     }
     /// }
@@ -117,8 +118,8 @@ awaitable!(WatchObjects<'a> => Result<ObjectWatch, Error>);
 pub struct ObjectWatch {
     stream: ResumableStream<v1::WatchRequest>,
     events: VecDeque<ObjectEvent>,
-    /// A snapshot has begun and is not complete. Before a new one, [`ObjectEvent::Resync`] is
-    /// necessary.
+    /// Whether a snapshot is only partly received. If so, [`ObjectEvent::Resync`] must be reported
+    /// before a new snapshot.
     in_snapshot: bool,
     over: bool,
 }

@@ -207,7 +207,7 @@ async fn a_refusal_leaves_no_lock_and_no_write<DB: TestDialect>() {
     right.run("update report set writer = 34").await;
     right.run("commit").await;
     for sql in ["rollback to savepoint part", "update report set writer = 33", "commit"] {
-        // SQLite cannot stop a program after this first error.
+        // On SQLite, the guard cannot stop a program that continues after the first error.
         if stale.try_run(sql).await.is_err() && DB::KIND == "sqlite" {
             break;
         }
@@ -266,7 +266,7 @@ async fn the_example_of_the_guide_waits_for_other_writers<DB: TestDialect>() {
     other.run("update report set body = 'older'").await;
     let (first, rest) = example.trim_start_matches("sql").split_once(';').unwrap();
     let waits = async {
-        // Because of this read, a plain `begin` fails.
+        // The added `select` would make the transaction fail if the example used a plain `begin`.
         for sql in [first, "select body from report", rest] {
             mine.run(sql).await;
         }
@@ -391,14 +391,14 @@ async fn text_is_no_higher_than_a_number<DB: TestDialect>() {
         let done = line.try_run(&fence.replace("34", text)).await;
         assert!(done.is_err(), "{text} passed");
     }
-    // Text must not pass as an operation number either. A name given as bytes would be another
-    // resource.
+    // The fence must refuse text as an operation number. It must also refuse a resource name given
+    // as a blob, which would count as a different resource.
     for (right, wrong) in [("34, null", "34, '9x'"), ("'reports/nightly', 34", "x'6162', 9")] {
         let done = line.try_run(&fence.replace(right, wrong)).await;
         assert!(done.is_err(), "{wrong} passed");
     }
     assert_eq!(line.query_column("select typeof(token) || token from tenure_fence").await, ["integer10"]);
-    // Text must not pass as a token stored in the row either.
+    // The statement that stores the token in the guarded row must refuse a text token too.
     line.run("create table page (id int, body text, fence_token bigint)").await;
     line.run("insert into page values (1, 'old', 10)").await;
     let done = line.try_run(&statement(DB::PACK, "row").replace("(34", "('9'")).await;
@@ -425,7 +425,7 @@ async fn a_check_that_is_switched_off_stops_stale_tokens_all_the_same<DB: TestDi
         "pragma ignore_check_constraints = on"
     })
     .await;
-    // In these modes, wrong values cause no error.
+    // With an empty `sql_mode`, MySQL accepts invalid values without an error.
     if DB::KIND == "mysql" {
         line.run("set sql_mode = ''").await;
     }

@@ -120,7 +120,7 @@ async fn a_dump_of_data_is_loaded_beside_the_guards<DB: TestDialect>() {
     assert!(tx.once("job").await.unwrap());
     tx.outbox("mail", "to=ada").await.unwrap();
     tx.commit().await.unwrap();
-    // A relay stores this row.
+    // Insert the row in which a relay records the issuer of its service.
     old.connect().await.run("insert into tenure_relay (id, issuer) values (1, 'a')").await;
     let mut dump = match DB::KIND {
         "postgres" => on_database::<DB>("pg_dump", &["--data-only"], &old.url),
@@ -181,7 +181,7 @@ async fn each_schema_has_its_own_guards<DB: TestDialect>() {
         line.run(DB::PACK.sql()).await;
     }
     line.run("select one.tenure_fence('r', 34)").await;
-    // Here the search path has another schema than the call.
+    // The search path now names schema `two`, but the function of `one` must use its own table.
     let stale = line.try_run("select one.tenure_fence('r', 33)").await;
     assert!(stale.is_err(), "a stale token passed by the table of another schema");
     line.run("select two.tenure_fence('r', 33)").await;
@@ -217,7 +217,8 @@ async fn a_role_that_may_create_nothing_installs_again<DB: TestDialect>() {
     Tx::begin(&pool).await.unwrap().fence("r", Token::new(1)).await.unwrap().commit().await.unwrap();
 }
 
-/// A second pack would not have the keys of the first, so work such as a payment would run again.
+/// A second copy of the guard tables would lack the stored idempotency keys, so work such as a
+/// payment would run again.
 async fn a_role_with_a_schema_of_its_own_installs_no_second_pack<DB: TestDialect>() {
     let home = home::<DB>().await;
     let name = home.url.rsplit_once('/').unwrap().1;

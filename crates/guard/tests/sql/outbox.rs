@@ -166,7 +166,8 @@ async fn bytes_instead_of_text_stop_no_other<DB: TestDialect>() {
     assert_eq!(mail(&tenure).await, ["ada", "bob"]);
     let reason = line.query_column("select refused from tenure_outbox").await;
     assert!(reason.len() == 1 && reason[0].contains("UTF-8"), "{reason:?}");
-    // The relay deletes rows by their key as text, so it would not find this one.
+    // A blob key must be refused: the relay deletes rows by their key as text, and would not find
+    // the row.
     let row = "insert into tenure_outbox (dedup_key, queue, payload) values (x'616461', 'mail', 'eve')";
     line.try_run(row).await.unwrap_err();
 }

@@ -58,7 +58,8 @@ async fn an_ignored_error_makes_the_commit_fail<DB: TestDialect>() {
         DB::execute(&mut tx, "update stock set left_over = 4 where id = 8", &[]).await.unwrap_err();
         crossing.await.unwrap();
     }
-    // A plain commit reports success here, and the job would be acknowledged.
+    // A plain SQL `commit` would report success although the transaction was rolled back, and the
+    // job would be acknowledged.
     let done = tx.commit().await;
     assert!(matches!(done, Err(Error::Ended(_))), "{done:?}");
     let mut again = Tx::begin(&home.pool).await.unwrap();
@@ -153,7 +154,7 @@ async fn after_the_fence_reads_see_what_the_last_holder_wrote<DB: TestDialect>()
             }
         }
     }
-    // `Tx` does not have to start over.
+    // A `Tx` that has read before its fence sees the last holder's write without a retry.
     let mut tx = Tx::begin(&home.pool).await.unwrap();
     let before = DB::fetch(&mut tx, LEFT, &[]).await.unwrap();
     last.run("update stock set left_over = left_over - 1 where id = 7").await;
@@ -232,7 +233,7 @@ async fn a_request_runs_once_and_its_response_is_replayed<DB: TestDialect>() {
     let paid = || Some("paid ✓".to_owned());
     assert_eq!(responses, [None, paid(), paid(), paid()]);
     assert!(matches!(ask("amount=6").await, Err(Error::Mismatch(_))));
-    // The statements of the pack do the same.
+    // The pack's plain SQL statements must behave like `Tx::idem`.
     let mut line = home.connect().await;
     let [idem, store_sql, replay] =
         ["idem", "answer", "replay"].map(|name| statement(DB::PACK, name).replace("17", "18"));
@@ -291,7 +292,7 @@ async fn clients_share_one_connection_of_pgbouncer<DB: TestDialect>() {
 
 async fn keys_do_not_depend_on_the_system<DB: TestDialect>() {
     let mut line = home::<DB>().await.connect().await;
-    // Check all text columns in an index.
+    // Check the collation of every indexed text column.
     let collations = "select distinct cast(c.collname as text) from pg_index i
         join pg_class t on t.oid = i.indrelid and t.relname like 'tenure%'
         join pg_attribute a on a.attrelid = i.indexrelid join pg_collation c on c.oid = a.attcollation";

@@ -289,8 +289,8 @@ fn put_status(headers: &mut HeaderMap, status: &Status) {
     }
 }
 
-/// The message, with everything except printable ASCII percent-encoded, as the protocol requires.
-/// `None` if it is empty.
+/// The `grpc-message` header: the text with everything except printable ASCII percent-encoded, as
+/// the protocol requires. `None` if the text is empty.
 fn message_header(message: &str) -> Option<HeaderValue> {
     /// Clients reject headers above their own size limit, which is at least 16 KiB. With a longer
     /// message, they would not see the status code.

@@ -309,8 +309,8 @@ impl ServerState {
             let [method, service, kind] = labels(path);
             for code in Code::ALL {
                 let count = stats.handled[usize::from(code.number())].get();
-                // All codes of all methods would be a thousand lines. Success is always listed, and
-                // other codes once they occur.
+                // A series for every method and status code would take a thousand lines. So `OK` is
+                // always listed, and other codes only once they occur.
                 if count == 0 && code != Code::Ok {
                     continue;
                 }

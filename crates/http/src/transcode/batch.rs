@@ -108,7 +108,7 @@ fn reserve(
 pub(super) fn may_wait(layout: &MessageLayout, message: &[u8]) -> bool {
     match layout.number(message, "wait_ms") {
         Some(wait_ms) => wait_ms > 0,
-        // A poll waits by default.
+        // A `WatchPollRequest` waits even without `wait_ms`.
         None => layout.number(message, "forever") == Some(1) || layout.name == "tenure.v1.WatchPollRequest",
     }
 }

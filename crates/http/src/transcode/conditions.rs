@@ -43,7 +43,7 @@ pub(super) fn expect(rule: &HttpRule, message: &mut DynamicMessage, headers: &He
         (Some(EntityTags::Any), None) => Precondition::Exists,
         (Some(EntityTags::List(tags)), None) => Precondition::OneOf(tags),
         (None, Some(EntityTags::Any)) => Precondition::Absent,
-        // A change cannot have the condition "unless it has this tag".
+        // A write cannot express `If-None-Match` with a specific ETag.
         (None, Some(_)) => return Err(Status::invalid_argument("a change only supports `If-None-Match: *`")),
     };
     let named = |name: &str| message.descriptor().get_field_by_name(name);
@@ -115,7 +115,7 @@ fn number(tag: &str) -> Option<u64> {
     inner.split('-').next()?.parse().ok()
 }
 
-/// The tag of the record or version in a response, or of what the call has changed.
+/// The ETag of the record or configuration version that a response returns or reports as changed.
 pub(super) fn etag(rule: &HttpRule, response: &[u8]) -> Option<u64> {
     let path = match &*rule.output.name {
         "tenure.v1.PutReply" => "header.revision",

@@ -538,13 +538,14 @@ fn idempotency_key(message: &mut DynamicMessage, headers: &HeaderMap) -> Result<
     Ok(())
 }
 
-/// Whether the caller uses the key of the work as its request id. A second caller with that id
-/// would get the first response replayed, and so be assigned the same work.
+/// Whether the request id (`key`) is, or is part of, the name of the work that the call assigns. A
+/// second caller with that id would get the first response replayed, and so be assigned the same
+/// work.
 fn is_work_key(message: &DynamicMessage, key: &str) -> bool {
     let kind = message.descriptor();
     let named = WORK_ASSIGNING_CALLS.iter().find(|(name, _)| *name == kind.full_name());
     let work = named.and_then(|(_, field)| message.get_field_by_name(field));
-    // A short key may be part of a name by chance.
+    // A short key may occur in the name by chance, so it only counts if it equals the name.
     let is_in = |work: &str| work == key || (key.len() >= 8 && work.contains(key));
     !key.is_empty() && work.is_some_and(|work| work.as_str().is_some_and(is_in))
 }
@@ -564,7 +565,7 @@ fn last_event_id(message: &mut DynamicMessage, headers: &HeaderMap) -> Result<()
     let id = id.to_str().map_err(|_| Status::invalid_argument("Last-Event-ID is not text"))?;
     if field.kind() == prost_reflect::Kind::String {
         message.set_field(&field, Value::String(id.to_owned()));
-        // The URL still has `revision` when the browser reconnects.
+        // A reconnecting browser repeats the original URL, so drop its outdated `revision`.
         message.clear_field_by_name("revision");
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! Errors of the native JSON API: problem+json (RFC 9457) with the facts of `tenure.v1.Error`.
+//! Errors of the native JSON API: problem+json (RFC 9457) with the structured details (`facts`) of
+//! `tenure.v1.Error`.
 
 use std::borrow::Cow;
 
@@ -110,7 +111,8 @@ fn plain_error(status: &Status) -> Error {
         Code::Internal | Code::Unknown | Code::DataLoss => ("INTERNAL", false),
         _ => ("INVALID", false),
     };
-    // With these codes, the call may have started.
+    // After a timeout, cancellation or server failure, the call may have started, so its outcome is
+    // unknown.
     let outcome = match status.code {
         Code::DeadlineExceeded | Code::Cancelled | Code::Internal | Code::Unknown | Code::Unavailable => {
             Outcome::Unknown
@@ -193,7 +195,8 @@ mod tests {
         for row in table.lines().filter(|line| !line.starts_with('#')) {
             let row: Vec<_> = row.split_whitespace().collect();
             let [code, _, http, later, kind, _, _] = row[..] else { panic!("a row of the table: {row:?}") };
-            // In the server, `refusals.rs` sets the retry time, and tests that column of the table.
+            // The server's `refusals.rs` sets the retry delay and tests it against the table, so
+            // any delay will do here.
             let retry_after_ms = if later == "yes" { 500 } else { 0 };
             let error = Error { code: code.into(), retry_after_ms, ..Error::default() };
             let status =

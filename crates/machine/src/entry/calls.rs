@@ -76,8 +76,8 @@ macro_rules! list_of_changes {
             }
             alone {
                 ReservationCancelWait(ReservationCancelWaitRequest) = 19: write Pools pool;
-                // A transaction's `once` is decoded into this call, followed by the operations that
-                // it guards.
+                // A transaction's `once` (operations that run once per idempotency key) is decoded
+                // into this call, followed by those operations.
                 IdempotencyOnce(IdempotencyOnceRequest) = 58: write Idempotency scope;
                 IdempotencyCancelWait(IdempotencyCancelWaitRequest) = 56: write Idempotency scope;
                 QueueCancelWait(QueueCancelWaitRequest) = 67: user;

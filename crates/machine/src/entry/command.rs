@@ -269,8 +269,8 @@ coded_enum! {
         Registered(v1::RegisteredInstance) = 10,
         /// The schedule was last changed at this revision. Zero means that it does not exist.
         ScheduleAt(v1::ScheduleAt) = 11,
-        /// At least one of these compares holds. Expresses what the next operation expects of its
-        /// key.
+        /// At least one of these compares holds. Used as the precondition on the key of the next
+        /// operation.
         KeyIs(Vec<Compare>) = 12,
     }
 }
@@ -500,7 +500,8 @@ impl Op {
     pub(crate) fn is_from_caller(&self) -> bool {
         match self {
             Self::Explain | Self::Require(_) => false,
-            // The server adds this call for a `once`, which only guards the operations after it.
+            // The server adds this call to check the idempotency key of a `once`; the caller's
+            // operations follow it.
             Self::Call(logged) => !matches!(logged.server_input, ServerInput::WasDone(_)),
             _ => true,
         }
@@ -525,7 +526,8 @@ pub enum ServerInput {
     /// new schema, the configuration version that was validated against it. Never zero: without a
     /// validation, the input is `Nothing`.
     CheckedWith(u64),
-    /// Whether the record of a `once` was done before the first operation of its transaction.
+    /// For a `once`: whether its idempotency record was already finished when the transaction
+    /// began.
     WasDone(bool),
     /// Memory is short, so the body of the idempotency result is not stored. Bodies are dropped
     /// before new keys are refused, because no work can run without a new key.
@@ -611,9 +613,9 @@ coded_struct! {
     #[derive(Eq)]
     pub struct ScheduleTick as "a tick" {
         pub name: Box<str>,
-        /// The last change of the schedule that the leader read.
+        /// The revision of the schedule's last change, as the leader read it.
         pub changed: Revision,
-        /// The last tick of the schedule that the leader read.
+        /// The time of the schedule's last tick, as the leader read it.
         pub seen: u64,
         pub at: u64,
         /// Whether to enqueue the job. If false, the tick is skipped, or only sets the time from

@@ -92,7 +92,7 @@ coded_struct! {
         /// The session ends when one of these checks of its node becomes critical or is removed.
         pub checks: Vec<Box<str>>,
         pub details: Box<str>,
-        /// Set when the session is created.
+        /// The revision at which the session was created.
         pub created: Revision,
     }
 }
@@ -251,7 +251,7 @@ coded_struct! {
         pub node_filter: Box<str>,
         pub service_filter: Box<str>,
         pub tag_filter: Box<str>,
-        /// Set when the event is fired.
+        /// The revision at which the event was fired.
         pub fired: Revision,
     }
 }
@@ -270,7 +270,8 @@ impl TableIndex {
     pub const SESSIONS: &str = "sessions";
     /// The newest deletion of a key whose tombstone is gone.
     pub const REAPED_TOMBSTONES: &str = "forgotten";
-    /// The newest term that the rules have seen, and the log time at which they did.
+    /// The newest Raft term that the Consul rules have seen. `TERM_BEGAN` is the log time at which
+    /// they first saw it.
     pub const TERM: &str = "term";
     pub const TERM_BEGAN: &str = "term began";
 }

@@ -280,7 +280,7 @@ coded_enum! {
         Invalid {
             reason: Box<str>,
         } = 19,
-        /// Refused by a native primitive, with its own code and facts.
+        /// Refused by a native primitive, with its own error code and structured details.
         Refused(Box<RuleError>) = 25,
         /// One of several operations was refused. `position` is its zero-based index, or a path of
         /// indexes for nested transactions. `reason` is never another `At`.
@@ -315,7 +315,8 @@ coded_enum! {
         OtherStorage {
             id: MemberId,
         } = 23,
-        /// The data directory is an old copy: it has counted fewer starts than the cluster knows.
+        /// The data directory is an old copy: its boot count is lower than the count in the member
+        /// table.
         RolledBack {
             id: MemberId,
             boots: u64,

@@ -66,7 +66,7 @@ impl RuleError {
         Self::new(RuleErrorCode::NotFound, format!("{subject} `{name}` does not exist")).fact("name", name)
     }
 
-    /// Adds a fact, under the name that `errors.proto` has for it.
+    /// Adds a name-value detail to the error. `errors.proto` defines the names.
     #[must_use]
     pub fn fact(mut self, name: &str, value: impl ToString) -> Self {
         self.facts.push((name.into(), value.to_string().into()));

@@ -288,7 +288,7 @@ impl LoggedCall {
     /// The operation to propose if the caller disconnects before it gets the reply.
     fn on_disconnect(&self) -> Option<Op> {
         match self.server_input {
-            // The call would have created this session for itself, and no one else knows it.
+            // End the session that the call created implicitly: no other client knows its id.
             ServerInput::Session(session) => Some(Op::SessionEnd { session, token: None }),
             _ => self.call.on_disconnect().map(Into::into),
         }

@@ -83,7 +83,8 @@ impl Commit<'_> {
 }
 
 impl Machine {
-    /// Checks everything that comes before the compares.
+    /// Runs the checks that precede the compares: stateless validation, required locks and the cost
+    /// budget.
     pub(crate) fn check_txn(&self, txn: &Txn) -> Result<(), Rejection> {
         check::check(txn, self.limit(Limit::TxnOps))?;
         txn.requires.iter().try_for_each(|r| self.check_requirement(txn.namespace, r))?;
@@ -125,8 +126,8 @@ impl Machine {
         Branch { succeeded: failed.is_none(), ops, nested: nested.collect(), failed: failed_with }
     }
 
-    /// A span without keys compares like a key whose numbers are all zero. A comparison by value
-    /// fails there, whatever the relation.
+    /// Evaluates a compare. An empty span is treated like a key whose revisions, version and lease
+    /// are zero, but a compare by value always fails for it.
     pub(crate) fn compare(&self, namespace: NamespaceId, compare: &Compare) -> bool {
         if let CompareTarget::Condition(condition) = &compare.target {
             return self.holds(namespace, condition) == (compare.relation == Relation::Equal);
@@ -220,7 +221,7 @@ fn out_of_bounds(bounds: &CounterWithin, value: i64) -> Rejection {
     RuleError::new(RuleErrorCode::Conflict, reason).fact("name", name).fact("value", value).into()
 }
 
-/// Extracts the facts of a rejection, for the description of a failed compare.
+/// Extracts the name-value details of a rejection, for the description of a failed compare.
 fn facts_of(rejection: Rejection) -> Vec<(Box<str>, Box<str>)> {
     let fact = |name: &str, value: String| (name.into(), value.into());
     match rejection {

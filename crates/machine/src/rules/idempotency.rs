@@ -81,7 +81,7 @@ const CHECKPOINTS: usize = 64;
 const CHECKPOINT_BYTES: usize = 16 << 10;
 const LEASE_MS: std::ops::RangeInclusive<u64> = 1_000..=60 * 60 * 1_000;
 const LEASE_DEFAULT_MS: u64 = 60_000;
-/// A minute to a hundred years.
+/// The allowed retention of a record: from a minute to a hundred years.
 const RETENTION_MS: std::ops::RangeInclusive<u64> = 60 * 1_000..=36_525 * 24 * 60 * 60 * 1_000;
 const RETENTION_DEFAULT_MS: u64 = 30 * 24 * 60 * 60 * 1_000;
 const REASON_BYTES: usize = 1_024;
@@ -91,8 +91,8 @@ const STATES: [&str; 7] = ["running", "abandoned", "needs-reconcile", "skipped",
 const WAIT_MS: u64 = 24 * 60 * 60 * 1_000;
 /// The bounds of the retry delay that is suggested to a caller.
 const RETRY_MS: (u64, u64) = (100, 5_000);
-/// The largest size of the checkpoints in a grant. With them, the reply is still small enough to
-/// be remembered for a retry.
+/// The maximum size of the checkpoints that are returned with a new attempt. It keeps the reply
+/// small enough to be stored for retries.
 const GRANTED_CHECKPOINTS_BYTES: usize = 8 << 10;
 /// This many bytes of a result are accepted even if memory is full. Without the result, the work
 /// would run again.
@@ -148,7 +148,7 @@ impl Rule for Begin {
     fn adds_nothing(&self, machine: &Machine, namespace: NamespaceId) -> bool {
         let record = machine.idempotency_record(namespace, &RecordName::new(&self.scope, &self.key));
         record.is_some_and(|record| {
-            // A different request may start a correction, which adds state.
+            // A different request under the same key may replace the result, which adds state.
             let begins = record.fingerprint_mismatch(self).is_some() && record.is_replaceable();
             match record.phase() {
                 None => !begins,
@@ -357,7 +357,8 @@ impl Rule for v1::IdempotencyHeartbeatRequest {
         if open.given_up {
             return Err(fenced(&self.key, self.attempt, Some(&record), commit.m.stamp));
         }
-        // An attempt whose lease had expired runs again: nothing has replaced it, and it is alive.
+        // The heartbeat revives an attempt whose lease has expired, because no newer attempt has
+        // replaced it.
         open.phase = AttemptPhase::Running;
         open.lease_ms = self.attempt_ttl_ms.unwrap_or(open.lease_ms);
         open.on_death = self.on_death.and_then(|it| OnDeath::try_from(it).ok()).unwrap_or(open.on_death);
@@ -471,7 +472,7 @@ impl Rule for v1::IdempotencyFailRequest {
             && (record.attempt.0, record.phase()) == (self.attempt, Some(AttemptPhase::Released))
             && is_retryable
         {
-            // A repeated call gets the same reply.
+            // The attempt was already released, so a repeated `fail` succeeds again.
             return Ok(v1::IdempotencyFailReply::default());
         }
         let (record, mut open) = commit.attempt_of(&key, &self.key, self.attempt)?;
@@ -499,7 +500,8 @@ impl Rule for v1::IdempotencyCancelWaitRequest {
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyCancelWaitReply, Rejection> {
-        // Does not handle an expired lease first: that could grant the next attempt to this caller.
+        // Cancel without first handling an expired lease, which could grant the next attempt to
+        // this very caller.
         let key = commit.object_key::<IdempotencyRecord>(&object_name(&self.scope, &self.key));
         let cancelled = commit.cancel_waiter(&key, &self.waiter)?;
         Ok(v1::IdempotencyCancelWaitReply { cancelled, ..Default::default() })
@@ -863,7 +865,8 @@ impl IdempotencyRecord {
         Some(refusal.fact("algorithm", algorithm).into())
     }
 
-    /// The first result, if `begin` repeats the request that another one is correcting.
+    /// While a different request is replacing a result: the original record and result, if `begin`
+    /// repeats the original request.
     fn corrected(&self, begin: &Begin, now: LogTime) -> Option<(&Self, &DoneRecord)> {
         let RecordState::Open(open) = &self.state else { return None };
         let first = open.corrects.as_deref().filter(|first| first.state_at(now).is_some())?;
@@ -953,7 +956,7 @@ fn begin_of(waiter: &Waiter) -> Option<&Begin> {
 
 impl Commit<'_> {
     pub(crate) fn idempotency_record_due(&mut self, key: &ObjectKey) {
-        // This runs in a separate commit that has issued no token yet, so it should not fail.
+        // Expiry should not fail, because it runs in its own commit, which has issued no token yet.
         if self.expire_record(key).is_err() {
             self.remove_object(key);
         }
@@ -982,7 +985,8 @@ impl Commit<'_> {
     fn extend_retention(&mut self, key: &ObjectKey, begin: &Begin) -> bool {
         let Some(record) = self.object::<IdempotencyRecord>(key) else { return false };
         let extended = record.extended(begin).or_else(|| {
-            // The caller may repeat the request that this record corrects.
+            // If the caller repeats the original request while a different one is replacing its
+            // result, extend the original record.
             let RecordState::Open(open) = &record.state else { return None };
             record.fingerprint_mismatch(begin)?;
             let corrects = Some(Arc::new(record.corrected(begin, self.m.stamp)?.0.extended(begin)?));
@@ -994,8 +998,8 @@ impl Commit<'_> {
         true
     }
 
-    /// Applies the retentions of the waiters that get a record's outcome, and returns the record.
-    /// The record that they extended on arrival may have been removed since.
+    /// Extends a record's retention to what each waiter requested, and returns the record. The
+    /// waiters did this on arrival too, but that record may have been removed since.
     fn extend_for_waiters(&mut self, key: &ObjectKey, waiters: &[(WaiterNumber, Begin)]) -> IdempotencyRecord {
         for (_, begin) in waiters {
             self.extend_retention(key, begin);
@@ -1030,7 +1034,7 @@ impl Commit<'_> {
         self.start_attempt(key, begin, corrects)
     }
 
-    /// Starts the first attempt of a request that corrects another one.
+    /// Starts the first attempt of a different request that may replace the key's result.
     fn grant_correction(
         &mut self,
         key: &ObjectKey,
@@ -1111,7 +1115,8 @@ impl Commit<'_> {
             Some((record, RecordState::Open(open)))
                 if record.attempt.0 == attempt && open.phase != AttemptPhase::Released =>
             {
-                // The caller knows the attempt, so it has received the grant.
+                // The caller knows the attempt's token, so it has received the grant. Clear
+                // `waiter`, so that a cancellation cannot undo the attempt.
                 Ok((record.clone(), OpenRecord { waiter: Box::default(), ..(**open).clone() }))
             }
             _ => Err(fenced(name, attempt, record, self.m.stamp)),
@@ -1340,8 +1345,8 @@ impl Commit<'_> {
         Ok(true)
     }
 
-    /// Ends the waits of callers that may have a different request. This is known when the record
-    /// gets a fingerprint, or is finished without one.
+    /// Ends the waits of callers whose fingerprint does not match the record's. Call this when the
+    /// record gets a fingerprint, or is finished without one.
     fn reject_mismatched_waiters(&mut self, key: &ObjectKey) {
         for (number, begin) in self.waiting_begins(key) {
             let record = self.object::<IdempotencyRecord>(key);

@@ -129,7 +129,8 @@ macro_rules! connect_reads {
 
 list_of_reads!(connect_reads);
 
-/// `Get` and `List` of a kind whose messages need only the object and its name.
+/// Implements the `Get` and `List` reads for an object kind whose messages need only the object and
+/// its name.
 macro_rules! reads_by_name {
     ($kind:ident as $subject:literal: $get:ident.$one:ident, $list:ident.$many:ident) => {
         impl $crate::rules::reads::Read for v1::$get {

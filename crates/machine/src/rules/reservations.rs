@@ -44,7 +44,8 @@ use crate::tables::waits::Waiter;
 use crate::types::*;
 
 const OWNER_BYTES_MAX: usize = 1_024;
-/// Keeps sums of capacities from overflowing, and lets JSON numbers hold them.
+/// The largest capacity of a pool. Sums of capacities must not overflow, and must be exact as JSON
+/// numbers.
 const CAPACITY_MAX: u64 = 1_000_000_000_000_000;
 const HOLD_MS_MIN: u64 = 1_000;
 const HOLD_MS_MAX: u64 = 7 * 86_400_000;
@@ -202,7 +203,7 @@ impl Rule for v1::ReserveRequest {
         ensure(can_end, "forever", "`forever` needs a session, whose end also ends the wait")
     }
 
-    /// Covers the hold, and the caller's wait before it.
+    /// The memory estimate covers both the hold and the wait that may precede it.
     fn growth(&self) -> u64 {
         2 * (512 + self.encoded_len() as u64)
     }

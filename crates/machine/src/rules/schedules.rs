@@ -43,7 +43,7 @@ const NAME_MAX: usize = 240;
 const CALENDAR_MAX: usize = 255;
 const GRACE_MS: u64 = 60_000;
 const GRACE_MAX_MS: u64 = 86_400_000;
-/// What a run or a tick adds to the state besides the job.
+/// The bytes that a manual run or a tick adds to the state, besides its job.
 const GROWTH: u64 = 512;
 /// A tick that is late by no more than this is not shown as late.
 const LATE_MS: u64 = 1_000;
@@ -363,8 +363,8 @@ impl Machine {
     /// The first tick after this instant of the leader's clock.
     pub fn next_schedule(&self, now: u64) -> Option<u64> {
         let due = &self.objects.indexes.schedules.due;
-        // Start at the next instant with the smallest key, because no largest key exists to start
-        // after.
+        // Search from `now + 1` with the smallest object key, because there is no largest key to
+        // exclude everything at `now`.
         let first = (now.checked_add(1)?, ObjectKey::of::<Schedule>(NamespaceId(0), b""));
         due.range(first..).next().map(|(at, _)| *at)
     }

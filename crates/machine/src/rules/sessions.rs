@@ -171,7 +171,8 @@ impl Commit<'_> {
         Ok(())
     }
 
-    /// The session that will hold `locks` locks. It is live, or the call creates it.
+    /// Returns the session that will hold `locks` new locks: an existing live session, or the
+    /// session that the call creates.
     pub(crate) fn check_acquirer(
         &self,
         id: SessionId,
@@ -180,7 +181,8 @@ impl Commit<'_> {
     ) -> Result<SessionId, Rejection> {
         let Some(create) = create else {
             let session = self.live_session(id)?;
-            // Many Consul sessions can end in one commit, but a commit can grant a lock only once.
+            // Refuse Consul sessions: many can end in one commit, but a commit can grant a lock
+            // only once.
             if session.attrs.create.alias.is_some_and(|bytes| Uuid { bytes }.session() == id) {
                 return Err(Rejection::invalid("a session of Consul's API can only lock keys of that API"));
             }

@@ -26,7 +26,7 @@ use crate::types::*;
 const CONTAINER_MS: u64 = 60_000;
 /// The znodes that always exist, with the number of their children.
 pub(crate) const BUILTIN_ZNODES: [(&str, u32); 4] = [("/", 1), ("/zookeeper", 2), (CONFIG, 0), (QUOTAS, 0)];
-/// Curator switches to the server addresses in this znode, so it stays empty.
+/// This znode stays empty, because the Curator client would switch to any server addresses in it.
 const CONFIG: &str = "/zookeeper/config";
 /// ZooKeeper's tools put quotas below this znode.
 const QUOTAS: &str = "/zookeeper/quota";

@@ -20,7 +20,7 @@ pub(crate) struct AllKeys {
     newest: (Revision, Vec<NamespaceId>),
     /// Namespaces where compaction has not freed everything yet.
     reclaiming: Set<NamespaceId>,
-    /// The newest revision of any cut or compaction.
+    /// The highest revision of any compaction, whether of one namespace or of all.
     newest_cut: Revision,
     sum: KeysMemory,
     dropped_bytes: u64,
@@ -37,7 +37,7 @@ impl AllKeys {
         self.for_key(span.start.as_bytes())
     }
 
-    /// Changes the keys of a namespace, and updates the sums.
+    /// Changes the keys of a namespace, and updates the memory totals.
     fn change<T>(&mut self, namespace: NamespaceId, change: impl FnOnce(&mut KeyStore) -> T) -> T {
         let compacted = self.empty.compacted();
         let keys = self.by_namespace.entry(namespace).or_insert_with(|| KeyStore::since(compacted));
@@ -141,7 +141,8 @@ impl AllKeys {
         self.newest_cut
     }
 
-    /// The namespaces that were cut since the last compaction of all, for snapshots.
+    /// The namespaces that were compacted individually since the last global compaction, for
+    /// snapshots.
     pub(crate) fn cuts(&self) -> Vec<(NamespaceId, Revision)> {
         let all = self.by_namespace.iter().map(|(namespace, keys)| (*namespace, keys.compacted()));
         all.filter(|(_, compacted)| *compacted > self.compacted()).collect()
@@ -159,7 +160,7 @@ impl AllKeys {
         self.by_namespace.get(&namespace).map_or(0, |keys| keys.memory().history)
     }
 
-    /// Where to cut a namespace to free about `bytes` of its history.
+    /// The revision to which a namespace must be compacted to free about `bytes` of its history.
     pub(crate) fn cut_for(&self, namespace: NamespaceId, bytes: u64) -> Option<Revision> {
         self.by_namespace.get(&namespace)?.cut_for(bytes)
     }
@@ -278,7 +279,7 @@ mod tests {
         Key::new(Space::Keys, NamespaceId(u32::from(n % 3)), &[b'k', n / 3])
     }
 
-    /// Compares the sums with a recount.
+    /// Compares the cached memory totals with a recount.
     fn check(all: &AllKeys) {
         let each: Vec<KeysMemory> = all.by_namespace.values().map(KeyStore::memory).collect();
         let sum = |of: fn(&KeysMemory) -> u64| each.iter().map(of).sum::<u64>();
@@ -307,7 +308,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
-        /// The sums hold after any order of changes, rollbacks, compactions, cuts and snapshots.
+        /// The memory totals stay correct after any sequence of changes, rollbacks, compactions and
+        /// snapshots.
         #[test]
         fn sums_follow_every_change(steps in prop::collection::vec((0u8..12, any::<u8>(), 0usize..90), 1..120)) {
             let (mut all, mut now) = (AllKeys::default(), 1);

@@ -38,8 +38,8 @@ impl ChangeLog {
         chunk.get(if slot < CHUNK { at } else { slot % CHUNK })
     }
 
-    /// The first position whose change is not `before`. `before` must be true for a leading part of
-    /// the list, and false for the rest.
+    /// Binary search for the first change for which `before` is false. `before` must be true for a
+    /// leading part of the list, and false for the rest.
     pub(crate) fn seek(&self, before: impl Fn(&Record) -> bool) -> usize {
         let (mut low, mut high) = (0, self.len);
         while low < high {

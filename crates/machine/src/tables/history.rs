@@ -27,7 +27,8 @@ const CHANGE_BYTES: usize = 96;
 /// The limit in bytes, whatever the number of changes: a ring of large objects must not take the
 /// memory of live data.
 const RING_BYTES_MAX: u64 = 64 << 20;
-/// The limit for busy kinds, whose records are small. This ring is too small to be accounted.
+/// The byte limit of the ring for frequently changing object kinds, whose records are small. That
+/// ring is too small to count towards the memory limits.
 const BUSY_BYTES_MAX: u64 = 8 << 20;
 
 impl ChangeRing {
@@ -35,8 +36,8 @@ impl ChangeRing {
         Self::load(Vec::new(), Revision(0))
     }
 
-    /// A ring for the changes of busy kinds, from a revision on. It is not in snapshots, so members
-    /// may hold different parts.
+    /// A ring for frequently changing object kinds (see `is_busy`), starting at revision `floor`.
+    /// It is not in snapshots, so its contents may differ between members.
     pub(crate) fn busy(floor: Revision) -> Self {
         Self { bytes_max: BUSY_BYTES_MAX, ..Self::load(Vec::new(), floor) }
     }
@@ -117,7 +118,8 @@ fn change_bytes(change: &Change) -> u64 {
     (CHANGE_BYTES + change.record.as_bytes().len() + before) as u64
 }
 
-/// Which revision was the newest at which log time.
+/// Samples of the newest revision over log time, so that compaction can keep a given duration of
+/// history.
 #[derive(Default)]
 pub(crate) struct CompactionMarks {
     marks: VecDeque<(LogTime, Revision)>,
@@ -301,7 +303,7 @@ mod tests {
             ring.push(change(revision, 1 << 20), 10_000);
         }
         assert!(ring.memory() <= RING_BYTES_MAX && ring.memory() > RING_BYTES_MAX - (2 << 20), "{}", ring.memory());
-        // What remains is complete from the floor on.
+        // The ring still has every change from its `floor` revision on.
         let span = Span::one(Key::new(Space::Native, NamespaceId::DEFAULT, b"fbig"));
         let slice = ring.changes(&span, ring.floor(), usize::MAX, Revision(200)).unwrap();
         assert_eq!(slice.changes.first().unwrap().record.mod_revision(), ring.floor());

@@ -1,5 +1,5 @@
-//! The indexes of kinds that need more than keys, deadlines and sessions. They are derived from the
-//! table of objects, which reports every change and also its undoing.
+//! Secondary indexes for the object kinds that are looked up by more than key, deadline or session.
+//! They are derived from the object table, which reports every change and every rollback.
 
 use crate::entry::codec;
 use crate::entry::consul::{CatalogCheck, ConsulSession};
@@ -150,10 +150,11 @@ pub(crate) struct InstanceIndex {
     /// Services of the default namespace whose names have capitals, by their names in lower case.
     /// DNS ignores case.
     pub(crate) mixed_case: Map<Box<[u8]>, Set<ObjectKey>>,
-    /// Instances of the default namespace that are not copies from the catalog, by the digest of
-    /// their host. Consul's clients see them on the node of that name.
+    /// The default namespace's service instances by the digest of their host, except for instances
+    /// mirrored from Consul's catalog. The Consul API lists an instance under the node named after
+    /// its host.
     by_host: Set<(u64, ObjectKey)>,
-    /// Instances that a member probes.
+    /// The service instances whose health check is a probe that a member runs.
     pub(crate) probed: Set<ObjectKey>,
     /// Rises whenever a probed instance changes, so that this member's probe task can reload them.
     /// Not part of the replicated state.

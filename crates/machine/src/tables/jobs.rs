@@ -25,13 +25,15 @@ pub(crate) struct JobIndex {
     queues: Map<u64, QueueJobs>,
     /// The queues by number.
     names: Map<u64, ObjectKey>,
-    /// The deduplication keys that may reject other jobs, with queue number and job id.
+    /// The deduplication keys in use, as (queue number, key, job id). A new job with such a key may
+    /// be rejected as a duplicate.
     unique: Set<(u64, Arc<str>, JobId)>,
     /// The number of jobs in all queues, by the position of their state in `JOB_STATES`.
     counts: [u64; 8],
     /// Unfinished jobs, by namespace.
     open: ByNamespace,
-    /// The first job of each rank of each tenant in all queues, with the number of its queue.
+    /// Across all queues: the first ready job for each tenant and priority rank, with its queue's
+    /// number.
     heads: Set<(JobId, u64)>,
     /// The size of the per-tenant and per-group indexes in all queues.
     pub(crate) bytes: ByNamespace,
@@ -48,9 +50,9 @@ const SUBQUEUE_BYTES: u64 = 440;
 pub(crate) struct QueueJobs {
     /// The number of jobs in each state, indexed like `JOB_STATES`.
     pub(crate) counts: [u64; 8],
-    /// How many done jobs may be trimmed.
+    /// The number of done jobs that may be trimmed, because they have no deduplication window.
     done_free: u64,
-    /// The first job of each rank of each tenant, in the order of delivery.
+    /// The first ready job for each tenant and priority rank, in delivery order.
     heads: Heads,
     /// Like `heads`, for tenants that have reached their in-flight cap.
     capped: Heads,
@@ -60,7 +62,7 @@ pub(crate) struct QueueJobs {
     cap: u64,
     /// Whether the queue has default settings.
     has_default_settings: bool,
-    /// Jobs that are not ready, by the index of their state.
+    /// All jobs that are not ready, keyed by a tag for their state and then by id.
     others: Set<(u8, JobId)>,
     /// Done jobs by the time when they ended. That order can differ from id order, because a slow
     /// job may end after thousands of later ones.
@@ -74,8 +76,8 @@ type Head = (u8, u64, JobId, Tenant);
 #[derive(Default)]
 struct Heads {
     by_sequence: Set<Head>,
-    /// The same jobs by rank and id. Jobs without a tenant are left out, so that most queues do not
-    /// pay for this index.
+    /// Each tenant's first ready jobs, ordered by priority rank and id. Jobs without a tenant are
+    /// left out, so that most queues do not pay for this index.
     by_age: Set<(u8, JobId)>,
 }
 
@@ -94,7 +96,7 @@ impl Heads {
         self.by_sequence.remove(head);
     }
 
-    /// The oldest job of a rank that has a tenant.
+    /// The oldest job of this priority rank, among the jobs that have a tenant.
     fn oldest(&self, rank: u8) -> Option<JobId> {
         let [first, end] = [rank, rank + 1].map(|rank| (rank, JobId { revision: 0, index: 0 }));
         self.by_age.range(first..end).next().map(|(_, id)| *id)
@@ -111,7 +113,7 @@ const DONE_KEPT: u8 = 8;
 /// One FIFO group.
 #[derive(Default)]
 pub(crate) struct Group {
-    /// Jobs to be delivered, in their order.
+    /// The group's undelivered jobs, in FIFO order.
     pending: Set<(JobId, JobId)>,
     pub(crate) leased: u64,
     pub(crate) dead: u64,
@@ -144,7 +146,7 @@ fn slot(job: &Job) -> JobSlot {
     }
 }
 
-/// The position of a done job among all done jobs.
+/// A done job's key in the index by end time. `None` if the job is not done.
 fn ended(id: JobId, job: &Job) -> Option<(u8, LogTime, JobId)> {
     match (&job.state, slot(job)) {
         (JobState::Done(end), JobSlot::Other(tag)) => Some((tag, end.at, id)),
@@ -297,12 +299,12 @@ impl QueueJobs {
         self.heads.by_sequence.first().map(|(_, _, id, _)| *id)
     }
 
-    /// The rank of the next job.
+    /// The priority rank of the next job to be delivered.
     pub(crate) fn first_rank(&self) -> Option<u8> {
         self.heads.by_sequence.first().map(|(rank, ..)| *rank)
     }
 
-    /// The rank of the lowest priority that may be delivered.
+    /// The rank of the lowest-priority job that can be delivered now.
     pub(crate) fn last_rank(&self) -> Option<u8> {
         self.heads.by_sequence.last().map(|(rank, ..)| *rank)
     }
@@ -333,8 +335,9 @@ impl QueueJobs {
         first_head(&self.heads, rank).into_iter().chain(first_head(&self.capped, rank)).min()
     }
 
-    /// The sequence number of the next delivery of a rank. Jobs that a cap holds back have old
-    /// numbers, so they are only considered if there are no other jobs.
+    /// The round-robin sequence number of the next delivery at this priority rank. Jobs of tenants
+    /// at their in-flight cap have old numbers, so they are only considered if there are no other
+    /// jobs.
     pub(crate) fn current_sequence(&self, rank: u8) -> Option<u64> {
         first_head(&self.heads, rank).or_else(|| first_head(&self.capped, rank))
     }
@@ -376,7 +379,7 @@ impl QueueJobs {
         (0..=LAST_RANK).flat_map(oldest).flatten().min()
     }
 
-    /// The first tenants by name with ready or leased jobs, and how many each has.
+    /// The first `max` tenants in name order that have ready or leased jobs, with both job counts.
     pub(crate) fn tenants(&self, max: usize) -> Vec<(Arc<str>, u64, u64)> {
         let mut names: BTreeSet<&Arc<str>> = self.leased.keys().take(max).collect();
         for rank in 0..=LAST_RANK {
@@ -483,7 +486,7 @@ impl QueueJobs {
         }
     }
 
-    /// Whether a tenant has reached its cap.
+    /// Whether a tenant has reached its cap on in-flight jobs.
     pub(crate) fn is_capped(&self, tenant: Option<&Arc<str>>) -> bool {
         self.cap > 0 && tenant.is_some_and(|tenant| self.leased.get(tenant) >= self.cap)
     }
@@ -531,7 +534,7 @@ impl QueueJobs {
     }
 }
 
-/// Updates the index of first jobs across all queues.
+/// Replaces a tenant's first ready job in the index that spans all queues.
 fn move_in_all(all: &mut Set<(JobId, u64)>, queue: u64, before: Option<(u64, JobId)>, after: Option<(u64, JobId)>) {
     if before != after {
         if let Some((_, id)) = before {

@@ -37,7 +37,7 @@ const CHANGES_SCANNED_MAX: usize = if cfg!(test) { 16 } else { 16_384 };
 /// work, because the slice skips compacted versions.
 const VERSIONS_EXAMINED_MAX: usize = if cfg!(test) { 16 } else { 65_536 };
 
-/// Counting this many keys of a span costs as much as examining one.
+/// For cost estimates: counting this many keys of a span costs as much as examining one key.
 const COUNTED_AT_ONCE: u64 = 4_096;
 
 /// Sorting this many bytes of values costs as much as examining one key.
@@ -52,7 +52,7 @@ pub(crate) const RECORD_OVERHEAD: u64 = 32;
 /// An upper bound of the cost of a transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cost {
-    /// Keys that it reads.
+    /// The number of keys that the transaction reads.
     pub keys: u64,
     /// Bytes of the reply.
     pub bytes: u64,
@@ -63,8 +63,8 @@ pub struct Cost {
 pub struct ChangeSlice {
     /// Whole revisions, in order.
     pub changes: Vec<Change>,
-    /// The first revision that was not delivered. If it is above the current one, the watch has
-    /// caught up. A slice can be empty and still advance.
+    /// The first revision that was not delivered. If it is above the store's current revision, the
+    /// watch has caught up. It can advance even if the slice has no changes.
     pub next: Revision,
 }
 
@@ -80,14 +80,14 @@ pub(crate) struct KeyStore {
     current: ChunkedList<Record>,
     past: ChunkedList<Record>,
     log: ChangeLog,
-    /// How many changes at the start of the log, all of the compacted revision itself, have had
-    /// their superseded versions dropped.
+    /// Compaction's progress within the compacted revision itself: the number of changes at the
+    /// start of the log whose superseded versions have been dropped.
     swept: usize,
     compacted: Revision,
     pinned: Option<Pin>,
-    /// Bytes of live versions with their slots.
+    /// The accounted bytes of live versions, including their list slots.
     live_bytes: u64,
-    /// Bytes of past versions with their slots.
+    /// The accounted bytes of past versions, including their list slots.
     past_bytes: u64,
     /// Bytes of all past versions that compaction has dropped so far.
     dropped_bytes: u64,
@@ -112,9 +112,9 @@ struct Pin {
     compacted: Revision,
 }
 
-/// Writing.
+/// Methods that write keys.
 impl KeyStore {
-    /// A store without keys, and without history before this revision.
+    /// Creates an empty store whose history is compacted up to the given revision.
     pub(crate) fn since(compacted: Revision) -> Self {
         Self { compacted, ..Self::default() }
     }
@@ -179,7 +179,7 @@ impl KeyStore {
         Some(Change { record, before: Some(before) })
     }
 
-    /// Undoes every change of `at`. No key may have changed in a later revision.
+    /// Undoes every change made at revision `at`. No key may have changed in a later revision.
     pub(crate) fn rollback(&mut self, at: Revision) {
         assert!(at > self.compacted, "a compacted revision is not rolled back");
         while self.log.last().is_some_and(|r| r.mod_revision() == at) {
@@ -239,7 +239,8 @@ impl KeyStore {
         self.past.insert(position, record);
     }
 
-    /// Adds a past version where `hint` is probably its position. Returns the position after it.
+    /// Inserts a past version, trying position `hint` before searching. Returns the position after
+    /// the inserted version.
     fn add_past_near(&mut self, record: Record, hint: Option<ItemPosition>) -> ItemPosition {
         self.past_bytes += held_bytes(&record);
         let comes_before = |r: &Record| (r.key(), r.order()) < (record.key(), record.order());
@@ -260,7 +261,7 @@ impl KeyStore {
     }
 }
 
-/// Reading.
+/// Methods that read keys.
 impl KeyStore {
     /// The live version of a key.
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Record> {
@@ -362,8 +363,8 @@ impl KeyStore {
         (records, self.current.between(from, to) as u64)
     }
 
-    /// The number of keys that a span had at a revision. If there are fewer changes since then than
-    /// keys, it corrects the current number by the keys created and deleted since.
+    /// The number of keys that a span had at revision `at`. If that is cheaper than a scan, it
+    /// starts from the current count and adjusts for the keys created and deleted since `at`.
     fn count(&self, span: &Span, at: Revision) -> u64 {
         let (from, to) = self.bounds(&self.current, span);
         let live = self.current.between(from, to);
@@ -406,7 +407,8 @@ impl KeyStore {
         let from = list.seek(|r| r.key() < start);
         let has_start = |position| list.at(position).is_some_and(|r| r.key() == start);
         let to = match &span.end {
-            // A key usually has one record or none, which needs no second search.
+            // A single key usually has at most one record, so its end is found without a second
+            // search.
             None if !has_start(from) => from,
             None if !has_start(list.next(from)) => list.next(from),
             None => list.seek(|r| r.key() <= start),
@@ -434,7 +436,7 @@ impl KeyStore {
     }
 }
 
-/// Estimates of what a read costs, made before it.
+/// Methods that estimate the cost of a read before it runs.
 impl KeyStore {
     /// The number of live keys in a span.
     pub(crate) fn live_count(&self, span: &Span) -> u64 {
@@ -453,7 +455,7 @@ impl KeyStore {
     /// An upper bound of the cost of a range read. If it examines more than `keys_max` keys, the
     /// bytes are not counted.
     pub(crate) fn range_cost(&self, range: &Range, now: Revision, keys_max: u64) -> Cost {
-        // A revision that cannot be read is refused later.
+        // An unreadable revision costs nothing, because the read itself will be refused.
         let Ok(at) = self.readable(range.revision, now) else { return Cost::default() };
         let (from, to) = self.bounds(&self.current, &range.span);
         let (live, fetched, last) = (self.current.between(from, to) as u64, range.fetch_max(), range.last_max());
@@ -587,7 +589,7 @@ fn has_filters(range: &Range) -> bool {
 }
 
 fn filter(records: &mut Vec<Record>, range: &Range) {
-    // The bounds are signed in the API, and a negative one is a valid bound.
+    // The revision filters are signed in etcd's API, and a negative value is a valid bound.
     let within = |n: Revision, min: i64, max: i64| {
         let n = i64::try_from(n.0).unwrap_or(i64::MAX);
         (min == 0 || n >= min) && (max == 0 || n <= max)
@@ -623,7 +625,7 @@ fn sort(records: &mut [Record], range: &Range) {
     }
 }
 
-/// Compaction.
+/// Methods that compact the history.
 impl KeyStore {
     /// Makes revisions below `to` unreadable at once. Has no effect if `to` is already compacted.
     pub(crate) fn compact(&mut self, to: Revision) {
@@ -702,7 +704,7 @@ impl KeyStore {
     }
 }
 
-/// Changes for watches.
+/// Methods that read past changes for watches.
 impl KeyStore {
     /// The changes of a span from a revision on, in whole revisions. Stops after about `max_bytes`,
     /// but returns at least one revision.
@@ -788,7 +790,7 @@ impl SliceBuilder {
     }
 }
 
-/// Snapshots.
+/// Methods that write and load snapshots.
 impl KeyStore {
     /// Keeps the versions that a snapshot of `at`, the newest revision, needs until `unpin`.
     pub(crate) fn pin(&mut self, at: Revision) {
@@ -830,7 +832,7 @@ impl KeyStore {
         false
     }
 
-    /// Every version after a mark, in (key, revision) order.
+    /// All stored versions after the snapshot cursor, in (key, revision) order.
     fn versions_after<'a>(&'a self, mark: Option<&SnapshotCursor>) -> impl Iterator<Item = &'a Record> + use<'a> {
         let start = |list: &ChunkedList<Record>| match mark {
             None => list.first(),
@@ -878,7 +880,7 @@ impl KeyStore {
 }
 
 impl SnapshotCursor {
-    /// Before the first key of a namespace.
+    /// A cursor positioned before the first key of a namespace.
     pub(crate) fn before(namespace: NamespaceId) -> Self {
         Self { key: Key::new(Space::Keys, namespace, b""), order: (Revision(0), 0) }
     }
@@ -902,7 +904,7 @@ impl Pin {
     }
 }
 
-/// Accounting.
+/// Methods for memory accounting.
 impl KeyStore {
     fn add_live(&mut self, record: &Record) {
         self.live_bytes += held_bytes(record);
@@ -934,7 +936,7 @@ impl KeyStore {
     }
 }
 
-/// What a version costs in `current` or `past`.
+/// The accounted memory of a version in `current` or `past`, including its slot.
 fn held_bytes(record: &Record) -> u64 {
     memory::record_bytes(record) + memory::SLOT
 }
@@ -1092,7 +1094,7 @@ mod tests {
     }
 
     fn write() -> impl Strategy<Value = KeyWrite> {
-        // Some keys are written again and again.
+        // Favour three of the keys, so that they get many versions.
         let key = || prop_oneof![0u8..3, 0u8..48];
         prop_oneof![
             3 => (key(), any::<u8>(), any::<bool>(), 0u64..4)
@@ -1157,7 +1159,7 @@ mod tests {
         ]
     }
 
-    /// The store beside the model, and a snapshot that may be running.
+    /// Runs the real store and the naive model side by side, possibly with a snapshot in progress.
     struct Harness {
         keys: KeyStore,
         model: Model,
@@ -1411,7 +1413,7 @@ mod tests {
         let record = Record::new(key(1).as_bytes(), meta, b"tail", b"");
         let bytes = record.as_bytes();
         assert_eq!(Record::from_bytes(bytes).as_ref(), Some(&record));
-        // Without a value, every shorter piece is incomplete.
+        // The record has no value, so every truncation of its bytes is invalid.
         (0..bytes.len()).for_each(|n| assert_eq!(Record::from_bytes(&bytes[..n]), None, "{n} bytes"));
         let flag = 4 + record.key().len();
         let mut bad = bytes.to_vec();
@@ -1422,7 +1424,7 @@ mod tests {
         assert_eq!(Record::from_bytes(&bad), None);
     }
 
-    /// The quirk that `Keys::range` describes, as clients of etcd see it.
+    /// Without a sort order, the limit applies before sorting, as in etcd: see `Keys::range`.
     #[test]
     fn without_an_order_the_limit_cuts_before_the_sort() {
         let mut keys = KeyStore::default();

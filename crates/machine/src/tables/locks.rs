@@ -27,7 +27,7 @@ use crate::types::*;
 pub const PERMITS_MAX: u32 = 10_000;
 
 coded_struct! {
-    /// Some of the permits of a lock.
+    /// A share of a semaphore lock: `count` of its `of` permits.
     #[derive(Copy, Eq)]
     pub struct Permits as "permits" {
         pub count: u32,
@@ -37,7 +37,7 @@ coded_struct! {
 }
 
 coded_enum! {
-    /// How a lock is held or wanted.
+    /// The mode in which a lock is held or requested.
     #[derive(Copy, Eq)]
     pub enum HoldMode as "a lock mode" {
         /// A single holder, with no other holders at the same time.
@@ -55,7 +55,7 @@ pub struct LockInfo {
     pub name: Box<[u8]>,
     /// The oldest holder.
     pub holder: Option<Holder>,
-    /// The newest token of the lock, which is that of its newest holder.
+    /// The newest fencing token of the lock, which belongs to its newest holder.
     pub newest: Revision,
     /// The oldest thousand holds, oldest first. Includes ended holds that are still in their lock
     /// delay.
@@ -64,7 +64,8 @@ pub struct LockInfo {
     /// Zero for a lock without permits.
     pub permits: u32,
     pub permits_free: u32,
-    /// In the order in which they will be served, up to the limit of the caller.
+    /// The waiters in the order in which they will be served, up to the limit that the caller
+    /// requested.
     pub waiters: Vec<WaiterInfo>,
     pub waiter_count: u64,
 }
@@ -74,7 +75,7 @@ pub struct LockInfo {
 pub struct HoldInfo {
     pub holder: Holder,
     pub mode: HoldMode,
-    /// The slots of the holder's permits.
+    /// The slot numbers of the holder's permits; each permit of a semaphore has one.
     pub slots: Vec<u32>,
     /// How often the owner must release the lock: the depth of a reentrant hold.
     pub depth: u32,
@@ -174,9 +175,9 @@ pub(crate) struct WideLock {
     // no scan.
     /// The free slots below the highest one in use.
     free: Set<u32>,
-    /// This slot and all higher ones are free.
+    /// The lowest permit slot from which all slots are free.
     fresh: u32,
-    /// The number of slots in use.
+    /// The number of permit slots in use.
     taken: u64,
     pub(crate) live: Set<HoldKey>,
     /// The holds, by the digests of their owners.
@@ -204,7 +205,7 @@ coded_struct! {
     pub(crate) struct LockHold as "a hold" {
         pub(crate) holder: Holder,
         pub(crate) mode: HoldMode,
-        /// The slots of the hold's permits, in ascending order.
+        /// The slot numbers of the hold's semaphore permits, in ascending order.
         pub(crate) slots: Vec<u32>,
         pub(crate) depth: u32,
         /// The lock delay: how long other owners cannot get the lock after this hold was lost.
@@ -287,7 +288,7 @@ impl LockHold {
 }
 
 impl PlainLock {
-    /// Converts the plain lock's holder to a hold of a wide lock.
+    /// Converts the holder of a `Lock::Plain` to the `LockHold` that a `Lock::Wide` stores.
     pub(crate) fn hold(&self) -> LockHold {
         LockHold {
             holder: self.holder.clone(),
@@ -302,7 +303,7 @@ impl PlainLock {
         }
     }
 
-    /// The record for watchers of the native space.
+    /// Encodes the lock as the record that its watchers receive.
     pub(crate) fn record(&self, key: &ObjectKey) -> Record {
         let meta = Meta {
             tombstone: false,
@@ -388,8 +389,8 @@ impl WideLock {
         keys.filter_map(|at| Some((at, self.holds.get(&at)?)))
     }
 
-    /// The free slots in ascending order. After the lock was made smaller, there may be some
-    /// although no permit can be granted: see [`Self::available_permits`].
+    /// The free permit slots in ascending order. After the number of permits was reduced, slots may
+    /// be free although no permit can be granted: see [`Self::available_permits`].
     pub(crate) fn free(&self) -> impl Iterator<Item = u32> {
         let permits = self.shape.permits;
         self.free.iter().copied().take_while(move |slot| *slot < permits).chain(self.fresh..permits)
@@ -476,8 +477,8 @@ impl Lock {
         }
     }
 
-    /// Whether the holders under this token share the lock. Then the token does not identify one of
-    /// them, because all grants of a commit have the same one.
+    /// Whether this fencing token was granted for a shared lock or for permits. Such a token does
+    /// not identify a single holder, because all grants of one commit have the same token.
     pub(crate) fn is_shared_under(&self, token: Revision) -> bool {
         match self {
             Self::Plain(_) => false,
@@ -542,7 +543,7 @@ pub(crate) enum HoldLocation {
 
 /// The accounted size of a held lock with its index entries, without names.
 const LOCK_BYTES: usize = 286;
-/// The accounted size of one hold of a wide lock.
+/// The accounted size of one hold of a `Lock::Wide`.
 const HOLD_BYTES: usize = 500;
 /// The accounted size of one permit, free or in use.
 const SLOT_BYTES: u64 = 12;
@@ -639,7 +640,7 @@ impl Locks {
         }
     }
 
-    /// A hold of a wide lock, which must exist.
+    /// Looks up a hold of a `Lock::Wide`. The hold must exist.
     pub(crate) fn hold(&self, key: &ObjectKey, at: HoldKey) -> &LockHold {
         self.wide(key).and_then(|wide| wide.holds.get(&at)).expect("a hold is only named after it was found")
     }
@@ -655,8 +656,8 @@ impl Locks {
         self.held.set(key.clone(), lock)
     }
 
-    /// Changes the shape of a wide lock, or removes the lock if `shape` is `None`; it must have no
-    /// holds then. Returns the old shape.
+    /// Sets the number of permits (the `LockShape`) of a `Lock::Wide`, and returns the old shape.
+    /// `None` removes the lock, which must have no holds.
     pub(crate) fn set_shape(&mut self, key: &ObjectKey, shape: Option<LockShape>) -> Option<LockShape> {
         let Some(shape) = shape else {
             let old = self.set_lock(key, None)?;
@@ -716,7 +717,8 @@ impl Locks {
         self.locks_of_owner(key, owner, session).next().is_some()
     }
 
-    /// The locks that an owner may hold: see [`Self::may_hold`]. `key` determines the namespace.
+    /// The locks held by an owner, possibly with false positives: see [`Self::may_hold`]. `key`
+    /// determines the namespace.
     pub(crate) fn locks_of_owner(
         &self,
         key: &ObjectKey,

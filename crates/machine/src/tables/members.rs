@@ -69,7 +69,8 @@ impl Members {
         self.records.get(&id)
     }
 
-    /// Counts the changes of the table. Changes that only raise `seen` do not count.
+    /// A counter that increases when the member table changes, unless only a member's `seen` index
+    /// rises.
     pub(crate) fn version(&self) -> u64 {
         self.version
     }
@@ -78,7 +79,7 @@ impl Members {
         self.bytes
     }
 
-    /// Applies an operation on members. `behaviour` is the version that the cluster follows.
+    /// Applies a membership operation. `behaviour` is the cluster's current behaviour version.
     pub(crate) fn change(&mut self, op: &Op, behaviour: u16) -> Result<MemberRecord, Rejection> {
         let record = match op {
             Op::MemberAdd { id, name, peer, role, replaces, join } => self.added(MemberRecord {

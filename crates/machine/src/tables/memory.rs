@@ -22,7 +22,7 @@ pub(crate) const SLOT: u64 = 24;
 /// The slot of a record in the log of changes, whose chunks are full.
 pub(crate) const LOG_SLOT: u64 = 16;
 
-/// What a record costs without its slots.
+/// The accounted memory of a record, without its slots in the key lists and the change log.
 pub(crate) fn record_bytes(record: &Record) -> u64 {
     let len = record.as_bytes().len() as u64;
     len + len / 16 + RECORD

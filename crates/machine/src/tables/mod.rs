@@ -1,5 +1,5 @@
-//! The state: tables with their indexes, and the structures that they are made of. The rules are
-//! elsewhere.
+//! The replicated state: its tables, their indexes, and the data structures that implement them.
+//! The logic that changes the state is in `rules`.
 
 pub(crate) mod all_keys;
 pub(crate) mod blocks;

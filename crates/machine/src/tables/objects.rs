@@ -24,7 +24,7 @@ const OBJECT_BYTES: u64 = 140;
 const INDEXED_BYTES: u64 = 48;
 
 impl Object {
-    /// Decodes the value that watchers of the native space see.
+    /// Decodes an object from the record that its watchers receive.
     pub fn from_record(value: &[u8]) -> Option<Self> {
         decode_all(value, OBJECT_FORMAT, "an object").ok()
     }
@@ -41,7 +41,7 @@ pub(crate) fn record(key: &ObjectKey, object: Option<&Object>, at: Revision, ind
     Record::new(key.as_bytes(), meta, b"", &value)
 }
 
-/// The table with its indexes.
+/// The object table with its indexes.
 #[derive(Default)]
 pub(crate) struct Objects {
     pub(crate) table: SnapMap<ObjectKey, Object>,
@@ -148,7 +148,8 @@ impl Objects {
         self.session_counts.get(&session)
     }
 
-    /// The log time at which the next object is due, if a leader is present all the time.
+    /// The log time of the earliest object deadline, assuming that the cluster has a leader until
+    /// then.
     pub(crate) fn next_deadline(&self, leaderless_ms: u64) -> Option<LogTime> {
         let ripe = self.ages.first().map(|(age, _)| LogTime(age.0.saturating_sub(leaderless_ms)));
         self.deadlines.first().map(|(deadline, _)| *deadline).into_iter().chain(ripe).min()
@@ -188,7 +189,8 @@ impl Objects {
         ours.filter_map(|(key, object)| Some((key, T::shared(object)?)))
     }
 
-    /// The first object of a rank in a namespace that can be dropped, at least in part.
+    /// The first object with this `DropRank` in the namespace that can be dropped, at least in
+    /// part, to free memory.
     pub(crate) fn first_droppable(&self, namespace: NamespaceId, rank: DropRank, now: LogTime) -> Option<&ObjectKey> {
         let first = (namespace, rank, LogTime(0));
         let from = (first, ObjectKey::first());
@@ -197,7 +199,7 @@ impl Objects {
     }
 }
 
-/// Removes an object from an index where its position has changed.
+/// Removes an object's old entry from a time index, if the indexed time has changed.
 fn forget<T: Ord>(times: &mut Set<(T, ObjectKey)>, key: &ObjectKey, old: Option<T>, new: Option<T>) {
     if let Some(old) = old.filter(|old| new.as_ref() != Some(old)) {
         assert!(times.remove(&(old, key.clone())), "{key:?} was not in an index");

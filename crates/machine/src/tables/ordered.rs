@@ -91,9 +91,9 @@ impl<T> ChunkedList<T> {
         self.parts(from, to).inspect(|slice| steps::count(slice.len()))
     }
 
-    /// Like `slices`, but without counting steps.
+    /// Like `slices`, but without adding to the step counter that tests use to detect scans.
     fn parts(&self, from: ItemPosition, to: ItemPosition) -> impl DoubleEndedIterator<Item = &[T]> {
-        // If `to` is the end, its chunk does not exist and adds nothing.
+        // If `to` is the end of the list, it names a chunk that does not exist, which is skipped.
         (from.chunk..=to.chunk.max(from.chunk)).filter_map(move |i| {
             let chunk = self.chunks.get(i)?;
             let start = if i == from.chunk { from.slot } else { 0 };
@@ -114,8 +114,8 @@ impl<T> ChunkedList<T> {
     /// Inserts an item, and returns its position.
     pub(crate) fn insert_at(&mut self, position: ItemPosition, item: T) -> ItemPosition {
         self.len += 1;
-        // The end of the previous chunk is the same position. Filling that chunk first keeps chunks
-        // full when keys arrive in order.
+        // The start of a chunk is the same position as the end of the previous chunk. Filling the
+        // previous chunk first keeps chunks full when keys arrive in order.
         if position.slot == 0
             && let Some(previous) = position.chunk.checked_sub(1)
             && self.chunks[previous].len() < CHUNK

@@ -42,10 +42,10 @@ pub(crate) struct AccessIndex {
     pub(crate) mode: AccessMode,
     pub(crate) revision: u64,
     pub(crate) users: BTreeMap<Box<str>, UserAuth>,
-    /// Logins that were ended.
+    /// The ids of the logins that were ended by a logout.
     pub(crate) ended: Arc<BTreeSet<u64>>,
     pub(crate) namespaces: Namespaces,
-    /// What has changed since the transactions of the current entry began.
+    /// The access control changes made so far by the log entry that is being applied.
     pub(crate) changed: AccessChanges,
     roles: BTreeMap<Box<str>, Vec<Permission>>,
 }
@@ -53,7 +53,7 @@ pub(crate) struct AccessIndex {
 /// The callers that may have lost a permission or a login.
 #[derive(Default)]
 pub(crate) struct AccessChanges {
-    /// The mode has changed, which affects all callers.
+    /// The access control mode has changed, which affects all callers.
     pub(crate) mode: bool,
     pub(crate) users: BTreeSet<Box<str>>,
 }
@@ -189,7 +189,7 @@ impl PermissionSet {
         !self.is_root && self.ranges.is_empty()
     }
 
-    /// Where the next range begins after a name that is not covered.
+    /// The start of the first permitted range after `name`, which is itself not permitted.
     pub(crate) fn next_range(&self, of: (NamespaceId, Kind, Verb), name: &[u8]) -> Option<&[u8]> {
         let ranges = self.ranges.get(&of)?;
         let (start, _) = ranges.get(ranges.partition_point(|(from, _)| **from <= *name))?;

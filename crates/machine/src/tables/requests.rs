@@ -37,8 +37,8 @@ use crate::types::*;
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
-/// The name and value of the fact that marks an error after which it is unknown whether the request
-/// was applied.
+/// The key and value of the error detail which marks that the request may or may not have been
+/// applied.
 const REPLY_FACT: &str = "reply";
 const FORGOTTEN: &str = "forgotten";
 
@@ -49,8 +49,9 @@ pub(crate) const KEPT_MS: u64 = 10 * 60 * 1000;
 pub(crate) const BODY_BYTES_MAX: usize = 16 << 10;
 /// A reply smaller than this is never reduced to its outcome.
 const BODY_BYTES_MIN: usize = 512;
-/// How many old replies an entry drops, beside two for each of its transactions, so that no single
-/// entry does all the work. The same number applies to series, each counted with its requests.
+/// How many expired replies are dropped per log entry, plus two for each of the entry's
+/// transactions, so that no single entry does all the work. The same limit applies to request
+/// series, each counted with its requests.
 const DROPPED_PER_ENTRY: usize = 256;
 
 /// A one-shot request id, with the user who sent it.
@@ -61,7 +62,7 @@ pub(crate) type SessionRequestId = (SessionId, u64);
 pub(crate) type SeriesId = (u64, Box<str>);
 
 coded_struct! {
-    /// Requests that a client numbers without a session.
+    /// A sequence of requests that a client numbers itself, without a session.
     pub(crate) struct Series as "a series of requests" {
         /// Identifies the series in the table of its requests.
         number: u64,
@@ -78,7 +79,7 @@ coded_struct! {
 pub(crate) type SeriesRequestId = (u64, u64);
 
 coded_struct! {
-    /// What is known of one request.
+    /// The stored state of one request, kept so that a retry does not run it again.
     pub(crate) struct RememberedRequest as "a remembered request" {
         /// The namespace of the request, whose quota its memory counts towards.
         namespace: NamespaceId,
@@ -93,14 +94,15 @@ coded_enum! {
         Waiting(WaiterNumber) = 0,
         Replied {
             at: LogTime,
-            /// The position in the order of replies, in which one-shot requests are dropped.
+            /// The reply's sequence number among all replies. One-shot requests are dropped in this
+            /// order.
             order: u64,
             reply: Box<[u8]>,
         } = 1,
     }
 }
 
-/// The key of a request, in one of the three tables.
+/// The key of a remembered request: one-shot, numbered under a session, or numbered in a series.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RequestKey {
     OneShot(OneShotId),
@@ -125,7 +127,7 @@ pub(crate) enum Lookup {
     New,
     /// The request has already run, with this reply.
     Replied(Reply),
-    /// The request is still waiting, as this waiter.
+    /// The request is still waiting, under this waiter number.
     Waiting(WaiterNumber),
     /// The request must not run.
     Refused(Rejection),
@@ -133,11 +135,11 @@ pub(crate) enum Lookup {
 
 /// The overhead of a remembered request and its slots, without principal and reply.
 pub(crate) const REMEMBERED_BYTES: usize = 168;
-/// The size of an entry in the index of droppable bodies.
+/// The size of an entry in the index of replies whose bodies can be dropped.
 const BODY_INDEX_BYTES: usize = 96;
 /// The size of a series without its requests, in its table and in the index by last use.
 pub(crate) const SERIES_BYTES: u64 = 200;
-/// The time of last use is only updated at this interval.
+/// The last-use time of a request series is updated at most once per this interval.
 const USED_AGAIN_MS: u64 = 1000;
 /// The format version of a stored request.
 const REMEMBERED_FORMAT: u8 = 1;
@@ -389,7 +391,8 @@ impl Requests {
         (self.one_shot.len() + self.series.len()) as u64
     }
 
-    /// Frees a slot for another one-shot request or series, dropping expired ones if necessary.
+    /// Ensures that the table can take another one-shot request or series, dropping expired ones if
+    /// necessary. Fails if it stays full.
     fn reserve_slot(&mut self, principal: &str, now: LogTime, max: u64) -> Result<(), Rejection> {
         while let Some((subject, limit)) = self.full(principal, max) {
             if !self.drop_oldest(now) && self.drop_unused(now).is_none() {
@@ -504,7 +507,7 @@ impl Requests {
         }
     }
 
-    /// Remembers that a request waits.
+    /// Records that a request is waiting for its reply, so that a retry does not run it again.
     pub(crate) fn wait(
         &mut self,
         principal: &str,

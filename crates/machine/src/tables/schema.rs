@@ -33,7 +33,7 @@ pub use v1::hold::State as HoldState;
 pub const SESSIONS: u8 = b's';
 pub const LOCKS: u8 = b'l';
 
-/// Whether watchers of the native space see the changes of a kind.
+/// Whether, and how, watchers see the changes of an object kind.
 #[derive(PartialEq)]
 enum WatchMode {
     /// The kind is not watched, because its objects are large or very numerous.
@@ -145,12 +145,13 @@ pub(crate) fn is_watched(kind: u8) -> bool {
     watch_mode(kind) != WatchMode::No
 }
 
-/// Whether the changes of a kind stay out of the common ring, and out of watches of all kinds.
+/// Whether an object kind changes too often for the common ring buffer of changes. Watches on all
+/// kinds omit it too.
 pub fn is_busy(kind: u8) -> bool {
     matches!(watch_mode(kind), WatchMode::Busy | WatchMode::Signal)
 }
 
-/// Whether the changes of a kind carry no object.
+/// Whether watchers of this kind only learn that an object changed, without its contents.
 pub(crate) fn is_signal(kind: u8) -> bool {
     watch_mode(kind) == WatchMode::Signal
 }
@@ -160,7 +161,7 @@ pub(crate) fn has_history(kind: u8) -> bool {
     kind != Znode::KIND && !is_signal(kind)
 }
 
-/// The kind letter of a key of the native space.
+/// The letter that identifies the object kind in the key of a native primitive.
 pub fn kind_of(key: &[u8]) -> Option<u8> {
     key.get(Key::PREFIX).copied()
 }
@@ -188,18 +189,18 @@ pub(crate) trait Tracked {
         0
     }
 
-    /// The log time at which the object is due.
+    /// The log time of the object's next deadline.
     fn deadline(&self) -> Option<LogTime> {
         None
     }
 
-    /// The store age at which the object is due, for delays and lifetimes that keep running during
-    /// an outage.
+    /// The object's next deadline as an `Age`, which includes time without a leader. Used for
+    /// delays and lifetimes that keep running during an outage.
     fn due_age(&self) -> Option<Age> {
         None
     }
 
-    /// The time of day at which the object is due.
+    /// The object's next deadline as a wall-clock time.
     fn due_time(&self) -> Option<WallTime> {
         None
     }
@@ -333,7 +334,7 @@ impl Coded for ObjectKey {
 // ---- Counters and sequences ----
 
 coded_struct! {
-    /// A missing counter counts as zero.
+    /// The stored value of a named counter. A counter that does not exist has the value zero.
     #[derive(Copy, Eq)]
     pub struct Counter as "a counter" { pub value: i64, pub changed: Revision, }
 }
@@ -354,7 +355,7 @@ coded_struct! {
     #[derive(Copy, Eq)]
     pub struct Pool as "a pool" {
         pub capacity: u64,
-        /// Units under holds that are not confirmed.
+        /// The number of the pool's units that are reserved by unconfirmed holds.
         pub held: u64,
         pub confirmed: u64,
         /// The number of the newest hold.
@@ -472,8 +473,8 @@ coded_struct! {
         pub revision: Revision,
         /// The number of the newest version.
         pub newest: u64,
-        /// New versions also get numbers above this one, because the numbers up to it may have been
-        /// used before a restore.
+        /// New version numbers must also be above this number, because the numbers up to it may
+        /// have been used before a restore from backup.
         pub skipped_up_to: u64,
         /// `None` if the key is deleted.
         pub current: Option<ConfigVersion>,
@@ -550,7 +551,7 @@ coded_enum! {
 }
 
 coded_struct! {
-    /// A record without a result.
+    /// The state of an idempotency record that has no result yet.
     pub struct OpenRecord as "an open record" {
         pub(crate) phase: AttemptPhase,
         /// When this attempt began.
@@ -559,7 +560,7 @@ coded_struct! {
         pub(crate) lease_ms: u64,
         /// While the attempt is running, the end of its lease. Afterwards, when the record expires.
         pub(crate) until: LogTime,
-        /// What happens if this attempt dies.
+        /// The policy that applies if this attempt's lease expires without a result.
         pub(crate) on_death: OnDeath,
         /// The worker reported that the outcome is unknown. From then on, only a result is accepted
         /// from this attempt.
@@ -599,9 +600,10 @@ coded_enum! {
     #[derive(Copy, Eq)]
     pub(crate) enum AttemptPhase as "a phase" {
         Running = 1,
-        /// The lease is over, and the work may be repeated.
+        /// The attempt's lease has expired, and the work may be repeated.
         Abandoned = 2,
-        /// The lease is over, and someone must decide whether the work may be repeated.
+        /// The attempt's lease has expired, and a reconciliation must decide whether the work may
+        /// be repeated.
         NeedsReconcile = 3,
         /// The attempt failed, and the work may be tried again.
         Released = 4,
@@ -613,7 +615,7 @@ coded_enum! {
 coded_struct! {
     pub struct DoneRecord as "a finished record" {
         pub at: LogTime,
-        /// The work failed for good.
+        /// Whether the work failed permanently.
         pub failed: bool,
         /// The bytes of a `v1::IdempotencyResult`.
         pub(crate) result: Arc<[u8]>,
@@ -691,8 +693,8 @@ coded_struct! {
         pub reason: Box<str>,
         /// Since when the instance has had this health.
         pub since: LogTime,
-        /// Whether the instance was up before it became critical. Only then does it count as a
-        /// failure for the guard.
+        /// Whether the instance was up before it became critical. Only then does it count towards
+        /// the service's mass-failure guard.
         pub was_up: bool,
         pub draining: bool,
         /// When the instance will be deregistered.
@@ -708,8 +710,8 @@ coded_struct! {
         /// If more than this percentage of instances fails together, lookups keep returning them.
         /// Zero disables the guard.
         pub guard_percent: u32,
-        /// While the guard is active: the earliest failure time for which instances are kept, and
-        /// when the guard became active.
+        /// Set while the mass-failure guard is active: the earliest failure time for which lookups
+        /// still return instances, and when the guard became active.
         pub guarded: Option<(LogTime, LogTime)>,
         /// When a service without instances is forgotten.
         pub remove_at: Option<LogTime>,
@@ -815,11 +817,11 @@ pub(crate) fn is_probed(spec: &v1::ServiceInstance) -> bool {
 coded_struct! {
     /// A schedule. Instants are milliseconds since 1970 by the leader's clock.
     pub struct Schedule as "a schedule" {
-        /// The plan as it was put, with defaults filled in. Fields of the message that change later
-        /// are empty: `to_message` fills them.
+        /// The schedule's definition as submitted, with defaults filled in. Message fields that
+        /// change later are empty here; `to_message` fills them in.
         pub plan: Arc<v1::Schedule>,
         pub paused: bool,
-        /// The revision that last put, paused or resumed the schedule.
+        /// The revision at which the schedule was last written, paused or resumed.
         pub changed: Revision,
         /// The last tick that was done or skipped, or the instant from which the calendar counts.
         pub last: u64,
@@ -829,7 +831,8 @@ coded_struct! {
         pub enqueued: u64,
         /// The id of the newest job that the schedule has enqueued.
         pub job_id: Box<str>,
-        /// The newest tick that the queue refused, until it accepts one.
+        /// The latest tick whose job the queue refused. Cleared when the queue accepts a tick's
+        /// job.
         pub tick_failure: Option<TickFailure>,
     }
 }
@@ -880,7 +883,7 @@ coded_struct! {
 const QUEUE_INDEX_BYTES: u64 = 1_500;
 
 coded_struct! {
-    /// A queue, under its name. Its jobs are separate objects.
+    /// A job queue, stored under its name. Its jobs are separate objects.
     pub struct Queue as "a queue" {
         /// The number by which jobs refer to the queue. It is not reused while such jobs exist.
         pub number: u64,
@@ -929,7 +932,7 @@ coded_struct! {
 }
 
 coded_struct! {
-    /// The optional settings of a job. Zero and empty mean the setting of the queue.
+    /// The optional settings of a job. A zero or empty value selects the queue's setting.
     #[derive(Default)]
     pub struct JobOptions as "terms of a job" {
         /// Tenants are served round robin.
@@ -969,7 +972,7 @@ coded_struct! {
 }
 
 coded_struct! {
-    /// The end of a job.
+    /// The details of a finished job: done, dead or cancelled.
     pub struct JobEnd as "a finished job" {
         pub at: LogTime,
         /// When the job's record is removed.
@@ -1115,7 +1118,7 @@ coded_struct! {
         /// The token of the newest delivery. Zero if there was none.
         pub token: Revision,
         pub enqueued: LogTime,
-        /// The age of the store when the job was enqueued.
+        /// When the job was enqueued, as an `Age`: log time plus the time without a leader.
         pub enqueued_age: Age,
         /// How many times in a row workers have released the job.
         pub release_count: u8,
@@ -1372,7 +1375,7 @@ impl LockEvents {
         self.events.back().map_or(LogTime(0), |event| event.at.plus(LOCK_EVENTS_KEPT_MS))
     }
 
-    /// The same events, to be checked at another time.
+    /// A copy of the event list with another time for its expiry check.
     pub(crate) fn with_check_at(&self, check_at: LogTime) -> Self {
         Self { check_at, events: self.events.clone() }
     }
@@ -1566,7 +1569,7 @@ coded_struct! {
         pub no_password: bool,
         /// In the order of names. The role `root` need not exist as an object.
         pub roles: Vec<Box<str>>,
-        /// Tokens from before this access revision are invalid.
+        /// The user's login tokens from before this access control revision are invalid.
         pub since: u64,
     }
 }
@@ -1599,10 +1602,10 @@ coded_enum! {
         Sessions = 12,
         /// The znodes of the ZooKeeper API.
         Znodes = 13,
-        // The following kinds belong to the whole cluster and have no names.
+        // The following permission kinds apply to the whole cluster, not to named resources.
         Members = 32,
         Backups = 33,
-        /// Compaction.
+        /// The permission to compact the key history.
         History = 34,
     }
 }
@@ -1694,14 +1697,14 @@ impl Tracked for Access {
 
 impl Tracked for User {
     fn bytes(&self) -> u64 {
-        // Counted twice, because the access index has a copy.
+        // The user's data is counted twice, because the access index has a copy.
         2 * (self.password.len() + self.roles.iter().map(|role| role.len() + 32).sum::<usize>()) as u64
     }
 }
 
 impl Tracked for Logouts {
     fn bytes(&self) -> u64 {
-        // Counted twice, because the access index has a copy.
+        // The ended logins are counted twice, because the access index has a copy.
         2 * 16 * self.ended.len() as u64
     }
 }

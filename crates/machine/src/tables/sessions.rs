@@ -26,7 +26,7 @@ use crate::tables::snapmap::SnapMap;
 use crate::tables::steps::Set;
 use crate::types::*;
 
-/// How many releases a session remembers, so that a repeated one succeeds again.
+/// How many lock releases a session remembers, so that repeating a release succeeds again.
 const RELEASED_KEPT: usize = 8;
 
 /// What the APIs show of a session.
@@ -82,7 +82,8 @@ pub enum ResourceKind {
 pub(crate) struct Session {
     pub(crate) attrs: Arc<SessionAttrs>,
     pub(crate) remaining_ms: Option<u64>,
-    /// The newest releases, oldest first, so that a repeated one gets the first reply.
+    /// The session's latest lock releases, oldest first, so that a repeated release gets the
+    /// original reply.
     pub(crate) released: Vec<(ObjectKey, Revision)>,
     /// For a ZooKeeper session: its newest connection, and the sequence number of that connection's
     /// next write.
@@ -124,7 +125,7 @@ impl Session {
         self.released.push((lock, token));
     }
 
-    /// The record that watchers of the native space see while the session lives.
+    /// The record that watchers of sessions receive while this session is alive.
     pub(crate) fn record(&self) -> Record {
         self.record_at(Revision(self.attrs.token), self.attrs.index)
     }
@@ -261,19 +262,19 @@ impl Sessions {
         self.attached.range(from..).take_while(move |(owner, _)| *owner == id).map(|(_, key)| key)
     }
 
-    /// Live sessions with larger ids, in the order of ids.
+    /// Live sessions with ids above `id`, in id order.
     pub(crate) fn after(&self, id: SessionId) -> impl Iterator<Item = (&SessionId, &Session)> {
         self.table.range((Bound::Excluded(id), Bound::Unbounded))
     }
 
-    /// Live sessions of a namespace with larger ids, in the order of ids.
+    /// Live sessions of a namespace with ids above `after`, in id order.
     pub(crate) fn of_namespace(&self, namespace: NamespaceId, after: SessionId) -> impl Iterator<Item = &Session> {
         let last = (namespace, SessionId(u64::MAX));
         let ids = self.by_namespace.range((Bound::Excluded((namespace, after)), Bound::Included(last)));
         ids.filter_map(|(_, id)| self.get(*id))
     }
 
-    /// Live sessions with larger ids that a user has created in a namespace.
+    /// One user's live sessions in a namespace, in id order, starting after the given id.
     pub(crate) fn of_user(
         &self,
         namespace: NamespaceId,

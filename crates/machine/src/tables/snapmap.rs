@@ -8,7 +8,7 @@ use std::ops::{Bound, RangeBounds};
 
 use crate::tables::steps::{self, Map};
 
-/// How many entries are taken at a time. A slice ends when it has enough bytes.
+/// How many entries a snapshot takes from the map at a time, until its slice has enough bytes.
 const ENTRIES_AT_ONCE: usize = 32;
 
 #[derive(Clone, Debug)]
@@ -42,7 +42,8 @@ impl<K: Ord + Clone, V: Clone> SnapMap<K, V> {
         self.map.get_key_value(key).map(|(held, _)| held)
     }
 
-    /// Counts as a change, even if the caller does not change the value.
+    /// Mutable access to an entry. A running snapshot saves the old value, even if the caller
+    /// changes nothing.
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         self.save_old_value(key);
         self.map.get_mut(key)
@@ -189,7 +190,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
 
-        /// However the map changes between the slices, together they are the map at `begin`.
+        /// Together, the snapshot slices equal the map as it was at `begin`, however it changes
+        /// between slices.
         #[test]
         fn slices_hold_the_map_at_begin(steps in prop::collection::vec(step(), 1..200)) {
             let mut map = SnapMap::default();

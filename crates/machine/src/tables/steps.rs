@@ -17,7 +17,7 @@ thread_local! {
     static STEPS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
-/// The steps that all machines have taken on this thread.
+/// The number of table entries that all state machines on this thread have scanned or changed.
 #[cfg(debug_assertions)]
 pub fn steps_taken() -> usize {
     STEPS.get()

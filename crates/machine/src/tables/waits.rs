@@ -57,9 +57,9 @@ coded_enum! {
     pub(crate) enum WaitTarget as "a wait" {
         /// One or more locks. Their keys are the waiter's queues.
         Lock(Box<AcquireOptions>) = 1,
-        /// A call, in the namespace of its transaction.
+        /// A native API call that waits. It runs in the namespace of its transaction.
         Call(Box<LoggedCall>) = 2,
-        /// A job.
+        /// A receive that waits for a job.
         Receive(Arc<WaitingReceive>) = 3,
     }
 }
@@ -127,8 +127,8 @@ coded_struct! {
     /// A receive that waits for a job.
     pub(crate) struct WaitingReceive as "a waiting receive" {
         pub(crate) receive: v1::ReceiveRequest,
-        /// The partial reply. An ack that also receives has already put the results of its receipts
-        /// here.
+        /// The reply built so far. If the call acknowledges jobs and then receives, this already
+        /// has the results of the acknowledgements.
         pub(crate) reply: CallReply,
     }
 }
@@ -155,7 +155,7 @@ impl From<Call> for WaitTarget {
 }
 
 impl Waiter {
-    /// The call that waits, if it is a call.
+    /// The waiting call, if the waiter's target is `WaitTarget::Call`.
     pub(crate) fn call(&self) -> Option<&Call> {
         match &self.target {
             WaitTarget::Call(logged) => Some(&logged.call),
@@ -163,7 +163,7 @@ impl Waiter {
         }
     }
 
-    /// The acquire that waits, if it is one.
+    /// The waiter's lock request, if it waits for locks.
     pub(crate) fn acquire(&self) -> Option<Acquire> {
         let WaitTarget::Lock(options) = &self.target else { return None };
         Some(Acquire {
@@ -187,7 +187,7 @@ impl Waiter {
         self.on.iter().position(|on| on == lock).map(|at| options.modes[at])
     }
 
-    /// The queue, if there is only one.
+    /// The waiter's queue, if it waits in exactly one.
     pub(crate) fn single_queue(&self) -> Option<&ObjectKey> {
         match &self.on[..] {
             [one] => Some(one),
@@ -240,7 +240,7 @@ struct WaitQueue {
     groups: Map<u32, Set<WaiterPosition>>,
 }
 
-/// A request without its acknowledgement, which is not part of its identity.
+/// The request id with `acked_below` set to zero, because that field does not identify the request.
 fn without_ack(request: RequestId) -> RequestId {
     match request {
         RequestId::Session { session, seq, .. } => RequestId::Session { session, seq, acked_below: 0 },
@@ -253,7 +253,7 @@ fn without_ack(request: RequestId) -> RequestId {
 /// of them.
 const BUSY: u32 = u32::MAX;
 
-/// The group of a waiter whose owner waits for nothing else.
+/// The deadlock-detection group of a waiter whose owner has no other wait.
 fn group_of(waiter: &Waiter) -> u32 {
     match waiter.single_queue().and_then(|on| waiter.mode_of(on)) {
         Some(HoldMode::Exclusive) => 0,
@@ -267,7 +267,7 @@ fn user_digest(user: &str) -> Option<u64> {
     (!user.is_empty()).then(|| codec::fold(0, user.as_bytes()))
 }
 
-/// The key of the job queue, if `key` is the wait queue for one of that job queue's groups.
+/// The key of the job queue, if `key` names the wait queue for one of its FIFO groups.
 fn queue_of_group(key: &ObjectKey) -> Option<ObjectKey> {
     if key.kind() != <schema::Queue as schema::Stored>::KIND {
         return None;
@@ -301,7 +301,7 @@ pub(crate) struct Waits {
     /// Waits by the digest of their user. Callers without a user are left out.
     by_user: Set<(u64, WaiterNumber)>,
     queues: Map<ObjectKey, WaitQueue>,
-    /// How many receivers wait for groups, by their queue of jobs.
+    /// For each job queue, the number of receivers that wait for specific FIFO groups.
     of_groups: CountBy<ObjectKey>,
     deadlines: Set<(LogTime, WaiterNumber)>,
     counts: CountBy<SessionId>,
@@ -422,8 +422,8 @@ impl Waits {
         self.waits_of(owner).take(2).any(|other| other != number)
     }
 
-    /// Moves the only wait of an owner to another group, because the owner is about to start a
-    /// second wait (`busy`), or has just ended one.
+    /// Moves an owner's only wait to another deadlock-detection group, because the owner is about
+    /// to start a second wait (`busy`), or has just ended its second wait.
     fn regroup_last_wait(&mut self, owner: &OwnerKey, busy: bool) {
         let numbers: [Option<WaiterNumber>; 2] = {
             let mut all = self.waits_of(owner);
@@ -450,7 +450,7 @@ impl Waits {
     /// When the oldest wait in the queue began.
     pub(crate) fn since(&self, key: &ObjectKey) -> Option<LogTime> {
         let order = &self.queues.get(key)?.order;
-        // Within a rank the first one is the oldest.
+        // Within each rank the first waiter is the oldest, so only the first waiters are compared.
         let next_rank = |&(rank, _): &WaiterPosition| order.range((rank, WaiterNumber::MAX)..).next().copied();
         let firsts = std::iter::successors(order.first().copied(), next_rank);
         Some(self.table.get(&firsts.map(|(_, number)| number).min()?)?.since)
@@ -469,13 +469,13 @@ impl Waits {
         all.map(|(key, _)| key).take_while(move |key| key.is_among(kind, namespace, prefix))
     }
 
-    /// The number of receivers that wait for groups of this queue of jobs.
+    /// The number of receivers that wait for specific FIFO groups of this job queue.
     pub(crate) fn len_below(&self, key: &ObjectKey) -> u64 {
         self.of_groups.get(key)
     }
 
-    /// The queues whose names begin with this name and a zero byte, in the order in which their
-    /// first waiters are served.
+    /// The wait queues for the FIFO groups of this job queue (its name, a zero byte, the group), in
+    /// the order in which their first waiters are served.
     pub(crate) fn queues_below(&self, key: &ObjectKey) -> Vec<ObjectKey> {
         let mut queues: Vec<_> = self.below(key).map(|(key, queue)| (queue.order.first(), key)).collect();
         queues.sort_unstable();

@@ -2,7 +2,7 @@
 
 use tenure_machine::*;
 
-/// A log whose transactions have a user.
+/// A test state machine that applies each transaction as a given user.
 struct Log {
     machine: Machine,
     index: u64,
@@ -102,13 +102,14 @@ fn is_denied(result: Result<TxnReply, Rejection>) -> bool {
     matches!(code(result), Some(RuleErrorCode::Denied | RuleErrorCode::Unauthenticated))
 }
 
-/// Tries every call of the list, also without a login. Calls that are added later are tried too.
+/// Every native call is denied for a user without permissions, and without a login. Iterates over
+/// `Call::PATHS`, so new calls are covered too.
 #[test]
 fn a_user_without_permissions_can_call_nothing() {
     let mut log = Log::with_users();
     log.add_user("eve", "");
-    // These calls name no object in an empty request, so there is nothing to check. They are tested
-    // with names below.
+    // An empty request for one of the following calls names no object, so there is no permission to
+    // check. They are tested with names below.
     let name_several = ["Receive", "Ack", "CancelWait", "Nack", "Release", "Heartbeat", "Cancel"];
     let name_several = name_several.map(|name| format!("Queues/{name}"));
     for &(path, number) in Call::PATHS {
@@ -117,7 +118,7 @@ fn a_user_without_permissions_can_call_nothing() {
         assert!(is_denied(log.call("", call.clone())), "{path} without a login");
         assert!(may_ask || is_denied(log.call("eve", call.clone())), "{path}");
         assert!(!is_denied(log.call("root", call)), "{path} by root");
-        // Some of these calls have turned access control off.
+        // Turn access control on again, because the call may have turned it off.
         log.call("root", v1::AccessEnableRequest::default()).unwrap();
     }
     let text = || "x".to_owned();
@@ -290,7 +291,7 @@ fn an_ended_login_is_refused_when_the_log_is_applied() {
     log.apply("ann", with(login(&log, Some(3)), Op::Put(put("b")))).unwrap();
 }
 
-/// The server's own work needs no user.
+/// The server's internal operations, such as lease expiry, need no user.
 #[test]
 fn a_lease_expires_without_a_user() {
     let mut log = Log::with_users();
@@ -373,7 +374,8 @@ fn a_denied_request_can_be_retried() {
     assert!(is_denied(log.call("bob", Op::Put(put("app/a")))));
 }
 
-/// A request id takes memory, and acknowledges earlier replies.
+/// A user may not number requests under another user's session, because such a request id takes
+/// memory and acknowledges earlier replies.
 #[test]
 fn requests_are_numbered_under_the_own_session_only() {
     let mut log = Log::with_users();
@@ -463,7 +465,8 @@ fn observe_mode_only_counts_denials() {
     assert_eq!(log.machine.would_refuse(), [("".into(), 1), ("bob".into(), 2)]);
 }
 
-/// Two administrators change a role at the same time, and etcd's clients know only two verbs.
+/// Granting a permission keeps the role's other verbs, because two administrators may change a role
+/// concurrently, and etcd clients know only `read` and `write`.
 #[test]
 fn a_grant_takes_nothing_away() {
     let mut log = Log::with_users();
@@ -539,7 +542,7 @@ fn permissions_are_per_namespace() {
     };
     assert_eq!(list(&log, "ann"), ["a"]);
     assert_eq!(list(&log, "root"), ["a", "b", "default"]);
-    // A namespace that is not empty stays. The number of a deleted one is not used again.
+    // A namespace that is not empty cannot be deleted. The id of a deleted namespace is not reused.
     let delete = |name: &str| v1::NamespaceDeleteRequest { name: name.into(), ..Default::default() };
     assert_eq!(code(log.call("root", delete("a"))), Some(RuleErrorCode::Conflict));
     log.call("root", delete("b")).unwrap();
@@ -548,7 +551,8 @@ fn permissions_are_per_namespace() {
     assert!(log.machine.usage(a).bytes > 0 && log.machine.usage(b).bytes == 0);
 }
 
-/// A user who manages the sessions of one team may know the id of another team's session.
+/// Permission to manage the sessions of one namespace does not extend to another namespace, even if
+/// the session id is known.
 #[test]
 fn sessions_of_another_namespace_are_not_reached() {
     let mut log = Log::with_users();
@@ -569,7 +573,8 @@ fn sessions_of_another_namespace_are_not_reached() {
     log.apply("ann", Txn { namespace: a, ..Txn::of(end) }).unwrap();
 }
 
-/// Owners of two namespaces may have the same names.
+/// Owners with the same name in two namespaces are distinct, so they cannot deadlock with each
+/// other.
 #[test]
 fn owners_of_another_namespace_make_no_deadlock() {
     let mut log = Log::with_users();
@@ -636,7 +641,7 @@ fn a_namespace_enforces_its_quota() {
     log.apply("root", put_in(namespace, "k", 12_000)).unwrap();
     assert!(is_over(log.apply("root", put_in(namespace, "other", 12_000))));
     assert_eq!(log.machine.get(&Key::new(Space::Keys, namespace, b"other")), None);
-    // A replacement only needs quota for the difference.
+    // Overwriting a value only needs quota for the difference in size.
     log.apply("root", put_in(namespace, "k", 12_500)).unwrap();
     assert!(is_over(log.apply("root", in_a(enqueue("q", 3)))));
     log.apply("root", in_a(enqueue("q", 2))).unwrap();
@@ -647,7 +652,7 @@ fn a_namespace_enforces_its_quota() {
         server_input: ServerInput::Session(SessionId(8)),
     }));
     assert!(is_over(log.apply("root", in_a(other))));
-    // Ending and deleting always work.
+    // Ending sessions and deleting data work even above the quota.
     let quota = v1::NamespaceQuota { bytes: 1, sessions: 1, jobs: 1, ..Default::default() };
     let configure = v1::NamespaceConfigureRequest { name: "a".into(), quota: Some(quota), ..Default::default() };
     log.call("root", configure).unwrap();
@@ -704,7 +709,7 @@ fn jobs_in_one_entry_respect_the_namespace_quota() {
     assert_eq!(log.machine.open_jobs(namespace), 1);
 }
 
-/// Everything that users leave behind in a namespace is counted there.
+/// All data that users store in a namespace counts towards its usage.
 #[test]
 fn all_stored_data_counts_towards_its_namespace() {
     let mut log = Log::with_users();
@@ -757,8 +762,8 @@ fn all_stored_data_counts_towards_its_namespace() {
     }
 }
 
-/// A conflict returns the value of its key. That needs the permission to read it, and a large value
-/// is not remembered for retries.
+/// A conflict error includes the value of the conflicting key. That requires permission to read the
+/// key, and a large value is not remembered for retries.
 #[test]
 fn the_value_in_a_conflict_is_protected_and_not_remembered() {
     let mut log = Log::with_users();
@@ -795,7 +800,7 @@ fn remembered_replies_stay_within_the_namespace_quota() {
     assert!((100..1_000).contains(&taken) && log.machine.usage(namespace).bytes <= 113_000, "{taken}");
     let again = log.apply("root", Txn { namespace, request: id(0), ..Txn::of(read.clone()) }).unwrap();
     assert_eq!(again.results, [OpReply::ResultNotRetained]);
-    // A refused request leaves nothing either.
+    // A refused request does not add to the namespace's usage either.
     let used = log.machine.usage(namespace);
     let request = Some(RequestId::Series { series: 9, seq: 1, acked_below: 0 });
     assert!(log.apply("root", Txn { namespace, request, ..Txn::of(read) }).is_err());
@@ -826,7 +831,7 @@ fn a_busy_namespace_loses_only_its_own_history() {
     assert_eq!(log.machine.range(&at(NamespaceId::DEFAULT, b"mine")).unwrap().count, 1);
     let lowest = log.machine.compacted_for_key(&Key::new(Space::Keys, namespace, b""));
     assert_eq!(log.machine.range(&at(namespace, b"k")), Err(Rejection::Compacted { lowest }));
-    // A snapshot contains the cut.
+    // The namespace's compaction survives a snapshot.
     log.machine.snapshot_begin();
     let mut loader = SnapshotLoader::new();
     while let Some(block) = log.machine.snapshot_next(64) {
@@ -895,7 +900,7 @@ fn a_request_over_quota_can_be_retried() {
     assert!(matches!(refused, Rejection::Refused(error) if error.code == RuleErrorCode::Quota));
     log.call("root", v1::PurgeRequest { queue: "q".into(), confirm: "q".into(), ..Default::default() }).unwrap();
     let added = log.apply("root", again.clone()).unwrap();
-    // Once the request was done, it is not done again.
+    // After the request has succeeded, a retry returns the same reply without running again.
     assert_eq!(log.apply("root", again).unwrap(), added);
     assert_eq!(log.machine.open_jobs(NamespaceId::DEFAULT), 1);
 }
@@ -969,7 +974,8 @@ fn lists_contain_only_readable_objects() {
 #[test]
 fn the_page_cursor_reveals_no_hidden_name() {
     let mut log = Log::with_users();
-    // The second permission begins among the records of a scope that it does not cover.
+    // The second permission's range starts among the idempotency records of scope `a`, but does not
+    // cover that scope.
     log.add_role("app", vec![may("idempotency", "app", "read"), may("idempotency", "a\0b", "read")]);
     log.add_user("bob", "app");
     for scope in ["a", "app", "other"] {
@@ -1032,7 +1038,7 @@ fn users_survive_a_snapshot() {
     assert!(is_denied(log.call("bob", Op::Put(put("b")))));
 }
 
-/// The bytes of a user in older data directories. No field may be added or removed.
+/// A user as encoded in older data directories still loads, so no field may be added or removed.
 #[test]
 fn users_of_older_directories_load() {
     let user = User { password: "$2a$".into(), no_password: false, roles: vec!["app".into()], since: 3 };

@@ -9,7 +9,7 @@ use tenure_machine::*;
 use crate::growth::checks_time_limits;
 
 const NS: NamespaceId = NamespaceId::DEFAULT;
-/// The limit of a request in etcd, and here.
+/// The request size limit, which is the same as in etcd.
 const REQUEST_BYTES: usize = 1536 << 10;
 
 fn key(name: &str) -> Key {
@@ -86,8 +86,8 @@ fn flag(reply: Result<impl std::fmt::Debug, Rejection>) -> String {
     }
 }
 
-/// Each level stays within its own limit, but all together would return the whole store 26,000
-/// times.
+/// Deeply nested range reads are refused: each level is within the operation limit, but together
+/// they would return the whole store 26,000 times.
 #[test]
 fn nested_ranges_are_refused() {
     let mut log = Log::filled(1_000, 1);
@@ -124,7 +124,8 @@ fn ranges_over_own_puts_count() {
     log.apply(&txn(ops)).result.unwrap();
 }
 
-/// If no caller waits for the reply, nothing is read. The state is the same.
+/// If no caller waits for the reply on this member, it skips the reads, and still reaches the same
+/// state.
 #[test]
 fn no_reply_is_built_without_a_waiting_caller() {
     let (mut replying, mut silent) = (Log::filled(100, 10), Log::filled(100, 10));
@@ -141,7 +142,7 @@ fn no_reply_is_built_without_a_waiting_caller() {
     );
 }
 
-// ---- Any transaction ----
+// ---- Randomly generated transactions ----
 
 /// A key name from a small set, so that operations overlap.
 fn name() -> impl Strategy<Value = String> {
@@ -212,8 +213,8 @@ fn size(results: &[OpReply]) -> (u64, u64) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// No reply is larger than its estimate, and members that have done different maintenance
-    /// estimate the same.
+    /// No reply is larger than its cost estimate, and the estimate does not depend on how much
+    /// compacted history a member has freed.
     #[test]
     fn a_reply_never_exceeds_its_estimate(txns in prop::collection::vec(prop::collection::vec(some_op(), 9..20), 1..6)) {
         let (mut log, mut other) = (Log::filled(40, 50), Log::filled(40, 50));
@@ -262,8 +263,8 @@ fn expensive_ops() -> Vec<Op> {
     ]
 }
 
-/// A transaction of `levels` nested ones with the given operations in each, cut to the size of a
-/// request.
+/// A transaction that nests `op`, repeated at each level as often as `widths` specifies, but no
+/// larger than the request size limit.
 fn grown(op: Op, widths: &[usize]) -> Txn {
     let mut ops = vec![op];
     for &width in widths {

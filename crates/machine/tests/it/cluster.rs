@@ -107,14 +107,14 @@ fn a_replaced_member_stays_until_its_replacement_votes() {
     use MemberRole::*;
     check(&log, &[1, 2], [Voter, Voter, Learner, Voter, Removed]);
     check(&log, &[1, 4], [Voter, Removed, Learner, Voter, Removed]);
-    // The replacement was given up, so the old member stays.
+    // The replacement is removed before it votes, so the old member remains in the cluster.
     log.apply(Op::MemberRemove { id: MemberId(4) });
     check(&log, &[1, 2], [Voter, Voter, Learner, Removed, Removed]);
     check(&log, &[1, 2, 4], [Voter, Voter, Learner, Removed, Removed]);
 }
 
-/// An older release in the cluster: the version is not raised while it is in the table, and it
-/// stops once the rules have changed without it.
+/// The behaviour version is not raised while a member with an older release is in the member table.
+/// That member stops if the version is raised after its removal.
 #[test]
 fn an_older_release_is_waited_for() {
     let ops = || {
@@ -127,7 +127,8 @@ fn an_older_release_is_waited_for() {
         assert_eq!(new.try_apply(op.clone()), old.try_apply(op));
     }
     assert_eq!((new.machine.behaviour(), new.machine.checksum()), (0, old.machine.checksum()));
-    // A removed member does not prevent the raise. If the entry still reaches it, it stops there.
+    // A removed member does not prevent raising the behaviour version. If it still receives that
+    // entry, it stops.
     for log in [&mut new, &mut old] {
         log.apply(Op::MemberRemove { id: MemberId(2) });
     }
@@ -151,7 +152,7 @@ fn comparisons_are_due_from_time_to_time() {
         other.apply(op);
     }
     let due = leader.machine.checksum_due().unwrap();
-    // Other entries come between the proposal and its entry.
+    // Other entries may be applied between proposing a checksum comparison and applying it.
     for log in [&mut leader, &mut other] {
         log.apply(put(2));
         log.apply(due.clone());
@@ -185,7 +186,7 @@ fn one_backup_restored_twice_gives_no_token_twice() {
         let mut log = Log { machine: load(&backup), stamp: old.stamp };
         if let Some(revision) = revision {
             log.machine.restore(Revision(revision), identity).unwrap();
-            // The snapshot that the new directory begins with.
+            // Reload from a snapshot, as the restored data directory does at its first start.
             log = log.reloaded();
         }
         log
@@ -204,7 +205,8 @@ fn one_backup_restored_twice_gives_no_token_twice() {
             let reply = log.apply(acquire(&format!("l{n}"), 1_000 + n));
             let [OpReply::Call(call_reply)] = &reply.results[..] else { panic!("{reply:?}") };
             let CallReply::LockAcquire(grant) = &**call_reply else { panic!("{call_reply:?}") };
-            // The lock and the session that the same commit created share its revision.
+            // The lock and the session were created in one commit, so both have its revision as
+            // their token.
             assert_eq!(grant.session_token, grant.token);
             assert!(tokens.insert(grant.token), "token {} was given before", grant.token);
             let create = SessionCreate {

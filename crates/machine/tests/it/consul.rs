@@ -1,5 +1,5 @@
-//! The rules of Consul's API. `tests/consul` compares them with Consul itself; here are the
-//! promises that take too long for a client to test.
+//! Tests of the Consul API's rules that would take too long through a client. `tests/consul`
+//! compares the API with Consul itself.
 
 use crate::script::{load, snapshot};
 use tenure_machine::consul::{self, *};
@@ -92,7 +92,8 @@ fn attach() -> ConsulOp {
     ConsulOp::Attach { spec, agent: Agent { session: id(9), is_member: false, remove_after_ms: 60 * MINUTE }, port: 0 }
 }
 
-/// Session 1 holds `held` and depends on the check `c`. Session 2 has just lost `delayed`.
+/// Operations for a store in which session 1 holds the key `held` and depends on the check `c`, and
+/// session 2 has just lost the key `delayed`.
 pub(crate) fn ops() -> Vec<ConsulOp> {
     let spec = ServiceSpec { id: "w".into(), name: "Web".into(), port: 80, weights: (1, 1), ..ServiceSpec::default() };
     let (runner, deregister_after_ms) = (CheckRunner::Ttl(10 * MINUTE), 5 * MINUTE);

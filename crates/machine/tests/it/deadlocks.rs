@@ -1,5 +1,5 @@
-//! Compares the search for deadlocks with a graph that is built anew each time: no deadlock
-//! remains, and no caller is refused without one.
+//! Checks deadlock detection against a wait-for graph that is rebuilt from scratch each time: no
+//! deadlock remains, and no caller is refused unless there is a deadlock.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ const SESSION: SessionId = SessionId(7);
 const OWNERS: u64 = 10;
 const LOCKS: u64 = 6;
 
-/// Which owners wait for which others.
+/// The wait-for graph: for each owner, the owners that it waits for.
 type Graph = BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>;
 
 struct World {

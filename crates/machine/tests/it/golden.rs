@@ -491,8 +491,8 @@ fn samples() -> Vec<Vec<u8>> {
     all
 }
 
-/// Decodes bytes as every type. Whatever can be decoded is written back with the same length and
-/// the same meaning: only the fields of a message may have been in another order.
+/// Tries to decode the bytes as each stored type. A decoded value must encode to the same length
+/// and decode to the same value; only the order of a message's fields may differ.
 fn read_as_everything(bytes: &[u8]) -> Result<(), TestCaseError> {
     if let Ok(batch) = Batch::decode(bytes) {
         let again = batch.encode();
@@ -538,7 +538,8 @@ proptest! {
 
     #[test]
     fn altered_blocks_never_panic(block in any::<prop::sample::Index>(), changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4)) {
-        // Each block is also checked by itself, whatever the checksum of the file.
+        // Corrupt a single snapshot block: the loader must validate each block without relying on
+        // the file's checksum.
         let mut blocks = snapshot(&mut with_members(), 60);
         let block = block.index(blocks.len());
         for (offset, to) in changes {

@@ -120,8 +120,8 @@ fn cpu() -> u64 {
     stats.split(' ').next().unwrap().parse().unwrap()
 }
 
-/// Runs a load in both sizes. `factor` is how much more of the measured part the large load has.
-/// `load` prepares a world and returns the part to measure.
+/// Runs a load in both sizes and compares the costs. `factor` is how many times more measured work
+/// the large load has. `load` prepares the state and returns the work to measure.
 fn check(label: &str, factor: u64, load: impl Fn(&mut World, u64) -> Box<dyn FnOnce(&mut World)>) {
     check_except(label, factor, |_| 0, load);
 }
@@ -149,7 +149,7 @@ fn check_except(
     // Only builds with debug assertions count steps.
     if checks_time_limits() || !cfg!(debug_assertions) {
         let [small, large] = [SMALL, LARGE].map(|size| (0..3).map(|_| cost(size, cpu)).min().unwrap());
-        // Below a tenth of a millisecond, this would measure the clock.
+        // Use at least 0.1 ms as the baseline, because shorter times are dominated by clock noise.
         let small = small.max(100_000);
         assert!(large <= small * factor * ALLOWANCE, "{label}: {SMALL} cost {small} ns, {LARGE} cost {large} ns");
     }
@@ -183,7 +183,7 @@ fn deadlock_search_skips_owners_with_a_single_wait() {
                 world.entry(Vec::new());
             }
             assert_eq!((world.waiters(), world.machine.lock_counts().searches_given_up), (n + 1, 0));
-            // The search still finds deadlocks where there are some.
+            // Deadlock detection must still find a real deadlock.
             world.run(acquire("x", "boss", Wait::Forever));
             let refused = world.run(acquire("same", "t", Wait::Forever)).unwrap().result.unwrap_err();
             assert!(refused.to_string().contains("would never end"), "{refused}");
@@ -217,7 +217,8 @@ fn waits_are_cancelled_one_by_one_or_end_with_their_session() {
     });
 }
 
-/// Like a client that has lost its connection: it forgets the request, and cancels the wait.
+/// A client that lost its connection acknowledges its waiting request, and can still cancel the
+/// wait by that request id.
 #[test]
 fn a_wait_is_found_by_a_request_that_was_acknowledged() {
     let mut world = World::new();
@@ -341,9 +342,9 @@ fn callers_of_an_attempt_and_of_a_pool_give_up() {
 
 #[test]
 fn instances_of_a_guarded_service_lose_their_sessions() {
-    // At each change, the guard counts the recent failures one by one: see `failures_since`. That
-    // is quadratic, and only bounded by the limit of 10,000 instances. No other step may be
-    // quadratic.
+    // At each change, the mass-failure guard counts the recent failures one by one: see
+    // `failures_since`. That is quadratic, and only bounded by the limit of 10,000 instances. No
+    // other step may be quadratic.
     check_except(
         "instances",
         10,

@@ -70,7 +70,7 @@ fn a_full_member_admits_operations_that_free_memory() {
     log.machine.admit(&Txn::of(put("c", 1_000))).unwrap();
 }
 
-/// A value can be replaced even if another one would not fit.
+/// With memory full, an existing value can be overwritten although a new key would not fit.
 #[test]
 fn a_full_member_admits_replacements() {
     let mut log = Log::new();
@@ -105,8 +105,8 @@ fn history_is_compacted_by_its_share_of_memory() {
     assert_eq!(memory.used, memory.records + memory.history);
 }
 
-/// All old versions may depend on the one commit that deleted them. Then history is compacted up to
-/// that commit.
+/// After one commit has deleted all keys, history is compacted up to that commit, so that large
+/// writes fit again.
 #[test]
 fn a_full_member_takes_large_writes_again_after_everything_is_deleted() {
     let mut log = Log::new();
@@ -215,7 +215,8 @@ fn finished_work_is_dropped_when_memory_is_short() {
     assert_eq!(log.machine.lock_events(NamespaceId::DEFAULT, b"held").len(), 1, "this one is held");
 }
 
-/// A single byte of a value changes the checksum, and so does a session that takes no revision.
+/// The state checksum changes with a single byte of a value, and also with a new session that does
+/// not advance the revision.
 #[test]
 fn the_checksum_sees_every_change() {
     let mut sums = std::collections::BTreeSet::new();
@@ -239,7 +240,8 @@ fn the_checksum_sees_every_change() {
     assert_eq!(sums.len(), 5);
 }
 
-/// The number of marks for compaction is limited, and old ones stay usable.
+/// The (time, revision) marks that automatic compaction uses are limited in number, and old marks
+/// stay usable.
 #[test]
 fn marks_are_bounded() {
     let mut log = Log::new();
@@ -260,7 +262,7 @@ fn marks_are_bounded() {
     }
 }
 
-/// Slices of native changes contain whole revisions.
+/// Changes of native primitives are read in slices that never split a revision.
 #[test]
 fn native_changes_come_in_slices() {
     let mut log = Log::new();
@@ -302,7 +304,7 @@ fn heartbeats_are_admitted_when_memory_is_nearly_full() {
     assert!(!Call::ConfigPromote(Default::default()).only_finalizes());
 }
 
-/// Whatever is admitted fits: a session with a lot of metadata does not count as a small one.
+/// Every admitted transaction fits in memory; for example, admission counts a session's metadata.
 #[test]
 fn admitted_transactions_fit_in_memory() {
     for face in [SessionApi::Etcd, SessionApi::Native] {

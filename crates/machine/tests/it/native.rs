@@ -1,4 +1,5 @@
-//! How scripts write the operations of the native primitives, in one file for each primitive.
+//! Parses and formats the native primitives' operations in test scripts, with one submodule per
+//! primitive.
 
 mod configs;
 mod counters;
@@ -25,7 +26,7 @@ impl<'a> ScriptLine<'a> {
         Self { verb: words[0], words: &words[1..] }
     }
 
-    /// The nth plain word.
+    /// The nth word of the line that is not a `name=value` option.
     pub(crate) fn plain(&self, n: usize) -> Option<&'a str> {
         self.words.iter().copied().filter(|w| !w.contains('=')).nth(n)
     }
@@ -38,7 +39,7 @@ impl<'a> ScriptLine<'a> {
         self.words.iter().find_map(|w| w.strip_prefix(name)?.strip_prefix('='))
     }
 
-    /// A number, or zero.
+    /// The value of a numeric option, or zero if the option is missing.
     pub(crate) fn number(&self, name: &str) -> u64 {
         self.option(name).map_or(0, |n| n.parse().unwrap())
     }
@@ -53,7 +54,7 @@ impl<'a> ScriptLine<'a> {
         self.option(name).map(crate::script::millis)
     }
 
-    /// A time such as `5s` or `200`, or zero.
+    /// A duration option such as `5s` or `200` in milliseconds, or zero if the option is missing.
     pub(crate) fn ms(&self, name: &str) -> u64 {
         self.option(name).map_or(0, crate::script::millis)
     }

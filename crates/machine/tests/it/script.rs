@@ -75,7 +75,7 @@ pub(crate) struct Script {
 }
 
 impl Script {
-    /// Starts at the behaviour version of the native primitives.
+    /// Creates a script runner whose behaviour version is raised to enable the native primitives.
     pub(crate) fn native() -> Self {
         let mut script = Self { term: 1, ..Self::default() };
         script.apply(vec![Txn::of(Op::RaiseBehaviour { to: BEHAVIOUR })]);
@@ -193,7 +193,7 @@ impl Script {
             Ok(at) => {
                 self.index = at.index.0;
                 writeln!(self.out, "restored: the log begins after entry {}", at.index).unwrap();
-                // Only the snapshot is kept.
+                // A restore keeps only the snapshot, so continue from a reloaded state.
                 while self.machine.maintain(100) {}
                 self.reload();
             }
@@ -525,7 +525,7 @@ pub(crate) fn request(text: &str) -> RequestId {
     }
 }
 
-/// A request id in the form of messages.
+/// Converts a request id to the API's `RequestMeta` message.
 pub(crate) fn meta(request: RequestId) -> v1::RequestMeta {
     use v1::request_meta::Id;
     let id = match request {

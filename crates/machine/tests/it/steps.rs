@@ -41,7 +41,7 @@ const GUEST: &str = "guest";
 const DEFAULT: NamespaceId = NamespaceId::DEFAULT;
 /// An empty namespace.
 const TEAM: NamespaceId = NamespaceId(1);
-/// The session of the calls that are counted.
+/// The session that the measured calls use.
 const OWN: u64 = 1;
 /// The session of a ZooKeeper client.
 const OF_TREE: SessionId = SessionId(2);
@@ -82,11 +82,11 @@ fn no_call_takes_more_steps_because_more_objects_exist() {
 
 struct World {
     machine: Machine,
-    /// The caller of changes.
+    /// The user who submits changes.
     user: &'static str,
     /// The token of the connection of `OF_TREE`, and the number of its next write.
     connection: (Revision, u64),
-    /// The paths of the calls that have a case.
+    /// The method paths of the calls that have been measured, to detect calls without a test case.
     covered: BTreeSet<&'static str>,
     failures: Vec<String>,
 }
@@ -149,7 +149,8 @@ impl World {
         self.run(m!(NackRequest, id: job, token: token, dead: true));
 
         self.run(register(name, "only", id));
-        // The calls that are counted add a few more.
+        // Stay below the limit, because the measured calls add a few more waiters, holders and
+        // instances.
         if i < CROWD_MAX - 10 {
             self.run(acquire("wanted", &format!("w{i}"), id));
             self.run(v1::LockAcquireRequest { mode: v1::LockMode::Shared.into(), ..acquire("shared", name, id) });
@@ -175,7 +176,7 @@ impl World {
         Some(reply.result.map(|mut txn| txn.results.remove(0)))
     }
 
-    /// Runs an operation without counting.
+    /// Runs an operation without counting its table steps.
     #[track_caller]
     fn run(&mut self, op: impl Into<Op>) -> Option<OpReply> {
         self.apply(Txn::of(op.into())).transpose().unwrap()
@@ -205,7 +206,7 @@ impl World {
         self.machine.revision().0
     }
 
-    /// Counts the steps of `work`.
+    /// Runs `work`, and checks that it takes at most `bound` table steps.
     #[track_caller]
     fn count<T>(&mut self, bound: usize, label: &str, work: impl FnOnce(&mut Self) -> T) -> T {
         let before = steps_taken();
@@ -217,13 +218,15 @@ impl World {
         result
     }
 
-    /// Counts a read that is not a call of the list.
+    /// Checks the step count of a read that uses the state machine directly, not through an API
+    /// call.
     #[track_caller]
     fn query<T>(&mut self, bound: usize, label: &str, read: impl FnOnce(&Machine) -> T) {
         self.count(bound, label, |w| read(&w.machine));
     }
 
-    /// Counts a change with the checks before the log. It must succeed, because a refusal is cheap.
+    /// Checks the step count of a change, including the admission checks before it is proposed. The
+    /// change must succeed, because a refusal would be trivially cheap.
     #[track_caller]
     fn change(&mut self, bound: usize, label: &str, op: Op) -> Option<OpReply> {
         let txn = Txn { principal: self.user.into(), request: Some(self.request()), ..Txn::of(op) };
@@ -241,7 +244,8 @@ impl World {
         result.ok()
     }
 
-    /// Counts a call of the list of changes.
+    /// Checks the step count of an API call that changes the state, and marks its method as
+    /// covered.
     #[track_caller]
     fn call<M: Method + CallMessage>(&mut self, bound: usize, message: M) -> Option<Arc<CallReply>> {
         self.covered.insert(M::PATH);
@@ -324,7 +328,7 @@ fn reads(w: &mut World) {
     w.read(FEW, m!(NamespaceGetRequest, name: "default"));
 }
 
-/// What the server asks for regularly, and for its status and metrics.
+/// Checks the queries that the server makes periodically, and for its status and metrics.
 fn status_and_metrics(w: &mut World) {
     w.query(FEW, "counts", |m| (m.counts(), m.job_counts(), m.lock_counts(), m.znode_count(), m.checksum()));
     w.query(FEW, "memory", |m| (m.memory(), m.usage(DEFAULT), m.open_jobs(DEFAULT), m.dropped_bytes()));
@@ -443,7 +447,7 @@ fn queues(w: &mut World) {
     let (id, token) = w.deliver(queue);
     w.call(FEW, m!(JobReleaseRequest, id: &id, token: token));
     w.call(FEW, m!(JobCancelRequest, id: id));
-    // After 20 urgent jobs, the oldest of all others is delivered.
+    // After 20 high-priority deliveries in a row, the oldest job of a lower priority is delivered.
     w.run(m!(EnqueueRequest, queue: queue, jobs: vec![m!(NewJob, priority: 1); 30]));
     w.call(PAGE, m!(ReceiveRequest, queues: [queue.to_owned()], max: 30u32));
 
@@ -551,7 +555,8 @@ fn consul(w: &mut World) {
     }
 }
 
-/// These calls may end the waits of the users that they concern. All waits are those of `WORKER`.
+/// Checks the access control calls, which may end the waits of the users that they affect. All
+/// waits belong to `WORKER`.
 fn access(w: &mut World) {
     w.user = ROOT;
     let permission = || m!(Permission, kind: "locks", write: true);
@@ -569,7 +574,8 @@ fn access(w: &mut World) {
     w.call(FEW, m!(NamespaceConfigureRequest, name: "new", quota: m!(NamespaceQuota, bytes: 1u64 << 20)));
     w.call(FEW, m!(NamespaceDeleteRequest, name: "new"));
     w.call(FEW, m!(AccessDisableRequest));
-    // Without `observe`, this concerns all users, and must check every wait once.
+    // Use `observe`, because enforcing access control affects all users and must check every wait
+    // once.
     w.call(FEW, m!(AccessEnableRequest, observe: true));
 }
 

@@ -1,5 +1,5 @@
-//! Tests of the znode tree. `tests/zookeeper` compares it with ZooKeeper itself; here are the
-//! promises that no client can test.
+//! Tests of the znode tree's guarantees that cannot be tested through a client. `tests/zookeeper`
+//! compares the tree with ZooKeeper itself.
 
 use tenure_machine::*;
 
@@ -84,7 +84,8 @@ fn writes_of_a_connection_keep_their_order() {
     assert_eq!(["/a", "/b", "/c", "/d", "/e"].map(|path| tree.has(path)), [true, false, true, false, true]);
 }
 
-/// A member stalls with the request of a client, which gives up and connects to another member.
+/// A connect request stalls at one member, and the client reconnects through another. The late
+/// request must not take over the session.
 #[test]
 fn a_late_connect_does_not_take_the_session_back() {
     let mut tree = Tree::new();
@@ -182,7 +183,7 @@ fn unused_ttl_znodes_and_empty_containers_expire() {
     assert_eq!(tree.machine.znode_children("/"), ["never-used", "zookeeper"]);
 }
 
-/// The names of children come in order, however many znodes are below them.
+/// Listing a znode returns its direct children in order, however many descendants they have.
 #[test]
 fn children_are_found_among_their_own_children() {
     let mut tree = Tree::new();
@@ -213,7 +214,7 @@ fn the_tree_is_in_snapshots() {
     let (checksum, wanted) = (tree.machine.checksum(), tree.machine.znode("/a", &[], 0).cloned());
     tree.machine = loader.finish().unwrap();
     assert_eq!((tree.machine.checksum(), tree.machine.znode("/a", &[], 0).cloned()), (checksum, wanted));
-    // The next write of the same connection is still the next one.
+    // The connection's writes continue with the next sequence number.
     assert!(tree.apply(vec![Tree::write(5, connection, 1, vec![create("/c", ZnodeLifetime::Session)])])[0].is_ok());
     assert_eq!(tree.machine.ephemeral_znodes(SessionId(5)), ["/a", "/c"]);
 }

@@ -58,7 +58,7 @@ impl Consensus {
         Ok(consensus)
     }
 
-    // The state of the library.
+    // Accessors for the Raft library's state.
 
     pub(super) fn raft(&self) -> &Raft<Store> {
         &self.node.raft
@@ -255,15 +255,17 @@ fn fault(error: raft::Error) -> Fault {
 /// voters drew from the whole range, two would campaign at once in one of eight elections, and
 /// neither would win.
 fn jitter(seed: u64, own: u64, voters: &[u64], term: u64, ticks: u64) -> usize {
-    // Exclude the first ticks: a member that has just lost its connection to the leader is treated
-    // as having waited a full timeout, and should campaign only after its early-vote delay.
+    // Exclude the first ticks of the jitter range. A member that has just lost its leader
+    // connection is treated as having waited a full timeout, but should campaign only after its
+    // early-election delay.
     let early = 2.min(ticks - 1);
     let (range, count) = (ticks - early, voters.len().max(1) as u64);
     let rank = voters.iter().filter(|id| **id < own).count() as u64;
     let slot = rank.wrapping_add(term) % count;
     let (from, to) = (slot * range / count, (slot + 1) * range / count);
     let mixed = mix(seed ^ mix(own) ^ term.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    // The last tick of each voter's slice is unused, to separate it from the next slice.
+    // The last tick of each voter's slice of the jitter range is unused, to separate it from the
+    // next slice.
     (early + from + mixed % (to - from).saturating_sub(1).max(1)) as usize
 }
 

@@ -9,7 +9,7 @@ use protobuf::Message as _;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tenure_machine::{LogTime, MemberRole, Op, Reply, Wait, v1};
 
-/// One member with its directory and its worker.
+/// One test member with its data directory and its background job worker.
 struct Node {
     id: MemberId,
     /// The member's real address, which may differ from the membership table and the flags.
@@ -312,7 +312,7 @@ fn any_member_takes_requests() {
     let follower = group.others(first)[0];
     assert!(group.done(follower, put("a", b"1")).result.is_ok());
     assert!(group.value(follower, "a") && group.value(first, "a"));
-    // A wait at a follower, which gets the lock when the other session releases it.
+    // A caller waits for a lock at a follower, and gets it when the other session releases it.
     group.done(follower, Txn::of(Op::SessionCreate(session(1, 60_000))));
     group.done(follower, Txn::of(Op::SessionCreate(session(2, 60_000))));
     let reply = group.done(follower, acquire(1, Wait::None)).result.unwrap();
@@ -399,7 +399,8 @@ fn forwarded_requests_count_against_the_limits_until_applied() {
     assert_eq!((group.member(follower).requests.sent_bytes, group.member(follower).requests.queue_bytes), (0, 0));
 }
 
-/// The entries from the leader's previous term have higher log indexes than its new proposals.
+/// A leader is re-elected, and its proposals from the earlier term have higher log indexes than its
+/// new ones. It must not confuse them.
 #[test]
 fn a_reelected_leader_does_not_mistake_new_proposals_for_old_ones() {
     let mut group = Group::new(3);
@@ -520,7 +521,7 @@ fn a_cluster_grows_to_three_and_replaces_a_dead_member() {
     let at = group.at(1);
     let fault = group.nodes[at].fault.clone().unwrap();
     assert!(fault.contains("was removed from the cluster"), "{fault}");
-    // A wrong secret is refused.
+    // A member that joins with a wrong secret is refused.
     group.done(leader, member_add(5, 5, None));
     group.add(join(5, 99, &[2, 3, 4]));
     group.pass(500);
@@ -634,7 +635,7 @@ fn a_follower_with_a_full_disk_does_not_stop_the_cluster() {
     group.until("three are registered", |g| g.is_registered(3));
     let full = group.others(leader)[0];
     let at = group.at(full);
-    // Not a single byte is free.
+    // Fill the disk completely.
     group.nodes[at].disk.set_capacity(1);
     group.pass(2 * REFRESH_MS);
     assert_eq!(
@@ -811,14 +812,14 @@ fn a_directory_that_is_not_the_registered_one_is_refused() {
     let fault = group.nodes[at].fault.clone().unwrap();
     let cure = format!("`tenure member replace n{victim} NEW-NAME --peer HOST:PORT`");
     assert!(fault.contains("a copy was put back") && fault.contains(&cure), "{fault}");
-    // The directory is wiped.
+    // Restart the member with a wiped data directory.
     group.nodes[at].disk = MemoryDisk::new();
     group.nodes[at].config.random = [77; 32];
     group.start(victim);
     group.pass(500);
     let fault = group.nodes[at].fault.clone().unwrap();
     assert!(fault.contains("wiped or swapped"), "{fault}");
-    // The right directory is accepted.
+    // With its newest data directory, the member is accepted again.
     group.nodes[at].disk = newest;
     group.start(victim);
     group.agree();
@@ -895,7 +896,8 @@ fn a_member_needed_for_its_own_registration_is_counted() {
     group.crash(3);
     group.until("two are registered", |g| g.is_registered(2));
     let leader = group.leader();
-    // The other member is lost permanently before the third has ever connected.
+    // Of the two registered members, the follower is lost permanently before member 3 has ever
+    // connected.
     let other = group.others(leader).into_iter().find(|id| *id != 3).unwrap();
     group.crash(other);
     group.start(3);
@@ -1049,7 +1051,7 @@ fn a_stale_read_is_never_older_than_reported() {
         group.pass(100);
         assert!(contact(&mut group) <= lost);
 
-        // After a start, a member had no contact until it receives a message.
+        // After a restart, a member has no contact with the cluster until it receives a message.
         group.crash(alone);
         group.start(alone);
         group.pass(2_000);

@@ -251,8 +251,8 @@ impl<D: Disk> Member<D> {
         }
         for op in self.unapplied_batches().flatten().flat_map(|batch| batch.txns).flat_map(|txn| txn.then) {
             match op {
-                // A registration with a different directory than the first is refused when it is
-                // applied.
+                // Ignore a registration whose data directory differs from the first, because it
+                // will be refused when it is applied.
                 Op::MemberRegister { id: of, storage, boots, .. }
                     if of == id && known.storage.is_none_or(|first| first == storage) =>
                 {
@@ -299,7 +299,7 @@ impl<D: Disk> Member<D> {
         Ok(())
     }
 
-    // Known members.
+    // Checks for whether a peer is a known member.
 
     /// Whether `id` is a current or pending member, according to this member or a connected one.
     pub(super) fn is_known(&self, id: MemberId) -> bool {

@@ -34,7 +34,8 @@ use raft::eraftpb::{Entry, EntryType};
 use std::collections::BTreeMap;
 use tenure_machine::{Batch, Index, LogTime, Machine, MemberId, Op, Origin, Term, Txn};
 
-/// How often the leader logs a timestamp when a deadline is near, and when none is.
+/// How often the leader logs a timestamp: `STAMP_NEAR_MS` if a deadline is near, and `STAMP_FAR_MS`
+/// if not.
 const STAMP_NEAR_MS: u64 = 5_000;
 const STAMP_FAR_MS: u64 = 300_000;
 const NEAR_MS: u64 = 3_600_000;

@@ -127,7 +127,7 @@ impl Links {
         self.version += 1;
     }
 
-    // Problems.
+    // Problems with peers that are reported to the operator.
 
     pub(super) fn record_problem(&mut self, peer: MemberId, problem: String, is_known: bool) {
         let max = if is_known { PROBLEMS_MAX } else { PROBLEMS_MAX / 4 };

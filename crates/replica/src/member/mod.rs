@@ -100,7 +100,8 @@ mod snapshots;
 mod status;
 mod timers;
 
-/// Ticket numbers of reads and renewals start here, so that transaction numbers have no gaps.
+/// Ticket numbers of reads and renewals start at this value, so that the ticket numbers of
+/// transactions have no gaps.
 const READ_NUMBERS: u64 = 1 << 63;
 /// A special token that makes a renewal only query the session's remaining time, without renewing
 /// it. The reply has the remaining time instead of the time to live. A leader of an older release
@@ -946,7 +947,7 @@ impl<D: Disk> Member<D> {
         Ok(())
     }
 
-    // Applying.
+    // Applying committed entries.
 
     fn apply(&mut self, entries: Vec<Entry>, out: &mut Effects) -> Result<(), Fault> {
         let observer = self.config.apply_observer.clone();
@@ -1101,7 +1102,8 @@ impl<D: Disk> Member<D> {
             let remaining_ms = self.deadlines.remaining_ms(now, session);
             return Some(remaining_ms.map_or(RenewalReply::Ended, |ttl_ms| RenewalReply::Renewed { token, ttl_ms }));
         }
-        // The owner of a session that has ended must not keep a new one of the same id alive.
+        // Check the token, so that the owner of an ended session cannot renew a new session with
+        // the same id.
         let lives = self.machine.session(session).is_some_and(|live| token == 0 || live.token == token);
         if lives { self.deadlines.renew(now, session, ticket) } else { Some(RenewalReply::Ended) }
     }
@@ -1158,7 +1160,7 @@ impl<D: Disk> Member<D> {
 
     // Maintenance.
 
-    /// Does a slice of slow work. Returns whether there is more to do at once.
+    /// Does a bounded amount of maintenance work. Returns whether more is due immediately.
     fn housekeeping(&mut self, out: &mut Effects) -> Result<bool, Fault> {
         let now = self.clock.elapsed;
         let compacting = self.machine.maintain(MAINTAIN_BUDGET);
@@ -1172,8 +1174,8 @@ impl<D: Disk> Member<D> {
         }
         self.remove_old(out);
         let space = (self.space.free(), self.config.disk_reserve_bytes);
-        // Queue these jobs first, because the file of an abandoned fetch must be removed before the
-        // file of a new fetch is renamed.
+        // Queue the fetch's pending jobs first, because the file of an abandoned fetch must be
+        // removed before the file of a new fetch is renamed.
         out.jobs.append(&mut self.fetch.writes);
         self.fetch.advance(now, space, &mut self.outbox, &mut out.jobs);
         self.sender.send(now, &mut out.jobs);

@@ -38,7 +38,7 @@ impl Outbox {
         (ticket.member, ticket.boot) == self.own
     }
 
-    // To other members.
+    // Messages to other members.
 
     pub(super) fn enqueue(&mut self, to: MemberId, lane: Lane, message: &PeerMessage<'_>) {
         assert!(to != self.own.0, "member {to} writes to itself");
@@ -72,7 +72,7 @@ impl Outbox {
         }
     }
 
-    // To callers.
+    // Completions for callers.
 
     pub(super) fn complete(&mut self, number: u64, complete: Completion) {
         self.completions.push((self.ticket(number), complete));

@@ -1,4 +1,5 @@
-//! Reads and renewals: they need no log entry, but a confirmation by a majority.
+//! Linearizable reads and session renewals. They need no log entry, but a majority must confirm the
+//! leader.
 //!
 //! # How they are confirmed
 //!
@@ -7,9 +8,9 @@
 //! that arrived since the previous round:
 //!
 //! 1. New calls are collected in `pending`.
-//! 2. A leader begins a round for all of them. The library returns the index that was committed
-//!    then. A follower asks the leader for that index, and forwards the renewals to it.
-//! 3. When the index is applied here, reads are ready, and renewals reach the sessions.
+//! 2. A leader begins a round for all of them. The Raft library returns the commit index at that
+//!    time. A follower asks the leader for that index, and forwards the renewals to it.
+//! 3. When the index is applied here, the reads may run, and the sessions are renewed.
 //!
 //! When the leader changes, all calls without a reply are sent to the new leader. Repeating them is
 //! harmless.
@@ -80,9 +81,9 @@ pub(super) struct Reads {
     max: usize,
     next_number: u64,
     pending: ReadRound,
-    /// Rounds in progress.
+    /// Heartbeat rounds that a majority has not confirmed yet.
     rounds: BTreeMap<u64, ReadRound>,
-    /// Rounds that are confirmed up to an index, and wait until it is applied.
+    /// Confirmed heartbeat rounds, each waiting until its read index is applied.
     confirmed: Vec<(u64, ReadRound)>,
     sent_renewals: BTreeMap<u64, SentRenewal>,
     /// Set when the leader refused a read or renewal. The next poll retries with whichever member
@@ -103,14 +104,14 @@ impl Reads {
         }
     }
 
-    /// Tickets and rounds share one sequence of numbers.
+    /// Returns the next number from the sequence that tickets and heartbeat rounds share.
     pub(super) fn next_number(&mut self) -> u64 {
         let number = self.next_number;
         self.next_number += 1;
         number
     }
 
-    // New calls.
+    // Queueing new reads and renewals.
 
     /// Queues a read, and returns false if the queue is full. Requests from other members have
     /// twice the limit, because a refused follower concludes that this leader has lost its
@@ -135,7 +136,7 @@ impl Reads {
         has_capacity
     }
 
-    // At a leader.
+    // The leader's side of confirming reads and renewals.
 
     pub(super) fn has_pending(&self) -> bool {
         !self.pending.is_empty() && !self.is_paused
@@ -168,7 +169,7 @@ impl Reads {
         ready
     }
 
-    // At a follower.
+    // The follower's side of confirming reads and renewals.
 
     /// Sends the pending reads and renewals to the given incarnation of the leader.
     pub(super) fn send_to_leader(&mut self, (to, to_boot): (MemberId, u64), now: u64, outbox: &mut Outbox) {
@@ -223,7 +224,7 @@ impl Reads {
         }
     }
 
-    // When the leader changes, or is lost.
+    // Handling a change or loss of the leader.
 
     /// Repeats every call that was sent to the previous leader, or to this member while it led.
     pub(super) fn retry_all(&mut self, leads: bool, outbox: &mut Outbox) {

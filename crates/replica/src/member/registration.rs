@@ -49,7 +49,8 @@ pub(super) struct Registration {
 }
 
 impl Registration {
-    /// `life` rises with each opening of the directory; `boot` is random for each.
+    /// Builds this start's number from `life`, which rises each time the data directory is opened,
+    /// and `boot`, which is random. A previously refused start's number is reused instead.
     pub(super) fn new(life: u64, boot: u64, refused_start: Option<u64>) -> Self {
         Self {
             boots: refused_start.unwrap_or(life << BOOT_BITS | boot & ((1 << BOOT_BITS) - 1)),

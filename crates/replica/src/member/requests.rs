@@ -121,7 +121,7 @@ impl Requests {
         }
     }
 
-    /// When the queue must be checked again even if nothing arrives.
+    /// When to check the queue of held-back lock acquires again, even if no request arrives.
     pub(super) fn held_back_until(&self) -> Option<u64> {
         self.held_back_since.map(|since| since + HOLD_BACK_MS)
     }
@@ -190,7 +190,7 @@ impl Requests {
         may_wait
     }
 
-    /// The origin for an entry from this member, starting at the next ticket number.
+    /// The `Origin` for this member's next entry: its id, its boot id and the next ticket number.
     pub(super) fn next_origin(&self) -> Origin {
         Origin { member: self.own.0, boot: self.own.1, first: self.next_number }
     }
@@ -352,8 +352,8 @@ impl Requests {
         removed
     }
 
-    /// Fails requests that have waited too long. The arguments of `late` are the arrival time, and
-    /// whether the request is at a leader that can still commit it.
+    /// Fails requests that have waited too long, as decided by `late`. Its arguments are a
+    /// request's arrival time, and whether the request is at a leader that can still commit it.
     pub(super) fn fail_overdue(
         &mut self,
         late: impl Fn(u64, bool) -> bool,

@@ -14,7 +14,7 @@ use tenure_machine::{Op, Wait};
 struct ScriptRunner {
     rig: Rig,
     boot: u64,
-    /// The command of each open ticket.
+    /// The script command of each request that has no reply yet, by ticket.
     commands: BTreeMap<Ticket, String>,
     output: String,
 }

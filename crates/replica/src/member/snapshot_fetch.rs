@@ -200,7 +200,8 @@ impl SnapshotFetch {
         self.writes.extend(cleanup);
     }
 
-    /// When the state is loaded, returns the message that was held back, and its sender.
+    /// Once the fetched state is loaded, returns the leader's held-back snapshot message, and its
+    /// sender.
     pub(super) fn offer(&self) -> Option<(MemberId, Message)> {
         let incoming = self.incoming.as_ref().filter(|i| matches!(i.state, FetchState::Loaded(_)))?;
         Some((incoming.from, incoming.message.clone()))

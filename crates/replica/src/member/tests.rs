@@ -261,7 +261,8 @@ fn a_last_batch_torn_anywhere_is_whole_or_absent() {
     // The last byte that differs from the previous content of the file.
     let content = disk.edit(&name, |d| d.iter().rposition(|b| *b != 0)).flatten().unwrap();
     for cut in start..=end {
-        // Either nothing after the cut reached the disk, or everything but one sector did.
+        // Tear the write in two ways: nothing after offset `cut` reached the disk, or only the
+        // sector containing `cut` was lost.
         for sector in [None, Some(cut / 512 * 512)] {
             let torn = disk.copy();
             torn.edit(&name, |d| match sector {
@@ -348,7 +349,7 @@ fn records_after_a_torn_write_never_reappear() {
     disk.edit(&name, |d| d[from + 40] ^= 0xff);
     let rig = Rig::on(disk, config(3));
     assert_eq!(rig.value("next"), None);
-    // Another start, with the bytes of the old segment still in a reused file.
+    // Restart again, with the bytes of the old segment still in a reused file.
     let rig = Rig::on(rig.crash(), config(4));
     assert_eq!(rig.value("next"), None);
     assert_eq!(rig.value("last"), Some(vec![9; 600]));
@@ -358,8 +359,8 @@ fn records_after_a_torn_write_never_reappear() {
 fn a_crash_at_any_moment_of_the_recovery_loses_nothing() {
     let (disk, name, ..) = log_with_a_last_batch();
     let segment = disk.edit(&name, |d| d.clone()).unwrap();
-    // The new segment as a crash could leave it: without its header, with a torn one, or with
-    // incomplete records.
+    // Simulate what a crash could leave of the new segment: no header, a torn header, or incomplete
+    // records.
     let mut after = disk.copy();
     Member::open(after.clone(), config(2), Millis(0)).unwrap();
     let fresh = after.list().unwrap().into_iter().rfind(|n| n.starts_with("log-")).unwrap();
@@ -491,7 +492,7 @@ fn directories_of_others_are_refused_by_name() {
     let error = Member::open(lost, config(1), Millis(0)).err().unwrap().to_string();
     assert!(error.ends_with("it holds entries, but the identity file is missing"), "{error}");
 
-    // A segment of another directory replaces ours.
+    // Replace a log segment with a segment from another data directory.
     let mut random = [1; 32];
     random[0] = 2;
     let other = Rig::new(Config { random, ..config(1) });
@@ -636,7 +637,8 @@ fn a_failed_snapshot_is_reported_retried_and_never_used() {
 fn a_snapshot_holds_the_largest_possible_record() {
     let large = |boot| Config { max_request_bytes: 64 << 20, ..config(boot) };
     let mut rig = Rig::new(large(1));
-    // Small records first, so that the largest begins in a block that is nearly full.
+    // Write small records first, so that the largest record begins in a snapshot block that is
+    // nearly full.
     for i in 0..100 {
         rig.ok(put(&format!("a{i}"), &[1; 1200]));
     }
@@ -827,7 +829,7 @@ fn an_outage_counts_towards_delays_and_dates() {
     rig.run(raise);
     rig.ok(job(10_000, 0));
     rig.ok(job(0, 1_010_000));
-    // Idle for a second, then down for eight.
+    // The member is idle for one second, and then down for eight seconds.
     pass_at(&mut rig, &mut wall, 1_000);
     wall += 8_000;
     let mut rig = Rig::on_at(rig.crash(), config(2), wall);
@@ -835,7 +837,8 @@ fn an_outage_counts_towards_delays_and_dates() {
     assert_eq!(ready(&rig), 0);
     pass_at(&mut rig, &mut wall, 100);
     assert_eq!(ready(&rig), 2, "in the tenth second, through an entry that only has a stamp");
-    // A stopped process counts as down, too. Setting the clock back changes no delay.
+    // Time during which the process is frozen counts as downtime too. Setting the wall clock back
+    // does not affect job delays.
     rig.ok(job(10_000, 0));
     pass_at(&mut rig, &mut wall, 1_000);
     rig.now += 8_000;

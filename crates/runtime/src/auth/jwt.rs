@@ -363,7 +363,7 @@ fn public_key(info: &[u8], (algorithm, _): KeyKind) -> Option<Vec<u8>> {
     if parts.value(der::SEQUENCE)? != algorithm.as_ref() {
         return None;
     }
-    // The first byte is the number of unused bits, which must be zero.
+    // The first byte of a DER bit string is the number of unused bits, which must be zero.
     parts.value(der::BIT_STRING)?.strip_prefix(&[0]).map(<[u8]>::to_vec)
 }
 
@@ -487,7 +487,7 @@ mod tests {
         let token = jwt("priv-key=@ed.pem,sign-method=EdDSA").unwrap().issue("bob", 1, 5, TTL).unwrap();
         let mut modified = std::time::UNIX_EPOCH;
         let mut accepts_token = || {
-            // Two quick writes may get the same modification time.
+            // Set the modification time explicitly, because two quick writes may get the same time.
             modified += Duration::from_secs(1);
             std::fs::File::options().write(true).open(&key).unwrap().set_modified(modified).unwrap();
             checks.loaded.lock().unwrap().checked_at = Instant::now().checked_sub(2 * RELOAD_INTERVAL).unwrap();

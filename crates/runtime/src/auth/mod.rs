@@ -59,7 +59,8 @@ const ADMIN_FILE: &str = "admin.token";
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Logins {
-    /// `address` is where this member serves clients, for programs that read the file.
+    /// Creates the authentication state and the admin token file. `address` is this member's client
+    /// address, for programs that read that file.
     pub fn new(config: &Config, address: SocketAddr) -> io::Result<Self> {
         let mut token = [0; 32];
         getrandom::fill(&mut token).map_err(io::Error::other)?;
@@ -337,8 +338,8 @@ impl Context {
     ) -> Result<String, AuthError> {
         let login = login.map_or_else(getrandom::u64, Ok).map_err(|_| AuthError::Busy)?;
         if let Some(jwt) = self.settings.logins.tokens.jwt() {
-            // Use `since` and not the newest revision: the password may have changed since it was
-            // verified.
+            // Issue the token at the password's revision (`since`), not the newest revision: the
+            // password may have changed after it was verified.
             return jwt.issue(name, since, login, ttl).ok_or(AuthError::NoSigner);
         }
         if self.access.borrow().token_key.is_empty() {
@@ -346,7 +347,8 @@ impl Context {
             getrandom::fill(&mut key).map_err(|_| AuthError::Busy)?;
             let member = self.clone().into_member();
             member.write(Txn::of(Op::SetTokenKey { key: key.into() })).await.map_err(AuthError::Failed)?;
-            // The driver publishes the token key no later than it replies to this read.
+            // Wait for a linearizable read, because the driver publishes the new token key no later
+            // than it completes that read.
             self.catch_up().await?;
         }
         let access = self.access.borrow().clone();

@@ -56,7 +56,8 @@ pub struct LoginAttempt<'a> {
 #[derive(Debug)]
 pub struct Passwords {
     cost: u32,
-    /// Wakes the thread for each check. The thread starts with the first password.
+    /// The channel that wakes the password thread for each check. The thread starts with the first
+    /// check.
     thread: OnceLock<mpsc::Sender<()>>,
     waiting: Arc<Mutex<PasswordQueue>>,
     /// How long the last check took, in microseconds.
@@ -203,8 +204,8 @@ impl std::fmt::Debug for PasswordQueue {
 impl PasswordQueue {
     /// Adds work to the queue. If the queue is full, drops the work that would run last.
     fn add(&mut self, attempt: LoginAttempt<'_>, work: HashJob) {
-        // Rank failure counts by powers of two: otherwise each wrong password would put new callers
-        // behind all waiting ones.
+        // Rank failure counts by powers of two. With exact counts, each wrong password would put
+        // new callers behind all waiting callers.
         let rank = |of: u64| self.failures.get(&of).map_or(0, |count| 1 + count.ilog2());
         let [network, name] = self.failure_keys(attempt).map(rank);
         self.queue.add(attempt.peer, 32 * name + network, work, WAITING_MAX);

@@ -26,10 +26,11 @@ use crate::driver::principal::Login;
 use crate::lock;
 use crate::peers::PeerTls;
 
-/// The longest time to live.
+/// The maximum time to live of a login token.
 const TTL_MAX: Duration = Duration::from_secs(86_400);
-/// The maximum number of tracked token uses. Above it, uses that no token depends on are dropped
-/// first, and then all uses, in which case their users must log in again.
+/// The maximum number of tokens whose last use is tracked. Above it, the entries of tokens that are
+/// still new or have expired are dropped first. Then all entries are dropped, and their users must
+/// log in again.
 const USES_MAX: usize = 100_000;
 
 /// When a token was last used, with its issue time and time to live.
@@ -41,8 +42,8 @@ struct TokenUse {
 }
 
 impl TokenUse {
-    /// True if the token is valid only because of this use. A new token is valid anyway, so a
-    /// caller that requests very many tokens does not evict the uses of other tokens.
+    /// True if the token is valid only because of this recorded use. A new token is valid without
+    /// one, so a caller that requests very many tokens does not evict the entries of other tokens.
     fn is_needed(&self) -> bool {
         self.at.elapsed() < self.ttl && !is_new(self.issued_at, self.ttl)
     }
@@ -188,7 +189,8 @@ mod tests {
         assert!(!read(&issue(None), &tls));
         let token = issue(Some(&tls));
         assert!(read(&token, &tls));
-        // Logins survive while the secret is being changed.
+        // Tokens stay valid during a rotation of the cluster secret, while the old secret is still
+        // listed.
         assert!(read(&token, &tls_with(&format!("{new}\n{old}"))));
         assert!(!read(&token, &tls_with(&new)));
     }
@@ -221,7 +223,7 @@ mod tests {
         for wrong in ["", ".", "x.y", &format!("{payload}0.{signature}"), payload, &token[..token.len() - 1]] {
             assert_eq!(read(wrong, &keys, true), None, "{wrong}");
         }
-        // The same token as if it had been issued in 1970, and used ever since.
+        // Build a token that was issued in 1970 and has been in use ever since.
         let payload = format!("{}.7.0.{:x}.5", BASE64.encode("bob"), tokens.ttl.as_millis());
         let signature = hmac::sign(&keys[1], payload.as_bytes());
         let token = format!("{payload}.{}", BASE64.encode(signature));

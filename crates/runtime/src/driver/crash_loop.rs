@@ -154,7 +154,7 @@ impl CrashLoopGuard {
 
     /// Starts to write the file. Call this once the directory is known to belong to a member.
     pub fn enable_recording(&self, disk: &FsDisk) {
-        // Without the file, the next start just tries the entry again.
+        // Ignore errors: without a crash record, the next start just applies the entry again.
         if let Ok(file) = disk.open_server_file(FILE) {
             let _ = self.file.set(Arc::new(file));
         }
@@ -322,7 +322,7 @@ mod tests {
             guard.on_start(811, true, b"");
             guard.on_finish(811);
             guard.on_start(812, true, b"");
-            // The process dies here.
+            // Simulate the death of the process while it applies this entry.
             CURRENT.set(None);
         }
         let stuck = open(&disk, directory.path()).unwrap_err();

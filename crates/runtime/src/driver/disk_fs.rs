@@ -217,11 +217,12 @@ impl FsDisk {
     }
 
     fn reserve(&self) -> MutexGuard<'_, u64> {
-        // A number is consistent even after a panic.
+        // Ignoring lock poisoning is safe: a panic cannot leave a number half updated.
         lock(&self.shared.reserve)
     }
 
-    /// Reserves space for later, if there is plenty now. The blocks are allocated, but not written.
+    /// Preallocates the reserve file, if the disk has plenty of free space. The blocks are not
+    /// written.
     fn fill_reserve(&self, make: OFlags) {
         let mut reserve = self.reserve();
         if *reserve >= RESERVE_BYTES || free_bytes(&self.shared.directory).is_ok_and(|free| free < 2 * RESERVE_BYTES) {
@@ -359,7 +360,8 @@ impl Disk for FsDisk {
         if self.shared.fsync { self.shared.directory.sync_all() } else { Ok(()) }
     }
 
-    /// Called about once a second.
+    /// Returns the free disk space, after checking the directory's path and refilling the reserve
+    /// file. Called about once a second.
     fn free_bytes(&mut self) -> io::Result<u64> {
         self.check_path();
         // Do not create the reserve file here: the directory may belong to another program.
@@ -467,7 +469,7 @@ mod tests {
         assert_eq!(std::fs::read(path.join("a")).unwrap(), b"another's");
     }
 
-    /// A full disk is simulated here.
+    /// This test only simulates a full disk.
     #[test]
     fn reserved_space_is_released_in_steps() {
         let directory = tempfile::tempdir().unwrap();

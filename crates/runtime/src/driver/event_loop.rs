@@ -458,7 +458,7 @@ impl DriverLoop {
         self.effects = effects;
         let busy = self.slices(time);
         self.flush_responses();
-        // A new leader makes its first read at once, not at the next timer.
+        // Do not sleep: a new leader should run its readiness check (a linearizable read) at once.
         let may_be_ready = self.ready.is_some() && self.member.is_leader();
         if busy || may_be_ready {
             return Ok(Duration::ZERO);
@@ -480,7 +480,8 @@ impl DriverLoop {
     fn publish(&mut self, effects: &mut Effects) {
         let mut replaced = None;
         if std::mem::take(&mut effects.restored) {
-            // Some changes of this iteration may be older than the snapshot.
+            // A snapshot has replaced the state. Find the last revision before the gap: this
+            // iteration may have applied changes before the snapshot.
             let last = effects.changes.last().map_or(self.published, |change| change.record.mod_revision());
             replaced = Some(self.published.max(last));
         }
@@ -593,7 +594,7 @@ impl DriverLoop {
         self.dispatcher.recheck_access(machine, &mut self.responses);
     }
 
-    /// Does the work that is split into slices. Returns true if there is more to do at once.
+    /// Advances incremental work: watch history and long reads. Returns true if more work is ready.
     fn slices(&mut self, time: Millis) -> bool {
         self.dispatcher.tick(time.0, self.published, &mut self.responses);
         let mut is_busy = self.dispatcher.slices(self.member.machine(), &mut self.responses);
@@ -939,7 +940,7 @@ impl DriverLoop {
                 TicketWaiter::Write(caller) => self.responses.reply(caller, Err(RequestError::Unknown)),
                 TicketWaiter::Renew { batch, index } => self.complete_renewal(batch, index, Completion::Unknown),
                 TicketWaiter::Barrier(waiting) => self.fail(waiting, &RequestError::Stopping),
-                // The receiver notices that the sender is gone.
+                // Dropping the sender wakes the task that waits for readiness.
                 TicketWaiter::Ready(_) => {}
             }
         }

@@ -291,7 +291,8 @@ impl<C: EventLoop> EventQueue<C> {
         drop(guard);
         loop {
             let sleep = {
-                // The message of the panic was printed on the caller's thread.
+                // The lock is poisoned if an iteration panicked on a caller's thread, which has
+                // already printed the panic message.
                 let mut guard = shared.state.lock().unwrap_or_else(|poisoned| {
                     drop(poisoned.into_inner().take());
                     panic!("an iteration has panicked")

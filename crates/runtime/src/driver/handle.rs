@@ -191,7 +191,8 @@ pub struct View<'a> {
     pub member: &'a Member<FsDisk>,
     pub identity: &'a Identity,
     pub now: Millis,
-    /// The caller. A query that returns names must ask the machine whether the caller may see them.
+    /// The caller's identity. A query that returns object names must check that the caller may see
+    /// them.
     pub asker: PrincipalRef<'a>,
 }
 
@@ -427,7 +428,8 @@ impl Handle {
         }
     }
 
-    /// The replies in the order of the sessions, and the newest revision when the request arrived.
+    /// Renews sessions. Returns one reply per session, in order, and the newest revision when the
+    /// request arrived.
     pub async fn renew(&self, renewals: Renewals) -> Result<(Vec<RenewReply>, Revision), RequestError> {
         match self.request(Request::Renew(renewals)).await? {
             DriverReply::Renewed(replies, revision) => Ok((replies, revision)),
@@ -526,7 +528,7 @@ impl Handle {
     pub fn peer_event_sender(&self) -> impl Fn(PeerEvent) + Send + Sync + 'static {
         let events = self.events.clone();
         move |event| {
-            // After the driver has ended, such events have no effect.
+            // Ignore send errors: peer events do not matter once the driver has ended.
             let _ = events.send(DriverEvent::Peer(event));
         }
     }

@@ -25,11 +25,11 @@ pub struct Identity {
     cluster: AtomicU64,
     member: AtomicU64,
     term: AtomicU64,
-    /// The newest log time, for computing ages.
+    /// The timestamp of the newest log entry, for computing ages.
     stamp: AtomicU64,
     /// When the member last had contact with the cluster; see `LastContact`.
     contact_at: AtomicU64,
-    /// See `Machine::dropped_bytes`.
+    /// The total bytes of old key versions that compaction has dropped.
     dropped: AtomicU64,
     is_short_of_memory: AtomicBool,
 }

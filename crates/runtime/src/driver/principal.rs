@@ -165,7 +165,7 @@ impl Login {
 mod tests {
     use super::*;
 
-    /// A password imported from etcd has revision 0.
+    /// Covers an old password with revision 0, which passwords imported from etcd have.
     #[test]
     fn a_new_password_invalidates_the_old_one() {
         let mut known = UserAuth::default();

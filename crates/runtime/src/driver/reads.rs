@@ -118,7 +118,8 @@ impl ReadScheduler {
         }
     }
 
-    /// Does the work that is split into slices. Returns true if there is more to do at once.
+    /// Advances long reads by one slice, and serves queued expensive reads. Returns true if more
+    /// work is ready.
     pub(crate) fn slices(&mut self, state: &mut ReadContext<'_>) -> bool {
         let mut is_busy = self.long_range_slice(state);
         is_busy |= self.long_read_slice(state.member.machine());
@@ -222,8 +223,9 @@ impl ReadScheduler {
         let machine = state.member.machine();
         if long.at < machine.compacted_for_key(&long.range.span.start) {
             if long.range.revision > 0 || long.restarts == RESTARTS_MAX {
-                // If a fixed revision was requested, this reports that it was compacted. Otherwise
-                // it reads the newest revision in a single pass, before that can be compacted too.
+                // Fall back to reading the range in a single pass, which compaction cannot
+                // interrupt. If the caller requested a fixed revision, the read reports that it was
+                // compacted.
                 let reply = DriverReply::Read(machine.range(&long.range).map(finished_range), machine.revision());
                 return state.responses.reply(long.caller, Ok(reply));
             }

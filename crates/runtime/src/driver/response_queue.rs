@@ -100,7 +100,7 @@ struct QueueState {
 
 impl ResponseQueue {
     fn lock(&self) -> MutexGuard<'_, QueueState> {
-        // Plain data is consistent even after a panic.
+        // Ignoring lock poisoning is safe: the queue's state stays consistent after a panic.
         lock(&self.state)
     }
 
@@ -235,7 +235,7 @@ impl ResponseBatch {
                     return true;
                 }
                 others.retain(|other| *other != tag);
-                // The change stays if another watch gets it.
+                // Keep the change in the queue if another watch also receives it.
                 let is_wanted = *of != tag || others.pop().map(|other| *of = other).is_some();
                 *bytes -= before - if is_wanted { item_bytes(item) } else { 0 };
                 is_wanted

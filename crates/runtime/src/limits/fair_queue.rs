@@ -18,7 +18,8 @@ pub(crate) struct FairQueue<K, T> {
     arrivals: u64,
     /// The start tag of the last request that was served.
     virtual_time: u64,
-    /// The start tag for each caller's next request. Tags in the past may be removed.
+    /// The virtual start time of each caller's next request. Entries before `virtual_time` may be
+    /// removed.
     next_start_tags: HashMap<K, u64>,
 }
 

@@ -123,9 +123,9 @@ impl ConnectionBudget {
         Ok(permit)
     }
 
-    /// Reserves `bytes` for changes, but only if three times as much is available, because sending
-    /// them needs the rest. Otherwise streams with data to send could deadlock waiting for each
-    /// other's memory.
+    /// Reserves `bytes` for watch events, but only if three times as much is available, because
+    /// sending the events needs additional memory. Without this headroom, streams could deadlock
+    /// waiting for each other's memory.
     pub(crate) fn reserve_with_headroom(self: &Arc<Self>, bytes: usize) -> Result<MemoryPermit, BudgetExceeded> {
         let mut permit = self.reserve(MemoryUse::Watch, 3 * bytes)?;
         permit.resize(bytes)?;

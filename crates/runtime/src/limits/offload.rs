@@ -68,7 +68,7 @@ pub fn drop_in_background(value: impl Send + 'static) {
         std::thread::Builder::new().name("bin".to_owned()).spawn(empty).ok().map(|_| sender)
     });
     if let Some(dropper) = dropper {
-        // If this fails, the value is dropped here.
+        // If the send fails, the value is dropped on this thread instead.
         let _ = dropper.send(Box::new(value));
     }
 }

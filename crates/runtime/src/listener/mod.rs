@@ -161,8 +161,8 @@ pub async fn serve<P: Protocol>(
     drop(waiting);
     drop(listener);
     port.stop.begin();
-    // Connections without a call are asked to close. Some clients never do, and some have never
-    // sent a request.
+    // Idle connections are asked to close, but wait only briefly for them: some clients never
+    // close, and some have never sent a request.
     let all = Instant::now() + port.config.stop_grace;
     let _ = tokio::time::timeout_at(all.min(Instant::now() + IDLE_CLOSE_TIMEOUT), drain(&mut connections)).await;
     slots.close_idle();

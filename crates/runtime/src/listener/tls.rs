@@ -45,7 +45,7 @@ use crate::peers::CERT_LIFETIME;
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// The first byte of a TLS connection.
 const TLS_FIRST: u8 = 0x16;
-/// How long a refused client may take to close the connection, too.
+/// How long to wait for a refused client to close its end of the connection.
 const LINGER: Duration = Duration::from_secs(1);
 /// The same handshake error from the same client is logged once per interval, and at most
 /// `LOGGED_MAX` errors in total.
@@ -83,9 +83,9 @@ type SecretsFn = Box<dyn Fn() -> Option<Secrets> + Send + Sync>;
 /// TLS of the client port. Certificates are reloaded when their files change.
 pub struct ListenerTls {
     settings: TlsSettings,
-    /// Returns the secrets of the cluster's own authority, if there is one.
+    /// Returns the secrets of the cluster's built-in CA, if there is one.
     secrets: SecretsFn,
-    /// The host names in a certificate that the cluster's own authority makes.
+    /// The host names for the certificate that the cluster's built-in CA issues.
     hosts: Vec<String>,
     current: Mutex<TlsState>,
     /// Incremented for each configuration change that may require closing open connections.
@@ -257,7 +257,8 @@ impl ListenerTls {
         let (has_changed, is_old, ends_plain_text) = {
             let current = lock(&self.current);
             let is_old = current.active.as_ref().is_none_or(|active| {
-                // Also renew the certificate if the clock was set far back.
+                // Use the absolute difference, so that setting the clock far back also renews the
+                // certificate.
                 self.settings.pair.is_none() && since_1970().abs_diff(active.issued_at) >= CERT_LIFETIME / 3
             });
             (inputs != current.inputs, is_old, current.accepts_plain_text && !accepts_plain_text)
@@ -430,7 +431,7 @@ impl ListenerTls {
         Ok((MaybeTlsStream::Tls(Box::new(stream)), identity))
     }
 
-    /// Why the calls of a connection are refused, if they are.
+    /// Returns the reason for refusing this client's calls, or `None` if they are allowed.
     pub(super) fn check_client(&self, identity: &ClientIdentity) -> Option<TlsRejection> {
         match identity {
             ClientIdentity::PlainText if !lock(&self.current).accepts_plain_text => Some(TlsRejection::PlainText),

@@ -30,8 +30,8 @@ const LOGGED_MAX: usize = 256;
 const LOGGED_MAX_EACH: usize = 16;
 /// How long a refused connection stays open, so that the other side can read the reason.
 const LINGER: Duration = Duration::from_millis(200);
-/// How long a new connection is safe from eviction. The first limit applies to connections that
-/// have sent nothing, the second to all others.
+/// How long a new connection that has sent nothing is safe from eviction. The next constant applies
+/// to connections that have sent data.
 const SILENT_GRACE: Duration = Duration::from_millis(100);
 const HANDSHAKE_GRACE: Duration = Duration::from_millis(300);
 /// The bytes charged for each event in the driver's queue, besides its frames.
@@ -125,7 +125,7 @@ fn log(shared: &PeersShared, from: IpAddr, reason: String) {
     let mut logged = lock(&shared.logged);
     logged.retain(|_, when| when.elapsed() < LOG_INTERVAL);
     let key = (from, reason);
-    // A peer that causes a new problem each time must not fill the log either.
+    // Limit the messages per address, so that a peer cannot flood the log with distinct errors.
     let is_over_limit =
         logged.len() >= LOGGED_MAX || logged.keys().filter(|(address, _)| *address == from).count() >= LOGGED_MAX_EACH;
     if is_over_limit || logged.contains_key(&key) {

@@ -128,7 +128,7 @@ pub(super) async fn run(link: Arc<Link>) {
 /// same moment.
 fn jittered(backoff: Duration) -> Duration {
     let mut random = [0; 1];
-    // Without random numbers, wait for the whole time.
+    // If no random numbers are available, use the full backoff.
     let share = if getrandom::fill(&mut random).is_ok() { u32::from(random[0]) } else { 255 };
     backoff / 2 + backoff / 2 * share / 255
 }
@@ -292,7 +292,7 @@ async fn handshake(
         (kind, _) => return Err(DisconnectReason::Protocol(format!("it responded with a frame of kind {kind}"))),
     };
     if hello.member != link.member {
-        // The member that responded has done nothing wrong, so it is not sent a refusal.
+        // The wrong member responded. That is not its fault, so close without sending it a refusal.
         return Err(DisconnectReason::Protocol(format!(
             "`{}` responds at {address} instead of `{}`: the peer address of one of them is wrong",
             hello.name, link.name
@@ -313,7 +313,7 @@ async fn handshake(
 
 async fn secure(link: &Link, stream: TcpStream, address: &str) -> Result<(BoxStream, PeerIdentity), DisconnectReason> {
     let Some(tls) = &link.shared.tls else { return Ok((Box::new(stream), PeerIdentity::Unchecked)) };
-    // Use plain text for this connection only: the peer may have a secret by the next one.
+    // Use plain text for this connection only: the peer may have enabled TLS by the next attempt.
     if link.is_without_tls.swap(false, Ordering::Relaxed) && tls.accepts_plain_text() {
         return Ok((Box::new(stream), PeerIdentity::Unchecked));
     }

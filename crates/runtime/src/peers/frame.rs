@@ -14,7 +14,8 @@ use super::DisconnectReason;
 
 /// Bytes before the body: length of the body, checksum, kind.
 pub(super) const HEADER_LEN: usize = 9;
-/// The largest request is 64 MiB; the message around it is a little longer.
+/// The maximum size of a frame body: the largest request (64 MiB) plus the overhead of the
+/// enclosing message.
 pub(super) const BODY_MAX: usize = 66 << 20;
 /// The size limit of frames from a peer whose hello has not been accepted yet.
 pub(super) const HELLO_MAX: usize = 16 << 10;

@@ -35,8 +35,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// The length of the proof that the caller knows the cluster secret. Without a secret, the proof is
 /// all zeros.
 const PROOF_LEN: usize = 16;
-/// The member id from which the proof is derived. No member has it, so the proof is useless for
-/// anything else.
+/// A placeholder member id for deriving the proof that a caller knows the cluster secret. No member
+/// has this id, so the proof cannot be reused elsewhere.
 const NO_MEMBER: tenure_machine::MemberId = tenure_machine::MemberId(0);
 
 /// The join token of the member that is expected at a peer address. The error is a message for the
@@ -85,7 +85,8 @@ pub(super) async fn respond(
     };
     let is_proven = match shared.tls.as_ref().and_then(|tls| tls.secrets()) {
         Some(secrets) => {
-            // While the secret is being changed, the caller may have the secrets in another order.
+            // Try all cluster secrets: during a rotation, the caller may have them in a different
+            // order.
             let is_known = secrets.all().any(|one| one.invitation(NO_MEMBER, join_token::expiry_of(&proof)) == proof);
             let until = u32::from_be_bytes(join_token::expiry_of(&proof));
             // Accept a day of clock difference: inside TLS, a long-lived proof is safe.

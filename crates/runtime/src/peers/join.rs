@@ -62,7 +62,8 @@ fn check_token<'a>(
     now_ms: u64,
 ) -> Result<&'a MemberRecord, PeerRefusal> {
     let Some(record) = record else {
-        // The member may have been added a moment ago.
+        // Not fatal: the joining member may have been added so recently that this member has not
+        // applied the change yet.
         let reason = "this member does not know the member that the join token is for".to_owned();
         return Err(PeerRefusal { fatal: false, reason });
     };
@@ -132,7 +133,7 @@ pub(crate) async fn fetch_secrets(token: &JoinToken, send_event: &(impl Fn(PeerE
             tracing::warn!("no member of the join token has accepted this member yet; it keeps trying. {summary}");
             logged = summary;
         }
-        // Members that did not respond have already used up some of the pause.
+        // Subtract the time already spent on unresponsive members from the retry delay.
         tokio::time::sleep(pause.saturating_sub(started.elapsed())).await;
         pause = (pause * 2).min(PAUSE_MAX);
     }

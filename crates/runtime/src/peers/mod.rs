@@ -75,7 +75,8 @@ pub enum PeerEvent {
     /// A new member at this peer address requests its identity. The error explains why no member is
     /// expected there.
     Invite { address: String, reply: oneshot::Sender<Result<join_token::JoinToken, String>> },
-    /// The frames of one read. The next read may have to wait until the credit is dropped.
+    /// The frames from one socket read. Further reads may be blocked until the flow control credit
+    /// is dropped.
     Frames { from: MemberId, boot: u64, lane: Lane, frames: Vec<Bytes>, credit: Credit },
 }
 
@@ -193,7 +194,7 @@ impl Peers {
         let removed: Vec<_> = accepted.extract_if(.., |(id, _), _| *id == member).collect();
         drop(accepted);
         for (_, close_sender) in removed {
-            // A connection that has just ended needs no reason.
+            // Ignore send errors: they mean that the connection has already closed.
             let _ = close_sender.send(format!("member {member} sent an impossible message: {reason}"));
         }
     }

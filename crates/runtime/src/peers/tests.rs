@@ -18,7 +18,8 @@ fn generous_limits() -> PeerLimits {
     PeerLimits { silence: HOUR, handshake: HOUR, unacknowledged: HOUR, flush_timeout: HOUR, ..PeerLimits::default() }
 }
 
-/// Limits on time are only checked by `cargo xtask proof latency`, on an idle machine.
+/// Whether tests assert latency limits. Only `cargo xtask proof latency` enables this, on an idle
+/// machine.
 fn checks_time_limits() -> bool {
     std::env::var_os("TENURE_TIME_LIMITS").is_some_and(|value| value == "1")
 }
@@ -197,7 +198,7 @@ impl RawConnection {
     /// Waits until the other side closes the connection, and returns what it sent before.
     async fn until_closed(mut self) -> Vec<u8> {
         let mut received = Vec::new();
-        // A reset counts as an end, too.
+        // Ignore read errors: a connection reset also counts as closed.
         let _ = tokio::time::timeout(TIMEOUT, self.0.read_to_end(&mut received)).await.expect("it was not closed");
         received
     }
@@ -387,14 +388,14 @@ async fn acceptor_and_dialler_send_the_reason_for_a_refusal() {
     until(|| a.driver.has(|note| *note == refused), "the acceptor's refusal").await;
     until(|| a.link(2).last_error.contains("refused by it: it belongs to another cluster"), "the trouble").await;
     assert!(!b.driver.has(|note| matches!(note, RecordedEvent::Closed { .. })), "nothing was open");
-    // Now the side that dials refuses.
+    // This time the dialling member refuses the connection.
     a.set_peers(&[]);
     lock(&a.driver.events).clear();
     b.set_peers(&[&a]);
     until(|| a.driver.has(|note| *note == refused), "the dialler's refusal").await;
     until(|| a.driver.has(|note| matches!(note, RecordedEvent::Closed { member: 2, left: 0, .. })), "the end").await;
     assert!(!b.link(1).is_connected);
-    // Once the refusal is gone, they connect without a restart.
+    // Once `b` stops refusing, the members connect without a restart.
     *lock(&b.driver.refuses) = None;
     b.connected(1).await;
     a.peers.stop().await;
@@ -407,7 +408,7 @@ async fn the_wrong_member_at_an_address_gets_no_messages() {
     a.peers.set_peers(vec![(MemberId(3), "n3".to_owned(), vec![b.address.to_string()])]);
     until(|| a.link(3).last_error.contains("`n2` responds at "), "the trouble").await;
     assert!(!a.send(&b, Lane::Messages, b"x"));
-    // The address is corrected.
+    // Give `a` the peer's correct address.
     let c = TestMember::start(3).await;
     a.set_peers(&[&c]);
     a.connected(3).await;
@@ -487,7 +488,7 @@ async fn bulk_does_not_delay_messages() {
     }
     delays.sort();
     println!("a message beside bulk: median {:?}, slowest {slowest:?}", delays[delays.len() / 2]);
-    // 32 MiB wait on the other lane.
+    // Messages must stay fast although 32 MiB are queued on the bulk connection.
     if checks_time_limits() {
         assert!(delays[delays.len() / 2] < Duration::from_millis(50) && slowest < Duration::from_secs(1), "{delays:?}");
     }
@@ -513,7 +514,7 @@ impl Process {
         Self { runtime, node }
     }
 
-    /// Returns when all its sockets are closed.
+    /// Simulates a process exit, and returns when all of the member's sockets are closed.
     async fn kill(self) {
         tokio::task::spawn_blocking(|| drop(self.runtime)).await.unwrap();
     }
@@ -789,7 +790,7 @@ mod secret {
         wait_for_error(&b, 1, "it has another secret").await;
         wait_for_error(&a, 3, "it speaks plain text").await;
         wait_for_error(&plain, 1, "members speak TLS here").await;
-        // The side that accepts knows the reason, too.
+        // The accepting member also logs why the connection failed.
         let was_logged = |node: &TestMember, words: &str| {
             lock(&node.peers.shared.logged).keys().any(|(_, reason)| reason.contains(words))
         };
@@ -822,7 +823,7 @@ mod secret {
         moving.connected(3).await;
         with.connected(1).await;
         without.connected(1).await;
-        // Two members that do not switch still refuse each other.
+        // A TLS member and a plain-text member still refuse each other if neither is migrating.
         wait_for_error(&with, 3, "it speaks plain text").await;
         std::fs::write(file("ended"), "").unwrap();
         moving.set_peers(&[]);

@@ -141,7 +141,7 @@ impl PeerTls {
         let mut current = lock(&self.current);
         let (stamps, now) = (self.source.stamps(), since_1970());
         let has_changed = stamps != current.stamps;
-        // Also renew the certificate if the clock was set far back.
+        // Setting the clock far back also triggers a renewal of the certificate.
         let is_old = match self.source {
             CertSource::Files(_) => false,
             CertSource::Secret { lifetime, .. } => now.abs_diff(current.issued_at) >= lifetime / 3,
@@ -203,7 +203,7 @@ impl PeerTls {
         let clocks = "the clocks of the two machines differ too much, or the certificate has expired";
         match error.get_ref().and_then(|error| error.downcast_ref::<Error>()) {
             Some(
-                // The second error of each pair occurs if two CAs have the same name.
+                // `BadSignature` and `DecryptError` occur if two different CAs have the same name.
                 Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)
                 | Error::AlertReceived(Alert::UnknownCA | Alert::DecryptError),
             ) => if is_own {

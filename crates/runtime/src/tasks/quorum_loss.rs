@@ -1,4 +1,4 @@
-//! Ends streams and waits on a member that has lost the majority, and streams when it stops.
+//! Ends streams and blocking calls when this member loses quorum. Also ends streams at shutdown.
 //!
 //! A partitioned member learns of no changes, so its clients would wait forever. After three
 //! election timeouts without a leader, their streams and waits end with an error, and they can
@@ -38,8 +38,8 @@ pub struct Interruption(watch::Receiver<ServiceState>);
 
 impl Interruption {
     pub fn of(handle: &Handle) -> Self {
-        // The majority may already be restored, while the next periodic check is up to an election
-        // timeout away.
+        // Check now whether the quorum is restored, because the next periodic check may be up to an
+        // election timeout away.
         let contact = handle.identity.contact();
         handle.service.send_if_modified(|service| {
             let is_back = matches!(service, ServiceState::WithoutMajority(last) if contact > *last);

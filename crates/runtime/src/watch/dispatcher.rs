@@ -56,7 +56,8 @@ pub struct WatchRequest {
     pub tag: Tag,
     pub span: Span,
     pub principal: Principal,
-    /// The first revision that the caller needs. Zero: the next one.
+    /// The first revision that the caller needs. Zero means that the watch starts after the current
+    /// revision.
     pub from: Revision,
     /// Whether to read history if the watch is behind. If false, the reply only reports that the
     /// watch is behind.
@@ -338,7 +339,8 @@ impl Dispatcher {
         self.last_progress = Some(Instant::now());
         self.progress_revision = now;
         for live in self.live.iter().flatten().filter(|live| live.wants_progress) {
-            // A watch that starts in the future must not be reported as being before its start.
+            // If the watch starts at a future revision, report at least the revision just before
+            // that start.
             responses.add(&live.queue, live.tag, StreamItem::Progress(now.max(Revision(live.from.0 - 1))));
         }
     }
@@ -375,8 +377,8 @@ impl LiveWatch {
     }
 }
 
-/// True if the span has all kinds of objects. Then a watch gets only the objects that its caller
-/// may see.
+/// True if the span covers every kind of native object. Such a watch receives only the objects that
+/// its caller may see.
 pub fn is_of_all_kinds(span: &Span) -> bool {
     let start = span.start.as_bytes();
     start.first() == Some(&(Space::Native as u8)) && kind_of(start).is_none()

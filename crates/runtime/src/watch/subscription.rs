@@ -25,7 +25,8 @@ use crate::watch::dispatcher::{HistorySlice, WatchError, WatchRequest};
 /// If the memory budget has no capacity for the changes, the subscription retries after this time.
 pub const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The objects of one kind whose names begin with `name`, or only the one with that name.
+/// The span of one object, or with `prefix`, of all objects of this kind whose names begin with
+/// `name`.
 pub fn object_span(namespace: NamespaceId, kind: u8, name: &[u8], prefix: bool) -> Span {
     let mut full = vec![kind];
     full.extend_from_slice(name);
@@ -107,7 +108,7 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// Follows a span from a past or future revision on.
+    /// Subscribes to a span's changes, starting at revision `from`, which may be past or future.
     pub fn new(handle: &Handle, span: Span, from: Revision, progress_interval: Duration) -> Self {
         Self {
             handle: handle.clone(),

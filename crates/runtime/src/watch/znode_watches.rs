@@ -87,7 +87,7 @@ struct Costs {
     by_watcher: HashMap<u64, Cost>,
     /// The total cost of all current watchers.
     used: Cost,
-    /// The bytes of watchers that have left.
+    /// The bytes still used by the entries of removed watchers, until a sweep frees them.
     wasted: usize,
 }
 
@@ -140,7 +140,7 @@ impl ZnodeWatches {
         if kind_of(change.record.key()) != Some(Znode::KIND) {
             return None;
         }
-        // The first byte of the name is the kind.
+        // Skip the first byte of the record's name, which encodes the kind of object.
         let path = std::str::from_utf8(&change.record.name()[1..]).ok()?;
         if !self.has_recursive && !self.lists.contains_key(path) {
             return None;
@@ -184,7 +184,7 @@ impl ZnodeWatches {
             else {
                 return false;
             };
-            // A list lookup takes as long as scanning many entries.
+            // Count the lookup of a list as 20 scanned entries, because it takes about as long.
             scanned += 20 + list.len();
             let path = path.clone();
             self.retain(&path, WatchEntry::kinds);
@@ -194,8 +194,8 @@ impl ZnodeWatches {
         true
     }
 
-    /// Gives each entry of a path the kinds that `keep` returns, and removes it if there are none,
-    /// or if its watcher has left.
+    /// Sets the watch kinds of each entry of `path` to the result of `keep`. Removes entries
+    /// without any kinds, and entries of removed watchers.
     fn retain(&mut self, path: &str, mut keep: impl FnMut(WatchEntry) -> WatchKinds) {
         self.edit(path, |list, costs| {
             list.retain_mut(|entry| {
@@ -311,8 +311,8 @@ mod tests {
         assert_eq!((all.len(), all.of(1).bytes()), (4, 0));
     }
 
-    /// Without this, two connections could alternate to fill the memory without being charged for
-    /// it.
+    /// If some bytes were not charged, two connections could alternate to fill the memory with
+    /// watches.
     #[test]
     fn every_byte_is_charged_to_a_watcher_and_eventually_freed() {
         let (mut all, paths) = (ZnodeWatches::default(), 5_000);

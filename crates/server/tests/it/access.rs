@@ -20,7 +20,7 @@ pub(crate) fn text(text: &str) -> String {
     text.to_owned()
 }
 
-/// A request with a token.
+/// Builds a request that carries a login token.
 pub(crate) fn by<Q>(token: &str, message: Q) -> Request<Q> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
@@ -120,8 +120,9 @@ async fn no_call_is_open_by_mistake() {
         }
         let is_list = path.ends_with("/List");
         for token in [None, Some(&eve), Some(&root)] {
-            // A watch ignores an empty request; another test covers it. Root would wait for the
-            // lock with the empty name, which its campaign holds.
+            // Skip two calls. A watch ignores an empty request, and another test covers it. Root's
+            // lock call would block, because root's earlier election campaign holds the lock with
+            // the empty name.
             if path == "/etcdserverpb.Watch/Watch" || (path == "/v3lockpb.Lock/Lock" && token == Some(&root)) {
                 continue;
             }
@@ -284,8 +285,8 @@ async fn open_watches_end_when_the_permission_is_revoked() {
     let instances = canary.await.unwrap().unwrap().into_inner().instances;
     assert_eq!(instances.len(), 1, "the poll has waited until its end");
 
-    // A new password for another user has no effect. A new one for this user ends its tokens and
-    // streams.
+    // Changing another user's password does not affect `bob`. Changing his own invalidates his
+    // tokens and ends his streams.
     let set = |name: &str| v1::UserSetPasswordRequest { name: text(name), password: text("new"), ..Default::default() };
     all.call_as(&root, set("eve")).await.unwrap();
     all.call_as(&bob, v1::CounterListRequest::default()).await.unwrap();

@@ -20,7 +20,7 @@ fn lines(path: &Path) -> Vec<Value> {
     read.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|e| panic!("{e}: {line}"))).collect()
 }
 
-/// A short form of a line.
+/// Summarizes an audit log entry as a short string.
 fn short(line: &Value) -> String {
     let text = |field: &str| line[field].as_str().unwrap_or("-").to_owned();
     let names: Vec<String> = line["names"].as_object().into_iter().flatten().map(|(k, v)| format!("{k}={v}")).collect();
@@ -57,7 +57,7 @@ async fn every_api_logs_the_caller_and_the_call() {
     all.call_as(&bob, get("app/a")).await.unwrap_err();
     all.call_as(&bob, pb::RangeRequest { key: "app/a".into(), ..Default::default() }).await.unwrap();
     all.call_as(&eve, get("app/a")).await.unwrap_err();
-    // Passwords in a login and in a header.
+    // Send passwords in a login request and in a header.
     for password in ["hidden", "bob!"] {
         let _ = all.call(v1::LoginRequest { user: text("bob"), password: text(password), ttl_ms: None }).await;
     }
@@ -151,7 +151,7 @@ async fn refusals_cannot_fill_the_log() {
     let (fixture, _, bob, _) = with_users_and(|config| config.audit_log = Some(log.clone())).await;
     let mut all = Caller::new(fixture.channel().await);
     let begun = lines_when(&log, 9).await.len();
-    // In JSON, each byte of this name becomes six.
+    // JSON escaping turns each byte of this key into six bytes.
     let key = "\u{1}".repeat(1_000);
     let started = std::time::Instant::now();
     for _ in 0..50 {
@@ -161,7 +161,7 @@ async fn refusals_cannot_fill_the_log() {
     all.call_as(&bob, put("app/a")).await.unwrap();
     until("the line of the put", async || std::fs::read_to_string(&log).unwrap().contains("app/a")).await;
     fixture.server.stop().await;
-    // Unauthenticated callers get ten lines in each period of 10 s.
+    // The audit log records at most ten entries per 10 s for unauthenticated callers.
     let lines_max = 10 * (1 + started.elapsed().as_secs() / 10);
     let logged = &lines(&log)[begun..];
     let of_strangers: Vec<&Value> = logged.iter().filter(|line| line["user"].is_null()).collect();
@@ -234,7 +234,7 @@ async fn a_target_that_hangs_delays_no_call() {
     });
     let fixture = fixture.await;
     let mut all = Caller::new(fixture.channel().await);
-    // Entries with names of a kilobyte fill the pipe, and then the buffer for reads.
+    // Audit entries with 1 KB keys fill the pipe, and then the audit log's buffer for reads.
     let key = "k".repeat(1000);
     let get = v1::GetRequest { key, ..Default::default() };
     let mut slowest = Duration::ZERO;
@@ -251,7 +251,7 @@ async fn a_target_that_hangs_delays_no_call() {
     if checks_time_limits() {
         assert!(slowest < Duration::from_secs(2), "{slowest:?}");
     }
-    // Reads do not use the buffer for changes.
+    // The audit log buffers writes separately from reads, so this write's entry is not lost.
     let lost = fixture.metric("tenure_audit_lost_lines_total").await;
     all.call(put("k")).await.unwrap();
     assert_eq!(fixture.metric("tenure_audit_lost_lines_total").await, lost);

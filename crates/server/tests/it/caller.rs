@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 use tonic::{IntoRequest, IntoStreamingRequest, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-/// A request for the pipeline.
+/// Wraps a request for sending over the native API's pipeline stream.
 pub(crate) fn piped<Q: Method>(id: u64, request: &Q) -> v1::Request {
     v1::Request { id, method: Q::PATH.to_owned(), body: request.to_bytes().into() }
 }
@@ -43,7 +43,7 @@ impl Caller {
         self.call::<Q>(request).await
     }
 
-    /// One request, many replies.
+    /// Makes a server-streaming call.
     pub(crate) async fn stream<Q: Method + 'static>(
         &mut self,
         request: Q,
@@ -61,7 +61,7 @@ impl Caller {
         self.0.server_streaming(Request::new(request), PathAndQuery::from_static(path), ProstCodec::default()).await
     }
 
-    /// Many requests, many replies.
+    /// Makes a bidirectional streaming call.
     pub(crate) async fn exchange<Q: Method + 'static>(
         &mut self,
         requests: impl IntoStreamingRequest<Message = Q>,

@@ -51,7 +51,7 @@ async fn an_outage_delays_nothing_and_lets_nothing_live_longer() {
     fixture.server.stop().await;
 }
 
-/// How far the clock of the server is ahead in the next test, and since when.
+/// How far the server's clock is ahead in the test below, and since when.
 static AHEAD_MS: AtomicI64 = AtomicI64::new(0);
 static AHEAD_SINCE: AtomicU64 = AtomicU64::new(0);
 
@@ -105,7 +105,8 @@ async fn a_clock_that_is_wrong_for_a_moment_changes_nothing() {
     fixture.server.stop().await;
 }
 
-/// How far the clock is ahead in the next test, where the server starts with the wrong time.
+/// How far the server's clock is ahead in the test below, which starts the server with the wrong
+/// time.
 static LONG_AHEAD_MS: AtomicI64 = AtomicI64::new(30 * DAY_MS);
 
 #[tokio::test]

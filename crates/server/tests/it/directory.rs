@@ -1,4 +1,5 @@
-//! The directory and the port: what survives a restart, and what refuses to start.
+//! Tests of the data directory and the client port: which data survives a restart, and when the
+//! server refuses to start.
 
 use tenure_server::{DirectoryError, Server, StartError};
 

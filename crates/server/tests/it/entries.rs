@@ -1,4 +1,4 @@
-//! How long a log entry can block all others under a large but ordinary load.
+//! Tests how long applying one log entry can block other requests, under a large but ordinary load.
 
 use tenure_wire::tenure::v1;
 use tenure_wire::tenure::v1::lock_acquire_request::Wait;

@@ -25,7 +25,7 @@ async fn a_signed_token_ends_with_its_own_user_only() {
     assert_eq!(bob.split('.').count(), 3);
     let mut all = Caller::new(fixture.channel().await);
     all.call_as(&bob, put("app/a")).await.unwrap();
-    // Changes of other users do not end the token.
+    // Changes to other users do not invalidate the token.
     let add = v1::UserAddRequest { name: text("new"), password: text("x"), ..Default::default() };
     all.call_as(&root, add).await.unwrap();
     let set = |name: &str| v1::UserSetPasswordRequest { name: text(name), password: text("new"), ..Default::default() };
@@ -71,7 +71,7 @@ async fn an_empty_password_disables_login() {
     fixture.server.stop().await;
 }
 
-/// The median, the 99th percentile and the maximum of many renewals.
+/// Renews a session many times, and returns the median, 99th percentile and maximum latency.
 async fn renewals(all: &mut Caller, token: &str, renew: &v1::SessionRenewRequest) -> [Duration; 3] {
     let mut took = Vec::new();
     let count = if checks_time_limits() { 300 } else { 20 };
@@ -111,7 +111,8 @@ async fn five_hundred_logins_delay_no_renewal() {
             async move { one.call(login).await.unwrap_err().code() }
         })
         .collect();
-    // Above a limit, logins are refused at once. The others still wait.
+    // When too many logins are queued, further ones are refused at once, while the queued ones keep
+    // waiting.
     while logins.join_next().await.expect("more wait than should").unwrap() != Code::ResourceExhausted {}
     let beside = renewals(&mut all, &root, &renew).await;
     println!("median, 99 % and longest renewal: {alone:?} alone, {beside:?} beside 500 logins");
@@ -146,7 +147,8 @@ async fn a_namespace_has_its_rate_and_releases_are_free() {
     let error = crate::native::error(&refused);
     assert_eq!((error.code.as_str(), error.facts["limit"].as_str()), ("RATE_LIMITED", "5"), "{error:?}");
     assert!((1..=201).contains(&error.retry_after_ms), "{error:?}");
-    // Reads and the pipeline count too. Other namespaces are not affected.
+    // Reads and pipelined requests also count against the rate limit. Other namespaces are not
+    // affected.
     let mut many = Vec::new();
     for id in 1..=20 {
         let get = v1::GetRequest { key: text("k"), namespace: namespace.clone(), ..Default::default() };
@@ -160,7 +162,7 @@ async fn a_namespace_has_its_rate_and_releases_are_free() {
         let is_limited = |reply: &&v1::Reply| matches!(&reply.result, Some(v1::reply::Result::Error(error)) if error.code == "RATE_LIMITED");
         limited += replies.replies.iter().filter(is_limited).count();
     }
-    // A burst of five, and one more for each 200 ms.
+    // The rate limit admits a burst of five requests, plus one every 200 ms.
     let admitted_max = 5 + begun.elapsed().as_millis().div_ceil(200) as usize;
     assert!(20 - limited <= admitted_max, "{limited} were limited in {:?}", begun.elapsed());
     for _ in 0..50 {

@@ -76,7 +76,7 @@ impl Fixture {
         response
     }
 
-    /// Stops, and starts on the same directory.
+    /// Restarts the server on the same data directory.
     async fn restart(self) -> Self {
         self.restart_with(|_| {}).await
     }
@@ -110,7 +110,8 @@ async fn until(description: &str, mut holds: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// Limits on time are only checked by `cargo xtask proof latency`, on an idle machine.
+/// Whether tests assert latency limits. Only `cargo xtask proof latency` enables this, on an idle
+/// machine.
 fn checks_time_limits() -> bool {
     std::env::var_os("TENURE_TIME_LIMITS").is_some_and(|value| value == "1")
 }

@@ -252,8 +252,8 @@ async fn waits_end_with_their_callers() {
         ttl_ms: HOUR_MS,
         ..acquire("w", 0)
     };
-    // Repeat with an existing session. If its wait survived, the session would get the lock
-    // unnoticed.
+    // Repeat the cancelled lock call with an existing session. If the session stayed in the wait
+    // queue, it would get the lock without its client knowing.
     let two = session(&mut sessions).await;
     let wait = Some(v1::lock_acquire_request::Wait::Forever(true));
     let under = v1::LockAcquireRequest { wait, ..acquire("w", two) };
@@ -361,7 +361,7 @@ async fn waits_use_no_pipeline_slot() {
     Caller::new(channel.clone()).call(acquire("held", holder)).await.unwrap();
     let (requests, receiver) = mpsc::channel(64);
     let mut responses = Caller::new(channel).exchange(ReceiverStream::new(receiver)).await.unwrap().into_inner();
-    // Send more waits than the pipeline's limit for pending requests that do not wait.
+    // Pipeline more blocking lock requests than the limit for pending non-blocking requests.
     let wait = |id: u64| {
         let many = v1::LockAcquireManyRequest {
             locks: vec![v1::LockItem { name: "held".to_owned(), ..Default::default() }],
@@ -491,7 +491,8 @@ async fn the_pipeline_responds_by_id() {
         piped(4, &put("", "empty key")),
         piped(5, &range),
         v1::Request { id: 6, ..Default::default() },
-        // This request must read the state first, without delaying the others.
+        // A configuration publish must read the state first, which must not delay the other
+        // pipelined requests.
         piped(7, &publish("flags", "1")),
         piped(8, &publish("", "no key")),
     ];
@@ -523,7 +524,8 @@ async fn the_pipeline_responds_by_id() {
 #[tokio::test]
 async fn a_closed_pipeline_responds_to_pending_requests() {
     let fixture = Fixture::start().await;
-    // With a small window, most responses are still open when the end of the requests arrives.
+    // With a small flow control window, most responses are still unsent when the request stream
+    // ends.
     let endpoint = tonic::transport::Endpoint::new(format!("http://{}", fixture.server.address())).unwrap();
     let channel = endpoint.initial_stream_window_size(64 << 10).connect().await.unwrap();
     Caller::new(channel.clone()).call(put("large", &"v".repeat(100_000))).await.unwrap();
@@ -531,7 +533,8 @@ async fn a_closed_pipeline_responds_to_pending_requests() {
     let requests = tokio_stream::once(v1::Requests { requests: (0..60).map(get).collect() });
     let mut caller = Caller::new(channel);
     let mut responses = caller.exchange(requests).await.unwrap().into_inner();
-    // The server reads this after the end of the requests, and the client has read nothing yet.
+    // The server handles this put after the end of the request stream, and before the client has
+    // read any response.
     caller.call(put("marker", "")).await.unwrap();
     let mut received = 0;
     while let Some(replies) = responses.message().await.unwrap() {
@@ -601,8 +604,8 @@ async fn growth_is_refused_when_memory_is_full() {
     fixture.server.stop().await;
 }
 
-/// If remembered responses fill the memory, their bodies are dropped first, so that no request with
-/// a key is refused.
+/// If responses cached for deduplication fill the memory, their bodies are dropped first, so that
+/// no request with an idempotency key is refused.
 #[tokio::test]
 async fn keyed_requests_succeed_when_remembered_responses_fill_the_memory() {
     let fixture = Fixture::start_with(|config| {

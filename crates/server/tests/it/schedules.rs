@@ -53,8 +53,9 @@ async fn ticks_come_once_and_not_during_a_pause() {
     })
     .await;
     assert!(seen.windows(2).all(|two| two[1] > two[0] && (two[1] - two[0]) % 1_000 == 0), "{seen:?}");
-    // Only a member that is delayed for a second may skip a tick. The scheduler shares its threads
-    // with this test's polls, and once the previous tick is done, it checks again within ten polls.
+    // A tick may only be skipped if the member stalled for a second. The scheduler shares its
+    // threads with this test's polls, so many polls during a skipped second prove that there was no
+    // stall.
     for skipped in seen.windows(2).flat_map(|two| (two[0] + 1_000..two[1]).step_by(1_000)) {
         let second = skipped..skipped + 1_000;
         let served = polls.iter().filter(|(at, last)| second.contains(at) && last + 1_000 >= skipped).count();
@@ -70,7 +71,8 @@ async fn ticks_come_once_and_not_during_a_pause() {
     let pause = v1::SchedulePauseRequest { name: name.clone(), namespace: namespace.clone(), request };
     schedules.call(pause).await.unwrap();
     ticks(&mut queues, "s").await;
-    // A tick of a schedule that was made during the pause shows that a second has passed.
+    // Wait for a tick of a second schedule, to prove that a second has passed since the first
+    // schedule was paused.
     schedules.call(put("canary", "@every 1s")).await.unwrap();
     until("a tick of another schedule", async || get(&mut schedules, "canary").await.enqueued > 0).await;
     assert_eq!(ticks(&mut queues, "s").await, [] as [u64; 0]);
@@ -107,8 +109,8 @@ async fn missed_ticks_run_once_late_or_are_skipped() {
         until("the start of a schedule", async || get(&mut schedules, name).await.last_unix_ms > 0).await;
     }
     let begun = [get(&mut schedules, "skip").await, get(&mut schedules, "once").await];
-    // Two ticks pass meanwhile. The grace period of the second is over, and the third is still to
-    // come.
+    // Restart with the clock two hours ahead, so that two ticks were missed. The second tick's
+    // grace period is over, and the third tick is not due yet.
     let fixture = fixture.restart_with(|config| config.clock = || unix_ms() + 2 * HOUR_MS + 10_000).await;
     fixture.ready().await;
     let mut schedules = Caller::new(fixture.channel().await);

@@ -111,7 +111,7 @@ async fn send_requests(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_range_arrives_whole_while_others_write() {
     let fixture = Fixture::start().await;
-    // More than the 32 MiB that the long responses of a connection may use together.
+    // Store more than the 32 MiB that all large responses on one connection may use together.
     let (keys, len) = (340, 100_000);
     fill(&fixture, keys, len).await;
     let over = Arc::new(AtomicBool::new(false));
@@ -169,7 +169,8 @@ async fn a_large_range_arrives_whole_while_others_write() {
     fixture.until_metric(HELD, |held| held == 0.0).await;
 }
 
-/// Sends a POST over HTTP/1 and returns head and body. The response needs no length.
+/// Sends a POST over HTTP/1, and returns the response's head and body. The response may lack
+/// `Content-Length`.
 async fn http1(fixture: &Fixture, path: &str, body: &str) -> (String, String) {
     let mut stream = TcpStream::connect(fixture.server.address()).await.unwrap();
     // HTTP/1.0 has no chunks, so the body ends with the connection.
@@ -181,7 +182,7 @@ async fn http1(fixture: &Fixture, path: &str, body: &str) -> (String, String) {
     (head.to_owned(), body.to_owned())
 }
 
-/// 300 unread responses of 10 MB.
+/// A client requests 300 ranges of 10 MB each, and reads none of the responses.
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_ranges_cost_little_and_end() {
     let timeout = Duration::from_secs(4);
@@ -240,7 +241,7 @@ async fn unread_small_responses_end_the_connection() {
 async fn a_client_that_reads_nothing_is_disconnected() {
     let timeout = Duration::from_secs(4);
     let fixture = Fixture::start_with(|config| config.http.unread_timeout = timeout).await;
-    // More than the buffers of both sockets can hold.
+    // Store more data than the client's and the server's socket buffers can hold together.
     fill(&fixture, 400, 100_000).await;
     let body = r#"{"key":"aw==","range_end":"bA=="}"#;
     let request = format!("POST /v3/kv/range HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
@@ -259,7 +260,8 @@ async fn a_client_that_reads_nothing_is_disconnected() {
         assert_ne!(len, 0, "it ended after {read} bytes");
         read += len;
         if !is_alone {
-            // At most 4 MB a second, until the other connection has ended.
+            // Throttle the slow client to 4 MB/s until the server has closed the stalled client's
+            // connection.
             tokio::time::sleep(Duration::from_secs(1) * len as u32 / 4_000_000).await;
             is_alone = fixture.metric(ENDED_CONNECTIONS).await > 0.0;
         }

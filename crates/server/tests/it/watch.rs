@@ -20,8 +20,8 @@ impl Stream {
     async fn open(fixture: &Fixture) -> Self {
         let (requests, receiver) = mpsc::channel(1024);
         let mut client = Caller::new(fixture.channel().await);
-        // The headers arrive with the first response, so the first request must be sent before
-        // this.
+        // The response headers only arrive with the first response, so the first request must be
+        // queued before this call.
         let responses = client.exchange(ReceiverStream::new(receiver)).await.unwrap().into_inner();
         Self { requests, responses }
     }
@@ -93,7 +93,7 @@ async fn history_comes_before_live_events() {
             create.start_revision = 4;
         })
         .await;
-    // A future start waits for its revision.
+    // A watch with a future start revision waits for that revision.
     stream.create("p/9", |create| create.start_revision = 9).await;
     assert!(stream.next().await.created);
     let mut seen = Vec::new();
@@ -165,7 +165,7 @@ async fn filters_and_progress() {
     let mut kv = Caller::new(fixture.channel().await);
     let mut stream = Stream::open(&fixture).await;
     let progress = || pb::watch_request::RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-    // The stream has no watcher yet, so this gets no response.
+    // The stream has no watcher yet, so this progress request gets no response.
     stream.send(progress()).await;
     stream.create("k", |create| create.filters = vec![pb::watch_create_request::FilterType::Noput.into()]).await;
     assert!(stream.next().await.created);

@@ -27,7 +27,8 @@ impl Stream {
         Ok(Self(watches.stream(request).await?.into_inner()))
     }
 
-    /// The error may arrive instead of the headers or after them.
+    /// Opens a watch that must fail, and returns its error, which may arrive instead of the
+    /// response headers or after them.
     async fn refused(fixture: &Fixture, request: v1::WatchRequest) -> tonic::Status {
         match Self::try_open(fixture, request).await {
             Ok(mut stream) => stream.try_next().await.unwrap_err(),
@@ -151,7 +152,7 @@ async fn every_position_resumes_with_the_next_change() {
         for expected in &all[cut + 1..] {
             assert_eq!(&stream.change().await, expected, "behind {resume}");
         }
-        // After that, only the next change arrives.
+        // Write a marker key, to check that it is the very next change on the stream.
         let marker = put(&mut kv, "a/9", "marker").await;
         all.push(stream.change().await);
         assert_eq!(all[all.len() - 1].revision, marker, "behind {resume}");
@@ -234,7 +235,7 @@ async fn a_service_watch_reports_each_change_at_once() {
 async fn a_snapshot_and_what_follows_leave_nothing_out() {
     let fixture = Fixture::start().await;
     let mut kv = Kv::new(fixture.channel().await);
-    // More than one page.
+    // Write enough keys for the snapshot to need more than one page.
     for n in 0..22 {
         let names: Vec<String> = (0..100).map(|m| format!("a/{n:02}/{m:02}")).collect();
         put_all(&mut kv, &names.iter().map(String::as_str).collect::<Vec<_>>(), "old").await;
@@ -431,7 +432,7 @@ async fn a_ring_overflow_is_reported() {
     let mut sessions = Caller::new(fixture.channel().await);
     let create = |id| v1::SessionCreateRequest { id: Some(id), ttl_ms: Some(HOUR_MS), ..Default::default() };
     let first = sessions.call(create(1)).await.unwrap().into_inner().token;
-    // A few commits with more changes than are kept.
+    // Create a few commits with more changes than the watch history retains.
     let mut tasks = Vec::new();
     for task in 0..50_u64 {
         let mut sessions = sessions.clone();
@@ -449,7 +450,7 @@ async fn a_ring_overflow_is_reported() {
     assert_eq!(resync.r#type(), Type::ResyncRequired);
     assert!(resync.from > first && resync.from < first + 1_000, "{resync:?}");
     assert!(stream.try_next().await.unwrap().is_none(), "the last response");
-    // The changes after this position are complete.
+    // A watch that resumes from the resync position misses no later change.
     let mut stream = Stream::open(&fixture, v1::WatchRequest { resume: resync.resume, ..of_kind("session") }).await;
     stream.next().await;
     let mut last = resync.from - 1;
@@ -507,7 +508,8 @@ async fn streams_are_bounded() {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    // An etcd watch takes a slot too. Together with the observer it uses both slots.
+    // An etcd watch also counts against the limit of two watch streams, which it now exhausts
+    // together with the observer.
     let _etcd = loop {
         if let Ok(etcd) = EtcdWatch::open(&fixture).await {
             break etcd;
@@ -681,7 +683,7 @@ async fn a_long_poll_never_goes_back() {
     };
     let first = watches.call(v1::WatchPollRequest { snapshot: true, ..poll("", 0) }).await.unwrap().into_inner();
     assert_eq!((first.events.len(), unmarked(&first.resume)), (2, "2"));
-    // Other changes still advance `resume`.
+    // Changes outside the watched keys still advance the `resume` position.
     put(&mut kv, "b", "").await;
     let idle = watches.call(poll(&first.resume, 100)).await.unwrap().into_inner();
     assert_eq!((idle.events.len(), unmarked(&idle.resume)), (0, "3"));
@@ -694,7 +696,7 @@ async fn a_long_poll_never_goes_back() {
     put_all(&mut kv, &["a/1", "a/2"], "y").await;
     let woken = tokio::time::timeout(TIMEOUT, waiting).await.unwrap().unwrap();
     assert_eq!((woken.events.len(), unmarked(&woken.resume)), (2, "4.1"));
-    // The response has the time of the event, not of the call.
+    // The response reports when the event happened, not when the poll was made.
     let wall = crate::unix_ms();
     let ages: Vec<_> = woken.events.iter().map(|event| wall.saturating_sub(event.unix_ms)).collect();
     assert!(ages.iter().all(|age| *age < 60_000), "{ages:?}");

@@ -13,9 +13,10 @@ use members::Members;
 use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::*;
 
-/// How long a one-shot request, or an unused series, is remembered.
+/// How long deduplication remembers a standalone request id, or an unused series of numbered
+/// requests.
 const RETENTION_MS: u64 = 600_000;
-/// The granularity with which a series' last use is recorded.
+/// The granularity with which the last use of a request series is recorded.
 const USE_MS: u64 = 1_000;
 
 #[derive(Clone, Debug)]
@@ -79,7 +80,7 @@ pub struct Model {
     requests: BTreeMap<RequestKey, RememberedRequest>,
     /// For each scope, the sequence number below which all replies have been acknowledged.
     acked: BTreeMap<Scope, u64>,
-    /// When each series was last used.
+    /// When each series of numbered requests was last used.
     series: BTreeMap<u64, LogTime>,
     /// The limits that were changed from their defaults.
     limits: BTreeMap<Limit, u64>,
@@ -187,7 +188,7 @@ impl Model {
         while let Some((used, id)) = self.series.iter().map(|(id, used)| (*used, *id)).min()
             && used.plus(RETENTION_MS + USE_MS) <= self.stamp
         {
-            // A series stays in use while one of its requests is waiting.
+            // A request series must not expire while one of its requests is still waiting.
             let waits = |r: &RememberedRequest| matches!(r.state, RequestState::Waiting(_));
             if self.requests.iter().any(|((scope, _), r)| *scope == Scope::Series(id) && waits(r)) {
                 self.use_scope(Scope::Series(id));
@@ -306,7 +307,7 @@ impl Model {
         if seq < acked { Err(forgotten) } else { Ok(()) }
     }
 
-    /// The number of one-shot requests and series, which share one limit.
+    /// The number of remembered standalone request ids and request series, which share one limit.
     fn one_shots(&self) -> u64 {
         let requests = self.requests.keys().filter(|(scope, _)| matches!(scope, Scope::OneShot(_)));
         (requests.count() + self.series.len()) as u64
@@ -528,7 +529,8 @@ impl Model {
         let bounds =
             [range.min_mod_revision, range.max_mod_revision, range.min_create_revision, range.max_create_revision];
         let limit = usize::try_from(range.limit).unwrap_or(0);
-        // Without an order and bounds, the limit applies in key order, before any sorting.
+        // Without a sort order and revision filters, the limit is applied in key order, before any
+        // sorting.
         let cut_first = range.order == Order::None && bounds == [0; 4] && limit > 0;
         if cut_first {
             records.truncate(limit + 1);
@@ -738,7 +740,7 @@ impl Model {
         self.free(name)?;
         if let Some(s) = self.sessions.get_mut(&session) {
             s.released.push((name.to_vec(), token));
-            // Only the newest few releases are guaranteed to be remembered.
+            // A session is only guaranteed to remember its most recent lock releases.
             if s.released.len() > 8 {
                 s.released.remove(0);
             }

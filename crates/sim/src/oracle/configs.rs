@@ -58,7 +58,7 @@ pub fn key(call: &Call) -> Option<&str> {
     })
 }
 
-/// The reply to a change of configuration.
+/// Extracts the reply to a configuration change; `None` for other calls.
 pub fn changed(reply: &CallReply) -> Option<v1::ConfigChangeReply> {
     match reply {
         CallReply::ConfigPublish(after)
@@ -79,8 +79,8 @@ pub struct ConfigOracle {
     /// Acknowledged changes, by key and revision.
     reported: BTreeMap<(String, u64), Call>,
     seen: BTreeMap<(String, u64), Config>,
-    /// By key, revision of the candidate and instance: the largest share at which the instance did
-    /// not get the candidate, and the smallest at which it did.
+    /// For each (key, rollout candidate's revision, instance): the largest rollout share at which
+    /// the instance did not get the candidate, and the smallest at which it did.
     delivered: BTreeMap<(&'static str, u64, u32), (u32, u32)>,
     /// The version history of each key that is only published and rolled back.
     versions: BTreeMap<String, Versions>,
@@ -193,7 +193,7 @@ impl ConfigOracle {
         }
     }
 
-    /// Checks a member that has applied everything.
+    /// Runs the final checks, on a member that has applied the whole log.
     pub fn finish(&self, machine: &Machine) -> Result<(), String> {
         for (at, call) in &self.reported {
             if let Some(config) = self.seen.get(at)
@@ -269,7 +269,7 @@ fn check_schema(key: &str, config: &Config) -> Result<(), String> {
     }
 }
 
-/// Whether a key is in the state that this call leaves.
+/// Whether a configuration key is in the state that `call` should have produced.
 fn is_done(call: &Call, config: &Config) -> bool {
     let current = config.current.as_ref();
     let candidate = config.candidate.as_ref();

@@ -22,7 +22,7 @@ pub type Resource = (&'static str, Vec<u8>);
 pub struct Grant {
     pub call: u64,
     pub session: SessionId,
-    /// Only this owner may get the same grant again.
+    /// The owner of the grant. No other owner may receive the same grant.
     pub owner: String,
     pub mode: HoldMode,
     pub slots: Vec<u32>,
@@ -125,7 +125,7 @@ impl GrantOracle {
         self.uses.push(TokenUse { resource, token, at, operation });
     }
 
-    /// Checks everything that was reported so far.
+    /// Checks all grants and token uses that were recorded so far.
     pub fn check(&self) -> Result<(), String> {
         for ((resource, token), at) in &self.ended {
             if let Some(revoked) = self.revoked.get(&(resource.clone(), *token)).filter(|revoked| *revoked < at) {

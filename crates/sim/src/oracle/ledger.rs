@@ -44,7 +44,7 @@ pub struct Ledger {
     state: BTreeMap<Key, Record>,
     writes: BTreeMap<u64, WriteCall>,
     newest: u64,
-    /// The highest revision in an acknowledgement.
+    /// The highest revision that was acknowledged to a client.
     acknowledged: u64,
 }
 

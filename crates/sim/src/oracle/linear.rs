@@ -117,7 +117,8 @@ impl Search<'_> {
             }
             stack.push(after);
         }
-        // Once they have begun, unknown deletions are equivalent, so only the first one is tried.
+        // Deletions with an unknown outcome are interchangeable once they have begun, so try only
+        // the first.
         let mut deletion = position.value.is_some();
         for (i, operation) in self.unknown.iter().enumerate() {
             let is_deletion = operation.written_value == Some(None);
@@ -165,11 +166,11 @@ mod tests {
         // new one.
         ok(&[write(1, 1, Some(5)), read(None, 2, 3), read(Some(1), 4, 6)]);
         bad(&[write(1, 1, Some(9)), read(Some(1), 2, 3), read(None, 4, 5)]);
-        // An unknown write may come late or never, but must not be undone.
+        // A write with an unknown outcome may take effect late or never, but must not be undone.
         ok(&[write(1, 1, Some(2)), write(2, 3, None), read(Some(1), 4, 5), read(Some(2), 6, 7)]);
         ok(&[write(1, 1, Some(2)), write(2, 3, None), read(Some(1), 4, 5)]);
         bad(&[write(1, 1, Some(2)), write(2, 3, None), read(Some(2), 4, 5), read(Some(1), 6, 7)]);
-        // A swap must have seen the current value.
+        // A successful compare-and-swap must have read the current value.
         let swap =
             Operation { call: 3, began: 3, ended: Some(4), read_value: Some(Some(9)), written_value: Some(Some(3)) };
         bad(&[write(1, 1, Some(2)), swap]);

@@ -48,8 +48,8 @@ pub struct LockStateOracle {
     states: BTreeMap<&'static [u8], LockState>,
     /// Grants whose release was requested. A released lock is not reserved for its owner.
     may_end: BTreeSet<(Vec<u8>, u64)>,
-    /// Changes of the number of permits by revision (from and to), according to the members and to
-    /// the replies of clients.
+    /// The old and new number of permits for each resize, by revision, as seen in member states and
+    /// client replies.
     sizes: BTreeMap<u64, (u32, u32)>,
     reported: BTreeMap<u64, (u32, u32)>,
     /// Sessions that a resigning leader named as its successor, which lets them overtake all

@@ -252,7 +252,7 @@ impl PrimitiveOracle {
         self.configs.inspect(machine)
     }
 
-    /// Checks a member that has applied everything.
+    /// Runs the final checks, on a member that has applied the whole log.
     pub fn finish(&self, machine: &Machine) -> Result<(), String> {
         for (name, count) in &self.counters {
             let value =

@@ -30,7 +30,8 @@ pub enum Bug {
     EarlyReplies,
     /// The API layer publishes configuration that violates its schema.
     SkipSchema,
-    /// Only one particular member runs the leader tasks when it leads.
+    /// Only one particular member runs schedules and health checks as leader; other leaders skip
+    /// them.
     OneRunner,
     /// The ZooKeeper API keeps a connection open after a lost write, and reuses the write's number.
     SkipLostWrite,

@@ -33,7 +33,8 @@ pub(super) struct Client {
     pub(super) held: Vec<(String, u64)>,
     /// Tokens of locks that the client lost or released. It reuses them, as a paused owner would.
     pub(super) stale: Vec<(String, u64)>,
-    /// The sequence numbers for requests within the client's session, and within its series.
+    /// The request sequence numbers for deduplication: one counter for the client's session, and
+    /// one for its request series.
     pub(super) in_session: SequenceNumbers,
     series: u64,
     in_series: SequenceNumbers,
@@ -122,7 +123,7 @@ pub(super) enum CallKind {
     Basic,
     /// A compare-and-swap: writes one key if its version is unchanged.
     Swap,
-    /// Operations of other primitives.
+    /// Operations on native primitives other than keys, sessions and plain locks.
     Native,
     Read,
     /// A read that may return outdated data.
@@ -213,7 +214,7 @@ pub(super) fn registers_in(span: &Span) -> impl Iterator<Item = Key> {
     (0..REGISTERS).map(register).filter(|k| span.contains(k.as_bytes()))
 }
 
-/// The keys that a read covers.
+/// The span of all register keys, which every client read covers.
 pub(super) fn all_registers() -> Span {
     Span { start: register(0), end: Some(register(REGISTERS)) }
 }

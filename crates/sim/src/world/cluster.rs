@@ -44,7 +44,7 @@ pub struct RunReport {
 
 const CLIENTS: usize = 3;
 
-/// Runs `members` members for `length_ms`. The faults alternate.
+/// Simulates a cluster of `members` members for `length_ms`, cycling through `faults`.
 pub fn play(seed: u64, members: usize, length_ms: u64, faults: &[Fault]) -> Result<RunReport, String> {
     let mut cluster = Cluster::new(seed, members, CLIENTS);
     let mut at_ms = 3_000;

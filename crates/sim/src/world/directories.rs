@@ -42,7 +42,7 @@ impl World {
         })
     }
 
-    /// The lowest start number and the lowest log index that the other voters have recorded for a
+    /// The lowest boot count and the lowest log index that the other voters have recorded for a
     /// member.
     fn known_elsewhere(&self, node: usize) -> Option<(u64, u64)> {
         let id = self.nodes[node].id;
@@ -168,8 +168,8 @@ impl World {
                 }
             }
             Ok(c) if c.last_index == index && (c.state == state || c.snapshot_damaged && c.applied < clean.applied) => {
-                // With an older snapshot, fewer entries are known to be committed, but none is
-                // missing.
+                // After falling back to an older snapshot, the member knows fewer entries to be
+                // committed, but has lost none.
                 self.counts.add("harmless flips", 1);
                 if !c.torn {
                     return Ok(());

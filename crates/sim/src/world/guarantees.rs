@@ -93,7 +93,8 @@ impl Guarantees {
     /// as it had at that entry before.
     pub(super) fn check_recovered(&mut self, last: u64, machine: &Machine) -> Result<(), String> {
         let state = self.states.get(&last).and_then(|(_, state)| state.as_ref());
-        // The first entry of a new leader is empty. Later ones change the state.
+        // Compare only up to entry `last + 1`, the new leader's empty entry. Later entries change
+        // the state.
         let Some(state) = state.filter(|_| machine.position().index.0 <= last + 1) else { return Ok(()) };
         self.compared += 1;
         let now = state::dump(machine);

@@ -104,10 +104,10 @@ fn name(prefix: &str, random: &mut Random) -> String {
 /// rare conflicts.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Workload {
-    /// How many of sixteen requests use a primitive.
+    /// How many of every sixteen requests use a native primitive.
     share: u64,
-    /// The weights of counters, sequences, pools, configuration; queues, idempotency, effects;
-    /// locks, elections, instances; schedules.
+    /// The relative frequency of each primitive, in this order: counters, sequences, pools,
+    /// configuration, queues, idempotency, effects, locks, elections, instances, schedules.
     weights: [u64; 11],
 }
 
@@ -337,8 +337,8 @@ fn publish(
     v1::ConfigPublishRequest { key, content_bytes, expect_version, rollout, ..Default::default() }.into()
 }
 
-/// Generates any operation on a rolled-out configuration key, based on the last state that the
-/// client saw.
+/// Generates a random operation on a configuration key with gradual rollouts, based on the last
+/// state that the client saw.
 fn roll_out(requester: &Requester<'_>, random: &mut Random) -> Op {
     let key = (*random.pick(&configs::ROLLED_OUT)).to_owned();
     let known = requester.client.holdings.configs.get(&key).copied().unwrap_or_default();
@@ -497,8 +497,8 @@ fn use_receipt(number: u64, receipt: v1::JobReceipt, random: &mut Random) -> Txn
     }
 }
 
-/// Generates an `IdempotencyBegin`. Some keys may be taken over from a dead attempt; others wait
-/// for a decision.
+/// Generates an `IdempotencyBegin`. If an attempt dies, some keys are retried automatically
+/// (`OnDeath::Retry`), and others need an explicit decision (`OnDeath::Ask`).
 fn begin(random: &mut Random) -> Op {
     let on_death = if random.chance(2, 3) { v1::OnDeath::Retry } else { v1::OnDeath::Ask };
     let key = name(if on_death == v1::OnDeath::Retry { "i" } else { "n" }, random);
@@ -562,7 +562,7 @@ fn reserve(requester: &Requester<'_>, random: &mut Random) -> Op {
     }
 }
 
-/// The calls of a transaction.
+/// The native API calls among a transaction's operations.
 pub(super) fn calls(txn: &Txn) -> impl Iterator<Item = &Call> {
     txn.then.iter().filter_map(|op| match op {
         Op::Call(logged) => Some(&logged.call),

@@ -57,11 +57,11 @@ pub(super) struct Node {
     pub(super) working: bool,
     /// The call and attempt that wait for each ticket.
     pub(super) tickets: BTreeMap<Ticket, Caller>,
-    /// An older copy of the directory, with its number of starts and the last entry of its log.
+    /// An older copy of the data directory, with its boot count and its last log entry.
     pub(super) copy: Option<OldDirectory>,
     /// The member's real directory, set aside while it runs on a wrong one.
     pub(super) own_disk: Option<SimDisk>,
-    /// The start number of the member's directory. Zero if it has never started.
+    /// The boot count of the member's data directory. Zero if the member has never started.
     pub(super) boots: u64,
     /// Whether a flipped bit has corrupted the member's directory.
     pub(super) flipped: bool,
@@ -78,7 +78,7 @@ pub(super) struct Node {
     pub(super) polled_us: u64,
     /// The last log index at startup, until the member has applied up to it again.
     pub(super) recovers_to: Option<u64>,
-    /// Calls whose only attempt ended with the process.
+    /// Calls whose only attempt was lost when the member's process ended.
     pub(super) lost: Vec<u64>,
     /// Completed requests that were submitted again, as if the network had duplicated them.
     pub(super) duplicates: BTreeMap<Ticket, Txn>,
@@ -198,7 +198,8 @@ impl World {
         if self.nodes[node].runs() || self.nodes[node].condition == NodeCondition::Damaged {
             return Ok(());
         }
-        // An old release is replaced by the new one, member by member.
+        // Simulate a rolling upgrade: a member on an old release sometimes restarts with the new
+        // one.
         if self.nodes[node].behaviour < BEHAVIOUR && self.random.chance(1, 3) {
             self.nodes[node].behaviour = BEHAVIOUR;
         }
@@ -408,7 +409,7 @@ impl World {
             return self.end(node, ExitKind::Power);
         }
         if self.options.alone && self.random.coin() {
-            // The process may end between a job and its report.
+            // Delay the job's completion event, so that the process can crash before it arrives.
             let delay = self.random.below(50_000);
             self.schedule(delay, move |w| w.finish_job(node, boot, done));
             return Ok(());

@@ -176,7 +176,8 @@ impl World {
             }
             return;
         }
-        // A retry of a write with a large reply only reports that the write was made.
+        // Large replies are not retained for retries, so the retry only confirms that the write
+        // took effect.
         if result.results == [OpReply::ResultNotRetained] {
             for (key, written_value) in call.writes() {
                 self.record(call, &key, None, Some(written_value));

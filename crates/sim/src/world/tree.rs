@@ -28,7 +28,7 @@ const SECRET: [u8; 16] = [7; 16];
 /// The first session id of ZooKeeper clients, above the ids that other clients use.
 const FIRST_SESSION: u64 = 1 << 40;
 const TIMEOUT_MS: u64 = 3_000;
-/// A client leaves a member that is silent for a third of the timeout.
+/// A client switches to another member after a third of the session timeout without a response.
 const SILENCE_TIMEOUT_US: u64 = TIMEOUT_MS * 1_000 / 3;
 
 #[derive(Default)]
@@ -341,7 +341,7 @@ impl World {
             (client.session, client.last_reply_us) = (Some(session), now);
             client.seen = client.seen.max(done_at.unwrap_or_default());
         }
-        // Requests may have waited for this reply.
+        // Submit the requests that were held back until this reply.
         self.schedule(0, move |w| w.serve_tree(id));
         Ok(())
     }
@@ -365,7 +365,7 @@ fn draw_changes(name: &str, paths: &mut Vec<Arc<str>>, random: &mut Random) -> V
         is_sequential,
     });
     let mut changes = vec![create; if is_sequential && random.chance(1, 8) { 2 } else { 1 }];
-    // More deletions in a larger tree keep it small.
+    // Delete more znodes when the tree is large, to keep it small.
     for _ in 0..random.below(2 + paths.len() as u64 / 6).min(4).min(paths.len() as u64) {
         let (at, version) = (random.index(paths.len()), *random.pick(&[-1, -1, -1, -1, 0, 1]));
         let path = (*paths[at]).into();

@@ -146,8 +146,9 @@ fn a_local_flag_in_apply() {
 
 #[test]
 fn an_entry_that_is_applied_twice() {
-    // A symptom may be detected first: a compare that fails the second time, or a register that
-    // reverts. A member that installed a snapshot has applied the entry only once.
+    // Applying an entry twice may first show as a compare that fails the second time, or as a
+    // register that reverts. States can also diverge, because a member that installed a snapshot
+    // has applied the entry only once.
     inside(
         Sabotage::ApplyTwice,
         0..20,
@@ -205,7 +206,8 @@ fn a_different_reply_to_a_retry() {
 
 #[test]
 fn a_number_for_each_try() {
-    // A symptom may be detected first, as in `a_forward_that_is_repeated`.
+    // The checks may detect a side effect of the repeated request first, as in
+    // `a_forward_that_is_repeated`.
     caught_in_request(
         |api| {
             if let Some(RequestId::Series { seq, .. }) = &mut api.txn.request {

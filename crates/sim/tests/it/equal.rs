@@ -16,14 +16,15 @@ fn equal_logs_give_equal_states() {
 fn compare(seed: u64) {
     let mut random = Random::new(seed);
     let (len, cut) = (random.between(1, 150) as usize, random.below(150) as usize);
-    // A machine without maintenance work.
+    // The reference state machine, which does no background maintenance.
     let mut plain = Machine::new();
     // A machine that is maintained and takes snapshots while entries are applied.
     let mut busy = Machine::new();
     busy.set_memory_limits(MemoryLimits { soft: 1, hard: 2 });
-    // A machine that starts from a snapshot of the busy one.
+    // A state machine that is loaded from a snapshot of `busy`.
     let mut loaded: Option<Machine> = None;
-    // A complete snapshot of the plain machine, and the blocks of the busy one so far.
+    // A complete snapshot of `plain`, and the blocks that the snapshot of `busy` has produced so
+    // far.
     let mut running: Option<(Blocks, Blocks)> = None;
     for (n, (at, batch)) in log(seed, len).into_iter().enumerate() {
         let gave = apply(&mut plain, at, &batch);
@@ -107,7 +108,7 @@ fn load(blocks: &[Vec<u8>]) -> Result<Machine, DecodeError> {
     loader.finish()
 }
 
-/// All results of an entry.
+/// Applies a log entry, and returns all its results as text.
 fn apply(machine: &mut Machine, at: Position, batch: &Batch) -> String {
     let mut out = ApplyOutput::default();
     machine.apply(at, batch.clone(), &mut out).unwrap();

@@ -13,7 +13,7 @@ async fn check_then_charge(stage: Stage) -> Result<Ending> {
     let servers = [stage.lane("server 1"), stage.lane("server 2")];
     let (client, card) = (stage.client(), stage.client().counter("charged/ada"));
 
-    // The race only needs both to check before one of them has finished.
+    // The race occurs whenever both servers check before either has finished the payment.
     let mut is_paid = Vec::new();
     for server in &servers {
         is_paid.push(client.get("paid/order-42").await?.is_some());

@@ -87,7 +87,7 @@ async fn both_at_once(stage: Stage) -> Result<Ending> {
     Ok(bank.ending("Both transfers are made, one after the other."))
 }
 
-/// Records transfers between the accounts. There should be two.
+/// Records the transfers between the accounts. A correct run makes two transfers.
 struct Ledger {
     lane: Lane,
     transfers: u64,

@@ -56,8 +56,8 @@ async fn play(stage: Stage, retention: u64) -> Result<Ending> {
         .number("the same with 100 orders a second", format!("{:.1} GB", (bytes * BUSY) as f64 / 1e9)))
 }
 
-/// One order in twenty is sent again after a night. Returns how many were charged twice, and how
-/// many bytes the records need at the end.
+/// Simulates a month of orders, and resends one in twenty a night later. Returns how many were
+/// charged twice, and the final size of the idempotency records in bytes.
 fn month(records: &mut Records) -> Result<(u64, u64)> {
     let (empty, mut twice) = (Records::new(1)?.bytes(), 0);
     for hour in 0..MONTH {
@@ -71,7 +71,7 @@ fn month(records: &mut Records) -> Result<(u64, u64)> {
     Ok((twice, records.bytes() - empty))
 }
 
-/// The records of the shop: the state machine of a member, without the member.
+/// The shop's idempotency records, in a state machine that runs without a server.
 struct Records {
     machine: Machine,
     entries: u64,
@@ -122,7 +122,7 @@ impl Records {
     }
 }
 
-/// The attempt, if the key was new.
+/// The attempt that the reply grants, if the idempotency key was new.
 fn granted(reply: &OpReply) -> Option<u64> {
     let OpReply::Call(call_reply) = reply else { return None };
     match &**call_reply {

@@ -48,7 +48,7 @@ async fn count(stage: Stage) -> Result<Ending> {
             if !served {
                 lane.state(Tone::Over, format!("{dead} dead: none serves"));
                 ending = ending.number(name, dead - 1);
-                // It counts as damage if the survivors were a majority and still did not serve.
+                // Count a failure if a majority survived and the cluster was still unavailable.
                 ending.damage += u64::from(2 * (size - dead) > size);
                 break;
             }
@@ -58,7 +58,7 @@ async fn count(stage: Stage) -> Result<Ending> {
     Ok(ending)
 }
 
-/// A cluster that already serves.
+/// Starts a simulated cluster, and runs it until it serves requests.
 fn start(members: usize) -> Result<Cluster> {
     let mut cluster = Cluster::new(1, members, 0);
     while writes(&mut cluster, members - 1)? < WRITES {}

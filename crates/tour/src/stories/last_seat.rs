@@ -24,7 +24,7 @@ enum Strategy {
     Reserve,
 }
 
-/// The result of one buyer, or of all of them.
+/// The counts of tickets, calls and refusals, for one buyer or summed over all buyers.
 #[derive(Default)]
 struct Sale {
     tickets: u64,
@@ -83,7 +83,7 @@ async fn buy(client: Client, all_buyers: Arc<Barrier>, strategy: Strategy) -> Re
 
 async fn careless(client: &Client, all_buyers: &Barrier) -> Result<Sale, Error> {
     let (free, _) = read_free_seats(client).await?;
-    // While one buyer fills in the form, the others read the number.
+    // Force the race: all buyers read the number of free seats before any of them buys.
     all_buyers.wait().await;
     if free == 0 {
         return Ok(Sale { calls: 1, refusals: 1, ..Sale::default() });

@@ -36,7 +36,7 @@ mod wiki_page;
 
 use crate::Story;
 
-/// The stories under their headings: the five jobs of the README, then the rest.
+/// The stories, grouped by heading: first the five use cases of the README, then the rest.
 pub static GROUPS: &[(&str, &[&Story])] = &[
     (
         "Never charge twice",

@@ -1,4 +1,5 @@
-//! A network that splits: two leaders by guessing, one leader by majority.
+//! A network partition: guessing that the other side is dead gives two leaders, while requiring a
+//! majority gives one.
 
 use anyhow::{Error, Result, ensure};
 use tenure_sim::world::{CallOutcome, Cluster};

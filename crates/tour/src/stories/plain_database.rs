@@ -1,4 +1,4 @@
-//! What locks in a database lack. The story runs its own PostgreSQL.
+//! Shows the shortcomings of database locks. The story runs its own PostgreSQL.
 
 use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
@@ -41,7 +41,8 @@ async fn row(stage: Stage) -> Result<Ending> {
 async fn advisory_lock(stage: Stage) -> Result<Ending> {
     let (first, second, database) = (stage.lane("worker 1"), stage.lane("worker 2"), Database::start(&stage).await?);
     let held = "select count(*) from pg_locks where locktype = 'advisory'";
-    // The connection lives as long as this program, which waits for more input.
+    // The database connection stays open as long as this `psql` process, which waits for more
+    // input.
     let mut connection = database.psql("select pg_advisory_lock(7), pg_sleep(60)").spawn()?;
     while database.run(held)? != "1" {
         sleep(Duration::from_millis(10)).await;

@@ -63,7 +63,7 @@ async fn play(stage: Stage, grants: u32, kind: Backup) -> Result<Ending> {
     })
 }
 
-/// Starts a member that the story can stop, unlike that of the stage.
+/// Starts a separate server, because the story must stop it and cannot stop the `Stage`'s server.
 async fn serve(directory: &Path) -> Result<(Server, Client)> {
     let config = Config { data_dir: directory.to_owned(), listen: "127.0.0.1:0".to_owned(), ..Config::default() };
     let server = Server::start(config).await?;

@@ -62,8 +62,8 @@ impl Worker {
     }
 }
 
-/// The attempt of a dead worker ends shortly after its job is delivered again. This waits until
-/// then.
+/// Begins an idempotent attempt to send the mail. Waits for a dead worker's attempt to expire,
+/// which happens shortly after its job is redelivered.
 async fn begin(client: &Client, lease: Duration) -> Result<Attempt> {
     let records = client.idempotent("").attempt_ttl(lease).on_death(OnDeath::Retry).wait(20 * LEASE);
     match records.begin("mail=welcome,to=ada").await? {

@@ -12,7 +12,8 @@ story!(
     play(["tap-1", "tap-1", "tap-2"])
 );
 
-/// The keys are those of the order, of its repeat, and of the second purchase.
+/// Runs the story with three idempotency keys: for the order, for its retry, and for a second
+/// purchase.
 async fn play(stage: Stage, keys: [&str; 3]) -> Result<Ending> {
     let (phone, shop) = (stage.lane("Ada's phone"), stage.lane("shop"));
     let books = stage.client().counter("books/ada");

@@ -1,3 +1,3 @@
-//! See `shipped.rs`.
+//! The namespace tests from the `etcd-client` package. `shipped.rs` lists their requirements.
 
 include!(concat!(env!("ETCD_CLIENT"), "/tests/namespace.rs"));

@@ -160,8 +160,8 @@ pub(crate) struct ServeArgs {
     /// all that are safe]
     #[arg(long, env = "TENURE_CIPHER_SUITES", value_delimiter = ',', value_name = "SUITE,...")]
     cipher_suites: Vec<String>,
-    /// Certificate of this member for connections with other members (PEM). With the next two it
-    /// replaces the secret
+    /// Certificate of this member for connections with other members (PEM). With --peer-key and
+    /// --peer-ca it replaces the cluster secret
     #[arg(long, alias = "peer-cert-file", env = "TENURE_PEER_CERT", value_name = "FILE", requires_all = ["peer_key", "peer_ca"])]
     peer_cert: Option<PathBuf>,
     /// Its private key (PEM)
@@ -406,7 +406,7 @@ fn run_dev(args: &ServeArgs) -> CommandResult {
     let data = temp_data()?;
     let mut config =
         Config { data_dir: data.path(), cluster: Vec::new(), join: None, fsync: false, ..config(args.clone())? };
-    // A worker that a test has left running must not delay the next test.
+    // Shut down quickly, so that a worker left running by one test does not delay the next test.
     config.http.stop_grace = Duration::from_millis(20);
     let args = ServeArgs { data_dir: data.path(), ..args.clone() };
     run_member(config, async |server: &Server| {

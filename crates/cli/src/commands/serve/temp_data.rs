@@ -12,8 +12,8 @@ use rustix::fs::{FlockOperation, flock};
 use tempfile::TempDir;
 
 const PREFIX: &str = "tenure-dev-";
-/// The name of the member's data directory inside ours. It is a subdirectory, because the member
-/// takes its own lock on its data directory.
+/// The member's data directory inside the temporary directory. It is a subdirectory, because the
+/// member takes its own lock on its data directory.
 const DATA: &str = "data";
 /// The marker file that is created once the lock is held. A directory without it is still being set
 /// up, or was made by a user.

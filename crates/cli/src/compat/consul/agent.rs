@@ -145,7 +145,8 @@ impl Agent {
         let meta: BTreeMap<_, _> = args.node_meta.iter().cloned().collect();
         let node = json!({"Node": name, "Address": address, "Meta": meta, "LeaveAfterMs": args.deregister_after.as_millis() as u64});
         let urls = self.members.json(Method::PUT, "/v1/tenure/attach", &node).await?;
-        // A member's loopback address would lead to another program on this machine.
+        // Skip the loopback addresses of remote members: here they would reach some other local
+        // program.
         let is_reachable =
             |url: &&str| address.is_loopback() || !tenure_replica::is_loopback(url.rsplit("://").next().unwrap_or(url));
         let urls = urls.as_array().into_iter().flatten().filter_map(Value::as_str).filter(is_reachable);

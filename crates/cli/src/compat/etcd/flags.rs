@@ -58,7 +58,7 @@ const GROUPS: &[(&str, FlagSupport)] = &[
          peer-trusted-ca-file peer-crl-file client-cert-auth auto-tls unsafe-no-fsync",
         Forwarded,
     ),
-    // Only one value is allowed.
+    // Flags for which only one value is supported.
     (
         "force-new-cluster",
         Only(

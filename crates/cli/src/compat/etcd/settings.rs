@@ -279,7 +279,7 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
     let args = serve::parse_args(words.into_iter().map(OsString::from).collect())?;
     let mut config = serve::config(args)?;
     check_peer_tls(given, &config, peers_tls)?;
-    // The operator has written http://, which is how etcd allows plain text.
+    // In etcd, an http:// URL is enough to allow plain text, so do not require `--insecure`.
     config.insecure = true;
     let plain = clients.iter().filter(|url| !url.is_tls).chain(peers.iter().filter(|_| !peers_tls));
     let open: Vec<String> = plain.filter(|url| !is_loopback(&url.address)).map(Url::text).collect();

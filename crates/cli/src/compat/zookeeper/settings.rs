@@ -227,7 +227,7 @@ impl ZooCfg {
             (Some(own), Some(other)) if own.rsplit(':').next() != other.rsplit(':').next() => {
                 return Err(format!("clientPort is {own}, but the line of this server has {other}"));
             }
-            // The narrower address wins.
+            // Prefer a specific address to the wildcard 0.0.0.0.
             (Some(own), Some(other)) => Some(if own.starts_with("0.0.0.0:") { other } else { own }),
             (own, other) => own.or(other),
         };

@@ -52,7 +52,7 @@ impl App {
         })
     }
 
-    /// An application that reads the connection itself.
+    /// An application whose handler gets the raw connection and reads the request itself.
     pub(crate) fn by_hand(handle: impl Fn(&mut Connection) -> Result<()> + Send + Sync + 'static) -> Self {
         Self::raw(&free_address(), move |_, conn| handle(conn))
     }
@@ -112,7 +112,8 @@ impl App {
 impl Drop for App {
     /// Stops the application as if its process had exited: the port and all connections are closed.
     fn drop(&mut self) {
-        // Closing is not enough: a process that another test is starting may still have a copy.
+        // Shut the listener down. Closing it is not enough, because a child process that another
+        // test is spawning may have inherited the descriptor.
         let _ = rustix::net::shutdown(&*self.listener, rustix::net::Shutdown::Both);
         let _ = self.listening.take().map(JoinHandle::join);
         for connection in self.shared.connections.lock().unwrap().drain(..) {

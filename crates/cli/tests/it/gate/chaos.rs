@@ -103,8 +103,8 @@ fn a_key_runs_once_whatever_breaks() {
         let headers = format!("Idempotency-Key: {key}\r\n");
         let results = std::thread::scope(|scope| {
             let insisting = scope.spawn(|| concurrently(clients, |_| retry_until_known(&to_gate, &headers, &rng)));
-            // The first round and the additional ones have no kill, so that some clients get a
-            // response.
+            // The gate is not killed in the first round or in the extra rounds, so that some
+            // clients get a response.
             for _ in 0..if round < rounds { round.min(2) } else { 0 } {
                 rng.nap(400);
                 gate.kill();

@@ -25,7 +25,7 @@ fn an_old_owner_is_refused() {
     // Reads need no token, nor do writes that name no lock.
     assert_eq!(write(&gate, "GET /report", "report;1").status(), 201);
     assert_eq!(gate.send("PUT /report", "", "").status(), 201);
-    // The token survives a crash of the gate.
+    // The gate still knows the highest fencing token after a crash.
     gate.kill();
     gate.start_again();
     assert_eq!(result(&gate, "report;33"), "412 fenced");
@@ -70,8 +70,8 @@ fn writes_to_one_resource_are_serialised() {
         let old = scope.spawn(|| write(&gate, "PUT /old", "report;1").summary());
         app.await_runs(1);
         let new = scope.spawn(|| write(&gate, "PUT /new", "report;2").summary());
-        // Writes to other resources pass meanwhile. They take long enough for the new one to
-        // arrive.
+        // Writes to other resources are not blocked. They also give the new owner's write time to
+        // reach the gate.
         for n in 0..20 {
             assert_eq!(write(&gate, "PUT /other", &format!("other{n};1")).summary(), format!("201 charge {}", n + 2));
         }
@@ -129,12 +129,14 @@ fn a_route_can_name_the_resource() {
     }
     // The name of the lock is the decoded path.
     assert_eq!(result("PUT /reports/b%C3%BCro%201", "reports/büro 1;6"), "200 PUT /reports/b%C3%BCro%201");
-    // On other paths, the name leads to the same resource.
+    // A request to another path that names the same resource is checked against the same fencing
+    // token.
     assert_eq!(result("POST /elsewhere", "reports/a;6"), "412 fenced");
     assert_eq!(result("POST /elsewhere", "reports/a;7"), "200 POST /elsewhere");
 }
 
-/// A retry of the old owner still gets its response.
+/// A retry with the same idempotency key gets its stored response, even if its fencing token is
+/// stale by now.
 #[test]
 fn a_fenced_write_can_have_a_key_too() {
     let app = App::charging();

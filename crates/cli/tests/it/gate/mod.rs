@@ -103,7 +103,7 @@ impl Gate {
         line.unwrap_or_else(|| panic!("no line `{name}: `:\n{}", self.output))
     }
 
-    /// The address of the member that keeps the records.
+    /// The address of the member that stores the gate's idempotency records.
     fn records(&self) -> &str {
         self.line("records").split([' ', ',', ';']).next().unwrap()
     }
@@ -158,7 +158,7 @@ impl Gate {
         send_request(&self.address, operation, headers, body)
     }
 
-    /// Posts JSON under a key, and returns the response in one line.
+    /// Posts JSON with an idempotency key, and returns a one-line summary of the response.
     fn post(&self, path: &str, key: &str, body: &str) -> String {
         self.keyed(path, key, "", body).summary()
     }

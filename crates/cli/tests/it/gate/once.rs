@@ -111,7 +111,8 @@ fn what_was_sent_is_never_sent_twice() {
     }
 }
 
-/// Go's HTTP client repeats a request automatically if it has one of these headers and no body.
+/// Go's HTTP client automatically retries a request that has an idempotency key header and no body,
+/// so the gate forwards the key under another header name.
 #[test]
 fn the_key_is_passed_on_under_our_own_name() {
     let app = App::charging();
@@ -139,7 +140,7 @@ fn the_key_is_passed_on_under_our_own_name() {
     assert_eq!(sent("/charge", "Tenure-Key: forged\r\nIdempotency-Key: six\r\n"), "six//");
 }
 
-/// Client and gate stop waiting long before the application is ready.
+/// Both the client and the gate time out long before the application responds.
 #[test]
 fn a_long_request_is_in_flight_as_long_as_it_runs() {
     let (app, latch) = App::held();
@@ -154,7 +155,8 @@ fn a_long_request_is_in_flight_as_long_as_it_runs() {
     assert_eq!(app.runs(), 1);
 }
 
-/// Without a key, the response cannot be fetched later.
+/// Without an idempotency key, the response is not stored, so the client cannot fetch it with a
+/// retry.
 #[test]
 fn a_plain_request_that_takes_too_long_gets_504() {
     let (app, latch) = App::held();
@@ -166,7 +168,8 @@ fn a_plain_request_that_takes_too_long_gets_504() {
     latch.open();
 }
 
-/// Posts until the records are available, as a client does after a 503, and returns the response.
+/// Retries a POST while the gate responds with 503 because it cannot reach its idempotency records.
+/// Returns the final response.
 fn post_when_available(gate: &Gate, key: &str) -> String {
     let mut result = String::new();
     wait_for("the records to be available", || {
@@ -176,7 +179,7 @@ fn post_when_available(gate: &Gate, key: &str) -> String {
     result
 }
 
-/// Two of the three members that keep the records are down.
+/// Two of the three members that store the idempotency records are down.
 #[test]
 fn without_a_majority_the_application_sees_no_keyed_request() {
     let app = App::charging();
@@ -190,19 +193,20 @@ fn without_a_majority_the_application_sees_no_keyed_request() {
     let refused = gate.keyed("/charge", "k", "", "{}");
     assert_eq!((refused.summary(), &*refused.header("idempotency-retry")), ("503 unavailable".to_owned(), "same-key"));
     assert!(refused.has("retry-after"), "{refused:?}");
-    // Clients would give up on a slower refusal.
+    // The gate must refuse quickly, or clients would time out first.
     assert_fast("the refusal", begun.elapsed(), Duration::from_secs(8));
     assert_eq!(app.runs(), 1);
     assert_eq!(gate.send("POST /charge", "", "{}").summary(), "201 charge 2");
-    // The key was not used up: with a majority it runs.
+    // The refusal did not consume the idempotency key: the request runs once the cluster has a
+    // majority again.
     members[0].begin_again(&["--cluster", &cluster]);
     members[0].server.await_ready();
     assert_eq!(post_when_available(&gate, "k"), "201 charge 3");
     assert_eq!(gate.post("/charge", "before", "{}"), "201 charge 1, again");
 }
 
-/// The server with the records fails after the application has responded, but before the response
-/// is stored.
+/// The Tenure server fails after the application has responded, but before the gate has stored the
+/// response.
 #[test]
 fn a_response_that_could_not_be_stored_arrives_and_is_stored_later() {
     let mut records = Server::start(&[]);
@@ -226,7 +230,8 @@ fn a_response_that_could_not_be_stored_arrives_and_is_stored_later() {
     assert_eq!(app.runs(), 1);
 }
 
-/// The directory of the records is emptied while the gate runs, so every key is unknown.
+/// The Tenure server loses its data directory while the gate runs, so the gate no longer knows
+/// which idempotency keys were used.
 #[test]
 fn nothing_runs_after_the_records_were_lost() {
     let mut records = Server::start(&[]);
@@ -318,7 +323,7 @@ fn the_key_outlives_its_response() {
     assert!(first.has("idempotency-key-expires"), "{first:?}");
     loop {
         let result = gate.post("/charge", "k", "{}");
-        // A response that arrives before the retention can have ended must be a replay.
+        // Until the retention can have expired, every retry must get the stored response.
         if began.elapsed() >= Duration::from_secs(59) {
             break;
         }
@@ -360,7 +365,7 @@ fn a_client_that_hangs_up_at_once_leaves_no_doubt() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
     let keys = if is_whole_proof() { 300 } else { 100 };
-    // Anonymous visitors, and callers with opaque tokens.
+    // Alternate between anonymous callers and callers with opaque tokens.
     let headers = |n: u64| {
         let token = if n.is_multiple_of(2) { "" } else { "Authorization: Bearer opaque\r\n" };
         format!("Idempotency-Key: 8f14e45f-ceea-467f-{n}\r\n{token}")

@@ -56,7 +56,7 @@ fn a_request_needs_two_syncs_and_no_connection_to_the_own_member() {
     let received = || metric(gate.records(), "etcd_network_client_grpc_received_bytes_total");
     let before = received();
     (1..=40).for_each(post);
-    // Reading the metrics counts as traffic.
+    // The requests for the metrics add to the received bytes too.
     let bytes = received() - before;
     assert!(bytes < 2_000.0, "{bytes} bytes");
     // The member also commits periodically by itself, so wait for a series of requests that need
@@ -103,7 +103,8 @@ fn a_gate_uses_a_running_server() {
     let directory = tempfile::tempdir().unwrap();
     let command = |words: &[&str]| {
         let mut command = Command::new(TENURE);
-        // The context in use has another address than the default, and does not count as a flag.
+        // The current context points to a non-default address. The gate must not treat that like an
+        // explicit flag.
         isolated(&mut command)
             .args(words)
             .env("TENURE_CONTEXTS", directory.path().join("contexts.toml"))
@@ -221,12 +222,13 @@ fn unknown_outcomes_are_listed_and_settled_one_by_one() {
 
     let unknown = tenure(at, &["gate", "settle", "release", "nothing"]);
     assert!(unknown.code != 0 && unknown.err.contains("nothing"), "{unknown:?}");
-    // A client may choose a key that looks like a flag. The refusal has the command to copy.
+    // A client may choose an idempotency key that looks like a flag. The suggested command must
+    // still work.
     for key in ["--yes", "five"] {
         assert_eq!(gate.keyed("/charge", key, "X-Fails: 500\r\n", "{}").status(), 500);
     }
-    // Clients must not see the address of the records. The log has a command to copy, which prints
-    // the next ones.
+    // The error response must not reveal the Tenure server's address. The gate's log suggests a
+    // command instead, whose output lists the commands to run next.
     let refused = gate.keyed("/charge", "--yes", "", "{}").text();
     assert!(!refused.contains(at), "{refused}");
     let copied = |text: &str, needle: &str| {
@@ -242,7 +244,7 @@ fn unknown_outcomes_are_listed_and_settled_one_by_one() {
     let release = next.lines().find(|line| line.contains("settle release")).unwrap().trim();
     copied(release, "tenure");
     assert!(ok(at, &["gate", "list"]).contains("five"), "only one was settled");
-    // Settling everything needs a confirmation.
+    // Settling all unknown outcomes at once needs a confirmation.
     let all = tenure(at, &["gate", "settle", "release"]);
     assert!(all.code != 0, "{all:?}");
 }
@@ -267,7 +269,8 @@ fn metrics_count_replays() {
         "two replays: {}",
         send_request(&pages, "GET /metrics", "", "").text()
     );
-    // A secret key may be the only protection of a response.
+    // Idempotency keys must not appear in the log or the metrics: knowing a key may be enough to
+    // read its stored response.
     assert!(
         !gate.log().contains("secret-key")
             && !send_request(&pages, "GET /metrics", "", "").text().contains("secret-key")

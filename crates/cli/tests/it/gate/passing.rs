@@ -434,7 +434,8 @@ fn the_timeout_spares_active_transfers() {
     std::thread::scope(|scope| {
         let events = scope.spawn(|| gate.send("GET /events", "", "").summary());
         let keyed = scope.spawn(|| gate.send("POST /ask", "Idempotency-Key: k\r\n", "").summary());
-        // When a later request has timed out, the limit has passed for the other three too.
+        // This request is a canary: it starts last, so once it has timed out, the other three have
+        // outlived the timeout too.
         let canary = scope.spawn(|| {
             app.await_runs(2);
             gate.send("GET /silent", "", "").status()
@@ -504,7 +505,7 @@ fn an_upgraded_connection_carries_anything() {
         client.send(bytes).unwrap();
         assert_eq!(client.exactly().unwrap(), bytes.map(|byte: u8| byte.wrapping_add(1)));
     }
-    // Either side may end it.
+    // Either side may close the upgraded connection.
     client.stream().shutdown(Shutdown::Write).unwrap();
     assert_eq!(client.stream().read(&mut [0]).unwrap(), 0);
 }
@@ -586,7 +587,8 @@ fn responses_arrive_in_request_order() {
         }
     });
     let gate = Gate::with_defaults(&app);
-    // Another client opens the latch, so that the first response is late whatever the gate does.
+    // The application holds back the first response until another client opens the latch, so that
+    // response is always the last to be ready.
     let mut client = Connection::to(&gate.address);
     let all =
         [("POST /first", "Idempotency-Key: a\r\n"), ("GET /second", ""), ("PATCH /third", "Idempotency-Key: b\r\n")];

@@ -108,6 +108,7 @@ fn a_go_proxy_does_not_repeat_a_charge() {
         app.requests().iter().filter(|it| it.operation() == format!("POST {path}")).count()
     };
     assert_eq!(charges("/charge"), 1);
-    // Every request would run twice if the gate passed the key on under its own name.
+    // On a route that forwards `Idempotency-Key` unchanged, the Go proxy retries, and the charge
+    // runs twice.
     assert_eq!(charges("/passed"), 2);
 }

@@ -49,7 +49,8 @@ fn a_replay_keeps_the_headers_of_the_application() {
     let gate = Gate::with_defaults(&app);
     let began = Instant::now();
     let (first, again) = (gate.keyed("/a", "k", "", "{}"), gate.keyed("/a", "k", "", "{}"));
-    // Each response computes its times anew, and rounds them to seconds.
+    // The times in the headers are recomputed for each response and rounded to seconds, so allow a
+    // tolerance.
     let tolerance = began.elapsed().as_secs() + 2;
     assert_eq!((first.summary(), again.summary()), ("201 made".to_owned(), "201 made, again".to_owned()));
     let kept = ["content-type", "location", "etag", "x-frame-options", "content-security-policy", "cache-control"];
@@ -147,7 +148,8 @@ fn a_page_of_another_origin_can_read_every_response() {
     assert_eq!(result(post(shop, "k", "{}"), shop), "201 made");
     assert_eq!(result(post(shop, "k", "{}"), shop), "201 made, again");
     assert_eq!(result(post(shop, "k", "[]"), shop), "422 mismatch");
-    // The stored response allows the first page, and now another page reads it.
+    // The stored response has CORS headers for the first origin, but a page of another origin must
+    // be able to read the replay.
     let admin = "https://admin.test";
     assert_eq!(result(post(admin, "k", "{}"), admin), "201 made, again");
 
@@ -237,7 +239,7 @@ fn each_host_and_organisation_has_keys_of_its_own() {
     assert_eq!(result("/org", "X-Organisation: b\r\n"), "201 charge 4");
     assert_eq!(result("/org", ""), "201 charge 5");
     assert_eq!(result("/org", "X-Organisation: b\r\n"), "201 charge 4, again");
-    // These values look alike only after they are joined.
+    // These header values would collide if the gate joined them without escaping.
     assert_eq!(result("/org", "X-Organisation: a\r\nX-Organisation: b\r\n"), "201 charge 6");
     assert_eq!(result("/org", "X-Organisation: a x-organisation=b\r\n"), "201 charge 7");
 }
@@ -276,7 +278,8 @@ fn no_caller_gets_the_response_of_another() {
     for (user, result) in [("a", "201 charge 6"), ("b", "201 charge 7"), ("a", "201 charge 6, again")] {
         assert_eq!(gate.keyed("/named", "k", &format!("X-User: {user}\r\n"), "{}").summary(), result);
     }
-    // Users choose their names.
+    // A user must not be able to impersonate another by choosing a name that contains the gate's
+    // separators.
     assert_eq!(gate.keyed("/named", "k", "X-User: c\r\nX-Org: d\r\n", "{}").summary(), "201 charge 8");
     assert_eq!(gate.keyed("/named", "k", "X-User: c x-org=d\r\n", "{}").summary(), "201 charge 9");
 }
@@ -399,8 +402,8 @@ fn a_redirect_after_an_order_counts_as_a_run() {
     assert_eq!(app.runs(), targets.len());
 }
 
-/// If the request's conditional headers were sent with the check of the caller, the check could
-/// fail although the request was done.
+/// The gate's `check` request, which verifies the caller, must not inherit conditional headers such
+/// as `If-Match`: they could make it fail although the original request succeeded.
 #[test]
 fn a_condition_of_the_request_does_not_apply_to_its_check() {
     let app = App::start(|request, conn| match request.operation() {

@@ -355,7 +355,8 @@ fn a_header_that_only_the_gate_sets_says_what_to_do() {
     }
     gate.post("/201", "k201", "{}");
     let other = gate.keyed("/201", "k201", "", "[]");
-    // This may be a changed retry. With a new key it would run twice.
+    // A different body under the same key may be a modified retry. The gate must not advise a new
+    // key, because the work would run twice.
     assert_eq!((other.summary(), &*other.header("idempotency-retry")), ("422 mismatch".to_owned(), "ask"));
     assert!(other.text().contains("may be done twice"), "{other:?}");
     let plain = gate.send("POST /409", "", "{}");
@@ -382,7 +383,8 @@ fn a_route_names_where_the_key_is() {
         match = 'POST /hooks/php'
         key = '/data[id]'";
     let gate = Gate::with(&app, settings);
-    // Without credentials, these ids would be too short.
+    // Send credentials, because these event ids are too short to be the keys of an anonymous
+    // caller.
     let deliver = |path: &str, headers: &str, body: &str| {
         gate.send(&format!("POST /hooks{path}"), &format!("Authorization: Bearer provider\r\n{headers}"), body)
             .summary()
@@ -465,7 +467,8 @@ fn the_key_of_a_guest_must_be_random_wherever_it_is() {
     assert_eq!(app.runs(), 0);
     assert_eq!([json("/hook", "17"), json("/hook", "17")], ["201 charge 1", "201 charge 1, again"]);
     let key = "8f14e45f-ceea-467f";
-    // Both forms have the same key as the JSON document, but another content.
+    // The two form requests reuse the idempotency key of the JSON request with different content,
+    // so they get 422.
     assert_eq!(everywhere(key), ["201 charge 2", "422 mismatch", "422 mismatch", "201 charge 3"]);
     assert_eq!(json("/field", &format!("\"{key}\"")), "201 charge 2, again");
 }
@@ -518,7 +521,8 @@ fn an_event_reaches_each_of_its_addresses() {
     }
 }
 
-/// The first attempt uses HTTP/1.1 and quotes, and the retry uses HTTP/2 and no quotes.
+/// The first attempt sends the idempotency key in quotes over HTTP/1.1, and the retry sends it
+/// without quotes over HTTP/2.
 #[test]
 fn a_key_is_the_same_however_it_is_sent() {
     let app = App::charging();

@@ -53,7 +53,8 @@ fn a_route_can_require_a_key() {
     }
 }
 
-/// A response may hold a secret. And a login may run again, because the retry needs a cookie.
+/// A route can avoid storing a response that contains a secret. A login may run again, because the
+/// retry needs its own cookie.
 #[test]
 fn a_route_can_keep_less() {
     let app = App::start(|request, conn| {
@@ -106,7 +107,8 @@ fn profiles_decide_what_is_stored() {
     }
 }
 
-/// These two profiles report a conflict immediately.
+/// With the profiles `ietf` and `stripe`, a retry of a running request gets 409 immediately instead
+/// of waiting.
 #[test]
 fn a_profile_can_refuse_to_wait() {
     for profile in ["ietf", "stripe"] {

@@ -20,7 +20,8 @@ pub(crate) struct Message {
     pub(crate) trailers: String,
     /// False if the connection ended in the middle of the body.
     pub(crate) whole: bool,
-    /// The number of a request at the application, and the connection that it came on.
+    /// The request's sequence number at the application. `connection` identifies the connection on
+    /// which it arrived.
     pub(crate) number: usize,
     pub(crate) connection: usize,
 }
@@ -191,9 +192,9 @@ impl Connection {
     }
 }
 
-/// A request with its length. `headers` are whole lines, and a missing `Host` is added. Anonymous
-/// callers need a long key, so a request with a short key gets the credentials of Ann, unless it
-/// has its own.
+/// Builds a request with a `Content-Length`. `headers` are whole lines, and a missing `Host` is
+/// added. Anonymous callers need a long idempotency key, so a request with a short key and no
+/// credentials gets those of the test user Ann.
 pub(crate) fn request(operation: &str, headers: &str, body: &[u8]) -> Vec<u8> {
     let has_host = headers.lines().any(|line| line.to_ascii_lowercase().starts_with("host:"));
     let host = if has_host { "" } else { "Host: shop.test\r\n" };

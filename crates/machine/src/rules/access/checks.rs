@@ -355,8 +355,8 @@ impl<'a> Caller<'a> {
                 }
                 let AccessLevel::Only(permissions) = self.allowed else { return None };
                 let next = permissions.next_range((self.namespace, kind, Verb::Read), owner)?;
-                // A permitted range may begin among this owner's child objects, but it does not
-                // cover them.
+                // The next permitted range may begin among the child objects of `owner`.
+                // Permissions apply to the parent's name, so skip these children.
                 let behind_owner = [owner, &[1]].concat();
                 rest = walk(Bound::Included(if next > name { next } else { &behind_owner }));
             }
@@ -593,8 +593,8 @@ impl<'a> Caller<'a> {
             ConsulOp::Fire(event) => self.may(Kind::Keys, verb, NameSet::One(event.name.as_bytes())),
             ConsulOp::Agent { node, request } => {
                 let node = m.node_for(node, request);
-                // An agent's probe can reach everything that its machine can, so it needs
-                // permission on the node.
+                // A check that an agent probes can reach everything that the agent's machine can,
+                // so registering it needs permission on the node.
                 let new_check = |spec: &consul::CheckSpec| {
                     check(node, &spec.id)
                         .and_then(|()| if spec.runner == consul::CheckRunner::Agent { may(node) } else { Ok(()) })

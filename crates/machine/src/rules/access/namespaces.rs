@@ -173,7 +173,8 @@ impl Machine {
 /// deleted.
 fn is_history_only(object: &Object) -> bool {
     match object {
-        // An active hold always has a pool, and that pool already makes the namespace non-empty.
+        // An active reservation hold needs no check here: its pool already makes the namespace
+        // non-empty.
         Object::LockEvents(_) | Object::Hold(_) => true,
         Object::Service(service) => service.remove_at.is_some(),
         _ => false,

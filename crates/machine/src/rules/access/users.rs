@@ -17,7 +17,7 @@ use crate::tables::permissions::{UserAuth, Verb};
 use crate::tables::schema::{Access, AccessMode, Logouts, ObjectKey, Permission, ROOT, Role, Stored, User};
 use crate::types::*;
 
-/// The first revision of etcd's store of users.
+/// The initial access revision, like that of etcd's auth store.
 const FIRST_REVISION: u64 = 1;
 const NAME_MAX: usize = 255;
 /// A bcrypt hash has this length.
@@ -139,7 +139,7 @@ impl Rule for v1::AccessEnableRequest {
             let has_root = |user: &User| user.roles.iter().any(|role| **role == *ROOT);
             match commit.m.user(ROOT).map(has_root) {
                 Some(true) => {}
-                // The etcd API selects its error message by the `name` fact of these two errors.
+                // The etcd API distinguishes the two errors below by their `name` detail.
                 Some(false) => {
                     return Err(RuleError::conflict("role", "user `root` does not have the role `root`").into());
                 }

@@ -73,7 +73,8 @@ impl Commit<'_> {
         node.checks.iter().for_each(|id| self.remove_object(&key_on::<CatalogCheck>(name, id)));
         self.remove_object(&node_key(name));
         self.bump_table_index(TableIndex::CATALOG);
-        // An agent that is alive notices this, and registers its node again.
+        // If the node's agent is alive, it notices the end of its session, and registers the node
+        // again.
         match &node.agent {
             Some(agent) if node.is_attached => self.end_session(agent.session.session()),
             _ => Ok(()),

@@ -30,7 +30,8 @@ impl Commit<'_> {
         for op in &write.ops {
             match self.m.check_key(op).and_then(|()| self.consul_op(op)) {
                 Ok(more) => rows.extend(more),
-                // A compare fails before its operation has changed anything.
+                // A conflict needs no rollback: a compare fails before its operation has changed
+                // anything.
                 Err(Rejection::Refused(reason)) if reason.code == RuleErrorCode::Conflict && write.ops.len() == 1 => {
                     return Ok(OpReply::Consul(ConsulReply::PreconditionFailed));
                 }

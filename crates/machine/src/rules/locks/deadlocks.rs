@@ -75,11 +75,12 @@ struct ChainSearch<'a> {
     edges_max: usize,
     depth: usize,
     gave_up: bool,
-    /// Set if some holders of permits are stuck, but too few for a deadlock.
+    /// Set if some holders of semaphore permits wait for the new waiter, but too few for a
+    /// deadlock.
     is_partial: bool,
     steps: Vec<CycleStep>,
-    /// For each examined owner, whether it waits for the target. An owner counts as not waiting
-    /// while it is being examined.
+    /// For each examined owner, whether it waits for the owner of the new wait. An owner counts as
+    /// not waiting while it is being examined.
     owners: BTreeMap<OwnerKey, bool>,
     /// For each lock, the queue position up to which waiters were examined, and whether its holders
     /// were examined.
@@ -144,7 +145,8 @@ impl Machine {
         match (found, chain.gave_up) {
             (true, _) => (SearchResult::Cycle(chain.steps), edges),
             (false, true) => (SearchResult::GaveUp, edges),
-            // An owner may have been found free only because it was being examined.
+            // The chain search treats an owner that it is still examining as not waiting, so it may
+            // have missed a deadlock among permit holders.
             (false, false) if chain.is_partial => {
                 let mut knot = KnotSearch::new(self, owner, want, edges_max);
                 (knot.find(), edges + knot.edges)
@@ -155,7 +157,8 @@ impl Machine {
 }
 
 impl ChainSearch<'_> {
-    /// The wait needs all of the locks, so it is stuck if one of them never becomes free.
+    /// Whether a wait is deadlocked. It needs all of its locks, so one lock that never becomes free
+    /// is enough.
     fn is_stuck(&mut self, waits: PendingWait<'_>, items: &[(ObjectKey, HoldMode)]) -> bool {
         items.iter().any(|(key, mode)| self.is_stuck_ahead(waits, key) || self.is_stuck_at_holders(waits, key, *mode))
     }
@@ -181,8 +184,8 @@ impl ChainSearch<'_> {
         self.is_passed_by_target(waits, key)
     }
 
-    /// Follows the wait for the target itself, which will be queued ahead of waiters with a lower
-    /// priority.
+    /// Whether an existing wait would be blocked by the new wait, which is queued ahead of waiters
+    /// with a lower priority.
     fn is_passed_by_target(&mut self, waits: PendingWait<'_>, key: &ObjectKey) -> bool {
         let is_passed = waits.waiter.is_some()
             && self.want.rank < waits.position.0
@@ -255,7 +258,8 @@ impl ChainSearch<'_> {
         true
     }
 
-    /// Follows one wait. Keeps its step if it leads to the target.
+    /// Follows one edge of the wait-for graph, and records it if it leads to the owner of the new
+    /// wait.
     fn follow(
         &mut self,
         waits: PendingWait<'_>,
@@ -280,7 +284,7 @@ impl ChainSearch<'_> {
         leads
     }
 
-    /// Whether an owner waits for the target, directly or through others.
+    /// Whether an owner waits for the owner of the new wait, directly or transitively.
     fn waits_for_target(&mut self, owner: &OwnerKey) -> bool {
         if *owner == self.target {
             return true;
@@ -305,7 +309,7 @@ impl ChainSearch<'_> {
         leads
     }
 
-    /// Whether it is worth following a holder: it is the target, or may itself be waiting.
+    /// Whether the search must follow a holder: it owns the new wait, or may itself be waiting.
     fn is_worth_following(&self, holder: &Holder) -> bool {
         self.target.is(holder) || self.m.waits.may_wait(&holder.owner, holder.session)
     }
@@ -318,16 +322,17 @@ impl ChainSearch<'_> {
     }
 }
 
-/// The search for a deadlock among holders of permits. [`ChainSearch`] follows one holder at a
-/// time, so it cannot see that several are stuck together. This search begins with all owners that
-/// the target depends on, and removes the owners that can continue. The rest would wait forever.
+/// The search for a deadlock among holders of semaphore permits. [`ChainSearch`] follows one holder
+/// at a time, so it cannot see that several are stuck together. This search begins with all owners
+/// that the new wait depends on, and removes the owners that can continue. The rest would wait
+/// forever.
 struct KnotSearch<'a> {
     m: &'a Machine,
     target: OwnerKey,
     want: &'a Acquire,
     edges: usize,
     edges_max: usize,
-    /// The waiting owners that the target depends on. Owners that can continue were removed.
+    /// The waiting owners that the new wait depends on. Owners that can continue were removed.
     waiting: BTreeMap<OwnerKey, Vec<WaiterNumber>>,
 }
 
@@ -381,7 +386,7 @@ impl<'a> KnotSearch<'a> {
         self.edges > self.edges_max
     }
 
-    /// Collects all waiting owners that the target depends on, directly or through others.
+    /// Collects all waiting owners that the new wait depends on, directly or transitively.
     fn collect(&mut self) {
         let mut left = vec![self.target.clone()];
         while let Some(owner) = left.pop() {
@@ -400,7 +405,7 @@ impl<'a> KnotSearch<'a> {
         }
     }
 
-    /// The waits of an owner. For the target, this is the new one.
+    /// The lock waits of an owner. For the owner of the new wait, returns only that wait.
     fn open(&self, owner: &OwnerKey) -> Vec<LockWait> {
         let open = |waiter, position, items: Vec<(ObjectKey, HoldMode)>| {
             let owner = owner.clone();
@@ -482,7 +487,7 @@ impl<'a> KnotSearch<'a> {
         self.open(owner).iter().any(|open| !self.remaining_blockers(open).is_empty())
     }
 
-    /// The shortest path from the target back to itself.
+    /// The shortest cycle in the wait-for graph through the owner of the new wait.
     fn cycle(&mut self) -> Option<Vec<CycleStep>> {
         let mut came_by: BTreeMap<OwnerKey, CycleStep> = BTreeMap::new();
         let mut left = VecDeque::from([self.target.clone()]);
@@ -513,7 +518,8 @@ impl<'a> KnotSearch<'a> {
     }
 }
 
-/// The steps from the target up to and including the last one.
+/// The path in the wait-for graph from the owner of the new wait up to and including the step
+/// `last`.
 fn path_to(last: CycleStep, mut came_by: BTreeMap<OwnerKey, CycleStep>) -> Vec<CycleStep> {
     let mut steps = VecDeque::from([last]);
     while let Some(step) = steps.front().and_then(|step| came_by.remove(&step.owner)) {

@@ -18,13 +18,13 @@ use crate::tables::locks::lock_key;
 use crate::tables::schema::{Actor, LOCK_EVENTS_KEPT_MS, LockEvent, LockEvents, ObjectKey, Stored};
 use crate::types::SessionId;
 
-/// The largest accounted size of all events together.
+/// The memory limit for the events of all locks together.
 const BYTES_MAX: u64 = 16 << 20;
-/// How many locks with newer events are skipped before one of them loses its events.
+/// When lock events are evicted: how many locks may be spared because they have recent events.
 const SKIPPED_MAX: usize = 4;
-/// How long the events of a held lock are skipped when memory is short.
+/// When memory is short: how long the events of a held lock are spared from eviction.
 const SKIP_MS: u64 = 10 * 60_000;
-/// The limit for each text of an actor.
+/// The byte limit for each string that describes the client in a lock event.
 const ACTOR_TEXT_BYTES: usize = 128;
 
 impl Commit<'_> {

@@ -513,7 +513,8 @@ impl Commit<'_> {
         want: &Acquire,
     ) -> Result<Grant, Rejection> {
         let enough = match (hold.mode, mode) {
-            // Ignores `of`, because the lock may have been resized.
+            // Compare only the number of held permits, not the total (`of`), because the semaphore
+            // may have been resized.
             (HoldMode::Permits(held), HoldMode::Permits(asked)) => held.count == asked.count,
             (held, asked) => held == asked || (held == HoldMode::Exclusive && asked == HoldMode::Shared),
         };
@@ -531,8 +532,8 @@ impl Commit<'_> {
         Ok(Grant { token, depth, slots })
     }
 
-    /// Returns where a wide lock stores a hold that was found. A plain lock becomes a wide one
-    /// without holds, so the caller must store the hold again.
+    /// Returns the key of a hold within a `Lock::Wide`. A `Lock::Plain` is first converted to a
+    /// `Lock::Wide` without holds, so the caller must store the hold again.
     fn widen(&mut self, key: &ObjectKey, found: HoldLocation, holder: &Holder) -> HoldKey {
         match found {
             HoldLocation::Wide(at) => at,
@@ -755,7 +756,7 @@ impl Commit<'_> {
         is_kept
     }
 
-    /// Adds a hold to a wide lock. Returns its slots.
+    /// Adds a hold to a `Lock::Wide`. Returns the slot numbers of the granted permits.
     fn hold(&mut self, key: &ObjectKey, mode: HoldMode, want: &Acquire) -> Result<Vec<u32>, Rejection> {
         let permits = permits_of(mode);
         self.record_grant(key, mode == HoldMode::Exclusive)?;
@@ -859,7 +860,7 @@ impl Commit<'_> {
     pub(crate) fn serve_lock_waiters(&mut self, keys: impl IntoIterator<Item = ObjectKey>) -> Result<(), Rejection> {
         let mut left: BTreeSet<ObjectKey> = keys.into_iter().collect();
         while let Some(key) = left.pop_first() {
-            // A plain lock is held exclusively, so no waiter can get it.
+            // A `Lock::Plain` is held exclusively, so no waiter can get it.
             if matches!(self.m.locks.get(&key), Some(Lock::Plain(_))) {
                 continue;
             }
@@ -935,7 +936,7 @@ impl Commit<'_> {
         Ok(0)
     }
 
-    /// Takes a plain lock from its holder, and grants it to `next` or else to the first waiter.
+    /// Takes a `Lock::Plain` from its holder, and grants it to `next` or else to the first waiter.
     fn free(
         &mut self,
         key: &ObjectKey,
@@ -955,7 +956,7 @@ impl Commit<'_> {
                 self.touched.remove(key);
             }
             Some(Lock::Plain(_)) => self.add_before(before),
-            // Watchers get the state of a wide lock at the end of the commit.
+            // Watchers get the state of a `Lock::Wide` at the end of the commit.
             Some(Lock::Wide(_)) => {}
         }
         Ok(())
@@ -996,7 +997,7 @@ impl Commit<'_> {
         self.set_lock_hold(key, at, kept.map(|kept| LockHold { delay: Some(kept), depth: 0, published: None, ..hold }));
     }
 
-    /// Ends a delay. Does not serve waiters.
+    /// Removes a hold that is in its lock delay. Does not grant the lock to waiters.
     fn end_delay(&mut self, key: &ObjectKey, at: HoldKey, kind: LockEventKind, detail: &str) {
         let hold = self.m.locks.hold(key, at);
         let event = LockEvent::of(kind, &hold.holder, self.m.stamp);
@@ -1024,7 +1025,7 @@ impl Commit<'_> {
         Ok(wide)
     }
 
-    /// Handles the end of a delay.
+    /// Handles the end of a lock delay.
     pub(crate) fn lock_due(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         let Some(wide) = self.m.locks.wide(key) else { return Ok(()) };
         let now = self.m.stamp;

@@ -240,8 +240,8 @@ impl Rule for v1::PurgeRequest {
         let mut states: Vec<usize> =
             self.states.iter().map(|name| state_index("states", name)).collect::<Result<_, _>>()?;
         if states.is_empty() {
-            // By default, everything that waits for delivery. With ids, everything that is not
-            // being worked on.
+            // Without `states`, purge the jobs that wait for delivery. If ids are given, purge in
+            // any state except leased.
             let last = if self.ids.is_empty() { READY } else { JOB_STATES.len() - 1 };
             states = (0..=last).filter(|state| *state != LEASED).collect();
         }

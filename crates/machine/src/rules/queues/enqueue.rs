@@ -70,7 +70,7 @@ impl Commit<'_> {
         Err(RuleError::new(RuleErrorCode::Quota, reason).fact("name", name).fact("limit", max))
     }
 
-    /// Enqueues a job for another primitive.
+    /// Enqueues a job on behalf of another primitive, such as a schedule.
     pub(crate) fn enqueue_job(&mut self, queue: &str, new: &v1::NewJob) -> Result<v1::EnqueuedJob, RuleError> {
         let key = self.queue_for(queue);
         let enqueued = self.add_job(&key, new)?;

@@ -30,7 +30,7 @@ const PAST_MAX: usize = 32;
 const ERROR_BYTES_MAX: usize = 1_024;
 /// The size of a reply for a stale receipt.
 const ERROR_REPLY_BYTES: u64 = 512;
-/// The limit in bytes for a result and for a progress.
+/// The limit in bytes for a job's result and for its progress report.
 const RESULT_MAX: usize = 16 << 10;
 
 impl Receipt {
@@ -242,7 +242,8 @@ impl Commit<'_> {
         // A commit issues only one token for a job, so it cannot end a delivery that it has made
         // itself.
         let counts = |job: &&Job| job.awaits_ack(receipt.token) && job.token < self.at;
-        // The other operations of a transaction must not take effect after later jobs of the group.
+        // To keep the group's order, a transaction with other operations cannot acknowledge a job
+        // once later jobs of its group may have run.
         let is_in_order = |job: &&Job| self.alone || !self.m.is_overtaken_in_group(job);
         let found = known.filter(counts).filter(is_in_order).cloned();
         let mut job = found.ok_or_else(|| fenced(&receipt, known, self.m.stamp))?;
@@ -344,7 +345,8 @@ impl Commit<'_> {
             self.count_for_breaker(key, true);
         }
         let queue = self.queue(key);
-        // While the breaker is open, the job is not blamed for its failures.
+        // While the queue's circuit breaker is open, a job that has used all its attempts is still
+        // retried.
         let is_spent = job.attempt >= max_attempts(&job, &queue.settings) && queue.tripped.is_none();
         let delay_ms = end.delay_ms.unwrap_or_else(|| match end.how {
             DeliveryOutcome::Released => release_pause_ms(job.release_count),

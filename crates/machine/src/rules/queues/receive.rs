@@ -20,7 +20,7 @@ use crate::tables::schema::{Job, JobLease, JobState, ObjectKey, Queue};
 use crate::tables::waits::{WaitTarget, WaiterNumber, WaitingReceive};
 use crate::types::*;
 
-/// The limit of queues in one receive, and of groups.
+/// The maximum number of queues, and of groups, that one receive request may name.
 const SOURCES_MAX: usize = 64;
 const WAIT_MAX_MS: u64 = 20_000;
 /// The limit in bytes for the names of workers and receivers.

@@ -117,7 +117,8 @@ impl Commit<'_> {
         }
         stats.ended += 1;
         stats.failed += u64::from(failed);
-        // At 100 percent the breaker still opens if every delivery fails.
+        // Cap the threshold at 99, so that a setting of 100 percent trips the breaker when every
+        // delivery fails.
         let too_many = stats.failed * 100 > stats.ended * u64::from(breaker.percent.min(99));
         if queue.tripped.is_none() && stats.ended >= breaker.min() && too_many {
             queue.tripped = Some(now.plus(breaker.pause_ms()));

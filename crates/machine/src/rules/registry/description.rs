@@ -16,7 +16,7 @@ const ENTRIES_BYTES_MAX: usize = 8 << 10;
 const DEREGISTER_MS: u64 = 600_000;
 const DEREGISTER_RANGE_MS: RangeInclusive<u64> = 60_000..=2_592_000_000;
 const INTERVAL_MS: u64 = 10_000;
-/// For heartbeats and for probes.
+/// The allowed range for heartbeat and probe intervals.
 const INTERVAL_RANGE_MS: RangeInclusive<u64> = 1_000..=86_400_000;
 const TIMEOUT_MS: u64 = 5_000;
 const FAILURES: u32 = 3;
@@ -105,7 +105,7 @@ fn check_port(field: &str, port: u32) -> Result<(), RuleError> {
     ensure(port <= 65_535, field, "a port can be at most 65535")
 }
 
-/// Refuses a number outside its range. A missing number has a default.
+/// Refuses a number outside its range. Accepts `None`, which selects the default.
 fn check_range(field: &str, number: Option<impl Into<u64>>, range: RangeInclusive<u64>) -> Result<(), RuleError> {
     if number.is_none_or(|number| range.contains(&number.into())) {
         return Ok(());

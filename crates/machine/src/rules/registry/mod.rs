@@ -61,7 +61,7 @@ const DRAINED_MAX: usize = 1_000;
 /// How long the index of a service without instances is kept, so that readers learn that it is
 /// empty.
 const EMPTY_KEPT_MS: u64 = 3_600_000;
-/// The reason for a new instance that was not probed yet. The first failure replaces it.
+/// The health reason of a new instance that was not probed yet. The first failed probe replaces it.
 pub const NOT_CHECKED: &str = "not checked yet";
 
 // ---- Calls ----
@@ -319,8 +319,8 @@ impl Commit<'_> {
         if !is_guarded || instance.draining {
             return self.evict_instance(key);
         }
-        // Many sessions may end together because the network has failed. Then the guard keeps the
-        // instances.
+        // Many sessions may end together because the network has failed. So a service with a
+        // mass-failure guard keeps the instance, as critical.
         let mut instance = instance.clone();
         instance.spec.session = 0;
         // Remove the check, so that only a new registration makes the instance healthy again. A
@@ -390,7 +390,8 @@ impl Commit<'_> {
         self.touch_service(key);
     }
 
-    /// After a change of an instance: raises the index of its service, and checks its guard.
+    /// After a change of an instance: raises the index of its service, and updates the service's
+    /// mass-failure guard.
     pub(crate) fn touch_service(&mut self, instance: &ObjectKey) {
         let key = service_key(instance);
         let service = self.object(&key).cloned().unwrap_or(Service::new(self.at));
@@ -401,12 +402,14 @@ impl Commit<'_> {
         let index = &self.m.objects.indexes.instances;
         let counts = index.counts(key);
         let from = service.guarded.map_or(LogTime(self.m.stamp.0.saturating_sub(GUARD_WINDOW_MS)), |(from, _)| from);
-        // There may be thousands of failures, so count them only if the service has a guard.
+        // There may be thousands of failures, so count them only if the service has a mass-failure
+        // guard.
         let failures = if service.guard_percent > 0 { index.failures_since(key, from) } else { 0 };
         let since = service.guarded.map_or(self.m.stamp, |(_, since)| since);
         let all: u64 = counts.iter().sum();
         let up = all - counts[Health::Critical as usize];
-        // At 100 percent the guard still works if all instances fail.
+        // Cap the threshold at 99, so that a setting of 100 percent triggers the mass-failure guard
+        // when all instances fail.
         let too_many = failures * 100 > u64::from(service.guard_percent.min(99)) * (failures + up);
         let guarded = (service.guard_percent > 0 && too_many).then_some((from, since));
         let is_empty = all == 0 && service.guard_percent == 0;
@@ -420,7 +423,7 @@ impl Commit<'_> {
     }
 }
 
-/// Refuses to change the copy of a service in Consul's catalog.
+/// Refuses to change an instance that mirrors a service in the Consul catalog.
 fn check_native(instance: Option<&Instance>) -> Result<(), RuleError> {
     let Some(copy) = instance.filter(|instance| instance.is_mirrored()) else { return Ok(()) };
     let reason =
@@ -456,8 +459,8 @@ impl Instance {
         is_elsewhere && self.checked != Health::Critical
     }
 
-    /// Whether the instance's session has ended, and only a guard keeps it. Such an instance has no
-    /// check that could show that it is up again.
+    /// Whether the instance's session has ended, and only the mass-failure guard keeps it. Such an
+    /// instance has no check that could show that it is up again.
     fn is_orphaned(&self) -> bool {
         self.spec.session == 0 && self.spec.check.is_none()
     }

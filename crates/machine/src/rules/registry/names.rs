@@ -48,8 +48,8 @@ impl<'a> InstanceRef<'a> {
         self.error(RuleErrorCode::NotFound, reason)
     }
 
-    /// The error for an instance whose session has ended, but which a guard still keeps. The owner
-    /// gets the same code as without a guard, where the instance would have been removed.
+    /// The error for an instance whose session has ended, but which the mass-failure guard keeps.
+    /// The owner gets the same code as if the instance had been removed.
     pub(super) fn session_ended(self, token: Revision) -> RuleError {
         let Self { service, instance, .. } = self;
         let reason =

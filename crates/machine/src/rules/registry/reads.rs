@@ -66,8 +66,8 @@ fn check_healths(field: &str, healths: &[i32]) -> Result<(), RuleError> {
 }
 
 impl Instance {
-    /// Whether the request selects this instance. `kept` means that the guard lists the instance
-    /// although it is critical.
+    /// Whether the request selects this instance. `kept` means that the mass-failure guard lists
+    /// the instance although it is critical.
     pub fn is_wanted(&self, request: &v1::ServiceGetRequest, kept: bool) -> bool {
         let health = self.health();
         let is_wanted = match request.health.as_slice() {
@@ -132,7 +132,7 @@ impl Machine {
         }
     }
 
-    /// The instances of a service by id, and whether the guard lists each among the healthy ones.
+    /// The instances of a service by id, and whether the mass-failure guard lists each as healthy.
     pub fn instances(&self, namespace: NamespaceId, service: &str) -> Vec<(&str, &Instance, bool)> {
         let guard = self.object::<Service>(namespace, service.as_bytes());
         let prefix = instance_name(service, "");

@@ -1,4 +1,4 @@
-//! Configuration in scripts.
+//! Test script commands for configuration keys.
 
 use super::ScriptLine;
 use tenure_machine::*;

@@ -188,7 +188,7 @@ impl Log {
         call_reply(self.apply(vec![Txn::of(op.into())]).pop().unwrap())
     }
 
-    /// Begins a key that no one is working on.
+    /// Begins an attempt on an idempotency key, and expects it to be granted.
     fn granted(&mut self, key: &str) -> v1::IdempotencyGranted {
         match begun(self.one(begin(key))) {
             BeginResult::Granted(granted) => granted,
@@ -246,7 +246,8 @@ fn of_five_hundred_begins_one_is_granted() {
     assert_eq!((replies.len(), replies.iter().filter(|reply| replayed(reply)).count()), (501, 500));
 }
 
-/// A result may be large, and thousands of callers may wait for it.
+/// All waiters share one copy of the replayed result, because it may be large and thousands of
+/// callers may wait for it.
 #[test]
 fn waiters_share_one_replay() {
     let mut log = Log::new();
@@ -292,7 +293,7 @@ fn an_expiry_of_many_is_spread() {
     assert_eq!(log.machine.memory().used, before);
 }
 
-/// Requests of every kind, sent by the caller with `attempt`.
+/// One idempotency request of every kind, for this key and attempt.
 fn requests(key: &str, attempt: u64) -> Vec<Op> {
     let (scope, key) = ("alice POST /pay".to_owned(), key.to_owned());
     let headers = vec![v1::IdempotencyHeader { name: "content-type".into(), value: "text/plain".into() }];

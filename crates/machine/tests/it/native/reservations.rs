@@ -1,4 +1,4 @@
-//! Reservations in scripts, and a property test.
+//! Test script commands for reservations, and a property test of them.
 
 use super::ScriptLine;
 use crate::script;
@@ -206,7 +206,7 @@ impl Buyers {
                 _ => None,
             });
             if let Some(held) = granted {
-                // A caller that asked earlier and still waits would have been overtaken.
+                // Grants are FIFO: no caller that asked earlier may still be waiting.
                 let overtaken = self.waiting.iter().filter(|&&earlier| earlier < ticket.number);
                 let mut overtaken = overtaken.filter(|&&earlier| !out.replies.iter().any(|(t, _)| t.number == earlier));
                 assert_eq!(overtaken.next(), None, "{} was granted before", ticket.number);

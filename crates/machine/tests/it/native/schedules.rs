@@ -70,7 +70,7 @@ pub(super) fn show(machine: &Machine, namespace: NamespaceId, topic: &str, rest:
         }
         ("due", [now]) => {
             let at = now.parse().unwrap();
-            // In pages of one, so that every position between them is tested too.
+            // List the due schedules one per page, so that every page boundary is tested.
             let mut names = Vec::new();
             let mut last = None;
             while let Some(due) = machine.due_schedules(at, last.as_ref(), 1).pop() {

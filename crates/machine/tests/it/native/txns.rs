@@ -1,4 +1,4 @@
-//! Transactions over the primitives in scripts: conditions and requirements.
+//! Test script commands for transaction conditions on the native primitives.
 
 use super::ScriptLine;
 use tenure_machine::{
@@ -6,7 +6,8 @@ use tenure_machine::{
     SessionId, v1,
 };
 
-/// `explain` must come first in a second list. `require CONDITION` refuses the transaction.
+/// Parses `explain`, which must come first in the `otherwise` branch, and `require CONDITION`,
+/// which refuses the transaction unless the condition holds.
 pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
     match line.verb {
         "explain" => Some(Op::Explain),
