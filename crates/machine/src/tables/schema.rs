@@ -767,11 +767,15 @@ impl Instance {
     }
 }
 
+/// The accounted size of an instance without its contents. It counts towards quotas, so it must not
+/// change when the message gains a field.
+const INSTANCE_SLOT: usize = 536;
+
 impl Tracked for Instance {
     fn bytes(&self) -> u64 {
         let spec = &self.spec;
         let parts = 32 * (spec.tags.len() + spec.meta.len());
-        (256 + size_of::<v1::ServiceInstance>() + spec.encoded_len() + parts + self.reason.len()) as u64
+        (INSTANCE_SLOT + spec.encoded_len() + parts + self.reason.len()) as u64
     }
 
     fn deadline(&self) -> Option<LogTime> {
