@@ -30,7 +30,7 @@ use tenure_runtime::driver::handle::View;
 use tenure_runtime::listener::ListenerTls;
 use tenure_runtime::peers::trust::{PeerSecurity, TrustSource};
 use tenure_runtime::peers::{PeerLimits, Peers};
-use tenure_runtime::tasks::{checks, missing_peers, probes, quorum_loss, schedules};
+use tenure_runtime::tasks::{checks, missing_peers, quorum_loss, schedules};
 use tenure_runtime::{StartError, advertise, clock};
 use tenure_wire::tenure::v1;
 use tokio::net::TcpListener;
@@ -155,7 +155,6 @@ impl Server {
         tasks.push(tokio::spawn(missing_peers::watch(internal.handle.clone(), peers.clone())));
         if config.active_checks {
             tasks.push(tokio::spawn(checks::run(internal.clone())));
-            tasks.push(tokio::spawn(probes::run(internal.clone())));
         }
         tasks.push(tokio::spawn(schedules::run(internal.clone())));
         tasks.push(tokio::spawn(quorum_loss::watch_leader(internal.clone())));

@@ -1,66 +1,49 @@
-//! Active health checks: probes the registered instances over HTTP, TCP and gRPC, and proposes
-//! changes of their health.
+//! Active health checks: one scheduler runs the probes (`probes.rs`) for two sources of checks.
 //!
-//! - Only the leader probes. A proposal names its term and the registration. So if the member has
-//!   lost the leadership, or the registration is gone, the proposal changes nothing. A new leader
-//!   begins within `CHECK_EVERY`, and counts failures and successes from zero.
-//! - Only changes of the health are proposed.
-//! - Each instance has a task of its own, which probes it once in each interval. At most
-//!   `PROBES_MAX` probes run at once, and others wait in order. Each ends with its timeout, and the
-//!   size of a response is limited.
-//! - Probes are spread over their intervals.
-//! - Only a number or a fixed string is reported from a response: a status, `refused`,
-//!   `NOT_SERVING`. Callers that may register instances must not be able to read the responses of
-//!   an internal service. Redirects are not followed.
+//! Each check has its own task, which probes once per interval and reports only changes of health.
+//! Probes are spread over their intervals, and each ends with its timeout. At most `PROBES_MAX`
+//! probes of a source run at once, and the others wait in order.
+//!
+//! - Instances in the native registry are probed by the leader. A result names the term and the
+//!   registration, so it changes nothing if either has ended. A new leader begins within
+//!   `CHECK_EVERY`, and counts failures and successes from zero.
+//! - Consul's checks are probed by the leader if they were registered at a member, and otherwise by
+//!   the agent of their node.
 //!
 //! `probe_targets.rs` decides which addresses may be probed. `--no-active-checks` disables all
-//! probes.
+//! probes of a member.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
-use prost::Message as _;
+use futures_util::future::BoxFuture;
+use tenure_machine::consul::{AgentOp, CatalogCheck, CheckResult, CheckRunner, ConsulOp, ConsulWrite, TableIndex};
 use tenure_machine::{Health, Machine, NamespaceId, Op, ProbeResult, ProbedInstance, Revision, Txn};
 use tenure_replica::is_loopback;
-use tenure_wire::tenure::v1::{self, service_check::Kind};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::timeout;
-use tonic_health::pb;
+use tokio::time::{sleep, timeout};
 
+use super::probes::{Probe, ProbeOutcome};
 use crate::Context;
-use crate::call::{FRAME_HEAD, frame_message};
 use crate::driver::handle::View;
 use crate::limits::probe_targets::ProbePolicy;
 
-pub(super) const CHECK_EVERY: Duration = Duration::from_millis(200);
-pub(super) const PROBES_MAX: usize = 256;
+/// How often a member looks for new and removed checks.
+const CHECK_EVERY: Duration = Duration::from_millis(200);
+const PROBES_MAX: usize = 256;
+/// A critical check is first probed within this time, so that a new instance is listed quickly.
+const FIRST_PROBE_WITHIN: Duration = Duration::from_millis(500);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of instances that one query reads.
 const PAGE: usize = 1_000;
-/// The maximum number of bytes read from an HTTP response to find its status.
-const HEAD_BYTES_MAX: usize = 4 << 10;
-/// Size limits for a gRPC response: for its headers or trailers, and for its message.
-const HEADER_BYTES_MAX: u32 = 16 << 10;
-const RESPONSE_BYTES_MAX: usize = 4 << 10;
-const HEALTH_PATH: &str = "http://health/grpc.health.v1.Health/Check";
 
-/// Identifies an instance: namespace, service name and instance id.
-type InstanceKey = (NamespaceId, Box<str>, Box<str>);
-
-/// The health of an instance in the state, and the reason.
-type StoredHealth = (Health, Box<str>);
-
-/// The result of a probe: passing or warning, or why it failed.
-pub(super) type ProbeOutcome = Result<Health, String>;
-
-/// A connection, with or without TLS.
-pub(super) trait ProbeStream: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> ProbeStream for T {}
+/// Runs this member's share of the checks until the server stops.
+pub async fn run(context: Context) {
+    tokio::join!(run_instance_checks(&context), run_consul_checks(&context));
+}
 
 /// True if the members run on several machines, so that a loopback address means a different
 /// machine to each.
@@ -69,400 +52,363 @@ pub fn is_multi_host(machine: &Machine) -> bool {
     members().count() > 1 && members().any(|member| !is_loopback(&member.peer))
 }
 
-/// Probes instances while this member is the leader, until the server stops.
-pub async fn run(context: Context) {
-    let permits = Arc::new(Semaphore::new(PROBES_MAX));
-    let mut runner =
-        HealthChecker { context, permits, is_multi_host: Arc::default(), probed: HashMap::new(), leadership: None };
-    while !runner.context.is_stopping() {
-        runner.refresh().await;
-        tokio::time::sleep(CHECK_EVERY).await;
-    }
+// ---- The scheduler ----
+
+/// The rules in which the sources of checks differ.
+pub trait Check: Send + Sync + 'static {
+    /// A check whose key changes is restarted.
+    type Key: Eq + Hash;
+    /// Each pause is shortened by a random amount, up to this fraction of the interval.
+    const JITTER: f64;
+
+    fn key(&self) -> Self::Key;
+
+    /// The result that the cluster has stored.
+    fn stored(&self) -> CheckResult;
+
+    fn probe(&self) -> Option<Arc<Probe>>;
+
+    /// The addresses to which the probe may connect. A host name is resolved again for each probe.
+    fn resolve(
+        &self,
+        probe: &Probe,
+        policy: &ProbePolicy,
+    ) -> impl Future<Output = Result<Vec<SocketAddr>, String>> + Send;
+
+    /// Returns the result to report, if any. `streak` is the number of consecutive successes or
+    /// failures, including this outcome.
+    fn evaluate(probe: &Probe, outcome: ProbeOutcome, streak: u16, stored: &CheckResult) -> Option<CheckResult>;
 }
 
-struct HealthChecker {
-    context: Context,
-    permits: Arc<Semaphore>,
-    /// Members are on several machines.
-    is_multi_host: Arc<AtomicBool>,
-    /// The instances that have a task. A task ends when its sender is dropped.
-    probed: HashMap<InstanceKey, (Revision, watch::Sender<StoredHealth>)>,
-    /// The term in which this member is the leader, and the version of the instance list that it
-    /// last read.
-    leadership: Option<(u64, u64)>,
+/// Reports the new result of a check. If that fails, the next probe reports it again.
+pub type Reporter<C> = Box<dyn Fn(&C, CheckResult) -> BoxFuture<'static, ()> + Send + Sync>;
+
+/// Runs the checks of one source.
+pub struct Scheduler<C: Check> {
+    prober: Arc<Prober<C>>,
+    /// Sends the stored result to the task of each check. Dropping the sender cancels the task.
+    tasks: HashMap<C::Key, watch::Sender<CheckResult>>,
 }
 
-impl HealthChecker {
-    /// Checks whether this member is the leader, and which instances it must probe. If a query is
-    /// refused, nothing changes: the state machine rejects results from an old term anyway.
-    async fn refresh(&mut self) {
-        let query = |view: &View<'_>| {
-            let leadership = view.member.is_leader().then(|| (view.member.leader().1, view.machine.probes_version()));
-            (leadership, is_multi_host(view.machine))
-        };
-        let Ok((leadership, is_multi_host)) = self.context.query(true, query).await else { return };
-        self.is_multi_host.store(is_multi_host, Ordering::Relaxed);
-        if leadership.map(|(term, _)| term) != self.leadership.map(|(term, _)| term) {
-            self.probed.clear();
-        }
-        let is_read = match leadership {
-            Some((term, _)) if leadership != self.leadership => self.read(term).await,
-            _ => true,
-        };
-        if is_read {
-            self.leadership = leadership;
-        }
+/// The state that the tasks of a scheduler share.
+struct Prober<C> {
+    policy: ProbePolicy,
+    permits: Semaphore,
+    report: Reporter<C>,
+}
+
+impl<C: Check> Scheduler<C> {
+    pub fn new(policy: ProbePolicy, report: Reporter<C>) -> Self {
+        Self { prober: Arc::new(Prober { policy, permits: Semaphore::new(PROBES_MAX), report }), tasks: HashMap::new() }
     }
 
-    /// Reads all instances to be probed. Returns false if a query was refused.
-    async fn read(&mut self, term: u64) -> bool {
-        let mut present = BTreeSet::new();
-        let mut last: Option<ProbedInstance> = None;
-        loop {
-            let after = last.take();
-            let query = move |view: &View<'_>| view.machine.probed_instances(after.as_ref(), PAGE);
-            let Ok(page) = self.context.query(true, query).await else { return false };
-            let is_last = page.len() < PAGE;
-            last = page.last().cloned();
-            for one in page {
-                let name = (one.namespace, one.service.clone(), one.id.clone());
-                present.insert(name.clone());
-                self.sync_instance(term, name, one);
-            }
-            if is_last {
-                break;
-            }
-        }
-        self.probed.retain(|name, _| present.contains(name));
-        true
-    }
-
-    /// Starts the probe task of an instance, or sends the stored health to its running task.
-    fn sync_instance(&mut self, term: u64, name: InstanceKey, one: ProbedInstance) {
-        let (token, spec) = (one.instance.token, &one.instance.spec);
-        let Some(check) = spec.check.clone() else { return };
-        let stored = (one.instance.checked, one.instance.reason);
-        if let Some((_, task)) = self.probed.get(&name).filter(|(started, _)| *started == token) {
+    /// Runs these checks from now on, and no others.
+    pub fn update(&mut self, checks: Vec<C>) {
+        let mut before = std::mem::take(&mut self.tasks);
+        for check in checks {
+            let (key, stored) = (check.key(), check.stored());
+            let task = before.remove(&key).unwrap_or_else(|| self.spawn(check));
             task.send_replace(stored);
-            return;
+            self.tasks.insert(key, task);
         }
-        let port = u16::try_from(check.port.unwrap_or(spec.port)).unwrap_or(0);
-        let target = ProbeTarget { token, term, address: spec.address.clone(), port, check, failures: 0, successes: 0 };
-        let (sender, receiver) = watch::channel(stored);
-        let (context, permits, is_multi_host) =
-            (self.context.clone(), self.permits.clone(), self.is_multi_host.clone());
-        tokio::spawn(probe_regularly(context, permits, is_multi_host, name.clone(), target, receiver));
-        self.probed.insert(name, (token, sender));
+    }
+
+    fn spawn(&self, check: C) -> watch::Sender<CheckResult> {
+        let (sender, stored) = watch::channel(check.stored());
+        let (prober, mut changes) = (self.prober.clone(), stored.clone());
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                () = async { while changes.changed().await.is_ok() {} } => {}
+                () = prober.probe_regularly(check, stored) => {}
+            }
+        });
+        sender
     }
 }
 
-/// The task of an instance: probes it, and proposes a new health if necessary.
-async fn probe_regularly(
-    context: Context,
-    permits: Arc<Semaphore>,
-    is_multi_host: Arc<AtomicBool>,
-    name: InstanceKey,
-    mut target: ProbeTarget,
-    mut stored: watch::Receiver<StoredHealth>,
-) {
-    let interval = target.check.interval_ms();
-    // An instance that is down is probed soon, so that it recovers quickly. Other instances are
-    // spread over the whole interval.
-    let spread = if stored.borrow().0 == Health::Critical { interval.min(500) } else { interval };
-    let mut pause = jitter(&name, target.token.0) % spread.max(1);
-    loop {
-        let ended = async { while stored.changed().await.is_ok() {} };
-        if timeout(Duration::from_millis(pause), ended).await.is_ok() {
-            return;
+impl<C: Check> Prober<C> {
+    async fn probe_regularly(&self, check: C, stored: watch::Receiver<CheckResult>) {
+        let Some(probe) = check.probe() else { return };
+        let is_critical = stored.borrow().status == Health::Critical;
+        sleep(random_part(if is_critical { probe.interval.min(FIRST_PROBE_WITHIN) } else { probe.interval })).await;
+        let mut streak = Streak::default();
+        loop {
+            let outcome = {
+                // The semaphore is never closed.
+                let _permit = self.permits.acquire().await;
+                let probing = async { probe.run(&check.resolve(&probe, &self.policy).await?).await };
+                let late = |_| Err(format!("no response within {} ms", probe.timeout.as_millis()));
+                timeout(probe.timeout, probing).await.unwrap_or_else(late)
+            };
+            let length = streak.count(&outcome);
+            let result = C::evaluate(&probe, outcome, length, &stored.borrow());
+            if let Some(result) = result {
+                let _ = timeout(REPORT_TIMEOUT, (self.report)(&check, result)).await;
+            }
+            sleep(probe.interval - random_part(probe.interval.mul_f64(C::JITTER))).await;
         }
-        let outcome = {
-            // The semaphore is never closed.
-            let _permit = permits.acquire().await;
-            target.probe(&context.settings.probe_targets, is_multi_host.load(Ordering::Relaxed)).await
-        };
-        let less = jitter(&name, u64::from(target.failures + target.successes) ^ target.token.0);
-        pause = interval - less % (interval / 10).max(1);
-        let Some((health, reason)) = target.evaluate(outcome, &stored.borrow()) else { continue };
-        let ((namespace, service, instance), ProbeTarget { token, term, .. }) = (name.clone(), &target);
-        tracing::debug!(%service, %instance, ?health, reason, "a probe changes a health");
-        let probed = ProbeResult { service, instance, token: *token, term: *term, health, reason: reason.into() };
-        // If the write fails, the next probe proposes the change again.
-        let _ = context.write(Txn { namespace, ..Txn::of(Op::Probed(Box::new(probed))) }).await;
     }
 }
 
-/// An instance that this member probes in a term.
-struct ProbeTarget {
+/// Consecutive successes, or consecutive failures.
+#[derive(Default)]
+struct Streak {
+    is_success: bool,
+    length: u16,
+}
+
+impl Streak {
+    fn count(&mut self, outcome: &ProbeOutcome) -> u16 {
+        self.length = if self.is_success == outcome.is_ok() { self.length.saturating_add(1) } else { 1 };
+        self.is_success = outcome.is_ok();
+        self.length
+    }
+}
+
+fn random_part(whole: Duration) -> Duration {
+    whole / 65_536 * (getrandom::u32().unwrap_or(0) % 65_536)
+}
+
+/// Proposes the result of a check. The next probe repeats a write that fails.
+fn propose(context: &Context, txn: Txn) -> BoxFuture<'static, ()> {
+    let context = context.clone();
+    Box::pin(async move { drop(context.write(txn).await) })
+}
+
+// ---- Instances in the native registry ----
+
+struct InstanceCheck {
+    key: InstanceKey,
+    probe: Option<Arc<Probe>>,
+    stored: CheckResult,
+}
+
+/// One registration of an instance, as probed in one term.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct InstanceKey {
+    namespace: NamespaceId,
+    service: Box<str>,
+    instance: Box<str>,
     token: Revision,
     term: u64,
-    address: String,
-    port: u16,
-    check: v1::ServiceCheck,
-    failures: u32,
-    successes: u32,
+    is_multi_host: bool,
 }
 
-impl ProbeTarget {
-    /// Counts a probe's outcome. Returns the health and reason to propose, if the health has
-    /// changed.
-    fn evaluate(&mut self, outcome: ProbeOutcome, stored: &StoredHealth) -> Option<(Health, String)> {
-        let (stored, stored_reason) = stored;
-        let (health, reason) = match outcome {
-            Ok(health) => {
-                self.failures = 0;
-                self.successes = self.successes.saturating_add(1);
-                if *stored == Health::Critical && self.successes < self.check.success_before_passing() {
-                    return None;
-                }
-                let reason = if health == Health::Warning { "it reports too many requests" } else { "" };
-                (health, reason.to_owned())
-            }
-            Err(reason) => {
-                self.successes = 0;
-                self.failures = self.failures.saturating_add(1);
-                if self.failures < self.check.failures_before_critical() {
-                    return None;
-                }
-                (Health::Critical, reason)
-            }
+impl Check for InstanceCheck {
+    type Key = InstanceKey;
+    const JITTER: f64 = 0.1;
+
+    fn key(&self) -> InstanceKey {
+        self.key.clone()
+    }
+
+    fn stored(&self) -> CheckResult {
+        self.stored.clone()
+    }
+
+    fn probe(&self) -> Option<Arc<Probe>> {
+        self.probe.clone()
+    }
+
+    async fn resolve(&self, probe: &Probe, policy: &ProbePolicy) -> Result<Vec<SocketAddr>, String> {
+        Ok(vec![policy.find(&probe.host, probe.port, self.key.is_multi_host).await?])
+    }
+
+    fn evaluate(probe: &Probe, outcome: ProbeOutcome, streak: u16, stored: &CheckResult) -> Option<CheckResult> {
+        let is_critical = stored.status == Health::Critical;
+        let (status, reason) = match outcome {
+            Ok(_) if is_critical && streak < probe.successes => return None,
+            Ok(Health::Warning) => (Health::Warning, "it reports too many requests".to_owned()),
+            Ok(status) => (status, String::new()),
+            Err(_) if streak < probe.failures.1 => return None,
+            Err(reason) => (Health::Critical, reason),
         };
         // A critical instance keeps its first reason, unless that reason is only that it was never
         // probed.
-        let is_new = *stored == Health::Critical && &**stored_reason == tenure_machine::NOT_CHECKED;
-        (*stored != health || is_new).then_some((health, reason))
+        let is_new = is_critical && &*stored.output == tenure_machine::NOT_CHECKED;
+        (status != stored.status || is_new).then(|| CheckResult { status, output: reason.into() })
     }
+}
 
-    /// Runs one probe, within its timeout.
-    async fn probe(&self, targets: &ProbePolicy, is_multi_host: bool) -> ProbeOutcome {
-        let Self { address, port, check, .. } = self;
-        let probing = async {
-            let target = targets.find(address, *port, is_multi_host).await?;
-            let stream =
-                TcpStream::connect(target).await.map_err(|error| format!("TCP: {}", describe_error(&error)))?;
-            match &check.kind {
-                Some(Kind::Http(it)) => http(Box::new(stream), &request(address, *port, &it.path)).await,
-                Some(Kind::Grpc(it)) => grpc(Box::new(stream), &it.service).await,
-                // For TCP, a connection is enough.
-                _ => Ok(Health::Passing),
-            }
+/// Probes the registered instances while this member is the leader. If a query is refused, the
+/// checks keep running: the state machine rejects results from an old term anyway.
+async fn run_instance_checks(context: &Context) {
+    let writer = context.clone();
+    let report: Reporter<InstanceCheck> = Box::new(move |check, CheckResult { status: health, output: reason }| {
+        let InstanceKey { namespace, service, instance, token, term, .. } = check.key();
+        tracing::debug!(%service, %instance, ?health, %reason, "a probe changes the health of an instance");
+        let probed = ProbeResult { service, instance, token, term, health, reason };
+        propose(&writer, Txn { namespace, ..Txn::of(Op::Probed(Box::new(probed))) })
+    });
+    let (mut scheduler, mut seen) = (Scheduler::new(context.settings.probe_targets.clone(), report), None);
+    while !context.is_stopping() {
+        let query = |View { machine, member, .. }: &View<'_>| {
+            member.is_leader().then(|| (member.leader().1, is_multi_host(machine), machine.probes_version()))
         };
-        let late = |_| Err(format!("no response within {} ms", check.timeout_ms()));
-        timeout(Duration::from_millis(check.timeout_ms()), probing).await.unwrap_or_else(late)
+        let now = context.query(true, query).await.unwrap_or(seen);
+        if now != seen {
+            let checks = match now {
+                Some((term, is_multi_host, _)) => read_instances(context, term, is_multi_host).await,
+                None => Some(Vec::new()),
+            };
+            if let Some(checks) = checks {
+                scheduler.update(checks);
+                seen = now;
+            }
+        }
+        sleep(CHECK_EVERY).await;
     }
 }
 
-/// A number that differs between instances and, with `salt`, between probes, so that probes do not
-/// all run at the same time.
-fn jitter((namespace, service, id): &InstanceKey, salt: u64) -> u64 {
-    let mut hash = 0xcbf2_9ce4_8422_2325_u64 ^ salt.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    for byte in namespace.0.to_le_bytes().into_iter().chain(service.bytes()).chain([0]).chain(id.bytes()) {
-        hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-    }
-    hash >> 16
-}
-
-/// Describes the error of a connection.
-pub(super) fn describe_error(error: &std::io::Error) -> &'static str {
-    use std::io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
-    match error.kind() {
-        ConnectionRefused => "refused",
-        HostUnreachable | NetworkUnreachable => "unreachable",
-        TimedOut => "no response",
-        _ => "closed",
-    }
-}
-
-fn request(address: &str, port: u16, path: &str) -> String {
-    let host = if address.contains(':') { format!("[{address}]") } else { address.to_owned() };
-    format!(
-        "GET {path} HTTP/1.1\r\nHost: {host}:{port}\r\nUser-Agent: tenure-check/{}\r\nAccept: */*\r\nConnection: close\r\n\r\n",
-        env!("CARGO_PKG_VERSION")
-    )
-}
-
-pub(super) async fn http(mut stream: Box<dyn ProbeStream>, request: &str) -> ProbeOutcome {
-    let failed = |error: std::io::Error| format!("HTTP: {}", describe_error(&error));
-    stream.write_all(request.as_bytes()).await.map_err(failed)?;
-    stream.flush().await.map_err(failed)?;
-    let mut head = BytesMut::with_capacity(512);
-    while !head.contains(&b'\n') {
-        if head.len() >= HEAD_BYTES_MAX || stream.read_buf(&mut head).await.map_err(failed)? == 0 {
-            return Err("HTTP: the response has no status line".to_owned());
+/// Reads all instances to be probed. Returns `None` if a query was refused.
+async fn read_instances(context: &Context, term: u64, is_multi_host: bool) -> Option<Vec<InstanceCheck>> {
+    let (mut checks, mut after) = (Vec::new(), None);
+    loop {
+        let query = move |view: &View<'_>| view.machine.probed_instances(after.as_ref(), PAGE);
+        let page = context.query(true, query).await.ok()?;
+        after = page.get(PAGE - 1).cloned();
+        checks.extend(page.into_iter().map(|ProbedInstance { namespace, service, id, instance }| InstanceCheck {
+            key: InstanceKey { namespace, service, instance: id, token: instance.token, term, is_multi_host },
+            probe: Probe::of_instance(&instance.spec).map(Arc::new),
+            stored: CheckResult { status: instance.checked, output: instance.reason },
+        }));
+        if after.is_none() {
+            return Some(checks);
         }
     }
-    status_health(&head).ok_or("HTTP: the response has no status line")?
 }
 
-/// The health for a status line. `None` if it is not a status line.
-fn status_health(head: &[u8]) -> Option<ProbeOutcome> {
-    let line = std::str::from_utf8(head.split(|byte| *byte == b'\n').next()?).ok()?;
-    let (version, rest) = line.trim_end().split_once(' ')?;
-    let status: u16 = rest.get(..3)?.parse().ok()?;
-    if !version.starts_with("HTTP/1.") {
-        return None;
+// ---- Consul's checks ----
+
+/// A check in Consul's catalog that this process has to run.
+pub struct ConsulCheck {
+    pub node: Box<str>,
+    pub id: Box<str>,
+    pub token: u64,
+    pub result: CheckResult,
+    pub details: Box<str>,
+}
+
+impl Check for ConsulCheck {
+    type Key = (Box<str>, Box<str>, u64);
+    const JITTER: f64 = 0.0;
+
+    fn key(&self) -> Self::Key {
+        (self.node.clone(), self.id.clone(), self.token)
     }
-    Some(match status {
-        200..=299 => Ok(Health::Passing),
-        429 => Ok(Health::Warning),
-        _ => Err(format!("HTTP status {status}")),
-    })
-}
 
-/// Returns a fixed message, because the text of an HTTP/2 error may contain data from the probed
-/// service.
-fn failed(_: h2::Error) -> String {
-    "gRPC: no response over HTTP/2".to_owned()
-}
+    fn stored(&self) -> CheckResult {
+        self.result.clone()
+    }
 
-pub(super) async fn grpc(stream: Box<dyn ProbeStream>, service: &str) -> ProbeOutcome {
-    let mut settings = h2::client::Builder::new();
-    settings.enable_push(false).max_header_list_size(HEADER_BYTES_MAX);
-    let (client, connection) = settings.handshake(stream).await.map_err(failed)?;
-    let call = async {
-        let mut client = client.ready().await.map_err(failed)?;
-        let request = http::Request::post(HEALTH_PATH)
-            .header("content-type", "application/grpc")
-            .header("te", "trailers")
-            .body(())
-            .map_err(|error| error.to_string())?;
-        let (response, mut body) = client.send_request(request, false).map_err(failed)?;
-        let mut message = BytesMut::new();
-        frame_message(&pb::HealthCheckRequest { service: service.to_owned() }, &mut message);
-        body.send_data(message.freeze(), true).map_err(failed)?;
-        read_response(response.await.map_err(failed)?).await
-    };
-    // The connection only makes progress while it is polled. If it ends first, the probe has
-    // failed.
-    tokio::select! {
-        biased;
-        outcome = call => outcome,
-        ended = connection => Err(ended.map_or_else(failed, |()| "gRPC: the connection was closed".to_owned())),
+    fn probe(&self) -> Option<Arc<Probe>> {
+        Probe::of_details(&self.details).map(Arc::new)
+    }
+
+    async fn resolve(&self, probe: &Probe, policy: &ProbePolicy) -> Result<Vec<SocketAddr>, String> {
+        policy.find_for(&probe.host, probe.port, probe.caller).await
+    }
+
+    fn evaluate(probe: &Probe, outcome: ProbeOutcome, streak: u16, stored: &CheckResult) -> Option<CheckResult> {
+        let (status, detail) = match outcome {
+            Ok(Health::Warning) if streak >= probe.successes => (Health::Warning, "HTTP status 429".to_owned()),
+            Ok(status) if streak >= probe.successes => (status, "success".to_owned()),
+            Err(reason) if streak >= probe.failures.1 => (Health::Critical, reason),
+            Err(reason) if streak >= probe.failures.0 => (Health::Warning, reason),
+            _ => return None,
+        };
+        let output = format!("{} {}:{}: {detail}", probe.protocol.name(), probe.host, probe.port).into();
+        (status != stored.status || stored.output.is_empty()).then_some(CheckResult { status, output })
     }
 }
 
-async fn read_response(response: http::Response<h2::RecvStream>) -> ProbeOutcome {
-    if !response.status().is_success() {
-        return Err(format!("gRPC: HTTP status {}", response.status().as_u16()));
+impl Scheduler<ConsulCheck> {
+    /// Creates the scheduler for an agent. Only local programs can register checks there, so they
+    /// may name any target.
+    pub fn of_agent(report: Reporter<ConsulCheck>) -> Self {
+        let everywhere = ["0.0.0.0/0".to_owned(), "::/0".to_owned()];
+        Self::new(ProbePolicy::new(&everywhere, [0; 2]).expect("these are networks"), report)
     }
-    let (head, mut body) = response.into_parts();
-    let mut bytes = BytesMut::new();
-    while let Some(data) = body.data().await {
-        let data = data.map_err(failed)?;
-        let _ = body.flow_control().release_capacity(data.len());
-        if bytes.len() + data.len() > RESPONSE_BYTES_MAX {
-            return Err("gRPC: the response is too long".to_owned());
+}
+
+/// Runs the checks of this member's own node and, while it is the leader, the checks that are
+/// assigned to the leader.
+async fn run_consul_checks(context: &Context) {
+    let writer = context.clone();
+    let report: Reporter<ConsulCheck> = Box::new(move |check, result| {
+        let request = AgentOp::Probed { check: check.id.clone(), token: Revision(check.token), result };
+        propose(&writer, Txn::of(Op::Consul(ConsulWrite::of(ConsulOp::Agent { node: check.node.clone(), request }))))
+    });
+    let (mut scheduler, mut seen) = (Scheduler::new(context.settings.probe_targets.clone(), report), (false, 0));
+    while !context.is_stopping() {
+        let settings = context.settings.clone();
+        let query = move |View { machine, member, .. }: &View<'_>| {
+            let now = (member.is_leader(), machine.table_index(TableIndex::CATALOG));
+            let is_ours = |check: &&Arc<CatalogCheck>| match check.spec.runner {
+                CheckRunner::Leader => now.0,
+                CheckRunner::Agent => check.node.eq_ignore_ascii_case(&settings.name),
+                CheckRunner::External | CheckRunner::Ttl(_) => false,
+            };
+            (now != seen).then(|| (now, machine.consul_objects().filter(is_ours).cloned().collect::<Vec<_>>()))
+        };
+        if let Ok(Some((now, checks))) = context.expensive_query(true, query).await {
+            seen = now;
+            let probed = |it: &Arc<CatalogCheck>| {
+                let (id, details) = (it.spec.id.clone(), it.spec.details.clone());
+                ConsulCheck { node: it.node.clone(), id, token: it.token.0, result: it.result.clone(), details }
+            };
+            scheduler.update(checks.iter().map(probed).collect());
         }
-        bytes.put_slice(&data);
-    }
-    let trailers = body.trailers().await.map_err(failed)?.unwrap_or_default();
-    let header = |name| trailers.get(name).or_else(|| head.headers.get(name)).and_then(|value| value.to_str().ok());
-    match header("grpc-status") {
-        Some("0") => serving(&bytes.freeze()),
-        Some("5") => Err("gRPC: unknown service".to_owned()),
-        Some("12") => Err("gRPC: grpc.health.v1 is not served".to_owned()),
-        code => match code.map(str::parse::<u16>) {
-            Some(Ok(code)) => Err(format!("gRPC: status {code}")),
-            _ => Err("gRPC: the response has no status".to_owned()),
-        },
-    }
-}
-
-fn serving(framed: &Bytes) -> ProbeOutcome {
-    use pb::health_check_response::ServingStatus;
-    let message = framed.get(FRAME_HEAD..).unwrap_or_default();
-    let response =
-        pb::HealthCheckResponse::decode(message).map_err(|_| "gRPC: the response is not a health response")?;
-    match ServingStatus::try_from(response.status) {
-        Ok(ServingStatus::Serving) => Ok(Health::Passing),
-        Ok(status) => Err(format!("gRPC: {}", status.as_str_name())),
-        Err(_) => Err(format!("gRPC: health {}", response.status)),
+        sleep(CHECK_EVERY).await;
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tenure_wire::tenure::v1::{self, service_check::Kind};
+
     use super::*;
 
-    fn target() -> ProbeTarget {
-        ProbeTarget {
-            token: Revision(2),
-            term: 1,
-            address: "127.0.0.1".into(),
-            port: 1,
-            check: v1::ServiceCheck {
-                kind: Some(Kind::Tcp(v1::TcpProbe {})),
-                port: None,
-                interval_ms: Some(1_000),
-                timeout_ms: Some(100),
-                failures_before_critical: Some(3),
-                success_before_passing: Some(2),
-            },
-            failures: 0,
-            successes: 0,
+    /// Evaluates the outcomes of an instance that needs three failures or two successes in a row.
+    fn evaluator() -> impl FnMut(ProbeOutcome, &(Health, &str)) -> Option<(Health, String)> {
+        let check = v1::ServiceCheck {
+            kind: Some(Kind::Tcp(v1::TcpProbe {})),
+            failures_before_critical: Some(3),
+            success_before_passing: Some(2),
+            ..Default::default()
+        };
+        let probe = Probe::of_instance(&v1::ServiceInstance { check: Some(check), ..Default::default() }).unwrap();
+        let mut streak = Streak::default();
+        move |outcome, &(status, reason)| {
+            let (length, stored) = (streak.count(&outcome), CheckResult { status, output: reason.into() });
+            InstanceCheck::evaluate(&probe, outcome, length, &stored).map(|it| (it.status, it.output.into()))
         }
     }
 
     #[test]
     fn k2_only_transitions_are_proposed() {
-        let (mut up, passing) = (target(), (Health::Passing, "".into()));
+        let (mut up, passing) = (evaluator(), (Health::Passing, ""));
         let failed = || Err("refused".to_owned());
-        assert_eq!(up.evaluate(Ok(Health::Passing), &passing), None);
-        assert_eq!(up.evaluate(failed(), &passing), None);
-        assert_eq!(up.evaluate(failed(), &passing), None);
+        assert_eq!(up(Ok(Health::Passing), &passing), None);
+        assert_eq!(up(failed(), &passing), None);
+        assert_eq!(up(failed(), &passing), None);
         // A success in between resets the failure count.
-        assert_eq!(up.evaluate(Ok(Health::Passing), &passing), None);
-        assert_eq!((up.evaluate(failed(), &passing), up.evaluate(failed(), &passing)), (None, None));
-        assert_eq!(up.evaluate(failed(), &passing), Some((Health::Critical, "refused".to_owned())));
-        let (mut down, critical) = (target(), (Health::Critical, "refused".into()));
-        assert_eq!(down.evaluate(Ok(Health::Passing), &critical), None);
-        assert_eq!(down.evaluate(Ok(Health::Passing), &critical), Some((Health::Passing, String::new())));
-        assert!(matches!(down.evaluate(Ok(Health::Warning), &passing), Some((Health::Warning, _))));
+        assert_eq!(up(Ok(Health::Passing), &passing), None);
+        assert_eq!((up(failed(), &passing), up(failed(), &passing)), (None, None));
+        assert_eq!(up(failed(), &passing), Some((Health::Critical, "refused".to_owned())));
+        let (mut down, critical) = (evaluator(), (Health::Critical, "refused"));
+        assert_eq!(down(Ok(Health::Passing), &critical), None);
+        assert_eq!(down(Ok(Health::Passing), &critical), Some((Health::Passing, String::new())));
+        assert!(matches!(down(Ok(Health::Warning), &passing), Some((Health::Warning, _))));
     }
 
     #[test]
     fn an_instance_that_was_never_up_gets_its_reason_once() {
-        let (mut new, unchecked) = (target(), (Health::Critical, tenure_machine::NOT_CHECKED.into()));
+        let (mut new, unchecked) = (evaluator(), (Health::Critical, tenure_machine::NOT_CHECKED));
         let failed = || Err("refused".to_owned());
-        assert_eq!((new.evaluate(failed(), &unchecked), new.evaluate(failed(), &unchecked)), (None, None));
-        assert_eq!(new.evaluate(failed(), &unchecked), Some((Health::Critical, "refused".to_owned())));
-        assert_eq!(new.evaluate(Err("no route".to_owned()), &(Health::Critical, "refused".into())), None);
-    }
-
-    /// Without the limit, each probe could use megabytes for headers.
-    #[tokio::test]
-    async fn response_headers_are_bounded() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let asked = async |header_bytes: usize| {
-            let serve = async {
-                let (stream, _) = listener.accept().await.unwrap();
-                let mut connection = h2::server::handshake(stream).await.unwrap();
-                while let Some(Ok((_, mut respond))) = connection.accept().await {
-                    let response = http::Response::builder().header("x", "x".repeat(header_bytes));
-                    respond.send_response(response.header("grpc-status", "5").body(()).unwrap(), true).unwrap();
-                }
-                std::future::pending::<()>().await;
-            };
-            tokio::select! {
-                outcome = async { grpc(Box::new(TcpStream::connect(address).await.unwrap()), "").await } => outcome.unwrap_err(),
-                () = serve => unreachable!(),
-            }
-        };
-        assert_eq!(asked(1_000).await, "gRPC: unknown service");
-        assert_eq!(asked(100_000).await, "gRPC: no response over HTTP/2");
-    }
-
-    #[test]
-    fn status_lines() {
-        let check =
-            |line: &str, expected: Option<ProbeOutcome>| assert_eq!(status_health(line.as_bytes()), expected, "{line}");
-        check("HTTP/1.1 200 OK\r\n", Some(Ok(Health::Passing)));
-        check("HTTP/1.0 204\r\n", Some(Ok(Health::Passing)));
-        check("HTTP/1.1 429 Too Many Requests\r\n", Some(Ok(Health::Warning)));
-        check("HTTP/1.1 302 Found\r\n", Some(Err("HTTP status 302".to_owned())));
-        check("HTTP/1.1 500 a-secret token=42\r\n", Some(Err("HTTP status 500".to_owned())));
-        check("HTTP/2 200\r\n", None);
-        check("SSH-2.0-OpenSSH\r\n", None);
-        check("HTTP/1.1 abc\r\n", None);
+        assert_eq!((new(failed(), &unchecked), new(failed(), &unchecked)), (None, None));
+        assert_eq!(new(failed(), &unchecked), Some((Health::Critical, "refused".to_owned())));
+        assert_eq!(new(Err("no route".to_owned()), &(Health::Critical, "refused")), None);
     }
 }

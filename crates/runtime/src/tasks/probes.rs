@@ -1,32 +1,44 @@
-//! The probes of Consul's checks: HTTP, TCP and gRPC, each with or without TLS.
+//! A single probe of a health check: HTTP, TCP or gRPC, each with or without TLS. `checks.rs`
+//! decides when probes run, and what their outcomes mean.
 //!
-//! The leader runs the checks that are registered at members, and each agent runs the checks of its
-//! own node. As in the native registry (`checks.rs`), only status changes are reported, only a
-//! number or a fixed string is reported from a response, and redirects are not followed.
+//! Only a number or a fixed string is reported from a response: a status, `refused`, `NOT_SERVING`.
+//! Callers that may register checks must not be able to read the responses of an internal service.
+//! Redirects are not followed, and the size of a response is limited.
 
-use std::collections::HashMap;
-use std::net::IpAddr;
-use std::sync::{Arc, OnceLock};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
+use bytes::{BufMut, Bytes, BytesMut};
+use prost::Message as _;
 use serde_json::{Value, json};
-use tenure_machine::consul::{AgentOp, CatalogCheck, CheckResult, CheckRunner, ConsulOp, ConsulWrite, TableIndex};
-use tenure_machine::{Health, Revision, Txn};
+use tenure_machine::Health;
+use tenure_wire::tenure::v1::{self, service_check::Kind};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::sync::{Semaphore, watch};
-use tokio::time::timeout;
+use tokio::sync::OnceCell;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use tonic_health::pb;
 
-use super::checks::{CHECK_EVERY, PROBES_MAX, ProbeOutcome, ProbeStream, describe_error, grpc, http};
-use crate::Context;
-use crate::driver::handle::View;
-use crate::limits::probe_targets::ProbePolicy;
+use crate::call::{FRAME_HEAD, frame_message};
+
+/// The maximum number of bytes read from an HTTP response to find its status.
+const HEAD_BYTES_MAX: usize = 4 << 10;
+/// Size limits for a gRPC response: for its headers or trailers, and for its message.
+const HEADER_BYTES_MAX: u32 = 16 << 10;
+const RESPONSE_BYTES_MAX: usize = 4 << 10;
+
+/// The result of a probe: passing or warning, or why it failed.
+pub type ProbeOutcome = Result<Health, String>;
+
+/// A connection, with or without TLS.
+trait ProbeStream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> ProbeStream for T {}
 
 pub enum ProbeProtocol {
     /// An HTTP probe, with the full text of the request.
@@ -46,7 +58,7 @@ impl ProbeProtocol {
     }
 }
 
-/// How a check is run. It is stored as the field `Probe` in the details of the check.
+/// How a check is run. A Consul check stores this as the field `Probe` of its details.
 pub struct Probe {
     pub protocol: ProbeProtocol,
     pub host: String,
@@ -61,19 +73,43 @@ pub struct Probe {
     pub successes: u16,
     /// How many consecutive failures make the check a warning, and how many make it critical.
     pub failures: (u16, u16),
-    /// The address of the caller that registered the check.
+    /// The address of the caller that registered a Consul check.
     pub caller: Option<IpAddr>,
 }
 
 impl Probe {
-    pub fn to_json(&self) -> Value {
-        let (ProbeProtocol::Http(request) | ProbeProtocol::Grpc(request)) = &self.protocol else {
-            return self.with_request("");
-        };
-        self.with_request(request)
+    /// The probe of an instance in the native registry. `None` if the instance is not probed.
+    pub(super) fn of_instance(spec: &v1::ServiceInstance) -> Option<Self> {
+        let check = spec.check.as_ref()?;
+        let (host, port) =
+            (spec.address.trim_matches(['[', ']']), u16::try_from(check.port.unwrap_or(spec.port)).ok()?);
+        let tls = check.tls.clone().unwrap_or_default();
+        let failures = u16::try_from(check.failures_before_critical()).ok()?;
+        Some(Self {
+            protocol: match check.kind.as_ref()? {
+                Kind::Http(http) => ProbeProtocol::Http(get_request(host, port, &http.path)),
+                Kind::Tcp(_) => ProbeProtocol::Tcp,
+                Kind::Grpc(grpc) => ProbeProtocol::Grpc(grpc.service.clone()),
+                Kind::TtlMs(_) => return None,
+            },
+            host: host.to_owned(),
+            port,
+            uses_tls: check.tls.is_some(),
+            server_name: tls.server_name,
+            skips_verify: tls.skip_verify,
+            interval: Duration::from_millis(check.interval_ms()),
+            timeout: Duration::from_millis(check.timeout_ms()),
+            successes: u16::try_from(check.success_before_passing()).ok()?,
+            failures: (failures, failures),
+            caller: None,
+        })
     }
 
-    fn with_request(&self, request: &str) -> Value {
+    pub fn to_json(&self) -> Value {
+        let request = match &self.protocol {
+            ProbeProtocol::Http(request) | ProbeProtocol::Grpc(request) => request.as_str(),
+            ProbeProtocol::Tcp => "",
+        };
         json!({
             "protocol": self.protocol.name(), "request": request, "host": self.host, "port": self.port,
             "tls": self.uses_tls, "server_name": self.server_name, "skip_verify": self.skips_verify,
@@ -82,7 +118,7 @@ impl Probe {
         })
     }
 
-    fn of_details(details: &str) -> Option<Self> {
+    pub(super) fn of_details(details: &str) -> Option<Self> {
         let it = &details.parse::<Value>().ok()?["Probe"];
         let text = |name: &str| it[name].as_str().map(str::to_owned);
         let number = |name: &str| u16::try_from(it[name].as_u64()?).ok();
@@ -106,191 +142,169 @@ impl Probe {
         })
     }
 
-    /// Tries each address of the host, because `localhost` may have two.
-    async fn run(&self, targets: &ProbePolicy) -> ProbeOutcome {
-        let addresses = targets.find_for(&self.host, self.port, self.caller).await?;
-        let stream =
-            TcpStream::connect(&addresses[..]).await.map_err(|error| format!("TCP: {}", describe_error(&error)))?;
-        let stream: Box<dyn ProbeStream> = if self.uses_tls {
-            let name = if self.server_name.is_empty() { &self.host } else { &self.server_name };
-            let name = ServerName::try_from(name.clone()).map_err(|_| "TLS: the server name is not valid")?;
-            let secured = connector(self.skips_verify, matches!(self.protocol, ProbeProtocol::Grpc(_)))
-                .connect(name, stream)
-                .await;
-            Box::new(secured.map_err(|_| "TLS: the handshake failed, or the certificate is not trusted")?)
-        } else {
-            Box::new(stream)
-        };
+    /// Probes the first of these addresses that accepts a connection. The caller has checked that
+    /// they may be probed, so the host name is not resolved again. The caller also sets the
+    /// timeout.
+    pub(super) async fn run(&self, addresses: &[SocketAddr]) -> ProbeOutcome {
+        let stream = TcpStream::connect(addresses).await.map_err(|error| format!("TCP: {}", describe_error(&error)))?;
+        let stream = if self.uses_tls { self.start_tls(stream).await? } else { Box::new(stream) };
         match &self.protocol {
             ProbeProtocol::Http(request) => http(stream, request).await,
             ProbeProtocol::Tcp => Ok(Health::Passing),
-            ProbeProtocol::Grpc(service) => grpc(stream, service).await,
+            ProbeProtocol::Grpc(service) => grpc(stream, if self.uses_tls { "https" } else { "http" }, service).await,
         }
     }
 
-    /// Counts a probe's outcome, and returns the check's result if enough consecutive probes agree.
-    /// `streak` counts successes upwards and failures downwards.
-    fn evaluate(&self, outcome: ProbeOutcome, streak: &mut i32) -> Option<CheckResult> {
-        *streak = if outcome.is_ok() { (*streak).max(0).saturating_add(1) } else { (*streak).min(0).saturating_sub(1) };
-        let reached = |needed: u16| streak.unsigned_abs() >= u32::from(needed);
-        let (status, detail) = match outcome {
-            Ok(Health::Warning) if reached(self.successes) => (Health::Warning, "HTTP status 429".to_owned()),
-            Ok(status) if reached(self.successes) => (status, "success".to_owned()),
-            Err(reason) if reached(self.failures.1) => (Health::Critical, reason),
-            Err(reason) if reached(self.failures.0) => (Health::Warning, reason),
-            _ => return None,
+    async fn start_tls(&self, stream: TcpStream) -> Result<Box<dyn ProbeStream>, &'static str> {
+        let name = if self.server_name.is_empty() { &self.host } else { &self.server_name };
+        let name = ServerName::try_from(name.clone()).map_err(|_| "TLS: the server name is not valid")?;
+        let builder =
+            ClientConfig::builder_with_provider(default_provider().into()).with_safe_default_protocol_versions();
+        let builder = builder.expect("ring has these versions");
+        let builder = if self.skips_verify {
+            builder.dangerous().with_custom_certificate_verifier(Arc::new(NoServerVerification))
+        } else {
+            builder.with_root_certificates(system_roots().await.ok_or("TLS: cannot read the trusted authorities")?)
         };
-        Some(CheckResult {
-            status,
-            output: format!("{} {}:{}: {detail}", self.protocol.name(), self.host, self.port).into(),
-        })
+        let mut config = builder.with_no_client_auth();
+        config.alpn_protocols.extend(matches!(self.protocol, ProbeProtocol::Grpc(_)).then(|| b"h2".to_vec()));
+        let secured = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
+        Ok(Box::new(secured.map_err(|_| "TLS: the handshake failed, or the certificate is not trusted")?))
     }
 }
 
-/// A check that this process has to run.
-#[derive(Clone)]
-pub struct ProbedCheck {
-    pub node: Box<str>,
-    pub id: Box<str>,
-    pub token: u64,
-    pub result: CheckResult,
-    pub details: Box<str>,
-}
-
-/// Reports the new result of a check. If that fails, the next probe reports it again.
-pub type Reporter = Arc<dyn Fn(ProbedCheck) -> BoxFuture<'static, ()> + Send + Sync>;
-
-/// Runs probes, each check in a task of its own.
-pub struct ProbeRunner {
-    targets: Arc<ProbePolicy>,
-    report: Reporter,
-    permits: Arc<Semaphore>,
-    /// The running probe tasks. A task ends when its sender is dropped.
-    running: HashMap<(Box<str>, Box<str>, u64), watch::Sender<CheckResult>>,
-}
-
-impl ProbeRunner {
-    /// Creates the runner for an agent. Only local programs can register checks there, so they may
-    /// name any target.
-    pub fn of_agent(report: Reporter) -> Self {
-        let everywhere = ["0.0.0.0/0".to_owned(), "::/0".to_owned()];
-        Self::new(ProbePolicy::new(&everywhere, [0; 2]).expect("these are networks"), report)
+/// Describes the error of a connection.
+fn describe_error(error: &std::io::Error) -> &'static str {
+    use std::io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
+    match error.kind() {
+        ConnectionRefused => "refused",
+        HostUnreachable | NetworkUnreachable => "unreachable",
+        TimedOut => "no response",
+        _ => "closed",
     }
+}
 
-    fn new(targets: ProbePolicy, report: Reporter) -> Self {
-        Self {
-            targets: Arc::new(targets),
-            report,
-            permits: Arc::new(Semaphore::new(PROBES_MAX)),
-            running: HashMap::new(),
+fn get_request(address: &str, port: u16, path: &str) -> String {
+    let host = if address.contains(':') { format!("[{address}]") } else { address.to_owned() };
+    format!(
+        "GET {path} HTTP/1.1\r\nHost: {host}:{port}\r\nUser-Agent: tenure-check/{}\r\nAccept: */*\r\nConnection: close\r\n\r\n",
+        env!("CARGO_PKG_VERSION")
+    )
+}
+
+async fn http(mut stream: Box<dyn ProbeStream>, request: &str) -> ProbeOutcome {
+    let failed = |error: std::io::Error| format!("HTTP: {}", describe_error(&error));
+    stream.write_all(request.as_bytes()).await.map_err(failed)?;
+    stream.flush().await.map_err(failed)?;
+    let mut head = BytesMut::with_capacity(512);
+    while !head.contains(&b'\n') {
+        if head.len() >= HEAD_BYTES_MAX || stream.read_buf(&mut head).await.map_err(failed)? == 0 {
+            return Err("HTTP: the response has no status line".to_owned());
         }
     }
+    status_health(&head).ok_or("HTTP: the response has no status line")?
+}
 
-    /// Runs these checks from now on, and no others.
-    pub fn update(&mut self, checks: Vec<ProbedCheck>) {
-        let mut before = std::mem::take(&mut self.running);
-        for check in checks {
-            let name = (check.node.clone(), check.id.clone(), check.token);
-            let task = before.remove(&name).unwrap_or_else(|| {
-                let (sender, stored) = watch::channel(check.result.clone());
-                tokio::spawn(probe_regularly(
-                    check.clone(),
-                    stored,
-                    self.targets.clone(),
-                    self.permits.clone(),
-                    self.report.clone(),
-                ));
-                sender
-            });
-            task.send_replace(check.result);
-            self.running.insert(name, task);
-        }
+/// The health for a status line. `None` if it is not a status line.
+fn status_health(head: &[u8]) -> Option<ProbeOutcome> {
+    let line = std::str::from_utf8(head.split(|byte| *byte == b'\n').next()?).ok()?;
+    let (version, rest) = line.trim_end().split_once(' ')?;
+    let status: u16 = rest.get(..3)?.parse().ok()?;
+    if !version.starts_with("HTTP/1.") {
+        return None;
+    }
+    Some(match status {
+        200..=299 => Ok(Health::Passing),
+        429 => Ok(Health::Warning),
+        _ => Err(format!("HTTP status {status}")),
+    })
+}
+
+/// Returns a fixed message, because the text of an HTTP/2 error may contain data from the probed
+/// service.
+fn failed(_: h2::Error) -> String {
+    "gRPC: no response over HTTP/2".to_owned()
+}
+
+async fn grpc(stream: Box<dyn ProbeStream>, scheme: &str, service: &str) -> ProbeOutcome {
+    let mut settings = h2::client::Builder::new();
+    settings.enable_push(false).max_header_list_size(HEADER_BYTES_MAX);
+    let (client, connection) = settings.handshake(stream).await.map_err(failed)?;
+    let call = async {
+        let mut client = client.ready().await.map_err(failed)?;
+        let request = http::Request::post(format!("{scheme}://health/grpc.health.v1.Health/Check"))
+            .header("content-type", "application/grpc")
+            .header("te", "trailers")
+            .body(())
+            .map_err(|error| error.to_string())?;
+        let (response, mut body) = client.send_request(request, false).map_err(failed)?;
+        let mut message = BytesMut::new();
+        frame_message(&pb::HealthCheckRequest { service: service.to_owned() }, &mut message);
+        body.send_data(message.freeze(), true).map_err(failed)?;
+        read_response(response.await.map_err(failed)?).await
+    };
+    // The connection only makes progress while it is polled. If it ends first, the probe has
+    // failed.
+    tokio::select! {
+        biased;
+        outcome = call => outcome,
+        ended = connection => Err(ended.map_or_else(failed, |()| "gRPC: the connection was closed".to_owned())),
     }
 }
 
-async fn probe_regularly(
-    check: ProbedCheck,
-    mut stored: watch::Receiver<CheckResult>,
-    targets: Arc<ProbePolicy>,
-    permits: Arc<Semaphore>,
-    report: Reporter,
-) {
-    let Some(probe) = Probe::of_details(&check.details) else { return };
-    // A new instance is probed soon, so that it is listed quickly. Other probes are spread over the
-    // interval.
-    let is_critical = check.result.status == Health::Critical;
-    let spread = if is_critical { probe.interval.min(Duration::from_millis(500)) } else { probe.interval };
-    let (mut pause, mut streak) = (spread / 256 * (getrandom::u32().unwrap_or(0) % 256), 0);
-    while timeout(pause, async { while stored.changed().await.is_ok() {} }).await.is_err() {
-        let outcome = {
-            // The semaphore is never closed.
-            let _permit = permits.acquire().await;
-            let late = |_| Err(format!("no response within {} ms", probe.timeout.as_millis()));
-            timeout(probe.timeout, probe.run(&targets)).await.unwrap_or_else(late)
-        };
-        pause = probe.interval;
-        let has_changed = |result: &CheckResult| {
-            let stored = stored.borrow();
-            result.status != stored.status || stored.output.is_empty()
-        };
-        if let Some(result) = probe.evaluate(outcome, &mut streak).filter(has_changed) {
-            report(ProbedCheck { result, ..check.clone() }).await;
+async fn read_response(response: http::Response<h2::RecvStream>) -> ProbeOutcome {
+    if !response.status().is_success() {
+        return Err(format!("gRPC: HTTP status {}", response.status().as_u16()));
+    }
+    let (head, mut body) = response.into_parts();
+    let mut bytes = BytesMut::new();
+    while let Some(data) = body.data().await {
+        let data = data.map_err(failed)?;
+        let _ = body.flow_control().release_capacity(data.len());
+        if bytes.len() + data.len() > RESPONSE_BYTES_MAX {
+            return Err("gRPC: the response is too long".to_owned());
         }
+        bytes.put_slice(&data);
+    }
+    let trailers = body.trailers().await.map_err(failed)?.unwrap_or_default();
+    let header = |name| trailers.get(name).or_else(|| head.headers.get(name)).and_then(|value| value.to_str().ok());
+    match header("grpc-status") {
+        Some("0") => serving(&bytes.freeze()),
+        Some("5") => Err("gRPC: unknown service".to_owned()),
+        Some("12") => Err("gRPC: grpc.health.v1 is not served".to_owned()),
+        code => match code.map(str::parse::<u16>) {
+            Some(Ok(code)) => Err(format!("gRPC: status {code}")),
+            _ => Err("gRPC: the response has no status".to_owned()),
+        },
     }
 }
 
-/// Runs the probes of this member's own node and, while it is the leader, the probes that are
-/// assigned to the leader.
-pub async fn run(context: Context) {
-    let writer = context.clone();
-    let report: Reporter = Arc::new(move |ProbedCheck { node, id, token, result, .. }| {
-        let request = AgentOp::Probed { check: id, token: Revision(token), result };
-        let (writer, op) =
-            (writer.clone(), tenure_machine::Op::Consul(ConsulWrite::of(ConsulOp::Agent { node, request })));
-        async move { drop(writer.write(Txn::of(op)).await) }.boxed()
-    });
-    let (mut probes, mut seen) = (ProbeRunner::new(context.settings.probe_targets.clone(), report), (false, 0));
-    while !context.is_stopping() {
-        let settings = context.settings.clone();
-        let query = move |View { machine, member, .. }: &View<'_>| {
-            let now = (member.is_leader(), machine.table_index(TableIndex::CATALOG));
-            let is_ours = |check: &&Arc<CatalogCheck>| match check.spec.runner {
-                CheckRunner::Leader => now.0,
-                CheckRunner::Agent => check.node.eq_ignore_ascii_case(&settings.name),
-                CheckRunner::External | CheckRunner::Ttl(_) => false,
-            };
-            (now != seen).then(|| (now, machine.consul_objects().filter(is_ours).cloned().collect::<Vec<_>>()))
-        };
-        if let Ok(Some((now, checks))) = context.expensive_query(true, query).await {
-            seen = now;
-            let probed = |it: &Arc<CatalogCheck>| {
-                let (id, details) = (it.spec.id.clone(), it.spec.details.clone());
-                ProbedCheck { node: it.node.clone(), id, token: it.token.0, result: it.result.clone(), details }
-            };
-            probes.update(checks.iter().map(probed).collect());
-        }
-        tokio::time::sleep(CHECK_EVERY).await;
+fn serving(framed: &Bytes) -> ProbeOutcome {
+    use pb::health_check_response::ServingStatus;
+    let message = framed.get(FRAME_HEAD..).unwrap_or_default();
+    let response =
+        pb::HealthCheckResponse::decode(message).map_err(|_| "gRPC: the response is not a health response")?;
+    match ServingStatus::try_from(response.status) {
+        Ok(ServingStatus::Serving) => Ok(Health::Passing),
+        Ok(status) => Err(format!("gRPC: {}", status.as_str_name())),
+        Err(_) => Err(format!("gRPC: health {}", response.status)),
     }
 }
 
-fn connector(skips_verify: bool, is_http2: bool) -> TlsConnector {
-    static ROOTS: OnceLock<Arc<RootCertStore>> = OnceLock::new();
-    let roots = ROOTS.get_or_init(|| {
+/// The certificate authorities that this machine trusts. Their files are read once, on a blocking
+/// thread, which finishes even if the probe that started it times out.
+async fn system_roots() -> Option<Arc<RootCertStore>> {
+    static ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         roots.into()
     });
-    let builder = ClientConfig::builder_with_provider(default_provider().into()).with_safe_default_protocol_versions();
-    let mut config =
-        builder.expect("ring has these versions").with_root_certificates(roots.clone()).with_no_client_auth();
-    config.alpn_protocols.extend(is_http2.then(|| b"h2".to_vec()));
-    if skips_verify {
-        config.dangerous().set_certificate_verifier(Arc::new(NoServerVerification));
-    }
-    Arc::new(config).into()
+    // Other probes wait here, so that they do not each occupy a thread.
+    static LOADED: OnceCell<Arc<RootCertStore>> = OnceCell::const_new();
+    LOADED.get_or_try_init(|| tokio::task::spawn_blocking(|| Arc::clone(&ROOTS))).await.ok().cloned()
 }
 
-/// Accepts every server, for checks with `TLSSkipVerify`.
+/// Accepts every server, for checks that skip verification.
 #[derive(Debug)]
 struct NoServerVerification;
 
@@ -318,5 +332,49 @@ impl ServerCertVerifier for NoServerVerification {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         default_provider().signature_verification_algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Without the limit, each probe could use megabytes for headers.
+    #[tokio::test]
+    async fn response_headers_are_bounded() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let asked = async |header_bytes: usize| {
+            let serve = async {
+                let (stream, _) = listener.accept().await.unwrap();
+                let mut connection = h2::server::handshake(stream).await.unwrap();
+                while let Some(Ok((request, mut respond))) = connection.accept().await {
+                    assert_eq!(request.uri().scheme_str(), Some("https"));
+                    let response = http::Response::builder().header("x", "x".repeat(header_bytes));
+                    respond.send_response(response.header("grpc-status", "5").body(()).unwrap(), true).unwrap();
+                }
+                std::future::pending::<()>().await;
+            };
+            tokio::select! {
+                outcome = async { grpc(Box::new(TcpStream::connect(address).await.unwrap()), "https", "").await } => outcome.unwrap_err(),
+                () = serve => unreachable!(),
+            }
+        };
+        assert_eq!(asked(1_000).await, "gRPC: unknown service");
+        assert_eq!(asked(100_000).await, "gRPC: no response over HTTP/2");
+    }
+
+    #[test]
+    fn status_lines() {
+        let check =
+            |line: &str, expected: Option<ProbeOutcome>| assert_eq!(status_health(line.as_bytes()), expected, "{line}");
+        check("HTTP/1.1 200 OK\r\n", Some(Ok(Health::Passing)));
+        check("HTTP/1.0 204\r\n", Some(Ok(Health::Passing)));
+        check("HTTP/1.1 429 Too Many Requests\r\n", Some(Ok(Health::Warning)));
+        check("HTTP/1.1 302 Found\r\n", Some(Err("HTTP status 302".to_owned())));
+        check("HTTP/1.1 500 a-secret token=42\r\n", Some(Err("HTTP status 500".to_owned())));
+        check("HTTP/2 200\r\n", None);
+        check("SSH-2.0-OpenSSH\r\n", None);
+        check("HTTP/1.1 abc\r\n", None);
     }
 }

@@ -4793,6 +4793,9 @@ pub struct ServiceCheck {
     /// Consecutive successes after which the instance is passing again: 1 to 100. Absent: 1.
     #[prost(uint32, optional, tag = "9")]
     pub success_before_passing: ::core::option::Option<u32>,
+    /// Probe over TLS. Absent: without TLS.
+    #[prost(message, optional, tag = "10")]
+    pub tls: ::core::option::Option<ProbeTls>,
     #[prost(oneof = "service_check::Kind", tags = "1, 2, 3, 4")]
     pub kind: ::core::option::Option<service_check::Kind>,
 }
@@ -4811,18 +4814,30 @@ pub mod service_check {
         Grpc(super::GrpcProbe),
     }
 }
-/// Sends a GET request without TLS. Status 2xx is passing, 429 is a warning, and anything
-/// else is a failure. Redirects are not followed.
+/// The TLS settings of a probe. The certificate of the instance must come from an authority that
+/// the leader's machine trusts. The probe presents no client certificate.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProbeTls {
+    /// The name to send in the handshake and to expect in the certificate, at most 253 bytes. Empty:
+    /// the address of the instance.
+    #[prost(string, tag = "1")]
+    pub server_name: ::prost::alloc::string::String,
+    /// Accept any certificate.
+    #[prost(bool, tag = "2")]
+    pub skip_verify: bool,
+}
+/// Sends a GET request. Status 2xx is passing, 429 is a warning, and anything else is a failure.
+/// Redirects are not followed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HttpProbe {
     /// Begins with `/`, at most 1,024 bytes. Empty: `/`.
     #[prost(string, tag = "1")]
     pub path: ::prost::alloc::string::String,
 }
-/// Passes if a connection can be opened.
+/// Passes if a connection can be opened and, with `tls`, the handshake succeeds.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TcpProbe {}
-/// Passes if `grpc.health.v1.Health/Check`, called without TLS, returns SERVING.
+/// Passes if `grpc.health.v1.Health/Check` returns SERVING.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GrpcProbe {
     /// The gRPC service to ask for. Empty: the server as a whole.

@@ -21,7 +21,7 @@ use tenure_client::units::duration;
 use tenure_http::origin_check::OriginCheck;
 use tenure_machine::consul::CheckResult;
 use tenure_runtime::advertise::{listen, resolve, source_for};
-use tenure_runtime::tasks::probes::{ProbeRunner, ProbedCheck};
+use tenure_runtime::tasks::checks::{ConsulCheck, Scheduler};
 use tenure_wire::tenure::v1::Health;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -158,22 +158,22 @@ impl Agent {
     /// responds.
     async fn run_probes(self: &Arc<Self>, node: &str) {
         let reporter = self.clone();
-        let mut probes = ProbeRunner::of_agent(Arc::new(move |ProbedCheck { id, token, result, .. }| {
-            let (agent, path) = (reporter.clone(), format!("/v1/tenure/probed/{}", percent_encode(&id)));
+        let mut scheduler = Scheduler::of_agent(Box::new(move |ConsulCheck { id, token, .. }, result| {
+            let (agent, path) = (reporter.clone(), format!("/v1/tenure/probed/{}", percent_encode(id)));
             let report = json!({"Token": token, "Status": result.status as i32, "Output": result.output});
             Box::pin(async move { drop(agent.members.json(Method::PUT, &path, &report).await) })
         }));
         let mut index = String::new();
         loop {
             match self.checks(node, &mut index).await {
-                Some(checks) => probes.update(checks),
+                Some(checks) => scheduler.update(checks),
                 None => sleep(RETRY).await,
             }
         }
     }
 
     /// Waits until the checks differ from those at `index`.
-    async fn checks(&self, node: &str, index: &mut String) -> Option<Vec<ProbedCheck>> {
+    async fn checks(&self, node: &str, index: &mut String) -> Option<Vec<ConsulCheck>> {
         let path = format!("/v1/tenure/probes?index={index}");
         let (head, body) =
             self.members.send((&Method::GET, &path), Default::default(), Default::default()).await.ok()?.into_parts();
@@ -185,7 +185,7 @@ impl Agent {
                 status: Health::try_from(check["Status"].as_i64()? as i32).ok()?,
                 output: text("Output")?,
             };
-            Some(ProbedCheck {
+            Some(ConsulCheck {
                 node: node.into(),
                 id: text("ID")?,
                 token: check["Token"].as_u64()?,

@@ -66,6 +66,11 @@ fn check_check(check: &v1::ServiceCheck, instance_port: u32) -> Result<(), RuleE
         }
         Some(Kind::Tcp(_)) => {}
     }
+    if let Some(v1::ProbeTls { server_name, .. }) = &check.tls {
+        let is_host = server_name.bytes().all(|it| it.is_ascii_alphanumeric() || b".-_:".contains(&it));
+        let reason = "the server name must be a host name or an IP address of at most 253 bytes";
+        ensure(is_host && server_name.len() <= 253, "check.tls.server_name", reason)?;
+    }
     check_range("check.port", check.port, 1..=65_535)?;
     let has_port = check.port.is_some() || instance_port != 0;
     ensure(has_port, "check.port", "specify which port to probe: neither the check nor the instance has one")?;

@@ -64,6 +64,7 @@ fn register(line: &ScriptLine<'_>, (service, instance): (String, String)) -> v1:
             port: line.optional("check-port"),
             interval_ms: line.optional_ms("interval"),
             failures_before_critical: line.optional("failures"),
+            tls: line.option("server-name").map(|name| v1::ProbeTls { server_name: name.into(), skip_verify: false }),
             ..Default::default()
         }),
         (None, None) => None,
