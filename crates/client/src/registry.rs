@@ -62,6 +62,16 @@ setters! { impl ServiceCheck;
 
     /// How many consecutive checks must succeed before the instance is passing. Default: 1.
     fn success_before_passing(it, successes: u32) { it.0.success_before_passing = Some(successes) }
+
+    /// Probes over TLS. The instance needs a certificate for its address, from an authority that the
+    /// members' machines trust.
+    fn tls(it) { it.0.tls.get_or_insert_default(); }
+
+    /// Probes over TLS, and expects this name in the certificate instead of the address.
+    fn tls_server_name(it, name: impl Into<String>) { it.0.tls.get_or_insert_default().server_name = name.into() }
+
+    /// Probes over TLS, and accepts any certificate.
+    fn tls_skip_verify(it) { it.0.tls.get_or_insert_default().skip_verify = true }
 }
 
 impl ServiceCheck {

@@ -114,6 +114,15 @@ pub(crate) struct InstanceArgs {
     /// Probe this port [default: the port of the instance]
     #[arg(long, value_name = "PORT", requires = "probe")]
     check_port: Option<u16>,
+    /// Probe over TLS; the members' machines must trust the certificate
+    #[arg(long, requires = "probe")]
+    check_tls: bool,
+    /// Probe over TLS, and expect this name in the certificate [default: the address]
+    #[arg(long, value_name = "NAME", requires = "probe")]
+    check_server_name: Option<String>,
+    /// Probe over TLS, and accept any certificate
+    #[arg(long, requires = "probe")]
+    check_skip_verify: bool,
     /// Probe this often [default: 10s]
     #[arg(long, value_parser = duration, value_name = "DURATION", requires = "probe")]
     interval: Option<Duration>,
@@ -301,6 +310,9 @@ impl InstanceArgs {
         let check = check.or_else(|| self.grpc.as_ref().map(ServiceCheck::grpc))?;
         let check = check
             .with(self.check_port, ServiceCheck::port)
+            .set_if(self.check_tls, ServiceCheck::tls)
+            .with(self.check_server_name.as_ref(), ServiceCheck::tls_server_name)
+            .set_if(self.check_skip_verify, ServiceCheck::tls_skip_verify)
             .with(self.interval, ServiceCheck::interval)
             .with(self.timeout, ServiceCheck::timeout)
             .with(self.failures, ServiceCheck::failures_before_critical)

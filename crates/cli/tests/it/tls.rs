@@ -716,3 +716,44 @@ fn other_machines_are_served_once_access_control_is_on() {
     assert!(before.0 == 401 && before.1.contains("tenure access enable"), "{before:?}");
     assert_eq!((made, enabled, stranger.0, root.0), (200, 200, 401, 404), "{stranger:?} {root:?}");
 }
+
+#[test]
+fn a_check_over_tls_passes_only_if_the_certificate_is_trusted_or_not_verified() {
+    use serde_json::{Value, json};
+    let authority = Authority::new("services");
+    // The probed instance is another member, which serves HTTP and grpc.health.v1 over TLS.
+    let instance = Server::start(&words(&[&authority.server_cert(1).of_server()]));
+    let port: u16 = instance.address.rsplit_once(':').unwrap().1.parse().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data");
+    let trusting = Server::start_by(Command::new(TENURE).env("SSL_CERT_FILE", &authority.ca), directory, data, &[]);
+    let distrusting = Server::start(&[]);
+
+    let passing = ("PASSING", "");
+    let refused = ("CRITICAL", "TLS: the handshake failed, or the certificate is not trusted");
+    let cases = [
+        (&trusting, "trusted", json!({}), passing),
+        (&trusting, "named", json!({ "server_name": "localhost" }), passing),
+        (&trusting, "misnamed", json!({ "server_name": "other.example" }), refused),
+        (&distrusting, "untrusted", json!({}), refused),
+        (&distrusting, "skipped", json!({ "skip_verify": true }), passing),
+    ];
+    for (member, service, tls, _) in &cases {
+        for (kind, probe) in [("http", json!({ "path": "/livez" })), ("tcp", json!({})), ("grpc", json!({}))] {
+            let check = json!({ kind: probe, "tls": tls, "timeout_ms": 60_000, "failures_before_critical": 1 });
+            let request =
+                json!({ "service": service, "instance": kind, "address": "127.0.0.1", "port": port, "check": check });
+            let response = member.post("/v1/services:register", request.to_string());
+            assert_eq!(response.status, 200, "{}", response.body);
+        }
+    }
+    for (member, service, _, (health, reason)) in cases {
+        let get = || member.get(&format!("/v1/services/{service}?all=true")).body;
+        wait_for("the first probes", || !get().contains("not checked yet"));
+        let found: Value = serde_json::from_str(&get()).unwrap();
+        for at in 0..3 {
+            let one = &found["instances"][at];
+            assert_eq!((&one["health"], &one["reason"]), (&json!(health), &json!(reason)), "{service}: {one}");
+        }
+    }
+}
